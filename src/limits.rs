@@ -182,11 +182,17 @@ pub(crate) const FEED_JOBS_MAX: usize = 8;
 /// Time after which a core may close the unused file of a feed.
 pub(crate) const FEED_FILE_IDLE: Duration = Duration::from_millis(500);
 
+/// Size of the responses after which a connection lets the client's other tasks run.
+pub(crate) const CLIENT_TURN_BYTES: usize = 256 << 10;
+
 /// Batches that a follower asks for at once while its consumer waits for a backlog.
 pub(crate) const CATCH_UP_BATCHES: usize = 4;
 
 /// Reads for which a follower requests no sequel after one that was of no use.
 pub(crate) const SEQUEL_PAUSE_READS: u8 = 8;
+
+/// Number of sequels that a follower requests at first.
+pub(crate) const FIRST_SEQUELS: u8 = 3;
 
 /// Largest read of a follower that catches up. With its header, the reply fits into a spare buffer.
 pub(crate) const CATCH_UP_BYTES_MAX: usize = (4 << 20) - (4 << 10);

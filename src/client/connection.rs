@@ -21,7 +21,7 @@ use futures_util::lock::Mutex;
 
 use super::env::{ClientEnv, before};
 use super::requests::{Call, DESCRIBE, Requests};
-use crate::limits::{CLIENT_INSPECTIONS_MAX, CLIENT_SLOW_LINK};
+use crate::limits::{CLIENT_INSPECTIONS_MAX, CLIENT_SLOW_LINK, CLIENT_TURN_BYTES};
 
 pub(super) struct Connection<E: ClientEnv> {
     env: E,
@@ -74,15 +74,20 @@ impl<E: ClientEnv> Connection<E> {
                 return Err(io::Error::other(text));
             }
         };
-        Ok(Self {
+        let stream = Cell::new(Some((reader, writer)));
+        Ok(Self { stream, ..Self::new(env, peer, (host.to_owned(), port)) })
+    }
+
+    fn new(env: &E, peer: Box<Description>, address: (String, u16)) -> Self {
+        Self {
             env: env.clone(),
             peer,
-            address: (host.to_owned(), port),
-            stream: Cell::new(Some((reader, writer))),
+            address,
+            stream: Cell::new(None),
             requests: Requests::new(),
             unanswered: Cell::new(0),
             inspections: (0..CLIENT_INSPECTIONS_MAX).map(|_| Mutex::default()).collect(),
-        })
+        }
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -111,7 +116,7 @@ impl<E: ClientEnv> Connection<E> {
     pub(super) async fn run(&self, learn: impl Fn(&Description) -> Result<(), String>) {
         let (reader, writer) = self.stream.take().expect("a connection is run only once");
         let Err(error) =
-            try_join3(self.receive(reader, learn), self.send(writer), self.watch()).await;
+            try_join3(self.send(writer), self.receive(reader, learn), self.watch()).await;
         self.requests.end(format!("connection lost: {error}"));
     }
 
@@ -123,12 +128,14 @@ impl<E: ClientEnv> Connection<E> {
 
     async fn receive(
         &self,
-        mut reader: E::Reader,
+        mut reader: impl StreamReader,
         learn: impl Fn(&Description) -> Result<(), String>,
     ) -> io::Result<Infallible> {
         let note_progress = |now| self.requests.note_progress(now, self.peer.election_timeout);
         let (mut received, mut receiving_since) = (BytesMut::new(), None);
-        let mut on_bytes = |continues: bool| {
+        let turn_bytes = Cell::new(0);
+        let mut on_bytes = |bytes: usize, continues: bool| {
+            turn_bytes.update(|earlier| earlier + bytes);
             self.unanswered.set(0);
             let now = self.env.instant();
             match receiving_since.filter(|_| continues) {
@@ -147,6 +154,11 @@ impl<E: ClientEnv> Connection<E> {
                 _ => {}
             }
             self.requests.receive(id, response);
+            // A fast node never leaves the socket empty, and other tasks hand responses to their callers.
+            if turn_bytes.get() >= CLIENT_TURN_BYTES {
+                turn_bytes.set(0);
+                self.env.yield_now().await;
+            }
         }
     }
 
@@ -170,14 +182,14 @@ async fn greet(
     let request = behind.map_or(AnyRequest::Basic(Request::Describe), AnyRequest::Relay);
     request.encode(request.id(DESCRIBE), &mut greeting);
     writer.write_all(&mut vec![greeting.freeze()]).await?;
-    Ok(next_response(reader, &mut BytesMut::new(), &mut |_| {}).await?.1)
+    Ok(next_response(reader, &mut BytesMut::new(), &mut |_, _| {}).await?.1)
 }
 
-/// After each read, tells `on_bytes` whether it continued a message.
+/// After each read, tells `on_bytes` its size, and whether it continued a message.
 async fn next_response(
     reader: &mut impl StreamReader,
     received: &mut BytesMut,
-    on_bytes: &mut dyn FnMut(bool),
+    on_bytes: &mut dyn FnMut(usize, bool),
 ) -> io::Result<(u64, AnyResponse)> {
     loop {
         if is_tls(received) {
@@ -191,9 +203,54 @@ async fn next_response(
         }
         let continues = !received.is_empty();
         reserve_for_read(received);
-        if reader.read(received).await? == 0 {
-            return Err(io::Error::other("closed by the node"));
+        match reader.read(received).await? {
+            0 => return Err(io::Error::other("closed by the node")),
+            bytes => on_bytes(bytes, continues),
         }
-        on_bytes(continues);
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use coracle_engine::NodeId;
+    use coracle_engine::wire::MemberList;
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::io::runtime::{CoreSpec, GlommioEnv, spawn_core};
+
+    /// A socket in which all bytes have arrived.
+    struct Arrived(BytesMut);
+
+    impl StreamReader for Arrived {
+        async fn read(&mut self, buf: &mut BytesMut) -> io::Result<usize> {
+            let bytes = self.0.len().min(buf.capacity() - buf.len());
+            buf.extend_from_slice(&self.0.split_to(bytes));
+            Ok(bytes)
+        }
+    }
+
+    #[test]
+    fn other_tasks_run_between_large_responses() {
+        let test = |env: GlommioEnv| async move {
+            let peer = Description {
+                node: NodeId(1),
+                core: CoreId(0),
+                cores: 1,
+                shards: 1,
+                election_timeout: CONNECT_TIMEOUT,
+                members: MemberList::default(),
+            };
+            let connection = Connection::new(&env, peer.into(), (String::new(), 0));
+            let mut arrived = BytesMut::new();
+            let calls = [1, 2].map(|id| {
+                Response::Answer(vec![0; CLIENT_TURN_BYTES].into()).encode(id, &mut arrived);
+                connection.requests.start(&AnyRequest::Basic(Request::Describe))
+            });
+            assert!(connection.receive(Arrived(arrived), |_| Ok(())).now_or_never().is_none());
+            assert_eq!(calls.map(|call| call.now_or_never().is_some()), [true, false]);
+        };
+        spawn_core(CoreSpec::new("test"), test).unwrap().join().unwrap();
     }
 }

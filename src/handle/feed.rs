@@ -114,7 +114,7 @@ fn decode<K: HasEvents>(
 
 /// A [`Stream`] of the events of one shard, created by [`Shard::follow`].
 ///
-/// It continues across failures of nodes without a gap or a duplicate. It reads at most 20 MiB ahead,
+/// It continues across failures of nodes without a gap or a duplicate. It reads at most 28 MiB ahead,
 /// so a slow consumer holds up nothing else.
 ///
 /// After a [retryable](Error::is_retryable) error, such as a cluster that is down for longer than the

@@ -17,12 +17,12 @@ use super::feed::{Feed, Pending, Source};
 use super::limits::{READ_BYTES, READ_BYTES_MAX, READ_WAIT_MAX, READ_WAIT_MIN};
 use super::{Entries, Error, HistoryId};
 use crate::LogIndex;
-use crate::limits::{CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX, SEQUEL_PAUSE_READS};
+use crate::limits::{CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX, FIRST_SEQUELS, SEQUEL_PAUSE_READS};
 
 /// A stream of the commands of one shard, in batches that are never empty.
 ///
 /// It continues across failures of nodes without a gap or a duplicate. It reads one batch ahead, so
-/// a slow consumer holds up nothing else, and up to 20 MiB for one that has to wait for a backlog.
+/// a slow consumer holds up nothing else, and up to 28 MiB for one that has to wait for a backlog.
 ///
 /// After a [retryable](Error::is_retryable) error, such as a cluster that is down for longer than the
 /// client's timeout, poll it again to continue. After any other error, the stream ends.
@@ -61,7 +61,7 @@ impl Follower {
             reading: None,
             reads_sequel: false,
             sequels: VecDeque::new(),
-            sequels_max: 1,
+            sequels_max: FIRST_SEQUELS,
             sequel_pause: 0,
             is_catching_up: false,
             was_full: false,

@@ -10,7 +10,7 @@ use coracle_wal::AlignedBuf;
 use coracle_wal::limits::LARGE_BUFFER_BYTES;
 use crossbeam_queue::ArrayQueue;
 
-use super::limits::{READ_BYTES_MAX, SPARE_BUFFERS_MAX};
+use super::limits::{READ_BYTES_MAX, SPARE_BLOCKS_MAX, SPARE_BUFFERS_MAX};
 
 const SIZES: usize = (READ_BYTES_MAX / LARGE_BUFFER_BYTES).ilog2() as usize + 1;
 
@@ -18,7 +18,7 @@ const SIZES: usize = (READ_BYTES_MAX / LARGE_BUFFER_BYTES).ilog2() as usize + 1;
 static SPARES: LazyLock<[ArrayQueue<Vec<u8>>; SIZES]> =
     LazyLock::new(|| [(); SIZES].map(|()| ArrayQueue::new(SPARE_BUFFERS_MAX)));
 static SPARE_BLOCKS: LazyLock<ArrayQueue<AlignedBuf>> =
-    LazyLock::new(|| ArrayQueue::new(SPARE_BUFFERS_MAX));
+    LazyLock::new(|| ArrayQueue::new(SPARE_BLOCKS_MAX));
 /// The number of buffers that were ever returned.
 static RETURNED: AtomicUsize = AtomicUsize::new(0);
 

@@ -20,14 +20,14 @@ pub const READ_WAIT_MIN: Duration = Duration::from_secs(1);
 pub(crate) const READ_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Maximum reads that a follower is ahead of its consumer: one that has arrived, and one in flight.
-/// While it catches up, that one may have three sequels.
+/// While it catches up, that one may have five sequels.
 pub const READS_AHEAD_MAX: usize = 2;
 
 /// Maximum reads of one connection, most of which only wait. Further ones are refused.
 pub const READS_PER_CONNECTION_MAX: usize = 4096;
 
-/// Maximum reads of one connection that hold data from the disk. It bounds the memory of a client
-/// that does not take its responses.
+/// Maximum reads of one connection that hold data from the disk. With the replies that are being
+/// sent, it bounds the memory of a client that does not take its responses.
 pub const DISK_READS_PER_CONNECTION_MAX: usize = 4;
 
 /// Maximum threads that read files which a core cannot read itself, so that the others remain free
@@ -102,8 +102,12 @@ pub(super) const COPIED_RECORDS_MAX: u64 = 256;
 /// Default size limit of a feed whose shard is in memory. Every snapshot holds the whole feed.
 pub const MEMORY_FEED_BYTES: u64 = 16 << 20;
 
-/// Spare buffers of each size that a process keeps, which is 72 MiB at most.
+/// Spare buffers of each size that a process keeps, which is 48 MiB at most.
 pub(super) const SPARE_BUFFERS_MAX: usize = 6;
+
+/// Spare buffers for direct reads, which is 40 MiB at most. They cover one reader's reads ahead, and
+/// its replies that wait to be sent.
+pub(super) const SPARE_BLOCKS_MAX: usize = 10;
 
 /// Maximum tables of segments that a core caches. Each has at most 20 KiB.
 pub(super) const CACHED_TABLES_MAX: usize = 128;

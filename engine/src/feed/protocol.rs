@@ -269,7 +269,7 @@ pub struct Read {
 impl Read {
     /// The largest `skipped_reads`.
     #[doc(hidden)]
-    pub const SEQUELS_MAX: u8 = 3;
+    pub const SEQUELS_MAX: u8 = 5;
 
     /// Stands for the oldest command that is kept.
     pub const FIRST: LogIndex = LogIndex(0);
@@ -295,8 +295,9 @@ impl Read {
         let (from, max_bytes) = (take_index(&mut body)?, body.try_get_u32_le().ok()?);
         let wait = Duration::from_millis(body.try_get_u32_le().ok()?.into());
         let read = Self::new(from, max_bytes as usize, wait);
-        let &[flags @ 0..8] = body else { return None };
-        Some(Self { prefers_leader: flags & 1 != 0, skipped_reads: flags >> 1, ..read })
+        let &[flags] = body else { return None };
+        let read = Self { prefers_leader: flags & 1 != 0, skipped_reads: flags >> 1, ..read };
+        (read.skipped_reads <= Self::SEQUELS_MAX).then_some(read)
     }
 }
 

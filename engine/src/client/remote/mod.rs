@@ -31,7 +31,7 @@ use crate::client::command::Consistency;
 use crate::client::handle::CoreHandle;
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::feed::Read;
-use crate::feed::limits::READS_PER_CONNECTION_MAX;
+use crate::feed::limits::{READ_BYTES_MAX, READS_PER_CONNECTION_MAX};
 use crate::limits::{
     LAYER_QUERY_TIMEOUT, RECEIVE_CHUNK_BYTES, REMOTE_CLIENTS_MAX, REMOTE_KEEP_ALIVE,
     REMOTE_STUCK_AFTER, REMOTE_WRITE_TIMEOUT,
@@ -51,12 +51,15 @@ const ROUNDS_SINCE: u8 = 8;
 /// Interval at which a client is told that its requests are still arriving.
 const RECEIVING_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Number of large replies that are sent together. They stay in memory while a client does not read.
+const LARGE_REPLIES_MAX: usize = 3;
+
 /// The bytes that a client must accept within [`REMOTE_WRITE_TIMEOUT`].
 const WRITE_BYTES_MIN: usize = 256 << 10;
 
 /// The same for a client that has accepted the last write within [`QUICK_WRITE`]. On a busy core,
 /// each write waits for a turn.
-const WRITE_BYTES_MAX: usize = 4 << 20;
+const WRITE_BYTES_MAX: usize = LARGE_REPLIES_MAX * READ_BYTES_MAX;
 const QUICK_WRITE: Duration = Duration::from_millis(100);
 
 /// The first peer protocol version in which nodes accept client batches and sessions accept ordered
@@ -151,16 +154,16 @@ impl ClientService {
         let (mut window, mut out) =
             (Window::new(self.core.view().node, clock, lanes), BytesMut::new());
         let has_room = |out: &BytesMut, window: &Window| {
-            out.len() + window.large_reply.len() < RECEIVE_CHUNK_BYTES
+            out.len() < RECEIVE_CHUNK_BYTES
+                && window.unsent.len() < LARGE_REPLIES_MAX
+                && window.unsent.last().is_none_or(|[_, reply]| reply.len() <= READ_BYTES_MAX)
         };
         let (mut receiving_since, mut write_bytes) = (None, WRITE_BYTES_MIN);
         loop {
             window.now = env.now();
             while has_room(&out, &window) && window.respond(&mut out).now_or_never().is_some() {}
-            // The core can work on the next requests while a large reply is sent.
-            let large = take(&mut window.large_reply);
-            let before_large =
-                if large.is_empty() { Bytes::new() } else { take(&mut out).freeze() };
+            // The core can work on the next requests while large replies are sent.
+            let mut parts = take(&mut window.unsent).into_flattened();
             while has_room(&out, &window)
                 && let Some((id, request)) = requests.pop_front()
             {
@@ -174,8 +177,8 @@ impl ClientService {
                     }
                 }
             }
-            if !out.is_empty() || !large.is_empty() {
-                let parts = [before_large, large, take(&mut out).freeze()];
+            if !out.is_empty() || !parts.is_empty() {
+                parts.push(take(&mut out).freeze());
                 let mut sending = pin!(send_parts(env, writer, parts, &mut write_bytes));
                 // If the send has to wait, the other tasks have had their turn.
                 match poll_immediate(&mut sending).await.transpose()? {
@@ -407,7 +410,7 @@ async fn send<E: Env>(
     writer: &mut impl StreamWriter,
     out: &mut BytesMut,
 ) -> io::Result<()> {
-    let parts = [take(out).freeze(), Bytes::new(), Bytes::new()];
+    let parts = vec![take(out).freeze()];
     send_parts(env, writer, parts, &mut { WRITE_BYTES_MIN }).await
 }
 
@@ -415,7 +418,7 @@ async fn send<E: Env>(
 async fn send_parts<E: Env>(
     env: &E,
     writer: &mut impl StreamWriter,
-    mut parts: [Bytes; 3],
+    mut parts: Vec<Bytes>,
     write_bytes: &mut usize,
 ) -> io::Result<()> {
     while parts.iter().any(|part| !part.is_empty()) {

@@ -105,8 +105,9 @@ pub(super) struct Window {
     /// The same for rounds of queries.
     wanted_queries: Vec<(u64, oneshot::Sender<()>)>,
     lanes: Rc<Lanes>,
-    /// The end of the last response, if it was too large to copy. It must be sent next.
-    pub(super) large_reply: Bytes,
+    /// Replies that were too large to copy, each after the bytes that precede it. They must be sent
+    /// before the responses in the buffer.
+    pub(super) unsent: Vec<[Bytes; 2]>,
     /// A request for health reports or to the balancer, which the node answers as a whole.
     pub(super) node_request: Option<(u64, LocalBoxFuture<'static, Option<Bytes>>)>,
 }
@@ -127,7 +128,7 @@ impl Window {
             wanted_reads: BTreeMap::new(),
             wanted_queries: Vec::new(),
             lanes,
-            large_reply: Bytes::new(),
+            unsent: Vec::new(),
             node_request: None,
         }
     }
@@ -253,11 +254,11 @@ impl Window {
             }
             AnyResponse::Basic(Response::Answer(reply)) if reply.len() >= RECEIVE_CHUNK_BYTES => {
                 Response::encode_answer_start(reply, id, out);
-                self.large_reply = reply.clone();
+                self.unsent.push([std::mem::take(out).freeze(), reply.clone()]);
             }
             AnyResponse::Records(records) if records.len() >= RECEIVE_CHUNK_BYTES => {
                 AnyResponse::encode_records_start(records, id, out);
-                self.large_reply = records.clone();
+                self.unsent.push([std::mem::take(out).freeze(), records.clone()]);
             }
             _ => response.encode(id, out),
         }
