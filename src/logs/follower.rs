@@ -22,7 +22,7 @@ use crate::limits::{CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX, FIRST_SEQUELS, SEQUEL_
 /// A stream of the commands of one shard, in batches that are never empty.
 ///
 /// It continues across failures of nodes without a gap or a duplicate. It reads one batch ahead, so
-/// a slow consumer holds up nothing else, and up to 28 MiB for one that has to wait for a backlog.
+/// a slow consumer holds up nothing else. While it catches up on a backlog, it reads up to 28 MiB ahead.
 ///
 /// After a [retryable](Error::is_retryable) error, such as a cluster that is down for longer than the
 /// client's timeout, poll it again to continue. After any other error, the stream ends.

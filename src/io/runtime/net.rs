@@ -308,8 +308,8 @@ impl Listener for SocketListener {
     }
 }
 
-/// Uses Reno for replies over loopback. If BBR is the default, it mistakes a receiver that waits for a
-/// CPU for a slow link. Every kernel has Reno, and a refusal affects only the speed.
+/// Uses Reno for replies over loopback. BBR, the default on some systems, is slower between busy
+/// processes. Every kernel has Reno, and a refusal affects only the speed.
 fn choose_congestion_control(stream: &TcpStream, peer: SocketAddr) {
     if peer.ip().to_canonical().is_loopback() {
         let (fd, name) = (stream.as_raw_fd(), "reno");
