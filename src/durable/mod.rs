@@ -17,6 +17,7 @@ mod site;
 #[cfg(feature = "internals")]
 pub(crate) mod stand_in;
 mod voters;
+mod wakeup;
 
 use std::fmt;
 use std::path::Path;

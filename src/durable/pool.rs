@@ -15,6 +15,7 @@ use crossbeam_channel::{Receiver, Sender};
 use crossbeam_queue::SegQueue;
 use rustix::process::{getpriority_process, setpriority_process};
 
+use super::wakeup::Wakeup;
 use crate::io::affinity;
 use crate::limits::{WORKER_NICENESS, WORKERS_MAX};
 
@@ -31,8 +32,7 @@ pub(crate) struct Queue(Arc<Shared>);
 
 struct Shared {
     jobs: SegQueue<Box<dyn FnOnce() + Send>>,
-    /// Holds at most one wake-up.
-    wakeups: (Sender<()>, Receiver<()>),
+    wakeup: Wakeup,
     /// Whether the core is collecting the jobs of a turn.
     is_held: AtomicBool,
     is_stopping: AtomicBool,
@@ -47,9 +47,8 @@ impl Pool {
         let (running, ended) = crossbeam_channel::bounded(0);
         let niceness = getpriority_process(None).unwrap_or(0) + WORKER_NICENESS;
         let queue = |_| {
-            let (jobs, is_held, is_stopping, threads, idle) = Default::default();
-            let wakeups = crossbeam_channel::bounded(1);
-            Queue(Arc::new(Shared { jobs, wakeups, is_held, is_stopping, threads, idle, niceness }))
+            let (jobs, wakeup, is_held, is_stopping, threads, idle) = Default::default();
+            Queue(Arc::new(Shared { jobs, wakeup, is_held, is_stopping, threads, idle, niceness }))
         };
         let pool = Self { queues: (0..cores).map(queue).collect(), ended };
         pool.queues.iter().try_for_each(move |queue| queue.add_thread(&running))?;
@@ -91,7 +90,7 @@ impl Workers for Queue {
 impl Queue {
     fn wake(&self) {
         // If a wake-up is pending, the thread that takes it will see the jobs.
-        let _ = self.0.wakeups.0.try_send(());
+        self.0.wakeup.send();
     }
 
     /// Starts an idle thread, unless there are [`WORKERS_MAX`] threads.
@@ -110,12 +109,14 @@ impl Queue {
     }
 
     fn work(&self, running: &Sender<Infallible>) {
-        let Shared { jobs, wakeups, is_stopping, idle, niceness, .. } = &*self.0;
+        let Shared { jobs, wakeup, is_stopping, idle, niceness, .. } = &*self.0;
         affinity::unpin();
         affinity::run_in_background();
         // On Linux, this affects only the calling thread. If it fails, only latency suffers.
         let _ = setpriority_process(None, *niceness);
-        while wakeups.1.recv().is_ok() {
+        let sleeper = wakeup.join();
+        loop {
+            wakeup.take(sleeper);
             let is_last_round = is_stopping.load(SeqCst);
             while let Some(job) = jobs.pop() {
                 // One thread stays idle, because a core must not start one.
@@ -145,6 +146,19 @@ mod tests {
     use std::sync::{Barrier, mpsc};
 
     use super::*;
+
+    /// The jobs of a round wait for each other, so a lost wake-up would hold them up for good.
+    #[test]
+    fn jobs_that_arrive_while_threads_fall_asleep_all_get_one() {
+        let pool = Pool::start(1).unwrap();
+        for jobs in (1..=4).cycle().take(400) {
+            let barrier = Arc::new(Barrier::new(jobs + 1));
+            for barrier in vec![barrier.clone(); jobs] {
+                pool.queues[0].run(Box::new(move || _ = barrier.wait()));
+            }
+            barrier.wait();
+        }
+    }
 
     #[test]
     fn jobs_run_concurrently_up_to_the_limit_and_finish_before_the_pool_ends() {
