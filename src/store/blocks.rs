@@ -23,6 +23,13 @@ pub(super) fn all(table: &Table) -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
     Ok(parts.collect::<lsm_tree::Result<Vec<_>>>()?.into_iter().flatten().collect())
 }
 
+/// Returns the items of one block.
+pub(super) fn items(table: &Table, at: BlockHandle) -> lsm_tree::Result<Vec<InternalValue>> {
+    let (file, compression) = (File::open(&*table.path)?, table.metadata.data_block_compression);
+    let block = DataBlock::new(Block::from_file(&file, at, compression)?);
+    Ok(block.iter().map(|item| item.materialize(block.as_slice())).collect())
+}
+
 /// Returns the items in `range`, and reads many blocks at a time. Stop at the first error.
 pub(super) fn stream(
     table: &Table,

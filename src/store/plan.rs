@@ -45,6 +45,12 @@ impl Plan {
             && !self.receives_shards
     }
 
+    /// Returns true if the write buffers may use the memory that the caches leave. Larger runs rewrite
+    /// level 1 less often.
+    pub fn lends_memory(&self) -> bool {
+        self.is_loading() && !self.has_reads
+    }
+
     /// Returns true if merging the runs of level 0 would have paid for itself in the recent reads, and
     /// writers can spare the time.
     pub fn do_reads_need_merge(&self) -> bool {

@@ -1,10 +1,8 @@
 //! Estimates the *garbage* in a table: values that were deleted or overwritten, and tombstones that
 //! hide nothing. Counting tombstones would not tell how large the values behind them are.
 
-use std::ops::Bound;
-
-use lsm_tree::table::KeyedBlockHandle;
-use lsm_tree::{InternalValue, Slice, Table};
+use lsm_tree::table::{BlockHandle, KeyedBlockHandle};
+use lsm_tree::{InternalValue, Table};
 
 use super::blocks;
 use super::limits::{ROUGH_SAMPLE_BLOCKS, SAMPLE_BLOCKS, SAMPLE_ITEMS};
@@ -37,11 +35,11 @@ pub(super) fn garbage_bytes(table: &Table, all: &Tables, is_rough: bool) -> lsm_
 fn garbage_share(
     table: &Table,
     others: &Tables,
-    sample: Vec<(Keys, f64)>,
+    sample: Vec<(BlockHandle, f64)>,
 ) -> lsm_tree::Result<f64> {
     let (mut shares, mut random) = (0.0, fastrand::Rng::with_seed(table.id()));
-    for (keys, weight) in sample {
-        let items = table.range(keys).collect::<lsm_tree::Result<Vec<_>>>()?;
+    for (block, weight) in sample {
+        let items = blocks::items(table, block)?;
         let size = |item: &InternalValue| item.key.user_key.len() + item.value.len();
         let bytes = items.iter().map(size).sum::<usize>().max(1);
         // Items are picked in proportion to their size too.
@@ -58,20 +56,16 @@ fn garbage_share(
     Ok(shares.min(1.0))
 }
 
-type Keys = (Bound<Slice>, Bound<Slice>);
-
-/// Picks blocks in proportion to their size. Returns the keys of each, and its share of the picks.
-fn sample(table: &Table, blocks: &[KeyedBlockHandle], count: u64) -> Vec<(Keys, f64)> {
+/// Picks blocks in proportion to their size. Returns the place of each, and its share of the picks.
+fn sample(table: &Table, blocks: &[KeyedBlockHandle], count: u64) -> Vec<(BlockHandle, f64)> {
     // Always the same picks, or repeated surveys would sooner or later overrate every table.
     let mut random = fastrand::Rng::with_seed(table.id());
     let stride = table.metadata.file_size.div_ceil(count).max(1);
     let offsets = (0..count).map(|nth| nth * stride + random.u64(..stride));
     let picks = Vec::from_iter(offsets.map(|at| blocks.partition_point(|it| *it.offset() <= at)));
-    let end_of = |at: Option<usize>| Some(blocks.get(at?)?.end_key().clone());
     let picked = |same: &[usize]| {
-        let start = end_of(same[0].checked_sub(2)).map_or(Bound::Unbounded, Bound::Excluded);
-        let end = end_of(same[0].checked_sub(1)).map_or(Bound::Unbounded, Bound::Included);
-        ((start, end), same.len() as f64 / count as f64)
+        let block = blocks.get(same[0].checked_sub(1)?)?;
+        Some((block.clone().into_inner(), same.len() as f64 / count as f64))
     };
-    picks.chunk_by(PartialEq::eq).map(picked).collect()
+    picks.chunk_by(PartialEq::eq).filter_map(picked).collect()
 }

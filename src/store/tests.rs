@@ -5,6 +5,7 @@
 mod bulk;
 mod garbage;
 mod lookup;
+mod memory;
 mod obsolete;
 mod trees;
 mod values;

@@ -92,6 +92,8 @@ pub(super) struct State {
     /// The shards that have writes in that generation.
     written: BTreeMap<ShardId, Arc<Buffers>>,
     pub active_bytes: u64,
+    /// What that generation may hold beyond its usual size. See [`Plan::lends_memory`].
+    pub borrowed_bytes: u64,
     /// The newest generation that someone needs on disk.
     wanted: u64,
     /// The newest generation that is on disk.
@@ -211,6 +213,7 @@ impl Tree {
             active: 1,
             written: BTreeMap::new(),
             active_bytes: 0,
+            borrowed_bytes: 0,
             wanted: 0,
             flushed: 0,
             last_write: Instant::now(),
@@ -347,11 +350,7 @@ impl Tree {
             let rotation = self.rotation.read().unwrap_or_else(PoisonError::into_inner);
             let mut state = self.state();
             if has_room(&state) {
-                state.last_write = Instant::now();
-                if state.active_bytes == 0 {
-                    state.first_write = state.last_write;
-                }
-                state.active_bytes += bytes as u64;
+                self.count_write(&mut state, bytes as u64);
                 if self.is_full(&state) {
                     self.changed.notify_all();
                 }
@@ -363,6 +362,31 @@ impl Tree {
         }
         self.values.remove(&buffers.cached(), writes.into_keys());
         Ok(generation)
+    }
+
+    fn count_write(&self, state: &mut State, bytes: u64) {
+        state.last_write = Instant::now();
+        if state.active_bytes == 0 {
+            state.first_write = state.last_write;
+        }
+        let was_small = state.active_bytes < self.generation_bytes();
+        state.active_bytes += bytes;
+        if state.borrowed_bytes > 0 {
+            // Larger generations end less often, which must not look like slower writers.
+            if was_small && state.active_bytes >= self.generation_bytes() {
+                state.last_fast = Some(state.last_write);
+            }
+            if self.reads.are_recent() {
+                state.borrowed_bytes = 0;
+            }
+        }
+    }
+
+    /// Decides the size of the active generation, while another one of `sealed` bytes is in memory.
+    fn borrow_memory(&self, state: &mut State, sealed: u64) {
+        let cached = self.values.bytes() + self.lsm.tree_config().cache.size();
+        let spare = self.options.spare_bytes(cached, sealed);
+        state.borrowed_bytes = if self.plan(state).lends_memory() { spare } else { 0 };
     }
 
     /// Returns when `generation` is on disk. Concurrent callers share a flush.
@@ -505,6 +529,7 @@ impl Tree {
                     state.last_fast = state.last_large;
                 }
             }
+            self.borrow_memory(state, bytes);
             Sealed { generation: state.active - 1, bytes, shards }
         })
     }
@@ -527,10 +552,11 @@ impl Tree {
         });
         let mut writes = 0;
         self.add_run(items.inspect(|_| writes += 1))?;
-        sealed.shards.iter().for_each(|(_, buffers, _)| buffers.release());
+        sealed.shards.into_iter().for_each(|(_, buffers, _)| buffers.release());
         self.update(|state| {
             state.flushed = sealed.generation;
             state.flushed_writes += writes;
+            self.borrow_memory(state, 0);
         });
         Ok(())
     }
@@ -651,13 +677,12 @@ impl Tree {
         }
     }
 
-    /// Two generations are in memory at once, and the caches have the other half.
     pub fn generation_bytes(&self) -> u64 {
-        self.options.memory_bytes / 4
+        self.options.generation_bytes()
     }
 
-    fn is_full(&self, state: &State) -> bool {
-        state.active_bytes >= self.generation_bytes()
+    pub fn is_full(&self, state: &State) -> bool {
+        state.active_bytes >= self.generation_bytes() + state.borrowed_bytes
     }
 }
 

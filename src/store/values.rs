@@ -40,6 +40,10 @@ impl ValueCache {
         Self { values: Cache::with_weighter(pairs, bytes, Size), owners: AtomicU64::new(0) }
     }
 
+    pub fn bytes(&self) -> u64 {
+        self.values.weight()
+    }
+
     pub fn get(&self, owner: &Owner, key: &Slice) -> Option<Slice> {
         self.values.get(&(owner.0?, key.clone()))
     }

@@ -1,0 +1,47 @@
+//! Tests of the memory that the write buffers borrow from the caches.
+
+use super::*;
+use crate::store::limits::LOADING_TREE_TABLES_MIN;
+use crate::store::shard::Shard;
+use crate::store::survey;
+
+const VALUE: Option<&[u8]> = Some(&[7; 1 << 10]);
+
+/// Returns a shard whose tree is being loaded.
+fn loading(path: &Path) -> Shard {
+    let database = Database::without_threads(path, TINY).unwrap();
+    let shard = Shard::new(Arc::new(database), ShardId(0));
+    shard.database.state().has_ample_room = true;
+    let keys = (LOADING_TREE_TABLES_MIN * TINY.generation_bytes()) as u32 >> 10;
+    until(|| {
+        set(&shard, 0..keys, VALUE);
+        store(&shard);
+        shard.database.state().borrowed_bytes > 0
+    });
+    shard
+}
+
+#[test]
+fn a_generation_grows_beyond_its_usual_size_until_the_tree_is_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = loading(dir.path());
+    let tree = &shard.database;
+    set(&shard, 0..16, VALUE);
+    assert!(tree.state().active_bytes > TINY.generation_bytes());
+    assert!(!tree.is_full(&tree.state()));
+    tree.get(b"any").unwrap();
+    set(&shard, 0..1, VALUE);
+    assert!(tree.is_full(&tree.state()));
+}
+
+#[test]
+fn a_survey_does_not_fill_the_cache_with_its_samples() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard_without_threads(dir.path());
+    set(&shard, 0..1000, None);
+    store(&shard);
+    let (tables, cache) = (shard.database.tables(), &shard.database.lsm.tree_config().cache);
+    let before = cache.size();
+    assert!(survey::garbage_bytes(tables.iter().next().unwrap(), &tables, false).unwrap() > 0);
+    assert_eq!(cache.size(), before);
+}
