@@ -115,14 +115,29 @@ impl<E: ClientEnv> Connection<E> {
     /// may reject it.
     pub(super) async fn run(&self, learn: impl Fn(&Description) -> Result<(), String>) {
         let (reader, writer) = self.stream.take().expect("a connection is run only once");
+        self.exchange(reader, writer, learn).await;
+    }
+
+    async fn exchange(
+        &self,
+        reader: impl StreamReader,
+        writer: impl StreamWriter,
+        learn: impl Fn(&Description) -> Result<(), String>,
+    ) {
+        // The sender comes first, so that requests do not wait for a large response.
         let Err(error) =
             try_join3(self.send(writer), self.receive(reader, learn), self.watch()).await;
         self.requests.end(format!("connection lost: {error}"));
     }
 
-    async fn send(&self, mut writer: E::Writer) -> io::Result<Infallible> {
+    async fn send(&self, mut writer: impl StreamWriter) -> io::Result<Infallible> {
         loop {
-            writer.write_all(&mut poll_fn(|cx| self.requests.poll_unsent(cx)).await).await?;
+            let mut unsent = poll_fn(|cx| self.requests.poll_unsent(cx)).await;
+            if let Err(error) = writer.write_all(&mut unsent).await {
+                // A node that closes the connection may have answered earlier requests.
+                self.env.yield_now().await;
+                return Err(error);
+            }
         }
     }
 
@@ -213,6 +228,7 @@ async fn next_response(
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use bytes::Bytes;
     use coracle_engine::NodeId;
     use coracle_engine::wire::MemberList;
     use futures_util::FutureExt;
@@ -231,18 +247,45 @@ mod tests {
         }
     }
 
+    struct Broken;
+
+    impl StreamWriter for Broken {
+        async fn write_all(&mut self, _: &mut Vec<Bytes>) -> io::Result<()> {
+            Err(io::ErrorKind::BrokenPipe.into())
+        }
+
+        fn shutdown(&mut self) {}
+    }
+
+    fn connection(env: &GlommioEnv) -> Connection<GlommioEnv> {
+        let peer = Description {
+            node: NodeId(1),
+            core: CoreId(0),
+            cores: 1,
+            shards: 1,
+            election_timeout: CONNECT_TIMEOUT,
+            members: MemberList::default(),
+        };
+        Connection::new(env, peer.into(), (String::new(), 0))
+    }
+
+    #[test]
+    fn a_failed_write_does_not_drop_a_response_that_has_arrived() {
+        let test = |env: GlommioEnv| async move {
+            let (connection, mut arrived) = (connection(&env), BytesMut::new());
+            let call = connection.requests.start(&AnyRequest::Basic(Request::Describe));
+            let answer = Response::Answer("done".into());
+            answer.encode(1, &mut arrived);
+            connection.exchange(Arrived(arrived), Broken, |_| Ok(())).await;
+            assert_eq!(call.finish()[0].1, AnyResponse::Basic(answer));
+        };
+        spawn_core(CoreSpec::new("test"), test).unwrap().join().unwrap();
+    }
+
     #[test]
     fn other_tasks_run_between_large_responses() {
         let test = |env: GlommioEnv| async move {
-            let peer = Description {
-                node: NodeId(1),
-                core: CoreId(0),
-                cores: 1,
-                shards: 1,
-                election_timeout: CONNECT_TIMEOUT,
-                members: MemberList::default(),
-            };
-            let connection = Connection::new(&env, peer.into(), (String::new(), 0));
+            let connection = connection(&env);
             let mut arrived = BytesMut::new();
             let calls = [1, 2].map(|id| {
                 Response::Answer(vec![0; CLIENT_TURN_BYTES].into()).encode(id, &mut arrived);
