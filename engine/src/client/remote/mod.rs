@@ -159,11 +159,12 @@ impl ClientService {
                 && window.unsent.last().is_none_or(|[_, reply]| reply.len() <= READ_BYTES_MAX)
         };
         let (mut receiving_since, mut write_bytes) = (None, WRITE_BYTES_MIN);
+        let mut parts = Vec::new();
         loop {
             window.now = env.now();
             while has_room(&out, &window) && window.respond(&mut out).now_or_never().is_some() {}
             // The core can work on the next requests while large replies are sent.
-            let mut parts = take(&mut window.unsent).into_flattened();
+            parts.extend(window.unsent.drain(..).flatten());
             while has_room(&out, &window)
                 && let Some((id, request)) = requests.pop_front()
             {
@@ -179,7 +180,7 @@ impl ClientService {
             }
             if !out.is_empty() || !parts.is_empty() {
                 parts.push(take(&mut out).freeze());
-                let mut sending = pin!(send_parts(env, writer, parts, &mut write_bytes));
+                let mut sending = pin!(send_parts(env, writer, &mut parts, &mut write_bytes));
                 // If the send has to wait, the other tasks have had their turn.
                 match poll_immediate(&mut sending).await.transpose()? {
                     Some(()) => env.yield_now().await,
@@ -410,7 +411,7 @@ async fn send<E: Env>(
     writer: &mut impl StreamWriter,
     out: &mut BytesMut,
 ) -> io::Result<()> {
-    let parts = vec![take(out).freeze()];
+    let parts = &mut vec![take(out).freeze()];
     send_parts(env, writer, parts, &mut { WRITE_BYTES_MIN }).await
 }
 
@@ -418,12 +419,12 @@ async fn send<E: Env>(
 async fn send_parts<E: Env>(
     env: &E,
     writer: &mut impl StreamWriter,
-    mut parts: Vec<Bytes>,
+    parts: &mut Vec<Bytes>,
     write_bytes: &mut usize,
 ) -> io::Result<()> {
     while parts.iter().any(|part| !part.is_empty()) {
         let (mut room, mut buffers) = (*write_bytes, Vec::new());
-        for part in &mut parts {
+        for part in parts.iter_mut() {
             let bytes = room.min(part.len());
             buffers.extend((bytes > 0).then(|| part.split_to(bytes)));
             room -= bytes;
@@ -441,5 +442,6 @@ async fn send_parts<E: Env>(
             None => {}
         }
     }
+    parts.clear();
     Ok(())
 }
