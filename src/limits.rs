@@ -191,6 +191,9 @@ pub(crate) const CATCH_UP_BATCHES: usize = 4;
 /// Reads for which a follower requests no sequel after one that was of no use.
 pub(crate) const SEQUEL_PAUSE_READS: u8 = 8;
 
+/// Size of a reply that suggests a backlog which is worth sequels: nearly a whole default batch.
+pub(crate) const BACKLOG_REPLY_BYTES: usize = 960 << 10;
+
 /// Number of sequels that a follower requests at first.
 pub(crate) const FIRST_SEQUELS: u8 = 3;
 

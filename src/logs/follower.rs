@@ -17,7 +17,9 @@ use super::feed::{Feed, Pending, Source};
 use super::limits::{READ_BYTES, READ_BYTES_MAX, READ_WAIT_MAX, READ_WAIT_MIN};
 use super::{Entries, Error, HistoryId};
 use crate::LogIndex;
-use crate::limits::{CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX, FIRST_SEQUELS, SEQUEL_PAUSE_READS};
+use crate::limits::{
+    BACKLOG_REPLY_BYTES, CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX, FIRST_SEQUELS, SEQUEL_PAUSE_READS,
+};
 
 /// A stream of the commands of one shard, in batches that are never empty.
 ///
@@ -45,7 +47,8 @@ pub struct Follower {
     sequel_pause: u8,
     /// Whether the consumer has waited for one of the full reads that led up to `reading`.
     is_catching_up: bool,
-    was_full: bool,
+    /// The size of the last reply.
+    last_bytes: usize,
     max_bytes: usize,
     /// How long the next read waits for new commands.
     wait: Duration,
@@ -64,7 +67,7 @@ impl Follower {
             sequels_max: FIRST_SEQUELS,
             sequel_pause: 0,
             is_catching_up: false,
-            was_full: false,
+            last_bytes: 0,
             max_bytes,
             wait: READ_WAIT_MIN,
         }
@@ -103,25 +106,34 @@ impl Follower {
             self.wait = READ_WAIT_MIN;
         }
         // A single short read may only be the end of a segment.
-        let is_full = entries.bytes() > self.max_bytes / 2;
-        self.is_catching_up &= mem::replace(&mut self.was_full, is_full) || is_full;
+        let previous = mem::replace(&mut self.last_bytes, entries.bytes());
+        self.is_catching_up &= self.is_full(previous.max(self.last_bytes));
         let next = entries.next_index();
         self.sequels_max = Read::SEQUELS_MAX.min(self.sequels_max + u8::from(self.reads_sequel));
         self.reads_sequel = !self.sequels.is_empty();
         self.reading = Some(self.sequels.pop_front().unwrap_or_else(|| self.read(next)));
         self.sequel_pause = self.sequel_pause.saturating_sub(1);
+        self.request_sequels(next);
+        self.received = Some(entries);
+    }
+
+    fn is_full(&self, bytes: usize) -> bool {
+        bytes > self.max_bytes / 2
+    }
+
+    /// Tops up the sequels of the read from `next`.
+    fn request_sequels(&mut self, next: LogIndex) {
         let is_remote = matches!(self.log.source, Source::Cluster(_));
         while is_remote
             && self.sequels.len() < self.sequels_max.into()
             && self.is_catching_up
-            && entries.bytes() > READ_BYTES
+            && self.last_bytes > BACKLOG_REPLY_BYTES
             && self.sequel_pause == 0
         {
             let mut sequel = Read::new(next, self.read_bytes(), Duration::ZERO);
             sequel.skipped_reads = self.sequels.len() as u8 + 1;
             self.sequels.push_back(self.log.fetch(sequel));
         }
-        self.received = Some(entries);
     }
 }
 
@@ -150,7 +162,10 @@ impl Stream for Follower {
                     return Poll::Ready(Some(Err(error)));
                 }
                 Poll::Pending => {
-                    this.is_catching_up |= this.was_full;
+                    if !this.is_catching_up && this.is_full(this.last_bytes) {
+                        this.is_catching_up = true;
+                        this.request_sequels(next);
+                    }
                     this.reading = Some(reading);
                     return Poll::Pending;
                 }

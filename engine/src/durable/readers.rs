@@ -76,7 +76,7 @@ impl HistorySource {
         // Most reads only wait, and should not take the memory of this future.
         let cached = Box::pin(lanes.cache.read(&*files, &retained, from, max_bytes, verify));
         if let Some((records, end)) = cached.await {
-            if records.len() > READ_BYTES {
+            if records.len() > READ_BYTES / 2 {
                 lanes.note_end(start, end);
             }
             return Ok(records);
