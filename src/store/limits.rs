@@ -180,7 +180,7 @@ pub(super) const LEVEL_0_RUNS_WHILE_LOADING: usize = 38;
 pub(super) const SLOW_RUNS: usize = 7;
 
 /// The rate of writes for each run that is then left. With the default memory, the last runs take
-/// about seven seconds, which is enough for a compaction on a busy machine.
+/// at least seven seconds, which is enough for a compaction on a busy machine.
 pub(super) const SLOW_BYTES_PER_SECOND: usize = 12 << 20;
 
 /// Longest delay of one such write, so that its shard does not seem to hang.

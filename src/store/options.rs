@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn generations_and_caches_together_stay_within_the_budget() {
+    fn generations_borrow_only_what_the_caches_leave() {
         let options = Options {
             memory_bytes: 128,
             trees: 1,

@@ -13,6 +13,8 @@ const PULLED_TABLE_BYTES: u64 = 64_000_000;
 pub(super) struct Plan {
     /// The usual size of a table.
     pub table_bytes: u64,
+    /// The usual size of a generation.
+    pub generation_bytes: u64,
     pub tree_bytes: u64,
     pub level_0_bytes: u64,
     /// The same without the oldest run.
@@ -38,7 +40,13 @@ impl Plan {
 
     /// Returns true if fewer and larger compactions save the writers more than they cost the reads.
     pub fn is_loading(&self) -> bool {
+        // Only borrowed memory makes level 0 this large before it is due.
+        let is_oversized = self.level_0_bytes
+            > self.generation_bytes * u64::from(LEVEL_0_TABLES_WHILE_LOADING)
+            && self.level_0_tables < LEVEL_0_TABLES_WHILE_LOADING.into();
+        let delays_reads = is_oversized && self.has_reads;
         !self.has_few_writes
+            && !delays_reads
             && self.read_cost < self.level_0_bytes + self.level_1_bytes
             && self.tree_bytes >= LOADING_TREE_TABLES_MIN * self.table_bytes
             && self.has_ample_room
@@ -75,7 +83,8 @@ impl Plan {
         let Self { level_0_bytes: level_0, level_1_bytes: level_1, table_bytes: table, .. } = *self;
         // A few small flushes are not worth rewriting level 1.
         let is_small = self.is_level_0_due() && level_0 <= table && level_1 > 2 * table;
-        let is_brief = level_0 <= table * u64::from(LEVEL_0_TABLES_WHILE_LOADING);
+        // This covers the runs of twice the usual size that a load may leave without a compaction.
+        let is_brief = level_0 <= 2 * table * u64::from(LEVEL_0_TABLES - 1);
         // After a burst of writes, this disturbs the reads far less than rewriting level 1.
         let is_left_over = self.is_mostly_read()
             && self.level_0_runs >= LEVEL_0_TABLES.into()
@@ -108,6 +117,7 @@ mod tests {
     fn loading(runs: usize) -> Plan {
         Plan {
             table_bytes: TABLE,
+            generation_bytes: TABLE,
             tree_bytes: 200 * TABLE,
             level_0_bytes: runs as u64 * TABLE,
             newer_level_0_bytes: (runs as u64 - 1) * TABLE,
@@ -134,6 +144,15 @@ mod tests {
         ] {
             assert!(due.is_level_0_due(), "{due:?}");
         }
+    }
+
+    #[test]
+    fn reads_do_not_have_to_live_with_the_large_runs_of_a_load() {
+        let large = |runs| Plan { level_0_tables: runs, level_0_runs: runs, ..loading(2 * runs) };
+        assert!(large(12).lends_memory() && !large(12).is_level_0_due());
+        assert!(Plan { has_reads: true, ..large(12) }.is_level_0_due());
+        let read = Plan { has_reads: true, ..large(9) };
+        assert!(Plan { has_few_writes: true, read_cost: 18 * TABLE, ..read }.joins_level_0());
     }
 
     #[test]

@@ -293,6 +293,7 @@ impl Tree {
         let tables = self.tables.load();
         Plan {
             table_bytes: self.table_bytes(),
+            generation_bytes: self.generation_bytes(),
             tree_bytes: state.disk_bytes,
             level_0_bytes: tables.level_bytes(0),
             newer_level_0_bytes: tables.newer_level_0_bytes(),
@@ -372,9 +373,11 @@ impl Tree {
         let was_small = state.active_bytes < self.generation_bytes();
         state.active_bytes += bytes;
         if state.borrowed_bytes > 0 {
-            // Larger generations end less often, which must not look like slower writers.
             if was_small && state.active_bytes >= self.generation_bytes() {
+                // Larger generations end less often, which must not look like slower writers.
                 state.last_fast = Some(state.last_write);
+                // The last flush may be long ago.
+                state.borrowed_bytes = state.borrowed_bytes.min(self.spare_bytes(state, 0));
             }
             if self.reads.are_recent() {
                 state.borrowed_bytes = 0;
@@ -382,11 +385,10 @@ impl Tree {
         }
     }
 
-    /// Decides the size of the active generation, while another one of `sealed` bytes is in memory.
-    fn borrow_memory(&self, state: &mut State, sealed: u64) {
+    /// Returns what the active generation may borrow, while another one of `sealed` bytes is in memory.
+    fn spare_bytes(&self, state: &State, sealed: u64) -> u64 {
         let cached = self.values.bytes() + self.lsm.tree_config().cache.size();
-        let spare = self.options.spare_bytes(cached, sealed);
-        state.borrowed_bytes = if self.plan(state).lends_memory() { spare } else { 0 };
+        if self.plan(state).lends_memory() { self.options.spare_bytes(cached, sealed) } else { 0 }
     }
 
     /// Returns when `generation` is on disk. Concurrent callers share a flush.
@@ -529,7 +531,7 @@ impl Tree {
                     state.last_fast = state.last_large;
                 }
             }
-            self.borrow_memory(state, bytes);
+            state.borrowed_bytes = self.spare_bytes(state, bytes);
             Sealed { generation: state.active - 1, bytes, shards }
         })
     }
@@ -556,7 +558,7 @@ impl Tree {
         self.update(|state| {
             state.flushed = sealed.generation;
             state.flushed_writes += writes;
-            self.borrow_memory(state, 0);
+            state.borrowed_bytes = self.spare_bytes(state, 0);
         });
         Ok(())
     }

@@ -35,6 +35,15 @@ fn a_generation_grows_beyond_its_usual_size_until_the_tree_is_read() {
 }
 
 #[test]
+fn a_generation_keeps_its_usual_size_if_room_has_run_short_since_the_last_flush() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = loading(dir.path());
+    shard.database.state().has_ample_room = false;
+    set(&shard, 0..16, VALUE);
+    assert!(shard.database.is_full(&shard.database.state()));
+}
+
+#[test]
 fn a_survey_does_not_fill_the_cache_with_its_samples() {
     let dir = tempfile::tempdir().unwrap();
     let shard = shard_without_threads(dir.path());
