@@ -185,6 +185,9 @@ pub(crate) const FEED_FILE_IDLE: Duration = Duration::from_millis(500);
 /// Size of the responses after which a connection lets the client's other tasks run.
 pub(crate) const CLIENT_TURN_BYTES: usize = 256 << 10;
 
+/// Longest time for which a client still receives responses after a write has failed.
+pub(crate) const CLIENT_DRAIN_TIME: Duration = Duration::from_millis(100);
+
 /// Batches that a follower asks for at once while its consumer waits for a backlog.
 pub(crate) const CATCH_UP_BATCHES: usize = 4;
 

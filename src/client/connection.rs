@@ -21,7 +21,9 @@ use futures_util::lock::Mutex;
 
 use super::env::{ClientEnv, before};
 use super::requests::{Call, DESCRIBE, Requests};
-use crate::limits::{CLIENT_INSPECTIONS_MAX, CLIENT_SLOW_LINK, CLIENT_TURN_BYTES};
+use crate::limits::{
+    CLIENT_DRAIN_TIME, CLIENT_INSPECTIONS_MAX, CLIENT_SLOW_LINK, CLIENT_TURN_BYTES,
+};
 
 pub(super) struct Connection<E: ClientEnv> {
     env: E,
@@ -135,7 +137,7 @@ impl<E: ClientEnv> Connection<E> {
             let mut unsent = poll_fn(|cx| self.requests.poll_unsent(cx)).await;
             if let Err(error) = writer.write_all(&mut unsent).await {
                 // A node that closes the connection may have answered earlier requests.
-                self.env.yield_now().await;
+                self.env.sleep(CLIENT_DRAIN_TIME).await;
                 return Err(error);
             }
         }
