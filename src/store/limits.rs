@@ -148,8 +148,13 @@ pub(super) const COMPACTION_REST_FACTOR: u32 = 8;
 /// often, but a read searches every one.
 pub(super) const LEVEL_0_TABLES: u8 = 10;
 
-/// The same for a tree that is written fast, as long as its reads lose less than that saves.
-pub(super) const LEVEL_0_TABLES_WHILE_LOADING: u8 = 16;
+/// The same for a tree that is written fast, as long as its reads lose less than that saves. With
+/// more, the reads after a load would wait longer for its last compaction.
+pub(super) const LEVEL_0_TABLES_WHILE_LOADING: u8 = 14;
+
+/// Largest size of level 0, in tables, that is joined into one run while flushes wait. It covers the
+/// runs of twice the usual size that a load may leave without a compaction.
+pub(super) const JOINED_TABLES_MAX: u64 = 2 * (LEVEL_0_TABLES as u64 - 1);
 
 /// Size of such a tree, in tables, from which that applies. A smaller one is cheap to rewrite, and
 /// level 0 would be much of its disk use.
@@ -162,7 +167,7 @@ pub(super) const AMPLE_ROOM_FACTOR: u64 = 3;
 pub(super) const SEEK_COST_BYTES: u64 = 8 << 10;
 
 /// The same for a get, which usually only consults the run's filter.
-pub(super) const LOOKUP_COST_BYTES: u64 = 256;
+pub(super) const LOOKUP_COST_BYTES: u64 = 64;
 
 /// How many times cheaper both are in a run that is small enough to stay in the cache.
 pub(super) const CACHED_RUN_SPEEDUP: u64 = 8;

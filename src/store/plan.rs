@@ -1,8 +1,8 @@
 //! [`Plan`]: decides which compactions a tree needs. [`levels`](super::levels) carries them out.
 
 use super::limits::{
-    CACHED_RUN_SPEEDUP, EARLY_MERGE_RATIO_MAX, LEVEL_0_TABLES, LEVEL_0_TABLES_WHILE_LOADING,
-    LOADING_TREE_TABLES_MIN,
+    CACHED_RUN_SPEEDUP, EARLY_MERGE_RATIO_MAX, JOINED_TABLES_MAX, LEVEL_0_TABLES,
+    LEVEL_0_TABLES_WHILE_LOADING, LOADING_TREE_TABLES_MIN,
 };
 
 /// The size of the tables that `PullDown` writes, which cannot be set.
@@ -41,8 +41,7 @@ impl Plan {
     /// Returns true if fewer and larger compactions save the writers more than they cost the reads.
     pub fn is_loading(&self) -> bool {
         // Only borrowed memory makes level 0 this large before it is due.
-        let is_oversized = self.level_0_bytes
-            > self.generation_bytes * u64::from(LEVEL_0_TABLES_WHILE_LOADING)
+        let is_oversized = self.level_0_bytes > self.generation_bytes * JOINED_TABLES_MAX
             && self.level_0_tables < LEVEL_0_TABLES_WHILE_LOADING.into();
         let delays_reads = is_oversized && self.has_reads;
         !self.has_few_writes
@@ -83,8 +82,7 @@ impl Plan {
         let Self { level_0_bytes: level_0, level_1_bytes: level_1, table_bytes: table, .. } = *self;
         // A few small flushes are not worth rewriting level 1.
         let is_small = self.is_level_0_due() && level_0 <= table && level_1 > 2 * table;
-        // This covers the runs of twice the usual size that a load may leave without a compaction.
-        let is_brief = level_0 <= 2 * table * u64::from(LEVEL_0_TABLES - 1);
+        let is_brief = level_0 <= table * JOINED_TABLES_MAX;
         // After a burst of writes, this disturbs the reads far less than rewriting level 1.
         let is_left_over = self.is_mostly_read()
             && self.level_0_runs >= LEVEL_0_TABLES.into()
