@@ -147,7 +147,7 @@ mod tests {
 
     use super::*;
 
-    /// The jobs of a round wait for each other, so a lost wake-up would hold them up for good.
+    /// The jobs of a round wait for each other, so a lost wake-up would block them forever.
     #[test]
     fn jobs_that_arrive_while_threads_fall_asleep_all_get_one() {
         let pool = Pool::start(1).unwrap();

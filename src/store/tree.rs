@@ -92,7 +92,7 @@ pub(super) struct State {
     /// The shards that have writes in that generation.
     written: BTreeMap<ShardId, Arc<Buffers>>,
     pub active_bytes: u64,
-    /// What that generation may hold beyond its usual size. See [`Plan::lends_memory`].
+    /// The bytes that it may hold beyond its usual size. See [`Plan::lends_memory`].
     pub borrowed_bytes: u64,
     /// The newest generation that someone needs on disk.
     wanted: u64,
