@@ -152,10 +152,6 @@ pub(super) const LEVEL_0_TABLES: u8 = 10;
 /// more, the reads after a load would wait longer for its last compaction.
 pub(super) const LEVEL_0_TABLES_WHILE_LOADING: u8 = 14;
 
-/// Largest size of level 0, in tables, that is joined into one run while flushes wait. It covers the
-/// runs of twice the usual size that a load may leave without a compaction.
-pub(super) const JOINED_TABLES_MAX: u64 = 2 * (LEVEL_0_TABLES as u64 - 1);
-
 /// Size of such a tree, in tables, from which that applies. A smaller one is cheap to rewrite, and
 /// level 0 would be much of its disk use.
 pub(super) const LOADING_TREE_TABLES_MIN: u64 = 32;
@@ -171,6 +167,10 @@ pub(super) const LOOKUP_COST_BYTES: u64 = 64;
 
 /// How many times cheaper both are in a run that is small enough to stay in the cache.
 pub(super) const CACHED_RUN_SPEEDUP: u64 = 8;
+
+/// Largest size of level 0, in tables, that is joined into one run while flushes wait. It covers the
+/// runs of twice the usual size that a load may leave without a compaction.
+pub(super) const JOINED_TABLES_MAX: u64 = 2 * (LEVEL_0_TABLES as u64 - 1);
 
 /// Largest size of level 1, relative to level 0, at which reads have the two merged early.
 pub(super) const EARLY_MERGE_RATIO_MAX: u64 = 5;
