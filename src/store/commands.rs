@@ -136,6 +136,9 @@ fn run_control(
         Control::Watch(_) if !crate::effects::takes_events() => return Err(Refusal::NoFeed.into()),
         Control::Watch(range) if range.is_empty() => {}
         Control::Watch(range) => {
+            if let Some(key) = range.only_key() {
+                keys.metadata().check_owner(key)?;
+            }
             keys.start_revisions(entry)?;
             let watched = changes::with_range(&keys.metadata().watched, range);
             if watched != keys.metadata().watched {
@@ -143,11 +146,15 @@ fn run_control(
                 keys.set_ranges(|it| it.watched = watched);
             }
         }
-        Control::StopWatches if keys.metadata().watched.is_empty() => {}
-        Control::StopWatches => {
-            changes::emit_stop()?;
-            keys.set_ranges(|it| it.watched.clear());
-        }
+        Control::StopWatches => stop_watches(keys)?,
+    }
+    Ok(())
+}
+
+fn stop_watches(keys: &mut Transaction) -> Result<(), LogicError> {
+    if !keys.metadata().watched.is_empty() {
+        changes::emit_stop()?;
+        keys.set_ranges(|it| it.watched.clear());
     }
     Ok(())
 }
@@ -187,6 +194,10 @@ fn place(range: KeyRange, boundaries: &[u8], keys: &mut Transaction) -> Result<(
     };
     if !fits {
         return Err(Refusal::AlreadyPlaced.into());
+    }
+    if keys.metadata().owned != range {
+        // A watched key may belong to another shard from now on.
+        stop_watches(keys)?;
     }
     keys.store(Metadata::boundaries_key(), Some(boundaries.into()));
     keys.set_ranges(|it| it.owned = range);

@@ -68,6 +68,11 @@ impl KeyRange {
         *self.start <= *key && self.end.as_deref().is_none_or(|end| key < end)
     }
 
+    /// Reverses [`key`](Self::key).
+    pub(super) fn only_key(&self) -> Option<&[u8]> {
+        self.end.as_deref()?.strip_suffix(&[0]).filter(|key| *key == self.start)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         !self.contains(&self.start)
     }

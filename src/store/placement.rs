@@ -40,14 +40,20 @@ impl Placement {
     pub fn shards_of(&self, client: &Client, range: &KeyRange) -> RangeInclusive<u32> {
         let (first, end) = (self.shard_of(client, &range.start).0, range.end.as_deref());
         match self {
-            Self::Hashed if end.and_then(|end| end.strip_suffix(&[0])) != Some(&range.start) => {
-                0..=client.shards().saturating_sub(1)
-            }
-            Self::One(_) | Self::Hashed => first..=first,
+            Self::One(_) => first..=first,
+            Self::Hashed => 0..=client.shards().saturating_sub(1),
             Self::Ranged(boundaries) => {
                 let last = boundaries.partition_point(|it| end.is_none_or(|end| **it < *end));
                 first..=first.max(last as u32)
             }
+        }
+    }
+
+    /// Like [`shards_of`](Self::shards_of), but a single key has one shard, which checks that it owns it.
+    pub fn shards_to_watch(&self, client: &Client, range: &KeyRange) -> RangeInclusive<u32> {
+        match range.only_key().map(|key| self.shard_of(client, key)) {
+            Some(ShardId(shard)) => shard..=shard,
+            None => self.shards_of(client, range),
         }
     }
 

@@ -45,7 +45,7 @@ pub struct WatchPosition {
 
 pub(super) fn start<E: CallError>(target: &Target<'_>, range: KeyRange) -> Call<Watch<E>, E> {
     let (client, consistency) = (target.client.clone(), target.consistency);
-    let shards = target.placement.shards_of(&client, &range);
+    let shards = target.placement.shards_to_watch(&client, &range);
     call(async move {
         let next = in_turns(shards, |shard| record(&client, shard, range.clone())).await?;
         follow(client, consistency, WatchPosition { range, next: next.into_iter().collect() }).await
@@ -56,8 +56,8 @@ pub(super) fn resume<E: CallError>(
     target: &Target<'_>,
     position: WatchPosition,
 ) -> Call<Watch<E>, E> {
-    if !target.placement.shards_of(target.client, &position.range).eq(position.next.keys().copied())
-    {
+    let shards = target.placement.shards_to_watch(target.client, &position.range);
+    if !shards.eq(position.next.keys().copied()) {
         return call(async { Err(Refusal::InvalidPosition.into()) });
     }
     call(follow(target.client.clone(), target.consistency, position))

@@ -64,6 +64,59 @@ fn boundaries_are_stored_and_enforced() {
 }
 
 #[test]
+fn a_client_that_hashes_does_not_overlook_a_key_that_is_placed_by_range() {
+    let (cluster, hashed) = start(Store::new(), 3);
+    let mut early = hashed.watch(KeyRange::key("a")).wait().unwrap();
+    let store = StoreClient::create_ranged(cluster.client(), ["h", "p"]).wait().unwrap();
+    assert_ne!(store.shard_of("a"), hashed.shard_of("a"));
+    store.put("a", "").wait().unwrap();
+    assert_eq!(hashed.scan(KeyRange::key("a"), 1).wait().unwrap().len(), 1);
+    assert_eq!(hashed.delete_range(KeyRange::key("a")).wait(), Ok(1));
+    assert_eq!(hashed.watch(KeyRange::key("a")).wait().err(), Some(Refusal::Misplaced.into()));
+    assert!(matches!(early.blocking().next(), Some(Err(Error::Gone { .. }))));
+}
+
+#[test]
+fn a_scan_asks_only_the_shards_that_it_reaches() {
+    let app =
+        App::new().fixed("store", Store::new(), 2).fixed("guard", Store::with_logic(Unread), 1);
+    let cluster = MemoryCluster::builder().nodes(1).start_app(&app).unwrap();
+    let store = StoreClient::create_ranged(cluster.client(), ["h", "p"]).wait().unwrap();
+    ["a", "i", "z"].iter().for_each(|key| store.put(key, "").wait().unwrap());
+    assert_eq!(store.scan(KeyRange::all().before("p"), 9).wait().unwrap().len(), 2);
+    assert_eq!(store.scan(KeyRange::all(), 2).wait().unwrap().len(), 2);
+    assert_eq!(store.scan(KeyRange::all(), 3).wait(), Err(Refusal::Malformed.into()));
+}
+
+/// Refuses all queries once it has the key `z`.
+struct Unread;
+
+impl Logic for Unread {
+    fn apply(
+        &self,
+        entry: Apply<'_>,
+        keys: &mut Transaction,
+        reply: &mut BytesMut,
+    ) -> Result<(), LogicError> {
+        Commands::new().apply(entry, keys, reply)
+    }
+
+    fn query(
+        &self,
+        request: &Bytes,
+        keys: &Reader,
+        reply: &mut BytesMut,
+    ) -> Result<(), LogicError> {
+        Commands::new().query(request, keys, reply)?;
+        keys.get("z")?.map_or(Ok(()), |_| Err(Refusal::Malformed.into()))
+    }
+
+    fn refuse(&self, refusal: Refusal, reply: &mut BytesMut) {
+        Commands::new().refuse(refusal, reply);
+    }
+}
+
+#[test]
 fn large_ranges_are_read_deleted_and_expired_in_steps() {
     let (cluster, store) = start(Store::new(), 1);
     let keys = || (0..4300_u16).map(u16::to_be_bytes);
