@@ -1,8 +1,8 @@
 //! Keys that expire.
 //!
 //! The deadlines are keys in the tree, so they take no memory. A shard has one timer, for the earliest
-//! of them. A plain put does not read the old value, and may leave its deadline behind. A deadline
-//! therefore counts only if the value's stamp has the same one.
+//! of them. A write removes the deadline of the value that it replaces, and a deadline counts only if
+//! the value's stamp has the same one.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub(super) fn put(
 ) -> Result<(), Refusal> {
     let deadline_ms = now_ms()?.saturating_add(ttl_ms).clamp(1, DEADLINE_MS_MAX);
     let head = keys.head_mut();
-    head.new_deadlines += 1;
+    head.add_deadline(key);
     if head.timer.is_none() || deadline_ms < head.due_ms {
         set_timer(keys, Some(deadline_ms))?;
     }

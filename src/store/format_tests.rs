@@ -8,8 +8,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use super::codec::{self, Control};
+use super::keys::{Order, Space};
 use super::metadata::{Metadata, Stamp};
 use super::*;
+use crate::effects::TimerId;
 use crate::{Apply, LogIndex, ShardId, Term};
 
 /// Each command, its encoding after the prefix, and whether a full disk accepts it.
@@ -32,7 +34,9 @@ fn the_formats_are_stable() {
         assert_eq!(command, [b"\x01\x06KV", bytes].concat());
         assert_eq!(Commands::frees_space(&command), frees_space);
     }
-    let head = [5, u64::from_le_bytes(*b"the tag."), 2, 3].map(u64::to_le_bytes).concat();
+    let head = [5, u64::from_le_bytes(*b"the tag."), 2, 3, 4, 6].map(u64::to_le_bytes).concat();
+    let unbounded = Metadata::decode(Some(&head[..32]), None).unwrap().unwrap();
+    assert!(unbounded.head.may_expire(b"k"));
     let ranges = b"\x05\0\0\0\x01\0\0\0a\x0a\0\0\0\x01\0\0\0k\x01\0\0\0l";
     let metadata = Metadata::decode(Some(&head), Some(ranges)).unwrap().unwrap();
     assert_eq!(metadata.watched, [KeyRange::prefix("k")]);
@@ -40,6 +44,24 @@ fn the_formats_are_stable() {
     let stamp = Stamp { revision: metadata.head.revision, deadline_ms: Some(metadata.head.due_ms) };
     assert_eq!(metadata.join(b"v", stamp), b"v\x03\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0the tag.");
     assert_eq!(stamp.deadline_key(b"k").unwrap(), b"\x03\0\0\0\0\0\0\0\x03k");
+}
+
+#[test]
+fn a_write_leaves_no_deadline_of_the_old_value_behind() {
+    let mut keys = Transaction::new(Reader::new(None));
+    keys.head_mut().revision = 1;
+    for key in [b"k", b"m", b"c"] {
+        keys.head_mut().add_deadline(key);
+        keys.head_mut().timer = Some(TimerId(1));
+        keys.write(key, Some(b""), Some(9)).unwrap();
+    }
+    keys.end();
+    keys.load_metadata().unwrap();
+    assert!(![b"b", b"n"].iter().any(|key| keys.metadata().head.may_expire(*key)));
+    keys.put("c", "").unwrap();
+    keys.delete("m").unwrap();
+    let deadlines = keys.stored_pairs(&Space::Deadlines.range(&KeyRange::all()), Order::Ascending);
+    assert!(deadlines.map(|it| it.unwrap().0).eq([b"\x03\0\0\0\0\0\0\0\x09k"]));
 }
 
 /// A leader with Coracle 0.2 appends any command, but never the time.

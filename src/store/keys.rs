@@ -108,6 +108,14 @@ fn bound(key: &[u8]) -> Vec<u8> {
     key[..key.len().min(KEY_BYTES_MAX + 1)].to_vec()
 }
 
+/// Returns a number that never decreases with the order of the keys.
+#[inline]
+pub(super) fn prefix(key: &[u8]) -> u64 {
+    let (mut first, length) = ([0; 8], key.len().min(8));
+    first[..length].copy_from_slice(&key[..length]);
+    u64::from_be_bytes(first)
+}
+
 /// A part of a shard. Its keys start with this byte.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Space {

@@ -263,7 +263,7 @@ impl Transaction {
         match value {
             _ if !metadata.has_revisions() => self.write_unchecked(key, value),
             Some(value) => self.put_stamped(key, value, deadline_ms),
-            None if metadata.head.timer.is_some() || metadata.is_watched(key) => {
+            None if metadata.head.may_expire(key) || metadata.is_watched(key) => {
                 if let Some(stamp) = self.stamp_of(key) {
                     self.remove(key, stamp, false);
                 }
@@ -280,10 +280,12 @@ impl Transaction {
 
     fn put_stamped(&mut self, key: &[u8], value: &[u8], deadline_ms: Option<u64>) {
         let stamp = Stamp { revision: self.revision(), deadline_ms };
+        if self.metadata().head.may_expire(key)
+            && let Some(old) = self.stamp_of(key).and_then(|old| old.deadline_key(key))
+        {
+            self.store(old, None);
+        }
         if let Some(new) = stamp.deadline_key(key) {
-            if let Some(old) = self.stamp_of(key).and_then(|old| old.deadline_key(key)) {
-                self.store(old, None);
-            }
             self.store(new, Some(Slice::default()));
         }
         self.store(Space::Data.key(key), Some(self.metadata().join(value, stamp)));

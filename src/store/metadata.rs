@@ -13,13 +13,22 @@ use lsm_tree::Slice;
 
 use super::codec::{self, take_number};
 use super::error::Refusal;
-use super::keys::{KeyRange, Space, join};
+use super::keys::{KeyRange, Space, join, prefix};
 use crate::Apply;
 use crate::digests::Digest;
 use crate::effects::{self, TimerId};
 
+const ALL_PREFIXES: [u64; 2] = [0, u64::MAX];
+
 pub(super) static UNUSED: Metadata = Metadata {
-    head: Head { revision: 0, tag: 0, timer: None, due_ms: 0, new_deadlines: 0 },
+    head: Head {
+        revision: 0,
+        tag: 0,
+        timer: None,
+        due_ms: 0,
+        expiring: ALL_PREFIXES,
+        new_deadlines: 0,
+    },
     owned: KeyRange { start: Vec::new(), end: None },
     watched: Vec::new(),
 };
@@ -43,6 +52,8 @@ pub(super) struct Head {
     pub timer: Option<TimerId>,
     /// No deadline is earlier.
     pub due_ms: u64,
+    /// The bounds of the [prefixes](prefix) of the keys that have deadlines.
+    expiring: [u64; 2],
     /// The number of deadlines that the current entry has added. It is 0 between entries.
     pub new_deadlines: usize,
 }
@@ -158,8 +169,23 @@ impl Head {
         Self { revision: 1, tag, ..UNUSED.head }
     }
 
+    /// Returns false if `key` has no deadline, so that a write need not read its old value.
+    pub fn may_expire(&self, key: &[u8]) -> bool {
+        let [low, high] = self.expiring;
+        self.timer.is_some() && (low..=high).contains(&prefix(key))
+    }
+
+    /// Counts a new deadline of `key`. Call it before setting the timer.
+    pub fn add_deadline(&mut self, key: &[u8]) {
+        let new = prefix(key);
+        let [low, high] = if self.timer.is_some() { self.expiring } else { [new; 2] };
+        self.expiring = [low.min(new), high.max(new)];
+        self.new_deadlines += 1;
+    }
+
     pub fn encode(self) -> Slice {
-        let numbers = [self.revision, self.tag, self.timer.map_or(0, |id| id.0), self.due_ms];
+        let (timer, [low, high]) = (self.timer.map_or(0, |id| id.0), self.expiring);
+        let numbers = [self.revision, self.tag, timer, self.due_ms, low, high];
         Slice::new(numbers.map(u64::to_le_bytes).as_flattened())
     }
 
@@ -167,7 +193,11 @@ impl Head {
         let mut next = || take_number(&mut bytes);
         let (revision, tag, timer, due_ms) = (next()?, next()?, next()?, next()?);
         let timer = (timer > 0).then_some(TimerId(timer));
-        let head = Self { revision, tag, timer, due_ms, new_deadlines: 0 };
+        let expiring = match bytes {
+            [] => ALL_PREFIXES,
+            _ => [take_number(&mut bytes)?, take_number(&mut bytes)?],
+        };
+        let head = Self { revision, tag, timer, due_ms, expiring, new_deadlines: 0 };
         if bytes.is_empty() { Ok(head) } else { Err(Refusal::Malformed) }
     }
 }

@@ -13,6 +13,8 @@ use byteview::ByteView;
 use coracle_wal::prefetch;
 use lsm_tree::Slice;
 
+use super::keys::prefix;
+
 /// Keys of a shard with their new values. `None` deletes a key.
 pub(super) type Writes = BTreeMap<Slice, Option<Slice>>;
 
@@ -89,13 +91,6 @@ fn newest(commits: impl DoubleEndedIterator<Item = ByteView>) -> Vec<Item> {
         .sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| (key(a.1), a.1).cmp(&(key(b.1), b.1))));
     order.dedup_by(|a, b| a.0 == b.0 && key(a.1) == key(b.1));
     order.into_iter().map(|(_, at)| mem::take(&mut items[at])).collect()
-}
-
-/// Returns a number that never decreases with the order of the keys.
-fn prefix(key: &[u8]) -> u64 {
-    let (mut first, length) = ([0; 8], key.len().min(8));
-    first[..length].copy_from_slice(&key[..length]);
-    u64::from_be_bytes(first)
 }
 
 /// Puts all keys before the values, so that sorting touches little memory.
