@@ -32,6 +32,8 @@ pub(super) struct Piece {
     at: usize,
     /// The payloads that a group was made of.
     group: Option<(Grouping, Vec<Bytes>)>,
+    /// Whether the queries of a group go one by one, because it was refused as a whole.
+    is_ungrouped: bool,
     round: Rc<(Option<Permit>, RefCell<Responder<ClientError>>)>,
 }
 
@@ -61,6 +63,7 @@ impl Piece {
             cancel: None,
             at: 0,
             group,
+            is_ungrouped: false,
             round: Rc::new((permit, RefCell::new(responder))),
         }
     }
@@ -113,9 +116,13 @@ impl Piece {
             let mut whole = applied.replies.iter_shared().next().unwrap_or_default();
             let session_status = whole.split_to(usize::from(is_write));
             let replies = (how.split)(&whole);
+            if replies.is_empty() && !is_write && !self.is_ungrouped {
+                (self.is_ungrouped, self.payloads) = (true, (how.join)(&members[..1]).into());
+                return Some(self);
+            }
             let fewest = if is_write { members.len() } else { 1 };
             applied.replies = if !(fewest..=members.len()).contains(&replies.len()) {
-                pack(&session_status, &vec![whole; members.len()])
+                pack(&session_status, &vec![whole; fewest])
             } else if !is_write && let Some(packed) = packed_in(&whole, &replies) {
                 packed
             } else {
@@ -127,7 +134,7 @@ impl Piece {
         }
         self.round.1.borrow_mut().succeed(at, applied);
         let (how, rest) = self.group.as_ref().filter(|(_, rest)| !rest.is_empty())?;
-        self.payloads = (how.join)(rest).into();
+        self.payloads = (how.join)(if self.is_ungrouped { &rest[..1] } else { rest }).into();
         Some(self)
     }
 }

@@ -48,7 +48,8 @@ impl Method {
 pub(crate) struct Grouping {
     /// Makes one payload of several.
     pub join: fn(&[Bytes]) -> Bytes,
-    /// Returns the replies to the first of these payloads. If there are none, all get the whole.
+    /// Returns the replies to the first of these payloads. If there are none, all writes get the
+    /// whole, and queries are repeated one by one.
     /// The reply to a group of queries must end with them, packed like [`Payloads`].
     pub split: fn(&Bytes) -> Vec<Bytes>,
     /// Whether a full disk accepts the payload. A group is accepted or refused as a whole.

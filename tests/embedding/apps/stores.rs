@@ -77,6 +77,19 @@ fn a_client_that_hashes_does_not_overlook_a_key_that_is_placed_by_range() {
 }
 
 #[test]
+fn a_refused_get_does_not_fail_the_others_of_its_group() {
+    let (cluster, _) = start(Store::new(), 2);
+    StoreClient::create_ranged(cluster.client(), ["h"]).wait().unwrap();
+    let first = cluster.client().shard::<Store>(0).wait().unwrap();
+    ["a", "b"].iter().for_each(|key| first.put(key, key).wait().unwrap());
+    let gets = Vec::from_iter((0..100).map(|_| ["a", "z", "b"].map(|key| first.get(key))));
+    for gets in gets {
+        let values = gets.map(|get| get.wait().ok());
+        assert_eq!(values, [Some(Some("a".into())), None, Some(Some("b".into()))]);
+    }
+}
+
+#[test]
 fn a_scan_asks_only_the_shards_that_it_reaches() {
     let app =
         App::new().fixed("store", Store::new(), 2).fixed("guard", Store::with_logic(Unread), 1);
