@@ -9,7 +9,7 @@ from . import _native
 from ._asyncio import result
 from ._buffer import Buffer
 from ._connection import Connection
-from .feed import _AsyncFollower, _Follower, _unsigned
+from .feed import Retention, _AsyncFollower, _Follower, _limits, _unsigned
 
 Values = Mapping[bytes, "Buffer | None"]
 """Keys of a store, each with its value or with `None` for an absent key."""
@@ -172,6 +172,10 @@ class _Keys(_BaseKeys):
         """Continue a watch from its `position`, in any process."""
         return Watch(self._store.resume_watch(position).wait(), self._connection)
 
+    def keep_changes(self, retention: Retention | None) -> None:
+        """Set how many changes each shard keeps for watches. `None` restores the retention of its kind."""
+        self._store.keep_changes(None if retention is None else _limits(retention)).wait()
+
     def stop_watches(self) -> None:
         """Stop recording changes. The watches of all clients end with `Gone`."""
         self._store.stop_watches().wait()
@@ -239,6 +243,10 @@ class _AsyncKeys(_BaseKeys):
     async def resume_watch(self, position: bytes) -> AsyncWatch:
         """As `Shard.resume_watch`."""
         return AsyncWatch(await result(self._store.resume_watch(position)), self._connection)
+
+    async def keep_changes(self, retention: Retention | None) -> None:
+        """As `Shard.keep_changes`."""
+        await result(self._store.keep_changes(None if retention is None else _limits(retention)))
 
     async def stop_watches(self) -> None:
         """As `Shard.stop_watches`."""

@@ -8,8 +8,9 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
 use crate::buffer::bytes_of;
-use crate::call::{Call, Value};
+use crate::call::{Call, Limits, Value};
 use crate::error::{StoreError, raise_invalid};
+use crate::feed::retention;
 use crate::items::Items;
 use crate::{Client, consistency, duration};
 
@@ -176,6 +177,11 @@ impl Store {
     fn resume_watch(&self, position: &[u8]) -> PyResult<Call> {
         let position = WatchPosition::from_bytes(position).map_err(raise_invalid)?;
         Ok(on!(self, |store| object(store.resume_watch(position), Items::new)))
+    }
+
+    fn keep_changes(&self, limits: Option<Limits>) -> PyResult<Call> {
+        let retention = limits.map(retention).transpose()?;
+        Ok(on!(self, |store| call(store.keep_changes(retention), |()| Value::DONE)))
     }
 
     fn stop_watches(&self) -> Call {

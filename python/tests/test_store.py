@@ -55,6 +55,8 @@ def test_ranges_revisions_expiry_and_watches(alone: dict[str, Any]) -> None:
         assert store.scan(prefix=b"a", reverse=True, limit=1) == [(b"a2", b"2")]
         with pytest.raises(TypeError, match="needs a start"):
             store.delete_range()
+        store.keep_changes(coracle.Retention(max_age=3600))
+        assert client.shard(1).feed_info().retention.max_age == 3600
 
         async def resume() -> None:
             async with await coracle.AsyncClient.connect(node.address, timeout=120) as client:
@@ -63,6 +65,8 @@ def test_ranges_revisions_expiry_and_watches(alone: dict[str, Any]) -> None:
                 assert (await anext(resumed)).key == b"a2"
                 await store.put(b"z", b"", ttl=0)
                 assert [(await anext(single)).is_expired for _ in range(2)] == [False, True]
+                await store.keep_changes(None)
+                assert (await last.feed_info()).retention.max_age is None
                 await store.stop_watches()
                 for watch in (resumed, single):
                     with pytest.raises(coracle.Gone):
