@@ -23,10 +23,14 @@ pub(super) fn all(table: &Table) -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
     Ok(parts.collect::<lsm_tree::Result<Vec<_>>>()?.into_iter().flatten().collect())
 }
 
-/// Returns the items of one block.
-pub(super) fn items(table: &Table, at: BlockHandle) -> lsm_tree::Result<Vec<InternalValue>> {
-    let (file, compression) = (File::open(&*table.path)?, table.metadata.data_block_compression);
-    let block = DataBlock::new(Block::from_file(&file, at, compression)?);
+/// Returns the items of one block in the table's `file`.
+pub(super) fn items(
+    table: &Table,
+    file: &File,
+    at: BlockHandle,
+) -> lsm_tree::Result<Vec<InternalValue>> {
+    let compression = table.metadata.data_block_compression;
+    let block = DataBlock::new(Block::from_file(file, at, compression)?);
     Ok(block.iter().map(|item| item.materialize(block.as_slice())).collect())
 }
 

@@ -1,6 +1,8 @@
 //! Estimates the *garbage* in a table: values that were deleted or overwritten, and tombstones that
 //! hide nothing. Counting tombstones would not tell how large the values behind them are.
 
+use std::fs::File;
+
 use lsm_tree::table::{BlockHandle, KeyedBlockHandle};
 use lsm_tree::{InternalValue, Table};
 
@@ -38,8 +40,9 @@ fn garbage_share(
     sample: Vec<(BlockHandle, f64)>,
 ) -> lsm_tree::Result<f64> {
     let (mut shares, mut random) = (0.0, fastrand::Rng::with_seed(table.id()));
+    let file = File::open(&*table.path)?;
     for (block, weight) in sample {
-        let items = blocks::items(table, block)?;
+        let items = blocks::items(table, &file, block)?;
         let size = |item: &InternalValue| item.key.user_key.len() + item.value.len();
         let bytes = items.iter().map(size).sum::<usize>().max(1);
         // Items are picked in proportion to their size too.
