@@ -29,9 +29,13 @@ fn a_generation_grows_beyond_its_usual_size_until_the_tree_is_read() {
     set(&shard, 0..16, VALUE);
     assert!(tree.state().active_bytes > TINY.generation_bytes());
     assert!(!tree.is_full(&tree.state()));
-    tree.get(b"any").unwrap();
-    set(&shard, 0..1, VALUE);
-    assert!(tree.is_full(&tree.state()));
+    // A read counts only while it is recent.
+    until(|| {
+        tree.get(b"any").unwrap();
+        set(&shard, 0..1, Some(&[]));
+        tree.is_full(&tree.state())
+    });
+    assert_eq!(tree.state().borrowed_bytes, 0);
 }
 
 #[test]
