@@ -1,4 +1,4 @@
-//! [`Scan`]: reads the whole state of a durable machine once, for a backup.
+//! [`Scan`]: reads the whole state of a durable machine once, for a backup or a check.
 
 use std::rc::Rc;
 

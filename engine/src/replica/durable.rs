@@ -53,7 +53,15 @@ pub(crate) struct Durable {
     pub(crate) wants_status: bool,
     /// Whether the hook was due while a job was running.
     pub(super) missed_hook: bool,
+    pub(crate) check: Option<Check>,
     backlog: Backlog,
+}
+
+/// The search for damage in the state of an only voter. See `core/storage/checks.rs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Check {
+    Wanted,
+    Passed,
 }
 
 #[derive(Default)]
@@ -143,6 +151,7 @@ impl Replica {
             wants_view: false,
             wants_status: false,
             missed_hook: false,
+            check: None,
             backlog: Backlog::default(),
         }));
     }

@@ -3,6 +3,7 @@
 
 use crate::raft::{Message, VotingStatus};
 use crate::replica::Replica;
+use crate::replica::durable::Check;
 use crate::replica::lag::Lag;
 use crate::replica::reads::Query;
 use crate::{LogIndex, NodeId, ProposeError, QueryError, TransferError};
@@ -155,17 +156,19 @@ impl Replica {
 /// Emptying a replica that was removed from its shard. See `raft/removal.rs` for the protocol.
 impl Replica {
     /// Returns the message that lets `node` free its replica, if it may. Its data is needed while
-    /// this state does not work, or is the only one and could be set aside after a restart.
+    /// this state does not work, or is the only one and may be damaged or be set aside after a restart.
     pub(crate) fn removal_notice(&mut self, node: NodeId) -> Option<Message> {
         let works = self.has_state() && self.suspended().is_none();
         let notice = self.raft.removal_notice(node).filter(|_| works)?;
         if let Some(durable) = &mut self.durable
             && self.raft.is_only_voter()
-            && !durable.worker.is_recorded_as_alone()
         {
-            // Any job writes the record.
-            durable.wants_status = true;
-            return None;
+            let is_intact = *durable.check.get_or_insert(Check::Wanted) == Check::Passed;
+            if !(is_intact && durable.worker.is_recorded_as_alone()) {
+                // Any job writes the record.
+                durable.wants_status = true;
+                return None;
+            }
         }
         Some(notice)
     }

@@ -1,4 +1,4 @@
-//! Tests of how damage to one shard affects the others in its tree.
+//! Tests of how damage to one shard affects the others in its tree, and its other replicas.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,6 +7,7 @@ use coracle::membership::Change;
 use coracle::shards::ShardSpec;
 use coracle::store::KeyRange;
 use coracle::{App, Config, Consistency, Node, Shard, Store};
+use futures_executor::block_on;
 
 use crate::embedding::cluster::{Cluster, quick_elections, short_log, until};
 use crate::support::snapshots::try_to_damage;
@@ -89,4 +90,38 @@ fn a_shard_that_has_gained_replicas_heals_beside_an_only_copy() {
             assert_eq!(until("the only copy", || alone.get(key).wait().ok()).unwrap(), dir);
         }
     }
+}
+
+#[test]
+fn a_removed_replica_is_freed_only_if_the_last_one_has_no_damage() {
+    let app = App::new().kind("store", Store::new());
+    let program = |config: Config| Node::for_app(config, &app);
+    let mut cluster = Cluster::new(2, 1).with(quick_elections).with(short_log);
+    let client = cluster.start_all(program);
+    let [intact, damaged] = ["intact", "damaged"].map(|name| {
+        let shard: Shard<Store> =
+            client.create(name, ShardSpec::new("store").replicas(2)).wait().unwrap();
+        drop(shard.watch(KeyRange::all()).wait().unwrap());
+        shard.put("key", VALUE).wait().unwrap();
+        shard.put("last", [0; 100_000]).wait().unwrap();
+        shard.id()
+    });
+    let roots = [0, 1].map(|at| cluster.configs[at].data_dir.join("state"));
+    let stored = |at: usize, id| with_value(&roots[at].join(format!("events-{id}"))).pop();
+    for (at, id) in [(0, damaged), (1, damaged), (1, intact)] {
+        until("the value to be stored", || {
+            cluster.node(at).snapshot(id).wait().ok().and(stored(at, id))
+        });
+    }
+    let (file, offset) = stored(0, damaged).unwrap();
+    try_to_damage(&file, offset + 100).unwrap();
+
+    cluster.reconfigure(damaged, Change::Remove(cluster.configs[1].id));
+    until("the damage to be found", || {
+        let mut shards = block_on(cluster.node(0).status()).into_iter().flat_map(|it| it.shards);
+        shards.find(|it| it.shard == damaged)?.halted
+    });
+    cluster.reconfigure(intact, Change::Remove(cluster.configs[1].id));
+    until("the spare copy to be freed", || stored(1, intact).is_none().then_some(()));
+    assert!(stored(1, damaged).is_some());
 }

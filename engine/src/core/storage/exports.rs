@@ -13,8 +13,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::core::event_queue::{Event, EventQueue};
+use crate::core::storage::checks::Checks;
 use crate::core::storage::copies::Copies;
-use crate::durable::{Export, Frozen};
+use crate::durable::{Export, Frozen, Scan};
 use crate::env::Env;
 use crate::identity::ClusterUuid;
 use crate::limits::{EXPORT_STALL_MAX, EXPORT_WAIT_MAX, EXPORTS_MAX, PULL_RETRY_PAUSE};
@@ -33,6 +34,7 @@ pub(crate) struct Exports<E: Env> {
     paused: BTreeMap<ShardId, Duration>,
     /// The copies for backups, which need views too, and end for the same reasons.
     pub(super) copies: Copies,
+    checks: Checks,
 }
 
 struct Entry {
@@ -52,13 +54,14 @@ impl<E: Env> Exports<E> {
         service: &Rc<SnapshotService<E::Disk>>,
     ) -> Self {
         let (env, events, service) = (env.clone(), events.clone(), service.clone());
-        let (shards, paused, copies) = Default::default();
-        Self { env, events, service, shards, paused, copies }
+        let (shards, paused, copies, checks) = Default::default();
+        Self { env, events, service, shards, paused, copies, checks }
     }
 
     /// Requests and releases the views of a durable replica.
     pub(crate) fn visit(&mut self, replica: &mut Replica) {
         self.serve_followers(replica);
+        self.checks.visit(replica);
         if !replica.has_state() {
             self.copies.end(replica.id);
         } else if let Some(durable) = &mut replica.durable {
@@ -123,6 +126,9 @@ impl<E: Env> Exports<E> {
     ) {
         let Some(worker) = replica.durable.as_ref().map(|it| it.worker.clone()) else { return };
         let Some(entry) = self.shards.get_mut(&replica.id).filter(|it| it.export.is_none()) else {
+            if self.checks.needs_view(replica) {
+                return self.check(Scan::new(worker, view));
+            }
             return self.copies.on_view(worker, view);
         };
         entry.index = view.index();
@@ -140,8 +146,18 @@ impl<E: Env> Exports<E> {
         });
     }
 
-    /// Ends the export and the copies of a shard, if it has any.
+    fn check(&mut self, scan: Scan) {
+        let (shard, done) = (scan.id.shard, self.events.report(Event::StateRead));
+        let check = self.checks.begin(scan);
+        self.env.spawn(async move {
+            check.await;
+            done.send(shard);
+        });
+    }
+
+    /// Ends the export, the copies and the check of a shard, if it has any.
     pub(crate) fn end(&mut self, shard: ShardId) {
+        self.checks.end(shard);
         self.copies.end(shard);
         self.withdraw(shard);
     }

@@ -5,6 +5,7 @@ use crate::durable::MachineError;
 use crate::durable::tests::open_worker;
 use crate::raft::Readiness;
 use crate::raft::membership::{Reconfiguration, Transition};
+use crate::replica::durable::Check;
 
 const ELECTED_AT: Duration = Duration::from_secs(2);
 
@@ -235,6 +236,7 @@ fn a_removed_replica_is_kept_until_the_only_copy_is_recorded_and_works() {
     let (mut shard, (worker, jobs)) = (sole_leader(Nothing), open_worker());
     shard.machine = worker.machine().clone();
     shard.make_durable(worker.clone(), LogIndex(0));
+    shard.durable.as_mut().unwrap().check = Some(Check::Passed);
     assert_eq!(shard.removal_notice(FRIEND), None);
     let job = shard.start_job(&|| 0).unwrap();
     assert_eq!(shard.removal_notice(FRIEND), None);
@@ -243,6 +245,9 @@ fn a_removed_replica_is_kept_until_the_only_copy_is_recorded_and_works() {
     assert_eq!(shard.removal_notice(FRIEND), None);
     shard.end_suspension();
     assert!(shard.removal_notice(FRIEND).is_some());
+    let passed = shard.durable.as_mut().unwrap().check.take();
+    assert_eq!(shard.removal_notice(FRIEND), None);
+    shard.durable.as_mut().unwrap().check = passed;
 
     worker.stop(&MachineError::damaged("a wrong checksum"));
     assert_eq!(shard.removal_notice(FRIEND), None);
