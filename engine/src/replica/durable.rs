@@ -61,7 +61,8 @@ pub(crate) struct Durable {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Check {
     Wanted,
-    Passed,
+    /// With the index of the configuration. A later removal needs another check.
+    Passed(LogIndex),
 }
 
 #[derive(Default)]

@@ -163,7 +163,9 @@ impl Replica {
         if let Some(durable) = &mut self.durable
             && self.raft.is_only_voter()
         {
-            let is_intact = *durable.check.get_or_insert(Check::Wanted) == Check::Passed;
+            let passed = Check::Passed(self.raft.log().configuration_index());
+            let is_intact = durable.check == Some(passed);
+            durable.check = Some(if is_intact { passed } else { Check::Wanted });
             if !(is_intact && durable.worker.is_recorded_as_alone()) {
                 // Any job writes the record.
                 durable.wants_status = true;

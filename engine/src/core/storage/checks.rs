@@ -1,58 +1,63 @@
-//! [`Checks`]: reads the whole state of a shard's only voter before the removed replicas are freed.
+//! [`Checks`]: reads the state of a shard's only voter before the removed replicas are freed.
 //!
 //! Damage shows only when it is read. It then suspends the voter, which sends no removal notices.
+//! A view holds on to old data, so a core checks one shard at a time.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use crate::ShardId;
 use crate::durable::Scan;
 use crate::replica::Replica;
 use crate::replica::durable::Check;
-use crate::task::fifo_lock::FifoLock;
 
-/// The checks of a core that have their views.
+/// The checks of a core.
 #[derive(Default)]
 pub(super) struct Checks {
-    /// Removing an entry ends its task.
-    has_passed: BTreeMap<ShardId, Rc<Cell<bool>>>,
-    /// One check reads at a time, which leaves the other threads to the clients.
-    turn: Rc<FifoLock>,
+    current: Option<ShardId>,
+    /// Its result, once it has its view. Dropping this ends the task.
+    has_passed: Option<Rc<Cell<bool>>>,
+    /// These go next. Each further removal query also tries again.
+    waiting: BTreeSet<ShardId>,
 }
 
 impl Checks {
-    /// Requests the view for a check that `replica` wants, and tells it the result.
+    /// Advances the check of `replica`, if it wants one. After that, returns the next shard to visit.
     #[inline]
-    pub(super) fn visit(&mut self, replica: &mut Replica) {
-        let needs_view = self.needs_view(replica);
-        let Some(durable) = replica.durable.as_mut().filter(|it| it.check.is_some()) else {
-            return;
-        };
-        if !replica.raft.is_only_voter() {
-            durable.check = None;
-            self.end(replica.id);
-        } else if self.has_passed.get(&replica.id).is_some_and(|it| it.get()) {
-            durable.check = Some(Check::Passed);
-            self.end(replica.id);
-        } else {
-            durable.wants_view |= needs_view;
+    pub(super) fn visit(&mut self, replica: &mut Replica) -> Option<ShardId> {
+        let shard = replica.id;
+        if replica.durable.as_ref()?.check != Some(Check::Wanted) {
+            return None;
         }
+        let result = if !(replica.raft.is_only_voter() && replica.has_state()) {
+            None
+        } else if *self.current.get_or_insert(shard) != shard {
+            self.waiting.insert(shard);
+            return None;
+        } else if self.has_passed.as_ref().is_some_and(|it| it.get()) {
+            Some(Check::Passed(replica.raft.log().configuration_index()))
+        } else {
+            if self.needs_view(shard) && !replica.has_job() {
+                // A state that is also in memory is not read from its file, which a flush replaces.
+                replica.request_flush();
+                replica.durable.as_mut()?.wants_view = true;
+            }
+            return None;
+        };
+        replica.durable.as_mut()?.check = result;
+        self.end(shard);
+        self.waiting.pop_first()
     }
 
-    #[inline]
-    pub(super) fn needs_view(&self, replica: &Replica) -> bool {
-        replica.durable.as_ref().is_some_and(|it| it.check == Some(Check::Wanted))
-            && !self.has_passed.contains_key(&replica.id)
-            && replica.has_state()
+    pub(super) fn needs_view(&self, shard: ShardId) -> bool {
+        self.current == Some(shard) && self.has_passed.is_none()
     }
 
     /// Returns the task that reads `scan` to its end.
     pub(super) fn begin(&mut self, mut scan: Scan) -> impl Future<Output = ()> + use<> {
-        let has_passed = Rc::downgrade(self.has_passed.entry(scan.id.shard).or_default());
-        let turn = self.turn.clone();
+        let has_passed = Rc::downgrade(self.has_passed.insert(Rc::default()));
         async move {
-            let _turn = turn.enter().await;
             while let Some(has_passed) = has_passed.upgrade().filter(|it| !it.get())
                 && let Ok(chunk) = scan.next().await
             {
@@ -62,6 +67,9 @@ impl Checks {
     }
 
     pub(super) fn end(&mut self, shard: ShardId) {
-        self.has_passed.remove(&shard);
+        self.waiting.remove(&shard);
+        if self.current == Some(shard) {
+            (self.current, self.has_passed) = (None, None);
+        }
     }
 }

@@ -61,7 +61,9 @@ impl<E: Env> Exports<E> {
     /// Requests and releases the views of a durable replica.
     pub(crate) fn visit(&mut self, replica: &mut Replica) {
         self.serve_followers(replica);
-        self.checks.visit(replica);
+        if let Some(next) = self.checks.visit(replica) {
+            self.events.report(Event::StateRead).send(next);
+        }
         if !replica.has_state() {
             self.copies.end(replica.id);
         } else if let Some(durable) = &mut replica.durable {
@@ -126,7 +128,7 @@ impl<E: Env> Exports<E> {
     ) {
         let Some(worker) = replica.durable.as_ref().map(|it| it.worker.clone()) else { return };
         let Some(entry) = self.shards.get_mut(&replica.id).filter(|it| it.export.is_none()) else {
-            if self.checks.needs_view(replica) {
+            if self.checks.needs_view(replica.id) {
                 return self.check(Scan::new(worker, view));
             }
             return self.copies.on_view(worker, view);

@@ -236,7 +236,8 @@ fn a_removed_replica_is_kept_until_the_only_copy_is_recorded_and_works() {
     let (mut shard, (worker, jobs)) = (sole_leader(Nothing), open_worker());
     shard.machine = worker.machine().clone();
     shard.make_durable(worker.clone(), LogIndex(0));
-    shard.durable.as_mut().unwrap().check = Some(Check::Passed);
+    let index = shard.raft.log().configuration_index();
+    shard.durable.as_mut().unwrap().check = Some(Check::Passed(index));
     assert_eq!(shard.removal_notice(FRIEND), None);
     let job = shard.start_job(&|| 0).unwrap();
     assert_eq!(shard.removal_notice(FRIEND), None);
@@ -245,9 +246,10 @@ fn a_removed_replica_is_kept_until_the_only_copy_is_recorded_and_works() {
     assert_eq!(shard.removal_notice(FRIEND), None);
     shard.end_suspension();
     assert!(shard.removal_notice(FRIEND).is_some());
-    let passed = shard.durable.as_mut().unwrap().check.take();
-    assert_eq!(shard.removal_notice(FRIEND), None);
-    shard.durable.as_mut().unwrap().check = passed;
+    for check in [None, Some(Check::Passed(index.next())), Some(Check::Passed(index))] {
+        shard.durable.as_mut().unwrap().check = check;
+        assert_eq!(shard.removal_notice(FRIEND).is_some(), check == Some(Check::Passed(index)));
+    }
 
     worker.stop(&MachineError::damaged("a wrong checksum"));
     assert_eq!(shard.removal_notice(FRIEND), None);
