@@ -8,7 +8,7 @@ use std::{io, iter};
 
 use lsm_tree::table::block::decoder::ParsedItem;
 use lsm_tree::table::{Block, BlockHandle, DataBlock, IndexBlock, KeyedBlockHandle};
-use lsm_tree::{InternalValue, Slice, Table};
+use lsm_tree::{CompressionType, InternalValue, Slice, Table};
 
 use super::limits::STREAM_READ_BYTES;
 
@@ -47,6 +47,28 @@ pub(super) fn stream(
         Ok(mut stream) => Box::new(iter::from_fn(move || stream.next().transpose())),
         Err(error) => Box::new(iter::once(Err(error))),
     }
+}
+
+/// Reads the table's indexes and filters, and its items in `range`, from the file.
+pub(super) fn verify(table: &Table, range: &Range<Slice>) -> lsm_tree::Result<()> {
+    let (file, regions) = (File::open(&*table.path)?, table.regions);
+    let filters = match regions.filter_tli {
+        Some(top) => {
+            index(table, &file, top)?.into_iter().map(KeyedBlockHandle::into_inner).collect()
+        }
+        None => Vec::from_iter(regions.filter),
+    };
+    for block in filters.into_iter().chain([regions.metadata]) {
+        Block::from_file(&file, block, CompressionType::None)?;
+    }
+    for block in all(table)?.into_iter().skip_while(|it| *it.end_key() < range.start) {
+        let is_last = *block.end_key() >= range.end;
+        Block::from_file(&file, block.into_inner(), table.metadata.data_block_compression)?;
+        if is_last {
+            break;
+        }
+    }
+    Ok(())
 }
 
 struct Stream {

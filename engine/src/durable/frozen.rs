@@ -29,7 +29,7 @@ pub(crate) struct Frozen {
     pub(super) progress: Progress,
     /// The header and the chunks of the layers.
     pub(super) leading: Vec<Vec<u8>>,
-    view: Box<dyn StateView>,
+    pub(super) view: Box<dyn StateView>,
 }
 
 impl Frozen {

@@ -547,7 +547,8 @@ impl Worker {
             Some(Failure::Damage) => self.machine.suspend(&format!(
                 "the files of its state machine are damaged: {error}; they are rebuilt once the \
                  other replicas form a majority, which takes three voters; if there is no other and \
-                 this persists, look for the damaged shard in the node's log, and restore a backup"
+                 this persists, look for the damaged shard in the node's log, and restore a backup; \
+                 a replica that was removed meanwhile keeps its files until the shard is deleted"
             )),
             Some(Failure::Shortage) if error.lacks_descriptors() => self.machine.suspend(&format!(
                 "its state machine has no file descriptor: {error}; it continues once there is one"

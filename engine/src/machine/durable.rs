@@ -195,6 +195,15 @@ pub trait StateView: Send + Sync + 'static {
     fn digest(&self) -> Result<Option<Digest>, MachineError> {
         Ok(None)
     }
+
+    /// Looks for damage in the files where [`read`](Self::read) does not, for example because of a cache.
+    ///
+    /// # Errors
+    /// The files cannot be read.
+    #[doc(hidden)]
+    fn verify_files(&self) -> Result<(), MachineError> {
+        Ok(())
+    }
 }
 
 /// The end of a batch. See [`DurableMachine::commit`].

@@ -95,6 +95,10 @@ impl View {
 }
 
 impl StateView for View {
+    fn verify_files(&self) -> Result<(), MachineError> {
+        self.rest.verify_files()
+    }
+
     fn read(
         &self,
         from: &[u8],

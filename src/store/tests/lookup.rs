@@ -91,3 +91,29 @@ fn the_top_of_an_index_of_long_keys_is_not_read_again() {
     erase(&shard, |table| table.regions.tli);
     assert!(shard.get(&key(50)).unwrap().is_some());
 }
+
+#[test]
+fn the_caches_do_not_hide_damage_from_a_check_of_the_files() {
+    let regions: [fn(&lsm_tree::Table) -> _; 4] = [
+        |table| blocks::all(table).unwrap().pop().unwrap().into_inner(),
+        |table| table.regions.index.unwrap_or(table.regions.tli),
+        |table| table.regions.filter.unwrap(),
+        |table| table.regions.metadata,
+    ];
+    for (region, level) in regions.into_iter().flat_map(|it| [(it, 0), (it, 6)]) {
+        let dir = tempfile::tempdir().unwrap();
+        let shard = shard_without_threads(dir.path());
+        set(&shard, 0..100, Some(&[1; 300]));
+        if level == 0 {
+            store(&shard)
+        } else {
+            compact(&shard, level)
+        }
+        (0..100).for_each(|number| assert!(get(&shard, number).unwrap().is_some()));
+        let mut machine = <Machine>::new(Arc::clone(&shard.database), shard.id, Arc::new(Commands));
+        let view = machine.view().unwrap();
+        view.verify_files().unwrap();
+        erase(&shard, region);
+        assert!(view.verify_files().unwrap_err().is_damage());
+    }
+}

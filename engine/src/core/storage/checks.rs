@@ -58,6 +58,9 @@ impl Checks {
     pub(super) fn begin(&mut self, mut scan: Scan) -> impl Future<Output = ()> + use<> {
         let has_passed = Rc::downgrade(self.has_passed.insert(Rc::default()));
         async move {
+            if !scan.verify_files().await {
+                return;
+            }
             while let Some(has_passed) = has_passed.upgrade().filter(|it| !it.get())
                 && let Ok(chunk) = scan.next().await
             {
