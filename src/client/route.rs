@@ -452,7 +452,9 @@ impl<E: ClientEnv> Route<E> {
         let is_out_of_memory = detail == Some(Detail::OutOfMemory);
         let is_log_full = detail == Some(Detail::LogFull);
         let text = format!("node {node}: {text}");
-        self.failure.replace(Some(text.clone()));
+        if !self.failure.borrow().as_ref().is_some_and(|known| explains(known, &text)) {
+            self.failure.replace(Some(text.clone()));
+        }
         // Many requests can fail at the same node together, and only the first of them should move
         // the target on to another node.
         if matches!(cause, Cause::Elsewhere | Cause::OutcomeUnknown) && target.node.get() == node {
@@ -501,6 +503,13 @@ impl<E: ClientEnv> Route<E> {
     }
 }
 
+/// Returns true if the `known` failure says why another node knows no leader. Only their texts tell.
+fn explains(known: &str, later: &str) -> bool {
+    later.contains("no leader is known")
+        && known.contains("on this node has stopped")
+        && known.split(':').next() != later.split(':').next()
+}
+
 pub(super) const MISMATCH: &str = "the node's response does not match the request";
 
 /// Exponential backoff between attempts of one request. The first retry, usually a redirect, is
@@ -519,5 +528,22 @@ impl Backoff {
             Some(left) => self.immediate = left,
             None => self.next = (self.next * 2).clamp(CLIENT_PAUSE_MIN, CLIENT_PAUSE_MAX),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::QueryError;
+
+    #[test]
+    fn a_stopped_replica_is_reported_rather_than_the_lack_of_a_leader() {
+        let (shard, reason) = (ShardId(0), "damage".to_owned());
+        let stopped = format!("node 1: {}", QueryError::Stopped { shard, reason });
+        let later =
+            |node, leader| format!("node {node}: {}", QueryError::NotLeader { shard, leader });
+        assert!(explains(&stopped, &later(2, None)));
+        assert!(!explains(&stopped, &later(1, None)));
+        assert!(!explains(&stopped, &later(2, Some(NodeId(3)))));
     }
 }
