@@ -127,7 +127,7 @@ fn a_node_that_is_removed_first_leaves_its_shards_and_comes_back_when_it_is_adde
 /// Two operators on different nodes concurrently add and remove the same node.
 #[test]
 fn whoever_adds_and_removes_at_the_same_time_ends_in_one_of_the_two_orders() {
-    let (world, [first, second, _]) = World::of_three();
+    let (world, [first, second, third]) = World::of_three();
     world.set("key", "value");
     let others = [first, second];
     let record = world.member(3).record();
@@ -165,6 +165,10 @@ fn whoever_adds_and_removes_at_the_same_time_ends_in_one_of_the_two_orders() {
         // The node is reachable and can be added to every shard.
         for shard in (0..SHARDS).map(ShardId) {
             wait::until(&format!("shard {shard} to have node 3, round {round}"), SOON, || {
+                // If it was added again at once, it may never have stopped leading.
+                if block_on(third.shard_status(shard)).is_ok() {
+                    return Ok(());
+                }
                 let added = change(&others, shard, Change::AddLearner(THIRD));
                 added.map_err(|error| error.to_string())
             });
