@@ -229,7 +229,7 @@ mod tests {
             Header::decode(&resealed(bytes)).unwrap_err()
         };
         assert!(matches!(change(0, b'G'), WireError::Magic { .. }));
-        assert!(matches!(change(2, 9), WireError::Version { found: 9, expected: VERSION }));
+        assert!(matches!(change(2, 99), WireError::Version { found: 99, expected: VERSION }));
         assert!(matches!(change(3, 99), WireError::UnknownType(99)));
         assert!(matches!(change(4, 1), WireError::Flags(1)));
         assert!(matches!(change(7, 1), WireError::Flags(0x0100_0000)));
