@@ -313,6 +313,10 @@ pub const WORKERS_MAX: usize = 16;
 /// first. With a larger amount, a busy host runs the core for every few results, which costs throughput.
 pub(crate) const WORKER_NICENESS: i32 = 2;
 
+/// Maximum handles whose check a client remembers: one for each shard that a cluster can have.
+pub(crate) const CLIENT_CHECKED_HANDLES_MAX: usize =
+    SHARDS_MAX as usize + coracle_engine::limits::CREATED_SHARDS_MAX;
+
 /// Maximum calls of a client that create, delete or look up shards at once. Others wait.
 pub(crate) const CLIENT_CATALOG_CALLS_MAX: usize = 256;
 

@@ -729,7 +729,13 @@ const _: () = assert!(INFLIGHT_BYTES_MAX <= UNCOMMITTED_BYTES_MAX);
 // A full batch and the last, largest entry in it fit one frame with its header.
 const _: () = assert!(APPEND_BYTES_MAX + PAYLOAD_BYTES_MAX + 4096 < FRAME_BYTES_MAX);
 
-/// Largest payload of a HELLO frame. Nothing more is read from a peer before it identifies itself.
+/// Maximum properties of an application that a greeting compares. A kind has up to four.
+pub(crate) const FINGERPRINT_PROPERTIES_MAX: usize = 380;
+
+const _: () = assert!(24 + HELLO_BYTES_MAX + 8 * FINGERPRINT_PROPERTIES_MAX <= HANDSHAKE_BYTES_MAX);
+
+/// Largest payload of a HELLO frame, apart from the checksums of the application's kinds. Nothing more
+/// is read from a peer before it identifies itself.
 pub const HELLO_BYTES_MAX: usize = 1 << 10;
 
 /// Maximum length of a cluster id, in bytes.

@@ -77,7 +77,7 @@ class Client(compat._ClientMethods):
         gained its sessions later, or for a store inside a Rust `Log::around`.
         """
         number = _number(shard, self.find_shard(shard) if isinstance(shard, str) else None)
-        return Shard(self, number, protocol or self._client.protocol(number).wait())
+        return Shard(self, number, self._client.protocol(number, protocol).wait())
 
     def commit(self, shard: int, payload: Buffer) -> Committed:
         """Replicate a payload and return its log index with the reply. It is applied at most once."""
@@ -161,7 +161,7 @@ class AsyncClient(compat._AsyncClientMethods):
     async def shard(self, shard: str | int, *, protocol: Protocol | None = None) -> AsyncShard:
         """As `Client.shard`."""
         number = _number(shard, await self.find_shard(shard) if isinstance(shard, str) else None)
-        return AsyncShard(self, number, protocol or await result(self._client.protocol(number)))
+        return AsyncShard(self, number, await result(self._client.protocol(number, protocol)))
 
     async def commit(self, shard: int, payload: Buffer) -> Committed:
         """As `Client.commit`."""

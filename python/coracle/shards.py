@@ -34,8 +34,6 @@ class ShardInfo:
 class _BaseShard(_BaseKeys):
     # A handle makes its native objects for each call, so that closing the client also closes the handle.
     def __init__(self, connection: Connection, id: int, protocol: Protocol, staleness: float | None = None) -> None:
-        if protocol not in ("bytes", "log", "store"):
-            raise ValueError(f'protocol must be "bytes", "log" or "store", not {protocol!r}')
         self.id = id
         """The number of the shard, which no other shard of the cluster will ever have."""
         self._connection = connection

@@ -15,11 +15,8 @@ mod machine;
 mod members;
 mod store;
 
-use std::fmt::{Debug, Display};
 use std::path::PathBuf;
-use std::pin::pin;
 use std::sync::{Mutex, PoisonError};
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use coracle::bytes::Bytes;
@@ -85,11 +82,9 @@ async fn propose_unless_sessions(
 struct Client(coracle::Client);
 
 impl Client {
-    fn handle<K: Protocol<Refusal: Debug + Display>>(&self, shard: u32) -> PyResult<Shard<K>> {
-        match pin!(self.0.shard::<K>(shard)).poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(handle) => handle.map_err(raise_for_shard),
-            Poll::Pending => unreachable!("a number needs no request"),
-        }
+    /// Returns a handle to a shard that has passed [`Self::protocol`].
+    fn handle<K: Protocol>(&self, shard: u32) -> Shard<K> {
+        Shard::unchecked(self.0.clone(), ShardId(shard))
     }
 }
 
@@ -118,15 +113,38 @@ impl Client {
         Ok(self.0.shard_of(&bytes_of(key, "a key")?).0)
     }
 
-    /// Recognizes the built-in kinds by their layers.
-    fn protocol(&self, shard: u32) -> Call {
-        let pending = self.0.layers(ShardId(shard));
-        Call::new(async {
-            Ok(Value::Text(match &pending.await.map_err(raise)?.unwrap_or_default()[..] {
-                [Layer::SessionsOverOldLog, rest @ ..] if rest.contains(&Layer::Log) => "log",
-                [Layer::SessionsOverOldLog, .., Layer::Durable] => "store",
-                _ => "bytes",
-            }))
+    /// Checks the `given` protocol of a shard, or else recognizes the built-in kinds by their layers.
+    fn protocol(&self, shard: u32, given: Option<String>) -> Call {
+        let client = self.0.clone();
+        Call::new(async move {
+            let protocol = match given.as_deref() {
+                Some(given) => ["bytes", "log", "store"]
+                    .into_iter()
+                    .find(|it| *it == given)
+                    .ok_or_else(|| {
+                        PyValueError::new_err(format!(
+                            r#"protocol must be "bytes", "log" or "store", not {given:?}"#
+                        ))
+                    })?,
+                None => {
+                    match &client.layers(ShardId(shard)).await.map_err(raise)?.unwrap_or_default()[..]
+                    {
+                        [Layer::SessionsOverOldLog, rest @ ..] if rest.contains(&Layer::Log) => {
+                            "log"
+                        }
+                        [Layer::SessionsOverOldLog, .., Layer::Durable] => "store",
+                        _ => "bytes",
+                    }
+                }
+            };
+            match given.as_deref() {
+                Some("log") => drop(client.shard::<Log>(shard).await.map_err(raise_for_shard)?),
+                Some("store") => {
+                    drop(client.shard::<coracle::Store>(shard).await.map_err(raise_for_shard)?)
+                }
+                _ => {}
+            }
+            Ok(Value::Text(protocol))
         })
     }
 
@@ -138,12 +156,12 @@ impl Client {
     }
 
     fn write(&self, shard: u32, command: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let pending = self.handle::<Bytes>(shard)?.write(bytes_of(command, "a payload")?);
+        let pending = self.handle::<Bytes>(shard).write(bytes_of(command, "a payload")?);
         Ok(Call::new(async { Ok(Value::Bytes(pending.await.map_err(raise_for_shard)?.into())) }))
     }
 
     fn append(&self, shard: u32, record: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let pending = self.handle::<Log>(shard)?.write(bytes_of(record, "a payload")?);
+        let pending = self.handle::<Log>(shard).write(bytes_of(record, "a payload")?);
         Ok(Call::new(async { Ok(Value::Number(Some(pending.await.map_err(raise_for_shard)?))) }))
     }
 

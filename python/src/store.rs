@@ -90,7 +90,7 @@ impl Store {
         let consistency = consistency(staleness)?;
         Ok(Self(match shard {
             Some(id) => {
-                Target::One(client.handle::<coracle::Store>(id)?.with_consistency(consistency))
+                Target::One(client.handle::<coracle::Store>(id).with_consistency(consistency))
             }
             None => Target::Fixed(StoreClient::new(client.0.clone()).with_consistency(consistency)),
         }))

@@ -299,3 +299,10 @@ def test_the_manual_shows_a_working_lease(settings: dict[str, Any]) -> None:
         lease = client.create("printer", "lease")
         assert [bool(lease.write(owner)) for owner in (b"ada", b"bob", b"", b"bob")] == [True, False, True, True]
         assert values(lease) == [b"ada", b"", b"bob"]
+
+
+def test_a_given_protocol_must_fit_the_shard(settings: dict[str, Any]) -> None:
+    with coracle.Node(App().fixed("keys", Store(), 1), **settings) as node, node.client() as client:
+        client.shard(0, protocol="store").put(b"key", b"value")
+        with pytest.raises(coracle.NotApplied, match="is a store and not a log"):
+            client.shard(0, protocol="log")

@@ -1,43 +1,51 @@
-//! [`Commitments`]: the properties of an application that later releases must keep.
+//! [`Commitments`]: the properties of an application that all nodes and later releases must keep.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::App;
+use super::{App, Kind};
+use crate::shards::Signature;
 
 /// Properties that give the stored data its meaning, although the data does not show them. Their
 /// names and values are part of the format, and of messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Commitments(BTreeMap<String, String>);
+pub(crate) struct Commitments(pub(super) BTreeMap<String, String>);
 
 impl Commitments {
     pub(crate) fn of(app: &App) -> Self {
-        let (mut all, mut ranges) = (BTreeMap::new(), Vec::new());
-        for (ids, name, kind) in app.named_fixed() {
-            ranges.push(format!("{} to {} of \"{name}\"", ids.start, ids.end - 1));
-            if let Some(is_in_store) = kind.is_in_store() {
-                let place = if is_in_store { "in the store" } else { "in files of its own" };
-                all.insert(format!("the state of shard {}", ids.start), place.to_owned());
-            }
+        Self(Self::listed(app).into_iter().collect())
+    }
+
+    /// Returns the names and values, most important first.
+    pub(super) fn listed(app: &App) -> Vec<(String, String)> {
+        let ranges = app
+            .named_fixed()
+            .map(|(ids, name, _)| format!("{} to {} of \"{name}\"", ids.start, ids.end - 1));
+        let ranges = Some(Vec::from_iter(ranges).join(" and ")).filter(|it| !it.is_empty());
+        let mut all = vec![("the fixed shards".to_owned(), ranges)];
+        let common = |owner: &str, kind: &Kind, machine: &Signature| {
             let since = kind.first_version_with_sessions().map(|it| it.to_string());
-            all.extend(
-                since.map(|it| (format!("sessions in shard {} since version", ids.start), it)),
-            );
+            let identity = machine.identity.as_ref().map(|it| format!("\"{it}\""));
+            common_names(owner).into_iter().zip([since, identity])
+        };
+        for (ids, _, kind) in app.named_fixed() {
+            let (owner, machine) = (format!("shard {}", ids.start), kind.signature(Some(&[])));
+            all.push((format!("the state of {owner}"), kind.place().map(Into::into)));
+            all.push((format!("the use of {owner} as"), machine.calls.name().map(Into::into)));
+            all.extend(common(&owner, kind, &machine));
         }
         for (name, kind) in &app.kinds {
-            let since = kind.first_version_with_sessions().map(|it| it.to_string());
-            all.extend(since.map(|it| (sessions_in(name), it)));
+            all.extend(common(&format!("\"{name}\""), kind, &kind.signature(None)));
         }
-        if !ranges.is_empty() {
-            all.insert("the fixed shards".to_owned(), ranges.join(" and "));
-        }
-        Self(all)
+        all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
 
     /// Returns the properties of the kind of created shards with this name.
     pub(crate) fn of_kind(&self, name: &str) -> Self {
-        Self(self.0.clone().remove_entry(&sessions_in(name)).into_iter().collect())
+        let (names, mut kept) = (common_names(&format!("\"{name}\"")), self.clone());
+        kept.0.retain(|name, _| names.contains(name));
+        kept
     }
 
     /// Describes a property that `new` changes, and returns its new value.
@@ -49,6 +57,7 @@ impl Commitments {
     }
 }
 
-fn sessions_in(kind: &str) -> String {
-    format!("sessions in \"{kind}\" since version")
+/// Returns the names of the properties that both fixed and created shards have.
+fn common_names(owner: &str) -> [String; 2] {
+    [format!("sessions in {owner} since version"), format!("the machine of {owner} identified as")]
 }

@@ -5,11 +5,12 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-use coracle_engine::core::Blueprint;
+use coracle_engine::core::{Blueprint, contain_panic};
 use coracle_engine::durable::DurableShards;
 
 use crate::durable::{Durable, DurableMachine, MachineError};
 use crate::logs::{Log, Retention};
+use crate::shards::{Calls, Signature};
 use crate::typed::InMemory;
 use crate::{Machine, Sessions, ShardId, StateMachine};
 
@@ -33,6 +34,7 @@ type Choose = dyn Fn(&[u8]) -> Made<Kind> + Send + Sync;
 #[derive(Clone)]
 pub struct Kind {
     state: State,
+    signature: Signature,
     retention: Option<Retention>,
     sessions: Option<SessionPlan>,
 }
@@ -54,13 +56,17 @@ enum SessionPlan {
 
 impl Kind {
     fn new(state: State) -> Self {
-        Self { state, retention: None, sessions: None }
+        Self { state, signature: Signature::default(), retention: None, sessions: None }
+    }
+
+    fn typed<M: Machine>(self) -> Self {
+        Self { signature: Signature::typed::<M>(M::IDENTITY), ..self }
     }
 
     /// Describes a typed machine that runs on its core, and has its fields, tables and feed in
     /// memory. The log and snapshots make them durable. This is the fastest typed kind.
     pub fn of<M: Machine>() -> Self {
-        Self::bytes(|_| InMemory::<M>::default())
+        Self::bytes(|_| InMemory::<M>::default()).typed::<M>()
     }
 
     /// Describes a typed machine whose tables and feed are on disk. It runs on threads beside its
@@ -70,7 +76,7 @@ impl Kind {
     /// commands, so keep them small.
     #[cfg(feature = "store")]
     pub fn on_disk<M: Machine + Send>() -> Self {
-        crate::store::typed::<M>().into()
+        Self::from(crate::store::typed::<M>()).typed::<M>()
     }
 
     /// Describes a state machine on bytes, in memory. `make` returns an empty one whenever a replica
@@ -163,9 +169,24 @@ impl Kind {
         matches!(self.state, State::InMemory(_) | State::ByParameters { may_use_memory: true, .. })
     }
 
-    /// Returns `None` unless the kind is known to be on disk.
-    pub(super) fn is_in_store(&self) -> Option<bool> {
-        if let State::OnDisk(durable) = &self.state { Some(durable.is_in_store()) } else { None }
+    /// Describes where the state is, unless that depends on parameters.
+    pub(super) fn place(&self) -> Option<&'static str> {
+        match &self.state {
+            State::InMemory(_) => Some("in memory"),
+            State::OnDisk(durable) if durable.is_in_store() => Some("in the store"),
+            State::OnDisk(_) => Some("in files of its own"),
+            State::ByParameters { .. } => None,
+        }
+    }
+
+    /// Returns the signature of a shard with these `parameters`, or that of all shards of the kind.
+    pub(super) fn signature(&self, parameters: Option<&[u8]>) -> Signature {
+        if let (State::ByParameters { choose, .. }, Some(given)) = (&self.state, parameters)
+            && let Ok(Ok(chosen)) = contain_panic(|| choose(given))
+        {
+            return chosen.signature(parameters);
+        }
+        self.signature.clone()
     }
 
     pub(super) fn first_version_with_sessions(&self) -> Option<u32> {
@@ -210,10 +231,10 @@ impl Kind {
                 Ok(Blueprint::Durable(shards))
             }
             State::ByParameters { choose, .. } => {
-                let Self { state, retention, sessions } = choose(parameters)?;
+                let chosen = choose(parameters)?;
                 let (retention, sessions) =
-                    (retention.or(self.retention), sessions.or(self.sessions));
-                Self { state, retention, sessions }.make(shard, parameters, place)
+                    (chosen.retention.or(self.retention), chosen.sessions.or(self.sessions));
+                Self { retention, sessions, ..chosen }.make(shard, parameters, place)
             }
         }
     }
@@ -227,14 +248,16 @@ impl From<Durable> for Kind {
 
 impl From<Log> for Kind {
     fn from(log: Log) -> Self {
-        Durable::from(log).into()
+        let calls = if log.is_pure { Calls::Log } else { Calls::Unknown };
+        Self { signature: calls.into(), ..Durable::from(log).into() }
     }
 }
 
 #[cfg(feature = "store")]
 impl From<crate::store::Store> for Kind {
     fn from(store: crate::store::Store) -> Self {
-        Durable::from(store).into()
+        let calls = if store.is_built_in { Calls::Store } else { Calls::Unknown };
+        Self { signature: calls.into(), ..Durable::from(store).into() }
     }
 }
 

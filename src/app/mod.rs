@@ -5,6 +5,7 @@ mod host;
 #[cfg(feature = "internals")]
 mod internals;
 mod kind;
+mod reports;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -7,7 +7,7 @@ use coracle_engine::{NodeId, ShardId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::shards::{ShardInfo, ShardSpec};
+use crate::shards::{KindReport, ShardInfo, ShardSpec};
 
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
     let mut out = Vec::new();
@@ -184,5 +184,8 @@ pub(crate) enum ReplicaReport {
         /// An encoded [`LayerMap`](coracle_engine::layers::LayerMap).
         layers: Vec<u8>,
         is_established: bool,
+        /// `None` from a node of Coracle 0.3 or older.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        kind: Option<KindReport>,
     },
 }

@@ -19,6 +19,7 @@ mod dispatch;
 mod env;
 mod error;
 mod gather;
+mod kinds;
 mod link;
 #[cfg(feature = "internals")]
 mod local;
@@ -52,6 +53,7 @@ pub(crate) use self::catalog::CatalogClient;
 pub use self::env::ClientEnv;
 pub use self::error::ClientError;
 use self::gather::Call;
+use self::kinds::KnownKinds;
 #[cfg(feature = "internals")]
 pub use self::local::LocalClient;
 pub(crate) use self::log::LogRequest;
@@ -64,7 +66,7 @@ pub(crate) use self::router::Contacts;
 use self::router::Router;
 use crate::catalog::messages::{Command, Record};
 use crate::limits::{CLIENT_LOG_CALL_BYTES, CLIENT_TIMEOUT_MAX};
-use crate::shards::{ShardInfo, ShardSpec};
+use crate::shards::{KindReport, ShardInfo, ShardSpec};
 
 /// A cluster client that works from any process, thread or async runtime. Clones share their
 /// connections.
@@ -94,6 +96,7 @@ pub struct Client {
     jobs: mpsc::UnboundedSender<(ShardId, Job)>,
     gathered: Arc<gather::Shards>,
     shards: u32,
+    pub(crate) kinds: Arc<KnownKinds>,
     pub(crate) timeout: Duration,
     /// The clock of the deadlines, which only the simulator replaces.
     clock: fn() -> Instant,
@@ -110,8 +113,8 @@ pub(crate) async fn run(
     scope::run(env, move |env| async move {
         let deadline = env.instant() + timeout;
         let router = Router::new(env, seeds);
-        let shards = match router.bootstrap(deadline).await {
-            Ok(shards) => shards,
+        let kinds = match KnownKinds::fetch(&router, deadline).await {
+            Ok(kinds) => Arc::new(kinds),
             Err(error) => return drop(answer.send(Err(error))),
         };
         let (jobs, queue) = mpsc::unbounded();
@@ -120,7 +123,8 @@ pub(crate) async fn run(
             origin,
             jobs,
             gathered,
-            shards,
+            shards: router.shards.get(),
+            kinds,
             timeout,
             clock: Instant::now,
         })));
@@ -162,7 +166,8 @@ impl Client {
     }
 
     /// Returns the shard that owns `key`, like
-    /// [`NodeHandle::shard_of`](crate::NodeHandle::shard_of).
+    /// [`NodeHandle::shard_of`](crate::NodeHandle::shard_of). With several fixed kinds, use
+    /// [`App::shard_of`](crate::App::shard_of) instead.
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
         slots::shard_of_slot(slots::key_hash_slot(key), self.shards)
@@ -243,6 +248,14 @@ impl Client {
     /// [`ClientError`].
     pub fn layers(&self, shard: ShardId) -> Pending<Option<Vec<crate::Layer>>, ClientError> {
         self.submit(shard, |answer| Kind::Unordered(Request::Layers(answer)))
+    }
+
+    /// Returns the kind of `shard`, unless the node that was asked does not report it.
+    pub(crate) fn kind_of(&self, shard: ShardId) -> Pending<Option<KindReport>, ClientError> {
+        match shard.is_fixed() {
+            true => Pending::ready(Ok(self.kinds.app.fixed_kind(shard).cloned())),
+            false => self.submit(shard, |answer| Kind::Unordered(Request::Kind(answer))),
+        }
     }
 
     /// Returns the way to reach the nodes without this client, unless their network is simulated.
@@ -343,5 +356,6 @@ enum CatalogCall {
 #[derive(Debug)]
 enum Request {
     Layers(Reply<Option<Vec<crate::Layer>>>),
+    Kind(Reply<Option<KindReport>>),
     Verify(Reply<Verification>),
 }

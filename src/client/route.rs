@@ -35,6 +35,7 @@ use super::requests::failed;
 use super::router::Router;
 use crate::catalog::messages::ReplicaReport;
 use crate::limits::{CLIENT_PAUSE_MAX, CLIENT_PAUSE_MIN};
+use crate::shards::KindReport;
 
 /// Like a [`Detail`], for a failure that only [`Route::connection`] reports.
 const NEVER_CREATED: &str = "the shard was never created";
@@ -152,20 +153,24 @@ impl<E: ClientEnv> Route<E> {
     ) -> Result<Option<Vec<crate::Layer>>, ClientError> {
         let layers = match self.shard.is_fixed() {
             true => self.call(None, &self.leader, Request::Describe, deadline).await?.layers(),
-            false => self.layers_of_created(deadline).await?,
+            false => self.inspect(deadline).await?.0,
         };
         Ok(layers.and_then(|map| map.get(self.shard).map(<[_]>::to_vec)))
     }
 
-    /// Asks the members in turn, because only those with a replica know the layers.
-    async fn layers_of_created(&self, deadline: Instant) -> Result<Option<LayerMap>, ClientError> {
+    /// Returns the layers and the kind of a created shard. Asks the members in turn, because only
+    /// those with a replica know them.
+    pub(super) async fn inspect(
+        &self,
+        deadline: Instant,
+    ) -> Result<(Option<LayerMap>, Option<KindReport>), ClientError> {
         let (mut node, mut backoff) = (self.leader.node.get(), self.backoff());
         let mut failure = None;
         while self.env().instant() < deadline {
             match self.router.inspect(node, self.shard, deadline).await {
-                Some(ReplicaReport::Running { layers, .. }) => {
+                Some(ReplicaReport::Running { layers, kind, .. }) => {
                     self.router.note_shard(self.shard);
-                    return Ok(LayerMap::decode(&layers));
+                    return Ok((LayerMap::decode(&layers), kind));
                 }
                 Some(ReplicaReport::Deleted) => return Err(self.deleted()),
                 Some(ReplicaReport::Failed(reason)) => {

@@ -144,8 +144,11 @@ impl<E: ClientEnv> Router<E> {
         })
     }
 
-    /// Waits until one of the seeds answers, and returns the number of shards.
-    pub(super) async fn bootstrap(self: &Rc<Self>, deadline: Instant) -> Result<u32, ClientError> {
+    /// Waits until one of the seeds answers, and returns the connection to it.
+    pub(super) async fn bootstrap(
+        self: &Rc<Self>,
+        deadline: Instant,
+    ) -> Result<Rc<Connection<E>>, ClientError> {
         let failure = RefCell::new("no node has answered".to_owned());
         let insist = async |seed: &Address| {
             let mut backoff = Backoff::default();
@@ -160,7 +163,7 @@ impl<E: ClientEnv> Router<E> {
         let first = select_ok(self.seeds.iter().map(|seed| Box::pin(insist(seed)))).await;
         let (connection, _) = first.map_err(|()| ClientError::Unavailable(failure.take()))?;
         self.nearest.set(connection.peer.node);
-        Ok(connection.peer.shards)
+        Ok(connection)
     }
 
     fn dial(self: &Rc<Self>, address: Address) -> Dial<E> {

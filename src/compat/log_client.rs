@@ -7,7 +7,8 @@ use bytes::Bytes;
 use crate::call::Call;
 use crate::logs::{Entries, Error, Feed, Follower, Info, Pure, Retention, Source, Start, has_log};
 use crate::sessions::Entry as SessionEntry;
-use crate::{Client, Consistency, LogIndex, NodeHandle, ShardId};
+use crate::shards::Calls;
+use crate::{Client, Consistency, Log, LogIndex, NodeHandle, ShardId};
 
 /// The result of a [`LogClient`]'s call.
 pub type Pending<T> = Call<T, Error>;
@@ -108,9 +109,23 @@ impl LogClient {
         let command = command.into();
         match &self.source {
             Source::Cluster(client) => {
-                let mut write = client.propose_once(shard, command);
+                let write = client
+                    .kinds
+                    .check_fixed(shard, Calls::Log)
+                    .map(|()| client.propose_once(shard, command));
+                let client = client.clone();
                 Call::new(async move {
+                    let mut write = write?;
                     let answer = (&mut write).await?;
+                    // Another machine has replied, so the command may not be in any log.
+                    if Pure::index_of(&answer, None).is_none() {
+                        client.shard::<Log>(shard).await.map_err(|error| {
+                            match error.is_retryable() {
+                                true => Error::IndexLost(shard),
+                                false => Error::NoLog(shard),
+                            }
+                        })?;
+                    }
                     let lost =
                         if answer.reply.is_some() { Error::HasMachine } else { Error::IndexLost };
                     Pure::index_of(&answer, write.peek_index()).ok_or_else(|| lost(shard))

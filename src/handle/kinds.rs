@@ -10,6 +10,7 @@ use super::{Error, Shard};
 use crate::call::{Call, Request};
 use crate::client::{Client, ClientError, Producer, ProducerError};
 use crate::logs::{Log, Pure};
+use crate::shards::{Calls, Signature};
 use crate::typed::format;
 use crate::{Consistency, Emits, Layer, Machine, ShardId};
 
@@ -19,7 +20,13 @@ pub trait Protocol: 'static {
     /// The content of [`Error::Refused`].
     type Refusal: 'static;
 
-    /// Finds out whether `shard` understands these calls, without changing it.
+    /// Returns the machine that these calls are for, or `None` if any will do.
+    fn signature() -> Option<Signature> {
+        None
+    }
+
+    /// Finds out whether a `shard` with an unknown signature understands these calls, without changing
+    /// it.
     fn fits(client: &Client, shard: ShardId) -> Call<bool, ClientError>;
 }
 
@@ -36,8 +43,12 @@ pub trait HasEvents: Protocol {
 impl<M: Machine> Protocol for M {
     type Refusal = M::Error;
 
+    fn signature() -> Option<Signature> {
+        Some(Signature::typed::<M>(M::IDENTITY))
+    }
+
     fn fits(client: &Client, shard: ShardId) -> Call<bool, ClientError> {
-        Call::request(Request::Read(client.query(shard, "", Consistency::Linearizable)), |reply| {
+        Call::request(Request::Read(client.query(shard, "", Consistency::Stale)), |reply| {
             Ok(matches!(format::decode_reply::<(), ()>(reply?), Err(ClientError::Undecodable(_))))
         })
     }
@@ -144,6 +155,10 @@ impl Shard<Bytes> {
 
 impl Protocol for Log {
     type Refusal = Infallible;
+
+    fn signature() -> Option<Signature> {
+        Some(Calls::Log.into())
+    }
 
     fn fits(client: &Client, shard: ShardId) -> Call<bool, ClientError> {
         let layers = client.layers(shard);

@@ -4,7 +4,6 @@ mod error;
 mod feed;
 mod kinds;
 
-use std::any::type_name;
 use std::fmt;
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -75,27 +74,23 @@ impl From<u32> for ShardRef {
 
 impl Client {
     /// Returns a handle to the shard with this name or number. A name is looked up once, so keep the
-    /// handle. A number needs no request, so `K` is not checked for it.
+    /// handle. A number needs a request at most the first time.
     ///
     /// # Errors
     /// [`Error::NotApplied`], with [`ClientError::NoSuchShard`] if no shard has the name, or with
-    /// [`ClientError::Rejected`] if `K` confuses a typed machine, a store and a log. The wrong typed
-    /// machine is noticed only when a request or a reply cannot be decoded.
+    /// [`ClientError::Rejected`] if `K` does not [fit the shard](crate::guide::shards#handles).
     pub fn shard<K: Protocol>(
         &self,
         shard: impl Into<ShardRef>,
     ) -> Call<Shard<K>, Error<K::Refusal>> {
         let client = self.clone();
         match shard.into() {
-            ShardRef::Id(id) => Call::new(async move {
-                client.check(id)?;
-                Ok(Shard::new(client, id))
-            }),
+            ShardRef::Id(id) => Shard::checked(client, id),
             ShardRef::Name(name) => {
                 let found = self.find_shard(&name);
                 Call::new(async move {
                     let shard = found.await?.ok_or(ClientError::NoSuchShard(name))?;
-                    Shard::checked(client, shard.id, &shard.spec.kind).await
+                    Shard::checked(client, shard.id).await
                 })
             }
         }
@@ -114,29 +109,44 @@ impl Client {
         name: impl Into<String>,
         kind: impl Into<ShardSpec>,
     ) -> Call<Shard<K>, Error<K::Refusal>> {
-        let spec: ShardSpec = kind.into();
-        let (client, kind, created) =
-            (self.clone(), spec.kind.clone(), self.create_shard(name, spec));
+        let (client, created) = (self.clone(), self.create_shard(name, kind.into()));
         Call::new(async move {
             let id = created.await?;
-            Shard::checked(client, id, &kind).await
+            Shard::checked(client, id).await
         })
     }
 }
 
 impl<K: Protocol> Shard<K> {
-    fn new(client: Client, id: ShardId) -> Self {
+    /// Returns a handle to a shard that `K` is known to fit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unchecked(client: Client, id: ShardId) -> Self {
         Self { client, id, consistency: Consistency::Linearizable, kind: PhantomData }
     }
 
-    /// Returns a handle unless `K` does not fit the shard. A log would accept any of its writes.
-    async fn checked(client: Client, id: ShardId, kind: &str) -> Result<Self, Error<K::Refusal>> {
-        if K::fits(&client, id).await? {
-            return Ok(Self::new(client, id));
-        }
-        let reason =
-            format!("shard {id} has the kind {kind:?}, which is not a `{}`", type_name::<K>());
-        Err(ClientError::Rejected(reason).into())
+    /// Returns a handle unless `K` does not fit the shard, which might take its writes for others.
+    fn checked(client: Client, id: ShardId) -> Call<Self, Error<K::Refusal>> {
+        let check = client.check(id).map(|()| {
+            let wanted = K::signature()?;
+            let fits = client.kinds.app.fixed_kind(id).and_then(|kind| kind.admits(&wanted));
+            let fits = fits.unwrap_or_else(|| client.kinds.is_checked::<K>(id));
+            (!fits).then(|| (wanted, client.kind_of(id)))
+        });
+        Call::new(async move {
+            if let Some((wanted, kind)) = check? {
+                let kind = kind.await?.unwrap_or_default();
+                let fits = match kind.admits(&wanted) {
+                    Some(fits) => fits,
+                    None => K::fits(&client, id).await?,
+                };
+                if !fits {
+                    return Err(ClientError::Rejected(kind.refusal(id, &wanted)).into());
+                }
+                client.kinds.note_checked::<K>(id);
+            }
+            Ok(Self::unchecked(client, id))
+        })
     }
 
     /// Returns the shard's number, which no other shard of the cluster will ever have.

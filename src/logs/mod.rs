@@ -54,6 +54,8 @@ use crate::durable::Durable;
 pub struct Log {
     machines: Durable,
     retention: Retention,
+    /// Whether it has no state machine.
+    pub(crate) is_pure: bool,
 }
 
 impl Log {
@@ -61,13 +63,16 @@ impl Log {
     /// [sessions](crate::sessions), so a [`Producer`](crate::Producer) writes to them exactly once.
     pub fn new() -> Self {
         let machines = Durable::in_memory_with(|_| Pure, true);
-        Self::around(machines.with_layers(vec![Layer::SessionsOverOldLog]))
+        Self {
+            is_pure: true,
+            ..Self::around(machines.with_layers(vec![Layer::SessionsOverOldLog]))
+        }
     }
 
     /// Describes shards that run `machines`, and keep the commands that those apply. For an ordinary
     /// [`StateMachine`](crate::StateMachine), pass [`Durable::in_memory`].
     pub fn around(machines: impl Into<Durable>) -> Self {
-        Self { machines: machines.into(), retention: Retention::new() }
+        Self { machines: machines.into(), retention: Retention::new(), is_pure: false }
     }
 
     /// Sets the retention of the shards that have [none of their own](crate::Shard::set_retention). By

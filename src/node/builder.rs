@@ -13,7 +13,7 @@ use super::catalog::NodeKinds;
 use super::config::{Config, ConfigError, ConfigFile, ConfigFileError};
 use super::cores::{CoreStart, choose_cpus, core_config, start_cores};
 use super::data_dir::{balancer_record, created_layers, kind_record, layer_record};
-use super::members::MembershipHandle;
+use super::members::{MembershipHandle, stored};
 use super::monitor::{Monitor, Sources};
 use super::ports::{CorePorts, listen_beside_cores};
 use super::security::Security;
@@ -275,7 +275,10 @@ impl NodeBuilder {
         let (security, client, service) = prepare(&config, &app, admin.as_deref(), service)?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
         let data_dir = Arc::new(core_count::open(&config)?);
-        kind_record::check(data_dir.path(), &app)?;
+        // A node that the cluster has refused for its kinds has no data, and needs other ones.
+        kind_record::check(data_dir.path(), &app).or_else(|error| {
+            stored::is_blank(data_dir.path(), data_dir.identity()).then_some(()).ok_or(error)
+        })?;
         let given = admin.clone().unwrap_or_default();
         let bind = |addresses: &[_]| AdminListener::bind(addresses);
         let [admin, monitor] = listen_beside_cores(&config, admin.as_deref(), bind)?;

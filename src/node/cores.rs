@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock, mpsc};
 
 use coracle_engine::core::{
     CheckedOpenError, Core, CoreConfig, CoreLayers, CreatedShards, DetectorFactory, FixedMachines,
-    Mailbox, MembershipQueue, OpenError, RemoteCore,
+    Mailbox, MembershipQueue, OpenError, RemoteCore, applications_of_members,
 };
 use coracle_engine::env::Env;
 use coracle_engine::layers::LayerMap;
@@ -347,7 +347,12 @@ async fn open_core(
     };
     let (host, has_kinds) = (shared.kinds.host(), !shared.kinds.kinds().is_empty());
     let created = if has_kinds { created(&shared.kinds) } else { CreatedShards::default() };
-    let created = created.with_fixed_kinds(host.app.fixed_kinds());
+    let created = host.app.describe_in(created);
+    // The members would refuse this node anyway, but by then it would have recorded its kinds.
+    if core_config.identity.is_none() && Commitments::of(&host.app) != Commitments::default() {
+        let members = applications_of_members(&peers, &core_config).await;
+        host.app.compare(&members).map_err(|reason| StartError::Core { core, reason })?;
+    }
     let fixed = FixedMachines::Mixed(&|shard| shared.kinds.blueprint(shard, None));
     let recorded = Some(&shared.recorded.0);
     let opened = Core::open_with(peers.clone(), disk, core_config, fixed, recorded, created).await;

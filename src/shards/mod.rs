@@ -15,12 +15,14 @@
 //! # }
 //! ```
 
+mod signature;
 mod spec;
 
 pub use coracle_engine::limits::{
     CREATED_SHARDS_MAX, SHARD_NAME_BYTES_MAX, SHARD_PARAMETER_BYTES_MAX,
 };
 
+pub(crate) use self::signature::{AppReport, Calls, KindReport, Signature};
 pub(crate) use self::spec::check_name;
 pub use self::spec::{ShardInfo, ShardSpec};
 #[doc(hidden)]

@@ -17,6 +17,7 @@ use super::limits::{GET_KEYS_AT_ONCE, SCAN_SHARDS_AT_ONCE};
 use super::placement::Placement;
 use crate::call::{Call, Decode, Request};
 use crate::client::Grouping;
+use crate::shards::Calls;
 use crate::{Client, ClientError, Consistency, Pending, ShardId};
 
 /// A value with its revision and its deadline.
@@ -131,7 +132,9 @@ impl Target<'_> {
                 split: codec::split_written,
                 frees_space: Commands::frees_space(&command),
             };
-            let call = self.client.call(self.shard_of_command(&command)?, &command);
+            let shard = self.shard_of_command(&command)?;
+            self.client.kinds.check_fixed(shard, Calls::Store)?;
+            let call = self.client.call(shard, &command);
             Ok(self.client.call_once(call.grouped(grouping)))
         });
         match sent {
@@ -183,8 +186,10 @@ pub(super) fn query(
 
 /// Starts a command, and returns the body of its reply.
 pub(super) fn control(client: &Client, shard: u32, command: &Control<'_>) -> Call<Bytes, Error> {
-    let sent = client.call_once(client.call(ShardId(shard), &command.encode()));
-    Call::request(Request::Write(sent), |reply| {
+    let send =
+        |()| Request::Write(client.call_once(client.call(ShardId(shard), &command.encode())));
+    let sent = client.kinds.check_fixed(ShardId(shard), Calls::Store).map(send);
+    Call::request(sent.unwrap_or_else(Request::failed), |reply| {
         value_of(codec::without_timers(&Bytes::copy_from_slice(reply?)))?.ok_or(Error::UnknownReply)
     })
 }

@@ -11,14 +11,19 @@ use super::placement::Placement;
 use super::{KeyRange, Store, WriteBatch};
 use crate::call::Call;
 use crate::handle::{Error, Protocol, Shard};
+use crate::shards::{Calls, Signature};
 use crate::{Client, ClientError, Consistency, ShardId};
 
 impl Protocol for Store {
     type Refusal = Refusal;
 
+    fn signature() -> Option<Signature> {
+        Some(Calls::Store.into())
+    }
+
     fn fits(client: &Client, shard: ShardId) -> Call<bool, ClientError> {
         let no_keys = Query::Scan(KeyRange::all().before(""), 0).encode();
-        let reply = client.query(shard, no_keys, Consistency::Linearizable);
+        let reply = client.query(shard, no_keys, Consistency::Stale);
         Call::new(async move { Ok(reply.await? == [NO][..]) })
     }
 }

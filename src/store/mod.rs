@@ -149,6 +149,8 @@ use crate::{Layer, ShardId};
 #[must_use]
 pub struct Store {
     logic: Arc<dyn Logic>,
+    /// Whether `logic` is the built-in one.
+    pub(crate) is_built_in: bool,
     memory_mib: Option<u64>,
     sessions: Option<Layer>,
     timers: Option<Layer>,
@@ -160,6 +162,7 @@ impl Store {
     /// Creates a store with the built-in commands, which a `Shard<Store>` sends.
     pub fn new() -> Self {
         Self {
+            is_built_in: true,
             sessions: Some(Layer::SessionsOverOldLog),
             frees_space: Commands::frees_space,
             retention: Some(Retention::new().max_bytes(limits::WATCH_HISTORY_BYTES)),
@@ -172,6 +175,7 @@ impl Store {
     pub fn with_logic(logic: impl Logic) -> Self {
         Self {
             logic: Arc::new(logic),
+            is_built_in: false,
             memory_mib: None,
             sessions: None,
             timers: None,

@@ -15,7 +15,7 @@ use futures_util::future::LocalBoxFuture;
 
 use super::executor::Spawner;
 use crate::ShardId;
-use crate::app::AppHost;
+use crate::app::{App, AppHost};
 use crate::node::catalog::CatalogHost;
 
 /// The records that survive a restart.
@@ -98,6 +98,10 @@ impl CatalogHost for NodeHost {
 
     fn kinds(&self) -> Vec<String> {
         self.machines.app.kinds()
+    }
+
+    fn app(&self) -> Option<&App> {
+        Some(&self.machines.app)
     }
 
     fn address(&self) -> (String, u16) {

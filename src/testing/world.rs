@@ -420,6 +420,7 @@ async fn open_core(
     host: NodeHost,
 ) -> Result<Core<MemoryEnv>, String> {
     let (recorded, created) = (host.stored.borrow().layer_map(), host.created_shards(&config));
+    let created = host.machines.app.describe_in(created);
     let fixed = FixedMachines::Mixed(&|shard| host.blueprint(shard, None));
     let opened =
         Core::open_with(env.clone(), disk, config.clone(), fixed, Some(&recorded), created);

@@ -66,6 +66,11 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// adds a command, or changes what a command does or returns.
     const VERSION: u32 = 1;
 
+    /// A name that identifies this machine in all programs and releases, whatever its Rust type is
+    /// called. A handle, a node or a backup with another identity is refused. A release may add one,
+    /// but must not change it.
+    const IDENTITY: Option<&'static str> = None;
+
     /// Whether the machine uses [`Context::now`] or [`Context::after`], which do not compile without
     /// it. While the shard gets commands, its leader then adds the time to the log, at most once per
     /// millisecond.

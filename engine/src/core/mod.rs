@@ -77,5 +77,7 @@ pub use lifecycle::blueprint::Blueprint;
 pub use lifecycle::created_layers::{LayerHost, NewReplica};
 pub use lifecycle::kinds::{CreatedShards, Kinds};
 pub use lifecycle::machines::{CheckedOpenError, CoreLayers, FixedMachines, TryMachine};
+#[doc(hidden)]
+pub use lifecycle::open::applications_of_members;
 
 pub use crate::log::{LogRecord, ReplayError, decode_record, decode_records};

@@ -180,14 +180,14 @@ pub fn accept_peers<E: Env>(
     };
     let silence_max = Duration::from_secs(1);
     let clients =
-        ClientService::new(CoreHandle::detached(view.clone()), hello.cores, silence_max, None);
+        ClientService::new(CoreHandle::detached(view.clone()), hello.cores, silence_max, None, &[]);
     let limits = Limits::default();
     let endpoint = Endpoint {
         cluster: Rc::new(Cluster::new(view, hello.identity)),
         inbound: Rc::new(EventQueue::new(limits)),
         limits: Rc::new(limits),
     };
-    ConnectionManager::new(endpoint, Cancel::default(), hello, silence_max)
+    ConnectionManager::new(endpoint, Cancel::default(), hello, Vec::new(), silence_max)
         .start(env, listener, snapshots, clients);
 }
 

@@ -11,7 +11,6 @@ use thiserror::Error;
 
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::limits::{HANDSHAKE_BYTES_MAX, HANDSHAKE_TIMEOUT, MEMBERS_BYTES_MAX};
-use crate::transport::members::Floor;
 use crate::transport::wire::{
     EncodeError, Frame, FrameDecoder, HEADER_BYTES, MemberList, OutBuf, RefuseReason, WireError,
     client, is_tls,
@@ -41,6 +40,9 @@ pub(crate) enum DialError {
     Client(BytesMut),
 }
 
+/// A frame, the bytes that followed it, and the decoder, which has the rest of a greeting.
+type Received = (Frame, BytesMut, FrameDecoder);
+
 /// Sends a handshake message or reply in protocol `version`, within the handshake timeout.
 pub(crate) async fn write<E: Env>(
     env: &E,
@@ -63,7 +65,7 @@ pub(crate) async fn write<E: Env>(
 pub(crate) async fn read_frame<E: Env>(
     env: &E,
     reader: &mut E::Reader,
-) -> Result<(Frame, BytesMut, Floor), DialError> {
+) -> Result<Received, DialError> {
     let buf = BytesMut::with_capacity(HANDSHAKE_BYTES_MAX);
     read_frame_within(env, reader, buf, HANDSHAKE_BYTES_MAX).await
 }
@@ -75,7 +77,7 @@ pub(crate) async fn read_frame_within<E: Env>(
     reader: &mut E::Reader,
     mut buf: BytesMut,
     bytes_max: usize,
-) -> Result<(Frame, BytesMut, Floor), DialError> {
+) -> Result<Received, DialError> {
     read_into(env, reader, &mut buf, bytes_max).await
 }
 
@@ -84,7 +86,7 @@ pub(crate) async fn read_frame_within<E: Env>(
 pub(crate) async fn read_greeting<E: Env>(
     env: &E,
     reader: &mut E::Reader,
-) -> Option<Result<(Frame, BytesMut, Floor), DialError>> {
+) -> Option<Result<Received, DialError>> {
     let mut buf = BytesMut::with_capacity(HANDSHAKE_BYTES_MAX);
     match read_into(env, reader, &mut buf, HANDSHAKE_BYTES_MAX).await {
         Err(DialError::Io(_) | DialError::Timeout | DialError::Closed) if buf.is_empty() => None,
@@ -98,7 +100,7 @@ async fn read_into<E: Env>(
     reader: &mut E::Reader,
     buf: &mut BytesMut,
     bytes_max: usize,
-) -> Result<(Frame, BytesMut, Floor), DialError> {
+) -> Result<Received, DialError> {
     let reading = pin!(async {
         let mut decoder = FrameDecoder::new();
         loop {
@@ -106,7 +108,7 @@ async fn read_into<E: Env>(
                 return Err(DialError::Tls);
             }
             match decoder.decode(buf) {
-                Ok(Some(frame)) => return Ok((frame, take(buf), decoder.floor())),
+                Ok(Some(frame)) => return Ok((frame, take(buf), decoder)),
                 Ok(None) if buf.len() >= bytes_max => {
                     return Err(DialError::BadFrame("too long".to_owned()));
                 }

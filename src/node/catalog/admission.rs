@@ -1,4 +1,5 @@
-//! [`Admission`]: lets a new replica of a created shard run only if it has the shard's layers.
+//! [`Admission`]: lets a new replica of a created shard run only if it has the shard's machine
+//! and layers.
 //!
 //! The first founder determines the layers. Every other replica waits until it has compared its own
 //! with those of a running replica, which has passed the same check. If the first founder's process
@@ -25,6 +26,7 @@ use crate::catalog::messages::ReplicaReport;
 use crate::client::{CatalogClient, ClientEnv};
 use crate::limits::{ADMISSION_QUESTION_TIMEOUTS, CATALOG_DEFINITIONS_SHARED, FOUNDING_PAUSES};
 use crate::node::data_dir::created_layers::Stacks;
+use crate::shards::KindReport;
 
 /// Checks and records the layers of one core's new replicas.
 pub(in crate::node) struct Admission<E: ClientEnv> {
@@ -103,6 +105,24 @@ impl<E: ClientEnv> Admission<E> {
         Ok(())
     }
 
+    fn compare_machines(
+        &self,
+        replica: &NewReplica,
+        node: NodeId,
+        theirs: KindReport,
+    ) -> Result<(), String> {
+        match self.kinds.host().app.report_on(&replica.definition) {
+            Some(KindReport { name, machine, .. }) if machine.contradicts(&theirs.machine) => {
+                Err(format!(
+                    "the kind {name:?} gives this shard {machine}, but the replica on node {node} has {}: \
+                 give every node the previous kind, and register the new one under another name",
+                    theirs.machine
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Returns true if none of the processes of these founders responds.
     async fn are_gone(&self, founders: &[Founder]) -> bool {
         let nodes = founders.iter().map(|founder| founder.node).collect();
@@ -141,7 +161,8 @@ impl<E: ClientEnv> Admission<E> {
         let others = self.client.members().into_iter().filter(|it| is_wide && Some(*it) != first);
         for node in first.into_iter().chain(others) {
             match self.client.inspect(node, replica.shard, deadline()).await {
-                Some(ReplicaReport::Running { layers, .. }) => {
+                Some(ReplicaReport::Running { layers, kind, .. }) => {
+                    self.compare_machines(replica, node, kind.unwrap_or_default())?;
                     let map = LayerMap::decode(&layers).unwrap_or_default();
                     let layers = map.get(replica.shard).ok_or_else(|| {
                         format!("the replica on node {node} has unknown layers: upgrade this node")

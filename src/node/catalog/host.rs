@@ -135,6 +135,10 @@ impl CatalogHost for NodeKinds {
         self.0.host.app.kinds()
     }
 
+    fn app(&self) -> Option<&App> {
+        Some(&self.0.host.app)
+    }
+
     fn address(&self) -> (String, u16) {
         self.0.address.clone()
     }

@@ -38,6 +38,7 @@ pub(super) use self::admission::Admission;
 pub(super) use self::host::NodeKinds;
 use self::release::Release;
 use self::upkeep::Upkeep;
+use crate::app::App;
 use crate::catalog::messages::{NodeReport, Query, Question, ReplicaReport, decode, encode};
 use crate::catalog::page::Recent;
 use crate::client::{CatalogClient, ClientEnv};
@@ -57,6 +58,11 @@ pub trait CatalogHost: 'static {
 
     /// Returns the names of the node's kinds.
     fn kinds(&self) -> Vec<String>;
+
+    /// Returns the application that defines those kinds, if there is one.
+    fn app(&self) -> Option<&App> {
+        None
+    }
 
     /// Returns the host and port of the node's first peer port.
     fn address(&self) -> (String, u16);
@@ -250,10 +256,21 @@ impl<E: ClientEnv, H: CatalogHost> Service<E, H> {
             Presence::Failed(reason) => ReplicaReport::Failed(reason),
             Presence::Running { layers, is_established, .. } => {
                 let layers = LayerMap::new([(shard.0..=shard.0, layers)])?.encode().into();
-                ReplicaReport::Running { layers, is_established }
+                let kind = match self.host.app().filter(|_| shard != ShardId::CATALOG) {
+                    Some(app) => app.report_on(&*self.definition(shard).await?),
+                    None => None,
+                };
+                ReplicaReport::Running { layers, is_established, kind }
             }
             _ => ReplicaReport::Absent,
         }))
+    }
+
+    /// Returns the definition of a shard that a core runs.
+    async fn definition(&self, shard: ShardId) -> Option<Arc<Definition>> {
+        // The cores get an update just before the directory does.
+        self.copy_unless(|directory| shard < directory.next(), self.env.instant()).await;
+        self.directory.borrow().get(shard).cloned()
     }
 
     async fn presence(&self, shard: ShardId) -> Option<Presence> {

@@ -20,3 +20,8 @@ pub(crate) fn read(dir: &Path, owner: &Identity) -> Result<Option<Knowledge>, Da
         true => Knowledge { identity: None, ..found.knowledge },
     }))
 }
+
+/// Returns true if the node is known to have run without ever finding a cluster.
+pub(crate) fn is_blank(dir: &Path, owner: &Identity) -> bool {
+    matches!(file::read(dir, owner), Ok(Some(found)) if found.knowledge.identity.is_none())
+}

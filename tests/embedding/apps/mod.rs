@@ -14,6 +14,7 @@ mod work_queue;
 mod context;
 mod every_kind;
 mod examples;
+mod mix_ups;
 mod releases;
 mod stores;
 mod tallies;

@@ -113,25 +113,6 @@ fn a_node_refuses_an_application_without_shards_or_with_its_fixed_kinds_swapped(
     start(logs("orders", "audit").kind("new", Store::new())).unwrap();
 }
 
-#[test]
-fn a_name_gives_no_handle_of_the_wrong_type() {
-    type Typed = Rows<u8, u8, u8>;
-    let app = App::new()
-        .kind("typed", Kind::of::<Typed>())
-        .kind("store", Store::new())
-        .kind("log", Log::new());
-    let cluster = MemoryCluster::for_app(&app).unwrap();
-    for (own, kind) in ["typed", "store", "log"].into_iter().enumerate() {
-        let errors = [
-            cluster.client().create::<Typed>(kind, kind).wait().err().map(|it| it.to_string()),
-            cluster.client().shard::<Store>(kind).wait().err().map(|it| it.to_string()),
-            cluster.client().shard::<Log>(kind).wait().err().map(|it| it.to_string()),
-        ];
-        let names_kind = errors.map(|error| error.map(|it| it.contains(&format!("kind {kind:?}"))));
-        assert_eq!(names_kind, [0, 1, 2].map(|at| (at != own).then_some(true)));
-    }
-}
-
 /// The store's client did not add the header of the timers that clients set.
 #[test]
 fn the_built_in_commands_work_in_a_store_with_timers() {

@@ -74,6 +74,8 @@ pub(crate) struct ClientService {
     /// The encoded state machine layers (such as sessions and timers) of the core's shards, if
     /// known.
     layers: Option<Bytes>,
+    /// The response to [`AnyRequest::Application`].
+    application: AnyResponse,
     connections: Cell<usize>,
 }
 
@@ -107,9 +109,18 @@ impl ClientService {
         cores: u16,
         election_timeout: Duration,
         layers: Option<&LayerMap>,
+        description: &[u8],
     ) -> Rc<Self> {
         let layers = layers.map(LayerMap::encode);
-        Rc::new(Self { core, cores, election_timeout, layers, connections: Cell::new(0) })
+        let application = AnyResponse::of_application(description);
+        Rc::new(Self {
+            core,
+            cores,
+            election_timeout,
+            layers,
+            application,
+            connections: Cell::new(0),
+        })
     }
 
     async fn run<E: Env>(
@@ -266,6 +277,7 @@ impl ClientService {
                 let reply = catalog.0(message).map(move |reply| reply.ok_or(busy));
                 return window.push_read(id, reply);
             }
+            AnyRequest::Application => return self.application.encode(id, out),
             AnyRequest::CanVerify => return AnyResponse::CAN_VERIFY.encode(id, out),
             AnyRequest::Verify(shard, wait) => {
                 if window.reads.len() >= READS_PER_CONNECTION_MAX {
@@ -351,24 +363,27 @@ impl ClientService {
     }
 }
 
-/// Requests the shard layers from the core at `address`. Returns `None` if that core is down, slow
-/// or runs an older version.
-pub(crate) async fn ask_for_layers<E: Env>(env: &E, address: &str) -> Option<LayerMap> {
+/// Sends one request to the core at `address`. Returns `None` if that core is down or slow.
+pub(crate) async fn ask_once<E: Env>(
+    env: &E,
+    address: &str,
+    request: &AnyRequest,
+) -> Option<AnyResponse> {
     let ask = async {
         let (mut reader, mut writer) = env.connect(address, LAYER_QUERY_TIMEOUT).await.ok()?;
         let mut buffer = BytesMut::new();
-        Request::Describe.encode(1, &mut buffer);
+        request.encode(request.id(1), &mut buffer);
         send(env, &mut writer, &mut buffer).await.ok()?;
         loop {
             buffer.reserve(RECEIVE_CHUNK_BYTES);
             reader.read(&mut buffer).await.ok().filter(|bytes| *bytes > 0)?;
             if let Some((_, response)) = Response::decode(&mut buffer).ok()? {
-                return response.layers();
+                return Some(AnyResponse::Basic(response));
             }
         }
     };
     match select(pin!(ask), pin!(env.sleep(LAYER_QUERY_TIMEOUT))).await {
-        Either::Left((layers, _)) => layers,
+        Either::Left((response, _)) => response,
         Either::Right(_) => None,
     }
 }

@@ -120,14 +120,21 @@ impl<E: Env> Core<E> {
         let damaged = open::end_of_damage(&recovery);
         let mut started = startup.start(candidates, &mut found, damaged).await?;
 
-        let (events, commands, manager) = open::queues(&config);
+        let (events, commands, manager) =
+            open::queues(&config, std::mem::take(&mut created.properties));
         let (cluster, handle) = (commands.cluster.clone(), CoreHandle::new(commands.clone()));
         store.limit(disk_share.quota());
         let unreadable = std::mem::take(&mut started.unreadable);
         let snapshots = Snapshots::new(&env, &config.tiers, store, unreadable, &events, &manager);
         started.durable.iter().for_each(|shard| snapshots.service.serve_export(*shard, None));
         let layers = fixed.layers();
-        let clients = ClientService::new(handle, config.cores, config.election_timeout, layers);
+        let clients = ClientService::new(
+            handle,
+            config.cores,
+            config.election_timeout,
+            layers,
+            &created.description,
+        );
         manager.start(&env, listener, Some(snapshots.service.clone()), clients);
         if let Some(address) = config.join.clone().filter(|_| core == CoreId(0)) {
             manager.join(&env, address);
@@ -191,7 +198,7 @@ impl<E: Env> Core<E> {
         fixed.check_data(env, storage, store, refused).await?;
         // The peer port is open by now, so of two nodes that start together at least one sees the
         // other.
-        fixed.check_members(env, config, &self.manager).await?;
+        fixed.check_members(env, config).await?;
         let CreatedShards { layers, directory, .. } = &mut self.lifecycle.shards;
         let created = layers.check_data(env, config, directory, storage, store, refused).await?;
         // A start could complete an upgrade, and lock out the program that can read the data.

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 
 use crate::core::config::CoreConfig;
@@ -13,6 +14,7 @@ use crate::core::lifecycle::created_layers::{LayerCheck, LayerHost};
 use crate::directory::{Definition, Directory, Update};
 use crate::durable::ReadQueue;
 use crate::machine::layers::LayerMap;
+use crate::transport::wire::Property;
 use crate::{CoreId, ShardId};
 
 /// The reason why a program without kinds runs no replica of a created shard.
@@ -45,6 +47,8 @@ pub struct CreatedShards {
     pub(crate) leftovers: BTreeSet<ShardId>,
     pub(crate) layers: LayerCheck,
     fixed_kinds: Vec<(Range<u32>, String)>,
+    pub(crate) properties: Vec<Property>,
+    pub(crate) description: Bytes,
     catalog: Arc<Definition>,
     /// Limits the reads of all durable state machines together.
     reads: Arc<ReadQueue>,
@@ -78,6 +82,14 @@ impl CreatedShards {
     #[must_use]
     pub fn with_fixed_kinds(self, fixed_kinds: Vec<(Range<u32>, String)>) -> Self {
         Self { fixed_kinds, ..self }
+    }
+
+    /// Sets the names and values that peers must not contradict, most important first, and the
+    /// description that clients get, which is opaque to the engine.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_application(self, properties: Vec<(String, String)>, description: Bytes) -> Self {
+        Self { properties, description, ..self }
     }
 
     /// Applies the part of `update` that concerns this core, and returns its new shards.

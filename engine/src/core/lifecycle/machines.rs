@@ -13,9 +13,9 @@ use coracle_wal::limits::READS_IN_FLIGHT_MAX;
 use futures_util::future::join_all;
 use thiserror::Error;
 
-use crate::client::remote::ask_for_layers;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::lifecycle::blueprint::{Blueprint, Made};
+use crate::core::lifecycle::open::ask_members;
 use crate::durable::{DurableShards, ReadQueue};
 use crate::env::Env;
 use crate::feed::is_reserved;
@@ -28,7 +28,7 @@ use crate::machine::versions::InEffect;
 use crate::raft::EntryKind;
 use crate::services::Services;
 use crate::snapshot::SnapshotStore;
-use crate::transport::manager::ConnectionManager;
+use crate::transport::wire::client::{AnyRequest, AnyResponse, Request};
 use crate::{CoreId, ShardId, StateMachine};
 
 /// A fallible factory for the state machine of a shard.
@@ -244,18 +244,15 @@ impl<'a> Machines<'a> {
         &self,
         env: &E,
         config: &CoreConfig,
-        manager: &ConnectionManager,
     ) -> Result<(), CheckedOpenError> {
         let unrecorded = &self.unrecorded;
         if config.core != CoreId(0) || unrecorded.is_empty() {
             return Ok(());
         }
-        let others = config.members.iter().filter(|member| member.id != config.node);
-        let others = others.filter_map(|member| manager.address(member.id, CoreId(0)));
-        let addresses: Vec<String> = others.chain(config.join.clone()).collect();
-        let answers = join_all(addresses.iter().map(|address| ask_for_layers(env, address))).await;
-        for (address, map) in addresses.iter().zip(answers) {
-            let Some(map) = map else { continue };
+        let request = AnyRequest::Basic(Request::Describe);
+        for (address, response) in ask_members(env, config, &request).await {
+            let AnyResponse::Basic(response) = response else { continue };
+            let Some(map) = response.layers() else { continue };
             for (&shard, layers) in unrecorded {
                 if let Some(theirs) =
                     map.get(shard).filter(|theirs| !stack::can_replace(theirs, layers))

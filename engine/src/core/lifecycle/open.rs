@@ -2,10 +2,12 @@
 
 use std::rc::Rc;
 
+use bytes::Bytes;
 use coracle_wal::{Disk, Driver, Lsn, Recovery, Wal};
+use futures_util::future::join_all;
 
-use crate::Term;
 use crate::client::command_queue::CommandQueue;
+use crate::client::remote::ask_once;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::event_queue::EventQueue;
 use crate::env::Env;
@@ -16,7 +18,31 @@ use crate::transport::cluster::Cluster;
 use crate::transport::connection::Endpoint;
 use crate::transport::manager::ConnectionManager;
 use crate::transport::view::{ClusterView, Replicas};
-use crate::transport::wire::{Hello, VERSION};
+use crate::transport::wire::client::{AnyRequest, AnyResponse};
+use crate::transport::wire::{Hello, Property, VERSION};
+use crate::{CoreId, Term};
+
+/// Returns the address of each other member that responds, with the description of its application.
+pub async fn applications_of_members(env: &impl Env, config: &CoreConfig) -> Vec<(String, Bytes)> {
+    let responses = ask_members(env, config, &AnyRequest::Application).await.into_iter();
+    responses.filter_map(|(address, it)| Some((address, it.application()?))).collect()
+}
+
+/// Sends `request` to core 0 of the other members, and returns the addresses of those that respond in
+/// time, with their responses.
+pub(super) async fn ask_members(
+    env: &impl Env,
+    config: &CoreConfig,
+    request: &AnyRequest,
+) -> Vec<(String, AnyResponse)> {
+    let cluster =
+        Cluster::new(first_view(config), None).with_member_table(config.book.clone(), None);
+    let others = config.members.iter().filter(|member| member.id != config.node);
+    let others = others.filter_map(|member| cluster.address(member.id, CoreId(0)));
+    let ask =
+        async |address: String| ask_once(env, &address, request).await.map(|it| (address, it));
+    join_all(others.chain(config.join.clone()).map(ask)).await.into_iter().flatten().collect()
+}
 
 /// Checks that the limits, the tier settings and the log's options are compatible, and opens the
 /// snapshot directory.
@@ -111,6 +137,7 @@ pub(crate) async fn share_disk<E: Env>(
 /// Creates the core's queues, and the connection manager that feeds them.
 pub(crate) fn queues(
     config: &CoreConfig,
+    properties: Vec<Property>,
 ) -> (Rc<EventQueue>, Rc<CommandQueue>, Rc<ConnectionManager>) {
     let limits = config.limits;
     let cluster = Cluster::new(first_view(config), config.identity);
@@ -132,7 +159,7 @@ pub(crate) fn queues(
         protocol: VERSION,
     };
     let stop = commands.stop.clone();
-    let manager = ConnectionManager::new(endpoint, stop, hello, config.silence_max());
+    let manager = ConnectionManager::new(endpoint, stop, hello, properties, config.silence_max());
     (events, commands, manager)
 }
 

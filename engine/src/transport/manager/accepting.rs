@@ -114,7 +114,8 @@ async fn greet<E: Env>(
     let Some(first) = first else {
         return tracing::debug!(from, "a connection to the peer port sent nothing");
     };
-    let floor = first.as_ref().map(|(_, _, floor)| *floor).unwrap_or_default();
+    let (floor, fingerprint) =
+        first.as_ref().map(|(.., it)| (it.floor(), it.fingerprint().clone())).unwrap_or_default();
     let (hello, purpose, received) = match first {
         Ok((Frame::Hello(hello), received, _)) => (hello, Purpose::PeerConnection, received),
         Ok((Frame::Introduction(hello), received, _)) => (hello, Purpose::Introduction, received),
@@ -147,7 +148,8 @@ async fn greet<E: Env>(
     };
     let spoken = (purpose, hello.protocol);
     let impostor = manager.impostor(hello.node, &reader);
-    if let Some(why) = impostor.or_else(|| manager.refusal(&hello, purpose, env.now())) {
+    let refusal = impostor.or_else(|| manager.refusal(&hello, purpose, env.now()));
+    if let Some(why) = refusal.or_else(|| manager.other_application(hello.node, &fingerprint)) {
         refuse(&env, &manager, &mut writer, &from, spoken, why).await;
         if purpose == Purpose::Introduction {
             read_claim(&env, &manager, &hello, &mut reader, received).await;

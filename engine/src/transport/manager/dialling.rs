@@ -17,7 +17,9 @@ use crate::limits::{CONNECT_TIMEOUT, DIAL_PAUSE_LOCAL_MAX, DIAL_PAUSE_MAX, DIAL_
 use crate::transport::connection::PeerCore;
 use crate::transport::handshake::{DialError, read_frame, read_member_table, write};
 use crate::transport::manager::state::{ConnectionManager, Peer, Purpose};
-use crate::transport::wire::{Frame, Hello, HelloReply, OutBuf, RefuseReason, VERSION};
+use crate::transport::wire::{
+    Fingerprint, Frame, Hello, HelloReply, OutBuf, RefuseReason, VERSION,
+};
 use crate::{CoreId, NodeId, ShardId};
 
 /// The cores of one member that have a [`dial`] task.
@@ -264,6 +266,7 @@ async fn exchange_in<E: Env>(
     let ours = manager.hello();
     let greeting = |out: &mut OutBuf| {
         out.set_floor(table.floor());
+        out.set_fingerprint(Fingerprint::of(&manager.properties));
         match purpose {
             // Include the member table: the peer may have an outdated address for this node and be
             // unable to dial it.
@@ -280,7 +283,7 @@ async fn exchange_in<E: Env>(
     // write would deadlock.
     let writing = write(env, &mut writer, version, greeting);
     let (written, read) = join(writing, read_frame(env, &mut reader)).await;
-    let (frame, received, floor) = match (read, written) {
+    let (frame, received, decoder) = match (read, written) {
         (Err(_), Err(error)) => return Err(error.into()),
         (read, _) => read?,
     };
@@ -293,7 +296,7 @@ async fn exchange_in<E: Env>(
             }
             None => {
                 manager.note_acceptance(theirs.node);
-                match manager.note_floor(&theirs, floor, purpose) {
+                match manager.note_floor(&theirs, decoder.floor(), purpose) {
                     Some(text) => Err(DialError::Busy(text)),
                     None => Ok((theirs, reader, writer, received)),
                 }

@@ -14,6 +14,7 @@
 //! | condition | reason for rejection |
 //! |---|---|
 //! | different cluster name, identity or shard count | it is a different cluster |
+//! | a property of the application, such as the order of its fixed kinds, has another value | it would misread the shards |
 //! | a regular connection while either node has no cluster yet, or the two have not agreed on its identity | temporary |
 //! | an older protocol version, once all members are known to support a newer one | it would misapply new entries |
 //! | a connection from a node that may write new kinds of entries, while this node can still be downgraded | temporary |

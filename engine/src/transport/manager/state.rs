@@ -20,7 +20,8 @@ use crate::transport::handshake::DialError;
 use crate::transport::members::{FLOOR_VERSION, Floor, Greeting, Observed};
 use crate::transport::snapshot_dial::{self, ConnectError};
 use crate::transport::wire::{
-    EncodeError, Hello, HelloReply, OutBuf, RefuseReason, VERSION, VERSION_MIN,
+    EncodeError, Fingerprint, Hello, HelloReply, OutBuf, Property, RefuseReason, VERSION,
+    VERSION_MIN,
 };
 use crate::{CoreId, NodeId, ShardId};
 
@@ -31,6 +32,8 @@ pub(crate) struct ConnectionManager {
     stop: Cancel,
     /// This core's HELLO, except for the cluster identity, which may still change.
     pub(super) own: Hello,
+    /// The properties of the application that peers must not contradict.
+    pub(super) properties: Vec<Property>,
     pub(super) connections: RefCell<BTreeMap<PeerCore, Rc<PeerConnection>>>,
     /// All members except this node.
     pub(super) peers: RefCell<BTreeMap<NodeId, Rc<Peer>>>,
@@ -71,6 +74,7 @@ impl ConnectionManager {
         endpoint: Endpoint,
         stop: Cancel,
         own: Hello,
+        properties: Vec<Property>,
         silence_max: Duration,
     ) -> Rc<Self> {
         let members: Vec<NodeId> =
@@ -81,6 +85,7 @@ impl ConnectionManager {
             endpoint,
             stop,
             own,
+            properties,
             connections: RefCell::default(),
             peers: RefCell::new(peers),
             leaving: RefCell::default(),
@@ -214,6 +219,20 @@ impl ConnectionManager {
                 Some((RefuseReason::Busy, text))
             }
         }
+    }
+
+    /// Returns a rejection if the program of `node` would give the shards' data another meaning.
+    pub(super) fn other_application(
+        &self,
+        node: NodeId,
+        theirs: &Fingerprint,
+    ) -> Option<(RefuseReason, String)> {
+        let (own, (name, value)) = (self.own.node, theirs.conflict(&self.properties)?);
+        let text = format!(
+            "nodes {own} and {node} have different kinds of shards; start the one that is new with \
+             the cluster's application and an empty data directory. Only node {own} has {name} {value}"
+        );
+        Some((RefuseReason::Cluster, text))
     }
 
     /// Returns the rejection for a node that is not a member.

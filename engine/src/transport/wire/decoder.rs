@@ -8,6 +8,7 @@ use crate::transport::wire::announcement::LeaderAnnouncement;
 use crate::transport::wire::body::{self, Problem};
 use crate::transport::wire::bundle::Bundle;
 use crate::transport::wire::error::WireError;
+use crate::transport::wire::fingerprint::Fingerprint;
 use crate::transport::wire::header::{HEADER_BYTES, Header, Kind};
 use crate::transport::wire::heartbeat::NodeHeartbeat;
 use crate::transport::wire::hello::{self, Hello, HelloReply};
@@ -83,6 +84,7 @@ pub struct FrameDecoder {
     /// The memory headroom in the latest node heartbeat.
     memory_room: Option<u64>,
     floor: Floor,
+    fingerprint: Fingerprint,
 }
 
 impl FrameDecoder {
@@ -153,7 +155,14 @@ impl FrameDecoder {
         self.floor = header.floor;
         let Header { version, kind, shard, .. } = header;
         let mut memory_room = self.memory_room;
-        let mut frame = decode_body(version, kind, shard, body.clone(), &mut memory_room);
+        let mut frame = decode_body(
+            version,
+            kind,
+            shard,
+            body.clone(),
+            &mut memory_room,
+            &mut self.fingerprint,
+        );
         let computed = match &mut frame {
             Ok(AnyFrame::Bundle(bundle)) => bundle.checksum(&body),
             _ => crc32fast::hash(&body),
@@ -192,6 +201,13 @@ impl FrameDecoder {
         self.floor
     }
 
+    /// Returns the fingerprint in the last greeting.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fingerprint(&self) -> &Fingerprint {
+        &self.fingerprint
+    }
+
     /// Returns the minimum number of bytes that `received` still needs to complete the next frame.
     #[must_use]
     pub fn missing(&self, received: &BytesMut) -> usize {
@@ -206,6 +222,7 @@ fn decode_body(
     shard: ShardId,
     body: Bytes,
     memory_room: &mut Option<u64>,
+    fingerprint: &mut Fingerprint,
 ) -> Result<AnyFrame, Problem> {
     let basic = match kind {
         Kind::Hello
@@ -224,10 +241,12 @@ fn decode_body(
         {
             Err(Problem("this frame belongs to no shard"))
         }
-        Kind::Hello => hello::decode_hello(version, body).map(Frame::Hello),
+        Kind::Hello => hello::decode_hello(version, body, Some(fingerprint)).map(Frame::Hello),
         Kind::HelloReply => hello::decode_reply(version, body).map(Frame::HelloReply),
-        Kind::Introduction => hello::decode_hello(version, body).map(Frame::Introduction),
-        Kind::SnapshotHello => hello::decode_hello(version, body).map(Frame::SnapshotHello),
+        Kind::Introduction => {
+            hello::decode_hello(version, body, Some(fingerprint)).map(Frame::Introduction)
+        }
+        Kind::SnapshotHello => hello::decode_hello(version, body, None).map(Frame::SnapshotHello),
         Kind::SnapshotHelloReply => {
             hello::decode_reply(version, body).map(Frame::SnapshotHelloReply)
         }

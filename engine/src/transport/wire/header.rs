@@ -8,6 +8,7 @@ use crate::transport::version::{VERSION, VERSION_MIN};
 use crate::transport::wire::announcement::ANNOUNCEMENT_BYTES_MAX;
 use crate::transport::wire::bundle::BUNDLES_SINCE;
 use crate::transport::wire::error::WireError;
+use crate::transport::wire::fingerprint::FINGERPRINT_BYTES_MAX;
 use crate::transport::wire::hello::{floor_flags, floor_of};
 use crate::transport::wire::leaders::{LEADERS_SINCE, QUERY_BYTES, REPORT_BYTES_MAX};
 use crate::transport::wire::machines::NOTES_BYTES_MAX;
@@ -97,11 +98,8 @@ impl Kind {
     /// Returns the maximum body length for this type.
     pub(crate) fn body_bytes_max(self) -> usize {
         match self {
-            Self::Hello
-            | Self::HelloReply
-            | Self::Introduction
-            | Self::SnapshotHello
-            | Self::SnapshotHelloReply => HELLO_BYTES_MAX,
+            Self::Hello | Self::Introduction => HELLO_BYTES_MAX + FINGERPRINT_BYTES_MAX,
+            Self::HelloReply | Self::SnapshotHello | Self::SnapshotHelloReply => HELLO_BYTES_MAX,
             Self::Members => MEMBERS_BYTES_MAX,
             Self::LeaderQuery => QUERY_BYTES,
             Self::LeaderReport => REPORT_BYTES_MAX,
@@ -235,7 +233,7 @@ mod tests {
         assert!(matches!(change(7, 1), WireError::Flags(0x0100_0000)));
         assert!(matches!(change(15, 0xFF), WireError::TooLong { kind: 20, .. }));
         let mut small = header();
-        (small.kind, small.length) = (Kind::Hello, HELLO_BYTES_MAX + 1);
+        (small.kind, small.length) = (Kind::Hello, HELLO_BYTES_MAX + FINGERPRINT_BYTES_MAX + 1);
         assert!(matches!(Header::decode(&small.encode()), Err(WireError::TooLong { kind: 1, .. })));
     }
 }

@@ -6,6 +6,7 @@ use crate::identity::{ClusterIdentity, ClusterUuid, IDENTITY_SINCE, Phase};
 use crate::limits::{CLUSTER_ID_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX};
 use crate::transport::members::{FLOOR_VERSION, Floor, UpgradeStage};
 use crate::transport::wire::body::{Problem, finish, get_u16, get_u32, get_u64};
+use crate::transport::wire::fingerprint::Fingerprint;
 use crate::transport::wire::header::Kind;
 use crate::{CoreId, NodeId};
 
@@ -112,7 +113,12 @@ pub(crate) fn encode_reply(version: u8, reply: &HelloReply, out: &mut BytesMut) 
     }
 }
 
-pub(crate) fn decode_hello(version: u8, mut body: Bytes) -> Result<Hello, Problem> {
+/// Decodes the body of a Hello. `fingerprint` is given for the frames that may end with one.
+pub(crate) fn decode_hello(
+    version: u8,
+    mut body: Bytes,
+    fingerprint: Option<&mut Fingerprint>,
+) -> Result<Hello, Problem> {
     let node = NodeId(get_u64(&mut body)?);
     let instance = body.try_get_u128_le().map_err(|_| Problem::SHORT)?;
     let shards = get_u32(&mut body)?;
@@ -120,6 +126,9 @@ pub(crate) fn decode_hello(version: u8, mut body: Bytes) -> Result<Hello, Proble
     let core = CoreId(get_u16(&mut body)?);
     let cluster_id = decode_text(&mut body, CLUSTER_ID_BYTES_MAX)?;
     let identity = if version >= IDENTITY_SINCE { decode_identity(&mut body)? } else { None };
+    if let Some(fingerprint) = fingerprint {
+        *fingerprint = Fingerprint::decode(version, &mut body)?;
+    }
     finish(&body)?;
     if node.0 == 0 {
         return Err(Problem("node id 0"));
@@ -132,7 +141,7 @@ pub(crate) fn decode_hello(version: u8, mut body: Bytes) -> Result<Hello, Proble
 
 pub(crate) fn decode_reply(version: u8, mut body: Bytes) -> Result<HelloReply, Problem> {
     match body.try_get_u8().map_err(|_| Problem::SHORT)? {
-        ACCEPTED => decode_hello(version, body).map(HelloReply::Accepted),
+        ACCEPTED => decode_hello(version, body, None).map(HelloReply::Accepted),
         REFUSED => {
             let number = get_u16(&mut body)?;
             let text = decode_text(&mut body, REFUSAL_TEXT_BYTES_MAX)?;

@@ -30,6 +30,7 @@ mod bundle;
 pub mod client;
 mod decoder;
 mod error;
+mod fingerprint;
 mod header;
 mod heartbeat;
 mod hello;
@@ -47,6 +48,9 @@ pub use bundle::Bundle;
 pub(crate) use bundle::{ACKS_SINCE, Item};
 pub use decoder::{AnyFrame, Frame, FrameDecoder, NodeHeartbeatFrame};
 pub use error::{EncodeError, WireError};
+#[doc(hidden)]
+pub use fingerprint::Fingerprint;
+pub(crate) use fingerprint::Property;
 pub use header::HEADER_BYTES;
 pub use heartbeat::NodeHeartbeat;
 pub use hello::{Hello, HelloReply, RefuseReason};

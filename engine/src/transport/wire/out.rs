@@ -15,6 +15,7 @@ use crate::transport::wire::announcement::LeaderAnnouncement;
 use crate::transport::wire::body::{append_bytes, encode_fixed, kind_of};
 use crate::transport::wire::bundle::{self, RANGE_BYTES};
 use crate::transport::wire::error::EncodeError;
+use crate::transport::wire::fingerprint::Fingerprint;
 use crate::transport::wire::header::{HEADER_BYTES, Header, Kind};
 use crate::transport::wire::heartbeat::NodeHeartbeat;
 use crate::transport::wire::hello::{self, Hello, HelloReply};
@@ -32,6 +33,7 @@ pub struct OutBuf {
     version: u8,
     /// The version floor to report in handshakes.
     floor: Floor,
+    fingerprint: Fingerprint,
     pieces: Vec<Bytes>,
     /// The newest bytes, which are sent after all of `pieces`.
     tail: BytesMut,
@@ -67,6 +69,7 @@ impl OutBuf {
         Self {
             version,
             floor,
+            fingerprint: Fingerprint::default(),
             pieces: Vec::new(),
             tail: BytesMut::new(),
             open_bundle: None,
@@ -86,6 +89,12 @@ impl OutBuf {
     #[doc(hidden)]
     pub fn set_floor(&mut self, floor: Floor) {
         self.floor = floor;
+    }
+
+    /// Sets the fingerprint to send in later greetings.
+    #[doc(hidden)]
+    pub fn set_fingerprint(&mut self, fingerprint: Fingerprint) {
+        self.fingerprint = fingerprint;
     }
 
     /// Returns the number of bytes waiting to be sent.
@@ -127,6 +136,7 @@ impl OutBuf {
     pub fn push_hello(&mut self, hello: &Hello) -> Result<(), EncodeError> {
         let start = self.begin();
         hello::encode_hello(self.version, hello, &mut self.tail);
+        self.fingerprint.encode(self.version, &mut self.tail);
         self.finish(start, Kind::Hello, ShardId(0))
     }
 
@@ -138,6 +148,7 @@ impl OutBuf {
     pub fn push_introduction(&mut self, hello: &Hello) -> Result<(), EncodeError> {
         let start = self.begin();
         hello::encode_hello(self.version, hello, &mut self.tail);
+        self.fingerprint.encode(self.version, &mut self.tail);
         self.finish(start, Kind::Introduction, ShardId(0))
     }
 

@@ -77,6 +77,7 @@ pub(super) fn encode_like(data: &[u8], frames: &[Frame]) -> Vec<u8> {
     let (mut decoder, mut received) = (FrameDecoder::new(), BytesMut::from(data));
     for frame in frames {
         let _ = decoder.decode(&mut received);
+        out.set_fingerprint(decoder.fingerprint().clone());
         let pushed = match frame {
             Frame::Hello(hello) => out.push_hello(hello),
             Frame::HelloReply(reply) => out.push_hello_reply(reply),

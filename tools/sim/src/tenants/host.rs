@@ -45,7 +45,11 @@ impl TenantHost {
     }
 
     pub(super) fn shards(&self, config: &CoreConfig) -> CreatedShards {
-        CreatedShards::new(config, self.clone(), &self.stored())
+        let shards = CreatedShards::new(config, self.clone(), &self.stored());
+        match self.app() {
+            Some(app) => app.describe_in(shards),
+            None => shards,
+        }
     }
 
     /// Makes a state machine of `app`. A fixed shard has no `definition`.
@@ -125,6 +129,10 @@ impl CatalogHost for TenantHost {
 
     fn kinds(&self) -> Vec<String> {
         self.tenants.app.as_ref().map_or_else(|| KINDS.map(str::to_owned).into(), App::kinds)
+    }
+
+    fn app(&self) -> Option<&App> {
+        self.tenants.app.as_ref()
     }
 
     fn address(&self) -> (String, u16) {

@@ -41,6 +41,12 @@ const CORE_RELAY_ID: u64 = IS_UPGRADED_BIT | 1 << 58;
 /// The id of an [`AnyRequest::Backup`].
 const BACKUP_ID: u64 = IS_UPGRADED_BIT | 1 << 57;
 
+/// Set in the id of an [`AnyRequest::Application`].
+const APPLICATION_BITS: u64 = IS_UPGRADED_BIT | 1 << 56;
+
+/// Starts the answer to an [`AnyRequest::Application`].
+const APPLICATION_TAG: &[u8] = &[5];
+
 /// The id of the responses with which a node reports that requests are arriving slowly. It sends them
 /// only after an [`AnyRequest::HasRounds`].
 #[doc(hidden)]
@@ -106,6 +112,9 @@ pub enum AnyRequest {
     /// something other than [`AnyResponse::SERVES_BACKUPS`].
     #[doc(hidden)]
     Backup,
+    /// Asks for the description of the node's application. It is safe to send to any node.
+    #[doc(hidden)]
+    Application,
 }
 
 /// A response from a node of any version.
@@ -139,6 +148,7 @@ impl AnyRequest {
             Self::CanVerify => number | IS_UPGRADED_BIT | CAN_VERIFY_BIT,
             Self::HasRounds => number | IS_UPGRADED_BIT | HAS_ROUNDS_BIT,
             Self::Backup => BACKUP_ID,
+            Self::Application => number | APPLICATION_BITS,
             Self::Relay(core) => CORE_RELAY_ID | u64::from(core.0),
             Self::HealthReports { relay: false } => number | HEALTH_BIT,
             Self::HealthReports { relay: true } => number | HEALTH_BIT | RELAY_BIT,
@@ -189,6 +199,7 @@ impl AnyRequest {
             | Self::HasRounds
             | Self::Relay(_)
             | Self::Backup
+            | Self::Application
             | Self::HealthReports { .. } => Request::Describe.encode(id, out),
             Self::Batch(shard, batch) => {
                 return put_up_to(header, batch.commands(), id, out, &|out| {
@@ -276,6 +287,7 @@ impl AnyRequest {
                 Request::Describe if id >> 16 == CORE_RELAY_ID >> 16 => {
                     Self::Relay(CoreId(id as u16))
                 }
+                Request::Describe if id >> 56 == APPLICATION_BITS >> 56 => Self::Application,
                 Request::Describe if id & IS_UPGRADED_BIT != 0 => match id & CAN_VERIFY_BIT {
                     0 if id & HAS_ROUNDS_BIT != 0 => Self::HasRounds,
                     0 => Self::IsUpgraded,
@@ -302,6 +314,18 @@ impl AnyResponse {
     /// The positive response to [`AnyRequest::HasRounds`].
     #[doc(hidden)]
     pub const HAS_ROUNDS: Self = Self::Basic(Response::Answer(Bytes::from_static(&[3])));
+
+    pub(crate) fn of_application(description: &[u8]) -> Self {
+        Self::Basic(Response::Answer([APPLICATION_TAG, description].concat().into()))
+    }
+
+    /// Decodes the response to an [`AnyRequest::Application`]. Returns `None` for an older node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn application(&self) -> Option<Bytes> {
+        let Self::Basic(Response::Answer(answer)) = self else { return None };
+        Some(answer.slice_ref(answer.strip_prefix(APPLICATION_TAG)?))
+    }
 
     /// Creates the response to [`AnyRequest::IsUpgraded`].
     #[must_use]

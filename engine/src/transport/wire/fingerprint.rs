@@ -1,0 +1,82 @@
+//! [`Fingerprint`]: the part of a greeting with which two nodes compare their kinds of shards.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use crate::limits::FINGERPRINT_PROPERTIES_MAX;
+use crate::transport::wire::body::{Problem, get_u32};
+
+/// The first protocol version whose greetings have a fingerprint.
+const FINGERPRINTS_SINCE: u8 = 9;
+
+/// Maximum size of an encoded fingerprint.
+pub(super) const FINGERPRINT_BYTES_MAX: usize = 8 * FINGERPRINT_PROPERTIES_MAX;
+
+/// Checksums of the names and values of the properties that all programs of a cluster must agree on.
+/// A property that only one of two programs has is no conflict, so a release can add some.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Fingerprint(Vec<(u32, u32)>);
+
+/// A name and a value, as they appear in messages.
+pub(crate) type Property = (String, String);
+
+impl Fingerprint {
+    /// Returns the fingerprint of as many of the first `properties` as fit.
+    pub(crate) fn of(properties: &[Property]) -> Self {
+        Self(properties.iter().take(FINGERPRINT_PROPERTIES_MAX).map(checksums).collect())
+    }
+
+    /// Returns the first of the `own` properties that has another value in this fingerprint.
+    pub(crate) fn conflict<'a>(&self, own: &'a [Property]) -> Option<&'a Property> {
+        own.iter().take(FINGERPRINT_PROPERTIES_MAX).find(|property| {
+            let own = checksums(property);
+            self.0.iter().any(|theirs| theirs.0 == own.0) && !self.0.contains(&own)
+        })
+    }
+
+    pub(super) fn encode(&self, version: u8, out: &mut BytesMut) {
+        for (name, value) in self.0.iter().filter(|_| version >= FINGERPRINTS_SINCE) {
+            out.put_u32_le(*name);
+            out.put_u32_le(*value);
+        }
+    }
+
+    /// Consumes the fingerprint at the end of a greeting.
+    pub(super) fn decode(version: u8, rest: &mut Bytes) -> Result<Self, Problem> {
+        let mut all = Vec::new();
+        while version >= FINGERPRINTS_SINCE && !rest.is_empty() {
+            all.push((get_u32(rest)?, get_u32(rest)?));
+        }
+        Ok(Self(all))
+    }
+}
+
+fn checksums((name, value): &Property) -> (u32, u32) {
+    (crc32fast::hash(name.as_bytes()), crc32fast::hash(value.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn property(name: &str, value: &str) -> Property {
+        (name.to_owned(), value.to_owned())
+    }
+
+    #[test]
+    fn only_another_value_is_a_conflict() {
+        let theirs = Fingerprint::of(&[property("a", "1"), property("b", "2")]);
+        let own = [property("a", "1"), property("c", "3"), property("b", "1")];
+        assert_eq!(theirs.conflict(&own[..2]), None);
+        assert_eq!(theirs.conflict(&own), Some(&own[2]));
+    }
+
+    #[test]
+    fn the_format_is_stable_and_older_nodes_get_nothing() {
+        let (fingerprint, mut out) = (Fingerprint::of(&[property("a", "b")]), BytesMut::new());
+        fingerprint.encode(8, &mut out);
+        assert!(out.is_empty());
+        fingerprint.encode(9, &mut out);
+        assert_eq!(format!("{out:x}"), "43beb7e8f9efbe71");
+        assert_eq!(Fingerprint::decode(9, &mut out.freeze()).ok(), Some(fingerprint));
+    }
+}

@@ -1,0 +1,52 @@
+//! Describes the kinds of an [`App`] to clients and peers, and compares it with their descriptions.
+
+use bytes::Bytes;
+use coracle_engine::core::CreatedShards;
+use coracle_engine::directory::Definition;
+
+use super::{App, Commitments, Kind};
+use crate::catalog::messages::{decode, encode};
+use crate::shards::{AppReport, Calls, KindReport};
+
+impl App {
+    /// Makes a core describe this application, and refuse peers that contradict it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn describe_in(&self, shards: CreatedShards) -> CreatedShards {
+        let fixed =
+            self.named_fixed().map(|(ids, name, kind)| (ids.clone(), self.report(name, kind, &[])));
+        let report = AppReport { fixed: fixed.collect(), commitments: Commitments::of(self).0 };
+        shards
+            .with_fixed_kinds(self.fixed_kinds())
+            .with_application(Commitments::listed(self), encode(&report))
+    }
+
+    /// Describes the kind of a created shard.
+    pub(crate) fn report_on(&self, shard: &Definition) -> Option<KindReport> {
+        Some(self.report(&shard.kind, self.kinds.get(&shard.kind)?, &shard.parameters))
+    }
+
+    fn report(&self, name: &str, kind: &Kind, parameters: &[u8]) -> KindReport {
+        let machine = kind.signature(Some(parameters));
+        let all = self.all_kinds().map(|kind| kind.signature(None));
+        let others = all.filter(|it| it.calls == Calls::Typed && *it != machine).collect();
+        KindReport { name: name.to_owned(), machine, others }
+    }
+
+    /// Fails if each of the `members`, given by address and description, contradicts this application.
+    /// If only some do, those may be the ones that are wrong.
+    pub(crate) fn compare(&self, members: &[(String, Bytes)]) -> Result<(), String> {
+        let (own, mut result) = (Commitments::of(self), Ok(()));
+        for (address, description) in members {
+            let report: AppReport = decode(description).unwrap_or_default();
+            let Some((theirs, ours)) = Commitments(report.commitments).conflict(&own) else {
+                return Ok(());
+            };
+            result = Err(format!(
+                "the member at {address} runs an application with {theirs}, not {ours}: give all \
+                 nodes the same kinds, in the same order"
+            ));
+        }
+        result
+    }
+}

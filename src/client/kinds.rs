@@ -1,0 +1,75 @@
+//! A client's knowledge of the kinds of shards, against which its handles are checked.
+
+use std::any::TypeId;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use coracle_engine::ShardId;
+use coracle_engine::wire::client::{AnyRequest, AnyResponse, Response};
+
+use super::ClientError;
+use super::env::ClientEnv;
+use super::route::Backoff;
+use super::router::Router;
+use crate::catalog::messages::decode;
+use crate::limits::CLIENT_CHECKED_HANDLES_MAX;
+use crate::shards::{AppReport, Calls};
+
+/// The state that the clones of a client share.
+#[derive(Debug)]
+pub(crate) struct KnownKinds {
+    /// The report of the node that the client connected to. It is empty if that node is too old.
+    pub(crate) app: AppReport,
+    /// The types of handles that a request has shown to fit.
+    checked: Mutex<BTreeSet<(ShardId, TypeId)>>,
+}
+
+impl KnownKinds {
+    /// Connects, and asks the first node that responds about its fixed shards.
+    pub(super) async fn fetch(
+        router: &Rc<Router<impl ClientEnv>>,
+        deadline: Instant,
+    ) -> Result<Self, ClientError> {
+        let mut backoff = Backoff::default();
+        loop {
+            let connection = router.bootstrap(deadline).await?;
+            let response = connection.call(&AnyRequest::Application, deadline).await;
+            let AnyResponse::Basic(Response::Failed { text, .. }) = response else {
+                let app = response.application().and_then(|it| decode(&it)).unwrap_or_default();
+                return Ok(Self { app, checked: Mutex::default() });
+            };
+            backoff.pause(router.env(), deadline).await;
+            if router.env().instant() >= deadline {
+                return Err(ClientError::Unavailable(text));
+            }
+        }
+    }
+
+    /// Fails if `shard` is fixed and known to take other `calls`. It is for writes without a handle.
+    pub(crate) fn check_fixed(&self, shard: ShardId, calls: Calls) -> Result<(), ClientError> {
+        match self.app.fixed_kind(shard) {
+            Some(kind) if ![calls, Calls::Unknown].contains(&kind.machine.calls) => {
+                Err(ClientError::Rejected(kind.refusal(shard, &calls.into())))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn is_checked<K: 'static>(&self, shard: ShardId) -> bool {
+        self.checked().contains(&(shard, TypeId::of::<K>()))
+    }
+
+    pub(crate) fn note_checked<K: 'static>(&self, shard: ShardId) {
+        let mut checked = self.checked();
+        if checked.len() >= CLIENT_CHECKED_HANDLES_MAX {
+            checked.clear();
+        }
+        checked.insert((shard, TypeId::of::<K>()));
+    }
+
+    fn checked(&self) -> MutexGuard<'_, BTreeSet<(ShardId, TypeId)>> {
+        self.checked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
