@@ -71,9 +71,20 @@ pub struct Definition {
     pub replicas: Option<usize>,
     /// The initial voters. The first one starts an election at once.
     pub founders: Vec<Founder>,
+    /// The machine version that the kind had in the cluster when the shard was created, if above 1.
+    pub version: Option<u32>,
 }
 
 impl Definition {
+    /// Returns the version that this `process` may switch to without hearing from all members.
+    pub(crate) fn first_version(&self, process: u128) -> u32 {
+        // Parameters may choose a machine whose versions are behind those of the kind's other
+        // machines. Its later releases must not take this number for theirs.
+        let is_valid = self.parameters.is_empty()
+            || self.founders.iter().any(|it| it.instance == Some(process));
+        self.version.filter(|_| is_valid).unwrap_or(1)
+    }
+
     /// Returns the initial voters in ascending order.
     pub(crate) fn voters(&self) -> Vec<NodeId> {
         let mut voters: Vec<NodeId> = self.founders.iter().map(|founder| founder.node).collect();

@@ -1,4 +1,4 @@
-//! Chooses the nodes on which a new shard begins.
+//! Chooses the nodes on which a new shard begins, and its machine version.
 //!
 //! The nodes form a ring in which zones alternate. Consecutive shards start at consecutive nodes,
 //! which spreads replicas and leaders without counting them. The balancer corrects what remains.
@@ -68,6 +68,16 @@ pub(crate) fn choose(
         return Err(Shortage::Responses);
     }
     Ok(chosen.iter().map(|(node, report)| (node.0, report.map(|it| it.instance))).collect())
+}
+
+/// Returns the version that `kind` has in the cluster, if it is above 1. That is the highest that any of
+/// its shards has reached or, for its first shard, the lowest that a responding node supports.
+pub(crate) fn first_version(survey: &Survey, kind: &str) -> Option<u32> {
+    let reports = survey.values().flatten().filter(|report| !report.kinds.is_empty());
+    let all: Vec<_> = reports.map(|report| report.versions.as_ref()).collect::<Option<_>>()?;
+    let reached = all.iter().filter_map(|it| it.reached.get(kind)).max();
+    let supported = all.iter().filter_map(|it| it.supported.get(kind)).min();
+    reached.or(supported).copied().filter(|version| *version > 1)
 }
 
 #[cfg(test)]

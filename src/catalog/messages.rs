@@ -1,6 +1,8 @@
 //! The commands, queries and replies of the catalog, and the questions to single nodes. All are CBOR,
 //! and the names of their fields and variants are part of the stored format.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use coracle_engine::directory::{Definition, Founder};
 use coracle_engine::{NodeId, ShardId};
@@ -27,12 +29,14 @@ pub(crate) struct Plan {
     pub(crate) replicas: Option<usize>,
     /// The node and the process of each founder.
     pub(crate) founders: Vec<(u64, Option<u128>)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) version: Option<u32>,
 }
 
 impl Plan {
     pub(crate) fn new(spec: &ShardSpec, founders: Vec<(u64, Option<u128>)>) -> Self {
         let (kind, parameters) = (spec.kind.clone(), spec.parameters.to_vec());
-        Self { kind, parameters, replicas: spec.replicas, founders }
+        Self { kind, parameters, replicas: spec.replicas, founders, version: None }
     }
 
     /// Returns true if the founders wait for the state from a backup.
@@ -53,16 +57,17 @@ impl From<&Definition> for Plan {
             parameters: definition.parameters.to_vec(),
             replicas: definition.replicas,
             founders: definition.founders.iter().map(|it| (it.node.0, it.instance)).collect(),
+            version: definition.version,
         }
     }
 }
 
 impl From<Plan> for Definition {
-    fn from(Plan { kind, parameters, replicas, founders }: Plan) -> Self {
+    fn from(Plan { kind, parameters, replicas, founders, version }: Plan) -> Self {
         let founder = |(node, instance)| Founder::new(NodeId(node), instance);
         let mut definition = Self::default();
         (definition.kind, definition.parameters) = (kind, parameters.into());
-        definition.replicas = replicas;
+        (definition.replicas, definition.version) = (replicas, version);
         definition.founders = founders.into_iter().map(founder).collect();
         definition
     }
@@ -172,6 +177,18 @@ pub(crate) struct NodeReport {
     pub(crate) is_open: bool,
     /// The member that it would allow to begin the catalog. `None` if one may exist.
     pub(crate) founder: Option<u64>,
+    /// `None` until all nodes can store [`Plan::version`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) versions: Option<KindVersions>,
+}
+
+/// A node's report of machine versions, by kind.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KindVersions {
+    /// The highest that it knows a shard to have reached. Kinds without shards are missing.
+    pub(crate) reached: BTreeMap<String, u32>,
+    /// The newest that its program supports, if that is known without making a machine.
+    pub(crate) supported: BTreeMap<String, u32>,
 }
 
 /// A node's report on its replica of a shard.

@@ -11,7 +11,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use coracle_engine::core::Consistency;
 use coracle_engine::directory::Founder;
@@ -39,7 +39,7 @@ pub(crate) struct CatalogClient<E: ClientEnv> {
     router: Rc<Router<E>>,
     route: Route<E>,
     /// The last survey, and the time until which it is reused. Only tasks of one thread wait here.
-    survey: Mutex<Option<(Rc<Survey>, Instant)>>,
+    survey: Mutex<Option<(Rc<Survey>, Duration)>>,
     /// Whether the catalog is known to accept shards.
     is_open: Cell<bool>,
     /// Counts the shards that were placed, from a random start.
@@ -147,13 +147,13 @@ impl<E: ClientEnv> CatalogClient<E> {
     async fn survey(&self, rejected: Option<Rc<Survey>>, deadline: Instant) -> Rc<Survey> {
         let mut last = self.survey.lock().await;
         if let Some((survey, until)) = &*last
-            && self.now() < *until
+            && self.router.env().now() < *until
             && rejected.is_none_or(|rejected| !Rc::ptr_eq(&rejected, survey))
         {
             return survey.clone();
         }
         let survey = Rc::new(self.ask_all(self.router.members(), deadline).await);
-        *last = Some((survey.clone(), self.now() + self.router.election_timeout()));
+        *last = Some((survey.clone(), self.router.env().now() + self.router.election_timeout()));
         survey
     }
 
@@ -369,7 +369,8 @@ impl<E: ClientEnv> CatalogClient<E> {
                     .iter_mut()
                     .flat_map(|it| &mut it.1)
                     .for_each(|it| *it = ticket.unwrap_or(*it));
-                let (name, plan) = (name.to_owned(), Plan::new(spec, founders));
+                let version = founders::first_version(survey, &spec.kind);
+                let (name, plan) = (name.to_owned(), Plan { version, ..Plan::new(spec, founders) });
                 return self.change(&Command::Create { name, plan }, deadline).await;
             }
             Err(shortage) => shortage,

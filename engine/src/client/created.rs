@@ -1,5 +1,6 @@
 //! A core's reports on the shards that are created at run time.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
@@ -51,6 +52,9 @@ pub struct Capacity {
     pub created_shards: u32,
     /// The balancer's settings and this node's role, if the balancer runs on the core.
     pub balancer: Option<(Settings, NodeRole)>,
+    /// The highest machine version that the core's shards of each kind are known to have reached.
+    #[doc(hidden)]
+    pub versions: BTreeMap<String, u32>,
 }
 
 /// Answers [`AnyRequest::Catalog`](crate::transport::wire::client::AnyRequest::Catalog). The reply

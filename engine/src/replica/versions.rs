@@ -15,6 +15,8 @@ pub(super) struct Markers {
     led: Option<Box<Led>>,
     /// The end of the log at the start. No caller waits for an earlier [`Marker::Verify`].
     replayed: LogIndex,
+    /// The last result of [`Replica::take_new_version`].
+    reported_version: u32,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -31,7 +33,7 @@ struct Led {
 
 impl Markers {
     pub(super) fn new(replayed: LogIndex) -> Self {
-        Self { led: None, replayed }
+        Self { led: None, replayed, reported_version: 1 }
     }
 
     /// Records that the entries up to `index` are applied again.
@@ -67,6 +69,14 @@ impl Replica {
         self.machine.supported_version() > self.machine.version_in_effect()
             && self.raft.role() == Role::Leader
             && self.out_of_service().is_none()
+    }
+
+    /// Returns the version in effect if it has changed since the last call.
+    #[inline]
+    pub(crate) fn take_new_version(&mut self) -> Option<u32> {
+        let version = self.machine.version_in_effect();
+        (std::mem::replace(&mut self.markers.reported_version, version) != version)
+            .then_some(version)
     }
 
     /// Returns true if proposals must wait: for a new leader, for a snapshot, or for a switch that may

@@ -39,7 +39,9 @@ pub(super) use self::host::NodeKinds;
 use self::release::Release;
 use self::upkeep::Upkeep;
 use crate::app::App;
-use crate::catalog::messages::{NodeReport, Query, Question, ReplicaReport, decode, encode};
+use crate::catalog::messages::{
+    KindVersions, NodeReport, Query, Question, ReplicaReport, decode, encode,
+};
 use crate::catalog::page::Recent;
 use crate::client::{CatalogClient, ClientEnv};
 use crate::limits::{
@@ -49,6 +51,9 @@ use crate::limits::{
 
 /// The first version of the peer protocol whose nodes know created shards.
 const CATALOG_SINCE: u8 = 7;
+
+/// The first version of the peer protocol whose nodes store the version at which a shard starts.
+const VERSIONS_SINCE: u8 = 9;
 
 /// The node services that the catalog's task requires.
 #[allow(async_fn_in_trait)] // it stays on one core
@@ -306,6 +311,14 @@ impl<E: ClientEnv, H: CatalogHost> Service<E, H> {
         let cores: Vec<_> = cores.into_iter().collect::<Option<_>>()?;
         let (balancer, is_open) = (cores[0].balancer, self.directory.borrow().is_open());
         let may_exist = is_open || was_founding || cores.iter().any(|core| core.has_created);
+        let mut versions = KindVersions {
+            supported: self.host.app().map(App::versions).unwrap_or_default(),
+            ..KindVersions::default()
+        };
+        for (kind, version) in cores.iter().flat_map(|core| core.versions.clone()) {
+            let highest = versions.reached.entry(kind).or_default();
+            *highest = version.max(*highest);
+        }
         Some(NodeReport {
             instance: cores[0].instance,
             zone: self.host.zone().map(|zone| zone.to_string()),
@@ -315,6 +328,7 @@ impl<E: ClientEnv, H: CatalogHost> Service<E, H> {
             replicas: balancer.and_then(|(settings, _)| settings.replicas),
             is_open,
             founder: first_member.filter(|_| !may_exist),
+            versions: self.first.view().all_support(VERSIONS_SINCE).then_some(versions),
         })
     }
 }

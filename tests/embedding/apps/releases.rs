@@ -40,6 +40,48 @@ fn sessions_can_be_added_to_shards_whose_commands_look_like_theirs() {
     }
 }
 
+/// Replies with the version in effect.
+#[derive(Default, Serialize, Deserialize)]
+struct Release<const VERSION: u32>;
+
+impl<const VERSION: u32> Machine for Release<VERSION> {
+    const VERSION: u32 = VERSION;
+    type Command = ();
+    type Query = ();
+    type Reply = u32;
+    type Error = ();
+
+    fn apply(&mut self, cx: &mut Context<Self>, (): ()) -> Result<u32, ()> {
+        self.query(cx, ())
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<u32, ()> {
+        Ok(coracle::versions::in_effect())
+    }
+}
+
+/// While a node was down, a new shard ran version 1.
+#[test]
+fn a_new_shard_starts_at_the_version_of_its_kind() {
+    for kinds in [
+        [Kind::of::<Release<2>>(), Kind::of::<Release<3>>()],
+        [Kind::on_disk::<Release<2>>(), Kind::on_disk::<Release<3>>()],
+    ] {
+        let [old, new] = kinds.map(|kind| App::new().kind("tenant", kind));
+        let cluster = MemoryCluster::for_app(&old).unwrap();
+        let create = |name| cluster.client().create::<Release<3>>(name, "tenant").wait().unwrap();
+        cluster.stop(NodeId(3)).unwrap();
+        assert_eq!(create("first").write(&()).wait(), Ok(2));
+        [1, 2].into_iter().for_each(|node| cluster.upgrade(NodeId(node), &new).unwrap());
+        assert_eq!(create("during").write(&()).wait(), Ok(2), "the nodes can still go back");
+        cluster.upgrade(NodeId(3), &new).unwrap();
+        assert_eq!(cluster.version_in_effect(create("first").id()), Ok(3));
+        cluster.stop(NodeId(1)).unwrap();
+        [2, 3].into_iter().for_each(|node| cluster.restart(NodeId(node)).unwrap());
+        assert_eq!(create("after").write(&()).wait(), Ok(3));
+    }
+}
+
 /// Adds a row with the default key and value, and replies with the number of rows.
 #[derive(Default, Serialize, Deserialize)]
 struct Rows<K, V, F>(F, #[serde(skip)] PhantomData<(K, V)>);

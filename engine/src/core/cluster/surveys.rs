@@ -5,6 +5,9 @@
 //! or is down prevents the switch. One that goes back just after its reply is suspended at the
 //! switch, which loses nothing. Surveys do not wake quiescent shards.
 //!
+//! A created shard does not wait for a silent member to reach the version that its kind had when it
+//! was created. Other shards have closed the way back to older programs already.
+//!
 //! A replica takes part only after it has applied its old log. Otherwise a program that cannot read
 //! that log would switch, and so lock out the previous program too.
 
@@ -15,6 +18,7 @@ use smallvec::SmallVec;
 
 use crate::core::cluster::peers::Peers;
 use crate::core::replicas::ReplicaSet;
+use crate::directory::Directory;
 use crate::env::Env;
 use crate::limits::SURVEYS_PER_TICK_MAX;
 use crate::transport::wire::{Note, Topic};
@@ -31,6 +35,8 @@ pub(crate) struct SurveyState {
 
 struct Round {
     id: u64,
+    /// The version that a member is taken to support if it does not reply.
+    assumed: u32,
     ends: Duration,
     /// When to ask again.
     due: Duration,
@@ -48,6 +54,9 @@ pub(crate) struct Surveys<'a, E: Env> {
     pub(crate) state: &'a mut SurveyState,
     pub(crate) replicas: &'a mut ReplicaSet<E>,
     pub(crate) peers: &'a Peers<E>,
+    pub(crate) directory: &'a Directory,
+    /// This [process](crate::core::CoreConfig::instance).
+    pub(crate) instance: u128,
     pub(crate) now: Duration,
     pub(crate) log_has_room: bool,
 }
@@ -60,6 +69,7 @@ impl<E: Env> Surveys<'_, E> {
         self.state.last_id += 1;
         let round = Round {
             id: self.state.last_id,
+            assumed: self.directory.get(replica.id).map_or(1, |it| it.first_version(self.instance)),
             ends: self.now + config.election_timeout,
             due: self.now,
             replies: [(config.id, replica.machine().supported_version())].into_iter().collect(),
@@ -108,8 +118,9 @@ impl<E: Env> Surveys<'_, E> {
         if !replica.wants_switch() || !is_ready || members.iter().any(is_awaited) {
             return;
         }
-        let lowest = members.iter().map(|node| round.reply_of(node)).min().flatten();
-        let lowest = lowest.filter(|_| self.log_has_room && !is_over).unwrap_or(1);
+        let lowest = members.iter().map(|node| round.reply_of(node).unwrap_or(round.assumed)).min();
+        let lowest = lowest.filter(|_| self.log_has_room).unwrap_or(1);
+        let lowest = if is_over { lowest.min(round.assumed) } else { lowest };
         if lowest > replica.machine().version_in_effect() || !replica.has_surveyed() {
             self.replicas.touch(slot);
             self.replicas[slot].end_survey(lowest);

@@ -163,7 +163,8 @@ impl<E: Env> Core<E> {
                 );
             }
             CreatedCommand::Capacity(answer) => {
-                let _ = answer.send(self.inspect().capacity(self.declines()));
+                let versions = self.lifecycle.shards.versions.clone();
+                let _ = answer.send(self.inspect().capacity(self.declines(), versions));
             }
         }
     }
@@ -454,6 +455,9 @@ impl<E: Env> Core<E> {
     /// Call this after passing the turn's writes to the log. After a start, the log index already
     /// assumes that they are stored.
     pub(super) fn check_machine(&mut self, slot: usize, now: Duration) {
+        if let Some(version) = self.replicas[slot].take_new_version() {
+            self.lifecycle.shards.note_version(self.replicas[slot].id, version);
+        }
         let replica = &self.replicas[slot];
         let (shard, machine) = (replica.id, replica.machine());
         if replica.halted().is_some() {
@@ -534,7 +538,8 @@ impl<E: Env> Core<E> {
     fn surveys(&mut self) -> Surveys<'_, E> {
         let Self { surveys: state, env, replicas, log, peers, .. } = self;
         let log_has_room = !log.failed && log.storage.is_accepting();
-        Surveys { state, replicas, peers, now: env.now(), log_has_room }
+        let (directory, instance) = (&self.lifecycle.shards.directory, self.config.instance);
+        Surveys { state, replicas, peers, directory, instance, now: env.now(), log_has_room }
     }
 
     pub(super) fn inspect(&self) -> Inspector<'_, E> {

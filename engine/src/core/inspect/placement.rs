@@ -1,5 +1,7 @@
 //! Describes a core and the shards that it leads to the [balancer](crate::balancer).
 
+use std::collections::BTreeMap;
+
 use crate::client::balancer::CorePlacement;
 use crate::client::created::Capacity;
 use crate::core::inspect::status::Inspector;
@@ -22,13 +24,14 @@ impl<E: Env> Inspector<'_, E> {
         !(declines || lacks_memory || self.log.failed || self.log.lacks_space())
     }
 
-    pub(crate) fn capacity(&self, declines: bool) -> Capacity {
+    pub(crate) fn capacity(&self, declines: bool, versions: BTreeMap<String, u32>) -> Capacity {
         Capacity {
             instance: self.config.instance,
             has_room: self.has_room(declines),
             has_created: self.replicas.has_created(),
             created_shards: self.commands.created_shards.get(),
             balancer: self.commands.balancer().map(|balancer| balancer.settings_and_role()),
+            versions,
         }
     }
 

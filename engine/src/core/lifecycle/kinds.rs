@@ -1,6 +1,6 @@
 //! How a core gets the state machines of the shards that are created at run time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -46,6 +46,8 @@ pub struct CreatedShards {
     /// The shards that have no replica here, but may have files.
     pub(crate) leftovers: BTreeSet<ShardId>,
     pub(crate) layers: LayerCheck,
+    /// The highest machine version that the shards of each kind are known to have reached.
+    pub(crate) versions: BTreeMap<String, u32>,
     fixed_kinds: Vec<(Range<u32>, String)>,
     pub(crate) properties: Vec<Property>,
     pub(crate) description: Bytes,
@@ -94,7 +96,18 @@ impl CreatedShards {
 
     /// Applies the part of `update` that concerns this core, and returns its new shards.
     pub(crate) fn apply(&mut self, config: &CoreConfig, update: &Update) -> Vec<ShardId> {
-        self.directory.apply_to(update, |shard| config.hosts(shard))
+        let added = self.directory.apply_to(update, |shard| config.hosts(shard));
+        added.iter().for_each(|shard| self.note_version(*shard, 1));
+        added
+    }
+
+    /// Records that `shard` has reached `version`, or the one that it starts at.
+    pub(crate) fn note_version(&mut self, shard: ShardId, version: u32) {
+        let Some(definition) = self.directory.get(shard) else { return };
+        let version = version.max(definition.version.unwrap_or(1));
+        if self.versions.get(&definition.kind) < Some(&version) {
+            self.versions.insert(definition.kind.clone(), version);
+        }
     }
 
     /// Returns the definition of one of this core's shards, if it is known to exist.
