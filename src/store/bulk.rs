@@ -23,6 +23,7 @@ use lsm_tree::{
 };
 
 use super::garbage::{evacuate, lies_in};
+use super::gate::Gate;
 use super::keys::join;
 use super::levels::{self, Step};
 use super::limits::{
@@ -45,11 +46,13 @@ pub(super) struct Bulk {
 }
 
 /// A file that is removed when this is dropped, unless its path was taken.
-struct Draft(PathBuf);
+struct Draft(PathBuf, Arc<Gate>);
 
 impl Drop for Draft {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0);
+        if !self.1.keeps_files() {
+            let _ = fs::remove_file(&self.0);
+        }
     }
 }
 
@@ -74,16 +77,20 @@ impl Bulk {
         let mut write_back = tree.write_back.clone();
         while pairs.peek().is_some() {
             wait_for_room(tree)?;
+            tree.gate.pass()?;
             let id = tree.lsm.get_next_table_id();
             let path = tree.path.join(TABLES_FOLDER).join(id.to_string());
             let table =
                 Writer::new(path.clone(), id, LAST_LEVEL as u8)?.use_data_block_size(BLOCK_BYTES);
-            let (draft, mut table) =
-                (Draft(path), table.use_partitioned_index().use_partitioned_filter());
+            let (draft, mut table) = (
+                Draft(path, Arc::clone(&tree.gate)),
+                table.use_partitioned_index().use_partitioned_filter(),
+            );
             let (mut bytes, mut last) = (0, Slice::default());
             while let Some((key, value)) =
                 pairs.next_if(|_| bytes < tree.table_bytes()).transpose()?
             {
+                tree.gate.pass()?;
                 bytes += (key.len() + value.len()) as u64;
                 write_back.note(key.len() + value.len());
                 last = key.clone();
@@ -91,9 +98,9 @@ impl Bulk {
             }
             bulk.bytes += bytes;
             bulk.keys.end = join(&last, &[0]);
-            bulk.drafts.extend(
-                table.finish()?.map(|(_, checksum)| (draft, checksum, tree.count_unlisted(bytes))),
-            );
+            let written = tree.gate.write(|| table.finish())?;
+            bulk.drafts
+                .extend(written.map(|(_, checksum)| (draft, checksum, tree.count_unlisted(bytes))));
         }
         Ok(bulk)
     }
@@ -132,15 +139,15 @@ impl Bulk {
         let opened = self.drafts.iter().map(|draft| open(tree, draft, descriptors.clone()));
         let added = opened.collect::<lsm_tree::Result<Vec<_>>>()?;
         let before = tree.tables().select(&self.keys, |_| true);
-        note_placing(tree, &added)?;
+        tree.gate.write(|| Ok(note_placing(tree, &added)?))?;
         // The list on disk may name the files even if the next step fails.
         self.drafts.iter_mut().for_each(|(draft, ..)| drop(mem::take(&mut draft.0)));
-        tree.lsm.register_tables(&added, None, None, &[], SeqNo::MAX)?;
+        tree.gate.update(|| tree.lsm.register_tables(&added, None, None, &[], SeqNo::MAX))?;
         for (from, to) in [(0, LAST_LEVEL as u8), (spare, 0)] {
-            tree.lsm.compact(Arc::new(MoveDown(from, to)), SeqNo::MAX)?;
+            tree.gate.update(|| tree.lsm.compact(Arc::new(MoveDown(from, to)), SeqNo::MAX))?;
         }
         tree.note_tables();
-        fs::remove_file(tree.path.join(PLACING))?;
+        tree.gate.write(|| Ok(fs::remove_file(tree.path.join(PLACING))?))?;
         Ok(Placed::Yes { keys: self.keys, before, added: Tables::of_run(added) })
     }
 
@@ -199,8 +206,9 @@ pub(super) fn finish_placing(tree: &Tree) -> lsm_tree::Result<()> {
     let path = tree.path.join(PLACING);
     if path.try_exists()? {
         if fs::read(&path)? == ids(tree.tables().level(0)) {
-            tree.lsm.compact(Arc::new(MoveDown(0, LAST_LEVEL as u8)), SeqNo::MAX)?;
-            tree.note_tables();
+            tree.update_list(|lsm| {
+                lsm.compact(Arc::new(MoveDown(0, LAST_LEVEL as u8)), SeqNo::MAX)
+            })?;
         }
         // The ids of tables that were never added will be used again.
         fs::remove_file(&path)?;
@@ -232,7 +240,7 @@ fn wait_for_room(tree: &Tree) -> io::Result<()> {
 
 fn open(
     tree: &Tree,
-    (Draft(path), checksum, _): &(Draft, Checksum, Unlisted),
+    (Draft(path, _), checksum, _): &(Draft, Checksum, Unlisted),
     descriptors: Option<Arc<DescriptorTable>>,
 ) -> lsm_tree::Result<Table> {
     let (cache, is_pinned) = (Arc::clone(&tree.lsm.tree_config().cache), false);

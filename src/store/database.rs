@@ -2,13 +2,10 @@
 
 use std::mem;
 use std::ops::Deref;
-use std::panic::{self, AssertUnwindSafe};
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
-
-use coracle_wal::is_unreadable;
 
 use super::bulk;
 use super::error::StorageError;
@@ -20,7 +17,7 @@ use super::limits::{
 };
 use super::options::Options;
 use super::tree::{State, Totals, Tree};
-use super::{files, integrity, rescue};
+use super::{files, rescue};
 use crate::io::fork::LockedFile;
 
 /// Dropping it waits for the threads, and does not flush: the Raft log has the recent writes.
@@ -64,20 +61,6 @@ impl Database {
         Ok(Self { tree, threads: Vec::new(), _lock: lock })
     }
 
-    /// Ends the threads. If the tree has run out of descriptors or space, they may have been unable to
-    /// [undo](Tree::undo_failed_update) an update, so this tries again.
-    pub fn stop(&mut self) -> Result<(), StorageError> {
-        // A running compaction is not interrupted: `lsm-tree` would install its partial output.
-        self.tree.update(|state| (state.is_closing, state.is_awaited) = (true, true));
-        for thread in self.threads.drain(..) {
-            drop(thread.join());
-        }
-        if self.check().is_err_and(|it| it.can_heal() && !it.is_damage()) {
-            self.undo_failed_update().map_err(|error| self.error(error))?;
-        }
-        Ok(())
-    }
-
     fn spawn(
         &mut self,
         name: &str,
@@ -100,40 +83,28 @@ impl Deref for Database {
 
 impl Drop for Database {
     fn drop(&mut self) {
-        if let Err(error) = self.stop() {
-            tracing::error!(%error, "the store could not be closed cleanly");
+        // A running compaction is not interrupted: `lsm-tree` would install its partial output.
+        self.tree.update(|state| state.is_closing = true);
+        for thread in self.threads.drain(..) {
+            drop(thread.join());
         }
     }
 }
 
 /// Runs the `work` of a thread, and stops the tree if it fails.
 fn run(tree: &Tree, work: impl FnOnce(&Tree) -> lsm_tree::Result<()>) {
-    let error = match panic::catch_unwind(AssertUnwindSafe(|| work(tree))) {
-        Ok(result) => result.err().map(|error| diagnose(tree, error)),
-        Err(_) => Some(StorageError::failed(&tree.path, "a flush or a compaction panicked")),
-    };
-    if let Some(error) = &error {
+    let has_failed = tree.gate.write(|| work(tree)).is_err();
+    let Err(error) = tree.check() else { return };
+    tree.fail(error.clone());
+    if has_failed {
         tracing::error!(%error, "the store has stopped");
-        tree.fail(error.clone());
-    }
-    // The process may be killed before the tree is closed.
-    if let Err(error) = tree.undo_failed_update() {
-        tracing::debug!(%error, "cannot go back to the store's last list of tables");
     }
     // All shards report the error, and the operator may have to delete or restore these.
-    if error.is_some_and(|it| it.is_damage()) {
-        for shard in rescue::unreadable(&tree.tables(), || !tree.state().is_awaited) {
+    if has_failed && error.is_damage() {
+        for shard in rescue::unreadable(&tree.tables(), || !tree.state().is_closing) {
             tracing::error!(%shard, "the damage is in the keys of this shard");
         }
     }
-}
-
-/// Finds the cause of an error in a thread. The other threads end first, because that can take long.
-pub(super) fn diagnose(tree: &Tree, error: lsm_tree::Error) -> StorageError {
-    tree.update(|state| state.is_closing = true);
-    let may_be_read = matches!(&error, lsm_tree::Error::Io(error) if is_unreadable(error))
-        && tree.is_list_synced().unwrap_or(false);
-    if may_be_read { integrity::diagnose(&tree.path, error) } else { tree.error(error) }
 }
 
 /// Writes each generation to disk when it is due.

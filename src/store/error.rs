@@ -196,8 +196,9 @@ impl StorageError {
         self.cause == Cause::Damage
     }
 
-    pub(super) fn lacks_descriptors(&self) -> bool {
-        matches!(self.cause, Cause::NoDescriptor(_))
+    /// Wraps the error, so that it can pass through `lsm-tree`. [`of`](Self::of) unwraps it.
+    pub(super) fn wrap(self) -> lsm_tree::Error {
+        io::Error::other(self).into()
     }
 
     /// Returns true if the tree may be opened again without a restart.
@@ -228,7 +229,13 @@ impl StorageError {
     /// Tells damage from failures that leave the files usable.
     pub(super) fn of(path: &Path, error: impl Into<lsm_tree::Error>) -> Self {
         use io::ErrorKind::{InvalidData, NotFound, QuotaExceeded, StorageFull, UnexpectedEof};
-        match error.into() {
+        let error = error.into();
+        if let lsm_tree::Error::Io(error) = &error
+            && let Some(wrapped) = error.get_ref().and_then(|it| it.downcast_ref::<Self>())
+        {
+            return wrapped.clone();
+        }
+        match error {
             lsm_tree::Error::Io(error) => match error.kind() {
                 InvalidData | NotFound | UnexpectedEof => Self::damaged(path, error),
                 StorageFull | QuotaExceeded => Self::full(path),

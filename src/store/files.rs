@@ -11,19 +11,19 @@ use std::time::Instant;
 use lsm_tree::config::{
     BlockSizePolicy, BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, PinningPolicy,
 };
-use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER, rewrite_atomic};
+use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER};
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter};
 use rustix::fs::Advice;
 
 use super::error::StorageError;
-use super::integrity::{self, CHECKSUM_TYPE, Listed};
+use super::gate::{Gate, Merge};
 use super::limits::{
     BLOCK_BYTES, DESCRIPTORS, FILTER_BITS, POLL_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_ONE_IN,
     TREE_DESCRIPTORS_MIN, WAIT_MAX,
 };
 use super::options::Options;
-use super::tables::Tables;
 use super::write_back::WriteBack;
+use super::{integrity, table_list};
 use crate::io::fork::LockedFile;
 use crate::limits::CORES_MAX;
 
@@ -49,24 +49,6 @@ pub(super) fn count(root: &Path) -> io::Result<u16> {
 /// Returns true if a tree has been created in `path`.
 pub(super) fn exists(path: &Path) -> io::Result<bool> {
     path.join(CURRENT_VERSION_FILE).try_exists()
-}
-
-/// Returns true if the tree in `path` would open with this version of its list of tables.
-pub(super) fn names_version(path: &Path, version: u64) -> io::Result<bool> {
-    fs::read(path.join(CURRENT_VERSION_FILE)).map(|it| it.starts_with(&version.to_le_bytes()))
-}
-
-/// Makes the tree in `path` open with the stored list of these `tables`, durably.
-pub(super) fn name_version(path: &Path, tables: &Tables) -> io::Result<()> {
-    let version = tables.version;
-    let list = fs::read(path.join(format!("v{version}")))?;
-    // The new checksum would hide any damage to the list.
-    if integrity::decode_list(&list) != Some(tables.iter().map(Listed::of).collect()) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "its list of tables is corrupt"));
-    }
-    let checksum = integrity::checksum_of(&list)?;
-    let content = [&version.to_le_bytes()[..], &checksum, &[CHECKSUM_TYPE]].concat();
-    rewrite_atomic(&path.join(CURRENT_VERSION_FILE), &content)
 }
 
 pub(super) fn is_empty(path: &Path) -> io::Result<bool> {
@@ -104,15 +86,13 @@ pub(super) fn lock(path: &Path) -> Result<LockedFile, StorageError> {
 pub(super) fn open(
     path: &Path,
     options: Options,
+    gate: &Arc<Gate>,
     write_back: &WriteBack,
 ) -> Result<(AnyTree, SequenceNumberCounter), StorageError> {
     // Opening the tree reports the errors that matter.
     let _ = prefetch_tables(path, PREFETCH_BYTES_MAX / options.trees);
+    table_list::settle(path).map_err(|error| integrity::diagnose(path, error.into()))?;
     integrity::check(path)?;
-    // After a crash of the process alone, the newest list of tables may be only in the page cache.
-    File::open(path)
-        .and_then(|dir| dir.sync_all())
-        .map_err(|error| StorageError::of(path, error))?;
     let seqno = SequenceNumberCounter::default();
     let descriptors = (DESCRIPTORS / options.trees).max(TREE_DESCRIPTORS_MIN);
     let filters =
@@ -127,7 +107,7 @@ pub(super) fn open(
         .filter_block_pinning_policy(PinningPolicy::new([true, false]))
         .index_block_partitioning_policy(PinningPolicy::new([false, true]))
         .filter_block_partitioning_policy(PinningPolicy::new([false, true]))
-        .with_compaction_filter_factory(Some(Arc::new(write_back.clone())))
+        .with_compaction_filter_factory(Some(Arc::new(Merge::new(gate, write_back))))
         .open()
         .map_err(|error| integrity::diagnose(path, error))?;
     write_back.attach(&tree);

@@ -6,7 +6,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::changes::Event;
-use super::{codec, integrity, scan};
+use super::{codec, integrity, scan, table_list};
 
 /// Returns true if `reply` is a valid reply to a scan.
 #[must_use]
@@ -27,6 +27,6 @@ pub fn is_change(event: &Bytes) -> bool {
 /// # Errors
 /// The file cannot be read.
 pub fn is_part_of_tree(file: &Path) -> io::Result<bool> {
-    Ok(integrity::decode_levels(&std::fs::read(file)?).is_ok()
+    Ok(table_list::decode_levels(&mut &*std::fs::read(file)?).is_ok()
         | integrity::has_plausible_end(file)?)
 }

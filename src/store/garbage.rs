@@ -156,8 +156,7 @@ impl Collector {
                 return Ok(Step::NotNeeded); // a compaction has done it meanwhile, or has failed
             }
             if let Some(_room) = tree.claim_room(all.room())? {
-                tree.lsm.major_compact(table_bytes, SeqNo::MAX)?;
-                tree.note_tables();
+                tree.update_list(|lsm| lsm.major_compact(table_bytes, SeqNo::MAX))?;
                 return Ok(Step::Taken);
             }
         }

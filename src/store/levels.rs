@@ -99,8 +99,7 @@ pub(super) fn run(
 ) -> lsm_tree::Result<Step> {
     let Some(_room) = tree.claim_room(bytes)? else { return Ok(Step::NoRoom) };
     let before = tree.tables().version;
-    tree.lsm.compact(Arc::new(strategy), SeqNo::MAX)?;
-    tree.note_tables();
+    tree.update_list(|lsm| lsm.compact(Arc::new(strategy), SeqNo::MAX))?;
     Ok(if tree.tables().version == before { Step::NotNeeded } else { Step::Taken })
 }
 

@@ -83,6 +83,7 @@ mod format_tests;
 pub mod fuzzing;
 mod gaps;
 mod garbage;
+mod gate;
 mod handle;
 mod integrity;
 mod keys;
@@ -108,6 +109,7 @@ mod shard;
 #[cfg(feature = "internals")]
 mod stand_in;
 mod survey;
+mod table_list;
 mod tables;
 #[cfg(test)]
 mod tests;

@@ -9,46 +9,53 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
 use lsm_tree::Table;
 
+use super::gate::Gate;
 use super::limits::{FREED_PART_BYTES, OBSOLETE_TABLES_MAX};
 use super::tree::{Unlisted, lock};
 
 /// It holds tables only during [`Obsolete::keep_during`]. A table is removed by its path, which may
 /// belong to another tree once this one has stopped.
-#[derive(Default)]
-pub(super) struct Obsolete(Mutex<Option<VecDeque<(Table, Unlisted)>>>);
+pub(super) struct Obsolete {
+    queue: Mutex<Option<VecDeque<(Table, Unlisted)>>>,
+    gate: Arc<Gate>,
+}
 
 impl Obsolete {
+    pub fn new(gate: &Arc<Gate>) -> Self {
+        Self { queue: Mutex::default(), gate: Arc::clone(gate) }
+    }
+
     /// Accepts tables while `work` runs, and then removes those that are left.
     pub fn keep_during(&self, work: impl FnOnce()) {
-        *lock(&self.0) = Some(VecDeque::new());
+        *lock(&self.queue) = Some(VecDeque::new());
         work();
-        let rest = lock(&self.0).take();
-        drop(rest);
+        let rest = lock(&self.queue).take();
+        self.gate.keep(rest.iter().flatten().map(|(table, _)| table));
     }
 
     /// Keeps as many of `tables` as it has room for.
     pub fn add(&self, tables: impl Iterator<Item = (Table, Unlisted)>) {
-        if let Some(queue) = &mut *lock(&self.0) {
+        if let Some(queue) = &mut *lock(&self.queue) {
             queue.extend(tables.take(OBSOLETE_TABLES_MAX - queue.len()));
         }
     }
 
     /// Removes all tables at once. Returns true if there were any.
     pub fn remove_now(&self) -> bool {
-        let tables = lock(&self.0).as_mut().map(mem::take);
+        let tables = lock(&self.queue).as_mut().filter(|_| !self.gate.keeps_files()).map(mem::take);
         tables.is_some_and(|it| !it.is_empty())
     }
 
     /// Removes all tables. After each part, `rest` gets the time that it took, and returns false to
     /// free the remainder of that table at once.
     pub fn remove_in_parts(&self, mut rest: impl FnMut(Duration) -> bool) {
-        let next = || lock(&self.0).as_mut()?.pop_front();
+        let next = || lock(&self.queue).as_mut().filter(|_| !self.gate.keeps_files())?.pop_front();
         while let Some((table, _counted)) = next() {
             // The table is removed even after an error.
             drop(remove(table, &mut rest));

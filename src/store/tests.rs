@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod bulk;
+mod failures;
 mod garbage;
 mod lookup;
 mod memory;

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 use std::{io, mem, thread};
 
@@ -23,8 +23,9 @@ use lsm_tree::{
 };
 
 use super::buffer::{Buffers, Item, Writes};
-use super::error::{StorageError, lack_of_descriptors};
+use super::error::StorageError;
 use super::files;
+use super::gate::Gate;
 use super::keys::in_tree;
 use super::limits::{
     AMPLE_ROOM_FACTOR, COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME,
@@ -54,7 +55,9 @@ pub(super) struct Totals {
 
 /// The locks are taken in the order of their fields.
 pub(super) struct Tree {
+    /// Calls that change its files must go through `gate`.
     pub lsm: AnyTree,
+    pub gate: Arc<Gate>,
     pub path: PathBuf,
     pub options: Options,
     /// The feeds of the shards, which must be durable before the records that describe them.
@@ -80,7 +83,6 @@ pub(super) struct Tree {
     rotation: RwLock<()>,
     state: Mutex<State>,
     changed: Condvar,
-    failure: OnceLock<StorageError>,
 }
 
 /// The state that the writers and the background threads share.
@@ -123,11 +125,7 @@ pub(super) struct State {
     pub cannot_compact: bool,
     /// Since when either has held up writers.
     stuck_since: Option<Instant>,
-    /// Whether a sync may have failed while a list of tables was put in place.
-    has_failed_sync: bool,
     pub is_closing: bool,
-    /// Whether someone waits for the threads to end.
-    pub is_awaited: bool,
 }
 
 impl State {
@@ -206,8 +204,8 @@ pub(super) struct Sealed {
 
 impl Tree {
     pub fn open(path: &Path, options: Options, totals: Arc<Totals>) -> Result<Self, StorageError> {
-        let write_back = WriteBack::new(path);
-        let (lsm, seqno) = files::open(path, options, &write_back)?;
+        let (gate, write_back) = (Arc::new(Gate::new(path)), WriteBack::new(path));
+        let (lsm, seqno) = files::open(path, options, &gate, &write_back)?;
         let state = State {
             buffers: HashMap::new(),
             active: 1,
@@ -230,9 +228,7 @@ impl Tree {
             cannot_flush: false,
             cannot_compact: false,
             stuck_since: None,
-            has_failed_sync: false,
             is_closing: false,
-            is_awaited: false,
         };
         let tree = Self {
             lookup: Lookup::new(&lsm),
@@ -243,7 +239,8 @@ impl Tree {
             loaders: Arc::default(),
             values: ValueCache::new(options.value_cache_bytes()),
             write_back,
-            obsolete: Obsolete::default(),
+            obsolete: Obsolete::new(&gate),
+            gate,
             seqno,
             tables: ArcSwap::default(),
             reads: Reads::new(),
@@ -254,7 +251,6 @@ impl Tree {
             rotation: RwLock::new(()),
             state: Mutex::new(state),
             changed: Condvar::new(),
-            failure: OnceLock::new(),
         };
         tree.note_tables();
         let runs = tree.tables().level_0_runs().clamp(LEVEL_0_RUNS_MAX, LEVEL_0_RUNS_WHILE_LOADING);
@@ -400,19 +396,24 @@ impl Tree {
     /// Removes the tables that lie wholly in `range`. This may uncover older values in the range.
     pub fn drop_tables(&self, range: Range<Slice>) -> Result<(), StorageError> {
         let _compactions = self.pause_compactions();
-        self.check()?;
-        self.drop_range(range)
-            .map_err(|error| self.error(error))
-            .inspect_err(|it| self.fail(it.clone()))
+        self.drop_range(range).map_err(|error| self.error(error))
     }
 
     /// Like [`drop_tables`](Self::drop_tables), for a caller that has paused the compactions.
     pub fn drop_range(&self, range: Range<Slice>) -> lsm_tree::Result<()> {
-        self.lsm.drop_range(range)?;
-        // The files stay on disk while an older version refers to them.
-        let released = self.lsm.get_version_history_lock().maintenance(&self.path, SeqNo::MAX);
-        self.note_tables();
-        released
+        self.update_list(|lsm| {
+            lsm.drop_range(range)?;
+            // The files stay on disk while an older version refers to them.
+            lsm.get_version_history_lock().maintenance(&self.path, SeqNo::MAX)
+        })
+    }
+
+    /// Runs an [update](Gate::update) of the list of tables, and shows its result to readers.
+    pub fn update_list(
+        &self,
+        work: impl FnOnce(&AnyTree) -> lsm_tree::Result<()>,
+    ) -> lsm_tree::Result<()> {
+        self.gate.update(|| work(&self.lsm)).inspect(|()| self.note_tables())
     }
 
     pub fn share_compactions(&self) -> impl Sized {
@@ -440,28 +441,6 @@ impl Tree {
     /// Returns true if a running compaction of the node is going to give its room back.
     pub fn is_room_claimed(&self) -> bool {
         self.totals.claimed.load(Relaxed) > 0
-    }
-
-    /// Returns false if a list of tables was put in place, and could not be synced.
-    pub fn is_list_synced(&self) -> io::Result<bool> {
-        let (_compactions, _flushes) = (self.pause_compactions(), self.pause_flushes());
-        let is_named = files::names_version(&self.path, self.lsm.current_version().id())?;
-        Ok(is_named && !self.state().has_failed_sync)
-    }
-
-    /// After a failure, goes back to the last list of tables that was synced. A newer one may be in
-    /// place without `lsm-tree` knowing it, so another thread may have overwritten it.
-    pub fn undo_failed_update(&self) -> io::Result<()> {
-        let Err(failure) = self.check() else { return Ok(()) };
-        let (_compactions, _flushes) = (self.pause_compactions(), self.pause_flushes());
-        let synced = Tables::of(&self.lsm);
-        if !files::names_version(&self.path, synced.version + 1)? {
-            return Ok(());
-        }
-        let undone = files::name_version(&self.path, &synced);
-        self.state().has_failed_sync |= !failure.lacks_descriptors()
-            || undone.as_ref().is_err_and(|error| lack_of_descriptors(error).is_none());
-        undone
     }
 
     /// Claims disk space for a compaction, if there is enough.
@@ -498,12 +477,16 @@ impl Tree {
 
     /// Fails if a flush or a compaction has failed.
     pub fn check(&self) -> Result<(), StorageError> {
-        self.failure.get().cloned().map_or(Ok(()), Err)
+        self.gate.failure().cloned().map_or(Ok(()), Err)
     }
 
     /// Makes all later calls fail.
     pub fn fail(&self, error: StorageError) {
-        self.update(|_| drop(self.failure.set(error)));
+        self.gate.close(|| error);
+        for view in lock(&self.frozen).iter().filter_map(Weak::upgrade) {
+            self.gate.keep(view.iter());
+        }
+        self.update(|_| ());
     }
 
     pub fn error(&self, error: impl Into<lsm_tree::Error>) -> StorageError {
@@ -539,7 +522,7 @@ impl Tree {
     /// Writes a generation to disk, as one new run of level 0, unless the tree has stopped meanwhile.
     pub fn store(&self, sealed: Sealed) -> lsm_tree::Result<()> {
         // The generation has the records that say where the feeds end.
-        self.feeds.sync()?;
+        self.gate.write(|| Ok(self.feeds.sync()?))?;
         let _flushes = self.pause_flushes();
         if !self.is_running() {
             return Ok(());
@@ -577,13 +560,13 @@ impl Tree {
         let mut renew = |mut item: InternalValue| {
             write_back.note(item.key.user_key.len() + item.value.len());
             item.key.seqno = seqno;
-            item
+            self.gate.pass().map(|()| item)
         };
-        let tables = self.lsm.flush_to_tables(items.map(|item| item.map(&mut renew)))?;
+        let items = items.map(|item| item.and_then(&mut renew));
+        let tables = self.gate.write(|| self.lsm.flush_to_tables(items))?;
         if let Some((tables, _)) = tables.filter(|(tables, _)| !tables.is_empty()) {
-            self.lsm.register_tables(&tables, None, None, &[], SeqNo::MAX)?;
+            self.update_list(|lsm| lsm.register_tables(&tables, None, None, &[], SeqNo::MAX))?;
         }
-        self.note_tables();
         Ok(())
     }
 

@@ -9,15 +9,14 @@ use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use lsm_tree::compaction::filter::Context;
-use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, Verdict};
+use lsm_tree::compaction::ItemAccessor;
 use lsm_tree::file::TABLES_FOLDER;
 use lsm_tree::{AnyTree, SequenceNumberCounter};
 
 use super::limits::{WRITE_BACK_BYTES, WRITE_BACK_SAMPLE_ONE_IN, WRITE_BACK_TABLES};
 use crate::io::page_cache;
 
-/// Each writer of tables uses its own clone. Compactions get one as a filter that keeps every item.
+/// Each writer of tables uses its own clone.
 #[derive(Clone)]
 pub(super) struct WriteBack {
     folder: Arc<Path>,
@@ -53,6 +52,16 @@ impl WriteBack {
         }
     }
 
+    /// Counts an item of a compaction.
+    #[inline]
+    pub fn sample(&mut self, item: &ItemAccessor<'_>) -> lsm_tree::Result<()> {
+        self.items += 1;
+        if self.items.is_multiple_of(WRITE_BACK_SAMPLE_ONE_IN) {
+            self.note(WRITE_BACK_SAMPLE_ONE_IN * (item.key().len() + item.value()?.len()));
+        }
+        Ok(())
+    }
+
     /// Leaves out the incomplete part at the end, whose last page would be written twice.
     fn start(&self, table: u64) -> io::Result<()> {
         let file = File::open(self.folder.join(table.to_string()))?;
@@ -61,25 +70,5 @@ impl WriteBack {
             page_cache::start_writing(&file, complete);
         }
         Ok(())
-    }
-}
-
-impl CompactionFilter for WriteBack {
-    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        self.items += 1;
-        if self.items.is_multiple_of(WRITE_BACK_SAMPLE_ONE_IN) {
-            self.note(WRITE_BACK_SAMPLE_ONE_IN * (item.key().len() + item.value()?.len()));
-        }
-        Ok(Verdict::Keep)
-    }
-}
-
-impl Factory for WriteBack {
-    fn name(&self) -> &'static str {
-        "write-back"
-    }
-
-    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(self.clone())
     }
 }

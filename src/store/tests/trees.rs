@@ -226,43 +226,26 @@ fn a_single_node_whose_compaction_has_found_damage_continues_once_that_shard_is_
 }
 
 #[test]
-fn a_failed_update_of_the_list_is_undone_and_a_failed_sync_takes_a_restart() {
+fn a_tree_is_reopened_after_a_shortage_and_an_io_error_takes_a_restart() {
     for code in [libc::EMFILE, libc::ENOSPC, libc::EIO] {
         let dir = tempfile::tempdir().unwrap();
         let mut trees = node(dir.path(), facts(1, false));
         fill(machines(&trees));
         let tree = trees.of(ShardId(0), None).unwrap().tree;
-        let paused = (tree.pause_compactions(), tree.pause_flushes());
-        tree.fail(tree.error(std::io::Error::from_raw_os_error(code)));
-        let next = tree.lsm.current_version().id() + 1;
-        fs::write(tree.path.join(format!("v{next}")), "half a list").unwrap();
-        fs::write(tree.path.join("current"), [&next.to_le_bytes()[..], &[0; 17]].concat()).unwrap();
-        drop(paused);
+        let update = tree.gate.update(|| {
+            let next = tree.lsm.current_version().id() + 1;
+            fs::write(tree.path.join(format!("v{next}")), "half a list")?;
+            Err(std::io::Error::from_raw_os_error(code).into())
+        });
+        update.unwrap_err();
         drop(tree);
-        if code != libc::EMFILE {
+        if code == libc::EIO {
             assert!((0..2).all(|shard| machine(&trees, shard).is_err()), "error {code}");
             drop(trees);
             trees = node(dir.path(), facts(1, false));
         }
         assert_eq!(whole(&trees), [true; 6], "error {code}");
     }
-}
-
-#[test]
-fn a_corrupt_list_does_not_replace_a_newer_one() {
-    let dir = tempfile::tempdir().unwrap();
-    fill(machines(&node(dir.path(), facts(1, false))));
-    let mut tree = Database::without_threads(&dir.path().join("state/store"), ROOMY).unwrap();
-    let mut newer = tables::Tables::of(&tree.lsm);
-    let [old, new] = [0, 1].map(|later| tree.path.join(format!("v{}", newer.version + later)));
-    fs::copy(&old, new).unwrap();
-    newer.version += 1;
-    files::name_version(&tree.path, &newer).unwrap();
-    fs::write(old, [0; 100]).unwrap();
-    tree.fail(tree.error(std::io::Error::from_raw_os_error(libc::EMFILE)));
-    assert!(tree.stop().unwrap_err().is_damage());
-    drop((newer, tree));
-    assert_eq!(whole(&node(dir.path(), facts(1, false))), [true; 6]);
 }
 
 #[test]
@@ -340,7 +323,7 @@ fn an_io_error_in_a_compaction_is_damage_only_if_a_table_cannot_be_read() {
     fill(machines(&node(dir.path(), facts(1, true))));
     let tree = Database::without_threads(&dir.path().join("state/store"), ROOMY).unwrap();
     let diagnose =
-        || database::diagnose(&tree, std::io::Error::from_raw_os_error(libc::EIO).into());
+        || integrity::diagnose(&tree.path, std::io::Error::from_raw_os_error(libc::EIO).into());
     assert!(!diagnose().can_heal());
     // Nothing is mapped at the start of this file, so a read fails like that of a bad sector.
     let table = tree.tables().iter().next().unwrap().path.clone();

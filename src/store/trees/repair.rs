@@ -95,15 +95,8 @@ impl Trees {
         if let Some(tree) = slot.as_mut().and_then(Arc::get_mut)
             && let Some(error) = tree.check().err().filter(StorageError::can_heal)
         {
-            tree.stop()?;
             if error.is_damage() {
                 damage::mark(&tree.path);
-            } else if !tree.is_list_synced().map_err(|error| tree.error(error))? {
-                return Err(StorageError::failed(
-                    &tree.path,
-                    "its list of tables could not be synced",
-                )
-                .into());
             } else if damage::is_marked(&path) {
                 // A full disk permits no rebuild. The damage is found again.
                 damage::unmark(&path)?;
