@@ -22,6 +22,7 @@ use lsm_tree::{
     AbstractTree, Checksum, DescriptorTable, InternalValue, KvPair, SeqNo, Slice, Table, ValueType,
 };
 
+use super::features::open_table;
 use super::garbage::{evacuate, lies_in};
 use super::gate::Gate;
 use super::keys::join;
@@ -243,15 +244,5 @@ fn open(
     (Draft(path, _), checksum, _): &(Draft, Checksum, Unlisted),
     descriptors: Option<Arc<DescriptorTable>>,
 ) -> lsm_tree::Result<Table> {
-    let (cache, is_pinned) = (Arc::clone(&tree.lsm.tree_config().cache), false);
-    Table::recover(
-        path.clone(),
-        *checksum,
-        0,
-        tree.lsm.id(),
-        cache,
-        descriptors,
-        is_pinned,
-        is_pinned,
-    )
+    open_table(&tree.lsm, path, *checksum, descriptors)
 }

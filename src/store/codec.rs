@@ -5,10 +5,10 @@
 use std::iter;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use byteview::ByteView;
 use lsm_tree::Slice;
 
 use super::error::{Error, Refusal};
+use super::features::Shared;
 use super::keys::{self, KeyRange, Space};
 use super::limits::KEY_BYTES_MAX;
 use crate::client::Grouping;
@@ -365,7 +365,7 @@ pub(super) fn decode_chunk<W: FromIterator<(Slice, Option<Slice>)>>(
         _ => return Err(Refusal::Malformed),
     };
     // One allocation holds all values.
-    let (contents, copy) = (keys::contents(), ByteView::new(pairs));
+    let (contents, copy) = (keys::contents(), Shared::from(Slice::new(pairs)));
     let write = |(key, value): Pair<'_>| {
         let (key, start) = (keys::join(space, key), value.as_ptr().addr() - pairs.as_ptr().addr());
         let value = copy.slice(start..start + value.len()).into();

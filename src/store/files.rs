@@ -9,10 +9,13 @@ use std::thread;
 use std::time::Instant;
 
 use lsm_tree::config::{
-    BlockSizePolicy, BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, PinningPolicy,
+    BlockSizePolicy, BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry,
+    PinningPolicy,
 };
 use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER};
-use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter};
+use lsm_tree::{
+    AbstractTree, AnyTree, Cache, CompressionType, Config, DescriptorTable, SequenceNumberCounter,
+};
 use rustix::fs::Advice;
 
 use super::error::StorageError;
@@ -101,6 +104,8 @@ pub(super) fn open(
     let tree = Config::new(path, seqno.clone(), SequenceNumberCounter::default())
         .use_cache(Arc::new(Cache::with_capacity_bytes(options.block_cache_bytes())))
         .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
+        // The default depends on the features of `lsm-tree`.
+        .data_block_compression_policy(CompressionPolicy::all(CompressionType::None))
         .filter_policy(FilterPolicy::new(filters))
         .use_descriptor_table(Some(Arc::new(DescriptorTable::new(descriptors as usize))))
         .index_block_pinning_policy(PinningPolicy::new([true, false]))

@@ -3,9 +3,9 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use byteview::ByteView;
-use lsm_tree::Slice;
+use lsm_tree::{Builder, Slice};
 
+use super::features::{Build, Shared};
 use super::limits::KEY_BYTES_MAX;
 use crate::ShardId;
 
@@ -180,10 +180,10 @@ pub(super) fn shard_of(key: &[u8]) -> ShardId {
 /// Like [`from_tree`], and shares the memory of `key`.
 pub(super) fn shared_from_tree(key: Slice) -> Slice {
     let start = size_of::<u32>().min(key.len());
-    ByteView::from(key).slice(start..).into()
+    Shared::from(key).slice(start..).into()
 }
 
 /// Concatenates two parts, without a temporary allocation.
 pub(super) fn join(first: &[u8], second: &[u8]) -> Slice {
-    ByteView::fused(first, second).into()
+    Builder::joined(first, second).into()
 }

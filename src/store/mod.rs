@@ -75,6 +75,7 @@ mod commands;
 mod database;
 mod error;
 mod expiry;
+mod features;
 mod files;
 #[cfg(test)]
 mod format_tests;

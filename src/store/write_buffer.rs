@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{iter, mem};
 
 use bytes::{Buf, BufMut};
-use byteview::ByteView;
 use coracle_wal::prefetch;
-use lsm_tree::Slice;
+use lsm_tree::{Builder, Slice};
 
+use super::features::{Build, Shared};
 use super::keys::prefix;
 
 /// Keys of a shard with their new values. `None` deletes a key.
@@ -34,7 +34,7 @@ pub(super) struct WriteBuffer(Mutex<Parts>);
 struct Parts {
     sorted: Arc<Writes>,
     /// The later commits, from the oldest.
-    packed: Vec<ByteView>,
+    packed: Vec<Shared>,
     /// The number of writes before the first read.
     early_writes: usize,
 }
@@ -82,7 +82,7 @@ impl WriteBuffer {
 }
 
 /// Returns the last write of each key in `commits`, in the order of the keys.
-fn newest(commits: impl DoubleEndedIterator<Item = ByteView>) -> Vec<Item> {
+fn newest(commits: impl DoubleEndedIterator<Item = Shared>) -> Vec<Item> {
     let mut items = Vec::from_iter(commits.rev().inspect(|it| prefetch::all(it)).flat_map(unpack));
     // Most comparisons need only these numbers. The newest write of each key comes first.
     let mut order = Vec::from_iter(items.iter().map(|(key, _)| prefix(key)).zip(0_usize..));
@@ -94,10 +94,10 @@ fn newest(commits: impl DoubleEndedIterator<Item = ByteView>) -> Vec<Item> {
 }
 
 /// Puts all keys before the values, so that sorting touches little memory.
-fn pack(writes: &Writes) -> ByteView {
+fn pack(writes: &Writes) -> Shared {
     let key_bytes: usize = writes.keys().map(|key| HEADER_BYTES + key.len()).sum();
     let value_bytes: usize = writes.values().flatten().map(|value| value.len()).sum();
-    let mut packed = ByteView::builder(key_bytes + value_bytes);
+    let mut packed = Builder::with_len(key_bytes + value_bytes);
     let mut rest = &mut packed[..];
     for (key, value) in writes {
         rest.put_u32_le(key.len() as u32);
@@ -109,7 +109,7 @@ fn pack(writes: &Writes) -> ByteView {
 }
 
 /// Takes keys from the start and values from the end, until they meet.
-fn unpack(packed: ByteView) -> impl Iterator<Item = Item> {
+fn unpack(packed: Shared) -> impl Iterator<Item = Item> {
     let (mut start, mut end) = (0, packed.len());
     iter::from_fn(move || {
         let mut header = packed[start..end].get(..HEADER_BYTES)?;

@@ -117,3 +117,31 @@ fn the_caches_do_not_hide_damage_from_a_check_of_the_files() {
         assert!(view.verify_files().unwrap_err().is_damage());
     }
 }
+
+#[test]
+fn compressed_tables_are_read_and_never_written() {
+    use lsm_tree::CompressionType;
+    let dir = tempfile::tempdir().unwrap();
+    // Earlier releases left the compression to these defaults.
+    let old = lsm_tree::Config::new(dir.path(), Default::default(), Default::default())
+        .index_block_partitioning_policy(lsm_tree::config::PinningPolicy::all(true))
+        .filter_block_partitioning_policy(lsm_tree::config::PinningPolicy::all(true));
+    let old = old.open().unwrap();
+    for number in 0..500 {
+        old.insert(keys::in_tree(ShardId(0), &numbered(number)), [7; 100], 0);
+    }
+    old.flush_active_memtable(0).and_then(|()| old.major_compact(u64::MAX, 0)).unwrap();
+    drop(old);
+    for compression in [CompressionType::Lz4, CompressionType::None] {
+        let shard = shard_without_threads(dir.path());
+        let (tables, all) =
+            (shard.database.tables(), keys::range_in_tree(shard.id, &keys::contents()));
+        assert!(tables.iter().all(|it| it.metadata.data_block_compression == compression));
+        assert_eq!(shard.get(&numbered(300)).unwrap().unwrap(), [7; 100]);
+        assert_eq!(shard.range(&keys::contents()).map(Result::unwrap).count(), 500);
+        assert_eq!(tables.range(&all).map(Result::unwrap).count(), 500);
+        let mut machine = <Machine>::new(shard.database.clone(), shard.id, Arc::new(Commands));
+        machine.view().unwrap().verify_files().unwrap();
+        shard.database.update_list(|lsm| lsm.major_compact(u64::MAX, u64::MAX)).unwrap();
+    }
+}
