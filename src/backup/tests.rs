@@ -149,3 +149,22 @@ fn only_a_whole_known_chunk_counts_as_the_start_of_another() {
     assert_eq!([find(&[1; 100]), find(&[1; 150])], [Some((0, 100)); 2]);
     assert_eq!([find(&[1; 99]), find(&[[1; 99], [2; 99]].concat())], [None; 2]);
 }
+
+#[test]
+fn a_restore_keeps_the_owner_and_mode_of_a_prepared_directory() {
+    use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+    let (dir, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    write(dir.path(), 1, 0);
+    fs::set_permissions(&new, fs::Permissions::from_mode(0o710)).unwrap();
+    // Only root can do this.
+    let _ = chown(&new, Some(4321), Some(8765));
+    let prepared = fs::metadata(&new).unwrap();
+    Backups::new(dir.path()).restore(&NewCluster::new(new.path(), 1)).unwrap();
+    assert_eq!(fs::metadata(&new).unwrap().mode(), prepared.mode());
+    let mut paths = vec![new.path().to_owned()];
+    while let Some(path) = paths.pop() {
+        let found = fs::metadata(&path).unwrap();
+        assert_eq!((found.uid(), found.gid()), (prepared.uid(), prepared.gid()), "{path:?}");
+        paths.extend(fs::read_dir(path).into_iter().flatten().map(|it| it.unwrap().path()));
+    }
+}

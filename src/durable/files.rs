@@ -143,7 +143,7 @@ pub(super) fn copy(from: &Path, to: &Path, wanted: fn(&Path) -> bool) -> io::Res
 
 /// Creates `dir` unless it exists, and makes its name durable.
 pub(super) fn create(dir: &Path) -> io::Result<()> {
-    fs::create_dir_all(dir)?;
+    crate::io::private::create_dir(dir)?;
     sync_name(dir)
 }
 

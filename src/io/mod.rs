@@ -10,6 +10,7 @@ pub(crate) mod executor;
 pub(crate) mod fork;
 #[cfg(feature = "store")]
 pub(crate) mod page_cache;
+pub(crate) mod private;
 pub(crate) mod refusals;
 pub mod runtime;
 pub mod tls;

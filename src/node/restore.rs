@@ -45,6 +45,7 @@ use crate::catalog::Listing;
 use crate::catalog::messages::{Plan, Record};
 use crate::catalog::page::Recent;
 use crate::io::executor::unblock;
+use crate::io::private;
 use crate::io::runtime::{self, CoreSpec, GlommioEnv};
 use crate::io::uring::UringDisk;
 use crate::limits::DEFAULT_REPLICAS;
@@ -57,6 +58,8 @@ impl Backups {
     /// Writes the data directories of a new cluster that has the data of a backup, and returns the
     /// cluster's UUID. Start the nodes on them, with all of them as members and with the old
     /// [`Config::cluster_id`]. Shards keep their names and ids.
+    ///
+    /// If the directory exists, it keeps its owner and mode, and all new files get that owner.
     ///
     /// # Errors
     /// [`BackupError`]. No data directory exists after an error or a crash.
@@ -75,6 +78,9 @@ impl Backups {
         let cluster = cluster.clone();
         let restore = Arc::new(Restore { repository, backup, cluster, uuid, catalog, meter });
         let renamed = restore.write_nodes(&draft).and_then(|()| {
+            if dir.exists() {
+                private::inherit(&draft, &dir).map_err(BackupError::io(&dir))?;
+            }
             sync_dir(&draft)?;
             fs::rename(&draft, &dir).map_err(BackupError::io(&dir))
         });
@@ -89,8 +95,12 @@ fn places(dir: &Path) -> Result<(PathBuf, PathBuf), BackupError> {
     let dir =
         dir.canonicalize().or_else(|_| std::path::absolute(dir)).map_err(BackupError::io(dir))?;
     let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
+    let user = rustix::process::geteuid();
+    let is_foreign =
+        !user.is_root() && fs::metadata(&dir).is_ok_and(|it| it.uid() != user.as_raw());
     let flaw = match dir.file_name() {
         _ if dir.exists() && !names(&dir)?.is_empty() => "is not empty",
+        _ if is_foreign => "belongs to another user, whom only root can give the files",
         Some(name) if device(&dir) == device(&dir.join("..")) => {
             let draft = dir.with_file_name(format!("{}.restoring", name.display()));
             return Ok((dir, draft));

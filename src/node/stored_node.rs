@@ -6,7 +6,6 @@ mod state;
 
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -23,6 +22,7 @@ pub use self::state::{Inherited, StateFiles, StoredState};
 pub use crate::catalog::salvage::{CatalogReplay, Listed, Listing};
 use crate::durable::{STATE_DIR, copy_state};
 use crate::io::fork::LockedFile;
+use crate::io::private;
 use crate::node::data_dir::sealed::Identity;
 use crate::node::data_dir::{
     CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, catalog_copy, core_dir, io_error,
@@ -374,30 +374,9 @@ impl Successor {
         kind_record::copy(&self.model, path)?;
         layer_record::copy(&self.model, path, &self.node.identity)?;
         write_identity(path, &self.node.identity).map_err(fail("write its identity file"))?;
-        like(path, &self.model)
+        super::data_dir::make_private(path);
+        private::inherit(path, &self.model)
             .map_err(fail("change the owner of its files to match the old directory"))?;
         Ok(self.node)
     }
-}
-
-/// Copies the owner of `model` to all files in `path`, and its permissions to the directory. The
-/// tool may run as a different user than the node.
-fn like(path: &Path, model: &Path) -> io::Result<()> {
-    let wanted = fs::metadata(model)?;
-    give(path, (wanted.uid(), wanted.gid()))?;
-    fs::set_permissions(path, wanted.permissions())?;
-    File::open(path)?.sync_all()
-}
-
-/// Changes the user and group of `path`, and of everything below it.
-fn give(path: &Path, owner: (u32, u32)) -> io::Result<()> {
-    let found = fs::metadata(path)?;
-    if found.is_dir() {
-        fs::read_dir(path)?.try_for_each(|entry| give(&entry?.path(), owner))?;
-    }
-    if (found.uid(), found.gid()) != owner {
-        chown(path, Some(owner.0), Some(owner.1))?;
-        File::open(path)?.sync_all()?;
-    }
-    Ok(())
 }

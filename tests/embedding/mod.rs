@@ -41,6 +41,8 @@ mod memory_limit;
 mod mistakes;
 mod moved_replicas;
 mod networks;
+#[cfg(feature = "store")]
+mod privacy;
 mod process;
 mod producer;
 mod released;

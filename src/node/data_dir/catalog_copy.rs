@@ -16,7 +16,7 @@ use super::{DataDirError, io_error};
 use crate::catalog::messages::{Page, decode, encode};
 use crate::catalog::page::Recent;
 
-const FILE: &str = "catalog";
+pub(super) const FILE: &str = "catalog";
 const MAGIC: &[u8] = b"CRCLCTLG";
 
 /// The size of a record without shards, in units of the size of a shard.

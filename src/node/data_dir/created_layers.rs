@@ -18,7 +18,7 @@ use super::record_file::{self, End};
 use super::{DataDirError, io_error};
 use crate::limits::CREATED_LAYERS_GROWTH_BYTES_MIN;
 
-const FILE: &str = "created-layers";
+pub(super) const FILE: &str = "created-layers";
 const MAGIC: &[u8] = b"CRCLLYRS";
 
 /// The layers of some shards, outermost first.

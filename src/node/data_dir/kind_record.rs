@@ -7,7 +7,7 @@ use std::path::Path;
 use super::{DataDirError, io_error, record_file};
 use crate::app::{App, Commitments};
 
-const FILE: &str = "kinds";
+pub(super) const FILE: &str = "kinds";
 const MAGIC: &[u8] = b"CRCLKNDS";
 
 /// Reads the record. It is empty if the file is missing or damaged.

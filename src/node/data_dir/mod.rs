@@ -53,7 +53,9 @@ use thiserror::Error;
 use self::lock_file::Holder;
 pub(crate) use self::lock_file::lock;
 use self::sealed::{Found, Identity, Seal, Text};
+use crate::durable::STATE_DIR;
 use crate::io::fork::LockedFile;
+use crate::io::private;
 use crate::node::config::Config;
 
 /// The newest supported data directory format. Later formats are rejected. All formats have the same
@@ -229,6 +231,7 @@ impl DataDir {
             }
         };
         let incarnation = verify(&path, &identity, config)?;
+        make_private(&path);
         let mut dir = Self { path, identity, incarnation, lock, jobs: Arc::default() };
         dir.settle_cores()?;
         require_core_dirs(&dir.path, &dir.identity)?;
@@ -273,6 +276,33 @@ impl DataDir {
     /// Returns the unique ID of a core's log.
     pub fn log_id(&self, core: CoreId) -> [u8; 16] {
         log_id(self.incarnation, core)
+    }
+}
+
+/// Closes the entries of `dir` that an operator or an earlier release may have left open to other
+/// users. The directory itself keeps its mode.
+pub(super) fn make_private(dir: &Path) {
+    let names = [
+        STATE_DIR,
+        LOCK_FILE,
+        RECOVERY_FILE,
+        catalog_copy::FILE,
+        created_layers::FILE,
+        kind_record::FILE,
+    ];
+    let is_wanted = |path: &PathBuf| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        name.starts_with(CORE_PREFIX) || names.contains(&name.trim_end_matches(".new"))
+    };
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    for path in entries.map(|entry| entry.path()).filter(is_wanted) {
+        // Some file systems have no modes, and a mount point may belong to another user.
+        if let Err(error) = private::restrict(&path) {
+            tracing::warn!(
+                "cannot change the mode of {}, so other users may read it: {error}",
+                path.display()
+            );
+        }
     }
 }
 

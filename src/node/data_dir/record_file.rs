@@ -75,7 +75,7 @@ pub(super) fn replace(path: &Path, magic: &[u8], body: &[u8]) -> io::Result<File
     bytes.put_u32_le(!FORMAT);
     put_record(body, &mut bytes);
     let draft = path.with_extension("new");
-    let mut file = File::create(&draft)?;
+    let mut file = crate::io::private::file().truncate(true).open(&draft)?;
     file.write_all(&bytes)?;
     file.sync_all()?;
     fs::rename(&draft, path)?;
