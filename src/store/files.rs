@@ -28,6 +28,7 @@ use super::options::Options;
 use super::write_back::WriteBack;
 use super::{integrity, table_list};
 use crate::io::fork::LockedFile;
+use crate::io::uring::files::available_bytes;
 use crate::limits::CORES_MAX;
 
 /// Returns the name of a tree's directory.
@@ -135,8 +136,8 @@ fn prefetch_tables(path: &Path, mut budget: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the bytes that can still be written to the file system of `path`.
+/// Returns the bytes that can still be written to the file system of `path`. One that reports no
+/// size has room until a write fails.
 pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
-    let stats = rustix::fs::statvfs(path)?;
-    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
+    Ok(available_bytes(&rustix::fs::statvfs(path)?).unwrap_or(u64::MAX))
 }

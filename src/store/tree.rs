@@ -30,8 +30,9 @@ use super::keys::in_tree;
 use super::limits::{
     AMPLE_ROOM_FACTOR, COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME,
     LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX, LEVEL_0_RUNS_WHILE_LOADING, LEVEL_0_RUNS_WITHOUT_ROOM,
-    LOOKUP_COST_BYTES, POLL_INTERVAL, ROOM_MARGIN_BYTES, SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND,
-    SLOW_RUNS, SLOW_WAIT_MAX, TABLE_BYTES_MAX, TIGHT_DISK_BYTES,
+    LEVEL_0_TABLES_WHILE_LOADING, LOOKUP_COST_BYTES, POLL_INTERVAL, ROOM_MARGIN_BYTES,
+    SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS, SLOW_WAIT_MAX, TABLE_BYTES_MAX,
+    TIGHT_DISK_BYTES,
 };
 use super::lookup::Lookup;
 use super::obsolete::Obsolete;
@@ -115,6 +116,8 @@ pub(super) struct State {
     /// The time from which the next write may go ahead, while writers are slowed down.
     next_write: Instant,
     pub disk_bytes: u64,
+    /// The input of the next compaction of level 0. A load makes it larger than usual.
+    level_0_merge_bytes: u64,
     /// The size of the tables that are on disk only because views hold them.
     frozen_bytes: u64,
     /// See [`Plan::has_ample_room`].
@@ -223,6 +226,7 @@ impl Tree {
             level_0_runs_max: LEVEL_0_RUNS_MAX,
             next_write: Instant::now(),
             disk_bytes: 0,
+            level_0_merge_bytes: 0,
             frozen_bytes: 0,
             has_ample_room: false,
             cannot_flush: false,
@@ -457,14 +461,20 @@ impl Tree {
 
     /// Returns the size of the node's trees, and this one's room for a flush and a compaction.
     pub fn disk_use(&self) -> DiskUse {
+        let level_0_merge = self.state().level_0_merge_bytes;
+        DiskUse::shared(self.totals.bytes.load(Relaxed), self.reserve_bytes(level_0_merge))
+    }
+
+    /// Returns the room for a flush, and for a usual compaction or a `larger` one.
+    fn reserve_bytes(&self, larger: u64) -> u64 {
         let flush = self.generation_bytes();
-        let compaction = self.state().disk_bytes.min(COMPACTION_GENERATIONS * flush);
-        DiskUse::shared(self.totals.bytes.load(Relaxed), flush + compaction + ROOM_MARGIN_BYTES)
+        let usual = self.state().disk_bytes.min(COMPACTION_GENERATIONS * flush);
+        flush + usual.max(larger) + ROOM_MARGIN_BYTES
     }
 
     /// Returns the free space below which the disk counts as nearly full.
     pub fn tight_bytes(&self) -> u64 {
-        2 * self.disk_use().reserve_bytes * self.options.trees + TIGHT_DISK_BYTES
+        2 * self.reserve_bytes(0) * self.options.trees + TIGHT_DISK_BYTES
     }
 
     pub fn has_ample_room(&self) -> io::Result<bool> {
@@ -583,6 +593,10 @@ impl Tree {
             sizes.remove(&table.id());
         }
         let (runs, bytes) = (current.level_0_runs(), current.bytes());
+        // A larger level 1 can shrink first, in small steps.
+        let level_1_max = self.table_bytes() * u64::from(LEVEL_0_TABLES_WHILE_LOADING);
+        let merge =
+            current.level_bytes(0) + current.level_bytes(current.top_level()).min(level_1_max);
         let listed: HashSet<_> = current.iter().map(Table::id).collect();
         let previous = self.tables.swap(current);
         if self.state().has_ample_room {
@@ -596,6 +610,7 @@ impl Tree {
                 state.level_0_runs_max = LEVEL_0_RUNS_MAX;
                 self.reads.note_merge();
             }
+            state.level_0_merge_bytes = merge;
             self.set_bytes(state, bytes, sizes.values().sum());
         });
         // Removing the files that are no longer used can be slow.

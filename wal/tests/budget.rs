@@ -415,6 +415,25 @@ fn a_growing_log_on_a_full_disk_goes_on_within_its_own_space() {
     assert_eq!(rig.payloads().last().unwrap(), b"last");
 }
 
+/// The log of a core always has a budget, even if that is unlimited.
+#[test]
+fn a_growing_log_with_a_budget_keeps_the_reserve_of_its_largest_segment() {
+    let (disk, mut options) = (MemDisk::new(), growing());
+    (options.spares, options.log_bytes_max) = (2, coracle_wal::limits::POSITION_MAX);
+    let mut rig = Rig::open_with(&disk, options).unwrap();
+    rig.commit(b"first");
+    assert_eq!(sizes(&disk), [1, 2, 4]);
+    disk.set_capacity(Some(disk.used()));
+    let runs_out = (0..1000).any(|_| {
+        rig.commit(&payload(0));
+        rig.wal.trim(rig.wal.durable());
+        rig.driver.pump();
+        !rig.wal.has_room()
+    });
+    assert_eq!((runs_out, sizes(&disk)), (true, vec![4]));
+    assert!(rig.wal.keeps_reserve(SEGMENT_BYTES as usize));
+}
+
 #[test]
 fn restarts_do_not_make_a_small_log_grow() {
     let disk = MemDisk::new();

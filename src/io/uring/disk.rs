@@ -418,8 +418,7 @@ impl Disk for UringDisk {
         let dir = CloseOnFork::new(fs::File::from(self.0.fd.try_clone()?));
         let ask = move || files::free_bytes(&dir);
         let answer = executor::unblock(ask).await;
-        let answer = answer.map_err(|e| on(e, "query the free space of", self.0.path.display()));
-        answer.map(Some)
+        answer.map_err(|e| on(e, "query the free space of", self.0.path.display()))
     }
 }
 

@@ -15,7 +15,7 @@ use std::path::Path;
 
 use coracle_wal::AlignedBuf;
 use coracle_wal::limits::BLOCK_BYTES;
-use rustix::fs::{IFlags, fstatfs, fstatvfs, ioctl_getflags, ioctl_setflags};
+use rustix::fs::{IFlags, StatVfs, fstatfs, fstatvfs, ioctl_getflags, ioctl_setflags};
 
 /// Name of the probe file on file systems that do not support unnamed files.
 const PROBE: &str = ".coracle-probe";
@@ -83,10 +83,14 @@ pub(super) fn copies_on_write(dir: &OwnedFd) -> io::Result<bool> {
 }
 
 /// Returns the bytes available for new files in an open directory. Space reserved for root is
-/// excluded, even if the process runs as root.
-pub(super) fn free_bytes(dir: &File) -> io::Result<u64> {
-    let stat = fstatvfs(dir)?;
-    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+/// excluded, even if the process runs as root. Returns `None` if the file system reports no size.
+pub(super) fn free_bytes(dir: &File) -> io::Result<Option<u64>> {
+    Ok(available_bytes(&fstatvfs(dir)?))
+}
+
+/// Like [`free_bytes`], from the figures of a file system.
+pub(crate) fn available_bytes(stat: &StatVfs) -> Option<u64> {
+    (stat.f_blocks > 0).then(|| stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
 /// Disables copy-on-write for a new, empty file, so that a segment keeps its preallocated blocks.

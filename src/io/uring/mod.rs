@@ -17,7 +17,7 @@
 mod cached;
 mod device;
 mod disk;
-mod files;
+pub(crate) mod files;
 mod operation;
 mod pace;
 pub mod preflight;

@@ -1,4 +1,4 @@
-//! Tests of a tree after a failed sync.
+//! Tests of a tree on a disk that fails or misreports.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -136,4 +136,9 @@ fn a_corrupt_list_is_not_taken_for_an_overwritten_one() {
         assert!(keys_in(dir.path()).map_or_else(|it| it.is_damage(), |keys| keys == 2), "{at}");
         assert_eq!(files_in(&dir.path().join("tables")).len(), 2, "{at}");
     }
+}
+
+#[test]
+fn a_file_system_that_reports_no_size_is_not_full() {
+    assert_eq!(files::free_bytes(Path::new("/proc")).unwrap(), u64::MAX);
 }

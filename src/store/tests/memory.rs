@@ -58,3 +58,11 @@ fn a_survey_does_not_fill_the_cache_with_its_samples() {
     assert!(survey::garbage_bytes(tables.iter().next().unwrap(), &tables, false).unwrap() > 0);
     assert_eq!(cache.size(), before);
 }
+
+#[test]
+fn the_disk_reserve_covers_level_0_of_a_load() {
+    let dir = tempfile::tempdir().unwrap();
+    let tree = loading(dir.path()).database;
+    let needed = tree.tables().level_bytes(0) + tree.generation_bytes() + limits::ROOM_MARGIN_BYTES;
+    assert!(tree.disk_use().reserve_bytes >= needed);
+}
