@@ -15,7 +15,7 @@ use coracle_engine::durable::MachineError;
 use super::files::{cannot, create, sync_name, unless_missing};
 
 /// The extension of a directory that was set aside.
-pub(super) const DAMAGED: &str = "damaged";
+pub(crate) const DAMAGED: &str = "damaged";
 
 /// Creates `dir` if necessary, and calls `open`. If the files are damaged and the node `can_rebuild`
 /// them, it calls `open` with an empty directory instead. Nothing else may be using the files.

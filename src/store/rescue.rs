@@ -1,63 +1,131 @@
 //! Copies the intact shards out of a damaged tree. Their other replicas may be damaged too, and a
 //! local copy is faster than a download.
+//!
+//! The copy has the same levels and runs. It links the tables that it needs whole, and rewrites only
+//! those that are damaged or shared with a lost shard, so it takes little room.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use lsm_tree::file::TABLES_FOLDER;
+use lsm_tree::table::Writer;
 use lsm_tree::{Slice, Table};
 
-use super::blocks;
-use super::bulk::{Bulk, Placed};
 use super::database::Database;
 use super::error::StorageError;
 use super::keys::{in_tree, shard_of};
+use super::limits::BLOCK_BYTES;
 use super::options::Options;
+use super::table_list::{self, Levels, checksum_of};
 use super::tables::{self, Tables};
+use super::{blocks, bulk};
 use crate::ShardId;
 
 /// Creates a durable tree in `to` with each shard that can be read completely, unless it is `marked`.
-/// Fails if one of the `required` shards would be left out.
+/// Fails if one of the `required` shards would be left out. Sets `room` to the space that it needs.
 pub(super) fn copy(
     from: &Path,
     to: &Path,
     options: Options,
     marked: &[ShardId],
     required: &BTreeSet<ShardId>,
+    room: &Cell<u64>,
 ) -> Result<(), StorageError> {
     let lost = |id| StorageError::damaged(from, format_args!("shard {id} cannot be read"));
     if let Some(id) = marked.iter().find(|id| required.contains(id)) {
         return Err(lost(*id));
     }
     let old = Database::without_threads(from, options)?;
+    bulk::finish_placing(&old).map_err(|it| old.error(it))?;
     let all = old.tables();
-    let (mut intact, mut bytes) = (Vec::new(), 0);
+    let (mut intact, mut dropped) = (BTreeSet::new(), BTreeSet::from_iter(marked.iter().copied()));
     for id in &shards(&all).filter(|id| !marked.contains(id)).collect::<BTreeSet<_>>() | required {
-        let sizes = all.range(&keys(id)).map(|it| it.map(|(key, value)| key.len() + value.len()));
-        match sizes.sum::<lsm_tree::Result<usize>>() {
-            Ok(size) => {
-                intact.push(id);
-                bytes += size as u64;
-            }
+        match all.range(&keys(id)).try_for_each(|it| it.map(drop)) {
+            Ok(()) => intact.insert(id),
             Err(lsm_tree::Error::Io(error)) if is_shortage(&error) => return Err(old.error(error)),
             Err(_) if required.contains(&id) => return Err(lost(id)),
-            Err(_) => {}
-        }
+            Err(_) => dropped.insert(id),
+        };
     }
-    if bytes == 0 {
+    if intact.is_empty() {
         return Ok(());
     }
-    let needed = bytes.min(all.bytes()) + old.disk_use().reserve_bytes;
-    if !old.make_room(needed).map_err(|it| old.error(it))? {
-        return Err(StorageError::full(from));
+    fill(&old, to, (&intact, &dropped), room).map_err(|it| StorageError::of(to, it))
+}
+
+fn fill(
+    old: &Database,
+    to: &Path,
+    (intact, dropped): (&BTreeSet<ShardId>, &BTreeSet<ShardId>),
+    room: &Cell<u64>,
+) -> lsm_tree::Result<()> {
+    let (all, folder) = (old.tables(), to.join(TABLES_FOLDER));
+    let span = |it: &Table| shard_of(tables::first_key(it))..=shard_of(tables::last_key(it));
+    let is_needed = |it: &&Table| intact.range(span(it)).next().is_some();
+    let path = |it: &Table| folder.join(it.id().to_string());
+    fs::create_dir(&folder)?;
+    let mut linked = BTreeSet::new();
+    room.set(0);
+    for table in all.iter().filter(is_needed) {
+        let is_whole = dropped.range(span(table)).next().is_none()
+            && File::open(&*table.path).and_then(checksum_of).ok()
+                == Some(table.checksum().into_u128());
+        if is_whole && fs::hard_link(&*table.path, path(table)).is_ok() {
+            linked.insert(table.id());
+        } else {
+            room.set(room.get() + tables::bytes(table));
+        }
     }
-    let pairs = intact.into_iter().flat_map(|id| all.range(&keys(id)));
-    let new = Database::without_threads(to, options)?;
-    match Bulk::write(&new, pairs).and_then(|it| it.place(&new)).map_err(|it| new.error(it))? {
-        Placed::Yes { .. } => Ok(()),
-        Placed::No(_) => Err(StorageError::full(from)),
+    if !old.make_room(room.get())? {
+        return Err(io::Error::from(io::ErrorKind::StorageFull).into());
     }
+    let mut levels = Levels::default();
+    for (level, run) in all.runs() {
+        let mut kept = Vec::new();
+        for table in run.iter().filter(is_needed) {
+            let checksum = match linked.contains(&table.id()) {
+                true => Some(table.checksum()),
+                false => rewrite(table, level, intact.range(span(table)), &path(table))?,
+            };
+            kept.extend(checksum.map(|it| (table.id(), it.into_u128())));
+        }
+        levels[level].extend((!kept.is_empty()).then_some(kept));
+    }
+    File::open(&folder)?.sync_all()?;
+    table_list::create(to, &levels)
+}
+
+/// Writes the items of `shards` in `table` to a new file, durably, unless there are none.
+fn rewrite<'a>(
+    table: &Table,
+    level: usize,
+    shards: impl Iterator<Item = &'a ShardId>,
+    to: &Path,
+) -> lsm_tree::Result<Option<lsm_tree::Checksum>> {
+    let new = Writer::new(to.into(), table.id(), level as u8)?.use_data_block_size(BLOCK_BYTES);
+    let mut new = new.use_partitioned_index().use_partitioned_filter();
+    for item in shards.flat_map(|id| blocks::stream(table, keys(*id))) {
+        new.write(item?)?;
+    }
+    Ok(new.finish()?.map(|(_, checksum)| checksum))
+}
+
+/// Removes the tables that `tree` has linked from the damaged files `aside`. They would otherwise keep
+/// their space after a compaction.
+pub(super) fn unlink_shared(tree: &Path, aside: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(aside.join(TABLES_FOLDER))? {
+        let (entry, identity) = (entry?, |it: fs::Metadata| (it.dev(), it.ino()));
+        let used = fs::symlink_metadata(tree.join(TABLES_FOLDER).join(entry.file_name()));
+        if used.ok().map(identity) == Some(identity(entry.metadata()?)) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the shards that cannot be read. It searches only while the result `is_wanted`.

@@ -1,4 +1,4 @@
-//! Finds the last good list of a tree's tables, before the tree is opened.
+//! The list of a closed tree's tables: finds the last good one, or writes a new one.
 //!
 //! `lsm-tree` syncs each new list as the file `vN`, replaces the file `current` with one that has its
 //! number and checksum, and then removes the previous list. If that one still exists, the update may
@@ -13,15 +13,30 @@
 //! A list without a checksum is good only if it matches the contents of all its tables.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use bytes::{Buf, TryGetError};
+use bytes::{Buf, BufMut, TryGetError};
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER, rewrite_atomic};
 
+use super::tables::LAST_LEVEL;
+
 /// The only type of checksum that `lsm-tree` has.
 const CHECKSUM_TYPE: u8 = 0;
+
+/// The sections that are the same in all lists of the store.
+const FIXED_SECTIONS: [(&str, &[u8]); 6] = [
+    ("format_version", &[3]),
+    ("tree_type", &[0]),
+    ("level_count", &[LAST_LEVEL as u8 + 1]),
+    ("filter_hash_type", &[CHECKSUM_TYPE]),
+    ("blob_files", &[0; 4]),
+    ("blob_gc_stats", &[0; 4]),
+];
+
+/// The runs of each level, with the id and the checksum of each table.
+pub(super) type Levels = [Vec<Vec<(u64, u128)>>; LAST_LEVEL + 1];
 
 /// Returns the tables in use, or `None` if their list is damaged. `lsm-tree` writes a checksum of the
 /// list but does not check it, and would delete every table that the list omits.
@@ -74,8 +89,35 @@ fn adopt_if_good(path: &Path, version: u64) -> io::Result<()> {
     }
     tracing::warn!(path = %path.display(), "recovering the list of tables after a failed update");
     // It may be only in the page cache.
-    rewrite_atomic(&file(path, version), &list)?;
-    let checksum = checksum_of(&*list)?.to_le_bytes();
+    install(path, version, &list)
+}
+
+/// Writes the first list of a new tree, durably.
+pub(super) fn create(path: &Path, levels: &Levels) -> lsm_tree::Result<()> {
+    let mut tables = vec![levels.len() as u8];
+    for runs in levels {
+        tables.put_u8(runs.len() as u8);
+        for run in runs {
+            tables.put_u32_le(run.len() as u32);
+            for (id, checksum) in run {
+                tables.put_u64_le(*id);
+                tables.put_u8(CHECKSUM_TYPE);
+                tables.put_u128_le(*checksum);
+                tables.put_u64_le(0);
+            }
+        }
+    }
+    let mut list = sfa::Writer::from_writer(io::Cursor::new(Vec::new()));
+    for (name, content) in FIXED_SECTIONS.into_iter().chain([("tables", &*tables)]) {
+        list.start(name)?;
+        list.write_all(content)?;
+    }
+    Ok(install(path, 0, list.into_inner()?.get_ref())?)
+}
+
+fn install(path: &Path, version: u64, list: &[u8]) -> io::Result<()> {
+    rewrite_atomic(&file(path, version), list)?;
+    let checksum = checksum_of(list)?.to_le_bytes();
     let current = [&version.to_le_bytes()[..], &checksum, &[CHECKSUM_TYPE]].concat();
     rewrite_atomic(&path.join(CURRENT_VERSION_FILE), &current)
 }
@@ -91,7 +133,7 @@ fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-fn checksum_of(mut content: impl Read) -> io::Result<u128> {
+pub(super) fn checksum_of(mut content: impl Read) -> io::Result<u128> {
     let mut hasher = ChecksummedWriter::new(io::sink());
     io::copy(&mut content, &mut hasher)?;
     Ok(hasher.checksum().into_u128())
@@ -113,15 +155,7 @@ fn decode(list: &[u8]) -> Option<Vec<Listed>> {
         let found = archive.toc().section(name.as_bytes())?;
         list.get(found.pos() as usize..)?.get(..found.len() as usize)
     };
-    let fixed: [(_, &[u8]); 6] = [
-        ("format_version", &[3]),
-        ("tree_type", &[0]),
-        ("level_count", &[7]),
-        ("filter_hash_type", &[0]),
-        ("blob_files", &[0; 4]),
-        ("blob_gc_stats", &[0; 4]),
-    ];
-    let is_known = fixed.into_iter().all(|(name, content)| section(name) == Some(content));
+    let is_known = FIXED_SECTIONS.into_iter().all(|(name, content)| section(name) == Some(content));
     let mut levels = section("tables")?;
     decode_levels(&mut levels).ok().filter(|_| is_known && levels.is_empty())
 }

@@ -72,6 +72,11 @@ impl Tables {
         self.runs.iter().filter(move |run| run.level == level).flat_map(|run| &*run.tables)
     }
 
+    /// Returns each run with its level, from the newest.
+    pub fn runs(&self) -> impl Iterator<Item = (usize, &[Table])> {
+        self.runs.iter().map(|run| (run.level, &*run.tables))
+    }
+
     pub fn bytes(&self) -> u64 {
         self.iter().map(bytes).sum()
     }

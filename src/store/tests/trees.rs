@@ -371,3 +371,39 @@ fn an_only_copy_that_has_not_moved_to_its_tree_yet_is_kept() {
     assert!(error.is_damage() && error.to_string().contains("only replica of shard 5"), "{error}");
     assert_eq!(with_tables(dir.path()), [0]);
 }
+
+#[test]
+fn a_repair_needs_room_only_for_the_tables_that_a_lost_shard_shares() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(machines(&node(dir.path(), facts(1, true))));
+    let root = dir.path().join("state");
+    let tree = shard_without_threads(&root.join("store")).database;
+    let shards = [1, 3].map(|id| shard::Shard::new(Arc::clone(&tree), ShardId(id)));
+    shards.iter().for_each(|shard| set(shard, 0..1, Some(b"deleted")));
+    store(&shards[0]);
+    tree.update_list(|lsm| lsm.major_compact(20_000, u64::MAX)).unwrap();
+    // The table with these tombstones spans the lost shard.
+    shards.iter().for_each(|shard| set(shard, 0..1, None));
+    store(&shards[0]);
+    let (tables, last) =
+        (tree.tables().iter().count(), tree.tables().iter().last().cloned().unwrap());
+    // No scan reads a filter.
+    let filter = *last.regions.filter.unwrap().offset() + 10;
+    fs::File::options()
+        .write(true)
+        .open(&*last.path)
+        .unwrap()
+        .write_all_at(b"bad", filter)
+        .unwrap();
+    drop((shards, last, tree));
+    damage_values(dir.path(), 2);
+
+    let trees = node(dir.path(), facts(1, true));
+    trees.free_bytes.set(|_| Ok(limits::ROOM_MARGIN_BYTES + 150_000)).unwrap();
+    machine(&trees, 2).unwrap();
+    trees.mark_damaged(ShardId(2));
+    machine(&trees, 2).unwrap();
+    assert_eq!(whole(&trees), [true, true, false, true, true, true]);
+    machine(&trees, 5).unwrap().view().unwrap().verify_files().unwrap();
+    assert!(fs::read_dir(root.join("store.damaged/tables")).unwrap().count() < tables / 2);
+}

@@ -41,8 +41,8 @@ enum Repair {
     Begun,
     /// The files had to stay in place at this time, for the sake of an only copy.
     Failed(Instant),
-    /// The disk had no room for the copy at this time, with this many bytes free.
-    NoRoom(Instant, u64),
+    /// The disk had no room for the copy.
+    NoRoom { time: Instant, free: u64, needed: u64 },
 }
 
 impl Trees {
@@ -65,8 +65,8 @@ impl Trees {
             // The replica stays suspended, so that it does not count as healthy.
             let kept = self.only_copies(|shard| self.home(shard, count) == number);
             let cause = match self.repair(number) {
-                Some(Repair::NoRoom(..)) => {
-                    format!("a repair needs {} MiB of free disk space", room_for_copy(&tree) >> 20)
+                Some(Repair::NoRoom { needed, .. }) => {
+                    format!("a repair needs {} MiB of free disk space", needed.div_ceil(1 << 20))
                 }
                 _ => format!("a repair would lose {}", describe(&kept)),
             };
@@ -113,15 +113,14 @@ impl Trees {
     }
 
     fn would_fail_again(&self, number: u16, tree: &Database) -> bool {
-        let needed = room_for_copy(tree);
         match self.repair(number) {
             // Under a quota, the disk seems to have room all along.
-            Some(Repair::NoRoom(_, free))
+            Some(Repair::NoRoom { free, needed, .. })
                 if free < needed && tree.free_bytes().is_ok_and(|now| now >= needed) =>
             {
                 false
             }
-            Some(Repair::Failed(time) | Repair::NoRoom(time, _)) => {
+            Some(Repair::Failed(time) | Repair::NoRoom { time, .. }) => {
                 time.elapsed() < FAILED_REPAIR_PAUSE
             }
             _ => false,
@@ -197,21 +196,29 @@ impl Trees {
         let can_rebuild =
             || may_replace && (*has_peers || !is_start && marked.iter().any(is_unwanted));
         let options = self.options(self.node.cores, None);
-        let copy = |to: &Path| Ok(rescue::copy(&path, to, options, &marked, &required)?);
+        let room = Cell::new(0);
+        let copy = |to: &Path| Ok(rescue::copy(&path, to, options, &marked, &required, &room)?);
         let has_stayed = Cell::new(false);
         let must_stay = |lacks_room: bool| {
             // The intact shards have no permit for a rebuild. A start cannot wait for room.
             has_stayed.set(!required.is_empty() || !*has_peers || lacks_room && !is_start);
             if has_stayed.get() {
                 let repair = match lacks_room {
-                    true => {
-                        Repair::NoRoom(Instant::now(), (options.free_bytes)(&path).unwrap_or(0))
-                    }
+                    true => Repair::NoRoom {
+                        time: Instant::now(),
+                        free: (options.free_bytes)(&path).unwrap_or(0),
+                        needed: room.get() + ROOM_MARGIN_BYTES,
+                    },
                     false => Repair::Failed(Instant::now()),
                 };
                 lock(&self.repairs.trees).insert(number, repair);
             }
             has_stayed.get()
+        };
+        let open = || {
+            // Usually, nothing was set aside.
+            let _ = rescue::unlink_shared(&path, &path.with_added_extension(damage::DAMAGED));
+            open()
         };
         let opened = damage::open_shared(&path, can_rebuild, must_stay, copy, open);
         if has_stayed.get() && required.is_empty() {
@@ -289,10 +296,6 @@ impl Trees {
         }
         Arc::strong_count(tree) == 1 && self.repair(number) == Some(Repair::Begun)
     }
-}
-
-fn room_for_copy(tree: &Database) -> u64 {
-    tree.tables().bytes() + tree.disk_use().reserve_bytes + ROOM_MARGIN_BYTES
 }
 
 fn describe(only_copies: &BTreeSet<ShardId>) -> String {
