@@ -121,7 +121,8 @@ pub(super) fn unlink_shared(tree: &Path, aside: &Path) -> io::Result<()> {
     for entry in fs::read_dir(aside.join(TABLES_FOLDER))? {
         let (entry, identity) = (entry?, |it: fs::Metadata| (it.dev(), it.ino()));
         let used = fs::symlink_metadata(tree.join(TABLES_FOLDER).join(entry.file_name()));
-        if used.ok().map(identity) == Some(identity(entry.metadata()?)) {
+        if used.ok().filter(|it| it.nlink() > 1).map(identity) == Some(identity(entry.metadata()?))
+        {
             fs::remove_file(entry.path())?;
         }
     }

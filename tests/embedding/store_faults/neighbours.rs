@@ -93,6 +93,41 @@ fn a_shard_that_has_gained_replicas_heals_beside_an_only_copy() {
 }
 
 #[test]
+fn two_voters_keep_serving_with_a_damaged_one_which_heals_once_there_is_a_third() {
+    let app = App::new().kind("store", Store::new());
+    let mut cluster = Cluster::new(3, 1).with(quick_elections).with(short_log);
+    let client = cluster.start_all(|config| Node::for_app(config, &app));
+    let shard: Shard<Store> =
+        client.create("pair", ShardSpec::new("store").replicas(1)).wait().unwrap();
+    let (id, at) = (shard.id(), cluster.leader(shard.id()));
+    let add_voter = |step: usize| {
+        let node = cluster.configs[(at + step) % 3].id;
+        cluster.reconfigure(id, Change::AddLearner(node));
+        cluster.reconfigure(id, Change::AddVoter(node));
+    };
+    add_voter(1);
+    for key in ["a", "b", "y", "z"] {
+        shard.put(key, [0; 10_000]).wait().unwrap();
+    }
+    shard.put("key", VALUE).wait().unwrap();
+    let tables = cluster.configs[at].data_dir.join("state/store/tables");
+    let stored = || cluster.node(at).snapshot(id).wait().ok().and(with_value(&tables).pop());
+    let (file, offset) = until("the value to be stored", stored);
+    try_to_damage(&file, offset + 100).unwrap();
+    let local = cluster.node(at).client().connect().wait().unwrap();
+    let local = local.shard::<Store>(id).wait().unwrap().with_consistency(Consistency::Stale);
+    until("the damage to be found", || {
+        drop(local.get("key").wait());
+        let mut shards = block_on(cluster.node(at).status()).into_iter().flat_map(|it| it.shards);
+        shards.find(|it| it.shard == id)?.halted
+    });
+    until("a write", || shard.put("later", "").wait().ok());
+    assert_eq!(shard.get("key").wait().unwrap().unwrap()[..], VALUE);
+    add_voter(2);
+    until("the repair", stored);
+}
+
+#[test]
 fn a_removed_replica_is_freed_only_if_the_last_one_has_no_damage() {
     let app = App::new().kind("store", Store::new());
     let program = |config: Config| Node::for_app(config, &app);
