@@ -235,6 +235,15 @@ pub const MONITOR_ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// most twice, after [`MONITOR_ANSWER_TIMEOUT`], which stays below the usual scrape timeout.
 pub const HEALTH_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Longest pause between two requests for those reports while the removal of a member waits.
+pub(crate) const REMOVAL_POLL_PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// Default rate of each core's scrub. At this rate, 100 GiB take about seven hours.
+pub(crate) const SCRUB_MIB_PER_S: u64 = 4;
+
+/// Default pause between two passes of the scrub, so that a small node is mostly idle.
+pub(crate) const SCRUB_PAUSE: Duration = Duration::from_secs(60);
+
 /// Maximum number of health reports that a core prepares at once for other nodes: one for each.
 pub const HEALTH_REQUESTS_MAX: usize = MEMBERS_MAX;
 

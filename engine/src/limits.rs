@@ -1268,6 +1268,33 @@ pub(crate) const COPY_SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 /// rate limit, or write to a slow pipe.
 pub(crate) const BACKUP_STALL_MAX: Duration = Duration::from_secs(600);
 
+/// Bytes that one step of a check of stored data reads. Writes of the log may queue behind it.
+pub(crate) const CHECK_STEP_BYTES: usize = 512 << 10;
+
+/// Attempts at one step of a check, so that a passing error does not count as damage.
+pub(crate) const CHECK_TRIES: u8 = 3;
+
+/// Pause between those attempts.
+pub(crate) const CHECK_RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Replicas that a core considers at a time, in search of one to check.
+pub(crate) const CHECK_CANDIDATES_MAX: usize = 64;
+
+/// Time for which a check of an only voter permits freeing other replicas.
+pub(crate) const CHECK_VALID_TIME: Duration = Duration::from_secs(600);
+
+/// Time after which a failed check of an only voter may be repeated.
+pub(crate) const FAILED_CHECK_PAUSE: Duration = Duration::from_secs(5);
+
+/// Bytes that a step of the scrub counts as at least. This bounds the work for many small shards.
+pub(crate) const SCRUB_STEP_COST_MIN: u64 = 64 << 10;
+
+/// Longest time from the start of a core to the start of its scrub.
+pub(crate) const SCRUB_START_DELAY: Duration = Duration::from_secs(10);
+
+/// Interval at which the scrub saves its position. A restart repeats about this much work.
+pub(crate) const SCRUB_SAVE_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Chunks that one job reads for a manifest. Each job queues behind those of the clients,
 /// which can take far longer than a chunk does.
 pub(crate) const JOB_CHUNKS_MAX: usize = 8;

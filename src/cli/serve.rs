@@ -88,6 +88,9 @@ pub struct Args {
     /// zones [default: a zone of its own].
     #[arg(long, value_name = "NAME")]
     zone: Option<Zone>,
+    /// Rate at which each core reads its stored data in search of damage; 0: off [default: 4].
+    #[arg(long, value_name = "MIB")]
+    scrub_mib_per_s: Option<u32>,
     /// Balance the number of leaders per node; set it on all nodes [default: off].
     #[arg(long)]
     spread_leaders: bool,
@@ -219,6 +222,7 @@ impl Args {
     fn apply(self, file: &mut ConfigFile) -> Result<(), Box<dyn Error>> {
         set(&mut file.maxmemory, self.maxmemory.map(Some));
         set(&mut file.zone, self.zone.map(Some));
+        set(&mut file.scrub_mib_per_s, self.scrub_mib_per_s.map(|mib| Some(mib.into())));
         let config = &mut file.config;
         set(&mut config.id, self.id.map(NodeId));
         set(&mut config.data_dir, self.data_dir);

@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 use coracle_engine::digests::Digest;
 use coracle_engine::durable::{
-    Commit, DiskUse, DurableMachine, MachineError, StateView, version_in,
+    Commit, Cursor, DiskUse, DurableMachine, MachineError, StateView, StoredFiles, version_in,
 };
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
@@ -24,6 +25,7 @@ use coracle_engine::{
 use coracle_wal::AlignedBuf;
 
 use super::files::{cannot, sync_name};
+use crate::io::uncached::Uncached;
 
 pub(super) const CHECKPOINT: &str = "checkpoint";
 /// Starts the header, and is the first chunk of a transfer.
@@ -183,8 +185,47 @@ impl<'a> Checkpoint<'a> {
     }
 
     fn corrupt(&self) -> MachineError {
-        MachineError::damaged(format!("{} is corrupt", self.path.display()))
+        corrupt(self.path)
     }
+}
+
+/// The path of a checkpoint, which a flush may replace at any time.
+struct StoredCheckpoint(PathBuf);
+
+impl StoredFiles for StoredCheckpoint {
+    fn check(&self, cursor: &mut Cursor) -> Result<bool, MachineError> {
+        let failed = |error: io::Error| match coracle_wal::is_unreadable(&error) {
+            true => MachineError::damaged(cannot("read", &self.0)(error)),
+            false => cannot("read", &self.0)(error),
+        };
+        let file = match Uncached::open(&self.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            file => file.map_err(failed)?,
+        };
+        let changed = file.metadata.ctime() << 32 | file.metadata.ctime_nsec();
+        let identity = file.metadata.ino() ^ changed.cast_unsigned();
+        if std::mem::replace(&mut cursor.mark, identity) != identity && cursor.offset > 0 {
+            return Ok(false);
+        }
+        let header = file.read(cursor.offset, size_of::<u32>()).map_err(failed)?;
+        let first = header.first_chunk().map_or(0, |it| u32::from_le_bytes(*it) as usize);
+        let length = first.min(ITEM_BYTES_MAX) + Cursor::STEP_BYTES;
+        let bytes = file.read(cursor.offset, length).map_err(failed)?;
+        cursor.bytes += bytes.len() as u64;
+        let (mut rest, mut intact) = (&bytes[..], 0);
+        while let Ok(Some(item)) = read_item(&mut rest) {
+            if item.is_empty() {
+                return Ok(false);
+            }
+            intact = bytes.len() - rest.len();
+        }
+        cursor.offset += intact as u64;
+        if intact > 0 { Ok(true) } else { Err(corrupt(&self.0)) }
+    }
+}
+
+fn corrupt(path: &Path) -> MachineError {
+    MachineError::damaged(format!("{} is corrupt", path.display()))
 }
 
 /// Runs one step of a restore. A refusal suspends the replica.
@@ -309,6 +350,10 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
             }
         };
         restore(&mut self.machine, part)
+    }
+
+    fn stored_files(&self) -> Option<Arc<dyn StoredFiles>> {
+        Some(Arc::new(StoredCheckpoint(self.path.clone())))
     }
 
     fn disk_use(&self) -> DiskUse {

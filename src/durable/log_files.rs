@@ -20,6 +20,7 @@ use rustix::process::{Resource, getrlimit};
 use super::files::create;
 use super::log_ring;
 use crate::io::executor::is_core;
+use crate::io::uncached::Uncached;
 use crate::limits::{FEED_DESCRIPTORS_ONE_IN, LOG_WRITEBACK_BYTES};
 
 /// The number of digits in a file's name.
@@ -154,6 +155,12 @@ impl HistoryFiles for LogFiles {
         let path = self.path(file);
         let read = File::open(&path).and_then(|file| file.read_exact_at(buffer, offset));
         read.map_err(cannot("read", &path))
+    }
+
+    fn read_uncached(&self, file: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let path = self.path(file);
+        let read = Uncached::open(&path).and_then(|file| file.read_exact(offset, buffer.len()));
+        read.map(|bytes| buffer.copy_from_slice(&bytes)).map_err(cannot("read", &path))
     }
 
     fn close(&self, file: u64) {

@@ -1,5 +1,5 @@
-//! Problems with state machines that keep serving: replicas that differ, failing snapshots and
-//! skipped commands. A problem covers many shards, and gives the details of the first.
+//! Problems with state machines that keep serving: replicas that differ, failing snapshots,
+//! unreadable files and skipped commands. A problem covers many shards, and describes the first.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +52,15 @@ pub(super) fn problems(report: &Report, names: &Names) -> impl Iterator<Item = P
             snapshot and a restart end this report.";
         Problem::new(Kind::CommandsSkipped, [*node], text, advice)
     });
-    snapshots.into_iter().chain(skips)
+    let unreadable = report.unreadable.values().next().map(|reason| {
+        let (place, reason) =
+            (place(report.unreadable.keys().copied(), names), reason.trim_end_matches('.'));
+        let text = format!("Node {node} cannot read stored data in {place}: {reason}.");
+        let advice = "The replicas keep serving what they can read. Take a backup before you \
+            restart the node, and check its disk. Damage is repaired only with three voters.";
+        Problem::new(Kind::FilesUnreadable, [*node], text, advice)
+    });
+    snapshots.into_iter().chain(skips).chain(unreadable)
 }
 
 /// Names ascending shards, and leads up to the details of the first.

@@ -93,6 +93,9 @@ pub struct NodeHealth {
     pub lag_entries: u64,
     /// The machine versions of its replicas, if it reports them.
     pub machines: Vec<MachineVersion>,
+    /// When the scrub last finished on the core where that is longest ago, in seconds since the Unix
+    /// epoch. `None` if a core has not reported a pass.
+    pub scrubbed_unix_s: Option<u64>,
 }
 
 /// The state of a member.
@@ -212,8 +215,9 @@ pub fn examine(observation: &Observation, look_up: impl FnOnce(&[u32]) -> NameMa
         shards: shards.each(),
     };
     health.summary = health.summarize(shards.count());
-    let reported =
-        network.witnesses().flat_map(|it| it.failing_snapshots.keys().chain(it.skipped.keys()));
+    let reported = network.witnesses().flat_map(|it| {
+        it.failing_snapshots.keys().chain(it.skipped.keys()).chain(it.unreadable.keys())
+    });
     let faulty =
         reported.copied().chain(health.diverged_shards.iter().map(|it| it.shard)).collect();
     Assessment { health, groups: shards.into_groups(), faulty }
@@ -272,7 +276,19 @@ fn node_health(
     let is_drained = report.is_some_and(|report| report.is_drained);
     let machines = report.map(|report| report.machines.clone()).unwrap_or_default();
     let lag_entries = network.lag(id);
-    NodeHealth { id, state, is_drained, leads, caught_up, replicas, lag_entries, machines }
+    let scrubbed_unix_s =
+        report.and_then(|it| it.cores.iter().map(|it| it.scrubbed_unix_s).min()?);
+    NodeHealth {
+        id,
+        state,
+        is_drained,
+        leads,
+        caught_up,
+        replicas,
+        lag_entries,
+        machines,
+        scrubbed_unix_s,
+    }
 }
 
 impl Health {

@@ -135,6 +135,8 @@ kinds! {
     CommandsSkipped = "commands_skipped", Warning, Warning;
     /// The last snapshot of some replicas failed.
     SnapshotsFailing = "snapshots_failing", Warning, Warning;
+    /// The scrub has found files that it can neither read nor have rebuilt.
+    FilesUnreadable = "files_unreadable", Warning, Warning;
     /// A member keeps failing.
     Flapping = "flapping", Warning, Warning;
     /// A core is running out of disk space.

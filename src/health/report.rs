@@ -53,6 +53,8 @@ pub struct Report {
     pub diverged: Vec<Divergence>,
     /// The first shards whose last snapshot failed, each with the cause.
     pub failing_snapshots: BTreeMap<u32, String>,
+    /// The first shards that its scrub can neither read nor repair, each with the cause.
+    pub unreadable: BTreeMap<u32, String>,
     /// The first shards in which it has skipped commands since its start.
     pub skipped: BTreeMap<u32, Skips>,
 }
@@ -82,6 +84,11 @@ pub struct CoreReport {
     pub disk_is_full: bool,
     /// The space of its log and snapshots.
     pub disk: Usage,
+    /// When its scrub last finished a pass, in seconds since the Unix epoch.
+    pub scrubbed_unix_s: Option<u64>,
+    /// The nodes that have left a shard whose only voter is here and has not read its data yet. The
+    /// value is true if that has failed.
+    pub needed_nodes: BTreeMap<u64, bool>,
 }
 
 impl CoreReport {

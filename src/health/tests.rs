@@ -198,6 +198,7 @@ fn situations() -> Vec<Row> {
         (suspended(three().down(3), &[1, 2]), Unavailable, &[NodeDown, ReplicasSuspended, ReplicasSuspended, NoLeader], Some(0), &[1, 2], &[1, 2, 3], "all reachable voters are suspended"),
         (diverged(diverged(diverged(three(), 1, 2, 30, &[1, 3]), 2, 2, 64, &[3]), 3, 2, 98, &[3]), Degraded, &[ReplicasDiverged], Some(1), &[], &[1, 2, 3], "Replicas differ in shard 2: at index 64, node 3 differs from the majority."),
         (diverged(diverged(three(), 1, 1, 30, &[1, 2, 3]), 2, 0, 64, &[1, 2, 3]), Degraded, &[ReplicasDiverged], Some(1), &[], &[1, 2, 3], "shards 0-1. Shard 0: at index 64, nodes 1, 2 and 3 agree with no majority."),
+        (three().node(2, |it| it.unreadable = [(1, "corrupt".to_owned())].into()), Warning, &[FilesUnreadable], Some(1), &[], &[1, 2, 3], "Node 2 cannot read stored data in shard 1: corrupt."),
         (three().node(2, |it| it.failing_snapshots = [(1, "too deep".to_owned())].into()), Warning, &[SnapshotsFailing], Some(1), &[], &[1, 2, 3], "Snapshots fail on node 2 in shard 1: too deep."),
         (three().node(2, |it| it.skipped = [(1, skips)].into()), Warning, &[CommandsSkipped], Some(1), &[], &[1, 2, 3], "Node 2 has skipped commands in shard 1: 3 from index 5 to 9 (missing field)."),
         (three().node(2, |it| it.machines = vec![MachineVersion { supported: 2, in_effect: 1, ..MachineVersion::default() }]), Healthy, &[], Some(1), &[], &[1, 2, 3], ""),
@@ -420,4 +421,16 @@ fn a_problem_of_100_000_shards_has_a_few_escaped_names() {
         panic!("{}", world.text())
     };
     assert!(text.len() < 200 && text.ends_with(r#""a\u{1b}\u{202e}", ...)."#), "{text}");
+}
+
+#[test]
+fn a_node_is_scrubbed_when_all_its_cores_are() {
+    let cores = |times: [Option<u64>; 2]| {
+        Vec::from(
+            times.map(|scrubbed_unix_s| CoreReport { scrubbed_unix_s, ..CoreReport::default() }),
+        )
+    };
+    let world = three().node(1, |it| it.cores = cores([Some(9), Some(7)]));
+    let nodes = assess(&world.node(2, |it| it.cores = cores([Some(9), None])).0).nodes;
+    assert_eq!(Vec::from_iter(nodes.iter().map(|it| it.scrubbed_unix_s)), [Some(7), None, None]);
 }

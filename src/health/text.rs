@@ -69,7 +69,8 @@ pub fn odd(odd: &[u64]) -> String {
 }
 
 /// Formats a duration in its largest whole unit.
-pub(super) fn duration(seconds: u64) -> String {
+#[must_use]
+pub fn duration(seconds: u64) -> String {
     let units = [(86_400, "day"), (3600, "hour"), (60, "minute")];
     let (length, unit) = units.into_iter().find(|(it, _)| seconds >= *it).unwrap_or((1, "second"));
     count_of((seconds / length) as usize, unit)

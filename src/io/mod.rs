@@ -15,6 +15,7 @@ pub(crate) mod refusals;
 pub mod runtime;
 pub mod tls;
 pub(crate) mod tuning;
+pub(crate) mod uncached;
 pub mod uring;
 pub(crate) mod wait;
 pub mod wal;

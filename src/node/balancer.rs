@@ -132,6 +132,7 @@ impl Balancer {
         // This node goes last, because it cannot spread changes once it is removed.
         nodes.sort_by_key(|id| *id == self.0.id());
         for id in nodes {
+            super::monitor::wait_until_spare(&self.0, id).await.map_err(membership)?;
             // Force it, because this node may have outdated copies of shards that it has left.
             match self.0.remove_member(id, true).await {
                 Ok(_) | Err(RemoveMemberError::Unknown(_)) => {}

@@ -24,7 +24,7 @@ use crate::client::{Client, ClientBuilder};
 use crate::durable::Pool;
 use crate::io::credentials::Rejection;
 use crate::io::runtime;
-use crate::limits::FOUND_AFTER;
+use crate::limits::{FOUND_AFTER, SCRUB_MIB_PER_S, SCRUB_PAUSE};
 
 impl Node {
     /// Returns a builder for a node that runs `app`. The application's fixed shards replace
@@ -39,7 +39,8 @@ impl ConfigFile {
     /// Returns a builder for a node on which every setting of the file takes effect.
     ///
     /// `make` creates the builder, for example with [`Node::for_app`], and adds any service
-    /// and default admin port. The file's `zone`, `maxmemory` and `admin` are applied afterwards.
+    /// and default admin port. The file's `zone`, `maxmemory`, `scrub_mib_per_s` and `admin` are
+    /// applied afterwards.
     /// The node warns if it has `maxmemory` and a machine lacks [`StateMachine::memory_bytes`](crate::StateMachine::memory_bytes).
     ///
     /// # Errors
@@ -78,6 +79,7 @@ impl ConfigFile {
             // The program may hold a clone of its limit.
             node.memory_limit.get_or_insert_default().set_bytes(bytes);
         }
+        node.scrub_mib_per_s = self.scrub_mib_per_s.unwrap_or(node.scrub_mib_per_s);
         node.zone = self.zone.clone().or(node.zone);
         if !self.config.admin.is_default() {
             node.admin = self.config.admin_address();
@@ -102,6 +104,8 @@ pub struct NodeBuilder {
     memory_limit: Option<MemoryLimit>,
     detectors: Option<DetectorFactory>,
     folds_snapshots: bool,
+    scrub_mib_per_s: u64,
+    scrub_pause: Duration,
     zone: Option<Zone>,
     before_serving: Option<Box<dyn Fn() + Send + Sync>>,
 }
@@ -118,6 +122,8 @@ impl NodeBuilder {
             memory_limit: None,
             detectors: None,
             folds_snapshots: false,
+            scrub_mib_per_s: SCRUB_MIB_PER_S,
+            scrub_pause: SCRUB_PAUSE,
             zone: None,
             before_serving: None,
         }
@@ -163,6 +169,20 @@ impl NodeBuilder {
     /// and ignore this option.
     pub fn fold_snapshots(mut self) -> Self {
         self.folds_snapshots = true;
+        self
+    }
+
+    /// Sets the rate at which each core reads its snapshots, tables and feeds in search of damage.
+    /// The default is 4 MiB per second, and 0 turns this scrub off.
+    pub fn scrub_mib_per_s(mut self, mib: u64) -> Self {
+        self.scrub_mib_per_s = mib;
+        self
+    }
+
+    /// Sets the pause between two passes of the scrub. The default is one minute. After a start, the
+    /// scrub waits this long or ten seconds, whichever is shorter.
+    pub fn scrub_pause(mut self, pause: Duration) -> Self {
+        self.scrub_pause = pause;
         self
     }
 
@@ -269,6 +289,8 @@ impl NodeBuilder {
             detectors,
             service_metrics,
             folds_snapshots,
+            scrub_mib_per_s,
+            scrub_pause,
             zone,
             before_serving,
         } = self;
@@ -315,6 +337,8 @@ impl NodeBuilder {
             is_redis_server: service_metrics.is_some(),
             detectors,
             folds_snapshots,
+            scrub_mib_per_s,
+            scrub_pause,
             zone,
             before_serving,
             security,

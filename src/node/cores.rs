@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, mpsc};
+use std::time::Duration;
 
 use coracle_engine::core::{
     CheckedOpenError, Core, CoreConfig, CoreLayers, CreatedShards, DetectorFactory, FixedMachines,
@@ -22,7 +23,7 @@ use super::balancer::NodeHost;
 use super::catalog::{Admission, CatalogHost, NodeKinds, run_catalog};
 use super::config::{Config, Pin};
 use super::data_dir::created_layers::Stacks;
-use super::data_dir::{DataDir, kind_record, layer_record, random_u128};
+use super::data_dir::{DataDir, kind_record, layer_record, random_u128, scrub_record};
 use super::handle::HandleInner;
 use super::members::MembershipHandle;
 use super::monitor::{self, Vitals};
@@ -64,6 +65,8 @@ pub(super) struct CoreStart {
     pub(super) is_redis_server: bool,
     pub(super) detectors: Option<DetectorFactory>,
     pub(super) folds_snapshots: bool,
+    pub(super) scrub_mib_per_s: u64,
+    pub(super) scrub_pause: Duration,
     pub(super) before_serving: Option<Box<dyn Fn() + Send + Sync>>,
     pub(super) security: Security,
     pub(super) client: ClientBuilder,
@@ -309,6 +312,24 @@ pub(super) async fn open_disk(
     open().await
 }
 
+/// Continues the scrub where the last process left it. The core does not serve yet, so this may block.
+fn start_scrub(opened: &mut Core<GlommioEnv>, shared: &CoreStart, core: CoreId, env: GlommioEnv) {
+    let (data_dir, bytes_per_s) =
+        (shared.data_dir.clone(), shared.scrub_mib_per_s.saturating_mul(1 << 20));
+    let progress = scrub_record::read(&data_dir.core_dir(core)).unwrap_or_default();
+    let jobs = Arc::new(());
+    opened.scrub(bytes_per_s, shared.scrub_pause, progress, move |progress| {
+        // Jobs must not pile up on a stalled disk.
+        let Some(job) = (Arc::strong_count(&jobs) == 1).then(|| jobs.clone()) else { return };
+        env.spawn(data_dir.clone().run_job(move |dir| {
+            if let Err(error) = scrub_record::write(&dir.core_dir(core), progress) {
+                tracing::debug!(%core, "cannot save the position of the scrub: {error}");
+            }
+            drop(job);
+        }));
+    });
+}
+
 async fn open_core(
     shared: &CoreStart,
     core: CoreId,
@@ -383,6 +404,7 @@ async fn open_core(
         });
     }
     opened.free_replicas_with(factory);
+    start_scrub(&mut opened, shared, core, env.clone());
     if let Some(limit) = &shared.memory_limit {
         opened.limit_memory(limit.clone());
     }

@@ -352,6 +352,9 @@ impl NodeHandle {
     /// `force`, the shard leaders remove the member afterwards, one shard at a time, wherever other
     /// voters remain.
     ///
+    /// If a running member has left a shard to one voter, a call without `force` waits until that
+    /// voter has read its data, and fails if it cannot.
+    ///
     /// # Errors
     /// [`RemoveMemberError`]. On error, nothing has changed.
     pub async fn remove_member(
@@ -378,6 +381,9 @@ impl NodeHandle {
                 return Err(RemoveMemberError::Overloaded(reason));
             }
             self.check_created_elsewhere(id).await.map_err(RemoveMemberError::Overloaded)?;
+            super::monitor::wait_until_spare(self, id)
+                .await
+                .map_err(RemoveMemberError::Overloaded)?;
         }
         self.0.membership_queue.remove(id).await
     }

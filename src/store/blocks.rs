@@ -8,7 +8,7 @@ use std::{io, iter};
 
 use lsm_tree::table::block::decoder::ParsedItem;
 use lsm_tree::table::{Block, BlockHandle, DataBlock, IndexBlock, KeyedBlockHandle};
-use lsm_tree::{CompressionType, InternalValue, Slice, Table};
+use lsm_tree::{InternalValue, Slice, Table};
 
 use super::limits::STREAM_READ_BYTES;
 
@@ -49,26 +49,20 @@ pub(super) fn stream(
     }
 }
 
-/// Reads the table's indexes and filters, and its items in `range`, from the file.
-pub(super) fn verify(table: &Table, range: &Range<Slice>) -> lsm_tree::Result<()> {
-    let (file, regions) = (File::open(&*table.path)?, table.regions);
-    let filters = match regions.filter_tli {
-        Some(top) => {
-            index(table, &file, top)?.into_iter().map(KeyedBlockHandle::into_inner).collect()
-        }
-        None => Vec::from_iter(regions.filter),
+/// Returns the first block of items that ends at or after `key`.
+pub(super) fn find(
+    table: &Table,
+    file: &File,
+    key: &Slice,
+) -> lsm_tree::Result<Option<BlockHandle>> {
+    let find = |at| -> lsm_tree::Result<_> {
+        let mut entries = index(table, file, at)?.into_iter();
+        Ok(entries.find(|it| it.end_key() >= key).map(KeyedBlockHandle::into_inner))
     };
-    for block in filters.into_iter().chain([regions.metadata]) {
-        Block::from_file(&file, block, CompressionType::None)?;
+    match find(table.regions.tli)? {
+        Some(part) if is_partitioned(table) => find(part),
+        block => Ok(block),
     }
-    for block in all(table)?.into_iter().skip_while(|it| *it.end_key() < range.start) {
-        let is_last = *block.end_key() >= range.end;
-        Block::from_file(&file, block.into_inner(), table.metadata.data_block_compression)?;
-        if is_last {
-            break;
-        }
-    }
-    Ok(())
 }
 
 struct Stream {
@@ -83,11 +77,7 @@ struct Stream {
 impl Stream {
     fn open(table: &Table, range: Range<Slice>) -> lsm_tree::Result<Self> {
         let mut file = File::open(&*table.path)?;
-        let find = |at| -> lsm_tree::Result<_> {
-            let mut entries = index(table, &file, at)?.into_iter();
-            Ok(entries.find(|it| *it.end_key() >= range.start).map(KeyedBlockHandle::into_inner))
-        };
-        let first = find(table.regions.tli)?.map_or(Ok(None), find)?;
+        let first = find(table, &file, &range.start)?;
         // This size covers only the blocks of items, which come first.
         let end = table.metadata.file_size;
         let start = file.seek(SeekFrom::Start(first.map_or(end, |block| *block.offset())))?;

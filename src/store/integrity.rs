@@ -11,6 +11,9 @@ use lsm_tree::file::TABLES_FOLDER;
 use super::error::StorageError;
 use super::table_list;
 
+/// The size of the trailer that ends a table.
+pub(super) const TRAILER_BYTES: u64 = 38;
+
 /// Fails unless the tree in `path` is safe to open. Ignores the unlisted tables that a crash leaves.
 pub(super) fn check(path: &Path) -> Result<(), StorageError> {
     let failed = |error: io::Error| diagnose(path, error.into());
@@ -41,7 +44,6 @@ pub(super) fn diagnose(path: &Path, error: lsm_tree::Error) -> StorageError {
 /// A table ends with a list of its sections, and a trailer that points to that list. `lsm-tree` reports
 /// a bad pointer as an I/O error, and aborts the process if it cannot allocate all the sections.
 pub(super) fn has_plausible_end(table: &Path) -> io::Result<bool> {
-    const TRAILER_BYTES: u64 = 38;
     const POINTER_OFFSET: u64 = 22;
     const SECTIONS_MAX: u32 = 1 << 10;
     let table = match File::open(table) {

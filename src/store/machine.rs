@@ -5,10 +5,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::durable::{FeedSync, applied_in, version_in};
+use coracle_engine::durable::{FeedSync, StoredFiles, applied_in, version_in};
 use lsm_tree::Slice;
 
 use super::buffer::Writes;
+use super::check::ShardTables;
+use super::codec;
 use super::database::Database;
 use super::error::StorageError;
 use super::keys::{KeyRange, Space, contents, from_tree, join, range_in_tree};
@@ -19,7 +21,6 @@ use super::rules::Rules;
 use super::shard::Shard;
 use super::tables::Tables;
 use super::trees::{Found, Home};
-use super::{blocks, codec};
 use crate::digests::Digest;
 use crate::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::versions::{Schema, scope, with_version};
@@ -213,6 +214,10 @@ impl<R: Rules> DurableMachine for Machine<R> {
         Ok(self.shard.database.check()?)
     }
 
+    fn stored_files(&self) -> Option<Arc<dyn StoredFiles>> {
+        Some(Arc::new(ShardTables(self.shard.clone())))
+    }
+
     fn feed_sync(&self) -> Option<FeedSync> {
         Some(self.shard.database.feeds.clone())
     }
@@ -250,14 +255,6 @@ impl Drop for View {
 }
 
 impl StateView for View {
-    fn verify_files(&self) -> Result<(), MachineError> {
-        let range = range_in_tree(self.shard.id, &(Space::Records.key(&[])..contents().end));
-        let tree = &self.shard.database;
-        let verified =
-            tree.freeze(&range).iter().try_for_each(|table| blocks::verify(table, &range));
-        Ok(verified.map_err(|error| tree.read_error(error))?)
-    }
-
     fn digest(&self) -> Result<Option<Digest>, MachineError> {
         let (mut digest, ref keys) = self.compared;
         let range = range_in_tree(self.shard.id, keys);

@@ -69,6 +69,7 @@ mod buffer;
 mod bulk;
 mod calls;
 mod changes;
+mod check;
 mod client;
 mod codec;
 mod commands;

@@ -23,7 +23,7 @@ use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER, rewrite_atomic};
 use super::tables::LAST_LEVEL;
 
 /// The only type of checksum that `lsm-tree` has.
-const CHECKSUM_TYPE: u8 = 0;
+pub(super) const CHECKSUM_TYPE: u8 = 0;
 
 /// The sections that are the same in all lists of the store.
 const FIXED_SECTIONS: [(&str, &[u8]); 6] = [

@@ -49,6 +49,8 @@ mod released;
 mod retries;
 mod rounds;
 mod routing;
+#[cfg(feature = "store")]
+mod scrub;
 mod settings;
 #[cfg(feature = "store")]
 mod store;

@@ -115,6 +115,14 @@ groups:
           summary: "Some shards on {{ $labels.instance }} cannot take a snapshot"
           description: Their log grows until one succeeds. coraclectl health names the shards and the cause.
 
+      - alert: CoracleFilesUnreadable
+        expr: coracle_problems{kind="files_unreadable"} > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has stored data that it can neither read nor repair"
+          description: Take a backup before you restart the node. coraclectl health names the shards and the cause.
+
       - alert: CoracleDiskFull
         expr: coracle_problems{kind="disk_full"} > 0
         for: 1m

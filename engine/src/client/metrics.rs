@@ -140,6 +140,15 @@ pub struct CoreMetrics {
     pub machine_issues: Vec<MachineIssue>,
     /// The metrics of the core's shards by the name of their kind, which is empty if they have none.
     pub kinds: BTreeMap<String, KindMetrics>,
+    /// The bytes that the scrub has read.
+    pub scrubbed_bytes: u64,
+    /// When the scrub last finished a pass, in milliseconds since the Unix epoch. `None` if it never
+    /// has, or is off.
+    pub scrub_finished_unix_ms: Option<u64>,
+    /// The nodes that have left a shard whose only voter is here and has not read its data yet. The
+    /// value is true if that has failed.
+    #[doc(hidden)]
+    pub needed_nodes: BTreeMap<NodeId, bool>,
 }
 
 /// The metrics of the shards of one kind. All but `replicas` cover only the shards that are led here,
@@ -197,6 +206,14 @@ pub enum MachineIssue {
         /// The index of the last command.
         last: LogIndex,
         /// Why the first command could not be read.
+        reason: String,
+    },
+    /// The scrub cannot read some of the replica's files, and cannot have them rebuilt.
+    #[non_exhaustive]
+    Unreadable {
+        /// The shard.
+        shard: ShardId,
+        /// The cause.
         reason: String,
     },
 }

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use crate::ShardId;
 use crate::collections::on_demand::give_back;
+use crate::core::storage::checks::Check;
 use crate::limits::Limits;
 use crate::log::fetcher::LogRead;
 use crate::replica::durable::JobDone;
@@ -45,6 +46,8 @@ pub(crate) enum Event {
     JobDone(Box<JobDone>),
     /// The state of a durable machine was read for an export or a digest, or could not be read.
     StateRead(Box<ShardId>),
+    /// A step of a check of stored data has ended.
+    Checked(Box<Check>),
     /// The durable state machine of a new replica is open, or could not be opened.
     MachineOpened(Box<(ShardId, Result<(), String>)>),
     /// The durable state machine that replaces a failed one is open, or has failed too.

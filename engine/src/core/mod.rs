@@ -79,5 +79,7 @@ pub use lifecycle::kinds::{CreatedShards, Kinds};
 pub use lifecycle::machines::{CheckedOpenError, CoreLayers, FixedMachines, TryMachine};
 #[doc(hidden)]
 pub use lifecycle::open::applications_of_members;
+#[doc(hidden)]
+pub use storage::scrub::ScrubProgress;
 
 pub use crate::log::{LogRecord, ReplayError, decode_record, decode_records};

@@ -12,6 +12,7 @@
 //! | `feed_io.rs` | the jobs and the file operations of a feed that the core runs itself |
 //! | `frozen.rs`, `export.rs` | the whole state, served to a follower like a snapshot |
 //! | `scan.rs` | the same chunks in one pass, for a backup |
+//! | `check.rs` | reads the machine's files and the feed in search of damage |
 //!
 //! # Checkpoints
 //! A machine's files are self-contained: they also hold the applied index, the membership and the
@@ -32,6 +33,7 @@
 //! leaves it ahead of the log. After damage or a full disk, a machine starts again while its core
 //! runs (`core/lifecycle/healing.rs`).
 
+mod check;
 mod export;
 mod feed_io;
 mod frozen;
@@ -49,6 +51,9 @@ mod worker;
 
 pub use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 pub use crate::machine::feed_sync::FeedSync;
+#[doc(hidden)]
+pub use crate::machine::stored_files::{Cursor, StoredFiles};
+pub(crate) use check::{Files, OnDamage};
 pub(crate) use export::Export;
 pub(crate) use frozen::{Frozen, decode_header};
 pub(crate) use host::ReadQueue;

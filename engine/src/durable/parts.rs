@@ -11,6 +11,7 @@ use crate::feed::{self, Durability, History, HistoryFiles, Retention, is_reserve
 use crate::machine::digests::Digest;
 use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::machine::gauges::Gauges;
+use crate::machine::stored_files::StoredFiles;
 use crate::machine::versions::{Marker, Schema, scope};
 use crate::services::{self, Services};
 use crate::{Apply, ApplyRun, LogIndex, ShardId};
@@ -21,6 +22,8 @@ pub(crate) type Compared = (Box<dyn StateView>, Digest);
 /// Behaves like one machine. The records of the services are stored among those of the engine.
 pub(super) struct Parts {
     machine: Box<dyn DurableMachine>,
+    /// Others have only weak references between their steps, so it closes with the machine.
+    pub(super) stored: Option<Arc<dyn StoredFiles>>,
     pub(super) services: Services,
     /// Whether questions about the feed are answered before it has started.
     pub(super) offers_feed: bool,
@@ -30,7 +33,7 @@ pub(super) struct Parts {
 
 impl Parts {
     pub(super) fn new(machine: Box<dyn DurableMachine>, services: Services) -> Self {
-        Self { machine, services, offers_feed: false, mark: None }
+        Self { stored: machine.stored_files(), machine, services, offers_feed: false, mark: None }
     }
 
     /// Returns the state that the replicas compare.
@@ -119,6 +122,7 @@ impl DurableMachine for Parts {
 
     fn clear(&mut self) -> Result<(), MachineError> {
         self.machine.clear()?;
+        self.stored = self.machine.stored_files();
         self.services.set_durability(Durability::of(&*self.machine));
         self.services.clear()?;
         self.mark.take().map_or(Ok(()), |(files, shard)| files.unmark(shard))

@@ -27,11 +27,6 @@ impl Scan {
         Self { id, leading, reader: Reader::new(worker, frozen), next: Some(Vec::new()) }
     }
 
-    /// Reads what the chunks leave out of the files. Returns false if the machine has stopped.
-    pub(crate) async fn verify_files(&self) -> bool {
-        self.reader.read(|frozen| frozen.view.verify_files()).await.is_some()
-    }
-
     /// Returns the next chunk with its checksum.
     pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, u32)>, &'static str> {
         if let Some(bytes) = self.leading.next() {

@@ -1,6 +1,7 @@
 //! [`Stack`]: a durable state machine inside its layers, and the blocking work done on it.
 
 use std::ops::Range;
+use std::sync::{Arc, Weak};
 
 use bytes::{Bytes, BytesMut};
 
@@ -16,6 +17,7 @@ use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::layers::{Layer, session};
 use crate::machine::panics::contain_request;
 use crate::machine::run::Pace;
+use crate::machine::stored_files::StoredFiles;
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::{InEffect, Schema, apply_marker, recheck};
 use crate::raft::membership::Configuration;
@@ -172,6 +174,10 @@ impl Stack {
 
     pub(super) fn has_machine(&mut self) -> bool {
         self.layered.inner().machine.is_some()
+    }
+
+    pub(super) fn stored_files(&mut self) -> Option<Weak<dyn StoredFiles>> {
+        self.layered.inner().machine.as_ref()?.stored.as_ref().map(Arc::downgrade)
     }
 
     pub(super) fn progress(&self) -> &Progress {

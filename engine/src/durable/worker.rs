@@ -5,8 +5,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use coracle_wal::Disk;
 use futures_channel::oneshot;
@@ -23,6 +23,7 @@ use crate::host::{Machine, Stopped};
 use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::panics::contain_panic;
+use crate::machine::stored_files::StoredFiles;
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::with_version;
 use crate::raft::{Raft, VotingStatus};
@@ -51,7 +52,7 @@ impl FilesInUse {
         is_alone.filter(|is_alone| files.set_only_voter(*shard, *is_alone).is_ok())
     }
 
-    fn mark_if_damaged<T>(&self, result: &Result<T, MachineError>) {
+    pub(super) fn mark_if_damaged<T>(&self, result: &Result<T, MachineError>) {
         let (files, shard) = &*self.0;
         match result.as_ref().err().filter(|error| error.is_damage()) {
             Some(error) if error.is_in_shared_files => files.mark_shared_damage(*shard),
@@ -70,6 +71,7 @@ pub(crate) struct Worker {
     machine: Machine,
     stack: RefCell<Option<Box<Stack>>>,
     files: FilesInUse,
+    pub(super) stored: RefCell<Option<Weak<dyn StoredFiles>>>,
     failure: Cell<Option<Failure>>,
     /// Whether damage was found outside of shared files.
     has_own_damage: Cell<bool>,
@@ -109,6 +111,7 @@ impl Worker {
                 host.sessions_since,
             )))),
             files: FilesInUse(Arc::new((host.files.clone(), shard))),
+            stored: RefCell::default(),
             failure: Cell::default(),
             has_own_damage: Cell::default(),
             can_resume: Arc::default(),
@@ -345,6 +348,7 @@ impl Worker {
     }
 
     /// Computes the digest of `view`, the state at `index`, unless an earlier one is still running.
+    /// It is reported only if the replica's files are intact.
     pub(crate) async fn digest(self: Rc<Self>, index: LogIndex, (view, services): Compared) {
         if self.is_digesting.replace(true) {
             return self.drop_elsewhere(view);
@@ -352,13 +356,21 @@ impl Worker {
         let version = self.machine.version_in_effect();
         let view = Arc::new(view);
         let read = view.clone();
-        match self.run(move || with_version(version, || read.digest())).await {
+        let digest = self.run(move || with_version(version, || read.digest())).await;
+        self.drop_elsewhere(view);
+        match digest {
             Ok(digest) => {
-                self.machine.note_state(index, digest.map(|own| [own, services].into_iter().sum()))
+                if self.has_intact_files().await {
+                    let digest = digest.map(|own| [own, services].into_iter().sum());
+                    self.machine.note_state(index, digest);
+                }
             }
             Err(error) => drop(self.stop(&error)),
         }
-        self.drop_elsewhere(view);
+        if self.failure().is_some() {
+            // The caller need not wait for this replica.
+            self.machine.note_state(index, None);
+        }
         self.is_digesting.set(false);
     }
 
@@ -472,6 +484,7 @@ impl Worker {
     fn take_back(&self, mut stack: Box<Stack>) {
         self.machine.mirror(&stack.schema, stack.progress().in_effect);
         self.status.set(stack.status());
+        self.stored.replace(stack.stored_files());
         self.hook_times.set(stack.hook_times());
         let (retained, appended) = stack.take_history();
         if retained.is_some() {
@@ -564,7 +577,7 @@ impl Worker {
     }
 }
 
-fn panicked<T>(text: String) -> Result<T, MachineError> {
+pub(super) fn panicked<T>(text: String) -> Result<T, MachineError> {
     Err(MachineError::failed(format!("it panicked: {text}")))
 }
 

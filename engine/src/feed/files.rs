@@ -26,6 +26,12 @@ pub trait HistoryFiles: Send + Sync + 'static {
     /// Fills `buffer`. Fails with `NotFound` or `UnexpectedEof` if the data is missing.
     fn read(&self, file: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
+    /// Like [`read`](Self::read), from the disk itself and not from a cache.
+    #[doc(hidden)]
+    fn read_uncached(&self, file: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.read(file, offset, buffer)
+    }
+
     /// Gives up the unsynced writes of a file that gets no more of them. It can still be read.
     fn close(&self, _file: u64) {}
 

@@ -35,6 +35,7 @@
 #[doc(hidden)]
 pub mod buffers;
 mod cache;
+mod check;
 mod clock;
 mod files;
 mod format;

@@ -176,12 +176,7 @@ impl Retained {
     ) -> Result<Found, MachineError> {
         let at = self.segment_of(&is_reached);
         let Segment { file, start } = self.segments[at];
-        let damaged = |place: Place| {
-            let offset = TABLE_BYTES + place.offset - start.offset;
-            MachineError::damaged(format!(
-                "segment {file} in its `state/log-*` or `events-*` directory is corrupt at byte {offset}"
-            ))
-        };
+        let damaged = |place: Place| corrupt(file, TABLE_BYTES + place.offset - start.offset);
         if is_reached(&start) {
             return Err(damaged(start));
         }
@@ -243,11 +238,21 @@ impl Retained {
     fn read_file(&self, file: u64, offset: u64, length: usize) -> Result<Bytes, MachineError> {
         let mut buffer = buffers::take(length);
         buffer.resize(length, 0);
-        self.files.read(file, offset, &mut buffer).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof => MachineError::damaged(error),
-            _ if coracle_wal::is_unreadable(&error) => MachineError::damaged(error),
-            _ => MachineError::failed(error),
-        })?;
+        self.files.read(file, offset, &mut buffer).map_err(read_error)?;
         Ok(buffers::share(buffer))
     }
+}
+
+pub(super) fn read_error(error: io::Error) -> MachineError {
+    match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof => MachineError::damaged(error),
+        _ if coracle_wal::is_unreadable(&error) => MachineError::damaged(error),
+        _ => MachineError::failed(error),
+    }
+}
+
+pub(super) fn corrupt(file: u64, offset: u64) -> MachineError {
+    MachineError::damaged(format!(
+        "segment {file} in its `state/log-*` or `events-*` directory is corrupt at byte {offset}"
+    ))
 }

@@ -238,6 +238,35 @@ impl Shard {
     }
 }
 
+#[test]
+fn a_check_finds_damage_in_tables_and_records_but_not_in_dropped_segments() {
+    use crate::machine::stored_files::{Cursor, StoredFiles};
+    let mut shard = Shard::new();
+    for bytes in [10, Cursor::STEP_BYTES + 1, 10] {
+        shard.append(bytes);
+    }
+    shard.commit();
+    let retained = shard.history.retained().clone();
+    let check = || {
+        let mut cursor = Cursor::default();
+        while retained.check(&mut cursor)? {}
+        Ok::<_, MachineError>(())
+    };
+    check().unwrap();
+    for (file, bytes) in shard.files.list().unwrap() {
+        for at in [0, TABLE_BYTES as usize, bytes as usize - 1] {
+            let flip = || shard.files.current.lock().unwrap().get_mut(&file).unwrap()[at] ^= 1;
+            flip();
+            assert!(check().unwrap_err().is_damage());
+            flip();
+        }
+    }
+    shard.files.refuses_reads.store(true, Ordering::SeqCst);
+    assert!(!check().unwrap_err().is_damage());
+    shard.history.clear().unwrap();
+    check().unwrap();
+}
+
 #[derive(Clone, Debug)]
 enum Step {
     Append(usize, usize),

@@ -91,10 +91,6 @@ impl History {
 }
 
 impl StateView for View {
-    fn verify_files(&self) -> Result<(), MachineError> {
-        self.machine.verify_files()
-    }
-
     fn read(
         &self,
         from: &[u8],

@@ -1,6 +1,7 @@
 //! The interface of a state machine that keeps its state on disk.
 
 use std::error::Error as StdError;
+use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
@@ -9,6 +10,7 @@ use crate::machine::digests::Digest;
 use crate::machine::feed_sync::FeedSync;
 use crate::machine::gauges::Gauges;
 use crate::machine::sink::ChunkSink;
+use crate::machine::stored_files::StoredFiles;
 use crate::machine::versions::Schema;
 use crate::{Apply, ApplyRun, LogIndex};
 
@@ -162,6 +164,13 @@ pub trait DurableMachine: Send + 'static {
         LogIndex(0)
     }
 
+    /// Returns the files that the scrub reads. Called when the machine is opened, and after each
+    /// [`clear`](Self::clear).
+    #[doc(hidden)]
+    fn stored_files(&self) -> Option<Arc<dyn StoredFiles>> {
+        None
+    }
+
     /// Fails if files that this machine shares with others have become unusable. Called before each
     /// batch, and on all machines of a node after one has found damage or a full disk.
     ///
@@ -194,15 +203,6 @@ pub trait StateView: Send + Sync + 'static {
     /// The files cannot be read. This stops the replica.
     fn digest(&self) -> Result<Option<Digest>, MachineError> {
         Ok(None)
-    }
-
-    /// Looks for damage in the files where [`read`](Self::read) does not, for example because of a cache.
-    ///
-    /// # Errors
-    /// The files cannot be read.
-    #[doc(hidden)]
-    fn verify_files(&self) -> Result<(), MachineError> {
-        Ok(())
     }
 }
 
@@ -262,6 +262,7 @@ pub struct MachineError {
     /// Whether a flush returned it, so that the files may show data that is not durable.
     pub(crate) is_from_flush: bool,
     pub(crate) is_in_shared_files: bool,
+    pub(crate) prevents_opening: bool,
 }
 
 impl MachineError {
@@ -273,6 +274,7 @@ impl MachineError {
             is_damage: false,
             is_from_flush: false,
             is_in_shared_files: false,
+            prevents_opening: false,
         }
     }
 
@@ -315,6 +317,13 @@ impl MachineError {
     #[must_use]
     pub fn in_shared_files(self) -> Self {
         Self { is_in_shared_files: true, ..self }
+    }
+
+    /// Says that shared files work only while they stay open, so a rebuild loses all their shards.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn preventing_opening(self) -> Self {
+        Self { prevents_opening: true, ..self }
     }
 
     pub(crate) fn in_flush(self) -> Self {

@@ -13,4 +13,5 @@ pub(crate) mod panics;
 pub(crate) mod replies;
 pub(crate) mod run;
 pub(crate) mod sink;
+pub(crate) mod stored_files;
 pub mod versions;

@@ -509,7 +509,7 @@ impl Raft {
         }
         let progress = &mut self.peers[slot].progress;
         (progress.priority, progress.heartbeats_spare) = (m.priority, HEARTBEATS_SKIPPED_MAX);
-        progress.unanswered_beats = 0;
+        (progress.unanswered_beats, progress.has_priority) = (0, true);
         if m.voting_status() == VotingStatus::Member {
             if Lease::accepts_promise(&self.config, m.quiet_ms) {
                 progress.quiet_round = progress.quiet_round.max(m.round);

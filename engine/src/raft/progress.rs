@@ -112,6 +112,8 @@ pub(super) struct Progress {
     pub(super) is_given_up: bool,
     /// The leader priority that the follower last reported.
     pub(super) priority: i8,
+    /// Whether it has reported one in this term.
+    pub(super) has_priority: bool,
     /// Whether an append was answered since the last periodic heartbeat.
     pub(super) answered: bool,
     /// Whether no append was answered between the last two periodic heartbeats, so messages in
@@ -150,6 +152,7 @@ const UNUSED: Progress = Progress {
     quiescent: false,
     is_given_up: false,
     priority: 0,
+    has_priority: false,
     answered: false,
     stalled: false,
     has_sent: false,

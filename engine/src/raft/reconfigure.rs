@@ -24,7 +24,7 @@
 //! - **Leave** is appended by the current leader once a joint configuration with *auto leave* is
 //!   committed and the leader has committed an entry in its term. The configuration stops being
 //!   joint when Leave is appended, so there is never a second Leave: a later leader either has the
-//!   entry or has truncated it.
+//!   entry or has truncated it. Leave waits while all incoming voters are suspended.
 //! - **A change that stalls** because its new quorum has failed may be rolled back (`rollback.rs`).
 //!
 //! # Messages from non-members
@@ -236,6 +236,19 @@ impl Raft {
         })
     }
 
+    /// Returns true if the joint configuration drops a voter, and no incoming one applies entries.
+    fn needs_outgoing_voters(&self) -> bool {
+        let (incoming, outgoing) =
+            (self.configuration().incoming(), self.configuration().outgoing());
+        // This leader may have taken over because an incoming voter was suspended.
+        let is_inherited = self.log.configuration_index() < self.term_start;
+        let serves = |node| match self.peer(node).map(|slot| &self.peers[slot].progress) {
+            Some(peer) => peer.priority != DECLINED && (peer.has_priority || !is_inherited),
+            None => !self.priority.is_suspended,
+        };
+        outgoing.iter().any(|node| !incoming.contains(node)) && !incoming.iter().any(serves)
+    }
+
     /// Returns true if `node` is this leader, or has acknowledged entries in this term and has
     /// replied within the last election timeout.
     pub(super) fn can_count_on(&self, node: NodeId) -> bool {
@@ -303,6 +316,7 @@ impl Raft {
         let configuration = self.log.configuration();
         if configuration.is_joint() {
             if configuration.auto_leave()
+                && !self.needs_outgoing_voters()
                 && let Ok(after) = configuration.leave_joint()
             {
                 sometimes!(joint_left_by_leader);

@@ -53,16 +53,7 @@ pub(crate) struct Durable {
     pub(crate) wants_status: bool,
     /// Whether the hook was due while a job was running.
     pub(super) missed_hook: bool,
-    pub(crate) check: Option<Check>,
     backlog: Backlog,
-}
-
-/// The search for damage in the state of an only voter. See `core/storage/checks.rs`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Check {
-    Wanted,
-    /// With the index of the configuration. A later removal needs another check.
-    Passed(LogIndex),
 }
 
 #[derive(Default)]
@@ -152,7 +143,6 @@ impl Replica {
             wants_view: false,
             wants_status: false,
             missed_hook: false,
-            check: None,
             backlog: Backlog::default(),
         }));
     }

@@ -3,7 +3,6 @@
 
 use crate::raft::{Message, VotingStatus};
 use crate::replica::Replica;
-use crate::replica::durable::Check;
 use crate::replica::lag::Lag;
 use crate::replica::reads::Query;
 use crate::{LogIndex, NodeId, ProposeError, QueryError, TransferError};
@@ -156,21 +155,17 @@ impl Replica {
 /// Emptying a replica that was removed from its shard. See `raft/removal.rs` for the protocol.
 impl Replica {
     /// Returns the message that lets `node` free its replica, if it may. Its data is needed while
-    /// this state does not work, or is the only one and may be damaged or be set aside after a restart.
+    /// this state does not work, or is the only one and may be set aside after a restart.
     pub(crate) fn removal_notice(&mut self, node: NodeId) -> Option<Message> {
         let works = self.has_state() && self.suspended().is_none();
         let notice = self.raft.removal_notice(node).filter(|_| works)?;
         if let Some(durable) = &mut self.durable
             && self.raft.is_only_voter()
+            && !durable.worker.is_recorded_as_alone()
         {
-            let passed = Check::Passed(self.raft.log().configuration_index());
-            let is_intact = durable.check == Some(passed);
-            durable.check = Some(if is_intact { passed } else { Check::Wanted });
-            if !(is_intact && durable.worker.is_recorded_as_alone()) {
-                // Any job writes the record.
-                durable.wants_status = true;
-                return None;
-            }
+            // Any job writes the record.
+            durable.wants_status = true;
+            return None;
         }
         Some(notice)
     }

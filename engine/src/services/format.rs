@@ -95,10 +95,6 @@ impl View {
 }
 
 impl StateView for View {
-    fn verify_files(&self) -> Result<(), MachineError> {
-        self.rest.verify_files()
-    }
-
     fn read(
         &self,
         from: &[u8],

@@ -64,6 +64,7 @@
 //! has at most one writer and one receiver at a time. One thread owns the store, and sequences of
 //! directory changes are serialized, except within a group of small snapshots (`small.rs`).
 
+mod check;
 mod error;
 pub(crate) mod fold;
 pub(crate) mod installer;

@@ -54,7 +54,7 @@ pub struct Inventory {
 
 /// The result of reading a file that should contain a manifest.
 #[derive(Debug)]
-enum Sheet {
+pub(super) enum Sheet {
     Good(Rc<Manifest>),
     Bad(ProblemKind),
 }
@@ -288,7 +288,7 @@ async fn open<D: Disk>(disk: &D, name: FileName) -> Result<(D::File, u64), OpenE
 }
 
 /// Reads and validates a manifest.
-async fn sheet<D: Disk>(
+pub(super) async fn sheet<D: Disk>(
     disk: &D,
     file: &D::File,
     size: u64,

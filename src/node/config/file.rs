@@ -37,6 +37,8 @@ pub struct ConfigFile {
     pub maxmemory: Option<u64>,
     /// The node's [zone](crate::NodeBuilder::zone).
     pub zone: Option<Zone>,
+    /// The [rate of the scrub](crate::NodeBuilder::scrub_mib_per_s). 0 turns it off.
+    pub scrub_mib_per_s: Option<u64>,
     /// The filter for log messages, such as `info`. The library does not set up logging, so
     /// [take](Option::take) the value and apply it yourself.
     pub log: Option<String>,
@@ -101,6 +103,7 @@ impl Default for ConfigFile {
             config: Config::unset(),
             maxmemory: None,
             zone: None,
+            scrub_mib_per_s: None,
             log: None,
             log_format: None,
             path: None,
@@ -112,7 +115,7 @@ impl Default for ConfigFile {
 
 impl ConfigFile {
     /// The keys for which [`Config`] has no field.
-    const EXTRA_KEYS: [&str; 4] = ["log", "log_format", "maxmemory", "zone"];
+    const EXTRA_KEYS: [&str; 5] = ["log", "log_format", "maxmemory", "scrub_mib_per_s", "zone"];
 
     /// Reads a file of up to 1 MiB in UTF-8, or in UTF-16 with a byte-order mark. Blocking.
     ///
@@ -163,6 +166,7 @@ impl ConfigFile {
             "log" => self.log = Some(log_filter(value)?),
             "log_format" => self.log_format = Some(log_format(value)?),
             "maxmemory" => self.maxmemory = Some(size(value)?),
+            "scrub_mib_per_s" => self.scrub_mib_per_s = Some(rate(value)?),
             "zone" => self.zone = Some(zone(value)?),
             "requirepass" if value.as_str() == Some(HIDDEN) => self.has_placeholder = true,
             _ if config_keys().contains(&key) => return Ok(false),
@@ -184,12 +188,14 @@ impl ConfigFile {
         struct Extra<'a> {
             maxmemory: Option<u64>,
             zone: Option<String>,
+            scrub_mib_per_s: Option<u64>,
             log: Option<&'a str>,
             log_format: Option<LogFormat>,
         }
         let extra = Extra {
             maxmemory: self.maxmemory,
             zone: self.zone.as_ref().map(Zone::to_string),
+            scrub_mib_per_s: self.scrub_mib_per_s,
             log: self.log.as_deref(),
             log_format: self.log_format,
         };
@@ -227,6 +233,12 @@ impl ConfigFile {
         );
         Err(self.error_at("requirepass", reason))
     }
+}
+
+fn rate(value: &DeValue<'_>) -> Result<u64, String> {
+    let number =
+        value.as_integer().and_then(|it| u32::from_str_radix(it.as_str(), it.radix()).ok());
+    number.map(u64::from).ok_or_else(|| "expected a whole number of MiB, or 0 for none".to_owned())
 }
 
 /// Returns the names of the fields of [`Config`], which serde reveals only to a deserializer.

@@ -14,7 +14,7 @@
 //! DIR/FENCED          if present, why the directory must not be used
 //! DIR/*.copy          the second copies of these files
 //! DIR/LOCK            locked by the process that uses the directory; lists its addresses
-//! DIR/core-000/       log of core 0
+//! DIR/core-000/       log of core 0, and the position of its scrub
 //! DIR/core-001/       ...
 //! DIR/new-cores*/     present while the number of cores changes
 //! ```
@@ -36,6 +36,7 @@ pub(super) mod layer_record;
 pub(super) mod lock_file;
 pub(super) mod new_cores;
 mod record_file;
+pub(super) mod scrub_record;
 pub(super) mod sealed;
 
 use std::fs::{self, File};

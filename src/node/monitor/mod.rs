@@ -8,6 +8,7 @@
 
 mod exchange;
 pub(super) mod http;
+mod last_copies;
 mod overview;
 mod prometheus;
 mod report;
@@ -21,6 +22,7 @@ use std::thread;
 
 pub(crate) use self::exchange::reporter;
 use self::http::Response;
+pub(super) use self::last_copies::wait_until_spare;
 use self::overview::History;
 pub(crate) use self::overview::{Detail, measure};
 pub(crate) use self::report::Vitals;

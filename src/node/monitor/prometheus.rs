@@ -31,6 +31,9 @@ const BY_CORE: &[Reading<u64>] = &[
     ("snapshots_taken_total", "Snapshots taken.", |core| core.counters.snapshots),
     ("snapshots_failed_total", "Snapshots given up.", |core| core.counters.snapshots_failed),
     ("snapshots_received_total", "Snapshots installed.", |core| core.counters.snapshots_received),
+    ("scrubbed_bytes_total", "Bytes that the scrub has read.", |core| core.scrubbed_bytes),
+    ("scrub_finished_timestamp_seconds", "When the scrub last finished a pass; 0 if \
+        never.", |core| core.scrub_finished_unix_ms.unwrap_or(0) / 1000),
     ("proposals_in_flight", "Proposals waiting to be committed.", |core| core.proposals_in_flight),
     ("requests_queued", "Requests queued for the core.", |core| core.requests_queued),
     ("log_backlog_bytes", "Bytes appended and not durable yet.", |core| core.log_backlog_bytes),

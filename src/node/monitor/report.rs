@@ -97,6 +97,10 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
             let MachineIssue::SnapshotFails { shard, reason, .. } = issue else { return None };
             Some((shard.0, shorten(reason)))
         }),
+        unreadable: issues(sample, |issue| {
+            let MachineIssue::Unreadable { shard, reason, .. } = issue else { return None };
+            Some((shard.0, shorten(reason)))
+        }),
         skipped: issues(sample, |issue| {
             let MachineIssue::Skipped { shard, count, first, last, reason, .. } = issue else {
                 return None;
@@ -142,6 +146,8 @@ fn core_report(core: Option<&CoreMetrics>) -> CoreReport {
         log_failure: core.log_failure.clone().or_else(unexplained),
         disk_is_stalled: core.disk_is_stalled,
         disk_is_full: core.disk_is_full,
+        scrubbed_unix_s: core.scrub_finished_unix_ms.map(|ms| ms / 1000),
+        needed_nodes: core.needed_nodes.iter().map(|(node, it)| (node.0, *it)).collect(),
         disk: Usage { used_bytes: core.counters.disk_bytes, limit_bytes: core.disk_limit_bytes },
     }
 }

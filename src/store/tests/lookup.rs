@@ -1,8 +1,10 @@
 //! Tests of gets in compacted tables, below the cache of values.
 
+use coracle_engine::durable::{Cursor, StoredFiles};
 use lsm_tree::compaction::PullDown;
 
 use super::*;
+use crate::store::check::ShardTables;
 use crate::store::limits::{BLOCK_BYTES, HITS_WITHOUT_FILTER};
 use crate::store::shard::Shard;
 
@@ -110,11 +112,9 @@ fn the_caches_do_not_hide_damage_from_a_check_of_the_files() {
             compact(&shard, level)
         }
         (0..100).for_each(|number| assert!(get(&shard, number).unwrap().is_some()));
-        let mut machine = <Machine>::new(Arc::clone(&shard.database), shard.id, Arc::new(Commands));
-        let view = machine.view().unwrap();
-        view.verify_files().unwrap();
+        check(&shard, &mut Cursor::default()).unwrap();
         erase(&shard, region);
-        assert!(view.verify_files().unwrap_err().is_damage());
+        assert!(check(&shard, &mut Cursor::default()).unwrap_err().is_damage());
     }
 }
 
@@ -140,8 +140,69 @@ fn compressed_tables_are_read_and_never_written() {
         assert_eq!(shard.get(&numbered(300)).unwrap().unwrap(), [7; 100]);
         assert_eq!(shard.range(&keys::contents()).map(Result::unwrap).count(), 500);
         assert_eq!(tables.range(&all).map(Result::unwrap).count(), 500);
-        let mut machine = <Machine>::new(shard.database.clone(), shard.id, Arc::new(Commands));
-        machine.view().unwrap().verify_files().unwrap();
+        check(&shard, &mut Cursor::default()).unwrap();
         shard.database.update_list(|lsm| lsm.major_compact(u64::MAX, u64::MAX)).unwrap();
     }
+}
+
+/// Finishes a check, and returns the bytes that it has read.
+fn check(shard: &Shard, cursor: &mut Cursor) -> Result<u64, crate::durable::MachineError> {
+    while ShardTables(shard.clone()).check(cursor)? {}
+    cursor.seek(None);
+    Ok(std::mem::take(&mut cursor.bytes))
+}
+
+fn flip(path: &Path, offset: u64) {
+    let byte = fs::read(path).unwrap()[offset as usize] ^ 1;
+    fs::File::options().write(true).open(path).unwrap().write_all_at(&[byte], offset).unwrap();
+}
+
+#[test]
+fn a_check_covers_a_table_to_its_last_byte_and_the_list_of_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard_without_threads(dir.path());
+    set(&shard, 0..3, Some(&[1; 30]));
+    compact(&shard, 6);
+    let tables = shard.database.tables();
+    let list = shard.database.path.join(format!("v{}", tables.version));
+    for path in [&*tables.iter().next().unwrap().path, &list] {
+        for offset in (0..fs::metadata(path).unwrap().len()).rev().step_by(7) {
+            flip(path, offset);
+            assert!(check(&shard, &mut Cursor::default()).unwrap_err().is_damage(), "{offset}");
+            flip(path, offset);
+        }
+    }
+    check(&shard, &mut Cursor::default()).unwrap();
+}
+
+#[test]
+fn the_scrub_reads_a_shared_table_once_and_blames_only_the_damaged_shard() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = shard_without_threads(dir.path());
+    let second = Shard::new(Arc::clone(&first.database), ShardId(first.id.0 + 1));
+    [&first, &second].into_iter().for_each(|it| set(it, 0..100, Some(&[1; 300])));
+    store(&first);
+    let pass = || {
+        let mut cursor = Cursor::default();
+        cursor.shared = Some(BTreeMap::new());
+        [&first, &second].map(|shard| check(shard, &mut cursor).ok())
+    };
+    let path = first.database.tables().iter().next().unwrap().path.clone();
+    let bytes = fs::metadata(&*path).unwrap().len();
+    assert_eq!(pass(), [Some(bytes), Some(0)]);
+    flip(&path, bytes * 7 / 8);
+    assert!(matches!(pass(), [Some(_), None]));
+}
+
+#[test]
+fn a_check_takes_large_blocks_and_outlasts_a_compaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let (shard, mut cursor) = (shard_without_threads(dir.path()), Cursor::default());
+    set(&shard, 0..3, Some(&vec![1; Cursor::STEP_BYTES + 1]));
+    store(&shard);
+    assert!(ShardTables(shard.clone()).check(&mut cursor).unwrap());
+    assert_eq!(cursor.bytes / Cursor::STEP_BYTES as u64, 1);
+    compact(&shard, 6);
+    check(&shard, &mut cursor).unwrap();
+    assert_eq!(check(&shard, &mut cursor).unwrap() / Cursor::STEP_BYTES as u64, 3);
 }

@@ -1,7 +1,7 @@
 //! `health`: reports the health of the cluster, with an exit code for scripts.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use coracle::NodeId;
 use coracle::health::{Health, NodeHealth, Status, Unsafe, check_stop_with_names, examine, text};
@@ -133,6 +133,8 @@ impl Verdict {
                 }
             };
         }
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let ago = |time: u64| text::duration(now.saturating_sub(time)) + " ago";
         let row = |node: &NodeHealth| {
             let caught_up =
                 node.caught_up.zip(node.replicas).map(|(n, all)| format!("{n} of {all}"));
@@ -142,12 +144,17 @@ impl Verdict {
                 node.leads.to_string(),
                 show::or_dash(caught_up.unwrap_or_default()),
                 thousands(node.lag_entries),
+                show::or_dash(node.scrubbed_unix_s.map(ago).unwrap_or_default()),
             ]
         };
         let rows: Vec<_> = health.nodes.iter().map(row).collect();
         let problems: Vec<_> = health.problems.iter().map(|it| show::problem(it, "\n  ")).collect();
         text += &(show::headline(health) + "\n");
-        text += &table(&["node", "state", "leads", "caught up", "lag"], &[0, 2, 3, 4], &rows);
+        text += &table(
+            &["node", "state", "leads", "caught up", "lag", "scrubbed"],
+            &[0, 2, 3, 4],
+            &rows,
+        );
         text += &show::machine_versions(health);
         Done { text: text + &show::paragraph(&problems), json }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_engine::core::{
     Blueprint, CheckedOpenError, Core, CoreConfig, CoreHandle, CreatedShards, FixedMachines,
-    Mailbox, MembershipEvents, MembershipQueue, Observer, OpenError, RemoteCore,
+    Mailbox, MembershipEvents, MembershipQueue, Observer, OpenError, RemoteCore, ScrubProgress,
 };
 use coracle_engine::env::Env;
 use coracle_engine::members::MembershipService;
@@ -26,6 +26,8 @@ use super::world::{ProcessId, World};
 
 /// The process for all tasks that do not belong to a node.
 pub const CLIENTS: ProcessId = ProcessId(0);
+
+const SCRUB_BYTES_PER_S: u64 = 4 << 20;
 
 /// Returns the process ID for an incarnation of a node. Incarnations count from 1.
 fn process_id(at: usize, incarnation: u32) -> ProcessId {
@@ -213,6 +215,12 @@ impl Cluster {
     /// old format first.
     pub fn upgrade_at(&mut self, time: Duration) {
         self.upgrade_at = time;
+    }
+
+    /// Returns true if the nodes scrub their data. In most runs they do not, so that damage stays
+    /// hidden until the data is needed.
+    pub(crate) fn scrubs(&self) -> bool {
+        self.world.seed() % 200 >= 150
     }
 
     fn until_upgrade(&self) -> Duration {
@@ -405,6 +413,7 @@ impl Cluster {
             let (on_open, disk_number) =
                 (self.on_first_core.clone().filter(|_| core == 0), node.disk_number);
             let created_shards = self.created_shards.clone();
+            let scrub_rate = if self.scrubs() { SCRUB_BYTES_PER_S } else { 0 };
             self.world.spawn(process, async move {
                 let (own_env, own_config) = (env.clone(), config.clone());
                 let opaque = |shard| machines(id, shard);
@@ -423,6 +432,12 @@ impl Cluster {
                         let observer =
                             created_shards.on_open((&mut opened, &config, &env), checks.observer());
                         opened.observe(observer);
+                        opened.scrub(
+                            scrub_rate,
+                            config.election_timeout,
+                            ScrubProgress::default(),
+                            |_| {},
+                        );
                         if checks.replaces_machines(id) {
                             opened.free_replicas_with(move |shard| Ok(machines(id, shard)));
                         }

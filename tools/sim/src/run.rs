@@ -15,7 +15,9 @@
 //!    finishes its upgrade (see `run/upgrades.rs`).
 //! 4. **Scan**: all nodes lose power at once and restart from their durable state, and the whole
 //!    state is read again. No acknowledged write may be missing.
-//! 5. **Hang**: in some runs with durable machines, those of a leader stop responding, and another
+//! 5. **Rot**: in runs with a scrub, a bit flips in files that nobody reads, and they must be
+//!    replaced (see `run/rot.rs`).
+//! 6. **Hang**: in some runs with durable machines, those of a leader stop responding, and another
 //!    replica must take over (see `run/hangs.rs`).
 //!
 //! # Budget
@@ -33,6 +35,7 @@ mod faults;
 mod full;
 mod hangs;
 mod machines;
+mod rot;
 mod routing;
 mod spread;
 #[cfg(feature = "server")]
@@ -333,6 +336,7 @@ impl<W: Workload> Driver<W> {
         self.tenants_must_settle(usize::MAX)?;
         let verdict = self.workload.borrow_mut().verdict();
         verdict.map_err(|message| self.failure("history", message))?;
+        self.rot_must_be_repaired()?;
         self.hung_leader_must_hand_over()
     }
 

@@ -180,6 +180,20 @@ fn runs_of_the_connection_layer_reach_what_they_are_meant_to_check() {
 }
 
 #[test]
+fn the_scrub_repairs_flipped_bits() {
+    use coracle_tools::sim::durable;
+    let goals = ["scrub.snapshot_rot", "scrub.table_rot", "scrub.feed_rot"];
+    assert_reached::<&str>(&seeds([0]), &goals, &|nth| {
+        // These are the seeds whose nodes scrub.
+        let mut plan = durable::draw(nth / 50 * 200 + 150 + nth % 50);
+        shorten(&mut plan, 6);
+        let report = durable::run(&plan, false);
+        assert_eq!(report.failure, None, "seed {}", plan.seed);
+        report.faults.into_keys().collect()
+    });
+}
+
+#[test]
 fn a_plan_goes_the_same_way_when_it_is_written_down_and_its_story_is_told() {
     let mut hashes = BTreeSet::new();
     for seed in small_seeds() {

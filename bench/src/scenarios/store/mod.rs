@@ -59,9 +59,12 @@ impl StoreArgs {
     }
 
     fn spec(&self) -> Spec {
-        let NodeSettings { nodes, cores, shards, memory_mib, log_memory_mib } = self.node;
+        let NodeSettings { nodes, cores, shards, memory_mib, log_memory_mib, scrub_mib_per_s } =
+            self.node;
+        let scrub =
+            scrub_mib_per_s.map(|mib| format!(" --scrub-mib-per-s {mib}")).unwrap_or_default();
         let command = format!(
-            "{} --memory-mib {memory_mib} --log-memory-mib {log_memory_mib}",
+            "{} --memory-mib {memory_mib} --log-memory-mib {log_memory_mib}{scrub}",
             node::SUBCOMMAND
         );
         let (cgroup_mib, cgroup_parent) = (self.cgroup_mib, self.cgroup_parent.clone());
@@ -107,6 +110,10 @@ struct NodeSettings {
     /// The log's memory budget on each node
     #[arg(long, value_name = "MIB", default_value_t = 32, value_parser = value_parser!(u64).range(10..=1 << 20))]
     log_memory_mib: u64,
+    /// The rate of each core's scrub, in place of the default; 0 turns it off
+    #[arg(long, value_name = "MIB")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scrub_mib_per_s: Option<u64>,
 }
 
 /// Runs the command: loads the records, runs the phases, and reports the results.

@@ -29,6 +29,8 @@ pub struct NodeArgs {
     memory_mib: u64,
     #[arg(long)]
     log_memory_mib: u64,
+    #[arg(long)]
+    scrub_mib_per_s: Option<u64>,
 }
 
 /// The store's own commands, and [`BLOCK`] and [`NOTHING`].
@@ -71,6 +73,10 @@ pub fn run(args: &NodeArgs) -> Result<(), Box<dyn Error + Send + Sync>> {
     args.child.run(|mut config| {
         config.log_memory_mib = args.log_memory_mib;
         let store = Store::with_logic(Blocking).with_sessions().memory_mib(args.memory_mib);
-        coracle::Node::durable_builder(config, store)
+        let node = coracle::Node::durable_builder(config, store);
+        match args.scrub_mib_per_s {
+            Some(mib) => node.scrub_mib_per_s(mib),
+            None => node,
+        }
     })
 }

@@ -209,7 +209,8 @@ impl Comparisons {
                 || !request.members.iter().any(is_awaited)
         };
         for (shard, request) in self.requests.extract_if(.., is_finished).collect::<Vec<_>>() {
-            if request.digests.get(&own) == Some(&None) {
+            let works = replicas.slot_of(shard).is_none_or(|slot| replicas[slot].has_state());
+            if works && request.digests.get(&own) == Some(&None) {
                 let _ = request.answer.send(Err(VerifyError::Unsupported(shard)));
                 continue;
             }

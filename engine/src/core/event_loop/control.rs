@@ -17,6 +17,7 @@ use crate::core::lifecycle::created::Lifecycle;
 use crate::core::lifecycle::healing::Healing;
 use crate::core::lifecycle::removals::Removals;
 use crate::core::replicas::Halt;
+use crate::core::storage::checks::{Check, Checker, Purpose};
 use crate::core::storage::old_entries::OldEntries;
 use crate::env::Env;
 use crate::limits::MACHINE_ISSUES_MAX;
@@ -95,6 +96,8 @@ impl<E: Env> Core<E> {
                 metrics
                     .machine_issues
                     .extend(self.comparisons.issues(&self.replicas).take(MACHINE_ISSUES_MAX));
+                metrics.needed_nodes = self.removals.last_copies.needed(&self.replicas);
+                self.scrub.iter().for_each(|scrub| scrub.add_metrics(&mut metrics));
                 let _ = answer.send(metrics);
             }
             Command::Trace { shortest, answer } => {
@@ -226,11 +229,30 @@ impl<E: Env> Core<E> {
             Event::StateRead(shard) => {
                 replicas.running(*shard).into_iter().for_each(|slot| replicas.touch(slot));
             }
+            Event::Checked(_) if log.failed => {}
+            Event::Checked(check) => self.advance_checks(Some(*check)),
             Event::MachineOpened(opened) => self.lifecycle().on_opened(*opened),
             Event::MachineReopened(shard) => self.healing().on_reopened(*shard),
             Event::FilesDeleted(is_done) => {
                 self.lifecycle().on_files_deleted(*is_done);
                 self.healing().state.note_deletion(*is_done);
+            }
+        }
+    }
+
+    /// Continues the check whose step has `ended`, or else starts those that are due.
+    fn advance_checks(&mut self, ended: Option<Check>) {
+        let Self { env, events, replicas, snapshots, .. } = self;
+        let checker = &mut Checker { env, events, replicas, snapshots };
+        let last_copies = &mut self.removals.last_copies;
+        match (ended, &mut self.scrub) {
+            (Some(check), Some(scrub)) if check.purpose == Purpose::Scrub => {
+                scrub.on_step(check, checker, last_copies);
+            }
+            (Some(check), _) => last_copies.on_step(check, checker),
+            (None, scrub) => {
+                last_copies.advance(checker);
+                scrub.iter_mut().for_each(|scrub| scrub.advance(checker));
             }
         }
     }
@@ -362,6 +384,7 @@ impl<E: Env> Core<E> {
         self.membership.maintain(config, &log.storage, peers, replicas);
         self.membership.check_formed(&log.storage, replicas);
         self.removals().on_tick(now);
+        self.advance_checks(None);
         self.surveys().on_tick();
         self.comparisons.advance(self.config.node, &self.replicas, &self.peers, now);
         self.peers.flush_notes();
@@ -402,6 +425,7 @@ impl<E: Env> Core<E> {
         if shard.ready.configuration.take().is_some() {
             self.leader_hints.on_members(shard, &self.cluster, &mut self.publisher);
             self.publisher.publish_members(shard);
+            self.removals.last_copies.on_members(shard);
         }
         if leadership_changed {
             shard.interrupt_readers();
@@ -481,6 +505,7 @@ impl<E: Env> Core<E> {
                 let reason = reason.to_string();
                 self.replicas.touch(slot);
                 self.replicas[slot].suspend(&reason);
+                self.removals.last_copies.distrust(shard);
                 self.snapshots.exports.end(shard);
                 self.publisher.notify(|| ClusterEvent::ReplicaHalted { shard, reason });
             }

@@ -40,6 +40,7 @@ use crate::core::memory_guard::MemoryGuard;
 use crate::core::receipts::{Receipt, Receipts};
 use crate::core::replicas::ReplicaSet;
 use crate::core::storage::log::CoreLog;
+use crate::core::storage::scrub::Scrub;
 use crate::core::storage::snapshots::Snapshots;
 use crate::core::wake_gate::{WakeGate, Waking};
 use crate::env::Env;
@@ -77,6 +78,8 @@ pub struct Core<E: Env> {
     leader_hints: LeaderHints,
     removals: RemovalState,
     healing: HealingState,
+    /// `None` if it is off.
+    scrub: Option<Scrub>,
     lifecycle: LifecycleState,
     surveys: SurveyState,
     comparisons: Comparisons,

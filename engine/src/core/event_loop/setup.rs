@@ -1,7 +1,9 @@
 //! Opens a [`Core`], and configures it before it runs.
 
 use coracle_wal::Recovery;
+use std::num::NonZeroU64;
 use std::rc::Rc;
+use std::time::Duration;
 
 use crate::balancer::{self, Balancer};
 use crate::client::backup::BackupPort;
@@ -38,6 +40,7 @@ use crate::core::receipts::Receipts;
 use crate::core::replicas::ReplicaSet;
 use crate::core::storage::log::CoreLog;
 use crate::core::storage::old_entries::OldEntries;
+use crate::core::storage::scrub::{Scrub, ScrubProgress};
 use crate::core::storage::snapshots::Snapshots;
 use crate::core::wake_gate::WakeGate;
 use crate::env::Env;
@@ -167,6 +170,7 @@ impl<E: Env> Core<E> {
             memory: MemoryGuard::default(),
             leader_hints: LeaderHints::default(),
             healing: HealingState::default(),
+            scrub: None,
             surveys: SurveyState::default(),
             comparisons: Comparisons::default(),
             drain: Drain::default(),
@@ -266,6 +270,20 @@ impl<E: Env> Core<E> {
         if self.replicas.fixed().iter().any(|shard| shard.machine().is_self_contained()) {
             self.removals.factory = Some(Box::new(factory));
         }
+    }
+
+    /// Reads the stored data in the background, with a `pause` between passes. A rate of 0 turns
+    /// that off. `save` must not block, and `progress` is the last value that it has stored.
+    #[doc(hidden)]
+    pub fn scrub(
+        &mut self,
+        bytes_per_s: u64,
+        pause: Duration,
+        progress: ScrubProgress,
+        save: impl Fn(ScrubProgress) + 'static,
+    ) {
+        self.scrub = NonZeroU64::new(bytes_per_s)
+            .map(|rate| Scrub::new((rate, pause), progress, Box::new(save), self.env.now()));
     }
 
     /// Counts this core's state machines towards `limit`. All cores of a node get clones of the

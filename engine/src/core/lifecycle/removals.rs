@@ -21,6 +21,7 @@ use crate::core::config::CoreConfig;
 use crate::core::lifecycle::builder::incarnation;
 use crate::core::lifecycle::machines::TryMachine;
 use crate::core::replicas::ReplicaSet;
+use crate::core::storage::last_copies::LastCopies;
 use crate::core::storage::log::CoreLog;
 use crate::core::storage::snapshots::Snapshots;
 use crate::env::Env;
@@ -38,6 +39,8 @@ const FREEING_SINCE: u8 = 7;
 pub(crate) struct RemovalState {
     /// Creates the state machines that replace those of freed replicas.
     pub(crate) factory: Option<Box<TryMachine<'static>>>,
+    /// Decides when the only voters on this core let other nodes free their replicas.
+    pub(crate) last_copies: LastCopies,
     /// The time of the next round of queries, and the slot at which it starts.
     next_round: (Duration, usize),
     /// The notices for replicas that are freed when the core stops, by slot.
@@ -127,7 +130,9 @@ impl<E: Env> Removals<'_, E> {
     pub(crate) fn on_message(&mut self, slot: usize, from: NodeId, message: &Message) {
         if let Message::ReadIndexReply(notice) = message {
             self.on_notice(slot, notice.committed);
-        } else if let Some(notice) = self.replicas[slot].removal_notice(from)
+        } else if self.replicas[slot].raft.removal_notice(from).is_some()
+            && self.state.last_copies.can_spare(&self.replicas[slot], from, self.env.now())
+            && let Some(notice) = self.replicas[slot].removal_notice(from)
             && !self.log.failed
         {
             self.peers.send(slot, from, notice, self.replicas, self.counters);

@@ -1,78 +1,221 @@
-//! [`Checks`]: reads the state of a shard's only voter before the removed replicas are freed.
+//! [`Check`]: reads all that a replica has stored, apart from its log, in search of damage.
 //!
-//! Damage shows only when it is read. It then suspends the voter, which sends no removal notices.
-//! A view holds on to old data, so a core checks one shard at a time.
+//! ```text
+//! snapshot -> the machine's files -> feed
+//! ```
+//!
+//! Each step is a task that takes the check along, and returns it as an event. Between steps a check
+//! holds no files, so it can be slow, or be dropped. The exception is the view of a machine whose
+//! files belong to the application, which the scrub therefore leaves out.
+//!
+//! A step that fails is repeated. If the last attempt finds damage too:
+//!
+//! | damage | result |
+//! |---|---|
+//! | in a snapshot | the replica takes a new one |
+//! | elsewhere, and the other replicas can rebuild it | the replica is suspended, and heals |
+//! | elsewhere, in a [last copy](super::last_copies) | it is suspended, so the removed replicas stay up to date |
+//! | any other | the replica keeps serving what it can read, and health reports it |
 
-use std::cell::Cell;
-use std::collections::BTreeSet;
-use std::rc::Rc;
+use std::fmt;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
 
-use crate::ShardId;
-use crate::durable::Scan;
+use coracle_wal::Disk;
+use futures_channel::oneshot;
+
+use crate::core::event_queue::{Event, EventQueue};
+use crate::core::replicas::ReplicaSet;
+use crate::core::storage::snapshots::Snapshots;
+use crate::durable::{Cursor, Files, MachineError, OnDamage, Scan, Worker};
+use crate::env::Env;
+use crate::limits::{CHECK_RETRY_PAUSE, CHECK_TRIES};
 use crate::replica::Replica;
-use crate::replica::durable::Check;
+use crate::snapshot::SnapshotStore;
+use crate::{LogIndex, ShardId};
 
-/// The checks of a core.
-#[derive(Default)]
-pub(super) struct Checks {
-    current: Option<ShardId>,
-    /// Its result, once it has its view. Dropping this ends the task.
-    has_passed: Option<Rc<Cell<bool>>>,
-    /// These go next. Each further removal query also tries again.
-    waiting: BTreeSet<ShardId>,
+/// The parts of a durable replica that follow its snapshot, which is part 0.
+const FILES: [Files; 2] = [Files::Machine, Files::Feed];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Scrub,
+    LastCopy,
 }
 
-impl Checks {
-    /// Advances the check of `replica`, if it wants one. After that, returns the next shard to visit.
-    #[inline]
-    pub(super) fn visit(&mut self, replica: &mut Replica) -> Option<ShardId> {
-        let shard = replica.id;
-        if replica.durable.as_ref()?.check != Some(Check::Wanted) {
-            return None;
+/// The progress of reading one replica.
+pub(crate) struct Check {
+    pub(crate) purpose: Purpose,
+    pub(super) shard: ShardId,
+    pub(super) part: u8,
+    pub(super) cursor: Cursor,
+    /// The machine to which the cursor refers.
+    worker: Option<Weak<Worker>>,
+    scan: Option<Scan>,
+    /// The number of failed attempts at this step, and the last error.
+    failure: Option<(u8, MachineError)>,
+}
+
+impl fmt::Debug for Check {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Check").field("shard", &self.shard).finish_non_exhaustive()
+    }
+}
+
+/// The end of a check.
+pub(super) enum Verdict {
+    Intact,
+    /// The replica is gone, or is being repaired.
+    Interrupted,
+    /// Some data cannot be read, and no repair has begun.
+    Unreadable(MachineError),
+}
+
+impl Check {
+    pub(super) fn new(purpose: Purpose, replica: &Replica) -> Self {
+        let (worker, cursor) = (replica.worker().map(Rc::downgrade), Cursor::default());
+        Self { purpose, shard: replica.id, part: 0, cursor, worker, scan: None, failure: None }
+    }
+
+    fn failures(&self) -> u8 {
+        self.failure.as_ref().map_or(0, |(count, _)| *count)
+    }
+
+    /// Records the result of a step, which says whether the part has more.
+    fn note(&mut self, result: Result<bool, MachineError>) {
+        if let Ok(false) = result {
+            (self.part, self.scan) = (self.part + 1, None);
+            self.cursor.seek(None);
         }
-        let result = if !(replica.raft.is_only_voter() && replica.has_state()) {
-            None
-        } else if *self.current.get_or_insert(shard) != shard {
-            self.waiting.insert(shard);
-            return None;
-        } else if self.has_passed.as_ref().is_some_and(|it| it.get()) {
-            Some(Check::Passed(replica.raft.log().configuration_index()))
-        } else {
-            if self.needs_view(shard) && !replica.has_job() {
-                // A state that is also in memory is not read from its file, which a flush replaces.
-                replica.request_flush();
-                replica.durable.as_mut()?.wants_view = true;
-            }
-            return None;
+        self.failure = result.err().map(|error| (self.failures() + 1, error));
+    }
+
+    async fn read_snapshot<D: Disk>(
+        &mut self,
+        store: &SnapshotStore<D>,
+    ) -> Result<bool, MachineError> {
+        let newest = || store.newest(self.shard).map(|it| it.id);
+        let Some(id) = newest() else { return Ok(false) };
+        let result = store.check(id, &mut self.cursor).await;
+        if newest() != Some(id) {
+            // The read has kept these files from being removed. The store logs any error.
+            let _ = store.remove_older(self.shard).await;
+            return Ok(true);
+        }
+        result
+    }
+
+    async fn read_view(
+        &mut self,
+        view: Option<oneshot::Receiver<Scan>>,
+    ) -> Result<bool, MachineError> {
+        if let Some(view) = view {
+            self.scan = view.await.ok();
+        }
+        let mut scan = self.scan.take().ok_or_else(|| MachineError::failed("it has no state"))?;
+        let has_more = scan.next().await.map_err(MachineError::failed)?.is_some();
+        self.scan = Some(scan);
+        Ok(has_more)
+    }
+}
+
+/// Borrows the components that a check involves.
+pub(crate) struct Checker<'a, E: Env> {
+    pub(crate) env: &'a E,
+    pub(crate) events: &'a Rc<EventQueue>,
+    pub(crate) replicas: &'a mut ReplicaSet<E>,
+    pub(crate) snapshots: &'a mut Snapshots<E>,
+}
+
+impl<E: Env> Checker<'_, E> {
+    /// Returns the slot of a replica that has a working state.
+    pub(super) fn slot_of(&self, shard: ShardId) -> Option<usize> {
+        self.replicas.in_service(shard).filter(|slot| self.replicas[*slot].has_state())
+    }
+
+    /// Returns the result of a check that has no further step.
+    pub(super) fn verdict(&mut self, check: &mut Check) -> Option<Verdict> {
+        let shard = check.shard;
+        let is_same = |slot: &usize| {
+            let replica = &self.replicas[*slot];
+            replica.applied() > LogIndex(0)
+                && replica.worker().map(Rc::as_ptr) == check.worker.as_ref().map(Weak::as_ptr)
         };
-        replica.durable.as_mut()?.check = result;
-        self.end(shard);
-        self.waiting.pop_first()
+        if self.slot_of(shard).filter(is_same).is_none() {
+            // The visit suspends a replica whose machine the step has stopped.
+            self.replicas.in_service(shard).into_iter().for_each(|slot| self.replicas.touch(slot));
+            return Some(Verdict::Interrupted);
+        }
+        let Some((_, error)) = check.failure.take_if(|(count, _)| *count >= CHECK_TRIES) else {
+            let last = if check.worker.is_some() { FILES.len() } else { 0 };
+            return (usize::from(check.part) > last).then_some(Verdict::Intact);
+        };
+        if check.part == 0 && error.is_damage() {
+            tracing::error!(%shard, "replacing a damaged snapshot: {error}");
+            self.replace_snapshot(shard);
+            return Some(Verdict::Interrupted);
+        }
+        Some(Verdict::Unreadable(error))
     }
 
-    pub(super) fn needs_view(&self, shard: ShardId) -> bool {
-        self.current == Some(shard) && self.has_passed.is_none()
-    }
-
-    /// Returns the task that reads `scan` to its end.
-    pub(super) fn begin(&mut self, mut scan: Scan) -> impl Future<Output = ()> + use<> {
-        let has_passed = Rc::downgrade(self.has_passed.insert(Rc::default()));
-        async move {
-            if !scan.verify_files().await {
-                return;
-            }
-            while let Some(has_passed) = has_passed.upgrade().filter(|it| !it.get())
-                && let Ok(chunk) = scan.next().await
-            {
-                has_passed.set(chunk.is_none());
-            }
+    pub(super) fn replace_snapshot(&mut self, shard: ShardId) {
+        if let Some(newest) = self.snapshots.store.newest(shard) {
+            self.snapshots.on_damaged(newest.id, self.replicas);
         }
     }
 
-    pub(super) fn end(&mut self, shard: ShardId) {
-        self.waiting.remove(&shard);
-        if self.current == Some(shard) {
-            (self.current, self.has_passed) = (None, None);
+    /// Starts the next step of a check without a verdict. The check comes back after the `rest` for
+    /// the bytes that it has read.
+    pub(super) fn step(&mut self, mut check: Check, rest: impl FnOnce(u64) -> Duration + 'static) {
+        let slot = self.replicas.slot_of(check.shard).expect("a missing replica has a verdict");
+        let files = usize::from(check.part).checked_sub(1).and_then(|at| FILES.get(at).copied());
+        let files = files.zip(self.replicas[slot].worker().cloned());
+        let reads_view = check.purpose == Purpose::LastCopy
+            && matches!(&files, Some((Files::Machine, worker)) if worker.has_opaque_files());
+        let view = (reads_view && check.scan.is_none()).then(|| {
+            let (sender, view) = oneshot::channel();
+            self.snapshots.exports.check = Some((check.shard, sender));
+            self.replicas.touch(slot);
+            view
+        });
+        let (env, store) = (self.env.clone(), self.snapshots.store.clone());
+        let (on_damage, done) = (self.on_damage(&check, slot), self.events.report(Event::Checked));
+        self.env.spawn(async move {
+            let result = match files {
+                None => check.read_snapshot(&store).await,
+                Some(_) if reads_view => check.read_view(view).await,
+                Some((files, worker)) => worker.check(files, &mut check.cursor, on_damage).await,
+            };
+            check.note(result);
+            let is_repeated = (1..CHECK_TRIES).contains(&check.failures());
+            let pause = if is_repeated { CHECK_RETRY_PAUSE } else { rest(check.cursor.bytes) };
+            if !pause.is_zero() {
+                env.sleep(pause).await;
+            }
+            done.send(check);
+        });
+    }
+
+    fn on_damage(&self, check: &Check, slot: usize) -> OnDamage {
+        let last_error = check.failure.as_ref().filter(|(count, _)| count + 1 == CHECK_TRIES);
+        let Some((_, error)) = last_error.filter(|(_, it)| it.is_damage()) else {
+            return OnDamage::Report;
+        };
+        let is_at_risk = |it: &Replica| {
+            it.worker().is_some_and(|it| it.host().shares_files) && !can_be_rebuilt(it)
+        };
+        let suspends = check.purpose == Purpose::LastCopy || can_be_rebuilt(&self.replicas[slot]);
+        if suspends && !(error.prevents_opening && self.replicas.iter().any(is_at_risk)) {
+            OnDamage::Suspend
+        } else {
+            OnDamage::Report
         }
     }
+}
+
+/// Returns true if a leader can permit a rebuild once the other voters are up.
+fn can_be_rebuilt(replica: &Replica) -> bool {
+    let (own, members) = (replica.raft.config().id, replica.raft.configuration());
+    // Permits came with the same release as markers.
+    replica.allows_markers() && (!members.is_voter(own) || members.has_quorum(|node| node != own))
 }

@@ -12,8 +12,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_channel::oneshot;
+
 use crate::core::event_queue::{Event, EventQueue};
-use crate::core::storage::checks::Checks;
 use crate::core::storage::copies::Copies;
 use crate::durable::{Export, Frozen, Scan};
 use crate::env::Env;
@@ -34,7 +35,8 @@ pub(crate) struct Exports<E: Env> {
     paused: BTreeMap<ShardId, Duration>,
     /// The copies for backups, which need views too, and end for the same reasons.
     pub(super) copies: Copies,
-    checks: Checks,
+    /// The check that waits for a view.
+    pub(super) check: Option<(ShardId, oneshot::Sender<Scan>)>,
 }
 
 struct Entry {
@@ -54,20 +56,19 @@ impl<E: Env> Exports<E> {
         service: &Rc<SnapshotService<E::Disk>>,
     ) -> Self {
         let (env, events, service) = (env.clone(), events.clone(), service.clone());
-        let (shards, paused, copies, checks) = Default::default();
-        Self { env, events, service, shards, paused, copies, checks }
+        let (shards, paused, copies, check) = Default::default();
+        Self { env, events, service, shards, paused, copies, check }
     }
 
     /// Requests and releases the views of a durable replica.
     pub(crate) fn visit(&mut self, replica: &mut Replica) {
         self.serve_followers(replica);
-        if let Some(next) = self.checks.visit(replica) {
-            self.events.report(Event::StateRead).send(next);
-        }
+        let is_checked =
+            self.check.as_ref().is_some_and(|it| it.0 == replica.id) && !replica.has_job();
         if !replica.has_state() {
-            self.copies.end(replica.id);
+            self.end(replica.id);
         } else if let Some(durable) = &mut replica.durable {
-            durable.wants_view |= self.copies.wants_view(replica.id);
+            durable.wants_view |= is_checked || self.copies.wants_view(replica.id);
         }
     }
 
@@ -128,8 +129,8 @@ impl<E: Env> Exports<E> {
     ) {
         let Some(worker) = replica.durable.as_ref().map(|it| it.worker.clone()) else { return };
         let Some(entry) = self.shards.get_mut(&replica.id).filter(|it| it.export.is_none()) else {
-            if self.checks.needs_view(replica.id) {
-                return self.check(Scan::new(worker, view));
+            if let Some((_, check)) = self.check.take_if(|it| it.0 == replica.id) {
+                return drop(check.send(Scan::new(worker, view)));
             }
             return self.copies.on_view(worker, view);
         };
@@ -148,18 +149,9 @@ impl<E: Env> Exports<E> {
         });
     }
 
-    fn check(&mut self, scan: Scan) {
-        let (shard, done) = (scan.id.shard, self.events.report(Event::StateRead));
-        let check = self.checks.begin(scan);
-        self.env.spawn(async move {
-            check.await;
-            done.send(shard);
-        });
-    }
-
     /// Ends the export, the copies and the check of a shard, if it has any.
     pub(crate) fn end(&mut self, shard: ShardId) {
-        self.checks.end(shard);
+        self.check.take_if(|it| it.0 == shard);
         self.copies.end(shard);
         self.withdraw(shard);
     }

@@ -442,7 +442,8 @@ impl<E: Env> Snapshots<E> {
 
     /// Replaces damaged snapshots with new snapshots of the state machine, which is intact. If
     /// nothing was applied since the damaged snapshot, the new one has the same file names, so the
-    /// damaged one is discarded and unpinned first.
+    /// damaged one is discarded and unpinned first. An only voter appends an entry instead, because
+    /// no other replica could help it if the new snapshot failed.
     fn replace_damaged(&mut self, replicas: &mut ReplicaSet<E>) {
         let mut damaged = std::mem::take(&mut self.damaged);
         for id in self.store.take_rotten() {
@@ -466,8 +467,14 @@ impl<E: Env> Snapshots<E> {
                 continue;
             }
             let is_current = replicas[slot].applied() <= id.index;
-            let discards = !is_discarded && is_current;
-            if discards {
+            let is_alone = replicas[slot].raft.is_only_voter();
+            let discards = !is_discarded && is_current && !is_alone;
+            let raft = &replicas[slot].raft;
+            if is_alone && raft.role() == Role::Leader && raft.last_index() <= id.index {
+                replicas.touch(slot);
+                let Replica { raft, ready, .. } = &mut replicas[slot];
+                raft.append_noop(bytes::Bytes::new(), ready);
+            } else if discards {
                 sometimes!(snapshot_rotten_given_up);
                 self.discard(id);
             } else if !is_current || !self.store.holds(id) {

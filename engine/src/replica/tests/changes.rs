@@ -5,7 +5,6 @@ use crate::durable::MachineError;
 use crate::durable::tests::open_worker;
 use crate::raft::Readiness;
 use crate::raft::membership::{Reconfiguration, Transition};
-use crate::replica::durable::Check;
 
 const ELECTED_AT: Duration = Duration::from_secs(2);
 
@@ -232,12 +231,24 @@ fn a_shard_is_not_left_to_suspended_voters() {
 }
 
 #[test]
+fn a_joint_configuration_lasts_while_the_remaining_voter_is_suspended() {
+    let mut shard = leader_of(&[OWN, FRIEND, RIVAL]);
+    let changes = vec![Change::Remove(FRIEND), Change::Remove(RIVAL)];
+    let change = Reconfiguration::Change { changes, transition: Transition::Auto };
+    shard.reconfigure(change, oneshot::channel().0);
+    shard.raft.set_suspended(true, &mut shard.ready);
+    replicate(&mut shard, &[FRIEND, RIVAL]);
+    assert!(shard.raft.is_configuration_committed() && shard.raft.configuration().is_joint());
+    shard.end_suspension();
+    replicate(&mut shard, &[FRIEND, RIVAL]);
+    assert!(shard.raft.is_only_voter());
+}
+
+#[test]
 fn a_removed_replica_is_kept_until_the_only_copy_is_recorded_and_works() {
     let (mut shard, (worker, jobs)) = (sole_leader(Nothing), open_worker());
     shard.machine = worker.machine().clone();
     shard.make_durable(worker.clone(), LogIndex(0));
-    let index = shard.raft.log().configuration_index();
-    shard.durable.as_mut().unwrap().check = Some(Check::Passed(index));
     assert_eq!(shard.removal_notice(FRIEND), None);
     let job = shard.start_job(&|| 0).unwrap();
     assert_eq!(shard.removal_notice(FRIEND), None);
@@ -246,10 +257,6 @@ fn a_removed_replica_is_kept_until_the_only_copy_is_recorded_and_works() {
     assert_eq!(shard.removal_notice(FRIEND), None);
     shard.end_suspension();
     assert!(shard.removal_notice(FRIEND).is_some());
-    for check in [None, Some(Check::Passed(index.next())), Some(Check::Passed(index))] {
-        shard.durable.as_mut().unwrap().check = check;
-        assert_eq!(shard.removal_notice(FRIEND).is_some(), check == Some(Check::Passed(index)));
-    }
 
     worker.stop(&MachineError::damaged("a wrong checksum"));
     assert_eq!(shard.removal_notice(FRIEND), None);

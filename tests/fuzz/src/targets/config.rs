@@ -43,7 +43,17 @@ fn run(data: &[u8]) {
 
 /// Describes the settings of `file`, without their positions in the text.
 fn settings(file: &ConfigFile) -> String {
-    format!("{:?}", (&file.config, file.maxmemory, &file.zone, &file.log, file.log_format))
+    format!(
+        "{:?}",
+        (
+            &file.config,
+            file.maxmemory,
+            file.scrub_mib_per_s,
+            &file.zone,
+            &file.log,
+            file.log_format
+        )
+    )
 }
 
 fn seeds() -> Vec<Seed> {

@@ -13,7 +13,7 @@ use coracle_engine::{LogIndex, NodeId, ShardId};
 use super::ledger::Wrong;
 use super::log::Logs;
 use super::log_files::LogFiles;
-use super::model::{Call, Harm, Model, Shared, Trap};
+use super::model::{Call, Harm, Model, Rot, Shared, Trap};
 use super::node_files::NodeFiles;
 use crate::program::Programs;
 use crate::releases::Rollout;
@@ -183,6 +183,24 @@ impl Host {
         let steps = if logs.is_some() && rng.bool() { &LOG_STEPS[..] } else { &STEPS };
         let call = one_of(rng, steps);
         self.armed_cuts.borrow_mut().push((node, call, down));
+    }
+
+    /// Flips a bit in the files of a machine, or in its log. Caches hide it from ordinary reads.
+    pub(crate) fn rot(&self, place: (NodeId, ShardId)) {
+        let Model { logs, rng, rot, .. } = &mut *self.model.lock();
+        let has_feed = logs.as_mut().is_some_and(|it| !it.directory(place).sizes().is_empty());
+        let (kind, name) = match has_feed && rng.bool() {
+            true => (Rot::Feed, "scrub.feed_rot"),
+            false => (Rot::Table, "scrub.table_rot"),
+        };
+        self.world.count(name);
+        *rot = Some((place, kind));
+    }
+
+    /// Returns true once the files with that bit are gone.
+    pub(crate) fn is_repaired(&self, place: (NodeId, ShardId)) -> bool {
+        let mut model = self.model.lock();
+        model.rot.is_none() && model.files(place).mark.is_none()
     }
 
     /// Holds up the jobs that a node starts from now on, until `duration` has passed.

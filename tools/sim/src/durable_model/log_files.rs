@@ -7,7 +7,7 @@ use coracle_engine::durable::history::HistoryFiles;
 use coracle_engine::{NodeId, ShardId};
 
 use super::log_directory::Directory;
-use super::model::{Call, INJECTED, Model, Shared, disk_full};
+use super::model::{Call, INJECTED, Model, Rot, Shared, disk_full};
 
 /// An offset at which only a read that has searched the table of its segment starts.
 const LONG_SEGMENT_BYTES: u64 = 84 << 10;
@@ -71,6 +71,13 @@ impl HistoryFiles for LogFiles {
             model.note(self.place, "durable.log.long_segment_read");
         }
         self.directory(model).read(file, offset, buffer)
+    }
+
+    fn read_uncached(&self, file: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.read(file, offset, buffer)?;
+        buffer[buffer.len() / 2] ^=
+            u8::from(self.model.lock().rot == Some((self.place, Rot::Feed)));
+        Ok(())
     }
 
     fn remove(&self, file: u64) -> io::Result<()> {

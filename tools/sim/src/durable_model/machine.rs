@@ -5,13 +5,15 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::digests::{self, Digest};
-use coracle_engine::durable::{Commit, DiskUse, DurableMachine, FeedSync, MachineError, StateView};
+use coracle_engine::durable::{
+    Commit, Cursor, DiskUse, DurableMachine, FeedSync, MachineError, StateView, StoredFiles,
+};
 use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::versions::{self, Schema};
 use coracle_engine::{Apply, LogIndex, NodeId, ShardId};
 
 use super::ledger::{State, WriteId, Wrong};
-use super::model::{Call, Harm, INJECTED, Model, Shared};
+use super::model::{Call, Harm, INJECTED, Model, Rot, Shared, shared_damage};
 use crate::program::Flaw;
 use crate::releases::{Feature, Program};
 
@@ -266,6 +268,13 @@ impl DurableMachine for Machine {
         self.model.lock().check(self.place.0)
     }
 
+    /// The other shards are like those of an application with files of its own.
+    fn stored_files(&self) -> Option<Arc<dyn StoredFiles>> {
+        let tables =
+            Tables { model: self.model.clone(), place: self.place, _user: self.user.clone() };
+        self.place.1.0.is_multiple_of(2).then(|| Arc::new(tables) as _)
+    }
+
     fn disk_use(&self) -> DiskUse {
         DiskUse::new(DISK_BYTES, DISK_BYTES)
     }
@@ -288,6 +297,21 @@ impl DurableMachine for Machine {
     fn durable_index(&self) -> LogIndex {
         let mut model = self.model.lock();
         if model.own_flushes > 0.0 { model.files(self.place).durable_index() } else { LogIndex(0) }
+    }
+}
+
+/// The files of a machine, as a check reads them.
+struct Tables {
+    model: Shared,
+    place: (NodeId, ShardId),
+    _user: Arc<()>,
+}
+
+impl StoredFiles for Tables {
+    fn check(&self, _: &mut Cursor) -> Result<bool, MachineError> {
+        let mut model = self.model.lock();
+        model.call(self.place, Call::Read)?;
+        if model.rot == Some((self.place, Rot::Table)) { Err(shared_damage()) } else { Ok(false) }
     }
 }
 

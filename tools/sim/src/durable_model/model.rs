@@ -64,12 +64,19 @@ pub(crate) enum Harm {
     FullSharedDisk,
 }
 
+/// The place of a flipped bit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rot {
+    Table,
+    Feed,
+}
+
 /// Returns the error of a full disk.
 pub(super) fn disk_full() -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, INJECTED)
 }
 
-fn shared_damage() -> MachineError {
+pub(super) fn shared_damage() -> MachineError {
     MachineError::damaged(INJECTED).in_shared_files()
 }
 
@@ -80,6 +87,8 @@ pub(crate) struct Model {
     /// Set if the shards keep their commands for readers.
     pub(crate) logs: Option<Logs>,
     pub(crate) traps: BTreeMap<NodeId, Trap>,
+    /// A replica with damage that only the scrub reads, until that is recorded.
+    pub(super) rot: Option<((NodeId, ShardId), Rot)>,
     /// The nodes that suffer from [`Harm::FullSharedDisk`].
     pub(super) full: BTreeSet<NodeId>,
     /// The nodes whose machines must all close before their damaged files are replaced.
@@ -119,6 +128,7 @@ impl Shared {
             files: BTreeMap::new(),
             logs,
             traps: BTreeMap::new(),
+            rot: None,
             full: BTreeSet::new(),
             repairing: BTreeSet::new(),
             users: BTreeMap::new(),
