@@ -430,7 +430,7 @@ fn a_node_is_scrubbed_when_all_its_cores_are() {
             times.map(|scrubbed_unix_s| CoreReport { scrubbed_unix_s, ..CoreReport::default() }),
         )
     };
-    let world = three().node(1, |it| it.cores = cores([Some(9), Some(7)]));
+    let world = World::of(3).node(1, |it| it.cores = cores([Some(9), Some(7)]));
     let nodes = assess(&world.node(2, |it| it.cores = cores([Some(9), None])).0).nodes;
     assert_eq!(Vec::from_iter(nodes.iter().map(|it| it.scrubbed_unix_s)), [Some(7), None, None]);
 }

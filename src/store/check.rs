@@ -146,7 +146,7 @@ fn check_end(table: &Table, file: &Uncached, cursor: &mut Cursor) -> io::Result<
         let rest = &metadata[block_bytes(metadata)?..];
         let (sections, trailer) = rest.split_last_chunk::<{ TRAILER_BYTES as usize }>()?;
         let mut expected =
-            [b"SFA!\x01", &[CHECKSUM_TYPE][..], &checksum_of(sections).ok()?.to_le_bytes()].concat();
+            [&b"SFA!\x01"[..], &[CHECKSUM_TYPE], &checksum_of(sections).ok()?.to_le_bytes()].concat();
         expected.put_u64_le(tables::bytes(table));
         expected.put_u64_le(sections.len() as u64);
         (expected == trailer).then_some(())

@@ -13,7 +13,7 @@ use futures_executor::block_on;
 use super::cluster::{Cluster, quick_elections, short_log, until};
 
 const SHARD: ShardId = ShardId(0);
-const VALUE: &str = "a value that is stored, and that nobody reads";
+const VALUE: &str = "a value that is stored, and never read";
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 struct Text(String);

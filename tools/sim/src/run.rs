@@ -15,7 +15,7 @@
 //!    finishes its upgrade (see `run/upgrades.rs`).
 //! 4. **Scan**: all nodes lose power at once and restart from their durable state, and the whole
 //!    state is read again. No acknowledged write may be missing.
-//! 5. **Rot**: in runs with a scrub, a bit flips in files that nobody reads, and they must be
+//! 5. **Rot**: in runs with a scrub, a bit flips in files of an idle node, and they must be
 //!    replaced (see `run/rot.rs`).
 //! 6. **Hang**: in some runs with durable machines, those of a leader stop responding, and another
 //!    replica must take over (see `run/hangs.rs`).

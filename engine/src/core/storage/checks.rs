@@ -202,7 +202,9 @@ impl<E: Env> Checker<'_, E> {
             return OnDamage::Report;
         };
         let is_at_risk = |it: &Replica| {
-            it.worker().is_some_and(|it| it.host().shares_files) && !can_be_rebuilt(it)
+            it.worker().is_some_and(|it| it.host().shares_files)
+                && !it.raft.is_freed()
+                && !can_be_rebuilt(it)
         };
         let suspends = check.purpose == Purpose::LastCopy || can_be_rebuilt(&self.replicas[slot]);
         if suspends && !(error.prevents_opening && self.replicas.iter().any(is_at_risk)) {
@@ -217,5 +219,5 @@ impl<E: Env> Checker<'_, E> {
 fn can_be_rebuilt(replica: &Replica) -> bool {
     let (own, members) = (replica.raft.config().id, replica.raft.configuration());
     // Permits came with the same release as markers.
-    replica.allows_markers() && (!members.is_voter(own) || members.has_quorum(|node| node != own))
+    replica.allows_markers() && members.is_member(own) && members.has_quorum(|node| node != own)
 }

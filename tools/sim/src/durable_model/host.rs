@@ -187,14 +187,8 @@ impl Host {
 
     /// Flips a bit in the files of a machine, or in its log. Caches hide it from ordinary reads.
     pub(crate) fn rot(&self, place: (NodeId, ShardId)) {
-        let Model { logs, rng, rot, .. } = &mut *self.model.lock();
-        let has_feed = logs.as_mut().is_some_and(|it| !it.directory(place).sizes().is_empty());
-        let (kind, name) = match has_feed && rng.bool() {
-            true => (Rot::Feed, "scrub.feed_rot"),
-            false => (Rot::Table, "scrub.table_rot"),
-        };
-        self.world.count(name);
-        *rot = Some((place, kind));
+        let Model { logs, rot, .. } = &mut *self.model.lock();
+        *rot = Some((place, if logs.is_some() { Rot::Feed(1) } else { Rot::Table }));
     }
 
     /// Returns true once the files with that bit are gone.

@@ -75,8 +75,11 @@ impl HistoryFiles for LogFiles {
 
     fn read_uncached(&self, file: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.read(file, offset, buffer)?;
-        buffer[buffer.len() / 2] ^=
-            u8::from(self.model.lock().rot == Some((self.place, Rot::Feed)));
+        let model = &mut *self.model.lock();
+        if matches!(model.rot, Some((place, Rot::Feed(_))) if place == self.place) {
+            model.note(self.place, "scrub.feed_rot");
+            buffer[buffer.len() / 2] ^= 1;
+        }
         Ok(())
     }
 

@@ -311,7 +311,15 @@ impl StoredFiles for Tables {
     fn check(&self, _: &mut Cursor) -> Result<bool, MachineError> {
         let mut model = self.model.lock();
         model.call(self.place, Call::Read)?;
-        if model.rot == Some((self.place, Rot::Table)) { Err(shared_damage()) } else { Ok(false) }
+        let Some((_, rot)) = model.rot.as_mut().filter(|it| it.0 == self.place) else {
+            return Ok(false);
+        };
+        if let Rot::Feed(checks) = *rot {
+            *rot = checks.checked_sub(1).map_or(Rot::Table, Rot::Feed);
+            return Ok(false);
+        }
+        model.note(self.place, "scrub.table_rot");
+        Err(shared_damage())
     }
 }
 

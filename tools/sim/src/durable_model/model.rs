@@ -68,7 +68,8 @@ pub(crate) enum Harm {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rot {
     Table,
-    Feed,
+    /// The feed may have no records. The bit therefore moves to a table after this many checks.
+    Feed(u8),
 }
 
 /// Returns the error of a full disk.
