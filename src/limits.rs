@@ -160,6 +160,13 @@ pub const CLIENT_PAUSE_MIN: Duration = Duration::from_millis(2);
 /// Maximum backoff between client retries, which is short compared to an election.
 pub const CLIENT_PAUSE_MAX: Duration = Duration::from_millis(100);
 
+/// How long only nodes of another cluster must answer before a client counts its own as replaced,
+/// if they are few. It outlasts the restart of the other members.
+pub(crate) const CLIENT_REPLACED_AFTER: Duration = Duration::from_secs(30);
+
+/// Reads between a follower's checks whether its history has got a name.
+pub(crate) const LOG_NAME_CHECK_READS: u8 = 8;
+
 /// How long a reader that needs no leader waits for one to name the shard's history. It outlasts an
 /// election with the default timeout.
 pub(crate) const LOG_LEADER_WAIT: Duration = Duration::from_secs(2);

@@ -176,7 +176,7 @@ impl<E: ClientEnv> CatalogClient<E> {
             rejected = Some(survey);
             backoff.pause(self.router.env(), deadline).await;
         }
-        Err(ClientError::Unavailable(
+        Err(self.router.unavailable(
             "the catalog of shards has not started: it needs all members to be up at once, each \
              with its kinds registered"
                 .to_owned(),
@@ -319,7 +319,7 @@ impl<E: ClientEnv> CatalogClient<E> {
             rejected = Some(survey);
             backoff.pause(self.router.env(), deadline).await;
             if self.now() >= deadline {
-                return Err(ClientError::Unavailable(setback.to_owned()));
+                return Err(self.router.unavailable(setback.to_owned()));
             }
         }
     }
@@ -349,7 +349,7 @@ impl<E: ClientEnv> CatalogClient<E> {
             }
             rejected = Some(survey);
         }
-        Err(ClientError::Unavailable(TOO_FEW.to_owned()))
+        Err(self.router.unavailable(TOO_FEW.to_owned()))
     }
 
     /// Returns the shard of this name, which is added if necessary. Returns `None` if that has to

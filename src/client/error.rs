@@ -72,6 +72,8 @@ pub enum ClientError {
     NoSessions(ShardId),
     /// The state machine panicked on this query, or the payload is not in the format of the shard's
     /// sessions or timers. The shard keeps serving, and retrying does not help.
+    ///
+    /// It is also the error once another cluster has replaced the client's, as after a restore.
     #[error("{0}")]
     Rejected(String),
     /// Batches and producers are unavailable while any node runs an older release. Nothing was

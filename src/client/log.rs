@@ -62,7 +62,7 @@ pub(super) async fn serve(
         Either::Right(_) if is_read => return,
         Either::Right((_, call)) => call.await,
     };
-    drop(answer.send(result.map_err(|error| route.unless_replaced(error))));
+    drop(answer.send(result));
 }
 
 /// Returns whether the shard offers a feed of events. Unlike other requests, a read never reaches the
@@ -73,7 +73,9 @@ async fn has_events(route: &Route<impl ClientEnv>, deadline: Instant) -> Result<
         route.read_log(Read::new(LogIndex(u64::MAX), 0, Duration::ZERO), deadline).await
     };
     match probe.await {
-        Err(ClientError::Rejected(_) | ClientError::UpgradeUnfinished) => Ok(false),
+        Err(ClientError::Rejected(_) | ClientError::UpgradeUnfinished) if !route.is_replaced() => {
+            Ok(false)
+        }
         other => other.map(|_| true),
     }
 }

@@ -35,6 +35,7 @@ mod scope;
 mod session;
 mod shards;
 pub(crate) mod slots;
+mod strangers;
 mod unordered;
 mod writer;
 

@@ -136,15 +136,9 @@ impl<E: ClientEnv> Route<E> {
         self.router.identity.get().map(|identity| identity.uuid)
     }
 
-    /// Makes a timeout final if the cluster was replaced, so that a reader does not retry forever.
-    pub(super) fn unless_replaced(&self, error: ClientError) -> ClientError {
-        match (error, self.router.successor()) {
-            (ClientError::Unavailable(_), Some(cluster)) => ClientError::Rejected(format!(
-                "the nodes now belong to another cluster, {cluster}, as after a restore or a \
-                 recovery; connect again, and resume at a saved position"
-            )),
-            (error, _) => error,
-        }
+    /// Returns true if another cluster has taken the place of this one.
+    pub(super) fn is_replaced(&self) -> bool {
+        self.router.successor().is_some()
     }
 
     pub(super) async fn layers(
@@ -188,9 +182,9 @@ impl<E: ClientEnv> Route<E> {
         let shard = self.shard;
         let advice =
             failure.unwrap_or_else(|| self.router.advice(self.router.members(), ShardId::CATALOG));
-        Err(ClientError::Unavailable(format!(
-            "no node reported a replica of shard {shard} in time{advice}"
-        )))
+        Err(self
+            .router
+            .unavailable(format!("no node reported a replica of shard {shard} in time{advice}")))
     }
 
     /// Returns the backoff for one request. A node without a replica of a created shard cannot name
@@ -206,7 +200,7 @@ impl<E: ClientEnv> Route<E> {
         let failure = self.failure.borrow().clone();
         let failure = failure.unwrap_or_else(|| format!("shard {} was busy", self.shard));
         let advice = self.router.advice(self.unreached.borrow().iter().copied(), self.shard);
-        ClientError::Unavailable(format!("{failure}{advice}"))
+        self.router.unavailable(format!("{failure}{advice}"))
     }
 
     /// Proposes a payload. If `cluster` is given, the payload is never sent to any other cluster.

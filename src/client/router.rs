@@ -34,6 +34,7 @@ use super::ClientError;
 use super::connection::Connection;
 use super::env::{ClientEnv, before};
 use super::route::Backoff;
+use super::strangers::Strangers;
 use crate::catalog::messages::{Question, ReplicaReport, decode, encode};
 use crate::io::tls::Connector;
 use crate::limits::{
@@ -78,8 +79,7 @@ pub(super) struct Router<E: ClientEnv> {
     seeds: Vec<Address>,
     entrances: RefCell<BTreeMap<Address, Entrance>>,
     pub(super) identity: Cell<Option<ClusterIdentity>>,
-    /// Another cluster that has answered in place of a member, since the last answer of this one.
-    successor: Cell<Option<ClusterUuid>>,
+    strangers: RefCell<Strangers>,
     members: RefCell<MemberTable>,
     /// The node that responded first. Each shard's first request goes to this node.
     pub(super) nearest: Cell<NodeId>,
@@ -115,7 +115,7 @@ impl<E: ClientEnv> Router<E> {
             newest: Cell::new(ShardId::CATALOG),
             deleted: RefCell::default(),
             identity,
-            successor: Cell::default(),
+            strangers: RefCell::default(),
             members,
             nearest: Cell::new(NodeId(0)),
             dials,
@@ -191,6 +191,7 @@ impl<E: ClientEnv> Router<E> {
         let failed = |text: String| format!("{host}:{port}: {text}");
         let opened = Connection::open(&self.env, host, *port, None).await;
         let connection = opened.map_err(|error| failed(error.to_string()))?;
+        self.note_stranger(address, &connection.peer);
         self.learn(&connection.peer).map_err(failed)?;
         let peer = (connection.peer.node, connection.peer.core);
         if let Some(entrance) = self.entrances.borrow_mut().get_mut(address) {
@@ -239,24 +240,46 @@ impl<E: ClientEnv> Router<E> {
         Some((member.peer_host.clone(), member.peer_port.saturating_add(core.0)))
     }
 
-    /// Returns the cluster that has taken the place of this one, if no node of this one is left.
+    /// Records `peer` if it belongs to another cluster, and `address` used to lead to a member.
+    fn note_stranger(&self, address: &Address, peer: &Description) {
+        if identity::compare(self.identity.get(), peer.members.identity) != Comparison::Foreign {
+            return;
+        }
+        let is_at = |node: &NodeId| self.advertised((*node, CoreId(0))).as_ref() == Some(address);
+        let behind_seed = || Some(self.entrances.borrow().get(address)?.peer?.0);
+        if let Some(member) = self.members().into_iter().find(is_at).or_else(behind_seed)
+            && let Some(theirs) = peer.members.identity
+        {
+            self.strangers.borrow_mut().note(member, (theirs.uuid, peer.node), self.env.now());
+        }
+    }
+
+    /// Returns the cluster that has taken the place of this one.
     pub(super) fn successor(&self) -> Option<ClusterUuid> {
-        self.successor.get().filter(|_| !self.connections.borrow().values().any(|it| it.is_open()))
+        self.strangers.borrow().successor(&self.members())
+    }
+
+    /// Returns the error for a request that has timed out after `failure`. It is final if the cluster
+    /// was replaced, so that the caller does not retry forever.
+    pub(super) fn unavailable(&self, failure: String) -> ClientError {
+        self.successor().map_or(ClientError::Unavailable(failure), |cluster| {
+            ClientError::Rejected(format!(
+                "the nodes now belong to another cluster, {cluster}, as after a restore or a \
+                 recovery; connect again, and resume any reader at a saved position"
+            ))
+        })
     }
 
     fn learn(&self, peer: &Description) -> Result<(), String> {
         let theirs = peer.members.identity.ok_or("this node has not discovered a cluster yet")?;
         if identity::compare(self.identity.get(), Some(theirs)) == Comparison::Foreign {
-            if self.members.borrow().get(peer.node).is_some_and(|member| !member.removed) {
-                self.successor.set(Some(theirs.uuid));
-            }
             return Err(format!("this node belongs to another cluster, {}", theirs.uuid));
         }
         if peer.shards > SHARDS_MAX {
             return Err(format!("this node has more than {SHARDS_MAX} shards"));
         }
         self.identity.set(Some(ClusterIdentity::adopt(self.identity.get(), theirs)));
-        self.successor.set(None);
+        self.strangers.borrow_mut().note_member(peer.node);
         self.shards.set(peer.shards);
         self.election_timeout.set(peer.election_timeout);
         self.members.borrow_mut().merge(peer.members.records.iter().cloned());
