@@ -35,9 +35,9 @@ impl ShardServices {
         payload: &Bytes,
         machine: impl FnOnce(&Bytes) -> Result<(), MachineError>,
     ) -> Result<(), MachineError> {
-        match self.0.changed_by(payload) {
-            Some(feed) => feed.change(payload, &mut BytesMut::new())?,
-            None => self.0.run(|| machine(payload))?,
+        match self.0.is_change(payload) {
+            true => self.0.change(payload, &mut BytesMut::new())?,
+            false => self.0.run(|| machine(payload))?,
         }
         self.0.commit_in_memory()
     }

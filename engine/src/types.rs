@@ -66,8 +66,8 @@ impl ShardId {
     }
 }
 
-/// Names a *history* of a shard. The first one is 0. A restore or a recovery may undo writes, and so
-/// begins a new history, whose id is derived from the wall clock.
+/// Names a *history* of a shard. A restore or a recovery may undo writes, and so begins a new history.
+/// An id is derived from the wall clock and random bits, and 0 stands for any first history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HistoryId(pub u64);
 
@@ -78,6 +78,13 @@ impl HistoryId {
     #[must_use]
     pub fn new(unix_ms: u64, random: u64) -> Self {
         Self((unix_ms.clamp(1, (1 << 43) - 1) << 20) | (random % (1 << 20)))
+    }
+
+    /// Returns true for 0 and for the id of a shard, which first histories have in every cluster.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_unnamed(self) -> bool {
+        u32::try_from(self.0).is_ok()
     }
 }
 

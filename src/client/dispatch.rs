@@ -23,7 +23,7 @@ struct Shard<E: ClientEnv> {
     /// Requests that may run in any order, each with its deadline and permit.
     queue: RefCell<VecDeque<(Request, Instant, Permit)>>,
     workers: Cell<usize>,
-    has_log: Cell<bool>,
+    log: log::LogState,
 }
 
 /// The calls that concern the names of shards.
@@ -52,8 +52,8 @@ pub(super) async fn run<E: ClientEnv>(
         }
         let shard = shards.entry(id).or_insert_with(|| {
             let route = Route::new(router.clone(), id);
-            let (queue, workers, has_log) = Default::default();
-            Rc::new(Shard { route, queue, workers, has_log })
+            let (queue, workers, log) = Default::default();
+            Rc::new(Shard { route, queue, workers, log })
         });
         let (deadline, kind, permit) = match job {
             Job::Single { deadline, kind, permit } => (deadline, kind, permit),
@@ -75,7 +75,7 @@ pub(super) async fn run<E: ClientEnv>(
             Kind::Log(request, answer) => {
                 let (shard, working) = (shard.clone(), working.clone());
                 router.env().spawn(async move {
-                    log::serve(&shard.route, &shard.has_log, *request, answer).await;
+                    log::serve(&shard.route, &shard.log, *request, answer).await;
                     drop((working, permit));
                 });
             }

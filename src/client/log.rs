@@ -1,13 +1,15 @@
 //! Sends requests to the log that a shard keeps for readers.
 //!
 //! Changes and questions travel in the rounds of plain proposals and queries. A change is for the log
-//! and not for the state machine, so it has no session, and the shard applies every copy.
+//! and not for the state machine, so it has no session.
 //!
 //! | change | after an unknown outcome |
 //! |---|---|
 //! | trim | repeated. Its index is first lowered to the end of the log, so no copy drops a later command |
-//! | store a position | repeated only if the position still has its earlier value |
-//! | remove a position, set the retention | not repeated, because a copy could undo a later change |
+//! | any other, with a [`Stamp`] | repeated. The shard applies at most one copy, and none after another client's change |
+//! | any other, without one | not repeated |
+//!
+//! A change has no stamp during an upgrade from Coracle 0.3, and after its only copy met a conflict.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -16,13 +18,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_engine::LogIndex;
 use coracle_engine::core::Consistency;
-use coracle_engine::durable::history::{Change, Located, Question, Read, Start};
+use coracle_engine::durable::history::{Change, Located, Question, Read, Stamp, Start};
 use coracle_engine::layers::Layer;
 use futures_util::future::{Either, select};
 
 use super::env::ClientEnv;
 use super::route::{Backoff, MISMATCH, Route};
-use super::session::in_doubt;
 use super::{Call, Client, ClientError, Pending, Reply};
 
 /// A request to a shard's log.
@@ -34,15 +35,23 @@ pub(crate) enum LogRequest {
     Read(Read),
 }
 
-/// Sends the reply to `request` to `answer`. `has_log` remembers that the shard keeps a log.
+/// The state that the requests to one shard share.
+#[derive(Default)]
+pub(super) struct LogState {
+    /// Whether the shard is known to keep a log.
+    has_log: Cell<bool>,
+    last_stamp: Cell<Option<Stamp>>,
+}
+
+/// Sends the reply to `request` to `answer`.
 pub(super) async fn serve(
     route: &Route<impl ClientEnv>,
-    has_log: &Cell<bool>,
+    LogState { has_log, last_stamp }: &LogState,
     (request, client): (LogRequest, Client),
     mut answer: Reply<Bytes>,
 ) {
     let deadline = route.env().instant() + client.timeout;
-    let caller = Caller { route, client, deadline };
+    let caller = Caller { route, last_stamp, client, deadline };
     let is_read = matches!(request, LogRequest::Read(_));
     let call = pin!(async {
         // Without a log, the state machine would get the request as one of its own.
@@ -83,6 +92,7 @@ async fn has_events(route: &Route<impl ClientEnv>, deadline: Instant) -> Result<
 /// Makes the calls of one request, which share its deadline.
 struct Caller<'a, E: ClientEnv> {
     route: &'a Route<E>,
+    last_stamp: &'a Cell<Option<Stamp>>,
     client: Client,
     deadline: Instant,
 }
@@ -90,39 +100,46 @@ struct Caller<'a, E: ClientEnv> {
 impl<E: ClientEnv> Caller<'_, E> {
     /// Proposes a change, and returns its reply.
     async fn change(&self, mut change: Change) -> Result<Bytes, ClientError> {
-        let mut earlier = None;
+        let mut stamp = None;
         match &mut change {
             Change::Trim(before) => *before = self.locate(Start::End).await?.min(*before),
-            Change::SetPosition(name, Some(_)) => earlier = Some(self.position(name).await?),
-            _ => {}
+            _ => stamp = self.next_stamp().await?,
         }
-        let (payload, mut doubt, mut backoff) = (change.encode(), None, Backoff::default());
-        loop {
-            let error = match self.call(&payload, Client::call_plain).await {
-                Ok(committed) => return Ok(committed.reply),
-                Err(error) if error.outcome_is_unknown() => error,
-                Err(error) => return Err(doubt.unwrap_or(error)),
-            };
-            backoff.pause(self.route.env(), self.deadline).await;
-            match &change {
-                _ if self.route.env().instant() >= self.deadline => return Err(error),
-                Change::Trim(_) => {}
-                Change::SetPosition(name, Some(next)) => {
-                    let found = self.position(name).await.map_err(in_doubt)?;
-                    if found == LogIndex(1).max(*next) {
-                        return Ok(Bytes::from_static(Change::DONE));
-                    } else if Some(found) != earlier {
-                        return Err(error);
+        let (mut doubt, mut backoff) = (None, Backoff::default());
+        let unknown = loop {
+            let payload = stamp.map_or_else(|| change.encode(), |it| it.encode(&change));
+            let reply = self.call(&payload, Client::call_plain).await.map(|it| it.reply);
+            match (reply, doubt.take()) {
+                (Ok(reply), _) if reply == Change::DONE => return Ok(reply),
+                (Ok(reply), None) if reply == Stamp::CONFLICT && stamp.is_some() => stamp = None,
+                (Err(error), _) if error.outcome_is_unknown() => {
+                    backoff.pause(self.route.env(), self.deadline).await;
+                    let may_repeat = stamp.is_some() || matches!(change, Change::Trim(_));
+                    if !may_repeat || self.route.env().instant() >= self.deadline {
+                        break error;
                     }
+                    doubt = Some(error);
                 }
-                _ => return Err(error),
+                (_, Some(error)) => break error,
+                (reply, None) => return reply,
             }
-            doubt = Some(error);
+        };
+        // A position that has the new value needs no further copy.
+        let Change::SetPosition(name, next) = change else { return Err(unknown) };
+        let wanted = next.map_or(Read::FIRST, |next| next.max(LogIndex(1)));
+        match self.locate(Start::Stored(name)).await == Ok(wanted) {
+            true => Ok(Bytes::from_static(Change::DONE)),
+            false => Err(unknown),
         }
     }
 
-    async fn position(&self, name: &str) -> Result<LogIndex, ClientError> {
-        self.locate(Start::Stored(name.to_owned())).await
+    /// Returns the stamp for a new change, if the shard takes stamps.
+    async fn next_stamp(&self) -> Result<Option<Stamp>, ClientError> {
+        let reply = self.query(&Question::Changes.encode(), Consistency::Linearizable).await?;
+        let Ok(count) = reply[..].try_into().map(u64::from_le_bytes) else { return Ok(None) };
+        let last = self.last_stamp.get().unwrap_or_else(|| Stamp::new(self.route.env().random()));
+        self.last_stamp.set(Some(last.after(count)));
+        Ok(self.last_stamp.get())
     }
 
     /// Asks the leader for the index that `start` stands for.

@@ -16,8 +16,9 @@ pub enum Error<E = Infallible> {
     /// The request had no effect, and never will. See [`is_retryable`](Self::is_retryable).
     #[error(transparent)]
     NotApplied(ClientError),
-    /// The write **may or may not** be applied. This happens only after the client's timeout, or if
-    /// the shard has evicted the client's session between two attempts.
+    /// The write **may or may not** be applied. This happens only after the client's timeout, if
+    /// the shard has evicted the client's session between two attempts, or if a change to a feed cannot
+    /// be repeated safely.
     #[error(transparent)]
     Unknown(ClientError),
     /// The machine **did** run the request, but its result is not available.
@@ -32,10 +33,11 @@ pub enum Error<E = Infallible> {
         /// The lowest number from which the feed can be read.
         first: u64,
     },
-    /// A restore or a recovery has undone events that the reader has seen.
+    /// A restore or a recovery has undone events that the reader has seen, or its position is from
+    /// another cluster.
     #[error(
-        "the shard was restored or recovered, and the events that were read from number {from} on \
-         may be undone; discard them and read from there, or start a new watch"
+        "the shard was restored, recovered or set up again, and the events that were read from \
+         number {from} on may be undone; discard them and read from there, or start a new watch"
     )]
     #[non_exhaustive]
     RolledBack {

@@ -75,7 +75,7 @@ impl<K: HasEvents> Shard<K> {
         converted(self.feed().set_position(name, Some(LogIndex(next))))
     }
 
-    /// Removes a stored position, if it exists. The call is not retried if its outcome is unknown.
+    /// Removes a stored position, if it exists.
     pub fn remove_position(&self, name: &str) -> Call<(), ErrorOf<K>> {
         converted(self.feed().set_position(name, None))
     }
@@ -87,7 +87,7 @@ impl<K: HasEvents> Shard<K> {
     }
 
     /// Gives the shard a retention of its own. With `None`, it returns to
-    /// [that of its kind](crate::Kind::retention). The call is not retried if its outcome is unknown.
+    /// [that of its kind](crate::Kind::retention).
     pub fn set_retention(&self, retention: impl Into<Option<Retention>>) -> Call<(), ErrorOf<K>> {
         converted(self.feed().set_retention(retention.into()))
     }

@@ -24,8 +24,8 @@ pub enum Error {
     },
     /// A restore or a recovery has undone commands that the reader has seen.
     #[error(
-        "shard {shard} was restored or recovered, and the commands that were read from index {from} \
-         on may be undone; discard them, and read from there"
+        "shard {shard} was restored, recovered or set up again, and the commands that were read \
+         from index {from} on may be undone; discard them, and read from there"
     )]
     #[non_exhaustive]
     RolledBack {

@@ -52,8 +52,15 @@ impl Feed {
             Start::First => self.check(Read::FIRST),
             Start::Index(index) => self.check(index.max(LogIndex(1))),
             start => {
-                let located = self.locate(start);
-                Call::new(async move { located.await.map(|(it, history)| (it.from, history)) })
+                let (log, located) = (self.clone(), self.locate(start));
+                Call::new(async move {
+                    let (Located { from, .. }, history) = located.await?;
+                    // A feed without events is named only when its leader is asked.
+                    match history.is_unnamed() && log.consistency != Consistency::Linearizable {
+                        true => Ok((from, log.history().await?)),
+                        false => Ok((from, history)),
+                    }
+                })
             }
         };
         let log = self.clone();
@@ -82,7 +89,7 @@ impl Feed {
     }
 
     /// Finds `start`, and returns it with the shard's history.
-    fn locate(&self, start: Start) -> Pending<(Located, HistoryId)> {
+    pub(super) fn locate(&self, start: Start) -> Pending<(Located, HistoryId)> {
         let position = match &start {
             Start::Stored(name) if name.len() > NAME_BYTES_MAX => {
                 return failed(Error::NameTooLong(name.len()));
@@ -103,7 +110,9 @@ impl Feed {
             {
                 return Self { consistency, ..log }.locate(position.into()).await;
             }
-            match rollback {
+            // Such an id is the same in every cluster, so only the number can show a difference.
+            let is_foreign = lineage.is_alias(position.history) && located.from > located.end;
+            match rollback.or(is_foreign.then_some(1)) {
                 Some(from) => Err(Error::RolledBack { shard: log.shard, from: LogIndex(from) }),
                 None => Ok((located, history)),
             }

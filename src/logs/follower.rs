@@ -10,15 +10,16 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use coracle_engine::durable::history::Read;
+use coracle_engine::durable::history::{Located, Read};
 use futures_util::{FutureExt, Stream, StreamExt};
 
 use super::feed::{Feed, Pending, Source};
 use super::limits::{READ_BYTES, READ_BYTES_MAX, READ_WAIT_MAX, READ_WAIT_MIN};
-use super::{Entries, Error, HistoryId};
+use super::{Entries, Error, HistoryId, Start};
 use crate::LogIndex;
 use crate::limits::{
-    BACKLOG_REPLY_BYTES, CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX, FIRST_SEQUELS, SEQUEL_PAUSE_READS,
+    BACKLOG_REPLY_BYTES, CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX, FIRST_SEQUELS, LOG_NAME_CHECK_READS,
+    SEQUEL_PAUSE_READS,
 };
 
 /// A stream of the commands of one shard, in batches that are never empty.
@@ -33,6 +34,10 @@ use crate::limits::{
 pub struct Follower {
     log: Feed,
     history: HistoryId,
+    /// The request for the name of `history`, if that has none.
+    naming: Option<Pending<(Located, HistoryId)>>,
+    /// The number of reads before the next such request.
+    naming_pause: u8,
     /// The commands that were not returned yet, or `None` after the stream has ended.
     received: Option<Entries>,
     /// The read of the commands after those.
@@ -60,6 +65,8 @@ impl Follower {
         Self {
             log,
             history,
+            naming: None,
+            naming_pause: 0,
             received,
             reading: None,
             reads_sequel: false,
@@ -104,6 +111,7 @@ impl Follower {
     fn receive(&mut self, entries: Entries) {
         if !entries.is_empty() {
             self.wait = READ_WAIT_MIN;
+            self.check_name();
         }
         // A single short read may only be the end of a segment.
         let previous = mem::replace(&mut self.last_bytes, entries.bytes());
@@ -115,6 +123,16 @@ impl Follower {
         self.sequel_pause = self.sequel_pause.saturating_sub(1);
         self.request_sequels(next);
         self.received = Some(entries);
+    }
+
+    /// Adopts the name that the history gets at the end of an upgrade. It never delays the stream.
+    fn check_name(&mut self) {
+        if let Some(located) = self.naming.as_mut().and_then(FutureExt::now_or_never) {
+            (self.history, self.naming) = (located.map_or(self.history, |it| it.1), None);
+        } else if self.history.is_unnamed() && self.naming.is_none() {
+            self.naming = (self.naming_pause == 0).then(|| self.log.locate(Start::End));
+            self.naming_pause = self.naming_pause.checked_sub(1).unwrap_or(LOG_NAME_CHECK_READS);
+        }
     }
 
     fn is_full(&self, bytes: usize) -> bool {

@@ -29,7 +29,7 @@ pub struct Item {
     /// The revision of the key's last write, which is never 0. Each later write to the same shard has
     /// a higher one, even if the key was deleted in between. Revisions of different shards are unrelated.
     pub revision: u64,
-    /// The time after which the key is removed, by the leader's clock.
+    /// The time from which the key is gone, by the leader's clock.
     pub expires_at: Option<SystemTime>,
 }
 
@@ -313,8 +313,8 @@ macro_rules! common_calls {
             self.target().apply(WriteBatch::new().put(key, value))
         }
 
-        /// Sets `key` to `value`, and removes it after `ttl` unless it is written again. The removal
-        /// is a write of the shard's leader, and reads see the key until then.
+        /// Sets `key` to `value` for `ttl`, unless it is written again. From its deadline on, by the
+        /// leader's clock, the key is gone for conditions and linearizable reads.
         pub fn put_expiring(
             &self,
             key: impl AsRef<[u8]>,

@@ -9,7 +9,7 @@ use lsm_tree::Slice;
 
 use super::error::{Error, Refusal};
 use super::features::Shared;
-use super::keys::{self, KeyRange, Space};
+use super::keys::{self, KeyRange, Order, Space};
 use super::limits::KEY_BYTES_MAX;
 use crate::client::Grouping;
 use crate::timers::TimerReply;
@@ -29,6 +29,8 @@ const SCAN: u8 = 17;
 const SCAN_REV: u8 = 18;
 const GET_ITEM: u8 = 19;
 const BOUNDARIES: u8 = 20;
+const PAGE: u8 = 21;
+const PAGE_REV: u8 = 22;
 
 /// Starts the commands that Coracle 0.2 lacks. A [`Control`] or an ordinary command follows. It is
 /// long enough not to be confused with the commands of an application's logic.
@@ -50,6 +52,8 @@ pub(super) const YES: u8 = 1;
 const REFUSED: u8 = 2;
 /// Yes, followed by a `u64` revision.
 pub(super) const YES_AT: u8 = 3;
+/// A page has met only expired keys. The last of them follows.
+pub(super) const SKIPPED: u8 = 4;
 
 /// How a client sends several queries as one.
 pub(super) const QUERY_GROUPING: Grouping = Grouping { join, split, frees_space: false };
@@ -134,6 +138,14 @@ pub(super) fn operations(
 /// Returns true if `payload` has an [extended](EXTENDED) command.
 pub(super) fn has_extended(payload: &[u8]) -> bool {
     commands(payload).map_while(Result::ok).any(|command| command.starts_with(EXTENDED))
+}
+
+/// Returns true if `payload` puts a key that expires.
+pub(super) fn has_deadline(payload: &[u8]) -> bool {
+    let batches = commands(payload).map_while(|it| it.and_then(operations).ok());
+    batches
+        .flat_map(|it| it.map_while(Result::ok))
+        .any(|it| matches!(it.action, Action::SetFor(..)))
 }
 
 /// A command that is never part of a group.
@@ -234,6 +246,8 @@ pub(super) enum Query<'a> {
     GetItem(&'a [u8]),
     Scan(KeyRange, u32),
     ScanRev(KeyRange, u32),
+    /// A scan whose reply may be [`SKIPPED`]. Coracle 0.3 lacks it.
+    Page(KeyRange, u32, Order),
     Boundaries,
 }
 
@@ -257,6 +271,8 @@ impl<'a> Query<'a> {
             Self::GetItem(key) => with_key(GET_ITEM, key),
             Self::Scan(range, limit) => with_range(SCAN, range, *limit),
             Self::ScanRev(range, limit) => with_range(SCAN_REV, range, *limit),
+            Self::Page(range, limit, Order::Ascending) => with_range(PAGE, range, *limit),
+            Self::Page(range, limit, Order::Descending) => with_range(PAGE_REV, range, *limit),
             Self::Boundaries => Bytes::from_static(&[VERSION, BOUNDARIES]),
         }
     }
@@ -266,10 +282,15 @@ impl<'a> Query<'a> {
         let query = match *header {
             [VERSION, GET] => Self::Get(take_field(&mut input)?),
             [VERSION, GET_ITEM] => Self::GetItem(take_field(&mut input)?),
-            [VERSION, tag @ (SCAN | SCAN_REV)] => {
+            [VERSION, tag @ (SCAN | SCAN_REV | PAGE | PAGE_REV)] => {
                 let limit = input.try_get_u32_le().map_err(|_| Refusal::Malformed)?;
-                let scan = if tag == SCAN { Self::Scan } else { Self::ScanRev };
-                return Ok(scan(decode_range(input)?, limit));
+                let range = decode_range(input)?;
+                return Ok(match tag {
+                    SCAN => Self::Scan(range, limit),
+                    SCAN_REV => Self::ScanRev(range, limit),
+                    PAGE => Self::Page(range, limit, Order::Ascending),
+                    _ => Self::Page(range, limit, Order::Descending),
+                });
             }
             [VERSION, BOUNDARIES] => Self::Boundaries,
             _ => return Err(Refusal::Malformed),

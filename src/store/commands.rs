@@ -2,13 +2,13 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::codec::{self, Action, Control, EXTENDED, NO, Operation, Query, YES, YES_AT};
+use super::codec::{self, Action, Control, EXTENDED, NO, Operation, Query, SKIPPED, YES, YES_AT};
 use super::error::{LogicError, Refusal};
 use super::keys::{KeyRange, Order, Space};
-use super::limits::{REMOVAL_BYTES, REMOVAL_KEYS, SCAN_REPLY_BYTES};
+use super::limits::{REMOVAL_BYTES, REMOVAL_KEYS, SCAN_REPLY_BYTES, SCAN_SKIPPED_BYTES};
 use super::logic::{Logic, Reader, Transaction};
 use super::metadata::{self, Metadata};
-use super::{changes, expiry};
+use super::{buffer, changes, expiry};
 use crate::Apply;
 
 /// The commands and queries that a [`StoreClient`](super::StoreClient) sends. They all start with
@@ -74,15 +74,18 @@ impl Logic for Commands {
         keys: &Reader,
         reply: &mut BytesMut,
     ) -> Result<(), LogicError> {
-        let Some(queries) = codec::members(request) else { return answer(request, keys, reply) };
+        let skipped = &mut 0;
+        let Some(queries) = codec::members(request) else {
+            return answer(request, keys, skipped, reply);
+        };
         reply.put_u8(YES);
         for query in queries {
             reply.put_u32_le(0);
             let start = reply.len();
-            answer(query?, keys, reply)?;
+            answer(query?, keys, skipped, reply)?;
             let length = ((reply.len() - start) as u32).to_le_bytes();
             reply[start - length.len()..start].copy_from_slice(&length);
-            if reply.len() >= SCAN_REPLY_BYTES {
+            if reply.len() >= SCAN_REPLY_BYTES || *skipped >= SCAN_SKIPPED_BYTES {
                 break;
             }
         }
@@ -91,6 +94,10 @@ impl Logic for Commands {
 
     fn refuse(&self, refusal: Refusal, reply: &mut BytesMut) {
         codec::encode_refusal(refusal, reply);
+    }
+
+    fn has_own_events(&self) -> bool {
+        false
     }
 }
 
@@ -110,6 +117,11 @@ fn run(command: &[u8], keys: &mut Transaction) -> Result<bool, LogicError> {
                 }
                 Action::Set(_) | Action::SetFor(..) => true,
             };
+    }
+    if holds && keys.metadata().head.expired_ms > 0 {
+        for operation in codec::operations(command)? {
+            keys.remove_if_expired(operation?.key);
+        }
     }
     for operation in codec::operations(command)?.take_while(|_| holds) {
         let Operation { key, action } = operation?;
@@ -177,11 +189,12 @@ fn delete_range(
         bytes += key.len() + stored.len();
         found.push((key, keys.metadata().split(&stored).1));
     }
-    reply.put_u64_le(found.len() as u64);
+    let head = keys.metadata().head;
+    reply.put_u64_le(found.iter().filter(|it| !head.hides(it.1)).count() as u64);
     if let Some(next) = next {
         codec::put_field(reply, &next);
     }
-    found.iter().for_each(|(key, stamp)| keys.remove(key, *stamp, false));
+    found.iter().for_each(|(key, stamp)| keys.remove(key, *stamp, head.hides(*stamp)));
     Ok(())
 }
 
@@ -204,8 +217,14 @@ fn place(range: KeyRange, boundaries: &[u8], keys: &mut Transaction) -> Result<(
     Ok(())
 }
 
-/// Appends the answer to a query to `reply`.
-fn answer(request: &[u8], keys: &Reader, reply: &mut BytesMut) -> Result<(), LogicError> {
+/// Appends the answer to a query to `reply`. Adds the size of the expired pairs that it has read to
+/// `skipped`.
+fn answer(
+    request: &[u8],
+    keys: &Reader,
+    skipped: &mut usize,
+    reply: &mut BytesMut,
+) -> Result<(), LogicError> {
     let (query, status) = (Query::decode(request)?, reply.len());
     reply.put_u8(NO);
     if let Query::Get(key) | Query::GetItem(key) = query {
@@ -221,8 +240,15 @@ fn answer(request: &[u8], keys: &Reader, reply: &mut BytesMut) -> Result<(), Log
             });
             found?.is_some()
         }
-        Query::Scan(range, limit) => scan(&range, Order::Ascending, limit, keys, reply)?,
-        Query::ScanRev(range, limit) => scan(&range, Order::Descending, limit, keys, reply)?,
+        Query::Scan(range, limit) => {
+            return scan(&range, Order::Ascending, limit, keys, None, reply);
+        }
+        Query::ScanRev(range, limit) => {
+            return scan(&range, Order::Descending, limit, keys, None, reply);
+        }
+        Query::Page(range, limit, order) => {
+            return scan(&range, order, limit, keys, Some(skipped), reply);
+        }
         Query::Boundaries => {
             keys.stored(&Metadata::boundaries_key())?.map(|it| reply.put_slice(&it)).is_some()
         }
@@ -231,22 +257,38 @@ fn answer(request: &[u8], keys: &Reader, reply: &mut BytesMut) -> Result<(), Log
     Ok(())
 }
 
-/// Appends up to `limit` pairs to `reply`, and returns whether more may follow.
+/// Appends up to `limit` pairs to `reply`, and sets the status at its end. Without `skipped`, it steps
+/// over any number of expired keys, because a client of Coracle 0.3 cannot continue after one.
 fn scan(
     range: &KeyRange,
     order: Order,
-    limit: u32,
+    mut limit: u32,
     keys: &Reader,
+    mut skipped: Option<&mut usize>,
     reply: &mut BytesMut,
-) -> Result<bool, LogicError> {
-    let (metadata, full) = (keys.metadata(), reply.len() + SCAN_REPLY_BYTES);
+) -> Result<(), LogicError> {
+    let (metadata, start) = (keys.metadata(), reply.len());
     let mut pairs = keys.stored_pairs(&Space::Data.range(range), order);
-    for _ in 0..limit {
-        let Some((key, stored)) = pairs.next().transpose()? else { return Ok(false) };
-        codec::encode_pair(reply, Space::strip(&key), metadata.split(&stored).0);
-        if reply.len() >= full {
+    let mut status = if range.is_empty() { NO } else { YES };
+    while limit > 0 && reply.len() < start + SCAN_REPLY_BYTES {
+        let Some((key, stored)) = pairs.next().transpose()? else {
+            status = NO;
             break;
+        };
+        if let Some((value, _)) = metadata.visible(&stored) {
+            codec::encode_pair(reply, Space::strip(&key), value);
+            limit -= 1;
+        } else if let Some(skipped) = skipped.as_deref_mut() {
+            *skipped += buffer::cost(&key, Some(&stored));
+            if *skipped >= SCAN_SKIPPED_BYTES {
+                if reply.len() == start {
+                    status = SKIPPED;
+                    reply.put_slice(Space::strip(&key));
+                }
+                break;
+            }
         }
     }
-    Ok(!range.is_empty())
+    reply[start - 1] = status;
+    Ok(())
 }

@@ -77,6 +77,10 @@ pub(super) const FIELDS_WARNING_BYTES: usize = 64 << 10;
 /// its shard.
 pub(super) const SCAN_REPLY_BYTES: usize = 256 << 10;
 
+/// Size of the expired pairs that the scans of one request step over, for the same reason. Each counts
+/// as much as a write.
+pub(super) const SCAN_SKIPPED_BYTES: usize = 1 << 20;
+
 /// Number of shards that a scan asks at once, well within a client's window.
 pub(super) const SCAN_SHARDS_AT_ONCE: usize = 64;
 

@@ -68,6 +68,12 @@ pub trait Logic: Send + Sync + 'static {
     fn refuse(&self, refusal: Refusal, reply: &mut BytesMut) {
         reply.extend_from_slice(format!("ERR {refusal}").as_bytes());
     }
+
+    /// Returns true if the logic may emit other events than the changes of watched keys.
+    #[doc(hidden)]
+    fn has_own_events(&self) -> bool {
+        true
+    }
 }
 
 /// Reads the keys of one shard.
@@ -121,22 +127,33 @@ impl Reader {
         range: &KeyRange,
         order: Order,
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), LogicError>> + use<'a> {
-        self.stored_pairs(&Space::Data.range(range), order).map(|pair| {
-            let ((key, stored), copy) = (pair?, Bytes::copy_from_slice);
-            Ok((copy(Space::strip(&key)), copy(self.metadata().split(&stored).0)))
+        self.stored_pairs(&Space::Data.range(range), order).filter_map(|pair| {
+            let copy = Bytes::copy_from_slice;
+            let visible = pair.map(|(key, stored)| {
+                let (value, _) = self.metadata().visible(&stored)?;
+                Some((copy(Space::strip(&key)), copy(value)))
+            });
+            visible.map_err(LogicError::from).transpose()
         })
     }
 
-    /// Passes the value and the stamp of `key` to `take`, if the key exists.
+    /// Passes the value and the stamp of `key` to `take`, if the key exists and has not expired.
     pub(super) fn read<T>(
         &self,
         key: &[u8],
         take: impl FnOnce(&[u8], Stamp) -> T,
     ) -> Result<Option<T>, LogicError> {
         Refusal::check(key, None)?;
+        Ok(self.stored(&Space::Data.key(key))?.and_then(|stored| {
+            self.metadata().visible(&stored).map(|(value, stamp)| take(value, stamp))
+        }))
+    }
+
+    /// Returns the length of the value of `key` and its stamp, even if it has expired.
+    pub(super) fn inspect(&self, key: &[u8]) -> Result<Option<(usize, Stamp)>, StorageError> {
         Ok(self.stored(&Space::Data.key(key))?.map(|stored| {
             let (value, stamp) = self.metadata().split(&stored);
-            take(value, stamp)
+            (value.len(), stamp)
         }))
     }
 
@@ -259,6 +276,7 @@ impl Transaction {
             return Err(Refusal::TransactionTooLarge);
         }
         self.bytes = bytes;
+        self.remove_if_expired(key);
         let metadata = self.metadata();
         match value {
             _ if !metadata.has_revisions() => self.write_unchecked(key, value),
@@ -306,9 +324,24 @@ impl Transaction {
         }
     }
 
+    /// Removes `key` ahead of the timer if it has expired, so that watchers learn of that first. The
+    /// removal has a revision of its own, unless the current command has taken one.
+    #[inline]
+    pub(super) fn remove_if_expired(&mut self, key: &[u8]) {
+        let head = &self.metadata().head;
+        if head.expired_ms > 0
+            && head.may_expire(key)
+            && let Some(stamp) = self.stamp_of(key).filter(|it| head.hides(*it))
+        {
+            let had_revision = self.has_revision;
+            self.remove(key, stamp, true);
+            self.has_revision = had_revision;
+        }
+    }
+
     /// A failed read is latched, and stops the replica after this entry.
     fn stamp_of(&self, key: &[u8]) -> Option<Stamp> {
-        self.read(key, |_, stamp| stamp).ok()?
+        Some(self.inspect(key).ok()??.1)
     }
 
     /// Sets or removes the bytes under a key of any space.

@@ -10,7 +10,6 @@ use lsm_tree::Slice;
 
 use super::buffer::Writes;
 use super::check::ShardTables;
-use super::codec;
 use super::database::Database;
 use super::error::StorageError;
 use super::keys::{KeyRange, Space, contents, from_tree, join, range_in_tree};
@@ -21,6 +20,7 @@ use super::rules::Rules;
 use super::shard::Shard;
 use super::tables::Tables;
 use super::trees::{Found, Home};
+use super::{codec, expiry};
 use crate::digests::Digest;
 use crate::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::versions::{Schema, scope, with_version};
@@ -114,6 +114,18 @@ impl<R: Rules> DurableMachine for Machine<R> {
     fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
         self.transaction.begin();
         self.rules.migrate(version, &mut self.transaction)
+    }
+
+    fn deadline_ms(&self) -> Option<u64> {
+        self.rules.has_expiry().then(|| expiry::next_ms(&self.transaction))
+    }
+
+    fn expire(&mut self) -> Result<(), MachineError> {
+        expiry::hide_due(&mut self.transaction)
+    }
+
+    fn is_feed_paused(&self) -> bool {
+        !self.rules.emits() && self.transaction.metadata().watched.is_empty()
     }
 
     fn gauges(&self, gauges: &mut Gauges) {

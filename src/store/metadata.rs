@@ -17,6 +17,7 @@ use super::keys::{KeyRange, Space, join, prefix};
 use crate::Apply;
 use crate::digests::Digest;
 use crate::effects::{self, TimerId};
+use crate::versions::scope;
 
 const ALL_PREFIXES: [u64; 2] = [0, u64::MAX];
 
@@ -26,6 +27,7 @@ pub(super) static UNUSED: Metadata = Metadata {
         tag: 0,
         timer: None,
         due_ms: 0,
+        expired_ms: 0,
         expiring: ALL_PREFIXES,
         new_deadlines: 0,
     },
@@ -52,6 +54,8 @@ pub(super) struct Head {
     pub timer: Option<TimerId>,
     /// No deadline is earlier.
     pub due_ms: u64,
+    /// The keys with deadlines up to this time are gone. It is 0 unless some wait for their removal.
+    pub expired_ms: u64,
     /// The bounds of the [prefixes](prefix) of the keys that have deadlines.
     expiring: [u64; 2],
     /// The number of deadlines that the current entry has added. It is 0 between entries.
@@ -111,6 +115,15 @@ impl Metadata {
             return (stored, Stamp::default());
         }
         self.split_stamped(stored).unwrap_or((stored, Stamp { revision: 1, deadline_ms: None }))
+    }
+
+    /// Like [`split`](Self::split), but returns `None` if the value has expired. Otherwise it reports
+    /// any deadline, so that the leader can repeat a read that came too late.
+    #[inline]
+    pub fn visible<'a>(&self, stored: &'a [u8]) -> Option<(&'a [u8], Stamp)> {
+        let (value, stamp) = Some(self.split(stored)).filter(|it| !self.head.hides(it.1))?;
+        stamp.deadline_ms.into_iter().for_each(scope::note_deadline);
+        Some((value, stamp))
     }
 
     fn split_stamped<'a>(&self, mut value: &'a [u8]) -> Option<(&'a [u8], Stamp)> {
@@ -175,6 +188,12 @@ impl Head {
         self.timer.is_some() && (low..=high).contains(&prefix(key))
     }
 
+    /// Returns true if the value with this stamp is gone, although it is still stored.
+    #[inline]
+    pub fn hides(&self, stamp: Stamp) -> bool {
+        stamp.deadline_ms.is_some_and(|it| it <= self.expired_ms)
+    }
+
     /// Counts a new deadline of `key`. Call it before setting the timer.
     pub fn add_deadline(&mut self, key: &[u8]) {
         let new = prefix(key);
@@ -185,8 +204,9 @@ impl Head {
 
     pub fn encode(self) -> Slice {
         let (timer, [low, high]) = (self.timer.map_or(0, |id| id.0), self.expiring);
-        let numbers = [self.revision, self.tag, timer, self.due_ms, low, high];
-        Slice::new(numbers.map(u64::to_le_bytes).as_flattened())
+        let numbers = [self.revision, self.tag, timer, self.due_ms, low, high, self.expired_ms];
+        let count = numbers.len() - usize::from(self.expired_ms == 0);
+        Slice::new(numbers.map(u64::to_le_bytes)[..count].as_flattened())
     }
 
     fn decode(mut bytes: &[u8]) -> Result<Self, Refusal> {
@@ -197,7 +217,8 @@ impl Head {
             [] => ALL_PREFIXES,
             _ => [take_number(&mut bytes)?, take_number(&mut bytes)?],
         };
-        let head = Self { revision, tag, timer, due_ms, expiring, new_deadlines: 0 };
+        let expired_ms = if bytes.is_empty() { 0 } else { take_number(&mut bytes)? };
+        let head = Self { revision, tag, timer, due_ms, expired_ms, expiring, new_deadlines: 0 };
         if bytes.is_empty() { Ok(head) } else { Err(Refusal::Malformed) }
     }
 }

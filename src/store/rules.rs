@@ -53,6 +53,16 @@ pub(super) trait Rules: Send + 'static {
     }
 
     fn gauges(&self, _gauges: &mut Gauges) {}
+
+    /// Returns true if the keys can have deadlines.
+    fn has_expiry(&self) -> bool {
+        false
+    }
+
+    /// See [`Logic::has_own_events`].
+    fn emits(&self) -> bool {
+        true
+    }
 }
 
 impl Rules for Arc<dyn Logic> {
@@ -96,7 +106,15 @@ impl Rules for Arc<dyn Logic> {
     }
 
     fn schema(&self) -> Schema {
-        (**self).schema().with_time_for(codec::has_extended)
+        (**self).schema().with_time_for(announce)
+    }
+
+    fn has_expiry(&self) -> bool {
+        true
+    }
+
+    fn emits(&self) -> bool {
+        self.has_own_events()
     }
 
     fn migrate(&mut self, version: u32, keys: &mut Transaction) -> Result<(), MachineError> {
@@ -108,4 +126,17 @@ impl Rules for Arc<dyn Logic> {
             )))
         })
     }
+}
+
+/// Reports what the leader must know before it appends `command`. Returns true if that needs the time.
+fn announce(command: &[u8]) -> bool {
+    if !codec::has_extended(command) {
+        return false;
+    }
+    if codec::has_deadline(command) {
+        scope::note_deadline(0);
+    } else if let Some(codec::Control::StopWatches) = codec::Control::decode(command) {
+        scope::note_feed_pause();
+    }
+    true
 }

@@ -51,6 +51,18 @@ struct Cursor {
     range: KeyRange,
     /// The size of its next read, if the scan has no limit.
     pairs: usize,
+    /// Whether a node has refused [`Query::Page`].
+    lacks_pages: bool,
+}
+
+impl Cursor {
+    fn past(self, key: &[u8], order: Order) -> Self {
+        let range = match order {
+            Order::Ascending => self.range.after(key),
+            Order::Descending => self.range.before(key),
+        };
+        Self { range, ..self }
+    }
 }
 
 /// The part of a reply that has not been merged yet.
@@ -64,7 +76,8 @@ struct Page {
 impl<E: From<Error> + Send + 'static> Scan<E> {
     pub(super) fn new(target: &Target<'_>, range: KeyRange) -> Self {
         let shards = target.placement.shards_of(target.client, &range);
-        let cursor = |shards, range| Cursor { shards, range, pairs: SCAN_FIRST_PAIRS };
+        let cursor =
+            |shards, range| Cursor { shards, range, pairs: SCAN_FIRST_PAIRS, lacks_pages: false };
         Self {
             client: target.client.clone(),
             consistency: target.consistency,
@@ -129,13 +142,9 @@ impl<E: From<Error> + Send + 'static> Scan<E> {
         if let Some(next) = take_pair(&mut page.rest)? {
             return Poll::Ready(Ok(Some(mem::replace(&mut page.first, next))));
         }
-        let Page { first: last, mut cursor, .. } = PeekMut::pop(page);
+        let Page { first: last, cursor, .. } = PeekMut::pop(page);
         if self.missing != Some(0) {
-            cursor.range = match self.order {
-                Order::Ascending => cursor.range.after(&last.0),
-                Order::Descending => cursor.range.before(&last.0),
-            };
-            self.empty.push(cursor);
+            self.empty.push(cursor.past(&last.0, self.order));
         }
         Poll::Ready(Ok(Some(last)))
     }
@@ -153,7 +162,17 @@ impl<E: From<Error> + Send + 'static> Scan<E> {
                 return Poll::Ready(Ok(()));
             };
             let (has_more, mut rest) = match read.poll_unpin(cx) {
-                Poll::Ready(Ok(reply)) => codec::decode_reply(reply)?,
+                Poll::Ready(Ok(reply)) if reply.starts_with(&[codec::SKIPPED]) => {
+                    self.empty.push(cursor.past(&reply[1..], self.order));
+                    continue;
+                }
+                Poll::Ready(Ok(reply)) => match codec::decode_reply(reply) {
+                    Err(_) if !cursor.lacks_pages => {
+                        self.empty.push(Cursor { lacks_pages: true, ..cursor });
+                        continue;
+                    }
+                    decoded => decoded?,
+                },
                 Poll::Ready(Err(error)) => {
                     self.empty.push(cursor);
                     return Poll::Ready(Err(error.into()));
@@ -184,6 +203,7 @@ impl<E: From<Error> + Send + 'static> Scan<E> {
             |missing: usize| (missing / cursors).saturating_add(2).saturating_mul(2).min(missing);
         let limit = self.missing.map_or(cursor.pairs, share).try_into().unwrap_or(u32::MAX);
         let query = match self.order {
+            order if !cursor.lacks_pages => Query::Page(cursor.range.clone(), limit, order),
             Order::Ascending => Query::Scan(cursor.range.clone(), limit),
             Order::Descending => Query::ScanRev(cursor.range.clone(), limit),
         };

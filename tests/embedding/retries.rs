@@ -189,10 +189,23 @@ fn a_position_is_retried_unless_another_client_has_changed_it() {
     assert_eq!((set(Some(5), false, &|| ()), node.position()), (Ok(()), Some(5)));
     assert_eq!((set(Some(6), true, &|| ()), node.position()), (Ok(()), Some(6)));
     let rewind = || node.local().store_position(SHARD, "mailer", LogIndex(2)).wait().unwrap();
-    for next in [Some(7), None] {
+    // The second rewind restores the value that the position had before the call.
+    for next in [Some(7), Some(8), None] {
         assert_unknown(&set(next, true, &rewind));
         assert_eq!(node.position(), Some(2));
     }
+}
+
+#[test]
+fn concurrent_changes_of_one_position_all_succeed() {
+    let node = Relayed::start();
+    let store = |log: &LogClient, next| log.store_position(SHARD, "mailer", LogIndex(next));
+    let logs = [node.client().log(), node.client().log()];
+    for clients in [2, 1] {
+        let calls = Vec::from_iter((1..=50).map(|next| store(&logs[next % clients], next as u64)));
+        calls.into_iter().for_each(|call| call.wait().unwrap());
+    }
+    assert_eq!(node.position(), Some(50));
 }
 
 #[test]

@@ -190,6 +190,11 @@ impl<E: Env> ReplicaSet<E> {
         self.scratch.allows_markers.set(are_allowed);
     }
 
+    /// Sets whether all nodes support the markers for names and expiry.
+    pub(crate) fn allow_names(&self, are_allowed: bool) {
+        self.scratch.allows_names.set(are_allowed);
+    }
+
     pub(crate) fn scratch(&self) -> Scratch {
         self.scratch.clone()
     }

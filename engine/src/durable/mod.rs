@@ -82,5 +82,5 @@ pub mod history {
         Read, Reply, Retention, Start, WhenFull, limits,
     };
     #[doc(hidden)]
-    pub use crate::feed::{CoreFiles, Lineage, Started};
+    pub use crate::feed::{CoreFiles, Lineage, Stamp, Started};
 }

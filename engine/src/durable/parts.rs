@@ -69,7 +69,11 @@ impl Parts {
         if marker == Marker::Feed {
             self.services.sample(entry.index);
         }
-        let Some(command) = self.services.apply_marker(marker)? else { return Ok(()) };
+        let fired = self.services.apply_marker(marker)?;
+        if let Marker::Expire(_) = marker {
+            return self.services.run(|| self.machine.expire());
+        }
+        let Some(command) = fired else { return Ok(()) };
         scope::as_timer(|| self.apply(Apply { payload: &command, ..entry }, &mut BytesMut::new()))
     }
 }
@@ -155,6 +159,14 @@ impl DurableMachine for Parts {
 
     fn runs_on_core(&self) -> bool {
         self.machine.runs_on_core()
+    }
+
+    fn deadline_ms(&self) -> Option<u64> {
+        self.machine.deadline_ms()
+    }
+
+    fn is_feed_paused(&self) -> bool {
+        !self.services.keeps_commands() && self.machine.is_feed_paused()
     }
 
     fn durable_index(&self) -> LogIndex {

@@ -66,6 +66,8 @@ pub(crate) struct Outcome {
     /// If replies were wanted, one for each applied entry, except for some that are unanswered.
     pub(crate) replies: Vec<(LogIndex, Bytes)>,
     pub(crate) answers: Vec<Result<Bytes, Unanswered>>,
+    /// The positions of the answers with data that expires, each with its earliest deadline.
+    pub(crate) deadlines: Vec<(usize, u64)>,
     pub(crate) frozen: Option<Frozen>,
     /// The state at [`Job::digests_at`].
     pub(crate) compared: Option<Compared>,
@@ -78,6 +80,8 @@ pub(crate) struct Status {
     pub(crate) flushed: LogIndex,
     pub(crate) disk: DiskUse,
     pub(crate) usage: Usage,
+    /// See [`DurableMachine::deadline_ms`].
+    pub(crate) deadline_ms: Option<u64>,
     /// Whether a flush has failed since `flushed` was reached.
     pub(super) has_failed_flush: bool,
 }
@@ -216,14 +220,17 @@ impl Stack {
     /// Returns the schedule of the layers' hook and of the services.
     pub(super) fn hook_times(&mut self) -> HookTimes {
         let layers = HookTimes::of(self.layers().hook());
-        self.services().map_or(layers, |services| services.hook_times(layers))
+        let deadline_ms = self.status.deadline_ms.filter(|it| *it < u64::MAX);
+        self.services().map_or(layers, |services| services.hook_times(layers).or_at(deadline_ms))
     }
 
     /// Returns the payloads to propose, and the timers to fire. It does not block.
     pub(super) fn call_hook(&mut self, call: HookCall) -> (Vec<Bytes>, Option<DueTimers>) {
         let hook = self.layers().hook();
         let mut payloads = hook.map(|it| Services::call_machine(it, call)).unwrap_or_default();
-        let timers = self.services().and_then(|it| it.call_hook(call.unix_ms, &mut payloads));
+        let has_expired = self.status.deadline_ms.is_some_and(|it| it <= call.unix_ms);
+        let timers =
+            self.services().and_then(|it| it.call_hook(call.unix_ms, has_expired, &mut payloads));
         (payloads, timers)
     }
 
@@ -264,7 +271,8 @@ impl Stack {
             self.apply_all(&job, &mut replies)?;
             self.commit(self.records.wants_base())?;
         }
-        let answers = self.answer(&job.queries)?;
+        let mut deadlines = Vec::new();
+        let answers = self.answer(&job.queries, &mut deadlines)?;
         let flushed = self.status.flushed;
         if job.flushes || self.machine()?.wants_flush(flushed) {
             self.flush()?;
@@ -275,7 +283,7 @@ impl Stack {
         let compared =
             (job.digests_at == Some(applied)).then(|| self.machine()?.compared()).transpose()?;
         self.update_status()?;
-        Ok(Outcome { runs: job.runs, applied, replies, answers, frozen, compared })
+        Ok(Outcome { runs: job.runs, applied, replies, answers, deadlines, frozen, compared })
     }
 
     fn tidy(&mut self) -> Result<(), MachineError> {
@@ -349,8 +357,8 @@ impl Stack {
 
     /// Passes an entry through the layers to the machine, and adds it to the journal.
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
-        if let Some(history) = self.services().and_then(|it| it.changed_by(entry.payload)) {
-            return history.change(entry.payload, reply);
+        if let Some(services) = self.services().filter(|it| it.is_change(entry.payload)) {
+            return services.change(entry.payload, reply);
         }
         if self.schema.is_rechecked_before_apply() && scope::is_checked(entry.term) {
             recheck(&self.schema, entry.index, entry.payload);
@@ -384,14 +392,17 @@ impl Stack {
     fn answer(
         &mut self,
         queries: &[Bytes],
+        deadlines: &mut Vec<(usize, u64)>,
     ) -> Result<Vec<Result<Bytes, Unanswered>>, MachineError> {
         let (machine, mut reply, mut reply_bytes) = (self.machine()?, BytesMut::new(), 0);
         let mut answers = Vec::with_capacity(queries.len());
+        scope::DEADLINE_MS.set(None);
         for request in queries {
             let answered = contain_request("query", || machine.query(request, &mut reply))
                 .map_err(Unanswered::Panicked);
             reply_bytes += reply.len();
             let reply = take_reply(&mut reply);
+            deadlines.extend(scope::DEADLINE_MS.take().map(|it| (answers.len(), it)));
             answers.push(match answered {
                 Ok(result) => Ok(result.map(|()| reply)?),
                 Err(panicked) => Err(panicked),
@@ -415,11 +426,13 @@ impl Stack {
     fn update_status(&mut self) -> Result<(), MachineError> {
         let (applied, machine) = (self.progress().index, self.machine()?);
         let (durable, disk) = (machine.durable_index().min(applied), machine.disk_use());
-        let (usage, mut gauges) = (machine.services.usage(), Gauges::default());
+        let (mut usage, mut gauges) = (machine.services.usage(), Gauges::default());
+        usage.room.take_if(|_| machine.is_feed_paused());
+        let deadline_ms = machine.deadline_ms();
         let _ = contain_request("gauges", || machine.gauges(&mut gauges));
         self.gauges = gauges;
         let flushed = self.status.flushed.max(durable);
-        self.status = Status { flushed, disk, usage, has_failed_flush: false };
+        self.status = Status { flushed, disk, usage, deadline_ms, has_failed_flush: false };
         Ok(())
     }
 

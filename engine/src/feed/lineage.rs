@@ -7,6 +7,10 @@
 //!
 //! A new history always comes with a new cluster or a new shard, and a reader never changes either.
 //! A position is therefore checked only when a reader starts.
+//!
+//! A first history starts with ids that are the same in every cluster: 0, and that of a created shard.
+//! Its leader then gives it a unique *name*. Readers may have saved the earlier ids, or may still be
+//! using them, so those stay valid until the history ends.
 
 use std::fmt;
 use std::num::ParseIntError;
@@ -17,8 +21,11 @@ use bytes::{Buf, BufMut};
 use super::limits::HISTORIES_MAX;
 use crate::{HistoryId, LogIndex, ShardId};
 
+/// The end of an id that still stands for the current history.
+const OPEN: u64 = u64::MAX;
+
 /// How far a reader has read a feed. Unlike a number alone, it lets the reader learn that a restore
-/// or a recovery has undone events that it has seen.
+/// or a recovery has undone events that it has seen, or that they were those of another cluster.
 ///
 /// Save its two numbers, or its text `HISTORY:NEXT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -56,15 +63,15 @@ impl FromStr for FeedPosition {
 /// The current history of a shard, and the earlier ones that led to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lineage {
-    /// It is 0 in the first history.
-    pub(crate) current: HistoryId,
+    /// It is 0 in a first history without a name.
+    current: HistoryId,
     /// The end of the feed in each earlier history, oldest first.
     ends: Vec<FeedPosition>,
 }
 
 impl Lineage {
-    /// Returns the current history of `shard`. The first one of a created shard has the shard's id, so
-    /// that readers notice if it is lost or deleted, and another one is created with its name.
+    /// Returns the current history of `shard`. Until it is named, the first one of a created shard has
+    /// the shard's id, so that readers notice if another shard has taken its place.
     #[must_use]
     pub fn current(&self, shard: ShardId) -> HistoryId {
         if self.is_first() && !shard.is_fixed() { HistoryId(shard.0.into()) } else { self.current }
@@ -80,20 +87,47 @@ impl Lineage {
         (!is_current && position.next > end).then_some(end)
     }
 
+    /// Returns true if `history` is an id that the current history had before it was named.
+    #[must_use]
+    pub fn is_alias(&self, history: HistoryId) -> bool {
+        self.ends.contains(&FeedPosition::new(history, OPEN))
+    }
+
+    /// Returns the history that the last restore or recovery began, or else 0.
+    pub(crate) fn restored(&self) -> HistoryId {
+        if self.ends.first().is_some_and(|it| it.next == OPEN) {
+            HistoryId(0)
+        } else {
+            self.current
+        }
+    }
+
+    /// Names the history of `shard`, unless it already has a unique id.
+    pub(crate) fn name(&mut self, name: HistoryId, shard: ShardId) {
+        if self.is_first() {
+            self.ends =
+                [self.current, self.current(shard)].map(|it| FeedPosition::new(it, OPEN)).into();
+            self.ends.dedup();
+            self.current = name;
+        }
+    }
+
     /// Ends the current history of `origin` at the feed's `end`, unless it is `history`.
     pub(crate) fn begin(&mut self, history: HistoryId, origin: ShardId, end: LogIndex) {
         if history != self.current {
+            self.ends.iter_mut().filter(|it| it.next == OPEN).for_each(|it| it.next = end.0);
             self.ends.drain(..self.ends.len().saturating_sub(HISTORIES_MAX - 1));
             self.ends.push(FeedPosition::new(self.current(origin), end.0));
             self.current = history;
         }
     }
 
+    /// Returns true in a first history without a name.
     pub(crate) fn is_first(&self) -> bool {
         self.ends.is_empty()
     }
 
-    /// Appends the encoding, which is empty in a shard's first history.
+    /// Appends the encoding, which is empty in a first history without a name.
     pub(crate) fn put(&self, out: &mut impl BufMut) {
         let current = (!self.is_first()).then_some(self.current.0);
         let ends = self.ends.iter().flat_map(|end| [end.history.0, end.next]);
@@ -125,6 +159,19 @@ mod tests {
         assert_eq!(saved.map(|it| lineage.rollback(successor, it)), [Some(1), None]);
         lineage.begin(HistoryId(u64::MAX), successor, LogIndex(500));
         assert_eq!(saved.map(|it| lineage.rollback(copy, it)), [Some(1), None]);
+    }
+
+    #[test]
+    fn earlier_ids_of_a_named_history_are_valid_until_it_ends() {
+        let (mut lineage, shard) = (Lineage::default(), ShardId(ShardId::CATALOG.0 + 1));
+        [7, 8].into_iter().for_each(|name| lineage.name(HistoryId(name), shard));
+        assert_eq!([lineage.current(shard), lineage.restored()], [7, 0].map(HistoryId));
+        let saved = [0, shard.0.into(), 7, 8].map(|id| FeedPosition::new(HistoryId(id), 100));
+        assert_eq!(saved.map(|it| lineage.rollback(shard, it)), [None, None, None, Some(1)]);
+
+        lineage.begin(HistoryId(9), shard, LogIndex(50));
+        assert_eq!(saved.map(|it| lineage.rollback(shard, it)), [50, 50, 50, 1].map(Some));
+        assert_eq!(lineage.restored(), HistoryId(9));
     }
 
     #[test]

@@ -11,6 +11,7 @@
 //! | `segments.rs` | appending to the newest segment, and removing old ones |
 //! | `retained.rs` | finding and reading records, on any thread |
 //! | `state.rs` | retention, time and stored positions |
+//! | `stamps.rs` | applying a repeated change only once |
 //! | `lineage.rs` | where restores and recoveries have cut the feed |
 //! | `clock.rs` | the replica's own clock, and how it relates to the recorded time |
 //! | `transfer.rs` | the history as part of a state that is sent to a follower |
@@ -46,6 +47,7 @@ mod protocol;
 mod retained;
 mod retention;
 mod segments;
+mod stamps;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -65,6 +67,7 @@ pub use protocol::{Change, Info, Located, Question, Read, Reply, Start};
 pub(crate) use retained::{Retained, Verify};
 pub use retention::{Retention, WhenFull};
 pub(crate) use segments::Appended;
+pub use stamps::Stamp;
 pub(crate) use state::{History, RECORDS_FROM};
 pub(crate) use transfer::OwnChunks;
 pub(crate) use waiting::{Feed, Next};

@@ -15,6 +15,7 @@ use super::format::{Entries, HEADER_BYTES};
 use super::limits::{READ_BYTES_MAX, READ_WAIT_MAX};
 use super::lineage::{FeedPosition, Lineage};
 use super::retention::Retention;
+use super::stamps::Stamp;
 use crate::LogIndex;
 
 const PREFIX: &[u8] = b"\xffCLG1\x9d\x3e\x71\xc4\x08\xb2\x5a";
@@ -109,7 +110,7 @@ impl Change {
         out.into()
     }
 
-    pub(super) fn decode(payload: &[u8]) -> Option<Self> {
+    pub(super) fn decode(payload: &[u8]) -> Option<(Self, Option<Stamp>)> {
         let rest = &mut payload.strip_prefix(PREFIX)?;
         let change = match rest.try_get_u8().ok()? {
             1 => Self::Tick(take_number(rest)?, Retention::take(rest)?),
@@ -120,7 +121,8 @@ impl Change {
             6 => Self::SetPosition(take_name(rest)?, None),
             _ => return None,
         };
-        rest.is_empty().then_some(change)
+        let stamp = if rest.is_empty() { None } else { Some(Stamp::take(rest)?) };
+        rest.is_empty().then_some((change, stamp))
     }
 }
 
@@ -132,6 +134,9 @@ pub enum Question {
     Info,
     /// Asks where a reader starts. The reply is a [`Located`].
     Locate(Start),
+    /// Asks for the count that a stamp needs. The reply is empty if the feed takes no stamps yet.
+    #[doc(hidden)]
+    Changes,
 }
 
 impl Question {
@@ -144,6 +149,7 @@ impl Question {
         let mut out = PREFIX.to_vec();
         match self {
             Self::Info => out.put_u8(0),
+            Self::Changes => out.put_u8(7),
             Self::Locate(Start::First) => out.put_u8(1),
             Self::Locate(Start::Last) => out.put_u8(2),
             Self::Locate(Start::End) => out.put_u8(3),
@@ -170,6 +176,7 @@ impl Question {
                 UNIX_EPOCH.checked_add(Duration::from_millis(take_number(rest)?))?,
             )),
             6 => Some(Start::Stored(take_name(rest)?)),
+            7 => return rest.is_empty().then_some(Self::Changes),
             _ => return None,
         };
         rest.is_empty().then(|| start.map_or(Self::Info, Self::Locate))

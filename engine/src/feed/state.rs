@@ -20,6 +20,7 @@ use super::protocol::{
 use super::retained::Retained;
 use super::retention::{Retention, WhenFull};
 use super::segments::{Appended, Segments};
+use super::stamps::Stamps;
 use super::writer::{Changes, Deferred, Durability};
 use crate::LogIndex;
 use crate::machine::digests::Digest;
@@ -31,6 +32,8 @@ pub(crate) const RECORDS_FROM: u64 = 4 << 60;
 const HEAD: u64 = RECORDS_FROM;
 const POSITIONS: u64 = RECORDS_FROM + 1;
 const VERSION: u8 = 1;
+/// The version of a head whose positions follow [`Stamps`].
+const VERSION_STAMPED: u8 = 2;
 
 /// The history of one shard.
 pub(crate) struct History {
@@ -39,8 +42,10 @@ pub(crate) struct History {
     configured: Retention,
     settings: Settings,
     clock: Clock,
-    pub(super) positions: BTreeMap<String, LogIndex>,
-    has_new_positions: bool,
+    positions: BTreeMap<String, LogIndex>,
+    stamps: Stamps,
+    /// Whether the positions or the stamps have changed since the last commit.
+    pub(super) has_new_positions: bool,
     /// The records of the last commit, until the core takes them.
     appended: Option<Appended>,
 }
@@ -69,6 +74,7 @@ impl History {
             settings: Settings::default(),
             clock: Clock::default(),
             positions: BTreeMap::new(),
+            stamps: Stamps::default(),
             has_new_positions: false,
             appended: None,
         }
@@ -77,9 +83,10 @@ impl History {
     /// Restores the history that the records of a machine describe.
     pub(crate) fn open(&mut self, records: &BTreeMap<u64, Vec<u8>>) -> Result<(), MachineError> {
         let corrupt = || MachineError::damaged("its record of the log is missing or corrupt");
-        let bounds = self.restore_head(&mut &records.get(&HEAD).ok_or_else(corrupt)?[..])?;
+        let head = records.get(&HEAD).ok_or_else(corrupt)?;
+        let bounds = self.restore_head(&mut &head[..])?;
         let positions = records.get(&POSITIONS).map_or(&[][..], Vec::as_slice);
-        self.positions = decode_positions(positions).ok_or_else(corrupt)?;
+        self.restore_positions(head, positions).ok_or_else(corrupt)?;
         self.segments.open(bounds, records)
     }
 
@@ -98,14 +105,14 @@ impl History {
     /// Removes all commands and all settings.
     pub(crate) fn clear(&mut self) -> Result<(), MachineError> {
         (self.settings, self.positions, self.has_new_positions, self.appended) = Default::default();
-        self.clock = Clock::default();
+        (self.clock, self.stamps) = Default::default();
         Ok(self.segments.clear()?)
     }
 
     /// Encodes the bounds and the settings.
     pub(super) fn put_head(&self, out: &mut Vec<u8>) {
         let (Retained { first, end, .. }, settings) = (self.retained(), self.settings);
-        out.push(VERSION);
+        out.push(if self.stamps.is_used() { VERSION_STAMPED } else { VERSION });
         [first, end].into_iter().for_each(|place| place.put(out));
         out.extend_from_slice(&settings.ticked_ms.to_le_bytes());
         settings.ticked.put(out);
@@ -118,7 +125,7 @@ impl History {
         &mut self,
         rest: &mut &[u8],
     ) -> Result<(Place, Place), MachineError> {
-        if rest.split_off_first() != Some(&VERSION) {
+        if !matches!(rest.split_off_first(), Some(&(VERSION | VERSION_STAMPED))) {
             return Err(MachineError::failed("its log was written by a newer version of Coracle"));
         }
         let mut decode = || {
@@ -131,8 +138,21 @@ impl History {
         decode().ok_or_else(|| MachineError::damaged("its record of the log is too short"))
     }
 
-    pub(super) fn set_positions(&mut self, positions: BTreeMap<String, LogIndex>) {
-        (self.positions, self.has_new_positions) = (positions, true);
+    /// Encodes the stamps and the positions.
+    pub(super) fn put_positions(&self, out: &mut Vec<u8>) {
+        if self.stamps.is_used() {
+            self.stamps.put(out);
+        }
+        put_positions(out, &self.positions);
+    }
+
+    /// Decodes and adopts the stamps and the positions that belong to `head`.
+    pub(super) fn restore_positions(&mut self, head: &[u8], mut rest: &[u8]) -> Option<()> {
+        if head.starts_with(&[VERSION_STAMPED]) {
+            self.stamps = Stamps::take(&mut rest)?;
+        }
+        self.positions = decode_positions(rest)?;
+        Some(())
     }
 
     /// Returns the history as of the last commit. Only valid between batches.
@@ -189,22 +209,32 @@ impl History {
         entry: &[u8],
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
-        match Change::decode(entry) {
-            None => return Ok(()),
-            Some(Change::Tick(now_ms, retention)) => {
+        let Some((change, stamp)) = Change::decode(entry) else { return Ok(()) };
+        if let Change::SetPosition(name, Some(_)) = &change
+            && self.positions.len() >= POSITIONS_MAX
+            && !self.positions.contains_key(name)
+        {
+            return Ok(());
+        }
+        if let Err(outcome) = self.stamps.admit(&change, stamp) {
+            reply.extend_from_slice(outcome);
+            return Ok(());
+        }
+        match change {
+            Change::Tick(now_ms, retention) => {
                 (self.settings.ticked_ms, self.settings.ticked) = (now_ms, retention);
                 self.mark_and_expire(now_ms)?;
             }
-            Some(Change::Trim(before)) => {
+            Change::Trim(before) => {
                 let place = self.segments.readable()?.place_of(before)?;
                 self.trim(place, TRIMMED_BYTES_MAX)?;
             }
-            Some(Change::SetRetention(retention)) => self.settings.own = retention,
-            Some(Change::SetPosition(name, index)) => {
-                let has_room =
-                    self.positions.len() < POSITIONS_MAX || self.positions.contains_key(&name);
+            Change::SetRetention(retention) => {
+                self.settings.own = retention;
+                self.has_new_positions |= self.stamps.is_used();
+            }
+            Change::SetPosition(name, index) => {
                 match index {
-                    Some(_) if !has_room => return Ok(()),
                     Some(index) => self.positions.insert(name, index),
                     None => self.positions.remove(&name),
                 };
@@ -293,7 +323,7 @@ impl History {
         changes.insert(HEAD, Some(head));
         if std::mem::take(&mut self.has_new_positions) {
             let mut record = Vec::new();
-            put_positions(&mut record, &self.positions);
+            self.put_positions(&mut record);
             changes.insert(POSITIONS, Some(record));
         }
         Ok(changes)
@@ -385,6 +415,7 @@ impl History {
         let (first, end) = (retained.first.last.next(), retained.end.last.next());
         match Question::decode(query) {
             None => {}
+            Some(Question::Changes) => reply.extend_from_slice(&self.stamps.count.to_le_bytes()),
             Some(Question::Info) => {
                 let (retention, positions) = (self.intended_retention(), self.positions.clone());
                 Info { first, end, bytes: retained.bytes(), retention, positions }.put(reply);
@@ -488,7 +519,7 @@ impl History {
         let (mut bytes, mut marked_ms) = (0, self.retained().end.time_ms);
         for entry in entries {
             bytes += HEADER_BYTES + entry.len();
-            match is_reserved(entry).then(|| Change::decode(entry)).flatten() {
+            match is_reserved(entry).then(|| Change::decode(entry)).flatten().map(|it| it.0) {
                 None | Some(Change::SetPosition(..)) => {}
                 Some(Change::Tick(time_ms, retention)) => {
                     marked_ms = time_ms.max(marked_ms.saturating_add(1));

@@ -705,3 +705,39 @@ fn a_sync_fails_permanently_if_a_closed_file_has_lost_a_write() {
     shard.files.write(0, TABLE_BYTES + 500, &[0; 10]).unwrap();
     assert!(feed_sync.sync().is_err() && feed_sync.sync().is_err());
 }
+
+#[test]
+fn a_stamped_change_takes_effect_once_across_restarts_and_transfers() {
+    use super::Stamp;
+
+    let send = |shard: &mut Shard, stamp: Stamp, change: &Change| {
+        let mut reply = BytesMut::new();
+        shard.history.change(&stamp.encode(change), &mut reply).unwrap();
+        shard.commit();
+        shard.cut_power().unwrap();
+        reply
+    };
+    let at = |next: Option<u64>| Change::SetPosition("reader".into(), next.map(LogIndex));
+    let small = Change::SetRetention(Some(Retention::new().max_bytes(9)));
+    for (change, undo) in
+        [(at(Some(7)), at(Some(2))), (at(Some(7)), at(None)), (small, Change::SetRetention(None))]
+    {
+        let (mut shard, mut other, first) = (Shard::new(), Shard::new(), Stamp::new(5).after(0));
+        // A writer need not wait for its own changes, and a late copy does not undo the next one.
+        let second = first.after(0);
+        assert_eq!(send(&mut shard, first, &Change::SetRetention(None)), Change::DONE);
+        assert_eq!(send(&mut shard, second, &change), Change::DONE);
+        let changed = shard.info();
+        assert_eq!(send(&mut shard, first, &undo), Change::DONE);
+        assert_eq!(shard.info(), changed);
+
+        assert!(shard.change(&undo));
+        shard.commit();
+        other.receive(&*shard.history.view(Box::new(NoState)));
+        assert_eq!(send(&mut other, second, &change), Stamp::CONFLICT);
+        assert_eq!(other.info(), shard.info());
+        assert_eq!(other.ask(&Question::Changes), 3_u64.to_le_bytes()[..]);
+        assert_eq!(send(&mut other, second.after(3), &change), Change::DONE);
+        assert_eq!(other.info(), changed);
+    }
+}

@@ -16,7 +16,7 @@ use bytes::{BufMut, Bytes};
 use super::buffers;
 use super::files::CoreFiles;
 use super::format::{Place, Record};
-use super::protocol::{decode_positions, put_positions, take_number};
+use super::protocol::take_number;
 use super::retained::Retained;
 use super::state::History;
 use crate::machine::durable::{MachineError, StateView};
@@ -43,7 +43,7 @@ impl History {
     pub(crate) fn view(&mut self, machine: Box<dyn StateView>) -> Box<dyn StateView> {
         let mut last_chunk = vec![END];
         self.put_head(&mut last_chunk);
-        put_positions(&mut last_chunk, &self.positions);
+        self.put_positions(&mut last_chunk);
         let retained = self.retained().clone();
         Box::new(View { retained, last_chunk, machine, _pin: self.segments.pin() })
     }
@@ -66,11 +66,13 @@ impl History {
             }
             RECORDS if is_started => {}
             END => {
+                let head = rest;
                 let (first, end) = self.restore_head(&mut rest)?;
                 if end != self.retained().end || !self.retained().can_start_at(first) {
                     return Err(invalid());
                 }
-                self.set_positions(decode_positions(rest).ok_or_else(invalid)?);
+                self.restore_positions(head, rest).ok_or_else(invalid)?;
+                self.has_new_positions = true;
                 self.segments.drop_before(first);
                 return Ok(true);
             }

@@ -486,7 +486,11 @@ impl Machine {
     /// Applies a no-op, which may have a [`Marker`].
     pub(crate) fn apply_noop(&self, entry: Apply<'_>) -> Result<(), Stopped> {
         if let Some(
-            marker @ (Marker::Time(_) | Marker::Fire(_) | Marker::Feed | Marker::History(..)),
+            marker @ (Marker::Time(_)
+            | Marker::Fire(_)
+            | Marker::Feed
+            | Marker::History(..)
+            | Marker::Name(..)),
         ) = Marker::decode(entry.payload)
         {
             return self.apply_to_services(marker, entry);

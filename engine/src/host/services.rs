@@ -103,7 +103,7 @@ impl Machine {
     ) -> Option<Result<(), Stopped>> {
         (self.has_feed() && is_reserved(entry)).then(|| {
             self.check_running()?;
-            self.update(|it| it.feed_mut().map_or(Ok(()), |feed| feed.change(entry, reply)))
+            self.update(|it| it.change(entry, reply))
         })
     }
 
@@ -144,7 +144,7 @@ impl Machine {
         unix_ms: u64,
         payloads: &mut Vec<Bytes>,
     ) -> Option<DueTimers> {
-        self.in_memory().services.borrow_mut().call_hook(unix_ms, payloads)
+        self.in_memory().services.borrow_mut().call_hook(unix_ms, false, payloads)
     }
 
     pub(super) fn clear_services(&self) -> Result<(), Stopped> {

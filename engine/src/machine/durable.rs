@@ -158,6 +158,25 @@ pub trait DurableMachine: Send + 'static {
         false
     }
 
+    /// Returns the time from which the leader must have [`expire`](Self::expire) called before it
+    /// appends commands. It is `u64::MAX` while nothing has a deadline, and `None` if nothing can.
+    #[doc(hidden)]
+    fn deadline_ms(&self) -> Option<u64> {
+        None
+    }
+
+    /// Makes the data expire that is due at the shard's time. It is called like `apply`.
+    #[doc(hidden)]
+    fn expire(&mut self) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    /// Returns true if commands emit no events at present, so that a full feed need not refuse them.
+    #[doc(hidden)]
+    fn is_feed_paused(&self) -> bool {
+        false
+    }
+
     /// Returns [`Commit::applied`] of a commit that is known to be durable. A machine that flushes
     /// on its own saves calls of [`flush`](Self::flush) by reporting it. The default is 0.
     fn durable_index(&self) -> LogIndex {

@@ -42,8 +42,9 @@ impl std::fmt::Debug for JobDone {
 pub(crate) struct Durable {
     pub(crate) worker: Rc<Worker>,
     running: Option<Running>,
-    /// Queries that may be answered from the applied state, or from a later one.
-    queries: VecDeque<(Bytes, QueryAnswer)>,
+    /// Queries that may be answered from the applied state, or from a later one, and whether each is
+    /// repeated if its answer has data that is due to expire.
+    queries: VecDeque<(Bytes, QueryAnswer, bool)>,
     /// The index up to which the machine must be flushed for the next checkpoint.
     flush_goal: Cell<LogIndex>,
     /// Whether the next job is to take a view of the state, for a follower.
@@ -79,11 +80,11 @@ impl Durable {
     /// Removes all queries, including those that the running job has.
     pub(super) fn take_queries(&mut self) -> VecDeque<(Bytes, QueryAnswer)> {
         self.running.iter_mut().for_each(|job| job.queries = 0);
-        std::mem::take(&mut self.queries)
+        self.queries.drain(..).map(|(payload, answer, _)| (payload, answer)).collect()
     }
 
-    pub(super) fn push_query(&mut self, payload: Bytes, answer: QueryAnswer) {
-        self.queries.push_back((payload, answer));
+    pub(super) fn push_query(&mut self, payload: Bytes, answer: QueryAnswer, may_repeat: bool) {
+        self.queries.push_back((payload, answer, may_repeat));
     }
 
     /// Returns the size of the entries that are stored and not applied.
@@ -236,7 +237,7 @@ impl Replica {
             runs,
             wants_replies: !self.waiting.is_empty(),
             unanswered,
-            queries: queries.map(|(payload, _)| payload.clone()).collect(),
+            queries: queries.map(|(payload, ..)| payload.clone()).collect(),
             flushes: durable.flush_goal.get() > durable.worker.status().flushed,
             freezes: std::mem::take(&mut durable.wants_view),
             unix_ms: self.machine.offers_feed().then(unix_ms),
@@ -322,7 +323,7 @@ impl Replica {
             return;
         };
         let queued =
-            queries.drain(job.queries..).map(|(payload, answer)| Query::State(payload, answer));
+            queries.drain(job.queries..).map(|(payload, answer, _)| Query::State(payload, answer));
         let batches = self.reads.iter_mut().flat_map(|reads| reads.take_submitted());
         for query in queued.chain(batches) {
             self.reads_count -= 1;
@@ -350,16 +351,26 @@ impl Replica {
             self.raft.set_hung(false, &mut self.ready);
         }
         // After an error, the visit halts the replica.
-        let Outcome { runs, applied, replies, answers, frozen, .. } = done.result.ok()?;
+        let Outcome { runs, applied, replies, answers, mut deadlines, frozen, .. } =
+            done.result.ok()?;
         durable.backlog.remove_to(applied);
         if durable.worker.hook_times() != HookTimes::NEVER {
             self.hook.get_or_insert_default();
         }
         let count = asked.min(answers.len());
-        for ((_, answer), result) in durable.queries.drain(..count).zip(answers) {
-            let _ = answer.send(result.map_err(|error| query_error(self.id, error)));
+        if let Some(clock) = self.scratch.wall_clock.get().filter(|_| !deadlines.is_empty()) {
+            let now_ms = clock();
+            deadlines.retain(|(_, deadline_ms)| *deadline_ms <= now_ms);
         }
-        self.reads_count -= count;
+        let answered = durable.queries.drain(..count).zip(answers).enumerate();
+        for (at, ((payload, answer, may_repeat), result)) in answered {
+            if may_repeat && deadlines.binary_search_by_key(&at, |it| it.0).is_ok() {
+                self.reads.get_or_insert_default().repeat(Query::State(payload, answer));
+            } else {
+                let _ = answer.send(result.map_err(|error| query_error(self.id, error)));
+                self.reads_count -= 1;
+            }
+        }
         if runs.is_empty() {
             return frozen;
         }

@@ -226,6 +226,9 @@ impl Replica {
         {
             let is_short = room != Room::Enough || self.is_history_full();
             timers.accepted = is_short.then(|| timers.accepted.unwrap_or(due.last_id));
+            if room != Room::None {
+                timers.fired = self.append_expiry().unwrap_or(timers.fired);
+            }
             for (id, command) in &due.commands {
                 let fits = timers.accepted.is_none_or(|accepted| *id <= accepted)
                     || !self.waits_for_snapshot()

@@ -57,8 +57,11 @@ pub(crate) struct Buffers {
     outputs: RefCell<Vec<visits::Outputs>>,
     /// Whether all nodes support [markers](crate::versions::Marker).
     pub(crate) allows_markers: Cell<bool>,
+    /// Whether all nodes also support the markers for names and expiry.
+    pub(crate) allows_names: Cell<bool>,
     /// Reads the milliseconds since the Unix epoch.
     pub(crate) wall_clock: OnceCell<Box<dyn Fn() -> u64>>,
+    pub(crate) random: OnceCell<Box<dyn Fn() -> u64>>,
     pub(crate) grace: RefCell<Grace>,
 }
 
@@ -474,6 +477,7 @@ pub(crate) mod grace;
 mod halt;
 pub(crate) mod hook;
 mod lag;
+mod marks;
 mod proposals;
 mod reads;
 pub(crate) mod round;

@@ -261,6 +261,7 @@ impl Replica {
             let what = "the time and the events of a shard need Coracle 0.3 on all nodes";
             return self.refuse_incoming(&ProposeError::Overloaded(what), false, counters);
         }
+        self.mark_for_proposals();
         admitted.first = self.raft.last_index().next();
         self.drop_replaced(admitted.first);
         let mut buffer = self.scratch.proposals.borrow_mut();
@@ -308,6 +309,8 @@ impl Replica {
         merger.end_run();
         counters.proposals += position.index.next().0 - admitted.first.0;
         self.raft.propose(merger.runs.into_iter(), &mut self.ready);
+        drop(buffer);
+        self.note_deadlines();
     }
 }
 

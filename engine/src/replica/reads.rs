@@ -11,9 +11,12 @@ use bytes::Bytes;
 
 use super::bounded_reads::BoundedReads;
 use super::{QueryAnswer, Replica, StatusAnswer};
+use crate::client::command::Position;
 use crate::client::status::CoreCounters;
+use crate::feed::is_reserved;
 use crate::host::{Unanswered, take_reply};
 use crate::limits::{BOUNDED_READ_TIMEOUTS, PREFETCHED, QUESTIONS_PER_TIMEOUT};
+use crate::machine::versions::Marker;
 use crate::raft::{Event, Role};
 use crate::{LogIndex, NodeId, QueryError, ShardId};
 
@@ -48,6 +51,17 @@ struct ReadBatch {
     /// Set when the round has confirmed leadership: answer once this index is applied.
     ready_at: Option<LogIndex>,
     queries: Vec<Query>,
+    needs: Needs,
+}
+
+/// The [markers](super::marks) that the reads of a batch want to see.
+#[derive(Clone, Copy, Default)]
+struct Needs {
+    name: bool,
+    /// If this is set, no read of the batch is repeated again.
+    expiry: bool,
+    /// The end of the log after the markers were appended.
+    until: Option<Position>,
 }
 
 /// The reads that wait for leadership to be confirmed.
@@ -55,12 +69,19 @@ struct ReadBatch {
 pub(super) struct Reads {
     /// The reads that no round covers yet.
     new: Vec<Query>,
+    needs: Needs,
     batches: VecDeque<ReadBatch>,
 }
 
 impl Reads {
     pub(super) fn is_empty(&self) -> bool {
         self.new.is_empty() && self.batches.is_empty()
+    }
+
+    /// Queues a read again, because its answer has data whose deadline has passed.
+    pub(super) fn repeat(&mut self, query: Query) {
+        self.new.push(query);
+        self.needs.expiry = true;
     }
 
     /// Removes the reads that a round covers.
@@ -93,7 +114,31 @@ impl Replica {
             return query.refuse(error);
         }
         self.reads_count += 1;
-        self.reads.get_or_insert_default().new.push(query);
+        let needs_name = query.payload().is_some_and(|it| is_reserved(it)) && self.lacks_name();
+        let reads = self.reads.get_or_insert_default();
+        reads.needs.name |= needs_name;
+        reads.new.push(query);
+    }
+
+    #[inline]
+    pub(crate) fn reads_want_marker(&self) -> bool {
+        self.reads.as_ref().is_some_and(|it| it.needs.name || it.needs.expiry)
+    }
+
+    /// Appends the markers that the new reads want, and makes the reads wait for them.
+    pub(crate) fn mark_for_reads(&mut self) {
+        let Some(mut reads) = self.reads.take() else { return };
+        if self.raft.role() == Role::Leader && !self.raft.holds_clients() {
+            if reads.needs.name {
+                self.append_name();
+            }
+            if reads.needs.expiry {
+                let _ = self.append_marker(Marker::Expire(self.unix_ms()));
+            }
+            reads.needs.until =
+                Some(Position { term: self.raft.term(), index: self.raft.last_index() });
+        }
+        self.reads = Some(reads);
     }
 
     pub(super) fn too_many_reads(&self) -> Option<QueryError> {
@@ -112,15 +157,17 @@ impl Replica {
 
     /// Starts a ReadIndex round for the new reads.
     pub(super) fn submit_reads(&mut self, now: Duration) {
-        let holds = self.raft.holds_clients();
+        let (holds, wants_marker) = (self.raft.holds_clients(), self.reads_want_marker());
         if let Some(reads) = &mut self.reads
             && !reads.new.is_empty()
-            && (self.raft.role() == Role::Leader || !holds)
+            // A leader appends no markers during a transfer.
+ && (!holds || self.raft.role() == Role::Leader && !wants_marker)
         {
             self.read_id_last += 1;
             let id = self.read_id_last;
             let queries = std::mem::take(&mut reads.new);
-            reads.batches.push_back(ReadBatch { id, ready_at: None, queries });
+            let needs = std::mem::take(&mut reads.needs);
+            reads.batches.push_back(ReadBatch { id, ready_at: None, queries, needs });
             self.step(match self.raft.config().lease {
                 Some(_) => Event::LeaseRead { id, now },
                 None => Event::ReadIndex { id },
@@ -157,6 +204,7 @@ impl Replica {
             if self.raft.holds_clients() {
                 sometimes!(queries_held);
                 reads.new.extend(batch.queries);
+                reads.needs.name |= batch.needs.name;
                 continue;
             }
             sometimes!(queries_lost);
@@ -168,12 +216,22 @@ impl Replica {
 
     pub(super) fn answer_reads(&mut self, counters: &mut CoreCounters) {
         let applied = self.applied;
-        let is_ready = |batch: &ReadBatch| batch.ready_at.is_some_and(|index| index <= applied);
+        let led_term = (self.raft.role() == Role::Leader).then(|| self.raft.term());
+        let may_be_lost = |marker: Position| Some(marker.term) != led_term;
+        let is_ready = |batch: &ReadBatch| {
+            batch.ready_at.is_some_and(|index| index <= applied)
+                && batch.needs.until.is_none_or(|it| it.index <= applied || may_be_lost(it))
+        };
         while let Some(reads) = &mut self.reads
             && reads.batches.front().is_some_and(is_ready)
             && let Some(batch) = reads.batches.pop_front()
         {
             self.reads_count -= batch.queries.len();
+            if batch.needs.until.is_some_and(may_be_lost) {
+                batch.queries.into_iter().for_each(|query| query.refuse(self.redirect()));
+                continue;
+            }
+            let may_repeat = !batch.needs.expiry && self.scratch.allows_names.get();
             counters.queries += batch.queries.len() as u64;
             let mut queries = batch.queries.into_iter();
             for count in 0_usize.. {
@@ -183,7 +241,7 @@ impl Replica {
                 }
                 let Some(query) = queries.next() else { break };
                 match query {
-                    Query::State(payload, answer) => self.answer(&payload, answer),
+                    Query::State(payload, answer) => self.answer(&payload, answer, may_repeat),
                     Query::Status(answer)
                         if self.raft.role() == Role::Leader && self.has_state() =>
                     {
@@ -200,15 +258,16 @@ impl Replica {
     pub(super) fn answer_now(&mut self, payload: &Bytes, answer: QueryAnswer) {
         match self.durable.as_ref().and_then(|_| self.too_many_reads()) {
             Some(error) => drop(answer.send(Err(error))),
-            None => self.answer(payload, answer),
+            None => self.answer(payload, answer, false),
         }
     }
 
-    /// Runs a query on the state machine. A durable machine gets it with its next job.
-    pub(super) fn answer(&mut self, payload: &Bytes, answer: QueryAnswer) {
+    /// Runs a query on the state machine. A durable machine gets it with its next job, after which it
+    /// `may_repeat`.
+    fn answer(&mut self, payload: &Bytes, answer: QueryAnswer, may_repeat: bool) {
         if let Some(durable) = &mut self.durable {
             self.reads_count += 1;
-            return durable.push_query(payload.clone(), answer);
+            return durable.push_query(payload.clone(), answer, may_repeat);
         }
         if self.machine.holds_queries() {
             return self.hold_query(payload.clone(), answer);
@@ -325,7 +384,7 @@ impl Replica {
                 sometimes!(bounded_read_on_follower, self.raft.role() == Role::Follower);
                 self.reads_count -= 1;
                 counters.queries += 1;
-                self.answer(&payload, answer);
+                self.answer(&payload, answer, false);
             }
         }
     }

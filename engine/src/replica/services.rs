@@ -1,6 +1,8 @@
 //! A replica's part in the [services](crate::services) of its machine: it appends their markers, and
 //! admits readers and proposals to a shard with a feed.
 
+use bytes::Bytes;
+
 use super::Replica;
 use super::proposals::Incoming;
 use super::round::Round;
@@ -8,9 +10,9 @@ use crate::client::metrics::KindMetrics;
 use crate::durable::HistorySource;
 use crate::feed::{Read, is_reserved};
 use crate::machine::layers::Layer;
-use crate::machine::layers::session::{OrderedEntry, settles_outcome};
+use crate::machine::layers::session::{Entry, OrderedEntry, settles_outcome};
 use crate::machine::versions::Marker;
-use crate::machine::versions::scope::NEEDS_TIME;
+use crate::machine::versions::scope::{NEEDS_TIME, PAUSES_FEED};
 use crate::raft::Role;
 use crate::{ProposeError, QueryError, SealedBatch};
 
@@ -163,6 +165,20 @@ impl Replica {
         if self.has_uncounted_entries() || (room > 0 && coming >= room) {
             return Some(ProposeError::Overloaded("the log of this shard may be about to fill up"));
         }
-        (room == 0).then_some(ProposeError::LOG_FULL)
+        let is_exempt = || matches!(incoming, Incoming::Proposal { payload, .. } if self.helps_to_pause_feed(payload));
+        (room == 0 && !is_exempt()).then_some(ProposeError::LOG_FULL)
+    }
+
+    /// Returns true for a command that ends a machine's events, and for the opening of the session that
+    /// a new client needs to send it.
+    #[cold]
+    fn helps_to_pause_feed(&self, payload: &Bytes) -> bool {
+        let layers = self.machine.layers();
+        let opens =
+            layers.first().is_some_and(|it| it.is_sessions()) && *payload == Entry::Open.encode();
+        PAUSES_FEED.set(false);
+        !layers.contains(&Layer::Log)
+            && (opens
+                || self.machine.check(payload, self.allows_markers()).is_ok() && PAUSES_FEED.get())
     }
 }

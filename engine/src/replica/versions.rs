@@ -1,6 +1,7 @@
 //! A leader's part in [machine versions](crate::versions): it checks proposals, and appends markers.
 
 use super::Replica;
+use super::marks::Marks;
 use super::proposals::Incoming;
 use super::round::Round;
 use crate::client::status::CoreCounters;
@@ -29,6 +30,7 @@ struct Led {
     switch: LogIndex,
     /// The term and the value of its last [`Marker::Time`].
     time: (Term, u64),
+    marks: Marks,
 }
 
 impl Markers {
@@ -52,6 +54,10 @@ impl Markers {
 
     pub(super) fn last_time(&mut self) -> &mut (Term, u64) {
         &mut self.led.get_or_insert_default().time
+    }
+
+    pub(super) fn marks(&mut self) -> &mut Marks {
+        &mut self.led.get_or_insert_default().marks
     }
 
     /// Returns true if `run` asks for a digest of the state.
@@ -133,6 +139,7 @@ impl Replica {
     /// Refuses the queued proposals that the machine cannot read or may not apply yet.
     pub(super) fn check_incoming(&mut self, counters: &mut CoreCounters) {
         scope::NEEDS_TIME.set(false);
+        scope::DEADLINE_MS.set(None);
         if !self.machine.schema().has_check() || self.raft.role() != Role::Leader {
             return;
         }

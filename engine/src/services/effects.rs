@@ -127,7 +127,7 @@ pub fn now() -> Option<SystemTime> {
     with_clock(|clock| SystemTime::UNIX_EPOCH + Duration::from_millis(clock.now_ms))
 }
 
-/// Returns the shard's history, which changes with each restore or recovery.
+/// Returns the shard's history, which is 0 at first, and changes with each restore or recovery.
 ///
 /// A counter that advances by `(counter + 1).max(history().0)` never repeats a value that a rollback
 /// has undone, so it can serve as a fencing token. This relies on the wall clock of each restore or

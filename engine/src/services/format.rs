@@ -10,7 +10,10 @@ use crate::machine::durable::{MachineError, StateView};
 use crate::machine::layers::timers::{Timer, TimerId};
 use crate::machine::sink::ChunkSink;
 
-const MAGIC: &[u8] = b"CORACLET\x01";
+const MAGIC: &[u8] = b"CORACLET";
+const VERSION: u8 = 1;
+/// The version once the shard has applied [`Marker::Name`](super::Marker::Name).
+const VERSION_NAMED: u8 = 2;
 const HAS_CLOCK: u8 = 1;
 const HAS_EVENTS: u8 = 2;
 const HAS_LINEAGE: u8 = 4;
@@ -22,6 +25,7 @@ pub(super) struct Head {
     pub(super) timers: usize,
     pub(super) has_events: bool,
     pub(super) lineage: Lineage,
+    pub(super) is_named: bool,
 }
 
 impl Head {
@@ -30,20 +34,27 @@ impl Head {
         clock: Option<&Clock>,
         has_events: bool,
         lineage: &Lineage,
+        is_named: bool,
     ) -> Option<Vec<u8>> {
+        let version = if is_named { VERSION_NAMED } else { VERSION };
         let flags = clock.map_or(0, |_| HAS_CLOCK)
             | if has_events { HAS_EVENTS } else { 0 }
             | if lineage.is_first() { 0 } else { HAS_LINEAGE };
         let numbers = clock.map_or([0; 3], |it| [it.now_ms, it.last_id, it.timers.len() as u64]);
         (flags != 0).then(|| {
-            let mut out = [MAGIC, &[flags], numbers.map(u64::to_le_bytes).as_flattened()].concat();
+            let mut out =
+                [MAGIC, &[version, flags], numbers.map(u64::to_le_bytes).as_flattened()].concat();
             lineage.put(&mut out);
             out
         })
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (&flags, mut rest) = bytes.strip_prefix(MAGIC)?.split_first()?;
+        let (&[version @ (VERSION | VERSION_NAMED), flags], mut rest) =
+            bytes.strip_prefix(MAGIC)?.split_first_chunk()?
+        else {
+            return None;
+        };
         let mut number = || rest.try_get_u64_le().ok();
         let (now_ms, last_id, timers) = (number()?, number()?, number()?);
         let is_in_range = timers <= TIMERS_MAX && last_id < super::RECORDS_FROM;
@@ -53,6 +64,7 @@ impl Head {
             timers: timers as usize,
             has_events: flags & HAS_EVENTS != 0,
             lineage,
+            is_named: version == VERSION_NAMED,
         })
     }
 }

@@ -10,6 +10,8 @@
 //! | [`Marker::Fire`] | sets the time, and applies the earliest timer if it is due |
 //! | [`Marker::Feed`] | starts the feed; it precedes changes to a feed of events |
 //! | [`Marker::History`] | begins a new history, and records where the feed ended in the last one |
+//! | [`Marker::Name`] | names a first history, and allows stamped changes |
+//! | [`Marker::Expire`] | sets the time if there is one; the data of a durable machine then expires |
 //! | a [change](crate::feed::Change) | trims or configures the feed, if there is one |
 //! | a command | has the [`effects`] that the machine asks for; the first event starts the feed |
 //!
@@ -32,7 +34,8 @@ use self::clock::Clock;
 use self::effects::Lent;
 use self::format::{Head, View, decode_timers, encode_timer};
 use crate::feed::{
-    self, Durability, History, HistoryFiles, Lineage, MemoryFiles, Retention, is_reserved,
+    self, Durability, History, HistoryFiles, Lineage, MemoryFiles, Question, Retention, Stamp,
+    is_reserved,
 };
 use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::machine::digests::Digest;
@@ -64,6 +67,8 @@ pub(crate) struct Usage {
     pub(crate) reader_lag: u64,
     /// The bytes that the feed has room for, if it refuses proposals at its limit.
     pub(crate) room: Option<u64>,
+    pub(crate) has_feed: bool,
+    pub(crate) is_named: bool,
 }
 
 /// The next timers that a leader should fire.
@@ -84,6 +89,8 @@ pub(crate) struct Services {
     history: Option<Box<History>>,
     has_events: bool,
     lineage: Lineage,
+    /// Whether the shard has applied [`Marker::Name`].
+    is_named: bool,
     loading: Loading,
 }
 
@@ -117,12 +124,16 @@ impl Services {
         Self { plan: Some(plan), ..Self::default() }
     }
 
-    fn keeps_commands(&self) -> bool {
+    pub(crate) fn keeps_commands(&self) -> bool {
         self.plan.as_ref().is_some_and(|plan| plan.keeps_commands)
     }
 
     pub(crate) fn has_feed(&self) -> bool {
         self.has_events || self.keeps_commands()
+    }
+
+    pub(crate) fn is_named(&self) -> bool {
+        self.is_named
     }
 
     pub(crate) fn feed(&self) -> Option<&History> {
@@ -172,7 +183,7 @@ impl Services {
 
     /// Returns the argument for [`effects::collect`].
     pub(crate) fn lend(&mut self) -> (Option<Box<Clock>>, HistoryId) {
-        (self.clock.take(), self.lineage.current)
+        (self.clock.take(), self.lineage.restored())
     }
 
     /// Takes the result of [`effects::collect`].
@@ -200,6 +211,15 @@ impl Services {
                 self.lineage.begin(id, origin, self.feed().map_or(LogIndex(1), History::end));
                 Ok(None)
             }
+            Marker::Name(id, shard) => {
+                self.lineage.name(id, shard);
+                self.is_named = true;
+                Ok(None)
+            }
+            Marker::Expire(now_ms) => {
+                self.clock.iter_mut().for_each(|clock| clock.advance(now_ms));
+                Ok(None)
+            }
             _ => Ok(None),
         }
     }
@@ -210,13 +230,27 @@ impl Services {
         self.feed().inspect(|feed| scope::report(Finding::Sample(index, feed.digest().0)));
     }
 
-    /// Returns the feed if `entry` is a change to it.
-    pub(crate) fn changed_by(&mut self, entry: &[u8]) -> Option<&mut History> {
-        self.feed_mut().filter(|_| is_reserved(entry))
+    /// Returns true if `entry` is a change to the feed.
+    pub(crate) fn is_change(&self, entry: &[u8]) -> bool {
+        self.has_feed() && is_reserved(entry)
+    }
+
+    /// Applies a change to the feed.
+    pub(crate) fn change(
+        &mut self,
+        entry: &[u8],
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        // A replica with Coracle 0.3 refuses a stamped change as malformed.
+        let is_known = self.is_named || !Stamp::is_in(entry);
+        self.feed_mut().filter(|_| is_known).map_or(Ok(()), |feed| feed.change(entry, reply))
     }
 
     /// Answers a question about the feed. One that has not started is empty.
     pub(crate) fn answer(&self, question: &[u8], reply: &mut BytesMut) -> Result<(), MachineError> {
+        if !self.is_named && question == Question::Changes.encode() {
+            return Ok(());
+        }
         if let Some(feed) = self.feed() {
             return feed.answer(question, &self.lineage, reply);
         }
@@ -245,10 +279,12 @@ impl Services {
         HookCall { interval, ..call }.pass(Some(hook))
     }
 
-    /// Adds the feed's tick to `payloads` if it is due. Returns the timers that are, if any.
+    /// Adds the feed's tick to `payloads` if it is due. Returns the timers that are, if there are any
+    /// or the machine `has_expired` data.
     pub(crate) fn call_hook(
         &mut self,
         unix_ms: u64,
+        has_expired: bool,
         payloads: &mut Vec<Bytes>,
     ) -> Option<DueTimers> {
         payloads.extend(self.feed_mut().and_then(|feed| feed.tick(unix_ms)));
@@ -256,7 +292,11 @@ impl Services {
         let due =
             timers.due(unix_ms).filter_map(|id| Some((id.0, timers.get(id)?.payload.clone())));
         let commands = Vec::from_iter(due.take(TIMERS_FIRED_PER_CALL));
-        (!commands.is_empty()).then_some(DueTimers { unix_ms, commands, last_id: *last_id })
+        (has_expired || !commands.is_empty()).then_some(DueTimers {
+            unix_ms,
+            commands,
+            last_id: *last_id,
+        })
     }
 
     pub(crate) fn usage(&self) -> Usage {
@@ -268,6 +308,8 @@ impl Services {
             dropped_bytes,
             reader_lag: feed.map_or(0, History::reader_lag),
             room: feed.and_then(History::room),
+            has_feed: self.has_feed(),
+            is_named: self.is_named,
         }
     }
 
@@ -292,8 +334,8 @@ impl Services {
         if let Some(head) = records.get(&RECORDS_FROM) {
             let newer = || MachineError::failed("its timers are from a newer version of Coracle");
             let head = Head::decode(head).ok_or_else(newer)?;
-            (self.clock, self.has_events, self.lineage) =
-                (head.clock, head.has_events, head.lineage);
+            (self.clock, self.has_events, self.lineage, self.is_named) =
+                (head.clock, head.has_events, head.lineage, head.is_named);
             if let Some(clock) = &mut self.clock {
                 let mut timers = records.range(RECORDS_FROM + 1..feed::RECORDS_FROM);
                 let decoded = timers.try_for_each(|(_, timer)| decode_timers(timer, clock));
@@ -339,7 +381,7 @@ impl Services {
     }
 
     fn head(&self) -> Option<Vec<u8>> {
-        Head::encode(self.clock.as_deref(), self.has_events, &self.lineage)
+        Head::encode(self.clock.as_deref(), self.has_events, &self.lineage, self.is_named)
     }
 
     /// Returns a view of the services that are in use, followed by that of their `machine`.
@@ -361,7 +403,7 @@ impl Services {
     /// Makes the services unused, and ready to [load](Self::load) others.
     pub(crate) fn clear(&mut self) -> Result<(), MachineError> {
         (self.clock, self.has_events, self.loading) = (None, false, Loading::Start);
-        self.lineage = Lineage::default();
+        (self.lineage, self.is_named) = Default::default();
         self.history.as_deref_mut().map_or(Ok(()), History::clear)
     }
 
@@ -374,7 +416,8 @@ impl Services {
                     self.expect_timers(0);
                     return self.load(chunk);
                 };
-                (self.clock, self.lineage) = (head.clock, head.lineage);
+                (self.clock, self.lineage, self.is_named) =
+                    (head.clock, head.lineage, head.is_named);
                 if head.has_events {
                     self.start_feed()?;
                 }

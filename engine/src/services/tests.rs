@@ -165,3 +165,29 @@ fn a_history_is_stored_and_sent_even_if_the_feed_has_not_started() {
         assert_eq!(run(&mut copy, effects::history), HistoryId(7));
     }
 }
+
+#[test]
+fn a_name_allows_stamps_and_both_keep_their_encoding() {
+    let numbers = |all: &[u64]| Vec::from_iter(all.iter().flat_map(|it| it.to_le_bytes()));
+    let change = feed::Change::SetRetention(None);
+    let stamped = Stamp::new(5).after(3).encode(&change);
+    assert_eq!(stamped, [&change.encode()[..], &numbers(&[3, 5, 1])].concat());
+    let replies = |services: &mut Services| {
+        let mut replies = BytesMut::new();
+        services.change(&stamped, &mut replies).unwrap();
+        services.answer(&Question::Changes.encode(), &mut replies).unwrap();
+        replies
+    };
+    let (services, copy) = (&mut at(0), &mut at(0));
+    services.apply_marker(Marker::Feed).unwrap();
+    assert_eq!(replies(services), "", "as in Coracle 0.3");
+
+    services.apply_marker(Marker::Name(HistoryId(7), crate::ShardId(0))).unwrap();
+    copy.clear().unwrap();
+    chunks(services).iter().for_each(|chunk| _ = copy.load(chunk).unwrap());
+    assert_eq!(replies(copy), b"\x01\x01\0\0\0\0\0\0\0"[..]);
+    assert_eq!(run(copy, effects::history), HistoryId(0));
+    let sent = chunks(copy);
+    assert_eq!(sent[0], [&b"CORACLET\x02\x07"[..], &numbers(&[0, 0, 0, 7, 0, u64::MAX])].concat());
+    assert!(sent[1].starts_with(&[2, 2]) && sent[1].ends_with(&numbers(&[1, 0, 1, 0, 1, 5, 1])));
+}

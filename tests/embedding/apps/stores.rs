@@ -101,7 +101,7 @@ fn a_scan_asks_only_the_shards_that_it_reaches() {
     assert_eq!(store.scan(KeyRange::all(), 3).wait(), Err(Refusal::Malformed.into()));
 }
 
-/// Refuses all queries once it has the key `z`.
+/// Refuses all queries once it has the key `z`. Like Coracle 0.3, it knows only the older scans.
 struct Unread;
 
 impl Logic for Unread {
@@ -120,6 +120,9 @@ impl Logic for Unread {
         keys: &Reader,
         reply: &mut BytesMut,
     ) -> Result<(), LogicError> {
+        if request.starts_with(&[1, 21]) {
+            return Err(Refusal::Malformed.into());
+        }
         Commands::new().query(request, keys, reply)?;
         keys.get("z")?.map_or(Ok(()), |_| Err(Refusal::Malformed.into()))
     }
@@ -205,6 +208,19 @@ fn a_store_that_is_full_of_changes_accepts_a_higher_limit() {
     assert_eq!((0..9).find_map(|_| put().err()), Some(coracle::ClientError::LogFull.into()));
     store.keep_changes(None).wait().unwrap();
     put().unwrap();
+}
+
+#[test]
+fn a_store_that_is_full_of_changes_works_again_once_a_new_client_stops_the_watches() {
+    let (cluster, store) = start(Store::new(), 1);
+    let mut watch = store.watch(KeyRange::all()).wait().unwrap();
+    let small = Retention::new().max_bytes(1000).when_full(coracle::logs::WhenFull::Refuse);
+    store.keep_changes(small).wait().unwrap();
+    store.put("key", [0; 1000]).wait().unwrap();
+    assert_eq!(store.delete("key").wait(), Err(coracle::ClientError::LogFull.into()));
+    StoreClient::new(cluster.client_of(NodeId(1)).unwrap()).stop_watches().wait().unwrap();
+    store.delete("key").wait().unwrap();
+    assert!(matches!(Vec::from_iter(watch.blocking())[..], [Ok(_), Err(Error::Gone { .. })]));
 }
 
 #[test]

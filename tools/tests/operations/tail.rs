@@ -49,7 +49,11 @@ fn tail_prints_and_follows_a_log() {
         assert_eq!(tail(arguments).unwrap(), lines[skipped..].concat(), "{arguments}");
     }
     let output = tail("1 --from first --json").unwrap();
-    let documents: Vec<Value> = output.lines().map(|it| it.parse().unwrap()).collect();
+    let mut documents: Vec<Value> = output.lines().map(|it| it.parse().unwrap()).collect();
+    let history = log.read(shard, a, 0).wait().unwrap().position().history.0.to_string();
+    for document in &mut documents {
+        assert_eq!(document.as_object_mut().unwrap().remove("history").unwrap(), history);
+    }
     assert_eq!(documents[0], json!({"shard": 1, "index": a.0, "bytes": 5, "text": "\"né\""}));
     assert_eq!(documents[2..], [json!({"shard": 1, "index": c.0, "bytes": 2, "hex": "ff00"})]);
 

@@ -127,6 +127,9 @@ fn survivors_recover_together_and_then_as_one_node() {
         (client.shard::<Log>(orders.0).wait().unwrap(), client.shard::<Store>(0).wait().unwrap());
     log.store_position("mailer", append(&client, "orders", "kept") + 1).wait().unwrap();
     let within = log.feed_end().wait().unwrap();
+    let intact =
+        |client: &Client| client.shard::<Bytes>(1).wait().unwrap().feed_end().wait().unwrap();
+    let unchanged = intact(&client);
     let _ = ([0, 1, files.0].map(|shard| put(&client, shard, "kept")), vote(&client));
     [ShardId::CATALOG, ShardId(0), orders].into_iter().for_each(|it| nodes.place(it, &[1, 3, 4]));
     nodes.place(ShardId(1), &[1, 2, 3]);
@@ -204,7 +207,7 @@ fn survivors_recover_together_and_then_as_one_node() {
     append(&client, "orders", "new");
     check(&client, 2);
     assert!(put(&client, 0, "kept") > token);
-    assert_eq!(client.shard::<Bytes>(1).wait().unwrap().feed_end().wait().unwrap().history.0, 0);
+    assert_eq!(intact(&client), unchanged);
     assert!(client.create::<Log>("next", "topic").wait().unwrap().id().0 > late.0 + 1);
     client.delete_shard("next").wait().unwrap();
     let newest = client.shard::<Log>(orders.0).wait().unwrap().follow(within.next).wait().unwrap();

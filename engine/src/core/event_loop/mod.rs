@@ -402,6 +402,7 @@ impl<E: Env> Core<E> {
         let allows_runs = self.cluster.view.borrow().all_support(RUN_RECORDS_SINCE);
         self.log.storage.allow_run_records(allows_runs);
         self.replicas.allow_markers(self.cluster.view.borrow().all_support(Marker::SINCE));
+        self.replicas.allow_names(self.cluster.view.borrow().all_support(Marker::NAMES_SINCE));
         // Shards that are touched from here on wait for the next turn.
         let done = self.replicas.touched().len();
         // Split the time budget so that slow state machines delay neither heartbeats nor other
@@ -431,6 +432,12 @@ impl<E: Env> Core<E> {
                     && self.peers.is_majority_full(shard)
                 {
                     shard.refuse_incoming(&ProposeError::NoSpace, true, counters);
+                }
+                if shard.reads_want_marker()
+                    && refusal.is_none()
+                    && !self.peers.is_majority_full(shard)
+                {
+                    shard.mark_for_reads();
                 }
                 let before = counters.proposals;
                 if is_busy && shard.may_collect() {

@@ -126,6 +126,10 @@ impl<E: Env> ReplicaBuilder<'_, E> {
             None => {}
         }
         let has_data = matches!(start, None | Some(Start::Import(_)));
+        self.scratch.random.get_or_init(|| {
+            let env = self.env.clone();
+            Box::new(move || env.random())
+        });
         self.scratch.wall_clock.get_or_init(|| {
             let env = self.env.clone();
             Box::new(move || env.unix_ms())

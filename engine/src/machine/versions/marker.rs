@@ -24,11 +24,18 @@ pub enum Marker {
     Feed,
     /// A restore or a recovery begins this history, with the state of this shard.
     History(HistoryId, ShardId),
+    /// Names the first history of this shard, and lets its feed take stamped changes.
+    Name(HistoryId, ShardId),
+    /// Like `Time` in a shard that has a time, and the machine's data that is due expires.
+    Expire(u64),
 }
 
 impl Marker {
     /// The first peer protocol version with markers.
     pub(crate) const SINCE: u8 = 8;
+
+    /// The first peer protocol version with [`Marker::Name`] and [`Marker::Expire`].
+    pub(crate) const NAMES_SINCE: u8 = 9;
 
     /// Returns the payload of the no-op.
     #[must_use]
@@ -43,6 +50,10 @@ impl Marker {
             Self::History(id, origin) => {
                 [&[7], &id.0.to_le_bytes()[..], &origin.0.to_le_bytes()].concat().into()
             }
+            Self::Name(id, shard) => {
+                [&[8], &id.0.to_le_bytes()[..], &shard.0.to_le_bytes()].concat().into()
+            }
+            Self::Expire(now_ms) => [&[9], &now_ms.to_le_bytes()[..]].concat().into(),
         }
     }
 
@@ -56,10 +67,12 @@ impl Marker {
             [4, ref time @ ..] => Some(Self::Time(u64::from_le_bytes(time.try_into().ok()?))),
             [5, ref time @ ..] => Some(Self::Fire(u64::from_le_bytes(time.try_into().ok()?))),
             [6] => Some(Self::Feed),
-            [7, ref id @ .., a, b, c, d] => {
+            [tag @ (7 | 8), ref id @ .., a, b, c, d] => {
                 let id = HistoryId(u64::from_le_bytes(id.try_into().ok()?));
-                Some(Self::History(id, ShardId(u32::from_le_bytes([a, b, c, d]))))
+                let marker = if tag == 7 { Self::History } else { Self::Name };
+                Some(marker(id, ShardId(u32::from_le_bytes([a, b, c, d]))))
             }
+            [9, ref time @ ..] => Some(Self::Expire(u64::from_le_bytes(time.try_into().ok()?))),
             _ => None,
         }
     }
@@ -118,11 +131,13 @@ mod tests {
 
     #[test]
     fn the_formats_are_stable() {
-        let markers: [(_, &[u8]); 4] = [
+        let markers: [(_, &[u8]); 6] = [
             (Marker::Checked, b"\x01"),
             (Marker::Switch(0x0102), b"\x02\x02\x01\0\0"),
             (Marker::Verify, b"\x03"),
             (Marker::History(HistoryId(9), ShardId(3)), b"\x07\x09\0\0\0\0\0\0\0\x03\0\0\0"),
+            (Marker::Name(HistoryId(9), ShardId(3)), b"\x08\x09\0\0\0\0\0\0\0\x03\0\0\0"),
+            (Marker::Expire(7), b"\x09\x07\0\0\0\0\0\0\0"),
         ];
         for (marker, bytes) in markers {
             assert_eq!((&marker.encode()[..], Marker::decode(bytes)), (bytes, Some(marker)));

@@ -18,6 +18,10 @@ thread_local! {
     pub(super) static SWITCHED_AT: Cell<LogIndex> = const { Cell::new(LogIndex(0)) };
     /// Whether a check has met a command that [needs the time](super::Schema::with_time_for).
     pub(crate) static NEEDS_TIME: Cell<bool> = const { Cell::new(false) };
+    /// The earliest deadline that a query or a check has [met](note_deadline).
+    pub(crate) static DEADLINE_MS: Cell<Option<u64>> = const { Cell::new(None) };
+    /// Whether a check has met a command that [pauses the feed](note_feed_pause).
+    pub(crate) static PAUSES_FEED: Cell<bool> = const { Cell::new(false) };
     static IS_TIMER: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -129,6 +133,17 @@ pub(crate) fn as_timer<T>(apply: impl FnOnce() -> T) -> T {
 #[must_use]
 pub fn is_timer() -> bool {
     IS_TIMER.get()
+}
+
+/// Reports that a query has read data that expires at this time, or that the command being checked
+/// writes data that expires no earlier.
+pub fn note_deadline(unix_ms: u64) {
+    DEADLINE_MS.set(Some(DEADLINE_MS.get().map_or(unix_ms, |it| it.min(unix_ms))));
+}
+
+/// Reports that the command being checked ends the machine's events, so that a full feed accepts it.
+pub fn note_feed_pause() {
+    PAUSES_FEED.set(true);
 }
 
 /// Returns true if all nodes can read the formats of this release.

@@ -46,6 +46,8 @@ pub fn text(shard: ShardId, entry: &StoredEntry<'_>) -> String {
                 format!("a timer that is due at {now_ms} ms since 1970 fires")
             }
             Some(Marker::History(id, _)) => format!("history {} begins", id.0),
+            Some(Marker::Name(id, _)) => format!("a first history gets the id {}", id.0),
+            Some(Marker::Expire(now_ms)) => format!("keys expire up to {now_ms} ms since 1970"),
             Some(Marker::Feed) => "the shard has a feed".to_owned(),
             _ => "a leader began its term".to_owned(),
         },

@@ -1,0 +1,88 @@
+//! When a leader appends [`Marker::Name`] and [`Marker::Expire`].
+//!
+//! | marker | before proposals | before a linearizable read |
+//! |---|---|---|
+//! | `Name`, once | if the shard has a feed | if it is a question about the feed |
+//! | `Expire` | if a deadline may have passed | if its first answer had data that is due |
+//!
+//! Such a read waits until the marker is applied. It therefore reports only replicated state, which a
+//! leader with another clock cannot take back. While disks are full, reads go without a marker.
+
+use super::Replica;
+use crate::machine::versions::{Marker, scope};
+use crate::{HistoryId, LogIndex, Term};
+
+/// Keeps a leader from appending the same marker in every turn.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Marks {
+    /// The last term in which it appended a name.
+    named: Term,
+    /// The term, the time and the machine's deadline at its last `Expire`.
+    expired: (Term, u64, u64),
+    /// Its last entry that may add a deadline.
+    deadlines_until: LogIndex,
+}
+
+impl Replica {
+    /// Returns whether the shard has a feed, and whether it has applied a name.
+    fn feed_state(&self) -> (bool, bool) {
+        match self.worker().map(|it| it.status().usage) {
+            Some(usage) => (usage.has_feed, usage.is_named),
+            None => {
+                self.machine.services().map_or((false, false), |it| (it.has_feed(), it.is_named()))
+            }
+        }
+    }
+
+    /// Returns true if a question about the feed should wait for a name.
+    pub(super) fn lacks_name(&self) -> bool {
+        self.scratch.allows_names.get() && self.machine.offers_feed() && !self.feed_state().1
+    }
+
+    /// Appends a name, unless this leader already has.
+    pub(super) fn append_name(&mut self) {
+        if self.markers.marks().named != self.raft.term() {
+            let random = self.scratch.random.get().map_or(0, |draw| draw());
+            let name = HistoryId::new(self.unix_ms(), random);
+            if self.append_marker(Marker::Name(name, self.id)).is_ok() {
+                self.markers.marks().named = self.raft.term();
+            }
+        }
+    }
+
+    /// Appends `Expire` if a deadline may have passed since the last one, and returns its index.
+    #[inline]
+    pub(super) fn append_expiry(&mut self) -> Option<LogIndex> {
+        let deadline_ms = self.worker()?.status().deadline_ms?;
+        // The machine does not know the deadlines in the entries that it has yet to apply.
+        let is_uncertain =
+            self.markers.marks().deadlines_until > self.applied || self.has_uncounted_entries();
+        if !self.scratch.allows_names.get() || (deadline_ms == u64::MAX && !is_uncertain) {
+            return None;
+        }
+        let state @ (_, now_ms, _) = (self.raft.term(), self.unix_ms(), deadline_ms);
+        if (now_ms < deadline_ms && !is_uncertain) || self.markers.marks().expired == state {
+            return None;
+        }
+        let index = self.append_marker(Marker::Expire(now_ms)).ok()?;
+        self.markers.marks().expired = state;
+        Some(index)
+    }
+
+    /// Appends the markers that precede the queued proposals.
+    #[inline]
+    pub(super) fn mark_for_proposals(&mut self) {
+        if self.lacks_name() && self.feed_state().0 {
+            self.append_name();
+        }
+        self.append_expiry();
+    }
+
+    /// Records whether the proposals that were just appended add deadlines.
+    #[inline]
+    pub(super) fn note_deadlines(&mut self) {
+        if self.durable.is_some() && scope::DEADLINE_MS.take().is_some() {
+            self.markers.marks().deadlines_until = self.raft.last_index();
+        }
+    }
+}

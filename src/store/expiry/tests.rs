@@ -1,0 +1,115 @@
+//! Tests of expired keys that wait for their removal, entry by entry.
+
+#![allow(clippy::unwrap_used)]
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use coracle_engine::fuzzing::ShardServices;
+use coracle_engine::versions::Marker;
+
+use super::*;
+use crate::store::codec::{self, NO, Query, SKIPPED, YES};
+use crate::store::limits::SCAN_SKIPPED_BYTES;
+use crate::store::rules::Rules;
+use crate::store::{Commands, Logic, Reader, WriteBatch};
+use crate::{Apply, LogIndex, ShardId, Term};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+struct Shard {
+    services: ShardServices,
+    keys: Transaction,
+}
+
+fn apply(
+    keys: &mut Transaction,
+    payload: &Bytes,
+    reply: &mut BytesMut,
+) -> Result<(), MachineError> {
+    let entry = Apply { shard: ShardId(0), index: LogIndex(1), term: Term(1), payload };
+    keys.begin();
+    Rules::apply(&mut (Arc::new(Commands) as Arc<dyn Logic>), entry, keys, reply)
+}
+
+impl Shard {
+    /// Returns a shard whose keys expire at the time 100,000.
+    fn with(keys: &[&str], value: &[u8]) -> Self {
+        let mut shard =
+            Self { services: ShardServices::default(), keys: Transaction::new(Reader::new(None)) };
+        shard.mark(Marker::Time(99_000));
+        for key in keys {
+            shard.write(WriteBatch::new().put_expiring(key, value, SECOND));
+        }
+        shard
+    }
+
+    fn mark(&mut self, marker: Marker) {
+        let Self { services, keys } = self;
+        services.apply_noop(&marker.encode(), |it| apply(keys, it, &mut BytesMut::new())).unwrap();
+        if let Marker::Expire(_) = marker {
+            services.apply(&Bytes::new(), |_| hide_due(keys)).unwrap();
+        }
+        // Only the stored head survives a restart.
+        keys.load_metadata().unwrap();
+    }
+
+    fn write(&mut self, batch: WriteBatch) -> bool {
+        let (command, mut reply) = (batch.encode().unwrap(), BytesMut::new());
+        self.services.apply(&command, |it| apply(&mut self.keys, it, &mut reply)).unwrap();
+        reply[0] != NO
+    }
+
+    fn has(&mut self, key: &str) -> bool {
+        let is_found = self.keys.get(key).unwrap().is_some();
+        assert_eq!(self.keys.scan(&KeyRange::key(key)).next().is_some(), is_found);
+        assert_eq!(self.write(WriteBatch::new().if_absent(key)), !is_found);
+        is_found
+    }
+}
+
+#[test]
+fn only_the_new_marker_hides_a_key() {
+    let mut shard = Shard::with(&["a"], b"");
+    for marker in [Marker::Expire(99_999), Marker::Time(100_000)] {
+        shard.mark(marker);
+        assert!(shard.has("a"));
+    }
+    shard.mark(Marker::Expire(100_000));
+    assert!(!shard.has("a"));
+    assert_eq!(shard.keys.metadata().head.encode()[48..], *b"\xa0\x86\x01\0\0\0\0\0");
+}
+
+#[test]
+fn a_clock_that_goes_back_neither_revives_a_key_nor_hides_a_new_one() {
+    let mut shard = Shard::with(&["old"], b"");
+    shard.mark(Marker::Expire(100_000));
+    shard.mark(Marker::Expire(5000));
+    shard.write(WriteBatch::new().put_expiring("new", "", SECOND));
+    assert_eq!([shard.has("old"), shard.has("new")], [false, true]);
+
+    shard.mark(Marker::Fire(5000));
+    assert!(shard.keys.inspect(b"old").unwrap().is_none());
+    shard.write(WriteBatch::new().put_expiring("later", "", SECOND));
+    assert_eq!(next_ms(&shard.keys), 6000);
+}
+
+#[test]
+fn one_request_steps_over_a_limited_size_of_expired_keys() {
+    let mut shard = Shard::with(&["b", "c", "d"], &vec![0; SCAN_SKIPPED_BYTES / 2]);
+    shard.write(WriteBatch::new().put("e", ""));
+    shard.mark(Marker::Expire(100_000));
+    let ask = |query: Bytes| {
+        let mut reply = BytesMut::new();
+        Commands.query(&query, &shard.keys, &mut reply).unwrap();
+        reply.freeze()
+    };
+    let page = |order| Query::Page(KeyRange::all(), 9, order).encode();
+    assert_eq!(page(Order::Ascending), b"\x01\x15\x09\0\0\0\0\0\0\0"[..]);
+    let group = codec::join(&[Order::Ascending, Order::Descending].map(page));
+    assert_eq!(codec::split(&ask(group)), [&[SKIPPED, b'c'][..]]);
+
+    let with_pair = |status| [&[status][..], b"\x01\0\0\0e\0\0\0\0"].concat();
+    assert_eq!(ask(page(Order::Descending)), with_pair(YES));
+    assert_eq!(ask(Query::Scan(KeyRange::all(), 9).encode()), with_pair(NO));
+}
