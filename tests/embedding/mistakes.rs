@@ -139,17 +139,17 @@ fn finish_upgrade(configs: &[Config]) {
     for config in configs {
         wait::until("the upgrade to complete", SOON, || {
             let text = std::fs::read_to_string(config.data_dir.join("cluster.toml")).unwrap();
-            if text.contains("protocol = 8") { Ok(()) } else { Err(text) }
+            if text.contains("protocol = 9") { Ok(()) } else { Err(text) }
         });
     }
 }
 
-/// Gives a data directory the format and the version floor of the previous release.
+/// Gives a data directory the format and the version floor of release 0.2.
 fn undo_upgrade(dir: &Path) {
     for name in ["coracle.toml", "cluster.toml", "members.toml"] {
         let text = std::fs::read_to_string(dir.join(name)).unwrap();
         let (_seal, text) = text.split_once('\n').unwrap();
-        let text = text.replace("format = 3", "format = 2").replace("protocol = 8", "protocol = 7");
+        let text = text.replace("format = 4", "format = 2").replace("protocol = 9", "protocol = 7");
         std::fs::write(dir.join(name), text).unwrap();
     }
 }
@@ -177,7 +177,7 @@ fn a_refused_start_raises_the_format_of_no_node() {
         configs.iter().for_each(|config| assert_eq!(format(config), 2, "node {}", config.id));
 
         finish_upgrade(&configs);
-        configs.iter().for_each(|config| assert_eq!(format(config), 3, "node {}", config.id));
+        configs.iter().for_each(|config| assert_eq!(format(config), 4, "node {}", config.id));
     }
 }
 
