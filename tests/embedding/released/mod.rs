@@ -1,11 +1,15 @@
-//! Opens the data that three embedded nodes of release 893dc4a0 left behind in a crash.
+//! Opens the data that embedded nodes of earlier releases left behind in a crash. Each module
+//! describes what its archive holds.
 //!
-//! Each archive was written in two rounds. Round 0 is only in snapshots, and round 1 only in the
-//! log. Each module describes what its archive holds.
+//! `app` and `shared_log` are from c51c58ff. Three nodes of 893dc4a0 wrote each of the others in two
+//! rounds. Round 0 is only in snapshots, and round 1 only in the log.
 
+#[cfg(feature = "store")]
+mod app;
 mod bytes;
 mod logs;
 mod shards;
+mod shared_log;
 #[cfg(feature = "store")]
 mod store;
 mod typed;
@@ -16,7 +20,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle::sessions::{Entry, RequestId, SessionId, SessionReply};
-use coracle::{App, Client, Config, Consistency, Node, NodeBuilder, ShardId};
+use coracle::{App, Client, Config, Consistency, Node, NodeBuilder, NodeHandle, ShardId};
 use futures_executor::block_on;
 
 use super::cluster::Cluster;
@@ -67,17 +71,22 @@ fn open_with(
         cluster.start_all(build);
         for node in cluster.handles() {
             check(&node.client().timeout(SOON).connect().wait().unwrap(), &notes);
-            for replica in block_on(node.status()).remove(0).shards {
-                assert_eq!(replica.halted, None);
-                if replica.configuration.is_voter(node.id()) {
-                    let take = || node.snapshot(replica.shard).wait().map_err(|it| it.to_string());
-                    wait::until("a snapshot", SOON, take);
-                }
-            }
+            take_snapshots(&node);
         }
         assert_nothing_is_set_aside(cluster.dir.path());
     }
     (cluster, notes)
+}
+
+/// Takes a snapshot of every voting replica, and fails if a replica has halted.
+fn take_snapshots(node: &NodeHandle) {
+    for replica in block_on(node.status()).into_iter().flat_map(|core| core.shards) {
+        assert_eq!(replica.halted, None);
+        if replica.configuration.is_voter(node.id()) {
+            let take = || node.snapshot(replica.shard).wait().map_err(|it| it.to_string());
+            wait::until("a snapshot", SOON, take);
+        }
+    }
 }
 
 fn assert_nothing_is_set_aside(path: &Path) {
@@ -89,7 +98,10 @@ fn assert_nothing_is_set_aside(path: &Path) {
 
 /// Repeats the only request of the session that `round` opened, and returns the stored reply.
 fn repeat(cluster: &Cluster, notes: &Notes, shard: ShardId, round: u8, command: &[u8]) -> Vec<u8> {
-    let session = SessionId(notes[&format!("session {shard} {round}")]);
+    repeat_in(cluster, shard, SessionId(notes[&format!("session {shard} {round}")]), command)
+}
+
+fn repeat_in(cluster: &Cluster, shard: ShardId, session: SessionId, command: &[u8]) -> Vec<u8> {
     let (first, payload) = (RequestId(1), command.to_vec().into());
     let entry = Entry::Request { session, request: first, first, payload }.encode();
     let committed = wait::until("a commit", SOON, || {
@@ -98,7 +110,7 @@ fn repeat(cluster: &Cluster, notes: &Notes, shard: ShardId, round: u8, command: 
     });
     match SessionReply::decode(&committed.reply).unwrap() {
         SessionReply::Duplicate(reply) => reply.into(),
-        other => panic!("the session of round {round} is lost: {other:?}"),
+        other => panic!("{session:?} is lost: {other:?}"),
     }
 }
 

@@ -154,6 +154,11 @@ fn one_node_of_893dc4a0() {
 }
 
 #[test]
+fn one_node_of_c51c58ff() {
+    opens_whole("c51c58ff", "server", 1, 2);
+}
+
+#[test]
 fn a_backup_of_cb73e9d() {
     restores_whole(CB73E9D);
 }
