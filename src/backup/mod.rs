@@ -59,6 +59,7 @@ pub mod internals {
     pub use super::one_shard::restore_shard;
     pub use super::progress::Meter;
     pub use super::protocol::decode_any;
+    pub use super::repository::create_dir;
     pub use super::take::take;
 }
 

@@ -23,6 +23,7 @@ use super::format::{self, Chunk, Flaw, Index, Manifest, PackId, State, TRAILER_B
 use super::limits::UNFINISHED_AGE_MAX;
 use super::progress::Meter;
 use super::{BackupError, Pruned};
+use crate::io::directory::sync_parents;
 use crate::io::fork::LockedFile;
 
 const PACKS: &str = "packs";
@@ -283,9 +284,8 @@ pub(crate) fn sync_dir(dir: &Path) -> Result<(), BackupError> {
 }
 
 /// Creates a directory and its parents, durably.
-pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
+pub fn create_dir(dir: &Path) -> io::Result<()> {
     let dir = std::path::absolute(dir)?;
-    let missing = dir.ancestors().take_while(|it| !it.exists()).count();
     fs::create_dir_all(&dir)?;
-    dir.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+    sync_parents(&dir)
 }

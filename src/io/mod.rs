@@ -6,6 +6,7 @@
 pub(crate) mod acceptor;
 pub(crate) mod affinity;
 pub(crate) mod credentials;
+pub(crate) mod directory;
 pub(crate) mod executor;
 pub(crate) mod fork;
 #[cfg(feature = "store")]

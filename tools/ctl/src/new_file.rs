@@ -52,14 +52,6 @@ impl NewFile {
     }
 }
 
-/// Creates a directory and its parents durably.
-pub(super) fn create_dir(path: &Path) -> io::Result<()> {
-    let missing =
-        Vec::from_iter(path.ancestors().filter(|dir| !dir.as_os_str().is_empty() && !dir.exists()));
-    std::fs::create_dir_all(path)?;
-    missing.into_iter().try_for_each(sync_name)
-}
-
 fn sync_name(path: &Path) -> io::Result<()> {
     File::open(parent(path))?.sync_all()
 }

@@ -26,7 +26,7 @@ use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
-use coracle::backup::internals::{Fetcher, Meter};
+use coracle::backup::internals::{Fetcher, Meter, create_dir};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -38,7 +38,7 @@ use self::source::Source;
 use self::target::Target;
 pub use self::target::TargetArgs;
 use super::date::utc;
-use super::new_file::{NewFile, create_dir};
+use super::new_file::NewFile;
 use super::session::Session;
 use super::show::count_of;
 use super::stdio::{Output, directory};

@@ -1,0 +1,29 @@
+//! Makes the path to a directory durable.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+/// Syncs the directories above `dir` on its file system, as far up as the process may read them.
+///
+/// A directory that exists need not be durable: an earlier process may have created it, and failed or
+/// died before its sync.
+pub(crate) fn sync_parents(dir: &Path) -> io::Result<()> {
+    let device = dir.metadata()?.dev();
+    // Unlike the components of the path, `..` also leads through the target of a symbolic link.
+    let (mut path, mut inode) = (dir.to_owned(), dir.metadata()?.ino());
+    loop {
+        path.push("..");
+        let parent = match File::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
+            parent => parent?,
+        };
+        let found = parent.metadata()?;
+        if found.dev() != device || found.ino() == inode {
+            return Ok(());
+        }
+        parent.sync_all()?;
+        inode = found.ino();
+    }
+}
