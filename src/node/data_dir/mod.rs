@@ -209,6 +209,7 @@ impl DataDir {
         let fail = |what| io_error(path.clone(), what);
         fs::create_dir_all(&path).map_err(fail("create it"))?;
         let lock = lock(&path)?;
+        crate::io::directory::sync_parents(&path).map_err(fail("sync its parent directories"))?;
         let identity = match read_identity(&path)? {
             Some((identity, is_whole)) => {
                 // Repair the files only if the directory belongs to this node.
