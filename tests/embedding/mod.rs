@@ -43,6 +43,8 @@ mod moved_replicas;
 mod networks;
 #[cfg(feature = "store")]
 mod privacy;
+#[cfg(feature = "store")]
+mod power_cuts;
 mod process;
 mod producer;
 mod released;
@@ -59,4 +61,8 @@ mod store_faults;
 mod timers;
 mod typed;
 mod typed_counter;
+#[cfg(feature = "store")]
+mod upgrade;
 mod versions;
+#[cfg(feature = "store")]
+mod workload;

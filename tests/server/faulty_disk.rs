@@ -1,16 +1,21 @@
 //! A fault-injecting file system that otherwise passes calls through to a directory.
 //!
 //! The kernel routes all of a process's file access through it, whether by system call, io_uring or
-//! memory mapping.
+//! memory mapping. The directory plays the part of the page cache, and [`Medium`] that of the disk.
+
+#![cfg_attr(not(feature = "store"), allow(dead_code, reason = "the power cuts need the store"))]
+
+mod faults;
+mod medium;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use fuser::{
@@ -19,8 +24,14 @@ use fuser::{
     ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs,
     ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{CWD, FallocateFlags, fallocate, renameat_with};
 use tempfile::TempDir;
+
+use self::faults::Faults;
+pub use self::faults::{Fault, Trigger};
+use self::medium::Medium;
+pub use self::medium::{Image, Loss};
+use crate::support::scratch;
 
 /// A file system operation that can be made to fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,69 +52,73 @@ pub enum Call {
 #[derive(Debug)]
 pub struct FaultyDisk {
     session: Option<BackgroundSession>,
-    faults: Arc<Faults>,
+    faults: Arc<Mutex<Faults>>,
+    medium: Arc<Mutex<Medium>>,
     directory: TempDir,
 }
 
-/// The currently injected fault.
-#[derive(Debug, Default)]
-struct Faults {
-    failing: Mutex<Option<(Call, i32)>>,
-    failed: AtomicU64,
-}
-
-impl Faults {
-    fn check(&self, call: Call) -> io::Result<()> {
-        match *self.failing.lock().unwrap() {
-            Some((failing, error)) if failing == call => {
-                self.failed.fetch_add(1, Ordering::Relaxed);
-                Err(io::Error::from_raw_os_error(error))
-            }
-            _ => Ok(()),
-        }
-    }
-}
-
 impl FaultyDisk {
-    /// Mounts the file system, or returns the reason why that is not possible.
-    pub fn mount() -> Result<Self, String> {
-        let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
+    /// Mounts an empty file system, or returns the reason why that is not possible.
+    pub fn mount() -> io::Result<Self> {
+        Self::mount_image(&Image::empty())
+    }
+
+    /// Mounts a file system that has the files of `image`.
+    pub fn mount_image(image: &Image) -> io::Result<Self> {
+        let directory = scratch::directory();
         let (root, mount) = (directory.path().join("files"), directory.path().join("mount"));
-        for path in [&root, &mount] {
-            fs::create_dir(path).map_err(|error| error.to_string())?;
-        }
-        let faults = Arc::new(Faults::default());
+        fs::create_dir(&mount)?;
+        let (faults, medium) = (Arc::default(), Arc::new(Mutex::new(Medium::new(image, &root)?)));
         let files = Files {
             faults: Arc::clone(&faults),
+            medium: Arc::clone(&medium),
             paths: Mutex::new(BTreeMap::from([(INodeNo::ROOT.0, root)])),
             open: Mutex::default(),
             next: AtomicU64::new(1),
         };
-        let session = fuser::spawn_mount(files, &mount, &Config::default());
-        let session = session.map_err(|error| format!("cannot mount by FUSE: {error}"))?;
-        Ok(Self { session: Some(session), faults, directory })
+        let session = fuser::spawn_mount(files, &mount, &Config::default())?;
+        Ok(Self { session: Some(session), faults, medium, directory })
     }
 
-    /// Returns the mount point.
+    /// Returns the mount point. Only other processes should use it, because a process that is killed
+    /// while it waits for its own file system never ends.
     pub fn path(&self) -> PathBuf {
         self.directory.path().join("mount")
     }
 
-    /// Makes `call` fail with the OS error `error` from now on.
-    pub fn fail(&self, call: Call, error: i32) {
-        self.faults.failed.store(0, Ordering::Relaxed);
-        *self.faults.failing.lock().unwrap() = Some((call, error));
+    /// Returns the directory in which this process can read the files.
+    pub fn files(&self) -> PathBuf {
+        self.directory.path().join("files")
     }
 
-    /// Returns whether a call has failed since [`FaultyDisk::fail`].
+    /// Makes `call` fail with the OS error `error` from now on.
+    pub fn fail(&self, call: Call, error: i32) {
+        self.inject(Fault::FailAll(error), Trigger { call, path: "*", skip: 0 });
+    }
+
+    /// Replaces the injected fault.
+    pub fn inject(&self, fault: Fault, trigger: Trigger) {
+        *self.faults.lock().unwrap() = Faults::new(fault, trigger);
+    }
+
+    /// Returns whether the injected fault has made a call fail.
     pub fn has_failed(&self) -> bool {
-        self.faults.failed.load(Ordering::Relaxed) > 0
+        self.faults.lock().unwrap().failed > 0
     }
 
     /// Stops injecting faults and returns the number of calls that failed.
     pub fn repair(&self) -> u64 {
-        *self.faults.failing.lock().unwrap() = None;
-        self.faults.failed.load(Ordering::Relaxed)
+        std::mem::take(&mut *self.faults.lock().unwrap()).failed
+    }
+
+    /// Returns the files that a power cut would leave. No process may be using the disk.
+    pub fn image(&self, loss: Loss) -> Image {
+        self.medium.lock().unwrap().image(&self.files(), loss).unwrap()
+    }
+
+    /// Cuts the power, and mounts what is left at a new path. No process may be using the disk.
+    pub fn cut_power(&mut self, loss: Loss) {
+        *self = Self::mount_image(&self.image(loss)).unwrap();
     }
 }
 
@@ -117,16 +132,54 @@ impl Drop for FaultyDisk {
 /// The file system: paths by inode, open files by handle.
 #[derive(Debug)]
 struct Files {
-    faults: Arc<Faults>,
+    faults: Arc<Mutex<Faults>>,
+    medium: Arc<Mutex<Medium>>,
     paths: Mutex<BTreeMap<u64, PathBuf>>,
     open: Mutex<BTreeMap<u64, Arc<File>>>,
     next: AtomicU64,
 }
 
-/// Disables kernel caching, because the next call may have to fail.
-const TTL: Duration = Duration::ZERO;
+/// How long the kernel may cache names and attributes. It sees every change, and lookups never fail.
+const TTL: Duration = Duration::from_secs(60);
 
 impl Files {
+    /// Fails if a fault hits this call. Otherwise returns the medium, which the caller holds during
+    /// a change, because io_uring can finish a call after its process has ended.
+    fn begin(&self, call: Call, path: &Path) -> io::Result<MutexGuard<'_, Medium>> {
+        self.check(call, path).map(|()| self.medium.lock().unwrap())
+    }
+
+    fn check(&self, call: Call, path: &Path) -> io::Result<()> {
+        self.faults.lock().unwrap().check(call, path)
+    }
+
+    fn sync(&self, inode: INodeNo, handle: FileHandle) -> io::Result<()> {
+        let (path, file) = (self.path(inode)?, self.file(handle));
+        let (mut faults, mut medium) = (self.faults.lock().unwrap(), self.medium.lock().unwrap());
+        let checked = faults.check(Call::Sync, &path);
+        if checked.is_err() && !faults.is_frozen() {
+            medium.fail_sync(inode.0);
+        }
+        checked.and_then(|()| medium.sync(&file))
+    }
+
+    fn write(
+        &self,
+        inode: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        data: &[u8],
+    ) -> io::Result<()> {
+        let mut medium = self.begin(Call::Write, &self.path(inode)?)?;
+        medium.change(inode.0, offset..offset + data.len() as u64);
+        self.file(handle).write_all_at(data, offset)
+    }
+
+    fn remove(&self, path: PathBuf) -> io::Result<()> {
+        let _medium = self.begin(Call::Remove, &path)?;
+        if path.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) }
+    }
+
     fn path(&self, inode: INodeNo) -> io::Result<PathBuf> {
         let paths = self.paths.lock().unwrap();
         paths.get(&inode.0).cloned().ok_or_else(|| io::Error::from_raw_os_error(libc::ENOENT))
@@ -154,8 +207,8 @@ impl Files {
     }
 
     fn open(&self, inode: INodeNo, flags: OpenFlags) -> io::Result<FileHandle> {
-        self.faults.check(Call::Open)?;
         let path = self.path(inode)?;
+        self.check(Call::Open, &path)?;
         if path.is_dir() {
             return Ok(self.keep(File::open(path)?));
         }
@@ -165,7 +218,7 @@ impl Files {
     }
 
     fn create(&self, path: PathBuf, mode: u32, flags: i32) -> io::Result<(FileAttr, FileHandle)> {
-        self.faults.check(Call::Create)?;
+        let mut medium = self.begin(Call::Create, &path)?;
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -173,29 +226,40 @@ impl Files {
             .mode(mode)
             .custom_flags(flags & (libc::O_EXCL | libc::O_TRUNC))
             .open(&path)?;
+        medium.add(&file.metadata()?);
         Ok((self.entry(path)?, self.keep(file)))
     }
 
     fn attributes(&self, inode: INodeNo, handle: Option<FileHandle>) -> io::Result<FileAttr> {
-        // An open file may have been unlinked.
+        // An open file may have been unlinked or replaced, and `fstat` passes no handle.
+        let is_same = |metadata: &Metadata| inode == INodeNo::ROOT || metadata.ino() == inode.0;
+        let open = || self.open.lock().unwrap().values().flat_map(|it| it.metadata()).find(is_same);
         let metadata = match handle {
-            Some(handle) => self.file(handle).metadata()?,
-            None => fs::symlink_metadata(self.path(inode)?)?,
+            Some(handle) => Some(self.file(handle).metadata()?),
+            None => fs::symlink_metadata(self.path(inode)?).ok().filter(is_same).or_else(open),
         };
+        let metadata = metadata.ok_or_else(|| io::Error::from_raw_os_error(libc::ENOENT))?;
         Ok(FileAttr { ino: inode, ..attributes(&metadata)? })
     }
 
     fn resize(&self, inode: INodeNo, handle: Option<FileHandle>, size: u64) -> io::Result<()> {
-        self.faults.check(Call::Resize)?;
+        let mut medium = self.begin(Call::Resize, &self.path(inode)?)?;
+        medium.change(inode.0, size..self.attributes(inode, handle)?.size);
         match handle {
             Some(handle) => self.file(handle).set_len(size),
             None => OpenOptions::new().write(true).open(self.path(inode)?)?.set_len(size),
         }
     }
 
-    fn rename(&self, from: PathBuf, to: PathBuf) -> io::Result<()> {
-        self.faults.check(Call::Rename)?;
-        fs::rename(&from, &to)?;
+    fn rename(&self, from: PathBuf, to: PathBuf, flags: RenameFlags) -> io::Result<()> {
+        let _medium = self.begin(Call::Rename, &to)?;
+        renameat_with(
+            CWD,
+            &from,
+            CWD,
+            &to,
+            rustix::fs::RenameFlags::from_bits_retain(flags.bits()),
+        )?;
         for path in self.paths.lock().unwrap().values_mut() {
             if let Ok(below) = path.strip_prefix(&from) {
                 *path = if below.as_os_str().is_empty() { to.clone() } else { to.join(below) };
@@ -205,7 +269,6 @@ impl Files {
     }
 
     fn read(&self, handle: FileHandle, offset: u64, size: u32) -> io::Result<Vec<u8>> {
-        self.faults.check(Call::Read)?;
         let (file, mut bytes) = (self.file(handle), vec![0; size as usize]);
         let mut length = 0;
         while length < bytes.len() {
@@ -219,14 +282,13 @@ impl Files {
     }
 
     fn allocate(&self, handle: FileHandle, mode: i32, offset: u64, length: u64) -> io::Result<()> {
-        self.faults.check(Call::Allocate)?;
         let flags = FallocateFlags::from_bits_retain(mode as u32);
         Ok(fallocate(&*self.file(handle), flags, offset, length)?)
     }
 
     fn list(&self, inode: INodeNo, skip: u64, reply: &mut ReplyDirectory) -> io::Result<()> {
-        self.faults.check(Call::List)?;
         let path = self.path(inode)?;
+        self.check(Call::List, &path)?;
         let mut entries = Vec::new();
         for entry in fs::read_dir(path)? {
             let entry = entry?;
@@ -318,22 +380,21 @@ impl Filesystem for Files {
         _owner: Owner,
         reply: ReplyEntry,
     ) {
-        let made = self.faults.check(Call::Create).and_then(|()| {
-            let path = self.child(parent, name)?;
+        let made = self.child(parent, name).and_then(|path| {
+            let mut medium = self.begin(Call::Create, &path)?;
             fs::DirBuilder::new().mode(mode).create(&path)?;
+            medium.add(&path.metadata()?);
             self.entry(path)
         });
         found(reply, made);
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let path = self.faults.check(Call::Remove).and_then(|()| self.child(parent, name));
-        done(reply, path.and_then(fs::remove_file));
+        done(reply, self.child(parent, name).and_then(|path| self.remove(path)));
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let path = self.faults.check(Call::Remove).and_then(|()| self.child(parent, name));
-        done(reply, path.and_then(fs::remove_dir));
+        done(reply, self.child(parent, name).and_then(|path| self.remove(path)));
     }
 
     fn rename(
@@ -347,12 +408,12 @@ impl Filesystem for Files {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        if !flags.is_empty() {
+        if !RenameFlags::RENAME_NOREPLACE.contains(flags) {
             return reply.error(Errno::EINVAL);
         }
         let paths =
             self.child(parent, name).and_then(|a| Ok((a, self.child(new_parent, new_name)?)));
-        done(reply, paths.and_then(|(from, to)| self.rename(from, to)));
+        done(reply, paths.and_then(|(from, to)| self.rename(from, to, flags)));
     }
 
     fn open(&self, _: &Request, inode: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
@@ -386,7 +447,7 @@ impl Filesystem for Files {
     fn read(
         &self,
         _: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         offset: u64,
         size: u32,
@@ -394,7 +455,8 @@ impl Filesystem for Files {
         _owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        match self.read(handle, offset, size) {
+        let checked = self.path(inode).and_then(|path| self.check(Call::Read, &path));
+        match checked.and_then(|()| self.read(handle, offset, size)) {
             Ok(bytes) => reply.data(&bytes),
             Err(error) => reply.error(error.into()),
         }
@@ -403,7 +465,7 @@ impl Filesystem for Files {
     fn write(
         &self,
         _: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         offset: u64,
         data: &[u8],
@@ -412,19 +474,25 @@ impl Filesystem for Files {
         _owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let written = self.faults.check(Call::Write);
-        match written.and_then(|()| self.file(handle).write_all_at(data, offset)) {
+        match self.write(inode, handle, offset, data) {
             Ok(()) => reply.written(data.len() as u32),
             Err(error) => reply.error(error.into()),
         }
     }
 
-    fn fsync(&self, _: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        done(reply, self.faults.check(Call::Sync).and_then(|()| self.file(handle).sync_data()));
+    fn fsync(&self, _: &Request, inode: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
+        done(reply, self.sync(inode, handle));
     }
 
-    fn fsyncdir(&self, _: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        done(reply, self.faults.check(Call::Sync).and_then(|()| self.file(handle).sync_all()));
+    fn fsyncdir(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        _: bool,
+        reply: ReplyEmpty,
+    ) {
+        done(reply, self.sync(inode, handle));
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
@@ -474,14 +542,15 @@ impl Filesystem for Files {
     fn fallocate(
         &self,
         _: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         offset: u64,
         length: u64,
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        done(reply, self.allocate(handle, mode, offset, length));
+        let checked = self.path(inode).and_then(|path| self.check(Call::Allocate, &path));
+        done(reply, checked.and_then(|()| self.allocate(handle, mode, offset, length)));
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {

@@ -13,7 +13,7 @@ mod disk_errors;
 mod disk_fills_up;
 mod disk_full;
 mod faults;
-mod faulty_disk;
+pub mod faulty_disk;
 mod flush;
 mod hostile;
 mod idle;

@@ -13,11 +13,16 @@ pub fn unpack(release: &str, name: &str, directory: &Path) {
     tar::Archive::new(archive).unpack(directory).unwrap();
 }
 
-/// Returns the server of `release`, from `CORACLE_RELEASES_DIR` or else `target/released`.
+/// Returns the server of `release`.
 pub fn program(release: &str) -> PathBuf {
+    built("coracle", release)
+}
+
+/// Returns the program `name` of `release`, from `CORACLE_RELEASES_DIR` or else `target/released`.
+pub fn built(name: &str, release: &str) -> PathBuf {
     let default = || Path::new(REPOSITORY).join("target/released");
     let directory = env::var_os("CORACLE_RELEASES_DIR").map_or_else(default, PathBuf::from);
-    let program = directory.join(format!("coracle-{release}"));
+    let program = directory.join(format!("{name}-{release}"));
     assert!(program.exists(), "{program:?} is missing; run .ci/build-releases");
     program
 }

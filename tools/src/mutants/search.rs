@@ -116,7 +116,7 @@ impl Search {
         if let Killer::Test { package, lib_only, filter } = killer {
             for program in &self.programs.tests {
                 if program.package == *package && (program.is_lib || !lib_only) {
-                    tests.extend(list(program)?);
+                    tests.extend(list(program, filter)?);
                 }
             }
             tests.retain(|test| fall_back || test.name.contains(filter));
@@ -130,11 +130,12 @@ impl Search {
         let start = Instant::now();
         let time_max = self.seeds.time_max.min(TEST_TIME_MAX);
         let mut outcome = Outcome::Survived { seeds: 0 };
-        for Test { program, name } in tests {
+        for Test { program, name, is_named } in tests {
             if start.elapsed() > self.seeds.time_max {
                 return Err(io::Error::other("the tests took too long"));
             }
-            let args = ["--exact", &name];
+            let mut args = vec!["--exact", &name];
+            args.extend(is_named.then_some("--include-ignored"));
             let mutated = execute(program, &args, number, time_max)?;
             if mutated.code == Some(0) {
                 continue;
@@ -153,16 +154,21 @@ impl Search {
 struct Test<'a> {
     program: &'a TestProgram,
     name: String,
+    /// Whether the mutant names the test, which then runs even if it is ignored.
+    is_named: bool,
 }
 
-fn list(program: &TestProgram) -> io::Result<Vec<Test<'_>>> {
+fn list<'a>(program: &'a TestProgram, filter: &str) -> io::Result<Vec<Test<'a>>> {
     let ended = execute(program, &["--list"], 0, TEST_TIME_MAX)?;
     if ended.code != Some(0) {
         let path = program.path.display();
         return Err(io::Error::other(format!("cannot list the tests of {path}: {}", ended.stderr)));
     }
     let names = ended.stdout.lines().filter_map(|line| line.strip_suffix(": test"));
-    Ok(names.map(|name| Test { program, name: name.to_owned() }).collect())
+    let is_named = |name: &str| !filter.is_empty() && name.contains(filter);
+    Ok(names
+        .map(|name| Test { program, name: name.to_owned(), is_named: is_named(name) })
+        .collect())
 }
 
 fn execute(
