@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from . import _native
-from .errors import CoracleError
+from .errors import CoracleError, Refused
 
 
 @dataclass(frozen=True)
@@ -38,12 +38,18 @@ class Committed:
 class CommittedBatch(list[bytes]):
     """The replies to a batch. Its commands have consecutive log indexes, starting at `first_index`."""
 
-    def __init__(self, first_index: int, term: int, replies: Iterable[bytes]) -> None:
+    def __init__(
+        self, first_index: int, term: int, replies: Iterable[bytes], refusals: Iterable[tuple[int, str]] = ()
+    ) -> None:
         super().__init__(replies)
         self.first_index = first_index
         self.term = term
+        self.refusals = {position: Refused(message) for position, message in refusals}
+        """The machine's refusals by position, if replies were requested. The reply at such a position is empty."""
 
     def _single(self) -> Committed:
+        if self.refusals:
+            raise self.refusals[0]
         if not self:
             raise CoracleError(f"entry {self.first_index} was applied, but its reply is too large to return")
         return Committed(self.first_index, self.term, self[0])

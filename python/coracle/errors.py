@@ -65,7 +65,10 @@ class ReplyLost(CoracleError):
 
 
 class Refused(CoracleError):
-    """A store refused a key, a value or a batch that exceeds its limits, and changed nothing."""
+    """A machine refused the request, or a store refused a key, a value or a batch that exceeds its limits.
+
+    Raise it in `apply` or `query`. The caller gets a `Refused` with the same message, even if you raise a subclass.
+    """
 
 
 class Gone(CoracleError):

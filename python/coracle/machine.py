@@ -70,7 +70,8 @@ class _BaseMachine(ABC):
 class Machine(_BaseMachine):
     """The state of one shard. One thread of the node calls its methods; they must not block.
 
-    An exception in `apply` stops the replica, so report bad input in the reply. One in `query` fails that query only.
+    To refuse a request, raise `Refused`. That undoes a command's events and timers, but not its changes to `self`.
+    Any other exception in `apply` stops the replica. One in `query` fails that query only.
     A reply is any bytes-like object, or `None` for an empty one.
     For timers, versions, a check of commands and digests, set the attribute `schema` to a `coracle.Schema`.
     """

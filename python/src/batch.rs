@@ -9,10 +9,10 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 
-use crate::SESSION_BYTES;
 use crate::buffer::bytes_of;
 use crate::call::{Call, Value};
 use crate::error::{Rejected, Unknown, raise};
+use crate::{SESSION_BYTES, reply};
 
 /// The commands of a batch, and how to send them.
 #[pyclass(frozen)]
@@ -56,9 +56,12 @@ pub(crate) fn unpack<E: std::error::Error>(
     raise: fn(E) -> PyErr,
 ) -> PyResult<Value> {
     let applied = outcome.map_err(|error| raise_batch(error, raise))?;
-    let own = |reply: &[u8]| reply.get(usize::from(sessions)..).unwrap_or_default().to_vec();
-    let replies = applied.replies.iter().map(own).collect();
-    Ok(Value::Batch(applied.first_index.0, applied.term.0, replies))
+    let (mut replies, mut refusals) = (Vec::new(), Vec::new());
+    for (at, bytes) in applied.replies.iter().enumerate() {
+        let answer = reply::decode(bytes.get(usize::from(sessions)..).unwrap_or_default());
+        replies.push(answer.map_err(|message| refusals.push((at, message))).unwrap_or_default());
+    }
+    Ok(Value::Batch(applied.first_index.0, applied.term.0, replies, refusals))
 }
 
 fn raise_batch<E: std::error::Error>(error: BatchError<E>, raise: fn(E) -> PyErr) -> PyErr {

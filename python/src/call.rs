@@ -30,8 +30,8 @@ pub(crate) type BackupFields = (u32, String, String, f64, usize, u64, u64);
 #[derive(IntoPyObject)]
 pub(crate) enum Value {
     Bytes(Vec<u8>),
-    /// The index of the first command, the term, and the replies.
-    Batch(u64, u64, Vec<Vec<u8>>),
+    /// The index of the first command, the term, the replies, and the refusals by position.
+    Batch(u64, u64, Vec<Vec<u8>>, Vec<(usize, String)>),
     /// The id, client address, peer address, `up` and `removed` of each member.
     Members(Vec<(u64, String, String, bool, bool)>),
     /// The voters and the learners.

@@ -13,6 +13,7 @@ mod follower;
 mod items;
 mod machine;
 mod members;
+mod reply;
 mod store;
 
 use std::path::PathBuf;
@@ -75,7 +76,7 @@ async fn propose_unless_sessions(
         let text = format!("shard {shard} has sessions: connect with `sessions=True`");
         return Err(Rejected::new_err(text));
     }
-    Ok(Value::Bytes(client.propose(shard, payload).await.map_err(raise)?.reply.into()))
+    reply::result(&client.propose(shard, payload).await.map_err(raise)?.reply)
 }
 
 #[pyclass(frozen)]
@@ -157,7 +158,7 @@ impl Client {
 
     fn write(&self, shard: u32, command: &Bound<'_, PyAny>) -> PyResult<Call> {
         let pending = self.handle::<Bytes>(shard).write(bytes_of(command, "a payload")?);
-        Ok(Call::new(async { Ok(Value::Bytes(pending.await.map_err(raise_for_shard)?.into())) }))
+        Ok(Call::new(async { reply::result(&pending.await.map_err(raise_for_shard)?) }))
     }
 
     fn append(&self, shard: u32, record: &Bound<'_, PyAny>) -> PyResult<Call> {
@@ -172,7 +173,7 @@ impl Client {
             return Ok(Call::new(propose_unless_sessions(self.0.clone(), shard, payload)));
         }
         let pending = self.0.propose(shard, payload);
-        Ok(Call::new(async { Ok(Value::Bytes(pending.await.map_err(raise)?.reply.into())) }))
+        Ok(Call::new(async { reply::result(&pending.await.map_err(raise)?.reply) }))
     }
 
     /// `expected` says whether the caller expects the shard to have sessions.
@@ -219,7 +220,7 @@ impl Client {
     ) -> PyResult<Call> {
         let request = bytes_of(request, "a request")?.to_vec();
         let pending = self.0.query(ShardId(shard), request, consistency(staleness)?);
-        Ok(Call::new(async { Ok(Value::Bytes(pending.await.map_err(raise)?.into())) }))
+        Ok(Call::new(async { reply::result(&pending.await.map_err(raise)?) }))
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use coracle::bytes::{Bytes, BytesMut};
 use coracle::digests::{self, Digest};
+use coracle::effects::Savepoint;
 use coracle::versions::{self, Schema};
 use coracle::{
     Apply, Gauges, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
@@ -16,7 +17,8 @@ use pyo3::prelude::*;
 
 use crate::buffer::bytes_of;
 use crate::call::lock;
-use crate::context;
+use crate::error::Refused;
+use crate::{context, reply};
 
 /// Limits on the names of gauges, which a process never frees.
 const GAUGE_NAMES_MAX: usize = 1024;
@@ -113,23 +115,30 @@ impl PythonMachine {
         Ok(())
     }
 
-    /// Calls `method` and appends its result, unless that is `None`, to `reply`.
+    /// Calls `method` and appends its result, unless that is `None`, to `reply`. Returns false if
+    /// the machine refuses the request.
     fn answer(
         &self,
         method: &str,
         context: Option<&Py<PyAny>>,
         argument: &[u8],
         reply: &mut BytesMut,
-    ) -> PyResult<()> {
+    ) -> PyResult<bool> {
         Python::attach(|py| {
             let result = match context {
-                Some(context) => self.object.bind(py).call_method1(method, (context, argument))?,
-                None => self.object.bind(py).call_method1(method, (argument,))?,
+                Some(context) => self.object.bind(py).call_method1(method, (context, argument)),
+                None => self.object.bind(py).call_method1(method, (argument,)),
             };
-            if !result.is_none() {
-                reply.extend_from_slice(&bytes_of(&result, "a reply")?);
+            match result {
+                Ok(result) if result.is_none() => {}
+                Ok(result) => reply::put(&bytes_of(&result, "a reply")?, reply),
+                Err(error) if error.is_instance_of::<Refused>(py) => {
+                    reply::put_refusal(&error.value(py).str()?.to_string_lossy(), reply);
+                    return Ok(false);
+                }
+                Err(error) => return Err(error),
             }
-            Ok(())
+            Ok(true)
         })
     }
 }
@@ -150,13 +159,13 @@ fn fail(method: &str, error: PyErr, prints_traceback: bool) -> ! {
 impl StateMachine for PythonMachine {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         ENTRY.set(Some((entry.shard.0, entry.index.0, entry.term.0)));
-        let start = reply.len();
+        let (start, savepoint) = (reply.len(), Savepoint::here());
         let result = context::enter(entry.index, || {
             self.answer("apply", self.context.as_deref(), entry.payload, reply)
         });
         ENTRY.set(None);
-        if let Err(error) = result {
-            fail("apply", error, true);
+        if !result.unwrap_or_else(|error| fail("apply", error, true)) {
+            savepoint.roll_back();
         }
         if self.schema.compare_replies {
             digests::sample(entry.index, || Digest::of(&reply[start..]));
