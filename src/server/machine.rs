@@ -11,6 +11,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use coracle_engine::digests::Digest;
 use coracle_engine::hook::LeaderHook;
 use coracle_engine::layers::long::{self, LongEntries};
 use coracle_engine::layers::register::Register;
@@ -111,6 +112,10 @@ impl StateMachine for KvSessions {
     fn memory_growth(&self, payload: &Bytes) -> u64 {
         let noted = |id| LONG_GROWTH.with_borrow(|noted| noted.get(&id).copied());
         long::id_of(payload).and_then(noted).unwrap_or_else(|| self.0.memory_growth(payload))
+    }
+
+    fn digest(&self) -> Option<Digest> {
+        self.0.digest()
     }
 
     fn is_self_contained(&self) -> bool {

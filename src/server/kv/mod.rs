@@ -48,6 +48,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::digests::Digest;
 use coracle_engine::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
 
 use self::keyspace::Keyspace;
@@ -228,6 +229,14 @@ impl StateMachine for Kv {
 
     fn memory_growth(&self, payload: &Bytes) -> u64 {
         growth::of_payload(&self.state.borrow().keys, payload)
+    }
+
+    fn digest(&self) -> Option<Digest> {
+        let State { keys, log_time_ms, .. } = &*self.state.borrow();
+        let records = keys
+            .iter()
+            .map(|it| Digest::from(it.deadline_ms().unwrap_or(0)).and(it.key()).and(it.value()));
+        Some(records.sum::<Digest>().and(log_time_ms.to_le_bytes()))
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {

@@ -282,3 +282,17 @@ proptest! {
         prop_assert!(image(&mut kv) == image(&mut follower));
     }
 }
+
+#[test]
+fn the_digest_covers_keys_values_and_deadlines_and_survives_a_snapshot() {
+    let mut machine = KvSessions::default();
+    let lines = ["SET a 1", "SET b 1", "SET a 2", "PEXPIRE a 100", "RENAME a c", "DEL b"];
+    let digests = lines.map(|line| {
+        run(&mut machine, line);
+        let mut copy = KvSessions::default();
+        restore_chunks(&mut copy, image(&mut machine)).unwrap();
+        assert_eq!(copy.digest(), machine.digest());
+        u64::from(machine.digest().unwrap())
+    });
+    assert_eq!(std::collections::BTreeSet::from(digests).len(), lines.len());
+}

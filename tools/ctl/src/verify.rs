@@ -139,9 +139,7 @@ fn output(
 fn describe(result: &Comparison) -> String {
     let Comparison { verdict, index, odd, missing, error, .. } = result;
     if *verdict == Verdict::NoDigest {
-        let text = "not compared: the state machine provides no digest. The Redis server \
-            has none; a machine of your own can implement `digest`";
-        return text.to_owned();
+        return "not compared: the state machine provides no digest; implement `digest`".to_owned();
     }
     let odd =
         index.filter(|_| !odd.is_empty()).map(|at| format!("at index {at}, {}", text::odd(odd)));

@@ -1,8 +1,8 @@
 //! Machine versions, and replicas that are suspended or differ, in an embedded typed cluster.
 
-use coracle::server::KvSessions;
+use coracle::bytes::{Bytes, BytesMut};
 use coracle::shards::Kind;
-use coracle::{Config, Node, ShardId, typed};
+use coracle::{Apply, Config, Node, ShardId, StateMachine, typed};
 use serde_json::{Value, json};
 
 use crate::operations::assert_has;
@@ -31,6 +31,14 @@ impl<const VERSION: u32, const FACTOR: u64> typed::Machine for Cell<VERSION, FAC
     }
 }
 
+struct NoDigest;
+
+impl StateMachine for NoDigest {
+    fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
+
+    fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+}
+
 fn start<M: typed::Machine>(site: &Site, id: u64) -> Node {
     let (members, dir) = ([1, 2, 3].map(|id| site.member(id)), site.path(&format!("node-{id}")));
     let config = format!(
@@ -41,7 +49,7 @@ fn start<M: typed::Machine>(site: &Site, id: u64) -> Node {
     config.metrics = Some(format!("127.0.0.1:{}", site.ports.admin(id) + 1));
     Node::builder(config, typed::machine::<M>)
         .kind("cell", Kind::in_memory(|shard, _| Ok(typed::machine::<M>(shard))))
-        .kind("keys", Kind::in_memory(|_, _| Ok(Box::<KvSessions>::default())))
+        .kind("keys", Kind::in_memory(|_, _| Ok(Box::new(NoDigest))))
         .admin(site.admin_address(id).to_string())
         .start()
         .unwrap()
