@@ -72,7 +72,18 @@ fn a_difference_that_no_result_shows_is_found_on_request() {
     assert_eq!(blamed(&cluster), []);
     let found = cluster.verify(SHARD).unwrap();
     assert_eq!((found.equal, found.odd), (vec![NodeId(1), NodeId(3)], vec![ODD]));
-    assert_eq!(blamed(&cluster), [ODD]);
+    assert_eq!(blamed(&cluster), [ODD; 3]);
+
+    let restart_all = || {
+        let nodes = cluster.nodes();
+        nodes.iter().for_each(|node| cluster.stop(*node).unwrap());
+        nodes.iter().for_each(|node| cluster.restart_with(*node, machine::<Numbers<0>>).unwrap());
+    };
+    restart_all();
+    assert_eq!(blamed(&cluster), [ODD; 3], "the report is stored");
+    assert!(cluster.verify(SHARD).unwrap().is_consistent());
+    restart_all();
+    assert_eq!(blamed(&cluster), []);
 }
 
 #[cfg(feature = "store")]

@@ -2,8 +2,8 @@
 //! peers.
 //!
 //! Each replica sends its digests to all members, so each node reaches its own verdict. A difference
-//! is reported until a comparison of the whole states finds all members equal. It is kept in
-//! memory, and passed on to members that restart.
+//! is reported until a comparison of the whole states finds all members equal. It is stored, and
+//! passed on to members that connect.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,6 +13,7 @@ use smallvec::SmallVec;
 
 use crate::client::command::VerifyAnswer;
 use crate::client::metrics::MachineIssue;
+use crate::core::cluster::differences::Differences;
 use crate::core::cluster::peers::Peers;
 use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
@@ -26,15 +27,13 @@ use crate::{LogIndex, NodeId, ProposeError, ShardId};
 
 type Key = (ShardId, LogIndex);
 
-#[derive(Default)]
 pub(crate) struct Comparisons {
     /// The sampled results that some members have not reported yet.
     samples: BTreeMap<Key, SmallVec<[(NodeId, Digest); 3]>>,
     /// When each sample is dropped, oldest first.
     expiries: VecDeque<(Duration, Key)>,
     requests: BTreeMap<ShardId, Request>,
-    /// For each shard whose replicas differ, where that was found and the odd nodes.
-    differences: BTreeMap<ShardId, (LogIndex, Vec<NodeId>)>,
+    differences: Differences,
 }
 
 /// A caller that waits for the digests of whole states.
@@ -48,6 +47,11 @@ struct Request {
 }
 
 impl Comparisons {
+    pub(crate) fn new(differences: Differences) -> Self {
+        let (samples, expiries, requests) = Default::default();
+        Self { samples, expiries, requests, differences }
+    }
+
     /// Sends the digests that a replica's machine has produced to all members, including this one.
     /// Returns true if one covers the whole state, which means that a caller is waiting.
     pub(crate) fn publish<E: Env>(
@@ -89,9 +93,11 @@ impl Comparisons {
                 }
             }
             Topic::Odd(index, node) if replica.raft.configuration().is_member(node) => {
-                let (first, odd) = self.differences.entry(shard).or_insert((index, Vec::new()));
-                if let (true, Err(at)) = (*first == index, odd.binary_search(&node)) {
+                let (first, mut odd) =
+                    self.differences.get(shard).cloned().unwrap_or((index, Vec::new()));
+                if let (true, Err(at)) = (first == index, odd.binary_search(&node)) {
                     odd.insert(at, node);
+                    self.differences.set(shard, Some((index, odd)));
                 }
             }
             Topic::Verified(index) => self.clear((shard, index)),
@@ -100,8 +106,14 @@ impl Comparisons {
     }
 
     /// Sends the known differences to a node that has connected, and may have restarted.
-    pub(crate) fn remind<E: Env>(&self, to: NodeId, replicas: &ReplicaSet<E>, peers: &Peers<E>) {
-        for (shard, (index, odd)) in &self.differences {
+    pub(crate) fn remind<E: Env>(
+        &mut self,
+        to: NodeId,
+        replicas: &ReplicaSet<E>,
+        peers: &Peers<E>,
+    ) {
+        self.prune(replicas);
+        for (shard, (index, odd)) in self.differences.iter() {
             if let Some(slot) = replicas.slot_of(*shard) {
                 odd.iter().for_each(|node| {
                     peers.send_note(to, &replicas[slot], Topic::Odd(*index, *node))
@@ -130,7 +142,7 @@ impl Comparisons {
         }
         // The first difference is closest to the cause. Further digests may show who is odd.
         let is_better = |odd: &Vec<_>| {
-            let known = self.differences.get(&key.0);
+            let known = self.differences.get(key.0);
             known.is_none_or(|(index, known)| *index == key.1 || odd.len() == 1 && known.len() > 1)
         };
         if let Some(odd) = odd.filter(is_better) {
@@ -148,18 +160,19 @@ impl Comparisons {
     }
 
     fn report(&mut self, (shard, index): Key, odd: Vec<NodeId>) {
-        if self.differences.insert(shard, (index, odd)).is_none() {
+        if self.differences.get(shard).is_none() {
             tracing::error!(
                 %shard, %index,
                 "the replicas of this shard differ, because its state machine is not deterministic \
                  or was changed without a new version; run `coraclectl verify`"
             );
         }
+        self.differences.set(shard, Some((index, odd)));
     }
 
     fn clear(&mut self, (shard, verified): Key) {
-        if self.differences.get(&shard).is_some_and(|(index, _)| *index < verified) {
-            self.differences.remove(&shard);
+        if self.differences.get(shard).is_some_and(|(index, _)| *index < verified) {
+            self.differences.set(shard, None);
         }
     }
 
@@ -217,6 +230,10 @@ impl Comparisons {
             let (result, key) = (request.result(shard), (shard, request.index));
             if !result.odd.is_empty() {
                 self.report(key, result.odd.clone());
+                if let Some(slot) = replicas.slot_of(shard) {
+                    let notes = result.odd.iter().map(|node| Topic::Odd(request.index, *node));
+                    notes.for_each(|note| peers.broadcast_note(&replicas[slot], note));
+                }
             } else if let Some(slot) = replicas.slot_of(shard).filter(|_| result.is_consistent()) {
                 self.clear(key);
                 peers.broadcast_note(&replicas[slot], Topic::Verified(request.index));
@@ -225,15 +242,19 @@ impl Comparisons {
         }
     }
 
+    fn prune<E: Env>(&mut self, replicas: &ReplicaSet<E>) {
+        self.differences.prune(|shard| {
+            let raft = replicas.slot_of(shard).map(|slot| &replicas[slot].raft);
+            raft.is_some_and(|raft| raft.configuration().is_member(raft.config().id))
+        });
+    }
+
     /// Returns the differences, and forgets those of shards that have left this node.
     pub(crate) fn issues<E: Env>(
         &mut self,
         replicas: &ReplicaSet<E>,
     ) -> impl Iterator<Item = MachineIssue> + use<'_, E> {
-        self.differences.retain(|shard, _| {
-            let raft = replicas.slot_of(*shard).map(|slot| &replicas[slot].raft);
-            raft.is_some_and(|raft| raft.configuration().is_member(raft.config().id))
-        });
+        self.prune(replicas);
         self.differences.iter().map(|(&shard, (index, odd))| MachineIssue::Diverged {
             shard,
             index: *index,

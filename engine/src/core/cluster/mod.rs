@@ -2,6 +2,7 @@
 
 pub(crate) mod comparisons;
 pub(crate) mod decommission;
+pub(crate) mod differences;
 pub(crate) mod membership;
 pub(crate) mod outages;
 pub(crate) mod peers;

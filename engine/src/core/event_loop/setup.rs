@@ -106,6 +106,7 @@ impl<E: Env> Core<E> {
         let mailbox = MailboxReceiver(config.mailboxes[usize::from(config.core.0)].clone());
 
         let store = open::snapshot_store(disk.clone(), &config).await?;
+        let differences = open::differences(&env, &disk, &config).await?;
         let memory_bytes = config.tiers.log_memory_bytes;
         let mut replay = log::Recovery::new(memory_bytes);
         let (wal, driver, recovery) = open::wal(&env, disk, &config, &store, &mut replay).await?;
@@ -172,7 +173,7 @@ impl<E: Env> Core<E> {
             healing: HealingState::default(),
             scrub: None,
             surveys: SurveyState::default(),
-            comparisons: Comparisons::default(),
+            comparisons: Comparisons::new(differences),
             drain: Drain::default(),
             stall: StallDetector::default(),
             hangs: HangDetector::default(),

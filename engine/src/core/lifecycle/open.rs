@@ -3,17 +3,18 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use coracle_wal::{Disk, Driver, Lsn, Recovery, Wal};
 use futures_util::future::join_all;
+use coracle_wal::{Disk, Driver, Lsn, Recovery, Wal, patiently};
 
 use crate::client::command_queue::CommandQueue;
 use crate::client::remote::ask_once;
+use crate::core::cluster::differences::Differences;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::event_queue::EventQueue;
 use crate::env::Env;
 use crate::log;
 use crate::log::disk_share::{self, DiskShare};
-use crate::snapshot::SnapshotStore;
+use crate::snapshot::{self, SnapshotStore};
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::Endpoint;
 use crate::transport::manager::ConnectionManager;
@@ -64,6 +65,20 @@ pub(crate) async fn snapshot_store<D: Disk>(
         tracing::error!(%core, "snapshot: {problem}");
     }
     Ok(store)
+}
+
+/// Reads which shards are known to have replicas that differ.
+pub(crate) async fn differences<E: Env>(
+    env: &E,
+    disk: &E::Disk,
+    config: &CoreConfig,
+) -> Result<Differences, OpenError> {
+    let names = patiently(disk, async || disk.list().await).await.map_err(|source| {
+        let source =
+            snapshot::OpenError { action: "listing", what: "the directory".into(), source };
+        OpenError::Snapshots { core: config.core, source }
+    })?;
+    Ok(Differences::open(env.clone(), disk.clone(), &names))
 }
 
 /// Opens the log, and passes its records to `replay`.
