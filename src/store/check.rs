@@ -21,9 +21,9 @@ use lsm_tree::table::block::Header;
 use lsm_tree::{Slice, Table};
 
 use super::integrity::TRAILER_BYTES;
-use super::table_list::{CHECKSUM_TYPE, checksum_of};
 use super::keys::{Space, contents, range_in_tree};
 use super::shard::Shard;
+use super::table_list::{CHECKSUM_TYPE, checksum_of};
 use super::{blocks, tables};
 use crate::io::uncached::Uncached;
 
@@ -146,7 +146,8 @@ fn check_end(table: &Table, file: &Uncached, cursor: &mut Cursor) -> io::Result<
         let rest = &metadata[block_bytes(metadata)?..];
         let (sections, trailer) = rest.split_last_chunk::<{ TRAILER_BYTES as usize }>()?;
         let mut expected =
-            [&b"SFA!\x01"[..], &[CHECKSUM_TYPE], &checksum_of(sections).ok()?.to_le_bytes()].concat();
+            [&b"SFA!\x01"[..], &[CHECKSUM_TYPE], &checksum_of(sections).ok()?.to_le_bytes()]
+                .concat();
         expected.put_u64_le(tables::bytes(table));
         expected.put_u64_le(sections.len() as u64);
         (expected == trailer).then_some(())

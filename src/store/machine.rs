@@ -172,6 +172,7 @@ impl<R: Rules> DurableMachine for Machine<R> {
             tables: self.shard.database.freeze(&data),
             shard: self.shard.clone(),
             compared: self.rules.compared(),
+            add_to_digest: R::add_to_digest,
             has_metadata: self.transaction.has_metadata(),
         }))
     }
@@ -256,6 +257,7 @@ struct View {
     shard: Shard,
     /// See [`Rules::compared`].
     compared: (Digest, Range<Slice>),
+    add_to_digest: fn(Digest, &[u8], &[u8]) -> Digest,
     has_metadata: bool,
 }
 
@@ -272,7 +274,7 @@ impl StateView for View {
         let range = range_in_tree(self.shard.id, keys);
         for pair in self.tables.range(&range) {
             let (key, value) = pair.map_err(|error| self.shard.database.read_error(error))?;
-            digest = digest.and(Space::strip(from_tree(&key))).and(value);
+            digest = (self.add_to_digest)(digest, Space::strip(from_tree(&key)), &value);
         }
         Ok(Some(digest))
     }

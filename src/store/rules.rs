@@ -52,6 +52,11 @@ pub(super) trait Rules: Send + 'static {
         (Digest::default(), contents())
     }
 
+    /// Adds one of the compared keys to `digest`.
+    fn add_to_digest(digest: Digest, key: &[u8], value: &[u8]) -> Digest {
+        digest.and(key).and(value)
+    }
+
     fn gauges(&self, _gauges: &mut Gauges) {}
 
     /// Returns true if the keys can have deadlines.

@@ -16,7 +16,7 @@ use super::rules::Rules;
 use crate::digests::Digest;
 use crate::durable::MachineError;
 use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
-use crate::typed::{Entry, Rows, Runner, Scan, decode_fields, format};
+use crate::typed::{Entry, Rows, Runner, Scan, add_row, decode_fields, format};
 use crate::versions::{Schema, scope};
 use crate::{Apply, Gauges, Machine};
 
@@ -92,6 +92,8 @@ impl<M: Machine + Send> Rules for Typed<M> {
             return Ok(());
         }
         let name = type_name::<M>();
+        // The text form does not wait for an upgrade. Coracle 0.3 stops at such fields anyway, and
+        // a shard that it has stopped must get past them.
         let bytes = format::encode_changed_state(&self.state, &self.saved).map_err(|reason| {
             MachineError::failed(format!("`{name}` cannot be saved: {reason}"))
         })?;
@@ -122,6 +124,10 @@ impl<M: Machine + Send> Rules for Typed<M> {
     fn compared(&self) -> (Digest, Range<Slice>) {
         let fields = format::digest(&self.state).unwrap_or_default();
         (fields.into(), Space::Data.range(&KeyRange::all().at_or_after([FIELDS + 1])))
+    }
+
+    fn add_to_digest(digest: Digest, key: &[u8], value: &[u8]) -> Digest {
+        add_row(digest, key, value)
     }
 
     fn gauges(&self, gauges: &mut Gauges) {

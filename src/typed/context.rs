@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::format;
+use super::format::{self, Form, Readers};
 use super::key::{Encode, Key};
 use super::machine::{Emits, Machine};
 use super::rows::Rows;
@@ -91,7 +91,7 @@ impl<M: Machine> Context<'_, M> {
     /// The command exceeds 64 KiB, or the shard already has 65,536 timers or 16 MiB of them.
     pub fn after(&mut self, delay: Duration, command: &M::Command) -> Result<Timer, EffectError> {
         const { assert!(M::USES_TIME, "`after` needs `const USES_TIME: bool = true;` in the machine") }
-        let command = encode(command)?;
+        let command = encode(command, Readers::Replicas)?;
         self.spend(command.len())?;
         let timer = effects::after(delay, &command);
         if timer == Err(EffectError::NoTime) {
@@ -122,7 +122,7 @@ impl<M: Machine> Context<'_, M> {
     where
         M: Emits,
     {
-        let event = encode(event)?;
+        let event = encode(event, Readers::Clients)?;
         self.spend(event.len())?;
         effects::emit(event)
     }
@@ -142,7 +142,7 @@ impl<M: Machine> Context<'_, M> {
         Q: Encode + ?Sized,
         V: Serialize + DeserializeOwned,
     {
-        self.set(&self.row_key(table, key), Some(&encode(value)?))
+        self.set(&self.row_key(table, key), Some(&encode(value, Readers::Replicas)?))
     }
 
     /// Removes `key`, and returns its value.
@@ -183,12 +183,11 @@ impl<M: Machine> Context<'_, M> {
     }
 }
 
-/// Encodes a value that can be read back. Any other would later suspend all replicas, or stop readers.
-fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, EffectError> {
-    let bytes = format::encode_request(value);
-    bytes
-        .and_then(|it| format::decode_request::<T>(&it).map(|_| it))
-        .map_err(EffectError::Unencodable)
+fn encode<T: Serialize + DeserializeOwned>(
+    value: &T,
+    readers: Readers,
+) -> Result<Vec<u8>, EffectError> {
+    format::encode_effect(value, Form::in_effect(), readers).map_err(EffectError::Unencodable)
 }
 
 impl<'a, M> Deref for Context<'a, M> {

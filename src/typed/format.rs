@@ -2,11 +2,13 @@
 
 mod decode;
 mod encode;
+mod forms;
 mod hash;
 mod legacy;
 mod limits;
 mod loss;
 mod steps;
+mod stored;
 #[cfg(test)]
 mod tests;
 
@@ -26,12 +28,18 @@ use self::limits::{
     with_stack,
 };
 pub(super) use self::steps::Encoding;
+pub(crate) use self::stored::digest_stored;
 use crate::client::ClientError;
+use crate::versions::scope;
 
 /// The format version that every release reads.
 const PLAIN: u8 = 1;
 /// The format version of values that Coracle 0.2 would refuse or misread.
 const EXTENDED: u8 = 2;
+/// The format version of values in [`Form::Text`].
+const TEXT: u8 = 3;
+/// Is added to the version of a row or a timer's command if none of its arrays can be a set.
+const ORDERED: u8 = 4;
 
 const OK: u8 = 0;
 const ERR: u8 = 1;
@@ -46,27 +54,105 @@ const TAG_ENUM: &str = "@@TAG@@";
 const TAGGED: &str = "@@TAGGED@@";
 const UNTAGGED: &str = "@@UNTAGGED@@";
 
-/// Encodes a command or query into the empty `bytes`. An error leaves a part of it there.
-pub(crate) fn put_request(value: &impl Serialize, bytes: &mut Vec<u8>) -> Result<(), String> {
+/// How to write the types that have more than one encoding.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Form {
+    /// As Coracle 0.3 does, which has no other form.
+    Original,
+    /// Like `Original`, but the features of `serde_json` do not change how numbers are written.
+    Compact,
+    /// Like `Compact`, for a format that is human readable.
+    Text,
+}
+
+impl Form {
+    /// Returns the form for the results and effects of the current command, which is the same on
+    /// all replicas and in every replay.
+    #[inline]
+    pub fn in_effect() -> Self {
+        if scope::allows_text() { Self::Compact } else { Self::Original }
+    }
+}
+
+/// Encodes a value into the empty `bytes`. An error leaves a part of it there.
+#[inline]
+fn put_compact(value: &impl Serialize, bytes: &mut Vec<u8>, form: Form) -> Result<Found, String> {
     debug_assert!(bytes.is_empty(), "the version must be the first byte");
     bytes.push(PLAIN);
-    let found = encode(value, bytes, REQUEST_DEPTH_MAX)?;
+    let found = encode(value, bytes, form, REQUEST_DEPTH_MAX)?;
     if found.some_tag || found.long_key {
         bytes[0] = EXTENDED;
     }
+    Ok(found)
+}
+
+/// Replaces the result of [`put_compact`] with the text form, if the value needs that.
+#[inline]
+fn settle_form<T>(value: &T, bytes: &mut Vec<u8>, found: Found) -> Found
+where
+    T: Serialize + DeserializeOwned,
+{
+    if found.may_need_text.get()
+        && let Some((text, found)) = forms::better_text(value, &bytes[1..], REQUEST_DEPTH_MAX)
+    {
+        *bytes = [&[TEXT], &text[..]].concat();
+        return found;
+    }
+    found
+}
+
+/// Encodes a command or query into the empty `bytes`. An error leaves a part of it there.
+fn put_request<T>(value: &T, bytes: &mut Vec<u8>) -> Result<(), String>
+where
+    T: Serialize + DeserializeOwned,
+{
+    let found = put_compact(value, bytes, Form::Compact)?;
+    settle_form(value, bytes, found);
     Ok(())
 }
 
-pub(crate) fn encode_request(value: &impl Serialize) -> Result<Vec<u8>, String> {
+#[cfg(any(test, feature = "internals"))]
+pub(crate) fn encode_request<T: Serialize + DeserializeOwned>(
+    value: &T,
+) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     put_request(value, &mut bytes).map(|()| bytes)
+}
+
+/// Who reads a value that a command stores.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Readers {
+    /// The replicas, which also [compare](digest_stored) it.
+    Replicas,
+    /// Clients, which may be of an earlier release.
+    Clients,
+}
+
+/// Encodes a value that can be read back. Any other would later suspend all replicas, or stop
+/// readers.
+pub(super) fn encode_effect<T>(value: &T, form: Form, readers: Readers) -> Result<Vec<u8>, String>
+where
+    T: Serialize + DeserializeOwned,
+{
+    let mut bytes = Vec::new();
+    let mut found = put_compact(value, &mut bytes, form)?;
+    let is_settled = found.may_need_text.get() && forms::unbuffered::<T>(&bytes).is_some();
+    if form != Form::Original {
+        if !is_settled {
+            found = settle_form(value, &mut bytes, found);
+        }
+        if readers == Readers::Replicas && found.tuple && !found.sequence {
+            bytes[0] |= ORDERED;
+        }
+    }
+    if is_settled { Ok(bytes) } else { decode_request::<T>(&bytes).map(|_| bytes) }
 }
 
 /// Encodes `request` and passes it to `send`, without an allocation. No code of the application
 /// then runs under the lock of a round.
 #[inline]
 pub(crate) fn with_request<T>(
-    request: &impl Serialize,
+    request: &(impl Serialize + DeserializeOwned),
     send: impl FnOnce(&mut Vec<u8>) -> T,
 ) -> Result<T, ClientError> {
     thread_local! {
@@ -98,9 +184,12 @@ pub(super) fn decode_unchecked<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, S
 /// Encodes a snapshot, and checks that it decodes to the same state.
 pub(super) fn encode_state<M: Serialize + DeserializeOwned>(state: &M) -> Result<Vec<u8>, String> {
     with_stack(STATE_DEPTH_MAX, || {
-        let mut bytes = vec![PLAIN];
-        let found = encode(state, &mut bytes, STATE_DEPTH_MAX)?;
-        Unchecked { bytes, found, expected: digest(state) }.check::<M>()
+        let encode = |form| {
+            let mut bytes = vec![PLAIN];
+            let found = encode(state, &mut bytes, form, STATE_DEPTH_MAX)?;
+            Ok(Encoded { bytes, found, expected: digest_in(state, form) })
+        };
+        Unchecked::new(encode)?.check::<M>()
     })
 }
 
@@ -112,24 +201,57 @@ pub(crate) fn encode_changed_state<M: Serialize + DeserializeOwned>(
 ) -> Result<Vec<u8>, String> {
     let reads_back =
         |it: &[u8]| decode_request::<M>(it).is_ok_and(|it| digest(&it) == digest(state));
-    match encode_request(state) {
-        Ok(bytes) if bytes == before || reads_back(&bytes) => Ok(bytes),
-        _ => encode_state(state),
+    let mut bytes = Vec::new();
+    let Ok(found) = put_compact(state, &mut bytes, Form::Compact) else {
+        return encode_state(state);
+    };
+    let is_settled =
+        || forms::unbuffered::<M>(&bytes).is_some_and(|it| digest(&it) == digest(state));
+    if bytes == before || found.may_need_text.get() && is_settled() {
+        return Ok(bytes);
     }
+    settle_form(state, &mut bytes, found);
+    if bytes == before || reads_back(&bytes) { Ok(bytes) } else { encode_state(state) }
 }
 
 /// An encoded state that has not been read back, and whose format version is not decided yet.
 pub(super) struct Unchecked {
+    compact: Encoded,
+    /// The state may have changed by the time that the check finds a need for this form.
+    text: Option<Encoded>,
+}
+
+/// A state in one form.
+struct Encoded {
     bytes: Vec<u8>,
     found: Found,
-    /// The digest of the state.
+    /// The digest of the state in this form.
     expected: Option<u64>,
 }
 
 impl Unchecked {
+    fn new(mut encode: impl FnMut(Form) -> Result<Encoded, Reason>) -> Result<Self, String> {
+        let compact = encode(Form::Compact)?;
+        let text = compact.found.may_need_text.get().then(|| encode(Form::Text).ok()).flatten();
+        Ok(Self { compact, text })
+    }
+
     /// Returns the snapshot if it decodes to the state that was encoded.
     pub fn check<M: Serialize + DeserializeOwned>(self) -> Result<Vec<u8>, String> {
-        let Self { mut bytes, found, expected } = self;
+        let Self { compact: Encoded { mut bytes, found, expected }, text } = self;
+        let expected_text = text.as_ref().map(|text| text.expected);
+        // Returns whether the text form of the copy is right too.
+        let read_back = |bytes: &[u8]| {
+            let copy: M = decode_state(bytes).map_err(|reason| {
+                format!("it cannot be decoded from its own encoding: {reason}")
+            })?;
+            if digest(&copy) != expected {
+                return Err("its encoding decodes to a different state; make `Deserialize` \
+                            restore everything that `Serialize` writes"
+                    .to_owned());
+            }
+            Ok(expected_text.is_none_or(|it| digest_in(&copy, Form::Text) == it))
+        };
         // Dropping the decoded copies is recursive too.
         with_stack(STATE_DEPTH_MAX, || {
             let is_plain = !found.some_tag
@@ -139,15 +261,16 @@ impl Unchecked {
             if !is_plain {
                 bytes[0] = EXTENDED;
             }
-            let copy: M = decode_state(&bytes).map_err(|reason| {
-                format!("it cannot be decoded from its own encoding: {reason}")
-            })?;
-            if digest(&copy) != expected {
-                return Err("its encoding decodes to a different state; make `Deserialize` \
-                            restore everything that `Serialize` writes"
-                    .into());
+            let outcome = read_back(&bytes);
+            if let Some(mut text) = text.filter(|_| outcome != Ok(true)) {
+                text.bytes[0] = TEXT;
+                match read_back(&text.bytes) {
+                    Ok(true) => return Ok(text.bytes),
+                    Err(reason) if outcome.is_err() => return Err(reason),
+                    _ => {}
+                }
             }
-            Ok(bytes)
+            outcome.map(|_| bytes)
         })
     }
 }
@@ -163,37 +286,66 @@ pub(super) fn needs_upgrade(bytes: &[u8]) -> bool {
     bytes.first() == Some(&EXTENDED)
 }
 
+/// Returns whether an encoded request or state has a version that Coracle 0.3 does not read.
+#[inline]
+pub(super) fn needs_text(bytes: &[u8]) -> bool {
+    bytes.first() > Some(&EXTENDED)
+}
+
 /// Hashes a value, ignoring the order within maps, structs and sequences, but not within tuples.
 /// Returns `None` if the value cannot be encoded.
 pub(crate) fn digest(value: &impl Serialize) -> Option<u64> {
+    digest_in(value, Form::Compact)
+}
+
+/// Like [`digest`], for the given form.
+pub(super) fn digest_in(value: &impl Serialize, form: Form) -> Option<u64> {
     let mut hasher = Hasher::default();
-    catch_unwind(AssertUnwindSafe(|| encode(value, &mut hasher, STATE_DEPTH_MAX))).ok()?.ok()?;
+    let hash = AssertUnwindSafe(|| encode(value, &mut hasher, form, STATE_DEPTH_MAX));
+    catch_unwind(hash).ok()?.ok()?;
     Some(hasher.finish())
 }
 
 /// Writes the machine's result into the empty `reply`.
-pub(super) fn put_result(result: &Result<impl Serialize, impl Serialize>, reply: &mut BytesMut) {
-    reply.extend_from_slice(&[PLAIN, if result.is_ok() { OK } else { ERR }]);
-    let written = match result {
-        Ok(value) => encode(value, reply, STATE_DEPTH_MAX),
-        Err(error) => encode(error, reply, STATE_DEPTH_MAX),
+pub(super) fn put_result(
+    result: &Result<impl Serialize + DeserializeOwned, impl Serialize + DeserializeOwned>,
+    form: Form,
+    reply: &mut BytesMut,
+) {
+    match result {
+        Ok(value) => put_reply(OK, value, form, reply),
+        Err(error) => put_reply(ERR, error, form, reply),
+    }
+}
+
+#[inline]
+fn put_reply<T>(status: u8, value: &T, form: Form, reply: &mut BytesMut)
+where
+    T: Serialize + DeserializeOwned,
+{
+    reply.extend_from_slice(&[PLAIN, status]);
+    let Ok(found) = encode(value, reply, form, STATE_DEPTH_MAX) else {
+        reply.clear();
+        return reply.put_slice(&[PLAIN, UNENCODABLE]);
     };
-    match written {
-        Ok(found) if found.some_tag => reply[0] = EXTENDED,
-        Ok(_) => {}
-        Err(_) => {
-            reply.clear();
-            reply.put_slice(&[PLAIN, UNENCODABLE]);
-        }
+    if found.may_need_text.get()
+        && form != Form::Original
+        && let Some((text, _)) = forms::better_text(value, &reply[2..], STATE_DEPTH_MAX)
+    {
+        reply.clear();
+        reply.put_slice(&[TEXT, status]);
+        reply.put_slice(&text);
+    } else if found.some_tag {
+        reply[0] = EXTENDED;
     }
 }
 
 /// Like [`put_result`], with the bytes that Coracle 0.2 stores in its sessions for the same result.
 pub(super) fn put_plain_result(
-    result: &Result<impl Serialize, impl Serialize>,
+    result: &Result<impl Serialize + DeserializeOwned, impl Serialize + DeserializeOwned>,
     reply: &mut BytesMut,
 ) {
-    put_result(result, reply);
+    put_result(result, Form::Original, reply);
     if needs_upgrade(reply) {
         reply.truncate(2);
         reply[0] = PLAIN;
@@ -240,10 +392,10 @@ pub(crate) fn decode_event<T: DeserializeOwned>(event: &[u8]) -> Result<T, Strin
 #[inline(always)]
 fn split_version(bytes: &[u8]) -> Result<(Dialect, &[u8]), String> {
     match bytes {
-        [PLAIN | EXTENDED, rest @ ..] => {
-            Ok((Dialect { has_some_tags: needs_upgrade(bytes), null_is_unit: false }, rest))
+        [version, rest @ ..] if matches!(version & !ORDERED, PLAIN..=TEXT) => {
+            Ok((Dialect::of(version & !ORDERED), rest))
         }
-        [version, ..] => Err(format!("its format version is {version}, not {PLAIN} or {EXTENDED}")),
+        [version, ..] => Err(format!("its format version is {version}, which is unknown")),
         [] => Err("it is empty".into()),
     }
 }

@@ -16,6 +16,7 @@ pub fn reencode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<Vec<u8>
 /// Decodes `bytes` in each way that ignores unknown fields. Returns true if one succeeds.
 #[must_use]
 pub fn decode_leniently<T: DeserializeOwned>(bytes: &[u8]) -> bool {
+    let _ = format::digest_stored(bytes);
     format::decode_unchecked::<T>(bytes).is_ok()
         | format::decode_event::<T>(bytes).is_ok()
         | format::decode_reply::<T, String>(bytes).is_ok()

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use bytes::{Bytes, BytesMut};
 
 use super::format;
-use super::rows::MemoryRows;
+use super::rows::{MemoryRows, add_row};
 use super::runner::{Entry, Runner, decode_fields};
 use super::snapshot::Shared;
 use crate::digests::Digest;
@@ -64,7 +64,7 @@ impl<M: Machine> StateMachine for InMemory<M> {
 
     fn digest(&self) -> Option<Digest> {
         let fields = Digest::from(format::digest(self.state.get())?);
-        Some(self.rows.iter().fold(fields, |digest, (key, value)| digest.and(key).and(value)))
+        Some(self.rows.iter().fold(fields, |digest, (key, value)| add_row(digest, key, value)))
     }
 
     fn gauges(&self, gauges: &mut Gauges) {

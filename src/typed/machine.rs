@@ -12,7 +12,7 @@ use crate::memory::MemoryLimit;
 ///
 /// A shard starts with the [`Default`] value. The state is the machine's fields and its
 /// [tables](super::Table). The fields must survive serialization, so do not skip any that affect
-/// results. Use `BTreeMap` rather than `HashMap`, whose order differs between replicas.
+/// results. The order of a `HashMap` or `HashSet` differs between replicas, so do not depend on it.
 ///
 /// ```
 /// use coracle::{Context, Machine, Table, Tables};
@@ -60,7 +60,8 @@ use crate::memory::MemoryLimit;
 /// Commands, queries, events and the values of tables may be nested 64 levels deep, and replies and
 /// fields 2,048 levels. Each struct, collection and enum is a level. `Some` and newtype structs are
 /// counted separately, with four times these limits. Deeper fields cannot be saved: a shard in memory
-/// then keeps its log, and a replica on disk stops.
+/// then keeps its log, and a replica on disk stops. The same holds for types that serde cannot restore
+/// in any format, such as a 128-bit integer inside an internally tagged, untagged or flattened type.
 pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// The newest [version](crate::versions) that this program supports. Raise it when a release
     /// adds a command, or changes what a command does or returns.

@@ -23,6 +23,9 @@
 //! - A command or query with a map key of more than 4,096 bytes.
 //! - A state that Coracle 0.2 cannot read, such as one that is more than 128 levels deep.
 //!
+//! Version 3 is like 2, but types such as `IpAddr` have their human-readable form, and the keys of
+//! a flattened map need not be strings. It is used only for values that do not read back otherwise.
+//!
 //! The [session layer](crate::sessions) adds its own framing to commands, their replies and
 //! snapshots.
 
@@ -45,7 +48,7 @@ pub use self::key::Key;
 pub use self::tables::{Table, Tables};
 #[cfg(feature = "store")]
 pub(crate) use self::{
-    rows::{Rows, Scan},
+    rows::{Rows, Scan, add_row},
     runner::{Entry, Runner, decode_fields},
 };
 pub use crate::compat::typed::{Client, Error, Handle, Machine, Pending, machine};

@@ -6,6 +6,8 @@ use std::rc::Rc;
 
 use bytes::{Buf, Bytes};
 
+use super::format;
+use crate::digests::Digest;
 use crate::limits::ROW_OVERHEAD_BYTES;
 use crate::snapshot::{ChunkSink, SnapshotError, SnapshotStream};
 
@@ -28,6 +30,11 @@ pub(crate) trait Rows {
 
     /// Ends a command that may have set rows, and undoes that unless the command `has_succeeded`.
     fn end_command(&mut self, has_succeeded: bool);
+}
+
+/// Adds a row to the digest of a state. Equal values may have different encodings.
+pub(crate) fn add_row(digest: Digest, key: &[u8], value: &[u8]) -> Digest {
+    digest.and(key).and(u64::from(format::digest_stored(value)).to_le_bytes())
 }
 
 /// Starts each chunk of rows in a snapshot. The machine's fields start with another byte.

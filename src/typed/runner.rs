@@ -7,6 +7,7 @@ use std::marker::PhantomData;
 
 use bytes::BytesMut;
 
+use super::format::Form;
 use super::rows::Rows;
 use super::tables::{Access, Checked, Tables};
 use super::{Context, format};
@@ -14,6 +15,7 @@ use crate::versions::{self, Schema, scope};
 use crate::{Apply, ApplyRun, LogIndex, Machine, ShardId, Term, digests};
 
 pub(super) const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
+pub(super) const NEEDS_TEXT: &str = "its encoding needs Coracle 0.4 on all nodes";
 
 /// Nothing here is replicated.
 #[derive(Default)]
@@ -75,7 +77,9 @@ impl<M: Machine> Runner<M> {
         // An indirect call is never inlined, so profiles name the method even without debug information.
         let apply = black_box(M::apply as fn(&mut M, &mut Context<M>, _) -> _);
         let result = Context::run(rows, &self.checked, entry.index, |cx| apply(state, cx, command));
-        digests::sample(entry.index, || format::digest(&result).unwrap_or(0).into());
+        digests::sample(entry.index, || {
+            format::digest_in(&result, Form::in_effect()).unwrap_or(0).into()
+        });
         Some(result)
     }
 
@@ -109,6 +113,9 @@ impl<M: Machine> Runner<M> {
     /// Returns the version that a proposed command needs.
     fn check(bytes: &[u8]) -> Result<u32, String> {
         let command = format::decode_request(bytes)?;
+        if format::needs_text(bytes) && !scope::allows_text() {
+            return Err(NEEDS_TEXT.to_owned());
+        }
         if !scope::is_upgraded() && format::decode_unchecked::<M::Command>(bytes).is_err() {
             return Err(NEEDS_UPGRADE.to_owned());
         }
@@ -125,7 +132,7 @@ impl<M: Machine> Runner<M> {
     ) {
         match self.run(state, rows, entry) {
             Some(result) if !scope::is_upgraded() => format::put_plain_result(&result, reply),
-            Some(result) => format::put_result(&result, reply),
+            Some(result) => format::put_result(&result, Form::in_effect(), reply),
             // Sessions keep replies as replicated state, so the reply must not contain the reason,
             // whose text depends on the version of the program.
             None => format::put_undecodable("", reply),
@@ -138,7 +145,7 @@ impl<M: Machine> Runner<M> {
         let answer = black_box(M::query as fn(&M, &Tables, _) -> _);
         let result = format::decode_request(request).map(|query| answer(state, &tables, query));
         match failure.into_inner().map_or(result, Err) {
-            Ok(result) => format::put_result(&result, reply),
+            Ok(result) => format::put_result(&result, Form::Compact, reply),
             Err(reason) => format::put_undecodable(&reason, reply),
         }
     }
@@ -146,6 +153,7 @@ impl<M: Machine> Runner<M> {
     pub(crate) fn schema(&self) -> Schema {
         self.is_known.set(true);
         let schema = Schema::new(M::VERSION).check(Self::check).rechecked_by_apply();
+        let schema = schema.typed(format::digest_stored);
         if M::USES_TIME { schema.with_time() } else { schema }
     }
 

@@ -26,7 +26,7 @@ use futures_channel::oneshot;
 
 use super::format::{self, Encoding, Unchecked};
 use super::machine::Machine;
-use super::runner::NEEDS_UPGRADE;
+use super::runner::{NEEDS_TEXT, NEEDS_UPGRADE};
 use crate::snapshot::{BufferedSnapshot, ChunkSink, SnapshotError, SnapshotStream};
 use crate::versions::{self, scope};
 
@@ -80,7 +80,7 @@ impl<M: Machine> Shared<M> {
 
     /// Encodes and checks a snapshot before it returns.
     pub fn snapshot_at_once(&self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        Ok(Box::new(accept::<M>(format::encode_state(self.get()), scope::is_upgraded())?))
+        Ok(Box::new(accept::<M>(format::encode_state(self.get()), Readable::now())?))
     }
 
     /// Does the first step of a snapshot. `spawn` runs a job on another thread.
@@ -92,11 +92,11 @@ impl<M: Machine> Shared<M> {
             return self.snapshot_at_once();
         }
         self.complete_encoding();
-        let (version, is_upgraded) = (versions::in_effect(), scope::is_upgraded());
+        let (version, readable) = (versions::in_effect(), Readable::now());
         let mut encoding = Encoding::new(self.state.clone()).map_err(abandon::<M>)?;
         if let Some(encoded) = encoding.step() {
             let checked = encoded.and_then(Unchecked::check::<M>);
-            return Ok(Box::new(accept::<M>(checked, is_upgraded)?));
+            return Ok(Box::new(accept::<M>(checked, readable)?));
         }
         let stage = Rc::new(RefCell::new(Stage::Encoding(encoding)));
         self.snapshot = Rc::downgrade(&stage);
@@ -106,7 +106,7 @@ impl<M: Machine> Shared<M> {
             spawn,
             needs_core,
             version,
-            is_upgraded,
+            readable,
             machine: PhantomData,
         }))
     }
@@ -152,7 +152,7 @@ struct Stream<M> {
     needs_core: Rc<Cell<bool>>,
     /// The version in effect at the snapshot's index.
     version: u32,
-    is_upgraded: bool,
+    readable: Readable,
     machine: PhantomData<M>,
 }
 
@@ -179,7 +179,7 @@ impl<M: Machine> SnapshotStream for Stream<M> {
             Stage::Checking(mut result) => match result.try_recv() {
                 Ok(Some(checked)) => {
                     self.needs_core.set(checked.is_err());
-                    Stage::Writing(accept::<M>(checked, self.is_upgraded)?)
+                    Stage::Writing(accept::<M>(checked, self.readable)?)
                 }
                 Ok(None) => {
                     chunk.request_pause(CHECK_POLL_INTERVAL);
@@ -207,14 +207,30 @@ impl<M: Machine> SnapshotStream for Stream<M> {
     }
 }
 
+/// The format versions that all nodes can read.
+#[derive(Clone, Copy)]
+struct Readable {
+    extended: bool,
+    text: bool,
+}
+
+impl Readable {
+    fn now() -> Self {
+        Self { extended: scope::is_upgraded(), text: scope::allows_text() }
+    }
+}
+
 /// Returns the stream of a checked encoding, if all nodes can read it.
 fn accept<M>(
     checked: Result<Vec<u8>, String>,
-    is_upgraded: bool,
+    readable: Readable,
 ) -> Result<BufferedSnapshot, SnapshotError> {
     let bytes = checked.map_err(abandon::<M>)?;
-    if format::needs_upgrade(&bytes) && !is_upgraded {
+    if format::needs_upgrade(&bytes) && !readable.extended {
         return Err(abandon::<M>(NEEDS_UPGRADE.into()));
+    }
+    if format::needs_text(&bytes) && !readable.text {
+        return Err(abandon::<M>(NEEDS_TEXT.into()));
     }
     Ok(BufferedSnapshot::new(bytes))
 }

@@ -42,9 +42,9 @@ mod mistakes;
 mod moved_replicas;
 mod networks;
 #[cfg(feature = "store")]
-mod privacy;
-#[cfg(feature = "store")]
 mod power_cuts;
+#[cfg(feature = "store")]
+mod privacy;
 mod process;
 mod producer;
 mod released;

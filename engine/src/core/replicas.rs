@@ -21,6 +21,7 @@ use crate::limits::{
     WAKEUP_INSPECTIONS_MAX,
 };
 use crate::log::Storage;
+use crate::machine::versions::Marker;
 use crate::raft::membership::Configuration;
 use crate::raft::{
     self, AppendOutcome, Envelope, HardState, Message, Role, VotingStatus, WriteMark,
@@ -29,6 +30,7 @@ use crate::replica::grace::Grace;
 use crate::replica::hook::Hooks;
 use crate::replica::{Replica, Scratch};
 use crate::transport::connection::PeerCore;
+use crate::transport::view::ClusterView;
 use crate::{LogIndex, NodeId, ShardId};
 
 /// A component's request that the event loop halt a replica.
@@ -185,14 +187,10 @@ impl<E: Env> ReplicaSet<E> {
         !self.created.is_empty() || self.failed.has_created()
     }
 
-    /// Sets whether all nodes support [markers](crate::versions::Marker).
-    pub(crate) fn allow_markers(&self, are_allowed: bool) {
-        self.scratch.allows_markers.set(are_allowed);
-    }
-
-    /// Sets whether all nodes support the markers for names and expiry.
-    pub(crate) fn allow_names(&self, are_allowed: bool) {
-        self.scratch.allows_names.set(are_allowed);
+    /// Sets which [markers](Marker) all nodes support.
+    pub(crate) fn allow_markers(&self, view: &ClusterView) {
+        self.scratch.allows_markers.set(view.all_support(Marker::SINCE));
+        self.scratch.allows_all_markers.set(view.all_support(Marker::ALL_SINCE));
     }
 
     pub(crate) fn scratch(&self) -> Scratch {

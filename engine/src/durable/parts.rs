@@ -38,7 +38,7 @@ impl Parts {
 
     /// Returns the state that the replicas compare.
     pub(super) fn compared(&mut self) -> Result<Compared, MachineError> {
-        Ok((self.machine.view()?, self.services.digest()))
+        Ok((self.machine.view()?, self.services.digest(&self.machine.schema())))
     }
 
     /// Returns true if a flush would let the feed remove files.

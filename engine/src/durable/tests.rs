@@ -289,8 +289,11 @@ fn the_head_record_keeps_its_format() {
     assert_eq!(records.commit(None).records, [(0, Some(head.clone()))]);
     assert_eq!(Records::decode(vec![(0, head)]).unwrap().0.progress, records.progress);
 
-    records.progress.in_effect =
-        crate::machine::versions::InEffect { version: 3, checked_term: Term(2) };
+    records.progress.in_effect = crate::machine::versions::InEffect {
+        version: 3,
+        checked_term: Term(2),
+        allows_text: false,
+    };
     let mut head = [&[2, 3, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0], &parts[1..].concat()[..]].concat();
     head.extend(crc32fast::hash(&head).to_le_bytes());
     assert_eq!(records.commit(None).records, [(0, Some(head.clone()))]);

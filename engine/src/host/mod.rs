@@ -330,13 +330,13 @@ impl Machine {
         Ok(result)
     }
 
-    /// Starts a snapshot. If the cluster `is_upgraded`, it may use the newest formats.
+    /// Starts a snapshot, which may use the formats of `protocol`.
     pub(crate) fn snapshot(
         &self,
-        is_upgraded: bool,
+        protocol: u8,
     ) -> Result<Result<MachineStream, SnapshotError>, Stopped> {
         let (doing, in_effect) = (|| "began a snapshot".to_owned(), self.0.in_effect.get());
-        let scope = Scope { is_upgraded, ..Scope::new(in_effect) };
+        let scope = Scope { protocol, ..Scope::new(in_effect) };
         let stream = self.call(doing, || scope.run(|| self.0.code.borrow_mut().snapshot()))?;
         Ok(stream.map(|stream| {
             let stream = Rc::new(RefCell::new(stream));
@@ -448,13 +448,12 @@ impl Machine {
         self.0.in_effect.set(in_effect);
     }
 
-    /// Decides whether `command` may enter the log. If the cluster `is_upgraded`, the command may use
-    /// the newest formats.
-    pub(crate) fn check(&self, command: &Bytes, is_upgraded: bool) -> Result<(), Refusal> {
+    /// Decides whether `command` may enter the log. It may use the formats of `protocol`.
+    pub(crate) fn check(&self, command: &Bytes, protocol: u8) -> Result<(), Refusal> {
         if is_reserved(command) && self.offers_feed() {
             return Ok(());
         }
-        let scope = Scope { in_effect: self.0.in_effect.get(), is_upgraded, takes_findings: false };
+        let scope = Scope { in_effect: self.0.in_effect.get(), protocol, takes_findings: false };
         let in_effect = self.version_in_effect();
         match scope.run(|| version_of(&self.schema(), command)).map_err(Refusal::Unreadable)? {
             needed if needed > in_effect => Err(Refusal::NeedsVersion { needed, in_effect }),
@@ -463,8 +462,8 @@ impl Machine {
     }
 
     /// Returns true if all `commands` pass the [check](Self::check).
-    pub(crate) fn accepts_all(&self, commands: &Payloads, is_upgraded: bool) -> bool {
-        let scope = Scope { in_effect: self.0.in_effect.get(), is_upgraded, takes_findings: false };
+    pub(crate) fn accepts_all(&self, commands: &Payloads, protocol: u8) -> bool {
+        let scope = Scope { in_effect: self.0.in_effect.get(), protocol, takes_findings: false };
         let accepts = || self.schema().accepts_all(commands, self.version_in_effect());
         scope.run(|| contain_request("check", accepts)).unwrap_or(false)
     }
@@ -541,7 +540,13 @@ impl Machine {
 
     pub(crate) fn digest(&self) -> Option<Digest> {
         let own = self.serve("digest", |machine| machine.digest()).ok()??;
-        Some(self.services().iter().map(|services| services.digest()).chain([own]).sum())
+        Some(
+            self.services()
+                .iter()
+                .map(|services| services.digest(&self.schema()))
+                .chain([own])
+                .sum(),
+        )
     }
 
     /// Records the digest of the whole state at `index`.
@@ -681,6 +686,20 @@ mod tests {
     }
 
     #[test]
+    fn checks_may_use_the_text_form_after_an_upgrade_and_entries_after_its_marker() {
+        let machine = Machine::new(Box::<Fragile>::default());
+        let check = |_: &[u8]| scope::allows_text().then_some(1).ok_or(String::new());
+        machine.mirror(&Schema::new(1).check(check), InEffect::INITIAL);
+        assert_eq!([8, 9].map(|it| machine.check(&Bytes::new(), it).is_ok()), [false, true]);
+        let allowed = [Marker::Checked, Marker::Text, Marker::Checked].map(|marker| {
+            let (shard, index, term) = (ShardId(0), LogIndex(1), Term(1));
+            machine.apply_noop(Apply { shard, index, term, payload: &marker.encode() }).unwrap();
+            machine.call(String::new, scope::allows_text).unwrap()
+        });
+        assert_eq!(allowed, [false, true, true]);
+    }
+
+    #[test]
     fn a_panic_stops_the_machine_and_says_where_it_was() {
         let calls = Rc::new(Cell::new(0));
         let machine = Machine::new(Box::new(Fragile(calls.clone())));
@@ -698,7 +717,7 @@ mod tests {
         assert_eq!(machine.query(&nothing, &mut reply), Err(Unanswered::Stopped(stopped.clone())));
         assert_eq!(machine.apply(entry(&nothing), &mut reply), Err(stopped.clone()));
         assert_eq!(machine.restore(Restore::Begin).unwrap_err(), stopped);
-        assert!(machine.snapshot(true).is_err() && !machine.has_hook());
+        assert!(machine.snapshot(0).is_err() && !machine.has_hook());
         assert_eq!(calls.get(), 2, "none of its code runs any more");
         assert!(reply.is_empty());
     }

@@ -36,7 +36,7 @@ impl Replica {
 
     /// Returns true if a question about the feed should wait for a name.
     pub(super) fn lacks_name(&self) -> bool {
-        self.scratch.allows_names.get() && self.machine.offers_feed() && !self.feed_state().1
+        self.scratch.allows_all_markers.get() && self.machine.offers_feed() && !self.feed_state().1
     }
 
     /// Appends a name, unless this leader already has.
@@ -57,7 +57,7 @@ impl Replica {
         // The machine does not know the deadlines in the entries that it has yet to apply.
         let is_uncertain =
             self.markers.marks().deadlines_until > self.applied || self.has_uncounted_entries();
-        if !self.scratch.allows_names.get() || (deadline_ms == u64::MAX && !is_uncertain) {
+        if !self.scratch.allows_all_markers.get() || (deadline_ms == u64::MAX && !is_uncertain) {
             return None;
         }
         let state @ (_, now_ms, _) = (self.raft.term(), self.unix_ms(), deadline_ms);

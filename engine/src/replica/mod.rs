@@ -57,8 +57,8 @@ pub(crate) struct Buffers {
     outputs: RefCell<Vec<visits::Outputs>>,
     /// Whether all nodes support [markers](crate::versions::Marker).
     pub(crate) allows_markers: Cell<bool>,
-    /// Whether all nodes also support the markers for names and expiry.
-    pub(crate) allows_names: Cell<bool>,
+    /// Whether they also support those for names, expiry and the text form.
+    pub(crate) allows_all_markers: Cell<bool>,
     /// Reads the milliseconds since the Unix epoch.
     pub(crate) wall_clock: OnceCell<Box<dyn Fn() -> u64>>,
     pub(crate) random: OnceCell<Box<dyn Fn() -> u64>>,

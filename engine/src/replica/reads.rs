@@ -231,7 +231,7 @@ impl Replica {
                 batch.queries.into_iter().for_each(|query| query.refuse(self.redirect()));
                 continue;
             }
-            let may_repeat = !batch.needs.expiry && self.scratch.allows_names.get();
+            let may_repeat = !batch.needs.expiry && self.scratch.allows_all_markers.get();
             counters.queries += batch.queries.len() as u64;
             let mut queries = batch.queries.into_iter();
             for count in 0_usize.. {

@@ -178,7 +178,6 @@ impl Replica {
             layers.first().is_some_and(|it| it.is_sessions()) && *payload == Entry::Open.encode();
         PAUSES_FEED.set(false);
         !layers.contains(&Layer::Log)
-            && (opens
-                || self.machine.check(payload, self.allows_markers()).is_ok() && PAUSES_FEED.get())
+            && (opens || self.machine.check(payload, self.protocol()).is_ok() && PAUSES_FEED.get())
     }
 }

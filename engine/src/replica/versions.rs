@@ -22,8 +22,8 @@ pub(super) struct Markers {
 
 #[derive(Clone, Copy, Default)]
 struct Led {
-    /// The last term in which it appended [`Marker::Checked`].
-    checked_term: Term,
+    /// Its last [`Marker::Checked`] or [`Marker::Text`], with the term.
+    checked: Option<(Term, Marker)>,
     /// The last term in which it surveyed the members' versions.
     surveyed_term: Term,
     /// The switch that followed that survey, or 0.
@@ -120,6 +120,10 @@ impl Replica {
             return;
         }
         let is_due = version > self.machine.version_in_effect() && self.append_time();
+        if is_due && self.check_marker() == Marker::Text {
+            // The migration may store values in that form.
+            self.mark_checked();
+        }
         let index = is_due.then(|| self.append_marker(Marker::Switch(version)).ok()).flatten();
         let led = self.markers.led.get_or_insert_default();
         (led.surveyed_term, led.switch) = (self.raft.term(), index.unwrap_or_default());
@@ -155,17 +159,39 @@ impl Replica {
                 }
             }
         }
-        if self.markers.led().checked_term != self.raft.term()
+        self.mark_checked();
+    }
+
+    /// Returns the newest peer protocol version that all nodes support, of those that gave machines
+    /// new formats.
+    pub(crate) fn protocol(&self) -> u8 {
+        match (self.scratch.allows_all_markers.get(), self.allows_markers()) {
+            (true, _) => Marker::ALL_SINCE,
+            (false, true) => Marker::SINCE,
+            (false, false) => 0,
+        }
+    }
+
+    fn check_marker(&self) -> Marker {
+        let has_text = self.scratch.allows_all_markers.get() && self.machine.schema().is_typed();
+        if has_text { Marker::Text } else { Marker::Checked }
+    }
+
+    /// Records in the log that this leader checks its commands, unless it has done so.
+    fn mark_checked(&mut self) {
+        let marker = self.check_marker();
+        let checked = Some((self.raft.term(), marker));
+        if self.markers.led().checked != checked
             && self.machine.schema().is_rechecked()
             && self.allows_markers()
-            && self.append_marker(Marker::Checked).is_ok()
+            && self.append_marker(marker).is_ok()
         {
-            self.markers.led.get_or_insert_default().checked_term = self.raft.term();
+            self.markers.led.get_or_insert_default().checked = checked;
         }
     }
 
     fn refusal_of(&self, incoming: &Incoming) -> Option<String> {
-        let check = |command: &_| self.machine.check(command, self.allows_markers()).err();
+        let check = |command: &_| self.machine.check(command, self.protocol()).err();
         // The schema sees one entry at a time, so it cannot know whether a round precedes it.
         if let Incoming::Batch { batch, .. } = incoming
             && let Some(sessions) = self.machine.layers().iter().find(|it| it.is_sessions())
@@ -178,7 +204,7 @@ impl Replica {
             Incoming::Proposal { payload, .. } => check(payload).map(|it| it.to_string()),
             Incoming::Batch { batch: SealedBatch { commands, .. }, .. }
             | Incoming::Round(Round { commands, .. })
-                if self.machine.accepts_all(commands, self.allows_markers()) =>
+                if self.machine.accepts_all(commands, self.protocol()) =>
             {
                 None
             }

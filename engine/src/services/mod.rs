@@ -41,8 +41,8 @@ use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::machine::digests::Digest;
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
-use crate::machine::versions::Marker;
 use crate::machine::versions::scope::{self, Finding};
+use crate::machine::versions::{Marker, Schema};
 use crate::{HistoryId, LogIndex};
 
 /// The number of the head's record. That of a timer is higher by its id.
@@ -320,10 +320,16 @@ impl Services {
     }
 
     /// Returns a digest of the timers and of the extent of the feed. It is the default without any.
-    pub(crate) fn digest(&self) -> Digest {
+    pub(crate) fn digest(&self, schema: &Schema) -> Digest {
         let timers = self.clock.iter().flat_map(|clock| clock.timers.share());
         let events = self.feed().map(History::digest);
-        timers.map(|(id, it)| Digest::of(encode_timer(id, &it))).chain(events).sum()
+        let timers = timers.map(|(id, it)| match schema.digest_of(&it.payload) {
+            Some(command) => {
+                Digest::of([id.0, it.at_ms, command].map(u64::to_le_bytes).as_flattened())
+            }
+            None => Digest::of(encode_timer(id, &it)),
+        });
+        timers.chain(events).sum()
     }
 }
 

@@ -102,7 +102,7 @@ fn unused_services_store_nothing() {
     let services = &mut Services::in_memory(Retention::new());
     assert!(services.commit(LogIndex(1)).unwrap().is_empty());
     assert_eq!(chunks(services), [b"machine"]);
-    assert_eq!(services.digest(), Digest::default());
+    assert_eq!(services.digest(&Schema::default()), Digest::default());
 }
 
 #[test]
@@ -136,7 +136,10 @@ fn a_transfer_replaces_the_timers_and_the_feed() {
     receiver.clear().unwrap();
     let passed_on = Vec::from_iter(sent.iter().filter(|chunk| !receiver.load(chunk).unwrap()));
     assert_eq!(passed_on, [b"machine"]);
-    assert_eq!((chunks(receiver), receiver.digest()), (sent, sender.digest()));
+    assert_eq!(
+        (chunks(receiver), receiver.digest(&Schema::default())),
+        (sent, sender.digest(&Schema::default()))
+    );
 }
 
 #[test]

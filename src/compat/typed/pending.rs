@@ -26,7 +26,7 @@ pub(super) enum Call {
 impl<T: DeserializeOwned, E: DeserializeOwned> Pending<T, E> {
     /// Encodes `request` and passes it to `send`.
     pub(super) fn start(
-        request: &impl serde::Serialize,
+        request: &(impl serde::Serialize + DeserializeOwned),
         send: impl FnOnce(&mut Vec<u8>) -> Call,
     ) -> Self {
         let call = format::with_request(request, send);

@@ -58,7 +58,9 @@ fn file_of_operator(dir: &Path) -> io::Result<Option<String>> {
         let (stem, extension) = name.split_once('.').unwrap_or((name, ""));
         match stem.split('-').next() {
             Some("snap") => ["manifest", "chunks", "offer", "part"].contains(&extension),
-            Some("seg" | "spare" | "fill" | "tail" | "differs" | "LOCK") => extension.is_empty(),
+            Some("seg" | "spare" | "fill" | "tail" | "differs" | "scrub" | "LOCK") => {
+                extension.is_empty()
+            }
             _ => name.starts_with(".tmp"),
         }
     };

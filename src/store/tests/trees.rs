@@ -404,7 +404,8 @@ fn a_repair_needs_room_only_for_the_tables_that_a_lost_shard_shares() {
     trees.mark_damaged(ShardId(2));
     machine(&trees, 2).unwrap();
     assert_eq!(whole(&trees), [true, true, false, true, true, true]);
-    let (files, mut cursor) = (machine(&trees, 5).unwrap().stored_files().unwrap(), Default::default());
+    let (files, mut cursor) =
+        (machine(&trees, 5).unwrap().stored_files().unwrap(), Default::default());
     while files.check(&mut cursor).unwrap() {}
     assert!(fs::read_dir(root.join("store.damaged/tables")).unwrap().count() < tables / 2);
 }

@@ -10,7 +10,7 @@ use serde::de::value::{SeqDeserializer, StrDeserializer};
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, Unexpected, Visitor};
 
 use super::limits::{Depth, Level, descend};
-use super::{Reason, SOME_TAG, TAG_ENUM, TAGGED, UNTAGGED};
+use super::{PLAIN, Reason, SOME_TAG, TAG_ENUM, TAGGED, TEXT, UNTAGGED};
 
 type Result<T> = std::result::Result<T, Reason>;
 type Name = &'static str;
@@ -23,9 +23,17 @@ const OUT_OF_RANGE: &str = "an integer is out of range for its type";
 #[derive(Clone, Copy)]
 pub(super) struct Dialect {
     pub has_some_tags: bool,
+    pub is_text: bool,
     /// Whether a null of unknown type is `()` rather than `None`. Serde can decode both from a
     /// buffered `()`, but `None` is tried first, so that untagged enums keep their meaning.
     pub null_is_unit: bool,
+}
+
+impl Dialect {
+    #[inline]
+    pub fn of(version: u8) -> Self {
+        Self { has_some_tags: version != PLAIN, is_text: version == TEXT, null_is_unit: false }
+    }
 }
 
 /// Notes on how a type read its input.
@@ -351,7 +359,6 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     accept!(deserialize_bool, "bool", Header::Simple(simple::FALSE | simple::TRUE));
     accept!(deserialize_f64, "float", Header::Float(_));
     accept!(deserialize_str, "string", Header::Text(_));
-    accept!(deserialize_identifier, "a name", Header::Text(_) | Header::Bytes(_));
     accept!(deserialize_bytes, "bytes", Header::Bytes(_) | Header::Array(_));
     forward!(deserialize_unit_struct(Name) => deserialize_unit);
     forward!(deserialize_tuple(usize) => deserialize_seq);
@@ -370,6 +377,15 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
                 self.rest = start;
                 self.variant(TAGGED, Content::Tagged, visitor)
             }
+        }
+    }
+
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        match self.item()? {
+            header @ (Header::Text(_) | Header::Bytes(_)) => self.visit(header, visitor),
+            // The key of a flattened map.
+            header if self.dialect.is_text => self.visit(header, visitor),
+            other => Err(mismatch(other, "a name")),
         }
     }
 
@@ -482,7 +498,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn is_human_readable(&self) -> bool {
-        false
+        self.dialect.is_text
     }
 }
 

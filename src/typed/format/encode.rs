@@ -1,7 +1,8 @@
 //! A serializer that turns a value into CBOR items, for a buffer or a hash.
 //!
-//! It writes the same bytes as ciborium, except for [`SOME_TAG`].
+//! In [`Form::Original`], it writes the same bytes as ciborium, except for [`SOME_TAG`].
 
+use std::cell::Cell;
 use std::mem::take;
 
 use bytes::BytesMut;
@@ -9,10 +10,14 @@ use ciborium_ll::{Header, simple, tag};
 use serde::ser::{self, Serialize, Serializer};
 
 use super::limits::{Depth, Level, descend};
-use super::{Reason, SOME_TAG, TAG_ENUM, TAGGED, UNTAGGED, legacy};
+use super::{Form, Reason, SOME_TAG, TAG_ENUM, TAGGED, UNTAGGED, legacy};
 
 type Done = Result<(), Reason>;
 type Name = &'static str;
+
+/// With its feature `arbitrary_precision`, `serde_json` writes a number as a struct of this name,
+/// whose only field has the same name and holds the digits.
+const JSON_NUMBER: Name = "$serde_json::private::Number";
 
 /// A receiver of CBOR items.
 pub(super) trait Sink {
@@ -87,6 +92,12 @@ pub(super) struct Found {
     pub long_key: bool,
     /// A long string, a unit or deep nesting, which [`legacy`] reads only in some types.
     pub maybe_extended: bool,
+    /// A type with two forms, or a key that is not a name in what may be a flattened map.
+    pub may_need_text: Cell<bool>,
+    /// An array whose order matters.
+    pub tuple: bool,
+    /// An array that may be a set of several elements.
+    pub sequence: bool,
 }
 
 /// Writes `value` to `sink`.
@@ -94,19 +105,23 @@ pub(super) struct Found {
 pub(super) fn encode(
     value: &impl Serialize,
     sink: &mut impl Sink,
+    form: Form,
     depth_max: usize,
 ) -> Result<Found, Reason> {
     let (depth, found) = (Depth::new(depth_max), Found::default());
-    let mut encoder = Encoder { sink, depth, found, next: Next::default() };
+    let mut encoder = Encoder { sink, form, depth, found, next: Next::default(), has_name: false };
     value.serialize(&mut encoder)?;
     Ok(encoder.found)
 }
 
 struct Encoder<'s, S> {
     sink: &'s mut S,
+    form: Form,
     depth: Depth,
     found: Found,
     next: Next,
+    /// Whether a string was written since the start of the last key of a map.
+    has_name: bool,
 }
 
 /// The context of the next item.
@@ -116,6 +131,7 @@ struct Next {
     somes: u32,
     is_key: bool,
     is_tag: bool,
+    is_json_number: bool,
 }
 
 impl<'s, S: Sink> Encoder<'s, S> {
@@ -131,9 +147,29 @@ impl<'s, S: Sink> Encoder<'s, S> {
             self.found.maybe_extended = true;
             self.found.long_key |= self.next.is_key;
         }
+        self.has_name = true;
         self.put(header)?;
         self.sink.bytes(bytes);
         Ok(())
+    }
+
+    /// Writes a [`JSON_NUMBER`] as a build without that feature does, unless digits would be lost.
+    #[cold]
+    fn json_number(&mut self, digits: &str) -> Done {
+        self.next.is_json_number = false;
+        let is_exact = |number: serde_json::Number| number.to_string() == digits;
+        if let Some(number) = digits.parse().ok().filter(|it: &u64| is_exact((*it).into())) {
+            return self.serialize_u64(number);
+        }
+        if let Some(number) = digits.parse().ok().filter(|it: &i64| is_exact((*it).into())) {
+            return self.serialize_i64(number);
+        }
+        match digits.parse() {
+            Ok(number) if serde_json::Number::from_f64(number).is_some_and(is_exact) => {
+                self.serialize_f64(number)
+            }
+            _ => self.collect_map([(JSON_NUMBER, digits)]),
+        }
     }
 
     fn integer(&mut self, magnitude: u128, small: fn(u64) -> Header, big_tag: u64) -> Done {
@@ -183,7 +219,14 @@ impl<'s, S: Sink> Encoder<'s, S> {
         }
         let needs_break = matches!(header, Some(Header::Array(None) | Header::Map(None)));
         let outer_hash = self.sink.take_hash();
-        Ok(Items { encoder: self, outer_depth, outer_hash, sum: 0, needs_break })
+        Ok(Items {
+            encoder: self,
+            outer_depth,
+            outer_hash,
+            sum: 0,
+            needs_break,
+            is_json_number: false,
+        })
     }
 }
 
@@ -239,6 +282,9 @@ impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
     }
 
     fn serialize_str(self, text: &str) -> Done {
+        if self.next.is_json_number {
+            return self.json_number(text);
+        }
         self.string(Header::Text(Some(text.len())), text.as_bytes())
     }
 
@@ -290,15 +336,17 @@ impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
     }
 
     fn serialize_seq(self, len: Option<usize>) -> Result<Items<'a, 's, S>, Reason> {
+        self.found.sequence |= len.is_none_or(|len| len > 1);
         self.open(None, Some(Header::Array(len)))
     }
 
     fn serialize_tuple(self, len: usize) -> Result<Items<'a, 's, S>, Reason> {
-        self.serialize_seq(Some(len))
+        self.found.tuple = true;
+        self.open(None, Some(Header::Array(Some(len))))
     }
 
     fn serialize_tuple_struct(self, _: Name, len: usize) -> Result<Items<'a, 's, S>, Reason> {
-        self.serialize_seq(Some(len))
+        self.serialize_tuple(len)
     }
 
     fn serialize_tuple_variant(
@@ -312,6 +360,7 @@ impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
             self.next.is_tag = true;
             return self.open(None, None);
         }
+        self.found.tuple = true;
         self.open(Some(variant), Some(Header::Array(Some(len))))
     }
 
@@ -319,7 +368,19 @@ impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
         self.open(None, Some(Header::Map(len)))
     }
 
-    fn serialize_struct(self, _: Name, len: usize) -> Result<Items<'a, 's, S>, Reason> {
+    #[inline]
+    fn serialize_struct(self, name: Name, len: usize) -> Result<Items<'a, 's, S>, Reason> {
+        if name == JSON_NUMBER && self.form != Form::Original {
+            let (outer_depth, outer_hash, sum) = Default::default();
+            return Ok(Items {
+                encoder: self,
+                outer_depth,
+                outer_hash,
+                sum,
+                needs_break: false,
+                is_json_number: true,
+            });
+        }
         self.serialize_map(Some(len))
     }
 
@@ -334,7 +395,8 @@ impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
     }
 
     fn is_human_readable(&self) -> bool {
-        false
+        self.found.may_need_text.set(true);
+        self.form == Form::Text
     }
 }
 
@@ -346,6 +408,8 @@ struct Items<'a, 's, S> {
     /// The sum of the hashes of unordered elements.
     sum: u64,
     needs_break: bool,
+    /// Whether this is a [`JSON_NUMBER`], for which no map is open.
+    is_json_number: bool,
 }
 
 impl<S: Sink> Items<'_, '_, S> {
@@ -361,16 +425,27 @@ impl<S: Sink> Items<'_, '_, S> {
     }
 
     fn key(&mut self, key: &(impl Serialize + ?Sized)) -> Done {
-        self.encoder.next.is_key = true;
-        self.ordered(key)
+        (self.encoder.next.is_key, self.encoder.has_name) = (true, false);
+        self.ordered(key)?;
+        if self.needs_break && !self.encoder.has_name {
+            self.encoder.found.may_need_text.set(true);
+        }
+        Ok(())
     }
 
     fn field(&mut self, name: Name, value: &(impl Serialize + ?Sized)) -> Done {
-        self.encoder.serialize_str(name)?;
+        if self.is_json_number {
+            self.encoder.next.is_json_number = true;
+            return self.ordered(value);
+        }
+        self.encoder.string(Header::Text(Some(name.len())), name.as_bytes())?;
         self.unordered(value)
     }
 
     fn close(self) -> Done {
+        if self.is_json_number {
+            return Ok(());
+        }
         self.encoder.depth.containers = self.outer_depth;
         self.encoder.sink.mix(self.outer_hash);
         self.encoder.sink.mix(self.sum);

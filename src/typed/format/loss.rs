@@ -22,7 +22,7 @@ use super::decode::Decoder;
 use super::encode::{Sink, encode};
 use super::hash::Hasher;
 use super::limits::{Level, PROBES_MAX, RENAMES_MAX, STATE_DEPTH_MAX, descend};
-use super::{Reason, catch_panic, digest};
+use super::{Form, Reason, catch_panic, digest};
 
 /// A string that only a catch-all variant accepts as its name.
 const ODD_NAME: &[u8] = b"\x64\x00?x\x7f";
@@ -47,7 +47,8 @@ fn check_by_encoding<T: Serialize + DeserializeOwned>(
     decoder: &Decoder<'_>,
 ) -> Result<(), Reason> {
     let mut output = Vec::with_capacity(decoder.input.len());
-    let is_encoded = encode(value, &mut output, STATE_DEPTH_MAX).is_ok();
+    let form = if decoder.dialect.is_text { Form::Text } else { Form::Compact };
+    let is_encoded = encode(value, &mut output, form, STATE_DEPTH_MAX).is_ok();
     if is_encoded && output == decoder.input {
         return Ok(());
     }

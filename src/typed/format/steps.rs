@@ -3,6 +3,7 @@
 //! Serde cannot return in the middle of a value, so the encoder runs in a coroutine, which its sink
 //! suspends.
 
+use std::mem::replace;
 use std::rc::Rc;
 
 use ciborium_ll::Header;
@@ -16,7 +17,7 @@ use super::hash::Hasher;
 use super::limits::{
     COROUTINE_STACK_BYTES, ITEM_WORK, RESUME_STACK_BYTES, STATE_DEPTH_MAX, STEP_WORK,
 };
-use super::{PLAIN, Reason, Unchecked};
+use super::{Encoded, PLAIN, Reason, Unchecked};
 use crate::versions;
 
 /// The next action of a suspended encoder.
@@ -40,9 +41,11 @@ impl Encoding {
         let coroutine = Coroutine::with_stack(stack, move |yielder: &Yielder<Order, ()>, order| {
             let (output, hasher) = (vec![PLAIN], Hasher::default());
             let mut sink = Paced { output, hasher, yielder, order, work: 0 };
-            let found = encode(&*state, &mut sink, STATE_DEPTH_MAX).map_err(String::from);
-            let expected = Some(sink.hasher.finish());
-            found.map(|found| Unchecked { bytes: sink.output, found, expected })
+            Unchecked::new(|form| {
+                let found = encode(&*state, &mut sink, form, STATE_DEPTH_MAX)?;
+                let bytes = replace(&mut sink.output, vec![PLAIN]);
+                Ok(Encoded { bytes, found, expected: Some(sink.take_hash()) })
+            })
         });
         Ok(Self { coroutine, version: versions::in_effect() })
     }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Debug;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop_oneof, proptest};
@@ -107,9 +108,9 @@ fn shown(value: &impl Debug) -> String {
     format!("{value:?}")
 }
 
-fn through_reply<T: DeserializeOwned>(value: &impl Serialize) -> Option<T> {
+fn through_reply<T: DeserializeOwned>(value: &(impl Serialize + DeserializeOwned)) -> Option<T> {
     let mut reply = BytesMut::new();
-    put_result(&Ok::<_, ()>(value), &mut reply);
+    put_reply(OK, value, Form::Compact, &mut reply);
     decode_reply::<T, ()>(&reply.freeze()).ok()?.ok()
 }
 
@@ -279,7 +280,7 @@ fn the_output_of_other_encoders_is_accepted() {
 #[test]
 fn malformed_input_is_explained() {
     let cases: [(&[u8], _); 6] = [
-        (b"\x03\x80", "format version is 3"),
+        (b"\x04\x80", "format version is 4"),
         (b"\x01\x80\x00", "more data"),
         (b"\x01\x1c", "invalid at byte 0"),
         (b"\x01\x9a\xff\xff\xff\xff\x00", "truncated"),
@@ -384,9 +385,124 @@ fn headers_are_written_and_read_as_ciborium_does() {
             super::encode::Sink::header(&mut ours, header);
             ciborium_ll::Encoder::from(&mut theirs).push(header).unwrap();
             assert_eq!(ours, theirs);
-            let dialect = Dialect { has_some_tags: false, null_is_unit: false };
+            let dialect = Dialect::of(PLAIN);
             assert_eq!(Decoder::new(&ours, dialect, 1).header().unwrap(), header);
             assert!(Decoder::new(&ours[..ours.len() - 1], dialect, 1).header().is_err());
         }
     }
+}
+
+const HOST: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+
+fn row<T: Serialize + DeserializeOwned>(value: &T) -> Vec<u8> {
+    encode_effect(value, Form::Compact, Readers::Replicas).unwrap()
+}
+
+#[track_caller]
+fn assert_round_trips<T: Debug + Serialize + DeserializeOwned>(value: T, version: u8) {
+    for bytes in [encode_request(&value).unwrap(), encode_state(&value).unwrap(), row(&value)] {
+        assert_eq!(shown(&decode_state::<T>(&bytes).unwrap()), shown(&value));
+        assert_eq!(bytes[0] & !ORDERED, version);
+    }
+    assert_eq!(shown(&through_reply::<T>(&value).unwrap()), shown(&value));
+}
+
+#[test]
+fn only_values_that_need_it_have_the_text_form() {
+    let host = IpAddr::from(HOST);
+    let value = (host, SocketAddr::new(host, 80), Some(()));
+    assert_round_trips((host, u128::MAX, Internal::A { value }), TEXT);
+    assert_round_trips((host, Untagged::A { value }), TEXT);
+    assert_round_trips((host, Flat { inner: Plain { value } }), TEXT);
+    assert_round_trips((Adjacent::A { value: host }, Internal::A { value: 1 }), PLAIN);
+}
+
+#[test]
+fn an_address_does_not_turn_into_another_untagged_variant() {
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Peer {
+        Address(Ipv4Addr),
+        Id([u8; 4]),
+    }
+    assert_round_trips(Peer::Address(HOST), TEXT);
+    assert_round_trips(Peer::Id(HOST.octets()), PLAIN);
+}
+
+#[test]
+fn the_keys_of_a_flattened_map_need_not_be_names() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Open<K: Ord> {
+        id: u8,
+        #[serde(flatten)]
+        rest: BTreeMap<K, u8>,
+    }
+    assert_round_trips(Open { id: 1, rest: [(-1, 2), (0, 3)].into() }, TEXT);
+    assert_round_trips(Open { id: 1, rest: [(HOST, 2)].into() }, TEXT);
+    assert_round_trips(Open { id: 1, rest: [('a', 2)].into() }, PLAIN);
+}
+
+#[test]
+fn the_new_versions_match_their_golden_bytes_and_stay_out_of_old_entries() {
+    let (value, mut reply) = (Untagged::A { value: HOST }, BytesMut::new());
+    assert_eq!(row(&value), b"\x03\xa1\x65value\x69192.0.2.1");
+    assert!(encode_effect(&value, Form::Original, Readers::Replicas).is_err());
+    put_reply(OK, &value, Form::Original, &mut reply);
+    assert_eq!(reply[..], *b"\x01\x00\xa1\x65value\x84\x18\xc0\x00\x02\x01");
+
+    assert_eq!(row(&(1, 2)), b"\x05\x82\x01\x02");
+    for (form, readers) in [(Form::Original, Readers::Replicas), (Form::Compact, Readers::Clients)]
+    {
+        assert_eq!(encode_effect(&(1, 2), form, readers).unwrap(), b"\x01\x82\x01\x02");
+    }
+}
+
+#[test]
+fn arbitrary_precision_does_not_change_how_a_json_number_is_written() {
+    /// Serializes as `serde_json::Number` does with that feature.
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename = "$serde_json::private::Number")]
+    struct Precise {
+        #[serde(rename = "$serde_json::private::Number")]
+        digits: String,
+    }
+    let precise = |digits: &str| Precise { digits: digits.into() };
+    let (numbers, plain) = (["1", "-2", "0.5"].map(precise), (1, -2, 0.5));
+    assert_eq!(
+        (encode_request(&numbers), digest(&numbers)),
+        (encode_request(&plain), digest(&plain))
+    );
+    assert_eq!(
+        encode_effect(&numbers, Form::Original, Readers::Clients),
+        Ok(by_ciborium(&numbers))
+    );
+    let others = ["0.10", "-0", "123456789012345678901234567890"].map(precise);
+    assert_eq!(encode_request(&others), Ok(by_ciborium(&others)));
+}
+
+#[test]
+fn the_digest_of_a_row_ignores_only_the_order_of_collections() {
+    let of = |bytes: Vec<u8>| u64::from(digest_stored(&bytes));
+    let map = || (0..20).map(|it| (it, (it, 1))).collect::<HashMap<_, _>>();
+    let set = || map().into_iter().collect::<HashSet<_>>();
+    assert_eq!([row(&map()), row(&set())].map(of), [row(&map()), by_ciborium(&set())].map(of));
+    let distinct = [
+        row(&(1, 2)),
+        row(&(2, 1)),
+        row(&json!([1, 1])),
+        row(&json!([2, 2])),
+        row(&json!([[1], [2, 3]])),
+        row(&json!([[1, 2], [3]])),
+        row(&json!({ "a": "b" })),
+        row(&json!({ "b": "a" })),
+        row(&json!({ "a": 1, "b": 2 })),
+        row(&json!({ "a": 2, "b": 1 })),
+        row(&Some(())),
+        row(&None::<()>),
+        b"\x01\xf6\x00".into(),
+    ]
+    .map(of);
+    assert_eq!(HashSet::from(distinct).len(), distinct.len());
+    // Replicas of different releases compare these.
+    assert_eq!([distinct[0], distinct[8]], [9_937_473_643_676_667_580, 9_233_234_518_956_136_213]);
 }

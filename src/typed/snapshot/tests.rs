@@ -159,3 +159,16 @@ fn no_step_ends_inside_a_name_that_is_written_under_a_lock() {
     let mut encoding = Encoding::new(Rc::new(vec![Name::default(); 20_000])).unwrap();
     assert!(encoding.step().is_none() && INTERNED.try_lock().is_ok());
 }
+
+#[test]
+fn a_large_state_gets_the_text_form_once_all_nodes_read_it() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Peer {
+        Address(std::net::IpAddr),
+    }
+    let mut state = large(Some(Peer::Address([192, 0, 2, 1].into())));
+    let chunks = chunks_in_steps(&mut state).unwrap();
+    assert!(chunks == chunks_at_once(&state));
+    assert!(accept::<()>(Ok(chunks.concat()), Readable { extended: true, text: false }).is_err());
+}

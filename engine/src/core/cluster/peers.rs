@@ -224,6 +224,7 @@ impl<E: Env> Peers<E> {
         if let Some(connection) =
             connection_to(&self.connections, &self.cluster.view.borrow(), to, shard)
         {
+            let topic = topic.comparable(&replica.machine().schema(), connection.protocol);
             connection.send_note(Note { shard, version, topic });
         }
     }

@@ -278,6 +278,7 @@ impl<E: Env> Core<E> {
                 Topic::RebuildRequest => self.healing().on_request(slot, from),
                 Topic::RebuildPermit => self.healing().on_permit(slot, from),
                 topic @ Topic::State(..) => {
+                    let topic = topic.comparable(&replica.machine().schema(), connection.protocol);
                     self.comparisons.receive(replica, (from, note.version), topic, now);
                     self.comparisons.advance(self.config.node, &self.replicas, &self.peers, now);
                     self.peers.flush_notes();

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use coracle_wal::{Disk, Driver, Lsn, Recovery, Wal, patiently};
+use futures_util::future::join_all;
 
 use crate::client::command_queue::CommandQueue;
 use crate::client::remote::ask_once;

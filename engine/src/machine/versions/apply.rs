@@ -28,6 +28,7 @@ pub(crate) fn apply_marker<E>(
     let mut in_effect = Scope::current().in_effect;
     match Marker::decode(entry.payload) {
         Some(Marker::Checked) => in_effect.checked_term = entry.term,
+        Some(Marker::Text) => (in_effect.checked_term, in_effect.allows_text) = (entry.term, true),
         Some(Marker::Switch(version)) => {
             if let Some(reason) = schema.lacks(version) {
                 unreadable(entry.index, &reason);

@@ -28,14 +28,16 @@ pub enum Marker {
     Name(HistoryId, ShardId),
     /// Like `Time` in a shard that has a time, and the machine's data that is due expires.
     Expire(u64),
+    /// Like `Checked`, and a typed machine may use the formats of Coracle 0.4 from here on.
+    Text,
 }
 
 impl Marker {
     /// The first peer protocol version with markers.
     pub(crate) const SINCE: u8 = 8;
 
-    /// The first peer protocol version with [`Marker::Name`] and [`Marker::Expire`].
-    pub(crate) const NAMES_SINCE: u8 = 9;
+    /// The first peer protocol version with all of them: [`Marker::Name`] and those after it.
+    pub(crate) const ALL_SINCE: u8 = 9;
 
     /// Returns the payload of the no-op.
     #[must_use]
@@ -47,6 +49,7 @@ impl Marker {
             Self::Time(now_ms) => [&[4], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Fire(now_ms) => [&[5], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Feed => Bytes::from_static(&[6]),
+            Self::Text => Bytes::from_static(&[10]),
             Self::History(id, origin) => {
                 [&[7], &id.0.to_le_bytes()[..], &origin.0.to_le_bytes()].concat().into()
             }
@@ -73,6 +76,7 @@ impl Marker {
                 Some(marker(id, ShardId(u32::from_le_bytes([a, b, c, d]))))
             }
             [9, ref time @ ..] => Some(Self::Expire(u64::from_le_bytes(time.try_into().ok()?))),
+            [10] => Some(Self::Text),
             _ => None,
         }
     }
@@ -85,6 +89,8 @@ pub(crate) struct InEffect {
     /// The term of the last [`Marker::Checked`]. Other terms may hold commands that no program
     /// can read.
     pub(crate) checked_term: Term,
+    /// Whether the log has had a [`Marker::Text`].
+    pub(crate) allows_text: bool,
 }
 
 impl Default for InEffect {
@@ -96,22 +102,31 @@ impl Default for InEffect {
 /// Starts the first chunk of a snapshot, if that chunk holds an [`InEffect`].
 const MAGIC: &[u8] = b"CORACLEV\x01";
 
+/// Precedes the version, which is never 0, if [`InEffect::allows_text`] is set.
+const TEXT_PREFIX: &[u8] = &[0; 4];
+
 impl InEffect {
-    pub(crate) const INITIAL: Self = Self { version: 1, checked_term: Term(0) };
+    pub(crate) const INITIAL: Self = Self { version: 1, checked_term: Term(0), allows_text: false };
 
     /// Returns the encoding, or `None` if there is nothing to store.
     pub(crate) fn encode(self) -> Option<Vec<u8>> {
-        let encode =
-            || [&self.version.to_le_bytes()[..], &self.checked_term.0.to_le_bytes()].concat();
+        let prefix = if self.allows_text { TEXT_PREFIX } else { &[] };
+        let encode = || {
+            [prefix, &self.version.to_le_bytes()[..], &self.checked_term.0.to_le_bytes()].concat()
+        };
         (self != Self::INITIAL).then(encode)
     }
 
     /// Decodes the start of `bytes`, and returns the rest.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let (version, rest) = bytes.split_first_chunk()?;
+        let after_prefix = bytes.strip_prefix(TEXT_PREFIX);
+        let (version, rest) = after_prefix.unwrap_or(bytes).split_first_chunk()?;
         let (term, rest) = rest.split_first_chunk()?;
         let (version, term) = (u32::from_le_bytes(*version), u64::from_le_bytes(*term));
-        Some((Self { version, checked_term: Term(term) }, rest))
+        Some((
+            Self { version, checked_term: Term(term), allows_text: after_prefix.is_some() },
+            rest,
+        ))
     }
 
     /// Returns the chunk that precedes those of the machine in a snapshot, if one is needed.
@@ -131,7 +146,8 @@ mod tests {
 
     #[test]
     fn the_formats_are_stable() {
-        let markers: [(_, &[u8]); 6] = [
+        let markers: [(_, &[u8]); 7] = [
+            (Marker::Text, b"\x0a"),
             (Marker::Checked, b"\x01"),
             (Marker::Switch(0x0102), b"\x02\x02\x01\0\0"),
             (Marker::Verify, b"\x03"),
@@ -143,9 +159,13 @@ mod tests {
             assert_eq!((&marker.encode()[..], Marker::decode(bytes)), (bytes, Some(marker)));
         }
         let (state, chunk) = (
-            InEffect { version: 2, checked_term: Term(7) },
+            InEffect { version: 2, checked_term: Term(7), allows_text: false },
             b"CORACLEV\x01\x02\0\0\0\x07\0\0\0\0\0\0\0",
         );
+        assert_eq!(state.to_chunk().as_deref(), Some(&chunk[..]));
+        assert_eq!(InEffect::from_chunk(chunk), Some(state));
+        let state = InEffect { allows_text: true, ..state };
+        let chunk = b"CORACLEV\x01\0\0\0\0\x02\0\0\0\x07\0\0\0\0\0\0\0";
         assert_eq!(state.to_chunk().as_deref(), Some(&chunk[..]));
         assert_eq!(InEffect::from_chunk(chunk), Some(state));
         assert_eq!(InEffect::INITIAL.to_chunk(), None);

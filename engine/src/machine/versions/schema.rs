@@ -8,6 +8,7 @@ use thiserror::Error;
 
 use crate::Payloads;
 use crate::limits::PANIC_TEXT_BYTES_MAX;
+use crate::machine::digests::Digest;
 
 /// Takes a buffer, and the command in it.
 type Check = dyn Fn(&Bytes, &[u8]) -> Result<u32, String> + Send + Sync;
@@ -30,6 +31,8 @@ pub struct Schema {
     check: Option<Arc<Check>>,
     recheck: Recheck,
     uses_time: bool,
+    /// For a typed machine, the function that hashes a command.
+    typed: Option<fn(&[u8]) -> Digest>,
 }
 
 /// How a replica finds a committed command that its program cannot read.
@@ -43,7 +46,13 @@ enum Recheck {
 impl Schema {
     /// Describes a machine that supports the versions from 1 up to `version`. 0 counts as 1.
     pub fn new(version: u32) -> Self {
-        Self { version: version.max(1), check: None, recheck: Recheck::Never, uses_time: false }
+        Self {
+            version: version.max(1),
+            check: None,
+            recheck: Recheck::Never,
+            uses_time: false,
+            typed: None,
+        }
     }
 
     /// Sets the function that returns the version that a command needs, or the reason why this
@@ -107,6 +116,21 @@ impl Schema {
     #[doc(hidden)]
     pub fn rechecked_by_apply(self) -> Self {
         Self { recheck: Recheck::InApply, ..self }
+    }
+
+    /// Declares a typed machine, whose equal commands may have different bytes but one `digest`.
+    #[doc(hidden)]
+    pub fn typed(self, digest: fn(&[u8]) -> Digest) -> Self {
+        Self { typed: Some(digest), ..self }
+    }
+
+    pub(crate) fn is_typed(&self) -> bool {
+        self.typed.is_some()
+    }
+
+    /// Returns the digest of a command, unless its bytes can be compared.
+    pub(crate) fn digest_of(&self, command: &[u8]) -> Option<u64> {
+        self.typed.map(|digest| digest(command).0)
     }
 
     /// States that some commands reach the log without the check.

@@ -5,12 +5,12 @@
 
 use std::cell::{Cell, RefCell};
 
-use super::marker::InEffect;
+use super::marker::{InEffect, Marker};
 use crate::{LogIndex, Term};
 
 thread_local! {
     static CURRENT: Cell<Scope> = const {
-        Cell::new(Scope { in_effect: InEffect::INITIAL, is_upgraded: true, takes_findings: false })
+        Cell::new(Scope { in_effect: InEffect::INITIAL, protocol: u8::MAX, takes_findings: false })
     };
     static FINDINGS: RefCell<Vec<Finding>> = const { RefCell::new(Vec::new()) };
     /// Whether `FINDINGS` has any. This is cheaper to read, because it has no destructor.
@@ -29,8 +29,9 @@ thread_local! {
 #[derive(Clone, Copy)]
 pub(crate) struct Scope {
     pub(crate) in_effect: InEffect,
-    /// Whether all nodes support [markers](super::Marker), and the formats of the same release.
-    pub(crate) is_upgraded: bool,
+    /// A peer protocol version that all nodes support. It is 0 while entries are applied, because
+    /// nodes learn it at different times.
+    pub(crate) protocol: u8,
     /// Whether the caller will call [`take_findings`].
     pub(crate) takes_findings: bool,
 }
@@ -50,7 +51,7 @@ impl Scope {
     /// Returns the scope of a call whose caller takes the findings.
     #[inline]
     pub(crate) fn new(in_effect: InEffect) -> Self {
-        Self { in_effect, is_upgraded: false, takes_findings: true }
+        Self { in_effect, protocol: 0, takes_findings: true }
     }
 
     #[inline]
@@ -146,12 +147,20 @@ pub fn note_feed_pause() {
     PAUSES_FEED.set(true);
 }
 
-/// Returns true if all nodes can read the formats of this release.
+/// Returns true if all nodes can read the formats of Coracle 0.3.
 #[inline]
 #[must_use]
 pub fn is_upgraded() -> bool {
     let scope = Scope::current();
-    scope.is_upgraded || scope.in_effect != InEffect::INITIAL
+    scope.protocol >= Marker::SINCE || scope.in_effect != InEffect::INITIAL
+}
+
+/// Returns true if a typed machine may use the formats of Coracle 0.4.
+#[inline]
+#[must_use]
+pub fn allows_text() -> bool {
+    let scope = Scope::current();
+    scope.in_effect.allows_text || scope.protocol >= Marker::ALL_SINCE
 }
 
 /// Reports that the command at `index`, which no leader had checked, was skipped.

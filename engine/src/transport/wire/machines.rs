@@ -4,6 +4,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::limits::MACHINE_NOTES_PER_FRAME_MAX;
 use crate::machine::digests::Digest;
+use crate::machine::versions::{Marker, Schema};
 use crate::transport::wire::body::{Problem, get_u16, get_u32, get_u64};
 use crate::{LogIndex, NodeId, ShardId};
 
@@ -43,6 +44,19 @@ pub(crate) enum Topic {
     /// Asks the leader whether the sender may give up its vote in order to be rebuilt.
     RebuildRequest,
     RebuildPermit,
+}
+
+impl Topic {
+    /// Drops a digest that cannot be compared over a connection with this `protocol`. Coracle 0.3
+    /// hashes the rows and timers of a typed machine as bytes.
+    pub(crate) fn comparable(self, schema: &Schema, protocol: u8) -> Self {
+        match self {
+            Self::State(index, _) if schema.is_typed() && protocol < Marker::ALL_SINCE => {
+                Self::State(index, None)
+            }
+            _ => self,
+        }
+    }
 }
 
 pub(super) fn encode(notes: &[Note], out: &mut BytesMut) {
@@ -90,6 +104,14 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<MachineNotes, Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn typed_states_are_not_compared_with_those_of_earlier_releases() {
+        let (plain, typed) = (Schema::new(1), Schema::new(1).typed(|it| Digest::of(it)));
+        let state = Topic::State(LogIndex(1), Some(Digest(2)));
+        assert_eq!([state.comparable(&plain, 8), state.comparable(&typed, 9)], [state; 2]);
+        assert_eq!(state.comparable(&typed, 8), Topic::State(LogIndex(1), None));
+    }
 
     #[test]
     fn the_notes_match_the_golden_file() {

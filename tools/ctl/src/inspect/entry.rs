@@ -38,7 +38,9 @@ pub fn kind(entry: &StoredEntry<'_>) -> &'static str {
 pub fn text(shard: ShardId, entry: &StoredEntry<'_>) -> String {
     match entry.kind {
         EntryKind::Noop => match Marker::decode(entry.payload) {
-            Some(Marker::Checked) => "the leader checks the commands that follow".to_owned(),
+            Some(Marker::Checked | Marker::Text) => {
+                "the leader checks the commands that follow".to_owned()
+            }
             Some(Marker::Switch(version)) => format!("machine version {version} takes effect"),
             Some(Marker::Verify) => "the replicas compare their states".to_owned(),
             Some(Marker::Time(now_ms)) => format!("the time is {now_ms} ms since 1970"),

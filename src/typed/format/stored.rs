@@ -1,0 +1,49 @@
+//! The digest of a row's value or a timer's command, whose type is not known.
+
+use ciborium_ll::Header;
+
+use super::decode::Decoder;
+use super::encode::Sink;
+use super::hash::Hasher;
+use super::limits::{Level, REQUEST_DEPTH_MAX, descend};
+use super::{ORDERED, Reason, split_version};
+use crate::digests::Digest;
+
+/// Hashes an encoded value. It ignores the order within maps, and within arrays that may be sets.
+pub(crate) fn digest_stored(bytes: &[u8]) -> Digest {
+    let hash = split_version(bytes).ok().and_then(|(dialect, value)| {
+        let mut decoder = Decoder::new(value, dialect, 2 * REQUEST_DEPTH_MAX);
+        let hash = hash_item(&mut decoder, bytes[0] & ORDERED != 0).ok();
+        hash.filter(|_| decoder.offset() == value.len())
+    });
+    hash.map_or_else(|| Digest::of(bytes), Digest::from)
+}
+
+fn hash_item(decoder: &mut Decoder<'_>, orders_arrays: bool) -> Result<u64, Reason> {
+    let (header, mut hasher) = (decoder.header()?, Hasher::default());
+    hasher.header(header);
+    let (mut left, width, is_ordered) = match header {
+        Header::Array(len) => (len, 1, orders_arrays),
+        Header::Map(len) => (len, 2, false),
+        Header::Tag(_) => (Some(1), 1, true),
+        Header::Text(_) | Header::Bytes(_) => {
+            hasher.bytes(&decoder.string(header)?);
+            return Ok(hasher.finish());
+        }
+        _ => return Ok(hasher.finish()),
+    };
+    let (outer, mut sum) = (hasher.take_hash(), 0u64);
+    decoder.depth.enter(Level::Wrapper)?;
+    while decoder.has_next(&mut left) {
+        for _ in 0..width {
+            hasher.mix(descend(|| hash_item(decoder, orders_arrays))?);
+        }
+        if !is_ordered {
+            sum = sum.wrapping_add(hasher.take_hash());
+        }
+    }
+    decoder.depth.leave(Level::Wrapper);
+    hasher.mix(outer);
+    hasher.mix(sum);
+    Ok(hasher.finish())
+}
