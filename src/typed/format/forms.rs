@@ -15,15 +15,7 @@ use super::encode::{Found, encode};
 use super::limits::REQUEST_DEPTH_MAX;
 use super::{EXTENDED, Form, TEXT, digest_in, read, split_version};
 
-/// How well an encoding restores its value.
-#[derive(PartialEq, PartialOrd)]
-enum Fidelity {
-    Unreadable,
-    Changed,
-    Exact,
-}
-
-/// Returns the text form of `value`, without a version, if it reads back better than `compact`.
+/// Returns the text form of `value`, without a version, if that restores it and `compact` does not.
 /// The choice depends only on the value, so all replicas make the same.
 #[inline(never)]
 pub(super) fn better_text<T: Serialize + DeserializeOwned>(
@@ -31,25 +23,19 @@ pub(super) fn better_text<T: Serialize + DeserializeOwned>(
     compact: &[u8],
     depth_max: usize,
 ) -> Option<(Vec<u8>, Found)> {
-    let fidelity = |bytes: &[u8], version| {
-        let Some((copy, is_suspect)) = decode::<T>(bytes, Dialect::of(version), depth_max) else {
-            return Fidelity::Unreadable;
-        };
-        // Two untagged variants may look alike in one form.
-        let differs = |form| digest_in(&copy, form) != digest_in(value, form);
-        if is_suspect && (differs(Form::Compact) || differs(Form::Text)) {
-            Fidelity::Changed
-        } else {
-            Fidelity::Exact
-        }
+    let is_exact = |bytes: &[u8], version| {
+        decode::<T>(bytes, Dialect::of(version), depth_max).is_some_and(|(copy, is_suspect)| {
+            // Two untagged variants may look alike in one form.
+            let is_same = |form| digest_in(&copy, form) == digest_in(value, form);
+            !is_suspect || is_same(Form::Compact) && is_same(Form::Text)
+        })
     };
-    let to_beat = fidelity(compact, EXTENDED);
-    if to_beat == Fidelity::Exact {
+    if is_exact(compact, EXTENDED) {
         return None;
     }
     let mut text = Vec::new();
     let found = encode(value, &mut text, Form::Text, depth_max).ok()?;
-    (fidelity(&text, TEXT) > to_beat).then_some((text, found))
+    is_exact(&text, TEXT).then_some((text, found))
 }
 
 /// Decodes a value if no part of it passes through a buffer or is lost. It then needs no text form,

@@ -427,6 +427,14 @@ fn an_address_does_not_turn_into_another_untagged_variant() {
     }
     assert_round_trips(Peer::Address(HOST), TEXT);
     assert_round_trips(Peer::Id(HOST.octets()), PLAIN);
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Host {
+        Name(String),
+        Address(IpAddr),
+    }
+    assert!(encode_effect(&Host::Address(HOST.into()), Form::Compact, Readers::Replicas).is_err());
 }
 
 #[test]
