@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::codec;
+use super::expiry;
 use super::keys::{Order, Space, contents};
 use super::logic::{Reader, Transaction};
 use super::rules::Rules;
@@ -81,9 +82,9 @@ impl<R: Rules> DurableMachine for Machine<R> {
         chunks.push(chunk.to_vec());
         let (fields, compared) = self.rules.compared();
         let pairs = self.keys.stored_pairs(&compared, Order::Ascending).flatten();
-        let digest = Some(
-            pairs.fold(fields, |digest, (key, value)| digest.and(Space::strip(&key)).and(value)),
-        );
+        let digest = Some(pairs.fold(fields, |digest, (key, value)| {
+            R::add_to_digest(digest, Space::strip(&key), &value)
+        }));
         Ok(Box::new(Chunks { chunks, digest }))
     }
 
@@ -96,6 +97,18 @@ impl<R: Rules> DurableMachine for Machine<R> {
         let pairs: Vec<_> = codec::decode_chunk(chunk).map_err(MachineError::failed)?;
         pairs.into_iter().for_each(|(key, value)| self.keys.store(key, value));
         Ok(())
+    }
+
+    fn deadline_ms(&self) -> Option<u64> {
+        self.rules.has_expiry().then(|| expiry::next_ms(&self.keys))
+    }
+
+    fn expire(&mut self) -> Result<(), MachineError> {
+        expiry::hide_due(&mut self.keys)
+    }
+
+    fn is_feed_paused(&self) -> bool {
+        !self.rules.emits() && self.keys.metadata().watched.is_empty()
     }
 
     fn disk_use(&self) -> DiskUse {
