@@ -183,7 +183,7 @@ impl Store {
             memory_mib: None,
             sessions: None,
             timers: None,
-            frees_space: |_| false,
+            frees_space: |command| crate::versions::scope::is_timer() && command == codec::EXPIRE,
             retention: None,
         }
     }
