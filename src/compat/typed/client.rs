@@ -7,6 +7,7 @@ use super::Machine;
 use super::pending::{Call, Pending};
 use crate::call::Request;
 use crate::sessions::Entry;
+use crate::shards::Calls;
 use crate::{Consistency, NodeHandle, ShardId};
 
 /// A client for shards that run the machine `M`. Superseded by [`Shard`](crate::Shard).
@@ -38,7 +39,10 @@ impl<M: Machine> Client<M> {
     /// shard has evicted the session between two attempts.
     pub fn propose(&self, shard: ShardId, command: &M::Command) -> Pending<M::Reply, M::Error> {
         Pending::start(command, |bytes| {
-            Call::Client(Request::Write(self.client.call_once(self.client.call(shard, bytes))))
+            Call::Client(match self.client.kinds.check_fixed(shard, Calls::Typed) {
+                Ok(()) => Request::Write(self.client.call_once(self.client.call(shard, bytes))),
+                Err(error) => Request::failed(error),
+            })
         })
     }
 

@@ -92,6 +92,10 @@ fn writes_without_a_handle_fail_on_another_kind() {
     let keys = StoreClient::new(client.clone());
     assert_eq!(keys.shard_of("b"), ShardId(0));
     keys.put("b", "value").wait().unwrap_err();
+    coracle::typed::Client::<Twin<0>>::new(client.clone())
+        .propose(ShardId(0), &())
+        .wait()
+        .unwrap_err();
     let log = client.shard::<Log>(0).wait().unwrap();
     assert!(log.read_feed(Start::First).wait().unwrap().is_empty());
 }
