@@ -9,7 +9,8 @@
 //! | any other, with a [`Stamp`] | repeated. The shard applies at most one copy, and none after another client's change |
 //! | any other, without one | not repeated |
 //!
-//! A change has no stamp during an upgrade from Coracle 0.3, and after its only copy met a conflict.
+//! A change has no stamp during an upgrade from Coracle 0.3. If its only copy meets a conflict, it is
+//! sent again with the current count.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -111,7 +112,10 @@ impl<E: ClientEnv> Caller<'_, E> {
             let reply = self.call(&payload, Client::call_plain).await.map(|it| it.reply);
             match (reply, doubt.take()) {
                 (Ok(reply), _) if reply == Change::DONE => return Ok(reply),
-                (Ok(reply), None) if reply == Stamp::CONFLICT && stamp.is_some() => stamp = None,
+                (Ok(reply), None) if reply == Stamp::CONFLICT && stamp.is_some() => {
+                    backoff.pause(self.route.env(), self.deadline).await;
+                    stamp = stamp.zip(self.count().await?).map(|(it, count)| it.again(count));
+                }
                 (Err(error), _) if error.outcome_is_unknown() => {
                     backoff.pause(self.route.env(), self.deadline).await;
                     let may_repeat = stamp.is_some() || matches!(change, Change::Trim(_));
@@ -133,10 +137,15 @@ impl<E: ClientEnv> Caller<'_, E> {
         }
     }
 
+    /// Returns the number of the feed's changes, if it takes stamps.
+    async fn count(&self) -> Result<Option<u64>, ClientError> {
+        let reply = self.query(&Question::Changes.encode(), Consistency::Linearizable).await?;
+        Ok(reply[..].try_into().map(u64::from_le_bytes).ok())
+    }
+
     /// Returns the stamp for a new change, if the shard takes stamps.
     async fn next_stamp(&self) -> Result<Option<Stamp>, ClientError> {
-        let reply = self.query(&Question::Changes.encode(), Consistency::Linearizable).await?;
-        let Ok(count) = reply[..].try_into().map(u64::from_le_bytes) else { return Ok(None) };
+        let Some(count) = self.count().await? else { return Ok(None) };
         let last = self.last_stamp.get().unwrap_or_else(|| Stamp::new(self.route.env().random()));
         self.last_stamp.set(Some(last.after(count)));
         Ok(self.last_stamp.get())

@@ -47,6 +47,12 @@ impl Stamp {
         Self { count: count.max(self.count), sequence: self.sequence + 1, ..self }
     }
 
+    /// Returns the stamp for another attempt at a change that has met a conflict.
+    #[must_use]
+    pub fn again(self, count: u64) -> Self {
+        Self { count, ..self }
+    }
+
     /// Returns the payload of `change` with this stamp.
     #[must_use]
     pub fn encode(self, change: &Change) -> Bytes {
