@@ -2,7 +2,7 @@
 //!
 //! | marker | before proposals | before a linearizable read |
 //! |---|---|---|
-//! | `Name`, once | if the shard has a feed | if it is a question about the feed |
+//! | `Name`, once | if the shard has a feed | if it is a question about the feed, or for the status of a shard with one |
 //! | `Expire` | if a deadline may have passed | if its first answer had data that is due |
 //!
 //! Such a read waits until the marker is applied. It therefore reports only replicated state, which a
@@ -25,7 +25,7 @@ pub(super) struct Marks {
 
 impl Replica {
     /// Returns whether the shard has a feed, and whether it has applied a name.
-    fn feed_state(&self) -> (bool, bool) {
+    pub(super) fn feed_state(&self) -> (bool, bool) {
         match self.worker().map(|it| it.status().usage) {
             Some(usage) => (usage.has_feed, usage.is_named),
             None => {

@@ -114,7 +114,10 @@ impl Replica {
             return query.refuse(error);
         }
         self.reads_count += 1;
-        let needs_name = query.payload().is_some_and(|it| is_reserved(it)) && self.lacks_name();
+        // A backup asks for the status first. It must have the name that its events will be read under.
+        let concerns_feed =
+            query.payload().map_or_else(|| self.feed_state().0, |it| is_reserved(it));
+        let needs_name = concerns_feed && self.lacks_name();
         let reads = self.reads.get_or_insert_default();
         reads.needs.name |= needs_name;
         reads.new.push(query);
