@@ -20,7 +20,10 @@ use crate::catalog::messages::{decode, encode};
 use crate::limits::SHARDS_MAX;
 use crate::shards::{ShardSpec, check_name};
 
-const VERSION: u32 = 1;
+/// The format version of packs, and of manifests that Coracle 0.3 can restore.
+pub(super) const VERSION: u32 = 1;
+/// The format version of manifests with a [`Cluster::protocol`].
+const VERSION_WITH_PROTOCOL: u32 = 2;
 const MAGIC: &[u8; 8] = b"CRCLBKUP";
 
 /// The size of the version, the length, the checksum and the magic at the end of each file.
@@ -46,6 +49,19 @@ pub(crate) struct Cluster {
     pub(crate) uuid: String,
     pub(crate) fixed_shards: u32,
     pub(crate) kinds: Commitments,
+    /// The peer protocol version whose formats its states may have, if Coracle 0.3 lacks that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) protocol: Option<u8>,
+}
+
+impl Cluster {
+    /// The lowest value of [`Self::protocol`].
+    pub(crate) const PROTOCOL_MIN: u8 = 9;
+
+    /// Returns the format version of its manifests.
+    pub(super) fn format(&self) -> u32 {
+        self.protocol.map_or(VERSION, |_| VERSION_WITH_PROTOCOL)
+    }
 }
 
 /// A pack that a backup needs.
@@ -242,9 +258,9 @@ pub(super) enum Flaw {
 }
 
 /// Encodes `value` with a trailer.
-pub(super) fn seal(value: &impl Serialize) -> Vec<u8> {
+pub(super) fn seal(value: &impl Serialize, version: u32) -> Vec<u8> {
     let mut out = Vec::from(encode(value));
-    out.extend([VERSION, out.len() as u32].map(u32::to_le_bytes).as_flattened());
+    out.extend([version, out.len() as u32].map(u32::to_le_bytes).as_flattened());
     out.extend(crc32fast::hash(&out).to_le_bytes());
     out.extend(MAGIC);
     out
@@ -269,7 +285,7 @@ pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Flaw> {
         return Err(Flaw::Damaged("its checksum is wrong"));
     }
     match field(trailer, 0) {
-        VERSION => decode(body).ok_or(Flaw::Damaged("it is malformed")),
+        VERSION | VERSION_WITH_PROTOCOL => decode(body).ok_or(Flaw::Damaged("it is malformed")),
         other => Err(Flaw::Version(other)),
     }
 }

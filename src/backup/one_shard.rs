@@ -43,6 +43,11 @@ pub fn restore_shard(
 
     let mut fetcher = Fetcher::new(nodes, meter);
     let (contact, target) = fetcher.require_service()?;
+    if backup.manifest.cluster.protocol > target.cluster.protocol {
+        let advice =
+            "the backup is from a newer release than some nodes run: finish the upgrade first";
+        return Err(BackupError::Refused(advice.to_owned()));
+    }
     let kind = backup.manifest.cluster.kinds.of_kind(&shard.kind);
     if let Some((old, new)) = kind.conflict(&target.cluster.kinds) {
         return Err(BackupError::Refused(format!(

@@ -6,7 +6,7 @@ use std::time::Instant;
 use tempfile::NamedTempFile;
 
 use super::BackupError;
-use super::format::{Chunk, Index, PackId, Piece, State, seal};
+use super::format::{Chunk, Index, PackId, Piece, State, VERSION, seal};
 use super::limits::{PACK_AGE, PACK_BYTES};
 use super::repository::{Place, Repository, publish};
 
@@ -73,7 +73,7 @@ impl<'a> Packer<'a> {
     pub(super) fn finish(&mut self) -> Result<(), BackupError> {
         let Some(Open { mut file, index, .. }) = self.open.take() else { return Ok(()) };
         let path = self.repository.pack_path(index.id);
-        let written = file.write_all(&seal(&index)).and_then(|()| Ok(file.into_inner()?));
+        let written = file.write_all(&seal(&index, VERSION)).and_then(|()| Ok(file.into_inner()?));
         publish(written.map_err(BackupError::io(&path))?, &path)
     }
 }

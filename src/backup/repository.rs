@@ -190,7 +190,9 @@ impl Repository {
     pub(super) fn commit(&self, manifest: &Manifest) -> Result<(), BackupError> {
         sync_dir(&self.packs)?;
         let (mut file, path) = (self.begin_file()?, self.manifest_path(manifest.number));
-        file.as_file_mut().write_all(&format::seal(manifest)).map_err(BackupError::io(&path))?;
+        file.as_file_mut()
+            .write_all(&format::seal(manifest, manifest.cluster.format()))
+            .map_err(BackupError::io(&path))?;
         publish(file, &path)?;
         sync_dir(&self.dir)
     }

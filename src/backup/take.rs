@@ -38,7 +38,7 @@ pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo
         let advice = "the Redis server has a backup format of its own: use coraclectl backup";
         return Err(BackupError::Refused(advice.to_owned()));
     }
-    let (cluster, repository) = (description.cluster, Repository::write(&backups.dir)?);
+    let (mut cluster, repository) = (description.cluster, Repository::write(&backups.dir)?);
     let (number, had_catalog, mut stored) = prepare(&repository, backups, &cluster)?;
     let mut catalog = Listing::default();
     if description.has_catalog || had_catalog {
@@ -51,7 +51,12 @@ pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo
     let shards = (0..cluster.fixed_shards).map(|id| (id, None)).chain(created);
     let shards = shards.map(|(id, it)| (id, (it, stored.remove(&id).unwrap_or_default())));
     let packer = || Packer::new(&repository, &cluster.uuid, PackId(number, fastrand::u64(..)));
-    let copied = copy_all(shards.collect(), &{ fetcher }.nodes, meter, packer)?;
+    let nodes = { fetcher }.nodes;
+    let copied = copy_all(shards.collect(), &nodes, meter, packer)?;
+    if cluster.protocol.is_none() {
+        // An upgrade may have finished meanwhile.
+        cluster.protocol = Fetcher::new(nodes, meter).require_service()?.1.cluster.protocol;
+    }
     let pieces = copied.iter().flat_map(|(state, _)| state.pieces());
     let manifest = Manifest {
         number,

@@ -38,7 +38,13 @@ fn write(dir: &Path, number: u32, loose: usize) {
     let manifest = Manifest {
         number,
         began_unix_ms: 951_782_400_000,
-        cluster: Cluster { name: "shop".to_owned(), uuid: UUID.to_owned(), fixed_shards: 1, kinds },
+        cluster: Cluster {
+            name: "shop".to_owned(),
+            uuid: UUID.to_owned(),
+            fixed_shards: 1,
+            kinds,
+            protocol: None,
+        },
         next_shard: 1_000_003,
         shards: 2,
         bytes: 22,
@@ -62,6 +68,19 @@ fn the_format_is_that_of_the_golden_files() {
         assert_eq!(fs::read(dir.path().join(file)).unwrap(), fs::read(golden.join(file)).unwrap());
     }
     assert_eq!(Backups::new(golden).verify().unwrap().shards, 2);
+}
+
+#[test]
+fn a_manifest_with_newer_states_has_a_version_that_earlier_releases_refuse() {
+    let dir = tempfile::tempdir().unwrap();
+    write(dir.path(), 1, 0);
+    let repository = Repository::write(dir.path()).unwrap();
+    let mut manifest = repository.manifest(1).unwrap();
+    (manifest.number, manifest.cluster.protocol) = (2, Some(9));
+    repository.commit(&manifest).unwrap();
+    let bytes = fs::read(dir.path().join("00000002.backup")).unwrap();
+    assert_eq!(bytes[bytes.len() - 20..][..4], [2, 0, 0, 0]);
+    assert_eq!(repository.manifest(2).unwrap().cluster.protocol, Some(9));
 }
 
 #[test]

@@ -149,8 +149,10 @@ impl Session<'_> {
         let members =
             members.map(|it| (it.id.0, format!("{}:{}", it.peer_host, it.peer_port), it.admin));
         let (name, kinds) = (node.cluster_id().to_owned(), service.kinds.clone());
+        let core = node.0.cores[0].capacity().await.ok_or_else(|| not_yet("it is busy"))?;
+        let protocol = core.protocol.filter(|it| *it >= Cluster::PROTOCOL_MIN);
         Ok(Description {
-            cluster: Cluster { name, uuid, fixed_shards: node.shards(), kinds },
+            cluster: Cluster { name, uuid, fixed_shards: node.shards(), kinds, protocol },
             has_catalog: service.has_catalog,
             is_redis_server: service.is_redis_server,
             members: members.collect(),

@@ -55,6 +55,9 @@ pub struct Capacity {
     /// The highest machine version that the core's shards of each kind are known to have reached.
     #[doc(hidden)]
     pub versions: BTreeMap<String, u32>,
+    /// The newest peer protocol version that all nodes support, if any is known.
+    #[doc(hidden)]
+    pub protocol: Option<u8>,
 }
 
 /// Answers [`AnyRequest::Catalog`](crate::transport::wire::client::AnyRequest::Catalog). The reply

@@ -11,6 +11,7 @@ use crate::limits::PROMOTION_ENTRIES_BEHIND_MAX;
 use crate::placement::Shard;
 use crate::raft::{FollowerStatus, Role, VotingStatus};
 use crate::replica::Replica;
+use crate::transport::wire::{VERSION, VERSION_MIN};
 use crate::{MemoryLimit, Term};
 
 impl<E: Env> Inspector<'_, E> {
@@ -32,6 +33,8 @@ impl<E: Env> Inspector<'_, E> {
             created_shards: self.commands.created_shards.get(),
             balancer: self.commands.balancer().map(|balancer| balancer.settings_and_role()),
             versions,
+            protocol: (VERSION_MIN..=VERSION)
+                .rfind(|it| self.commands.cluster.view.borrow().all_support(*it)),
         }
     }
 
