@@ -72,17 +72,20 @@ pub struct Definition {
     /// The initial voters. The first one starts an election at once.
     pub founders: Vec<Founder>,
     /// The machine version that the kind had in the cluster when the shard was created, if above 1.
+    #[doc(hidden)]
     pub version: Option<u32>,
 }
 
 impl Definition {
-    /// Returns the version that this `process` may switch to without hearing from all members.
+    /// The [version](Self::version) of a kind's first shard: whichever its founders support.
+    #[doc(hidden)]
+    pub const ANY_VERSION: u32 = u32::MAX;
+
+    /// Returns the version at which this `process` may start the shard without hearing from all members.
     pub(crate) fn first_version(&self, process: u128) -> u32 {
-        // Parameters may choose a machine whose versions are behind those of the kind's other
-        // machines. Its later releases must not take this number for theirs.
-        let is_valid = self.parameters.is_empty()
-            || self.founders.iter().any(|it| it.instance == Some(process));
-        self.version.filter(|_| is_valid).unwrap_or(1)
+        // A later process may run another program than the founders did.
+        let is_founder = || self.founders.iter().any(|it| it.instance == Some(process));
+        self.version.filter(|it| *it != Self::ANY_VERSION || is_founder()).unwrap_or(1)
     }
 
     /// Returns the initial voters in ascending order.

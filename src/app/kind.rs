@@ -35,8 +35,6 @@ type Choose = dyn Fn(&[u8]) -> Made<Kind> + Send + Sync;
 pub struct Kind {
     state: State,
     signature: Signature,
-    /// The newest version of a typed machine.
-    pub(super) version: Option<u32>,
     retention: Option<Retention>,
     sessions: Option<SessionPlan>,
 }
@@ -58,17 +56,11 @@ enum SessionPlan {
 
 impl Kind {
     fn new(state: State) -> Self {
-        Self {
-            state,
-            signature: Signature::default(),
-            version: None,
-            retention: None,
-            sessions: None,
-        }
+        Self { state, signature: Signature::default(), retention: None, sessions: None }
     }
 
     fn typed<M: Machine>(self) -> Self {
-        Self { signature: Signature::typed::<M>(M::IDENTITY), version: Some(M::VERSION), ..self }
+        Self { signature: Signature::typed::<M>(M::IDENTITY), ..self }
     }
 
     /// Describes a typed machine that runs on its core, and has its fields, tables and feed in

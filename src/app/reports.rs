@@ -1,7 +1,5 @@
 //! Describes the kinds of an [`App`] to clients and peers, and compares it with their descriptions.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use coracle_engine::core::CreatedShards;
 use coracle_engine::directory::Definition;
@@ -21,11 +19,6 @@ impl App {
         shards
             .with_fixed_kinds(self.fixed_kinds())
             .with_application(Commitments::listed(self), encode(&report))
-    }
-
-    /// Returns the newest version of each typed kind of created shards.
-    pub(crate) fn versions(&self) -> BTreeMap<String, u32> {
-        self.kinds.iter().filter_map(|(name, kind)| Some((name.clone(), kind.version?))).collect()
     }
 
     /// Describes the kind of a created shard.

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use coracle_engine::NodeId;
+use coracle_engine::directory::Definition;
 
 use super::messages::NodeReport;
 use crate::limits::DEFAULT_REPLICAS;
@@ -71,13 +72,14 @@ pub(crate) fn choose(
 }
 
 /// Returns the version that `kind` has in the cluster, if it is above 1. That is the highest that any of
-/// its shards has reached or, for its first shard, the lowest that a responding node supports.
+/// its shards has reached. Its first shard takes that of the founders, even if a member is down.
 pub(crate) fn first_version(survey: &Survey, kind: &str) -> Option<u32> {
     let reports = survey.values().flatten().filter(|report| !report.kinds.is_empty());
     let all: Vec<_> = reports.map(|report| report.versions.as_ref()).collect::<Option<_>>()?;
-    let reached = all.iter().filter_map(|it| it.reached.get(kind)).max();
-    let supported = all.iter().filter_map(|it| it.supported.get(kind)).min();
-    reached.or(supported).copied().filter(|version| *version > 1)
+    match all.iter().filter_map(|it| it.get(kind)).max() {
+        Some(reached) => (*reached > 1).then_some(*reached),
+        None => survey.values().any(Option::is_none).then_some(Definition::ANY_VERSION),
+    }
 }
 
 #[cfg(test)]

@@ -177,18 +177,10 @@ pub(crate) struct NodeReport {
     pub(crate) is_open: bool,
     /// The member that it would allow to begin the catalog. `None` if one may exist.
     pub(crate) founder: Option<u64>,
-    /// `None` until all nodes can store [`Plan::version`].
+    /// The highest machine version that it knows a shard of each kind to have reached. `None` until
+    /// all nodes can store [`Plan::version`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) versions: Option<KindVersions>,
-}
-
-/// A node's report of machine versions, by kind.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KindVersions {
-    /// The highest that it knows a shard to have reached. Kinds without shards are missing.
-    pub(crate) reached: BTreeMap<String, u32>,
-    /// The newest that its program supports, if that is known without making a machine.
-    pub(crate) supported: BTreeMap<String, u32>,
+    pub(crate) versions: Option<BTreeMap<String, u32>>,
 }
 
 /// A node's report on its replica of a shard.

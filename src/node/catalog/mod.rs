@@ -18,6 +18,7 @@ mod release;
 mod upkeep;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -39,9 +40,7 @@ pub(super) use self::host::NodeKinds;
 use self::release::Release;
 use self::upkeep::Upkeep;
 use crate::app::App;
-use crate::catalog::messages::{
-    KindVersions, NodeReport, Query, Question, ReplicaReport, decode, encode,
-};
+use crate::catalog::messages::{NodeReport, Query, Question, ReplicaReport, decode, encode};
 use crate::catalog::page::Recent;
 use crate::client::{CatalogClient, ClientEnv};
 use crate::limits::{
@@ -311,12 +310,9 @@ impl<E: ClientEnv, H: CatalogHost> Service<E, H> {
         let cores: Vec<_> = cores.into_iter().collect::<Option<_>>()?;
         let (balancer, is_open) = (cores[0].balancer, self.directory.borrow().is_open());
         let may_exist = is_open || was_founding || cores.iter().any(|core| core.has_created);
-        let mut versions = KindVersions {
-            supported: self.host.app().map(App::versions).unwrap_or_default(),
-            ..KindVersions::default()
-        };
+        let mut versions = BTreeMap::new();
         for (kind, version) in cores.iter().flat_map(|core| core.versions.clone()) {
-            let highest = versions.reached.entry(kind).or_default();
+            let highest = versions.entry(kind).or_default();
             *highest = version.max(*highest);
         }
         Some(NodeReport {

@@ -82,6 +82,25 @@ fn a_new_shard_starts_at_the_version_of_its_kind() {
     }
 }
 
+#[test]
+fn a_shard_that_is_in_use_waits_for_all_members_although_its_kind_has_switched() {
+    let [old, new] = [Kind::of::<Release<1>>(), Kind::of::<Release<2>>()]
+        .map(|it| App::new().kind("tenant", it));
+    let cluster = MemoryCluster::for_app(&old).unwrap();
+    let create = |name, replicas| {
+        let spec = coracle::ShardSpec::new("tenant").replicas(replicas);
+        cluster.client().create::<Release<2>>(name, spec).wait().unwrap()
+    };
+    cluster.stop(NodeId(3)).unwrap();
+    [1, 2].into_iter().for_each(|node| cluster.upgrade(NodeId(node), &new).unwrap());
+    assert_eq!(create("canary", 1).write(&()).wait(), Ok(2));
+    cluster.restart(NodeId(3)).unwrap();
+    let shard = create("wide", 3);
+    assert_eq!(shard.write(&()).wait(), Ok(1));
+    cluster.stop(NodeId(3)).unwrap();
+    assert_eq!(cluster.version_in_effect(shard.id()), Ok(1));
+}
+
 /// Adds a row with the default key and value, and replies with the number of rows.
 #[derive(Default, Serialize, Deserialize)]
 struct Rows<K, V, F>(F, #[serde(skip)] PhantomData<(K, V)>);

@@ -5,7 +5,7 @@
 //! or is down prevents the switch. One that goes back just after its reply is suspended at the
 //! switch, which loses nothing. Surveys do not wake quiescent shards.
 //!
-//! A created shard does not wait for a silent member to reach the version that its kind had when it
+//! An unused shard does not wait for a silent member to reach the version that its kind had when it
 //! was created. Other shards have closed the way back to older programs already.
 //!
 //! A replica takes part only after it has applied its old log. Otherwise a program that cannot read
@@ -66,10 +66,13 @@ impl<E: Env> Surveys<'_, E> {
     pub(crate) fn begin(&mut self, slot: usize) {
         let replica = &self.replicas[slot];
         let config = replica.raft.config();
+        // Each election adds at most one entry.
+        let is_unused = replica.raft.last_index().0 <= replica.raft.term().0;
+        let definition = self.directory.get(replica.id).filter(|_| is_unused);
         self.state.last_id += 1;
         let round = Round {
             id: self.state.last_id,
-            assumed: self.directory.get(replica.id).map_or(1, |it| it.first_version(self.instance)),
+            assumed: definition.map_or(1, |it| it.first_version(self.instance)),
             ends: self.now + config.election_timeout,
             due: self.now,
             replies: [(config.id, replica.machine().supported_version())].into_iter().collect(),

@@ -481,7 +481,7 @@ impl<E: Env> Core<E> {
     /// assumes that they are stored.
     pub(super) fn check_machine(&mut self, slot: usize, now: Duration) {
         if let Some(version) = self.replicas[slot].take_new_version() {
-            self.lifecycle.shards.note_version(self.replicas[slot].id, version);
+            self.lifecycle.shards.note_version(&self.config, self.replicas[slot].id, version);
         }
         let replica = &self.replicas[slot];
         let (shard, machine) = (replica.id, replica.machine());

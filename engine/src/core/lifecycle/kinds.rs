@@ -97,14 +97,18 @@ impl CreatedShards {
     /// Applies the part of `update` that concerns this core, and returns its new shards.
     pub(crate) fn apply(&mut self, config: &CoreConfig, update: &Update) -> Vec<ShardId> {
         let added = self.directory.apply_to(update, |shard| config.hosts(shard));
-        added.iter().for_each(|shard| self.note_version(*shard, 1));
+        added.iter().for_each(|shard| self.note_version(config, *shard, 1));
         added
     }
 
     /// Records that `shard` has reached `version`, or the one that it starts at.
-    pub(crate) fn note_version(&mut self, shard: ShardId, version: u32) {
+    pub(crate) fn note_version(&mut self, config: &CoreConfig, shard: ShardId, version: u32) {
         let Some(definition) = self.directory.get(shard) else { return };
-        let version = version.max(definition.version.unwrap_or(1));
+        let version = match definition.first_version(config.instance) {
+            Definition::ANY_VERSION if version == 1 => return, // it may be about to switch
+            Definition::ANY_VERSION => version,
+            first => version.max(first),
+        };
         if self.versions.get(&definition.kind) < Some(&version) {
             self.versions.insert(definition.kind.clone(), version);
         }
