@@ -87,8 +87,8 @@ fn no_call_of_a_replaced_cluster_is_retryable() {
         client.create::<Log>("late", "log").wait().unwrap_err().to_string(),
         client.list_shards().wait().unwrap_err().to_string(),
         producer
-            .blocking_write("lost")
-            .and_then(|_| producer.blocking_flush())
+            .blocking_send("lost")
+            .and_then(|()| producer.blocking_flush())
             .unwrap_err()
             .to_string(),
     ];
