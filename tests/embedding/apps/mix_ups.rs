@@ -9,6 +9,7 @@ use coracle::{
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::cluster::{Cluster, quick_elections, until};
+use crate::embedding::typed_counter::Counter;
 
 /// Machines that can read each other's requests. `IDENTITY` 0 is none.
 #[derive(Default, Serialize, Deserialize)]
@@ -92,8 +93,8 @@ fn writes_without_a_handle_fail_on_another_kind() {
     let keys = StoreClient::new(client.clone());
     assert_eq!(keys.shard_of("b"), ShardId(0));
     keys.put("b", "value").wait().unwrap_err();
-    coracle::typed::Client::<Twin<0>>::new(client.clone())
-        .propose(ShardId(0), &())
+    coracle::typed::Client::<Counter>::new(client.clone())
+        .propose(ShardId(0), &1)
         .wait()
         .unwrap_err();
     let log = client.shard::<Log>(0).wait().unwrap();
