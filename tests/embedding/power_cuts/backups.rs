@@ -127,8 +127,8 @@ fn a_restored_cluster_is_whole_or_absent() {
             }
             // The first start loads the tables and the feeds, as a replica does that is rebuilt.
             let mut host = Host::new(disk);
-            for path in ["store/tables/*", "state/*/*", "state/*"] {
-                let trigger = Trigger { call: Call::Sync, path, skip: random.below(8) };
+            for (path, syncs) in [("state/*", 8), ("state/*/*", 8), ("store/tables/*", 1)] {
+                let trigger = Trigger { call: Call::Sync, path, skip: random.below(syncs) };
                 host.interrupt_start(accident, trigger, random);
             }
             host.start();

@@ -3,7 +3,7 @@
 use super::{Accident, Child};
 use crate::embedding::workload::control::ask;
 use crate::embedding::workload::node::Request;
-use crate::embedding::workload::writer::Writer;
+use crate::embedding::workload::writer::{KINDS, Writer};
 use crate::embedding::workload::{Role, check};
 use crate::server::faulty_disk::{FaultyDisk, Loss, Trigger};
 use crate::support::harness::{Harness, extends_harness};
@@ -19,21 +19,25 @@ pub struct Host {
     // Declared first, so that the node ends before its disk is unmounted.
     harness: Harness,
     pub disk: FaultyDisk,
+    /// The number of shards, with the catalog.
+    shards: usize,
 }
 
 extends_harness!(Host);
 
 impl Host {
+    /// Prepares a node for a disk that has the shards of [`Host::with_data`].
     pub fn new(disk: FaultyDisk) -> Self {
-        Self { harness: Harness::new(), disk }
+        Self { harness: Harness::new(), disk, shards: 2 * KINDS.len() + 1 }
     }
 
     /// Starts a new cluster, and writes to a fixed and a created shard of each kind.
     pub fn with_data() -> (Self, Writer) {
-        let mut host = Self::new(FaultyDisk::mount().unwrap());
+        let mut host = Self { shards: KINDS.len() + 1, ..Self::new(FaultyDisk::mount().unwrap()) };
         host.start();
         let mut writer = Writer::new(0, &[host.peer_address(NODE)]).unwrap();
         writer.add_shards().unwrap();
+        host.shards += KINDS.len();
         writer.write().unwrap();
         (host, writer)
     }
@@ -47,19 +51,22 @@ impl Host {
     /// Starts the node, which must recover without help.
     pub fn start(&mut self) {
         self.launch();
-        self.insist("the replicas to recover", &Request::IsCaughtUp(1));
+        self.insist("the replicas to recover", &Request::IsCaughtUp(self.shards));
     }
 
     /// Starts the node, and ends it with `accident` at `trigger`, or else once it has recovered.
     pub fn interrupt_start(&mut self, accident: Accident, trigger: Trigger, random: &mut Random) {
-        println!("{accident:?} during a start, at {trigger:?}");
         self.disk.inject(accident.fault(random), trigger);
         self.launch();
         wait::until("the fault or the recovery", 3 * SOON, || match self.disk.has_failed() {
             true => Ok(()),
-            false => ask(self.admin_address(NODE), &Request::IsCaughtUp(1)),
+            false => ask(self.admin_address(NODE), &Request::IsCaughtUp(self.shards)),
         });
         self.kill(NODE);
+        println!(
+            "{accident:?} during a start, at {trigger:?}; reached: {}",
+            self.disk.has_failed()
+        );
         accident.finish(&mut self.disk, random);
     }
 

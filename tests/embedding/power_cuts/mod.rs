@@ -27,7 +27,7 @@ enum Child {
     Job(backups::Job),
 }
 
-/// What happens to a process at a chosen call.
+/// A failure that hits a process at a chosen call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Accident {
     /// The call fails, and the process goes on.

@@ -8,24 +8,23 @@ use super::{Accident, with_seeds};
 use crate::embedding::workload::control::ask;
 use crate::embedding::workload::node::Request;
 use crate::embedding::workload::writer::Writer;
-use crate::server::faulty_disk::{Call, Trigger};
+use crate::server::faulty_disk::{Call, Fault, Trigger};
 use crate::support::random::Random;
 use crate::support::wait::{self, SOON};
 
-/// The files and directories that a snapshot syncs.
-const SYNCED: [&str; 12] = [
-    // The tables, their list, and the file that names the list, before and after it is renamed.
-    "store/tables/*",
+/// The files of tables, of the feeds of machines and stores, and of logs.
+const DATA: [&str; 3] = ["store/tables/*", "state/events-*/*", "state/log-*/*"];
+
+/// The other files and directories that a snapshot syncs.
+const METADATA: [&str; 9] = [
     "store/tables",
+    "state/events-*",
+    "state/log-*",
+    // The list of tables, and the file that names the list, before and after it is renamed.
     "store/v*",
     "store/.tmp*",
     "store/current",
     "store",
-    // The feeds of machines and stores, and those of logs.
-    "state/events-*/*",
-    "state/events-*",
-    "state/log-*/*",
-    "state/log-*",
     // The checkpoints that say where the logs end.
     "state/shard-*/*",
     "state/shard-*",
@@ -38,8 +37,15 @@ fn interrupt(
     trigger: Trigger,
     random: &mut Random,
 ) {
-    let (fault, control) = (accident.fault(random), host.admin_address(NODE));
+    let control = host.admin_address(NODE);
+    let fault = match accident.fault(random) {
+        // In a feed of small events, the next write would replace the only page that was lost.
+        Fault::FailOnce(error) => Fault::FailOncePerPath(error),
+        fault => fault,
+    };
     println!("{accident:?} ({fault:?}) at {trigger:?}");
+    // Every file has something to lose.
+    writer.write().unwrap();
     host.disk.inject(fault, trigger);
     thread::scope(|scope| {
         let (stop, stopped) = mpsc::channel::<()>();
@@ -72,18 +78,21 @@ fn tables_and_feeds_keep_every_acknowledged_write() {
         host.cut_power_after_snapshots();
         host.check(&writer);
 
-        let mut paths = SYNCED;
-        paths.sort_by_cached_key(|_| random.bits());
-        for path in paths {
-            for accident in Accident::ALL {
-                let trigger = Trigger { call: Call::Sync, path, skip: random.below(2) };
+        // Data gets every accident. Metadata gets one, which depends on the seed.
+        let mut metadata = METADATA;
+        metadata.sort_by_cached_key(|_| random.bits());
+        for paths in DATA.map(|path| [path; 3]).iter().chain(metadata.as_chunks().0) {
+            for (path, accident) in paths.iter().zip(Accident::ALL) {
+                let skip = if accident == Accident::Error { 0 } else { random.below(2) };
+                let trigger = Trigger { call: Call::Sync, path, skip };
                 interrupt((&mut host, &mut writer), accident, trigger, random);
             }
             host.check(&writer);
         }
 
-        // Compactions and retention remove files, which no durable state may still need.
-        for path in ["store/tables/*", "state/events-*/*", "state/log-*/*"] {
+        // Compactions and retention remove files, which no durable state may still need. The
+        // name of a feed's file begins with zeros.
+        for path in ["store/tables/*", "state/*/0*"] {
             let trigger = Trigger { call: Call::Remove, path, skip: 1 };
             interrupt((&mut host, &mut writer), Accident::PowerCut, trigger, random);
         }

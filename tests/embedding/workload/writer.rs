@@ -20,7 +20,7 @@ pub const KINDS: [&str; 4] = ["memory", "disk", "store", "log"];
 /// The number of writes to each shard in a round.
 const WRITES: u64 = 3;
 
-/// What a writer knows about one shard. Each write has an id, from which its contents follow.
+/// A writer's record of one shard. Each write has an id, from which its contents follow.
 #[derive(Default, Deserialize, Serialize)]
 pub struct History {
     pub kind: String,

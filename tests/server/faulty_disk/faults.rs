@@ -1,7 +1,8 @@
 //! Decides which calls of the file system fail.
 
+use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::Call;
 
@@ -9,6 +10,8 @@ use super::Call;
 pub enum Fault {
     /// The call fails with this OS error.
     FailOnce(i32),
+    /// The call fails with this OS error, and so does the first matching one on each other path.
+    FailOncePerPath(i32),
     /// The call fails with this OS error, and so do the later ones that match the trigger.
     FailAll(i32),
     /// The call and all later ones fail without any effect, as if the process had died before it.
@@ -39,12 +42,13 @@ impl Trigger {
 #[derive(Debug, Default)]
 pub struct Faults {
     injected: Option<(Fault, Trigger)>,
+    paths: BTreeSet<PathBuf>,
     pub failed: u64,
 }
 
 impl Faults {
     pub fn new(fault: Fault, trigger: Trigger) -> Self {
-        Self { injected: Some((fault, trigger)), failed: 0 }
+        Self { injected: Some((fault, trigger)), ..Self::default() }
     }
 
     pub fn is_frozen(&self) -> bool {
@@ -63,7 +67,8 @@ impl Faults {
         }
         let error = match *fault {
             Fault::FailOnce(_) if self.failed > 0 => return Ok(()),
-            Fault::FailOnce(error) | Fault::FailAll(error) => error,
+            Fault::FailOncePerPath(_) if !self.paths.insert(path.to_owned()) => return Ok(()),
+            Fault::FailOnce(error) | Fault::FailOncePerPath(error) | Fault::FailAll(error) => error,
             Fault::Freeze => libc::EIO,
         };
         self.failed += 1;
