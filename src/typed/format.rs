@@ -119,7 +119,7 @@ pub(crate) fn encode_request<T: Serialize + DeserializeOwned>(
     put_request(value, &mut bytes).map(|()| bytes)
 }
 
-/// Who reads a value that a command stores.
+/// The readers of a value that a command stores.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Readers {
     /// The replicas, which also [compare](digest_stored) it.
