@@ -348,6 +348,7 @@ impl Cluster {
 
     /// Starts the process of a node.
     pub fn start(&mut self, at: usize) {
+        let scrub_rate = if self.scrubs() { SCRUB_BYTES_PER_S } else { 0 };
         if self.nodes[at].health != Health::Down {
             return;
         }
@@ -413,7 +414,6 @@ impl Cluster {
             let (on_open, disk_number) =
                 (self.on_first_core.clone().filter(|_| core == 0), node.disk_number);
             let created_shards = self.created_shards.clone();
-            let scrub_rate = if self.scrubs() { SCRUB_BYTES_PER_S } else { 0 };
             self.world.spawn(process, async move {
                 let (own_env, own_config) = (env.clone(), config.clone());
                 let opaque = |shard| machines(id, shard);
