@@ -251,6 +251,9 @@ pub(crate) const SCRUB_MIB_PER_S: u64 = 4;
 /// Default pause between two passes of the scrub, so that a small node is mostly idle.
 pub(crate) const SCRUB_PAUSE: Duration = Duration::from_secs(60);
 
+/// Time for which the removal of a node waits without news of the only voters that may need its data.
+pub(crate) const REMOVAL_SILENCE_MAX: Duration = Duration::from_secs(30);
+
 /// Maximum number of health reports that a core prepares at once for other nodes: one for each.
 pub const HEALTH_REQUESTS_MAX: usize = MEMBERS_MAX;
 

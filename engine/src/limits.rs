@@ -1283,8 +1283,14 @@ pub(crate) const CHECK_CANDIDATES_MAX: usize = 64;
 /// Time for which a check of an only voter permits freeing other replicas.
 pub(crate) const CHECK_VALID_TIME: Duration = Duration::from_secs(600);
 
-/// Time after which a failed check of an only voter may be repeated.
+/// Time after which a failed check of an only voter may be repeated. It doubles with each failure.
 pub(crate) const FAILED_CHECK_PAUSE: Duration = Duration::from_secs(5);
+
+/// The limit of that time.
+pub(crate) const FAILED_CHECK_PAUSE_MAX: Duration = Duration::from_secs(3600);
+
+/// Time after which that check fails if the voter is out of service, or cannot take its snapshot.
+pub(crate) const CHECK_BLOCKED_MAX: Duration = Duration::from_secs(60);
 
 /// Bytes that a step of the scrub counts as at least. This bounds the work for many small shards.
 pub(crate) const SCRUB_STEP_COST_MIN: u64 = 64 << 10;

@@ -10,6 +10,7 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf, Bytes, BytesMut};
 use coracle_engine::digests::Digest;
@@ -41,6 +42,8 @@ pub(super) struct InMemory<M> {
     applied: LogIndex,
     flushed: LogIndex,
     file_bytes: u64,
+    /// Set by a check, so that the next flush replaces the file.
+    is_damaged: Arc<AtomicBool>,
     is_restoring: bool,
     runs_on_core: bool,
 }
@@ -72,6 +75,7 @@ impl<M: StateMachine + Send> InMemory<M> {
             applied,
             flushed,
             file_bytes: 0,
+            is_damaged: Arc::default(),
             is_restoring: false,
             runs_on_core: false,
         })
@@ -189,16 +193,28 @@ impl<'a> Checkpoint<'a> {
     }
 }
 
-/// The path of a checkpoint, which a flush may replace at any time.
-struct StoredCheckpoint(PathBuf);
+/// A checkpoint, which a flush may replace at any time.
+struct StoredCheckpoint {
+    path: PathBuf,
+    is_damaged: Arc<AtomicBool>,
+}
 
 impl StoredFiles for StoredCheckpoint {
     fn check(&self, cursor: &mut Cursor) -> Result<bool, MachineError> {
+        self.check_part(cursor).map_err(|error| {
+            self.is_damaged.fetch_or(error.is_damage(), Ordering::SeqCst);
+            if error.is_damage() { error.cured_by_flush() } else { error }
+        })
+    }
+}
+
+impl StoredCheckpoint {
+    fn check_part(&self, cursor: &mut Cursor) -> Result<bool, MachineError> {
         let failed = |error: io::Error| match coracle_wal::is_unreadable(&error) {
-            true => MachineError::damaged(cannot("read", &self.0)(error)),
-            false => cannot("read", &self.0)(error),
+            true => MachineError::damaged(cannot("read", &self.path)(error)),
+            false => cannot("read", &self.path)(error),
         };
-        let file = match Uncached::open(&self.0) {
+        let file = match Uncached::open(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             file => file.map_err(failed)?,
         };
@@ -220,7 +236,7 @@ impl StoredFiles for StoredCheckpoint {
             intact = bytes.len() - rest.len();
         }
         cursor.offset += intact as u64;
-        if intact > 0 { Ok(true) } else { Err(corrupt(&self.0)) }
+        if intact > 0 { Ok(true) } else { Err(corrupt(&self.path)) }
     }
 }
 
@@ -308,6 +324,9 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
     }
 
     fn flush(&mut self) -> Result<(), MachineError> {
+        if self.is_damaged.swap(false, Ordering::SeqCst) {
+            self.flushed = LogIndex(0);
+        }
         if self.flushed < self.applied {
             let new = self.path.with_extension("new");
             self.file_bytes = self.write(&new).map_err(cannot("write", &new))?;
@@ -353,7 +372,8 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
     }
 
     fn stored_files(&self) -> Option<Arc<dyn StoredFiles>> {
-        Some(Arc::new(StoredCheckpoint(self.path.clone())))
+        let (path, is_damaged) = (self.path.clone(), self.is_damaged.clone());
+        Some(Arc::new(StoredCheckpoint { path, is_damaged }))
     }
 
     fn disk_use(&self) -> DiskUse {

@@ -57,7 +57,8 @@ pub(super) fn problems(report: &Report, names: &Names) -> impl Iterator<Item = P
             (place(report.unreadable.keys().copied(), names), reason.trim_end_matches('.'));
         let text = format!("Node {node} cannot read stored data in {place}: {reason}.");
         let advice = "The replicas keep serving what they can read. Take a backup before you \
-            restart the node, and check its disk. Damage is repaired only with three voters.";
+            restart the node, and check its disk. A repair needs an intact leader, and a majority \
+            without this node.";
         Problem::new(Kind::FilesUnreadable, [*node], text, advice)
     });
     snapshots.into_iter().chain(skips).chain(unreadable)

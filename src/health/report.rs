@@ -89,6 +89,8 @@ pub struct CoreReport {
     /// The nodes that have left a shard whose only voter is here and has not read its data yet. The
     /// value is true if that has failed.
     pub needed_nodes: BTreeMap<u64, bool>,
+    /// The number of removed replicas here that an only voter may still need.
+    pub unreleased_replicas: usize,
 }
 
 impl CoreReport {

@@ -99,7 +99,11 @@ impl Bulk {
             }
             bulk.bytes += bytes;
             bulk.keys.end = join(&last, &[0]);
-            let written = tree.gate.write(|| table.finish())?;
+            // A shortage costs only this draft, which is removed and never synced again.
+            let written = tree.gate.write(|| match table.finish() {
+                Err(lsm_tree::Error::Io(error)) if is_shortage(&error) => Ok(Err(error)),
+                finished => finished.map(Ok),
+            })??;
             bulk.drafts
                 .extend(written.map(|(_, checksum)| (draft, checksum, tree.count_unlisted(bytes))));
         }
@@ -190,6 +194,11 @@ impl Bulk {
     }
 }
 
+fn is_shortage(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        || super::error::lack_of_descriptors(error).is_some()
+}
+
 fn ids<'a>(tables: impl IntoIterator<Item = &'a Table>) -> Vec<u8> {
     tables.into_iter().flat_map(|table| table.id().to_le_bytes()).collect()
 }
@@ -199,6 +208,10 @@ pub(super) fn note_placing(tree: &Tree, tables: &[Table]) -> io::Result<()> {
     fs::write(&path, ids(tables))?;
     fs::File::open(&path)?.sync_all()?;
     sync_name(&path)
+}
+
+pub(super) fn is_placing(tree: &Tree) -> bool {
+    tree.path.join(PLACING).try_exists().unwrap_or(true)
 }
 
 /// Moves down the tables that a crash has left in level 0. They may lie above newer tombstones there,

@@ -7,24 +7,30 @@
 //! A shard needs its own blocks of items, and all that follows the items. The scrub instead reads each
 //! table once as a whole. Only if that fails does each shard read its part, so that the damage is
 //! attributed to the right ones.
+//!
+//! The list of tables is also in memory, so a damaged one is written again at once.
 
 use std::fs::File;
 use std::io;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::path::Path;
 
 use bytes::BufMut;
 use coracle_engine::durable::{Cursor, MachineError, StoredFiles};
 use lsm_tree::coding::Decode;
 use lsm_tree::file::CURRENT_VERSION_FILE;
+use lsm_tree::table::KeyedBlockHandle;
 use lsm_tree::table::block::Header;
-use lsm_tree::{Slice, Table};
+use lsm_tree::{AbstractTree, SeqNo, Slice, Table};
 
+use super::error::StorageError;
 use super::integrity::TRAILER_BYTES;
-use super::keys::{Space, contents, range_in_tree};
+use super::keys::{Space, contents, range_in_tree, shard_of};
 use super::shard::Shard;
 use super::table_list::{CHECKSUM_TYPE, checksum_of};
+use super::tree::Tree;
 use super::{blocks, tables};
+use crate::ShardId;
 use crate::io::uncached::Uncached;
 
 /// The byte before a table's metadata.
@@ -48,7 +54,7 @@ impl StoredFiles for ShardTables {
             tree.tables().select(&keys, is_pending).iter().max_by_key(|it| it.id()).cloned();
         let Some(table) = table else {
             if known(LIST).is_none() {
-                check_list(&tree.path).map_err(|it| failed(it.into()).preventing_opening())?;
+                mend_list(tree)?;
                 remember(cursor, LIST, true);
             }
             return Ok(false);
@@ -65,10 +71,43 @@ impl StoredFiles for ShardTables {
                 remember(cursor, key(&table), false);
                 cursor.seek(cursor.file);
             }
-            Err(error) if cursor.offset < cursor.mark => return Err(failed(error)),
-            Err(error) => return Err(failed(error).preventing_opening()),
+            Err(error) => return Err(failed(error).losing(lost_shards(&table, cursor))),
         }
         Ok(true)
+    }
+}
+
+/// Returns the shards that cannot be copied out of `table`, whose check has failed at `cursor`.
+fn lost_shards(table: &Table, cursor: &Cursor) -> Option<RangeInclusive<ShardId>> {
+    let (first, last) = (tables::first_key(table), tables::last_key(table));
+    let Ok(blocks) = blocks::all(table) else { return Some(shard_of(first)..=shard_of(last)) };
+    let at = blocks.iter().position(|it| *it.offset() == cursor.offset);
+    let at = at.filter(|_| cursor.offset < cursor.mark)?;
+    // A bad sector may cover the adjacent blocks too.
+    let file = Uncached::open(&table.path).ok();
+    let is_intact = |block: &&KeyedBlockHandle| {
+        let read = |file: &Uncached| file.read_exact(*block.offset(), block.size() as usize).ok();
+        file.as_ref().and_then(read).is_some_and(|bytes| block_bytes(&bytes).is_some())
+    };
+    // It also fails a whole step, which may have begun with intact blocks.
+    let at = at + blocks[at..].iter().take_while(is_intact).count();
+    let end = blocks[at..].iter().take_while(|it| !is_intact(it)).last()?.end_key();
+    // A scan reads on until it meets a key of another shard.
+    let start = blocks[..at].iter().rfind(is_intact).map_or(first, |it| it.end_key());
+    Some(shard_of(start)..=shard_of(end))
+}
+
+/// Replaces the list of tables if it is damaged.
+fn mend_list(tree: &Tree) -> Result<(), StorageError> {
+    match check_list(&tree.path).map_err(|error| tree.read_error(error.into())) {
+        Err(error) if error.is_damage() => {
+            tracing::error!("replacing the list of tables from memory: {error}");
+            let _flushes = tree.pause_flushes();
+            let written =
+                tree.update_list(|lsm| lsm.register_tables(&[], None, None, &[], SeqNo::MAX));
+            written.map_err(|error| tree.error(error))
+        }
+        checked => checked,
     }
 }
 

@@ -16,6 +16,7 @@ use super::limits::{
     GENERATION_AGE_MAX, POLL_INTERVAL, SURVEY_REST_FACTOR, SURVEY_REST_MAX,
 };
 use super::options::Options;
+use super::tables::Tables;
 use super::tree::{State, Totals, Tree};
 use super::{files, rescue};
 use crate::io::fork::LockedFile;
@@ -61,6 +62,21 @@ impl Database {
         Ok(Self { tree, threads: Vec::new(), _lock: lock })
     }
 
+    /// Closes the tree. Its tables stay readable through the result, even if damage keeps them from
+    /// being opened again. There is none if their order is not final.
+    pub fn close(mut self) -> Option<Tables> {
+        self.end_threads();
+        (!bulk::is_placing(&self)).then(|| Tables::of(&self.lsm))
+    }
+
+    fn end_threads(&mut self) {
+        // A running compaction is not interrupted: `lsm-tree` would install its partial output.
+        self.tree.update(|state| state.is_closing = true);
+        for thread in self.threads.drain(..) {
+            drop(thread.join());
+        }
+    }
+
     fn spawn(
         &mut self,
         name: &str,
@@ -83,11 +99,7 @@ impl Deref for Database {
 
 impl Drop for Database {
     fn drop(&mut self) {
-        // A running compaction is not interrupted: `lsm-tree` would install its partial output.
-        self.tree.update(|state| state.is_closing = true);
-        for thread in self.threads.drain(..) {
-            drop(thread.join());
-        }
+        self.end_threads();
     }
 }
 

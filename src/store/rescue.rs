@@ -11,6 +11,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use lsm_tree::file::TABLES_FOLDER;
 use lsm_tree::table::Writer;
@@ -19,7 +20,7 @@ use lsm_tree::{Slice, Table};
 use super::database::Database;
 use super::error::StorageError;
 use super::keys::{in_tree, shard_of};
-use super::limits::BLOCK_BYTES;
+use super::limits::{BLOCK_BYTES, ROOM_MARGIN_BYTES};
 use super::options::Options;
 use super::table_list::{self, Levels, checksum_of};
 use super::tables::{self, Tables};
@@ -28,8 +29,10 @@ use crate::ShardId;
 
 /// Creates a durable tree in `to` with each shard that can be read completely, unless it is `marked`.
 /// Fails if one of the `required` shards would be left out. Sets `room` to the space that it needs.
+///
+/// If the tree cannot be opened, this reads the tables that it had when it was `closed`.
 pub(super) fn copy(
-    from: &Path,
+    (from, closed): (&Path, Option<&Arc<Tables>>),
     to: &Path,
     options: Options,
     marked: &[ShardId],
@@ -40,14 +43,31 @@ pub(super) fn copy(
     if let Some(id) = marked.iter().find(|id| required.contains(id)) {
         return Err(lost(*id));
     }
-    let old = Database::without_threads(from, options)?;
-    bulk::finish_placing(&old).map_err(|it| old.error(it))?;
-    let all = old.tables();
+    let (old, all) = match (Database::without_threads(from, options), closed) {
+        (Err(error), Some(tables)) if error.is_damage() => (None, Arc::clone(tables)),
+        (old, _) => {
+            let old = old?;
+            bulk::finish_placing(&old).map_err(|it| old.error(it))?;
+            let all = old.tables();
+            (Some(old), all)
+        }
+    };
+    let read = |keys: Range<Slice>| match old {
+        Some(_) => all.range(&keys).try_for_each(|it| it.map(drop)),
+        // Their cache may hide damage, so they are read as `rewrite` does.
+        None => all
+            .select(&keys, |_| true)
+            .iter()
+            .flat_map(|table| blocks::stream(table, keys.clone()))
+            .try_for_each(|it| it.map(drop)),
+    };
     let (mut intact, mut dropped) = (BTreeSet::new(), BTreeSet::from_iter(marked.iter().copied()));
     for id in &shards(&all).filter(|id| !marked.contains(id)).collect::<BTreeSet<_>>() | required {
-        match all.range(&keys(id)).try_for_each(|it| it.map(drop)) {
+        match read(keys(id)) {
             Ok(()) => intact.insert(id),
-            Err(lsm_tree::Error::Io(error)) if is_shortage(&error) => return Err(old.error(error)),
+            Err(lsm_tree::Error::Io(error)) if is_shortage(&error) => {
+                return Err(StorageError::of(from, error));
+            }
             Err(_) if required.contains(&id) => return Err(lost(id)),
             Err(_) => dropped.insert(id),
         };
@@ -55,16 +75,17 @@ pub(super) fn copy(
     if intact.is_empty() {
         return Ok(());
     }
-    fill(&old, to, (&intact, &dropped), room).map_err(|it| StorageError::of(to, it))
+    fill(&all, to, options, (&intact, &dropped), room).map_err(|it| StorageError::of(to, it))
 }
 
 fn fill(
-    old: &Database,
+    all: &Tables,
     to: &Path,
+    options: Options,
     (intact, dropped): (&BTreeSet<ShardId>, &BTreeSet<ShardId>),
     room: &Cell<u64>,
 ) -> lsm_tree::Result<()> {
-    let (all, folder) = (old.tables(), to.join(TABLES_FOLDER));
+    let folder = to.join(TABLES_FOLDER);
     let span = |it: &Table| shard_of(tables::first_key(it))..=shard_of(tables::last_key(it));
     let is_needed = |it: &&Table| intact.range(span(it)).next().is_some();
     let path = |it: &Table| folder.join(it.id().to_string());
@@ -81,7 +102,7 @@ fn fill(
             room.set(room.get() + tables::bytes(table));
         }
     }
-    if !old.make_room(room.get())? {
+    if (options.free_bytes)(to)? < room.get() + ROOM_MARGIN_BYTES {
         return Err(io::Error::from(io::ErrorKind::StorageFull).into());
     }
     let mut levels = Levels::default();

@@ -130,9 +130,9 @@ impl Site {
         });
     }
 
-    fn wait_for_report(&self, is_reported: bool) {
+    fn wait_for_report(&self, at: usize, is_reported: bool) {
         until("the scrub's report", || {
-            let issues = self.metrics(0).machine_issues;
+            let issues = self.metrics(at).machine_issues;
             (matches!(issues[..], [MachineIssue::Unreadable { .. }]) == is_reported).then_some(())
         });
     }
@@ -195,9 +195,9 @@ fn an_only_copy_rewrites_what_it_can_and_keeps_serving() {
     let checkpoint = site.cluster.configs[0].data_dir.join("state/shard-0/checkpoint");
     flip(&checkpoint, 8);
     until("a new checkpoint", || (fs::read(&checkpoint).ok()?[8] == b'C').then_some(()));
-    site.wait_for_report(false);
+    site.wait_for_report(0, false);
     site.damage(0);
-    site.wait_for_report(true);
+    site.wait_for_report(0, true);
     site.cluster.client().shard::<Log>(0).wait().unwrap().write("more").wait().unwrap();
 }
 
@@ -215,6 +215,53 @@ fn the_scrub_continues_after_a_restart() {
     until("the end of the pass", || fs::read(&path).ok().filter(|it| *it != record));
     let metrics = site.metrics(0);
     assert!(metrics.scrub_finished_unix_ms > Some(1) && metrics.scrubbed_bytes == 0);
+}
+
+#[test]
+fn replicas_that_all_have_damage_keep_serving_and_keep_their_files() {
+    let mut site = Site::new(3, Place::Feed, 0);
+    let places = [0, 1, 2].map(|at| site.find(at).unwrap());
+    places.iter().for_each(|(file, offset)| flip(file, *offset));
+    let log = site.cluster.client().shard::<Log>(0).wait().unwrap();
+    drop(log.verify().wait());
+    (0..3).for_each(|at| site.wait_for_report(at, true));
+    // A wrong permit would be used within this time.
+    std::thread::sleep(Duration::from_secs(2));
+    (0..3).for_each(|at| site.wait_for_report(at, true));
+    until("a write", || log.write("more").wait().ok());
+    drop(log);
+    site.cluster.stop_all();
+    places.iter().for_each(|(file, offset)| flip(file, *offset));
+    let log = site.restart(0).shard::<Log>(0).wait().unwrap();
+    until("a write", || log.write("after the restart").wait().ok());
+    assert!((0..3).all(|at| site.find(at).is_some()));
+}
+
+#[test]
+fn a_damaged_replica_keeps_serving_while_another_is_down() {
+    let mut site = Site::new(3, Place::Feed, 4);
+    site.cluster.stop(2);
+    site.damage(0);
+    site.wait_for_report(0, true);
+    until("the intact replica to lead", || (site.cluster.leader(SHARD) == 1).then_some(()));
+    assert!(!site.cluster.configs[0].data_dir.join("state/shard-0.rebuild").exists());
+    let app = App::new().fixed("data", Log::new(), 1);
+    site.cluster.start(2, |config| Node::for_app(config, &app));
+    site.wait_for_repair(0);
+}
+
+#[test]
+fn verify_has_a_checkpoint_rewritten_and_leaves_an_only_copy_in_service() {
+    let site = Site::new(1, Place::Feed, 0);
+    let log = site.cluster.client().shard::<Log>(0).wait().unwrap();
+    let checkpoint = site.cluster.configs[0].data_dir.join("state/shard-0/checkpoint");
+    flip(&checkpoint, 8);
+    drop(log.verify().wait());
+    until("a new checkpoint", || (fs::read(&checkpoint).ok()?[8] == b'C').then_some(()));
+    site.damage(0);
+    drop(log.verify().wait());
+    site.wait_for_report(0, true);
+    log.write("more").wait().unwrap();
 }
 
 #[test]
@@ -250,6 +297,7 @@ fn a_running_node_with_the_last_intact_copy_is_not_removed() {
         });
     }
     assert!(site.find(1).is_some());
+    until("the leaving node to know", || (site.metrics(1).unreleased_replicas == 1).then_some(()));
     site.cluster.stop(1);
     until("the removal", || block_on(stays.remove_member(leaving, false)).ok());
 }

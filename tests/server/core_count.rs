@@ -42,6 +42,8 @@ fn a_node_goes_from_one_core_to_two_and_back_although_it_is_killed() {
     for change in 0..wait::from_env("CORACLE_TEST_CORE_CHANGES", 2) {
         let cores = 2 - change as u16 % 2;
         cluster.kill(NODE);
+        // The scrub may not have saved its position yet.
+        fs::write(dir.join("core-000/scrub"), "").unwrap();
         // The delay only selects the moment of the kill. Every moment must be safe.
         for _ in 0..2 {
             start(&mut cluster, cores);

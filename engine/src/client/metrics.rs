@@ -149,6 +149,9 @@ pub struct CoreMetrics {
     /// value is true if that has failed.
     #[doc(hidden)]
     pub needed_nodes: BTreeMap<NodeId, bool>,
+    /// The number of removed replicas here that an only voter may still need.
+    #[doc(hidden)]
+    pub unreleased_replicas: usize,
 }
 
 /// The metrics of the shards of one kind. All but `replicas` cover only the shards that are led here,
@@ -208,7 +211,7 @@ pub enum MachineIssue {
         /// Why the first command could not be read.
         reason: String,
     },
-    /// The scrub cannot read some of the replica's files, and cannot have them rebuilt.
+    /// Some of the replica's files cannot be read. It keeps serving until it may be rebuilt.
     #[non_exhaustive]
     Unreadable {
         /// The shard.

@@ -26,11 +26,13 @@ pub(super) struct Reader {
     /// `None` only while it is dropped.
     frozen: Option<Arc<Frozen>>,
     _files: FilesInUse,
+    /// Whether damage is only recorded, so that the replica keeps serving.
+    pub(super) is_check: bool,
 }
 
 impl Reader {
     pub(super) fn new(worker: Rc<Worker>, frozen: Frozen) -> Self {
-        Self { _files: worker.use_files(), worker, frozen: Some(Arc::new(frozen)) }
+        Self { _files: worker.use_files(), worker, frozen: Some(Arc::new(frozen)), is_check: false }
     }
 
     /// Runs `code` on another thread. An error stops the replica.
@@ -40,8 +42,13 @@ impl Reader {
     ) -> Option<T> {
         self.worker.machine().check_running().ok()?;
         let frozen = self.frozen.clone()?;
-        let result = self.worker.run(move || code(&frozen)).await;
-        result.map_err(|error| self.worker.stop(&error)).ok()
+        let is_check = self.is_check;
+        let result = self.worker.run(move || match code(&frozen) {
+            Err(error) if is_check && error.is_damage() => Ok(Err(error)),
+            result => result.map(Ok),
+        });
+        let result = result.await.map_err(|error| self.worker.stop(&error)).ok()?;
+        result.inspect_err(|error| self.worker.note_damage(error)).ok()
     }
 }
 

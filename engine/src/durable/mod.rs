@@ -53,7 +53,7 @@ pub use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError,
 pub use crate::machine::feed_sync::FeedSync;
 #[doc(hidden)]
 pub use crate::machine::stored_files::{Cursor, StoredFiles};
-pub(crate) use check::{Files, OnDamage};
+pub(crate) use check::{Extent, Files};
 pub(crate) use export::Export;
 pub(crate) use frozen::{Frozen, decode_header};
 pub(crate) use host::ReadQueue;

@@ -27,6 +27,12 @@ impl Scan {
         Self { id, leading, reader: Reader::new(worker, frozen), next: Some(Vec::new()) }
     }
 
+    /// Makes damage end only the scan, and not the replica's service.
+    pub(crate) fn for_check(mut self) -> Self {
+        self.reader.is_check = true;
+        self
+    }
+
     /// Returns the next chunk with its checksum.
     pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, u32)>, &'static str> {
         if let Some(bytes) = self.leading.next() {

@@ -423,6 +423,13 @@ impl Stack {
         Ok(())
     }
 
+    /// Flushes the machine even if it has applied nothing new, so that it replaces a damaged file.
+    pub(super) fn rewrite(&mut self) -> Result<(), MachineError> {
+        self.status.flushed = LogIndex(0);
+        self.flush()?;
+        self.update_status()
+    }
+
     fn update_status(&mut self) -> Result<(), MachineError> {
         let (applied, machine) = (self.progress().index, self.machine()?);
         let (durable, disk) = (machine.durable_index().min(applied), machine.disk_use());

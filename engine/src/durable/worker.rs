@@ -12,6 +12,7 @@ use coracle_wal::Disk;
 use futures_channel::oneshot;
 use futures_util::FutureExt;
 
+use super::check::Finding;
 use super::host::{DurableShards, MachineFiles};
 use super::layered::{Layered, stack_of};
 use super::parts::{Compared, Parts};
@@ -52,7 +53,7 @@ impl FilesInUse {
         is_alone.filter(|is_alone| files.set_only_voter(*shard, *is_alone).is_ok())
     }
 
-    pub(super) fn mark_if_damaged<T>(&self, result: &Result<T, MachineError>) {
+    fn mark_if_damaged<T>(&self, result: &Result<T, MachineError>) {
         let (files, shard) = &*self.0;
         match result.as_ref().err().filter(|error| error.is_damage()) {
             Some(error) if error.is_in_shared_files => files.mark_shared_damage(*shard),
@@ -72,6 +73,9 @@ pub(crate) struct Worker {
     stack: RefCell<Option<Box<Stack>>>,
     files: FilesInUse,
     pub(super) stored: RefCell<Option<Weak<dyn StoredFiles>>>,
+    pub(super) finding: RefCell<Option<Box<Finding>>>,
+    /// Whether the next job is to replace a damaged file from memory.
+    pub(super) wants_rewrite: Cell<bool>,
     failure: Cell<Option<Failure>>,
     /// Whether damage was found outside of shared files.
     has_own_damage: Cell<bool>,
@@ -112,6 +116,8 @@ impl Worker {
             )))),
             files: FilesInUse(Arc::new((host.files.clone(), shard))),
             stored: RefCell::default(),
+            finding: RefCell::default(),
+            wants_rewrite: Cell::default(),
             failure: Cell::default(),
             has_own_damage: Cell::default(),
             can_resume: Arc::default(),
@@ -164,6 +170,10 @@ impl Worker {
     /// Returns why the machine must be opened again, if it must.
     pub(crate) fn failure(&self) -> Option<Failure> {
         self.failure.get()
+    }
+
+    pub(crate) fn has_own_damage(&self) -> bool {
+        self.has_own_damage.get()
     }
 
     /// Notes whether the replica is the only voter, which the next job records. Other voters count
@@ -283,15 +293,29 @@ impl Worker {
         self: &Rc<Self>,
         job: Job,
     ) -> impl Future<Output = Result<Outcome, Stopped>> + use<> {
-        let turn =
-            self.stack.borrow_mut().as_mut().and_then(|it| feed_io::take_turn(&self.host, it));
+        let rewrites = self.wants_rewrite.take();
+        let turn = self
+            .stack
+            .borrow_mut()
+            .as_mut()
+            .filter(|_| !rewrites)
+            .and_then(|it| feed_io::take_turn(&self.host, it));
         let outcome = match turn.and_then(|turn| Some((turn, self.stack.take()?))) {
             Some((turn, stack)) => {
                 self.is_lent.set(true);
                 let run = self.clone().run_on_core((stack, self.use_files()), job);
                 turn.then(|_| run).boxed_local().left_future()
             }
-            None => self.lend(move |stack| stack.run(job)).right_future(),
+            None => {
+                let run = move |stack: &mut Stack| {
+                    let outcome = stack.run(job)?;
+                    if rewrites {
+                        stack.rewrite()?;
+                    }
+                    Ok(outcome)
+                };
+                self.lend(run).right_future()
+            }
         };
         let worker = self.clone();
         async move { outcome.await.map_err(|error| worker.stop(&error)) }
@@ -356,26 +380,31 @@ impl Worker {
         let version = self.machine.version_in_effect();
         let view = Arc::new(view);
         let read = view.clone();
-        let digest = self.run(move || with_version(version, || read.digest())).await;
+        // The inner result marks no files.
+        let digest = self.run(move || Ok(with_version(version, || read.digest()))).await;
         self.drop_elsewhere(view);
-        match digest {
-            Ok(digest) => {
-                if self.has_intact_files().await {
-                    let digest = digest.map(|own| [own, services].into_iter().sum());
-                    self.machine.note_state(index, digest);
-                }
+        let digest = match digest.and_then(|it| it) {
+            Ok(digest) if self.has_intact_files().await => digest,
+            Ok(_) => None,
+            Err(error) if error.is_damage() => {
+                // The check can also tell which other shards the damage affects.
+                self.has_intact_files().await;
+                self.note_damage(&error);
+                None
             }
-            Err(error) => drop(self.stop(&error)),
-        }
-        if self.failure().is_some() {
-            // The caller need not wait for this replica.
-            self.machine.note_state(index, None);
-        }
+            Err(error) => {
+                self.stop(&error);
+                None
+            }
+        };
+        // Even without a digest, so that the caller need not wait for this replica.
+        self.machine.note_state(index, digest.map(|own| [own, services].into_iter().sum()));
         self.is_digesting.set(false);
     }
 
     /// Starts to remove the whole state of a freed replica. No job may be running.
     pub(crate) fn free(self: &Rc<Self>) -> impl Future<Output = Result<(), Stopped>> + use<> {
+        self.forget_damage();
         let (worker, outcome) = (self.clone(), self.lend(Stack::free));
         async move { outcome.await.map_err(|error| worker.stop(&error)) }
     }
@@ -438,6 +467,7 @@ impl Worker {
         }
         let (SnapshotId { index, term, .. }, configuration) =
             (manifest.id, manifest.configuration.clone());
+        self.forget_damage();
         let progress = Progress { index, term, configuration, in_effect, ..Progress::default() };
         Ok(self.lend(move |stack| stack.install(progress, &layers)).await.map_err(stop)?)
     }

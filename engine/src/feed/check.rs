@@ -36,12 +36,17 @@ impl Retained {
             cursor.bytes += length as u64;
             self.files.read_uncached(file, offset, &mut buffer).map(|()| buffer).map_err(read_error)
         };
-        if cursor.offset == 0 {
-            for (number, mut slot) in
-                read((0, self.table_bytes(at)))?.chunks(SLOT_BYTES).enumerate()
-            {
+        if start.offset + cursor.offset < self.first.offset || cursor.offset == 0 {
+            let table = read((0, self.table_bytes(at)))?;
+            for (number, mut slot) in table.chunks(SLOT_BYTES).enumerate() {
                 let place = Place::take(&mut slot).filter(|it| number > 0 || *it == start);
                 place.ok_or_else(|| corrupt(file, (number * SLOT_BYTES) as u64))?;
+            }
+            // No reader starts before this slot, so the trimmed records there do not matter.
+            let (slot, _) = self.narrow(at, &table, |place| place.offset > self.first.offset)?;
+            cursor.offset = cursor.offset.max(slot.offset - start.offset);
+            if cursor.offset >= self.segment_bytes(at) {
+                return Ok(());
             }
         }
         // One record may be larger than a step.

@@ -741,3 +741,27 @@ fn a_stamped_change_takes_effect_once_across_restarts_and_transfers() {
         assert_eq!(other.info(), changed);
     }
 }
+
+#[test]
+fn a_check_skips_the_trimmed_records_that_no_reader_needs() {
+    use crate::machine::stored_files::{Cursor, StoredFiles};
+    let mut shard = Shard::new();
+    let indexes = [(); 20].map(|()| shard.append(10_000));
+    shard.commit();
+    let is_intact_with = |shard: &Shard, offset: usize| {
+        let flip = || {
+            let mut files = shard.files.current.lock().unwrap();
+            files.values_mut().next().unwrap()[TABLE_BYTES as usize + offset] ^= 1;
+        };
+        flip();
+        let (retained, mut cursor) = (shard.history.retained(), Cursor::default());
+        let end = std::iter::repeat_with(|| retained.check(&mut cursor))
+            .find(|it| !matches!(it, Ok(true)));
+        flip();
+        end.unwrap().is_ok()
+    };
+    assert!(!is_intact_with(&shard, 100));
+    assert!(shard.change(&Change::Trim(indexes[15])));
+    shard.commit();
+    assert!(is_intact_with(&shard, 100) && !is_intact_with(&shard, 155_000));
+}

@@ -1,6 +1,7 @@
 //! The interface of a state machine that keeps its state on disk.
 
 use std::error::Error as StdError;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -12,7 +13,7 @@ use crate::machine::gauges::Gauges;
 use crate::machine::sink::ChunkSink;
 use crate::machine::stored_files::StoredFiles;
 use crate::machine::versions::Schema;
-use crate::{Apply, ApplyRun, LogIndex};
+use crate::{Apply, ApplyRun, LogIndex, ShardId};
 
 /// The state of one shard, kept in the application's own files.
 ///
@@ -281,7 +282,8 @@ pub struct MachineError {
     /// Whether a flush returned it, so that the files may show data that is not durable.
     pub(crate) is_from_flush: bool,
     pub(crate) is_in_shared_files: bool,
-    pub(crate) prevents_opening: bool,
+    pub(crate) lost_shards: Option<RangeInclusive<ShardId>>,
+    pub(crate) is_cured_by_flush: bool,
 }
 
 impl MachineError {
@@ -293,7 +295,8 @@ impl MachineError {
             is_damage: false,
             is_from_flush: false,
             is_in_shared_files: false,
-            prevents_opening: false,
+            lost_shards: None,
+            is_cured_by_flush: false,
         }
     }
 
@@ -338,11 +341,18 @@ impl MachineError {
         Self { is_in_shared_files: true, ..self }
     }
 
-    /// Says that shared files work only while they stay open, so a rebuild loses all their shards.
+    /// Names the shards that a repair of this damage in shared files may drop.
     #[doc(hidden)]
     #[must_use]
-    pub fn preventing_opening(self) -> Self {
-        Self { prevents_opening: true, ..self }
+    pub fn losing(self, lost_shards: Option<RangeInclusive<ShardId>>) -> Self {
+        Self { lost_shards, ..self }
+    }
+
+    /// Says that the damaged data is also in memory, and that the next flush writes it again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cured_by_flush(self) -> Self {
+        Self { is_cured_by_flush: true, ..self }
     }
 
     pub(crate) fn in_flush(self) -> Self {

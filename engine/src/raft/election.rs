@@ -498,6 +498,17 @@ impl Raft {
         }
     }
 
+    pub(crate) fn has_bad_files(&self) -> bool {
+        self.priority.has_bad_files
+    }
+
+    /// Sets whether this replica has the lowest priority because of damage in its files, and wakes it
+    /// so that its peers learn of the change.
+    pub(crate) fn set_bad_files(&mut self, has_bad_files: bool, ready: &mut Ready) {
+        self.priority.has_bad_files = has_bad_files;
+        self.wake_for_heartbeats(ready);
+    }
+
     /// Returns true if [`Raft::decline`] is in effect.
     pub(crate) fn was_told_to_decline(&self) -> bool {
         self.priority.declines
@@ -559,10 +570,11 @@ impl Raft {
     }
 
     /// Returns true if `peer` has a higher priority than this leader, does not keep failing, and is
-    /// a voter that no ongoing membership change removes or demotes.
+    /// a voter that no ongoing membership change removes or demotes. A leader with bad files also
+    /// prefers a peer that keeps failing, because it cannot be rebuilt while it leads.
     pub(super) fn is_preferred(&self, peer: &Peer) -> bool {
         peer.progress.priority > self.priority()
-            && !peer.is_backed_off
+            && (!peer.is_backed_off || self.priority.has_bad_files)
             && self.configuration().incoming().contains(peer.id)
     }
 }

@@ -16,6 +16,8 @@
 //! - A replica **declines** leadership ([`Raft::decline`]) when its node is about to stop or its
 //!   disk has stalled. It is never chosen, ignores requests to campaign, and waits as if it had the
 //!   lowest priority. If it is leader, its caller must start the transfer.
+//! - A replica with **bad files** reports a priority below all that can be configured, so it keeps
+//!   leadership only if no intact replica can take it.
 //!
 //! Replicas of equal priority never transfer to each other, and each uses the priority that the
 //! other reports, so leadership cannot oscillate.
@@ -30,6 +32,9 @@ use crate::limits::PRIORITY_MAX;
 /// The priority reported by a replica that declines leadership.
 pub(super) const DECLINED: i8 = i8::MIN;
 
+/// The priority reported by a replica that works although its files have damage.
+pub(super) const BAD_FILES: i8 = -PRIORITY_MAX - 1;
+
 /// A replica's own priority.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Priority {
@@ -38,11 +43,12 @@ pub(super) struct Priority {
     pub(super) declines: bool,
     /// Whether the replica applies no entries, which also makes it decline.
     pub(super) is_suspended: bool,
+    pub(super) has_bad_files: bool,
 }
 
 impl Priority {
     pub(super) fn new(configured: i8) -> Self {
-        Self { configured, declines: false, is_suspended: false }
+        Self { configured, declines: false, is_suspended: false, has_bad_files: false }
     }
 
     /// Sets the priority that applies unless the replica declines leadership.
@@ -52,12 +58,20 @@ impl Priority {
 
     /// Returns the priority to report to peers.
     pub(super) fn reported(self) -> i8 {
-        if self.declines || self.is_suspended { DECLINED } else { self.configured }
+        if self.declines || self.is_suspended {
+            DECLINED
+        } else if self.has_bad_files {
+            BAD_FILES
+        } else {
+            self.configured
+        }
     }
 
     /// Returns the extra delay before the replica campaigns.
     pub(super) fn campaign_delay(self, election_timeout: Duration) -> Duration {
-        let steps = (-i32::from(self.reported())).clamp(0, i32::from(PRIORITY_MAX));
+        // All replicas may have bad files, which must not slow their elections.
+        let priority = Self { has_bad_files: false, ..self }.reported();
+        let steps = (-i32::from(priority)).clamp(0, i32::from(PRIORITY_MAX));
         election_timeout * steps.unsigned_abs()
     }
 }

@@ -90,7 +90,7 @@ use crate::limits::{
 };
 use crate::raft::membership::{Configuration, Reconfiguration};
 use crate::raft::message::{EntryKind, Readmission, VotingStatus};
-use crate::raft::priority::DECLINED;
+use crate::raft::priority::{BAD_FILES, DECLINED};
 use crate::raft::progress::{Membership, Progress, Readiness, Readmitting, State};
 use crate::raft::ready::{Ready, ReconfigureRefusal, Reconfigured, Role};
 use crate::raft::replica::{Leaving, Peer, Raft};
@@ -227,12 +227,12 @@ impl Raft {
         Ok(after)
     }
 
-    /// Returns true if one of the incoming voters is known to apply entries.
+    /// Returns true if one of the incoming voters is known to apply entries, and has found no damage.
     fn has_serving_voter(&self, configuration: &Configuration) -> bool {
         let mut voters = configuration.incoming().iter().filter(|node| self.can_count_on(*node));
         voters.any(|node| match self.peer(node) {
-            Some(slot) => self.peers[slot].progress.priority != DECLINED,
-            None => !self.priority.is_suspended,
+            Some(slot) => self.peers[slot].progress.priority > BAD_FILES,
+            None => !(self.priority.is_suspended || self.priority.has_bad_files),
         })
     }
 

@@ -16,7 +16,7 @@ use super::reads::{Query, query_error};
 use super::{QueryAnswer, Replica};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
-use crate::durable::{Failure, Frozen, Job, Outcome, Worker};
+use crate::durable::{Extent, Failure, Frozen, Job, Outcome, Worker};
 use crate::host::Stopped;
 use crate::limits::{
     FOLLOWER_BACKLOG_FACTOR, HUNG_JOB_TIMEOUTS, HUNG_LEADER_TIMEOUTS, JOB_ENTRY_BYTES,
@@ -157,6 +157,12 @@ impl Replica {
         self.worker()?.failure()
     }
 
+    /// Returns the extent of the damage that a check has found, if the machine still works.
+    #[inline]
+    pub(crate) fn known_damage(&self) -> Option<Extent> {
+        self.worker()?.damage().filter(|_| self.has_state())
+    }
+
     /// Continues with a machine that was opened again. The replica stays suspended until the machine
     /// has applied all that is committed now, so that no client sees the state go back.
     pub(crate) fn replace_worker(&mut self, worker: Rc<Worker>) {
@@ -251,7 +257,10 @@ impl Replica {
         let has_work = running.has_entries || running.queries > 0 || job.flushes || job.freezes;
         // A damaged replica's first job would clear files that may be the last copy.
         job.keeps_files = is_new && !has_work;
-        if !(std::mem::take(&mut durable.wants_status) || has_work) {
+        if !(std::mem::take(&mut durable.wants_status)
+            || has_work
+            || durable.worker.wants_rewrite())
+        {
             return None;
         }
         durable.running = Some(running);

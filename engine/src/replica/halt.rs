@@ -155,9 +155,9 @@ impl Replica {
 /// Emptying a replica that was removed from its shard. See `raft/removal.rs` for the protocol.
 impl Replica {
     /// Returns the message that lets `node` free its replica, if it may. Its data is needed while
-    /// this state does not work, or is the only one and may be set aside after a restart.
+    /// this state is not intact, or is the only one and may be set aside after a restart.
     pub(crate) fn removal_notice(&mut self, node: NodeId) -> Option<Message> {
-        let works = self.has_state() && self.suspended().is_none();
+        let works = self.has_state() && self.suspended().is_none() && self.known_damage().is_none();
         let notice = self.raft.removal_notice(node).filter(|_| works)?;
         if let Some(durable) = &mut self.durable
             && self.raft.is_only_voter()

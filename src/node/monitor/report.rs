@@ -147,6 +147,7 @@ fn core_report(core: Option<&CoreMetrics>) -> CoreReport {
         disk_is_stalled: core.disk_is_stalled,
         disk_is_full: core.disk_is_full,
         scrubbed_unix_s: core.scrub_finished_unix_ms.map(|ms| ms / 1000),
+        unreleased_replicas: core.unreleased_replicas,
         needed_nodes: core.needed_nodes.iter().map(|(node, it)| (node.0, *it)).collect(),
         disk: Usage { used_bytes: core.counters.disk_bytes, limit_bytes: core.disk_limit_bytes },
     }

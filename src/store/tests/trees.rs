@@ -409,3 +409,44 @@ fn a_repair_needs_room_only_for_the_tables_that_a_lost_shard_shares() {
     while files.check(&mut cursor).unwrap() {}
     assert!(fs::read_dir(root.join("store.damaged/tables")).unwrap().count() < tables / 2);
 }
+
+/// Flips a bit near the end of a file.
+fn damage_end(path: &Path) {
+    let bytes = fs::read(path).unwrap();
+    let (file, at) = (fs::File::options().write(true).open(path).unwrap(), bytes.len() - 10);
+    file.write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
+}
+
+#[test]
+fn a_tree_that_cannot_be_opened_again_loses_only_its_marked_shard() {
+    for (is_in_list, has_only_copy) in [(false, false), (false, true), (true, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let trees = node(dir.path(), facts(1, true));
+        fill(machines(&trees));
+        trees.set_only_copy(ShardId(0), has_only_copy);
+        let tree = trees.of(ShardId(0), None).unwrap().tree;
+        let paused = tree.pause_compactions();
+        match is_in_list {
+            true => damage_end(&tree.path.join("current")),
+            false => tree.tables().iter().for_each(|table| damage_end(&table.path)),
+        }
+        drop(paused);
+        drop(tree);
+        trees.mark_damaged(ShardId(5));
+        machine(&trees, 5).unwrap();
+        assert_eq!(whole(&trees), [true, true, true, true, true, false]);
+    }
+}
+
+#[test]
+fn a_check_replaces_a_damaged_list_of_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let trees = node(dir.path(), facts(1, false));
+    fill(machines(&trees));
+    damage_end(&dir.path().join("state/store/current"));
+    let (files, mut cursor) =
+        (machine(&trees, 0).unwrap().stored_files().unwrap(), Default::default());
+    while files.check(&mut cursor).unwrap() {}
+    drop((files, trees));
+    assert_eq!(whole(&node(dir.path(), facts(1, false))), [true; 6]);
+}

@@ -19,6 +19,7 @@ use crate::store::database::Database;
 use crate::store::error::StorageError;
 use crate::store::limits::{FAILED_REPAIR_PAUSE, ROOM_MARGIN_BYTES};
 use crate::store::rescue;
+use crate::store::tables::Tables;
 use crate::store::tree::lock;
 
 /// The state that decides whether a tree may be repaired.
@@ -31,6 +32,8 @@ pub(super) struct Repairs {
     only_copies: Mutex<BTreeSet<ShardId>>,
     /// The trees that have been closed since the node started.
     reopened: Mutex<BTreeSet<u16>>,
+    /// The tables of each tree that is closed, until it is opened or replaced.
+    closed: Mutex<BTreeMap<u16, Arc<Tables>>>,
     /// By the number of the tree.
     trees: Mutex<BTreeMap<u16, Repair>>,
 }
@@ -103,7 +106,8 @@ impl Trees {
             }
             lock(&self.repairs.trees).remove(&number);
             lock(&self.repairs.reopened).insert(number);
-            *slot = None;
+            let tables = slot.take().and_then(Arc::into_inner).and_then(Database::close);
+            lock(&self.repairs.closed).extend(tables.map(|it| (number, Arc::new(it))));
         }
         Ok(())
     }
@@ -197,11 +201,20 @@ impl Trees {
             || may_replace && (*has_peers || !is_start && marked.iter().any(is_unwanted));
         let options = self.options(self.node.cores, None);
         let room = Cell::new(0);
-        let copy = |to: &Path| Ok(rescue::copy(&path, to, options, &marked, &required, &room)?);
+        let (closed, is_copied) = (lock(&self.repairs.closed).remove(&number), Cell::new(false));
+        let has_met_damage = Cell::new(false);
+        let copy = |to: &Path| {
+            let closed = closed.as_ref().filter(|_| !is_copied.get());
+            rescue::copy((&path, closed), to, options, &marked, &required, &room)
+                .inspect_err(|error| has_met_damage.set(error.is_damage()))?;
+            is_copied.set(true);
+            Ok(())
+        };
         let has_stayed = Cell::new(false);
         let must_stay = |lacks_room: bool| {
-            // The intact shards have no permit for a rebuild. A start cannot wait for room.
-            has_stayed.set(!required.is_empty() || !*has_peers || lacks_room && !is_start);
+            // The intact shards have no permit for a rebuild. A start cannot wait for a copy.
+            let can_wait = lacks_room && !is_start || closed.is_some() && has_met_damage.get();
+            has_stayed.set(!required.is_empty() || !*has_peers || can_wait);
             if has_stayed.get() {
                 let repair = match lacks_room {
                     true => Repair::NoRoom {
@@ -221,6 +234,9 @@ impl Trees {
             open()
         };
         let opened = damage::open_shared(&path, can_rebuild, must_stay, copy, open);
+        if opened.is_err() && (has_stayed.get() || !is_copied.get()) {
+            lock(&self.repairs.closed).extend(closed.map(|it| (number, it)));
+        }
         if has_stayed.get() && required.is_empty() {
             // For the next start, even if a compaction has found the damage.
             damage::mark(&path);

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use coracle::membership::Change;
 use coracle::shards::ShardSpec;
 use coracle::store::KeyRange;
-use coracle::{App, Config, Consistency, Node, Shard, Store};
+use coracle::{App, Config, Consistency, Node, Shard, ShardId, Store};
+use coracle_engine::core::MachineIssue;
 use futures_executor::block_on;
 
 use crate::embedding::cluster::{Cluster, quick_elections, short_log, until};
@@ -22,6 +23,46 @@ fn with_value(dir: &Path) -> Vec<(PathBuf, u64)> {
         Some((file.path(), at as u64))
     };
     fs::read_dir(dir).into_iter().flatten().flatten().filter_map(find).collect()
+}
+
+/// Returns the shards that a node serves although it has found damage in them.
+fn unreadable(cluster: &Cluster, at: usize) -> Vec<ShardId> {
+    let issues = block_on(cluster.node(at).metrics()).into_iter().flat_map(|it| it.machine_issues);
+    let shard = |issue| match issue {
+        MachineIssue::Unreadable { shard, .. } => Some(shard),
+        _ => None,
+    };
+    issues.filter_map(shard).collect()
+}
+
+#[test]
+fn a_block_of_two_shards_is_repaired_only_once_both_may_be_rebuilt() {
+    let app = App::new().fixed("store", Store::new(), 2);
+    let mut cluster = Cluster::new(3, 2).with(quick_elections).with(short_log);
+    let client = cluster.start_all(|config| Node::for_app(config, &app).scrub_mib_per_s(0));
+    let [first, pair] = [0, 1].map(|id| client.shard::<Store>(ShardId(id)).wait().unwrap());
+    let (third, state) = (cluster.configs[2].id, cluster.configs[0].data_dir.join("state"));
+    cluster.reconfigure(pair.id(), Change::Remove(third));
+    // Small writes share a block if they are flushed together.
+    let (file, offset) = until("a table with both shards", || {
+        first.put("key", "AAAAAAAA").wait().ok()?;
+        pair.put("key", "BBBBBBBB").wait().ok()?;
+        cluster.node(0).snapshot(pair.id()).wait().ok()?;
+        fs::read_dir(state.join("store/tables")).ok()?.flatten().find_map(|file| {
+            let bytes = fs::read(file.path()).ok()?;
+            let find = |byte| bytes.windows(8).position(|it| it == [byte; 8]);
+            Some((file.path(), find(b'B').and(find(b'A'))? as u64))
+        })
+    });
+    try_to_damage(&file, offset).unwrap();
+    until("a check", || first.verify().wait().ok());
+    until("both findings", || (unreadable(&cluster, 0).len() == 2).then_some(()));
+    // A wrong permit would be used within this time.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    assert!(!state.join("store.rebuild").exists() && !state.join("store.damaged").exists());
+    cluster.reconfigure(pair.id(), Change::AddLearner(third));
+    cluster.reconfigure(pair.id(), Change::AddVoter(third));
+    until("the repair", || state.join("store.damaged").exists().then_some(()));
 }
 
 #[test]
@@ -152,10 +193,7 @@ fn a_removed_replica_is_freed_only_if_the_last_one_has_no_damage() {
     try_to_damage(&file, offset + 100).unwrap();
 
     cluster.reconfigure(damaged, Change::Remove(cluster.configs[1].id));
-    until("the damage to be found", || {
-        let mut shards = block_on(cluster.node(0).status()).into_iter().flat_map(|it| it.shards);
-        shards.find(|it| it.shard == damaged)?.halted
-    });
+    until("the damage to be found", || (unreadable(&cluster, 0) == [damaged]).then_some(()));
     cluster.reconfigure(intact, Change::Remove(cluster.configs[1].id));
     until("the spare copy to be freed", || stored(1, intact).is_none().then_some(()));
     assert!(stored(1, damaged).is_some());

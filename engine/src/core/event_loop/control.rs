@@ -97,6 +97,10 @@ impl<E: Env> Core<E> {
                     .machine_issues
                     .extend(self.comparisons.issues(&self.replicas).take(MACHINE_ISSUES_MAX));
                 metrics.needed_nodes = self.removals.last_copies.needed(&self.replicas);
+                metrics.unreleased_replicas =
+                    self.removals.unreleased(&self.replicas, &self.peers, |shard| {
+                        self.leader_hints.is_excluded_from(shard)
+                    });
                 self.scrub.iter().for_each(|scrub| scrub.add_metrics(&mut metrics));
                 let _ = answer.send(metrics);
             }
@@ -516,6 +520,16 @@ impl<E: Env> Core<E> {
                 self.survey_versions(slot);
             }
             _ => {}
+        }
+        let has_damage = self.replicas[slot].known_damage().is_some();
+        if has_damage {
+            self.healing.note_finding(shard, now);
+            self.removals.last_copies.distrust(shard);
+        }
+        if has_damage != self.replicas[slot].raft.has_bad_files() {
+            self.replicas.touch(slot);
+            let replica = &mut self.replicas[slot];
+            replica.raft.set_bad_files(has_damage, &mut replica.ready);
         }
     }
 

@@ -125,7 +125,15 @@ impl<'a, E: Env> Inspector<'a, E> {
             let (count, first, last, reason) = (skips.count, skips.first, skips.last, skips.reason);
             Some(MachineIssue::Skipped { shard, count, first, last, reason })
         });
-        failures.take(MACHINE_ISSUES_MAX).chain(skips.take(MACHINE_ISSUES_MAX)).collect()
+        let damage =
+            self.replicas.iter().filter(|it| it.known_damage().is_some()).filter_map(|it| {
+                Some(MachineIssue::Unreadable {
+                    shard: it.id,
+                    reason: it.worker()?.damage_reason()?,
+                })
+            });
+        let issues = failures.take(MACHINE_ISSUES_MAX).chain(skips.take(MACHINE_ISSUES_MAX));
+        issues.chain(damage.take(MACHINE_ISSUES_MAX)).collect()
     }
 
     /// Returns the metrics of the core, and of the running replicas whose shards include this node.
@@ -200,6 +208,7 @@ impl<'a, E: Env> Inspector<'a, E> {
             scrubbed_bytes: 0,
             scrub_finished_unix_ms: None,
             needed_nodes: BTreeMap::new(),
+            unreleased_replicas: 0,
             is_drained,
             balancer: self.commands.balancer().map(|balancer| balancer.activity()),
             log_failure: log.storage.wal().failure().map(|failure| failure.to_string()),

@@ -30,6 +30,7 @@ use crate::core::config::CoreConfig;
 use crate::core::event_queue::{Event, EventQueue};
 use crate::core::lifecycle::blueprint::Made;
 use crate::core::lifecycle::builder::incarnation;
+use crate::core::lifecycle::findings::{Findings, Request};
 use crate::core::lifecycle::restore::{Restored, restore};
 use crate::core::receipts::Receipts;
 use crate::core::replicas::ReplicaSet;
@@ -48,6 +49,7 @@ use crate::{LogIndex, NodeId, ShardId};
 #[derive(Default)]
 pub(crate) struct HealingState {
     failed: BTreeMap<ShardId, Attempt>,
+    pub(super) findings: Findings,
     back_offs: BTreeMap<ShardId, BackOff>,
     /// The holder of each shard's permit, and the time until which no other replica gets one.
     permits: BTreeMap<ShardId, (NodeId, Duration)>,
@@ -101,6 +103,14 @@ impl HealingState {
         self.wants_check |= self.failed_deletions.is_power_of_two();
     }
 
+    /// Schedules the request for a permit of a working replica with damage, unless there is one.
+    pub(crate) fn note_finding(&mut self, shard: ShardId, now: Duration) {
+        self.findings.shards.entry(shard).or_insert_with(|| {
+            let due = now + self.back_offs.entry(shard).or_default().pause(Failure::Damage, now);
+            Request { due, permitted_until: None }
+        });
+    }
+
     /// Schedules an attempt for a machine that has failed, unless there is one.
     pub(crate) fn note(&mut self, shard: ShardId, failure: Failure, now: Duration) {
         self.failed.entry(shard).or_insert_with(|| {
@@ -142,6 +152,24 @@ impl<E: Env> Healing<'_, E> {
                 || attempt.opening.is_some()
         });
         self.state.failed = failed;
+        self.advance_findings(now);
+    }
+
+    /// Suspends a working replica that has a permit.
+    pub(super) fn begin_rebuild(&mut self, slot: usize, permitted_until: Duration) {
+        self.replicas.touch(slot);
+        let replica = &self.replicas[slot];
+        replica.worker().inspect(|it| it.give_up());
+        let attempt = Attempt { due: self.env.now(), permitted_until, opening: None };
+        self.state.failed.insert(replica.id, attempt);
+        self.state.wants_check = true;
+    }
+
+    /// Returns true if a replica is suspended for damage in shared files, whose repair may drop it.
+    pub(super) fn awaits_shared_repair(&self) -> bool {
+        let slots = self.state.failed.keys().filter_map(|shard| self.replicas.running(*shard));
+        let mut workers = slots.filter_map(|slot| self.replicas[slot].worker());
+        workers.any(|it| is_damaged(it) && !it.has_own_damage())
     }
 
     /// Makes the machines with shared files check them, and drops those that will not run again.
@@ -203,7 +231,8 @@ impl<E: Env> Healing<'_, E> {
         self.replicas.touch(slot);
         let replica = &self.replicas[slot];
         let is_free = self.state.permits.get(&replica.id).is_none_or(|(node, _)| *node == from);
-        if !(is_free && replica.has_state() && replica.raft.can_spare(from)) {
+        let is_intact = replica.has_state() && replica.known_damage().is_none();
+        if !(is_free && is_intact && replica.raft.can_spare(from)) {
             sometimes!(rebuild_denied);
             return;
         }
@@ -214,11 +243,13 @@ impl<E: Env> Healing<'_, E> {
 
     pub(crate) fn on_permit(&mut self, slot: usize, from: NodeId) {
         let (replica, now) = (&self.replicas[slot], self.env.now());
-        if let Some(attempt) = self.state.failed.get_mut(&replica.id)
-            && replica.raft.leader() == Some(from)
-        {
-            attempt.due = now;
-            attempt.permitted_until = now + self.config.election_timeout * REBUILD_PERMIT_TIMEOUTS;
+        if replica.raft.leader() != Some(from) {
+            return;
+        }
+        let until = now + self.config.election_timeout * REBUILD_PERMIT_TIMEOUTS;
+        match self.state.failed.get_mut(&replica.id) {
+            Some(attempt) => (attempt.due, attempt.permitted_until) = (now, until),
+            None => self.state.findings.on_permit(replica.id, until),
         }
     }
 

@@ -6,6 +6,7 @@ pub(crate) mod blueprint;
 pub(crate) mod builder;
 pub(crate) mod created;
 pub(crate) mod created_layers;
+mod findings;
 pub(crate) mod healing;
 mod import;
 pub(crate) mod kinds;

@@ -29,7 +29,7 @@ use crate::limits::{DELETIONS_MAX, REMOVAL_QUERIES_MAX, SPREAD_SHARD_PAUSE};
 use crate::machine::panics::contain_panic;
 use crate::raft::{CommitMark, Message, REMOVAL_ID};
 use crate::replica::Replica;
-use crate::{NodeId, ShardId, StateMachine};
+use crate::{LogIndex, NodeId, ShardId, StateMachine};
 
 /// The first version of the peer protocol whose nodes know removal queries and freed replicas.
 const FREEING_SINCE: u8 = 7;
@@ -45,6 +45,8 @@ pub(crate) struct RemovalState {
     next_round: (Duration, usize),
     /// The notices for replicas that are freed when the core stops, by slot.
     deferred: BTreeMap<usize, CommitMark>,
+    /// The replicas that have had a notice and are not freed yet, with the ends of their logs then.
+    released: BTreeMap<usize, (ShardId, LogIndex)>,
     /// The slots of the freed replicas that may have files, each with the time of the next attempt
     /// to delete them.
     undeleted: VecDeque<(usize, Duration)>,
@@ -60,6 +62,31 @@ impl RemovalState {
     pub(crate) fn new(replicas: &[Replica]) -> Self {
         let freed = (0..replicas.len()).filter(|slot| replicas[*slot].raft.is_freed());
         Self { undeleted: freed.map(|slot| (slot, Duration::ZERO)).collect(), ..Self::default() }
+    }
+
+    /// Counts the removed replicas that have had no notice, and whose shards may have only one voter.
+    pub(crate) fn unreleased<E: Env>(
+        &self,
+        replicas: &ReplicaSet<E>,
+        peers: &Peers<E>,
+        is_excluded: impl Fn(ShardId) -> bool,
+    ) -> usize {
+        if !peers.cluster.view.borrow().all_support(FREEING_SINCE) {
+            return 0;
+        }
+        let waits = |slot: &usize| {
+            let replica @ Replica { id, raft, .. } = &replicas[*slot];
+            let may_be_needed = match raft.configuration().is_member(raft.config().id) {
+                // It has missed its removal, and so does not know the voters.
+                true => is_excluded(*id),
+                false => raft.configuration().incoming().len() == 1,
+            };
+            may_be_needed
+                && replica.halted().is_none()
+                && raft.last_index() > LogIndex(0)
+                && self.released.get(slot) != Some(&(*id, raft.last_index()))
+        };
+        (0..replicas.len()).filter(waits).count()
     }
 }
 
@@ -142,6 +169,10 @@ impl<E: Env> Removals<'_, E> {
     }
 
     fn on_notice(&mut self, slot: usize, committed: CommitMark) {
+        let Replica { id, raft, .. } = &self.replicas[slot];
+        if raft.may_free(committed) {
+            self.state.released.insert(slot, (*id, raft.last_index()));
+        }
         if !self.may_free(slot, committed) {
             sometimes!(removal_notice_ignored);
             return;
@@ -207,6 +238,7 @@ impl<E: Env> Removals<'_, E> {
         self.replicas[slot].discard_ready();
         self.replicas[slot].free(incarnation(self.env));
         self.state.deferred.remove(&slot);
+        self.state.released.remove(&slot);
         self.snapshots.forget(shard);
         self.log.forget(shard);
     }

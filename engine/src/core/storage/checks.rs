@@ -13,9 +13,8 @@
 //! | damage | result |
 //! |---|---|
 //! | in a snapshot | the replica takes a new one |
-//! | elsewhere, and the other replicas can rebuild it | the replica is suspended, and heals |
-//! | elsewhere, in a [last copy](super::last_copies) | it is suspended, so the removed replicas stay up to date |
-//! | any other | the replica keeps serving what it can read, and health reports it |
+//! | in the file of a state that is also in memory | the machine writes it again |
+//! | any other | it is recorded, and the replica serves until it may be rebuilt (`lifecycle/findings.rs`) |
 
 use std::fmt;
 use std::rc::{Rc, Weak};
@@ -27,7 +26,7 @@ use futures_channel::oneshot;
 use crate::core::event_queue::{Event, EventQueue};
 use crate::core::replicas::ReplicaSet;
 use crate::core::storage::snapshots::Snapshots;
-use crate::durable::{Cursor, Files, MachineError, OnDamage, Scan, Worker};
+use crate::durable::{Cursor, Files, MachineError, Scan, Worker};
 use crate::env::Env;
 use crate::limits::{CHECK_RETRY_PAUSE, CHECK_TRIES};
 use crate::replica::Replica;
@@ -52,6 +51,8 @@ pub(crate) struct Check {
     /// The machine to which the cursor refers.
     worker: Option<Weak<Worker>>,
     scan: Option<Scan>,
+    /// Whether success withdraws an earlier finding. Such a check must skip nothing.
+    pub(super) is_recheck: bool,
     /// The number of failed attempts at this step, and the last error.
     failure: Option<(u8, MachineError)>,
 }
@@ -67,14 +68,29 @@ pub(super) enum Verdict {
     Intact,
     /// The replica is gone, or is being repaired.
     Interrupted,
-    /// Some data cannot be read, and no repair has begun.
+    /// Damage was found and recorded.
+    Damaged,
+    /// A read has failed for another reason.
     Unreadable(MachineError),
 }
 
 impl Check {
     pub(super) fn new(purpose: Purpose, replica: &Replica) -> Self {
         let (worker, cursor) = (replica.worker().map(Rc::downgrade), Cursor::default());
-        Self { purpose, shard: replica.id, part: 0, cursor, worker, scan: None, failure: None }
+        let is_recheck = replica.worker().is_some_and(|it| match purpose {
+            Purpose::Scrub => it.is_recheck(),
+            Purpose::LastCopy => it.damage().is_some(),
+        });
+        Self {
+            purpose,
+            shard: replica.id,
+            part: 0,
+            cursor,
+            worker,
+            scan: None,
+            is_recheck,
+            failure: None,
+        }
     }
 
     fn failures(&self) -> u8 {
@@ -87,7 +103,10 @@ impl Check {
             (self.part, self.scan) = (self.part + 1, None);
             self.cursor.seek(None);
         }
-        self.failure = result.err().map(|error| (self.failures() + 1, error));
+        // A view is read again from its start, so its failures count until its end.
+        if result.is_err() || self.scan.is_none() {
+            self.failure = result.err().map(|error| (self.failures() + 1, error));
+        }
     }
 
     async fn read_snapshot<D: Disk>(
@@ -110,10 +129,11 @@ impl Check {
         view: Option<oneshot::Receiver<Scan>>,
     ) -> Result<bool, MachineError> {
         if let Some(view) = view {
-            self.scan = view.await.ok();
+            self.scan = view.await.ok().map(Scan::for_check);
         }
         let mut scan = self.scan.take().ok_or_else(|| MachineError::failed("it has no state"))?;
-        let has_more = scan.next().await.map_err(MachineError::failed)?.is_some();
+        let has_more =
+            scan.next().await.map_err(|_| MachineError::failed("its view has failed"))?.is_some();
         self.scan = Some(scan);
         Ok(has_more)
     }
@@ -141,24 +161,34 @@ impl<E: Env> Checker<'_, E> {
             replica.applied() > LogIndex(0)
                 && replica.worker().map(Rc::as_ptr) == check.worker.as_ref().map(Weak::as_ptr)
         };
-        if self.slot_of(shard).filter(is_same).is_none() {
-            // The visit suspends a replica whose machine the step has stopped.
+        let Some(slot) = self.slot_of(shard).filter(is_same) else {
+            // The visit suspends a replica whose view has failed.
             self.replicas.in_service(shard).into_iter().for_each(|slot| self.replicas.touch(slot));
             return Some(Verdict::Interrupted);
-        }
+        };
         let Some((_, error)) = check.failure.take_if(|(count, _)| *count >= CHECK_TRIES) else {
             let last = if check.worker.is_some() { FILES.len() } else { 0 };
-            return (usize::from(check.part) > last).then_some(Verdict::Intact);
+            let is_done = usize::from(check.part) > last;
+            if is_done && check.is_recheck {
+                self.replicas[slot].worker().inspect(|it| it.forget_damage());
+                self.replicas.touch(slot);
+            }
+            return is_done.then_some(Verdict::Intact);
         };
         if check.part == 0 && error.is_damage() {
             tracing::error!(%shard, "replacing a damaged snapshot: {error}");
             self.replace_snapshot(shard);
             return Some(Verdict::Interrupted);
         }
-        Some(Verdict::Unreadable(error))
+        if !error.is_damage() {
+            return Some(Verdict::Unreadable(error));
+        }
+        self.replicas[slot].worker().inspect(|it| it.note_damage(&error));
+        self.replicas.touch(slot);
+        Some(if error.is_cured_by_flush { Verdict::Interrupted } else { Verdict::Damaged })
     }
 
-    pub(super) fn replace_snapshot(&mut self, shard: ShardId) {
+    fn replace_snapshot(&mut self, shard: ShardId) {
         if let Some(newest) = self.snapshots.store.newest(shard) {
             self.snapshots.on_damaged(newest.id, self.replicas);
         }
@@ -179,15 +209,15 @@ impl<E: Env> Checker<'_, E> {
             view
         });
         let (env, store) = (self.env.clone(), self.snapshots.store.clone());
-        let (on_damage, done) = (self.on_damage(&check, slot), self.events.report(Event::Checked));
+        let done = self.events.report(Event::Checked);
         self.env.spawn(async move {
             let result = match files {
                 None => check.read_snapshot(&store).await,
                 Some(_) if reads_view => check.read_view(view).await,
-                Some((files, worker)) => worker.check(files, &mut check.cursor, on_damage).await,
+                Some((files, worker)) => worker.check(files, &mut check.cursor).await,
             };
             check.note(result);
-            let is_repeated = (1..CHECK_TRIES).contains(&check.failures());
+            let is_repeated = check.scan.is_none() && (1..CHECK_TRIES).contains(&check.failures());
             let pause = if is_repeated { CHECK_RETRY_PAUSE } else { rest(check.cursor.bytes) };
             if !pause.is_zero() {
                 env.sleep(pause).await;
@@ -195,29 +225,4 @@ impl<E: Env> Checker<'_, E> {
             done.send(check);
         });
     }
-
-    fn on_damage(&self, check: &Check, slot: usize) -> OnDamage {
-        let last_error = check.failure.as_ref().filter(|(count, _)| count + 1 == CHECK_TRIES);
-        let Some((_, error)) = last_error.filter(|(_, it)| it.is_damage()) else {
-            return OnDamage::Report;
-        };
-        let is_at_risk = |it: &Replica| {
-            it.worker().is_some_and(|it| it.host().shares_files)
-                && !it.raft.is_freed()
-                && !can_be_rebuilt(it)
-        };
-        let suspends = check.purpose == Purpose::LastCopy || can_be_rebuilt(&self.replicas[slot]);
-        if suspends && !(error.prevents_opening && self.replicas.iter().any(is_at_risk)) {
-            OnDamage::Suspend
-        } else {
-            OnDamage::Report
-        }
-    }
-}
-
-/// Returns true if a leader can permit a rebuild once the other voters are up.
-fn can_be_rebuilt(replica: &Replica) -> bool {
-    let (own, members) = (replica.raft.config().id, replica.raft.configuration());
-    // Permits came with the same release as markers.
-    replica.allows_markers() && members.is_member(own) && members.has_quorum(|node| node != own)
 }

@@ -13,7 +13,10 @@ use std::time::Duration;
 use crate::core::replicas::ReplicaSet;
 use crate::core::storage::checks::{Check, Checker, Purpose, Verdict};
 use crate::env::Env;
-use crate::limits::{CHECK_CANDIDATES_MAX, CHECK_VALID_TIME, FAILED_CHECK_PAUSE};
+use crate::limits::{
+    CHECK_BLOCKED_MAX, CHECK_CANDIDATES_MAX, CHECK_TRIES, CHECK_VALID_TIME, FAILED_CHECK_PAUSE,
+    FAILED_CHECK_PAUSE_MAX,
+};
 use crate::replica::Replica;
 use crate::{LogIndex, NodeId, ShardId};
 
@@ -32,6 +35,25 @@ struct LastCopy {
     index: LogIndex,
     removed: BTreeSet<NodeId>,
     state: State,
+    /// The number of checks in a row that have not passed.
+    failures: u8,
+    /// When something first kept the next check from starting.
+    blocked_since: Option<Duration>,
+}
+
+impl LastCopy {
+    fn conclude(&mut self, verdict: &Verdict, now: Duration) {
+        let pause = FAILED_CHECK_PAUSE * 2_u32.saturating_pow(self.failures.into());
+        let failures = self.failures.saturating_add(1);
+        (self.state, self.failures) = match verdict {
+            Verdict::Intact => (State::Intact { until: now + CHECK_VALID_TIME }, 0),
+            // The cause may have passed.
+            Verdict::Interrupted | Verdict::Unreadable(_) if failures < CHECK_TRIES => {
+                (State::Waiting, failures)
+            }
+            _ => (State::Failed { until: now + pause.min(FAILED_CHECK_PAUSE_MAX) }, failures),
+        };
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,7 +88,9 @@ impl LastCopies {
             copy.state
         });
         match state {
-            Some(State::Intact { until }) if now < until => return true,
+            Some(State::Intact { until }) if now < until && replica.known_damage().is_none() => {
+                return true;
+            }
             Some(State::Failed { until }) if now < until => {}
             Some(State::Waiting | State::Reading) => {}
             _ => self.request(replica, node),
@@ -79,9 +103,12 @@ impl LastCopies {
         if old.as_ref().is_none_or(|it| it.state != State::Waiting) {
             self.queue.push_back(replica.id);
         }
+        let (failures, blocked_since) =
+            old.as_ref().map_or((0, None), |it| (it.failures, it.blocked_since));
         let removed = old.into_iter().flat_map(|it| it.removed).chain([node]).collect();
         let index = replica.raft.log().configuration_index();
-        self.shards.insert(replica.id, LastCopy { index, removed, state: State::Waiting });
+        let copy = LastCopy { index, removed, state: State::Waiting, failures, blocked_since };
+        self.shards.insert(replica.id, copy);
     }
 
     /// Withdraws the result for a replica in which a fault has appeared since.
@@ -125,11 +152,15 @@ impl LastCopies {
             let slot =
                 checker.slot_of(shard).filter(|_| is_ready || scheduler.is_possible(shard, now));
             let Some(replica) = slot.map(|slot| &checker.replicas[slot]) else {
-                copy.state = State::Failed { until: now + FAILED_CHECK_PAUSE };
+                if now < *copy.blocked_since.get_or_insert(now) + CHECK_BLOCKED_MAX {
+                    self.queue.push_back(shard);
+                } else {
+                    copy.state = State::Failed { until: now + FAILED_CHECK_PAUSE };
+                }
                 continue;
             };
             if is_ready && !self.is_reading {
-                (copy.state, self.is_reading) = (State::Reading, true);
+                (copy.state, copy.blocked_since, self.is_reading) = (State::Reading, None, true);
                 checker.step(Check::new(Purpose::LastCopy, replica), |_| Duration::ZERO);
                 continue;
             }
@@ -148,13 +179,31 @@ impl LastCopies {
             tracing::error!(%shard, "the removed replicas stay, because this one cannot be read: {error}");
         }
         if let Some(copy) = self.shards.get_mut(&shard).filter(|it| it.state == State::Reading) {
-            copy.state = match verdict {
-                None => return checker.step(check, |_| Duration::ZERO),
-                Some(Verdict::Intact) => State::Intact { until: now + CHECK_VALID_TIME },
-                Some(_) => State::Failed { until: now + FAILED_CHECK_PAUSE },
-            };
+            let Some(verdict) = verdict else { return checker.step(check, |_| Duration::ZERO) };
+            copy.conclude(&verdict, now);
+            self.queue.extend((copy.state == State::Waiting).then_some(shard));
         }
         self.is_reading = false;
         self.advance(checker);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_check_is_repeated_and_a_failed_one_backs_off() {
+        let (index, removed, failures, blocked_since) = Default::default();
+        let mut copy = LastCopy { index, removed, state: State::Reading, failures, blocked_since };
+        let mut after = |verdict| {
+            copy.conclude(&verdict, Duration::ZERO);
+            copy.state
+        };
+        assert!(after(Verdict::Interrupted) == State::Waiting);
+        assert!(after(Verdict::Intact) == State::Intact { until: CHECK_VALID_TIME });
+        let states = Vec::from_iter((0..300).map(|_| after(Verdict::Damaged)));
+        let pauses = [FAILED_CHECK_PAUSE, 2 * FAILED_CHECK_PAUSE, FAILED_CHECK_PAUSE_MAX];
+        assert!([states[0], states[1], states[299]] == pauses.map(|until| State::Failed { until }));
     }
 }

@@ -12,7 +12,6 @@ use crate::ShardId;
 use crate::client::metrics::{CoreMetrics, MachineIssue};
 use crate::core::storage::checks::{Check, Checker, Purpose, Verdict};
 use crate::core::storage::last_copies::LastCopies;
-use crate::durable::MachineError;
 use crate::env::Env;
 use crate::limits::{
     CHECK_CANDIDATES_MAX, MACHINE_ISSUES_MAX, SCRUB_SAVE_INTERVAL, SCRUB_START_DELAY,
@@ -46,7 +45,7 @@ pub(crate) struct Scrub {
     /// See [`Cursor::shared`](crate::durable::Cursor::shared).
     shared: BTreeMap<u128, bool>,
     bytes: u64,
-    /// The replicas that keep serving although their last check failed, with the reasons.
+    /// The replicas whose last check failed without finding damage, with the reasons.
     unreadable: BTreeMap<ShardId, String>,
 }
 
@@ -97,11 +96,11 @@ impl Scrub {
             };
             let Some(slot) = checker.slot_of(shard) else { continue };
             let mut check = Check::new(Purpose::Scrub, &checker.replicas[slot]);
-            if shard.0 == self.progress.shard {
+            if shard.0 == self.progress.shard && !check.is_recheck {
                 (check.part, check.cursor.file) = (self.progress.part, self.progress.file);
             }
             if checker.verdict(&mut check).is_none() {
-                check.cursor.shared = Some(mem::take(&mut self.shared));
+                check.cursor.shared = (!check.is_recheck).then(|| mem::take(&mut self.shared));
                 return self.step(check, checker);
             }
         }
@@ -148,31 +147,18 @@ impl Scrub {
             last_copies.distrust(check.shard);
         }
         match verdict {
-            Verdict::Unreadable(error) => self.on_unreadable(check.shard, &error, checker),
+            Verdict::Unreadable(error) => {
+                if self.unreadable.insert(check.shard, error.to_string()).is_none() {
+                    tracing::error!(shard = %check.shard, "the scrub cannot read this replica: {error}");
+                }
+            }
             _ => drop(self.unreadable.remove(&check.shard)),
         }
-        (self.state, self.shared) = (State::Searching, check.cursor.shared.unwrap_or_default());
+        if let Some(shared) = check.cursor.shared {
+            self.shared = shared;
+        }
+        self.state = State::Searching;
         self.advance(checker);
-    }
-
-    fn on_unreadable<E: Env>(
-        &mut self,
-        shard: ShardId,
-        error: &MachineError,
-        checker: &mut Checker<'_, E>,
-    ) {
-        if self.unreadable.insert(shard, error.to_string()).is_some() {
-            return;
-        }
-        tracing::error!(%shard, "the scrub cannot read this replica, which keeps serving: {error}");
-        let is_alone = |slot: usize| checker.replicas[slot].raft.is_only_voter();
-        if error.is_damage()
-            && !error.is_in_shared_files
-            && checker.slot_of(shard).is_some_and(is_alone)
-        {
-            // This flushes the machine, which replaces the file of a state that is also in memory.
-            checker.replace_snapshot(shard);
-        }
     }
 
     pub(crate) fn add_metrics(&self, metrics: &mut CoreMetrics) {

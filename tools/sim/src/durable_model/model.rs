@@ -90,6 +90,8 @@ pub(crate) struct Model {
     pub(crate) traps: BTreeMap<NodeId, Trap>,
     /// A replica with damage that only the scrub reads, until that is recorded.
     pub(super) rot: Option<((NodeId, ShardId), Rot)>,
+    /// The replicas to which a read has reported damage. After a check, they record it much later.
+    pub(super) found_damage: BTreeSet<(NodeId, ShardId)>,
     /// The nodes that suffer from [`Harm::FullSharedDisk`].
     pub(super) full: BTreeSet<NodeId>,
     /// The nodes whose machines must all close before their damaged files are replaced.
@@ -130,6 +132,7 @@ impl Shared {
             logs,
             traps: BTreeMap::new(),
             rot: None,
+            found_damage: BTreeSet::new(),
             full: BTreeSet::new(),
             repairing: BTreeSet::new(),
             users: BTreeMap::new(),
@@ -181,6 +184,9 @@ impl Model {
         call: Call,
     ) -> Result<(), MachineError> {
         self.calls.push(call);
+        if call == Call::Read && self.repairing.contains(&place.0) {
+            self.found_damage.insert(place);
+        }
         // A log has files of its own.
         self.check(place.0)
             .or_else(|it| if call.is_of_log() && it.is_damage() { Ok(()) } else { Err(it) })?;
@@ -194,6 +200,7 @@ impl Model {
             Harm::FullDisk | Harm::FullSharedDisk => ("durable.disk_full", disk_full().into()),
         };
         self.note(place, event);
+        self.found_damage.extend(error.is_damage().then_some(place));
         self.full.extend((trap.harm == Harm::FullSharedDisk).then_some(place.0));
         // The trap for damage stays until the damage is recorded.
         if trap.harm != Harm::Damage {

@@ -19,7 +19,11 @@ pub(crate) struct NodeFiles {
 impl NodeFiles {
     fn mark(&self, model: &mut Model, shard: ShardId, mark: Mark) {
         let is_rot = model.rot.take_if(|(place, _)| *place == (self.node, shard)).is_some();
-        if !is_rot && model.traps.remove(&self.node).is_none_or(|trap| trap.harm != Harm::Damage) {
+        let was_found = model.found_damage.remove(&(self.node, shard));
+        if !is_rot
+            && model.traps.remove(&self.node).is_none_or(|trap| trap.harm != Harm::Damage)
+            && !was_found
+        {
             let message = "its files are reported as damaged, but nothing damaged them".to_owned();
             model.keep((self.node, shard), Err(("damage", message)));
         }
