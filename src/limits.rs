@@ -251,7 +251,7 @@ pub(crate) const SCRUB_MIB_PER_S: u64 = 4;
 /// Default pause between two passes of the scrub, so that a small node is mostly idle.
 pub(crate) const SCRUB_PAUSE: Duration = Duration::from_secs(60);
 
-/// Time for which the removal of a node waits without news of the only voters that may need its data.
+/// Time for which the removal of a node waits for an only voter that does not answer.
 pub(crate) const REMOVAL_SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum number of health reports that a core prepares at once for other nodes: one for each.

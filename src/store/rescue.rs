@@ -43,7 +43,7 @@ pub(super) fn copy(
     if let Some(id) = marked.iter().find(|id| required.contains(id)) {
         return Err(lost(*id));
     }
-    let (old, all) = match (Database::without_threads(from, options), closed) {
+    let (_old, all) = match (Database::without_threads(from, options), closed) {
         (Err(error), Some(tables)) if error.is_damage() => (None, Arc::clone(tables)),
         (old, _) => {
             let old = old?;
@@ -52,18 +52,9 @@ pub(super) fn copy(
             (Some(old), all)
         }
     };
-    let read = |keys: Range<Slice>| match old {
-        Some(_) => all.range(&keys).try_for_each(|it| it.map(drop)),
-        // Their cache may hide damage, so they are read as `rewrite` does.
-        None => all
-            .select(&keys, |_| true)
-            .iter()
-            .flat_map(|table| blocks::stream(table, keys.clone()))
-            .try_for_each(|it| it.map(drop)),
-    };
     let (mut intact, mut dropped) = (BTreeSet::new(), BTreeSet::from_iter(marked.iter().copied()));
     for id in &shards(&all).filter(|id| !marked.contains(id)).collect::<BTreeSet<_>>() | required {
-        match read(keys(id)) {
+        match all.range(&keys(id)).try_for_each(|it| it.map(drop)) {
             Ok(()) => intact.insert(id),
             Err(lsm_tree::Error::Io(error)) if is_shortage(&error) => {
                 return Err(StorageError::of(from, error));

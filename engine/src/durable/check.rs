@@ -19,7 +19,7 @@ pub(crate) enum Files {
     Feed,
 }
 
-/// What a repair of some damage involves.
+/// The files that a repair replaces.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Extent {
     /// Only this shard's files.

@@ -19,7 +19,7 @@ const UNCONFIRMED: &str = "the node may have the last intact copy of a shard, an
     only voter does not answer (see coraclectl health); try again, or stop the node first and keep \
     its files";
 
-/// What the reports say about the data of a leaving node.
+/// Whether a leaving node's data is needed, according to the reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Need {
     Spare,
@@ -39,20 +39,20 @@ pub(in crate::node) async fn wait_until_spare(
     let (node, (answer, result)) = (node.clone(), oneshot::channel());
     let poll = move || {
         let mut pause = REMOVAL_POLL_PAUSE_MAX / 64;
-        let (mut fewest, mut last_news) = (usize::MAX, Instant::now());
+        let (mut fewest, mut last_progress) = (usize::MAX, Instant::now());
         while !answer.is_canceled() {
             let result = match observe(&node, id) {
                 Need::Spare => Some(Ok(())),
                 Need::Needed => Some(Err(NEEDED)),
                 Need::Checking => {
-                    last_news = Instant::now();
+                    last_progress = Instant::now();
                     None
                 }
                 Need::Unconfirmed(count) => {
                     if let Some(count) = count.filter(|it| *it < fewest) {
-                        (fewest, last_news) = (count, Instant::now());
+                        (fewest, last_progress) = (count, Instant::now());
                     }
-                    (last_news.elapsed() >= REMOVAL_SILENCE_MAX).then_some(Err(UNCONFIRMED))
+                    (last_progress.elapsed() >= REMOVAL_SILENCE_MAX).then_some(Err(UNCONFIRMED))
                 }
             };
             if let Some(result) = result {

@@ -202,19 +202,19 @@ impl Trees {
         let options = self.options(self.node.cores, None);
         let room = Cell::new(0);
         let (closed, is_copied) = (lock(&self.repairs.closed).remove(&number), Cell::new(false));
-        let has_met_damage = Cell::new(false);
+        let (has_met_damage, has_stayed) = (Cell::new(false), Cell::new(false));
         let copy = |to: &Path| {
+            has_stayed.set(false);
+            has_met_damage.set(false);
             let closed = closed.as_ref().filter(|_| !is_copied.get());
             rescue::copy((&path, closed), to, options, &marked, &required, &room)
                 .inspect_err(|error| has_met_damage.set(error.is_damage()))?;
             is_copied.set(true);
             Ok(())
         };
-        let has_stayed = Cell::new(false);
         let must_stay = |lacks_room: bool| {
             // The intact shards have no permit for a rebuild. A start cannot wait for a copy.
-            let can_wait = lacks_room && !is_start || closed.is_some() && has_met_damage.get();
-            has_stayed.set(!required.is_empty() || !*has_peers || can_wait);
+            has_stayed.set(!required.is_empty() || !*has_peers || lacks_room && !is_start);
             if has_stayed.get() {
                 let repair = match lacks_room {
                     true => Repair::NoRoom {
@@ -226,6 +226,8 @@ impl Trees {
                 };
                 lock(&self.repairs.trees).insert(number, repair);
             }
+            // The next copy leaves out the shards with damage that has appeared during this one.
+            has_stayed.update(|has| has || closed.is_some() && has_met_damage.get());
             has_stayed.get()
         };
         let open = || {
