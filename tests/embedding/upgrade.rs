@@ -34,13 +34,15 @@ struct Upgrade {
     harness: Harness,
     /// The number of shards, with the catalog.
     shards: usize,
+    /// The peer protocol that all nodes were last seen to support.
+    floor: u8,
 }
 
 extends_harness!(Upgrade);
 
 impl Upgrade {
     fn begin() -> Self {
-        let mut this = Self { harness: Harness::new(), shards: KINDS.len() + 1 };
+        let mut this = Self { harness: Harness::new(), shards: KINDS.len() + 1, floor: 0 };
         NODES.into_iter().for_each(|id| this.start(id, Release::Old));
         this.wait_for_floor(8);
         for (id, release) in [(OLD_WRITER, Release::Old), (NEW_WRITER, Release::New)] {
@@ -105,6 +107,7 @@ impl Upgrade {
                 if text.contains(&format!("protocol = {protocol}")) { Ok(()) } else { Err(text) }
             });
         }
+        self.floor = protocol;
     }
 
     fn catch_up(&mut self) {
@@ -165,7 +168,8 @@ impl Upgrade {
     /// Has both writers check their writes on every node, and compare the replicas.
     #[track_caller]
     fn check(&self) {
-        self.ask_writers(WRITERS, &writer::Request::Verify);
+        let is_mixed = self.floor < 9;
+        self.ask_writers(WRITERS, &writer::Request::Verify { is_mixed });
         for id in NODES {
             self.ask_writers(WRITERS, &writer::Request::Check(self.peer_address(id)));
             let log = fs::read_to_string(self.log(id)).unwrap();

@@ -61,6 +61,12 @@ impl Task {
         let mut disk = FaultyDisk::mount_image(image).unwrap();
         disk.inject(accident.fault(random), Trigger { call: Call::Sync, path: "*", skip });
         let output = child::command(&Child::Job(Job(self, disk.path()))).output().unwrap();
+        if matches!(self, Self::Restore) && output.status.success() && disk.has_failed() {
+            // The log replaces an empty segment that it could not sync. The result must be durable.
+            disk.cut_power(Loss::All);
+            assert!(disk.files().join(CLUSTER_DIR).join("node-1").exists());
+            return Some(disk);
+        }
         assert_eq!(output.status.success(), !disk.has_failed(), "{output:?}");
         disk.has_failed().then(|| {
             accident.finish(&mut disk, random);

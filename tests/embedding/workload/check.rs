@@ -51,13 +51,15 @@ pub fn node(peer: SocketAddr, histories: &[History]) -> Outcome {
     Ok(())
 }
 
-/// Checks that all replicas of each shard have the same digest.
-pub fn digests(client: &Client, histories: &[History]) -> Outcome {
+/// Checks that all replicas of each shard have the same digest. While the cluster `is_mixed`, those of
+/// a typed machine are compared only within a release, but none may be reported as different.
+pub fn digests(client: &Client, histories: &[History], is_mixed: bool) -> Outcome {
     histories.iter().try_for_each(|history| {
         until("all replicas to be compared", || {
             let verification = client.verify(ShardId(history.shard)).wait()?;
             ensure!(verification.odd.is_empty(), "{}: {verification:?}", history.kind);
-            Ok(verification.is_consistent())
+            let is_typed = matches!(&*history.kind, "memory" | "disk");
+            Ok(verification.is_consistent() || is_mixed && is_typed)
         })
     })
 }

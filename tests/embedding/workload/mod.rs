@@ -3,6 +3,8 @@
 //! `.ci/build-releases` also builds this directory as a program of the last release. It can therefore
 //! use only that release's API and dependencies, and nothing from the other tests.
 
+#![cfg_attr(not(test), allow(missing_docs, reason = "the items are public only for the tests"))]
+
 pub mod check;
 pub mod control;
 mod ledger;

@@ -155,7 +155,9 @@ pub enum Request {
     /// Checks the writer's histories against the replicas of the node with this peer address.
     Check(SocketAddr),
     /// Compares the replicas of each shard.
-    Verify,
+    Verify {
+        is_mixed: bool,
+    },
     /// Writes the histories to a file, as JSON.
     Save(PathBuf),
 }
@@ -168,7 +170,7 @@ pub fn run(number: u64, peers: &[SocketAddr], control: SocketAddr) -> Outcome {
         Request::AddShards => writer.add_shards(),
         Request::Write => writer.write(),
         Request::Check(peer) => check::node(peer, &writer.histories),
-        Request::Verify => check::digests(&writer.client, &writer.histories),
+        Request::Verify { is_mixed } => check::digests(&writer.client, &writer.histories, is_mixed),
         Request::Save(path) => Ok(fs::write(path, serde_json::to_vec(&writer.histories)?)?),
     })
 }
