@@ -82,7 +82,9 @@ impl Raft {
     /// Returns true if this replica leads, and has a quorum without `node`.
     pub(crate) fn can_spare(&self, node: NodeId) -> bool {
         let counts = |id| {
-            self.is_following(id)
+            // A new leader assumes contact with all its peers, so that alone proves nothing.
+            self.follower(id).is_some_and(|slot| self.peers[slot].progress.counted > LogIndex(0))
+                && self.is_following(id)
                 && self.followers().any(|it| it.id == id && it.returning.is_none())
         };
         self.role == Role::Leader

@@ -59,7 +59,9 @@ impl<E: Env> Healing<'_, E> {
         self.include_neighbours(now);
         self.expire_permits(now);
         let mut shards = mem::take(&mut self.state.findings.shards);
-        let must_wait = self.awaits_shared_repair()
+        // Without room for the repair, the replica would stay suspended while its log grows.
+        let must_wait = self.log.lacks_space()
+            || self.awaits_shared_repair()
             || shards.iter().any(|(shard, request)| {
                 request.permitted_until.is_none()
                     && matches!(self.damage_of(*shard), Some((_, Extent::SharedData)))
