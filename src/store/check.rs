@@ -8,7 +8,8 @@
 //! table once as a whole. Only if that fails does each shard read its part, so that the damage is
 //! attributed to the right ones.
 //!
-//! The list of tables is also in memory, so a damaged one is written again at once.
+//! A damaged file whose content is still at hand is written again at once: the list of tables, and a
+//! table whose items are intact.
 
 use std::fs::File;
 use std::io;
@@ -26,10 +27,11 @@ use lsm_tree::{AbstractTree, SeqNo, Slice, Table};
 use super::error::StorageError;
 use super::integrity::TRAILER_BYTES;
 use super::keys::{Space, contents, range_in_tree, shard_of};
+use super::limits::EVACUATED_TABLES_MAX;
 use super::shard::Shard;
 use super::table_list::{CHECKSUM_TYPE, checksum_of};
 use super::tree::Tree;
-use super::{blocks, tables};
+use super::{blocks, garbage, tables};
 use crate::ShardId;
 use crate::io::uncached::Uncached;
 
@@ -71,7 +73,15 @@ impl StoredFiles for ShardTables {
                 remember(cursor, key(&table), false);
                 cursor.seek(cursor.file);
             }
-            Err(error) => return Err(failed(error).losing(lost_shards(&table, cursor))),
+            Err(error) => {
+                let (error, lost) = (failed(error), lost_shards(&table, cursor));
+                let is_readable = error.is_damage() && lost.is_none();
+                if !(is_readable && mend_table(tree, &table).map_err(|it| tree.error(it))?) {
+                    return Err(error.losing(lost));
+                }
+                tracing::error!("replaced a damaged table, whose items were intact: {error}");
+                cursor.leave(table.id());
+            }
         }
         Ok(true)
     }
@@ -97,10 +107,31 @@ fn lost_shards(table: &Table, cursor: &Cursor) -> Option<RangeInclusive<ShardId>
     Some(shard_of(start)..=shard_of(end))
 }
 
-/// Replaces the list of tables if it is damaged.
+/// Moves the items of `table` to new files. Returns false if that would fail, or hold up flushes for long.
+fn mend_table(tree: &Tree, table: &Table) -> lsm_tree::Result<bool> {
+    let (_compactions, _flushes) = (tree.pause_compactions(), tree.pause_flushes());
+    let range = tables::span(table);
+    let bytes = tree.tables().select(&range, |it| garbage::lies_in(it, &range)).bytes();
+    let is_small = bytes <= EVACUATED_TABLES_MAX * tree.table_bytes().max(tables::bytes(table));
+    let is_crowded = tree.state().slows_writers();
+    let is_listed = || tree.tables().iter().any(|it| it.id() == table.id());
+    // An error during the evacuation would stop the tree.
+    if is_listed()
+        && is_small
+        && !is_crowded
+        && tree.is_running()
+        && tree.make_room(bytes)?
+        && garbage::is_readable(tree, &range)
+    {
+        garbage::evacuate(tree, range)?;
+    }
+    Ok(!is_listed())
+}
+
+/// Replaces the list of tables if it is damaged, and the disk has room.
 fn mend_list(tree: &Tree) -> Result<(), StorageError> {
     match check_list(&tree.path).map_err(|error| tree.read_error(error.into())) {
-        Err(error) if error.is_damage() => {
+        Err(error) if error.is_damage() && tree.make_room(0).unwrap_or(false) => {
             tracing::error!("replacing the list of tables from memory: {error}");
             let _flushes = tree.pause_flushes();
             let written =

@@ -204,6 +204,17 @@ pub(super) fn lies_in(table: &Table, range: &Range<Slice>) -> bool {
     range.contains(tables::first_key(table)) && range.contains(tables::last_key(table))
 }
 
+/// Returns the tables that lie wholly in `range`, and the others that overlap it.
+fn split(all: &Tables, range: &Range<Slice>) -> [Tables; 2] {
+    [true, false].map(|is| all.select(range, |it| lies_in(it, range) == is))
+}
+
+/// Returns true if all that an [evacuation](evacuate) of `range` needs can be read.
+pub(super) fn is_readable(tree: &Tree, range: &Range<Slice>) -> bool {
+    let [inside, others] = split(&tree.tables(), range);
+    inside.items(range).all(|item| item.and_then(|it| survey::is_needed(&it, &others)).is_ok())
+}
+
 /// Removes the tables that lie wholly in `range`, after writing their needed items again like a flush.
 /// The tree reads the same after each step, so a crash does no harm. Flushes and compactions must be
 /// paused.
@@ -212,8 +223,7 @@ pub(super) fn lies_in(table: &Table, range: &Range<Slice>) -> bool {
 /// beyond it.
 pub(super) fn evacuate(tree: &Tree, range: Range<Slice>) -> lsm_tree::Result<Step> {
     let all = tree.tables();
-    let [inside, others] =
-        [true, false].map(|is| all.select(&range, |it| lies_in(it, &range) == is));
+    let [inside, others] = split(&all, &range);
     let Some(key) = inside.iter().map(tables::last_key).max().and_then(|it| key_after(it)) else {
         return Ok(Step::NotNeeded);
     };

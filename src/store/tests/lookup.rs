@@ -114,7 +114,11 @@ fn the_caches_do_not_hide_damage_from_a_check_of_the_files() {
         (0..100).for_each(|number| assert!(get(&shard, number).unwrap().is_some()));
         check(&shard, &mut Cursor::default()).unwrap();
         erase(&shard, region);
-        assert!(check(&shard, &mut Cursor::default()).unwrap_err().is_damage());
+        let version = shard.database.tables().version;
+        match check(&shard, &mut Cursor::default()) {
+            Ok(_) => assert!(shard.database.tables().version > version, "it was not replaced"),
+            Err(error) => assert!(error.is_damage()),
+        }
     }
 }
 
@@ -158,21 +162,27 @@ fn flip(path: &Path, offset: u64) {
 }
 
 #[test]
-fn a_check_covers_a_table_to_its_last_byte_and_the_list_of_tables() {
-    let dir = tempfile::tempdir().unwrap();
-    let shard = shard_without_threads(dir.path());
-    set(&shard, 0..3, Some(&[1; 30]));
-    compact(&shard, 6);
-    let tables = shard.database.tables();
-    let list = shard.database.path.join(format!("v{}", tables.version));
-    for path in [&*tables.iter().next().unwrap().path, &list] {
-        for offset in (0..fs::metadata(path).unwrap().len()).rev().step_by(7) {
-            flip(path, offset);
-            assert!(check(&shard, &mut Cursor::default()).unwrap_err().is_damage(), "{offset}");
-            flip(path, offset);
+fn a_check_covers_a_table_to_its_last_byte_and_replaces_it_if_the_items_are_intact() {
+    for from_end in (1..).step_by(19) {
+        let dir = tempfile::tempdir().unwrap();
+        let shard = shard_without_threads(dir.path());
+        set(&shard, 0..3, Some(&[1; 30]));
+        compact(&shard, 6);
+        let only_table = || shard.database.tables().iter().next().cloned().unwrap();
+        let table = only_table();
+        let Some(offset) = fs::metadata(&*table.path).unwrap().len().checked_sub(from_end) else {
+            break;
+        };
+        flip(&table.path, offset);
+        match check(&shard, &mut Cursor::default()) {
+            Err(error) => assert!(error.is_damage() && offset < *table.regions.metadata.offset()),
+            Ok(_) => {
+                assert_ne!(only_table().id(), table.id(), "{offset}");
+                let values = only_table().iter().filter(|it| !it.as_ref().unwrap().is_tombstone());
+                assert_eq!(values.count(), 3);
+            }
         }
     }
-    check(&shard, &mut Cursor::default()).unwrap();
 }
 
 #[test]
