@@ -63,6 +63,7 @@ pub struct Durable {
     layers: Vec<Layer>,
     sessions_since: u32,
     frees_space: fn(&[u8]) -> bool,
+    pub(crate) cleanup_timer: Option<&'static [u8]>,
     store_memory_mib: Option<u64>,
     /// Whether the feed holds the commands instead of events.
     keeps_commands: bool,
@@ -95,6 +96,7 @@ impl Durable {
             layers: Vec::new(),
             sessions_since: 1,
             frees_space: |_| false,
+            cleanup_timer: None,
             store_memory_mib: None,
             keeps_commands: false,
             retention: Retention::new(),

@@ -145,6 +145,7 @@ impl Durable {
     ) -> DurableShards {
         let mut shards = DurableShards::new(files, workers);
         shards.layers.clone_from(&self.layers);
+        shards.cleanup_timer = self.cleanup_timer;
         (shards.frees_space, shards.sessions_since) = (self.frees_space, self.sessions_since);
         let feed = if self.keeps_commands { &mut shards.log } else { &mut shards.events };
         *feed = Some(KeptLog::new(open_feed, self.retention));

@@ -183,7 +183,7 @@ impl Store {
             memory_mib: None,
             sessions: None,
             timers: None,
-            frees_space: |command| crate::versions::scope::is_timer() && command == codec::EXPIRE,
+            frees_space: |_| false,
             retention: None,
         }
     }
@@ -228,7 +228,9 @@ impl fmt::Debug for Store {
 
 impl From<Store> for Durable {
     fn from(store: Store) -> Self {
-        with_rules(move || store.logic.clone(), store.memory_mib)
+        let mut machines = with_rules(move || store.logic.clone(), store.memory_mib);
+        machines.cleanup_timer = Some(codec::EXPIRE);
+        machines
             .with_layers(store.sessions.into_iter().chain(store.timers).collect())
             .frees_space(store.frees_space)
             .with_retention(store.retention)

@@ -84,6 +84,9 @@ pub struct DurableShards {
     pub layers: Vec<Layer>,
     /// Like [`StateMachine::frees_space`](crate::StateMachine::frees_space). It runs on the core.
     pub frees_space: fn(&[u8]) -> bool,
+    /// The command of a built-in timer that frees space, whatever the machine's own commands do.
+    #[doc(hidden)]
+    pub cleanup_timer: Option<&'static [u8]>,
     /// Where the shards keep their commands for readers, if they do.
     pub log: Option<KeptLog>,
     /// Where the shards keep their events, unless they keep their commands.
@@ -130,6 +133,7 @@ impl DurableShards {
             workers,
             layers,
             frees_space: |_| false,
+            cleanup_timer: None,
             log,
             events,
             offers_feed,
