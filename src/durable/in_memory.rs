@@ -324,13 +324,18 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
     }
 
     fn flush(&mut self) -> Result<(), MachineError> {
-        if self.is_damaged.swap(false, Ordering::SeqCst) {
-            self.flushed = LogIndex(0);
-        }
-        if self.flushed < self.applied {
+        let is_damaged = self.is_damaged.swap(false, Ordering::SeqCst);
+        if self.flushed < self.applied || is_damaged && self.applied > LogIndex(0) {
             let new = self.path.with_extension("new");
-            self.file_bytes = self.write(&new).map_err(cannot("write", &new))?;
-            let dir = directory_of(&self.path)?;
+            let written = self.write(&new).map_err(cannot("write", &new));
+            let dir;
+            (self.file_bytes, dir) = written
+                .and_then(|bytes| Ok((bytes, directory_of(&self.path)?)))
+                .map_err(|error| {
+                    // Any later attempt starts with a new file.
+                    let _ = fs::remove_file(&new);
+                    error.cured_by_flush()
+                })?;
             fs::rename(&new, &self.path).map_err(cannot("rename", &new))?;
             sync_once(&dir, &self.path)?;
             self.flushed = self.applied;

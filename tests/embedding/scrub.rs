@@ -170,12 +170,12 @@ fn the_scrub_repairs_a_feed() {
 }
 
 #[test]
-fn the_scrub_repairs_the_trailer_of_a_table() {
-    let site = Site::new(3, Place::Table, 4);
+fn an_only_copy_replaces_a_table_whose_trailer_is_damaged() {
+    let mut site = Site::new(1, Place::Table, 4);
     let (table, _) = site.find(0).unwrap();
     flip(&table, fs::metadata(&table).unwrap().len() - 20);
-    let aside = site.cluster.configs[0].data_dir.join("state/store.damaged");
-    until("the files to be set aside", || aside.exists().then_some(()));
+    until("the table to be removed", || (!table.exists()).then_some(()));
+    drop(site.restart(0));
     site.wait_for_repair(0);
 }
 
@@ -199,6 +199,17 @@ fn an_only_copy_rewrites_what_it_can_and_keeps_serving() {
     site.damage(0);
     site.wait_for_report(0, true);
     site.cluster.client().shard::<Log>(0).wait().unwrap().write("more").wait().unwrap();
+}
+
+#[test]
+fn a_backup_that_meets_damage_leaves_an_only_copy_in_service() {
+    let site = Site::new(1, Place::Feed, 0);
+    site.damage(0);
+    let (client, dir) = (site.cluster.client(), site.cluster.dir.path().join("backups"));
+    let backup = client.backup(coracle::backup::Backups::new(dir));
+    site.wait_for_report(0, true);
+    drop(backup);
+    client.shard::<Log>(0).wait().unwrap().write("more").wait().unwrap();
 }
 
 #[test]
@@ -241,13 +252,16 @@ fn replicas_that_all_have_damage_keep_serving_and_keep_their_files() {
 fn a_damaged_replica_keeps_serving_while_another_is_down() {
     let mut site = Site::new(3, Place::Feed, 4);
     site.cluster.stop(2);
-    site.damage(0);
-    site.wait_for_report(0, true);
-    until("the intact replica to lead", || (site.cluster.leader(SHARD) == 1).then_some(()));
-    assert!(!site.cluster.configs[0].data_dir.join("state/shard-0.rebuild").exists());
+    let at = site.cluster.leader(SHARD);
+    site.damage(at);
+    site.wait_for_report(at, true);
+    until("the intact replica to lead", || (site.cluster.leader(SHARD) != at).then_some(()));
+    // A wrong permit would be used within this time.
+    std::thread::sleep(Duration::from_secs(2));
+    site.wait_for_report(at, true);
     let app = App::new().fixed("data", Log::new(), 1);
     site.cluster.start(2, |config| Node::for_app(config, &app));
-    site.wait_for_repair(0);
+    site.wait_for_repair(at);
 }
 
 #[test]
@@ -256,8 +270,12 @@ fn verify_has_a_checkpoint_rewritten_and_leaves_an_only_copy_in_service() {
     let log = site.cluster.client().shard::<Log>(0).wait().unwrap();
     let checkpoint = site.cluster.configs[0].data_dir.join("state/shard-0/checkpoint");
     flip(&checkpoint, 8);
-    drop(log.verify().wait());
-    until("a new checkpoint", || (fs::read(&checkpoint).ok()?[8] == b'C').then_some(()));
+    // The first attempt finds the disk full.
+    std::os::unix::fs::symlink("/dev/full", checkpoint.with_extension("new")).unwrap();
+    until("a new checkpoint", || {
+        drop(log.verify().wait());
+        (fs::read(&checkpoint).ok()?[8] == b'C').then_some(())
+    });
     site.damage(0);
     drop(log.verify().wait());
     site.wait_for_report(0, true);

@@ -10,7 +10,8 @@ use super::worker::Worker;
 use crate::limits::SMALL_SNAPSHOT_BYTES_MAX;
 use crate::snapshot::SnapshotId;
 
-/// Returns the chunks that an [`Export`](super::Export) would serve, in order.
+/// Returns the chunks that an [`Export`](super::Export) would serve, in order. Damage ends only the
+/// scan, and not the replica's service.
 pub(crate) struct Scan {
     pub(crate) id: SnapshotId,
     leading: std::vec::IntoIter<Vec<u8>>,
@@ -24,13 +25,9 @@ impl Scan {
         let (index, term) = (frozen.progress.index, frozen.progress.term);
         let id = SnapshotId { shard: worker.shard(), index, term };
         let leading = std::mem::take(&mut frozen.leading).into_iter();
-        Self { id, leading, reader: Reader::new(worker, frozen), next: Some(Vec::new()) }
-    }
-
-    /// Makes damage end only the scan, and not the replica's service.
-    pub(crate) fn for_check(mut self) -> Self {
-        self.reader.is_check = true;
-        self
+        let mut reader = Reader::new(worker, frozen);
+        reader.is_check = true;
+        Self { id, leading, reader, next: Some(Vec::new()) }
     }
 
     /// Returns the next chunk with its checksum.
@@ -49,7 +46,8 @@ impl Scan {
                 };
                 Ok((bytes, chunk.checksum, next))
             });
-            let (bytes, checksum, next) = read.await.ok_or("its state machine has stopped")?;
+            let (bytes, checksum, next) =
+                read.await.ok_or("its files are damaged, or its state machine has stopped")?;
             self.next = next;
             if !bytes.is_empty() {
                 return Ok(Some((bytes, checksum)));

@@ -425,8 +425,15 @@ impl Stack {
 
     /// Flushes the machine even if it has applied nothing new, so that it replaces a damaged file.
     pub(super) fn rewrite(&mut self) -> Result<(), MachineError> {
-        self.status.flushed = LogIndex(0);
-        self.flush()?;
+        let flushed = std::mem::take(&mut self.status.flushed);
+        match self.flush() {
+            // Closing the machine would drop the only intact state.
+            Err(error) if error.is_cured_by_flush => {
+                tracing::error!("a damaged file stays until the next check: {error}");
+                self.status.flushed = flushed;
+            }
+            result => result?,
+        }
         self.update_status()
     }
 

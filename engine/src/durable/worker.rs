@@ -90,6 +90,8 @@ pub(crate) struct Worker {
     status: Cell<Status>,
     hook_times: Cell<HookTimes>,
     is_digesting: Cell<bool>,
+    /// Whether the last digest is missing for another reason than that the machine provides none.
+    pub(crate) has_failed_digest: Cell<bool>,
     pub(crate) gauges: RefCell<Gauges>,
     /// The history after the last job, and its readers.
     pub(crate) feed: Feed,
@@ -128,6 +130,7 @@ impl Worker {
             status: Cell::default(),
             hook_times: Cell::default(),
             is_digesting: Cell::default(),
+            has_failed_digest: Cell::default(),
             gauges: RefCell::default(),
             feed: Feed::default(),
         })
@@ -383,6 +386,7 @@ impl Worker {
         // The inner result marks no files.
         let digest = self.run(move || Ok(with_version(version, || read.digest()))).await;
         self.drop_elsewhere(view);
+        let is_unsupported = matches!(digest, Ok(Ok(None)));
         let digest = match digest.and_then(|it| it) {
             Ok(digest) if self.has_intact_files().await => digest,
             Ok(_) => None,
@@ -397,6 +401,7 @@ impl Worker {
                 None
             }
         };
+        self.has_failed_digest.set(digest.is_none() && !is_unsupported);
         // Even without a digest, so that the caller need not wait for this replica.
         self.machine.note_state(index, digest.map(|own| [own, services].into_iter().sum()));
         self.is_digesting.set(false);

@@ -78,8 +78,8 @@ pub struct Verification {
     pub equal: Vec<NodeId>,
     /// The nodes that have another state.
     pub odd: Vec<NodeId>,
-    /// The members that were not compared: they are down, suspended or too slow, or their program
-    /// has another version than the leader's.
+    /// The members that were not compared: they are down, suspended, damaged or too slow, or their
+    /// program has another version than the leader's.
     pub missing: Vec<NodeId>,
 }
 

@@ -348,7 +348,7 @@ impl MachineError {
         Self { lost_shards, ..self }
     }
 
-    /// Says that the damaged data is also in memory, and that the next flush writes it again.
+    /// Says that the data is still in memory, and that the next flush writes it to a new file.
     #[doc(hidden)]
     #[must_use]
     pub fn cured_by_flush(self) -> Self {

@@ -143,7 +143,7 @@ fn describe(result: &Comparison) -> String {
     }
     let odd =
         index.filter(|_| !odd.is_empty()).map(|at| format!("at index {at}, {}", text::odd(odd)));
-    let causes = "down, suspended, too slow, or another machine version than the leader";
+    let causes = "down, suspended, damaged, too slow, or another version than the leader";
     let missing =
         (!missing.is_empty()).then(|| format!("{} not compared ({causes})", text::nodes(missing)));
     let error = error.as_ref().map(|error| format!("not compared: {}", printable(error)));

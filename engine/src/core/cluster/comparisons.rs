@@ -222,7 +222,9 @@ impl Comparisons {
                 || !request.members.iter().any(is_awaited)
         };
         for (shard, request) in self.requests.extract_if(.., is_finished).collect::<Vec<_>>() {
-            let works = replicas.slot_of(shard).is_none_or(|slot| replicas[slot].has_state());
+            let works = replicas.slot_of(shard).map(|slot| &replicas[slot]).is_none_or(|replica| {
+                replica.has_state() && replica.worker().is_none_or(|it| !it.has_failed_digest.get())
+            });
             if works && request.digests.get(&own) == Some(&None) {
                 let _ = request.answer.send(Err(VerifyError::Unsupported(shard)));
                 continue;

@@ -129,7 +129,7 @@ impl Check {
         view: Option<oneshot::Receiver<Scan>>,
     ) -> Result<bool, MachineError> {
         if let Some(view) = view {
-            self.scan = view.await.ok().map(Scan::for_check);
+            self.scan = view.await.ok();
         }
         let mut scan = self.scan.take().ok_or_else(|| MachineError::failed("it has no state"))?;
         let has_more =
