@@ -52,7 +52,11 @@ pub(super) async fn serve(
     mut answer: Reply<Bytes>,
 ) {
     let deadline = route.env().instant() + client.timeout;
-    let caller = Caller { route, last_stamp, client, deadline };
+    // Changes are numbered before they wait for anything, so that the last call wins.
+    let stamp = matches!(request, LogRequest::Change(_))
+        .then(|| last_stamp.get().unwrap_or_else(|| Stamp::new(route.env().random())).after(0));
+    last_stamp.update(|last| stamp.or(last));
+    let caller = Caller { route, stamp, client, deadline };
     let is_read = matches!(request, LogRequest::Read(_));
     let call = pin!(async {
         // Without a log, the state machine would get the request as one of its own.
@@ -93,7 +97,7 @@ async fn has_events(route: &Route<impl ClientEnv>, deadline: Instant) -> Result<
 /// Makes the calls of one request, which share its deadline.
 struct Caller<'a, E: ClientEnv> {
     route: &'a Route<E>,
-    last_stamp: &'a Cell<Option<Stamp>>,
+    stamp: Option<Stamp>,
     client: Client,
     deadline: Instant,
 }
@@ -104,7 +108,7 @@ impl<E: ClientEnv> Caller<'_, E> {
         let mut stamp = None;
         match &mut change {
             Change::Trim(before) => *before = self.locate(Start::End).await?.min(*before),
-            _ => stamp = self.next_stamp().await?,
+            _ => stamp = self.stamp().await?,
         }
         let (mut doubt, mut backoff) = (None, Backoff::default());
         let unknown = loop {
@@ -114,7 +118,7 @@ impl<E: ClientEnv> Caller<'_, E> {
                 (Ok(reply), _) if reply == Change::DONE => return Ok(reply),
                 (Ok(reply), None) if reply == Stamp::CONFLICT && stamp.is_some() => {
                     backoff.pause(self.route.env(), self.deadline).await;
-                    stamp = stamp.zip(self.count().await?).map(|(it, count)| it.again(count));
+                    stamp = self.stamp().await?;
                 }
                 (Err(error), _) if error.outcome_is_unknown() => {
                     backoff.pause(self.route.env(), self.deadline).await;
@@ -137,18 +141,11 @@ impl<E: ClientEnv> Caller<'_, E> {
         }
     }
 
-    /// Returns the number of the feed's changes, if it takes stamps.
-    async fn count(&self) -> Result<Option<u64>, ClientError> {
+    /// Returns the stamp with the current number of the feed's changes, if the shard takes stamps.
+    async fn stamp(&self) -> Result<Option<Stamp>, ClientError> {
         let reply = self.query(&Question::Changes.encode(), Consistency::Linearizable).await?;
-        Ok(reply[..].try_into().map(u64::from_le_bytes).ok())
-    }
-
-    /// Returns the stamp for a new change, if the shard takes stamps.
-    async fn next_stamp(&self) -> Result<Option<Stamp>, ClientError> {
-        let Some(count) = self.count().await? else { return Ok(None) };
-        let last = self.last_stamp.get().unwrap_or_else(|| Stamp::new(self.route.env().random()));
-        self.last_stamp.set(Some(last.after(count)));
-        Ok(self.last_stamp.get())
+        let count = reply[..].try_into().map(u64::from_le_bytes).ok();
+        Ok(self.stamp.zip(count).map(|(stamp, count)| stamp.again(count)))
     }
 
     /// Asks the leader for the index that `start` stands for.
