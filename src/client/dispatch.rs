@@ -125,9 +125,7 @@ async fn work<E: ClientEnv>(shard: Rc<Shard<E>>, _working: mpsc::Sender<()>) {
         // Ignore send errors: the caller may have dropped the receiver.
         match request {
             Request::Verify(answer) => drop(answer.send(Box::pin(route.verify(deadline)).await)),
-            Request::Kind(answer) => {
-                drop(answer.send(route.inspect(deadline).await.map(|it| it.1)))
-            }
+            Request::Kind(answer) => drop(answer.send(route.kind(deadline).await)),
             Request::Layers(answer) => drop(answer.send(route.layers(deadline).await)),
         }
     }

@@ -10,6 +10,7 @@ use coracle_engine::ShardId;
 use coracle_engine::wire::client::{AnyRequest, AnyResponse, Response};
 
 use super::ClientError;
+use super::connection::Connection;
 use super::env::ClientEnv;
 use super::route::Backoff;
 use super::router::Router;
@@ -35,10 +36,9 @@ impl KnownKinds {
         let mut backoff = Backoff::default();
         loop {
             let connection = router.bootstrap(deadline).await?;
-            let response = connection.call(&AnyRequest::Application, deadline).await;
-            let AnyResponse::Basic(Response::Failed { text, .. }) = response else {
-                let app = response.application().and_then(|it| decode(&it)).unwrap_or_default();
-                return Ok(Self { app, checked: Mutex::default() });
+            let text = match application(&connection, deadline).await {
+                Ok(app) => return Ok(Self { app, checked: Mutex::default() }),
+                Err(text) => text,
             };
             backoff.pause(router.env(), deadline).await;
             if router.env().instant() >= deadline {
@@ -71,5 +71,16 @@ impl KnownKinds {
 
     fn checked(&self) -> MutexGuard<'_, BTreeSet<(ShardId, TypeId)>> {
         self.checked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Asks a node about its application. The report is empty if the node is too old.
+pub(super) async fn application(
+    connection: &Connection<impl ClientEnv>,
+    deadline: Instant,
+) -> Result<AppReport, String> {
+    match connection.call(&AnyRequest::Application, deadline).await {
+        AnyResponse::Basic(Response::Failed { text, .. }) => Err(text),
+        response => Ok(response.application().and_then(|it| decode(&it)).unwrap_or_default()),
     }
 }

@@ -253,8 +253,8 @@ impl Client {
 
     /// Returns the kind of `shard`, unless the node that was asked does not report it.
     pub(crate) fn kind_of(&self, shard: ShardId) -> Pending<Option<KindReport>, ClientError> {
-        match shard.is_fixed() {
-            true => Pending::ready(Ok(self.kinds.app.fixed_kind(shard).cloned())),
+        match shard.is_fixed() && self.kinds.app.fixed_kind(shard).is_none() {
+            true => Pending::ready(Ok(None)),
             false => self.submit(shard, |answer| Kind::Unordered(Request::Kind(answer))),
         }
     }

@@ -152,6 +152,25 @@ impl<E: ClientEnv> Route<E> {
         Ok(layers.and_then(|map| map.get(self.shard).map(<[_]>::to_vec)))
     }
 
+    /// Asks for the shard's current kind.
+    pub(super) async fn kind(&self, deadline: Instant) -> Result<Option<KindReport>, ClientError> {
+        if !self.shard.is_fixed() {
+            return Ok(self.inspect(deadline).await?.1);
+        }
+        let (mut node, mut backoff) = (self.leader.node.get(), self.backoff());
+        while self.env().instant() < deadline {
+            let soon = deadline.min(self.env().instant() + self.router.election_timeout());
+            if let Some(connection) = self.router.reach_node(node, soon).await
+                && let Ok(app) = super::kinds::application(&connection, soon).await
+            {
+                return Ok(app.fixed_kind(self.shard).cloned());
+            }
+            node = self.router.member_after(node);
+            backoff.pause(self.env(), deadline).await;
+        }
+        Err(self.router.unavailable(format!("no node reported the kind of shard {}", self.shard)))
+    }
+
     /// Returns the layers and the kind of a created shard. Asks the members in turn, because only
     /// those with a replica know them.
     pub(super) async fn inspect(

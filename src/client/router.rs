@@ -504,7 +504,7 @@ impl<E: ClientEnv> Router<E> {
     }
 
     /// Returns the connection on which `node` answers questions about created shards.
-    async fn reach_node(
+    pub(super) async fn reach_node(
         self: &Rc<Self>,
         node: NodeId,
         deadline: Instant,

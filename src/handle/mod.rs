@@ -103,7 +103,8 @@ impl Client {
     ///
     /// # Errors
     /// The cause may be `UnknownKind`, `NameInUse` for other settings, `TooFewNodes` or
-    /// `ReplicaFailed`. After a timeout the shard may exist. The call is always safe to repeat.
+    /// `ReplicaFailed`. After a timeout the shard may exist, and it does if only `K` was refused. The
+    /// call is always safe to repeat.
     pub fn create<K: Protocol>(
         &self,
         name: impl Into<String>,
@@ -129,8 +130,10 @@ impl<K: Protocol> Shard<K> {
     fn checked(client: Client, id: ShardId) -> Call<Self, Error<K::Refusal>> {
         let check = client.check(id).map(|()| {
             let wanted = K::signature()?;
-            let fits = client.kinds.app.fixed_kind(id).and_then(|kind| kind.admits(&wanted));
-            let fits = fits.unwrap_or_else(|| client.kinds.is_checked::<K>(id));
+            // The program may have changed since the client connected, so any doubt takes a request.
+            let fits = client.kinds.app.fixed_kind(id).is_some_and(|kind| {
+                kind.machine.identity == wanted.identity && kind.admits(&wanted) == Some(true)
+            }) || client.kinds.is_checked::<K>(id);
             (!fits).then(|| (wanted, client.kind_of(id)))
         });
         Call::new(async move {

@@ -112,6 +112,19 @@ fn a_release_can_rename_a_machine_and_add_an_identity_but_not_change_it() {
 }
 
 #[test]
+fn a_client_checks_an_identity_that_was_added_after_it_connected() {
+    let app = |kind| App::new().fixed("twin", kind, 1);
+    let cluster = MemoryCluster::for_app(&app(Kind::of::<Twin<0>>())).unwrap();
+    let client = cluster.client();
+    for node in cluster.nodes() {
+        cluster.upgrade(node, &app(Kind::of::<Twin<0, 1>>())).unwrap();
+    }
+    let error = client.shard::<Twin<0, 2>>(0).wait().unwrap_err();
+    assert!(error.to_string().contains(r#"with the identity "one""#), "{error}");
+    client.shard::<Twin<0, 1>>(0).wait().unwrap();
+}
+
+#[test]
 fn nodes_whose_kinds_differ_form_no_majority() {
     let app = |kind| App::new().fixed("twin", kind, 1);
     let cluster = MemoryCluster::for_app(&app(Kind::of::<Twin<0>>())).unwrap();
