@@ -21,6 +21,7 @@ use crate::core::replicas::ReplicaSet;
 use crate::directory::Directory;
 use crate::env::Env;
 use crate::limits::SURVEYS_PER_TICK_MAX;
+use crate::raft::EntryKind;
 use crate::transport::wire::{Note, Topic};
 use crate::{NodeId, ShardId};
 
@@ -66,8 +67,12 @@ impl<E: Env> Surveys<'_, E> {
     pub(crate) fn begin(&mut self, slot: usize) {
         let replica = &self.replicas[slot];
         let config = replica.raft.config();
-        // Each election adds at most one entry.
-        let is_unused = replica.raft.last_index().0 <= replica.raft.term().0;
+        let log = replica.raft.log();
+        // Each election adds at most one entry. That must do for the entries that are only on disk.
+        let is_unused = log.first_in_memory().0 <= replica.raft.term().0 + 1
+            && log
+                .runs(log.first_in_memory(), log.last_index())
+                .all(|run| run.kind() != EntryKind::Normal);
         let definition = self.directory.get(replica.id).filter(|_| is_unused);
         self.state.last_id += 1;
         let round = Round {
