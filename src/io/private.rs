@@ -4,8 +4,10 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
+
+use rustix::fs::{AtFlags, CWD, Gid, Uid, chownat};
 
 /// Returns options that open a file for writing, and create it if necessary.
 pub(crate) fn file() -> OpenOptions {
@@ -47,7 +49,9 @@ fn give(path: &Path, owner: (u32, u32)) -> io::Result<()> {
         fs::read_dir(path)?.try_for_each(|entry| give(&entry?.path(), owner))?;
     }
     if (found.uid(), found.gid()) != owner {
-        lchown(path, Some(owner.0), Some(owner.1))?;
+        // The seccomp profile of the container does not allow `lchown`.
+        let (user, group) = (Uid::from_raw(owner.0), Gid::from_raw(owner.1));
+        chownat(CWD, path, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?;
         File::open(path)?.sync_all()?;
     }
     Ok(())

@@ -157,18 +157,8 @@ where
 
 /// Durably creates the directory `dir` and its parents. Blocking.
 fn make_dir(dir: &Path) -> io::Result<()> {
-    if dir.is_dir() {
-        return Ok(());
-    }
-    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
-    if let Some(parent) = parent {
-        make_dir(parent)?;
-    }
-    match std::fs::create_dir(dir) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-        _ => {}
-    }
-    std::fs::File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+    std::fs::create_dir_all(dir)?;
+    super::directory::sync_parents(dir)
 }
 
 #[cfg(test)]

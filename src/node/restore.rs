@@ -62,7 +62,7 @@ impl Backups {
     /// If the directory exists, it keeps its owner and mode, and all new files get that owner.
     ///
     /// # Errors
-    /// [`BackupError`]. No data directory exists after an error or a crash.
+    /// [`BackupError`]. An error or a crash never leaves an incomplete data directory.
     pub fn restore(&self, cluster: &NewCluster) -> Result<ClusterUuid, BackupError> {
         let (repository, backup) = self.open()?;
         let uuid = cluster.identity(&backup.manifest)?;
