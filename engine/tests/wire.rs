@@ -357,7 +357,7 @@ fn an_append_larger_than_a_frame_is_refused_and_leaves_nothing_behind() {
 #[test]
 fn lengths_are_refused_before_their_bytes_arrive() {
     for (kind, length) in
-        [(20, FRAME_BYTES_MAX as u32), (1, 1025), (22, 1000), (6, 1 << 16), (20, u32::MAX)]
+        [(20, FRAME_BYTES_MAX as u32), (1, 4065), (22, 1000), (6, 1 << 16), (20, u32::MAX)]
     {
         let mut bytes = sealed(kind, 0, &[]);
         bytes[12..16].copy_from_slice(&length.to_le_bytes());

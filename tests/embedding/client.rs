@@ -217,9 +217,11 @@ fn scripted_node(
                             drop(seen.send(read));
                             AnyResponse::Basic(failed(Cause::Overloaded).unwrap())
                         }
-                        AnyRequest::ReadLog(..) | AnyRequest::Basic(Request::Query(..))
-                            if formats == Formats::PlainReads =>
-                        {
+                        AnyRequest::Basic(Request::Query(..)) if formats == Formats::PlainReads => {
+                            let located = [1_u64; 3].map(u64::to_le_bytes).concat();
+                            AnyResponse::Basic(Response::Answer(located.into()))
+                        }
+                        AnyRequest::ReadLog(..) if formats == Formats::PlainReads => {
                             AnyResponse::Basic(script.next().flatten().unwrap())
                         }
                         AnyRequest::IsUpgraded if formats != Formats::Plain => {
@@ -264,13 +266,12 @@ fn a_plain_proposal_is_repeated_only_after_refusals() {
 
 #[test]
 fn a_follower_does_not_repeat_the_sequels_that_an_older_node_refuses() {
-    let located = [1_u64; 3].map(u64::to_le_bytes).concat();
     let record = |index: u64| {
         let command = vec![7; 1 << 20];
         [&[0; 4][..], &(command.len() as u32).to_le_bytes(), &index.to_le_bytes(), &command]
             .concat()
     };
-    let script = [located].into_iter().chain((1..).map(record));
+    let script = (1..).map(record);
     let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
     let answers = script.map(|answer| Some(Response::Answer(answer.into())));
     let (address, sequels) = scripted_node(answers, identity, Formats::PlainReads);

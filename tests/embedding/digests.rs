@@ -82,6 +82,7 @@ fn a_difference_that_no_result_shows_is_found_on_request() {
     restart_all();
     assert_eq!(blamed(&cluster), [ODD; 3], "the report is stored");
     assert!(cluster.verify(SHARD).unwrap().is_consistent());
+    assert_eq!(blamed(&cluster), []);
     restart_all();
     assert_eq!(blamed(&cluster), []);
 }

@@ -302,7 +302,7 @@ fn the_format_matches_the_golden_bytes() {
 fn a_snapshot_that_does_not_decode_is_refused() {
     let cases: [(&[u8], _); 3] = [
         (b"\x01\xa0", "missing field `items`"),
-        (b"\x03\xa0", "format version is 3"),
+        (b"\x04\xa0", "format version is 4"),
         (&STATE[..9], "truncated"),
     ];
     for (state, reason) in cases {
@@ -386,7 +386,7 @@ fn a_value_that_cannot_be_encoded_is_an_error() {
 #[test]
 fn malformed_requests_are_refused() {
     assert_undecodable::<Stock>(b"", "empty");
-    assert_undecodable::<Stock>(b"\x03\x63tea", "format version is 3");
+    assert_undecodable::<Stock>(b"\x04\x63tea", "format version is 4");
     assert_undecodable::<Stock>(b"\x01\x63tea\x00", "more data");
     assert_undecodable::<Stock>(b"\x01\x1c", "invalid at byte 0");
     assert_undecodable::<Stock>(b"\x01\x7b\x7f\xff\xff\xff\xff\xff\xff\xff", "truncated");

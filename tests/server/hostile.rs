@@ -221,12 +221,12 @@ fn a_redis_client_on_the_peer_port_is_turned_away() {
 fn a_peer_of_another_version_is_told_both_versions() {
     survives(&|cluster| {
         let mut header = [0; 24];
-        header[..4].copy_from_slice(&[0xC0, 0xAC, 9, 1]);
+        header[..4].copy_from_slice(&[0xC0, 0xAC, 99, 1]);
         // The header checksum is computed the same way in every version.
         let checksum = crc32fast::hash(&header[..20]);
         header[20..].copy_from_slice(&checksum.to_le_bytes());
         let answer = answer_to(cluster.peer_address(1), &header);
-        assert!(answer.contains("version 9") && answer.contains("speaks 8"), "{answer}");
+        assert!(answer.contains("version 99") && answer.contains("speaks 9"), "{answer}");
     });
 }
 

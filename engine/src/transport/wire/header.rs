@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn a_damaged_version_is_damage_and_no_other_version() {
         let mut bytes = header().encode();
-        bytes[2] = 9;
+        bytes[2] = 99;
         assert!(matches!(Header::decode(&bytes), Err(WireError::HeaderChecksum { .. })));
     }
 

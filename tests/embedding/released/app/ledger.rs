@@ -65,7 +65,7 @@ macro_rules! tables {
                 let (table, key): (Table<$type, Stored>, $type) = (Table::new($name), $key);
                 match &stored {
                     Some(stored) => cx.insert(table, &key, stored)?,
-                    None => drop(cx.remove(table, &key)?),
+                    None => _ = cx.remove(table, &key)?,
                 }
             )*
             Ok(())
