@@ -136,7 +136,8 @@ impl<'a> Network<'a> {
             };
             let addresses: Vec<_> = others.iter().map(|other| self.address(*other)).collect();
             let advice = format!(
-                "The nodes are running. Check the network and firewall between {} and {}.",
+                "The nodes are running. Check the network and firewall between {} and {}. If they \
+                 refuse each other, their logs say why.",
                 self.address(node),
                 addresses.join(", ")
             );
