@@ -83,7 +83,7 @@ impl Raft {
     pub(crate) fn can_spare(&self, node: NodeId) -> bool {
         let counts = |id| {
             // A new leader assumes contact with all its peers, so that alone proves nothing.
-            self.follower(id).is_some_and(|slot| self.peers[slot].progress.counted > LogIndex(0))
+            self.led_peers().iter().any(|it| it.id == id && it.progress.counted > LogIndex(0))
                 && self.is_following(id)
                 && self.followers().any(|it| it.id == id && it.returning.is_none())
         };
