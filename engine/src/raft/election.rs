@@ -555,8 +555,11 @@ impl Raft {
         if !settled || self.now < self.priority_transfer_due {
             return;
         }
+        // A peer counts as priority 0 until it reports. Only a leader that must leave relies on that.
+        let must_leave = self.priority() <= super::priority::BAD_FILES;
         let better = self.peers.iter().enumerate().filter(|(slot, peer)| {
             self.is_preferred(peer)
+                && (must_leave || peer.progress.has_priority)
                 && self.has_committed_entries(*slot)
                 && self.successor(peer.id).is_ok()
         });
