@@ -107,7 +107,7 @@ pub use coracle_engine::{
 /// The version of glommio that the cores run; see [`service::GlommioEnv::enable_glommio`].
 #[cfg(feature = "glommio")]
 pub use glommio;
-pub use handle::{Error, Event, Events, Shard, ShardRef};
+pub use handle::{Error, Event, EventBatch, Events, Shard, ShardRef};
 #[doc(hidden)]
 pub use handle::{HasEvents, Protocol};
 #[doc(inline)]

@@ -1,5 +1,6 @@
 //! [`Kind`]: how a node makes the state machine of a shard.
 
+use std::any::Any;
 use std::error::Error;
 use std::fmt;
 use std::path::Path;
@@ -80,7 +81,7 @@ impl Kind {
     }
 
     /// Describes a state machine on bytes, in memory. `make` returns an empty one whenever a replica
-    /// starts. It runs on a core, so it must not block.
+    /// starts. It runs on a core, so it must not block. `M` may be a `Box<dyn StateMachine>`.
     pub fn bytes<M: StateMachine>(make: impl Fn(ShardId) -> M + Send + Sync + 'static) -> Self {
         Self::try_bytes(move |shard, _| Ok(make(shard)))
     }
@@ -89,14 +90,6 @@ impl Kind {
     /// can fail.
     pub fn try_bytes<M: StateMachine>(
         make: impl Fn(ShardId, &[u8]) -> Made<M> + Send + Sync + 'static,
-    ) -> Self {
-        Self::made_by(make, |machine| Box::new(machine))
-    }
-
-    /// `boxed` saves a second box around a machine that has one.
-    pub(crate) fn made_by<M: StateMachine>(
-        make: impl Fn(ShardId, &[u8]) -> Made<M> + Send + Sync + 'static,
-        boxed: fn(M) -> Box<dyn StateMachine>,
     ) -> Self {
         Self::new(State::InMemory(Arc::new(move |shard, parameters, sessions| {
             let machine = make(shard, parameters)?;
@@ -237,6 +230,15 @@ impl Kind {
                 Self { retention, sessions, ..chosen }.make(shard, parameters, place)
             }
         }
+    }
+}
+
+/// Boxes `machine` unless it is a box already, because a second one would slow down every call.
+fn boxed<M: StateMachine>(machine: M) -> Box<dyn StateMachine> {
+    let any: Box<dyn Any> = Box::new(machine);
+    match any.downcast::<Box<dyn StateMachine>>() {
+        Ok(inner) => *inner,
+        Err(any) => any.downcast::<M>().expect("the box holds an `M`") as Box<dyn StateMachine>,
     }
 }
 

@@ -23,7 +23,7 @@ impl Kind {
     pub fn in_memory(
         make: impl Fn(ShardId, &[u8]) -> Made<Box<dyn StateMachine>> + Send + Sync + 'static,
     ) -> Self {
-        Self::made_by(make, |machine| machine).without_sessions()
+        Self::try_bytes(make).without_sessions()
     }
 
     /// Superseded by [`Kind::with_parameters`]. It adds no sessions.

@@ -1,6 +1,7 @@
 //! Following and managing the feed of a [`Shard`].
 
 use std::fmt;
+use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -12,7 +13,8 @@ use crate::LogIndex;
 use crate::call::Call;
 use crate::logs::limits::READ_BYTES;
 use crate::logs::{
-    self, Entry, Feed, FeedPosition, Follower, HistoryId, Info, IntoIter, Retention, Source, Start,
+    self, Entries, Entry, Feed, FeedPosition, Follower, HistoryId, Info, IntoIter, Retention,
+    Source, Start,
 };
 
 /// An event in the feed of a shard, or a record in a [`Log`](crate::Log).
@@ -35,28 +37,37 @@ impl<T> Event<T> {
 }
 
 type ErrorOf<K> = Error<<K as Protocol>::Refusal>;
+type BatchItem<K> = Result<EventBatch<K>, ErrorOf<K>>;
 type Item<K> = Result<Event<<K as HasEvents>::Value>, ErrorOf<K>>;
 
 impl<K: HasEvents> Shard<K> {
     /// Returns a stream of the shard's events from `start` on, including future ones. `start` is a
     /// [`Start`], a [`FeedPosition`] or the number of an event.
     pub fn follow(&self, start: impl Into<Start>) -> Call<Events<K>, ErrorOf<K>> {
-        let events = |it| Events { follower: Some(it), batch: None, kind: PhantomData };
+        let events = |it| Events { follower: Some(it), batch: None };
         converted(self.feed().follow(start.into()).map_ok(events))
     }
 
     /// Returns about 1 MiB of events from `start` on, without waiting for new ones. The result is
     /// empty only at the end of the feed.
     pub fn read_feed(&self, start: impl Into<Start>) -> Call<Vec<Event<K::Value>>, ErrorOf<K>> {
-        let entries = self.feed().read(start.into(), READ_BYTES);
+        let batch = self.read_batch(start, READ_BYTES);
         Call::new(async move {
-            let entries = entries.await.map_err(Error::of_feed)?;
-            let history = entries.position().history;
-            let mut events = entries.into_iter().map(|entry| decode::<K>(entry, history));
+            let mut events = batch.await?;
             // An unreadable event only ends the result. The next read starts there, and reports it.
             let first = events.next().transpose()?;
             Ok(first.into_iter().chain(events.map_while(Result::ok)).collect())
         })
+    }
+
+    /// Like [`read_feed`](Self::read_feed), but leaves the events in one buffer. The batch exceeds
+    /// `max_bytes` only if it has a single event. A limit above 4 MiB counts as 4 MiB.
+    pub fn read_batch(
+        &self,
+        start: impl Into<Start>,
+        max_bytes: usize,
+    ) -> Call<EventBatch<K>, ErrorOf<K>> {
+        converted(self.feed().read(start.into(), max_bytes).map_ok(EventBatch::<K>::new))
     }
 
     /// Returns the position after the newest event.
@@ -104,12 +115,69 @@ fn converted<T, E: 'static>(
     Call::new(call.map_err(Error::of_feed))
 }
 
-fn decode<K: HasEvents>(
-    Entry { index: LogIndex(number), payload, .. }: Entry,
+/// Consecutive events of one shard, from [`Shard::read_batch`] or [`Events::next_batch`].
+///
+/// It is an iterator that decodes each [`Event`]. [`slices`](Self::slices) is faster.
+pub struct EventBatch<K> {
+    entries: IntoIter,
     history: HistoryId,
-) -> Item<K> {
-    let value = K::decode(payload).map_err(|reason| Error::UnreadableEvent { number, reason })?;
-    Ok(Event { number, value, history })
+    kind: PhantomData<fn() -> K>,
+}
+
+impl<K> EventBatch<K> {
+    fn new(entries: Entries) -> Self {
+        Self {
+            history: entries.position().history,
+            entries: entries.into_iter(),
+            kind: PhantomData,
+        }
+    }
+
+    /// Returns true if no events remain.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.entries.len() == 0
+    }
+
+    /// Returns the position after the whole batch, from which to continue reading.
+    #[must_use]
+    pub fn end(&self) -> FeedPosition {
+        self.entries.rest().position()
+    }
+
+    /// Borrows the number and the bytes of each remaining event, without decoding or copying it.
+    #[inline]
+    pub fn slices(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        self.entries.rest().slices().map(|(index, bytes)| (index.0, bytes))
+    }
+}
+
+impl<K: HasEvents> Iterator for EventBatch<K> {
+    type Item = Item<K>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Item<K>> {
+        let Entry { index: LogIndex(number), payload, .. } = self.entries.next()?;
+        Some(match K::decode(payload) {
+            Ok(value) => Ok(Event { number, value, history: self.history }),
+            Err(reason) => Err(Error::UnreadableEvent { number, reason }),
+        })
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.entries.size_hint()
+    }
+}
+
+impl<K: HasEvents> ExactSizeIterator for EventBatch<K> {}
+
+impl<K> fmt::Debug for EventBatch<K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EventBatch")
+            .field("len", &self.entries.len())
+            .field("end", &self.end())
+            .finish()
+    }
 }
 
 /// A [`Stream`] of the events of one shard, created by [`Shard::follow`].
@@ -123,8 +191,7 @@ fn decode<K: HasEvents>(
 pub struct Events<K> {
     /// `None` after an event that cannot be decoded.
     follower: Option<Follower>,
-    batch: Option<(HistoryId, IntoIter)>,
-    kind: PhantomData<fn() -> K>,
+    batch: Option<EventBatch<K>>,
 }
 
 impl<K: HasEvents> Events<K> {
@@ -137,6 +204,33 @@ impl<K: HasEvents> Events<K> {
     pub fn blocking(self) -> impl Iterator<Item = Item<K>> {
         futures_executor::block_on_stream(self)
     }
+
+    /// Sets the size that a batch exceeds only if it has a single event. The default is 1 MiB, and
+    /// the maximum 4 MiB.
+    pub fn max_bytes(self, max_bytes: usize) -> Self {
+        Self { follower: self.follower.map(|it| it.max_bytes(max_bytes)), batch: self.batch }
+    }
+
+    /// Waits for the next events, and returns at least one. It is cancel safe, and can be mixed
+    /// with [`next`](Self::next).
+    pub async fn next_batch(&mut self) -> Option<BatchItem<K>> {
+        poll_fn(|cx| self.poll_batch(cx)).await
+    }
+
+    /// Like [`next_batch`](Self::next_batch), but blocks the calling thread. Do not call it from
+    /// async code.
+    pub fn blocking_next_batch(&mut self) -> Option<BatchItem<K>> {
+        futures_executor::block_on(self.next_batch())
+    }
+
+    fn poll_batch(&mut self, cx: &mut Context<'_>) -> Poll<Option<BatchItem<K>>> {
+        if let Some(rest) = self.batch.take().filter(|it| !it.is_empty()) {
+            return Poll::Ready(Some(Ok(rest)));
+        }
+        let Some(follower) = &mut self.follower else { return Poll::Ready(None) };
+        let entries = ready!(follower.poll_next_unpin(cx));
+        Poll::Ready(entries.map(|it| it.map(EventBatch::new).map_err(Error::of_feed)))
+    }
 }
 
 impl<K: HasEvents> Stream for Events<K> {
@@ -144,21 +238,14 @@ impl<K: HasEvents> Stream for Events<K> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some((history, batch)) = &mut self.batch
-                && let Some(entry) = batch.next()
-            {
-                let event = decode::<K>(entry, *history);
+            if let Some(event) = self.batch.as_mut().and_then(Iterator::next) {
                 if event.is_err() {
                     (self.follower, self.batch) = (None, None);
                 }
                 return Poll::Ready(Some(event));
             }
-            let Some(follower) = &mut self.follower else { return Poll::Ready(None) };
-            let Some(entries) = ready!(follower.poll_next_unpin(cx)) else {
-                return Poll::Ready(None);
-            };
-            let entries = entries.map_err(Error::of_feed)?;
-            self.batch = Some((entries.position().history, entries.into_iter()));
+            let Some(batch) = ready!(self.poll_batch(cx)) else { return Poll::Ready(None) };
+            self.batch = Some(batch?);
         }
     }
 }

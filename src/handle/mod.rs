@@ -9,7 +9,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 pub use self::error::Error;
-pub use self::feed::{Event, Events};
+pub use self::feed::{Event, EventBatch, Events};
 pub use self::kinds::{HasEvents, Protocol};
 use crate::call::{Call, Request};
 use crate::client::{Client, ClientError};

@@ -293,6 +293,15 @@ impl IntoIterator for &Entries {
 #[derive(Clone, Debug)]
 pub struct IntoIter(Entries);
 
+impl IntoIter {
+    /// Returns the commands that the iterator has not returned yet.
+    #[inline]
+    #[must_use]
+    pub fn rest(&self) -> &Entries {
+        &self.0
+    }
+}
+
 impl Iterator for IntoIter {
     type Item = Entry;
 

@@ -15,6 +15,7 @@ mod context;
 mod every_kind;
 mod examples;
 mod expiry;
+mod feeds;
 mod mix_ups;
 mod releases;
 mod replaced;

@@ -1,0 +1,75 @@
+//! Tests of reading a feed in batches, and from a chosen replica.
+
+use coracle::testing::MemoryCluster;
+use coracle::{App, Consistency, EventBatch, Log, Node, Shard, Start};
+
+use crate::embedding::cluster::Cluster;
+
+type Records = Vec<(u64, Vec<u8>)>;
+
+fn app() -> App {
+    App::new().fixed("log", Log::new(), 1)
+}
+
+/// Appends ten records of 1,000 bytes.
+fn fill(log: &Shard<Log>) -> Records {
+    (0..10_u8).map(|n| vec![n; 1000]).map(|it| (log.write(&it).wait().unwrap(), it)).collect()
+}
+
+fn records(batch: &EventBatch<Log>) -> Records {
+    batch.slices().map(|(number, bytes)| (number, bytes.to_vec())).collect()
+}
+
+#[test]
+fn a_batch_keeps_its_limit_and_says_where_to_continue() {
+    let cluster = MemoryCluster::for_app(&app()).unwrap();
+    let log = cluster.client().shard::<Log>(0).wait().unwrap();
+    let written = fill(&log);
+    for (max_bytes, most) in [(1, 1), (3500, 3), (usize::MAX, 10)] {
+        let (mut start, mut read) = (Start::First, Records::new());
+        while read.len() < written.len() {
+            let batch = log.read_batch(start, max_bytes).wait().unwrap();
+            assert!((1..=most).contains(&batch.len()), "{batch:?}");
+            read.extend(records(&batch));
+            let end = batch.end();
+            assert_eq!(batch.last().unwrap().unwrap().position(), end);
+            start = end.into();
+        }
+        assert_eq!(read, written);
+        assert!(log.read_batch(start, max_bytes).wait().unwrap().is_empty());
+    }
+}
+
+#[test]
+fn a_stream_mixes_events_and_batches_without_a_gap() {
+    let cluster = MemoryCluster::for_app(&app()).unwrap();
+    let log = cluster.client().shard::<Log>(0).wait().unwrap();
+    let written = fill(&log);
+    let mut events = log.follow(Start::First).wait().unwrap().max_bytes(3500);
+    let first = futures_executor::block_on(events.next()).unwrap().unwrap();
+    let mut read = vec![(first.number, first.value.to_vec())];
+    while read.len() < written.len() {
+        let batch = events.blocking_next_batch().unwrap().unwrap();
+        assert!((1..=3).contains(&batch.len()), "{batch:?}");
+        read.extend(records(&batch));
+    }
+    assert_eq!(read, written);
+}
+
+#[test]
+fn a_replica_can_be_followed_without_the_other_nodes() {
+    let mut cluster = Cluster::new(2, 1);
+    let client = cluster.start_all(|config| Node::for_app(config, &app()));
+    let log = client.shard::<Log>(0).wait().unwrap();
+    let numbers = Vec::from_iter(fill(&log).iter().map(|it| it.0));
+    let leader = cluster.leader(log.id());
+    let client = cluster.node(1 - leader).client().connect().wait().unwrap();
+    let own = client.shard::<Log>(0).wait().unwrap().with_consistency(Consistency::Stale);
+    let followed = || {
+        let events = own.follow(Start::First).wait().unwrap().blocking();
+        Vec::from_iter(events.take(numbers.len()).map(|it| it.unwrap().number))
+    };
+    assert_eq!(followed(), numbers);
+    cluster.stop(leader);
+    assert_eq!(followed(), numbers);
+}
