@@ -1,13 +1,19 @@
 //! [`LogClient`], which [`Shard`](crate::Shard) has superseded.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::call::Call;
-use crate::logs::{Entries, Error, Feed, Follower, Info, Pure, Retention, Source, Start, has_log};
+use crate::client::LogRequest;
+use crate::error::QueryError;
+use crate::logs::{
+    Entries, Error, Feed, Follower, Info, LocalLogs, Pure, Retention, Source, Start,
+};
 use crate::sessions::Entry as SessionEntry;
 use crate::shards::Calls;
+use crate::status::Layer;
 use crate::{Client, Consistency, Log, LogIndex, NodeHandle, ShardId};
 
 /// The result of a [`LogClient`]'s call.
@@ -16,8 +22,14 @@ pub type Pending<T> = Call<T, Error>;
 /// Reads and manages the logs of shards. Superseded by [`Shard`](crate::Shard).
 #[derive(Clone, Debug)]
 pub struct LogClient {
-    source: Source,
+    target: Target,
     consistency: Consistency,
+}
+
+#[derive(Clone, Debug)]
+enum Target {
+    Cluster(Client),
+    Node(NodeHandle),
 }
 
 #[doc(hidden)]
@@ -26,7 +38,7 @@ impl Client {
     /// moves to another replica when one fails.
     #[must_use]
     pub fn log(&self) -> LogClient {
-        LogClient { source: Source::Cluster(self.clone()), consistency: Consistency::Linearizable }
+        LogClient { target: Target::Cluster(self.clone()), consistency: Consistency::Linearizable }
     }
 }
 
@@ -37,7 +49,7 @@ impl NodeHandle {
     #[must_use]
     pub fn log(&self) -> LogClient {
         let consistency = Consistency::Bounded { staleness: Duration::ZERO };
-        LogClient { source: Source::Node(self.clone()), consistency }
+        LogClient { target: Target::Node(self.clone()), consistency }
     }
 }
 
@@ -53,14 +65,18 @@ impl LogClient {
     /// Returns a clone that reads with the given consistency.
     #[must_use]
     pub fn with_consistency(&self, consistency: Consistency) -> Self {
-        Self { source: self.source.clone(), consistency }
+        Self { target: self.target.clone(), consistency }
     }
 
     fn feed(&self, shard: ShardId) -> Feed {
-        Feed { source: self.source.clone(), shard, consistency: self.consistency }
+        let source = match self.target.clone() {
+            Target::Cluster(client) => Source::Cluster(client),
+            Target::Node(node) => Source::Node(Arc::new(node)),
+        };
+        Feed { source, shard, consistency: self.consistency }
     }
 
-    /// See [`Shard::read_feed`](crate::Shard::read_feed).
+    /// See [`Shard::read_batch`](crate::Shard::read_batch).
     pub fn read(
         &self,
         shard: ShardId,
@@ -107,8 +123,8 @@ impl LogClient {
     /// Appends a command to a log, and returns its index.
     pub fn append(&self, shard: ShardId, command: impl Into<Bytes>) -> Pending<LogIndex> {
         let command = command.into();
-        match &self.source {
-            Source::Cluster(client) => {
+        match &self.target {
+            Target::Cluster(client) => {
                 let write = client
                     .kinds
                     .check_fixed(shard, Calls::Log)
@@ -131,15 +147,37 @@ impl LogClient {
                     Pure::index_of(&answer, write.peek_index()).ok_or_else(|| lost(shard))
                 })
             }
-            Source::Node(node) => {
+            Target::Node(node) => {
                 // The header keeps a command from being taken for a request to the log itself.
                 let has_sessions =
                     node.layers(shard).is_some_and(|it| it.iter().any(|it| it.is_sessions()));
                 let entry =
                     if has_sessions { SessionEntry::Plain(command).encode() } else { command };
-                let committed = has_log(node, shard).map(|()| node.propose(shard, entry));
+                let committed = node.has_log(shard).map(|()| node.propose(shard, entry));
                 Call::new(async move { Ok(committed?.await?.index) })
             }
         }
+    }
+}
+
+impl LocalLogs for NodeHandle {
+    fn has_log(&self, shard: ShardId) -> Result<(), Error> {
+        match self.layers(shard) {
+            Some(layers) if layers.contains(&Layer::Log) => Ok(()),
+            Some(_) => Err(Error::NoLog(shard)),
+            None => Err(QueryError::UnknownShard(shard).into()),
+        }
+    }
+
+    fn call_log(&self, shard: ShardId, request: LogRequest) -> Pending<Bytes> {
+        let reply = match request {
+            LogRequest::Read(read) => self.read_history(shard, read),
+            LogRequest::Ask(question, consistency) => self.query(shard, question, consistency),
+            LogRequest::Change(change) => {
+                let committed = self.propose(shard, change.encode());
+                return Call::new(async move { Ok(committed.await?.reply) });
+            }
+        };
+        Call::new(async move { Ok(reply.await?) })
     }
 }

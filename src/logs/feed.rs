@@ -1,9 +1,10 @@
 //! [`Feed`]: the requests that read and manage the log or the events of one shard.
 
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::QueryError;
 use coracle_engine::durable::history::{Change, Lineage, Located, Question, Read, Reply};
 
 use super::limits::NAME_BYTES_MAX;
@@ -11,7 +12,7 @@ use super::{Entries, Error, Follower, HistoryId, Info, Retention, Start};
 use crate::call::Call;
 use crate::client::LogRequest;
 use crate::limits::{LOG_CATCH_UP_TRIES, LOG_CATCH_UP_WAIT, LOG_LEADER_WAIT};
-use crate::{Client, Consistency, Layer, LogIndex, NodeHandle, ShardId};
+use crate::{Client, Consistency, LogIndex, ShardId};
 
 pub(super) type Pending<T> = Call<T, Error>;
 
@@ -25,7 +26,16 @@ pub(crate) struct Feed {
 #[derive(Clone, Debug)]
 pub(crate) enum Source {
     Cluster(Client),
-    Node(NodeHandle),
+    Node(Arc<dyn LocalLogs>),
+}
+
+/// The logs of a node in this process.
+pub(crate) trait LocalLogs: fmt::Debug + Send + Sync {
+    /// Fails unless `shard` keeps a log.
+    fn has_log(&self, shard: ShardId) -> Result<(), Error>;
+
+    /// Sends a request to the log of `shard`, and resolves to the encoded reply.
+    fn call_log(&self, shard: ShardId, request: LogRequest) -> Call<Bytes, Error>;
 }
 
 impl Feed {
@@ -125,7 +135,7 @@ impl Feed {
         let log = self.clone();
         Call::new(async move {
             match &log.source {
-                Source::Node(node) => has_log(node, log.shard)?,
+                Source::Node(node) => node.has_log(log.shard)?,
                 Source::Cluster(_) => {
                     log.fetch(Read::new(LogIndex(u64::MAX), 0, Duration::ZERO)).await?;
                 }
@@ -184,32 +194,16 @@ impl Feed {
     }
 
     fn send(&self, request: LogRequest) -> Pending<Bytes> {
-        let shard = self.shard;
-        let node = match &self.source {
+        match &self.source {
             Source::Cluster(client) => {
-                let reply = client.call_log(shard, request);
-                return Call::new(async move { Ok(reply.await?) });
+                let reply = client.call_log(self.shard, request);
+                Call::new(async move { Ok(reply.await?) })
             }
-            Source::Node(node) => node,
-        };
-        let reply = match (has_log(node, shard), request) {
-            (Err(error), _) => return failed(error),
-            (_, LogRequest::Read(read)) => node.read_history(shard, read),
-            (_, LogRequest::Ask(question, consistency)) => node.query(shard, question, consistency),
-            (_, LogRequest::Change(change)) => {
-                let committed = node.propose(shard, change.encode());
-                return Call::new(async move { Ok(committed.await?.reply) });
-            }
-        };
-        Call::new(async move { Ok(reply.await?) })
-    }
-}
-
-pub(crate) fn has_log(node: &NodeHandle, shard: ShardId) -> Result<(), Error> {
-    match node.layers(shard) {
-        Some(layers) if layers.contains(&Layer::Log) => Ok(()),
-        Some(_) => Err(Error::NoLog(shard)),
-        None => Err(QueryError::UnknownShard(shard).into()),
+            Source::Node(node) => match node.has_log(self.shard) {
+                Ok(()) => node.call_log(self.shard, request),
+                Err(error) => failed(error),
+            },
+        }
     }
 }
 

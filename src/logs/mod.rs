@@ -37,7 +37,7 @@ pub use coracle_engine::durable::history::{
     FeedPosition, Info, Retention, Start, WhenFull, limits,
 };
 
-pub(crate) use self::feed::{Feed, Source, has_log};
+pub(crate) use self::feed::{Feed, LocalLogs, Source};
 pub(crate) use self::pure::Pure;
 #[doc(hidden)]
 pub use self::{error::Error, follower::Follower};

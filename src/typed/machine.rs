@@ -1,12 +1,12 @@
 //! The [`Machine`] and [`Emits`] traits.
 
+use coracle_engine::MemoryLimit;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Context, Tables};
 use crate::Gauges;
 use crate::effects::EffectError;
-use crate::memory::MemoryLimit;
 
 /// The state of one shard, and the operations on it, with serde types.
 ///
