@@ -214,7 +214,7 @@ impl Kind {
             State::OnDisk(durable) => {
                 let durable = match sessions {
                     _ if durable.has_sessions() => durable.clone(),
-                    SessionPlan::Always => durable.clone().with_sessions(),
+                    SessionPlan::Always => durable.clone().with_sessions_from_start(),
                     SessionPlan::Since(version) => durable.clone().with_sessions_since(version),
                     SessionPlan::Never => durable.clone(),
                 };

@@ -41,7 +41,7 @@ impl<E: ClientEnv> LocalClient<E> {
         self.client.call_plain(self.call(shard, &payload))
     }
 
-    /// See [`Client::propose_once`].
+    /// Like `Shard::write`, but also tells whether an earlier attempt was applied.
     pub fn propose_once(&self, shard: ShardId, payload: Bytes) -> Pending<Answer, ClientError> {
         self.client.call_once(self.call(shard, &payload))
     }
@@ -55,14 +55,14 @@ impl<E: ClientEnv> LocalClient<E> {
         self.client.propose_batch_at(self.env.instant(), shard, batch)
     }
 
-    /// See [`Client::producer`].
+    /// Like `Shard::producer`.
     pub fn producer(&self, shard: ShardId) -> Producer {
         self.client.open_producer(shard)
     }
 
-    /// See [`Client::create_shard`].
+    /// Like [`Client::create`], but resolves to the id.
     pub fn create_shard(&self, name: String, spec: ShardSpec) -> Pending<ShardId, ClientError> {
-        self.client.create_shard_at(self.env.instant(), name, spec)
+        self.client.ensure_shard_at(self.env.instant(), name, spec)
     }
 
     /// See [`Client::list_shards`].

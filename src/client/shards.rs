@@ -12,22 +12,15 @@ use crate::shards::{ShardInfo, ShardSpec, check_name};
 impl Client {
     /// Creates a [shard](crate::shards), and resolves to its id once it accepts writes. If it exists
     /// with the same settings, resolves to its id.
-    ///
-    /// A name has 1 to 255 bytes without control characters.
-    ///
-    /// # Errors
-    /// [`ClientError`], such as `UnknownKind`, `NameInUse`, `TooFewNodes` or `ReplicaFailed`. After
-    /// a timeout the shard may exist. The call is always safe to repeat.
-    #[doc(hidden)]
-    pub fn create_shard(
+    pub(crate) fn ensure_shard(
         &self,
-        name: impl Into<String>,
+        name: String,
         spec: ShardSpec,
     ) -> Pending<ShardId, ClientError> {
-        self.create_shard_at(self.now(), name.into(), spec)
+        self.ensure_shard_at(self.now(), name, spec)
     }
 
-    pub(super) fn create_shard_at(
+    pub(super) fn ensure_shard_at(
         &self,
         now: Instant,
         name: String,

@@ -4,10 +4,19 @@ use bytes::Bytes;
 
 use crate::client::{Client, ClientError, Producer};
 use crate::sessions::Answer;
-use crate::{Committed, Pending, ShardId};
+use crate::{Committed, Pending, ShardId, ShardSpec};
 
 #[doc(hidden)]
 impl Client {
+    /// Superseded by [`Client::create`].
+    pub fn create_shard(
+        &self,
+        name: impl Into<String>,
+        spec: ShardSpec,
+    ) -> Pending<ShardId, ClientError> {
+        self.ensure_shard(name.into(), spec)
+    }
+
     /// Calls [`Client::propose`] for each payload.
     pub fn propose_many(
         &self,

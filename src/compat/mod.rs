@@ -4,6 +4,7 @@
 
 pub(crate) mod app;
 mod client;
+mod layers;
 pub(crate) mod log_client;
 pub(crate) mod root;
 pub(crate) mod session_client;

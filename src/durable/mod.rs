@@ -60,7 +60,7 @@ enum Open {
 #[must_use]
 pub struct Durable {
     open: Open,
-    layers: Vec<Layer>,
+    pub(crate) layers: Vec<Layer>,
     sessions_since: u32,
     frees_space: fn(&[u8]) -> bool,
     pub(crate) cleanup_timer: Option<&'static [u8]>,
@@ -135,24 +135,6 @@ impl Durable {
         durable
     }
 
-    /// Adds [sessions](crate::sessions), which apply a request exactly once. They are stored with
-    /// the machine's [records](Commit::records).
-    #[doc(hidden)]
-    pub fn with_sessions(mut self) -> Self {
-        self.layers.retain(|layer| !layer.is_sessions());
-        self.layers.insert(0, Layer::Sessions);
-        self
-    }
-
-    /// Adds [timers](crate::timers), inside the sessions if there are any. They are stored with the
-    /// machine's [records](Commit::records).
-    #[doc(hidden)]
-    pub fn with_timers(mut self) -> Self {
-        self.layers.retain(|layer| layer.is_sessions());
-        self.layers.push(Layer::Timers);
-        self
-    }
-
     /// Sets the function that recognizes payloads that shrink the state, such as deletes. A node
     /// with a full disk accepts only those. The function runs on a core and must not block. By
     /// default no payload frees space.
@@ -177,6 +159,13 @@ impl Durable {
 
     pub(crate) fn has_sessions(&self) -> bool {
         self.layers.iter().any(|layer| layer.is_sessions())
+    }
+
+    /// Adds sessions that start with the first entry.
+    pub(crate) fn with_sessions_from_start(mut self) -> Self {
+        self.layers.retain(|layer| !layer.is_sessions());
+        self.layers.insert(0, Layer::Sessions);
+        self
     }
 
     /// Adds sessions that start with the machine version `sessions_since`.

@@ -110,7 +110,7 @@ impl Client {
         name: impl Into<String>,
         kind: impl Into<ShardSpec>,
     ) -> Call<Shard<K>, Error<K::Refusal>> {
-        let (client, created) = (self.clone(), self.create_shard(name, kind.into()));
+        let (client, created) = (self.clone(), self.ensure_shard(name.into(), kind.into()));
         Call::new(async move {
             let id = created.await?;
             Shard::checked(client, id).await

@@ -136,7 +136,7 @@ pub(crate) mod tests {
     use coracle_engine::core::ClusterEvent;
 
     use super::*;
-    use crate::{Apply, Consistency, ProposeError, QueryError, ShardId, StateMachine};
+    use crate::{Apply, Consistency, Kind, ProposeError, QueryError, ShardId, StateMachine};
 
     /// Returns the configuration of a cluster with two shards, on free ports.
     pub(crate) fn two_shards(dir: &tempfile::TempDir, nodes: u16) -> LocalClusterConfig {
@@ -144,7 +144,13 @@ pub(crate) mod tests {
         LocalClusterConfig { nodes, shards: 2, ..free }
     }
 
-    pub(crate) struct Nothing;
+    /// Returns a node whose shards accept any payload, and do nothing.
+    pub(crate) fn idle_node(config: Config) -> NodeBuilder {
+        let app = App::new().fixed("", Kind::bytes(|_| Nothing).without_sessions(), config.shards);
+        Node::for_app(config, &app)
+    }
+
+    struct Nothing;
 
     impl StateMachine for Nothing {
         fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
@@ -170,7 +176,7 @@ pub(crate) mod tests {
     #[test]
     fn subscribers_hear_who_leads_each_change_once_until_the_node_ends() {
         let dir = tempfile::tempdir().unwrap();
-        let cluster = LocalCluster::start(&two_shards(&dir, 3), |_| Box::new(Nothing)).unwrap();
+        let cluster = LocalCluster::start_with(&two_shards(&dir, 3), idle_node).unwrap();
         let nodes = cluster.handles();
         let mut events = nodes[0].subscribe().unwrap();
         let too_many: Vec<_> = std::iter::from_fn(|| nodes[0].subscribe()).collect();
@@ -205,7 +211,7 @@ pub(crate) mod tests {
     #[test]
     fn a_handle_outlives_its_node() {
         let dir = tempfile::tempdir().unwrap();
-        let cluster = LocalCluster::start(&two_shards(&dir, 1), |_| Box::new(Nothing)).unwrap();
+        let cluster = LocalCluster::start_with(&two_shards(&dir, 1), idle_node).unwrap();
         let handle = cluster.handles().remove(0);
         cluster.stop();
         let shard = ShardId(1);

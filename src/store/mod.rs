@@ -156,8 +156,8 @@ pub struct Store {
     /// Whether `logic` is the built-in one.
     pub(crate) is_built_in: bool,
     memory_mib: Option<u64>,
-    sessions: Option<Layer>,
-    timers: Option<Layer>,
+    pub(crate) sessions: Option<Layer>,
+    pub(crate) timers: Option<Layer>,
     frees_space: fn(&[u8]) -> bool,
     retention: Option<Retention>,
 }
@@ -193,18 +193,6 @@ impl Store {
     /// The value is clamped between 1 and [`limits::MEMORY_MIB_MAX`].
     pub fn memory_mib(self, mib: u64) -> Self {
         Self { memory_mib: Some(mib), ..self }
-    }
-
-    /// Adds [sessions](crate::sessions) to your own logic. The built-in commands always have them.
-    #[doc(hidden)]
-    pub fn with_sessions(self) -> Self {
-        Self { sessions: self.sessions.or(Some(Layer::Sessions)), ..self }
-    }
-
-    /// Adds the [timers](crate::timers) that clients set.
-    #[doc(hidden)]
-    pub fn with_timers(self) -> Self {
-        Self { timers: Some(Layer::Timers), ..self }
     }
 
     /// Tells which commands of your own logic are accepted when the disk is nearly full, like

@@ -76,7 +76,7 @@ impl Administered {
                 CatalogRequest::Identify(ids) => client.identify_shards(ids).await?,
                 CatalogRequest::Create(NamedShard { name, kind, parameters, replicas, .. }) => {
                     let spec = ShardSpec { kind, parameters: parameters.into(), replicas };
-                    let id = client.create_shard(&name, spec.clone()).await?;
+                    let id = client.ensure_shard(name.clone(), spec.clone()).await?;
                     vec![ShardInfo { id, name, spec }]
                 }
                 CatalogRequest::Delete(name) => {

@@ -13,7 +13,7 @@ use super::limits::{CONNECTIONS_MAX, REQUEST_BYTES_MAX};
 use super::protocol::{Answer, Envelope, FailureKind, MemberChange, Reply, Request, Role};
 use super::{AdminAddress, AdminOptions, LogFilter, SETTINGS};
 use crate::io::wait::wait_until;
-use crate::node::local_cluster::tests::{Nothing, two_shards};
+use crate::node::local_cluster::tests::{idle_node, two_shards};
 use crate::{LocalClusterConfig, Node, ShardId};
 
 /// Timeout for every wait. Generous, because the machine may be slow and busy.
@@ -43,7 +43,7 @@ impl Fixture {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = two_shards(&dir, 1).nodes().remove(0);
-        let node = Node::builder(config, |_| Box::new(Nothing))
+        let node = idle_node(config)
             .admin("127.0.0.1:0")
             .admin_options(AdminOptions { log: Some(std::sync::Arc::new(OneWord)) })
             .start()
@@ -339,7 +339,7 @@ fn an_admin_address_is_a_host_with_a_port_or_off() {
     assert_eq!(config.admin_address().as_deref(), Some("127.0.0.1:9001"), "by default");
     let file = |admin| {
         let text = format!("id = 1\ndata_dir = 'd'\nmembers = []\nadmin = '{admin}'");
-        crate::Config::from_toml(&text).map(|config| config.admin_address())
+        crate::ConfigFile::parse(&text).map(|file| file.config.admin_address()).map_err(drop)
     };
     assert_eq!(file("off"), Ok(None));
     assert_eq!(file("10.0.0.1:9001"), Ok(Some("10.0.0.1:9001".to_owned())));

@@ -748,21 +748,25 @@ mod tests {
         ]
     "#;
 
+    fn parse(text: &str) -> Result<Config, ConfigFileError> {
+        ConfigFile::parse(text).map(|file| file.config)
+    }
+
     #[test]
     fn reads_a_file_and_fills_in_defaults() {
-        let config = Config::from_toml(FILE).unwrap();
+        let config = parse(FILE).unwrap();
         config.validate().unwrap();
         assert_eq!((config.id, config.cores, config.shards), (NodeId(2), 2, 16));
         assert_eq!(config.own_member().unwrap().client_host, "10.0.0.2");
         assert_eq!(config.sync_method, SyncMethod::Linked);
         assert_eq!(config.failure_detector, DetectorKind::Phi);
-        let config = Config::from_toml(&format!("{FILE}\nfailure_detector = 'fixed'")).unwrap();
+        let config = parse(&format!("{FILE}\nfailure_detector = 'fixed'")).unwrap();
         assert_eq!(config.failure_detector, DetectorKind::Fixed);
     }
 
     #[test]
     fn an_unknown_key_is_named() {
-        let error = Config::from_toml(&format!("{FILE}\nshardz = 4")).unwrap_err();
+        let error = parse(&format!("{FILE}\nshardz = 4")).unwrap_err();
         assert!(error.to_string().contains("shardz"), "{error}");
     }
 
@@ -771,7 +775,7 @@ mod tests {
         let shared: String =
             FILE.lines().filter(|line| !line.contains("id =")).collect::<Vec<_>>().join("\r\n");
         let shared = format!("\u{feff}{}", shared.replace("data_dir = \"data\"", ""));
-        let mut config = Config::from_toml(&shared).unwrap();
+        let mut config = parse(&shared).unwrap();
         assert_eq!(config.validate(), Err(ConfigError::NoId));
         config.id = NodeId(2);
         assert_eq!(config.validate(), Err(ConfigError::NoDataDir));
@@ -781,17 +785,17 @@ mod tests {
 
     #[test]
     fn a_number_typed_as_text_is_refused_with_its_line() {
-        let error = Config::from_toml(&FILE.replace("cores = 2", "cores = '2'")).unwrap_err();
+        let error = parse(&FILE.replace("cores = 2", "cores = '2'")).unwrap_err();
         assert!(error.to_string().contains("line 4"), "{error}");
     }
 
     #[test]
     fn a_configuration_reads_as_it_is_written() {
-        let mut config = Config::from_toml(FILE).unwrap();
+        let mut config = parse(FILE).unwrap();
         config.admin = "off".parse().unwrap();
         config.voters = Some(vec![2]);
         let text = toml::to_string(&config).unwrap();
-        let read = Config::from_toml(&text).unwrap();
+        let read = parse(&text).unwrap();
         assert_eq!(toml::to_string(&read).unwrap(), text);
         assert_eq!((read.members, read.admin), (config.members, config.admin));
         let text = toml::to_string(&Config::new(NodeId(1), "data", Vec::new())).unwrap();
@@ -800,7 +804,7 @@ mod tests {
 
     #[test]
     fn refuses_what_cannot_work() {
-        let config = Config::from_toml(FILE).unwrap();
+        let config = parse(FILE).unwrap();
         let refused = |change: fn(&mut Config)| {
             let mut config = config.clone();
             change(&mut config);
@@ -829,7 +833,7 @@ mod tests {
     #[test]
     fn budgets_are_shared_out_over_the_cores() {
         let text = format!("{FILE}\nlog_disk_mib = 4096\nsnapshot_interval_s = 60\narchive = true");
-        let config = Config::from_toml(&text).unwrap();
+        let config = parse(&text).unwrap();
         config.validate().unwrap();
         let tiers = config.tiers();
         assert_eq!((tiers.log_memory_bytes, tiers.disk_bytes_max), (96 << 20, 2048 << 20));
@@ -844,7 +848,7 @@ mod tests {
 
     #[test]
     fn a_disk_budget_too_small_for_the_segments_is_refused() {
-        let mut config = Config::from_toml(FILE).unwrap();
+        let mut config = parse(FILE).unwrap();
         config.log_disk_mib = 1023;
         let (value, min, cores, segment_mib) = (1023, 1024, 2, 64);
         let refused = ConfigError::LogDisk { value, min, cores, segment_mib };
@@ -858,7 +862,7 @@ mod tests {
 
     #[test]
     fn the_last_port_can_be_used() {
-        let mut config = Config::from_toml(FILE).unwrap();
+        let mut config = parse(FILE).unwrap();
         config.cores = 1;
         config.members[1].peer_port = 65_535;
         config.validate().unwrap();
