@@ -66,8 +66,8 @@ pub enum ClientError {
     /// The state machine does not use sessions. If the node runs an older version, the state
     /// machine has received the request to open a session as an ordinary payload.
     #[error(
-        "shard {0} has no sessions: wrap its state machine in `Sessions`, or use `propose` or \
-         `propose_batch`"
+        "shard {0} has no sessions: replace `without_sessions` with `Kind::sessions_since`, or use \
+         `propose` or `propose_batch`"
     )]
     NoSessions(ShardId),
     /// The state machine panicked on this query, or the payload is not in the format of the shard's
@@ -80,7 +80,7 @@ pub enum ClientError {
     /// proposed.
     #[error(
         "batches and producers need all nodes to run this release: finish the upgrade of the cluster, or use \
-         `propose` and `propose_once` until then"
+         `Shard::write` or `propose` until then"
     )]
     UpgradeUnfinished,
     /// The shard's log has reached the size at which its [retention](crate::logs::Retention) refuses
@@ -89,7 +89,7 @@ pub enum ClientError {
     LogFull,
     /// The shard keeps no [log](crate::logs) for readers.
     #[error(
-        "shard {0} keeps no log for readers: it must be a `coracle::logs::Log`, or a \
+        "shard {0} keeps no log for readers: it must be a `coracle::Log`, or a \
          `Kind` that emits events"
     )]
     NoLog(ShardId),

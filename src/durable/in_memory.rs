@@ -57,8 +57,8 @@ impl<M: StateMachine + Send> InMemory<M> {
         let mut machine = make();
         if machine.hook().is_some() {
             return Err(MachineError::failed(
-                "`Durable::in_memory` calls no leader hooks; for sessions or timers, use \
-                 `with_sessions` or `with_timers` instead of wrapping the state machine",
+                "`Durable::in_memory` calls no leader hooks; do not wrap the state machine: its \
+                 `Kind` adds sessions, and `effects::after` sets timers",
             ));
         }
         if let Err(SnapshotError::Unsupported) = machine.snapshot() {

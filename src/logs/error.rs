@@ -1,12 +1,11 @@
-//! The errors of a [`LogClient`](super::LogClient).
+//! The errors of the requests to a feed.
 
 use coracle_engine::{LogIndex, ProposeError, QueryError, ShardId};
 
 use super::limits::{NAME_BYTES_MAX, POSITIONS_MAX};
 use crate::client::ClientError;
 
-/// An error from a call of a [`LogClient`](super::LogClient), or from a
-/// [`Follower`](super::Follower).
+/// An error from a request to a feed. A [`Shard`](crate::Shard) turns it into a [`crate::Error`].
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error {

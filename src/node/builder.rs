@@ -160,7 +160,7 @@ impl NodeBuilder {
     }
 
     /// Takes snapshots without a pause, even if [`StateMachine::snapshot`](crate::StateMachine::snapshot) serializes the whole
-    /// state at once. A second instance from the factory, on another thread, restores the previous
+    /// state at once. A second instance of the machine, on another thread, restores the previous
     /// snapshot, applies the entries since, and writes the next one.
     ///
     /// Each core then holds one more copy of a shard's state while it takes a snapshot. That copy

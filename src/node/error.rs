@@ -43,7 +43,7 @@ pub enum StartError {
     /// The host name of a member could not be resolved.
     #[error(transparent)]
     Resolve(#[from] runtime::ResolveError),
-    /// A core's thread or runtime could not be started, the state machine factory failed, or a
+    /// A core's thread or runtime could not be started, a kind failed to make a machine, or a
     /// state machine's [layers](crate::status::Layer) do not match its shard's.
     #[error("cannot start core {core}: {reason}")]
     Core {

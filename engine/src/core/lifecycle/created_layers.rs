@@ -186,8 +186,7 @@ fn changed_kind(kind: &str, layers: &[Layer], evidence: &str) -> String {
         "the kind {kind:?} gives this shard {}, but {evidence}: no data was changed, so give every \
          node the previous kind, and register the new one under another name. A kind that has \
          shards cannot move between memory and disk, and \
-         can gain only `Kind::sessions_since`, `Sessions::over_old_log` or \
-         `Timers::over_old_log`",
+         can gain sessions only with `Kind::sessions_since`",
         stack::describe(layers)
     )
 }

@@ -108,9 +108,8 @@ pub enum CheckedOpenError {
     /// The layers of a state machine do not match those that wrote the shard's data.
     #[error(
         "the state machine of shard {shard} has {}, but {evidence}: use the same layers, in the \
-         same order. To add sessions or timers to a shard that has data, use \
-         `Kind::sessions_since`, `Sessions::over_old_log` or `Timers::over_old_log` (in Python, \
-         `sessions=\"over_old_log\"`). Layers cannot be removed, and a shard cannot \
+         same order. To add sessions to a shard that has data, use `Kind::sessions_since`; timers \
+         from `effects::after` need no layer. Layers cannot be removed, and a shard cannot \
          change between memory and disk or gain a log for readers: copy the data to a new \
          cluster instead",
         stack::describe(.layers)

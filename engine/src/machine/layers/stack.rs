@@ -83,7 +83,7 @@ pub(crate) fn why_dropped(layer: Layer) -> &'static str {
     match layer {
         Layer::Sessions => {
             "the shard has sessions, and the payload is not a session entry, so it was not applied; use \
-             `propose_once` (in Python, `sessions=True`), `producer` or `sessions::Entry::Plain`"
+             `Shard::write`, `Shard::producer` or `sessions::Entry::Plain`"
         }
         Layer::Timers => {
             "the shard has timers, and the payload is not a timer entry, so it was not applied; wrap it in \

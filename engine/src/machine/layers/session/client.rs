@@ -12,7 +12,7 @@ use crate::machine::layers::session::{RequestId, SessionId};
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum OpenError {
     /// The shard's state machine does not support sessions.
-    #[error("not a session reply ({0}); is the shard's state machine wrapped in `Sessions`?")]
+    #[error("not a session reply ({0}); does the shard's kind have sessions?")]
     Malformed(#[from] Malformed),
     /// The reply belongs to a different kind of entry.
     #[error("unexpected reply to opening a session: {0:?}")]
