@@ -254,7 +254,7 @@ pub mod membership {
 /// async fn replace(node: &NodeHandle) -> Result<(), BalancerError> {
 ///     let balancer = node.balancer();
 ///     balancer.change(Change::new().replicas(3).enabled(true)).await?;
-///     let new = MemberRecord::new(NodeId(4), ("10.0.0.4", 7000), ("10.0.0.4", 8000));
+///     let new = MemberRecord::at(NodeId(4), "10.0.0.4", 8000);
 ///     balancer.grow([new]).await?;
 ///     balancer.shrink([NodeId(1)]).await
 /// }

@@ -8,7 +8,8 @@ class Member:
     """A current or removed member of the cluster, as one node sees it."""
 
     id: int
-    client_address: str
+    client_address: str | None
+    """`None` for a member of the form `ID=HOST:PORT`."""
     peer_address: str
     up: bool
     """Whether the member is connected to that node. A node always sees itself as up."""

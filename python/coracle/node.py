@@ -51,7 +51,7 @@ class Node:
     ) -> None:
         """Start a node that runs `app`. An exception from making a fixed shard's machine reaches the caller.
 
-        Each member is `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`. `settings` are keys of the configuration file, and
+        Each member is `ID=HOST:PORT`. `settings` are keys of the configuration file, and
         `None` leaves a key unset. `zone` is the node's rack or availability zone.
         With `maxmemory`, in bytes or as `"4gb"`, writes that add data raise `OutOfMemory` once the machines
         report that size.
@@ -101,7 +101,7 @@ class Node:
         return [Member(*member) for member in self._node.membership().members().wait()]
 
     def add_member(self, member: str) -> None:
-        """Add `ID=CLIENT_HOST:PORT,PEER_HOST:PORT` to the cluster, or change the addresses of that member.
+        """Add `ID=HOST:PORT` to the cluster, or change the addresses of that member.
 
         A new member stores no shard until `reconfigure` adds it to one.
         """

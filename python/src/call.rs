@@ -33,7 +33,7 @@ pub(crate) enum Value {
     /// The index of the first command, the term, the replies, and the refusals by position.
     Batch(u64, u64, Vec<Vec<u8>>, Vec<(usize, String)>),
     /// The id, client address, peer address, `up` and `removed` of each member.
-    Members(Vec<(u64, String, String, bool, bool)>),
+    Members(Vec<(u64, Option<String>, String, bool, bool)>),
     /// The voters and the learners.
     Replicas(Vec<u64>, Vec<u64>),
     Shards(Vec<ShardFields>),

@@ -29,7 +29,7 @@ impl Membership {
                 return Err(stopped());
             }
             let row = |MemberStatus { record, up, .. }| {
-                let client = format!("{}:{}", record.client_host, record.client_port);
+                let client = record.client_address().map(|(host, port)| format!("{host}:{port}"));
                 let peer = format!("{}:{}", record.peer_host, record.peer_port);
                 (record.id.0, client, peer, up, record.removed)
             };

@@ -208,7 +208,7 @@ impl NodeBuilder {
     /// Runs `service` on every core, with a listener on the core's client port. Once
     /// [`CoreHandle::stopping`](crate::service::CoreHandle::stopping) resolves, the service has a
     /// bounded time to finish its in-flight requests and return. Without a service, the client
-    /// ports stay closed.
+    /// ports stay closed, and the node's [`Member`](crate::Member) needs no client address.
     pub fn service<F, S>(self, service: S) -> Self
     where
         S: Fn(ServiceContext) -> F + Send + Sync + 'static,
@@ -389,6 +389,9 @@ fn prepare(
     }
     let security = Security::load(config, admin)?;
     let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?;
+    if service.is_some() {
+        own.check_client_address()?;
+    }
     let client = Client::builder([format!("{}:{}", own.peer_host, own.peer_port)])
         .tls(security.tls.connector.clone());
     let service =

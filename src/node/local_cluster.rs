@@ -45,7 +45,7 @@ impl LocalClusterConfig {
         Ok(Self { nodes: 3, cores: 1, shards: 16, port, data_dir: data_dir.into() })
     }
 
-    /// Returns the members, all on the loopback interface.
+    /// Returns the members, all on the loopback interface. Each has a client address for a service.
     pub fn members(&self) -> Vec<Member> {
         let member = |n: u16| {
             let client_port = self.port + NODE_PORT_STEP * (n - 1);
@@ -89,7 +89,12 @@ impl LocalCluster {
         let config = LocalClusterConfig::on_free_ports(data_dir).map_err(|source| {
             StartError::Listen { core: CoreId(0), address: "127.0.0.1".to_owned(), source }
         })?;
-        Self::start_with(&config, |node| Node::for_app(node, app))
+        Self::start_with(&config, |mut node| {
+            for member in &mut node.members {
+                *member = Member::at(member.id, &member.peer_host, member.peer_port);
+            }
+            Node::for_app(node, app)
+        })
     }
 
     /// Starts all nodes, using `build` to create each node's builder.

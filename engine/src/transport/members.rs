@@ -81,6 +81,22 @@ impl MemberRecord {
         }
     }
 
+    /// Like [`new`](Self::new), for a member without a [client address](Self::client_address).
+    #[must_use]
+    pub fn at(id: NodeId, host: &str, port: u16) -> Self {
+        Self::new(id, (host, port), (host, port))
+    }
+
+    /// Returns the host and the first port of the member's service, if it has an address for one.
+    ///
+    /// Otherwise the client fields repeat the peer address. No service could listen there, and all
+    /// releases can store and forward such a record.
+    #[must_use]
+    pub fn client_address(&self) -> Option<(&str, u16)> {
+        let client = (self.client_host.as_str(), self.client_port);
+        (client != (self.peer_host.as_str(), self.peer_port)).then_some(client)
+    }
+
     /// Validates the record, which may come from an untrusted source. Returns the problem, if any.
     #[must_use]
     pub fn flaw(&self) -> Option<&'static str> {
@@ -120,10 +136,14 @@ impl MemberRecord {
     }
 }
 
-/// Formats the record as on the command line: `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`.
+/// Formats the record as on the command line: `ID=[CLIENT_HOST:PORT,]PEER_HOST:PORT`. `{:#}` always
+/// writes both addresses, which is the only form that nodes of earlier releases parse.
 impl fmt::Display for MemberRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { id, client_host, client_port, peer_host, peer_port, .. } = self;
+        if self.client_address().is_none() && !f.alternate() {
+            return write!(f, "{id}={peer_host}:{peer_port}");
+        }
         write!(f, "{id}={client_host}:{client_port},{peer_host}:{peer_port}")
     }
 }

@@ -15,7 +15,8 @@ pub struct MemberView {
     pub id: NodeId,
     /// The host of the member's client ports.
     pub client_host: String,
-    /// The client port of core 0. Core *i* listens on this port + *i*.
+    /// The client port of core 0. Core *i* listens on this port + *i*. It is 0 if the member has no
+    /// client address.
     pub client_port: u16,
     /// The host of the member's peer ports.
     pub peer_host: String,

@@ -33,7 +33,7 @@ pub struct BalancerRequest {
     pub moves: Option<usize>,
     /// Pairs of a node ID and its new role: `active`, `leaving` or `manual`.
     pub roles: Vec<(u64, String)>,
-    /// Members to add and fill, as `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`.
+    /// Members to add and fill, as `ID=[CLIENT_HOST:PORT,]PEER_HOST:PORT`.
     pub grow: Vec<String>,
     /// Members to empty and remove.
     pub shrink: Vec<u64>,

@@ -111,7 +111,7 @@ pub enum Request {
     },
     /// Adds a member to the member table.
     AddMember {
-        /// `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`.
+        /// `ID=[CLIENT_HOST:PORT,]PEER_HOST:PORT`.
         member: String,
     },
     /// Removes a member from the member table.
@@ -337,7 +337,7 @@ pub struct MemberInfo {
     /// Whether the member has been removed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
-    /// Client address (`host:port`) of core 0.
+    /// Client address (`host:port`) of core 0. It repeats `peer` if the member has none.
     pub client: String,
     /// Peer address (`host:port`) of core 0.
     pub peer: String,

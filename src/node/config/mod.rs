@@ -31,12 +31,17 @@ pub use crate::io::uring::SyncMethod;
 use crate::limits::{CORES_MAX, MEMBERS_MAX, SHARDS_MAX};
 
 /// A cluster member and its addresses.
+///
+/// As text, it is `ID=HOST:PORT`. This is the *peer* address, to which other nodes and a
+/// [`Client`](crate::Client) connect. A node with a [service](crate::service) also needs a *client*
+/// address for that: `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`. Without one, the client fields repeat the
+/// peer address.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Member {
     /// The node ID, at least 1.
     pub id: NodeId,
-    /// The host that clients connect to.
+    /// The host that the clients of a service connect to.
     pub client_host: String,
     /// Client port of core 0. Core *i* uses this port + *i*.
     pub client_port: u16,
@@ -47,6 +52,24 @@ pub struct Member {
 }
 
 impl Member {
+    /// Creates a member with this peer address, and no client address.
+    #[must_use]
+    pub fn at(id: NodeId, host: &str, port: u16) -> Self {
+        let (client_host, peer_host) = (host.to_owned(), host.to_owned());
+        Self { id, client_host, client_port: port, peer_host, peer_port: port }
+    }
+
+    fn has_client_address(&self) -> bool {
+        self.record().client_address().is_some()
+    }
+
+    /// Fails unless the member can run a service.
+    pub(crate) fn check_client_address(&self) -> Result<(), ConfigError> {
+        let flaw = "a node with a service, such as the key-value server, needs a client address \
+                    that differs from its peer address; use ID=CLIENT_HOST:PORT,PEER_HOST:PORT";
+        self.has_client_address().then_some(()).ok_or(ConfigError::MemberFlaw { id: self.id, flaw })
+    }
+
     /// Returns a member table record with these addresses and version 0.
     #[must_use]
     pub fn record(&self) -> MemberRecord {
@@ -57,19 +80,18 @@ impl Member {
 
 impl fmt::Display for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { id, client_host, client_port, peer_host, peer_port } = self;
-        write!(f, "{id}={client_host}:{client_port},{peer_host}:{peer_port}")
+        fmt::Display::fmt(&self.record(), f)
     }
 }
 
 impl FromStr for Member {
     type Err = ConfigError;
 
-    /// Parses `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`.
+    /// Parses `ID=HOST:PORT` or `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`.
     fn from_str(text: &str) -> Result<Self, ConfigError> {
         let malformed = || ConfigError::Member(text.to_owned());
         let (id, addresses) = text.split_once('=').ok_or_else(malformed)?;
-        let (client, peer) = addresses.split_once(',').ok_or_else(malformed)?;
+        let (client, peer) = addresses.split_once(',').unwrap_or((addresses, addresses));
         let (client_host, client_port) = host_port(client).ok_or_else(malformed)?;
         let (peer_host, peer_port) = host_port(peer).ok_or_else(malformed)?;
         let id = NodeId(id.trim().parse().map_err(|_| malformed())?);
@@ -326,7 +348,7 @@ pub(crate) fn default_value_mib() -> u64 {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ConfigError {
     /// `--member` or an item of `members` is malformed.
-    #[error("member '{0}' is not of the form ID=CLIENT_HOST:PORT,PEER_HOST:PORT")]
+    #[error("member '{0}' is not of the form ID=HOST:PORT or ID=CLIENT_HOST:PORT,PEER_HOST:PORT")]
     Member(String),
     /// Neither the file nor a flag sets the node ID.
     #[error("no node id: set --id, or 'id' in the file; ids start at 1")]
@@ -573,9 +595,9 @@ impl Config {
             if !ids.insert(member.id) {
                 return Err(ConfigError::DuplicateMember(member.id));
             }
-            let ports =
-                [(&member.client_host, member.client_port), (&member.peer_host, member.peer_port)];
-            for (host, first) in ports {
+            let client =
+                member.has_client_address().then_some((&member.client_host, member.client_port));
+            for (host, first) in client.into_iter().chain([(&member.peer_host, member.peer_port)]) {
                 if is_unspecified(host) {
                     return Err(ConfigError::Unreachable { id: member.id, host: host.clone() });
                 }
@@ -869,10 +891,33 @@ mod tests {
     }
 
     #[test]
+    fn a_member_needs_no_client_address() {
+        let mut config = parse(&FILE.replace("10.0.0.2:7001,", "")).unwrap();
+        config.validate().unwrap();
+        let member = Member::at(NodeId(2), "10.0.0.2", 8001);
+        assert_eq!(config.members[1], member);
+        assert_eq!(member.to_string(), "2=10.0.0.2:8001");
+        assert_eq!(format!("{member:#}"), "2=10.0.0.2:8001,10.0.0.2:8001");
+        assert_eq!(format!("{member:#}").parse(), Ok(member));
+        config.members[0] = Member::at(NodeId(1), "10.0.0.2", 8002);
+        assert!(matches!(config.validate(), Err(ConfigError::DuplicateAddress(..))));
+    }
+
+    #[test]
     fn a_member_reads_as_it_prints() {
         let text = "3=localhost:7021,[::1]:8021";
         assert_eq!(text.parse::<Member>().unwrap().to_string(), text);
-        for bad in ["", "1", "1=a:1", "x=a:1,b:2", "1=a:0,b:2", "1=:1,b:2", "1=a:99999,b:2"] {
+        for bad in [
+            "",
+            "1",
+            "1=a",
+            "1=a:1,",
+            "1=,a:1",
+            "x=a:1,b:2",
+            "1=a:0,b:2",
+            "1=:1,b:2",
+            "1=a:99999,b:2",
+        ] {
             assert_eq!(bad.parse::<Member>(), Err(ConfigError::Member(bad.into())));
         }
     }

@@ -541,7 +541,7 @@ pub(crate) fn view_of(record: &MemberRecord, address: impl FnOnce(&str) -> Strin
     MemberView {
         id: record.id,
         client_host: record.client_host.clone(),
-        client_port: record.client_port,
+        client_port: record.client_address().map_or(0, |(_, port)| port),
         peer_host: address(&record.peer_host),
         peer_port: record.peer_port,
         cores: None,

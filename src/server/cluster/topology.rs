@@ -40,7 +40,7 @@ pub fn route(view: &ClusterView, slot: u16) -> Route {
 #[must_use]
 pub(crate) fn moved(view: &ClusterView, shard: ShardId, leader: NodeId) -> Route {
     match (view.member(leader), view.core_of(leader, shard)) {
-        (Some(member), Some(core)) => Route::Moved {
+        (Some(member), Some(core)) if member.client_port != 0 => Route::Moved {
             shard,
             host: shown_host(member),
             port: port_of_core(member.client_port, core),
@@ -130,7 +130,8 @@ pub struct SlotRange {
 /// All cores and slot ranges.
 #[derive(Clone, Debug)]
 pub struct Topology {
-    /// All cores, sorted by node and core. Nodes with an unknown core count are omitted.
+    /// All cores, sorted by node and core. Nodes with an unknown core count or without a client
+    /// address are omitted.
     pub nodes: Vec<ClusterNode>,
     /// The slot ranges that have a leader, in order.
     pub ranges: Vec<SlotRange>,
@@ -148,7 +149,7 @@ impl Topology {
     pub fn of(view: &ClusterView) -> Self {
         let mut nodes = Vec::new();
         let mut places = BTreeMap::new();
-        for member in &view.members {
+        for member in view.members.iter().filter(|member| member.client_port != 0) {
             for core in (0..member.cores.unwrap_or(0)).map(CoreId) {
                 places.insert((member.id, core), nodes.len());
                 nodes.push(ClusterNode {

@@ -11,6 +11,7 @@ mod typed_counter;
 #[path = "../../../examples/work_queue.rs"]
 mod work_queue;
 
+mod addresses;
 mod context;
 mod every_kind;
 mod examples;

@@ -185,7 +185,7 @@ pub enum Command {
     /// Add members to the cluster, with learner replicas of its shards.
     Add {
         /// The new members; for an existing member, its id is enough.
-        #[arg(required = true, value_name = "ID=CLIENT_HOST:PORT,PEER_HOST:PORT")]
+        #[arg(required = true, value_name = "ID=[CLIENT_HOST:PORT,]PEER_HOST:PORT")]
         members: Vec<Newcomer>,
         /// Only for these shards, by number or name, such as 0-3,7,orders.
         #[arg(long, value_name = "SHARDS")]
@@ -206,7 +206,7 @@ pub enum Command {
         #[arg(value_name = "OLD")]
         old: u64,
         /// The new node; for an existing member, its id is enough.
-        #[arg(value_name = "NEW_ID[=CLIENT_HOST:PORT,PEER_HOST:PORT]")]
+        #[arg(value_name = "NEW_ID[=[CLIENT_HOST:PORT,]PEER_HOST:PORT]")]
         new: Newcomer,
     },
     /// Transfer the leadership of a shard, or balance the leaders of all shards.
@@ -415,7 +415,8 @@ mod tests {
         assert_eq!("4".parse(), Ok(Newcomer::Known(4)));
         let member = "4=a:1,b:2".parse::<Newcomer>().unwrap();
         assert!(matches!(&member, Newcomer::Member(member) if member.peer_port == 2));
-        assert!("4=a:1".parse::<Newcomer>().is_err_and(|error| error.contains("ID=CLIENT_HOST")));
+        assert_eq!("4=a:1".parse(), Ok(Newcomer::Member(Member::at(coracle::NodeId(4), "a", 1))));
+        assert!("4=a".parse::<Newcomer>().is_err_and(|error| error.contains("ID=CLIENT_HOST")));
     }
 
     #[test]

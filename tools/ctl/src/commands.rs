@@ -229,7 +229,7 @@ fn check_member(cluster: &Cluster, node: NodeId) -> Result<(), CtlError> {
     }
     Err(CtlError::Unfit(format!(
         "node {node} is not a member of the cluster; add it with its addresses: coraclectl add \
-         {node}=CLIENT_HOST:PORT,PEER_HOST:PORT"
+         {node}=[CLIENT_HOST:PORT,]PEER_HOST:PORT"
     )))
 }
 
@@ -280,7 +280,7 @@ fn introduce(
         }
         progress.say(format!("adding node {} as a member", member.id));
         while let Some(error) =
-            change_members(session, &[], &Request::AddMember { member: member.to_string() })?
+            change_members(session, &[], &Request::AddMember { member: format!("{member:#}") })?
         {
             progress.say(error.to_string());
         }

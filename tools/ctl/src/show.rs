@@ -254,7 +254,7 @@ pub fn members(cluster: &Cluster) -> String {
             vec![
                 member.id.to_string(),
                 state(node).to_owned(),
-                member.client.clone(),
+                if member.client == member.peer { "-".to_owned() } else { member.client.clone() },
                 member.peer.clone(),
                 or_dash(member.admin.clone().unwrap_or_default()),
             ]

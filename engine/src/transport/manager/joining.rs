@@ -55,7 +55,7 @@ fn explained(manager: &ConnectionManager, error: DialError) -> DialError {
     let DialError::Refused { peer, reason, text } = error else { return error };
     let id = manager.own.node;
     let own = manager.endpoint.cluster.member_table.borrow().get(id).map(ToString::to_string);
-    let add = own.unwrap_or_else(|| format!("{id}=CLIENT_HOST:PORT,PEER_HOST:PORT"));
+    let add = own.unwrap_or_else(|| format!("{id}=[CLIENT_HOST:PORT,]PEER_HOST:PORT"));
     let remedy = format!("run coraclectl add {add} (grow instead of add if the balancer is on)");
     let text = match reason {
         RefuseReason::UnknownNode => format!("node {id} is not a member yet: {remedy}; {text}"),

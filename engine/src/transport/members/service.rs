@@ -182,7 +182,7 @@ impl fmt::Display for Waiting {
             Self::ForJoin => write!(
                 f,
                 "it is joining one, and must be added on a member of that cluster: coraclectl add \
-                 ID=CLIENT_HOST:PORT,PEER_HOST:PORT"
+                 ID=[CLIENT_HOST:PORT,]PEER_HOST:PORT"
             ),
             Self::ForFounder(node) => write!(
                 f,

@@ -74,7 +74,7 @@ struct SettingArgs {
 #[derive(Debug, clap::Args)]
 pub(super) struct GrowArgs {
     /// The new members, which are started with --join.
-    #[arg(required = true, value_name = "ID=CLIENT_HOST:PORT,PEER_HOST:PORT")]
+    #[arg(required = true, value_name = "ID=[CLIENT_HOST:PORT,]PEER_HOST:PORT")]
     members: Vec<Member>,
 }
 
@@ -112,7 +112,7 @@ pub(super) fn run(session: &mut Session, args: BalancerArgs) -> Result<Done, Ctl
 
 pub(super) fn grow(session: &mut Session, args: &GrowArgs) -> Result<Done, CtlError> {
     let mut request = BalancerRequest::default();
-    request.grow = args.members.iter().map(ToString::to_string).collect();
+    request.grow = args.members.iter().map(|member| format!("{member:#}")).collect();
     Ok(done(&call(session, &request)?, false))
 }
 

@@ -39,7 +39,7 @@ pub fn text(stored: &Stored) -> String {
     }
     let members = node.member_table().records().map(|record| {
         let (client, peer) = (
-            format!("{}:{}", record.client_host, record.client_port),
+            record.client_address().map_or("-".to_owned(), |(host, port)| format!("{host}:{port}")),
             format!("{}:{}", record.peer_host, record.peer_port),
         );
         let state = if record.removed { "removed" } else { "member" };
