@@ -1,5 +1,5 @@
-//! Starts three nodes, commits a million commands, and stops the leader halfway. Then checks that
-//! each command was applied exactly once.
+//! Starts three nodes, commits a million commands, and stops the leader halfway, without a
+//! handover. Then checks that each command was applied exactly once.
 //!
 //! Run it with `cargo run --release --example failover`.
 
@@ -56,8 +56,16 @@ pub fn run(commands: u64) -> Result<(), Box<dyn Error>> {
             // Only the leader has the status of the whole shard.
             let leads = |node: &Node| node.handle().shard_status(shard.id()).wait().is_ok();
             if let Some(leader) = nodes.iter().position(leads) {
-                println!("stopping the leader, node {}", nodes[leader].handle().id());
-                nodes.remove(leader).stop();
+                println!(
+                    "stopping the leader, node {}, without a handover",
+                    nodes[leader].handle().id()
+                );
+                let stopped = Instant::now();
+                // Unlike `Node::stop`, this leaves the others to notice and to hold an election.
+                drop(nodes.remove(leader));
+                shard.write(&0).wait()?;
+                let pause = stopped.elapsed().as_secs_f64();
+                println!("a new leader was elected; writes paused for {pause:.1} s");
             } else {
                 // A query waits for the election.
                 sum()?;
@@ -73,7 +81,9 @@ pub fn run(commands: u64) -> Result<(), Box<dyn Error>> {
     assert_eq!(sum()?, expected, "a command was lost or repeated");
     println!("the sum is {expected}, as expected");
     let rate = commands as f64 / seconds;
-    println!("{commands} durable commands in {seconds:.1} s: {rate:.0} per second");
+    println!(
+        "{commands} durable commands in {seconds:.1} s, including the pause: {rate:.0} per second"
+    );
     Ok(())
 }
 
