@@ -43,24 +43,21 @@
 //!
 //! | task | use |
 //! |---|---|
-//! | run a node | [`Node::for_app`] with a [`Config`], or a [`ConfigFile`] |
-//! | create or find a shard | [`Client::create`], [`Client::shard`] |
-//! | handle a failed call | [`Error`] |
-//! | keep more state than fits in memory | [`Table`] with `Kind::on_disk`, or a `Store` |
-//! | act later or periodically | [`Context::after`] |
-//! | publish and follow events | [`Emits`], [`Log`], [`Shard::follow`] |
-//! | write at a high rate | [`Producer`], [`Batch`] |
-//! | use your own encoding or storage engine | [`StateMachine`], [`durable`] |
-//! | release a new version of your program | [`versions`] |
-//! | find replicas that differ | [`digests`], [`Shard::verify`] |
-//! | observe or change the cluster | [`status`], [`membership`], [`admin`] |
-//! | serve your own protocol on the cores | [`service`] |
-//! | grow or shrink a cluster, and place replicas automatically | [`placement`] |
-//! | unit-test an application | [`testing::MemoryCluster`] |
-//! | run a whole cluster in one process | [`LocalCluster`] |
+//! | write the rules | [`Machine`], [`Context`], [`Table`], [`Timer`], [`Emits`] |
+//! | define the shards | [`App`], [`Kind`], [`Log`], `Store` |
+//! | run a node | [`Node`], [`Config`], [`Member`] |
+//! | write and read | [`Client`], [`Shard`], [`Call`], [`Error`], [`Consistency`], [`Producer`] |
+//! | follow events | [`Events`], [`Event`], [`Start`] |
+//! | test | [`testing::MemoryCluster`], [`LocalCluster`] |
 //!
-//! The `server` module is a ready-made key-value server built on this interface, and [`wal`]
-//! offers the write-ahead log on its own, for any thread or runtime.
+//! Most applications need no more than that. The rest is in two groups:
+//!
+//! - [Machines on bytes](on_bytes): your own encoding, [storage engine](durable) or protocol, and
+//!   the [write-ahead log](wal) on its own.
+//! - [Administration](administration): settings, TLS, status, membership, placement and
+//!   [backups](backup).
+//!
+//! The `server` module is a ready-made key-value server built on this interface.
 
 #![cfg_attr(
     not(feature = "internals"),
@@ -94,34 +91,19 @@ pub mod testing;
 pub mod typed;
 
 pub use app::{App, Kind};
-pub use bytes;
 pub use call::Call;
-pub use client::{Client, ClientBuilder, Producer};
-pub use coracle_engine::core::{Committed, Consistency, Pending, Position};
-#[doc(hidden)]
-pub use coracle_engine::timers;
-pub use coracle_engine::{
-    Apply, ApplyRun, Batch, CommittedBatch, CoreId, Gauges, LogIndex, NodeId, ShardId,
-    StateMachine, Term, digests, effects, hook, versions,
-};
-/// The version of glommio that the cores run; see [`service::GlommioEnv::enable_glommio`].
-#[cfg(feature = "glommio")]
-pub use glommio;
+pub use client::{Client, Producer};
+pub use coracle_engine::core::Consistency;
+pub use coracle_engine::{NodeId, ShardId};
 pub use handle::{Error, Event, EventBatch, Events, Shard, ShardRef};
-#[doc(hidden)]
-pub use handle::{HasEvents, Protocol};
-#[doc(inline)]
-pub use io::{tls, wal};
 #[doc(no_inline)]
-pub use logs::{FeedPosition, Log, Retention, Start};
+pub use logs::Log;
 #[doc(inline)]
-pub use node::config::{Config, ConfigFile, Member};
-#[doc(inline)]
-pub use node::local_cluster::{LocalCluster, LocalClusterConfig};
-#[doc(inline)]
-pub use node::{Node, NodeBuilder, NodeHandle, admin, config, memory};
-#[doc(no_inline)]
-pub use shards::ShardSpec;
+pub use node::{
+    Node,
+    config::{Config, Member},
+    local_cluster::LocalCluster,
+};
 #[cfg(feature = "store")]
 #[doc(no_inline)]
 pub use store::Store;
@@ -130,24 +112,28 @@ pub use typed::machine::{Emits, Machine};
 #[doc(inline)]
 pub use typed::{Context, Key, Table, Tables, Timer};
 
-/// The commands and replies of a [`Batch`].
-///
-/// A batch returns no replies unless [`Batch::with_replies`] asks for them.
-pub mod batch {
-    pub use coracle_engine::{PayloadIter, Payloads, Replies};
-}
+// These short paths are supported too. They are hidden only to keep the front page short.
+#[doc(hidden)]
+pub use ::bytes;
+#[cfg(feature = "glommio")]
+#[doc(hidden)]
+pub use ::glommio;
 
-/// Failure detectors, for [`NodeBuilder::failure_detector`].
-///
-/// To choose between the built-in detectors, set [`Config::failure_detector`] instead.
-///
-/// Each connection to a peer has a failure detector. When the detector suspects the peer, it wakes the
-/// quiescent shards that depend on that peer, so that they can hold an election or run check-quorum.
-/// Active shards also use their own heartbeats and the election timeout, and leases depend only on the
-/// clock, so a wrong verdict never affects safety.
-pub mod detector {
-    pub use coracle_engine::core::{Detection, FailureDetector, Phi};
-}
+#[doc(hidden)]
+pub use self::{
+    administration::{
+        ClientBuilder, ConfigFile, CoreId, Gauges, LocalClusterConfig, NodeBuilder, NodeHandle,
+        admin, config, detector, membership, memory, placement, process, status, tls,
+    },
+    handle::{HasEvents, Protocol},
+    logs::{FeedPosition, Retention, Start},
+    on_bytes::{
+        Apply, ApplyRun, Batch, Committed, CommittedBatch, LogIndex, Pending, Position,
+        StateMachine, Term, batch, digests, effects, hook, service, sessions, snapshot, versions,
+        wal,
+    },
+    shards::ShardSpec,
+};
 
 /// The errors of nodes and clients.
 ///
@@ -212,206 +198,279 @@ pub mod error {
     };
 }
 
-/// The members of the cluster, and the voters and learners of each shard.
+/// Machines on bytes: your own encoding, storage engine or protocol.
 ///
-/// To add a replica, pass a [`MemberRecord`] to [`NodeHandle::add_member`], and then a
-/// [`Reconfiguration`](membership::Reconfiguration) to [`NodeHandle::reconfigure`] on the shard's
-/// leader.
-///
-/// A shard's [`Configuration`](membership::Configuration) has voters, which elect and commit, and
-/// learners, which only receive entries. Only one change may be in progress at a time. A change of
-/// more than one voter goes through a *joint* configuration, in which elections and commits need a
-/// majority of both the old and the new voters.
-///
-/// ```
-/// use coracle::NodeId;
-/// use coracle::membership::{Change, Configuration, Reconfiguration, Transition};
-///
-/// let three = Configuration::of_voters([NodeId(1), NodeId(2), NodeId(3)])?;
-/// let replace = Reconfiguration::Change {
-///     changes: vec![Change::Remove(NodeId(1)), Change::AddVoter(NodeId(4))],
-///     transition: Transition::Auto,
-/// };
-/// assert_eq!(three.after(&replace)?.to_string(), "voters=(2 3 4)&&(1 2 3) autoleave");
-/// # Ok::<(), coracle::membership::ChangeError>(())
-/// ```
-pub mod membership {
-    pub use coracle_engine::members::MemberRecord;
-    pub use coracle_engine::raft::membership::*;
-    pub use coracle_engine::raft::quorum::VoteResult;
-    pub use coracle_engine::raft::{Membership, Readiness};
-}
-
-/// Automatic placement of replicas: a replication factor, zones, and growing or shrinking a
-/// cluster with one call. The balancer is off until you switch it on.
-///
-/// ```no_run
-/// use coracle::membership::MemberRecord;
-/// use coracle::placement::{BalancerError, Change};
-/// use coracle::{NodeHandle, NodeId};
-///
-/// /// Replaces node 1 with node 4, which was started with `Config::join`.
-/// async fn replace(node: &NodeHandle) -> Result<(), BalancerError> {
-///     let balancer = node.balancer();
-///     balancer.change(Change::new().replicas(3).enabled(true)).await?;
-///     let new = MemberRecord::at(NodeId(4), "10.0.0.4", 8000);
-///     balancer.grow([new]).await?;
-///     balancer.shrink([NodeId(1)]).await
-/// }
-/// ```
-pub mod placement {
-    pub use coracle_engine::placement::{
-        Action, Activity, BalancerError, Change, Liveness, Node, NodeLoad, NodeRole, Obstacle,
-        Plan, Reason, Settings, Status, Step, Zone,
-    };
-
-    #[doc(inline)]
-    pub use crate::node::Balancer;
-}
-
-/// Optional settings for the whole process: resource limits, the allocator and panic hooks.
-///
-/// The library changes none of them unless you call these functions, usually at the start of
-/// `main`.
-///
-/// # Memory
-/// Without [`tune_process`], a node needs about a quarter more memory than its budget. With it, every
-/// allocation of 128 KiB or more in your program is slower. With glibc, call
-/// [`release_freed_memory`](process::release_freed_memory) from one of your own threads to return freed
-/// memory to the system. A node does so only after at least 1,024 shards were created or deleted.
-///
-/// # Panics
-/// Each core logs the 1st, 2nd, 4th, 8th ... panic that fails only a request. Rust's default hook prints
-/// all of them, unless you call [`silence_request_panics`] or [`abort_on_panic`].
-///
-/// # Forking
-/// A child process can start its own `Node` and `Client`. It cannot use the ones that it
-/// inherits, because `fork` does not copy their threads:
-///
-/// | inherited | in the child |
-/// |---|---|
-/// | `Client` | calls fail with `ClientError::Inherited` |
-/// | `NodeHandle`, `Subscription` | behave as if the node had stopped: requests fail with `ShuttingDown` |
-/// | an unresolved `Pending` | fails immediately; the outcome of a proposal is unknown, because the parent may still complete it |
-/// | `Node` | `stop` and `drop` return immediately and leave the parent's node running |
-///
-/// A `pthread_atfork` handler releases the child's copies of a node's locks and ports, so the parent
-/// can restart its node while the child runs.
-pub mod process {
-    #[doc(inline)]
-    pub use crate::io::tuning::{release_freed_memory, tune_process};
-    #[doc(inline)]
-    pub use crate::node::panics::{abort_on_panic, silence_request_panics};
-}
-
-/// Per-core interfaces for serving your own protocol.
-///
-/// A service is an async function that runs on every core alongside the shards, with a listener on
-/// the core's client port. Pass it to [`NodeBuilder::service`]. The built-in server is one such
-/// service.
-///
-/// # Glommio tasks
-/// With the feature `glommio`, a service can run glommio tasks, timers and I/O on its core's thread.
-/// Call `context.env.enable_glommio()`, then use `coracle::glommio`. That call fails if io_uring is
-/// denied or locked memory is limited to less than 512 KiB.
-///
-/// A CPU-bound task delays the core's shards by glommio's time slice, which is 100 ms by default. Put
-/// such a task in a queue with `Latency::Matters`, and call `yield_if_needed` in its loop.
-pub mod service {
-    pub use coracle_engine::core::{ClusterView, CoreHandle, CorePending, MemberView, Replicas};
-    pub use coracle_engine::env::{Env, Listener, StreamReader, StreamWriter};
-
-    #[doc(inline)]
-    pub use crate::io::runtime::{GlommioEnv, TcpListener, TcpReader, TcpWriter};
-    #[doc(inline)]
-    pub use crate::node::ServiceContext;
-}
-
-/// Client sessions, which apply a request exactly once however often it is retried.
-///
-/// Every [`Kind`] has sessions unless it [opts out](Kind::without_sessions), and a [`Shard`] opens them
-/// and retries as needed. A session keeps the reply to each request until the client has received it, so
-/// a retry gets the original reply. Sessions are replicated state (section 6.3 of Ongaro's thesis).
-///
-/// You need the types here only to change the limits, or to propose through a [`NodeHandle`]. Every such
-/// proposal must be an [`Entry`](sessions::Entry), such as `Entry::Plain`, and every reply is a
-/// [`SessionReply`](sessions::SessionReply). The module `coracle_engine::session` describes the protocol.
-///
-/// # Expiry
-/// A session is dropped if it is not used for the idle timeout. Every entry of the session counts as
-/// use, including refused and duplicate ones. While a shard has sessions, its leader proposes its
-/// wall-clock time (`Entry::Tick`) at intervals of a tenth of the idle timeout. Only these entries
-/// advance the session clock, so all replicas agree on when a session expires. If the wall clock goes
-/// backwards, the tick has no effect. If it jumps ahead, the session clock advances by at most a
-/// quarter of the timeout. After a period without sessions, the first tick may age new sessions by the
-/// same amount.
-///
-/// # Limits
-/// Limits are part of the replicated state: a shard starts with the defaults, and `Entry::Configure`
-/// changes them on all replicas.
-///
-/// | limit | default | maximum | when it is reached |
-/// |---|---|---|---|
-/// | sessions per shard | 4,096 | 16,384 | the least recently used one is dropped |
-/// | window: requests from `first` on | 64 | 1,024 | *window full*. A `Client` has its own window of 4,096. That drops to 1,024 during an upgrade from 0.2, and while the shard's replies exceed a quarter of their limit |
-/// | size of one reply | 16 KiB | 1 MiB | the reply is not kept: duplicates get *reply gone* |
-/// | replies of one session | 256 KiB | 1 GiB | *replies full*. A `Client` limits its calls in flight so that their replies fit, so raise this limit if replies are large |
-/// | replies of all sessions of a shard | 8 MiB | 1 GiB | new replies are not kept. An idle `Client` frees its replies after 100 ms, unless they are small. Those of a client that has crashed stay until its session is dropped |
-/// | idle timeout | 1 hour | | the session is dropped |
-///
-/// Each stored reply counts as its size plus 64 bytes. The number of sessions multiplied by the window
-/// may not exceed 1,048,576. Tracking which requests were applied therefore takes at most 64 MiB per
-/// shard, or 16 MiB with the defaults. Starting a snapshot copies one pointer per session.
-pub mod sessions {
-    // Items that are not listed below, such as `ClientSession`, are exported only for
-    // compatibility.
-    #[doc(hidden)]
-    pub use coracle_engine::session::*;
-    pub use coracle_engine::session::{
-        Answer, Entry, Malformed, OrderedEntry, Owner, RequestId, SessionId, SessionLimits,
-        SessionReply, Sessions,
-    };
-}
-
-/// Types for implementing [`StateMachine::snapshot`] and [`StateMachine::restore`].
-///
-/// Without snapshots, a shard's log grows without bound. For a small state, a [`SnapshotBuffer`]
-/// builds and restores the whole snapshot in memory. For a large state, implement
-/// [`SnapshotStream`], which writes one chunk at a time while the shard keeps applying entries. The
-/// [guide](guide::bytes#snapshots) shows both.
-pub mod snapshot {
-    pub use coracle_engine::snapshot::{ChunkFull, ChunkSink};
+/// Implement [`StateMachine`] for state in memory, or see [`durable`] for state in your own files.
+/// The [guide](guide::bytes) explains the steps. Every name here can also be imported from the crate
+/// root, as in `coracle::StateMachine`.
+pub mod on_bytes {
+    #[doc(no_inline)]
+    pub use ::bytes;
+    /// The version of glommio that the cores run; see [`service::GlommioEnv::enable_glommio`].
+    #[cfg(feature = "glommio")]
+    pub use ::glommio;
+    pub use coracle_engine::core::{Committed, Pending, Position};
     pub use coracle_engine::{
-        BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, restore_chunks,
-        snapshot_chunks,
+        Apply, ApplyRun, Batch, CommittedBatch, LogIndex, StateMachine, Term, digests, effects,
+        hook, versions,
     };
-}
-
-/// The status, metrics and events that a node reports.
-///
-/// | call | returns |
-/// |---|---|
-/// | [`NodeHandle::status`] | a [`CoreStatus`] per core, as seen locally |
-/// | [`NodeHandle::shard_status`] | a [`ShardStatus`] confirmed by a quorum |
-/// | [`NodeHandle::members`] | a [`MemberStatus`] per member |
-/// | [`NodeHandle::metrics`] | [`CoreMetrics`] per core |
-/// | [`NodeHandle::subscribe`] | a stream of [`ClusterEvent`]s |
-///
-/// Subscriptions never slow a node down. Each has a queue of 4,096 events, and a node has at most 64
-/// subscriptions. A subscriber that falls behind gets `ClusterEvent::Missed` and should read `status()`
-/// again. Events of one core arrive in order; there is no order between cores.
-pub mod status {
-    pub use coracle_engine::core::{
-        ClusterEvent, CoreCounters, CoreMetrics, CoreStatus, DrainReport, Histogram, KindMetrics,
-        MachineIssue, MemberStatus, ReplicaGroup, ReplicaState, ShardMetrics, ShardStatus,
-    };
-    pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
-    pub use coracle_engine::layers::Layer;
-    pub use coracle_engine::members::Waiting;
-    pub use coracle_engine::raft::{FollowerStatus, Role};
 
     #[doc(inline)]
-    pub use crate::node::Subscription;
+    pub use crate::io::wal;
+    // For the links in the documentation of the modules below.
+    #[cfg(doc)]
+    use crate::*;
+
+    /// The commands and replies of a [`Batch`].
+    ///
+    /// A batch returns no replies unless [`Batch::with_replies`] asks for them.
+    pub mod batch {
+        pub use coracle_engine::{PayloadIter, Payloads, Replies};
+    }
+
+    /// Per-core interfaces for serving your own protocol.
+    ///
+    /// A service is an async function that runs on every core alongside the shards, with a listener
+    /// on the core's client port. Pass it to [`NodeBuilder::service`]. The built-in server is one
+    /// such service.
+    ///
+    /// # Glommio tasks
+    /// With the feature `glommio`, a service can run glommio tasks, timers and I/O on its core's
+    /// thread. Call `context.env.enable_glommio()`, then use `coracle::glommio`. That call fails if
+    /// io_uring is denied or locked memory is limited to less than 512 KiB.
+    ///
+    /// A CPU-bound task delays the core's shards by glommio's time slice, which is 100 ms by
+    /// default. Put such a task in a queue with `Latency::Matters`, and call `yield_if_needed` in
+    /// its loop.
+    pub mod service {
+        pub use coracle_engine::core::{
+            ClusterView, CoreHandle, CorePending, MemberView, Replicas,
+        };
+        pub use coracle_engine::env::{Env, Listener, StreamReader, StreamWriter};
+
+        #[doc(inline)]
+        pub use crate::io::runtime::{GlommioEnv, TcpListener, TcpReader, TcpWriter};
+        #[doc(inline)]
+        pub use crate::node::ServiceContext;
+    }
+
+    /// Client sessions, which apply a request exactly once however often it is retried.
+    ///
+    /// Every [`Kind`] has sessions unless it [opts out](Kind::without_sessions), and a [`Shard`]
+    /// opens them and retries as needed. A session keeps the reply to each request until the client
+    /// has received it, so a retry gets the original reply. Sessions are replicated state (section
+    /// 6.3 of Ongaro's thesis).
+    ///
+    /// You need the types here only to change the limits, or to propose through a [`NodeHandle`].
+    /// Every such proposal must be an [`Entry`](sessions::Entry), such as `Entry::Plain`, and every
+    /// reply is a [`SessionReply`](sessions::SessionReply). The module `coracle_engine::session`
+    /// describes the protocol.
+    ///
+    /// # Expiry
+    /// A session is dropped if it is not used for the idle timeout. Every entry of the session
+    /// counts as use, including refused and duplicate ones. While a shard has sessions, its leader
+    /// proposes its wall-clock time (`Entry::Tick`) at intervals of a tenth of the idle timeout.
+    /// Only these entries advance the session clock, so all replicas agree on when a session
+    /// expires. If the wall clock goes backwards, the tick has no effect. If it jumps ahead, the
+    /// session clock advances by at most a quarter of the timeout. After a period without sessions,
+    /// the first tick may age new sessions by the same amount.
+    ///
+    /// # Limits
+    /// Limits are part of the replicated state: a shard starts with the defaults, and
+    /// `Entry::Configure` changes them on all replicas.
+    ///
+    /// | limit | default | maximum | when it is reached |
+    /// |---|---|---|---|
+    /// | sessions per shard | 4,096 | 16,384 | the least recently used one is dropped |
+    /// | window: requests from `first` on | 64 | 1,024 | *window full*. A `Client` has its own window of 4,096. That drops to 1,024 during an upgrade from 0.2, and while the shard's replies exceed a quarter of their limit |
+    /// | size of one reply | 16 KiB | 1 MiB | the reply is not kept: duplicates get *reply gone* |
+    /// | replies of one session | 256 KiB | 1 GiB | *replies full*. A `Client` limits its calls in flight so that their replies fit, so raise this limit if replies are large |
+    /// | replies of all sessions of a shard | 8 MiB | 1 GiB | new replies are not kept. An idle `Client` frees its replies after 100 ms, unless they are small. Those of a client that has crashed stay until its session is dropped |
+    /// | idle timeout | 1 hour | | the session is dropped |
+    ///
+    /// Each stored reply counts as its size plus 64 bytes. The number of sessions multiplied by the
+    /// window may not exceed 1,048,576. Tracking which requests were applied therefore takes at
+    /// most 64 MiB per shard, or 16 MiB with the defaults. Starting a snapshot copies one pointer
+    /// per session.
+    pub mod sessions {
+        // Items that are not listed below, such as `ClientSession`, are exported only for
+        // compatibility.
+        #[doc(hidden)]
+        pub use coracle_engine::session::*;
+        pub use coracle_engine::session::{
+            Answer, Entry, Malformed, OrderedEntry, Owner, RequestId, SessionId, SessionLimits,
+            SessionReply, Sessions,
+        };
+    }
+
+    /// Types for implementing [`StateMachine::snapshot`] and [`StateMachine::restore`].
+    ///
+    /// Without snapshots, a shard's log grows without bound. For a small state, a
+    /// [`SnapshotBuffer`] builds and restores the whole snapshot in memory. For a large state,
+    /// implement [`SnapshotStream`], which writes one chunk at a time while the shard keeps
+    /// applying entries. The [guide](guide::bytes#snapshots) shows both.
+    pub mod snapshot {
+        pub use coracle_engine::snapshot::{ChunkFull, ChunkSink};
+        pub use coracle_engine::{
+            BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream,
+            restore_chunks, snapshot_chunks,
+        };
+    }
+}
+
+/// Configuring, observing and changing a cluster.
+///
+/// A [`NodeBuilder`] takes the options of a node, and a [`NodeHandle`] administers it while it runs.
+/// See also [`backup`] and the [guide](guide::cluster). Every name here can also be imported from the
+/// crate root, as in `coracle::NodeHandle`.
+pub mod administration {
+    pub use coracle_engine::{CoreId, Gauges};
+
+    #[doc(inline)]
+    pub use crate::{
+        client::ClientBuilder,
+        io::tls,
+        node::{
+            NodeBuilder, NodeHandle, admin, config, config::ConfigFile,
+            local_cluster::LocalClusterConfig, memory,
+        },
+    };
+    // For the links in the documentation of the modules below.
+    #[cfg(doc)]
+    use crate::*;
+
+    /// Failure detectors, for [`NodeBuilder::failure_detector`].
+    ///
+    /// To choose between the built-in detectors, set [`Config::failure_detector`] instead.
+    ///
+    /// Each connection to a peer has a failure detector. When the detector suspects the peer, it
+    /// wakes the quiescent shards that depend on that peer, so that they can hold an election or
+    /// run check-quorum. Active shards also use their own heartbeats and the election timeout, and
+    /// leases depend only on the clock, so a wrong verdict never affects safety.
+    pub mod detector {
+        pub use coracle_engine::core::{Detection, FailureDetector, Phi};
+    }
+
+    /// The members of the cluster, and the voters and learners of each shard.
+    ///
+    /// To add a replica, pass a [`MemberRecord`] to [`NodeHandle::add_member`], and then a
+    /// [`Reconfiguration`](membership::Reconfiguration) to [`NodeHandle::reconfigure`] on the
+    /// shard's leader.
+    ///
+    /// A shard's [`Configuration`](membership::Configuration) has voters, which elect and commit,
+    /// and learners, which only receive entries. Only one change may be in progress at a time. A
+    /// change of more than one voter goes through a *joint* configuration, in which elections and
+    /// commits need a majority of both the old and the new voters.
+    ///
+    /// ```
+    /// use coracle::NodeId;
+    /// use coracle::membership::{Change, Configuration, Reconfiguration, Transition};
+    ///
+    /// let three = Configuration::of_voters([NodeId(1), NodeId(2), NodeId(3)])?;
+    /// let replace = Reconfiguration::Change {
+    ///     changes: vec![Change::Remove(NodeId(1)), Change::AddVoter(NodeId(4))],
+    ///     transition: Transition::Auto,
+    /// };
+    /// assert_eq!(three.after(&replace)?.to_string(), "voters=(2 3 4)&&(1 2 3) autoleave");
+    /// # Ok::<(), coracle::membership::ChangeError>(())
+    /// ```
+    pub mod membership {
+        pub use coracle_engine::members::MemberRecord;
+        pub use coracle_engine::raft::membership::*;
+        pub use coracle_engine::raft::quorum::VoteResult;
+        pub use coracle_engine::raft::{Membership, Readiness};
+    }
+
+    /// Automatic placement of replicas: a replication factor, zones, and growing or shrinking a
+    /// cluster with one call. The balancer is off until you switch it on.
+    ///
+    /// ```no_run
+    /// use coracle::membership::MemberRecord;
+    /// use coracle::placement::{BalancerError, Change};
+    /// use coracle::{NodeHandle, NodeId};
+    ///
+    /// /// Replaces node 1 with node 4, which was started with `Config::join`.
+    /// async fn replace(node: &NodeHandle) -> Result<(), BalancerError> {
+    ///     let balancer = node.balancer();
+    ///     balancer.change(Change::new().replicas(3).enabled(true)).await?;
+    ///     let new = MemberRecord::at(NodeId(4), "10.0.0.4", 8000);
+    ///     balancer.grow([new]).await?;
+    ///     balancer.shrink([NodeId(1)]).await
+    /// }
+    /// ```
+    pub mod placement {
+        pub use coracle_engine::placement::{
+            Action, Activity, BalancerError, Change, Liveness, Node, NodeLoad, NodeRole, Obstacle,
+            Plan, Reason, Settings, Status, Step, Zone,
+        };
+
+        #[doc(inline)]
+        pub use crate::node::Balancer;
+    }
+
+    /// Optional settings for the whole process: resource limits, the allocator and panic hooks.
+    ///
+    /// The library changes none of them unless you call these functions, usually at the start of
+    /// `main`.
+    ///
+    /// # Memory
+    /// Without [`tune_process`], a node needs about a quarter more memory than its budget. With it,
+    /// every allocation of 128 KiB or more in your program is slower. With glibc, call
+    /// [`release_freed_memory`](process::release_freed_memory) from one of your own threads to
+    /// return freed memory to the system. A node does so only after at least 1,024 shards were
+    /// created or deleted.
+    ///
+    /// # Panics
+    /// Each core logs the 1st, 2nd, 4th, 8th ... panic that fails only a request. Rust's default
+    /// hook prints all of them, unless you call [`silence_request_panics`] or [`abort_on_panic`].
+    ///
+    /// # Forking
+    /// A child process can start its own `Node` and `Client`. It cannot use the ones that it
+    /// inherits, because `fork` does not copy their threads:
+    ///
+    /// | inherited | in the child |
+    /// |---|---|
+    /// | `Client` | calls fail with `ClientError::Inherited` |
+    /// | `NodeHandle`, `Subscription` | behave as if the node had stopped: requests fail with `ShuttingDown` |
+    /// | an unresolved `Pending` | fails immediately; the outcome of a proposal is unknown, because the parent may still complete it |
+    /// | `Node` | `stop` and `drop` return immediately and leave the parent's node running |
+    ///
+    /// A `pthread_atfork` handler releases the child's copies of a node's locks and ports, so the
+    /// parent can restart its node while the child runs.
+    pub mod process {
+        #[doc(inline)]
+        pub use crate::io::tuning::{release_freed_memory, tune_process};
+        #[doc(inline)]
+        pub use crate::node::panics::{abort_on_panic, silence_request_panics};
+    }
+
+    /// The status, metrics and events that a node reports.
+    ///
+    /// | call | returns |
+    /// |---|---|
+    /// | [`NodeHandle::status`] | a [`CoreStatus`] per core, as seen locally |
+    /// | [`NodeHandle::shard_status`] | a [`ShardStatus`] confirmed by a quorum |
+    /// | [`NodeHandle::members`] | a [`MemberStatus`] per member |
+    /// | [`NodeHandle::metrics`] | [`CoreMetrics`] per core |
+    /// | [`NodeHandle::subscribe`] | a stream of [`ClusterEvent`]s |
+    ///
+    /// Subscriptions never slow a node down. Each has a queue of 4,096 events, and a node has at
+    /// most 64 subscriptions. A subscriber that falls behind gets `ClusterEvent::Missed` and should
+    /// read `status()` again. Events of one core arrive in order; there is no order between cores.
+    pub mod status {
+        pub use coracle_engine::core::{
+            ClusterEvent, CoreCounters, CoreMetrics, CoreStatus, DrainReport, Histogram,
+            KindMetrics, MachineIssue, MemberStatus, ReplicaGroup, ReplicaState, ShardMetrics,
+            ShardStatus,
+        };
+        pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
+        pub use coracle_engine::layers::Layer;
+        pub use coracle_engine::members::Waiting;
+        pub use coracle_engine::raft::{FollowerStatus, Role};
+
+        #[doc(inline)]
+        pub use crate::node::Subscription;
+    }
 }
 
 // The guide's listings are not complete programs, so `tests/embedding/guide.rs` tests them instead.
@@ -444,6 +503,9 @@ pub use self::{
     io::{runtime, uring},
     node::{data_dir, stored_node},
 };
+
+#[doc(hidden)]
+pub use coracle_engine::timers;
 
 #[doc(hidden)]
 pub use crate::compat::root::*;
