@@ -83,7 +83,8 @@ pub(crate) fn why_dropped(layer: Layer) -> &'static str {
     match layer {
         Layer::Sessions => {
             "the shard has sessions, and the payload is not a session entry, so it was not applied; use \
-             `Shard::write`, `Shard::producer` or `sessions::Entry::Plain`"
+             `Shard::write`, `Shard::producer` or `sessions::Entry::Plain` (in Python, connect with \
+             `sessions=True`)"
         }
         Layer::Timers => {
             "the shard has timers, and the payload is not a timer entry, so it was not applied; wrap it in \
