@@ -15,7 +15,7 @@ use crate::memory::{MemoryLimit, default_limit};
 use crate::node::config::ConfigError;
 use crate::node::{NodeBuilder, ServiceContext};
 use crate::tls::TlsMode;
-use crate::{App, Config, CoreId, Kind, Node, StartError};
+use crate::{App, Config, CoreId, Kind, Member, Node, StartError};
 
 /// Like [`builder_with`], but takes the [server settings](Config#server-settings) from `config`, as
 /// in a configuration file.
@@ -48,6 +48,8 @@ pub fn builder_with(mut config: Config, mut server: ServerConfig) -> NodeBuilder
     let app = App::new().fixed("", Kind::bytes(KvSessions::of).without_sessions(), config.shards);
     let node = Node::for_app(config, &app).service_from(move |cluster, rejection| {
         merged.validate()?;
+        // Clients are redirected to every member.
+        merged.members.iter().try_for_each(Member::check_client_address)?;
         // The server keeps all keys in fixed shards.
         if merged.shards == 0 {
             let max = SHARDS_MAX.into();
