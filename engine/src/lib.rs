@@ -42,12 +42,14 @@ pub use call::round;
 pub use client::backup;
 pub use collections::payloads::{PayloadIter, Payloads};
 #[allow(deprecated)]
-pub use compat::{Fold, ImageBuffer, WholeImage};
+pub use compat::{ImageBuffer, WholeImage};
 pub use error::{
     AddMemberError, ProposeError, QueryError, ReconfigureError, RemoveMemberError,
     SnapshotRequestError, TransferError,
 };
 pub use machine::buffered::{BufferedSnapshot, SnapshotBuffer, restore_chunks, snapshot_chunks};
+#[allow(deprecated)]
+pub use machine::contract::Fold;
 pub use machine::contract::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
 pub use machine::gauges::Gauges;
 pub use machine::run::ApplyRun;

@@ -11,7 +11,7 @@ use crate::raft::{BootstrapProbe, BootstrapProbeReply, Raft, Ready, VotingStatus
 use crate::transport::members::MemberTable;
 use crate::transport::membership_queue::{MembershipEvent, MembershipEvents, MembershipQueue};
 use crate::transport::wire::{EncodeError, NodeHeartbeat, OutBuf};
-use crate::{Apply, BufferedSnapshot, SnapshotBuffer, SnapshotError, SnapshotStream};
+use crate::{BufferedSnapshot, SnapshotBuffer};
 
 /// Modules that existing programs import from the crate root.
 #[doc(hidden)]
@@ -71,22 +71,6 @@ pub type Pulse = NodeHeartbeat;
 // cannot be imported through an alias.
 #[doc(hidden)]
 pub use crate::transport::members::MemberTableError as BookError;
-
-/// Unused. See [`StateMachine::fold`](crate::StateMachine::fold).
-#[deprecated = "never called: take snapshots with StateMachine::snapshot"]
-pub trait Fold: SnapshotStream {
-    /// Never called.
-    ///
-    /// # Errors
-    /// Defined by the implementation.
-    fn old(&mut self, chunk: &[u8]) -> Result<(), SnapshotError>;
-
-    /// Never called.
-    ///
-    /// # Errors
-    /// Defined by the implementation.
-    fn entry(&mut self, entry: Apply<'_>) -> Result<(), SnapshotError>;
-}
 
 impl Raft {
     /// Former name of [`Raft::voting_status`].

@@ -360,7 +360,7 @@ pub trait StateMachine: 'static {
     /// filled chunk by chunk while `apply` goes on.
     #[deprecated = "never called: take snapshots with StateMachine::snapshot"]
     #[allow(deprecated)]
-    fn fold(&self) -> Option<Box<dyn crate::Fold>> {
+    fn fold(&self) -> Option<Box<dyn Fold>> {
         None
     }
 
@@ -405,6 +405,22 @@ pub trait StateMachine: 'static {
     fn hook(&self) -> Option<&dyn LeaderHook> {
         None
     }
+}
+
+/// Unused. See [`StateMachine::fold`].
+#[deprecated = "never called: take snapshots with StateMachine::snapshot"]
+pub trait Fold: SnapshotStream {
+    /// Never called.
+    ///
+    /// # Errors
+    /// Defined by the implementation.
+    fn old(&mut self, chunk: &[u8]) -> Result<(), SnapshotError>;
+
+    /// Never called.
+    ///
+    /// # Errors
+    /// Defined by the implementation.
+    fn entry(&mut self, entry: Apply<'_>) -> Result<(), SnapshotError>;
 }
 
 impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
