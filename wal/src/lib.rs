@@ -70,6 +70,8 @@ pub mod limits;
 mod log_reader;
 pub mod mem;
 mod notifier;
+mod open;
+mod options;
 #[doc(hidden)]
 pub mod prefetch;
 mod read_only;
@@ -97,10 +99,11 @@ pub use format::log_id_of;
 pub use log_reader::{DurableBatch, DurableRecord, IndexedBatch, LogReader, ReadError};
 #[doc(hidden)]
 pub use notifier::Notifier;
+pub use options::Options;
 pub use probe::probes;
 pub use read_only::ReadOnly;
 pub use recovery::Recovery;
 pub use retry::{RetryState, is_unreadable, patiently, system_code};
 pub use stored::StoredLog;
-pub use types::{Appended, Lsn, Options, Record, RecordView, Replay, SegmentInfo, Stats};
+pub use types::{Appended, Lsn, Record, RecordView, Replay, SegmentInfo, Stats};
 pub use writer::{DurableBeyond, Wal};

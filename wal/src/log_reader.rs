@@ -197,8 +197,21 @@ enum Found {
     Damage,
 }
 
+impl<D: Disk> Wal<D> {
+    /// Returns a reader of the durable batches from `from` on.
+    ///
+    /// `from` must be the start or the end of a batch, such as
+    /// [`Appended::batch`](crate::Appended::batch), [`RecordView::batch`](crate::RecordView::batch)
+    /// or [`DurableBatch::next`]. Reading from a position inside a batch, such as
+    /// [`Appended::end`](crate::Appended::end), fails with [`ReadError::Io`] of the kind
+    /// `InvalidInput`.
+    pub fn reader(&self, from: Lsn) -> LogReader<D> {
+        LogReader::new(self.clone(), from)
+    }
+}
+
 impl<D: Disk> LogReader<D> {
-    pub(crate) fn new(wal: Wal<D>, from: Lsn) -> Self {
+    fn new(wal: Wal<D>, from: Lsn) -> Self {
         Self {
             wal,
             position: from,

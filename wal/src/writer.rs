@@ -1,4 +1,4 @@
-//! [`Wal`], the handle to a log, and the code that opens one.
+//! [`Wal`], the handle to a log.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -6,16 +6,8 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use crate::driver::Driver;
-use crate::log_reader::LogReader;
-use crate::recovery::{Label, Recovery};
-use crate::scan::{Scan, survey};
-use crate::start::Found;
 use crate::state::State;
-use crate::{
-    AppendError, Appended, Disk, Lsn, OpenError, Options, Record, Replay, SegmentInfo, Stats,
-    WalFailure,
-};
+use crate::{AppendError, Appended, Disk, Lsn, Record, SegmentInfo, Stats, WalFailure};
 
 /// A handle to a write-ahead log. Clones refer to the same log, and all must stay on one thread.
 pub struct Wal<D: Disk> {
@@ -36,42 +28,6 @@ impl<D: Disk> std::fmt::Debug for Wal<D> {
 }
 
 impl<D: Disk> Wal<D> {
-    /// Opens or creates the log in `disk`, and passes its content to `replay`, oldest first.
-    ///
-    /// Everything that `replay` has received is durable when this returns. The log makes progress
-    /// only while the [`Driver`] runs.
-    ///
-    /// # Errors
-    /// [`OpenError`]; the caller must discard everything that `replay` has received.
-    pub async fn open(
-        disk: D,
-        mut options: Options,
-        replay: &mut dyn Replay,
-    ) -> Result<(Self, Driver<D>, Recovery), OpenError> {
-        if let Some(flaw) = options.flaw() {
-            return Err(OpenError::Options(flaw));
-        }
-        let survey = survey(&disk, &options.log_id, options.segment_bytes).await?;
-        let mut scan = Scan::new(&disk, &survey);
-        let label = scan.run(replay).await?;
-        sometimes!(recovery_torn_tail, label == Label::TornTail);
-        sometimes!(recovery_damage_bounded, label == Label::Damage && scan.lost_to().is_none());
-        if label == Label::Damage && !(options.start_on_damage || options.start_on_gaps) {
-            return Err(OpenError::Damaged(scan.damage));
-        }
-        let (chain, trimmed) = (scan.chain(), scan.trimmed());
-        let (newest, lost_to) = (scan.newest(), scan.lost_to());
-        let (mut recovery, live) = scan.finish(label);
-        recovery.generation += 1;
-        let found = Found { survey, live, chain, trimmed, newest, lost_to };
-        recovery.end = found.end();
-        recovery.known_durable = recovery.known_durable.min(recovery.end);
-        let start = found.begin(&disk, &mut options).await?;
-        let state = Rc::new(RefCell::new(State::new(options, start)));
-        let wal = Self { disk: disk.clone(), state };
-        Ok((wal.clone(), Driver::new(disk, wal), recovery))
-    }
-
     /// Appends a group of records atomically: after a crash, either all of them are present or
     /// none.
     ///
@@ -181,7 +137,8 @@ impl<D: Disk> Wal<D> {
         self.state.borrow_mut().retry_space();
     }
 
-    /// Changes [`Options::log_bytes_max`], for an owner that keeps other files in the same budget.
+    /// Changes [`Options::log_bytes_max`](crate::Options::log_bytes_max),
+    /// for an owner that keeps other files in the same budget.
     ///
     /// This has no effect on a log without a budget, and never lowers the budget below the minimum
     /// number of segments. Spares that no longer fit are removed; other files are not.
@@ -265,17 +222,6 @@ impl<D: Disk> Wal<D> {
     /// Returns the maximum size of a summary.
     pub fn summary_bytes_max(&self) -> usize {
         self.state.borrow().summary_bytes_max()
-    }
-
-    /// Returns a reader of the durable batches from `from` on.
-    ///
-    /// `from` must be the start or the end of a batch, such as [`Appended::batch`],
-    /// [`RecordView::batch`](crate::RecordView::batch) or
-    /// [`DurableBatch::next`](crate::DurableBatch::next). Reading from a position inside a batch,
-    /// such as [`Appended::end`], fails with [`ReadError::Io`](crate::ReadError::Io) of the kind
-    /// `InvalidInput`.
-    pub fn reader(&self, from: Lsn) -> LogReader<D> {
-        LogReader::new(self.clone(), from)
     }
 
     /// Closes the log: rejects further appends, makes all appended records durable, writes the
