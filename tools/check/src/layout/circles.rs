@@ -2,10 +2,14 @@
 //! understood on its own.
 //!
 //! Nested modules may import each other, and unit tests may import anything. Re-exporting a
-//! superseded name from `compat` does not count as an import.
+//! superseded name from `compat` does not count as an import. A name that is imported through the
+//! crate root counts as an import of the module that the root has it from.
+
+mod names;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use self::names::Names;
 use super::tokens::{self, NamedPath};
 use super::{Finding, Rule};
 
@@ -18,32 +22,60 @@ const COMPAT_EXPORT: &str = "pub use crate::compat::";
 /// Path and line of an import.
 type Place = (String, usize);
 
-/// The imports among the top-level modules of a crate, each with the location of its first
-/// occurrence.
+/// The source files of a crate.
 #[derive(Debug, Default)]
-pub(super) struct Modules(BTreeMap<String, BTreeMap<String, Place>>);
+pub(super) struct Modules {
+    names: Names,
+    files: Vec<File>,
+}
+
+#[derive(Debug)]
+struct File {
+    path: String,
+    module: Vec<String>,
+    named: Vec<NamedPath>,
+}
 
 impl Modules {
-    /// Records the imports of a file. `path` is relative to the repository root, `inner` to the
-    /// crate's `src`.
+    /// Records a file. `path` is relative to the repository root, `inner` to the crate's `src`.
     pub(super) fn add(&mut self, path: &str, inner: &str, text: &str) {
-        let parts: Vec<&str> = inner.trim_end_matches(".rs").split('/').collect();
-        let is_test = parts.iter().any(|part| *part == "tests" || part.ends_with("_tests"));
-        if is_test || ["lib", "main"].contains(&parts[0]) {
-            return;
-        }
-        let depth = parts.iter().filter(|part| **part != "mod").count();
-        let code = text.split(TESTS).next().unwrap_or(text).replace(COMPAT_EXPORT, "pub use ");
-        let known = self.0.entry(parts[0].to_owned()).or_default();
-        for named in tokens::paths(&code).unwrap_or_default() {
-            if let Some(other) = top_module(&named, depth).filter(|other| *other != parts[0]) {
-                known.entry(other.to_owned()).or_insert_with(|| (path.to_owned(), named.line));
-            }
+        let parts = inner.trim_end_matches(".rs").split('/').filter(|part| *part != "mod");
+        let module: Vec<String> = parts.map(str::to_owned).collect();
+        let code = text.split(TESTS).next().unwrap_or(text);
+        if ["lib.rs", "main.rs"].contains(&inner) {
+            self.names.add(&[], code);
+        } else if !module.iter().any(|part| part == "tests" || part.ends_with("_tests")) {
+            let code = code.replace(COMPAT_EXPORT, "pub use superseded::");
+            self.names.add(&module, &code);
+            let named = tokens::paths(&code).unwrap_or_default();
+            self.files.push(File { path: path.to_owned(), module, named });
         }
     }
 
     /// Adds one finding for each cycle.
     pub(super) fn check(&self, findings: &mut Vec<Finding>) {
+        let mut imports = Imports::default();
+        for File { path, module, named } in &self.files {
+            let Some(own) = module.first() else { continue };
+            let known = imports.0.entry(own.clone()).or_default();
+            for NamedPath { segments, line, .. } in named {
+                if let Some(other) = self.names.top_module(module, segments).filter(|it| it != own)
+                {
+                    known.entry(other.to_owned()).or_insert_with(|| (path.clone(), *line));
+                }
+            }
+        }
+        imports.report(findings);
+    }
+}
+
+/// The imports among the top-level modules of a crate, each with the location of its first
+/// occurrence.
+#[derive(Debug, Default)]
+struct Imports(BTreeMap<String, BTreeMap<String, Place>>);
+
+impl Imports {
+    fn report(&self, findings: &mut Vec<Finding>) {
         let mut reported: BTreeSet<&str> = BTreeSet::new();
         for module in self.0.keys() {
             if reported.contains(module.as_str()) {
@@ -81,11 +113,59 @@ impl Modules {
     }
 }
 
-/// Returns the top-level module that a path refers to, when written in a module at `depth` (1 for
-/// top-level modules).
-fn top_module(named: &NamedPath, depth: usize) -> Option<&str> {
-    let segments = &named.segments;
-    let ups = segments.iter().take_while(|segment| *segment == "super").count();
-    let from_root = segments.first()? == "crate" || (ups > 0 && ups == depth);
-    from_root.then(|| segments.get(ups.max(1)).map(String::as_str)).flatten()
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROOT: &str = "
+        mod a; mod b; mod old;
+        pub use a::{A, Other as Renamed, inner::*};
+        pub use elsewhere::Foreign;
+        pub mod facade { pub use crate::a::Nested; pub use elsewhere::{Far, all::*}; }
+        pub use crate::old::*;";
+
+    /// Returns the findings for a crate whose module `a` imports `b`, which has this `code`.
+    fn findings(code: &str) -> Vec<Finding> {
+        let (mut modules, mut findings) = (Modules::default(), Vec::new());
+        for (path, text) in [
+            ("a/mod.rs", "use crate::b::B;"),
+            ("a/inner.rs", "pub struct Globbed; pub use crate::*;"),
+            ("b.rs", code),
+            ("lib.rs", ROOT),
+            ("old.rs", "pub use crate::facade::{Far, Nested};"),
+        ] {
+            modules.add(path, path, text);
+        }
+        modules.check(&mut findings);
+        findings
+    }
+
+    #[test]
+    fn an_import_counts_however_it_is_written() {
+        for code in [
+            "use crate::a::A;",
+            "use crate::{Foreign, A};",
+            "use super::Renamed;",
+            "use crate::Globbed;",
+            "use crate::Nested;",
+            "fn f() { crate::facade::Nested::new() }",
+            "use crate::facade::{self as short}; fn f(_: short::Nested) {}",
+            "use crate::*; fn f(_: A) {}",
+        ] {
+            let found = findings(code);
+            assert!(found.iter().any(|it| it.message.contains("a -> b -> a")), "{code}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn other_crates_comments_and_tests_close_no_cycle() {
+        for code in [
+            "use crate::{Far, Foreign, facade::Unlisted};",
+            "use crate::*; struct A; fn f(_: A) {}",
+            "/// [`crate::A`]\npub(crate) struct B;",
+            &format!("{TESTS} use crate::A; }}"),
+        ] {
+            assert_eq!(findings(code), [], "{code}");
+        }
+    }
 }

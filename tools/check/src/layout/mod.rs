@@ -9,7 +9,7 @@
 //! * [`source`] checks one Rust file.
 //! * `circles` finds import cycles among the modules of a crate.
 //!
-//! The checker cannot see names introduced by another crate's macro or by a re-export.
+//! The checker cannot see names introduced by another crate's macro.
 
 mod circles;
 pub mod manifest;
