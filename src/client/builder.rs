@@ -5,6 +5,7 @@ use std::time::Duration;
 use coracle_engine::core::Pending;
 
 use super::{Client, ClientError, THREAD_ENDED, run};
+use crate::io::any::AnyEnv;
 use crate::io::runtime::{self, host_port};
 use crate::io::tls::Connector;
 use crate::limits::{CLIENT_TIMEOUT, CLIENT_TIMEOUT_MAX};
@@ -54,8 +55,9 @@ impl ClientBuilder {
             addresses.into_iter().map(|text| host_port(&text).ok_or(ClientError::Address(text)));
         let seeds = seeds.collect::<Result<_, _>>()?;
         let (answer, pending) = Pending::channel(ClientError::Start(THREAD_ENDED.to_owned()));
-        let started =
-            runtime::spawn_client(move |env| run(env.with_tls(None, tls), seeds, timeout, answer));
+        let started = runtime::spawn_client(move |env| {
+            run(AnyEnv::Real(env.with_tls(None, tls)), seeds, timeout, answer)
+        });
         started.map(|()| pending).map_err(|error| ClientError::Start(error.to_string()))
     }
 }

@@ -25,6 +25,7 @@ use super::ClientError;
 use super::env::ClientEnv;
 use super::route::{Backoff, MISMATCH, Route};
 use super::router::Router;
+use super::scope::Scoped;
 use crate::catalog::founders::{self, Shortage, Survey};
 use crate::catalog::messages::{
     Command, NodeReport, Plan, Query, Question, Record, ReplicaReport, Reply, decode, encode,
@@ -55,16 +56,18 @@ enum Founding {
     Unfinished,
 }
 
+impl<E: ClientEnv> CatalogClient<Scoped<E>> {
+    /// Creates a client of the cluster of the node at `seed`. Call [`Self::connect`] next.
+    pub(crate) fn with_seed(env: E, seed: (String, u16)) -> Self {
+        Self::new(Router::new(Scoped::unbounded(env), vec![seed]))
+    }
+}
+
 impl<E: ClientEnv> CatalogClient<E> {
     pub(super) fn new(router: Rc<Router<E>>) -> Self {
         let route = Route::new(router.clone(), ShardId::CATALOG);
         let (survey, is_open, placed, silent) = Default::default();
         Self { router, route, survey, is_open, placed, silent }
-    }
-
-    /// Creates a client of the cluster of the node at `seed`. Call [`Self::connect`] next.
-    pub(crate) fn with_seed(env: E, seed: (String, u16)) -> Self {
-        Self::new(Router::new(env, vec![seed]))
     }
 
     pub(crate) async fn connect(&self, deadline: Instant) -> Result<(), ClientError> {

@@ -236,6 +236,8 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+    use crate::client::Scoped;
+    use crate::io::any::AnyEnv;
     use crate::io::runtime::{CoreSpec, GlommioEnv, spawn_core};
 
     /// A socket in which all bytes have arrived.
@@ -259,7 +261,7 @@ mod tests {
         fn shutdown(&mut self) {}
     }
 
-    fn connection(env: &GlommioEnv) -> Connection<GlommioEnv> {
+    fn connection(env: &GlommioEnv) -> Connection<Scoped<AnyEnv>> {
         let peer = Description {
             node: NodeId(1),
             core: CoreId(0),
@@ -268,7 +270,8 @@ mod tests {
             election_timeout: CONNECT_TIMEOUT,
             members: MemberList::default(),
         };
-        Connection::new(env, peer.into(), (String::new(), 0))
+        let env = Scoped::unbounded(AnyEnv::Real(env.clone()));
+        Connection::new(&env, peer.into(), (String::new(), 0))
     }
 
     #[test]

@@ -10,6 +10,7 @@ use coracle_engine::env::Env;
 use futures_util::FutureExt;
 use futures_util::future::{Either, LocalBoxFuture, select};
 
+use crate::io::any::AnyEnv;
 use crate::io::runtime::{self, GlommioEnv};
 
 /// An [`Env`] that also has a clock for deadlines and resolves names.
@@ -33,9 +34,13 @@ pub trait ClientEnv: Env {
     }
 }
 
-impl ClientEnv for GlommioEnv {
+/// Callers compute deadlines on their own threads, so deadlines are in real time even in memory.
+impl ClientEnv for AnyEnv {
     fn real(&self) -> Option<&GlommioEnv> {
-        Some(self)
+        match self {
+            Self::Real(env) => Some(env),
+            Self::Memory(_) => None,
+        }
     }
 
     fn instant(&self) -> Instant {
@@ -44,12 +49,26 @@ impl ClientEnv for GlommioEnv {
 
     async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<String>> {
         let name = format!("{host}:{port}");
+        if let Self::Memory(_) = self {
+            return Ok(vec![name]);
+        }
         let addresses = match name.parse::<SocketAddr>() {
             Ok(address) => Ok(vec![address]),
             Err(_) => crate::io::executor::unblock(move || runtime::resolve(&name)).await,
         };
         let addresses = addresses.map_err(io::Error::other)?;
         Ok(addresses.iter().map(|address| format!("{host}/{address}")).collect())
+    }
+
+    async fn sleep_to_deadline(&self, left: Duration) {
+        if let Self::Real(env) = self {
+            return env.sleep(left).await;
+        }
+        // The cluster's clock may skip ahead or lag behind, so check the real time often.
+        let deadline = Instant::now() + left;
+        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+            self.sleep(left.min(Duration::from_millis(10))).await;
+        }
     }
 }
 

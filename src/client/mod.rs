@@ -65,6 +65,7 @@ pub(crate) use self::round::Grouping;
 use self::round::Round;
 pub(crate) use self::router::Contacts;
 use self::router::Router;
+pub(crate) use self::scope::Scoped;
 use crate::catalog::messages::{Command, Record};
 use crate::limits::{CLIENT_LOG_CALL_BYTES, CLIENT_TIMEOUT_MAX};
 use crate::shards::{KindReport, ShardInfo, ShardSpec};

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use coracle_engine::env::Env;
 use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
 
 use super::env::ClientEnv;
 
@@ -23,7 +24,7 @@ pub(super) async fn run<E: ClientEnv, F: Future<Output = ()>>(
     main: impl FnOnce(Scoped<E>) -> F,
 ) {
     let scope = Rc::new(Scope::default());
-    scope.clone().supervise(main(Scoped { env, scope: scope.clone() })).await;
+    scope.clone().supervise(main(Scoped { env, scope: Some(scope.clone()) })).await;
     scope.end();
     if let Some(panic) = scope.panic.take() {
         resume_unwind(panic);
@@ -64,11 +65,26 @@ impl Scope {
     }
 }
 
+async fn within(scope: Option<Rc<Scope>>, task: LocalBoxFuture<'static, ()>) {
+    match scope {
+        Some(scope) => scope.supervise(task).await,
+        None => task.await,
+    }
+}
+
 /// An environment whose tasks end with [`run`].
 #[derive(Clone)]
-pub(super) struct Scoped<E> {
+pub(crate) struct Scoped<E> {
     env: E,
-    scope: Rc<Scope>,
+    scope: Option<Rc<Scope>>,
+}
+
+impl<E> Scoped<E> {
+    /// Returns an environment whose tasks end with those of `env`. It lets a node use the same
+    /// compiled code as a client.
+    pub(super) fn unbounded(env: E) -> Self {
+        Self { env, scope: None }
+    }
 }
 
 impl<E: Env> Env for Scoped<E> {
@@ -91,11 +107,11 @@ impl<E: Env> Env for Scoped<E> {
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         // Without the box, each future that wraps the task would double its size.
-        self.env.spawn(self.scope.clone().supervise(task.boxed_local()));
+        self.env.spawn(within(self.scope.clone(), task.boxed_local()));
     }
 
     fn spawn_first(&self, task: impl Future<Output = ()> + 'static) {
-        self.env.spawn_first(self.scope.clone().supervise(task.boxed_local()));
+        self.env.spawn_first(within(self.scope.clone(), task.boxed_local()));
     }
 
     async fn sleep(&self, duration: Duration) {

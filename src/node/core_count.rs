@@ -21,8 +21,8 @@ use futures_util::future::{Either, select};
 use super::config::Config;
 use super::cores::{open_disk, wal_options};
 use super::data_dir::{DataDir, DataDirError, catalog_copy, core_dir, io_error, new_cores};
+use crate::io::any::AnyDisk;
 use crate::io::runtime::{self, CoreSpec, GlommioEnv};
-use crate::io::uring::UringDisk;
 use crate::limits::{CORE_COPY_SPACE_PAUSE, CORE_COPY_SPACE_RETRIES};
 
 type Failure = Box<dyn Error + Send + Sync>;
@@ -84,7 +84,7 @@ async fn copy(
     for (dir, log_id) in new {
         let mut options = wal_options(&config);
         options.log_id = log_id;
-        cores.push((open_disk(&dir, config.sync_method, &[]).await?, options));
+        cores.push((AnyDisk::Real(open_disk(&dir, config.sync_method, &[]).await?), options));
     }
     if let Some((disk, _)) = cores.first()
         && let Some(free_bytes) = disk.free_bytes().await?
@@ -98,7 +98,7 @@ async fn copy(
     let is_full = pin!(until_disk_is_full(&env, copy.logs()));
     let copied = pin!(async {
         for (core, (dir, log_id)) in (0..).map(CoreId).zip(&old) {
-            let disk = open_disk(dir, config.sync_method, &[]).await?;
+            let disk = AnyDisk::Real(open_disk(dir, config.sync_method, &[]).await?);
             copy.take((core, old.len() as u16), disk, *log_id).await?;
         }
         Ok(copy.finish().await?)
@@ -110,7 +110,7 @@ async fn copy(
 }
 
 /// Returns once a log has lacked space for several retries in a row.
-pub(super) async fn until_disk_is_full(env: &GlommioEnv, logs: Vec<Wal<UringDisk>>) {
+pub(super) async fn until_disk_is_full(env: &GlommioEnv, logs: Vec<Wal<AnyDisk>>) {
     let mut retries = 0;
     while retries < CORE_COPY_SPACE_RETRIES {
         env.sleep(CORE_COPY_SPACE_PAUSE).await;

@@ -34,6 +34,7 @@ use super::{Node, NodeHandle, StartError};
 use crate::app::Commitments;
 use crate::client::ClientBuilder;
 use crate::durable::Pool;
+use crate::io::any::{AnyDisk, AnyEnv};
 use crate::io::executor::spawn_blocking_or_drop;
 use crate::io::fork::ProcessLocal;
 use crate::io::runtime::{self, CoreSpec, GlommioEnv};
@@ -313,7 +314,7 @@ pub(super) async fn open_disk(
 }
 
 /// Continues the scrub where the last process left it. The core does not serve yet, so this may block.
-fn start_scrub(opened: &mut Core<GlommioEnv>, shared: &CoreStart, core: CoreId, env: GlommioEnv) {
+fn start_scrub(opened: &mut Core<AnyEnv>, shared: &CoreStart, core: CoreId, env: GlommioEnv) {
     let (data_dir, bytes_per_s) =
         (shared.data_dir.clone(), shared.scrub_mib_per_s.saturating_mul(1 << 20));
     let progress = scrub_record::read(&data_dir.core_dir(core)).unwrap_or_default();
@@ -334,13 +335,14 @@ async fn open_core(
     shared: &CoreStart,
     core: CoreId,
     env: &GlommioEnv,
-) -> Result<(Core<GlommioEnv>, CoreLayers, Option<LocalFuture>), StartError> {
+) -> Result<(Core<AnyEnv>, CoreLayers, Option<LocalFuture>), StartError> {
     let config = &shared.config;
     let dir: PathBuf = shared.data_dir.core_dir(core);
     let disk =
         open_disk(&dir, config.sync_method, shared.cpus.as_deref().unwrap_or_default()).await;
     let disk = disk.map_err(|error| StartError::log_directory(core, &dir, &error))?;
     crate::durable::share_ring_with_feeds(&disk);
+    let disk = AnyDisk::Real(disk);
     let mut core_config = shared.core_config.clone();
     core_config.core = core;
     core_config.wal.log_id = shared.data_dir.log_id(core);
@@ -358,7 +360,7 @@ async fn open_core(
                 .map_err(|source| StartError::Listen { core, address: client.clone(), source })?,
         )),
     };
-    let peers = env.with_tls(tls.peers, tls.connector);
+    let peers = AnyEnv::Real(env.with_tls(tls.peers, tls.connector));
     let created = |kinds: &NodeKinds| {
         // An operator can override the record of a created shard in `layers.toml`.
         let records = vec![Arc::new(shared.recorded.0.clone()), shared.created_layers.clone()];

@@ -44,10 +44,10 @@ use crate::backup::{BackupError, Backups, NewCluster};
 use crate::catalog::Listing;
 use crate::catalog::messages::{Plan, Record};
 use crate::catalog::page::Recent;
+use crate::io::any::AnyDisk;
 use crate::io::executor::unblock;
 use crate::io::private;
 use crate::io::runtime::{self, CoreSpec, GlommioEnv};
-use crate::io::uring::UringDisk;
 use crate::limits::DEFAULT_REPLICAS;
 
 type Failure = Box<dyn Error + Send + Sync>;
@@ -221,7 +221,9 @@ impl Restore {
         core: CoreId,
         incarnation: u128,
     ) -> Result<(), Failure> {
-        let disk = open_disk(&core_dir(&config.data_dir, core), config.sync_method, &[]).await?;
+        let disk = AnyDisk::Real(
+            open_disk(&core_dir(&config.data_dir, core), config.sync_method, &[]).await?,
+        );
         let mut options = wal_options(&config);
         options.log_id = log_id(incarnation, core);
         let (new, driver) = Rebuild::begin(disk, options, self.uuid).await?;
@@ -236,7 +238,7 @@ impl Restore {
             }
             let own = self.shards_on(config.id).filter(|(_, state)| is_here(state.head.shard));
             let (small, large): (Vec<_>, _) =
-                own.partition(|(_, state)| Rebuild::<UringDisk>::is_small(&sizes(state)));
+                own.partition(|(_, state)| Rebuild::<AnyDisk>::is_small(&sizes(state)));
             for (shards, limit) in [(small, SMALL_SEEDS_MAX), (large, LARGE_SEEDS_MAX)] {
                 let shards = stream::iter(shards.into_iter().map(Ok));
                 shards
@@ -251,7 +253,7 @@ impl Restore {
         }
     }
 
-    async fn write_catalog(&self, new: &Rebuild<UringDisk>, node: NodeId) -> Result<(), Failure> {
+    async fn write_catalog(&self, new: &Rebuild<AnyDisk>, node: NodeId) -> Result<(), Failure> {
         let factors = self.catalog.records.iter().filter_map(|record| record.plan.replicas);
         let voters = self.cluster.ring(0, factors.fold(DEFAULT_REPLICAS, usize::max));
         if !voters.contains(&node) {
@@ -270,7 +272,7 @@ impl Restore {
 
     async fn write_shard(
         self: &Arc<Self>,
-        new: &Rebuild<UringDisk>,
+        new: &Rebuild<AnyDisk>,
         nth: usize,
     ) -> Result<(), Failure> {
         let state = &self.backup.shards[nth];

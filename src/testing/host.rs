@@ -13,9 +13,9 @@ use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::placement::Zone;
 use futures_util::future::LocalBoxFuture;
 
-use super::executor::Spawner;
 use crate::ShardId;
 use crate::app::{App, AppHost};
+use crate::io::memory::executor::Spawner;
 use crate::node::catalog::CatalogHost;
 
 /// The records that survive a restart.
@@ -112,8 +112,8 @@ impl CatalogHost for NodeHost {
         self.stored.borrow().directory.clone()
     }
 
-    async fn store(&self, update: Arc<Update>) -> Result<(), String> {
+    fn store(&self, update: Arc<Update>) -> LocalBoxFuture<'_, Result<(), String>> {
         self.stored.borrow_mut().directory.apply(&update);
-        Ok(())
+        Box::pin(std::future::ready(Ok(())))
     }
 }

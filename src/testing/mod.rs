@@ -59,11 +59,8 @@
 //! | a state machine blocks | [`Error::Unresponsive`] after a minute |
 //! | the cluster is dropped | all nodes stop, and client requests fail at once |
 
-mod env;
 mod error;
-mod executor;
 mod host;
-mod network;
 mod world;
 
 use std::sync::mpsc;

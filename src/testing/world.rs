@@ -24,13 +24,14 @@ use futures_channel::oneshot;
 use tempfile::TempDir;
 
 use super::Error;
-use super::env::MemoryEnv;
-use super::executor::{Executor, Idle, Tasks};
 use super::host::{NodeHost, Stored};
-use super::network::{Host, Network};
 use crate::app::{App, AppHost, Commitments};
 use crate::digests::Verification;
 use crate::durable::{NodeFacts, OpenFiles};
+use crate::io::any::{AnyDisk, AnyEnv};
+use crate::io::memory::MemoryEnv;
+use crate::io::memory::executor::{Executor, Idle, Tasks};
+use crate::io::memory::network::{Host, Network};
 use crate::limits::CLIENT_TIMEOUT;
 use crate::node::catalog::run_catalog;
 use crate::node::members::view_of;
@@ -322,7 +323,7 @@ impl World {
             address: (HOST.to_owned(), port(id)),
         };
         let (report, opened) = oneshot::channel();
-        let core = open_core(env, node.disk.clone(), config, host);
+        let core = open_core(env, AnyDisk::Memory(node.disk.clone()), config, host);
         tasks.spawner().spawn(async move {
             match Box::pin(core).await {
                 Ok(core) => {
@@ -343,9 +344,9 @@ impl World {
         Ok(self.wait(client)?.map_err(|_| Error::Unresponsive)??)
     }
 
-    fn env(&self, host: Host, tasks: &Tasks) -> MemoryEnv {
+    fn env(&self, host: Host, tasks: &Tasks) -> AnyEnv {
         let (clock, network) = (self.executor.clock.clone(), self.network.clone());
-        MemoryEnv { host, spawner: tasks.spawner(), clock, network }
+        AnyEnv::Memory(Rc::new(MemoryEnv { host, spawner: tasks.spawner(), clock, network }))
     }
 
     fn config(&self, node: NodeId, mailbox: Mailbox) -> CoreConfig {
@@ -414,11 +415,11 @@ impl World {
 }
 
 async fn open_core(
-    env: MemoryEnv,
-    disk: MemDisk,
+    env: AnyEnv,
+    disk: AnyDisk,
     config: CoreConfig,
     host: NodeHost,
-) -> Result<Core<MemoryEnv>, String> {
+) -> Result<Core<AnyEnv>, String> {
     let (recorded, created) = (host.stored.borrow().layer_map(), host.created_shards(&config));
     let created = host.machines.app.describe_in(created);
     let fixed = FixedMachines::Mixed(&|shard| host.blueprint(shard, None));

@@ -40,6 +40,7 @@ use std::time::{Duration, Instant};
 
 use async_task::{Runnable, Task};
 use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
 
 use shared::Shared;
 use timers::Timers;
@@ -334,22 +335,16 @@ impl Core {
 /// Spawns `task` on this core, where it runs until it completes or the core stops. The task never
 /// starts inside this call, so the caller may hold borrows.
 pub(crate) fn spawn(task: impl Future<Output = ()> + 'static) {
-    spawn_as(task, false);
+    spawn_as(Box::pin(task), false);
 }
 
 /// Like [`spawn`], but the task runs ahead of other tasks whenever it is woken from this core.
 pub(crate) fn spawn_first(task: impl Future<Output = ()> + 'static) {
-    spawn_as(task, true);
+    spawn_as(Box::pin(task), true);
 }
 
-fn spawn_as(task: impl Future<Output = ()> + 'static, is_first: bool) {
-    // Debug builds pay one allocation to compile the code of a task once instead of for each type.
-    #[cfg(debug_assertions)]
-    let task = task.boxed_local();
-    spawn_tracked(task, is_first);
-}
-
-fn spawn_tracked(task: impl Future<Output = ()> + 'static, is_first: bool) {
+/// With the box, the code that runs a task is compiled once instead of for each type of task.
+fn spawn_as(task: LocalBoxFuture<'static, ()>, is_first: bool) {
     with_core(|core| {
         let (id, finished) = {
             let mut tasks = core.tasks.borrow_mut();

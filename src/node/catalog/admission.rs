@@ -23,7 +23,7 @@ use futures_util::lock::Mutex;
 
 use super::{CatalogHost, NodeKinds};
 use crate::catalog::messages::ReplicaReport;
-use crate::client::{CatalogClient, ClientEnv};
+use crate::client::{CatalogClient, ClientEnv, Scoped};
 use crate::limits::{ADMISSION_QUESTION_TIMEOUTS, CATALOG_DEFINITIONS_SHARED, FOUNDING_PAUSES};
 use crate::node::data_dir::created_layers::Stacks;
 use crate::shards::KindReport;
@@ -34,7 +34,7 @@ pub(in crate::node) struct Admission<E: ClientEnv> {
     kinds: NodeKinds,
     node: NodeId,
     election_timeout: Duration,
-    client: CatalogClient<E>,
+    client: CatalogClient<Scoped<E>>,
     /// The definitions of the shards that were last founded here after a comparison, newest first.
     agreed: RefCell<VecDeque<Arc<Definition>>>,
     next_batch: RefCell<Batch>,

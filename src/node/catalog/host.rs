@@ -147,15 +147,17 @@ impl CatalogHost for NodeKinds {
         self.0.copy.lock().unwrap_or_else(PoisonError::into_inner).directory().clone()
     }
 
-    async fn store(&self, update: Arc<Update>) -> Result<(), String> {
-        let (shared, dir) = (self.0.clone(), self.0.data_dir.clone());
-        let stored = dir.run_job(move |_| {
-            shared.copy.lock().unwrap_or_else(PoisonError::into_inner).store(&update)
-        });
-        stored.await.map_err(|error| format!("{}: {error}", self.0.data_dir.path().display()))
+    fn store(&self, update: Arc<Update>) -> LocalBoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let (shared, dir) = (self.0.clone(), self.0.data_dir.clone());
+            let stored = dir.run_job(move |_| {
+                shared.copy.lock().unwrap_or_else(PoisonError::into_inner).store(&update)
+            });
+            stored.await.map_err(|error| format!("{}: {error}", self.0.data_dir.path().display()))
+        })
     }
 
-    async fn release_memory(&self) {
-        unblock(release_freed_memory).await;
+    fn release_memory(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(unblock(release_freed_memory))
     }
 }

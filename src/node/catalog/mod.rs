@@ -32,7 +32,7 @@ use coracle_engine::layers::LayerMap;
 use coracle_engine::placement::{NodeRole, Zone};
 use coracle_engine::{CoreId, NodeId, ShardId};
 use futures_channel::oneshot;
-use futures_util::future::{join_all, select};
+use futures_util::future::{LocalBoxFuture, join_all, select};
 use futures_util::lock::Mutex;
 
 pub(super) use self::admission::Admission;
@@ -42,7 +42,7 @@ use self::upkeep::Upkeep;
 use crate::app::App;
 use crate::catalog::messages::{NodeReport, Query, Question, ReplicaReport, decode, encode};
 use crate::catalog::page::Recent;
-use crate::client::{CatalogClient, ClientEnv};
+use crate::client::{CatalogClient, ClientEnv, Scoped};
 use crate::limits::{
     CATALOG_INSPECTIONS_RESERVED, CATALOG_QUESTIONS_MAX, CLIENT_PAUSE_MIN, FOUNDING_PAUSES,
     FOUNDING_TIMEOUTS,
@@ -55,7 +55,6 @@ const CATALOG_SINCE: u8 = 7;
 const VERSIONS_SINCE: u8 = 9;
 
 /// The node services that the catalog's task requires.
-#[allow(async_fn_in_trait)] // it stays on one core
 pub trait CatalogHost: 'static {
     /// Returns the node's zone.
     fn zone(&self) -> Option<Zone>;
@@ -78,16 +77,18 @@ pub trait CatalogHost: 'static {
     ///
     /// # Errors
     /// Returns a message for the log.
-    async fn store(&self, update: Arc<Update>) -> Result<(), String>;
+    fn store(&self, update: Arc<Update>) -> LocalBoxFuture<'_, Result<(), String>>;
 
     /// Called some time after many shards were created or deleted, which leaves freed memory behind.
-    async fn release_memory(&self) {}
+    fn release_memory(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
 }
 
-struct Service<E: ClientEnv, H> {
+struct Service<E: ClientEnv> {
     env: E,
-    host: H,
-    client: CatalogClient<E>,
+    host: Box<dyn CatalogHost>,
+    client: CatalogClient<Scoped<E>>,
     first: CoreHandle,
     cores: Vec<RemoteCore>,
     election_timeout: Duration,
@@ -113,7 +114,7 @@ pub fn run_catalog<E: ClientEnv>(
         client: CatalogClient::with_seed(env.clone(), host.address()),
         directory: RefCell::new(host.stored()),
         env: env.clone(),
-        host,
+        host: Box::new(host),
         first: core.handle(),
         cores: config.mailboxes.iter().cloned().map(RemoteCore::new).collect(),
         election_timeout: config.election_timeout,
@@ -129,7 +130,7 @@ pub fn run_catalog<E: ClientEnv>(
     });
 }
 
-impl<E: ClientEnv, H: CatalogHost> Service<E, H> {
+impl<E: ClientEnv> Service<E> {
     async fn run(&self) {
         let is_upgraded = || self.first.view().all_support(CATALOG_SINCE);
         while !is_upgraded() || self.client.connect(self.deadline(1)).await.is_err() {

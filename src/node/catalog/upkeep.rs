@@ -15,7 +15,7 @@ use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, T
 use coracle_engine::{NodeId, ShardId};
 use futures_util::future::join_all;
 
-use super::{CatalogHost, Service};
+use super::Service;
 use crate::catalog::founders::Survey;
 use crate::catalog::messages::{Command, Query, Reply};
 use crate::client::ClientEnv;
@@ -35,10 +35,7 @@ pub(super) struct Upkeep {
 
 impl Upkeep {
     /// Runs a round. Whatever fails is tried again in the next one.
-    pub(super) async fn run(
-        &mut self,
-        service: &Service<impl ClientEnv, impl CatalogHost>,
-    ) -> Option<()> {
+    pub(super) async fn run(&mut self, service: &Service<impl ClientEnv>) -> Option<()> {
         let is_open = service.directory.borrow().is_open();
         match service.presence(ShardId::CATALOG).await? {
             Presence::Absent if !is_open => return service.found().await,
@@ -81,7 +78,7 @@ impl Upkeep {
     }
 
     /// Abandons the shards that have been unfinished since the last call.
-    async fn abandon_unfinished(&mut self, service: &Service<impl ClientEnv, impl CatalogHost>) {
+    async fn abandon_unfinished(&mut self, service: &Service<impl ClientEnv>) {
         let (client, deadline) = (&service.client, service.deadline(2));
         let Ok(Reply::Shards(records)) = client.query(&Query::Unfinished, deadline).await else {
             return;
@@ -94,7 +91,7 @@ impl Upkeep {
     }
 }
 
-impl<E: ClientEnv, H: CatalogHost> Service<E, H> {
+impl<E: ClientEnv> Service<E> {
     /// Begins the catalog if all members agree.
     async fn found(&self) -> Option<()> {
         let own = self.node();

@@ -143,16 +143,18 @@ impl CatalogHost for TenantHost {
         self.tenants.directories.borrow().get(&self.node).cloned().unwrap_or_default()
     }
 
-    async fn store(&self, update: Arc<Update>) -> Result<(), String> {
-        let (Tenants { world, directories, .. }, (duration, fails)) =
-            (&*self.tenants, self.draw_call());
-        world.sleep(duration / 2).await;
-        if fails {
-            world.count("balancer.tenants.store_failed");
-            return Err("the disk is full".to_owned());
-        }
-        directories.borrow_mut().entry(self.node).or_default().apply(&update);
-        world.sleep(duration / 2).await;
-        Ok(())
+    fn store(&self, update: Arc<Update>) -> LocalBoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let (Tenants { world, directories, .. }, (duration, fails)) =
+                (&*self.tenants, self.draw_call());
+            world.sleep(duration / 2).await;
+            if fails {
+                world.count("balancer.tenants.store_failed");
+                return Err("the disk is full".to_owned());
+            }
+            directories.borrow_mut().entry(self.node).or_default().apply(&update);
+            world.sleep(duration / 2).await;
+            Ok(())
+        })
     }
 }

@@ -27,13 +27,13 @@ type Task = LocalBoxFuture<'static, ()>;
 
 /// The tasks of one node, or of all clients. Dropping it kills them.
 #[derive(Default)]
-pub(super) struct Tasks {
+pub(crate) struct Tasks {
     running: FuturesUnordered<Task>,
     spawned: Rc<RefCell<Vec<Task>>>,
 }
 
 impl Tasks {
-    pub(super) fn spawner(&self) -> Spawner {
+    pub(crate) fn spawner(&self) -> Spawner {
         Spawner(Rc::downgrade(&self.spawned))
     }
 
@@ -49,10 +49,10 @@ impl Tasks {
 
 /// A handle that adds tasks to a [`Tasks`]. It does nothing once the `Tasks` is dropped.
 #[derive(Clone)]
-pub(super) struct Spawner(Weak<RefCell<Vec<Task>>>);
+pub(crate) struct Spawner(Weak<RefCell<Vec<Task>>>);
 
 impl Spawner {
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         if let Some(spawned) = self.0.upgrade() {
             spawned.borrow_mut().push(Box::pin(task));
         }
@@ -61,23 +61,23 @@ impl Spawner {
 
 /// A clock that only the [`Executor`] advances.
 #[derive(Default)]
-pub(super) struct Clock {
+pub(crate) struct Clock {
     now: Cell<Duration>,
     /// The time at which the wall clock stands still, if it does not follow the real one.
-    pub(super) wall_start: Cell<Option<Duration>>,
+    pub(crate) wall_start: Cell<Option<Duration>>,
     /// How far the wall clock was moved forward.
-    pub(super) wall_offset: Cell<Duration>,
+    pub(crate) wall_offset: Cell<Duration>,
     /// Sleeping tasks, by deadline and a sequence number.
     timers: RefCell<BTreeMap<(Duration, u64), Waker>>,
     last_timer: Cell<u64>,
 }
 
 impl Clock {
-    pub(super) fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.now.get()
     }
 
-    pub(super) async fn sleep(&self, duration: Duration) {
+    pub(crate) async fn sleep(&self, duration: Duration) {
         /// Removes the timer when its future is dropped.
         struct Timer<'a>(&'a Clock, (Duration, u64));
         impl Drop for Timer<'_> {
@@ -114,7 +114,7 @@ impl Clock {
 
 /// The executor's behavior when no task can run.
 #[derive(Clone, Copy)]
-pub(super) enum Idle {
+pub(crate) enum Idle {
     /// Parks the thread until the next timer is due or the thread is unparked.
     Wait,
     /// Moves the clock to the next timer at once.
@@ -122,23 +122,23 @@ pub(super) enum Idle {
 }
 
 /// Runs tasks on the thread that created it.
-pub(super) struct Executor {
-    pub(super) clock: Rc<Clock>,
+pub(crate) struct Executor {
+    pub(crate) clock: Rc<Clock>,
     signal: Arc<Signal>,
 }
 
 impl Executor {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let signal = Signal { is_woken: AtomicBool::new(false), thread: thread_waker() };
         Self { clock: Rc::default(), signal: Arc::new(signal) }
     }
 
-    pub(super) fn waker(&self) -> Waker {
+    pub(crate) fn waker(&self) -> Waker {
         self.signal.clone().into()
     }
 
     /// Polls the woken tasks of all `groups`, and advances the clock.
-    pub(super) fn round<'a>(&self, groups: impl Iterator<Item = &'a mut Tasks>, idle: Idle) {
+    pub(crate) fn round<'a>(&self, groups: impl Iterator<Item = &'a mut Tasks>, idle: Idle) {
         let (began, waker) = (Instant::now(), self.waker());
         groups.for_each(|tasks| tasks.poll(&mut Context::from_waker(&waker)));
         let elapsed = if self.signal.is_woken.swap(false, Ordering::SeqCst) {

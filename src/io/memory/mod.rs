@@ -1,25 +1,27 @@
 //! [`MemoryEnv`], the environment of a node or a client in memory.
 
+pub(crate) mod executor;
+pub(crate) mod network;
+
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
 use std::task::Poll;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use coracle_engine::env::Env;
 use coracle_wal::mem::MemDisk;
 
-use super::executor::{Clock, Spawner};
-use super::network::{Host, Incoming, Network, Stream};
-use crate::client::ClientEnv;
+use self::executor::{Clock, Spawner};
+use self::network::{Host, Incoming, Network, Stream};
 
 #[derive(Clone)]
-pub(super) struct MemoryEnv {
-    pub(super) host: Host,
-    pub(super) spawner: Spawner,
-    pub(super) clock: Rc<Clock>,
-    pub(super) network: Rc<RefCell<Network>>,
+pub(crate) struct MemoryEnv {
+    pub(crate) host: Host,
+    pub(crate) spawner: Spawner,
+    pub(crate) clock: Rc<Clock>,
+    pub(crate) network: Rc<RefCell<Network>>,
 }
 
 impl Env for MemoryEnv {
@@ -68,24 +70,5 @@ impl Env for MemoryEnv {
     async fn listen(&self, address: &str) -> io::Result<Incoming> {
         let Host::Node(node) = self.host else { return Err(io::ErrorKind::Unsupported.into()) };
         Ok(self.network.borrow_mut().listen(node, address))
-    }
-}
-
-/// Callers compute deadlines on their own threads, so deadlines are in real time.
-impl ClientEnv for MemoryEnv {
-    fn instant(&self) -> Instant {
-        Instant::now()
-    }
-
-    async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<String>> {
-        Ok(vec![format!("{host}:{port}")])
-    }
-
-    async fn sleep_to_deadline(&self, left: Duration) {
-        // The cluster's clock may skip ahead or lag behind, so check the real time often.
-        let deadline = Instant::now() + left;
-        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-            self.sleep(left.min(Duration::from_millis(10))).await;
-        }
     }
 }

@@ -8,17 +8,17 @@ use std::rc::{Rc, Weak};
 use std::task::Poll;
 
 use bytes::{Buf, Bytes, BytesMut};
+use coracle_engine::NodeId;
 use coracle_engine::env::{Listener, StreamReader, StreamWriter};
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 use futures_util::task::AtomicWaker;
 
-use crate::NodeId;
 use crate::limits::MEMORY_STREAM_BYTES_MAX;
 
 /// The owner of one end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Host {
+pub(crate) enum Host {
     Node(NodeId),
     /// A client that reaches every node.
     Client,
@@ -27,7 +27,7 @@ pub(super) enum Host {
 }
 
 #[derive(Default)]
-pub(super) struct Network {
+pub(crate) struct Network {
     /// The listening node and its accept queue, by address.
     listeners: BTreeMap<String, (NodeId, mpsc::UnboundedSender<Stream>)>,
     connections: Vec<Weak<Connection>>,
@@ -36,13 +36,13 @@ pub(super) struct Network {
 }
 
 impl Network {
-    pub(super) fn listen(&mut self, node: NodeId, address: &str) -> Incoming {
+    pub(crate) fn listen(&mut self, node: NodeId, address: &str) -> Incoming {
         let (sender, streams) = mpsc::unbounded();
         self.listeners.insert(address.to_owned(), (node, sender));
         Incoming(RefCell::new(streams))
     }
 
-    pub(super) fn connect(&mut self, from: Host, address: &str) -> io::Result<Stream> {
+    pub(crate) fn connect(&mut self, from: Host, address: &str) -> io::Result<Stream> {
         let (to, queue) = self.listeners.get(address).ok_or(io::ErrorKind::ConnectionRefused)?;
         if !self.reaches(from, *to) {
             return Err(io::ErrorKind::HostUnreachable.into());
@@ -57,18 +57,18 @@ impl Network {
     }
 
     /// Closes the listener and the connections of `node`.
-    pub(super) fn disconnect(&mut self, node: NodeId) {
+    pub(crate) fn disconnect(&mut self, node: NodeId) {
         self.listeners.retain(|_, (owner, _)| *owner != node);
         self.close(|from, to| from == Host::Node(node) || to == node);
     }
 
     /// Closes the connections between `a` and `b`, and refuses new ones.
-    pub(super) fn partition(&mut self, a: NodeId, b: NodeId) {
+    pub(crate) fn partition(&mut self, a: NodeId, b: NodeId) {
         self.partitioned.extend([(a, b), (b, a)]);
         self.close(|from, to| !self.reaches(from, to));
     }
 
-    pub(super) fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.partitioned.clear();
     }
 
@@ -87,7 +87,7 @@ impl Network {
 }
 
 /// The connections that a node has not accepted yet.
-pub(super) struct Incoming(RefCell<mpsc::UnboundedReceiver<Stream>>);
+pub(crate) struct Incoming(RefCell<mpsc::UnboundedReceiver<Stream>>);
 
 impl Listener for Incoming {
     type Reader = Stream;
@@ -153,7 +153,7 @@ impl Drop for End {
 
 /// A handle to one end of a connection. The reading and the writing half are clones.
 #[derive(Clone)]
-pub(super) struct Stream(Rc<End>);
+pub(crate) struct Stream(Rc<End>);
 
 impl StreamReader for Stream {
     async fn read(&mut self, buf: &mut BytesMut) -> io::Result<usize> {
