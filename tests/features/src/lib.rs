@@ -1,6 +1,7 @@
-//! This crate has no code. Its manifest enables the features that the rest of the workspace adds to
-//! the engine's dependencies.
+//! This crate has no code. Its manifest enables the features that tests and other members add to the
+//! dependencies of the libraries.
 //!
-//! Cargo resolves features for the selected packages only. Without this crate,
-//! `cargo test -p coracle-engine` could not reuse what `cargo test` has built. If CI reports that it
-//! does not, compare `cargo tree --format '{p} {f}'` with and without `-p coracle-engine`.
+//! Cargo resolves features for the selected packages and targets only. Without this crate,
+//! `cargo test -p coracle-engine` could not reuse what `cargo test` has built, and an example and
+//! the server would each compile the library. If CI reports either, compare
+//! `cargo tree --format '{p} {f}'` with and without `-p coracle-engine` or `--edges no-dev`.

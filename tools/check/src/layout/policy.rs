@@ -42,6 +42,7 @@ pub const CRATES: &[Crate] = &[
         package: "coracle-python",
         may_use: &["coracle", "coracle-test-features"],
     },
+    Crate { dir: "examples", package: "coracle-examples", may_use: &["coracle"] },
     Crate { dir: "tools/check", package: "coracle-check", may_use: &[] },
     Crate {
         dir: "tools/ctl",
