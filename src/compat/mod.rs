@@ -2,6 +2,8 @@
 //!
 //! Other modules name this one only to re-export an item at its released path.
 
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "they are defined here")]
+
 pub(crate) mod app;
 mod client;
 mod layers;

@@ -49,8 +49,8 @@ pub use coracle_wal::{
     DurableRecord, LogReader, Lsn, OpenError, OpenMode, Options, ReadError, Record, RecordView,
     Recovery, Replay, SegmentInfo, Stats, Wal, WalFailure,
 };
-#[allow(deprecated)]
 #[doc(hidden)]
+#[allow(deprecated)]
 pub use coracle_wal::{ColdBatch, ColdRecord};
 use thiserror::Error;
 

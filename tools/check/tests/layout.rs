@@ -41,6 +41,7 @@ impl Fixture {
             fixture.write(&format!("{}/Cargo.toml", krate.dir), &manifest);
             fixture.write(&format!("{}/src/lib.rs", krate.dir), HEAD);
         }
+        fixture.write("src/compat/root.rs", &format!("{HEAD}pub use crate::{{error::{{Old}}}};"));
         fixture
     }
 
@@ -288,4 +289,20 @@ fn every_source_path_in_the_architecture_exists() {
     let paths = code_spans(&prose).filter(|span| tops.iter().any(|top| span.starts_with(top)));
     let missing: Vec<&str> = paths.filter(|path| !root.join(path).exists()).collect();
     assert!(missing.is_empty(), "{missing:#?}");
+}
+
+#[test]
+fn only_compat_may_use_superseded_names() {
+    for (dir, code) in [
+        ("bench/src", "use coracle::{App, Old};"),
+        ("src", "fn f() { crate::Old::new() }"),
+        ("tools/ctl/src", "use coracle::logs::{Follower, Info};"),
+        ("tests/embedding", "#![allow(dead_code, clippy::disallowed_methods)]"),
+        ("engine/src", "#[allow(deprecated)] fn f() {}"),
+    ] {
+        let (fixture, text) = (Fixture::new(), format!("{HEAD}{code}"));
+        fixture.write(&format!("{dir}/compat/old.rs"), &text);
+        fixture.write(&format!("{dir}/new.rs"), &text);
+        fixture.caught(Rule::DependencyDirection, &format!("{dir}/new.rs"), 2);
+    }
 }

@@ -91,3 +91,11 @@ pub const RUNTIME_PACKAGES: &[&str] = &["glommio", "glommio-ng", "io-uring"];
 
 /// The package that owns the runtime.
 pub const RUNTIME_OWNER: &str = "coracle";
+
+/// The files that may use superseded names, besides the `compat` modules and their tests.
+pub const USERS_OF_OLD_NAMES: &[&str] = &[
+    // These define old names: paths, and methods of released traits.
+    "engine/src/machine/contract.rs",
+    "src/lib.rs",
+    "tools/sim/src/workload.rs",
+];
