@@ -1,7 +1,7 @@
 //! A replicated event stream, with nodes, producers and consumers in separate processes.
 //!
 //! ```text
-//! members="1=127.0.0.1:7001,127.0.0.1:8001 2=127.0.0.1:7002,127.0.0.1:8002 3=127.0.0.1:7003,127.0.0.1:8003"
+//! members="1=127.0.0.1:8001 2=127.0.0.1:8002 3=127.0.0.1:8003"
 //! for id in 1 2 3; do stream node $id data/stream-$id $members & done
 //!
 //! stream produce shop 1000 127.0.0.1:8001     appends 1,000 events
@@ -14,7 +14,6 @@
 use std::error::Error;
 
 use coracle::{App, Client, Config, Log, Node, NodeId, Retention, ShardId, Start};
-use futures_util::StreamExt;
 
 const USAGE: &str =
     "usage: node ID DIR MEMBER... | produce NAME COUNT PEER... | consume NAME PEER...";
@@ -45,16 +44,14 @@ fn produce(client: &Client, name: &str, count: u64) -> Result<(), Box<dyn Error>
 
 fn consume(client: &Client, name: &str) -> Result<(), Box<dyn Error>> {
     let log = client.shard::<Log>(EVENTS).wait()?;
-    let events = log.follow(Start::Stored(name.to_owned())).wait()?;
-    for batch in futures_executor::block_on_stream(events.ready_chunks(4096)) {
-        let mut next = 0;
-        for event in batch {
-            let event = event?;
-            println!("{}: {}", event.number, event.value.escape_ascii());
-            next = event.number + 1;
+    let mut events = log.follow(Start::Stored(name.to_owned())).wait()?;
+    while let Some(batch) = events.blocking_next_batch() {
+        let batch = batch?;
+        for (number, event) in batch.slices() {
+            println!("{number}: {}", event.escape_ascii());
         }
         // The position is stored last, so a crash may repeat this batch but never skips it.
-        log.store_position(name, next).wait()?;
+        log.store_position(name, batch.end().next).wait()?;
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! A durable log without Raft: tasks append to it, another task follows it, and the next run
-//! recovers it.
+//! A durable log without Raft: writers append to it, a reader follows it, and the next run
+//! recovers it. It works with any async runtime, or none.
 //!
 //! Run `cargo run --release --example wal -- /some/directory` several times. Without an argument, a
 //! temporary directory is used.
@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use coracle::wal::{Lsn, SharedLog, SharedLogError};
+use futures_util::future::{try_join, try_join_all};
 use futures_util::{StreamExt, TryStreamExt};
 
-/// Number of tasks that append. Each appends two records.
+/// Number of concurrent writers. Each appends two records.
 const WRITERS: usize = 5;
 
 fn main() -> ExitCode {
@@ -28,21 +29,18 @@ fn run() -> Result<(), Box<dyn Error>> {
     let temporary = tempfile::tempdir()?;
     let dir = std::env::args_os().nth(1).map_or_else(|| temporary.path().into(), PathBuf::from);
     println!("{} records before", count(&dir)?);
-    tokio::runtime::Builder::new_current_thread().build()?.block_on(write(&dir))?;
+    futures_executor::block_on(write(&dir))?;
     println!("{} records after", count(&dir)?);
     Ok(())
 }
 
-/// Appends ten records from several tasks, and prints them as they become durable.
+/// Appends ten records from several writers, and prints them as they become durable.
 pub async fn write(dir: &Path) -> Result<(), Box<dyn Error>> {
     let log = SharedLog::open(dir).await?;
-    let printer = tokio::spawn(print(log.clone(), log.end(), 2 * WRITERS));
+    let printer = print(log.clone(), log.end(), 2 * WRITERS);
     // Concurrent appends share durable writes.
-    let writers: Vec<_> = (1..=WRITERS).map(|n| tokio::spawn(transfer(log.clone(), n))).collect();
-    for writer in writers {
-        writer.await??;
-    }
-    printer.await??;
+    let writers = try_join_all((1..=WRITERS).map(|n| transfer(log.clone(), n)));
+    try_join(printer, writers).await?;
     Ok(log.close().await?)
 }
 

@@ -32,7 +32,7 @@
 //!
 //! fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let app = App::new().fixed("counter", Kind::of::<Counter>(), 16);
-//!     let cluster = LocalCluster::for_app("data/typed-counter", &app)?;
+//!     let cluster = LocalCluster::for_app("data/counter", &app)?;
 //!     let counter = cluster.client().connect().wait()?.shard::<Counter>(0).wait()?;
 //!     println!("the counter is {}", counter.write(&5).wait()?);
 //!     Ok(())

@@ -1,12 +1,29 @@
 //! Tests of the examples, run as separate processes where they are designed to be.
 
+#[path = "../../examples/bytes_snapshots.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod bytes_snapshots;
+#[path = "../../examples/counter.rs"]
+pub(super) mod counter;
+#[path = "../../examples/failover.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod failover;
+#[path = "../../examples/http_server.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod http_server;
+#[path = "../../examples/stream.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod stream;
+
 use std::collections::{BTreeSet, VecDeque};
 
-use bytes::{Buf, BytesMut};
-use coracle::{Apply, Client, Consistency, LogIndex, ShardId, StateMachine, Term};
-use serde_json::Value;
+use bytes::BytesMut;
+use coracle::snapshot::snapshot_chunks;
+use coracle::{
+    App, Apply, Client, Config, Kind, Log, LogIndex, Node, NodeId, ShardId, StateMachine, Term,
+};
 
-use crate::embedding::{counter, failover, job_queue, large_state, stream};
+use self::counter::Counter;
 use crate::support::child;
 use crate::support::harness::Harness;
 use crate::support::http;
@@ -16,16 +33,27 @@ use crate::support::wait::{self, SOON};
 /// itself.
 fn example(arguments: String) {
     match &arguments.lines().collect::<Vec<_>>()[..] {
-        ["counter", rest @ ..] => counter::run(rest).unwrap(),
-        ["job_queue", rest @ ..] => job_queue::run(rest).unwrap(),
+        ["counter", id, dir, members @ ..] => counter_node(id, dir, members),
+        ["http_server", rest @ ..] => http_server::run(rest).unwrap(),
         ["stream", rest @ ..] => stream::run(rest).unwrap(),
         other => panic!("no such example: {other:?}"),
     }
 }
 
+/// Runs the machine of the example `counter` on a node that has this process to itself.
+fn counter_node(id: &str, dir: &str, members: &[&str]) {
+    let members = members.iter().map(|text| text.parse().unwrap()).collect();
+    let config = Config::new(NodeId(id.parse().unwrap()), dir, members);
+    let app = App::new().fixed("counter", Kind::of::<Counter>(), 16);
+    let _node = Node::for_app(config, &app).start().unwrap();
+    loop {
+        std::thread::park();
+    }
+}
+
 /// Starts node `id` of three. `command` is the example and its first arguments, one per line.
 fn start(nodes: &mut Harness, command: &str, id: u64) {
-    let members = [1, 2, 3].map(|id| nodes.member(id)).join("\n");
+    let members = [1, 2, 3].map(|id| format!("{id}={}", nodes.peer_address(id))).join("\n");
     let arguments = format!("{command}\n{id}\n{}\n{members}", nodes.data_dir(id).display());
     nodes.start_child(id, &arguments);
 }
@@ -36,10 +64,13 @@ fn start(nodes: &mut Harness, command: &str, id: u64) {
 fn the_counter_is_exact_although_leaders_are_killed_and_paused() {
     child::main(example);
     const IN_FLIGHT: u64 = 700;
-    let (mut nodes, command) = (Harness::new(), "counter\nnode");
+    let (mut nodes, command) = (Harness::new(), "counter");
     (1..=3).for_each(|id| start(&mut nodes, command, id));
-    let client =
-        Client::builder([nodes.peer_address(1)]).timeout(4 * SOON).connect().wait().unwrap();
+    let connect = |nodes: &Harness, id| {
+        let client = Client::builder([nodes.peer_address(id)]).timeout(4 * SOON).connect();
+        client.wait().unwrap().shard::<Counter>(0).wait().unwrap()
+    };
+    let counter = connect(&nodes, 1);
     let (mut totals, per_round) = (BTreeSet::new(), wait::from_env("CORACLE_COMMANDS", 7000) / 7);
     for round in 0..7 {
         let id = round % 3 + 1;
@@ -47,11 +78,11 @@ fn the_counter_is_exact_although_leaders_are_killed_and_paused() {
         // The fault strikes with commands in flight, and more follow while it lasts.
         for number in 0..per_round + IN_FLIGHT {
             if number < per_round {
-                batch.push_back(client.propose_once(ShardId(0), "+1"));
+                batch.push_back(counter.write(&1));
             }
             if number >= IN_FLIGHT {
-                let answer = batch.pop_front().unwrap().wait().unwrap();
-                assert!(totals.insert(answer.reply.unwrap().get_u64()));
+                let total = batch.pop_front().unwrap().wait().unwrap();
+                assert!(totals.insert(total));
             }
             match (round, number) {
                 (1..=3, IN_FLIGHT) => nodes.kill(id),
@@ -66,9 +97,8 @@ fn the_counter_is_exact_although_leaders_are_killed_and_paused() {
     }
     let sent = 7 * per_round;
     assert_eq!((totals.len() as u64, totals.last()), (sent, Some(&sent)));
-    counter::run(&["add", "700", &nodes.peer_address(2).to_string()]).unwrap();
-    let total = client.query(ShardId(0), "", Consistency::Linearizable).wait();
-    assert_eq!(total.unwrap().get_u64(), sent + 700);
+    assert_eq!(connect(&nodes, 2).write(&700).wait(), Ok(sent + 700));
+    assert_eq!(counter.read(&()).wait(), Ok(sent + 700));
 }
 
 #[test]
@@ -76,36 +106,45 @@ fn the_failover_example_finds_every_command() {
     failover::run(10_000).unwrap();
 }
 
+/// The example stores its data in the working directory, so it needs a process of its own.
 #[test]
-fn the_counter_runs_in_one_process() {
+fn the_counter_fits_30_lines_and_continues_where_it_stopped() {
+    child::main(|()| counter::main().unwrap());
+    assert!(include_str!("../../examples/counter.rs").lines().count() <= 30);
     let dir = tempfile::tempdir().unwrap();
-    counter::run(&["demo", dir.path().to_str().unwrap()]).unwrap();
-    assert!(counter::run(&[]).unwrap_err().to_string().starts_with("usage"));
+    for expected in ["the counter is 5\n", "the counter is 10\n"] {
+        let printed = child::output(child::command(&()).current_dir(&dir));
+        assert!(printed.contains(expected), "{printed}");
+    }
 }
 
 #[test]
-fn every_process_serves_the_job_queue_and_one_may_crash() {
+fn every_process_serves_http_and_one_may_crash() {
     child::main(example);
     let mut nodes = Harness::new();
-    (1..=3).for_each(|id| start(&mut nodes, "job_queue", id));
+    let serve = |nodes: &mut Harness, id| {
+        let command = format!("http_server\n127.0.0.1:{}", nodes.ports.client(id));
+        start(nodes, &command, id);
+    };
+    (1..=3).for_each(|id| serve(&mut nodes, id));
     let ports = [1, 2, 3].map(|id| nodes.ports.client(id));
-    let ask = |id: usize, request, body| {
-        wait::until(request, SOON, || match http::request(ports[id - 1], request, body)? {
+    let ask = |id: usize, request: &str| {
+        wait::until(request, SOON, || match http::request(ports[id - 1], request, "")? {
             (503, text) => Err(text),
-            (status, text) => Ok((status, serde_json::from_str(&text).unwrap_or(Value::Null))),
+            response => Ok(response),
         })
     };
-    for (id, job) in [(1, "one"), (2, "\"two\""), (3, "three")] {
-        assert_eq!(ask(id, "POST /mail", job).1["id"], id);
+    for id in 1..=3 {
+        assert_eq!(ask(id, "POST /docs"), (200, id.to_string()));
     }
     nodes.kill(1);
-    start(&mut nodes, "job_queue", 1);
-    for (id, job) in [(2, "one"), (3, "\"two\""), (2, "three")] {
-        assert_eq!(ask(id, "POST /mail/claim", "").1["job"], job);
+    serve(&mut nodes, 1);
+    for (id, count) in [(2, "4"), (3, "5"), (1, "6")] {
+        assert_eq!(ask(id, "POST /docs"), (200, count.to_owned()));
     }
-    assert_eq!(ask(3, "POST /empty/claim", "").0, 404);
-    assert_eq!([ask(3, "DELETE /mail/2", "").0, ask(2, "DELETE /mail/2", "").0], [200, 404]);
-    assert_eq!(ask(1, "GET /mail", "").1["jobs"], 2);
+    assert_eq!([ask(1, "GET /docs").1, ask(2, "GET /other").1], ["6", "0"]);
+    let too_long_for_a_key = "x".repeat(8 << 10);
+    assert_eq!(ask(3, &format!("POST /{too_long_for_a_key}")).0, 400);
 }
 
 #[test]
@@ -116,7 +155,8 @@ fn a_consumer_of_the_stream_sees_each_event_once_and_resumes_at_its_position() {
     let mut processes = Harness::new();
     (1..=3).for_each(|id| start(&mut processes, "stream\nnode", id));
     let peers = [1, 2, 3].map(|id| processes.peer_address(id).to_string());
-    let log = Client::builder(&peers).timeout(4 * SOON).connect().wait().unwrap().log();
+    let client = Client::builder(&peers).timeout(4 * SOON).connect().wait().unwrap();
+    let log = client.shard::<Log>(0).wait().unwrap();
     let start_client = |processes: &mut Harness, id, command: &str| {
         let arguments = format!("stream {command} {}", peers.join(" ")).replace(' ', "\n");
         processes.start_child(id, &arguments);
@@ -133,7 +173,7 @@ fn a_consumer_of_the_stream_sees_each_event_once_and_resumes_at_its_position() {
             assert!(ended.status.success(), "{}", ended.output);
         }
         wait::until("the consumer to store its position", SOON, || {
-            let info = log.info(ShardId(0)).wait().map_err(|error| error.to_string())?;
+            let info = log.feed_info().wait().map_err(|error| error.to_string())?;
             let is_done = info.positions.get("billing") == Some(&info.end);
             is_done.then_some(()).ok_or(format!("{info:?}"))
         });
@@ -153,19 +193,19 @@ fn a_consumer_of_the_stream_sees_each_event_once_and_resumes_at_its_position() {
 
 #[test]
 fn the_large_state_comes_back_from_its_snapshot() {
-    large_state::run(8).unwrap();
+    bytes_snapshots::run(8).unwrap();
 }
 
 #[test]
 fn a_snapshot_of_the_large_state_ignores_later_writes() {
-    let write = |volume: &mut large_state::Volume, byte| {
-        let payload = &large_state::record(0, byte).into();
+    let write = |volume: &mut bytes_snapshots::Volume, byte| {
+        let payload = &bytes_snapshots::record(0, byte).into();
         let entry = Apply { shard: ShardId(0), index: LogIndex(1), term: Term(1), payload };
         volume.apply(entry, &mut BytesMut::new());
     };
-    let mut volume = large_state::Volume::default();
+    let mut volume = bytes_snapshots::Volume::default();
     write(&mut volume, 1);
     let stream = volume.snapshot().unwrap();
     write(&mut volume, 2);
-    assert!(coracle::snapshot_chunks(stream).unwrap().concat() == large_state::record(0, 1));
+    assert!(snapshot_chunks(stream).unwrap().concat() == bytes_snapshots::record(0, 1));
 }

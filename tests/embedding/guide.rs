@@ -14,22 +14,15 @@ use coracle::hook::{HookCall, HookTimes, LeaderHook};
 use coracle::server::{self, ServerConfig};
 use coracle::testing::MemoryCluster;
 use coracle::{
-    App, Apply, Batch, Client, Config, Consistency, Context, Emits, Kind, LocalCluster,
-    LocalClusterConfig, Log, Machine, Member, Node, NodeBuilder, NodeHandle, NodeId, Retention,
-    Shard, ShardId, ShardSpec, Start, StateMachine, Tables, versions,
+    App, Apply, Batch, Client, Config, Context, Emits, Kind, LocalCluster, LocalClusterConfig, Log,
+    Machine, Member, Node, NodeBuilder, NodeHandle, NodeId, Retention, Shard, ShardId, ShardSpec,
+    Start, StateMachine, Tables, versions,
 };
 use futures_executor::block_on;
 use serde::{Deserialize, Serialize};
 
-use crate::embedding::client::{SHARD, plain};
-use crate::embedding::cluster::Fixture;
-use crate::embedding::counter::machine;
+use crate::embedding::examples::counter::Counter;
 use crate::support::wait::{self, SOON};
-
-#[path = "../../examples/typed_counter.rs"]
-#[allow(dead_code, clippy::duplicate_mod, reason = "only its machine is needed")]
-mod example;
-use example::Counter;
 
 type Outcome = Result<(), Box<dyn Error>>;
 
@@ -52,7 +45,7 @@ fn the_listings_of_the_tutorial_are_a_whole_program() {
 
 #[test]
 fn every_listing_is_code_that_tests_run() {
-    let examples = ["counter", "large_state", "redb", "tickets", "typed_counter"];
+    let examples = ["bytes_redb", "counter", "tickets"];
     let mut sources = Vec::from(examples.map(|name| words(format!("examples/{name}.rs"))));
     sources.push(words("tests/embedding/guide.rs"));
     let summary = words("docs/SUMMARY.md");
@@ -65,9 +58,18 @@ fn every_listing_is_code_that_tests_run() {
     }
 }
 
-fn reaches(client: &Client, wanted: u64) {
+/// Starts a single node with one shard of `kind`, without sessions.
+fn single_node(dir: &Path, kind: Kind) -> Node {
+    let config = LocalClusterConfig { nodes: 1, ..LocalClusterConfig::on_free_ports(dir).unwrap() };
+    let app = App::new().fixed("counter", kind.without_sessions(), 1);
+    Node::for_app(config.nodes().remove(0), &app).start().unwrap()
+}
+
+fn reaches(node: &Node, wanted: u64) {
+    let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
+    let counter = client.shard::<Bytes>(0).wait().unwrap();
     wait::until("the count", SOON, || {
-        let found = client.query(SHARD, "", Consistency::Linearizable).wait().unwrap().get_u64();
+        let found = counter.read("").wait().unwrap().get_u64();
         (found == wanted).then_some(()).ok_or(format!("{found}, not {wanted}"))
     });
 }
@@ -224,10 +226,65 @@ async fn visit(peers: &[String]) -> Result<u64, coracle::Error<String>> {
 #[test]
 fn a_node_and_a_client() {
     let dir = tempfile::tempdir().unwrap();
-    let member = LocalClusterConfig::on_free_ports(dir.path()).unwrap().members().remove(0);
-    let peer = format!("127.0.0.1:{}", member.peer_port);
+    let port = LocalClusterConfig::on_free_ports(dir.path()).unwrap().members()[0].peer_port;
+    let peer = format!("127.0.0.1:{port}");
+    let member = format!("1={peer}").parse().unwrap();
     let _node = start(NodeId(1), dir.path(), vec![member]).unwrap();
     assert_eq!(block_on(visit(&[peer])).unwrap(), 1);
+}
+
+mod on_bytes {
+    use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
+    use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+    use coracle::{App, Apply, Kind, StateMachine};
+
+    /// Counts the entries of its shard.
+    #[derive(Default)]
+    pub(crate) struct Counter {
+        total: u64,
+        buffer: SnapshotBuffer,
+    }
+
+    impl StateMachine for Counter {
+        fn apply(&mut self, _entry: Apply<'_>, reply: &mut BytesMut) {
+            self.total += 1;
+            reply.put_u64(self.total);
+        }
+
+        fn query(&self, _request: &Bytes, reply: &mut BytesMut) {
+            reply.put_u64(self.total);
+        }
+
+        fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+            self.buffer.stream(self.total.to_be_bytes().to_vec())
+        }
+
+        fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+            if let Some(bytes) = self.buffer.take(part)? {
+                let total = (&bytes[..]).try_get_u64();
+                self.total = total.map_err(|error| SnapshotError::Damaged(error.to_string()))?;
+            }
+            Ok(())
+        }
+    }
+
+    pub(crate) fn app() -> App {
+        App::new().fixed("counter", Kind::bytes(|_shard| Counter::default()), 16)
+    }
+}
+
+#[test]
+fn a_machine_on_bytes_restarts_from_its_snapshot_and_its_log() -> Outcome {
+    let cluster = MemoryCluster::for_app(&on_bytes::app())?;
+    let counter = cluster.client().shard::<Bytes>(0).wait()?;
+    assert_eq!(counter.write("+1").wait()?.get_u64(), 1);
+    cluster.snapshot(counter.id())?;
+    assert_eq!(counter.write("+1").wait()?.get_u64(), 2);
+    for node in cluster.nodes() {
+        cluster.restart(node)?;
+    }
+    assert_eq!(counter.read("").wait()?.get_u64(), 2);
+    Ok(())
 }
 
 async fn ingest(node: &NodeHandle, shard: ShardId, events: &[Vec<u8>]) -> Result<(), BatchError> {
@@ -256,9 +313,12 @@ async fn ingest(node: &NodeHandle, shard: ShardId, events: &[Vec<u8>]) -> Result
 
 #[test]
 fn batches_through_a_handle() {
-    let Fixture { client, cluster } = &Fixture::start(1, plain);
-    block_on(ingest(&cluster.handles()[0], SHARD, &vec![Vec::new(); 5000])).unwrap();
-    reaches(client, 5000);
+    let dir = tempfile::tempdir().unwrap();
+    let node = single_node(dir.path(), Kind::bytes(|_| on_bytes::Counter::default()));
+    // Unlike a handle, a client waits for the election.
+    reaches(&node, 0);
+    block_on(ingest(&node.handle(), ShardId(0), &vec![Vec::new(); 5000])).unwrap();
+    reaches(&node, 5000);
 }
 
 fn stream(counter: &Shard<Counter>, amounts: &[u64]) -> Result<(), ProducerError> {
@@ -310,7 +370,8 @@ impl LeaderHook for Fading {
 
 #[test]
 fn a_hook() {
-    reaches(&Fixture::start(1, |_| Box::new(Fading(8))).client, 4);
+    let dir = tempfile::tempdir().unwrap();
+    reaches(&single_node(dir.path(), Kind::bytes(|_| Fading(8))), 4);
 }
 
 /// Suspects a peer after two seconds of silence.
@@ -334,7 +395,8 @@ impl FailureDetector for Patient {
 }
 
 fn patient(config: Config) -> NodeBuilder {
-    Node::builder(config, machine).failure_detector(|_peer, now| Box::new(Patient(now)))
+    let app = App::new().fixed("counter", Kind::of::<Counter>(), 16);
+    Node::for_app(config, &app).failure_detector(|_peer, now| Box::new(Patient(now)))
 }
 
 #[test]
@@ -362,8 +424,9 @@ fn failure_detectors_are_asked_and_a_wrong_one_does_no_harm() {
         ASKED.load(Ordering::Relaxed).then_some(()).ok_or(String::new())
     });
     let client = cluster.client().timeout(SOON).connect().wait().unwrap();
-    client.propose_once(SHARD, "").wait().unwrap();
-    reaches(&client, 1);
+    let counter = client.shard::<Counter>(0).wait().unwrap();
+    counter.write(&1).wait().unwrap();
+    assert_eq!(counter.read(&()).wait(), Ok(1));
 }
 
 #[test]

@@ -1,21 +1,5 @@
 //! Tests that run whole nodes in the test process, as an application that embeds the engine does.
 
-#[path = "../../examples/counter.rs"]
-#[allow(dead_code, reason = "its `main`")]
-mod counter;
-#[path = "../../examples/failover.rs"]
-#[allow(dead_code, reason = "its `main`")]
-mod failover;
-#[path = "../../examples/job_queue.rs"]
-#[allow(dead_code, reason = "its `main`")]
-mod job_queue;
-#[path = "../../examples/large_state.rs"]
-#[allow(dead_code, reason = "its `main`")]
-mod large_state;
-#[path = "../../examples/stream.rs"]
-#[allow(dead_code, reason = "its `main`")]
-mod stream;
-
 #[cfg(feature = "store")]
 mod apps;
 mod backpressure;

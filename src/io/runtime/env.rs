@@ -66,7 +66,7 @@ impl GlommioEnv {
     /// From then on the core sleeps in glommio's reactor, which costs a few extra system calls per
     /// wakeup. Other cores are not affected. A core that uses glommio without this call switches
     /// automatically, but its first glommio event can be a quarter of a second late. See
-    /// `examples/glommio_tasks.rs` for a complete program.
+    /// `examples/bytes_glommio.rs` for a complete program.
     ///
     /// # Errors
     /// [`io::ErrorKind::Unsupported`] if glommio could not start on this core, for example because

@@ -1,4 +1,4 @@
-//! Tests of the ledger, and of the other examples that define an application.
+//! Tests of the ledger, and of the examples that define an application.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use coracle::testing::MemoryCluster;
 use coracle::{Client, Config, Error, Node, NodeId, Shard, Start};
 
 use super::ledger::{self, Command, HOLD, Ledger};
-use super::{lock, pipeline, typed_counter, work_queue};
+use super::{job_queue, lock, pipeline};
 use crate::embedding::cluster::quick_elections;
 use crate::support::child;
 use crate::support::harness::Harness;
@@ -93,18 +93,13 @@ fn the_feed_matches_the_balances_although_processes_are_killed() {
 /// The examples store their data in the working directory, so they need processes of their own.
 #[test]
 fn the_examples_run_and_continue_where_they_stopped() {
-    child::main(|at: usize| {
-        [ledger::main, work_queue::main, pipeline::main, typed_counter::main, lock::main][at]()
-            .unwrap()
-    });
+    child::main(|at: usize| [job_queue::main, pipeline::main, lock::main][at]().unwrap());
     let dir = tempfile::tempdir().unwrap();
     for (at, expected) in [
-        (0, "(\"ada\", -30)\n(\"ada\", 30)"),
-        (1, "another worker finished"),
-        (2, "/docs has 100 views"),
-        (2, "/docs has 200 views"),
-        (3, "the counter is 5"),
-        (4, "ada writes with token 2: false\nbob writes with token 4: true"),
+        (0, "another worker finished"),
+        (1, "/docs has 100 views"),
+        (1, "/docs has 200 views"),
+        (2, "ada writes with token 2: false\nbob writes with token 4: true"),
     ] {
         let printed = child::output(child::command(&at).current_dir(&dir));
         assert!(printed.contains(expected), "{printed}");

@@ -1,15 +1,11 @@
 //! Tests of applications: their kinds, the context of typed machines, and the handles of shards.
 
-#[path = "../../../examples/ledger.rs"]
-mod ledger;
+#[path = "../../../examples/job_queue.rs"]
+mod job_queue;
 #[path = "../../../examples/lock.rs"]
 mod lock;
 #[path = "../../../examples/pipeline.rs"]
 mod pipeline;
-#[path = "../../../examples/typed_counter.rs"]
-mod typed_counter;
-#[path = "../../../examples/work_queue.rs"]
-mod work_queue;
 
 mod addresses;
 mod context;
@@ -17,6 +13,7 @@ mod every_kind;
 mod examples;
 mod expiry;
 mod feeds;
+mod ledger;
 mod mix_ups;
 mod releases;
 mod replaced;

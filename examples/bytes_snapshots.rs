@@ -1,10 +1,10 @@
-//! A state that is too large to copy: a volume of pages whose snapshot streams.
+//! A machine on bytes that is too large to copy: a volume of pages whose snapshot streams.
 //!
 //! ```text
-//! cargo run --release --example large_state -- 1024      MiB of state
+//! cargo run --release --example bytes_snapshots -- 1024      MiB of state
 //! ```
-//! Pages are immutable and shared. A snapshot starts with one pointer per page, and writes go on meanwhile. It costs
-//! memory only for pages that are replaced before it has reached them.
+//! Pages are immutable and shared. A snapshot starts with one pointer per page, and writes go on
+//! meanwhile. It costs memory only for pages that are replaced before it has reached them.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::IntoIter;

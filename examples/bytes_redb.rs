@@ -1,7 +1,7 @@
 //! A state machine on disk: counts words in a [redb](https://docs.rs/redb) database per shard.
 //!
 //! ```text
-//! cargo run --example redb -- words-data tea coffee tea
+//! cargo run --example bytes_redb -- words-data tea coffee tea
 //! ```
 //! Run it again, and the counts continue.
 
@@ -187,7 +187,7 @@ fn count(dir: &Path, words: &[String]) -> Result<Vec<u64>, Box<dyn Error>> {
 
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let (dir, words) = arguments.split_first().ok_or("usage: redb DATA_DIR WORD...")?;
+    let (dir, words) = arguments.split_first().ok_or("usage: bytes_redb DATA_DIR WORD...")?;
     for (word, count) in words.iter().zip(count(dir.as_ref(), words)?) {
         println!("{word}: {count}");
     }

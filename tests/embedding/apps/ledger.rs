@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle::{App, Context, Emits, Kind, LocalCluster, Machine, Start, Table, Tables};
+use coracle::{App, Context, Emits, Kind, Machine, Table, Tables};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const HOLD: Duration = Duration::from_secs(2);
@@ -64,17 +64,4 @@ fn adjust(cx: &mut Context<Ledger>, account: String, change: i64) -> Result<i64,
 
 pub(crate) fn app() -> App {
     App::new().kind("ledger", Kind::on_disk::<Ledger>())
-}
-
-pub(crate) fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let cluster = LocalCluster::for_app("data/ledger", &app())?;
-    let client = cluster.client().connect().wait()?;
-    let ledger = client.create::<Ledger>("tenant-42", "ledger").wait()?;
-    let changes = ledger.follow(Start::End).wait()?;
-    ledger.write(&Command::Deposit { to: "ada".into(), amount: 100 }).wait()?;
-    ledger.write(&Command::Hold { from: "ada".into(), amount: 30 }).wait()?;
-    for change in changes.blocking().take(3) {
-        println!("{:?}", change?.value);
-    }
-    Ok(())
 }

@@ -2,7 +2,7 @@
 //! timer.
 //!
 //! ```text
-//! cargo run --release --example glommio_tasks
+//! cargo run --release --example bytes_glommio
 //! ```
 
 use std::error::Error;

@@ -1,0 +1,92 @@
+//! Nodes that serve HTTP with axum, and count the visits to each page.
+//!
+//! ```text
+//! members="1=127.0.0.1:8001 2=127.0.0.1:8002 3=127.0.0.1:8003"
+//! for id in 1 2 3; do
+//!   cargo run --release --example http_server -- 127.0.0.1:700$id $id data/http-$id $members &
+//! done
+//!
+//! curl -X POST localhost:7001/docs     counts a visit
+//! curl localhost:7002/docs             prints the count
+//! ```
+//!
+//! Every process accepts every request, and its [`Client`] forwards it to the leader.
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::routing::get;
+use coracle::{
+    App, Client, Config, Context, Error, Kind, Machine, Node, NodeId, Shard, Table, Tables,
+};
+
+const COUNTS: Table<String, u64> = Table::new("counts");
+
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Visits {}
+
+impl Machine for Visits {
+    type Command = String;
+    type Query = String;
+    type Reply = u64;
+    type Error = String;
+
+    fn apply(&mut self, cx: &mut Context<Self>, page: String) -> Result<u64, String> {
+        let count = cx.get(COUNTS, &page).unwrap_or(0) + 1;
+        cx.insert(COUNTS, &page, &count)?;
+        Ok(count)
+    }
+
+    fn query(&self, tables: &Tables, page: String) -> Result<u64, String> {
+        Ok(tables.get(COUNTS, &page).unwrap_or(0))
+    }
+}
+
+async fn visit(State(client): State<Client>, Path(page): Path<String>) -> (StatusCode, String) {
+    respond(async { shard_of(&client, &page).await?.write(&page).await }.await)
+}
+
+async fn count(State(client): State<Client>, Path(page): Path<String>) -> (StatusCode, String) {
+    respond(async { shard_of(&client, &page).await?.read(&page).await }.await)
+}
+
+async fn shard_of(client: &Client, page: &str) -> Result<Shard<Visits>, Error<String>> {
+    client.shard::<Visits>(client.shard_of(page.as_bytes())).await
+}
+
+fn respond(outcome: Result<u64, Error<String>>) -> (StatusCode, String) {
+    match outcome {
+        Ok(count) => (StatusCode::OK, count.to_string()),
+        Err(Error::Refused(reason)) => (StatusCode::BAD_REQUEST, reason),
+        Err(error) if error.is_retryable() => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+        // The visit may have been counted, so it is not safe to retry.
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+    }
+}
+
+/// Runs one node and its HTTP server.
+pub fn run(arguments: &[&str]) -> Result<(), Box<dyn std::error::Error>> {
+    let [address, id, dir, members @ ..] = arguments else {
+        return Err("usage: HTTP_ADDRESS ID DIR MEMBER...".into());
+    };
+    let members = members.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
+    let config = Config::new(NodeId(id.parse()?), dir, members);
+    let app = App::new().fixed("visits", Kind::of::<Visits>(), 16);
+    let node = Node::for_app(config, &app).start()?;
+
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let client = loop {
+            match node.handle().client().connect().await {
+                Err(error) if error.is_retryable() => eprintln!("waiting for the others: {error}"),
+                connected => break connected?,
+            }
+        };
+        let routes = Router::new().route("/{page}", get(count).post(visit)).with_state(client);
+        Ok(axum::serve(tokio::net::TcpListener::bind(*address).await?, routes).await?)
+    })
+}
+
+fn main() -> Result<(), String> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    run(&Vec::from_iter(arguments.iter().map(String::as_str))).map_err(|error| error.to_string())
+}
