@@ -44,7 +44,6 @@ mod store;
 mod store_faults;
 mod timers;
 mod typed;
-mod typed_counter;
 #[cfg(feature = "store")]
 mod upgrade;
 mod versions;

@@ -2,6 +2,8 @@
 
 use coracle::{LocalCluster, LocalClusterConfig, ShardId, typed};
 
+use crate::support::child;
+
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Counter(u64);
 
@@ -21,10 +23,21 @@ impl typed::Machine for Counter {
     }
 }
 
-pub(crate) fn main() -> Result<(), Box<dyn std::error::Error>> {
+fn main() -> Result<(), Box<dyn std::error::Error>> {
     let config = LocalClusterConfig::on_free_ports("data/typed-counter")?;
     let cluster = LocalCluster::start(&config, typed::machine::<Counter>)?;
     let client = typed::Client::<Counter>::new(cluster.client().connect().wait()?);
     println!("the counter is {}", client.propose(ShardId(0), &5).wait()?);
     Ok(())
+}
+
+/// The program stores its data in the working directory, so it needs a process of its own.
+#[test]
+fn the_program_continues_where_it_stopped() {
+    child::main(|()| main().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    for expected in ["the counter is 5\n", "the counter is 10\n"] {
+        let printed = child::output(child::command(&()).current_dir(&dir));
+        assert!(printed.contains(expected), "{printed}");
+    }
 }
