@@ -5,9 +5,10 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use coracle::manual::Generate;
 
+use crate::compat::program::current_arguments;
 use crate::frame::{self, Fallible, ReportArgs};
 use crate::scenarios::{Child, Scenario};
-use crate::{compare, compat, embedded, load, log, suite};
+use crate::{compare, embedded, load, log, suite};
 
 const EXIT_CODES: &str =
     "Exit codes: 0 success, 1 failed run or check, 2 usage error, 130 interrupted";
@@ -65,8 +66,7 @@ fn run(command: Command) -> Fallible {
 pub fn main() -> ExitCode {
     coracle::abort_on_panic();
     coracle::tune_process();
-    let Cli { command, mut report } =
-        Cli::parse_from(compat::current_arguments(std::env::args_os()));
+    let Cli { command, mut report } = Cli::parse_from(current_arguments(std::env::args_os()));
     if matches!(command, Command::Suite(_)) {
         report.html.get_or_insert_with(|| suite::PAGE.into());
         report.json.get_or_insert_with(|| "coracle-suite.json".into());
@@ -127,7 +127,7 @@ mod tests {
     fn released_command_lines_still_parse() {
         for line in RELEASED.lines() {
             let words = ["coracle-bench"].into_iter().chain(line.split_whitespace());
-            let parsed = Cli::try_parse_from(compat::current_arguments(words.map(Into::into)));
+            let parsed = Cli::try_parse_from(current_arguments(words.map(Into::into)));
             assert_eq!(parsed.err().map(|error| error.to_string()), None, "{line}");
         }
     }

@@ -60,7 +60,9 @@ mod wait;
 
 #[doc(hidden)]
 pub use cli::main as run_tool;
-pub use harness::program::{run, run_app, run_typed};
+#[doc(hidden)]
+pub use compat::typed::run_typed;
+pub use harness::program::{run, run_app};
 pub use harness::workload::Next;
 // For the profiler of the criterion benches.
 #[doc(hidden)]

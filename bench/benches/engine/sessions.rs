@@ -45,7 +45,7 @@ fn next_run(sent: &mut u64, encode: impl Fn(u64) -> Bytes) -> Payloads {
     (*sent - RUN..*sent).map(encode).collect()
 }
 
-/// Measures requests as `Client::propose_once` sends them, from 1 and from 1,000 sessions in turn.
+/// Measures requests that each have their own header, from 1 and from 1,000 sessions in turn.
 /// Each request frees the session's previous reply, and its own reply is cached.
 pub fn requests(criterion: &mut Criterion) {
     let mut benchmarks = criterion.benchmark_group("sessions/apply_512_requests");

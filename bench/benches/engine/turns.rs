@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Buf;
 use coracle::testing::MemoryCluster;
-use coracle::{Client, ShardId};
+use coracle::{App, Client, Kind, ShardId};
 use criterion::measurement::WallTime;
 use criterion::{BenchmarkGroup, BenchmarkId, Criterion, Throughput};
 
@@ -58,8 +58,9 @@ pub fn measure<H, R>(
 
 /// Starts a cluster, and asserts that a round trip spreads its commands over the shards.
 fn start(shards: u32, commands: u32) -> (MemoryCluster, Client) {
-    let builder = MemoryCluster::builder().nodes(1).shards(shards);
-    let cluster = builder.start(|_| Box::new(Counter::default())).expect("a cluster in memory");
+    let kind = Kind::bytes(|_| Counter::default()).without_sessions();
+    let app = App::new().fixed("counter", kind, shards);
+    let cluster = MemoryCluster::builder().nodes(1).start_app(&app).expect("a cluster in memory");
     let client = cluster.client();
     assert_eq!(round_trip(&client, commands), u64::from(commands.div_ceil(shards)));
     (cluster, client)

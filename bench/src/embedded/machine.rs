@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle::{
-    Apply, ApplyRun, BufferedSnapshot, Restore, Sessions, ShardId, SnapshotBuffer, SnapshotError,
+    App, Apply, ApplyRun, BufferedSnapshot, Kind, Restore, SnapshotBuffer, SnapshotError,
     SnapshotStream, StateMachine,
 };
 
@@ -12,14 +12,23 @@ pub const SEQUENCE_BYTES: usize = 8;
 /// The byte with which commands are filled. A command of only this byte has no sequence number.
 pub const FILLER: u8 = b'v';
 
-/// Creates the state machine for single proposals and batches.
-pub fn plain(_: ShardId) -> Box<dyn StateMachine> {
-    Box::new(Reader::default())
+/// The name of the kind that [`plain_kind`] returns.
+pub const KIND: &str = "reader";
+
+/// Returns the kind for single proposals and batches.
+pub fn plain_kind() -> Kind {
+    Kind::bytes(|_| Reader::default()).without_sessions()
 }
 
-/// Creates the state machine for producers. It has sessions, and checks the order of the commands.
-pub fn ordered(_: ShardId) -> Box<dyn StateMachine> {
-    Box::new(Sessions::new(Reader::ordered()))
+/// Defines an application with `shards` fixed shards of the [`plain_kind`].
+pub fn plain(shards: u32) -> App {
+    App::new().fixed(KIND, plain_kind(), shards)
+}
+
+/// Defines the application for producers. It has sessions, and checks the order of the commands.
+pub fn ordered(shards: u32) -> App {
+    // The data that `embedded serve` has stored in earlier releases has no name for the kind.
+    App::new().fixed("", Kind::bytes(|_| Reader::ordered()), shards)
 }
 
 /// The state of a [`Reader`], which is also its answer to any query and its snapshot.
@@ -107,7 +116,7 @@ impl StateMachine for Reader {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use coracle::{LogIndex, Payloads, Term};
+    use coracle::{LogIndex, Payloads, ShardId, Term};
 
     use super::*;
 

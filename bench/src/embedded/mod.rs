@@ -19,19 +19,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
-use coracle::shards::Kind;
 use coracle::{BATCH_BYTES_MAX, Batch, Node, PAYLOAD_BYTES_MAX};
 use serde::Serialize;
 
 use self::baseline::Baseline;
 use self::cores::Cores;
-use self::machine::{FILLER, SEQUENCE_BYTES};
+use self::machine::{FILLER, KIND, SEQUENCE_BYTES};
 use self::outcome::{Mismatch, Outcome};
 use self::produce::produce;
 use self::tallies::Growth;
 use crate::driver::{self, Plan, calls};
 use crate::frame::{self, Fallible};
-use crate::harness::cluster::app_of;
 use crate::harness::measure::{self, Rate, measure};
 use crate::harness::options::RunArgs;
 use crate::harness::serve::{self, ServeArgs};
@@ -47,8 +45,6 @@ const FLOOR_DURATION_MAX: Duration = Duration::from_secs(5);
 /// The largest command that a producer accepts. The rest of an entry is reserved for the session
 /// header.
 const PRODUCER_COMMAND_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 32;
-/// The kind of the created shards.
-const KIND: &str = "reader";
 
 /// Options of `coracle-bench embedded`.
 #[derive(Args, Clone, Debug)]
@@ -173,7 +169,7 @@ fn parse_bytes(text: &str) -> Result<usize, String> {
 /// Runs the command: measures, prints the table, writes the JSON.
 pub fn run(args: &EmbeddedArgs) -> Fallible {
     if let Some(Command::Serve(args)) = &args.command {
-        return serve::run(args, &app_of(machine::ordered));
+        return serve::run(args, &machine::ordered);
     }
     args.check()?;
     let scratch = args.run.begin()?;
@@ -221,11 +217,11 @@ fn start(args: &EmbeddedArgs, dir: Option<&Path>, cores: Option<&Cores>) -> Fall
     match args.via() {
         Via::Handle | Via::Cores => {
             Site::build(&args.run, dir, args.created.then_some(KIND), |node| {
-                let mut builder = Node::builder(node, machine::plain);
+                let mut app = machine::plain(node.shards);
                 if args.created {
-                    builder =
-                        builder.kind(KIND, Kind::in_memory(|shard, _| Ok(machine::plain(shard))));
+                    app = app.kind(KIND, machine::plain_kind());
                 }
+                let builder = Node::for_app(node, &app);
                 match cores {
                     Some(cores) => cores.attach(builder),
                     None => builder,

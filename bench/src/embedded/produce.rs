@@ -4,7 +4,8 @@
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
 
-use coracle::{Client, Producer, ProducerError, ShardId};
+use bytes::Bytes;
+use coracle::{Client, Producer, ProducerError};
 
 use super::machine::{SEQUENCE_BYTES, Tally};
 use crate::driver::calls::Failure;
@@ -50,7 +51,8 @@ pub fn produce(
     let (mut streams, mut command) = (Vec::new(), command.to_vec());
     for (shard, &Tally { applied: first, .. }) in tallies.iter().enumerate() {
         let window = plan.part(shard as u32, tallies.len() as u32).in_flight as usize;
-        let mut producer = client.producer(ShardId(shard as u32)).max_in_flight(window);
+        let handle = answer("open a shard", client.shard::<Bytes>(shard as u32))?;
+        let mut producer = handle.producer().max_in_flight(window);
         command[..SEQUENCE_BYTES].copy_from_slice(&first.to_le_bytes());
         answer("send a first command", producer.send(&command))?;
         let groups = VecDeque::new();

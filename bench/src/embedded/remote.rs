@@ -3,7 +3,6 @@
 use clap::Args;
 
 use super::machine;
-use crate::harness::cluster::app_of;
 use crate::nodes;
 
 /// The name of the child's subcommand.
@@ -29,6 +28,6 @@ pub fn subcommand(is_for_producers: bool) -> &'static [&'static str] {
 /// # Errors
 /// Fails if a node cannot start, or a file cannot be written.
 pub fn run_child(args: &ChildArgs) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let app = app_of(if args.ordered { machine::ordered } else { machine::plain });
+    let app = if args.ordered { machine::ordered } else { machine::plain };
     args.nodes.run(|node| coracle::Node::for_app(node.clone(), &app(node.shards)))
 }

@@ -4,10 +4,11 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle::shards::ShardSpec;
 use coracle::{
-    App, ClientBuilder, Config, Consistency, Kind, LocalCluster, LocalClusterConfig, Node,
-    NodeBuilder, NodeHandle, ShardId, StateMachine,
+    App, ClientBuilder, Config, Consistency, LocalCluster, LocalClusterConfig, Node, NodeBuilder,
+    NodeHandle, ShardId,
 };
 
 use crate::driver::calls::{LEADERS_WITHIN, Shape};
@@ -19,19 +20,8 @@ pub const CREATIONS_MAX: usize = 256;
 /// Pause between two checks of a replica that has not started yet.
 const REPLICA_PAUSE: Duration = Duration::from_millis(5);
 
-/// Creates the state machine of each shard.
-pub trait Machines: Fn(ShardId) -> Box<dyn StateMachine> + Clone + Send + Sync + 'static {}
-
-impl<F: Fn(ShardId) -> Box<dyn StateMachine> + Clone + Send + Sync + 'static> Machines for F {}
-
 /// Returns the application, given the number of fixed shards that the options ask for.
 pub type Define<'a> = &'a dyn Fn(u32) -> App;
-
-/// Defines an application whose fixed shards are `machines`, without further layers.
-pub fn app_of(machines: impl Machines) -> impl Fn(u32) -> App {
-    let kind = Kind::in_memory(move |shard, _| Ok(machines(shard)));
-    move |shards| App::new().fixed("", kind.clone(), shards)
-}
 
 /// A running cluster with handles to its nodes.
 pub struct Cluster {
@@ -51,11 +41,11 @@ impl Cluster {
         dir: &Path,
         size: (u16, u16, u32),
         adjust: impl Fn(&mut Config),
-        machines: impl Machines,
+        app: Define<'_>,
     ) -> Fallible<Self> {
         Self::build(dir, size, |mut node| {
             adjust(&mut node);
-            Node::builder(node, machines.clone())
+            Node::for_app(node, &app(size.2))
         })
     }
 
@@ -82,11 +72,11 @@ impl Cluster {
     pub fn create_shards(&mut self, kind: &str, count: u32) -> Fallible {
         let client = answer("connect", self.client().timeout(LEADERS_WITHIN).connect())?;
         let spec = ShardSpec::new(kind).replicas(self.handles.len());
-        let create = |number: &u32| client.create_shard(number.to_string(), spec.clone());
+        let create = |number: &u32| client.create::<Bytes>(number.to_string(), spec.clone());
         self.shards.clear();
         for numbers in Vec::from_iter(0..count).chunks(CREATIONS_MAX) {
             for creation in Vec::from_iter(numbers.iter().map(create)) {
-                let shard = answer("create a shard", creation)?;
+                let shard = answer("create a shard", creation)?.id();
                 self.wait_for_replicas(shard)?;
                 self.shards.push(shard);
             }

@@ -5,15 +5,15 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use coracle::{App, Call, Protocol, Shard, ShardId, StateMachine, typed};
+use coracle::{App, Call, Protocol, Shard, ShardId, StateMachine};
 use futures_util::{FutureExt, TryFutureExt};
 
-use super::cluster::{Define, app_of};
+use super::cluster::Define;
 use super::measure::Outcome;
 use super::options::RunArgs;
 use super::serve::{self, ServeArgs};
 use super::site::Site;
-use super::workload::{Next, NotInlined, measure_handles, measure_raw, open, shard_name};
+use super::workload::{Next, measure_handles, measure_raw, open, shard_name};
 use crate::compare::{self, CompareArgs};
 use crate::driver::Kind;
 use crate::driver::calls::Answer;
@@ -32,7 +32,7 @@ const EXAMPLE: &str =
 /// Loads a replicated state machine, and measures throughput and latency.
 #[derive(Parser)]
 #[command(name = "load test", args_conflicts_with_subcommands = true, after_help = EXAMPLE)]
-struct Cli {
+pub struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
     /// Load N created shards instead of the fixed ones
@@ -57,7 +57,7 @@ impl Cli {
     }
 
     /// Parses the command line of a program that has no function for reads.
-    fn without_reads() -> Self {
+    pub fn without_reads() -> Self {
         let cli = Self::parse();
         if cli.run.read_percent > 0 {
             refuse("--read-percent needs a function for reads: call coracle_bench::run_app");
@@ -102,7 +102,7 @@ enum Command {
 /// Runs a load test of a [`StateMachine`], as the command line asks. Call it from `main`, before
 /// you start any thread, and return its result.
 ///
-/// `machine` creates the state machine of each shard, as for [`coracle::Node::builder`]. `generate`
+/// `machine` creates the state machine of each shard, as for [`coracle::Kind::bytes`]. `generate`
 /// writes the next command into an empty buffer. If the machine is wrapped in
 /// [`Sessions`](coracle::sessions::Sessions), the load test adds the framing that sessions need.
 ///
@@ -137,7 +137,10 @@ pub fn run(
     if cli.created.is_some() {
         refuse("--created needs an App: call coracle_bench::run_app");
     }
-    run_cli(cli, &app_of(machine), |args, site| measure_raw(args, site, generate))
+    let kind = coracle::Kind::bytes(machine).without_sessions();
+    // The data that `serve` has stored in earlier releases has no name for the kind.
+    let app = |shards| App::new().fixed("", kind.clone(), shards);
+    run_cli(cli, &app, |args, site| measure_raw(args, site, generate))
 }
 
 /// Runs a load test of one `kind` of an application, as the command line asks. Call it from `main`,
@@ -163,18 +166,8 @@ pub fn run_app<K: Protocol<Refusal: Debug>, W, R>(
     })
 }
 
-/// Like [`run_app`], for `--shards` fixed shards of a [`typed::Machine`]. `generate` returns the next
-/// command.
-pub fn run_typed<M: typed::Machine<Error: Debug>>(
-    mut generate: impl FnMut(Next) -> M::Command,
-) -> ExitCode {
-    let app = app_of(typed::machine::<NotInlined<M>>);
-    run_handles(Cli::without_reads(), &app, "", |shard: &Shard<M>, _, next| {
-        shard.write(&generate(next))
-    })
-}
-
-fn run_handles<K: Protocol<Refusal: Debug>, A: Answer>(
+/// Runs a load test in which `call` makes each request to a shard of `kind`.
+pub fn run_handles<K: Protocol<Refusal: Debug>, A: Answer>(
     cli: Cli,
     app: Define<'_>,
     kind: &str,
@@ -257,7 +250,7 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use bytes::{Bytes, BytesMut};
-    use coracle::{Apply, Kind, Log, PAYLOAD_BYTES_MAX, Sessions, Store};
+    use coracle::{Apply, Kind, Log, PAYLOAD_BYTES_MAX, Store};
 
     use super::*;
     use crate::driver::{Mark, Stats};
@@ -281,11 +274,10 @@ mod tests {
     fn start(dir: &Path, has_sessions: bool) -> (Site, Applied) {
         let applied = Applied::default();
         let shared = applied.clone();
-        let machines = move |_| -> Box<dyn StateMachine> {
-            let recorder = Recorder(shared.clone());
-            if has_sessions { Box::new(Sessions::new(recorder)) } else { Box::new(recorder) }
-        };
-        (Site::small(dir, machines), applied)
+        let kind = Kind::bytes(move |_| Recorder(shared.clone()));
+        let kind = if has_sessions { kind } else { kind.without_sessions() };
+        let app = |shards| App::new().fixed("recorder", kind.clone(), shards);
+        (Site::small(dir, &app), applied)
     }
 
     fn arguments(options: &str) -> RunArgs {

@@ -55,8 +55,8 @@ impl Site {
 
     /// Starts one node with one shard and a small log in this process.
     #[cfg(test)]
-    pub fn small(dir: &Path, machines: impl super::cluster::Machines) -> Self {
-        let cluster = Cluster::start_with(dir, (1, 1, 1), |node| node.segment_mib = 16, machines);
+    pub fn small(dir: &Path, app: Define<'_>) -> Self {
+        let cluster = Cluster::start_with(dir, (1, 1, 1), |node| node.segment_mib = 16, app);
         Self::InProcess(cluster.expect("the node starts"))
     }
 

@@ -4,9 +4,8 @@ use std::fmt::Debug;
 
 use bytes::{Bytes, BytesMut};
 use coracle::sessions::Entry;
-use coracle::{Batch, Protocol, Shard, ShardId, typed};
+use coracle::{Batch, Protocol, Shard, ShardId};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use serde::{Deserialize, Serialize};
 
 use super::cluster::CREATIONS_MAX;
 use super::measure::{Outcome, measure};
@@ -15,6 +14,7 @@ use super::site::Site;
 use crate::driver::Kind;
 use crate::driver::calls::{self, Answer, LEADERS_WITHIN, Request, Shape};
 use crate::frame::Fallible;
+use crate::nodes::fixed_shards;
 use crate::wait::answer;
 
 /// Size of the buffers from which single commands are sliced, to avoid an allocation for each.
@@ -60,16 +60,20 @@ pub fn measure_raw(
     if args.batch.is_some() {
         return measure_batches(args, site, |it| commands.batch(it.shard, it.commands));
     }
-    let (shape, mut next) = (&site.shape(), |it: Request| commands.single(it.shard));
+    let shape = &site.shape();
     measure(args, site, &shape.shards, |plan, mark| match site {
         Site::InProcess(cluster) => calls::run(shape, plan, mark, |it| {
-            cluster.handles()[it.node].propose(it.shard, next(it))
+            cluster.handles()[it.node].propose(it.shard, commands.single(it.shard))
         }),
         Site::Children(_, client) | Site::Remote(client) if is_once => {
-            calls::run(shape, plan, mark, |it| client.propose_once(it.shard, next(it)))
+            let shards = fixed_shards::<Bytes>(client)?;
+            calls::run(shape, plan, mark, |it| {
+                commands.generate(it.shard);
+                shards[it.index].write(&commands.command)
+            })
         }
         Site::Children(_, client) | Site::Remote(client) => {
-            calls::run(shape, plan, mark, |it| client.propose(it.shard, next(it)))
+            calls::run(shape, plan, mark, |it| client.propose(it.shard, commands.single(it.shard)))
         }
     })
 }
@@ -126,27 +130,6 @@ pub fn measure_handles<K: Protocol, A: Answer>(
     let mut send =
         |it: Request| call(&handles[it.index], it.kind, Next::take(&mut generated, it.shard));
     measure(args, site, &shape.shards, |plan, mark| calls::run(&shape, plan, mark, &mut send))
-}
-
-/// The typed machine `M`, with an `apply` that is never inlined, so that flame graphs name it.
-#[derive(Default, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct NotInlined<M>(M);
-
-impl<M: typed::Machine> typed::Machine for NotInlined<M> {
-    type Command = M::Command;
-    type Query = M::Query;
-    type Reply = M::Reply;
-    type Error = M::Error;
-
-    fn apply(&mut self, command: M::Command) -> Result<M::Reply, M::Error> {
-        let apply: fn(&mut M, M::Command) -> _ = M::apply;
-        std::hint::black_box(apply)(&mut self.0, command)
-    }
-
-    fn query(&self, query: M::Query) -> Result<M::Reply, M::Error> {
-        self.0.query(query)
-    }
 }
 
 /// Produces the payloads and batches for a generator of bytes.

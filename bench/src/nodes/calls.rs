@@ -1,12 +1,14 @@
 //! Waits for calls to a cluster.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
+use coracle::{Client, Protocol, Shard};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::frame::{Failure, Fallible};
 use crate::interrupt::Interrupted;
-use crate::wait::Deadline;
+use crate::wait::{Deadline, answer};
 
 /// The timeout of an operation. It covers a restart of the only node.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
@@ -16,6 +18,11 @@ const ALL_WITHIN: Duration = Duration::from_secs(1800);
 /// Waits for calls of a client, which have their own timeout.
 pub fn finish<T>(calls: impl Future<Output = T>) -> Result<T, Interrupted> {
     Deadline::after(2 * TIMEOUT).wait(calls).ok_or(Interrupted)
+}
+
+/// Returns a handle to each fixed shard, in the order of their numbers.
+pub fn fixed_shards<K: Protocol<Refusal = Infallible>>(client: &Client) -> Fallible<Vec<Shard<K>>> {
+    (0..client.shards()).map(|number| answer("open a shard", client.shard::<K>(number))).collect()
 }
 
 /// Makes the `calls`, up to `in_flight` at a time, and returns their results in order.

@@ -18,7 +18,7 @@ mod process;
 mod spec;
 mod status;
 
-pub use self::calls::{TIMEOUT, call_all, finish};
+pub use self::calls::{TIMEOUT, call_all, finish, fixed_shards};
 pub use self::child::ChildArgs;
 pub use self::cluster::Cluster;
 pub use self::error::ClusterError;

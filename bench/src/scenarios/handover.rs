@@ -88,7 +88,7 @@ struct Outcome {
 
 /// Runs the command: measures, prints the table, writes the JSON.
 pub fn run(args: &HandoverArgs) -> Fallible {
-    run_with(args, |dir| Cluster::start_with(dir, (args.nodes, 1, 1), |_| {}, machine::plain))
+    run_with(args, |dir| Cluster::start_with(dir, (args.nodes, 1, 1), |_| {}, &machine::plain))
 }
 
 /// Like [`run`], with the function that starts the cluster.
@@ -243,7 +243,7 @@ mod tests {
             (config.election_timeout_ms, config.segment_mib) = (10_000, 16);
             config.voters = Some(vec![1]);
         };
-        let cluster = Cluster::start_with(dir, (3, 1, 1), adjust, machine::plain)?;
+        let cluster = Cluster::start_with(dir, (3, 1, 1), adjust, &machine::plain)?;
         let deadline = Instant::now() + Duration::from_secs(90);
         for change in [Change::AddLearner, Change::AddVoter] {
             for id in [NodeId(2), NodeId(3)] {

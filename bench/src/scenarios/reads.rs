@@ -147,7 +147,7 @@ fn measure(args: &ReadsArgs, dir: &Path, rows: &mut [Row]) -> Fallible {
     let start = |name: &str, drift_ppm| {
         interrupt::check()?;
         let adjust = |config: &mut Config| config.lease_drift_ppm = drift_ppm;
-        Cluster::start_with(&dir.join(name), (args.nodes, 1, args.shards), adjust, machine::plain)
+        Cluster::start_with(&dir.join(name), (args.nodes, 1, args.shards), adjust, &machine::plain)
     };
     let (with, without) = (start("with", Some(args.drift_ppm))?, start("without", None)?);
     let (warmup, duration) = (Duration::from_millis(200), Duration::from_secs(args.seconds.into()));
@@ -185,7 +185,7 @@ mod tests {
             let adjust = |config: &mut Config| {
                 (config.segment_mib, config.lease_drift_ppm) = (16, leases.then_some(1500));
             };
-            let cluster = Cluster::start_with(dir.path(), (2, 1, 1), adjust, machine::plain)?;
+            let cluster = Cluster::start_with(dir.path(), (2, 1, 1), adjust, &machine::plain)?;
             for way in WAYS.into_iter().filter(|way| way.leases == leases) {
                 let stats =
                     way.measure(&cluster, &Plan { requests: Some(4), ..Plan::unlimited(2) })?;

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use coracle::{Consistency, ShardId};
+use coracle::{Consistency, Log, ShardId};
 
 use super::message::{MESSAGE_BYTES, RETAINED_BYTES, Verifier};
 use super::options::{FollowArgs, Phase, bytes};
@@ -45,17 +45,17 @@ struct Passes {
 pub fn run(args: &FollowArgs) -> Fallible<PhaseResult> {
     let (settings, length) = (&args.settings, args.settings.length() / 2);
     let site = Site::start(args, settings.busy_shards, "")?;
-    let client = site.connect()?;
+    let logs = site.connect()?;
     let cluster = &site.cluster;
     // Only the first node serves the reader, so its files and its reads are the ones to measure.
-    let log = finish(cluster.client_of_first().connect())??.log();
-    let log = log.with_consistency(Consistency::Stale);
+    let first = finish(cluster.client_of_first().connect())??;
+    let log = finish(first.shard::<Log>(SHARD))??.with_consistency(Consistency::Stale);
     let dir = cluster.state_dir(1).join(format!("log-{}", SHARD.0));
     let pid = cluster.pids().next();
     let node_read_bytes = || pid.and_then(read_bytes).unwrap_or(0);
 
     let backlog = bytes(settings.backlog_mib) / RETAINED_BYTES;
-    Plan::new(1, 0..backlog, settings.in_flight).complete(&client, cluster)?;
+    Plan::new(1, 0..backlog, settings.in_flight).complete(&logs, cluster)?;
     // This also waits until the first node has the whole backlog.
     read_until(&log, Verifier::new(SHARD), backlog)?;
     let pass = |passes: &mut Passes, count_appended: &dyn Fn() -> u64| {
@@ -81,7 +81,7 @@ pub fn run(args: &FollowArgs) -> Fallible<PhaseResult> {
 
     let mut plan = Plan::new(settings.busy_shards, ENDLESS, settings.in_flight);
     plan.numbers[0].start = backlog;
-    let writers = plan.start(&client);
+    let writers = plan.start(&logs);
     cluster.watch(settings.warm_up(), || writers.has_ended())?;
     let (appended, began) = (writers.count(), Instant::now());
     cluster.watch(length, || writers.has_ended())?;

@@ -14,17 +14,17 @@ const COST_PERCENT_MAX: f64 = 1.0;
 pub fn run(args: &FollowArgs) -> Fallible<PhaseResult> {
     let settings = &args.settings;
     let site = Site::start(args, settings.shards, "")?;
-    let client = site.connect()?;
+    let logs = site.connect()?;
     let cpu_percent = |length| {
         site.cluster.pass(settings.warm_up())?;
         Fallible::<f64>::Ok(site.cluster.cpu_percent(length)?.iter().sum())
     };
     let without = cpu_percent(settings.length())?;
-    let followers = Followers::start(&client, settings.idle_followers)?;
+    let followers = Followers::start(&logs, settings.idle_followers)?;
     // A follower renews its read every 30 seconds. By default, the measurement includes that.
     let with = cpu_percent(3 * settings.length())?;
     // One message for each follower shows that all of them were waiting.
-    Plan::new(settings.shards, 0..1, settings.in_flight).complete(&client, &site.cluster)?;
+    Plan::new(settings.shards, 0..1, settings.in_flight).complete(&logs, &site.cluster)?;
     let consumed = followers.drain(settings.idle_followers.into(), &site.cluster)?;
 
     let what = format!("cost of {} idle followers", settings.idle_followers);

@@ -2,8 +2,7 @@
 
 use std::cell::Cell;
 
-use coracle::ShardId;
-use coracle::logs::Start;
+use coracle::{Log, Shard, Start};
 use futures_util::future::try_join_all;
 
 use super::message::{Verifier, message};
@@ -24,7 +23,7 @@ pub fn run(args: &FollowArgs) -> Fallible<PhaseResult> {
     let (settings, busy) = (&args.settings, args.settings.logs.div_ceil(10));
     let limit = format!("--open-files {}", settings.open_files);
     let site = Site::start(args, settings.logs, &limit)?;
-    let (client, pids) = (site.connect()?, Vec::from_iter(site.cluster.pids()));
+    let (logs, pids) = (site.connect()?, Vec::from_iter(site.cluster.pids()));
     let (most_files, most_threads) = (Cell::new(0), Cell::new(0));
     let sample = || {
         for &pid in &pids {
@@ -33,19 +32,19 @@ pub fn run(args: &FollowArgs) -> Fallible<PhaseResult> {
         }
     };
 
-    let (log, quiet) = (client.log(), Vec::from_iter((busy..settings.logs).map(ShardId)));
-    let write_and_read = async |&shard: &ShardId| {
-        log.append(shard, message(shard, 0, None).to_vec()).await?;
-        let entry = log.read(shard, Start::First, 0).await?.into_iter().next();
-        Verifier::new(shard).verify(&entry.ok_or("a log has lost its message")?.payload)
+    let quiet = &logs[busy as usize..];
+    let write_and_read = async |log: &Shard<Log>| {
+        log.write(message(log.id(), 0, None)).await?;
+        let event = log.read_batch(Start::First, 0).await?.next();
+        Verifier::new(log.id()).verify(&event.ok_or("a log has lost its message")??.value)
     };
     for shards in quiet.chunks(CALLS_MAX) {
         finish(try_join_all(shards.iter().map(&write_and_read)))??;
         sample();
     }
 
-    let followers = Followers::start(&client, busy)?;
-    let writers = Plan::new(busy, ENDLESS, settings.in_flight).start(&client);
+    let followers = Followers::start(&logs, busy)?;
+    let writers = Plan::new(busy, ENDLESS, settings.in_flight).start(&logs);
     site.cluster.watch(settings.length(), || {
         sample();
         writers.has_ended() || followers.have_failed()

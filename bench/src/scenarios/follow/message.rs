@@ -54,10 +54,6 @@ impl Verifier {
         Self { shard, next: None, next_probe: None }
     }
 
-    pub fn shard(&self) -> ShardId {
-        self.shard
-    }
-
     /// Returns the number after that of the producer's last verified message.
     pub fn end(&self) -> u64 {
         self.next.unwrap_or(0)

@@ -1,8 +1,7 @@
 //! The child process that runs one node with pure logs.
 
 use clap::Args;
-use coracle::Node;
-use coracle::logs::{Log, Retention};
+use coracle::{App, Log, Node, Retention};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 use crate::frame::Fallible;
@@ -37,13 +36,16 @@ pub fn run(args: &NodeArgs) -> Fallible {
     }
     args.child.run(|mut config| {
         config.log_memory_mib = args.log_memory_mib;
-        let Some(limit) = args.retention_bytes else {
-            return Node::durable_builder(config, Log::new());
-        };
-        config.segment_mib = (args.log_disk_mib / BUDGET_SEGMENTS).clamp(16, config.segment_mib);
-        // The retained messages count towards the node's budget.
-        let retained_mib = limit.saturating_mul(config.shards.into()).div_ceil(1 << 20);
-        config.log_disk_mib = retained_mib + u64::from(args.log_disk_mib);
-        Node::durable_builder(config, Log::new().retention(Retention::new().max_bytes(limit)))
+        let mut log = Log::new();
+        if let Some(limit) = args.retention_bytes {
+            config.segment_mib =
+                (args.log_disk_mib / BUDGET_SEGMENTS).clamp(16, config.segment_mib);
+            // The retained messages count towards the node's budget.
+            let retained_mib = limit.saturating_mul(config.shards.into()).div_ceil(1 << 20);
+            config.log_disk_mib = retained_mib + u64::from(args.log_disk_mib);
+            log = log.retention(Retention::new().max_bytes(limit));
+        }
+        let app = App::new().fixed("log", log, config.shards);
+        Node::for_app(config, &app)
     })
 }

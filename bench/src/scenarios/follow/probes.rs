@@ -5,7 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use coracle::{Client, ShardId};
+use coracle::{Log, Shard};
 use hdrhistogram::Histogram;
 
 use super::message::{message, now_ns};
@@ -21,16 +21,16 @@ const IN_FLIGHT_MAX: u32 = 16_384;
 
 /// Starts a thread that probes the shards in turn. It returns the commit latencies in nanoseconds,
 /// which count from the same moment as the deliveries.
-pub fn start(client: &Client) -> Worker<Histogram<u64>> {
-    let (log, shards) = (client.log(), u64::from(client.shards()));
+pub fn start(logs: Vec<Shard<Log>>) -> Worker<Histogram<u64>> {
+    let shards = logs.len() as u64;
     Worker::spawn(move |control| {
         let (rate, stop) = (Some(PER_SECOND), control.stop.clone());
         let plan = Plan { rate, stop, timeout: TIMEOUT, ..Plan::unlimited(IN_FLIGHT_MAX) };
         let (sent, latency) = (Cell::new(0), RefCell::new(latency_histogram()));
         clients::run(&plan, &mut drop, async |_| {
             let (nth, sent_ns) = (sent.replace(sent.get() + 1), now_ns());
-            let shard = ShardId((nth % shards) as u32);
-            log.append(shard, message(shard, nth / shards, Some(sent_ns)).to_vec()).await?;
+            let log = &logs[(nth % shards) as usize];
+            log.write(message(log.id(), nth / shards, Some(sent_ns))).await?;
             latency.borrow_mut().saturating_record(now_ns() - sent_ns);
             Fallible::Ok(Kind::Write)
         })?;

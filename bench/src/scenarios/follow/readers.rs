@@ -1,14 +1,14 @@
 //! Reads the logs, and verifies every message.
 
+use std::pin::pin;
 use std::task::{Context, Poll};
 use std::thread;
 use std::time::Instant;
 
-use coracle::logs::{LogClient, Start};
-use coracle::{Client, ShardId};
+use coracle::{Log, Shard, Start};
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
-use futures_util::stream::select_all;
+use futures_util::stream::{poll_fn, select_all};
 use hdrhistogram::Histogram;
 
 use super::message::{Verifier, now_ns};
@@ -33,13 +33,16 @@ pub struct Consumed {
 
 impl Followers {
     /// Starts `count` followers on the shards in turn, from the first message on.
-    pub fn start(client: &Client, count: u32) -> Fallible<Self> {
-        let (log, shards) = (client.log(), (0..count).map(|at| ShardId(at % client.shards())));
-        let mut verifiers = Vec::from_iter(shards.clone().map(Verifier::new));
-        let followers = finish(try_join_all(shards.map(|shard| log.follow(shard, Start::First))))??;
+    pub fn start(logs: &[Shard<Log>], count: u32) -> Fallible<Self> {
+        let logs = logs.iter().cycle().take(count as usize);
+        let mut verifiers = Vec::from_iter(logs.clone().map(|log| Verifier::new(log.id())));
+        let followers = finish(try_join_all(logs.map(|log| log.follow(Start::First))))??;
         Ok(Self(Worker::spawn(move |control| {
-            let numbered = followers.into_iter().enumerate();
-            let mut batches = select_all(numbered.map(|(at, it)| it.map(move |batch| (at, batch))));
+            let mut batches =
+                select_all(followers.into_iter().enumerate().map(|(at, mut events)| {
+                    poll_fn(move |cx| pin!(events.next_batch()).poll(cx))
+                        .map(move |batch| (at, batch))
+                }));
             let (mut count, mut ended, mut latency) = (0, Instant::now(), latency_histogram());
             let waker = thread_waker();
             while !control.stop.is_requested() {
@@ -48,8 +51,8 @@ impl Followers {
                     thread::park_timeout(PARK_MAX);
                     continue;
                 };
-                for entry in batch? {
-                    if let Some(sent_ns) = verifiers[at].verify(&entry.payload)? {
+                for event in batch? {
+                    if let Some(sent_ns) = verifiers[at].verify(&event?.value)? {
                         latency.saturating_record(now_ns().saturating_sub(sent_ns));
                     }
                     count += 1;
@@ -89,11 +92,11 @@ impl Followers {
 ///
 /// # Errors
 /// A read failed or was wrong, or a message did not arrive.
-pub fn read_until(log: &LogClient, mut verifier: Verifier, end: u64) -> Fallible<u64> {
-    let mut follower = finish(log.follow(verifier.shard(), Start::First))??;
+pub fn read_until(log: &Shard<Log>, mut verifier: Verifier, end: u64) -> Fallible<u64> {
+    let mut follower = finish(log.follow(Start::First))??;
     let mut count = 0;
     while verifier.end() < end {
-        let batch = Deadline::after(TIMEOUT).wait(follower.next()).flatten();
+        let batch = Deadline::after(TIMEOUT).wait(follower.next_batch()).flatten();
         interrupt::check()?;
         let missing = || format!("the reader got {} of {end} messages", verifier.end());
         for (_, message) in batch.ok_or_else(missing)??.slices() {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use coracle::ShardId;
+use coracle::{Log, Shard};
 
 use super::message::{RETAINED_BYTES, Verifier};
 use super::options::{FollowArgs, Phase, Settings, bytes};
@@ -43,17 +43,16 @@ pub fn run(args: &FollowArgs) -> Fallible<PhaseResult> {
     let (unlimited, _) = fill(&Site::start(args, shards, "")?, &settings, messages)?;
     let site = Site::start(args, shards, &format!("--retention-bytes {limit}"))?;
     let (limited, samples) = fill(&site, &settings, messages)?;
-    let log = site.connect()?.log();
+    let logs = site.connect()?;
     // A new leader takes a moment to record its retention, which may outlast a short run.
-    let is_over = |shard| Fallible::Ok(finish(log.info(ShardId(shard)))??.bytes > limit);
     let deadline = Instant::now() + TIMEOUT;
-    for shard in 0..shards {
-        while is_over(shard)? && Instant::now() < deadline {
+    for log in &logs {
+        while finish(log.feed_info())??.bytes > limit && Instant::now() < deadline {
             site.cluster.watch(SAMPLE_INTERVAL, || false)?;
         }
     }
-    let verify = |shard| read_until(&log, Verifier::after_drops(ShardId(shard)), messages);
-    let verified = (0..shards).map(verify).sum::<Result<u64, _>>()?;
+    let verify = |log: &Shard<Log>| read_until(log, Verifier::after_drops(log.id()), messages);
+    let verified = logs.iter().map(verify).sum::<Result<u64, _>>()?;
 
     let highest = |figure: fn(&Sample) -> f64| peak(samples.iter().map(figure));
     // The last sample has all messages, so neither part is empty.

@@ -1,11 +1,11 @@
 //! [`Site`]: the cluster of one measurement, and its directory.
 
-use coracle::{Client, ShardId};
+use coracle::{Log, Shard};
 use tempfile::TempDir;
 
 use super::options::{FollowArgs, Settings};
 use crate::frame::Fallible;
-use crate::nodes::{Cluster, Spec, call_all, finish};
+use crate::nodes::{Cluster, Spec, call_all, finish, fixed_shards};
 use crate::scratch::scratch;
 
 /// The most shards that get a single call at once.
@@ -28,11 +28,10 @@ impl Site {
         Ok(Self { cluster: Cluster::start(&spec, dir.path())?, _dir: dir })
     }
 
-    /// Returns a client with connections of its own, which has found the leader of every shard.
-    pub fn connect(&self) -> Fallible<Client> {
-        let client = finish(self.cluster.client().connect())??;
-        let log = client.log();
-        call_all(CALLS_MAX, (0..client.shards()).map(|shard| log.info(ShardId(shard))))?;
-        Ok(client)
+    /// Returns the logs through a new client, which has found the leader of each.
+    pub fn connect(&self) -> Fallible<Vec<Shard<Log>>> {
+        let logs = fixed_shards::<Log>(&finish(self.cluster.client().connect())??)?;
+        call_all(CALLS_MAX, logs.iter().map(Shard::feed_info))?;
+        Ok(logs)
     }
 }

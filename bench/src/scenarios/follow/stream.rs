@@ -37,12 +37,12 @@ pub fn latency(args: &FollowArgs, full_rate: f64) -> Fallible<PhaseResult> {
     let (settings, rate) = (&args.settings, full_rate / 2.0);
     let site = Site::start(args, settings.shards, "")?;
     let followers = Followers::start(&site.connect()?, settings.shards)?;
-    let client = site.connect()?;
+    let logs = site.connect()?;
     let plan = Plan { rate: Some(rate), ..Plan::new(settings.shards, ENDLESS, settings.in_flight) };
-    let writers = plan.start(&client);
+    let writers = plan.start(&logs);
     let has_failed = || writers.has_ended() || followers.have_failed();
     site.cluster.watch(settings.warm_up(), has_failed)?;
-    let probes = probes::start(&client);
+    let probes = probes::start(logs.clone());
     site.cluster.watch(settings.length(), || has_failed() || probes.has_ended())?;
     let (commits, written) = (probes.stop()?, writers.stop()?);
     let consumed = followers.drain(written.count + commits.len(), &site.cluster)?;

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use coracle::{Client, Producer, ShardId};
+use coracle::{Log, Producer, Shard, ShardId};
 use futures_util::future::try_join_all;
 
 use super::message::message;
@@ -56,23 +56,23 @@ impl Plan {
 
     /// Starts the thread, which counts the acknowledged messages. It sends at least one message to
     /// each shard, and waits for all acknowledgements before it ends.
-    pub fn start(self, client: &Client) -> Worker<Written> {
+    pub fn start(self, logs: &[Shard<Log>]) -> Worker<Written> {
         let shards = self.numbers.len();
         let rate = self.rate.map(|rate| rate / shards as f64);
         let pace = driver::Plan { rate, ..driver::Plan::unlimited(self.in_flight) };
-        let writer = |(shard, numbers)| {
-            let shard = ShardId(shard);
-            let producer = client.producer(shard).max_in_flight(self.in_flight as usize / shards);
+        let writer = |(log, numbers): (&Shard<Log>, _)| {
+            let shard = log.id();
+            let producer = log.producer().max_in_flight(self.in_flight as usize / shards);
             Writer { shard, producer, numbers, schedule: Schedule::new(&pace, 1), sent: 0 }
         };
-        let writers = Vec::from_iter((0..).zip(self.numbers).map(writer));
+        let writers = Vec::from_iter(logs.iter().zip(self.numbers).map(writer));
         let pause = if rate.is_some() { PACE } else { PARK_MAX };
         Worker::spawn(move |control| write(writers, pause, control))
     }
 
     /// Appends all messages.
-    pub fn complete(self, client: &Client, cluster: &Cluster) -> Fallible<Written> {
-        let writers = self.start(client);
+    pub fn complete(self, logs: &[Shard<Log>], cluster: &Cluster) -> Fallible<Written> {
+        let writers = self.start(logs);
         cluster.watch(Duration::MAX, || writers.has_ended())?;
         writers.stop()
     }

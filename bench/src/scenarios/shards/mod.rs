@@ -5,13 +5,13 @@ pub mod node;
 
 use std::time::{Duration, Instant};
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 use clap::{Args, value_parser};
 use coracle::shards::{CREATED_SHARDS_MAX, ShardSpec};
-use coracle::{Client, ClientError, Consistency, Pending, ShardId};
+use coracle::{Client, ShardId};
 
 use super::figures::Figures;
-use crate::frame::{self, Fallible};
+use crate::frame::{self, Failure, Fallible};
 use crate::nodes::{Cluster, Request, Spec, Status, TIMEOUT, call_all, finish};
 use crate::report::{median, mib, peak};
 use crate::scratch::{FileArgs, scratch};
@@ -70,14 +70,14 @@ impl Run<'_> {
     fn all_phases(&mut self) -> Fallible {
         let (client, count) = (self.client.clone(), self.args.count as usize);
         let spec = ShardSpec::new(node::KIND).replicas(NODES.into());
-        let create = |nth| client.create_shard(format!("tenant-{nth}"), spec.clone());
+        let create = |nth| client.create::<Bytes>(format!("tenant-{nth}"), spec.clone());
         let delete = |nth| client.delete_shard(format!("tenant-{nth}"));
         self.latency("create_one_ms", create)?;
         self.latency("commit_ms", |_| client.propose(ShardId(0), "1"))?;
         self.latency("delete_one_ms", delete)?;
         let before = self.rest("before", 0)?;
         let shards = self.all("create_all_s", create)?;
-        self.all("write_all_s", |nth| client.propose(shards[nth], "1"))?;
+        self.all("write_all_s", |nth| client.propose(shards[nth].id(), "1"))?;
         let full = self.rest("full", count)?;
         self.note("memory_per_replica_kib", (full - before) * 1024.0 / count as f64);
         if !self.args.no_faults {
@@ -88,7 +88,7 @@ impl Run<'_> {
             self.cluster.ask::<()>(1, Request::Snapshots)?;
             self.note("snapshot_all_on_one_node_s", began.elapsed().as_secs_f64());
         }
-        let read = |nth: usize| client.query(shards[nth], "", Consistency::Linearizable);
+        let read = |nth: usize| shards[nth].read("");
         if self.all("read_all_s", read)?.into_iter().any(|mut it| it.try_get_u64() != Ok(1)) {
             return Err("a shard has lost its write".into());
         }
@@ -102,14 +102,14 @@ impl Run<'_> {
     }
 
     /// Measures the median time of calls that are made one after the other.
-    fn latency<T>(
+    fn latency<T, E: Into<Failure>, F: Future<Output = Result<T, E>>>(
         &mut self,
         name: &str,
-        call: impl Fn(usize) -> Pending<T, ClientError>,
+        call: impl Fn(usize) -> F,
     ) -> Fallible {
         let time = |nth| {
             let began = Instant::now();
-            finish(call(nth))??;
+            finish(call(nth))?.map_err(Into::<Failure>::into)?;
             Ok(began.elapsed().as_secs_f64() * 1e3)
         };
         let times =
@@ -119,10 +119,10 @@ impl Run<'_> {
     }
 
     /// Makes one call for each shard, and measures the time for all.
-    fn all<T>(
+    fn all<T, E: Into<Failure>, F: Future<Output = Result<T, E>>>(
         &mut self,
         name: &str,
-        call: impl Fn(usize) -> Pending<T, ClientError>,
+        call: impl Fn(usize) -> F,
     ) -> Fallible<Vec<T>> {
         let began = Instant::now();
         let calls = (0..self.args.count as usize).map(call);

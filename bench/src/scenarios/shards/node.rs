@@ -1,9 +1,8 @@
 //! The child process that runs one node with a kind of shard.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle::shards::Kind;
 use coracle::snapshot::{BufferedSnapshot, Restore, SnapshotError, SnapshotStream};
-use coracle::{Apply, Config, Node, NodeBuilder, StateMachine};
+use coracle::{App, Apply, Config, Kind, Node, NodeBuilder, StateMachine};
 
 /// The name of the kind.
 pub const KIND: &str = "counter";
@@ -34,6 +33,7 @@ impl StateMachine for Counter {
 }
 
 pub fn build(config: Config) -> NodeBuilder {
-    let kind = Kind::in_memory(|_, _| Ok(Box::new(Counter(0))));
-    Node::builder(config, |_| Box::new(Counter(0))).kind(KIND, kind)
+    let kind = Kind::bytes(|_| Counter(0)).without_sessions();
+    let app = App::new().fixed(KIND, kind.clone(), config.shards).kind(KIND, kind);
+    Node::for_app(config, &app)
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use clap::Args;
-use coracle::Apply;
 use coracle::store::{Commands, Logic, LogicError, Reader, Refusal, Store, Transaction};
+use coracle::{App, Apply, Node};
 
 use crate::nodes::ChildArgs;
 
@@ -72,8 +72,9 @@ impl Logic for Blocking {
 pub fn run(args: &NodeArgs) -> Result<(), Box<dyn Error + Send + Sync>> {
     args.child.run(|mut config| {
         config.log_memory_mib = args.log_memory_mib;
-        let store = Store::with_logic(Blocking).with_sessions().memory_mib(args.memory_mib);
-        let node = coracle::Node::durable_builder(config, store);
+        let store = Store::with_logic(Blocking).memory_mib(args.memory_mib);
+        let app = App::new().fixed("store", store, config.shards);
+        let node = Node::for_app(config, &app);
         match args.scrub_mib_per_s {
             Some(mib) => node.scrub_mib_per_s(mib),
             None => node,

@@ -4,9 +4,10 @@ use std::sync::OnceLock;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use clap::ValueEnum;
 use coracle::store::StoreClient;
-use coracle::{Client, ShardId};
+use coracle::{Shard, ShardId};
 use futures_util::future::try_join_all;
 use serde::Serialize;
 
@@ -18,7 +19,7 @@ use super::ycsb::{Placement, Workload, boundaries};
 use crate::driver::{Driver, OnMark, Plan, Stop, clients};
 use crate::frame::Fallible;
 use crate::interrupt;
-use crate::nodes::{Cluster, TIMEOUT, finish};
+use crate::nodes::{Cluster, TIMEOUT, finish, fixed_shards};
 
 /// How long the load runs before a fault.
 const BEFORE_FAULT: Duration = Duration::from_secs(2);
@@ -117,7 +118,8 @@ impl Phase {
 pub struct Run<'a> {
     args: &'a StoreArgs,
     cluster: Cluster,
-    client: Client,
+    /// Handles for [`BLOCK`] and [`NOTHING`].
+    shards: Vec<Shard<Bytes>>,
     operations: Operations,
     driver: Driver<'a>,
 }
@@ -126,7 +128,8 @@ impl<'a> Run<'a> {
     /// Connects to the cluster, and waits until every shard accepts writes.
     pub fn new(cluster: Cluster, args: &'a StoreArgs) -> Fallible<Self> {
         let client = finish(cluster.client().connect())??;
-        write_to_all_shards(&client)?;
+        let shards = fixed_shards::<Bytes>(&client)?;
+        write_to_all(&shards)?;
         let store = match args.load.placement {
             Placement::Hash => StoreClient::new(client.clone()),
             Placement::Range => {
@@ -134,12 +137,12 @@ impl<'a> Run<'a> {
             }
         };
         let (operations, driver) = (Operations::new(store, args.load), Driver::new(&args.driver)?);
-        Ok(Self { args, cluster, client, operations, driver })
+        Ok(Self { args, cluster, shards, operations, driver })
     }
 
     /// Runs one part. A phase begins once all replicas have caught up with the previous one.
     pub fn part(&mut self, part: Part) -> Fallible<PhaseResult> {
-        let Self { args, cluster, client, operations, driver } = self;
+        let Self { args, cluster, shards, operations, driver } = self;
         let (phase, asked, mut samples) = (part.name, args.plan(), Vec::new());
         if part.third <= Some(1) {
             cluster.wait_until_caught_up(|| false)?;
@@ -167,7 +170,7 @@ impl<'a> Run<'a> {
             let events = scope.spawn(|| {
                 has_begun.wait();
                 let (stop, is_over) = (&plan.stop, &|| plan.stop.is_requested());
-                let mut events = Events { cluster, client, stop, samples: &mut samples, is_over };
+                let mut events = Events { cluster, shards, stop, samples: &mut samples, is_over };
                 let recovery = events.run(phase, asked.duration);
                 stop.request();
                 recovery
@@ -195,7 +198,7 @@ impl<'a> Run<'a> {
 /// Acts on the cluster while another thread loads it.
 struct Events<'a> {
     cluster: &'a Cluster,
-    client: &'a Client,
+    shards: &'a [Shard<Bytes>],
     /// Ends the load.
     stop: &'a Stop,
     samples: &'a mut Vec<Usage>,
@@ -209,7 +212,7 @@ impl Events<'_> {
         match phase {
             Phase::Block => {
                 self.cluster.watch(BEFORE_FAULT, self.is_over)?;
-                finish(self.client.propose_once(ShardId(0), BLOCK))??;
+                finish(self.shards[0].write(BLOCK))??;
                 self.cluster.watch(BEFORE_FAULT, self.is_over)?;
             }
             Phase::Restart => {
@@ -241,14 +244,14 @@ impl Events<'_> {
         let began = Instant::now();
         self.cluster.start_node(self.cluster.last())?;
         self.cluster.wait_until_caught_up(has_failed)?;
-        write_to_all_shards(self.client)?;
+        write_to_all(self.shards)?;
         Ok(began.elapsed())
     }
 }
 
-fn write_to_all_shards(client: &Client) -> Fallible {
-    for shards in Vec::from_iter(0..client.shards()).chunks(1024) {
-        let writes = shards.iter().map(|shard| client.propose_once(ShardId(*shard), NOTHING));
+fn write_to_all(shards: &[Shard<Bytes>]) -> Fallible {
+    for shards in shards.chunks(1024) {
+        let writes = shards.iter().map(|shard| shard.write(NOTHING));
         finish(try_join_all(writes))??;
     }
     Ok(())

@@ -1,0 +1,4 @@
+//! Superseded entry points, command lines and replies.
+
+pub mod program;
+pub mod typed;
