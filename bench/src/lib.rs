@@ -4,15 +4,14 @@
 //! the command line of a load tester:
 //!
 //! ```no_run
-//! use coracle::{App, Shard, Store};
+//! use coracle::{App, Log, Shard, Start};
 //!
 //! fn main() -> std::process::ExitCode {
-//!     let key = |next: coracle_bench::Next| (next.number % 1000).to_string();
 //!     coracle_bench::run_app(
-//!         &App::new().kind("store", Store::new()),
-//!         "store",
-//!         |store: &Shard<Store>, next| store.put(key(next), "value"),
-//!         |store, next| store.get(key(next)),
+//!         &App::new().kind("topic", Log::new()),
+//!         "topic",
+//!         |log: &Shard<Log>, next| log.write(next.number.to_string()),
+//!         |log, _| log.read_batch(Start::First, 1024),
 //!     )
 //! }
 //! ```
@@ -30,12 +29,22 @@
 //!
 //! Child processes run your `main` again with other arguments, so do nothing before the call that
 //! must happen only once.
+//!
+//! Add this crate with `--no-default-features`. Its default feature `program` is the
+//! `coracle-bench` command, which needs the key-value server.
+
+#![cfg_attr(
+    not(feature = "program"),
+    allow(dead_code, unused_imports, reason = "the program uses the rest of the shared modules")
+)]
 
 mod busy;
+#[cfg(feature = "program")]
 mod cli;
 mod compare;
 mod compat;
 mod driver;
+#[cfg(feature = "program")]
 mod embedded;
 mod environment;
 mod files;
@@ -44,20 +53,26 @@ mod frame;
 mod harness;
 mod interrupt;
 mod latency;
+#[cfg(feature = "program")]
 mod load;
+#[cfg(feature = "program")]
 mod log;
 mod nodes;
 mod output;
 mod page;
 mod report;
+#[cfg(feature = "program")]
 mod scenarios;
 mod scratch;
+#[cfg(feature = "program")]
 mod suite;
 #[cfg(test)]
 mod testing;
+mod tls;
 mod usage;
 mod wait;
 
+#[cfg(feature = "program")]
 #[doc(hidden)]
 pub use cli::main as run_tool;
 #[doc(hidden)]

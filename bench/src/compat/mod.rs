@@ -1,4 +1,5 @@
 //! Superseded entry points, command lines and replies.
 
+#[cfg(feature = "program")]
 pub mod program;
 pub mod typed;

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 use coracle::BATCH_COMMANDS_MAX;
-use coracle::tls::{Connector, ConnectorArgs};
+use coracle::tls::Connector;
 use tempfile::TempDir;
 
 use crate::driver::{DriverArgs, PaceArgs, Plan};
 use crate::frame::{self, Fallible};
 use crate::scratch::scratch;
+use crate::tls::TlsArgs;
 
 /// Maximum number of proposals in flight. More would be refused as overloaded.
 const IN_FLIGHT_MAX: i64 = 64 << 10;
@@ -64,7 +65,7 @@ pub struct RunArgs {
     #[command(flatten)]
     pub driver: DriverArgs,
     #[command(flatten)]
-    tls: ConnectorArgs,
+    tls: TlsArgs,
     #[arg(skip)]
     connector: OnceLock<Option<Connector>>,
 }

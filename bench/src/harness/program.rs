@@ -244,6 +244,7 @@ fn load(
     }))
 }
 
+#[cfg(feature = "program")]
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

@@ -7,11 +7,18 @@ use std::time::Duration;
 use clap::Args;
 use coracle::config::{ConfigFileError, LogFormat};
 use coracle::{ConfigFile, Node};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 use super::cluster::Define;
 use crate::frame::{self, Fallible};
 use crate::interrupt;
+
+#[cfg(feature = "program")]
+type Filter = tracing_subscriber::EnvFilter;
+/// It cannot select by span, and so needs no regular expressions.
+#[cfg(not(feature = "program"))]
+type Filter = tracing_subscriber::filter::Targets;
 
 /// Options of `serve`.
 #[derive(Args, Clone, Debug)]
@@ -54,13 +61,14 @@ pub fn run(args: &ServeArgs, app: Define<'_>) -> Fallible {
 
 /// Takes the log settings out of `file`, unless the caller has set up logging already.
 fn start_logging(file: &mut ConfigFile) -> Result<(), ConfigFileError> {
-    let filter = EnvFilter::try_new(file.log.as_deref().unwrap_or("warn"))
-        .map_err(|error| file.error_at("log", error))?;
-    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
+    let filter = file.log.as_deref().unwrap_or("warn").parse::<Filter>();
+    let filter = filter.map_err(|error| file.error_at("log", error))?;
+    let filtered = tracing_subscriber::registry().with(filter);
+    let lines = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     let lines = if io::stderr().is_terminal() { lines } else { lines.with_ansi(false) };
     let started = match file.log_format {
-        Some(LogFormat::Json) => lines.json().flatten_event(true).try_init(),
-        _ => lines.try_init(),
+        Some(LogFormat::Json) => filtered.with(lines.json().flatten_event(true)).try_init(),
+        _ => filtered.with(lines).try_init(),
     };
     if started.is_ok() {
         (file.log, file.log_format) = (None, None);

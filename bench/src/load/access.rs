@@ -7,16 +7,18 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use coracle::tls::{Connector, ConnectorArgs, Stream};
+use coracle::tls::{Connector, Stream};
 use coracle::{CredentialsError, Secret};
 use coracle_resp::connection::Connection;
 use coracle_resp::resp::encode_auth;
+
+use crate::tls::TlsArgs;
 
 /// Command-line flags for a server that requires TLS or a login.
 #[derive(clap::Args, Clone, Debug)]
 pub struct AccessArgs {
     #[command(flatten)]
-    tls: ConnectorArgs,
+    tls: TlsArgs,
     /// Log in as this user
     #[arg(long, value_name = "NAME", requires = "password_file", help_heading = "Security")]
     user: Option<String>,
