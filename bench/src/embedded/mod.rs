@@ -216,7 +216,7 @@ fn start(args: &EmbeddedArgs, dir: Option<&Path>, cores: Option<&Cores>) -> Fall
     eprintln!("starting the cluster");
     match args.via() {
         Via::Handle | Via::Cores => {
-            Site::build(&args.run, dir, args.created.then_some(KIND), |node| {
+            Site::build(&args.run, dir, args.created.then_some(KIND), &|node| {
                 let mut app = machine::plain(node.shards);
                 if args.created {
                     app = app.kind(KIND, machine::plain_kind());
@@ -258,7 +258,7 @@ fn measure_site(
         let command = [&plain_prefix(site.has_sessions()?), command].concat();
         measure_batches(&args.run, site, |it| fill_batch(it.commands, &command))
     } else {
-        measure(&args.run, site, &shape.shards, |plan, mark| match (site, cores) {
+        measure(&args.run, site, &shape.shards, &mut |plan, mark| match (site, cores) {
             (Site::InProcess(cluster), Some(cores)) => cores.load(cluster, command, plan, mark),
             (Site::InProcess(cluster), None) => calls::run(shape, plan, mark, |it| {
                 cluster.handles()[it.node].propose(it.shard, Bytes::from_static(command))

@@ -29,5 +29,5 @@ pub fn subcommand(is_for_producers: bool) -> &'static [&'static str] {
 /// Fails if a node cannot start, or a file cannot be written.
 pub fn run_child(args: &ChildArgs) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let app = if args.ordered { machine::ordered } else { machine::plain };
-    args.nodes.run(|node| coracle::Node::for_app(node.clone(), &app(node.shards)))
+    args.nodes.run(&|node| coracle::Node::for_app(node.clone(), &app(node.shards)))
 }

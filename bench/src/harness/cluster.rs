@@ -43,7 +43,7 @@ impl Cluster {
         adjust: impl Fn(&mut Config),
         app: Define<'_>,
     ) -> Fallible<Self> {
-        Self::build(dir, size, |mut node| {
+        Self::build(dir, size, &|mut node| {
             adjust(&mut node);
             Node::for_app(node, &app(size.2))
         })
@@ -56,7 +56,7 @@ impl Cluster {
     pub fn build(
         dir: &Path,
         (nodes, cores, shards): (u16, u16, u32),
-        builder: impl Fn(Config) -> NodeBuilder,
+        builder: &dyn Fn(Config) -> NodeBuilder,
     ) -> Fallible<Self> {
         let free = LocalClusterConfig::on_free_ports(dir)?;
         let config = LocalClusterConfig { nodes, cores, shards, ..free };

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::check;
 use super::options::RunArgs;
 use super::site::Site;
-use crate::driver::{Driver, Injected, Mark, OnMark, Plan, Results, total};
+use crate::driver::{Driver, Injected, Load, Mark, Plan, Results, total};
 use crate::frame::Fallible;
 use crate::interrupt;
 use crate::latency::LatencySummary;
@@ -80,7 +80,7 @@ pub fn measure(
     args: &RunArgs,
     site: &Site,
     shards: &[ShardId],
-    mut load: impl FnMut(&Plan, OnMark<'_>) -> Fallible,
+    load: Load<'_>,
 ) -> Fallible<Outcome> {
     let first = *shards.first().ok_or("the cluster has no shards to load")?;
     let nodes = site.processes().map(|processes| (processes, first));

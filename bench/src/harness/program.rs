@@ -209,7 +209,7 @@ fn run_cli(
             Some(Command::Serve(args)) => serve::run(args, app)?,
             Some(Command::Compare(args)) => compare::run(args)?,
             Some(Command::Child(args)) => {
-                args.run(|node| coracle::Node::for_app(node.clone(), &app(node.shards)))?
+                args.run(&|node| coracle::Node::for_app(node.clone(), &app(node.shards)))?
             }
         }
         Ok(())
@@ -339,7 +339,7 @@ mod tests {
         ];
         let add = |app: App, (name, it): (_, Kind)| app.fixed(name, it.clone(), 1).kind(name, it);
         let (app, dir) = (kinds.into_iter().fold(App::new(), add), tempfile::tempdir().unwrap());
-        let site = Site::build(&arguments("--cores 1"), dir.path(), None, |mut node| {
+        let site = Site::build(&arguments("--cores 1"), dir.path(), None, &|mut node| {
             node.segment_mib = 16;
             coracle::Node::for_app(node, &app)
         });
@@ -388,7 +388,7 @@ mod tests {
         let (dir, args) = (tempfile::tempdir().unwrap(), arguments("--sweep --sweep-max 1"));
         let (site, _) = start(dir.path(), false);
         for is_down in [false, true] {
-            let outcome = measure(&args, &site, &[ShardId(0)], |plan, mark| {
+            let outcome = measure(&args, &site, &[ShardId(0)], &mut |plan, mark| {
                 let error = (is_down || plan.rate.is_some()).then(|| ("timed out".to_owned(), 1));
                 let errors = error.into_iter().collect();
                 mark(Mark::Rest(Box::new(Stats { acknowledged: 1, errors, ..Stats::default() })));

@@ -29,7 +29,7 @@ pub enum Site {
 impl Site {
     /// Starts the nodes in this process, with their data in `dir`.
     pub fn in_process(args: &RunArgs, dir: &Path, app: Define<'_>) -> Fallible<Self> {
-        Self::build(args, dir, None, |node| Node::for_app(node, &app(args.shards)))
+        Self::build(args, dir, None, &|node| Node::for_app(node, &app(args.shards)))
     }
 
     /// Like [`Site::in_process`], with a function that creates the builder of each node. With a
@@ -41,7 +41,7 @@ impl Site {
         args: &RunArgs,
         dir: &Path,
         kind: Option<&str>,
-        builder: impl Fn(Config) -> NodeBuilder,
+        builder: &dyn Fn(Config) -> NodeBuilder,
     ) -> Fallible<Self> {
         warn_of_unused_tls(args);
         let fixed = if kind.is_some() { args.cores.into() } else { args.shards };

@@ -61,7 +61,7 @@ pub fn measure_raw(
         return measure_batches(args, site, |it| commands.batch(it.shard, it.commands));
     }
     let shape = &site.shape();
-    measure(args, site, &shape.shards, |plan, mark| match site {
+    measure(args, site, &shape.shards, &mut |plan, mark| match site {
         Site::InProcess(cluster) => calls::run(shape, plan, mark, |it| {
             cluster.handles()[it.node].propose(it.shard, commands.single(it.shard))
         }),
@@ -85,7 +85,7 @@ pub fn measure_batches(
     mut fill: impl FnMut(Request) -> Batch,
 ) -> Fallible<Outcome> {
     let shape = &Shape { commands: args.batch.unwrap_or(1).into(), ..site.shape() };
-    measure(args, site, &shape.shards, |plan, mark| match site {
+    measure(args, site, &shape.shards, &mut |plan, mark| match site {
         Site::InProcess(cluster) => calls::run(shape, plan, mark, |it| {
             cluster.handles()[it.node].propose_batch(it.shard, fill(it))
         }),
@@ -129,7 +129,7 @@ pub fn measure_handles<K: Protocol, A: Answer>(
     let shape = Shape { read_percent, ..Shape::new(handles.iter().map(Shard::id)) };
     let mut send =
         |it: Request| call(&handles[it.index], it.kind, Next::take(&mut generated, it.shard));
-    measure(args, site, &shape.shards, |plan, mark| calls::run(&shape, plan, mark, &mut send))
+    measure(args, site, &shape.shards, &mut |plan, mark| calls::run(&shape, plan, mark, &mut send))
 }
 
 /// Produces the payloads and batches for a generator of bytes.

@@ -44,7 +44,7 @@ pub struct ChildArgs {
 
 impl ChildArgs {
     /// Runs the node that `build` describes, and answers each [`Request`] until it is killed.
-    pub fn run(&self, build: impl Fn(Config) -> NodeBuilder) -> Fallible {
+    pub fn run(&self, build: &dyn Fn(Config) -> NodeBuilder) -> Fallible {
         let own = self.member.iter().find(|it| it.id.0 == self.id).ok_or("no such node")?;
         frame::begin();
         if let Some(cgroup) = &self.cgroup {

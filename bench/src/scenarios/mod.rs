@@ -102,8 +102,8 @@ impl Child {
         match self {
             Self::Store(args) => store::node::run(args),
             Self::Follow(args) => follow::node::run(args),
-            Self::Shards(args) => args.run(shards::node::build),
-            Self::Backup(args) => args.run(backup::node::build),
+            Self::Shards(args) => args.run(&shards::node::build),
+            Self::Backup(args) => args.run(&backup::node::build),
             Self::Server(args) => server::node::run(args),
         }
     }

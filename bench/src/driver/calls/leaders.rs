@@ -3,6 +3,9 @@
 use std::thread;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
+
 use super::failure::{Answer, Cause, SHUT_DOWN};
 use super::request::{Request, Shape};
 use crate::driver::stats::{Kind, Stats};
@@ -14,6 +17,9 @@ use crate::wait::Deadline;
 const PROBE_PAUSE: Duration = Duration::from_millis(5);
 /// How long all shards together may take to elect their first leaders.
 pub const LEADERS_WITHIN: Duration = Duration::from_secs(30);
+
+/// A probe in flight. If it fails, it resolves to the message and the cause.
+type Probe<'a> = LocalBoxFuture<'a, Option<(String, Cause)>>;
 
 /// The sender's view of the leaders of a cluster.
 pub struct Leaders {
@@ -40,6 +46,16 @@ impl Leaders {
         shape: &Shape,
         mut send: impl FnMut(Request) -> A,
     ) -> Fallible<(Self, Stats)> {
+        let failure = |result: Result<A::Reply, A::Error>| {
+            result.err().map(|it| (it.to_string(), it.into().cause))
+        };
+        Self::probe(shape, &mut |request| send(request).map(failure).boxed_local())
+    }
+
+    fn probe<'a>(
+        shape: &Shape,
+        send: &mut dyn FnMut(Request) -> Probe<'a>,
+    ) -> Fallible<(Self, Stats)> {
         let (mut found, mut stats) = (Self::new(shape), Stats::default());
         let kind = if shape.read_percent == 100 { Kind::Read } else { Kind::Write };
         let writes = u64::from(kind == Kind::Write);
@@ -52,10 +68,8 @@ impl Leaders {
             }));
             let mut must_pause = false;
             for (Request { node, shard, index, .. }, answer) in probes {
-                let failure = match deadline.wait(answer) {
-                    Some(result) => result.err().map(|it| (it.to_string(), it.into().cause)),
-                    None => Some(("no answer".to_owned(), Cause::Unknown)),
-                };
+                let unanswered = || Some(("no answer".to_owned(), Cause::Unknown));
+                let failure = deadline.wait(answer).unwrap_or_else(unanswered);
                 let Some((reason, cause)) = failure.filter(|it| it.1 != Cause::Machine) else {
                     stats.acknowledged += writes;
                     continue;

@@ -34,7 +34,7 @@ pub fn run(args: &NodeArgs) -> Fallible {
     if let limit @ Some(_) = args.open_files {
         setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit })?;
     }
-    args.child.run(|mut config| {
+    args.child.run(&|mut config| {
         config.log_memory_mib = args.log_memory_mib;
         let mut log = Log::new();
         if let Some(limit) = args.retention_bytes {

@@ -46,7 +46,7 @@ pub fn spec(
 
 /// Runs the server until the process is killed.
 pub fn run(NodeArgs { child, tier }: &NodeArgs) -> Fallible {
-    child.run(|mut config| {
+    child.run(&|mut config| {
         config.segment_mib = tier.segment_mib.unwrap_or(config.segment_mib);
         config.admin = AdminAddress::Off;
         config.archive = tier.archive;

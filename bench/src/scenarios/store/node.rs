@@ -70,7 +70,7 @@ impl Logic for Blocking {
 /// # Errors
 /// The node cannot start.
 pub fn run(args: &NodeArgs) -> Result<(), Box<dyn Error + Send + Sync>> {
-    args.child.run(|mut config| {
+    args.child.run(&|mut config| {
         config.log_memory_mib = args.log_memory_mib;
         let store = Store::with_logic(Blocking).memory_mib(args.memory_mib);
         let app = App::new().fixed("store", store, config.shards);
