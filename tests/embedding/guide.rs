@@ -190,6 +190,10 @@ fn a_new_version_starts_a_feed() -> Outcome {
     assert_eq!(cluster.version_in_effect(account.id())?, 2);
     assert_eq!(account.write(&2).wait()?, 700);
     assert_eq!(account.read_feed(Start::First).wait()?[0].value, 200);
+
+    let mut later = account.follow(Start::End).wait()?.blocking();
+    account.write(&3).wait()?;
+    assert_eq!(later.next().ok_or("the feed has ended")??.value, 300);
     Ok(())
 }
 
