@@ -1,4 +1,4 @@
-//! The parts of an [`App`] that the simulator and the load tester need.
+//! The parts of an [`App`] that the simulator needs.
 
 use std::rc::Rc;
 
@@ -12,13 +12,6 @@ use crate::durable::stand_in::SimulatedFiles;
 
 #[doc(hidden)]
 impl App {
-    /// Returns the fixed shards of the kind with this name.
-    #[must_use]
-    pub fn fixed_shards_of(&self, kind: &str) -> Vec<ShardId> {
-        let named = self.fixed.iter().filter(|(_, name, _)| name == kind);
-        named.flat_map(|(shards, ..)| shards.clone().map(ShardId)).collect()
-    }
-
     /// Makes the state machine of a simulated replica. A fixed shard has no `definition`.
     pub fn make_simulated(
         &self,

@@ -73,6 +73,13 @@ impl App {
         self.fixed.last().map_or(0, |(shards, ..)| shards.end)
     }
 
+    /// Returns the fixed shards of the kind with this name.
+    #[must_use]
+    pub fn fixed_shards_of(&self, kind: &str) -> Vec<ShardId> {
+        let named = self.fixed.iter().filter(|(_, name, _)| name == kind);
+        named.flat_map(|(shards, ..)| shards.clone().map(ShardId)).collect()
+    }
+
     /// Returns the fixed shard of the kind `name` that owns `key`, or `None` if there is none. Unlike
     /// [`Client::shard_of`](crate::Client::shard_of), it leaves out the shards of other kinds.
     #[must_use]

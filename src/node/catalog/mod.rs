@@ -216,7 +216,7 @@ impl<E: ClientEnv> Service<E> {
         join_all(self.cores.iter().map(deliver)).await;
     }
 
-    fn accept(self: Rc<Self>, question: &[u8]) -> impl Future<Output = Option<Bytes>> + use<E, H> {
+    fn accept(self: Rc<Self>, question: &[u8]) -> impl Future<Output = Option<Bytes>> + use<E> {
         let (sender, answer) = oneshot::channel();
         let limit = |question| match question {
             Question::Inspect(_) => CATALOG_QUESTIONS_MAX + CATALOG_INSPECTIONS_RESERVED,
