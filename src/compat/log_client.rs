@@ -53,14 +53,6 @@ impl NodeHandle {
     }
 }
 
-#[cfg(feature = "internals")]
-impl<E> crate::client::LocalClient<E> {
-    /// See [`Client::log`]. [`LogClient::append`] does not use the clock of `E`.
-    pub fn log(&self) -> LogClient {
-        self.client.log()
-    }
-}
-
 impl LogClient {
     /// Returns a clone that reads with the given consistency.
     #[must_use]

@@ -15,6 +15,7 @@
 //! - A token has not arrived when a client learns that its timer does not exist, or at the end of
 //!   the run, after all faults have ended, the wall clocks are correct and enough time has passed.
 //! - One leader's hook is called twice in one interval.
+#![allow(clippy::disallowed_types, reason = "this workload tests the `Timers` wrapper")]
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,16 +3,16 @@
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use coracle::{Client, ClientError, LocalClient};
+use coracle::{Client, ClientError};
 use coracle_engine::{ShardId, StateMachine};
 use fastrand::Rng;
 use futures_util::future::{Either, select};
 
 use super::{AppWorkload, Stop};
 use crate::client::Tally;
-use crate::client_env::{FIRST_HOST, instant_at};
+use crate::client_env::{self, FIRST_HOST};
 use crate::cluster::CLIENTS;
 use crate::env::SimEnv;
 use crate::members::PEER_PORT;
@@ -21,17 +21,7 @@ use crate::run::ScopeClients;
 use crate::settings::one_of;
 use crate::tenants::Tenants;
 use crate::workload::{Ask, Outcome, Request, Then, Workload};
-use crate::world::{WeakWorld, World};
-
-thread_local! {
-    /// The run on this thread. A client is `Send`, so it cannot hold the world itself.
-    static WORLD: RefCell<Option<WeakWorld>> = const { RefCell::new(None) };
-}
-
-fn clock() -> Instant {
-    let world = WORLD.with_borrow(|world| world.as_ref()?.upgrade());
-    instant_at(world.map_or(Duration::ZERO, |world| world.now()))
-}
+use crate::world::World;
 
 /// One simulated user of an application.
 #[non_exhaustive]
@@ -64,7 +54,6 @@ pub(super) struct Users<W> {
 
 impl<W: AppWorkload> Users<W> {
     pub(super) fn new(tenants: Rc<Tenants>, workload: W) -> Rc<Self> {
-        WORLD.set(Some(tenants.world.downgrade()));
         Rc::new(Self { tenants, workload, wrong: RefCell::default(), tally: Cell::default() })
     }
 
@@ -83,7 +72,7 @@ impl<W: AppWorkload> Users<W> {
         let env = SimEnv::new(world.clone(), net.clone(), place, Rc::default(), rng.fork());
         let seeds = (1..=settings.nodes).map(|it| (format!("n{it}"), PEER_PORT)).collect();
         let timeout = settings.election_timeout() * one_of(&mut rng, &[3, 10, 10]);
-        let client = LocalClient::connect(env, seeds, timeout).await?.into_client(clock);
+        let client = client_env::connect(world, env, seeds, timeout).await?;
         Ok(User { client, rng, world: world.clone() })
     }
 

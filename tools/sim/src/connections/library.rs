@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle::server::kv::op::{Read, Write};
-use coracle::{Batch, BatchError, ClientError, Consistency, LocalClient, Replies};
+use coracle::{Batch, BatchError, Client, ClientError, Consistency, LocalClient, Replies};
 use coracle_engine::ShardId;
 use fastrand::Rng;
 use futures_util::future::{Either, join, join_all, select};
@@ -15,7 +15,7 @@ use super::Users;
 use super::history::{Call, Origin};
 use super::model::{Key, Step, WriteId, decode};
 use super::witness::encoder;
-use crate::client_env::FIRST_HOST;
+use crate::client_env::{self, FIRST_HOST};
 use crate::env::SimEnv;
 use crate::members::PEER_PORT;
 use crate::net::HostId;
@@ -43,7 +43,7 @@ pub async fn work(users: &Users, env: SimEnv, mut rng: Rng, rounds: u32, end: Du
         (1..=users.settings.nodes).map(|node| (format!("n{node}"), PEER_PORT)).collect();
     let timeout = 2 * users.timeout();
     let client = loop {
-        match LocalClient::connect(env.clone(), seeds.clone(), timeout).await {
+        match client_env::connect(&users.world, env.clone(), seeds.clone(), timeout).await {
             Ok(client) => break client,
             Err(error) => users.world.story(|| format!("library: {error}")),
         }
@@ -110,7 +110,7 @@ fn failed(users: &Users, ids: impl Iterator<Item = WriteId>, error: &ClientError
     }
 }
 
-async fn batch(users: &Users, client: &LocalClient<SimEnv>, shard: ShardId, count: usize) {
+async fn batch(users: &Users, client: &Client, shard: ShardId, count: usize) {
     let connection = Some(new_connection(users));
     let writes: Vec<_> = (0..count).map(|_| append(users, shard, connection)).collect();
     let batch: Batch = writes.iter().map(|(.., payload)| payload).collect();
@@ -127,16 +127,10 @@ async fn batch(users: &Users, client: &LocalClient<SimEnv>, shard: ShardId, coun
     }
 }
 
-async fn produce(
-    users: &Users,
-    client: &LocalClient<SimEnv>,
-    shard: ShardId,
-    count: usize,
-    mut rng: Rng,
-) {
+async fn produce(users: &Users, client: &Client, shard: ShardId, count: usize, mut rng: Rng) {
     let connection = Some(new_connection(users));
-    let (mut producer, mut ids) =
-        (client.producer(shard).max_in_flight(rng.usize(1..=8)), Vec::new());
+    let handle = client.shard::<Bytes>(shard).await.expect("the cluster has this fixed shard");
+    let (mut producer, mut ids) = (handle.producer().max_in_flight(rng.usize(1..=8)), Vec::new());
     for _ in 0..2 * count {
         let (id, _, payload) = append(users, shard, connection);
         ids.push(id);
@@ -162,13 +156,7 @@ async fn produce(
 
 /// Makes many calls to one shard, most of them at the same instant. Some have a short timeout, and
 /// some are dropped. The history still checks that those are applied at most once and in order.
-async fn burst(
-    users: &Users,
-    client: &LocalClient<SimEnv>,
-    connection: u32,
-    timeout: Duration,
-    rng: &mut Rng,
-) {
+async fn burst(users: &Users, client: &Client, connection: u32, timeout: Duration, rng: &mut Rng) {
     let shard = ShardId(rng.u32(..users.settings.shards));
     let methods =
         [Method::Propose, Method::ProposeOnce, Method::ProposeOnce, Method::Query(Key::Library)];
@@ -217,7 +205,7 @@ async fn within<T>(users: &Users, time: Duration, future: impl Future<Output = T
 /// Makes one call, and checks its result and its duration. Returns true if the call succeeded.
 async fn call(
     users: &Users,
-    client: &LocalClient<SimEnv>,
+    client: &Client,
     connection: u32,
     shard: ShardId,
     method: Method,
@@ -242,7 +230,7 @@ async fn call(
 /// Sends one request and checks its result. Returns true if it succeeded.
 async fn exchange(
     users: &Users,
-    client: &LocalClient<SimEnv>,
+    client: &Client,
     connection: u32,
     shard: ShardId,
     method: Method,
@@ -262,7 +250,7 @@ async fn exchange(
             Method::Propose => {
                 client.propose(shard, payload).await.map(|committed| committed.reply)
             }
-            _ => client.propose_once(shard, payload).await.map(|answer| {
+            _ => LocalClient::write(client, shard, &payload).await.map(|answer| {
                 if answer.is_duplicate {
                     users.world.count("client.duplicate");
                 }

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle::shards::ShardSpec;
-use coracle::{ClientError, Consistency, LocalClient};
+use coracle::{Client, ClientError, Consistency, Error};
 use coracle_engine::ShardId;
 use fastrand::Rng;
 
 use super::Tenants;
 use super::host::KINDS;
-use crate::client_env::FIRST_HOST;
+use crate::client_env::{self, FIRST_HOST};
 use crate::cluster::CLIENTS;
 use crate::env::SimEnv;
 use crate::members::PEER_PORT;
@@ -27,8 +27,6 @@ use crate::world::derive;
 /// The name of the shard that is never deleted, and of those that are.
 const KEPT: &str = "kept";
 const NAMES: [&str; 3] = [KEPT, "first", "second"];
-
-type Client = LocalClient<SimEnv>;
 
 #[derive(Default)]
 pub(super) struct History {
@@ -79,7 +77,9 @@ impl Tenants {
         self.running.update(|running| running + 1);
         self.world.spawn(CLIENTS, async move {
             let client = loop {
-                if let Ok(client) = Client::connect(env.clone(), seeds.clone(), timeout).await {
+                if let Ok(client) =
+                    client_env::connect(&tenants.world, env.clone(), seeds.clone(), timeout).await
+                {
                     break client;
                 }
             };
@@ -102,9 +102,9 @@ impl Tenants {
             0..3 if name != KEPT => drop(self.delete(client, name).await),
             3 => {
                 let spec = ShardSpec::new(one_of(rng, &KINDS)).parameters("bad");
-                match client.create_shard("bad".to_owned(), spec).await {
+                match client.create::<Bytes>("bad", spec).await.map(|shard| shard.id()) {
                     Ok(shard) => self.report(shard, format!("shard {shard} has no state machine")),
-                    Err(ClientError::ReplicaFailed(_)) => {
+                    Err(Error::NotApplied(ClientError::ReplicaFailed(_))) => {
                         self.world.count("balancer.tenants.refused")
                     }
                     Err(_) => {}
@@ -122,7 +122,7 @@ impl Tenants {
 
     async fn create(&self, client: &Client, name: &'static str) -> Option<ShardId> {
         let deleted = self.history.borrow().deleted.clone();
-        let created = client.create_shard(name.to_owned(), self.spec(name)).await;
+        let created = client.create::<Bytes>(name, self.spec(name)).await.map(|shard| shard.id());
         self.world.story(|| format!("creating shard {name}: {created:?}"));
         self.note_seen(created.ok()?, name, &deleted)
     }
@@ -154,7 +154,7 @@ impl Tenants {
             let shards = &self.history.borrow().shards;
             shards.iter().filter(|(_, it)| it.0 == name).map(|(id, _)| *id).collect()
         };
-        let deleted = client.delete_shard(name.to_owned()).await;
+        let deleted = client.delete_shard(name).await;
         self.world.story(|| format!("deleting shard {name}: {deleted:?}"));
         if deleted.ok()? {
             self.world.count("balancer.tenants.deleted");

@@ -3,12 +3,12 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use coracle::LocalClient;
-use coracle::logs::{Error, LogClient};
-use coracle_engine::ShardId;
+use bytes::Bytes;
+use coracle::{Client, Error, Shard};
 use fastrand::Rng;
 
 use super::oracle::Oracle;
+use crate::client_env;
 use crate::env::SimEnv;
 use crate::members::PEER_PORT;
 use crate::settings::{Settings, log_uniform};
@@ -38,18 +38,22 @@ impl Context {
     }
 
     /// Connects to a random node, which serves the reads that need no leader.
-    pub(super) async fn connect(&self, env: &SimEnv, rng: &mut Rng) -> LogClient {
+    pub(super) async fn connect(&self, env: &SimEnv, rng: &mut Rng) -> Client {
         let timeout = 3 * self.settings.election_timeout();
         loop {
             let seed = (format!("n{}", rng.u32(1..=self.settings.nodes)), PEER_PORT);
-            if let Ok(client) = LocalClient::connect(env.clone(), vec![seed], timeout).await {
-                return client.log();
+            if let Ok(client) =
+                client_env::connect(&self.world, env.clone(), vec![seed], timeout).await
+            {
+                return client;
             }
         }
     }
 
-    pub(super) fn draw_shard(&self, rng: &mut Rng) -> ShardId {
-        ShardId(rng.u32(..self.settings.shards))
+    /// Returns a handle to a random shard. This sends no request.
+    pub(super) async fn draw_log(&self, client: &Client, rng: &mut Rng) -> Shard<Bytes> {
+        let shard = rng.u32(..self.settings.shards);
+        client.shard::<Bytes>(shard).await.expect("the cluster has this fixed shard")
     }
 
     /// Waits for up to an election timeout, and mostly for much less.
@@ -62,7 +66,7 @@ impl Context {
     pub(super) fn tolerate<T>(&self, result: Result<T, Error>) -> Result<Option<T>, String> {
         match result {
             Ok(value) => return Ok(Some(value)),
-            Err(Error::Client(error)) if error.outcome_is_unknown() => {}
+            Err(Error::Unknown(_)) => {}
             Err(error) if error.is_retryable() => self.world.story(|| format!("log: {error}")),
             Err(error) => return Err(format!("a call fails permanently: {error}")),
         }

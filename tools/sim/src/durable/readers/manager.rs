@@ -20,19 +20,20 @@ pub(super) async fn work(
     // A change justifies drops for the rest of the run, so many runs go without one kind or both.
     let mut kinds = world.rng_for("log changes");
     let (trims, sets_retention) = (kinds.u8(..3) > 0, kinds.u8(..3) == 0);
-    let log = context.connect(env, rng).await;
+    let client = context.connect(env, rng).await;
     loop {
         let at = world.now() + settings.election_timeout().mul_f64(3.0 * rng.f64());
         if at >= end {
             return Ok(());
         }
         world.sleep_until(at).await;
-        let (shard, mut trimmed) = (context.draw_shard(rng), LogIndex(0));
+        let log = context.draw_log(&client, rng).await;
+        let (shard, mut trimmed) = (log.id(), LogIndex(0));
         if trims && rng.bool() {
             let before = LogIndex(rng.u64(..=oracle.end(shard).0));
             oracle.allow_trim(shard, before);
             world.story(|| format!("log {shard} is to be trimmed before {before}"));
-            if context.tolerate(log.trim(shard, before).await)?.is_some() {
+            if context.tolerate(log.trim(before.0).await)?.is_some() {
                 world.count("durable.log.trimmed");
                 trimmed = before;
             }
@@ -40,12 +41,12 @@ pub(super) async fn work(
             let retention = (rng.u8(..4) > 0).then(|| draw_retention(rng, settings));
             retention.iter().for_each(|retention| oracle.allow_retention(shard, *retention));
             world.story(|| format!("log {shard} is to get the retention {retention:?}"));
-            if context.tolerate(log.set_retention(shard, retention).await)?.is_some() {
+            if context.tolerate(log.set_retention(retention).await)?.is_some() {
                 world.count("durable.log.retention_set");
             }
         }
         let least_end = oracle.end(shard);
-        if let Some(info) = context.tolerate(log.info(shard).await)? {
+        if let Some(info) = context.tolerate(log.feed_info().await)? {
             oracle.check_info(shard, &info, trimmed, least_end)?;
         }
     }

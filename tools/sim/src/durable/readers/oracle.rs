@@ -3,7 +3,9 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use coracle::logs::{Entries, Info, Retention};
+use bytes::Bytes;
+use coracle::EventBatch;
+use coracle::logs::{Info, Retention};
 use coracle_engine::{LogIndex, ShardId};
 
 use crate::durable_model::{Shared, WriteId};
@@ -82,14 +84,14 @@ impl Oracle {
     }
 
     /// Checks the commands that a reader at `cursor` has received.
-    pub(super) fn check_entries(
+    pub(super) fn check_batch(
         &self,
         shard: ShardId,
         cursor: Cursor,
-        entries: &Entries,
+        batch: &EventBatch<Bytes>,
         max_bytes: usize,
     ) -> Result<(), String> {
-        let start = entries.iter().next().map_or(entries.next_index(), |entry| entry.index);
+        let start = LogIndex(batch.slices().next().map_or(batch.end().next, |(number, _)| number));
         let wrong = |what: String| Err(format!("log {shard}: a reader at {cursor:?} {what}"));
         match (cursor, self.command_before(shard, start)) {
             (Cursor::First, _) => self.check_dropped(shard, start)?,
@@ -103,14 +105,15 @@ impl Oracle {
         }
         let model = self.model.lock();
         let mut applied = model.ledgers[shard.0 as usize].commands.range(start..);
-        for entry in entries {
+        for (number, command) in batch.slices() {
             let expected = applied.next();
-            if expected != Some((&entry.index, &entry.payload)) {
-                return wrong(format!("gets {entry:?}, but the machines applied {expected:?}"));
+            if expected.map(|(index, bytes)| (index.0, &bytes[..])) != Some((number, command)) {
+                let got = (LogIndex(number), Bytes::copy_from_slice(command));
+                return wrong(format!("gets {got:?}, but the machines applied {expected:?}"));
             }
         }
-        let bytes: usize = entries.iter().map(|entry| HEADER_BYTES + entry.payload.len()).sum();
-        if entries.len() > 1 && bytes > max_bytes {
+        let bytes: usize = batch.slices().map(|(_, command)| HEADER_BYTES + command.len()).sum();
+        if batch.len() > 1 && bytes > max_bytes {
             return wrong(format!("gets {bytes} bytes, but asked for at most {max_bytes}"));
         }
         Ok(())

@@ -3,9 +3,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use coracle::Consistency;
-use coracle::logs::{Entries, Error, Follower, LogClient, Start};
-use coracle_engine::{LogIndex, ShardId};
+use bytes::Bytes;
+use coracle::logs::Start;
+use coracle::{Consistency, Error, EventBatch, Events, Shard};
+use coracle_engine::LogIndex;
 use fastrand::Rng;
 use futures_util::future::{Either, select};
 
@@ -28,7 +29,7 @@ pub(super) async fn work(
         let stay = settings.election_timeout().mul_f64(8.0 * reader.rng.f64());
         let mut leave = pin!(world.sleep_until(end.min(world.now() + stay)));
         loop {
-            let next = match select(&mut leave, pin!(follower.next())).await {
+            let next = match select(&mut leave, pin!(follower.next_batch())).await {
                 Either::Left(_) => break,
                 Either::Right((next, _)) => next,
             };
@@ -46,8 +47,7 @@ pub(super) async fn work(
 /// One connection that follows one shard.
 struct Reader<'a> {
     context: &'a Context,
-    log: LogClient,
-    shard: ShardId,
+    log: Shard<Bytes>,
     is_linearizable: bool,
     max_bytes: usize,
     cursor: Cursor,
@@ -56,11 +56,11 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     async fn connect(context: &'a Context, env: &SimEnv, rng: &mut Rng) -> Self {
-        let (log, is_linearizable) = (context.connect(env, rng).await, rng.bool());
+        let (client, is_linearizable) = (context.connect(env, rng).await, rng.bool());
+        let log = context.draw_log(&client, rng).await;
         Self {
             context,
             log: if is_linearizable { log } else { log.with_consistency(Consistency::Stale) },
-            shard: context.draw_shard(rng),
             is_linearizable,
             max_bytes: one_of(rng, &[0, 100, 2000, 1 << 20]),
             cursor: Cursor::First,
@@ -69,10 +69,10 @@ impl<'a> Reader<'a> {
     }
 
     /// Follows from a random start.
-    async fn start(&mut self) -> Result<Follower, String> {
+    async fn start(&mut self) -> Result<Events<Bytes>, String> {
         let Context { world, oracle, .. } = self.context;
         loop {
-            let (shard, end) = (self.shard, oracle.end(self.shard));
+            let (shard, end) = (self.log.id(), oracle.end(self.log.id()));
             let index = LogIndex(self.rng.u64(1..=end.0 + 2));
             let (start, counter) = match self.rng.u8(..5) {
                 0 => (Start::End, "durable.log.from_end"),
@@ -80,7 +80,7 @@ impl<'a> Reader<'a> {
                 2 | 3 if self.is_linearizable => {
                     // A store whose outcome was unknown may take effect late, so no name is reused.
                     let name = format!("{:x}", self.rng.u64(..));
-                    let stored = self.log.store_position(shard, &name, index).await;
+                    let stored = self.log.store_position(&name, index.0).await;
                     if self.context.tolerate(stored)?.is_none() {
                         self.context.pause(&mut self.rng).await;
                         continue;
@@ -103,15 +103,15 @@ impl<'a> Reader<'a> {
         }
     }
 
-    async fn try_follow(&mut self, start: Start) -> Result<Option<Follower>, String> {
-        let follower = self.context.tolerate(self.log.follow(self.shard, start).await)?;
+    async fn try_follow(&mut self, start: Start) -> Result<Option<Events<Bytes>>, String> {
+        let follower = self.context.tolerate(self.log.follow(start).await)?;
         if follower.is_none() {
             self.context.pause(&mut self.rng).await;
         }
         Ok(follower.map(|follower| follower.max_bytes(self.max_bytes)))
     }
 
-    async fn resume(&mut self, index: LogIndex) -> Result<Follower, String> {
+    async fn resume(&mut self, index: LogIndex) -> Result<Events<Bytes>, String> {
         self.cursor = Cursor::at(index);
         loop {
             if let Some(follower) = self.try_follow(Start::Index(index)).await? {
@@ -123,45 +123,46 @@ impl<'a> Reader<'a> {
     /// Checks the next item of `follower`. Replaces the follower if its position is gone.
     async fn receive(
         &mut self,
-        follower: &mut Follower,
-        next: Option<Result<Entries, Error>>,
+        follower: &mut Events<Bytes>,
+        next: Option<Result<EventBatch<Bytes>, Error>>,
     ) -> Result<(), String> {
         match next.ok_or("a follower ends without an error")? {
             Err(Error::Gone { first, .. }) => {
-                self.context.oracle.check_gone(self.shard, self.cursor, first)?;
+                let first = LogIndex(first);
+                self.context.oracle.check_gone(self.log.id(), self.cursor, first)?;
                 self.context.world.count("durable.log.gone");
                 *follower = self.resume(first).await?;
             }
             result => match self.context.tolerate(result)? {
-                Some(entries) => self.accept(&entries)?,
+                Some(batch) => self.accept(&batch)?,
                 None => self.context.pause(&mut self.rng).await,
             },
         }
         Ok(())
     }
 
-    fn accept(&mut self, entries: &Entries) -> Result<(), String> {
+    fn accept(&mut self, batch: &EventBatch<Bytes>) -> Result<(), String> {
         let Context { world, oracle, .. } = self.context;
-        let (shard, count, next) = (self.shard, entries.len(), entries.next_index());
+        let (shard, count, next) = (self.log.id(), batch.len(), LogIndex(batch.end().next));
         world.story(|| format!("a reader gets {count} commands of log {shard}, before {next}"));
         world.count(match self.is_linearizable {
             true => "durable.log.read_from_leader",
             false => "durable.log.read_from_any",
         });
-        oracle.check_entries(shard, self.cursor, entries, self.max_bytes)?;
+        oracle.check_batch(shard, self.cursor, batch, self.max_bytes)?;
         self.cursor = Cursor::at(next);
         Ok(())
     }
 
     /// Continues until the reader has seen every command that a machine has applied.
-    async fn reach_end(mut self, mut follower: Follower) -> Result<(), String> {
+    async fn reach_end(mut self, mut follower: Events<Bytes>) -> Result<(), String> {
         let Context { world, oracle, .. } = self.context;
         // A follower of an empty log yields nothing, so only a read reveals where that log starts.
         while self.cursor == Cursor::First {
-            match self.log.read(self.shard, Start::First, self.max_bytes).await {
-                Ok(entries) => {
-                    self.accept(&entries)?;
-                    follower = self.resume(entries.next_index()).await?;
+            match self.log.read_batch(Start::First, self.max_bytes).await {
+                Ok(batch) => {
+                    self.accept(&batch)?;
+                    follower = self.resume(LogIndex(batch.end().next)).await?;
                 }
                 failed => {
                     self.context.tolerate(failed)?;
@@ -169,8 +170,8 @@ impl<'a> Reader<'a> {
                 }
             }
         }
-        while matches!(self.cursor, Cursor::Between(_, next) if next < oracle.end(self.shard)) {
-            let next = follower.next().await;
+        while matches!(self.cursor, Cursor::Between(_, next) if next < oracle.end(self.log.id())) {
+            let next = follower.next_batch().await;
             self.receive(&mut follower, next).await?;
         }
         world.count("durable.log.end_reached");
