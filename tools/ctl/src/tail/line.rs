@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use coracle::ShardId;
-use coracle::logs::{Entry, HistoryId};
+use coracle::logs::HistoryId;
 use serde_json::{Value, json};
 
 /// Returns `payload` as text that cannot affect a terminal. Backslashes, characters that are not
@@ -23,15 +23,15 @@ pub(super) fn escape(payload: &[u8]) -> String {
     text
 }
 
-pub(super) fn json(shard: ShardId, history: HistoryId, entry: &Entry) -> Value {
-    let mut line = json!({"shard": shard.0, "index": entry.index.0, "bytes": entry.payload.len()});
+pub(super) fn json(shard: ShardId, history: HistoryId, index: u64, payload: &[u8]) -> Value {
+    let mut line = json!({"shard": shard.0, "index": index, "bytes": payload.len()});
     if history != HistoryId::default() {
         // A string, because many parsers round numbers of this size.
         line["history"] = history.0.to_string().into();
     }
-    match str::from_utf8(&entry.payload) {
+    match str::from_utf8(payload) {
         Ok(text) => line["text"] = text.into(),
-        Err(_) => line["hex"] = hex(&entry.payload).into(),
+        Err(_) => line["hex"] = hex(payload).into(),
     }
     line
 }

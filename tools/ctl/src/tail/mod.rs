@@ -5,9 +5,11 @@ mod line;
 use std::io::{self, BufWriter, Write};
 use std::thread;
 
+use bytes::Bytes;
+use coracle::error::ClientError;
 use coracle::logs::limits::READ_BYTES;
-use coracle::logs::{self, Entries, LogClient, Start};
-use coracle::{Client, FeedPosition, LogIndex, ShardId};
+use coracle::logs::{FeedPosition, Start};
+use coracle::{Client, Error, EventBatch, LogIndex, Shard, ShardId};
 use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::json;
 
@@ -58,9 +60,8 @@ pub(super) fn run(
     let mut tail =
         Tail { shard: ShardId(args.shard), as_json, out: BufWriter::new(out), next: None };
     let start = args.stored.clone().map_or_else(|| args.from.clone(), Start::Stored);
-    let result = session.and_then(connect).and_then(|log| {
-        let printed = if args.follow { tail.follow(&log, start) } else { tail.read(&log, start) };
-        printed.or_else(|stop| tail.explain(stop))
+    let result = session.and_then(connect).and_then(|client| {
+        tail.show(&client, start, args.follow).or_else(|stop| tail.explain(stop))
     });
     if let (Err(error), true) = (&result, as_json) {
         // The error also goes to stderr, so a failure to write it here loses nothing.
@@ -70,7 +71,7 @@ pub(super) fn run(
 }
 
 /// Connects to the peer ports of the nodes that the session finds.
-fn connect(mut session: Session) -> Result<LogClient, CtlError> {
+fn connect(mut session: Session) -> Result<Client, CtlError> {
     let cluster = session.poll_in_time(Listing::Nothing)?;
     // A node that did not answer may belong to another cluster.
     let nodes =
@@ -78,7 +79,7 @@ fn connect(mut session: Session) -> Result<LogClient, CtlError> {
     let builder = Client::builder(nodes.map(|(_, node)| &node.member.peer))
         .tls(session.credentials.tls.clone())
         .timeout(session.timeout());
-    builder.connect().wait().map(|client| client.log()).map_err(|error| {
+    builder.connect().wait().map_err(|error| {
         CtlError::Unfit(format!(
             "{error}; tail must be able to reach the peer ports, and with TLS it needs --tls-cert"
         ))
@@ -89,7 +90,7 @@ fn connect(mut session: Session) -> Result<LogClient, CtlError> {
 #[derive(Debug, thiserror::Error)]
 enum Stop {
     #[error(transparent)]
-    Read(#[from] logs::Error),
+    Read(#[from] Error),
     #[error("cannot write to standard output: {0}")]
     Write(#[from] io::Error),
 }
@@ -103,53 +104,62 @@ struct Tail<'a> {
 }
 
 impl Tail<'_> {
+    fn show(&mut self, client: &Client, start: Start, follows: bool) -> Result<(), Stop> {
+        let log = client.shard::<Bytes>(self.shard).wait()?;
+        if follows { self.follow(&log, start) } else { self.read(&log, start) }
+    }
+
     /// Prints the commands up to the present end of the log, so that it also finishes on a busy
     /// shard.
-    fn read(&mut self, log: &LogClient, mut start: Start) -> Result<(), Stop> {
-        let end = log.info(self.shard).wait()?.end;
+    fn read(&mut self, log: &Shard<Bytes>, mut start: Start) -> Result<(), Stop> {
+        let end = log.feed_info().wait()?.end.0;
         loop {
-            let entries = log.read(self.shard, start, READ_BYTES).wait()?;
-            self.print(&entries)?;
-            if entries.is_empty() || entries.next_index() >= end {
+            let batch = log.read_batch(start, READ_BYTES).wait()?;
+            self.print(&batch)?;
+            if batch.is_empty() || batch.end().next >= end {
                 return Ok(());
             }
-            start = entries.next_index().into();
+            start = batch.end().next.into();
         }
     }
 
-    fn follow(&mut self, log: &LogClient, start: Start) -> Result<(), Stop> {
-        let mut follower = log.follow(self.shard, start).wait()?;
+    fn follow(&mut self, log: &Shard<Bytes>, start: Start) -> Result<(), Stop> {
+        let mut events = log.follow(start).wait()?;
         exit_when_stdout_closes();
-        while let Some(entries) = follower.blocking_next() {
-            self.print(&entries?)?;
+        while let Some(batch) = events.blocking_next_batch() {
+            self.print(&batch?)?;
         }
         Ok(())
     }
 
-    fn print(&mut self, entries: &Entries) -> io::Result<()> {
-        for entry in entries {
+    fn print(&mut self, batch: &EventBatch<Bytes>) -> io::Result<()> {
+        let end = batch.end();
+        for (index, payload) in batch.slices() {
             match self.as_json {
-                true => writeln!(
-                    self.out,
-                    "{}",
-                    line::json(self.shard, entries.position().history, &entry)
-                )?,
-                false => writeln!(self.out, "{}  {}", entry.index, line::escape(&entry.payload))?,
+                true => {
+                    writeln!(self.out, "{}", line::json(self.shard, end.history, index, payload))?
+                }
+                false => writeln!(self.out, "{index}  {}", line::escape(payload))?,
             }
         }
-        self.next = Some(entries.position());
+        self.next = Some(end);
         self.out.flush()
     }
 
     /// Returns the error to report, if any.
     fn explain(&self, stop: Stop) -> Result<(), CtlError> {
+        let shard = self.shard;
         Err(CtlError::Unfit(match (stop, self.next) {
             (Stop::Write(error), _) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
-            (Stop::Read(logs::Error::Gone { shard, first, .. }), _) => format!(
+            (Stop::Read(Error::Gone { first, .. }), _) => format!(
                 "shard {shard} no longer has the commands at that position; to skip them, use \
                  --from {first}"
             ),
-            (Stop::Read(error @ logs::Error::NoLog(_)), _) => {
+            (Stop::Read(Error::RolledBack { from, .. }), _) => format!(
+                "shard {shard} was restored, recovered or set up again, and the commands that were \
+                 read from index {from} on may be undone; discard them, and read from there"
+            ),
+            (Stop::Read(Error::NotApplied(error @ ClientError::NoLog(_))), _) => {
                 format!("{error}; `coraclectl inspect` shows the Raft log of any shard")
             }
             (Stop::Read(error), Some(next)) => format!("{error}; to continue, use --from {next}"),
