@@ -1,8 +1,7 @@
 //! `coraclectl catalog`, on an embedded node that has a kind of shard.
 
-use coracle::logs::Log;
-use coracle::shards::Kind;
-use coracle::{Config, Node};
+use coracle::config::ConfigFile;
+use coracle::{App, Log, Node};
 use serde_json::{Value, json};
 
 use crate::operations::assert_has;
@@ -11,13 +10,13 @@ use crate::operations::site::Site;
 #[test]
 fn shards_are_created_listed_inspected_and_deleted() {
     let site = Site::new(1);
-    let (member, dir) = (site.member(1), site.path("data"));
+    let (member, dir) = (site.app_member(1), site.path("data"));
     let config = format!(
-        "id = 1\nshards = 2\nsegment_mib = 16\npin = 'never'\n\
+        "id = 1\nsegment_mib = 16\npin = 'never'\n\
          members = [{member:?}]\ndata_dir = {dir:?}"
     );
-    let builder = Node::durable_builder(Config::from_toml(&config).unwrap(), Log::new());
-    let builder = builder.kind("topic", Kind::durable(|_| Ok(Log::new())));
+    let app = App::new().fixed("log", Log::new(), 2).kind("topic", Log::new());
+    let builder = Node::for_app(ConfigFile::parse(&config).unwrap().config, &app);
     let node = builder.admin(site.admin_address(1).to_string()).start().unwrap();
     let catalog = |arguments: &str| site.ctl(&format!("catalog {arguments}"));
 

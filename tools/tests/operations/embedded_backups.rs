@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use coracle::backup::{BackupError, Backups};
-use coracle::{App, Config, Log, Node, Start};
+use coracle::config::ConfigFile;
+use coracle::{App, Log, Node, Start};
 
 use super::assert_has;
 use super::no_fixed_shards::connect;
@@ -13,10 +14,10 @@ use crate::support::small_disk::SmallDisk;
 use crate::support::wait::{self, SOON};
 
 fn start(site: &Site, dir: &Path, settings: &str) -> Node {
-    let member = site.member(1);
+    let member = site.app_member(1);
     let config =
         format!("id = 1\npin = 'never'\ndata_dir = {dir:?}\nmembers = [{member:?}]\n{settings}");
-    Node::for_app(Config::from_toml(&config).unwrap(), &App::new().kind("log", Log::new()))
+    Node::for_app(ConfigFile::parse(&config).unwrap().config, &App::new().kind("log", Log::new()))
         .admin(site.admin_address(1).to_string())
         .start()
         .unwrap()

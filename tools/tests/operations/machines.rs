@@ -1,8 +1,8 @@
 //! Machine versions, and replicas that are suspended or differ, in an embedded typed cluster.
 
 use coracle::bytes::{Bytes, BytesMut};
-use coracle::shards::Kind;
-use coracle::{Apply, Config, Node, ShardId, StateMachine, typed};
+use coracle::config::ConfigFile;
+use coracle::{App, Apply, Context, Kind, Machine, Node, StateMachine, Tables};
 use serde_json::{Value, json};
 
 use crate::operations::assert_has;
@@ -14,19 +14,19 @@ use crate::support::wait::SOON;
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 pub(super) struct Cell<const VERSION: u32, const FACTOR: u64>(u64);
 
-impl<const VERSION: u32, const FACTOR: u64> typed::Machine for Cell<VERSION, FACTOR> {
+impl<const VERSION: u32, const FACTOR: u64> Machine for Cell<VERSION, FACTOR> {
     const VERSION: u32 = VERSION;
     type Command = u64;
     type Query = ();
     type Reply = u64;
     type Error = ();
 
-    fn apply(&mut self, value: u64) -> Result<u64, ()> {
+    fn apply(&mut self, _: &mut Context<'_, Self>, value: u64) -> Result<u64, ()> {
         self.0 = value * FACTOR;
         Ok(self.0)
     }
 
-    fn query(&self, (): ()) -> Result<u64, ()> {
+    fn query(&self, _: &Tables<'_>, (): ()) -> Result<u64, ()> {
         Ok(self.0)
     }
 }
@@ -39,20 +39,20 @@ impl StateMachine for NoDigest {
     fn query(&self, _: &Bytes, _: &mut BytesMut) {}
 }
 
-fn start<M: typed::Machine>(site: &Site, id: u64) -> Node {
-    let (members, dir) = ([1, 2, 3].map(|id| site.member(id)), site.path(&format!("node-{id}")));
+fn start<M: Machine>(site: &Site, id: u64) -> Node {
+    let (members, dir) =
+        ([1, 2, 3].map(|id| site.app_member(id)), site.path(&format!("node-{id}")));
     let config = format!(
-        "id = {id}\nshards = 2\nsegment_mib = 16\npin = 'never'\n\
+        "id = {id}\nsegment_mib = 16\npin = 'never'\n\
          members = {members:?}\ndata_dir = {dir:?}"
     );
-    let mut config = Config::from_toml(&config).unwrap();
+    let mut config = ConfigFile::parse(&config).unwrap().config;
     config.metrics = Some(format!("127.0.0.1:{}", site.ports.admin(id) + 1));
-    Node::builder(config, typed::machine::<M>)
-        .kind("cell", Kind::in_memory(|shard, _| Ok(typed::machine::<M>(shard))))
-        .kind("keys", Kind::in_memory(|_, _| Ok(Box::new(NoDigest))))
-        .admin(site.admin_address(id).to_string())
-        .start()
-        .unwrap()
+    let app = App::new()
+        .fixed("cell", Kind::of::<M>(), 2)
+        .kind("cell", Kind::of::<M>())
+        .kind("keys", Kind::bytes(|_| NoDigest));
+    Node::for_app(config, &app).admin(site.admin_address(id).to_string()).start().unwrap()
 }
 
 #[test]
@@ -89,9 +89,9 @@ fn versions_suspensions_and_differences_are_shown() {
     assert_has(ctl("verify 2"), "exit 1: coraclectl: there is no shard 2");
 
     let client = nodes[0].handle().client().timeout(SOON).connect().wait().unwrap();
-    let cells = typed::Client::<Cell<2, 1>>::new(client);
+    let cell = client.shard::<Cell<2, 1>>(1).wait().unwrap();
     until_has("node 3 differs from the majority", || {
-        let writes = Vec::from_iter((0..100).map(|_| cells.propose(ShardId(1), &1)));
+        let writes = Vec::from_iter((0..100).map(|_| cell.write(&1)));
         writes.into_iter().for_each(|write| _ = write.wait().unwrap());
         ctl("health")
     });
@@ -101,7 +101,7 @@ fn versions_suspensions_and_differences_are_shown() {
     until_has("[3]", || json("verify 1 --json")["shards"][0]["odd"].to_string());
 
     // The report ends once the states are found equal.
-    cells.propose(ShardId(1), &0).wait().unwrap();
+    cell.write(&0).wait().unwrap();
     assert_has(ctl("health"), "Replicas differ in shard 1");
     until_has("exit 0: equal", || ctl("verify --parallel 1"));
     until_has("exit 0: healthy", || ctl("health"));

@@ -3,11 +3,10 @@
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use coracle::shards::ShardSpec;
 use serde_json::Value;
 
 use crate::operations::assert_has;
-use crate::operations::no_fixed_shards::{connect, get, start};
+use crate::operations::no_fixed_shards::{Cell, connect, get, start};
 use crate::operations::site::{Site, until_has};
 
 #[test]
@@ -16,8 +15,8 @@ fn shards_have_names_even_without_a_quorum() {
     let ctl = |line: &str| site.ctl(line).unwrap_or_else(|error| error);
     let [first, second, third] = [1, 2, 3].map(|id| start(&site, id, 1));
     let client = connect(&first);
-    let create = |name: &str| client.create_shard(name, ShardSpec::new("cell"));
-    let orders = create("orders").wait().unwrap();
+    let create = |name: &str| client.create::<Cell>(name, "cell");
+    let orders = create("orders").wait().unwrap().id();
     create("<b>'\u{202e}").wait().unwrap();
     for pending in Vec::from_iter((0..110).map(|nth| create(&format!("z{nth}")))) {
         pending.wait().unwrap();

@@ -1,33 +1,32 @@
 //! A cluster whose shards are all created at run time.
 
+use coracle::config::ConfigFile;
 use coracle::error::ClientError;
-use coracle::shards::{Kind, ShardSpec};
-use coracle::{Client, Config, Consistency, Node, ShardId, typed};
+use coracle::{App, Client, Kind, Node, ShardId};
 
 use crate::operations::assert_has;
 use crate::operations::site::{Site, until_has};
 use crate::support::http;
 use crate::support::wait::SOON;
 
-type Cell = super::machines::Cell<1, 1>;
+pub(super) type Cell = super::machines::Cell<1, 1>;
 
 /// Starts a node. Nodes 1 to 3 found the cluster, and any other joins it.
 pub(super) fn start(site: &Site, id: u64, cores: u16) -> Node {
     let cluster = match id {
-        1..=3 => format!("members = {:?}", [1, 2, 3].map(|id| site.member(id))),
+        1..=3 => format!("members = {:?}", [1, 2, 3].map(|id| site.app_member(id))),
         _ => {
-            format!("members = [{:?}]\njoin = '127.0.0.1:{}'", site.member(id), site.ports.peer(1))
+            format!("members = [{:?}]\njoin = '{}'", site.app_member(id), site.peer_address(1))
         }
     };
     let dir = site.path(&format!("node-{id}"));
     let config = format!(
-        "id = {id}\nshards = 0\ncores = {cores}\nsegment_mib = 16\npin = 'never'\n\
+        "id = {id}\ncores = {cores}\nsegment_mib = 16\npin = 'never'\n\
          data_dir = {dir:?}\n{cluster}"
     );
-    let mut config = Config::from_toml(&config).unwrap();
+    let mut config = ConfigFile::parse(&config).unwrap().config;
     config.metrics = Some(format!("127.0.0.1:{}", site.ports.admin(id) + 1));
-    Node::builder(config, |_| unreachable!("there are no fixed shards"))
-        .kind("cell", Kind::in_memory(|shard, _| Ok(typed::machine::<Cell>(shard))))
+    Node::for_app(config, &App::new().kind("cell", Kind::of::<Cell>()))
         .admin(site.admin_address(id).to_string())
         .start()
         .unwrap()
@@ -45,20 +44,18 @@ pub(super) fn get(site: &Site, path: &str) -> String {
 
 /// Creates some shards, each of which stores its own id.
 fn fill(client: &Client) -> Vec<ShardId> {
-    let cells = typed::Client::<Cell>::new(client.clone());
     let create = |nth| {
-        let shard = client.create_shard(format!("cell-{nth}"), ShardSpec::new("cell"));
-        let shard = shard.wait().unwrap();
-        cells.propose(shard, &shard.0.into()).wait().unwrap();
-        shard
+        let cell = client.create::<Cell>(format!("cell-{nth}"), "cell").wait().unwrap();
+        cell.write(&u64::from(cell.id().0)).wait().unwrap();
+        cell.id()
     };
     (0..6).map(create).collect()
 }
 
 fn check(site: &Site, node: &Node, shards: &[ShardId]) {
-    let cells = typed::Client::<Cell>::new(connect(node));
+    let client = connect(node);
     for shard in shards {
-        let stored = cells.query(*shard, &(), Consistency::Linearizable).wait().unwrap();
+        let stored = client.shard::<Cell>(*shard).wait().unwrap().read(&()).wait().unwrap();
         assert_eq!(stored, u64::from(shard.0));
     }
     site.ctl("health --wait").unwrap();
@@ -99,7 +96,12 @@ fn nodes_join_are_drained_and_leave() {
     let nodes = [1, 2, 3, 4].map(|id| start(&site, id, 1));
     let shards = fill(&connect(&nodes[0]));
     site.ctl("balancer on --replicas 3").unwrap();
-    site.ctl(&format!("grow {}", site.member(4))).unwrap();
+    site.ctl(&format!("grow {}", site.app_member(4))).unwrap();
+    // The column for the client address is empty.
+    until_has(&format!("4 up - {}", site.peer_address(4)), || {
+        let table = site.ctl("members").unwrap_or_else(|error| error);
+        Vec::from_iter(table.split_whitespace()).join(" ")
+    });
     until_has("has handed over", || site.ctl("drain 3").unwrap_or_else(|error| error));
     site.ctl("shrink 3").unwrap();
     check(&site, &nodes[3], &shards);

@@ -64,6 +64,11 @@ impl Site {
         self.command(Path::new(CTL).with_file_name(program), line)
     }
 
+    /// Returns node `id` as a member of an application, which needs no client address.
+    pub fn app_member(&self, id: u64) -> String {
+        format!("{id}={}", self.peer_address(id))
+    }
+
     pub fn serve(&self, id: u64, flags: &str) -> Command {
         let (host, ports) = (self.host, &self.ports);
         let member =

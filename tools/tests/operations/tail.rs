@@ -3,8 +3,8 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
-use coracle::logs::Log;
-use coracle::{Config, Node, ShardId};
+use coracle::config::ConfigFile;
+use coracle::{App, Log, Node};
 use serde_json::{Value, json};
 
 use crate::operations::assert_has;
@@ -15,18 +15,20 @@ use crate::support::wait::{self, SOON};
 
 #[test]
 fn tail_prints_and_follows_a_log() {
-    let (site, shard) = (Site::new(1), ShardId(1));
+    let site = Site::new(1);
     Authority::new(&site, "ca").issue(&site, "node", site.host);
     let [dir, cert, key, ca] = ["data", "node.crt", "node.key", "ca.crt"].map(|it| site.path(it));
-    let config = Config::from_toml(&format!(
-        "id = 1\nshards = 2\nsegment_mib = 16\npin = 'never'\nmembers = [{:?}]\ndata_dir = {dir:?}\n\
+    let file = ConfigFile::parse(&format!(
+        "id = 1\nsegment_mib = 16\npin = 'never'\nmembers = [{:?}]\ndata_dir = {dir:?}\n\
          tls = {{ cert = {cert:?}, key = {key:?}, ca = {ca:?} }}",
-        site.member(1)
+        site.app_member(1)
     ));
     let admin = site.admin_address(1).to_string();
-    let node = Node::durable_builder(config.unwrap(), Log::new()).admin(admin).start().unwrap();
-    let log = node.handle().client().timeout(SOON).connect().wait().unwrap().log();
-    let append = |command: &'static [u8]| log.append(shard, command).wait().unwrap();
+    let app = App::new().fixed("log", Log::new(), 2);
+    let node = Node::for_app(file.unwrap().config, &app).admin(admin).start().unwrap();
+    let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
+    let log = client.shard::<Log>(1).wait().unwrap();
+    let append = |command: &'static [u8]| log.write(command).wait().unwrap();
     let line = |arguments: &str| format!("tail {arguments} {}", flags("node"));
     let tail = |arguments: &str| site.ctl(&line(arguments));
 
@@ -37,7 +39,7 @@ fn tail_prints_and_follows_a_log() {
         format!("{b}  {}\n", r"\x1b[2J\n\\\x7f\u{9b}\u{202e}"),
         format!("{c}  {}\n", r"\xff\x00"),
     ];
-    log.store_position(shard, "billing", b).wait().unwrap();
+    log.store_position("billing", b).wait().unwrap();
     for (arguments, skipped) in [
         ("1", 2),
         ("1 --from first", 0),
@@ -50,16 +52,17 @@ fn tail_prints_and_follows_a_log() {
     }
     let output = tail("1 --from first --json").unwrap();
     let mut documents: Vec<Value> = output.lines().map(|it| it.parse().unwrap()).collect();
-    let history = log.read(shard, a, 0).wait().unwrap().position().history.0.to_string();
+    let history = log.feed_end().wait().unwrap().history.0.to_string();
     for document in &mut documents {
         assert_eq!(document.as_object_mut().unwrap().remove("history").unwrap(), history);
     }
-    assert_eq!(documents[0], json!({"shard": 1, "index": a.0, "bytes": 5, "text": "\"né\""}));
-    assert_eq!(documents[2..], [json!({"shard": 1, "index": c.0, "bytes": 2, "hex": "ff00"})]);
+    assert_eq!(documents[0], json!({"shard": 1, "index": a, "bytes": 5, "text": "\"né\""}));
+    assert_eq!(documents[2..], [json!({"shard": 1, "index": c, "bytes": 2, "hex": "ff00"})]);
 
-    log.trim(shard, c).wait().unwrap();
-    let first = log.info(shard).wait().unwrap().first;
+    log.trim(c).wait().unwrap();
+    let first = log.feed_info().wait().unwrap().first;
     assert_has(tail("1 --stored billing").unwrap_err(), &format!("use --from {first}"));
+    assert_has(tail(&format!("1 --from 7:{c}")).unwrap_err(), "shard 1 was restored");
     assert_has(tail("2 --json").unwrap_err(), r#"{"error":"there is no shard 2"#);
 
     // A closed pipe ends the command, although the shard is idle.

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use bytes::Buf;
-use coracle::{Config, LocalClusterConfig, Node, Pin, ShardId};
+use bytes::{Buf, Bytes};
+use coracle::{App, Config, LocalClusterConfig, Member, Node, Pin, ShardId};
 
 use super::tally;
 use super::tool::{self, digest, text};
@@ -12,9 +12,10 @@ use crate::support::wait::SOON;
 
 /// Starts a node, adds an entry, and takes a checkpoint. Returns the count.
 fn add_one(config: &Config) -> u64 {
-    let node = Node::durable_builder(config.clone(), tally::tallies(|_| Ok(()))).start().unwrap();
+    let app = App::new().fixed("tally", tally::tallies(|_| Ok(())), 1);
+    let node = Node::for_app(config.clone(), &app).start().unwrap();
     let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
-    let count = client.propose_once(ShardId(0), "one").wait().unwrap().reply.unwrap().get_u64();
+    let count = client.shard::<Bytes>(0).wait().unwrap().write("one").wait().unwrap().get_u64();
     node.handle().snapshot(ShardId(0)).wait().unwrap();
     node.stop();
     count
@@ -26,6 +27,7 @@ fn a_recovery_keeps_the_files_of_durable_shards() {
     let (port, data_dir) = (ports.base, place.path().into());
     let one = LocalClusterConfig { nodes: 1, cores: 1, shards: 1, port, data_dir };
     let mut config = one.nodes().remove(0);
+    config.members = vec![Member::at(config.id, "127.0.0.1", ports.peer(1))];
     config.segment_mib = 16;
     config.pin = Pin::Never;
     assert_eq!(add_one(&config), 1);

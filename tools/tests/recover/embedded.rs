@@ -8,8 +8,8 @@ use bytes::{Buf, Bytes};
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::store::{KeyRange, WatchPosition, WriteBatch};
 use coracle::{
-    App, Client, Config, Consistency, Error, LocalClusterConfig, Log, Node, NodeId, Pin, ShardId,
-    Start, Store,
+    App, Client, Config, Consistency, Error, LocalClusterConfig, Log, Member, Node, NodeId, Pin,
+    ShardId, Start, Store,
 };
 use serde_json::json;
 use tempfile::TempDir;
@@ -54,6 +54,9 @@ impl Embedded {
         let app = app.kind("topic", Log::new()).kind("tally", tally::tallies(|_| Ok(())));
         let mut config = self.configs[&id].clone();
         (config.segment_mib, config.pin) = (16, Pin::Never);
+        for member in &mut config.members {
+            *member = Member::at(member.id, &member.peer_host, member.peer_port);
+        }
         self.running.insert(id, Node::for_app(config, &app).start().unwrap());
     }
 
@@ -121,8 +124,9 @@ fn survivors_recover_together_and_then_as_one_node() {
     let append = |client: &Client, name: &str, record: &'static str| {
         client.shard::<Log>(name).wait().unwrap().write(record).wait().unwrap()
     };
-    let vote =
-        |client: &Client| client.propose_once(votes, "").wait().unwrap().reply.unwrap().get_u64();
+    let vote = |client: &Client| {
+        client.shard::<Bytes>(votes).wait().unwrap().write("").wait().unwrap().get_u64()
+    };
     let (log, store) =
         (client.shard::<Log>(orders.0).wait().unwrap(), client.shard::<Store>(0).wait().unwrap());
     log.store_position("mailer", append(&client, "orders", "kept") + 1).wait().unwrap();
