@@ -1,11 +1,12 @@
 //! Creates, finds and deletes shards by name.
 
+use coracle::bytes::Bytes;
 use coracle::shards::{ShardInfo, ShardSpec};
 use coracle::{Client, ClientError};
 use pyo3::prelude::*;
 
 use crate::call::{Call, Value};
-use crate::error::raise;
+use crate::error::{raise, raise_for_shard};
 
 /// The calls of a client that concern the names of shards.
 #[pyclass(frozen)]
@@ -36,8 +37,11 @@ impl Catalog {
         let parameters = crate::buffer::bytes_of(parameters, "the parameters")?.to_vec();
         let mut spec = ShardSpec::new(kind).parameters(parameters);
         spec.replicas = replicas;
-        let pending = self.0.create_shard(name, spec);
-        Ok(Call::new(async { Ok(Value::Number(Some(pending.await.map_err(raise)?.0.into()))) }))
+        let pending = self.0.create::<Bytes>(name, spec);
+        Ok(Call::new(async {
+            let shard = pending.await.map_err(raise_for_shard)?;
+            Ok(Value::Number(Some(shard.id().0.into())))
+        }))
     }
 
     fn find(&self, name: String) -> Call {

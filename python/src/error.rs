@@ -3,7 +3,7 @@
 use std::fmt::{Debug, Display};
 
 use coracle::versions::Refusal;
-use coracle::{ClientError, Error, ProposeError, logs, store};
+use coracle::{ClientError, Error, ProposeError, ShardId, store};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
@@ -122,17 +122,25 @@ impl StoreError for store::Error {
     }
 }
 
-pub(crate) fn raise_for_feed(error: logs::Error) -> PyErr {
-    let text = error.to_string();
+pub(crate) fn raise_for_feed(shard: ShardId, error: Error) -> PyErr {
     match error {
-        logs::Error::Client(error) => raise(error),
-        logs::Error::Gone { first, .. } => raise_gone(text, first.0),
-        logs::Error::RolledBack { from, .. } => raise_rollback(text, from.0),
-        logs::Error::NoLog(shard) => NoLog::new_err(format!(
+        Error::Gone { first, .. } => {
+            let text = format!(
+                "shard {shard} no longer has the commands at that position; to skip them, read \
+                 from index {first}"
+            );
+            raise_gone(text, first)
+        }
+        Error::RolledBack { from, .. } => {
+            let text = format!(
+                "shard {shard} was restored, recovered or set up again, and the commands that were \
+                 read from index {from} on may be undone; discard them, and read from there"
+            );
+            raise_rollback(text, from)
+        }
+        Error::NotApplied(ClientError::NoLog(_)) => NoLog::new_err(format!(
             "shard {shard} keeps no log for readers: it must be a `Log`, or a machine of an `App`"
         )),
-        logs::Error::UnknownReply(_) => ReplyLost::new_err(text),
-        logs::Error::NameTooLong(_) => PyValueError::new_err(text),
-        _ => raise_by_outcome(text, false, error.is_retryable()),
+        other => raise_for_shard(other),
     }
 }

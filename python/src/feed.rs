@@ -2,10 +2,10 @@
 
 use std::time::UNIX_EPOCH;
 
-use coracle::logs::{
-    FeedPosition, HistoryId, Info, LogClient, Pending, Retention, Start, WhenFull,
-};
-use coracle::{LogIndex, ShardId};
+use coracle::bytes::Bytes;
+use coracle::logs::limits::NAME_BYTES_MAX;
+use coracle::logs::{FeedPosition, HistoryId, Info, Retention, Start, WhenFull};
+use coracle::{Error, LogIndex, Shard};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
@@ -43,44 +43,56 @@ fn parse_start((kind, value): StartArgument<'_>) -> PyResult<Start> {
             let (history, next) = value.extract()?;
             FeedPosition::new(HistoryId(history), next).into()
         }
-        "stored" => Start::Stored(value.extract()?),
+        "stored" => Start::Stored(position_name(value.extract()?)?),
         _ => return Err(PyValueError::new_err(format!("{kind:?} is not a kind of start"))),
     })
 }
 
-fn call<T: 'static>(pending: Pending<T>, convert: fn(T) -> Value) -> Call {
-    Call::new(async move { pending.await.map(convert).map_err(raise_for_feed) })
+/// Raises `ValueError` if the name of a position is too long. A `Shard` would report a rejection.
+fn position_name(name: String) -> PyResult<String> {
+    match name.len() {
+        0..=NAME_BYTES_MAX => Ok(name),
+        bytes => Err(PyValueError::new_err(format!(
+            "the name has {bytes} bytes, at most {NAME_BYTES_MAX} are allowed"
+        ))),
+    }
 }
 
-/// Uses a `LogClient`, because a `Shard` takes no size for a read and does not return its end.
 #[pyclass(frozen)]
-pub(crate) struct Feed(LogClient, ShardId);
+pub(crate) struct Feed(Shard<Bytes>);
+
+impl Feed {
+    fn call<T: 'static>(&self, pending: coracle::Call<T, Error>, convert: fn(T) -> Value) -> Call {
+        let shard = self.0.id();
+        Call::new(async move { pending.await.map(convert).map_err(|it| raise_for_feed(shard, it)) })
+    }
+}
 
 #[pymethods]
 impl Feed {
     #[new]
     fn new(client: &Client, id: u32, staleness: Option<f64>) -> PyResult<Self> {
-        Ok(Self(client.0.log().with_consistency(consistency(staleness)?), ShardId(id)))
+        Ok(Self(client.handle::<Bytes>(id).with_consistency(consistency(staleness)?)))
     }
 
     fn read(&self, start: StartArgument<'_>, max_bytes: usize) -> PyResult<Call> {
-        Ok(call(self.0.read(self.1, parse_start(start)?, max_bytes), |entries| {
-            let all = entries.iter().map(|entry| (entry.index.0, entry.payload.to_vec()));
-            Value::Entries(all.collect(), entries.next_index().0, entries.position().history.0)
+        Ok(self.call(self.0.read_batch(parse_start(start)?, max_bytes), |batch| {
+            let all = batch.slices().map(|(number, value)| (number, value.to_vec()));
+            Value::Entries(all.collect(), batch.end().next, batch.end().history.0)
         }))
     }
 
     fn follow(&self, start: StartArgument<'_>, max_bytes: usize) -> PyResult<Call> {
-        let pending = self.0.follow(self.1, parse_start(start)?);
+        let (shard, pending) = (self.0.id(), self.0.follow(parse_start(start)?));
         Ok(Call::new(async move {
-            let follower =
-                Follower::new(pending.await.map_err(raise_for_feed)?.max_bytes(max_bytes));
+            let events = pending.await.map_err(|error| raise_for_feed(shard, error))?;
+            let follower = Follower::new(shard, events.max_bytes(max_bytes));
             Python::attach(|py| Ok(Value::Object(Py::new(py, follower)?.into_any())))
         }))
     }
 
     fn info(&self) -> Call {
-        call(self.0.info(self.1), |info| {
+        self.call(self.0.feed_info(), |info| {
             let Info { first, end, bytes, retention, positions, .. } = info;
             let positions = positions.into_iter().map(|(name, index)| (name, index.0)).collect();
             Value::FeedInfo(first.0, end.0, bytes, limits(retention), positions)
@@ -88,19 +100,19 @@ impl Feed {
     }
 
     fn trim(&self, before: u64) -> Call {
-        call(self.0.trim(self.1, LogIndex(before)), |()| Value::DONE)
+        self.call(self.0.trim(before), |()| Value::DONE)
     }
 
     fn set_retention(&self, limits: Option<Limits>) -> PyResult<Call> {
-        let pending = self.0.set_retention(self.1, limits.map(retention).transpose()?);
-        Ok(call(pending, |()| Value::DONE))
+        let pending = self.0.set_retention(limits.map(retention).transpose()?);
+        Ok(self.call(pending, |()| Value::DONE))
     }
 
-    fn store_position(&self, name: &str, next_index: u64) -> Call {
-        call(self.0.store_position(self.1, name, LogIndex(next_index)), |()| Value::DONE)
+    fn store_position(&self, name: String, next_index: u64) -> PyResult<Call> {
+        Ok(self.call(self.0.store_position(&position_name(name)?, next_index), |()| Value::DONE))
     }
 
-    fn remove_position(&self, name: &str) -> Call {
-        call(self.0.remove_position(self.1, name), |()| Value::DONE)
+    fn remove_position(&self, name: String) -> PyResult<Call> {
+        Ok(self.call(self.0.remove_position(&position_name(name)?), |()| Value::DONE))
     }
 }

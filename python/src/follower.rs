@@ -1,13 +1,14 @@
-//! Follows the feed of a shard, one entry at a time.
+//! Follows the feed of a shard, one event at a time.
 //!
-//! Waiting and taking an entry are separate calls, so that an interrupted wait loses nothing.
+//! Waiting and taking an event are separate calls, so that an interrupted wait loses nothing.
 
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 
-use coracle::logs::{Error, IntoIter};
+use coracle::bytes::Bytes;
+use coracle::{Error, EventBatch, Events, ShardId};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
@@ -15,15 +16,17 @@ use crate::call::{Call, Value, lock};
 use crate::error::raise_for_feed;
 
 #[pyclass(frozen)]
-pub(crate) struct Follower(Arc<Mutex<State>>);
+pub(crate) struct Follower {
+    shard: ShardId,
+    state: Arc<Mutex<State>>,
+}
 
 #[derive(Default)]
 struct State {
     /// `None` once the follower is closed.
-    stream: Option<coracle::logs::Follower>,
+    stream: Option<Events<Bytes>>,
     /// The rest of the last batch.
-    entries: Option<IntoIter>,
-    history: u64,
+    batch: Option<EventBatch<Bytes>>,
     /// The waiting call, which `close` must wake.
     waker: Option<Waker>,
 }
@@ -31,43 +34,42 @@ struct State {
 impl State {
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, Error>> {
         let Some(stream) = &mut self.stream else { return Poll::Ready(Ok(false)) };
-        if self.entries.as_ref().is_none_or(|entries| entries.len() == 0) {
+        if self.batch.as_ref().is_none_or(EventBatch::is_empty) {
             self.waker = Some(cx.waker().clone());
-            let batch = ready!(pin!(stream.next()).poll(cx)).transpose()?;
-            self.history = batch.as_ref().map_or(0, |it| it.position().history.0);
-            self.entries = batch.map(IntoIterator::into_iter);
+            self.batch = ready!(pin!(stream.next_batch()).poll(cx)).transpose()?;
         }
-        Poll::Ready(Ok(self.entries.is_some()))
+        Poll::Ready(Ok(self.batch.is_some()))
     }
 }
 
 impl Follower {
-    pub(crate) fn new(stream: coracle::logs::Follower) -> Self {
-        Self(Arc::new(Mutex::new(State { stream: Some(stream), ..State::default() })))
+    pub(crate) fn new(shard: ShardId, stream: Events<Bytes>) -> Self {
+        let state = State { stream: Some(stream), ..State::default() };
+        Self { shard, state: Arc::new(Mutex::new(state)) }
     }
 }
 
 #[pymethods]
 impl Follower {
-    /// Waits until there is an entry to take. The result is false if the stream has ended.
+    /// Waits until there is an event to take. The result is false if the stream has ended.
     fn fill(&self) -> Call {
-        let state = self.0.clone();
+        let (shard, state) = (self.shard, self.state.clone());
         let filled = poll_fn(move |cx| lock(&state).poll_fill(cx));
         // Raising may let other Python threads run, so it must not happen under the lock.
-        Call::new(async { filled.await.map(Value::Flag).map_err(raise_for_feed) })
+        Call::new(
+            async move { filled.await.map(Value::Flag).map_err(|it| raise_for_feed(shard, it)) },
+        )
     }
 
-    /// Returns the index, the payload and the history of the next entry, if it has been received.
+    /// Returns the number, the value and the history of the next event, if it has been received.
     fn take<'py>(&self, py: Python<'py>) -> Option<(u64, Bound<'py, PyBytes>, u64)> {
-        let (entry, history) = {
-            let mut state = lock(&self.0);
-            (state.entries.as_mut()?.next()?, state.history)
-        };
-        Some((entry.index.0, PyBytes::new(py, &entry.payload), history))
+        // Events of bytes need no decoding, so there is no error to report.
+        let event = lock(&self.state).batch.as_mut()?.next()?.ok()?;
+        Some((event.number, PyBytes::new(py, &event.value), event.position().history.0))
     }
 
     fn close(&self) {
-        let closed = std::mem::take(&mut *lock(&self.0));
+        let closed = std::mem::take(&mut *lock(&self.state));
         if let Some(waker) = closed.waker {
             waker.wake();
         }

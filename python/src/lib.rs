@@ -207,9 +207,8 @@ impl Client {
     }
 
     fn producer(&self, shard: u32, max_in_flight: usize) -> batch::Producer {
-        batch::Producer(
-            Mutex::new(self.0.producer(ShardId(shard)).max_in_flight(max_in_flight)).into(),
-        )
+        let producer = self.handle::<Bytes>(shard).producer().max_in_flight(max_in_flight);
+        batch::Producer(Mutex::new(producer).into())
     }
 
     fn query(
