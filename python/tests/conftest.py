@@ -15,9 +15,9 @@ def free_members() -> Callable[[int], list[str]]:
 
     def members(count: int) -> list[str]:
         with ExitStack() as stack:
-            servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2 * count)]
+            servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
             ports = [server.getsockname()[1] for server in servers]
-        return [f"{n + 1}=127.0.0.1:{ports[2 * n]},127.0.0.1:{ports[2 * n + 1]}" for n in range(count)]
+        return [f"{id}=127.0.0.1:{port}" for id, port in enumerate(ports, 1)]
 
     return members
 
@@ -25,4 +25,4 @@ def free_members() -> Callable[[int], list[str]]:
 @pytest.fixture
 def alone(tmp_path: Path, free_members: Callable[[int], list[str]]) -> dict[str, Any]:
     """The settings of a cluster with one node."""
-    return {"id": 1, "data_dir": tmp_path / 'my "däta" 🛶', "members": free_members(1), "shards": 2}
+    return {"id": 1, "data_dir": tmp_path / 'my "däta" 🛶', "members": free_members(1)}

@@ -43,7 +43,7 @@ class Text(coracle.Machine):
 
 @pytest.fixture
 def settings(alone: dict[str, Any]) -> dict[str, Any]:
-    return {**alone, "shards": None, "segment_mib": 16}
+    return {**alone, "segment_mib": 16}
 
 
 def until(condition: Callable[[], object]) -> None:
@@ -186,7 +186,7 @@ def test_timers_and_events_survive_a_restart(settings: dict[str, Any], takes_sna
 
 
 def test_gauges_reach_the_metrics(settings: dict[str, Any], free_members: Callable[[int], list[str]]) -> None:
-    page = free_members(1)[0].split(",")[1]
+    page = free_members(1)[0].split("=")[1]
 
     def is_reported() -> bool:
         connection = HTTPConnection(page)
@@ -196,61 +196,6 @@ def test_gauges_reach_the_metrics(settings: dict[str, Any], free_members: Callab
     with coracle.Node(App().kind("text", Text), metrics=page, **settings) as node, node.client(timeout=60) as client:
         client.create("mine", "text").write(b"abc")
         until(is_reported)
-
-
-class OldText(coracle.StateMachine):
-    __init__, query, snapshot, restore = Text.__init__, Text.query, Text.snapshot, Text.restore
-
-    def apply(self, payload: bytes) -> None:
-        self.text += payload
-
-
-class UpgradedText(Text):
-    def apply(self, cx: coracle.Context, command: bytes) -> Any:
-        return super().apply(cx, command) if coracle.version_in_effect() >= 2 else OldText.apply(self, command)
-
-    def query(self, request: bytes) -> bytes:
-        return b"%d" % coracle.version_in_effect()
-
-    schema = coracle.Schema(2)
-
-
-@pytest.mark.parametrize(
-    ("sessions", "kind"),
-    [
-        (True, Kind(UpgradedText)),
-        (False, Kind(UpgradedText).sessions_since(2)),
-        ("over_old_log", Kind(UpgradedText).sessions_since(1)),
-    ],
-)
-def test_old_machines_gain_sessions_and_events(alone: dict[str, Any], sessions: Any, kind: Kind) -> None:
-    old = coracle.Node(machine=OldText, sessions=sessions, kinds={"text": OldText}, **alone)
-    with old as node, node.client(timeout=60) as client:
-        for number in (1, client.create_shard("mine", "text")):
-            client.propose(number, b"a")
-            node.snapshot(number)
-            client.propose(number, b"b")
-    app = App().fixed("text", kind, 2).kind("text", kind)
-    with coracle.Node(app, **alone) as node, node.client(timeout=60) as client:
-        for shard in (client.shard(1), client.shard("mine")):
-            until(lambda shard=shard: shard.read() == b"2")
-            assert (shard.write(b"c"), shard.read_feed()) == (b"abc", [Event(1, b"c")])
-
-
-def test_old_stores_and_logs_open(alone: dict[str, Any]) -> None:
-    store = Store(memory_mib=8)
-    with coracle.Node(store, kinds={"topic": Log()}, **alone) as node, node.client(timeout=60) as client:
-        coracle.store.StoreClient(client).put(b"key", b"value")
-        index = coracle.log.LogClient(client).append(client.create_shard("orders", "topic"), b"paid")
-    app = App().fixed("store", store, 2).kind("topic", Log())
-    with coracle.Node(app, **alone) as node, node.client(timeout=60) as client:
-        assert client.shard(client.shard_of(b"key")).read(b"key") == b"value"
-        assert client.shard("orders").read_feed() == [Event(index, b"paid")]
-        with client.shard("orders").follow(coracle.FeedPosition(0, index)) as follower:
-            assert client.shard("orders").read_feed(next(follower).position) == []
-        with pytest.raises(coracle.RolledBack) as undone:
-            client.shard("orders").follow(coracle.FeedPosition(7, index + 1))
-        assert undone.value.start == 1
 
 
 def test_batches_reach_kinds_with_and_without_sessions(settings: dict[str, Any]) -> None:
@@ -273,7 +218,7 @@ def test_mistakes_are_explained(settings: dict[str, Any]) -> None:
     with coracle.Node(app, **settings) as node, node.client(timeout=60) as client:
         for mistake, error, text in [
             (lambda: coracle.Node(App(), **settings), ValueError, "no shards"),
-            (lambda: coracle.Node(app, **{**settings, "shards": 9}), ValueError, "defines its shards"),
+            (lambda: coracle.Node(app, shards=9, **settings), ValueError, "defines its shards"),
             (lambda: coracle.Node(app, sessions=False, **settings), ValueError, "remove `sessions`"),
             (lambda: coracle.Node(App().fixed("many", Text, 1 << 30), **settings), ValueError, "shards"),
             (lambda: App().kind("", Text), ValueError, "1 to 255"),

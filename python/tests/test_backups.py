@@ -9,7 +9,6 @@ import pytest
 
 
 def test_a_backup_restores_a_shard_and_a_cluster(alone: dict[str, Any], tmp_path: Path) -> None:
-    del alone["shards"]
     app, reports = coracle.App().kind("store", coracle.Store()), []
     backups = coracle.Backups(tmp_path / "backups", progress=lambda *numbers: reports.append(numbers))
 

@@ -7,34 +7,35 @@ from pathlib import Path
 PROGRAM = """
 import coracle, os, signal, socket
 
-class Echo(coracle.StateMachine):
-    def apply(self, payload): return payload
+class Echo(coracle.Machine):
+    def apply(self, cx, command): return command
     def query(self, request): return request
 
 def start(name):
-    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
-        member = f"1=127.0.0.1:{first.getsockname()[1]},127.0.0.1:{second.getsockname()[1]}"
-    node = coracle.Node(lambda shard: Echo(), id=1, data_dir=name, members=[member], shards=1, segment_mib=16)
-    client = node.client(timeout=60)
-    assert client.propose(0, b"hello") == b"hello"
-    return node, client
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        member = f"1=127.0.0.1:{server.getsockname()[1]}"
+    app = coracle.App().fixed("echo", lambda shard: Echo(), 1)
+    node = coracle.Node(app, id=1, data_dir=name, members=[member], segment_mib=16)
+    echo = node.client(timeout=60).shard(0)
+    assert echo.write(b"hello") == b"hello"
+    return node, echo
 
-node, client = start("parent")
+node, echo = start("parent")
 if os.fork() == 0:
     signal.alarm(100)
-    for call in (lambda: client.propose(0, b""), lambda: node.leader(0), lambda: node.snapshot(0), node.members):
+    for call in (lambda: echo.write(b""), lambda: node.leader(0), lambda: node.snapshot(0), node.members):
         try:
             call()
         except coracle.CoracleError as error:
             assert "parent process" in str(error), error
         else:
             raise AssertionError("an inherited object worked")
-    assert coracle.Client.connect(node.address, timeout=60).propose(0, b"remote") == b"remote"
+    assert coracle.Client.connect(node.address, timeout=60).shard(0).write(b"remote") == b"remote"
     start("child")[0].stop()
     node.stop()
 else:
     assert os.wait()[1] == 0
-    assert client.propose(0, b"still") == b"still"
+    assert echo.write(b"still") == b"still"
 """
 
 

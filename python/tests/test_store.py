@@ -7,9 +7,11 @@ from typing import Any
 import coracle
 import pytest
 
+APP = coracle.App().fixed("keys", coracle.Store(memory_mib=8), 2)
+
 
 def test_the_store_keeps_its_keys_across_a_restart(alone: dict[str, Any]) -> None:
-    with coracle.Node(coracle.Store(memory_mib=8), **alone) as node, node.client(timeout=120) as client:
+    with coracle.Node(APP, **alone) as node, node.client(timeout=120) as client:
         store = coracle.StoreClient(client)
         for key in (b"a", b"b", b"c", b"d"):
             store.put(key, bytearray(key * 2))
@@ -34,12 +36,12 @@ def test_the_store_keeps_its_keys_across_a_restart(alone: dict[str, Any]) -> Non
             await store.delete(b"d")
             return await store.compare_and_set(b"d", b"dd", b""), await store.get(b"{t}1"), await store.scan(limit=9)
 
-    with coracle.Node(coracle.Store(), **alone) as node:
+    with coracle.Node(coracle.App().fixed("keys", coracle.Store(), 2), **alone) as node:
         assert asyncio.run(read(node.address)) == (False, None, [(b"a", b"new"), (b"b", b"2"), (b"empty", b"")])
 
 
 def test_ranges_revisions_expiry_and_watches(alone: dict[str, Any]) -> None:
-    with coracle.Node(coracle.Store(memory_mib=8), **alone) as node, node.client(timeout=120) as client:
+    with coracle.Node(APP, **alone) as node, node.client(timeout=120) as client:
         store = coracle.StoreClient.create_ranged(client, [b"m"])
         with pytest.raises(ValueError, match="outside the range"):
             coracle.StoreClient(client).put(b"a", b"")

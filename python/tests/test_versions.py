@@ -13,12 +13,12 @@ import coracle
 import pytest
 
 
-class Euros(coracle.StateMachine):
+class Euros(coracle.Machine):
     def __init__(self, _shard: int) -> None:
         self.total = 0
 
-    def apply(self, payload: bytes) -> bytes:
-        self.total += int(payload)
+    def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+        self.total += int(command)
         return self.query(b"")
 
     def query(self, request: bytes) -> bytes:
@@ -26,16 +26,16 @@ class Euros(coracle.StateMachine):
 
 
 class Cents(Euros):
-    def apply(self, payload: bytes) -> bytes:
-        factor = 100 if coracle.version_in_effect() >= 2 and not payload.endswith(b"c") else 1
-        return super().apply(b"%d" % (int(payload.removesuffix(b"c")) * factor))
+    def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+        factor = 100 if coracle.version_in_effect() >= 2 and not command.endswith(b"c") else 1
+        return super().apply(cx, b"%d" % (int(command.removesuffix(b"c")) * factor))
 
     @staticmethod
     def check(command: bytes) -> int:
         int(command.removesuffix(b"c"))
         return 2 if command.endswith(b"c") else 1
 
-    def migrate(self, version: int) -> None:
+    def migrate(self, cx: coracle.Context, version: int) -> None:
         self.total *= 100
 
     def digest(self) -> bytes:
@@ -61,26 +61,28 @@ def test_an_upgrade_migrates_and_a_difference_is_found(
     with ExitStack() as stack:
 
         def start(id: int, machine: Callable[[int], Euros]) -> coracle.Node:
-            settings: dict[str, Any] = {"shards": 1, "segment_mib": 16, "metrics": page if id == 1 else None}
+            app = coracle.App().fixed("account", machine, 1)
+            settings: dict[str, Any] = {"segment_mib": 16, "metrics": page if id == 1 else None}
             return stack.enter_context(
-                coracle.Node(machine, id=id, data_dir=tmp_path / str(id), members=members, **settings)
+                coracle.Node(app, id=id, data_dir=tmp_path / str(id), members=members, **settings)
             )
 
         first, _, third = start(1, Cents), start(2, Cents), start(3, Euros)
         client = stack.enter_context(first.client(timeout=60))
-        assert client.propose(0, b"3") == b"3"
+        account = client.shard(0)
+        assert account.write(b"3") == b"3"
         third.stop()
         with pytest.raises(coracle.NeedsVersion) as refusal:
-            client.propose(0, b"5c")
+            account.write(b"5c")
         assert (refusal.value.needed, refusal.value.in_effect) == (2, 1)
         with pytest.raises(coracle.Rejected, match="invalid literal"):
             client.propose_batch(0, [b"1", b"many"])
 
         odd = Cents(0)
         start(3, lambda _: odd)
-        until(lambda: client.query(0, b"") == b"300")
-        assert [client.propose(0, b"5c"), client.propose(0, b"1")] == [b"305", b"405"]
-        until(lambda: client.verify(0).is_consistent)
+        until(lambda: account.read() == b"300")
+        assert [account.write(b"5c"), account.write(b"1")] == [b"305", b"405"]
+        until(lambda: account.verify().is_consistent)
 
         def is_reported() -> bool:
             client.propose_batch(0, [b"1"] * 100)
@@ -90,7 +92,7 @@ def test_an_upgrade_migrates_and_a_difference_is_found(
 
         async def verify() -> coracle.Verification:
             async with await coracle.AsyncClient.connect(first.address, timeout=60) as other:
-                return await other.verify(0)
+                return await (await other.shard(0)).verify()
 
         odd.total += 1
         until(is_reported)
@@ -103,10 +105,12 @@ def test_common_attribute_names_mean_nothing_without_a_schema(alone: dict[str, A
         version = 7
         schema = check = migrate = digest = property(lambda _: 1 / 0)
 
-    with coracle.Node(Document, **alone) as node, node.client(timeout=60) as client:
-        assert client.propose(0, b"3") == b"3"
+    app = coracle.App().fixed("account", Document, 1)
+    with coracle.Node(app, **alone) as node, node.client(timeout=60) as client:
+        account = client.shard(0)
+        assert account.write(b"3") == b"3"
         with pytest.raises(coracle.Rejected, match="no digest"):
-            client.verify(0)
+            account.verify()
 
 
 @pytest.mark.parametrize("fields", [{"version": 0}, {"version": "2"}, {"check": 1}, {"digest": Cents(0).digest}])
