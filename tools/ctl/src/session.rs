@@ -438,8 +438,9 @@ fn admin_of(member: &MemberInfo) -> Result<String, String> {
     let host = host_of(&member.client);
     let port = member.client.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
     match port.and_then(|port| port.checked_add(ADMIN_PORT_OFFSET)) {
-        Some(port) => Ok(format!("{host}:{port}")),
-        None => Err("its admin port is not known".to_owned()),
+        // A member without a client address has no default.
+        Some(port) if member.client != member.peer => Ok(format!("{host}:{port}")),
+        _ => Err("its admin port is not known".to_owned()),
     }
 }
 
@@ -615,5 +616,6 @@ mod tests {
         assert_eq!(unknown("127.0.0.1:7011").as_deref(), Ok("127.0.0.1:9011"));
         assert_eq!(unknown("[::1]:7011").as_deref(), Ok("[::1]:9011"));
         assert!(unknown("h:65000").is_err());
+        assert!(unknown("h:1").is_err(), "the member has no client address");
     }
 }
