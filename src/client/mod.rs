@@ -263,7 +263,7 @@ impl Client {
     /// Returns the way to reach the nodes without this client, unless their network is simulated.
     pub(crate) fn contacts(&self) -> Pending<Option<Contacts>, ClientError> {
         let shard = ShardId::CATALOG;
-        self.submit_at(self.now(), shard, self.reserve(shard, 0), Kind::Contacts)
+        self.submit_admitted(shard, self.reserve(shard, 0), Kind::Contacts)
     }
 
     /// Sends a request to the log of `shard`, and resolves to the encoded reply.
@@ -291,12 +291,11 @@ impl Client {
         shard: ShardId,
         kind: impl FnOnce(Reply<T>) -> Kind,
     ) -> Pending<T, ClientError> {
-        self.submit_at(self.now(), shard, self.admit(shard, 0), kind)
+        self.submit_admitted(shard, self.admit(shard, 0), kind)
     }
 
-    fn submit_at<T>(
+    fn submit_admitted<T>(
         &self,
-        now: Instant,
         shard: ShardId,
         admitted: Result<Permit, ClientError>,
         kind: impl FnOnce(Reply<T>) -> Kind,
@@ -306,7 +305,7 @@ impl Client {
             Err(error) => return Pending::ready(Err(error)),
         };
         let (answer, pending) = Pending::channel(ClientError::OutcomeUnknown(THREAD_ENDED.into()));
-        self.enqueue(now, shard, kind(answer), permit);
+        self.enqueue(self.now(), shard, kind(answer), permit);
         pending
     }
 

@@ -1,6 +1,5 @@
 //! The methods of [`Client`] for the shards that are [created at run time](crate::shards).
 
-use std::time::Instant;
 
 use coracle_engine::ShardId;
 use coracle_engine::core::Pending;
@@ -17,17 +16,8 @@ impl Client {
         name: String,
         spec: ShardSpec,
     ) -> Pending<ShardId, ClientError> {
-        self.ensure_shard_at(self.now(), name, spec)
-    }
-
-    pub(super) fn ensure_shard_at(
-        &self,
-        now: Instant,
-        name: String,
-        spec: ShardSpec,
-    ) -> Pending<ShardId, ClientError> {
         let check = check_name("shard", &name).and_then(|()| spec.check());
-        self.call_catalog(now, check, |answer| CatalogCall::Create(name, spec, answer))
+        self.call_catalog(check, |answer| CatalogCall::Create(name, spec, answer))
     }
 
     /// Looks up a created shard by name.
@@ -37,7 +27,7 @@ impl Client {
     pub fn find_shard(&self, name: impl Into<String>) -> Pending<Option<ShardInfo>, ClientError> {
         let name = name.into();
         let check = check_name("shard", &name);
-        self.call_catalog(self.now(), check, |answer| CatalogCall::Find(name, answer))
+        self.call_catalog(check, |answer| CatalogCall::Find(name, answer))
     }
 
     /// Returns all created shards, ordered by name. A shard that is created or deleted during the
@@ -46,22 +36,21 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn list_shards(&self) -> Pending<Vec<ShardInfo>, ClientError> {
-        self.list_shards_at(self.now(), String::new(), usize::MAX)
+        self.list_shards_after(String::new(), usize::MAX)
     }
 
     /// Lists the shards whose names come `after` this one, and stops once it has `enough`.
-    pub(crate) fn list_shards_at(
+    pub(crate) fn list_shards_after(
         &self,
-        now: Instant,
         after: String,
         enough: usize,
     ) -> Pending<Vec<ShardInfo>, ClientError> {
-        self.call_catalog(now, Ok(()), |answer| CatalogCall::List(after, enough, answer))
+        self.call_catalog(Ok(()), |answer| CatalogCall::List(after, enough, answer))
     }
 
     /// Looks up a page of shards by id. It needs no quorum, and may miss the newest shards.
     pub(crate) fn identify_shards(&self, ids: Vec<u32>) -> Pending<Vec<ShardInfo>, ClientError> {
-        self.call_catalog(self.now(), Ok(()), |answer| CatalogCall::Identify(ids, answer))
+        self.call_catalog(Ok(()), |answer| CatalogCall::Identify(ids, answer))
     }
 
     /// Deletes a created shard and **all its data**. Resolves to `false` if there is no such shard.
@@ -74,12 +63,9 @@ impl Client {
     /// [`ClientError`]. After a timeout the shard may be deleted. Calling again deletes the shard
     /// that has the name by then, which may be a new one.
     pub fn delete_shard(&self, name: impl Into<String>) -> Pending<bool, ClientError> {
-        self.delete_shard_at(self.now(), name.into())
-    }
-
-    pub(super) fn delete_shard_at(&self, now: Instant, name: String) -> Pending<bool, ClientError> {
+let name = name.into();
         let check = check_name("shard", &name);
-        self.call_catalog(now, check, |answer| CatalogCall::Delete(name, answer))
+        self.call_catalog(check, |answer| CatalogCall::Delete(name, answer))
     }
 
     /// Adds an unfinished shard for a restore. Its name and settings must be valid.
@@ -89,16 +75,15 @@ impl Client {
         spec: ShardSpec,
         ticket: u64,
     ) -> Pending<Record, ClientError> {
-        self.call_catalog(self.now(), Ok(()), |it| CatalogCall::Reserve(name, spec, ticket, it))
+        self.call_catalog(Ok(()), |it| CatalogCall::Reserve(name, spec, ticket, it))
     }
 
     pub(crate) fn change_catalog(&self, command: Command) -> Pending<Option<Record>, ClientError> {
-        self.call_catalog(self.now(), Ok(()), |answer| CatalogCall::Change(command, answer))
+        self.call_catalog(Ok(()), |answer| CatalogCall::Change(command, answer))
     }
 
     fn call_catalog<T>(
         &self,
-        now: Instant,
         check: Result<(), String>,
         call: impl FnOnce(Reply<T>) -> CatalogCall,
     ) -> Pending<T, ClientError> {
@@ -106,6 +91,6 @@ impl Client {
             return Pending::ready(Err(ClientError::InvalidShard(flaw)));
         }
         let kind = |answer| Kind::Catalog(Box::new(call(answer)));
-        self.submit_at(now, ShardId::CATALOG, self.reserve(ShardId::CATALOG, 0), kind)
+        self.submit_admitted(ShardId::CATALOG, self.reserve(ShardId::CATALOG, 0), kind)
     }
 }

@@ -70,7 +70,7 @@ impl Administered {
             let client = self.handle.client().timeout(timeout).connect().await?;
             Ok(match request {
                 CatalogRequest::ListAfter(name) => {
-                    client.list_shards_at(Instant::now(), name, CATALOG_PAGE_SHARDS).await?
+                    client.list_shards_after(name, CATALOG_PAGE_SHARDS).await?
                 }
                 CatalogRequest::Find(name) => Vec::from_iter(client.find_shard(name).await?),
                 CatalogRequest::Identify(ids) => client.identify_shards(ids).await?,

@@ -98,4 +98,7 @@ pub const USERS_OF_OLD_NAMES: &[&str] = &[
     "engine/src/machine/contract.rs",
     "src/lib.rs",
     "tools/sim/src/workload.rs",
+    // These test the `Timers` wrapper, which the engine still runs.
+    "tests/fuzz/src/targets/timers.rs",
+    "tools/sim/src/timers.rs",
 ];
