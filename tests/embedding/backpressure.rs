@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::{Rc, Weak};
 
 use bytes::{Bytes, BytesMut};
-use coracle::{Apply, ChunkSink, Node, ShardId, SnapshotError, SnapshotStream, StateMachine};
+use coracle::{App, Apply, ChunkSink, Kind, ShardId, SnapshotError, SnapshotStream, StateMachine};
 use futures_executor::block_on;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -57,8 +57,8 @@ impl SnapshotStream for Stream {
 #[test]
 fn entries_wait_for_a_snapshot_that_is_behind() {
     let mut cluster = Cluster::new(1, 1);
-    let machine = |_| Box::new(Machine::default()) as Box<dyn StateMachine>;
-    let client = cluster.start_all(|config| Node::builder(config, machine));
+    let kind = Kind::bytes(|_| Machine::default()).without_sessions();
+    let client = cluster.start_app(&App::new().fixed("values", kind, 1));
     client.propose(ShardId(0), "first").wait().unwrap();
     let handle = cluster.node(0);
     let mut snapshot = Box::pin(handle.snapshot(ShardId(0)));

@@ -4,12 +4,12 @@ use std::sync::{Arc, Barrier};
 
 use bytes::{Buf, Bytes, BytesMut};
 use coracle::{
-    Apply, ApplyRun, Batch, BatchError, CommittedBatch, Config, Consistency, MemoryLimit, Node,
-    NodeBuilder, NodeHandle, ProposeError, Replies, Sessions, ShardId, StateMachine,
+    App, Apply, ApplyRun, Batch, BatchError, CommittedBatch, Config, Consistency, Kind,
+    MemoryLimit, Node, NodeBuilder, NodeHandle, ProposeError, Replies, ShardId, StateMachine,
 };
 
-use crate::embedding::client::plain;
 use crate::embedding::cluster::{Cluster, Fixture};
+use crate::embedding::machines::plain_counter;
 use crate::support::wait::{self, SOON};
 
 const SHARD: ShardId = ShardId(0);
@@ -33,8 +33,12 @@ impl StateMachine for Text {
     }
 }
 
+fn app(kind: Kind) -> App {
+    App::new().fixed("text", kind, 1)
+}
+
 fn text(config: Config) -> NodeBuilder {
-    Node::builder(config, |_| Box::new(Text::default()))
+    Node::for_app(config, &app(Kind::bytes(|_| Text::default()).without_sessions()))
 }
 
 /// Starts a single node, and waits until it leads.
@@ -113,10 +117,9 @@ fn overload_refuses_whole_batches() {
     }
 
     let barrier = Arc::new(Barrier::new(2));
-    let (_cluster, node) = single(|config| {
-        let gate = barrier.clone();
-        Node::builder(config, move |_| Box::new(Gate(gate.clone(), Vec::new())))
-    });
+    let gate = barrier.clone();
+    let app = app(Kind::bytes(move |_| Gate(gate.clone(), Vec::new())).without_sessions());
+    let (_cluster, node) = single(|config| Node::for_app(config, &app));
     let blocking = node.propose(SHARD, "");
     barrier.wait();
     // The core is blocked, so all batches reach the shard together. The 17th batch crosses the
@@ -140,7 +143,7 @@ fn overload_refuses_whole_batches() {
 
 #[test]
 fn a_follower_refuses_a_batch_and_names_the_leader() {
-    let Fixture { client, cluster } = &Fixture::start(3, plain);
+    let Fixture { client, cluster } = &Fixture::start(3, plain_counter());
     let nodes = cluster.handles();
     wait::until("a follower that knows the leader", SOON, || {
         let leads = |at: &usize| nodes[*at].shard_status(SHARD).wait().is_ok();
@@ -156,7 +159,7 @@ fn a_follower_refuses_a_batch_and_names_the_leader() {
 #[test]
 fn raw_commands_for_a_shard_with_sessions_are_reported_as_rejected() {
     let (_cluster, node) =
-        single(|config| Node::builder(config, |_| Box::new(Sessions::new(Text::default()))));
+        single(|config| Node::for_app(config, &app(Kind::bytes(|_| Text::default()))));
     let outcome = propose(&node, &["a", "b"], Replies::None);
     assert!(matches!(outcome, Err(BatchError::Rejected { position: 0, .. })), "{outcome:?}");
     assert_eq!(read(&node), "");
@@ -176,7 +179,8 @@ fn a_panic_in_a_run_names_its_entry() {
         fn query(&self, _: &Bytes, _: &mut BytesMut) {}
     }
 
-    let (_cluster, node) = single(|config| Node::builder(config, |_| Box::new(Fragile)));
+    let app = app(Kind::bytes(|_| Fragile).without_sessions());
+    let (_cluster, node) = single(|config| Node::for_app(config, &app));
     let before = propose(&node, &["a"], Replies::None).unwrap().last_index();
     // The shard may pause after any entry, so add a command after "stone" to keep it from being
     // applied alone.

@@ -6,10 +6,12 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle::logs::Start;
 use coracle::sessions::{Entry, SessionLimits, SessionReply};
 use coracle::{
-    Apply, Client, ClientError, ClusterIdentity, ClusterPhase, ClusterUuid, Consistency, CoreId,
-    LogIndex, MemberRecord, Node, NodeId, PAYLOAD_BYTES_MAX, Sessions, ShardId, StateMachine, Term,
+    App, Apply, Client, ClientError, ClusterIdentity, ClusterPhase, ClusterUuid, Consistency,
+    CoreId, Error, Kind, Log, LogIndex, MemberRecord, Node, NodeId, PAYLOAD_BYTES_MAX, Sessions,
+    ShardId, StateMachine, Term,
 };
 use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::session::{Cancellation, OrderedEntry};
@@ -18,15 +20,11 @@ use coracle_engine::wire::client::{
     AnyRequest, AnyResponse, Cause, Description, Request, Response,
 };
 
-use crate::embedding::cluster::Fixture;
-use crate::embedding::counter::{self, Counter};
+use crate::embedding::cluster::{Fixture, open};
+use crate::embedding::machines::{Counter, counter, plain_counter};
 use crate::support::wait::{self, SOON};
 
 pub const SHARD: ShardId = ShardId(0);
-
-pub fn plain(_: ShardId) -> Box<dyn StateMachine> {
-    Box::new(Counter::default())
-}
 
 /// Replies with the number of bytes that the payload specifies.
 struct Sized;
@@ -43,10 +41,11 @@ impl StateMachine for Sized {
 
 #[test]
 fn requests_follow_each_shard_to_any_node_and_core() {
-    let Fixture { client, cluster } = &Fixture::start(3, counter::machine);
+    let Fixture { client, cluster } = &Fixture::start(3, counter());
     let nodes = cluster.handles();
     assert_eq!(client.shard_of(b"key"), nodes[0].shard_of(b"key"));
     for shard in (0..client.shards()).map(ShardId) {
+        let counter = open::<Bytes>(client, shard);
         for total in 1..=3 {
             let to = &nodes[total as usize - 1];
             wait::until("the transfer", SOON, || {
@@ -55,14 +54,14 @@ fn requests_follow_each_shard_to_any_node_and_core() {
                     .for_each(|node| drop(node.transfer_leadership(shard, Some(to.id())).wait()));
                 to.shard_status(shard).wait().map_err(|error| error.to_string())
             });
-            assert_eq!(
-                client.propose_once(shard, "").wait().unwrap().reply.unwrap().get_u64(),
-                total
-            );
+            assert_eq!(counter.write("").wait().unwrap().get_u64(), total);
             for consistency in
                 [Consistency::Linearizable, Consistency::Bounded { staleness: Duration::ZERO }]
             {
-                assert_eq!(client.query(shard, "", consistency).wait().unwrap().get_u64(), total);
+                assert_eq!(
+                    counter.with_consistency(consistency).read("").wait().unwrap().get_u64(),
+                    total
+                );
             }
         }
     }
@@ -70,11 +69,12 @@ fn requests_follow_each_shard_to_any_node_and_core() {
 
 #[test]
 fn mistakes_and_limits_have_errors_of_their_own() {
-    let Fixture { client, .. } = &Fixture::start(1, |_| Box::new(Sized));
+    let Fixture { client, .. } = &Fixture::start(1, Kind::bytes(|_| Sized).without_sessions());
     assert!(matches!(Client::connect(["db1"]).wait(), Err(ClientError::Address(_))));
     assert!(matches!(Client::connect([""; 0]).wait(), Err(ClientError::Address(_))));
     assert!(matches!(client.propose(ShardId(6), "").wait(), Err(ClientError::UnknownShard { .. })));
-    assert_eq!(client.propose_once(SHARD, "").wait(), Err(ClientError::NoSessions(SHARD)));
+    let refused = open::<Bytes>(client, SHARD).write("").wait();
+    assert_eq!(refused, Err(Error::NotApplied(ClientError::NoSessions(SHARD))));
     client.propose(SHARD, vec![0; PAYLOAD_BYTES_MAX]).wait().unwrap();
     let refused = client.propose(SHARD, vec![0; PAYLOAD_BYTES_MAX + 1]).wait();
     assert!(matches!(refused, Err(ClientError::TooLarge { .. })));
@@ -87,7 +87,7 @@ fn mistakes_and_limits_have_errors_of_their_own() {
 
 #[test]
 fn more_requests_than_any_window_get_their_own_replies_after_the_client_is_dropped() {
-    let fixture = Fixture::start(1, |_| Box::new(Sized));
+    let fixture = Fixture::start(1, Kind::bytes(|_| Sized).without_sessions());
     let client = fixture.client;
     let both = |number: u32| {
         let (shard, size) = (ShardId(number % 6), number.to_string());
@@ -105,20 +105,22 @@ fn more_requests_than_any_window_get_their_own_replies_after_the_client_is_dropp
 
 #[test]
 fn large_replies_do_not_block_a_session() {
-    let Fixture { client, .. } = &Fixture::start(1, |_| Box::new(Sessions::new(Sized)));
-    let pending: Vec<_> = (0..200).map(|_| client.propose_once(SHARD, "16000")).collect();
+    let Fixture { client, .. } = &Fixture::start(1, Kind::bytes(|_| Sized));
+    let shard = open::<Bytes>(client, SHARD);
+    let pending: Vec<_> = (0..200).map(|_| shard.write("16000")).collect();
     for pending in pending {
-        assert_eq!(pending.wait().unwrap().reply.unwrap().len(), 16_000);
+        assert_eq!(pending.wait().unwrap().len(), 16_000);
     }
 }
 
 #[test]
 fn an_evicted_session_is_replaced() {
-    let Fixture { client, .. } = &Fixture::start(1, counter::machine);
+    let Fixture { client, .. } = &Fixture::start(1, counter());
+    let shard = open::<Bytes>(client, SHARD);
     let limits = SessionLimits { sessions: 1, ..SessionLimits::default() };
     client.propose(SHARD, Entry::Configure(limits).encode()).wait().unwrap();
     for total in 1..=3 {
-        assert_eq!(client.propose_once(SHARD, "").wait().unwrap().reply.unwrap().get_u64(), total);
+        assert_eq!(shard.write("").wait().unwrap().get_u64(), total);
         client.propose(SHARD, Entry::Open.encode()).wait().unwrap();
     }
 }
@@ -133,10 +135,11 @@ fn impatient(address: &str) -> Client {
 
 #[test]
 fn another_cluster_at_the_same_address_is_refused() {
-    let mut first = Fixture::start(1, plain);
+    let mut first = Fixture::start(1, plain_counter());
     let client = impatient(&format!("localhost:{}", first.cluster.configs[0].members[0].peer_port));
     first.cluster.configs[0].data_dir.set_file_name("second");
-    first.cluster.start(0, |config| Node::builder(config, plain));
+    let app = App::new().fixed("fixture", plain_counter(), 6);
+    first.cluster.start(0, |config| Node::for_app(config, &app));
     wait::until("the reason", SOON, || {
         let error = client.propose(SHARD, "").wait().unwrap_err().to_string();
         error.contains("another cluster").then_some(()).ok_or(error)
@@ -145,9 +148,11 @@ fn another_cluster_at_the_same_address_is_refused() {
 
 #[test]
 fn the_queue_of_a_client_is_bounded() {
-    let mut fixture = Fixture::start(1, plain);
+    let mut fixture = Fixture::start(1, plain_counter());
     fixture.cluster.stop(0);
-    let mut pending = fixture.client.propose_many(SHARD, vec![Bytes::from(vec![0; 1 << 20]); 400]);
+    let payload = Bytes::from(vec![0; 1 << 20]);
+    let mut pending =
+        Vec::from_iter((0..400).map(|_| fixture.client.propose(SHARD, payload.clone())));
     assert_eq!(pending.pop().unwrap().wait(), Err(ClientError::Overloaded));
 }
 
@@ -276,10 +281,10 @@ fn a_follower_does_not_repeat_the_sequels_that_an_older_node_refuses() {
     let answers = script.map(|answer| Some(Response::Answer(answer.into())));
     let (address, sequels) = scripted_node(answers, identity, Formats::PlainReads);
     let client = impatient(&address.to_string()).with_timeout(SOON);
-    let mut follower = client.log().follow(SHARD, coracle::logs::Start::End).wait().unwrap();
+    let mut follower = open::<Log>(&client, SHARD).follow(Start::End).wait().unwrap();
     let mut refused = std::collections::BTreeSet::new();
-    for next in (2..1000).map(LogIndex) {
-        assert_eq!(follower.blocking_next().unwrap().unwrap().next_index(), next);
+    for next in 2..1000 {
+        assert_eq!(follower.blocking_next_batch().unwrap().unwrap().end().next, next);
         assert!(sequels.try_iter().all(|sequel| refused.insert(sequel)));
         if refused.len() > 4 {
             return;
@@ -293,7 +298,7 @@ fn opened() -> Option<Response> {
     let mut opened = BytesMut::new();
     let entry =
         Apply { shard: SHARD, index: LogIndex(1), term: Term(1), payload: &Entry::Open.encode() };
-    counter::machine(SHARD).apply(entry, &mut opened);
+    Sessions::new(Counter::default()).apply(entry, &mut opened);
     Some(Response::Committed(Term(1), LogIndex(1), opened.freeze()))
 }
 
@@ -305,18 +310,20 @@ fn sessions_are_not_carried_over_to_a_cluster_with_a_new_identity() {
             let uuid = ClusterUuid::from_random(connection.min(1) as u128);
             ClusterIdentity { uuid, phase: ClusterPhase::Formed, settled: connection > 0 }
         });
-    let error = client.propose_once(SHARD, "x").wait().unwrap_err();
-    assert!(error.outcome_is_unknown(), "{error}");
+    let shard = open::<Bytes>(&client, SHARD);
+    let error = shard.write("x").wait().unwrap_err();
+    assert!(matches!(error, Error::Unknown(_)), "{error}");
     assert_eq!(payloads.try_iter().count(), 2, "the request was not repeated");
-    assert_eq!(client.propose_once(SHARD, "y").wait(), Err(ClientError::NoSpace));
+    assert_eq!(shard.write("y").wait(), Err(Error::NotApplied(ClientError::NoSpace)));
     assert_eq!(payloads.try_iter().collect::<Vec<_>>(), [Entry::Open.encode()]);
 }
 
 #[test]
 fn a_refusal_after_a_lost_response_leaves_the_outcome_unknown() {
     let (client, payloads) = scripted(vec![opened(), None, failed(Cause::NoSpace)]);
-    let error = client.propose_once(SHARD, "x").wait().unwrap_err();
-    assert!(error.outcome_is_unknown(), "{error}");
+    let shard = open::<Bytes>(&client, SHARD);
+    let error = shard.write("x").wait().unwrap_err();
+    assert!(matches!(error, Error::Unknown(_)), "{error}");
     let copies: Vec<_> = payloads.try_iter().skip(1).collect();
     assert!(copies.len() > 1 && copies.iter().all(|copy| *copy == copies[0]), "{copies:?}");
 }
@@ -344,25 +351,29 @@ fn after_an_eviction_a_call_is_sent_again_only_if_it_cannot_have_been_applied() 
         opened(),
         applied(),
     ]);
-    let client = client.with_timeout(SOON);
-    client.propose_once(SHARD, "refused").wait().unwrap();
-    let error = client.propose_once(SHARD, "lost").wait().unwrap_err();
-    assert!(error.outcome_is_unknown(), "{error}");
-    client.propose_once(SHARD, "next").wait().unwrap();
+    let shard = open::<Bytes>(&client, SHARD).with_timeout(SOON);
+    shard.write("refused").wait().unwrap();
+    let error = shard.write("lost").wait().unwrap_err();
+    assert!(matches!(error, Error::Unknown(_)), "{error}");
+    shard.write("next").wait().unwrap();
 }
 
-/// Calls `propose_once` three times, and `script` permanently refuses the second call. For each
-/// request sent, returns its number and the number of the oldest unfinished request at that time.
+/// Writes three times, and `script` permanently refuses the second call. For each request sent,
+/// returns its number and the number of the oldest unfinished request at that time.
 fn requests_around_a_refusal(script: Vec<Option<Response>>) -> Vec<(u64, u64)> {
     let (release, responses) = mpsc::channel();
     let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
     let (address, payloads) = scripted_node(responses.into_iter(), identity, Formats::Ordered);
     let client = Client::builder([address]).timeout(SOON).connect().wait().unwrap();
+    let shard = open::<Bytes>(&client, SHARD);
     // The session opens only after all calls are queued, so they are in flight together.
-    let calls = ["a", "b", "c"].map(|payload| client.propose_once(SHARD, payload));
+    let calls = ["a", "b", "c"].map(|payload| shard.write(payload));
     [opened()].into_iter().chain(script).for_each(|response| release.send(response).unwrap());
     drop(release);
-    assert_eq!(calls.map(|call| call.wait().err()), [None, Some(ClientError::NoSpace), None]);
+    assert_eq!(
+        calls.map(|call| call.wait().err()),
+        [None, Some(Error::NotApplied(ClientError::NoSpace)), None]
+    );
     let numbers = |payload| match OrderedEntry::decode(&payload) {
         Ok(OrderedEntry::Request { request, first, .. }) => (request.0, first.0),
         other => panic!("{other:?}"),
@@ -397,11 +408,12 @@ fn a_call_in_doubt_is_cancelled_if_its_retry_finds_no_room() {
     let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
     let (address, payloads) = scripted_node(responses.into_iter(), identity, Formats::Rounds);
     let client = Client::builder([address]).timeout(SOON).connect().wait().unwrap();
+    let shard = open::<Bytes>(&client, SHARD);
     let next = || payloads.recv_timeout(SOON).unwrap();
     let respond = |response| release.send(response).unwrap();
     // Makes a call whose last cancellation gets a `reply` that may depend on the token.
     let cancel = |number, loses_first: bool, reply: fn(Bytes) -> SessionReply| {
-        let call = client.propose_once(SHARD, "x");
+        let call = shard.write("x");
         if number == 1 {
             assert_eq!(next(), Entry::Open.encode());
             respond(opened());
@@ -417,20 +429,21 @@ fn a_call_in_doubt_is_cancelled_if_its_retry_finds_no_room() {
             assert_eq!(Cancellation::decode(&next()), Some(cancellation));
         }
         respond(session_reply(reply(Bytes::copy_from_slice(&cancellation.token))));
-        call.wait().map(|answer| answer.reply)
+        call.wait()
     };
     // The cancellation took the number.
-    assert_eq!(cancel(1, false, Applied), Err(ClientError::NoSpace));
-    assert_eq!(cancel(2, true, Duplicate), Err(ClientError::NoSpace));
+    assert_eq!(cancel(1, false, Applied), Err(Error::NotApplied(ClientError::NoSpace)));
+    assert_eq!(cancel(2, true, Duplicate), Err(Error::NotApplied(ClientError::NoSpace)));
     // The call took it.
-    assert_eq!(cancel(3, true, |_| Duplicate("done".into())), Ok(Some("done".into())));
-    assert_eq!(cancel(4, false, |_| ReplyGone), Ok(None));
+    assert_eq!(cancel(3, true, |_| Duplicate("done".into())), Ok("done".into()));
+    assert!(matches!(cancel(4, false, |_| ReplyGone), Err(Error::ReplyLost(_))));
     // Either may have taken it.
-    assert!(cancel(5, true, |_| ReplyGone).unwrap_err().outcome_is_unknown());
+    assert!(matches!(cancel(5, true, |_| ReplyGone), Err(Error::Unknown(_))));
 }
 
-#[test]
-fn a_write_to_a_log_learns_the_index_of_the_attempt_that_was_applied() {
+/// Connects to a fake log around a machine, which loses the first replies to two writes. It still
+/// knows that the first write has the index 77, but has forgotten the second.
+pub fn forgetful_log() -> Client {
     let positions = |runs| session_reply(SessionReply::Applied(Bytes::from_static(runs)));
     let duplicate = || session_reply(SessionReply::Duplicate("of another machine".into()));
     let script = [
@@ -440,10 +453,15 @@ fn a_write_to_a_log_learns_the_index_of_the_attempt_that_was_applied() {
     ];
     let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
     let (address, _) = scripted_node(script.into_iter().flatten(), identity, Formats::Log);
-    let log = Client::builder([address]).timeout(SOON).connect().wait().unwrap().log();
-    assert_eq!(log.append(SHARD, "x").wait().unwrap(), LogIndex(77));
-    let lost = log.append(SHARD, "y").wait();
-    assert!(matches!(lost, Err(coracle::logs::Error::HasMachine(_))), "{lost:?}");
+    Client::builder([address]).timeout(SOON).connect().wait().unwrap()
+}
+
+#[test]
+fn a_write_to_a_log_learns_the_index_of_the_attempt_that_was_applied() {
+    let log = open::<Log>(&forgetful_log(), SHARD);
+    assert_eq!(log.write("x").wait(), Ok(77));
+    let lost = log.write("y").wait();
+    assert!(matches!(lost, Err(Error::ReplyLost(_))), "{lost:?}");
 }
 
 /// A pending connection attempt must not outlive its client.

@@ -1,10 +1,12 @@
 //! The harness for clusters whose nodes run in the test's process.
 
+use std::fmt::Debug;
+
 use coracle::error::StartError;
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::{
-    Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, NodeHandle, Pin, ShardId,
-    StateMachine,
+    App, Client, Config, Consistency, Kind, LocalClusterConfig, Node, NodeBuilder, NodeHandle, Pin,
+    Protocol, Shard, ShardId,
 };
 use tempfile::TempDir;
 
@@ -74,6 +76,12 @@ impl Cluster {
         self.client()
     }
 
+    /// Like [`start_all`](Self::start_all), for nodes that run `app` without further options.
+    #[track_caller]
+    pub fn start_app(&mut self, app: &App) -> Client {
+        self.start_all(|config| Node::for_app(config, app))
+    }
+
     pub fn stop(&mut self, at: usize) {
         self.nodes[at].take().into_iter().for_each(Node::stop);
     }
@@ -125,6 +133,24 @@ impl Drop for Cluster {
     }
 }
 
+/// Returns a handle to a shard that `K` must fit.
+#[track_caller]
+pub fn open<K: Protocol<Refusal: Debug>>(client: &Client, shard: ShardId) -> Shard<K> {
+    client.shard::<K>(shard).wait().unwrap()
+}
+
+/// Sends the query `()` to a typed machine on `node` that replies with a number. A [`Shard`] would
+/// turn to another node if this one could not answer.
+pub fn own_number(
+    node: &NodeHandle,
+    shard: ShardId,
+    consistency: Consistency,
+) -> Result<u64, String> {
+    let reply = node.query(shard, &b"\x01\xf6"[..], consistency).wait();
+    let reply = reply.map_err(|error| error.to_string())?;
+    Ok(ciborium::from_reader(reply.strip_prefix(b"\x01\x00").unwrap()).unwrap())
+}
+
 /// Like [`wait::until`], for a condition that has no reason to report.
 #[track_caller]
 pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
@@ -141,7 +167,7 @@ pub fn short_log(config: &mut Config) {
     (config.keep_log_mib, config.keep_log_s) = (0, 0);
 }
 
-/// A running cluster with six shards, and a client of it.
+/// A running cluster with six shards of one kind, and a client of it.
 pub struct Fixture {
     pub client: Client,
     pub cluster: Cluster,
@@ -150,9 +176,9 @@ pub struct Fixture {
 impl Fixture {
     /// Starts a cluster in which node *n* has *n* cores, so that a shard's port differs between
     /// nodes.
-    pub fn start(nodes: u16, machine: fn(ShardId) -> Box<dyn StateMachine>) -> Self {
+    pub fn start(nodes: u16, kind: Kind) -> Self {
         let mut cluster = Cluster::new(nodes, 6).with(|config| config.cores = config.id.0 as u16);
-        let client = cluster.start_all(|config| Node::builder(config, machine));
+        let client = cluster.start_app(&App::new().fixed("fixture", kind, 6));
         client.query(ShardId(0), "", Consistency::Linearizable).wait().unwrap();
         Self { client, cluster }
     }

@@ -10,35 +10,43 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use coracle::error::{ClientError, StartError};
+use coracle::error::ClientError;
 use coracle::logs::{Log, Start};
 use coracle::placement::{Change, NodeRole, Obstacle};
-use coracle::sessions::Sessions;
-use coracle::shards::{Kind, ShardSpec};
+use coracle::shards::ShardSpec;
 use coracle::{
-    Apply, Client, Config, Consistency, Node, NodeBuilder, NodeId, ShardId, StateMachine,
+    App, Apply, Client, Config, Consistency, Error, Kind, Node, NodeBuilder, NodeId, ShardId,
+    StateMachine,
 };
 use futures_executor::block_on;
 use futures_util::FutureExt;
 
-use crate::embedding::cluster::{Cluster, quick_elections};
-use crate::embedding::counter::{self, machine};
+use crate::embedding::cluster::{Cluster, open, quick_elections};
+use crate::embedding::machines::{Counter, counter, plain_counter};
 use crate::support::wait::{self, SOON};
 
+fn fixed_shards() -> App {
+    App::new().fixed("total", counter(), 2)
+}
+
+fn counters() -> App {
+    let kind = Kind::try_bytes(|_, parameters| match parameters {
+        b"" => Ok(Counter::default()),
+        _ => Err("a counter takes no parameters".into()),
+    });
+    fixed_shards().kind("counter", kind)
+}
+
 fn without_kinds(config: Config) -> NodeBuilder {
-    Node::builder(config, counter::machine)
+    Node::for_app(config, &fixed_shards())
 }
 
 fn with_counters_only(config: Config) -> NodeBuilder {
-    let counter = Kind::in_memory(|shard, parameters| match parameters {
-        b"" => Ok(counter::machine(shard)),
-        _ => Err("a counter takes no parameters".into()),
-    });
-    without_kinds(config).kind("counter", counter)
+    Node::for_app(config, &counters())
 }
 
 fn with_kinds(config: Config) -> NodeBuilder {
-    with_counters_only(config).kind("topic", Kind::durable(|_| Ok(Log::new())))
+    Node::for_app(config, &counters().kind("topic", Log::new()))
 }
 
 fn started(nodes: u16, build: impl Fn(Config) -> NodeBuilder) -> Cluster {
@@ -84,12 +92,12 @@ impl Cluster {
     }
 }
 
-fn create(client: &Client, name: &str, kind: &str) -> ShardId {
-    client.create_shard(name, ShardSpec::new(kind)).wait().unwrap()
+fn create(client: &Client, name: &str, kind: impl Into<ShardSpec>) -> ShardId {
+    client.create::<Bytes>(name, kind).wait().unwrap().id()
 }
 
-fn count(client: &Client, shard: ShardId) -> Result<u64, ClientError> {
-    Ok(client.query(shard, "", Consistency::Linearizable).wait()?.get_u64())
+fn count(client: &Client, shard: ShardId) -> Result<u64, Error> {
+    Ok(open::<Bytes>(client, shard).read("").wait()?.get_u64())
 }
 
 /// Waits for a call that has no timeout of its own.
@@ -99,38 +107,14 @@ fn finish<T>(what: &str, call: impl Future<Output = T>) -> T {
 }
 
 fn first_entry(client: &Client, shard: ShardId) -> Bytes {
-    let entries = client.log().read(shard, Start::First, 1024).wait().unwrap();
-    entries.into_iter().next().unwrap().payload
-}
-
-fn start(config: Config) -> Result<Node, StartError> {
-    let counter = Kind::in_memory(|shard, _parameters| Ok(machine(shard)));
-    let topic = Kind::durable(|_parameters| Ok(Log::new()));
-    Node::builder(config, machine).kind("counter", counter).kind("topic", topic).start()
-}
-
-async fn visit_tenant(client: &Client, tenant: &str) -> Result<(), ClientError> {
-    let shard = client.create_shard(tenant, ShardSpec::new("counter").replicas(3)).await?;
-    client.propose_once(shard, "+1").await?;
-    Ok(())
-}
-
-#[test]
-fn the_listings_of_the_manual_count_visits() {
-    let mut cluster = started(3, with_kinds);
-    cluster.stop(0);
-    let _node = start(cluster.configs[0].clone()).unwrap();
-    let client = cluster.client();
-    (0..2).for_each(|_| block_on(visit_tenant(&client, "acme")).unwrap());
-    let shard = client.find_shard("acme").wait().unwrap().unwrap().id;
-    assert_eq!(count(&client, shard), Ok(2));
+    open::<Log>(client, shard).read_feed(Start::First).wait().unwrap().remove(0).value
 }
 
 #[test]
 fn a_node_with_the_only_replica_of_a_shard_is_not_removed() {
     let cluster = started(3, with_kinds);
     let (client, spec) = (cluster.client(), ShardSpec::new("counter").replicas(1));
-    let shard = client.create_shard("visits", spec).wait().unwrap();
+    let shard = create(&client, "visits", spec);
     let holder = (0..3).find(|at| cluster.held(*at) == [shard]).unwrap();
     let (id, other) = (cluster.node(holder).id(), cluster.node((holder + 1) % 3));
     // Otherwise the catalog would add the node again.
@@ -162,9 +146,9 @@ fn shards_keep_their_data_through_restarts_a_lost_disk_and_a_change_of_cores() {
         (create(&client, "visits", "counter"), create(&client, "orders", "topic"));
     let gone = create(&client, "gone", "counter");
     for shard in [visits, gone] {
-        client.propose_once(shard, "+1").wait().unwrap();
+        open::<Bytes>(&client, shard).write("+1").wait().unwrap();
     }
-    client.log().append(orders, "paid").wait().unwrap();
+    open::<Log>(&client, orders).write("paid").wait().unwrap();
     assert!(client.delete_shard("gone").wait().unwrap());
     cluster.wait_until_held(1, &[visits, orders]);
     cluster.wait_until_held(2, &[visits, orders]);
@@ -193,8 +177,8 @@ fn a_deleted_shard_stays_deleted_when_a_node_returns_with_its_data() {
     let client = cluster.client();
     let (visits, orders) =
         (create(&client, "visits", "counter"), create(&client, "orders", "topic"));
-    client.propose_once(visits, "+1").wait().unwrap();
-    client.log().append(orders, "paid").wait().unwrap();
+    open::<Bytes>(&client, visits).write("+1").wait().unwrap();
+    open::<Log>(&client, orders).write("paid").wait().unwrap();
     for at in 0..3 {
         cluster.wait_until_held(at, &[visits, orders]);
         cluster.node(at).snapshot(visits).wait().unwrap();
@@ -210,8 +194,9 @@ fn a_deleted_shard_stays_deleted_when_a_node_returns_with_its_data() {
         [visits, orders].into_iter().for_each(|shard| cluster.wait_until_removed(at, shard));
     }
     assert_eq!(count(&client, again), Ok(0));
-    assert_eq!(count(&client, visits), Err(ClientError::Deleted(visits)));
-    assert_eq!(client.propose_once(visits, "+1").wait(), Err(ClientError::Deleted(visits)));
+    let deleted = Error::NotApplied(ClientError::Deleted(visits));
+    assert_eq!(count(&client, visits), Err(deleted.clone()));
+    assert_eq!(open::<Bytes>(&client, visits).write("+1").wait(), Err(deleted));
     assert_eq!(client.find_shard("orders").wait(), Ok(None));
 }
 
@@ -220,11 +205,11 @@ fn a_deleted_shard_stays_deleted_when_a_node_returns_with_its_data() {
 fn with_damaged_log() -> (Cluster, usize, ShardId, impl Fn()) {
     let mut cluster = started(3, with_kinds);
     let (client, spec) = (cluster.client(), ShardSpec::new("topic").replicas(1));
-    let orders = client.create_shard("orders", spec).wait().unwrap();
+    let orders = create(&client, "orders", spec);
     let holder = (0..3).find(|at| cluster.held(*at) == [orders]).unwrap();
-    client.log().append(orders, "paid").wait().unwrap();
+    open::<Log>(&client, orders).write("paid").wait().unwrap();
     for payload in ["the end of the damage", "an", "intact", "end"] {
-        client.propose_once(ShardId(0), payload.repeat(1000)).wait().unwrap();
+        open::<Bytes>(&client, ShardId(0)).write(payload.repeat(1000)).wait().unwrap();
         let bounded = Consistency::Bounded { staleness: Duration::ZERO };
         wait::until("the holder to apply it", SOON, || {
             let read = cluster.node(holder).query(ShardId(0), "", bounded).wait();
@@ -285,7 +270,7 @@ fn assert_reported_until_repaired(kind: &str, build: fn(Config) -> NodeBuilder) 
     cluster.start(2, without_kinds);
     balancer.change(Change::new().replicas(2)).wait().unwrap();
     let shard = create(&cluster.client(), "orders", kind);
-    client.propose_once(shard, "paid").wait().unwrap();
+    open::<Bytes>(&client, shard).write("paid").wait().unwrap();
     cluster.start(2, build);
     balancer.change(Change::new().replicas(3).enabled(true)).wait().unwrap();
     wait::until("the obstacle", SOON, || {
@@ -311,8 +296,7 @@ fn the_balancer_reports_a_node_whose_new_replica_halts() {
         fn query(&self, _: &Bytes, _: &mut BytesMut) {}
     }
     assert_reported_until_repaired("counter", |config| {
-        without_kinds(config)
-            .kind("counter", Kind::in_memory(|_, _| Ok(Box::new(Sessions::new(Broken)))))
+        Node::for_app(config, &fixed_shards().kind("counter", Kind::bytes(|_| Broken)))
     });
 }
 
@@ -327,7 +311,7 @@ fn the_catalog_gets_as_many_replicas_as_any_shard() {
         nodes.iter().map(|node| node.voters).sum::<usize>()
     };
     assert_eq!(voters(), 2 + 1, "the fixed shards and the catalog");
-    client.create_shard("visits", ShardSpec::new("counter").replicas(3)).wait().unwrap();
+    create(&client, "visits", ShardSpec::new("counter").replicas(3));
     assert_eq!(voters(), 2 + 3 + 3);
 }
 
@@ -338,23 +322,19 @@ fn a_client_that_has_not_heard_of_a_leaving_node_puts_no_shard_there() {
     let everywhere = create(&client, "first", "counter");
     balancer.change(Change::new().role(NodeId(2), NodeRole::Leaving)).wait().unwrap();
     let spec = ShardSpec::new("counter").replicas(1);
-    let [a, b] = ["a", "b"].map(|name| client.create_shard(name, spec.clone()).wait().unwrap());
+    let [a, b] = ["a", "b"].map(|name| create(&client, name, spec.clone()));
     assert_eq!(cluster.held(0), [everywhere, a, b]);
 }
 
 #[test]
 fn writes_that_are_spread_over_many_shards_do_not_use_up_the_disk_budget() {
     let mut cluster = Cluster::new(1, 2).with(|config| config.log_disk_mib = 160);
-    cluster.start(0, |config| {
-        let without_sessions = Kind::in_memory(|_, _| Ok(Box::new(counter::Counter::default())));
-        without_kinds(config).kind("counter", without_sessions)
-    });
-    let client = cluster.client();
+    let client = cluster.start_app(&fixed_shards().kind("counter", plain_counter()));
     let mut shards = Vec::new();
     for group in 0..11 {
-        let create = |nth| client.create_shard(format!("{group}-{nth}"), ShardSpec::new("counter"));
+        let create = |nth| client.create::<Bytes>(format!("{group}-{nth}"), "counter");
         let calls: Vec<_> = (0..100).map(create).collect();
-        shards.extend(calls.into_iter().map(|call| call.wait().unwrap()));
+        shards.extend(calls.into_iter().map(|call| call.wait().unwrap().id()));
     }
     // This writes more than the budget, and every segment has entries of 500 shards.
     let (node, payload) = (cluster.node(0), Bytes::from(vec![0; 32 << 10]));
@@ -382,7 +362,7 @@ fn each_mistake_is_named_and_a_missing_kind_or_catalog_copy_costs_no_data() {
     let mut cluster = started(1, with_kinds);
     let client = cluster.client();
     let visits = create(&client, "visits", "counter");
-    client.propose_once(visits, "+1").wait().unwrap();
+    open::<Bytes>(&client, visits).write("+1").wait().unwrap();
     let counter = || ShardSpec::new("counter");
     for (name, spec, message) in [
         ("a", ShardSpec::new("queue"), r#"the registered kinds are ["counter", "topic"]"#),
@@ -394,7 +374,7 @@ fn each_mistake_is_named_and_a_missing_kind_or_catalog_copy_costs_no_data() {
         ("", counter(), "1 to 255 bytes"),
         ("a\n", counter(), "cannot contain"),
     ] {
-        let error = client.create_shard(name, spec).wait().unwrap_err().to_string();
+        let error = client.create::<Bytes>(name, spec).wait().unwrap_err().to_string();
         assert!(error.contains(message), "{error}");
     }
     assert_eq!(client.list_shards().wait().unwrap().len(), 1);
@@ -421,9 +401,9 @@ fn the_balancer_moves_created_shards_and_the_catalog_off_leaving_nodes() {
     let client = cluster.client();
     let create = |nth: usize| {
         let spec = ShardSpec::new("topic").replicas(1 + nth % 2);
-        let shard = client.create_shard(format!("topic-{nth}"), spec).wait().unwrap();
-        client.log().append(shard, "paid").wait().unwrap();
-        shard
+        let topic = client.create::<Log>(format!("topic-{nth}"), spec).wait().unwrap();
+        topic.write("paid").wait().unwrap();
+        topic.id()
     };
     let shards: Vec<ShardId> = (0..4).map(create).collect();
     let balancer = cluster.node(3).balancer();
@@ -455,7 +435,7 @@ fn steady_creations_hold_up_neither_the_balancer_nor_a_shrink() {
             // Stagger the calls, so that some shard is always waiting for its first election.
             std::thread::sleep(Duration::from_millis(2));
             let name = format!("tenant-{nth}");
-            creations.push_back((creator.create_shard(&name, ShardSpec::new("counter")), name));
+            creations.push_back((creator.create::<Bytes>(&name, "counter"), name));
             if creations.len() > 32 {
                 let (creation, name) = creations.pop_front().unwrap();
                 creation.wait().unwrap();
@@ -478,6 +458,6 @@ fn steady_creations_hold_up_neither_the_balancer_nor_a_shrink() {
     });
     drop(running);
     for (creation, _) in tenants.join().unwrap() {
-        assert_eq!(count(&client, creation.wait().unwrap()), Ok(0));
+        assert_eq!(count(&client, creation.wait().unwrap().id()), Ok(0));
     }
 }

@@ -2,38 +2,46 @@
 
 use std::collections::HashSet;
 
-use coracle::NodeId;
 use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
-use coracle::typed::{self, machine};
+use coracle::{App, Context, Kind, Machine, NodeId, Tables};
 
 use crate::embedding::client::SHARD;
+use crate::embedding::cluster::open;
 
 /// A set that stores each number off by `ERROR`. A command chooses whether the reply shows the set.
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 struct Numbers<const ERROR: u32>(HashSet<u32>);
 
-impl<const ERROR: u32> typed::Machine for Numbers<ERROR> {
+impl<const ERROR: u32> Machine for Numbers<ERROR> {
     type Command = (u32, bool);
     type Query = ();
     type Reply = Vec<u32>;
     type Error = ();
 
-    fn apply(&mut self, (number, shows): (u32, bool)) -> Result<Vec<u32>, ()> {
+    fn apply(
+        &mut self,
+        cx: &mut Context<Self>,
+        (number, shows): (u32, bool),
+    ) -> Result<Vec<u32>, ()> {
         self.0.insert(number + ERROR);
-        if shows { self.query(()) } else { Ok(Vec::new()) }
+        if shows { self.query(cx, ()) } else { Ok(Vec::new()) }
     }
 
-    fn query(&self, (): ()) -> Result<Vec<u32>, ()> {
+    fn query(&self, _: &Tables, (): ()) -> Result<Vec<u32>, ()> {
         Ok(self.0.iter().copied().collect())
     }
 }
 
 const ODD: NodeId = NodeId(2);
 
+fn app<const ERROR: u32>() -> App {
+    App::new().fixed("numbers", Kind::of::<Numbers<ERROR>>(), 1)
+}
+
 fn write(cluster: &MemoryCluster, shows: bool) {
-    let client = typed::Client::<Numbers<0>>::new(cluster.client());
-    let calls: Vec<_> = (0..100).map(|number| client.propose(SHARD, &(number, shows))).collect();
+    let numbers = open::<Numbers<0>>(&cluster.client(), SHARD);
+    let calls: Vec<_> = (0..100).map(|number| numbers.write(&(number, shows))).collect();
     calls.into_iter().for_each(|call| drop(call.wait().unwrap()));
 }
 
@@ -49,16 +57,16 @@ fn blamed(cluster: &MemoryCluster) -> Vec<NodeId> {
 
 #[test]
 fn differing_results_are_reported_until_the_states_are_verified_as_equal() {
-    let cluster = MemoryCluster::start(machine::<Numbers<0>>).unwrap();
+    let cluster = MemoryCluster::for_app(&app::<0>()).unwrap();
     write(&cluster, true);
     assert_eq!(blamed(&cluster), [], "only the order differs");
-    cluster.restart_with(ODD, machine::<Numbers<1>>).unwrap();
+    cluster.upgrade(ODD, &app::<1>()).unwrap();
     write(&cluster, true);
     assert_eq!(blamed(&cluster), [ODD; 3]);
 
     cluster.stop(ODD).unwrap();
     assert_eq!(cluster.verify(SHARD).unwrap().missing, [ODD]);
-    cluster.restart_with(ODD, machine::<Numbers<0>>).unwrap();
+    cluster.upgrade(ODD, &app::<0>()).unwrap();
     assert_eq!(blamed(&cluster), [ODD; 3], "the report survives a restart");
     assert!(cluster.verify(SHARD).unwrap().is_consistent());
     assert_eq!(blamed(&cluster), []);
@@ -66,8 +74,8 @@ fn differing_results_are_reported_until_the_states_are_verified_as_equal() {
 
 #[test]
 fn a_difference_that_no_result_shows_is_found_on_request() {
-    let cluster = MemoryCluster::start(machine::<Numbers<0>>).unwrap();
-    cluster.restart_with(ODD, machine::<Numbers<1>>).unwrap();
+    let cluster = MemoryCluster::for_app(&app::<0>()).unwrap();
+    cluster.upgrade(ODD, &app::<1>()).unwrap();
     write(&cluster, false);
     assert_eq!(blamed(&cluster), []);
     let found = cluster.verify(SHARD).unwrap();
@@ -77,7 +85,7 @@ fn a_difference_that_no_result_shows_is_found_on_request() {
     let restart_all = || {
         let nodes = cluster.nodes();
         nodes.iter().for_each(|node| cluster.stop(*node).unwrap());
-        nodes.iter().for_each(|node| cluster.restart_with(*node, machine::<Numbers<0>>).unwrap());
+        nodes.iter().for_each(|node| cluster.upgrade(*node, &app::<0>()).unwrap());
     };
     restart_all();
     assert_eq!(blamed(&cluster), [ODD; 3], "the report is stored");
@@ -115,15 +123,12 @@ fn the_store_compares_its_writes_and_its_keys() {
 
     let mut cluster = super::cluster::Cluster::new(3, 1);
     let client = cluster.start_all(|config| {
-        let store = Store::with_logic(Writes(config.id == ODD)).with_sessions();
-        Node::durable_builder(config, store)
+        let store = Store::with_logic(Writes(config.id == ODD));
+        Node::for_app(config, &App::new().fixed("store", store, 1))
     });
-    let nodes = cluster.handles();
+    let (nodes, shard) = (cluster.handles(), open::<Bytes>(&client, SHARD));
     wait::until("a report", SOON, || {
-        [(); 16]
-            .map(|()| client.propose_once(SHARD, ""))
-            .into_iter()
-            .for_each(|it| drop(it.wait()));
+        [(); 16].map(|()| shard.write("")).into_iter().for_each(|it| drop(it.wait()));
         match &futures_executor::block_on(nodes[0].metrics())[0].machine_issues[..] {
             [MachineIssue::Diverged { odd, .. }] if *odd == [ODD] => Ok(()),
             other => Err(format!("{other:?}")),

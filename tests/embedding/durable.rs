@@ -16,13 +16,14 @@ use coracle::logs::Log;
 use coracle::membership::Change;
 use coracle::sessions::{Entry, RequestId, SessionReply};
 use coracle::{
-    Apply, Client, Config, Consistency, LogIndex, Node, NodeBuilder, NodeHandle, NodeId, ShardId,
+    App, Apply, Client, Config, Consistency, Kind, LogIndex, Node, NodeBuilder, NodeHandle, NodeId,
+    ShardId,
 };
 use futures_executor::block_on;
 
 use self::tally::tallies;
-use crate::embedding::cluster::Cluster;
-use crate::embedding::counter;
+use crate::embedding::cluster::{Cluster, open};
+use crate::embedding::machines::counter;
 use crate::support::wait::{self, SOON};
 
 const SHARD: ShardId = ShardId(1);
@@ -34,8 +35,8 @@ fn prepare(nodes: u16) -> Cluster {
 
 fn on_disk(machines: impl Fn(NodeId) -> Durable) -> impl Fn(Config) -> NodeBuilder {
     move |config| {
-        let machines = machines(config.id);
-        Node::durable_builder(config, machines)
+        let app = App::new().fixed("tally", machines(config.id), 2);
+        Node::for_app(config, &app)
     }
 }
 
@@ -58,7 +59,7 @@ fn recording(applied: &Arc<Mutex<Vec<LogIndex>>>) -> Durable {
 
 /// Adds an entry to `shard`, and returns the count.
 fn add(client: &Client, shard: ShardId) -> u64 {
-    client.propose_once(shard, "one").wait().unwrap().reply.unwrap().get_u64()
+    open::<Bytes>(client, shard).write("one").wait().unwrap().get_u64()
 }
 
 /// Waits until the replica on `node` has counted `count` entries.
@@ -124,11 +125,11 @@ fn a_blocked_machine_delays_only_its_own_shard() {
     // If the test fails, this is dropped before the cluster, which waits for the machine.
     let release = release;
 
-    let blocked = client.propose_once(SHARD, "one");
+    let blocked = open::<Bytes>(&client, SHARD).write("one");
     has_entered.recv_timeout(SOON).unwrap();
     assert_eq!([add(&client, OTHER), add(&client, OTHER)], [1, 2]);
     drop(release);
-    assert_eq!(blocked.wait().unwrap().reply.unwrap().get_u64(), 1);
+    assert_eq!(blocked.wait().unwrap().get_u64(), 1);
 }
 
 /// Returns machines that fail with `error` in [`SHARD`] while `fails` is set.
@@ -203,7 +204,7 @@ fn the_only_replica_continues_when_its_disk_has_room_again() {
     checkpoint(&cluster.node(0));
     add(&client, SHARD);
     fails.store(true, SeqCst);
-    let _unanswered = client.propose_once(SHARD, "one");
+    let _unanswered = open::<Bytes>(&client, SHARD).write("one");
     reports(&cluster.node(0), "no disk space");
     fails.store(false, SeqCst);
     reaches(&cluster.node(0), SHARD, 3);
@@ -234,7 +235,9 @@ fn a_failing_open_fails_the_start_with_its_cause() {
 
 #[test]
 fn a_shard_cannot_move_between_memory_and_disk() {
-    let in_memory = |config| Node::builder(config, counter::machine);
+    // This kind does not declare where its state is, so only the layers show the change.
+    let app = App::new().fixed("tally", Kind::with_parameters(|_| Ok(counter())), 2);
+    let in_memory = |config| Node::for_app(config, &app);
     let programs: [&dyn Fn(Config) -> NodeBuilder; 2] = [&in_memory, &on_disk(plain)];
     for [first, second] in [programs, [programs[1], programs[0]]] {
         let mut cluster = prepare(1);
@@ -302,7 +305,7 @@ fn deleted_files_are_rebuilt_from_the_state_of_another_replica() {
     wait::until("every log to be compacted", SOON, || {
         // More than a segment, because only older segments are compacted.
         for _ in 0..17 {
-            client.propose_once(SHARD, large.clone()).wait().unwrap();
+            open::<Bytes>(&client, SHARD).write(&large).wait().unwrap();
             count += 1;
         }
         for node in &nodes {

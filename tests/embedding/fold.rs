@@ -6,7 +6,7 @@ use std::thread::{self, ThreadId};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
-use coracle::{Apply, Client, Consistency, Node, ShardId, StateMachine};
+use coracle::{App, Apply, Client, Consistency, Kind, Node, ShardId, StateMachine};
 
 use crate::embedding::cluster::Cluster;
 use crate::support::wait::{self, SOON};
@@ -61,7 +61,8 @@ impl StateMachine for Digest {
 
 /// Proposes some entries, and returns the digest after them.
 fn write(client: &Client) -> Bytes {
-    for pending in client.propose_many(SHARD, (0..40).map(|n| vec![0; n * 2000])) {
+    let calls = Vec::from_iter((0..40).map(|n| client.propose(SHARD, vec![0; n * 2000])));
+    for pending in calls {
         pending.wait().unwrap();
     }
     client.query(SHARD, "", Consistency::Linearizable).wait().unwrap()
@@ -72,11 +73,10 @@ fn the_shard_serves_during_a_fold_and_restarts_from_its_result() {
     // Most entries have to be read back from disk.
     let mut cluster = Cluster::new(1, 1).with(|config| config.log_memory_mib = 1);
     let probe = Arc::new(Probe::default());
-    let build = |config| {
-        let probe = probe.clone();
-        let machine = move |_| Box::new(Digest(0, SnapshotBuffer::new(8), probe.clone())) as _;
-        Node::builder(config, machine).fold_snapshots()
-    };
+    let shared = probe.clone();
+    let digest = Kind::bytes(move |_| Digest(0, SnapshotBuffer::new(8), shared.clone()));
+    let app = App::new().fixed("digest", digest.without_sessions(), 1);
+    let build = |config| Node::for_app(config, &app).fold_snapshots();
     let (client, node) = (cluster.start_all(build), cluster.node(0));
     write(&client);
     let ((begun, has_begun), (go_on, waits)) = (mpsc::channel(), mpsc::channel());

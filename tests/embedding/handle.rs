@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use coracle::{
-    Apply, ClusterEvent, Config, Consistency, Node, NodeBuilder, NodeHandle, Restore, ShardId,
-    SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
+    App, Apply, ClusterEvent, Config, Consistency, Kind, Node, NodeBuilder, NodeHandle, Restore,
+    ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
 };
 use futures_util::StreamExt;
 
@@ -42,7 +42,9 @@ impl StateMachine for Count {
 }
 
 fn counting(config: Config) -> NodeBuilder {
-    Node::builder(config, |_| Box::new(Count::default()))
+    let count = Kind::bytes(|_| Count::default()).without_sessions();
+    let app = App::new().fixed("count", count, config.shards);
+    Node::for_app(config, &app)
 }
 
 #[test]

@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::{
-    Apply, Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, Producer, Restore,
-    Sessions, SnapshotError, SnapshotStream, StateMachine, typed,
+    App, Apply, Call, Client, Consistency, Context, Error, Kind, LocalClusterConfig, Machine, Node,
+    Producer, Restore, Shard, SnapshotError, SnapshotStream, StateMachine, Tables,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::client::SHARD;
-use crate::embedding::cluster::quick_elections;
+use crate::embedding::cluster::{open, quick_elections};
 use crate::embedding::producer::Sequence;
 use crate::support::child;
 use crate::support::harness::Harness;
@@ -49,17 +49,16 @@ type Place = (u64, u16, PathBuf);
 
 fn node(place: Place) {
     let id = place.0;
-    let machine =
-        move |_| Box::new(Sessions::new(Signed(id, Sequence::default()))) as Box<dyn StateMachine>;
-    run_node(place, |config| Node::builder(config, machine));
+    let sequence = Kind::bytes(move |_| Signed(id, Sequence::default()));
+    run_node(place, &App::new().fixed("sequence", sequence, 1));
 }
 
-fn run_node((id, port, data_dir): Place, build: impl FnOnce(Config) -> NodeBuilder) {
+fn run_node((id, port, data_dir): Place, app: &App) {
     let cluster = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir };
     let mut config = cluster.nodes().remove(id as usize - 1);
     config.segment_mib = 16;
     quick_elections(&mut config);
-    let _node = build(config).start().unwrap();
+    let _node = Node::for_app(config, app).start().unwrap();
     loop {
         std::thread::park();
     }
@@ -89,7 +88,8 @@ fn check_replicas(nodes: &Harness, total: u64) {
 
 /// Returns the id of the node that answered, and its counts of all and of out-of-order commands.
 fn read(client: &Client, consistency: Consistency) -> (u64, [u64; 2]) {
-    let mut reply = client.query(SHARD, "", consistency).wait().unwrap();
+    let sequence = open::<Bytes>(client, SHARD).with_consistency(consistency);
+    let mut reply = sequence.read("").wait().unwrap();
     (reply.get_u64(), [reply.get_u64(), reply.get_u64()])
 }
 
@@ -107,7 +107,7 @@ fn commands_are_applied_once_and_in_order_although_five_leaders_are_killed() {
     let mut nodes = Harness::new();
     (1..=3).for_each(|id| start(&mut nodes, id));
     let client = connect(&nodes, 1);
-    let mut producer = client.producer(SHARD).max_in_flight(IN_FLIGHT as usize);
+    let mut producer = open::<Bytes>(&client, SHARD).producer().max_in_flight(IN_FLIGHT as usize);
     // Wait for all replicas, because a node that missed the bootstrap votes only after it has
     // caught up.
     send(&mut producer, 0..1);
@@ -152,7 +152,7 @@ static NODE: AtomicU64 = AtomicU64::new(0);
 #[derive(Default, Serialize, Deserialize)]
 struct Turns([u64; THREADS as usize]);
 
-impl typed::Machine for Turns {
+impl Machine for Turns {
     /// A thread, and the number of its earlier commands.
     type Command = (u64, u64);
     type Query = ();
@@ -161,13 +161,17 @@ impl typed::Machine for Turns {
     /// The number that was due instead.
     type Error = u64;
 
-    fn apply(&mut self, (thread, number): (u64, u64)) -> Result<(u64, u64), u64> {
+    fn apply(
+        &mut self,
+        _: &mut Context<Self>,
+        (thread, number): (u64, u64),
+    ) -> Result<(u64, u64), u64> {
         let due = self.0[thread as usize];
         self.0[thread as usize] += 1;
         if number == due { Ok((thread, number)) } else { Err(due) }
     }
 
-    fn query(&self, (): ()) -> Result<(u64, u64), u64> {
+    fn query(&self, _: &Tables, (): ()) -> Result<(u64, u64), u64> {
         Ok((NODE.load(Ordering::Relaxed), self.0.iter().sum()))
     }
 }
@@ -177,7 +181,7 @@ impl typed::Machine for Turns {
 struct Caller {
     thread: u64,
     sent: u64,
-    pending: VecDeque<typed::Pending<(u64, u64), u64>>,
+    pending: VecDeque<Call<(u64, u64), Error<u64>>>,
 }
 
 impl Caller {
@@ -190,13 +194,13 @@ impl Caller {
 }
 
 /// Runs the callers in parallel until each has made `count` calls. The last ones stay in flight.
-fn call_until(client: &typed::Client<Turns>, callers: &mut [Caller], count: u64) {
+fn call_until(turns: &Shard<Turns>, callers: &mut [Caller], count: u64) {
     std::thread::scope(|scope| {
         for caller in callers {
             scope.spawn(move || {
                 while caller.sent < count {
                     caller.settle(IN_FLIGHT - 1);
-                    caller.pending.push_back(client.propose(SHARD, &(caller.thread, caller.sent)));
+                    caller.pending.push_back(turns.write(&(caller.thread, caller.sent)));
                     caller.sent += 1;
                 }
             });
@@ -208,8 +212,8 @@ fn call_until(client: &typed::Client<Turns>, callers: &mut [Caller], count: u64)
 fn check_turns(nodes: &Harness, total: u64) {
     for id in 1..=3 {
         wait::until(&format!("{total} commands on node {id}"), SOON, || {
-            let client = typed::Client::<Turns>::new(connect(nodes, id));
-            let found = client.query(SHARD, &(), Consistency::Stale).wait();
+            let turns = open::<Turns>(&connect(nodes, id), SHARD);
+            let found = turns.with_consistency(Consistency::Stale).read(&()).wait();
             if found == Ok((id, total)) { Ok(()) } else { Err(format!("{found:?}")) }
         });
     }
@@ -221,30 +225,30 @@ fn check_turns(nodes: &Harness, total: u64) {
 fn typed_calls_of_several_threads_are_applied_once_and_in_order_although_leaders_are_killed() {
     child::main(|place: Place| {
         NODE.store(place.0, Ordering::Relaxed);
-        run_node(place, |config| Node::builder(config, typed::machine::<Turns>));
+        run_node(place, &App::new().fixed("turns", Kind::of::<Turns>(), 1));
     });
     let each = wait::from_env("CORACLE_COMMANDS", 8192) / THREADS;
     let kills = KILLS.min(each / (2 * IN_FLIGHT));
     assert!(kills > 0, "too few commands to fill the windows before and after a kill");
     let mut nodes = Harness::new();
     (1..=3).for_each(|id| start(&mut nodes, id));
-    let client = typed::Client::<Turns>::new(connect(&nodes, 1));
+    let turns = open::<Turns>(&connect(&nodes, 1), SHARD);
     let mut callers: Vec<_> =
         (0..THREADS).map(|thread| Caller { thread, ..Caller::default() }).collect();
     // A node that missed the bootstrap votes only after it has caught up.
-    call_until(&client, &mut callers, 1);
+    call_until(&turns, &mut callers, 1);
     check_turns(&nodes, THREADS);
 
     for kill_at in (0..kills).map(|kill| (2 * kill + 1) * each / (2 * kills)) {
-        call_until(&client, &mut callers, kill_at - IN_FLIGHT);
-        let (leader, _) = client.query(SHARD, &(), Consistency::Linearizable).wait().unwrap();
-        call_until(&client, &mut callers, kill_at);
+        call_until(&turns, &mut callers, kill_at - IN_FLIGHT);
+        let (leader, _) = turns.read(&()).wait().unwrap();
+        call_until(&turns, &mut callers, kill_at);
         nodes.kill(leader);
         // The surviving nodes must answer all calls that were in flight.
-        call_until(&client, &mut callers, kill_at + IN_FLIGHT);
+        call_until(&turns, &mut callers, kill_at + IN_FLIGHT);
         start(&mut nodes, leader);
     }
-    call_until(&client, &mut callers, each);
+    call_until(&turns, &mut callers, each);
     callers.iter_mut().for_each(|caller| caller.settle(0));
     check_turns(&nodes, each * THREADS);
 }

@@ -7,30 +7,32 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use coracle::durable::Durable;
 use coracle::error::ClientError;
-use coracle::logs::{Entry, Error, Follower, Log, LogClient, Retention, Start, WhenFull};
-use coracle::membership::{self, Reconfiguration, Transition};
-use coracle::{Client, Config, Consistency, LogIndex, Node, NodeBuilder, ShardId};
-use coracle_engine::durable::history::Change;
+use coracle::logs::{Info, Log, Retention, Start, WhenFull};
+use coracle::{
+    App, Client, Config, Consistency, Error, Event, Events, Kind, LogIndex, Node, NodeBuilder,
+    NodeHandle, Shard, ShardId,
+};
+use coracle_engine::durable::history::{Change, Question};
 use futures_util::FutureExt;
 
-use crate::embedding::cluster::{Cluster, short_log};
-use crate::embedding::counter::Counter;
+use crate::embedding::cluster::{Cluster, open, short_log};
+use crate::embedding::machines::Counter;
 use crate::support::wait::{self, SOON};
 
 const SHARD: ShardId = ShardId(0);
+const FRESH: Consistency = Consistency::Bounded { staleness: Duration::ZERO };
 
-fn serving(machines: impl Into<Durable>) -> impl Fn(Config) -> NodeBuilder {
-    let machines = machines.into();
-    move |config| Node::durable_builder(config, machines.clone())
+fn serving(kind: impl Into<Kind>) -> impl Fn(Config) -> NodeBuilder {
+    let app = App::new().fixed("log", kind, 2);
+    move |config| Node::for_app(config, &app)
 }
 
 fn started(nodes: u16, program: impl Fn(Config) -> NodeBuilder) -> Cluster {
     let mut cluster = Cluster::new(nodes, 2).with(short_log);
     cluster.start_all(program);
     // A new shard tolerates the loss of a node only once all its replicas have a leader.
-    let fresh = Consistency::Bounded { staleness: Duration::ZERO };
     for node in cluster.handles() {
-        let query = || node.query(SHARD, "", fresh).wait().map_err(|it| it.to_string());
+        let query = || node.query(SHARD, "", FRESH).wait().map_err(|it| it.to_string());
         wait::until("the shard to start", SOON, query);
     }
     cluster
@@ -48,17 +50,17 @@ fn command(number: usize, bytes: usize) -> Bytes {
 }
 
 fn produce(client: &Client, numbers: std::ops::Range<usize>, bytes: usize) {
-    let mut producer = client.producer(SHARD);
+    let mut producer = open::<Log>(client, SHARD).producer();
     numbers.for_each(|number| producer.blocking_send(command(number, bytes)).unwrap());
     producer.blocking_flush().unwrap();
 }
 
 /// Returns the next entries, at least `count` of them.
-fn take(follower: &mut Follower, count: usize) -> Vec<Entry> {
+fn take(follower: &mut Events<Log>, count: usize) -> Vec<Event<Bytes>> {
     let (mut entries, deadline) = (Vec::new(), Instant::now() + 4 * SOON);
     while entries.len() < count {
-        match follower.blocking_next().unwrap() {
-            Ok(batch) => entries.extend(batch),
+        match follower.blocking_next_batch().unwrap() {
+            Ok(batch) => entries.extend(batch.map(Result::unwrap)),
             Err(error) => assert!(error.is_retryable() && Instant::now() < deadline, "{error}"),
         }
     }
@@ -66,41 +68,54 @@ fn take(follower: &mut Follower, count: usize) -> Vec<Entry> {
 }
 
 #[track_caller]
-fn assert_follows(follower: &mut Follower, numbers: std::ops::Range<usize>, bytes: usize) {
-    let payloads = take(follower, numbers.len()).into_iter().map(|entry| entry.payload);
+fn assert_follows(follower: &mut Events<Log>, numbers: std::ops::Range<usize>, bytes: usize) {
+    let payloads = take(follower, numbers.len()).into_iter().map(|entry| entry.value);
     assert!(payloads.eq(numbers.map(|number| command(number, bytes))));
 }
 
-fn read(log: &LogClient, start: impl Into<Start>) -> Result<Vec<Bytes>, Error> {
-    Ok(log.read(SHARD, start, 1 << 20).wait()?.into_iter().map(|entry| entry.payload).collect())
+fn read(log: &Shard<Log>, start: impl Into<Start>) -> Result<Vec<Bytes>, Error> {
+    Ok(log.read_feed(start).wait()?.into_iter().map(|entry| entry.value).collect())
+}
+
+/// Asks `node` about its own log. A [`Shard`] would turn to another node if this one could not
+/// answer.
+fn own_info(node: &NodeHandle, consistency: Consistency) -> Result<Info, String> {
+    let reply = node.query(SHARD, Question::Info.encode(), consistency).wait();
+    Info::decode(&reply.map_err(|it| it.to_string())?).ok_or_else(|| "no answer".to_owned())
+}
+
+/// Waits until the log of shard 0 on `node` has caught up, and returns a handle that reads there.
+pub fn replica(node: &NodeHandle) -> Shard<Log> {
+    wait::until("the replica to catch up", 4 * SOON, || own_info(node, FRESH));
+    let client = node.client().timeout(SOON).connect().wait().unwrap();
+    open::<Log>(&client, SHARD).with_consistency(FRESH)
 }
 
 #[test]
 fn readers_see_the_commands_and_nothing_else_from_any_start() {
     let cluster = started(3, serving(Log::new()));
     let (client, began) = (cluster.client(), SystemTime::now());
-    let log = client.log();
+    let log = open::<Log>(&client, SHARD);
     assert_eq!(read(&log, Start::Last), Ok(vec![]));
-    let first = log.append(SHARD, "first").wait().unwrap();
-    let mut new = log.follow(SHARD, Start::End).wait().unwrap();
-    let second = log.append(SHARD, "second").wait().unwrap();
+    let first = log.write("first").wait().unwrap();
+    let mut new = log.follow(Start::End).wait().unwrap();
+    let second = log.write("second").wait().unwrap();
     // Bytes that would be a request to the log itself are a command like any other.
     let trim = Change::Trim(LogIndex(u64::MAX)).encode();
-    let third = log.append(SHARD, trim.clone()).wait().unwrap();
-    let indexes: Vec<_> = take(&mut new, 2).iter().map(|entry| entry.index).collect();
+    let third = log.write(trim.clone()).wait().unwrap();
+    let indexes: Vec<_> = take(&mut new, 2).iter().map(|entry| entry.number).collect();
     assert_eq!(indexes, [second, third]);
 
-    log.store_position(SHARD, "mailer", first.next()).wait().unwrap();
+    log.store_position("mailer", first + 1).wait().unwrap();
     let all = [Bytes::from("first"), "second".into(), trim];
-    let stale = log.with_consistency(Consistency::Bounded { staleness: Duration::ZERO });
-    for log in (0..3).map(|at| cluster.node(at).log()).chain([log.clone(), stale]) {
+    for log in cluster.handles().iter().map(replica).chain([log.clone()]) {
         let starts = [
             (Start::First, 0),
             (Start::Index(LogIndex(0)), 0),
             (Start::Time(began), 0),
             (Start::Stored("unknown".into()), 0),
             (Start::Stored("mailer".into()), 1),
-            (Start::Index(second), 1),
+            (Start::from(second), 1),
             (Start::Last, 2),
             (Start::End, 3),
         ];
@@ -111,19 +126,19 @@ fn readers_see_the_commands_and_nothing_else_from_any_start() {
             assert_eq!(found, all[skipped..], "{start:?}");
         }
     }
-    assert_eq!(log.read(SHARD, first, 0).wait().unwrap().len(), 1);
+    assert_eq!(log.read_batch(first, 0).wait().unwrap().len(), 1);
     let later = SystemTime::now() + Duration::from_secs(3600);
     assert_eq!(read(&log, Start::Time(later)), Ok(vec![]));
 
-    log.trim(SHARD, second).wait().unwrap();
+    log.trim(second).wait().unwrap();
     let gone = read(&log, first).unwrap_err();
-    assert!(matches!(gone, Error::Gone { first: from, .. } if from == first.next()), "{gone}");
+    assert!(matches!(gone, Error::Gone { first: from, .. } if from == first + 1), "{gone}");
     assert_eq!(read(&log, Start::Time(began)), Err(gone.clone()));
     assert_eq!(read(&log, Start::First).unwrap(), all[1..]);
-    let mut late = log.follow(SHARD, first).wait().unwrap();
-    assert_eq!((late.blocking_next(), late.blocking_next()), (Some(Err(gone)), None));
-    let long = "x".repeat(256);
-    assert_eq!(log.store_position(SHARD, &long, first).wait(), Err(Error::NameTooLong(256)));
+    let mut late = log.follow(first).wait().unwrap().blocking();
+    assert_eq!((late.next(), late.next()), (Some(Err(gone)), None));
+    let error = log.store_position(&"x".repeat(256), first).wait().unwrap_err();
+    assert!(!error.is_retryable() && error.to_string().contains("has 256 bytes"), "{error}");
 }
 
 #[test]
@@ -131,8 +146,9 @@ fn followers_continue_while_nodes_stop_and_a_lost_disk_gets_the_log_back() {
     let program = serving(Log::new());
     let mut cluster = started(3, &program);
     let client = cluster.client();
-    let logs = [client.log(), client.log().with_consistency(Consistency::Stale)];
-    let mut followers = logs.map(|log| log.follow(SHARD, Start::First).wait().unwrap());
+    let log = open::<Log>(&client, SHARD);
+    let logs = [log.clone(), log.with_consistency(Consistency::Stale)];
+    let mut followers = logs.map(|log| log.follow(Start::First).wait().unwrap());
     for at in 0..3 {
         let numbers = 2000 * at..2000 * (at + 1);
         std::thread::scope(|scope| {
@@ -142,18 +158,18 @@ fn followers_continue_while_nodes_stop_and_a_lost_disk_gets_the_log_back() {
         followers.iter_mut().for_each(|it| assert_follows(it, numbers.clone(), 300));
         cluster.start(at, &program);
     }
-    client.log().store_position(SHARD, "mailer", LogIndex(5)).wait().unwrap();
+    log.store_position("mailer", 5).wait().unwrap();
     cluster.stop(2);
     fs::remove_dir_all(&cluster.configs[2].data_dir).unwrap();
     produce(&client, 6000..6001, 300);
     for node in [0, 1].map(|at| cluster.node(at)) {
-        assert_follows(&mut node.log().follow(SHARD, Start::First).wait().unwrap(), 0..6001, 300);
+        assert_follows(&mut replica(&node).follow(Start::First).wait().unwrap(), 0..6001, 300);
         node.snapshot(SHARD).wait().unwrap();
     }
     cluster.start(2, &program);
-    let rebuilt = cluster.node(2).log().with_consistency(Consistency::Stale);
-    assert_follows(&mut rebuilt.follow(SHARD, Start::First).wait().unwrap(), 0..6001, 300);
-    assert_eq!(rebuilt.info(SHARD).wait().unwrap().positions["mailer"], LogIndex(5));
+    let rebuilt = cluster.node(2);
+    assert_follows(&mut replica(&rebuilt).follow(Start::First).wait().unwrap(), 0..6001, 300);
+    assert_eq!(own_info(&rebuilt, Consistency::Stale).unwrap().positions["mailer"], LogIndex(5));
 }
 
 #[test]
@@ -163,11 +179,7 @@ fn a_replica_that_is_behind_downloads_only_the_end_of_the_log() {
     let (client, bytes) = (cluster.client(), 100_000);
     let check = |cluster: &Cluster, at: usize, count| {
         let node = cluster.node(at);
-        assert_follows(
-            &mut node.log().follow(SHARD, Start::First).wait().unwrap(),
-            0..count,
-            bytes,
-        );
+        assert_follows(&mut replica(&node).follow(Start::First).wait().unwrap(), 0..count, bytes);
         node.snapshot(SHARD).wait().unwrap();
     };
     produce(&client, 0..100, bytes);
@@ -200,7 +212,7 @@ fn followers_with_different_batches_catch_up_on_one_connection_from_an_empty_cac
     }
     std::thread::scope(|threads| {
         for max_bytes in [1 << 20, 600 << 10] {
-            let follower = client.log().follow(SHARD, Start::First).wait().unwrap();
+            let follower = open::<Log>(&client, SHARD).follow(Start::First).wait().unwrap();
             threads
                 .spawn(move || assert_follows(&mut follower.max_bytes(max_bytes), 0..count, bytes));
         }
@@ -215,12 +227,12 @@ fn a_follower_that_catches_up_gets_every_command_before_damage_and_none_after_it
     let file = fs::File::options().write(true).open(&log_files(&cluster, 0)[0]).unwrap();
     let offset = (20 << 10) + damaged * (bytes + 16) + bytes / 2;
     file.write_all_at(b"damage", offset as u64).unwrap();
-    let mut follower = cluster.client().log().follow(SHARD, Start::First).wait().unwrap();
+    let mut follower = open::<Log>(&cluster.client(), SHARD).follow(Start::First).wait().unwrap();
     assert_follows(&mut follower, 0..damaged, bytes);
     wait::until("the node to find the damage", SOON, || {
         assert!(follower.next().now_or_never().flatten().is_none_or(|it| it.is_err()));
-        match cluster.node(0).log().info(SHARD).wait() {
-            Err(error) if error.to_string().contains("damaged") => Ok(()),
+        match own_info(&cluster.node(0), FRESH) {
+            Err(error) if error.contains("damaged") => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
@@ -228,13 +240,12 @@ fn a_follower_that_catches_up_gets_every_command_before_damage_and_none_after_it
 
 #[test]
 fn every_way_to_append_returns_the_index() {
-    let counter = Durable::in_memory(|_| Counter::default()).with_sessions();
+    let counter = Durable::in_memory(|_| Counter::default());
     let cluster = started(1, serving(Log::around(counter)));
     let (client, one) = (cluster.client(), 1_u64.to_le_bytes());
     let shard = client.shard::<Log>(SHARD).wait().unwrap();
     let writes = Vec::from_iter((0..20).map(|_| shard.write(one)));
     let mut indexes = Vec::from_iter(writes.into_iter().map(|it| it.wait().unwrap()));
-    indexes.push(client.log().append(SHARD, one.to_vec()).wait().unwrap().0);
     let mut producer = shard.producer().max_in_flight(20);
     (0..50).for_each(|_| producer.blocking_send(one).unwrap());
     producer.blocking_flush().unwrap();
@@ -244,36 +255,12 @@ fn every_way_to_append_returns_the_index() {
 }
 
 #[test]
-fn a_node_that_joins_can_follow_its_replica_from_its_start() {
-    let cluster = started(1, serving(Log::new()));
-    produce(&cluster.client(), 0..10, 300);
-    let spare = Cluster::new(2, 2);
-    let mut config = spare.configs[1].clone();
-    config.members.remove(0);
-    let (first, joining) = (&cluster.configs[0].members[0], config.members[0].record());
-    config.join = Some(format!("{}:{}", first.peer_host, first.peer_port));
-    cluster.node(0).add_member(joining.clone()).wait().unwrap();
-    let node = Node::durable_builder(config, Log::new()).start().unwrap();
-    let mut follower = node.handle().log().follow(SHARD, Start::First).wait().unwrap();
-    // This starts a read while the node is not a member.
-    assert!(
-        follower.next().now_or_never().flatten().is_none_or(|it| it.unwrap_err().is_retryable())
-    );
-    wait::until("the node to be added", SOON, || {
-        let changes = vec![membership::Change::AddLearner(joining.id)];
-        let change = Reconfiguration::Change { changes, transition: Transition::Auto };
-        cluster.node(0).reconfigure(SHARD, change).wait().map_err(|it| it.to_string())
-    });
-    assert_follows(&mut follower, 0..10, 300);
-}
-
-#[test]
 fn retention_drops_old_commands_or_refuses_new_ones() {
     let limit = 2 << 20;
     let retention = Retention::new().max_bytes(limit);
     let cluster = started(1, serving(Log::new().retention(retention)));
     let client = cluster.client();
-    let log = client.log();
+    let log = open::<Log>(&client, SHARD);
     let wait_for_files = |most: u64| {
         wait::until("old files to be removed", SOON, || {
             let sizes =
@@ -285,37 +272,37 @@ fn retention_drops_old_commands_or_refuses_new_ones() {
     produce(&client, 0..100, 10_000);
     produce(&client, 100..2000, 10_000);
     wait::until("the retention to apply", SOON, || {
-        let bytes = log.info(SHARD).wait().unwrap().bytes;
+        let bytes = log.feed_info().wait().unwrap().bytes;
         (limit * 3 / 4..=limit).contains(&bytes).then_some(()).ok_or(format!("{bytes} bytes"))
     });
     produce(&client, 2000..2300, 10_000);
     wait_for_files(limit * 5 / 4);
 
-    log.set_retention(SHARD, retention.when_full(WhenFull::Refuse)).wait().unwrap();
-    let first = log.info(SHARD).wait().unwrap().first;
-    let refusal = (0..100).find_map(|_| log.append(SHARD, vec![0; 100_000]).wait().err());
-    assert_eq!(refusal, Some(Error::Client(ClientError::LogFull)));
-    let full = log.info(SHARD).wait().unwrap();
+    log.set_retention(retention.when_full(WhenFull::Refuse)).wait().unwrap();
+    let first = log.feed_info().wait().unwrap().first;
+    let refusal = (0..100).find_map(|_| log.write(vec![0; 100_000]).wait().err());
+    assert_eq!(refusal, Some(Error::NotApplied(ClientError::LogFull)));
+    let full = log.feed_info().wait().unwrap();
     assert!(full.first == first && (limit..limit + 100_100).contains(&full.bytes), "{full:?}");
-    let other = ShardId(1);
+    let other = open::<Log>(&client, ShardId(1));
     let indexes = [
-        client.propose(other, "plain").wait().unwrap().index,
-        cluster.node(0).log().append(other, "local").wait().unwrap(),
+        client.propose(other.id(), "plain").wait().unwrap().index.0,
+        other.write("written").wait().unwrap(),
     ];
-    let entries = log.read(other, Start::First, 1000).wait().unwrap();
-    let expected = indexes.into_iter().zip(["plain", "local"].map(Bytes::from));
-    assert!(entries.iter().map(|entry| (entry.index, entry.payload)).eq(expected));
+    let entries = other.read_feed(Start::First).wait().unwrap();
+    let expected = indexes.into_iter().zip(["plain", "written"].map(Bytes::from));
+    assert!(entries.into_iter().map(|entry| (entry.number, entry.value)).eq(expected));
     // Changes that share a round with a refused proposal still pass, each with its own result.
-    let store = |number| log.store_position(SHARD, &format!("reader {number}"), full.end);
+    let store = |number| log.store_position(&format!("reader {number}"), full.end.0);
     let calls = Vec::from_iter((0..50).map(|number| (store(number), client.propose(SHARD, "x"))));
     for (stored, proposed) in calls {
         assert_eq!((stored.wait(), proposed.wait()), (Ok(()), Err(ClientError::LogFull)));
     }
-    assert_eq!(log.info(SHARD).wait().unwrap().positions.len(), 50);
-    log.trim(SHARD, full.end).wait().unwrap();
-    log.append(SHARD, "there is room again").wait().unwrap();
+    assert_eq!(log.feed_info().wait().unwrap().positions.len(), 50);
+    log.trim(full.end.0).wait().unwrap();
+    log.write("there is room again").wait().unwrap();
 
-    log.set_retention(SHARD, Retention::new().max_age(Duration::from_millis(1))).wait().unwrap();
+    log.set_retention(Retention::new().max_age(Duration::from_millis(1))).wait().unwrap();
     wait_for_files(0);
     assert_eq!(read(&log, Start::First), Ok(vec![]));
 }
@@ -323,28 +310,29 @@ fn retention_drops_old_commands_or_refuses_new_ones() {
 #[test]
 fn one_connection_follows_more_than_it_may_query_and_writers_go_on() {
     let cluster = started(1, serving(Log::new()));
-    let log = cluster.client().log();
-    let follow = |_| log.follow(SHARD, Start::First).wait().unwrap();
+    let log = open::<Log>(&cluster.client(), SHARD);
+    let follow = |_| log.follow(Start::First).wait().unwrap();
     let mut followers: Vec<_> = (0..200).map(follow).collect();
     for number in 0..2 {
-        log.append(SHARD, command(number, 10)).wait().unwrap();
+        log.write(command(number, 10)).wait().unwrap();
         followers.iter_mut().for_each(|it| assert_follows(it, number..number + 1, 10));
     }
 }
 
 #[test]
 fn a_state_machine_keeps_its_state_beside_the_log_and_damage_is_repaired() {
-    let machines = Durable::in_memory(|_| Counter::default()).with_sessions();
+    let machines = Durable::in_memory(|_| Counter::default());
     let program = serving(Log::around(machines));
     let mut cluster = started(3, &program);
     let client = cluster.client();
     let commands = [3_u64, 4, 5].map(|it| Bytes::copy_from_slice(&it.to_le_bytes()));
-    commands.iter().for_each(|it| drop(client.propose_once(SHARD, it.clone()).wait().unwrap()));
-    let sum = client.query(SHARD, "", Consistency::Linearizable).wait().unwrap();
+    let counter = open::<Bytes>(&client, SHARD);
+    commands.iter().for_each(|it| drop(counter.write(it).wait().unwrap()));
+    let sum = counter.read("").wait().unwrap();
     let check = |cluster: &Cluster| {
         let node = cluster.node(2);
-        let found = take(&mut node.log().follow(SHARD, Start::First).wait().unwrap(), 3);
-        assert!(found.iter().map(|entry| &entry.payload).eq(&commands));
+        let found = take(&mut replica(&node).follow(Start::First).wait().unwrap(), 3);
+        assert!(found.iter().map(|entry| &entry.value).eq(&commands));
         let query =
             || node.query(SHARD, "", Consistency::Stale).wait().map_err(|it| it.to_string());
         assert_eq!(wait::until("a query", SOON, query), sum);
@@ -355,23 +343,25 @@ fn a_state_machine_keeps_its_state_beside_the_log_and_damage_is_repaired() {
     cluster.start(2, &program);
     check(&cluster);
 
-    let file = log_files(&cluster, 2).remove(0);
-    fs::write(&file, vec![7; file.metadata().unwrap().len() as usize]).unwrap();
-    let mut follower = cluster.node(2).log().follow(SHARD, Start::First).wait().unwrap();
-    let error = follower.blocking_next().unwrap().unwrap_err().to_string();
-    assert!(error.contains("damaged"), "{error}");
-    assert_eq!(read(&client.log(), Start::First).unwrap(), commands);
+    let (file, damaged) = (log_files(&cluster, 2).remove(0), replica(&cluster.node(2)));
+    let garbage = vec![7; file.metadata().unwrap().len() as usize];
+    fs::write(&file, &garbage).unwrap();
+    for log in [damaged, open::<Log>(&client, SHARD)] {
+        assert_eq!(read(&log, Start::First).unwrap(), commands);
+    }
     cluster.stop(2);
     cluster.start(2, &program);
     check(&cluster);
+    assert!(fs::read(&file).ok() != Some(garbage), "the damaged file is still in use");
 }
 
 #[test]
 fn a_shard_without_a_log_says_so_and_gets_no_request() {
-    let cluster = started(1, serving(Durable::in_memory(|_| Counter::default())));
-    for log in [cluster.client().log(), cluster.node(0).log()] {
-        assert_eq!(log.trim(SHARD, LogIndex(1)).wait(), Err(Error::NoLog(SHARD)));
-        assert_eq!(log.follow(SHARD, Start::First).wait().err(), Some(Error::NoLog(SHARD)));
+    let kind = Kind::from(Durable::in_memory(|_| Counter::default())).without_sessions();
+    let cluster = started(1, serving(kind));
+    let shard = open::<Bytes>(&cluster.client(), SHARD);
+    for error in [shard.trim(1).wait().err(), shard.follow(Start::First).wait().err()] {
+        assert_eq!(error, Some(Error::NotApplied(ClientError::NoLog(SHARD))));
     }
 }
 
@@ -391,7 +381,8 @@ fn the_commands_of_a_store_can_be_followed_across_a_restart() {
     assert_eq!(shortened, Err(Refusal::NoFeed.into()));
     cluster.stop(0);
     cluster.start(0, &program);
-    let entries = take(&mut client.log().follow(shard, Start::First).wait().unwrap(), 2);
-    assert!(entries[0].payload.ends_with(b"old") && entries[1].payload.ends_with(b"new"));
+    let log = open::<Log>(&client, shard);
+    let entries = take(&mut log.follow(Start::First).wait().unwrap(), 2);
+    assert!(entries[0].value.ends_with(b"old") && entries[1].value.ends_with(b"new"));
     assert_eq!(store.get("key").wait().unwrap().unwrap(), "new");
 }

@@ -1,19 +1,79 @@
 //! Tests of state machines that panic or reject their snapshots, on in-process nodes: which shards
-//! stop, which continue, and that a fixed program recovers all data.
+//! stop, which continue, and that a fixed program recovers all data. Also has the machines that
+//! other tests share.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::{
-    Apply, BufferedSnapshot, Config, Consistency, Node, NodeBuilder, NodeHandle, ProposeError,
-    QueryError, Restore, ShardId, SnapshotBuffer, SnapshotError, SnapshotRequestError,
-    SnapshotStream, StateMachine,
+    App, Apply, BufferedSnapshot, Config, Consistency, Context, Kind, Machine, Node, NodeBuilder,
+    NodeHandle, ProposeError, QueryError, Restore, ShardId, SnapshotBuffer, SnapshotError,
+    SnapshotRequestError, SnapshotStream, StateMachine, Tables,
 };
 use futures_executor::block_on;
 
 use crate::embedding::cluster::{Cluster, until};
 use crate::support::wait::{self, SOON};
+
+/// Counts its commands, and replies with the count.
+#[derive(Default)]
+pub struct Counter {
+    total: u64,
+    buffer: SnapshotBuffer,
+}
+
+impl StateMachine for Counter {
+    fn apply(&mut self, _: Apply<'_>, reply: &mut BytesMut) {
+        self.total += 1;
+        reply.put_u64(self.total);
+    }
+
+    fn query(&self, _: &Bytes, reply: &mut BytesMut) {
+        reply.put_u64(self.total);
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        self.buffer.stream(self.total.to_be_bytes().to_vec())
+    }
+
+    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+        if let Some(bytes) = self.buffer.take(part)? {
+            let total = (&bytes[..]).try_get_u64();
+            self.total = total.map_err(|error| SnapshotError::Damaged(error.to_string()))?;
+        }
+        Ok(())
+    }
+}
+
+pub fn counter() -> Kind {
+    Kind::bytes(|_| Counter::default())
+}
+
+/// Returns a [`Counter`] for plain proposals and batches.
+pub fn plain_counter() -> Kind {
+    counter().without_sessions()
+}
+
+/// Adds up its commands, and replies with the sum.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+pub struct Sum(u64);
+
+impl Machine for Sum {
+    type Command = u64;
+    type Query = ();
+    type Reply = u64;
+    type Error = ();
+
+    fn apply(&mut self, _: &mut Context<Self>, amount: u64) -> Result<u64, ()> {
+        self.0 += amount;
+        Ok(self.0)
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<u64, ()> {
+        Ok(self.0)
+    }
+}
 
 /// The shard that fails, and an unrelated one.
 const SHARD: ShardId = ShardId(1);
@@ -72,11 +132,12 @@ impl StateMachine for Journal {
 }
 
 fn running(program: Program) -> impl Fn(Config) -> NodeBuilder {
-    let machine = move |_| {
+    let journal = Kind::bytes(move |_| {
         let image = SnapshotBuffer::new(program.image_bytes_max);
-        Box::new(Journal { lines: Vec::new(), program, image }) as Box<dyn StateMachine>
-    };
-    move |config| Node::builder(config, machine)
+        Journal { lines: Vec::new(), program, image }
+    });
+    let app = App::new().fixed("journal", journal.without_sessions(), 2);
+    move |config| Node::for_app(config, &app)
 }
 
 /// Proposes to the current leader.

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicIsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use coracle::server::KvSessions;
-use coracle::{Node, NodeHandle, ShardId};
+use coracle::{App, Kind, Node, NodeHandle, ShardId};
 use futures_executor::block_on;
 
 use crate::embedding::cluster::Cluster;
@@ -99,9 +99,12 @@ fn usage_asleep(shards: u32) -> (isize, isize) {
         config.election_timeout_ms *= 3;
         config.heartbeat_interval_ms *= 3;
     });
+    // The server's machine has sessions of its own.
+    let keys = Kind::bytes(|_| KvSessions::default()).without_sessions();
+    let app = App::new().fixed("keys", keys, shards);
     let (bytes, buffers) = (BYTES.load(Relaxed), BUFFERS.load(Relaxed));
     for at in 0..NODES {
-        cluster.start(at, |config| Node::builder(config, |_| Box::<KvSessions>::default()));
+        cluster.start(at, |config| Node::for_app(config, &app));
     }
     let nodes = cluster.handles();
     wait::until("all shards to quiesce", Duration::from_secs(120), || awake(&nodes));

@@ -2,27 +2,30 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use coracle::bytes::{Buf, Bytes, BytesMut};
 use coracle::testing::{Error, MemoryCluster};
 use coracle::{
-    Apply, Batch, Client, Consistency, NodeId, PAYLOAD_BYTES_MAX, Restore, Sessions, ShardId,
-    SnapshotBuffer, SnapshotError, SnapshotRequestError, SnapshotStream, StateMachine, Timers,
-    timers, typed,
+    App, Apply, Batch, Client, Consistency, Kind, NodeId, PAYLOAD_BYTES_MAX, Restore, ShardId,
+    SnapshotBuffer, SnapshotError, SnapshotRequestError, SnapshotStream, StateMachine,
 };
 
-use crate::embedding::client::{SHARD, plain};
-use crate::embedding::counter::{Counter, machine};
-use crate::embedding::typed_counter::Counter as TypedCounter;
-use crate::support::wait::{self, SOON};
+use crate::embedding::client::SHARD;
+use crate::embedding::cluster::open;
+use crate::embedding::machines::{Counter, Sum, counter, plain_counter};
+use crate::support::wait::SOON;
 
 const CAUGHT_UP: Consistency = Consistency::Bounded { staleness: Duration::ZERO };
 /// The timeout of requests that must fail.
 const BRIEFLY: Duration = Duration::from_millis(200);
 
+fn app(kind: Kind) -> App {
+    App::new().fixed("counter", kind, 1)
+}
+
 fn count(client: &Client, consistency: Consistency) -> u64 {
-    client.query(SHARD, "", consistency).wait().unwrap().get_u64()
+    open::<Bytes>(client, SHARD).with_consistency(consistency).read("").wait().unwrap().get_u64()
 }
 
 #[track_caller]
@@ -76,13 +79,13 @@ impl StateMachine for Probe {
 fn start_probes() -> (MemoryCluster, Arc<AtomicU64>) {
     let applied = Arc::<AtomicU64>::default();
     let shared = applied.clone();
-    let probe = move || Probe { applied: shared.clone(), ..Probe::default() };
-    (MemoryCluster::start(move |_| Box::new(probe())).unwrap(), applied)
+    let probe = Kind::bytes(move |_| Probe { applied: shared.clone(), ..Probe::default() });
+    (MemoryCluster::for_app(&app(probe.without_sessions())).unwrap(), applied)
 }
 
 #[test]
 fn acknowledged_writes_survive_a_crash_of_the_leader_and_of_all_nodes() {
-    let cluster = MemoryCluster::start(plain).unwrap();
+    let cluster = MemoryCluster::for_app(&app(plain_counter())).unwrap();
     let client = cluster.client();
     client.propose(SHARD, "").wait().unwrap();
     let leader = cluster.leader(SHARD).unwrap();
@@ -100,7 +103,7 @@ fn acknowledged_writes_survive_a_crash_of_the_leader_and_of_all_nodes() {
 
 #[test]
 fn a_minority_cannot_commit() {
-    let cluster = MemoryCluster::builder().nodes(5).start(plain).unwrap();
+    let cluster = MemoryCluster::builder().nodes(5).start_app(&app(plain_counter())).unwrap();
     cluster.client().propose(SHARD, "").wait().unwrap();
     assert_all_count(&cluster, 1);
     let leader = cluster.leader(SHARD).unwrap();
@@ -122,12 +125,12 @@ fn a_minority_cannot_commit() {
 
 #[test]
 fn commands_are_applied_exactly_once_across_failovers() {
-    let cluster = MemoryCluster::start(typed::machine::<TypedCounter>).unwrap();
-    let client = typed::Client::<TypedCounter>::new(cluster.client().with_timeout(SOON));
+    let cluster = MemoryCluster::for_app(&app(Kind::of::<Sum>())).unwrap();
+    let sum = open::<Sum>(&cluster.client(), SHARD).with_timeout(SOON);
     let mut total = 0;
     for fail in [MemoryCluster::stop, MemoryCluster::isolate].repeat(5) {
         let leader = cluster.leader(SHARD).unwrap();
-        let pending: Vec<_> = (0..200).map(|_| client.propose(SHARD, &1)).collect();
+        let pending: Vec<_> = (0..200).map(|_| sum.write(&1)).collect();
         fail(&cluster, leader).unwrap();
         for reply in pending {
             total += 1;
@@ -136,7 +139,7 @@ fn commands_are_applied_exactly_once_across_failovers() {
         cluster.heal().unwrap();
         cluster.restart(leader).unwrap();
     }
-    assert_eq!(client.query(SHARD, &(), Consistency::Linearizable).wait().unwrap(), total);
+    assert_eq!(sum.read(&()).wait().unwrap(), total);
 }
 
 #[test]
@@ -153,21 +156,22 @@ fn a_command_whose_reply_is_lost_with_the_leader_is_not_applied_again() {
         }
     }
     let has_panicked = Arc::<AtomicBool>::default();
-    let once = move || Sessions::new(PanicsOnce(Counter::default(), has_panicked.clone()));
-    let cluster = MemoryCluster::start(move |_| Box::new(once())).unwrap();
+    let once = Kind::bytes(move |_| PanicsOnce(Counter::default(), has_panicked.clone()));
+    let cluster = MemoryCluster::for_app(&app(once)).unwrap();
     let leader = cluster.leader(SHARD).unwrap();
-    let answer = cluster.client().with_timeout(SOON).propose_once(SHARD, "").wait().unwrap();
-    assert!(answer.is_duplicate);
+    let shard = open::<Bytes>(&cluster.client(), SHARD).with_timeout(SOON);
+    assert_eq!(shard.write("").wait().unwrap().get_u64(), 1);
+    assert!(cluster.status(leader, SHARD).unwrap().halted.is_some());
     cluster.restart(leader).unwrap();
     assert_all_count(&cluster, 1);
 }
 
 #[test]
 fn a_request_outlasts_the_time_that_the_cluster_skips() {
-    let cluster = MemoryCluster::start(machine).unwrap();
+    let cluster = MemoryCluster::for_app(&app(counter())).unwrap();
     cluster.partition(&[NodeId(1)]).unwrap();
     cluster.partition(&[NodeId(2)]).unwrap();
-    let pending = cluster.client().with_timeout(SOON).propose_once(SHARD, "");
+    let pending = open::<Bytes>(&cluster.client(), SHARD).with_timeout(SOON).write("");
     // Each call advances the cluster's clock by 10 s while it waits for a leader.
     (0..4).for_each(|_| assert_eq!(cluster.leader(SHARD), Err(Error::NoLeader(SHARD))));
     cluster.heal().unwrap();
@@ -176,14 +180,14 @@ fn a_request_outlasts_the_time_that_the_cluster_skips() {
 
 #[test]
 fn batches_and_producers_work() {
-    let cluster = MemoryCluster::start(plain).unwrap();
+    let cluster = MemoryCluster::for_app(&app(plain_counter())).unwrap();
     let mut batch = Batch::new();
     (0..3).for_each(|_| batch.push(vec![1; 1 << 20]));
     cluster.client().propose_batch(SHARD, batch).wait().unwrap();
     assert_all_count(&cluster, 3);
 
-    let cluster = MemoryCluster::start(machine).unwrap();
-    let mut producer = cluster.client().producer(SHARD);
+    let cluster = MemoryCluster::for_app(&app(counter())).unwrap();
+    let mut producer = open::<Bytes>(&cluster.client(), SHARD).producer();
     for sent in 0..5000 {
         producer.blocking_send(b"").unwrap();
         if sent == 2500 {
@@ -211,8 +215,8 @@ fn a_restart_restores_the_snapshot_and_replays_only_later_commands() {
 
 #[test]
 fn a_rejected_snapshot_fails_the_restart() {
-    let rejecting = || Probe { rejects_snapshots: true, ..Probe::default() };
-    let cluster = MemoryCluster::start(move |_| Box::new(rejecting())).unwrap();
+    let rejecting = Kind::bytes(|_| Probe { rejects_snapshots: true, ..Probe::default() });
+    let cluster = MemoryCluster::for_app(&app(rejecting.without_sessions())).unwrap();
     cluster.client().propose(SHARD, "").wait().unwrap();
     cluster.snapshot(SHARD).unwrap();
     let error = cluster.restart(NodeId(2)).unwrap_err();
@@ -222,7 +226,8 @@ fn a_rejected_snapshot_fails_the_restart() {
 
 #[test]
 fn a_panic_halts_only_its_shard_and_is_reported() {
-    let cluster = MemoryCluster::builder().shards(2).start(|_| Box::new(Probe::default())).unwrap();
+    let probe = Kind::bytes(|_| Probe::default()).without_sessions();
+    let cluster = MemoryCluster::for_app(&App::new().fixed("probe", probe, 2)).unwrap();
     cluster.client().propose(SHARD, "panic").wait().unwrap_err();
     let Err(Error::Halted { node, shard: SHARD, reason }) = cluster.leader(SHARD) else {
         panic!("the shard has not halted");
@@ -243,28 +248,16 @@ fn a_slow_state_machine_causes_no_election() {
 }
 
 #[test]
-fn timers_fire() {
-    let cluster = MemoryCluster::start(|_| Box::new(Timers::new(Counter::default()))).unwrap();
-    let at_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 + 50;
-    let set = timers::Entry::Set { at_ms, payload: Bytes::new() }.encode();
-    cluster.client().propose(SHARD, set).wait().unwrap();
-    wait::until("the timer", SOON, || match count(&cluster.client(), Consistency::Linearizable) {
-        1 => Ok(()),
-        other => Err(format!("the count is {other}")),
-    });
-}
-
-#[test]
 fn clusters_of_any_size_work_in_an_async_runtime() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
         for (nodes, shards) in [(1, 1), (2, 3), (9, 16)] {
-            let builder = MemoryCluster::builder().nodes(nodes).shards(shards);
-            let cluster = builder.start(typed::machine::<TypedCounter>).unwrap();
-            let client = typed::Client::<TypedCounter>::new(cluster.client());
+            let app = App::new().fixed("sum", Kind::of::<Sum>(), shards);
+            let cluster = MemoryCluster::builder().nodes(nodes).start_app(&app).unwrap();
             cluster.restart(NodeId(1)).unwrap();
             for shard in (0..shards).map(ShardId) {
-                assert_eq!(client.propose(shard, &5).await.unwrap(), 5);
+                let sum = cluster.client().shard::<Sum>(shard).await.unwrap();
+                assert_eq!(sum.write(&5).await.unwrap(), 5);
             }
         }
     });
@@ -277,14 +270,17 @@ fn invalid_calls_return_errors() {
         fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
         fn query(&self, _: &Bytes, _: &mut BytesMut) {}
     }
-    let builder = MemoryCluster::builder;
-    for invalid in [builder().nodes(0), builder().nodes(10), builder().shards(0)] {
-        assert!(matches!(invalid.start(plain), Err(Error::OutOfRange { .. })));
+    for (nodes, shards) in [(0, 1), (10, 1), (3, 0)] {
+        let app = App::new().fixed("counter", counter(), shards);
+        let invalid = MemoryCluster::builder().nodes(nodes).start_app(&app);
+        assert!(matches!(invalid, Err(Error::OutOfRange { .. })));
     }
-    let error = MemoryCluster::start(|_| panic!("a deliberate bug")).unwrap_err();
+    let panicking = Kind::bytes(|_| -> Nothing { panic!("a deliberate bug") });
+    let error = MemoryCluster::for_app(&app(panicking)).unwrap_err();
     assert!(matches!(&error, Error::Start { reason, .. } if reason.contains("a deliberate bug")));
 
-    let cluster = MemoryCluster::start(|_| Box::new(Nothing)).unwrap();
+    let cluster =
+        MemoryCluster::for_app(&app(Kind::bytes(|_| Nothing).without_sessions())).unwrap();
     let (first, node, shard) = (NodeId(1), NodeId(4), ShardId(1));
     let client = cluster.client_of(node).map(drop);
     for result in [cluster.stop(node), cluster.restart(node), cluster.isolate(node), client] {

@@ -2,10 +2,10 @@
 
 use bytes::{Bytes, BytesMut};
 use coracle::{
-    Apply, ClientError, MemoryLimit, Node, ProposeError, Sessions, ShardId, StateMachine,
+    App, Apply, ClientError, Error, Kind, MemoryLimit, Node, ProposeError, ShardId, StateMachine,
 };
 
-use crate::embedding::cluster::Cluster;
+use crate::embedding::cluster::{Cluster, open};
 
 /// Appends each payload to a buffer. An empty payload clears the buffer.
 #[derive(Default)]
@@ -34,23 +34,22 @@ impl StateMachine for Buffer {
 fn proposals_that_add_data_are_refused_at_the_limit() {
     let mut cluster = Cluster::new(1, 2);
     let limit = MemoryLimit::new(1000);
-    let client = cluster.start_all(|config| {
-        Node::builder(config, |_| Box::new(Sessions::new(Buffer::default())))
-            .memory_limit(limit.clone())
-    });
-    let (full, other) = (ShardId(0), ShardId(1));
+    let app = App::new().fixed("buffer", Kind::bytes(|_| Buffer::default()), 2);
+    let client =
+        cluster.start_all(|config| Node::for_app(config, &app).memory_limit(limit.clone()));
+    let [full, other] = [0, 1].map(|shard| open::<Bytes>(&client, ShardId(shard)));
 
-    client.propose_once(full, vec![0; 1000]).wait().unwrap();
-    assert_eq!(client.propose_once(other, "x").wait().unwrap_err(), ClientError::OutOfMemory);
+    full.write([0; 1000]).wait().unwrap();
+    assert_eq!(other.write("x").wait(), Err(Error::NotApplied(ClientError::OutOfMemory)));
     assert!(limit.used_bytes() >= 1000);
     let plain = coracle::sessions::Entry::Plain("x".into()).encode();
     assert!(matches!(
-        cluster.node(0).propose(other, plain).wait(),
+        cluster.node(0).propose(other.id(), plain).wait(),
         Err(ProposeError::OUT_OF_MEMORY)
     ));
 
-    client.propose_once(full, "").wait().unwrap();
-    client.propose_once(other, "x").wait().unwrap();
+    full.write("").wait().unwrap();
+    other.write("x").wait().unwrap();
     cluster.stop(0);
     assert_eq!(limit.used_bytes(), 0);
 }

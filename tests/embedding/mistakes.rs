@@ -6,28 +6,28 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle::error::StartError;
 use coracle::sessions::Entry;
 use coracle::stored_node::{StoredNode, random_cluster_uuid};
 use coracle::{
-    Apply, Client, ClientError, Config, Consistency, Layer, Node, Restore, SessionClient, Sessions,
-    ShardId, SnapshotError, SnapshotStream, StateMachine, Timers,
+    App, Apply, Client, ClientError, Config, Consistency, Error, Kind, Node, Restore, Sessions,
+    SnapshotError, SnapshotStream, StateMachine,
 };
-use futures_executor::block_on;
 
-use crate::embedding::client::{SHARD, plain};
-use crate::embedding::cluster::{Cluster, Fixture};
-use crate::embedding::counter::{Counter, machine as with_sessions};
+use crate::embedding::client::SHARD;
+use crate::embedding::cluster::{Cluster, Fixture, open};
+use crate::embedding::machines::{Counter, counter, plain_counter};
+use crate::embedding::typed::Stock;
+use crate::embedding::versions::releases::v1;
 use crate::support::wait::{self, SOON};
 
-type Factory = fn(ShardId) -> Box<dyn StateMachine>;
-
-fn migrated(_: ShardId) -> Box<dyn StateMachine> {
-    Box::new(Sessions::over_old_log(Counter::default()))
+fn migrated() -> Kind {
+    Kind::bytes(|_| Sessions::over_old_log(Counter::default())).without_sessions()
 }
 
 /// An application's wrapper that is unaware of layers. It skips the first `N` bytes of each
 /// payload.
-struct Wrapper<const N: usize>(Box<dyn StateMachine>);
+struct Wrapper<const N: usize>(Sessions<Counter>);
 
 impl<const N: usize> StateMachine for Wrapper<N> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
@@ -47,8 +47,9 @@ impl<const N: usize> StateMachine for Wrapper<N> {
     }
 }
 
-fn wrapped(shard: ShardId) -> Box<dyn StateMachine> {
-    Box::new(Wrapper::<0>(with_sessions(shard)))
+/// Returns a counter whose sessions are inside a [`Wrapper`].
+fn wrapped<const N: usize>() -> Kind {
+    Kind::bytes(|_| Wrapper::<N>(Sessions::new(Counter::default()))).without_sessions()
 }
 
 /// Returns the configurations of a cluster whose nodes have two cores, with one shard per core.
@@ -57,20 +58,24 @@ fn configs(nodes: u16) -> (Vec<Config>, Cluster) {
     (cluster.configs.clone(), cluster)
 }
 
-fn start(config: &Config, factory: Factory) -> (Node, Client) {
-    let node = Node::builder(config.clone(), factory).start().unwrap();
+fn try_start(config: &Config, kind: Kind) -> Result<Node, StartError> {
+    Node::for_app(config.clone(), &App::new().fixed("counter", kind, 2)).start()
+}
+
+fn start(config: &Config, kind: Kind) -> (Node, Client) {
+    let node = try_start(config, kind).unwrap();
     let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
     (node, client)
 }
 
 #[track_caller]
-fn assert_refused(config: &Config, factory: Factory, why: &str) {
-    let error = Node::builder(config.clone(), factory).start().err().unwrap().to_string();
-    assert!(error.contains(why) && error.contains("over_old_log"), "{error}");
+fn assert_refused(config: &Config, kind: Kind, why: &str) {
+    let error = try_start(config, kind).err().unwrap().to_string();
+    assert!(error.contains(why) && error.contains("Kind::sessions_since"), "{error}");
 }
 
 fn total(client: &Client) -> u64 {
-    client.query(SHARD, "", Consistency::Linearizable).wait().unwrap().get_u64()
+    open::<Bytes>(client, SHARD).read("").wait().unwrap().get_u64()
 }
 
 /// Deletes the stored list of state machine layers, to mimic a data directory from an earlier
@@ -96,7 +101,8 @@ fn a_query_that_panics_fails_once_and_alone() {
             }
         }
     }
-    let Fixture { client, cluster } = &Fixture::start(1, |_| Box::new(Fragile));
+    let Fixture { client, cluster } =
+        &Fixture::start(1, Kind::bytes(|_| Fragile).without_sessions());
     let bounded = |staleness| Consistency::Bounded { staleness };
     let all =
         [Consistency::Linearizable, bounded(Duration::ZERO), bounded(SOON), Consistency::Stale];
@@ -118,21 +124,21 @@ fn a_query_that_panics_fails_once_and_alone() {
 #[test]
 fn a_start_reports_why_the_factory_failed() {
     let (configs, _cluster) = configs(1);
-    let failing = Node::try_builder(configs[0].clone(), |shard| match shard {
-        SHARD => Ok(with_sessions(shard)),
+    let failing = Kind::try_bytes(|shard, _| match shard {
+        SHARD => Ok(Counter::default()),
         _ => Err("the database is locked".into()),
     });
-    let error = failing.start().err().unwrap().to_string();
+    let error = try_start(&configs[0], failing).err().unwrap().to_string();
     assert!(error.contains("shard 1 could not be made: the database is locked"), "{error}");
-    let panicking = Node::builder(configs[0].clone(), |_| panic!("the database is gone"));
-    let error = panicking.start().err().unwrap().to_string();
+    let panicking = Kind::bytes(|_| -> Counter { panic!("the database is gone") });
+    let error = try_start(&configs[0], panicking).err().unwrap().to_string();
     assert!(error.contains("the factory panicked: the database is gone"), "{error}");
-    start(&configs[0], plain); // the failed starts have recorded nothing
+    start(&configs[0], plain_counter()); // the failed starts have recorded nothing
 }
 
 /// Runs the nodes until each has stored that the upgrade to this release is complete.
 fn finish_upgrade(configs: &[Config]) {
-    let run = |config: &Config| Node::builder(config.clone(), plain).start().unwrap();
+    let run = |config: &Config| try_start(config, plain_counter()).unwrap();
     let nodes: Vec<Node> = configs.iter().map(run).collect();
     let client = nodes[0].handle().client().timeout(SOON).connect().wait().unwrap();
     client.propose(SHARD, "+1").wait().unwrap();
@@ -163,16 +169,16 @@ fn a_refused_start_raises_the_format_of_no_node() {
         finish_upgrade(&configs);
         configs.iter().for_each(|config| undo_upgrade(&config.data_dir));
 
-        let peer = configs.get(1).map(|it| Node::builder(it.clone(), plain).start().unwrap());
-        assert_refused(&configs[0], with_sessions, "written with no layers");
-        let failing = Node::try_builder(configs[0].clone(), |shard| match shard {
-            SHARD => Ok(plain(shard)),
+        let peer = configs.get(1).map(|it| try_start(it, plain_counter()).unwrap());
+        assert_refused(&configs[0], counter(), "written with no layers");
+        let failing = Kind::try_bytes(|shard, _| match shard {
+            SHARD => Ok(Counter::default()),
             _ => {
                 std::thread::sleep(Duration::from_secs(1)); // core 0 opens meanwhile
                 Err("the database does not answer".into())
             }
         });
-        assert!(failing.start().is_err());
+        assert!(try_start(&configs[0], failing.without_sessions()).is_err());
         drop(peer);
         configs.iter().for_each(|config| assert_eq!(format(config), 2, "node {}", config.id));
 
@@ -183,23 +189,15 @@ fn a_refused_start_raises_the_format_of_no_node() {
 
 #[test]
 fn a_program_that_cannot_read_a_snapshot_does_not_complete_an_upgrade() {
-    use coracle::typed::machine;
-
     let (configs, _cluster) = configs(1);
-    let node = Node::builder(configs[0].clone(), machine::<crate::embedding::typed::Stock>)
-        .start()
-        .unwrap();
+    let node = try_start(&configs[0], Kind::of::<Stock>()).unwrap();
     wait::until("a leader", SOON, || {
         node.handle().shard_status(SHARD).wait().map_err(|it| it.to_string())
     });
     node.handle().snapshot(SHARD).wait().unwrap();
     node.stop();
     undo_upgrade(&configs[0].data_dir);
-    let other = Node::builder(
-        configs[0].clone(),
-        machine::<crate::embedding::versions::releases::v1::Account>,
-    );
-    let error = other.start().err().unwrap().to_string();
+    let error = try_start(&configs[0], Kind::of::<v1::Account>()).err().unwrap().to_string();
     assert!(error.contains("missing field `balance`"), "{error}");
     assert_eq!(StoredNode::read(&configs[0].data_dir).unwrap().format(), 2);
 }
@@ -208,24 +206,24 @@ fn a_program_that_cannot_read_a_snapshot_does_not_complete_an_upgrade() {
 fn other_layers_are_refused_and_over_old_log_migrates() {
     let (configs, _cluster) = configs(1);
     let config = &configs[0];
-    let (node, client) = start(config, plain);
+    let (node, client) = start(config, plain_counter());
     client.propose(SHARD, "+1").wait().unwrap();
     node.stop();
-    assert_refused(config, with_sessions, "[sessions], but its data was written with no layers");
-    assert_refused(config, wrapped, "[sessions], but its data was written with no layers");
+    assert_refused(config, counter(), "[sessions], but its data was written with no layers");
+    assert_refused(config, wrapped::<0>(), "[sessions], but its data was written with no layers");
 
-    let (node, client) = start(config, migrated);
-    client.propose_once(SHARD, "+1").wait().unwrap();
+    let (node, client) = start(config, migrated());
+    open::<Bytes>(&client, SHARD).write("+1").wait().unwrap();
     assert_eq!(total(&client), 2);
     node.stop();
-    assert_refused(config, plain, "written with the layers [sessions-over-old-log]");
+    assert_refused(config, plain_counter(), "written with the layers [sessions-over-old-log]");
 
     // The first step of `coraclectl recover`.
     let (old, new) = (StoredNode::read(&config.data_dir).unwrap(), tempfile::tempdir().unwrap());
     old.begin_successor(new.path(), random_cluster_uuid().unwrap()).unwrap().finish().unwrap();
     let mut recovered = config.clone();
     recovered.data_dir = new.path().into();
-    assert_refused(&recovered, plain, "written with the layers [sessions-over-old-log]");
+    assert_refused(&recovered, plain_counter(), "written with the layers [sessions-over-old-log]");
 }
 
 #[test]
@@ -235,13 +233,13 @@ fn without_a_record_the_log_or_the_snapshot_decides() {
     {
         let (configs, _cluster) = configs(1);
         let config = &configs[0];
-        let (right, wrong, with): (Factory, Factory, _) = match has_sessions {
-            true => (wrapped, plain, "with"),
-            false => (plain, wrapped, "without"),
+        let (right, wrong, with) = match has_sessions {
+            true => (wrapped::<0>(), plain_counter(), "with"),
+            false => (plain_counter(), wrapped::<0>(), "without"),
         };
-        let (node, client) = start(config, right);
+        let (node, client) = start(config, right.clone());
         match has_sessions {
-            true => drop(client.propose_once(SHARD, "+1").wait().unwrap()),
+            true => drop(open::<Bytes>(&client, SHARD).write("+1").wait().unwrap()),
             false => drop(client.propose(SHARD, "+1").wait().unwrap()),
         }
         if source == "snapshot" {
@@ -259,27 +257,26 @@ fn without_a_record_the_log_or_the_snapshot_decides() {
 #[test]
 fn a_wrapper_that_translates_payloads_starts_with_a_record() {
     let (configs, _cluster) = configs(1);
-    let translating: Factory = |shard| Box::new(Wrapper::<1>(with_sessions(shard)));
-    let (node, client) = start(&configs[0], translating);
+    let (node, client) = start(&configs[0], wrapped::<1>());
     let payload = [&b"!"[..], &Entry::Plain("+1".into()).encode()].concat();
     client.propose(SHARD, payload).wait().unwrap();
     node.stop();
     remove_record(&configs[0].data_dir);
-    assert_refused(&configs[0], translating, "write `layers.toml`");
+    assert_refused(&configs[0], wrapped::<1>(), "write `layers.toml`");
     let last = configs[0].shards - 1;
     let record =
         format!("format = 1\n[[shards]]\nfirst = 0\nlast = {last}\nlayers = ['sessions']\n");
     std::fs::write(configs[0].data_dir.join("layers.toml"), record).unwrap();
-    let (_node, client) = start(&configs[0], translating);
+    let (_node, client) = start(&configs[0], wrapped::<1>());
     assert_eq!(total(&client), 1);
 }
 
 #[test]
 fn a_new_node_with_other_layers_than_a_member_is_refused() {
     let (configs, _cluster) = configs(2);
-    let _first = Node::builder(configs[0].clone(), with_sessions).start().unwrap();
+    let _first = try_start(&configs[0], counter()).unwrap();
     // Retry, because a starting node does not wait for a member that is slow to answer.
-    wait::until("a refusal", SOON, || match Node::builder(configs[1].clone(), plain).start() {
+    wait::until("a refusal", SOON, || match try_start(&configs[1], plain_counter()) {
         Err(error) if error.to_string().contains("has the layers [sessions]") => Ok(()),
         other => {
             let error = other.err();
@@ -287,37 +284,28 @@ fn a_new_node_with_other_layers_than_a_member_is_refused() {
             Err(format!("{error:?}"))
         }
     });
-    let (_second, client) = start(&configs[1], wrapped);
-    client.propose_once(SHARD, "+1").wait().unwrap();
+    let (_second, client) = start(&configs[1], wrapped::<0>());
+    open::<Bytes>(&client, SHARD).write("+1").wait().unwrap();
 }
 
 #[test]
 fn a_payload_that_a_layer_drops_is_not_acknowledged() {
-    let Fixture { client, cluster } = &Fixture::start(1, |shard| match shard {
-        SHARD => wrapped(shard),
-        _ => Box::new(Sessions::new(Timers::new(Counter::default()))),
-    });
+    let Fixture { client, cluster } = &Fixture::start(1, wrapped::<0>());
     let error = client.propose(SHARD, "+1").wait().unwrap_err();
     assert!(
-        matches!(&error, ClientError::Rejected(why) if why.contains("propose_once")),
+        matches!(&error, ClientError::Rejected(why) if why.contains("Shard::write")),
         "{error}"
     );
     let error = cluster.handles()[0].propose(SHARD, "+1").wait().unwrap_err();
     assert!(error.rejection().is_some() && !error.is_retryable() && !error.outcome_is_unknown());
-    client.propose_once(SHARD, "+1").wait().unwrap();
+    open::<Bytes>(client, SHARD).write("+1").wait().unwrap();
     assert_eq!(total(client), 1);
-
-    let last = ShardId(5);
-    assert_eq!(client.layers(last).wait(), Ok(Some(vec![Layer::Sessions, Layer::Timers])));
-    let error = client.propose_once(last, "+1").wait().unwrap_err();
-    assert!(matches!(&error, ClientError::Rejected(why) if why.contains("has timers")), "{error}");
 }
 
 #[test]
 fn a_session_request_does_not_reach_a_machine_without_sessions() {
-    let Fixture { client, cluster } = &Fixture::start(1, plain);
-    assert_eq!(client.propose_once(SHARD, "+1").wait(), Err(ClientError::NoSessions(SHARD)));
-    let opened = block_on(SessionClient::open(cluster.handles(), SHARD, 1, |_| async {}));
-    assert!(opened.err().unwrap().to_string().contains("has no sessions"));
+    let Fixture { client, .. } = &Fixture::start(1, plain_counter());
+    let refused = open::<Bytes>(client, SHARD).write("+1").wait();
+    assert_eq!(refused, Err(Error::NotApplied(ClientError::NoSessions(SHARD))));
     assert_eq!(total(client), 0);
 }

@@ -6,7 +6,7 @@ mod backpressure;
 mod batches;
 mod client;
 mod cluster;
-mod compatibility;
+mod compat;
 mod created_shards;
 mod digests;
 mod durable;
@@ -37,12 +37,12 @@ mod rounds;
 mod routing;
 #[cfg(feature = "store")]
 mod scrub;
+mod session_expiry;
 mod settings;
 #[cfg(feature = "store")]
 mod store;
 #[cfg(feature = "store")]
 mod store_faults;
-mod timers;
 mod typed;
 #[cfg(feature = "store")]
 mod upgrade;

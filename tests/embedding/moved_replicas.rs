@@ -9,13 +9,14 @@ use bytes::Bytes;
 use coracle::logs::{Log, Start};
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::{
-    Client, Config, Consistency, LogIndex, Node, NodeBuilder, NodeHandle, NodeId, QueryError,
-    ShardId, typed,
+    App, Client, Consistency, Context, Kind, LogIndex, Machine, Node, NodeHandle, NodeId,
+    QueryError, ShardId, Tables,
 };
 use futures_executor::block_on;
 
-use crate::embedding::cluster::{Cluster, quick_elections, short_log};
-use crate::embedding::counter;
+use crate::embedding::cluster::{Cluster, open, own_number, quick_elections, short_log};
+use crate::embedding::log::replica;
+use crate::embedding::machines::counter;
 use crate::support::wait::{self, SOON};
 
 const SHARD: ShardId = ShardId(0);
@@ -72,7 +73,7 @@ fn bytes_below(path: &Path, is_data: bool) -> u64 {
 /// `write` adds one item, `count` returns the number of items in a node's replica, and `is_freed`
 /// checks that the replica is gone.
 fn move_away_and_back(
-    build: fn(Config) -> NodeBuilder,
+    app: &App,
     write: impl Fn(&Client, u64),
     count: impl Fn(&NodeHandle) -> Result<u64, String>,
     is_freed: impl Fn(&mut Cluster) -> Result<(), String>,
@@ -89,6 +90,7 @@ fn move_away_and_back(
         }
     };
     let mut cluster = Cluster::new(3, 1).with(short_log).with(quick_elections);
+    let build = |config| Node::for_app(config, app);
     let client = cluster.start_all(build);
     for (round, is_down) in [(0, false), (1, true)] {
         write(&client, 2 * round);
@@ -161,18 +163,18 @@ impl Drop for Tracked {
     }
 }
 
-impl typed::Machine for Tracked {
+impl Machine for Tracked {
     type Command = u64;
     type Query = ();
     type Reply = u64;
     type Error = String;
 
-    fn apply(&mut self, amount: u64) -> Result<u64, String> {
+    fn apply(&mut self, _: &mut Context<Self>, amount: u64) -> Result<u64, String> {
         *self = (self.0 + amount,).into();
         Ok(self.0)
     }
 
-    fn query(&self, (): ()) -> Result<u64, String> {
+    fn query(&self, _: &Tables, (): ()) -> Result<u64, String> {
         Ok(self.0)
     }
 }
@@ -180,56 +182,53 @@ impl typed::Machine for Tracked {
 #[test]
 fn a_typed_machine_is_dropped_and_replaced_while_its_node_runs() {
     let write = |client: &Client, _| {
-        typed::Client::<Tracked>::new(client.clone()).propose(SHARD, &1).wait().unwrap();
+        open::<Tracked>(client, SHARD).write(&1).wait().unwrap();
     };
-    let count = |node: &NodeHandle| {
-        let sum = typed::Handle::<Tracked>::new(node.clone()).query(SHARD, &(), LOCAL).wait();
-        sum.map_err(|it| it.to_string())
-    };
+    let count = |node: &NodeHandle| own_number(node, SHARD, LOCAL);
     let is_freed = |cluster: &mut Cluster| match NONEMPTY.load(Ordering::Relaxed) {
         2 => cluster.check_freed(0),
         states => Err(format!("{states} states are in memory")),
     };
-    let build = |config| Node::builder(config, typed::machine::<Tracked>);
-    move_away_and_back(build, write, count, is_freed);
+    let app = App::new().fixed("tracked", Kind::of::<Tracked>(), 1);
+    move_away_and_back(&app, write, count, is_freed);
 }
 
 #[test]
 fn a_machine_that_may_share_state_is_freed_by_a_restart() {
-    let write = |client: &Client, _| drop(client.propose_once(SHARD, "+1").wait().unwrap());
+    let write = |client: &Client, _| drop(open::<Bytes>(client, SHARD).write("+1").wait().unwrap());
     let count = |node: &NodeHandle| {
         let reply = node.query(SHARD, "", LOCAL).wait().map_err(|it| it.to_string())?;
         Ok(u64::from_be_bytes(*reply.last_chunk().unwrap()))
     };
     // Nothing shows when the notice has arrived, so the node runs for longer after each restart.
     let (checks, due) = (AtomicU64::new(0), AtomicU64::new(32));
-    let build = |config| Node::builder(config, counter::machine);
+    let app = App::new().fixed("counter", counter(), 1);
     let is_freed = |cluster: &mut Cluster| {
         cluster.check_freed(0).inspect_err(|_| {
             if checks.fetch_add(1, Ordering::Relaxed) == due.load(Ordering::Relaxed) {
                 checks.store(0, Ordering::Relaxed);
                 due.fetch_add(32, Ordering::Relaxed);
-                cluster.start(2, build);
+                cluster.start(2, |config| Node::for_app(config, &app));
             }
         })
     };
-    move_away_and_back(build, write, count, is_freed);
+    move_away_and_back(&app, write, count, is_freed);
 }
 
 #[test]
 fn a_log_for_readers_is_deleted_and_fetched_again() {
     let item = |number: u64| Bytes::from(vec![number as u8; 100_000]);
     let write = |client: &Client, number| {
-        client.log().append(SHARD, item(number)).wait().unwrap();
+        open::<Log>(client, SHARD).write(item(number)).wait().unwrap();
     };
     let count = |node: &NodeHandle| {
-        let entries = node.log().read(SHARD, Start::First, 1 << 20).wait();
+        let entries = replica(node).read_feed(Start::First).wait();
         let entries = entries.map_err(|it| it.to_string())?;
-        assert!(entries.iter().zip(0..).all(|(entry, number)| entry.payload == item(number)));
+        assert!(entries.iter().zip(0..).all(|(entry, number)| entry.value == item(number)));
         Ok(entries.len() as u64)
     };
-    let build = |config| Node::durable_builder(config, Log::new());
-    move_away_and_back(build, write, count, |cluster| cluster.check_freed(0));
+    let app = App::new().fixed("log", Log::new(), 1);
+    move_away_and_back(&app, write, count, |cluster| cluster.check_freed(0));
 }
 
 #[cfg(feature = "store")]
@@ -267,11 +266,11 @@ fn the_store_deletes_the_keys_of_a_shard_and_fetches_them_again() {
         let mut item = vec![0; 500_000];
         fastrand::Rng::new().fill(&mut item);
         item[..8].copy_from_slice(&number.to_be_bytes());
-        client.propose_once(SHARD, item).wait().unwrap();
+        open::<Bytes>(client, SHARD).write(item).wait().unwrap();
     };
     let count = |node: &NodeHandle| {
         Ok(node.query(SHARD, "", LOCAL).wait().map_err(|it| it.to_string())?.len() as u64)
     };
-    let build = |config| Node::durable_builder(config, Store::with_logic(Items).with_sessions());
-    move_away_and_back(build, write, count, |cluster| cluster.check_freed(100_000));
+    let app = App::new().fixed("items", Store::with_logic(Items), 1);
+    move_away_and_back(&app, write, count, |cluster| cluster.check_freed(100_000));
 }

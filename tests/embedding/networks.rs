@@ -7,14 +7,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use coracle::logs::Start;
-use coracle::shards::{Kind, ShardSpec};
-use coracle::{Client, ClientError, Consistency, Node, ShardId};
+use coracle::{App, Client, ClientError, Consistency, Error, ShardId};
 use coracle_engine::wire::client::{AnyResponse, Response};
 
-use crate::embedding::cluster::{Cluster, Fixture, quick_elections, until};
-use crate::embedding::counter;
+use crate::embedding::cluster::{Cluster, Fixture, open, quick_elections, until};
+use crate::embedding::machines::counter;
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
@@ -112,13 +111,13 @@ fn relay(mut near: &TcpStream, mut far: &TcpStream, base: u16) {
 
 fn write_to_all_shards(client: &Client) {
     for shard in (0..client.shards()).map(ShardId) {
-        client.propose_once(shard, "").wait().unwrap();
+        open::<Bytes>(client, shard).write("").wait().unwrap();
     }
 }
 
 #[test]
 fn forwarded_ports_and_load_balancers_lead_to_every_core() {
-    let Fixture { cluster, .. } = &Fixture::start(3, counter::machine);
+    let Fixture { cluster, .. } = &Fixture::start(3, counter());
     let (mut tunnels, mut balancer) = (Gateway::new(), Gateway::new());
     for core in 0..3_u16 {
         let nodes: Vec<usize> = (usize::from(core)..3).collect();
@@ -143,14 +142,14 @@ fn forwarded_ports_and_load_balancers_lead_to_every_core() {
 #[test]
 fn a_port_that_cannot_be_reached_is_named_and_causes_few_dials() {
     let mut cluster = Cluster::new(2, 2).with(|config| config.cores = 1);
-    drop(cluster.start_all(|config| Node::builder(config, counter::machine)));
+    drop(cluster.start_app(&App::new().fixed("counter", counter(), 2)));
     cluster.stop(1);
     let (mut gateway, began) = (Gateway::new(), Instant::now());
     gateway.forward(0, &cluster, &[0], 0);
     let client = gateway.client(&[0]).with_timeout(Duration::from_millis(300));
     let port = format!(":{} (core 0 of node 2)", gateway.ports.base + 12);
     wait::until("the advice", SOON, || {
-        let mut calls = client.propose_many(ShardId(1), [""; 200]);
+        let mut calls = Vec::from_iter((0..200).map(|_| client.propose(ShardId(1), "")));
         let error = calls.pop().unwrap().wait().unwrap_err().to_string();
         (error.contains(&port) && error.contains("forward")).then_some(()).ok_or(error)
     });
@@ -162,33 +161,31 @@ fn a_port_that_cannot_be_reached_is_named_and_causes_few_dials() {
 fn assert_unknown(client: &Client, shard: ShardId) {
     let unknown = ClientError::UnknownShard { shard, shards: client.shards() };
     assert_eq!(client.propose(shard, "").wait().unwrap_err(), unknown);
-    assert_eq!(client.propose_once(shard, "").wait().unwrap_err(), unknown);
+    let (shard, unknown) = (open::<Bytes>(client, shard), Error::NotApplied(unknown));
+    assert_eq!(shard.write("").wait().unwrap_err(), unknown);
     for consistency in [Consistency::Linearizable, Consistency::Stale] {
-        assert_eq!(client.query(shard, "", consistency).wait().unwrap_err(), unknown);
+        assert_eq!(shard.with_consistency(consistency).read("").wait().unwrap_err(), unknown);
     }
-    let error = client.log().read(shard, Start::First, 1024).wait().unwrap_err();
-    assert!(error.to_string().contains(&unknown.to_string()), "{error}");
+    assert_eq!(shard.read_feed(Start::First).wait().unwrap_err(), unknown);
 }
 
 #[test]
 fn a_cluster_without_kinds_has_no_created_shards() {
-    let Fixture { client, .. } = &Fixture::start(1, counter::machine);
+    let Fixture { client, .. } = &Fixture::start(1, counter());
     assert_unknown(client, ShardId(ShardId::CATALOG.0 + 1));
 }
 
 #[test]
 fn a_shard_is_unknown_only_until_it_is_created() {
     let mut cluster = Cluster::new(3, 1).with(quick_elections);
-    let creator = cluster.start_all(|config| {
-        let kind = Kind::in_memory(|shard, _| Ok(counter::machine(shard)));
-        Node::builder(config, counter::machine).kind("counter", kind)
-    });
+    let creator =
+        cluster.start_app(&App::new().fixed("total", counter(), 1).kind("counter", counter()));
     let client = cluster.client();
     let mut next = ShardId(ShardId::CATALOG.0 + 1);
     for name in ["a", "b", "c"] {
         assert_unknown(&client, next);
-        let shard = creator.create_shard(name, ShardSpec::new("counter")).wait().unwrap();
-        client.propose_once(shard, "").wait().unwrap();
+        let shard = creator.create::<Bytes>(name, "counter").wait().unwrap().id();
+        open::<Bytes>(&client, shard).write("").wait().unwrap();
         next = ShardId(shard.0 + 1);
     }
     assert_unknown(&client, ShardId(u32::MAX));
@@ -196,7 +193,7 @@ fn a_shard_is_unknown_only_until_it_is_created() {
 
 #[test]
 fn clients_share_threads_and_close_their_own_sockets() {
-    let Fixture { cluster, .. } = &Fixture::start(1, counter::machine);
+    let Fixture { cluster, .. } = &Fixture::start(1, counter());
     let mut gateway = Gateway::new();
     gateway.forward(0, cluster, &[0], 0);
     let mut clients: Vec<_> = (0..32).map(|_| gateway.client(&[0])).collect();

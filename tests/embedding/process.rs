@@ -14,8 +14,8 @@ use std::{fs, io, thread};
 
 use coracle::bytes::{Bytes, BytesMut};
 use coracle::{
-    Apply, Client, ClientError, Config, Consistency, LocalClusterConfig, Node, NodeId, Pin,
-    ProposeError, QueryError, RemoveMemberError, ShardId, StateMachine,
+    App, Apply, Client, ClientError, Config, Consistency, Kind, LocalClusterConfig, Node, NodeId,
+    Pin, ProposeError, QueryError, RemoveMemberError, ShardId, StateMachine,
 };
 use futures_util::FutureExt;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -51,7 +51,8 @@ fn config(dir: &Path) -> Config {
 
 /// Starts a node with an admin port, and checks that it commits.
 fn start(config: &Config, admin_port: u16) -> (Node, Client) {
-    let builder = Node::builder(config.clone(), |_| Box::new(Echo));
+    let app = App::new().fixed("echo", Kind::bytes(|_| Echo).without_sessions(), 1);
+    let builder = Node::for_app(config.clone(), &app);
     let node = builder.admin(format!("127.0.0.1:{admin_port}")).start().unwrap();
     let client = node.handle().client().timeout(Duration::from_secs(60)).connect().wait().unwrap();
     assert_eq!(client.propose(SHARD, "hello").wait().unwrap().reply, "hello");

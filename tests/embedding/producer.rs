@@ -3,12 +3,13 @@
 use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::sessions::{Entry, SessionLimits};
 use coracle::{
-    Apply, Batch, BatchError, ClientError, Consistency, Node, PAYLOAD_BYTES_MAX, Replies, Restore,
-    Sessions, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
+    App, Apply, Batch, BatchError, ClientError, Kind, Node, PAYLOAD_BYTES_MAX, Replies, Restore,
+    ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
 };
 
-use crate::embedding::client::{SHARD, plain};
-use crate::embedding::cluster::{Cluster, Fixture};
+use crate::embedding::client::SHARD;
+use crate::embedding::cluster::{Cluster, Fixture, open};
+use crate::embedding::machines::plain_counter;
 use crate::support::wait::{self, SOON};
 
 /// Counts all commands, and the out-of-order ones, whose payload differs from their position.
@@ -37,25 +38,25 @@ impl StateMachine for Sequence {
     }
 }
 
-fn sequence(_: ShardId) -> Box<dyn StateMachine> {
-    Box::new(Sessions::new(Sequence::default()))
+fn sequence() -> Kind {
+    Kind::bytes(|_| Sequence::default())
 }
 
 fn counts(client: &coracle::Client, shard: ShardId) -> [u64; 2] {
-    let mut reply = client.query(shard, "", Consistency::Linearizable).wait().unwrap();
+    let mut reply = open::<Bytes>(client, shard).read("").wait().unwrap();
     [reply.get_u64(), reply.get_u64()]
 }
 
 #[test]
 fn batches_have_replies_and_limits() {
-    let Fixture { client, .. } = &Fixture::start(1, plain);
+    let Fixture { client, .. } = &Fixture::start(1, plain_counter());
     let propose = |batch| client.propose_batch(SHARD, batch).wait();
     assert_eq!(propose(Batch::new()), Err(BatchError::Empty));
     let large = |count| std::iter::repeat_n(vec![0; 1_000_000], count).collect::<Batch>();
     assert!(matches!(propose(large(5)), Err(BatchError::TooLarge { .. })));
     let applied = propose(large(4).with_replies(Replies::All)).unwrap();
     assert!(applied.replies.iter().map(|mut reply| reply.get_u64()).eq(1..=4));
-    let mut producer = client.producer(SHARD);
+    let mut producer = open::<Bytes>(client, SHARD).producer();
     producer.blocking_send("x").unwrap();
     assert_eq!(producer.blocking_flush().unwrap_err().cause, ClientError::NoSessions(SHARD));
 }
@@ -73,7 +74,7 @@ fn an_interrupted_batch_reports_its_applied_commands() {
         fn query(&self, _: &Bytes, _: &mut BytesMut) {}
     }
 
-    let Fixture { client, .. } = &Fixture::start(1, |_| Box::new(Fragile));
+    let Fixture { client, .. } = &Fixture::start(1, Kind::bytes(|_| Fragile).without_sessions());
     let batch = ["a", "b", "stone", "c"].into_iter().collect::<Batch>().with_replies(Replies::All);
     let error = client.propose_batch(SHARD, batch).wait().unwrap_err();
     let BatchError::Interrupted { applied, cause } = error else { panic!("{error:?}") };
@@ -83,10 +84,10 @@ fn an_interrupted_batch_reports_its_applied_commands() {
 
 #[test]
 fn a_producer_needs_no_flush_and_renews_its_session() {
-    let Fixture { client, .. } = &Fixture::start(1, sequence);
+    let Fixture { client, .. } = &Fixture::start(1, sequence());
     let limits = SessionLimits { sessions: 1, ..SessionLimits::default() };
     client.propose(SHARD, Entry::Configure(limits).encode()).wait().unwrap();
-    let mut producer = client.producer(SHARD);
+    let mut producer = open::<Bytes>(client, SHARD).producer();
     let refused = producer.blocking_send(vec![0; PAYLOAD_BYTES_MAX]).unwrap_err();
     assert!(matches!(refused.cause, ClientError::TooLarge { .. }));
     for number in 0..3_u64 {
@@ -108,14 +109,16 @@ fn a_producer_needs_no_flush_and_renews_its_session() {
 #[test]
 fn order_holds_while_leaders_stop_and_restart() {
     let total: u64 = 7500;
-    let (mut cluster, build) = (Cluster::new(3, 2), |config| Node::builder(config, sequence));
+    let app = App::new().fixed("sequence", sequence(), 2);
+    let (mut cluster, build) = (Cluster::new(3, 2), |config| Node::for_app(config, &app));
     let client = cluster.start_all(build);
-    let (mut producer, mut calls) = (client.producer(SHARD).max_in_flight(1024), Vec::new());
+    let [first, second] = [SHARD, ShardId(1)].map(|shard| open::<Bytes>(&client, shard));
+    let (mut producer, mut calls) = (first.producer().max_in_flight(1024), Vec::new());
     for round in 0..6 {
         for number in total * round / 6..total * (round + 1) / 6 {
             producer.blocking_send(number.to_le_bytes()).unwrap();
         }
-        let once = |number: u64| client.propose_once(ShardId(1), number.to_le_bytes().to_vec());
+        let once = |number: u64| second.write(number.to_le_bytes());
         calls.extend((round * 1500..(round + 1) * 1500).map(once));
         if round < 5 {
             cluster.start(cluster.leader(SHARD), build);

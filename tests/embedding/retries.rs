@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 
-use coracle::logs::{Error, Log, LogClient, Retention, Start};
+use bytes::Bytes;
+use coracle::logs::{Log, Retention, Start};
 use coracle::sessions::{Entry, SessionLimits};
-use coracle::shards::{Kind, ShardSpec};
-use coracle::{Client, Config, LogIndex, Node, NodeId, ShardId};
+use coracle::{App, Client, Config, Error, LogIndex, Node, NodeId, Shard, ShardId};
 use coracle_engine::durable::history::Change;
 use tempfile::TempDir;
 
+use crate::embedding::cluster::open;
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
@@ -31,10 +32,20 @@ type SharedTrap = Arc<Mutex<Option<Trap>>>;
 
 /// One node, whose published address is that of a relay.
 struct Relayed {
-    node: Node,
+    /// The handle of another client, whose connection stays intact.
+    other: Shard<Log>,
+    _node: Node,
     trap: SharedTrap,
     address: String,
     _held: (Ports, TempDir),
+}
+
+fn connect(address: &str) -> Client {
+    Client::builder([address]).timeout(SOON).connect().wait().unwrap()
+}
+
+fn log(client: &Client) -> Shard<Log> {
+    open(client, SHARD)
 }
 
 impl Relayed {
@@ -51,22 +62,17 @@ impl Relayed {
         });
         let member = format!("1=127.0.0.1:{},{address}", ports.client(1)).parse().unwrap();
         let mut config = Config::new(NodeId(1), dir.path().join("node"), vec![member]);
-        (config.cores, config.shards, config.segment_mib) = (1, 1, 16);
+        (config.cores, config.segment_mib) = (1, 16);
         // A client must not give up a silenced connection before the test breaks it.
         (config.listen, config.election_timeout_ms) = (Some("127.0.0.1".into()), 10_000);
-        let topics = Kind::durable(|_| Ok(Log::new()));
-        let node = Node::durable_builder(config, Log::new()).kind("topic", topics).start().unwrap();
-        let relayed = Self { node, trap, address, _held: (ports, dir) };
-        relayed.client().log().append(SHARD, "old").wait().unwrap();
-        relayed
+        let app = App::new().fixed("log", Log::new(), 1).kind("topic", Log::new());
+        let node = Node::for_app(config, &app).start().unwrap();
+        log(&connect(&address)).write("old").wait().unwrap();
+        Self { other: log(&connect(&address)), _node: node, trap, address, _held: (ports, dir) }
     }
 
     fn client(&self) -> Client {
-        Client::builder([&self.address]).timeout(SOON).connect().wait().unwrap()
-    }
-
-    fn local(&self) -> LogClient {
-        self.node.handle().log()
+        connect(&self.address)
     }
 
     /// Starts `call`, and breaks the connection of its request after `meanwhile` has run.
@@ -92,11 +98,11 @@ impl Relayed {
     }
 
     fn end(&self) -> LogIndex {
-        self.local().info(SHARD).wait().unwrap().end
+        self.other.feed_info().wait().unwrap().end
     }
 
     fn position(&self) -> Option<u64> {
-        self.local().info(SHARD).wait().unwrap().positions.get("mailer").map(|index| index.0)
+        self.other.feed_info().wait().unwrap().positions.get("mailer").map(|index| index.0)
     }
 
     fn limit_replies(&self, shard_bytes: u64) {
@@ -154,19 +160,19 @@ fn until(is_applied: impl Fn() -> bool) {
 
 #[track_caller]
 fn assert_unknown(result: &Result<(), Error>) {
-    assert!(matches!(result, Err(Error::Client(it)) if it.outcome_is_unknown()), "{result:?}");
+    assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
 }
 
 #[test]
 fn a_retried_trim_keeps_later_commands() {
     let node = Relayed::start();
-    let count = || node.local().read(SHARD, Start::First, 1 << 20).wait().unwrap().len();
+    let count = || node.other.read_feed(Start::First).wait().unwrap().len();
     // The pattern leaves out the index.
     let trim = Change::Trim(LogIndex(0)).encode();
-    let call = |client: Client| client.log().trim(SHARD, LogIndex(u64::MAX));
+    let call = |client: Client| log(&client).trim(u64::MAX);
     let trim = node.interrupt((&trim[..trim.len() - size_of::<u64>()], true), call, || {
         until(|| count() == 0);
-        node.local().append(SHARD, "new").wait().unwrap();
+        node.other.write("new").wait().unwrap();
     });
     assert_eq!((trim.wait(), count()), (Ok(()), 1));
 }
@@ -177,8 +183,8 @@ fn a_position_is_retried_unless_another_client_has_changed_it() {
     let set = |next: Option<u64>, delivers, meanwhile: &dyn Fn()| {
         let change = Change::SetPosition("mailer".into(), next.map(LogIndex)).encode();
         let call = |client: Client| match next {
-            Some(next) => client.log().store_position(SHARD, "mailer", LogIndex(next)),
-            None => client.log().remove_position(SHARD, "mailer"),
+            Some(next) => log(&client).store_position("mailer", next),
+            None => log(&client).remove_position("mailer"),
         };
         let pending = node.interrupt((&change, delivers), call, || {
             until(|| !delivers || node.position() == next);
@@ -188,7 +194,7 @@ fn a_position_is_retried_unless_another_client_has_changed_it() {
     };
     assert_eq!((set(Some(5), false, &|| ()), node.position()), (Ok(()), Some(5)));
     assert_eq!((set(Some(6), true, &|| ()), node.position()), (Ok(()), Some(6)));
-    let rewind = || node.local().store_position(SHARD, "mailer", LogIndex(2)).wait().unwrap();
+    let rewind = || node.other.store_position("mailer", 2).wait().unwrap();
     // The second rewind restores the value that the position had before the call.
     for next in [Some(7), Some(8), None] {
         assert_unknown(&set(next, true, &rewind));
@@ -199,8 +205,8 @@ fn a_position_is_retried_unless_another_client_has_changed_it() {
 #[test]
 fn concurrent_changes_of_one_position_all_succeed() {
     let node = Relayed::start();
-    let store = |log: &LogClient, next| log.store_position(SHARD, "mailer", LogIndex(next));
-    let logs = [node.client().log(), node.client().log()];
+    let store = |log: &Shard<Log>, next| log.store_position("mailer", next);
+    let logs = [log(&node.client()), log(&node.client())];
     for clients in [2, 1] {
         let calls = Vec::from_iter((1..=50).map(|next| store(&logs[next % clients], next as u64)));
         calls.into_iter().for_each(|call| call.wait().unwrap());
@@ -211,11 +217,11 @@ fn concurrent_changes_of_one_position_all_succeed() {
 #[test]
 fn a_retention_does_not_come_back_after_it_was_replaced() {
     let (node, small) = (Relayed::start(), Retention::new().max_bytes(1));
-    let retention = || node.local().info(SHARD).wait().unwrap().retention;
-    let call = |client: Client| client.log().set_retention(SHARD, small);
+    let retention = || node.other.feed_info().wait().unwrap().retention;
+    let call = |client: Client| log(&client).set_retention(small);
     let pending = node.interrupt((&Change::SetRetention(Some(small)).encode(), true), call, || {
         until(|| retention() == small);
-        node.local().set_retention(SHARD, None).wait().unwrap();
+        node.other.set_retention(None).wait().unwrap();
     });
     assert_unknown(&pending.wait());
     assert_eq!(retention(), Retention::new());
@@ -226,12 +232,12 @@ fn retries_neither_bring_back_a_deleted_shard_nor_delete_a_new_one() {
     let node = Relayed::start();
     let other = node.client();
     let find = || other.find_shard("orders").wait().unwrap().map(|shard| shard.id);
-    let create = |client: Client| client.create_shard("orders", ShardSpec::new("topic"));
+    let create = |client: Client| client.create::<Log>("orders", "topic");
     let created = node.interrupt((b"Activate", true), create, || {
         until(|| find().is_some());
         other.delete_shard("orders").wait().unwrap();
     });
-    assert!(created.wait().unwrap_err().outcome_is_unknown());
+    assert!(matches!(created.wait(), Err(Error::Unknown(_))));
     assert_eq!(find(), None);
 
     let mut shard = create(other.clone()).wait().unwrap();
@@ -240,32 +246,32 @@ fn retries_neither_bring_back_a_deleted_shard_nor_delete_a_new_one() {
         until(|| find().is_none());
         shard = create(other.clone()).wait().unwrap();
     });
-    assert_eq!((deleted.wait(), find()), (Ok(true), Some(shard)));
+    assert_eq!((deleted.wait(), find()), (Ok(true), Some(shard.id())));
 }
 
 #[test]
 fn idle_clients_leave_room_for_the_reply_to_a_retry() {
     let node = Relayed::start();
-    let retry = || node.lose_reply(|it| it.propose_once(SHARD, "order")).wait().unwrap().reply;
+    let retry = || node.lose_reply(|it| open::<Bytes>(&it, SHARD).write("order")).wait();
     node.limit_replies(0);
-    assert_eq!(retry(), None);
+    assert!(matches!(retry(), Err(Error::ReplyLost(_))));
 
     node.limit_replies(100); // room for one reply
-    let idle = node.client().log();
-    let index = idle.append(SHARD, "event").wait().unwrap();
-    wait::until("the idle client to free its reply", SOON, || retry().ok_or_else(String::new));
-    assert!(idle.append(SHARD, "event").wait().unwrap() > index);
+    let idle = log(&node.client());
+    let index = idle.write("event").wait().unwrap();
+    wait::until("the idle client to free its reply", SOON, || retry().map_err(|it| it.to_string()));
+    assert!(idle.write("event").wait().unwrap() > index);
 }
 
 #[test]
 fn a_retry_learns_its_index_without_a_stored_reply() {
     let node = Relayed::start();
     node.limit_replies(0);
-    let index = node.lose_reply(|client| client.log().append(SHARD, "order")).wait().unwrap();
-    assert_eq!(index.next(), node.end());
+    let index = node.lose_reply(|client| log(&client).write("order")).wait().unwrap();
+    assert_eq!(index, node.end().prev().0);
 
     let mut producer = node.lose_reply(|client| {
-        let mut producer = client.producer(SHARD);
+        let mut producer = log(&client).producer();
         producer.blocking_send("order").unwrap();
         producer
     });

@@ -12,9 +12,9 @@ use coracle::logs::{Log, Start};
 use coracle::sessions::Entry;
 use coracle::versions::Schema;
 use coracle::{
-    Apply, Batch, Client, ClientError, Config, Consistency, LogIndex, MemoryLimit, Node,
-    NodeBuilder, NodeHandle, ProposeError, QueryError, Replies, Restore, Sessions, ShardId,
-    SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
+    App, Apply, Batch, Client, ClientError, Config, Consistency, Error, Kind, LogIndex,
+    MemoryLimit, Node, NodeBuilder, NodeHandle, ProposeError, QueryError, Replies, Restore, Shard,
+    ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
 };
 use coracle_engine::durable::history::limits::{
     READ_WAIT_MAX, READ_WAIT_MIN, READS_PER_CONNECTION_MAX,
@@ -23,7 +23,7 @@ use futures_executor::block_on;
 use futures_util::future::{LocalBoxFuture, join_all, try_join_all};
 use futures_util::{FutureExt, TryFutureExt};
 
-use crate::embedding::cluster::Cluster;
+use crate::embedding::cluster::{Cluster, open};
 use crate::support::wait::SOON;
 
 const SHARD: ShardId = ShardId(0);
@@ -86,18 +86,22 @@ impl StateMachine for Echo {
     }
 }
 
+fn app(kind: impl Into<Kind>) -> App {
+    App::new().fixed("echo", kind, 2)
+}
+
 fn plain(config: Config, echo: Echo) -> NodeBuilder {
-    Node::builder(config, move |_| Box::new(echo.clone()))
+    Node::for_app(config, &app(Kind::bytes(move |_| echo.clone()).without_sessions()))
 }
 
 fn with_sessions(config: Config, echo: Echo) -> NodeBuilder {
-    Node::builder(config, move |_| Box::new(Sessions::new(echo.clone())))
+    Node::for_app(config, &app(Kind::bytes(move |_| echo.clone())))
 }
 
 /// Runs the machines outside the core, so that the gate blocks only [`SHARD`].
 fn durable(config: Config, echo: Echo) -> NodeBuilder {
     let machine = move |shard: ShardId| if shard == SHARD { echo.clone() } else { Echo::default() };
-    Node::durable_builder(config, Durable::in_memory(machine).with_sessions())
+    Node::for_app(config, &app(Durable::in_memory(machine)))
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -105,15 +109,15 @@ enum Method {
     NodePropose,
     NodeQuery,
     Propose,
-    ProposeOnce,
+    Write,
     Query,
 }
 
-const PROPOSALS: [Method; 3] = [Method::NodePropose, Method::Propose, Method::ProposeOnce];
+const PROPOSALS: [Method; 3] = [Method::NodePropose, Method::Propose, Method::Write];
 const QUERIES: [Method; 2] = [Method::NodeQuery, Method::Query];
 
 impl Method {
-    /// Returns the payload that takes `request` to a machine inside [`Sessions`].
+    /// Returns the payload that takes `request` to a machine with sessions.
     fn encode(self, request: &str) -> Bytes {
         let request = Bytes::copy_from_slice(request.as_bytes());
         match self {
@@ -125,9 +129,17 @@ impl Method {
 
 type Outcome = Result<Bytes, ClientError>;
 
+fn cause(error: Error) -> ClientError {
+    match error {
+        Error::NotApplied(cause) | Error::Unknown(cause) => cause,
+        other => panic!("{other}"),
+    }
+}
+
 /// One node that runs [`Echo`], and a client of it.
 struct Rig {
     client: Client,
+    shard: Shard<Bytes>,
     node: NodeHandle,
     gate: Arc<Mutex<()>>,
     _cluster: Cluster,
@@ -138,12 +150,13 @@ impl Rig {
         let (mut cluster, echo) = (Cluster::new(1, 2), Echo::default());
         let client = cluster.start_all(|config| build(config, echo.clone()));
         client.query(SHARD, "ready", NOW).wait().unwrap();
-        Self { client, node: cluster.node(0), gate: echo.gate, _cluster: cluster }
+        let shard = open(&client, SHARD);
+        Self { client, shard, node: cluster.node(0), gate: echo.gate, _cluster: cluster }
     }
 
     /// Starts a call. Converts the errors of the node to those of a client.
     fn call(&self, method: Method, payload: Bytes) -> LocalBoxFuture<'static, Outcome> {
-        let Self { client, node, .. } = self;
+        let Self { client, shard, node, .. } = self;
         let propose_error = |error: ProposeError| match error.rejection() {
             Some(reason) => ClientError::Rejected(reason.to_owned()),
             None if error == ProposeError::OUT_OF_MEMORY => ClientError::OutOfMemory,
@@ -161,9 +174,7 @@ impl Rig {
                 .boxed_local(),
             Method::NodeQuery => node.query(SHARD, payload, NOW).map_err(query_error).boxed_local(),
             Method::Propose => client.propose(SHARD, payload).map_ok(|it| it.reply).boxed_local(),
-            Method::ProposeOnce => {
-                client.propose_once(SHARD, payload).map_ok(|it| it.reply.unwrap()).boxed_local()
-            }
+            Method::Write => shard.write(payload).map_err(cause).boxed_local(),
             Method::Query => client.query(SHARD, payload, NOW).boxed_local(),
         }
     }
@@ -241,7 +252,7 @@ fn a_command_that_a_layer_drops_fails_alone() {
 fn a_freeing_command_succeeds_among_commands_that_the_memory_limit_refuses() {
     let rig =
         Rig::start(|config, echo| with_sessions(config, echo).memory_limit(MemoryLimit::new(1000)));
-    rig.client.propose_once(SHARD, vec![0; 1000]).wait().unwrap();
+    rig.shard.write([0; 1000]).wait().unwrap();
     let adding = (0..BURST).filter(|at| !RARE.contains(at));
     let expected: Vec<_> = adding.map(|at| (at, ClientError::OutOfMemory)).collect();
     for method in PROPOSALS {
@@ -295,8 +306,8 @@ fn indexes_are_consecutive_in_the_order_of_the_calls() {
         |payload| client.propose(SHARD, payload).map(|it| it.unwrap().index).boxed_local(),
         // A client's batches may overtake its single proposals.
         |batch| {
-            let first = client.propose_many(SHARD, vec!["x"; batch.len()]).swap_remove(0);
-            first.map(|it| it.unwrap().index).boxed_local()
+            let mut calls = Vec::from_iter((0..batch.len()).map(|_| client.propose(SHARD, "x")));
+            calls.swap_remove(0).map(|it| it.unwrap().index).boxed_local()
         },
     );
 }
@@ -305,14 +316,18 @@ fn indexes_are_consecutive_in_the_order_of_the_calls() {
 fn a_call_with_a_short_timeout_times_out_alone() {
     let rig = Rig::start(durable);
     let hasty = rig.client.with_timeout(Duration::from_millis(50));
-    rig.client.propose_once(SHARD, "open").wait().unwrap();
-    for method in [Method::Propose, Method::ProposeOnce, Method::Query] {
+    rig.shard.write("open").wait().unwrap();
+    for method in [Method::Propose, Method::Write, Method::Query] {
         let blocked = rig.gate.lock().unwrap();
         let patient = || join_all((0..10).map(|_| rig.call(method, method.encode("patient"))));
         let (before, payload) = (patient(), method.encode("hasty"));
         let call = match method {
             Method::Propose => hasty.propose(SHARD, payload).map_ok(drop).boxed_local(),
-            Method::ProposeOnce => hasty.propose_once(SHARD, payload).map_ok(drop).boxed_local(),
+            Method::Write => open::<Bytes>(&hasty, SHARD)
+                .write(payload)
+                .map_err(cause)
+                .map_ok(drop)
+                .boxed_local(),
             _ => hasty.query(SHARD, payload, NOW).map_ok(drop).boxed_local(),
         };
         let after = patient();
@@ -332,28 +347,29 @@ fn a_call_with_a_short_timeout_times_out_alone() {
 #[test]
 fn a_blocked_shard_with_a_full_queue_leaves_room_for_another_shard() {
     let rig = Rig::start(durable);
-    let Rig { client, gate, .. } = &rig;
-    client.propose_once(SHARD, "open").wait().unwrap();
+    let Rig { client, shard, gate, .. } = &rig;
+    shard.write("open").wait().unwrap();
     let _blocked = gate.lock().unwrap();
     // The small calls would use up the requests of a connection, and the large ones the memory.
-    let mut first = client.propose_once(SHARD, "small");
-    (0..2000).for_each(|_| drop(client.propose_once(SHARD, "small")));
+    let mut first = shard.write("small");
+    (0..2000).for_each(|_| drop(shard.write("small")));
     let large = Bytes::from(vec![0; 1 << 20]);
-    let refused = (0..1024).find_map(|_| client.propose_once(SHARD, large.clone()).now_or_never());
-    assert_eq!(refused, Some(Err(ClientError::Overloaded)));
+    let refused = (0..1024).find_map(|_| shard.write(&large).now_or_never());
+    assert_eq!(refused, Some(Err(Error::NotApplied(ClientError::Overloaded))));
 
-    client.propose_once(OTHER, large).wait().unwrap();
-    assert_eq!(client.query(OTHER, "idle", NOW).wait().unwrap(), "idle");
+    let other = open::<Bytes>(client, OTHER);
+    other.write(large).wait().unwrap();
+    assert_eq!(other.read("idle").wait().unwrap(), "idle");
     assert_eq!((&mut first).now_or_never(), None, "the blocked calls are still waiting");
 }
 
 #[test]
 fn dropped_followers_free_their_slots() {
     let mut cluster = Cluster::new(1, 1);
-    let client = cluster.start_all(|config| Node::durable_builder(config, Log::new()));
-    let log = client.log();
-    log.append(SHARD, "event").wait().unwrap();
-    let followers = (0..READS_PER_CONNECTION_MAX).map(|_| log.follow(SHARD, Start::End));
+    let client = cluster.start_app(&App::new().fixed("log", Log::new(), 1));
+    let log = open::<Log>(&client, SHARD);
+    log.write("event").wait().unwrap();
+    let followers = (0..READS_PER_CONNECTION_MAX).map(|_| log.follow(Start::End));
     let mut followers = block_on(try_join_all(followers)).unwrap();
     // A follower's first read soon ends by itself. The node holds the next for `READ_WAIT_MAX`.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
@@ -363,8 +379,8 @@ fn dropped_followers_free_their_slots() {
     });
     drop(followers);
 
-    let log = client.with_timeout(READ_WAIT_MAX * 2 / 3).log();
-    assert_eq!(log.read(SHARD, Start::First, 1024).wait().unwrap().len(), 1);
+    let log = log.with_timeout(READ_WAIT_MAX * 2 / 3);
+    assert_eq!(log.read_feed(Start::First).wait().unwrap().len(), 1);
 }
 
 /// The timeout of calls through a slow link.
@@ -390,7 +406,7 @@ fn trickle(from: &TcpStream, to: &TcpStream) {
 fn calls_outlast_their_timeout_while_their_bytes_keep_moving() {
     // The proxy has the address that the node announces, so that no client can bypass it.
     const HIDDEN: &str = "127.0.0.2";
-    let mut cluster = Cluster::new(1, 1).with(|config| config.listen = Some(HIDDEN.to_owned()));
+    let mut cluster = Cluster::new(1, 2).with(|config| config.listen = Some(HIDDEN.to_owned()));
     cluster.start(0, |config| plain(config, Echo::default()));
     let port = cluster.configs[0].members[0].peer_port;
     let proxy = TcpListener::bind(("127.0.0.1", port)).unwrap();

@@ -5,17 +5,21 @@ use std::net::TcpStream;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle::admin::AdminAddress;
-use coracle::error::{ConfigError, StartError};
+use coracle::error::{ClientError, ConfigError, StartError};
 use coracle::logs::Log;
 use coracle::memory::MemoryLimit;
 use coracle::server::{self, ServerConfig};
-use coracle::{Config, ConfigFile, LocalClusterConfig, Node, NodeBuilder, NodeId, ShardId, typed};
+use coracle::{
+    App, Config, ConfigFile, Context, Error, Kind, LocalClusterConfig, Machine, Node, NodeBuilder,
+    NodeId, ShardId, Tables,
+};
 use tempfile::NamedTempFile;
 use tracing::Level;
 
-use crate::embedding::cluster::Cluster;
-use crate::embedding::counter::machine;
+use crate::embedding::cluster::{Cluster, open};
+use crate::embedding::machines::counter;
 use crate::support::wait::until;
 
 const PASSWORD: &str = "s3cret";
@@ -27,6 +31,10 @@ fn config(settings: &str) -> Config {
     (config.id, config.data_dir) = (NodeId(1), "unused".into());
     config.members = vec!["1=127.0.0.1:7001,127.0.0.1:8001".parse().unwrap()];
     config
+}
+
+fn app() -> App {
+    App::new().fixed("counter", counter(), 1)
 }
 
 /// Checks `builder`, and returns the names of the settings that it warns about.
@@ -42,7 +50,7 @@ fn warnings(builder: NodeBuilder) -> Vec<String> {
 
 #[test]
 fn a_node_warns_about_each_setting_that_it_ignores() {
-    let library = |settings: &str| Node::builder(config(settings), machine);
+    let library = |settings: &str| Node::for_app(config(settings), &app());
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
         let path = dir.path().join(name);
@@ -121,7 +129,7 @@ fn a_node_started_from_a_file_has_its_zone_memory_limit_and_admin_port() {
     assert_eq!(file.log.take().unwrap(), "warn");
 
     let (sender, limits) = mpsc::channel();
-    let builder = file.into_builder(|config| Node::builder(config, machine)).unwrap();
+    let builder = file.into_builder(|config| Node::for_app(config, &app())).unwrap();
     let builder = builder.service(move |context| {
         sender.send(context.core.memory_limit().map(|limit| limit.bytes())).unwrap();
         async move { context.core.stopping().await }
@@ -140,18 +148,18 @@ fn a_node_started_from_a_file_has_its_zone_memory_limit_and_admin_port() {
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 struct Ballast(u64);
 
-impl typed::Machine for Ballast {
+impl Machine for Ballast {
     type Command = u64;
     type Query = ();
     type Reply = ();
     type Error = ();
 
-    fn apply(&mut self, bytes: u64) -> Result<(), ()> {
+    fn apply(&mut self, _: &mut Context<Self>, bytes: u64) -> Result<(), ()> {
         self.0 = bytes;
         Ok(())
     }
 
-    fn query(&self, (): ()) -> Result<(), ()> {
+    fn query(&self, _: &Tables, (): ()) -> Result<(), ()> {
         Ok(())
     }
 
@@ -159,8 +167,8 @@ impl typed::Machine for Ballast {
         self.0
     }
 
-    fn frees_space(&self, bytes: &u64) -> bool {
-        *bytes < self.0
+    fn frees_space(bytes: &u64) -> bool {
+        *bytes == 0
     }
 }
 
@@ -170,30 +178,31 @@ fn maxmemory_limits_a_typed_machine_and_warns_of_a_machine_without_a_size() {
         let (log, path) = NamedTempFile::new().unwrap().into_parts();
         tracing_subscriber::fmt().with_max_level(Level::WARN).with_writer(Arc::new(log)).init();
         let warnings = || fs::read_to_string(&path).unwrap().matches("`memory_bytes`").count();
-        let start = |machine: fn(_) -> _| {
+        let start = |kind: Kind| {
+            let app = App::new().fixed("limited", kind, 2);
             let (mut cluster, limit) = (Cluster::new(1, 2), MemoryLimit::default());
             let client = cluster.start_all(|config| {
                 let mut file = ConfigFile::parse("maxmemory = '2mb'").unwrap();
                 file.config = config;
-                let make = |config| Node::builder(config, machine).memory_limit(limit.clone());
+                let make = |config| Node::for_app(config, &app).memory_limit(limit.clone());
                 file.into_builder(make).unwrap()
             });
             (cluster, client, limit)
         };
 
-        let (_cluster, client, limit) = start(typed::machine::<Ballast>);
-        let client = typed::Client::<Ballast>::new(client);
-        let resize = |bytes: u64| client.propose(ShardId(0), &bytes).wait();
+        let (_cluster, client, limit) = start(Kind::of::<Ballast>());
+        let ballast = open::<Ballast>(&client, ShardId(0));
+        let resize = |bytes: u64| ballast.write(&bytes).wait();
         resize(3 << 20).unwrap();
         let refused = super::cluster::until("a refusal", || resize(3 << 20).err());
-        assert!(format!("{refused:?}").contains("OutOfMemory"), "{refused:?}");
+        assert_eq!(refused, Error::NotApplied(ClientError::OutOfMemory));
         assert!(limit.used_bytes() >= 3 << 20);
         resize(0).unwrap();
         assert_eq!(warnings(), 0);
 
-        let (_cluster, client, _) = start(machine);
+        let (_cluster, client, _) = start(counter());
         for shard in [0, 1, 0] {
-            client.propose_once(ShardId(shard), "+1").wait().unwrap();
+            open::<Bytes>(&client, ShardId(shard)).write("+1").wait().unwrap();
         }
         assert_eq!(warnings(), 1);
     });
@@ -223,21 +232,10 @@ fn a_setting_of_a_file_that_cannot_take_effect_is_refused() {
     ] {
         let file = ConfigFile::parse(&format!("id = 1\n{key} = {value}")).unwrap();
         assert_eq!(file.clone().into_builder(server::builder).is_ok(), suits_server, "{key}");
-        let refused = file.into_builder(|config| Node::durable_builder(config, Log::new()));
+        let on_disk = App::new().fixed("log", Log::new(), 1);
+        let refused = file.into_builder(|config| Node::for_app(config, &on_disk));
         let error = refused.err().unwrap().to_string();
         assert!(error.starts_with(&format!("{key}: ")) && error.ends_with("(line 2)"), "{error}");
         assert!(!error.contains(PASSWORD), "{error}");
     }
-}
-
-#[test]
-fn from_toml_refuses_what_a_config_cannot_hold() {
-    for (key, value) in
-        [("zone", "a"), ("maxmemory", "1gb"), ("log", "info"), ("log_format", "json")]
-    {
-        let error =
-            Config::from_toml(&format!("id = 1\n{key} = '{value}'")).unwrap_err().to_string();
-        assert!(error.starts_with(key) && error.ends_with("ConfigFile` (line 2)"), "{error}");
-    }
-    assert!(Config::from_toml("requirepass = '<hidden>'").is_err());
 }

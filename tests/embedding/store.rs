@@ -8,9 +8,9 @@ use coracle::store::{
     Error, KeyRange, Logic, LogicError, Reader, Refusal, Store, StoreClient, Transaction,
     WriteBatch,
 };
-use coracle::{Apply, Config, Consistency, Node, NodeBuilder, ShardId};
+use coracle::{App, Apply, Config, Node, NodeBuilder, ShardId};
 
-use crate::embedding::cluster::{Cluster, quick_elections, short_log};
+use crate::embedding::cluster::{Cluster, open, quick_elections, short_log};
 use crate::support::wait::{self, SOON};
 
 const SHARDS: [ShardId; 2] = [ShardId(0), ShardId(1)];
@@ -20,7 +20,8 @@ fn prepare(nodes: u16) -> Cluster {
 }
 
 fn serving(store: Store) -> impl Fn(Config) -> NodeBuilder {
-    move |config| Node::durable_builder(config, store.clone().memory_mib(4))
+    let app = App::new().fixed("store", store.memory_mib(4), 2);
+    move |config| Node::for_app(config, &app)
 }
 
 /// Writes enough that a scan needs several replies from each shard.
@@ -139,11 +140,12 @@ impl Logic for Append {
 #[test]
 fn a_limit_undoes_the_entry_of_a_custom_logic() {
     let mut cluster = prepare(1);
-    let client = cluster.start_all(serving(Store::with_logic(Append).with_sessions()));
-    let append = |bytes| client.propose_once(SHARDS[0], vec![0; bytes]).wait().unwrap().reply;
+    let client = cluster.start_all(serving(Store::with_logic(Append)));
+    let shard = open::<Bytes>(&client, SHARDS[0]);
+    let append = |bytes| shard.write(vec![0; bytes]).wait();
     assert_eq!(append(3).unwrap(), "3");
     assert!(append(VALUE_BYTES_MAX).unwrap().starts_with(b"ERR a value has 1048579 bytes"));
-    assert_eq!(client.query(SHARDS[0], "", Consistency::Linearizable).wait().unwrap(), "3");
+    assert_eq!(shard.read("").wait().unwrap(), "3");
     assert_eq!(append(1).unwrap(), "4");
     // This logic does not know the built-in commands, so their calls must not succeed.
     assert_eq!(StoreClient::new(client.clone()).put("a", "").wait(), Err(Error::UnknownReply));
@@ -179,7 +181,7 @@ fn a_single_node_keeps_its_data_when_its_number_of_cores_changes() {
 fn each_core_of_a_new_cluster_writes_to_its_own_tree() {
     for nodes in [1, 3] {
         let mut cluster = Cluster::new(nodes, 2).with(|config| config.cores = 2);
-        let client = cluster.start_all(|config| Node::durable_builder(config, Store::new()));
+        let client = cluster.start_app(&App::new().fixed("store", Store::new(), 2));
         client.shard::<Store>(1).wait().unwrap().put("key", "value").wait().unwrap();
         for config in &cluster.configs {
             let table = config.data_dir.join("state/store.1/tables/0");

@@ -1,47 +1,55 @@
 //! Tests of programs that change between restarts.
 
-mod bytes;
+pub mod bytes;
 #[cfg(feature = "server")]
 mod processes;
 pub mod releases;
 
 use std::time::Duration;
 
-use coracle::bytes::{Bytes, BytesMut};
-use coracle::status::MachineIssue;
+use coracle::bytes::Bytes;
 use coracle::testing::{self, MemoryCluster};
-use coracle::typed::{self, Error, machine};
-use coracle::{Apply, Client, Consistency, NodeId, StateMachine};
+use coracle::versions::Refusal;
+use coracle::{App, Client, Consistency, Error, Kind, Machine, NodeId};
 
 use self::releases::{careless, v1, v2};
 use crate::embedding::client::SHARD;
+use crate::embedding::cluster::open;
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const CAUGHT_UP: Consistency = Consistency::Bounded { staleness: Duration::ZERO };
 
 type WithBonus = careless::Account<Option<u64>>;
 
-fn deposit(client: Client, euros: u64) -> u64 {
-    let client = typed::Client::<v1::Account>::new(client);
-    client.propose(SHARD, &v1::Command::Deposit { euros }).wait().unwrap()
+fn app<M: Machine>() -> App {
+    App::new().fixed("account", Kind::of::<M>(), 1)
 }
 
-fn interest(client: Client, cents: u64) -> Result<u64, Error<()>> {
-    typed::Client::<v2::Account>::new(client)
-        .propose(SHARD, &v2::Command::Interest { cents })
-        .wait()
+pub fn deposit(client: Client, euros: u64) -> u64 {
+    open::<v1::Account>(&client, SHARD).write(&v1::Command::Deposit { euros }).wait().unwrap()
 }
 
-fn bonus(client: Client, bonus: u64) -> Result<u64, Error<()>> {
+pub fn interest(client: Client, cents: u64) -> Result<u64, Error<()>> {
+    open::<v2::Account>(&client, SHARD).write(&v2::Command::Interest { cents }).wait()
+}
+
+pub fn bonus(client: Client, bonus: u64) -> Result<u64, Error<()>> {
     let command = careless::Command::Deposit { euros: 0, bonus: Some(bonus) };
-    typed::Client::<WithBonus>::new(client).propose(SHARD, &command).wait()
+    open::<WithBonus>(&client, SHARD).write(&command).wait()
 }
 
 fn balances(cluster: &MemoryCluster) -> [u64; 3] {
     NODES.map(|node| {
-        let client = typed::Client::<v1::Account>::new(cluster.client_of(node).unwrap());
-        client.query(SHARD, &(), CAUGHT_UP).wait().unwrap()
+        let account = open::<v1::Account>(&cluster.client_of(node).unwrap(), SHARD);
+        account.with_consistency(CAUGHT_UP).read(&()).wait().unwrap()
     })
+}
+
+/// Returns why the leader has kept a command out of the log.
+#[track_caller]
+pub fn refusal<E: std::fmt::Debug>(result: Result<u64, Error<E>>) -> Refusal {
+    let Err(Error::NotApplied(cause)) = &result else { panic!("{result:?}") };
+    cause.refusal().unwrap_or_else(|| panic!("{cause}"))
 }
 
 #[track_caller]
@@ -52,26 +60,26 @@ fn assert_suspended<T: std::fmt::Debug>(result: Result<T, testing::Error>, fragm
 
 #[test]
 fn the_version_switches_once_all_members_run_it_at_the_same_time() {
-    let (cluster, [a, b, c]) = (MemoryCluster::start(machine::<v1::Account>).unwrap(), NODES);
+    let (cluster, [a, b, c]) = (MemoryCluster::for_app(&app::<v1::Account>()).unwrap(), NODES);
     deposit(cluster.client(), 1);
-    cluster.restart_with(a, machine::<v2::Account>).unwrap();
-    cluster.restart_with(b, machine::<v2::Account>).unwrap();
+    cluster.upgrade(a, &app::<v2::Account>()).unwrap();
+    cluster.upgrade(b, &app::<v2::Account>()).unwrap();
     cluster.snapshot(SHARD).unwrap();
-    cluster.restart_with(a, machine::<v1::Account>).unwrap();
-    cluster.restart_with(c, machine::<v2::Account>).unwrap();
+    cluster.upgrade(a, &app::<v1::Account>()).unwrap();
+    cluster.upgrade(c, &app::<v2::Account>()).unwrap();
     cluster.stop(a).unwrap();
     assert_eq!(cluster.version_in_effect(SHARD), Ok(1));
-    let early = interest(cluster.client(), 7);
-    assert!(matches!(early, Err(Error::NeedsVersion { needed: 2, in_effect: 1, .. })), "{early:?}");
+    let early = refusal(interest(cluster.client(), 7));
+    assert!(matches!(early, Refusal::NeedsVersion { needed: 2, in_effect: 1, .. }), "{early:?}");
     assert_eq!(deposit(cluster.client(), 1), 2);
 
-    cluster.restart_with(a, machine::<v2::Account>).unwrap();
+    cluster.upgrade(a, &app::<v2::Account>()).unwrap();
     assert_eq!(cluster.version_in_effect(SHARD), Ok(2));
     assert_eq!(interest(cluster.client(), 7), Ok(207));
     for place in ["entry", "snapshot"] {
-        let downgraded = cluster.restart_with(a, machine::<v1::Account>);
+        let downgraded = cluster.upgrade(a, &app::<v1::Account>());
         assert_suspended(downgraded, &[place, "needs machine version 2"]);
-        cluster.restart_with(a, machine::<v2::Account>).unwrap();
+        cluster.upgrade(a, &app::<v2::Account>()).unwrap();
         cluster.snapshot(SHARD).unwrap();
     }
     deposit(cluster.client(), 1);
@@ -80,20 +88,20 @@ fn the_version_switches_once_all_members_run_it_at_the_same_time() {
 
 #[test]
 fn a_program_that_cannot_read_the_log_or_the_snapshot_changes_nothing() {
-    let cluster = MemoryCluster::start(machine::<v1::Account>).unwrap();
+    let cluster = MemoryCluster::for_app(&app::<v1::Account>()).unwrap();
     deposit(cluster.client(), 1000);
     for cause in [["entry", "missing field `bonus`"], ["snapshot", "missing field `last_bonus`"]] {
         for node in NODES {
             // A replica learns what is committed only once there is a leader.
-            let _ = cluster.restart_with(node, machine::<careless::Account<u64>>);
+            let _ = cluster.upgrade(node, &app::<careless::Account<u64>>());
         }
         assert_suspended(cluster.leader(SHARD), &cause);
         assert!(cluster.snapshot(SHARD).is_err());
         // One node with the earlier program is enough, because the others still vote.
-        cluster.restart_with(NODES[0], machine::<v1::Account>).unwrap();
+        cluster.upgrade(NODES[0], &app::<v1::Account>()).unwrap();
         assert_eq!(cluster.leader(SHARD), Ok(NODES[0]));
         assert_eq!(deposit(cluster.client(), 0), 1000);
-        NODES.into_iter().for_each(|it| cluster.restart_with(it, machine::<v1::Account>).unwrap());
+        NODES.into_iter().for_each(|it| cluster.upgrade(it, &app::<v1::Account>()).unwrap());
         assert_eq!(balances(&cluster), [1000; 3]);
         cluster.snapshot(SHARD).unwrap();
     }
@@ -101,11 +109,11 @@ fn a_program_that_cannot_read_the_log_or_the_snapshot_changes_nothing() {
 
 #[test]
 fn an_unknown_field_suspends_an_old_replica_which_keeps_the_quorum() {
-    let (cluster, [a, b, old]) = (MemoryCluster::start(machine::<v1::Account>).unwrap(), NODES);
-    let refused = bonus(cluster.client(), 1000);
-    assert!(matches!(&refused, Err(Error::Undecodable(it)) if it.contains("bonus")), "{refused:?}");
-    cluster.restart_with(a, machine::<WithBonus>).unwrap();
-    cluster.restart_with(b, machine::<WithBonus>).unwrap();
+    let (cluster, [a, b, old]) = (MemoryCluster::for_app(&app::<v1::Account>()).unwrap(), NODES);
+    let refused = refusal(bonus(cluster.client(), 1000));
+    assert!(matches!(&refused, Refusal::Unreadable(it) if it.contains("bonus")), "{refused:?}");
+    cluster.upgrade(a, &app::<WithBonus>()).unwrap();
+    cluster.upgrade(b, &app::<WithBonus>()).unwrap();
     cluster.stop(old).unwrap();
     assert_eq!(bonus(cluster.client(), 50), Ok(50));
     assert_suspended(cluster.restart(old), &["entry", "bonus"]);
@@ -120,22 +128,21 @@ fn an_unknown_field_suspends_an_old_replica_which_keeps_the_quorum() {
     cluster.restart(b).unwrap();
     assert_eq!(cluster.leader(SHARD), Ok(b));
     cluster.restart(a).unwrap();
-    cluster.restart_with(old, machine::<WithBonus>).unwrap();
+    cluster.upgrade(old, &app::<WithBonus>()).unwrap();
     assert_eq!(balances(&cluster), [51; 3]);
 }
 
 #[test]
 fn a_refused_command_fails_alone_and_a_producer_reports_it() {
-    let cluster = MemoryCluster::start(machine::<v1::Account>).unwrap();
-    let client = typed::Client::<v2::Account>::new(cluster.client());
+    let cluster = MemoryCluster::for_app(&app::<v1::Account>()).unwrap();
+    let account = open::<v2::Account>(&cluster.client(), SHARD);
     let commands = [v2::Command::Deposit { euros: 1 }, v2::Command::Interest { cents: 1 }];
-    let calls: Vec<_> =
-        commands.iter().cycle().take(6).map(|it| client.propose(SHARD, it)).collect();
+    let calls: Vec<_> = commands.iter().cycle().take(6).map(|it| account.write(it)).collect();
     let results: Vec<_> = calls.into_iter().map(|call| call.wait().ok()).collect();
     assert_eq!(results, [Some(1), None, Some(2), None, Some(3), None]);
 
-    let (mut producer, good) =
-        (cluster.client().producer(SHARD), b"\x01\xa1\x67Deposit\xa1\x65euros\x01");
+    let mut producer = open::<Bytes>(&cluster.client(), SHARD).producer();
+    let good = b"\x01\xa1\x67Deposit\xa1\x65euros\x01";
     let sent = [&good[..], b"{}", good].iter().try_for_each(|it| producer.blocking_send(it));
     let error = sent.and_then(|()| producer.blocking_flush()).unwrap_err();
     assert!(
@@ -143,32 +150,4 @@ fn a_refused_command_fails_alone_and_a_producer_reports_it() {
         "{error}"
     );
     assert_eq!(balances(&cluster), [3 + producer.acknowledged(); 3]);
-}
-
-/// Hides the check of a machine, so that its leader logs any command, like Coracle 0.2.
-struct Unchecked(Box<dyn StateMachine>);
-
-impl StateMachine for Unchecked {
-    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        self.0.apply(entry, reply);
-    }
-
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.0.query(request, reply);
-    }
-}
-
-#[test]
-fn commands_that_no_leader_checked_keep_their_old_result_and_skips_are_reported() {
-    let cluster =
-        MemoryCluster::start(|it| Box::new(Unchecked(machine::<v1::Account>(it)))).unwrap();
-    assert!(matches!(interest(cluster.client(), 7), Err(Error::Undecodable(_))));
-    assert_eq!(bonus(cluster.client(), 50), Ok(0));
-    NODES.into_iter().for_each(|it| cluster.restart_with(it, machine::<v1::Account>).unwrap());
-    assert_eq!(deposit(cluster.client(), 1), 1);
-    let issues = cluster.issues(NODES[0]).unwrap();
-    let [MachineIssue::Skipped { count: 1, reason, .. }] = &issues[..] else {
-        panic!("{issues:?}")
-    };
-    assert!(reason.contains("Interest"), "{reason}");
 }

@@ -1,15 +1,16 @@
 //! Tests of handles and nodes that take a shard for one of another kind.
 
+use bytes::Bytes;
 use coracle::store::StoreClient;
 use coracle::testing::MemoryCluster;
 use coracle::{
-    App, Client, Consistency, Context, Kind, Log, Machine, Node, NodeId, Protocol, ShardId,
-    ShardRef, Start, Store, Tables,
+    App, Client, Context, Kind, Log, Machine, Node, NodeId, Protocol, ShardId, ShardRef, Start,
+    Store, Tables,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::cluster::{Cluster, quick_elections, until};
-use crate::embedding::typed_counter::Counter;
+use crate::embedding::log::replica;
 
 /// Machines that can read each other's requests. `IDENTITY` 0 is none.
 #[derive(Default, Serialize, Deserialize)]
@@ -70,7 +71,7 @@ fn a_handle_must_fit_the_kind_and_the_machine() {
     let cluster = MemoryCluster::for_app(&app).unwrap();
     let client = cluster.client();
     for (fixed, (kind, _, expected)) in (0_u32..).zip(kinds) {
-        let created = client.create_shard(kind, kind.into()).wait().unwrap();
+        let created = client.create::<Bytes>(kind, kind).wait().unwrap().id();
         for shard in [ShardRef::from(fixed), created.into(), kind.into()] {
             let found = String::from_iter(handles.map(|opens| opens(&client, shard.clone(), kind)));
             assert_eq!(found, expected, "{kind}: {shard:?}");
@@ -81,22 +82,12 @@ fn a_handle_must_fit_the_kind_and_the_machine() {
 
 #[test]
 fn writes_without_a_handle_fail_on_another_kind() {
-    let app = App::new()
-        .fixed("log", Log::new(), 1)
-        .fixed("store", Store::new(), 1)
-        .kind("store", Store::new());
+    let app = App::new().fixed("log", Log::new(), 1).fixed("store", Store::new(), 1);
     let cluster = MemoryCluster::for_app(&app).unwrap();
     let client = cluster.client();
-    for store in [ShardId(1), client.create::<Store>("s", "store").wait().unwrap().id()] {
-        assert!(!client.log().append(store, "record").wait().unwrap_err().is_retryable());
-    }
     let keys = StoreClient::new(client.clone());
     assert_eq!(keys.shard_of("b"), ShardId(0));
     keys.put("b", "value").wait().unwrap_err();
-    coracle::typed::Client::<Counter>::new(client.clone())
-        .propose(ShardId(0), &1)
-        .wait()
-        .unwrap_err();
     let log = client.shard::<Log>(0).wait().unwrap();
     assert!(log.read_feed(Start::First).wait().unwrap().is_empty());
 }
@@ -156,10 +147,8 @@ fn a_replaced_node_with_its_kinds_swapped_is_refused_until_it_has_the_right_ones
     );
 
     cluster.start(2, right);
-    let local = cluster.node(2).log().with_consistency(Consistency::Stale);
-    until("the record", || {
-        local.read(ShardId(0), Start::First, 99).wait().ok().filter(|it| it.len() == 1)
-    });
+    let local = replica(&cluster.node(2));
+    until("the record", || local.read_feed(Start::First).wait().ok().filter(|it| it.len() == 1));
 }
 
 #[test]

@@ -174,17 +174,6 @@ fn a_node_refuses_an_application_without_shards_or_with_its_fixed_kinds_swapped(
     start(logs("orders", "audit").kind("new", Store::new())).unwrap();
 }
 
-/// The store's client did not add the header of the timers that clients set.
-#[test]
-fn the_built_in_commands_work_in_a_store_with_timers() {
-    let cluster =
-        MemoryCluster::for_app(&App::new().fixed("s", Store::new().with_timers(), 1)).unwrap();
-    let store = cluster.client().shard::<Store>(0).wait().unwrap();
-    let puts = Vec::from_iter((0..100).map(|number| store.put("key", [number])));
-    puts.into_iter().for_each(|put| put.wait().unwrap());
-    assert_eq!(store.read("key").wait().unwrap().unwrap(), [99][..]);
-}
-
 #[derive(Default, Serialize, Deserialize)]
 struct Careless<const EMITS: bool>;
 

@@ -9,11 +9,11 @@ use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::durable::{Commit, DiskUse, Durable, DurableMachine, MachineError, StateView};
 use coracle::snapshot::ChunkSink;
 
-/// Returns machines with sessions that call `before_apply` for each entry.
+/// Returns machines that call `before_apply` for each entry.
 pub fn tallies(
     before_apply: impl Fn(&Apply<'_>) -> Result<(), MachineError> + Clone + Send + Sync + 'static,
 ) -> Durable {
-    Durable::new(move |_, dir| Tally::open(dir, before_apply.clone())).with_sessions()
+    Durable::new(move |_, dir| Tally::open(dir, before_apply.clone()))
 }
 
 struct Tally<F> {

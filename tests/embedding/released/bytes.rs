@@ -3,13 +3,14 @@
 //! Each round set a timer that fired, one that was due soon after the crash, one for the year 2100,
 //! and one that it cancelled.
 
+#![allow(clippy::disallowed_types, reason = "the data has the layer of timers")]
+
 use std::time::SystemTime;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use coracle::sessions::Sessions;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::timers::{Entry, TimerId, TimerReply, Timers};
-use coracle::{App, Apply, Client, Kind, Node, ShardId, StateMachine};
+use coracle::{App, Apply, Client, Kind, ShardId, StateMachine};
 
 use super::{LOCAL, Notes, SHARDS, open, value};
 use crate::support::wait::{self, SOON};
@@ -50,7 +51,17 @@ pub fn lines(client: &Client, shard: ShardId, prefix: &str) -> Vec<String> {
     lines.filter(|line| line.starts_with(prefix)).map(str::to_owned).collect()
 }
 
-fn check(client: &Client, notes: &Notes) {
+pub fn app() -> App {
+    let timed = Kind::bytes(|_| Timers::new(Lines::default()));
+    let plain = Kind::bytes(|_| Lines::default());
+    App::new().fixed("timers", timed.clone().without_sessions(), 1).fixed("both", timed, 1).fixed(
+        "plain",
+        plain.without_sessions(),
+        1,
+    )
+}
+
+pub fn check(client: &Client, notes: &Notes) {
     for shard in SHARDS {
         assert_eq!(lines(client, shard, "value"), Vec::from_iter((0..400).map(value)));
     }
@@ -68,28 +79,17 @@ fn check(client: &Client, notes: &Notes) {
 
 #[test]
 fn commands_and_timers_are_kept() {
-    let build = |config| {
-        Node::builder(config, |shard| match (shard, Lines::default()) {
-            (ShardId(0), lines) => Box::new(Timers::new(lines)),
-            (ShardId(1), lines) => Box::new(Sessions::new(Timers::new(lines))),
-            (_, lines) => Box::new(lines),
-        })
-    };
-    let timed = Kind::bytes(|_| Timers::new(Lines::default()));
-    let app = App::new()
-        .fixed("timers", timed.clone().without_sessions(), 1)
-        .fixed("both", timed, 1)
-        .fixed("plain", Kind::bytes(|_| Lines::default()).without_sessions(), 1);
-    let (cluster, notes) = open("bytes", build, &app, check);
+    let (cluster, notes) = open("bytes", &app(), check);
     let client = cluster.client();
+    let both = client.shard::<Bytes>(1).wait().unwrap();
     for (name, expected) in [("far", TimerReply::Done), ("cancelled", TimerReply::UnknownTimer)] {
         for round in 0..2 {
             let [plain, in_session] = [0, 1].map(|shard| {
                 Entry::Cancel { timer: TimerId(notes[&format!("{name} {shard} {round}")]) }.encode()
             });
             let plain = client.propose(ShardId(0), plain).wait().unwrap().reply;
-            let in_session = client.propose_once(ShardId(1), in_session).wait().unwrap().reply;
-            for reply in [plain, in_session.unwrap()] {
+            let in_session = both.write(in_session).wait().unwrap();
+            for reply in [plain, in_session] {
                 assert_eq!(TimerReply::decode(&reply).unwrap(), expected);
             }
         }

@@ -3,10 +3,14 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use coracle::logs::{Error, Log, Retention, Start, WhenFull};
-use coracle::{App, Client, LogIndex, Node, ShardId};
+use coracle::logs::{Log, Retention, Start, WhenFull};
+use coracle::{App, Client, Error, LogIndex, Shard, ShardId};
 
 use super::{LOCAL, Notes, SHARDS, open, padding, repeat, value};
+
+fn log(client: &Client, shard: ShardId) -> Shard<Log> {
+    client.shard::<Log>(shard).wait().unwrap().with_consistency(LOCAL)
+}
 
 /// Asserts that the log of `shard` holds exactly the `expected` commands from `start` on.
 #[track_caller]
@@ -16,23 +20,26 @@ pub fn assert_log(
     mut start: Start,
     mut expected: impl Iterator<Item = String>,
 ) {
-    let log = client.log().with_consistency(LOCAL);
-    while let page = log.read(shard, start, 1 << 20).wait().unwrap()
+    let log = log(client, shard);
+    while let page = log.read_batch(start, 1 << 20).wait().unwrap()
         && !page.is_empty()
     {
-        start = page.next_index().into();
-        for entry in page {
-            assert!(expected.next().is_some_and(|it| it == entry.payload), "at {}", entry.index);
+        start = page.end().next.into();
+        for entry in page.map(Result::unwrap) {
+            assert!(expected.next().is_some_and(|it| it == entry.value), "at {}", entry.number);
         }
     }
     assert_eq!(expected.count(), 0, "commands are missing");
 }
 
-fn check(client: &Client, notes: &Notes) {
+pub fn app() -> App {
+    App::new().fixed("log", Log::new(), 3)
+}
+
+pub fn check(client: &Client, notes: &Notes) {
     let [trimmed, timed, limited] = SHARDS;
-    let log = client.log().with_consistency(LOCAL);
     let [gone, late, early] = [2000, 4000, 6000].map(|it| LogIndex(notes[&format!("index {it}")]));
-    assert!(matches!(log.read(trimmed, gone, 1).wait(), Err(Error::Gone { .. })));
+    assert!(matches!(log(client, trimmed).read_feed(gone).wait(), Err(Error::Gone { .. })));
     assert_log(client, trimmed, Start::First, (4000..6100).map(value));
     assert_log(client, trimmed, Start::Stored("early".into()), (6000..6100).map(value));
 
@@ -43,7 +50,8 @@ fn check(client: &Client, notes: &Notes) {
     let paddings = (400..notes["kept"]).map(|_| padding());
     assert_log(client, limited, Start::First, paddings.chain((0..400).map(value)));
 
-    let [trimmed, timed, limited] = SHARDS.map(|shard| log.info(shard).wait().unwrap());
+    let [trimmed, timed, limited] =
+        SHARDS.map(|shard| log(client, shard).feed_info().wait().unwrap());
     assert_eq!(Vec::from_iter(trimmed.positions), [("early".into(), early), ("late".into(), late)]);
     assert_eq!(trimmed.retention, Retention::new().max_bytes(2 << 20).when_full(WhenFull::Refuse));
     assert_eq!(timed.retention, Retention::new().max_age(Duration::from_secs(4_102_444_800)));
@@ -52,11 +60,10 @@ fn check(client: &Client, notes: &Notes) {
 
 #[test]
 fn commands_positions_and_retention_are_kept() {
-    let build = |config| Node::durable_builder(config, Log::new());
-    let (cluster, notes) = open("logs", build, &App::new().fixed("log", Log::new(), 3), check);
+    let (cluster, notes) = open("logs", &app(), check);
     let (client, shard) = (cluster.client(), ShardId(1));
     repeat(&cluster, &notes, shard, 0, value(0).as_bytes());
     repeat(&cluster, &notes, shard, 1, value(300).as_bytes());
-    client.log().append(shard, value(400)).wait().unwrap();
+    log(&client, shard).write(value(400)).wait().unwrap();
     assert_log(&client, shard, Start::First, (0..=400).map(value));
 }

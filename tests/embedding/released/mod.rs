@@ -6,13 +6,13 @@
 
 #[cfg(feature = "store")]
 mod app;
-mod bytes;
-mod logs;
-mod shards;
+pub mod bytes;
+pub mod logs;
+pub mod shards;
 mod shared_log;
 #[cfg(feature = "store")]
-mod store;
-mod typed;
+pub mod store;
+pub mod typed;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -33,7 +33,7 @@ const SHARDS: [ShardId; 3] = [ShardId(0), ShardId(1), ShardId(2)];
 const LOCAL: Consistency = Consistency::Bounded { staleness: Duration::ZERO };
 
 /// The ids and indexes that the released program chose, by name.
-type Notes = BTreeMap<String, u64>;
+pub type Notes = BTreeMap<String, u64>;
 
 /// Round 0 wrote the values below 300, and round 1 those below 400.
 fn value(number: u64) -> String {
@@ -45,23 +45,17 @@ fn padding() -> String {
     ".".repeat(1_000_000)
 }
 
-/// Starts the nodes of `archive`, and calls `check` with a client of each. Does so again after new
-/// snapshots and a restart. The released data is opened both with `build`, which uses the API of its
-/// release, and as `app`. Each also continues where the other has stopped.
-fn open(
-    archive: &str,
-    build: fn(Config) -> NodeBuilder,
-    app: &App,
-    check: fn(&Client, &Notes),
-) -> (Cluster, Notes) {
-    let as_app = |config| Node::for_app(config, app);
-    drop(open_with(archive, [&build, &as_app], check));
-    open_with(archive, [&as_app, &build], check)
+/// Opens `archive` as `app`, and does so again after new snapshots and a restart.
+fn open(archive: &str, app: &App, check: fn(&Client, &Notes)) -> (Cluster, Notes) {
+    let build = |config| Node::for_app(config, app);
+    open_with(archive, &[&build, &build], check)
 }
 
-fn open_with(
+/// Runs each of the `programs` in turn on the nodes of `archive`. Each time, calls `check` with a
+/// client of every node, and takes snapshots.
+pub fn open_with(
     archive: &str,
-    programs: [&dyn Fn(Config) -> NodeBuilder; 2],
+    programs: &[&dyn Fn(Config) -> NodeBuilder],
     check: fn(&Client, &Notes),
 ) -> (Cluster, Notes) {
     let mut cluster = unpack(archive);

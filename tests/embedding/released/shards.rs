@@ -3,8 +3,8 @@
 use coracle::durable::Durable;
 use coracle::error::ClientError;
 use coracle::logs::{Log, Start};
-use coracle::shards::{Kind, ShardSpec};
-use coracle::{App, Client, Config, Consistency, Node, NodeBuilder, NodeId, ShardId, typed};
+use coracle::shards::ShardSpec;
+use coracle::{App, Client, Consistency, Kind, NodeId, ShardId};
 
 use super::bytes::{Lines, lines};
 use super::logs::assert_log;
@@ -12,17 +12,15 @@ use super::typed::{Stock, assert_stock};
 use super::{Notes, SHARDS, open, value};
 use crate::support::wait::{self, SOON};
 
-fn build(config: Config) -> NodeBuilder {
-    let (zone, stock) = (format!("zone-{}", config.id), typed::machine::<Stock>);
-    let lines = || Durable::in_memory(|_| Lines::default()).with_sessions();
-    Node::builder(config, stock)
-        .zone(zone.parse().unwrap())
-        .kind("journal", Kind::durable(move |_| Ok(Log::around(lines()))))
-        .kind("stock", Kind::in_memory(move |shard, _| Ok(stock(shard))))
-        .kind("topic", Kind::durable(|_| Ok(Log::new())))
+pub fn app() -> App {
+    App::new()
+        .fixed("stock", Kind::of::<Stock>(), 3)
+        .kind("journal", Log::around(Durable::in_memory(|_| Lines::default())))
+        .kind("stock", Kind::of::<Stock>())
+        .kind("topic", Log::new())
 }
 
-fn check(client: &Client, notes: &Notes) {
+pub fn check(client: &Client, notes: &Notes) {
     SHARDS.into_iter().for_each(|shard| assert_stock(client, shard, 0, 2));
     let listed = client.list_shards().wait().unwrap();
     assert_eq!(listed.len(), 12);
@@ -48,12 +46,7 @@ fn check(client: &Client, notes: &Notes) {
 
 #[test]
 fn the_catalog_its_shards_and_the_settings_of_the_balancer_are_kept() {
-    let app = App::new()
-        .fixed("stock", Kind::of::<Stock>(), 3)
-        .kind("journal", Log::around(Durable::in_memory(|_| Lines::default())))
-        .kind("stock", Kind::of::<Stock>())
-        .kind("topic", Log::new());
-    let (cluster, notes) = open("shards", build, &app, check);
+    let (cluster, notes) = open("shards", &app(), check);
     let ask = || cluster.node(0).balancer().status().wait().map_err(|it| it.to_string());
     let status = wait::until("the balancer", SOON, ask);
     assert!(status.settings.is_enabled);
@@ -61,6 +54,6 @@ fn the_catalog_its_shards_and_the_settings_of_the_balancer_are_kept() {
     assert_eq!(status.settings.dead_after.as_secs(), 1234);
     assert_eq!(status.manual_newcomers, [NodeId(9)]);
 
-    let again = cluster.client().create_shard("last", ShardSpec::new("topic")).wait().unwrap();
+    let again = cluster.client().create::<Log>("last", "topic").wait().unwrap().id();
     assert!(u64::from(again.0) > notes["deleted last"], "the id of a deleted shard was reused");
 }

@@ -25,7 +25,11 @@ fn last_value(number: u64) -> Option<String> {
     }
 }
 
-fn check(client: &Client, _: &Notes) {
+pub fn app() -> App {
+    App::new().fixed("store", Store::new(), 3)
+}
+
+pub fn check(client: &Client, _: &Notes) {
     check_with(client, LOCAL);
 }
 
@@ -50,8 +54,7 @@ fn check_with(client: &Client, consistency: Consistency) {
 
 #[test]
 fn keys_and_deletions_are_kept() {
-    let build = |config| Node::durable_builder(config, Store::new().memory_mib(4));
-    let (cluster, notes) = open("store", build, &App::new().fixed("store", Store::new(), 3), check);
+    let (cluster, notes) = open("store", &app(), check);
     let client = cluster.client();
     let store = StoreClient::open(client.clone()).wait().unwrap();
     // Reading a revision makes even a put of the same value change it.
@@ -66,7 +69,7 @@ fn keys_and_deletions_are_kept() {
 
 /// With so little memory, the keys move in many batches.
 fn with_little_memory(config: Config) -> NodeBuilder {
-    Node::durable_builder(config, Store::new().memory_mib(1))
+    Node::for_app(config, &app().store_memory_mib(1))
 }
 
 #[test]
@@ -82,7 +85,7 @@ fn keys_are_kept_if_the_node_is_killed_while_they_move_between_cores() {
             thread::park();
         }
     });
-    let (mut cluster, _) = open_with("store", [&with_little_memory; 2].map(|it| it as _), check);
+    let (mut cluster, _) = open_with("store", &[&with_little_memory, &with_little_memory], check);
     cluster.stop(0);
     let (dir, mut processes) = (cluster.configs[0].data_dir.clone(), Harness::new());
     let is_moving = || dir.join("state/store.moving").exists();
@@ -112,7 +115,7 @@ fn keys_are_kept_if_the_node_is_killed_while_they_move_between_cores() {
 
 #[test]
 fn new_commands_wait_until_all_nodes_are_upgraded() {
-    let build = |config| Node::durable_builder(config, Store::new().memory_mib(4));
+    let build = |config| Node::for_app(config, &app().store_memory_mib(4));
     let mut cluster = unpack("store");
     (0..2).for_each(|at| cluster.start(at, build));
     let client = cluster.client();

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use coracle::typed::{self, Machine};
-use coracle::{App, Client, Kind, Node, ShardId};
+use coracle::{App, Client, Context, Kind, Machine, ShardId, Tables};
 use serde::{Deserialize, Serialize};
 
-use super::{LOCAL, SHARDS, open, repeat, value};
+use super::{LOCAL, Notes, SHARDS, open, repeat, value};
 
 /// The stored state: the amount and first price of each item.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -23,13 +22,8 @@ pub enum Order {
     Ticket,
 }
 
-impl Machine for Stock {
-    type Command = Order;
-    type Query = ();
-    type Reply = (u64, Option<Self>);
-    type Error = String;
-
-    fn apply(&mut self, order: Order) -> Result<Self::Reply, String> {
+impl Stock {
+    fn take(&mut self, order: Order) {
         match order {
             Order::Ticket => self.tickets += 1,
             Order::Remove(item) => _ = self.items.remove(&item),
@@ -37,10 +31,21 @@ impl Machine for Stock {
                 self.items.entry(item).and_modify(|it| it.0 += amount).or_insert((amount, price));
             }
         }
+    }
+}
+
+impl Machine for Stock {
+    type Command = Order;
+    type Query = ();
+    type Reply = (u64, Option<Self>);
+    type Error = String;
+
+    fn apply(&mut self, _: &mut Context<Self>, order: Order) -> Result<Self::Reply, String> {
+        self.take(order);
         Ok((self.tickets, None))
     }
 
-    fn query(&self, (): ()) -> Result<Self::Reply, String> {
+    fn query(&self, _: &Tables, (): ()) -> Result<Self::Reply, String> {
         Ok((self.tickets, Some(self.clone())))
     }
 }
@@ -58,26 +63,28 @@ pub fn assert_stock(client: &Client, shard: ShardId, first: u32, tickets: u64) {
                 price: Some(f64::from(number) / 3.0).filter(|_| number % 2 == 0),
             }
         };
-        expected.apply(order).unwrap();
+        expected.take(order);
     }
-    let client = typed::Client::<Stock>::new(client.clone());
-    assert_eq!(client.query(shard, &(), LOCAL).wait().unwrap().1, Some(expected));
+    let stock = client.shard::<Stock>(shard).wait().unwrap().with_consistency(LOCAL);
+    assert_eq!(stock.read(&()).wait().unwrap().1, Some(expected));
+}
+
+pub fn app() -> App {
+    App::new().fixed("stock", Kind::of::<Stock>(), 3)
+}
+
+pub fn check(client: &Client, _: &Notes) {
+    SHARDS.into_iter().for_each(|shard| assert_stock(client, shard, 0, 2));
 }
 
 #[test]
 fn typed_state_and_the_replies_of_sessions_are_kept() {
-    let build = |config| Node::builder(config, typed::machine::<Stock>);
-    let app = App::new().fixed("stock", Kind::of::<Stock>(), 3);
-    let (cluster, notes) = open("typed", build, &app, |client, _| {
-        SHARDS.into_iter().for_each(|shard| assert_stock(client, shard, 0, 2));
-    });
-    let client = typed::Client::<Stock>::new(cluster.client());
+    let (cluster, notes) = open("typed", &app(), check);
     for shard in SHARDS {
         let replies = [0, 1].map(|round| repeat(&cluster, &notes, shard, round, b"\x01fTicket"));
         // `Ok((1, None))` and `Ok((2, None))`.
         assert_eq!(replies, [b"\x01\0\x82\x01\xf6", b"\x01\0\x82\x02\xf6"]);
-        assert_eq!(client.propose(shard, &Order::Ticket).wait(), Ok((3, None)));
         let shard = cluster.client().shard::<Stock>(shard).wait().unwrap();
-        assert_eq!(shard.write(&Order::Ticket).wait(), Ok((4, None)));
+        assert_eq!(shard.write(&Order::Ticket).wait(), Ok((3, None)));
     }
 }

@@ -9,14 +9,13 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle::error::ClientError;
-use coracle::sessions::Answer;
-use coracle::{Client, Consistency, Pending, ShardId};
+use coracle::{Client, Error, ShardId};
 use coracle_testkit::history::{Call, Reply};
 
 use super::cluster::{Cluster, NODES};
 use super::logic::{self, ANY, Contents, DONE};
 use super::node::{SEGMENT_MIB, SHARDS};
+use crate::embedding::cluster::open;
 use crate::support::history::{History, LAST};
 use crate::support::random::Random;
 use crate::support::wait;
@@ -46,10 +45,11 @@ impl Writer {
         &mut self,
         shard: ShardId,
         [key, expected, value]: [&str; 3],
-    ) -> Pending<Answer, ClientError> {
+    ) -> coracle::Call<Bytes, Error> {
         let number = self.sent.entry(shard).or_default();
         *number += 1;
-        self.client.propose_once(shard, format!("{} {number} {key} {expected} {value}", self.name))
+        open::<Bytes>(&self.client, shard)
+            .write(format!("{} {number} {key} {expected} {value}", self.name))
     }
 }
 
@@ -88,7 +88,7 @@ impl Shared {
             let operation = self.history.begin(id, &key, call);
             let shard = writer.client.shard_of(key.as_bytes());
             let answer = writer.send(shard, [&key, expected, &value]).wait().unwrap();
-            let reply = if answer.reply.unwrap() == DONE { Reply::Ok } else { Reply::Nil };
+            let reply = if answer == DONE { Reply::Ok } else { Reply::Nil };
             self.history.lock().replied(&operation, reply);
             thread::sleep(Duration::from_millis(random.below(200)));
         }
@@ -101,7 +101,7 @@ impl Shared {
             let put =
                 |(shard, key, value): (_, String, String)| writer.send(shard, [&key, ANY, &value]);
             let puts: Vec<_> = (first..first + BULK_WINDOW).map(bulk).map(put).collect();
-            puts.into_iter().for_each(|put| assert_eq!(put.wait().unwrap().reply.unwrap(), DONE));
+            puts.into_iter().for_each(|put| assert_eq!(put.wait().unwrap(), DONE));
             self.bulk_keys.store(first + BULK_WINDOW, SeqCst);
             let (shard, key, value) = bulk(random.below(first + BULK_WINDOW));
             assert_eq!(get(&writer.client, shard, &key), value);
@@ -112,7 +112,7 @@ impl Shared {
 }
 
 fn get(client: &Client, shard: ShardId, key: &str) -> Bytes {
-    client.query(shard, key.to_owned(), Consistency::Linearizable).wait().unwrap()
+    open::<Bytes>(client, shard).read(key).wait().unwrap()
 }
 
 /// Returns the shard, key and value of a bulk put. The keys are scattered, so that tables overlap.

@@ -9,7 +9,7 @@ use std::thread;
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::status::ReplicaState;
 use coracle::store::Store;
-use coracle::{Consistency, LocalClusterConfig, Node, NodeHandle, NodeId, ShardId};
+use coracle::{App, Consistency, LocalClusterConfig, Node, NodeHandle, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::logic::Numbered;
@@ -124,9 +124,10 @@ pub fn run(Arguments { id, port, data_dir, commands, control }: Arguments) {
     (config.snapshot_log_mib, config.snapshot_interval_s) = (1, 1);
     let store = match commands {
         Commands::BuiltIn => Store::new(),
-        Commands::Numbered => Store::with_logic(Numbered).with_sessions(),
+        Commands::Numbered => Store::with_logic(Numbered),
     };
-    let node = Node::durable_builder(config, store.memory_mib(1)).start().unwrap();
+    let app = App::new().fixed("store", store.memory_mib(1), shards);
+    let node = Node::for_app(config, &app).start().unwrap();
 
     for stream in TcpListener::bind(control).unwrap().incoming() {
         let (mut stream, node) = (stream.unwrap(), node.handle());

@@ -6,24 +6,24 @@ use coracle::durable::Durable;
 use coracle::logs::Log;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::versions::{self, Refusal, Schema};
-use coracle::{Apply, ClientError, Config, Node, NodeBuilder, Sessions, StateMachine};
+use coracle::{App, Apply, Config, Error, Kind, Node, NodeBuilder, StateMachine};
 use futures_executor::block_on;
 
 use crate::embedding::client::SHARD;
-use crate::embedding::cluster::Cluster;
+use crate::embedding::cluster::{Cluster, open};
 use crate::support::wait::{self, SOON};
 
 /// A command is a digit, the version that it needs. It adds the version in effect to a total, which
 /// each migration multiplies by ten.
 #[derive(Clone, Copy)]
-struct Release {
+pub struct Release {
     version: u32,
     commands: &'static [u8],
 }
 
 const OLD: Release = Release { version: 1, commands: b"13" };
-const NEW: Release = Release { version: 3, commands: b"13" };
-const FORGETFUL: Release = Release { version: 3, commands: b"3" };
+pub const NEW: Release = Release { version: 3, commands: b"13" };
+pub const FORGETFUL: Release = Release { version: 3, commands: b"3" };
 
 fn schema(release: Release) -> Schema {
     Schema::new(release.version).check(move |command| match command {
@@ -32,9 +32,9 @@ fn schema(release: Release) -> Schema {
     })
 }
 
-struct Total(Release, u32, SnapshotBuffer);
+pub struct Total(Release, u32, SnapshotBuffer);
 
-fn total(release: Release) -> Total {
+pub fn total(release: Release) -> Total {
     Total(release, 0, SnapshotBuffer::default())
 }
 
@@ -73,9 +73,9 @@ impl StateMachine for Total {
 
 fn propose(node: &Node, command: &'static str) -> Result<u32, Refusal> {
     let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
-    match client.propose_once(SHARD, command).wait() {
-        Err(ClientError::Rejected(reason)) => Err(Refusal::parse(&reason).unwrap()),
-        result => Ok(result.unwrap().reply.unwrap().get_u32()),
+    match open::<Bytes>(&client, SHARD).write(command).wait() {
+        Err(Error::NotApplied(cause)) => Err(cause.refusal().unwrap()),
+        result => Ok(result.unwrap().get_u32()),
     }
 }
 
@@ -120,38 +120,17 @@ fn change_releases(replays: bool, builder: fn(Config, Release) -> NodeBuilder) {
 #[test]
 fn in_memory_with_fold_snapshots() {
     change_releases(true, |config, release| {
-        Node::builder(config, move |_| Box::new(Sessions::new(total(release)))).fold_snapshots()
+        let app = App::new().fixed("total", Kind::bytes(move |_| total(release)), 1);
+        Node::for_app(config, &app).fold_snapshots()
     });
 }
 
 #[test]
 fn on_disk_with_a_log() {
     change_releases(true, |config, release| {
-        let durable = Durable::in_memory(move |_| total(release)).with_sessions();
-        Node::durable_builder(config, Log::around(durable))
+        let durable = Durable::in_memory(move |_| total(release));
+        Node::for_app(config, &App::new().fixed("total", Log::around(durable), 1))
     });
-}
-
-#[test]
-fn a_timer_that_the_program_cannot_read_waits_for_one_that_can() {
-    use coracle::timers::{Entry, TimerReply, Timers};
-
-    let program = |release| move |_| Box::new(Timers::new(total(release))) as Box<dyn StateMachine>;
-    let cluster = coracle::testing::MemoryCluster::builder().nodes(1).start(program(NEW)).unwrap();
-    let propose = |entry: Entry| {
-        let committed =
-            cluster.client_of(super::NODES[0]).unwrap().propose(SHARD, entry.encode()).wait();
-        committed.map(|it| TimerReply::decode(&it.reply).unwrap())
-    };
-    let at_ms = 1 << 50;
-    let Ok(TimerReply::Set(timer)) = propose(Entry::Set { at_ms, payload: "1".into() }) else {
-        panic!()
-    };
-    cluster.snapshot(SHARD).unwrap();
-    cluster.restart_with(super::NODES[0], program(FORGETFUL)).unwrap();
-    assert!(propose(Entry::Fire { timer, now_ms: at_ms }).unwrap_err().outcome_is_unknown());
-    cluster.restart_with(super::NODES[0], program(NEW)).unwrap();
-    assert_eq!(propose(Entry::Plain("1".into())), Ok(TimerReply::Applied(vec![0, 0, 0, 6].into())));
 }
 
 #[cfg(feature = "store")]
@@ -191,6 +170,6 @@ fn in_the_store() {
     }
 
     change_releases(false, |config, release| {
-        Node::durable_builder(config, Store::with_logic(Stored(release)).with_sessions())
+        Node::for_app(config, &App::new().fixed("total", Store::with_logic(Stored(release)), 1))
     });
 }

@@ -7,11 +7,13 @@ use std::thread;
 use std::time::Duration;
 
 use coracle::status::ReplicaState;
-use coracle::{Client, Consistency, LocalClusterConfig, Node, typed};
+use coracle::{Client, Consistency, LocalClusterConfig, Node, Shard};
 use futures_executor::block_on;
 
+use super::app;
 use super::releases::{v1, v2};
 use crate::embedding::client::SHARD;
+use crate::embedding::cluster::{open, own_number};
 use crate::support::child;
 use crate::support::harness::Harness;
 use crate::support::wait::{self, SOON};
@@ -26,14 +28,12 @@ fn node((id, port, data_dir, version, compacts): (usize, u16, PathBuf, u32, bool
     if compacts {
         (config.snapshot_interval_s, config.keep_log_mib, config.keep_log_s) = (1, 0, 0);
     }
-    let machine =
-        [typed::machine::<v1::Account>, typed::machine::<v2::Account>][version as usize - 1];
-    let node = Node::builder(config, machine).start().unwrap();
-    let replica = typed::Handle::<v1::Account>::new(node.handle());
+    let app = if version == 1 { app::<v1::Account>() } else { app::<v2::Account>() };
+    let node = Node::for_app(config, &app).start().unwrap();
     loop {
         let groups = block_on(node.handle().metrics()).remove(0).replica_groups;
         if groups.iter().any(|it| it.state == ReplicaState::CaughtUp)
-            && let Ok(balance) = replica.query(SHARD, &(), Consistency::Stale).wait()
+            && let Ok(balance) = own_number(&node.handle(), SHARD, Consistency::Stale)
         {
             println!("the balance is {balance}.");
         }
@@ -60,10 +60,9 @@ struct Load {
 }
 
 impl Load {
-    fn run(&self, client: &typed::Client<v1::Account>) {
+    fn run(&self, account: &Shard<v1::Account>) {
         while !self.ends.load(Relaxed) {
-            for call in [(); 16].map(|()| client.propose(SHARD, &v1::Command::Deposit { euros: 1 }))
-            {
+            for call in [(); 16].map(|()| account.write(&v1::Command::Deposit { euros: 1 })) {
                 let (before, now) = (self.balance.load(Relaxed), call.wait().unwrap());
                 if self.has_switched.load(Relaxed) {
                     assert_eq!(now, before + 99);
@@ -95,8 +94,8 @@ fn all_replicas_end_equal_after_kills_a_downgrade_a_replay_and_a_rebuild() {
     all.into_iter().for_each(|id| nodes.wait_for_output(id, "the balance is"));
     let client = Client::builder(all.map(|id| nodes.peer_address(id))).timeout(2 * SOON);
     let (client, load) = (client.connect().wait().unwrap(), Arc::new(Load::default()));
-    let (typed, shared) = (typed::Client::new(client.clone()), load.clone());
-    let loader = thread::spawn(move || shared.run(&typed));
+    let (account, shared) = (open::<v1::Account>(&client, SHARD), load.clone());
+    let loader = thread::spawn(move || shared.run(&account));
 
     for (id, version) in [(1, 2), (2, 2), (1, 1), (3, 2), (2, 2), (1, 2)] {
         load.wait_for_deposits();

@@ -1,6 +1,7 @@
 //! Releases of a program that keeps an account.
 
-use coracle::{typed, versions};
+use coracle::effects::EffectError;
+use coracle::{Context, Machine, Tables, versions};
 use serde::{Deserialize, Serialize};
 
 /// The first release.
@@ -17,18 +18,22 @@ pub mod v1 {
         Deposit { euros: u64 },
     }
 
-    impl typed::Machine for Account {
+    impl Machine for Account {
         type Command = Command;
         type Query = ();
         type Reply = u64;
         type Error = ();
 
-        fn apply(&mut self, Command::Deposit { euros }: Command) -> Result<u64, ()> {
+        fn apply(
+            &mut self,
+            _: &mut Context<Self>,
+            Command::Deposit { euros }: Command,
+        ) -> Result<u64, ()> {
             self.balance += euros;
             Ok(self.balance)
         }
 
-        fn query(&self, (): ()) -> Result<u64, ()> {
+        fn query(&self, _: &Tables, (): ()) -> Result<u64, ()> {
             Ok(self.balance)
         }
     }
@@ -49,20 +54,21 @@ pub mod v2 {
         Interest { cents: u64 },
     }
 
-    impl typed::Machine for Account {
+    impl Machine for Account {
         const VERSION: u32 = 2;
 
         fn version_of(command: &Command) -> u32 {
             if matches!(command, Command::Interest { .. }) { 2 } else { 1 }
         }
 
-        fn migrate(&mut self, version: u32) {
+        fn migrate(&mut self, _: &mut Context<Self>, version: u32) -> Result<(), EffectError> {
             if version == 2 {
                 self.balance *= 100; // from euros to cents
             }
+            Ok(())
         }
 
-        fn apply(&mut self, command: Command) -> Result<u64, ()> {
+        fn apply(&mut self, _: &mut Context<Self>, command: Command) -> Result<u64, ()> {
             self.balance += match command {
                 Command::Deposit { euros } if versions::in_effect() < 2 => euros,
                 Command::Deposit { euros } => euros * 99, // a fee of 1 %
@@ -71,7 +77,7 @@ pub mod v2 {
             Ok(self.balance)
         }
 
-        fn query(&self, (): ()) -> Result<u64, ()> {
+        fn query(&self, _: &Tables, (): ()) -> Result<u64, ()> {
             Ok(self.balance)
         }
 
@@ -98,7 +104,7 @@ pub mod careless {
         Deposit { euros: u64, bonus: B },
     }
 
-    impl<B> typed::Machine for Account<B>
+    impl<B> Machine for Account<B>
     where
         B: Copy + Default + Into<Option<u64>> + Serialize + serde::de::DeserializeOwned + 'static,
     {
@@ -107,13 +113,17 @@ pub mod careless {
         type Reply = u64;
         type Error = ();
 
-        fn apply(&mut self, Command::Deposit { euros, bonus }: Command<B>) -> Result<u64, ()> {
+        fn apply(
+            &mut self,
+            _: &mut Context<Self>,
+            Command::Deposit { euros, bonus }: Command<B>,
+        ) -> Result<u64, ()> {
             self.balance += euros + bonus.into().unwrap_or(0);
             self.last_bonus = bonus;
             Ok(self.balance)
         }
 
-        fn query(&self, (): ()) -> Result<u64, ()> {
+        fn query(&self, _: &Tables, (): ()) -> Result<u64, ()> {
             Ok(self.balance)
         }
     }

@@ -9,8 +9,8 @@ use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::store::StoreClient;
 use coracle::testing::MemoryCluster;
 use coracle::{
-    App, Client, Config, Context, Error, Kind, Log, Machine, Node, NodeBuilder, NodeId, ShardId,
-    ShardSpec, Start, Store, Tables,
+    App, Client, Config, ConfigFile, Context, Error, Kind, Log, Machine, Node, NodeBuilder, NodeId,
+    ShardId, ShardSpec, Start, Store, Tables,
 };
 use serde::{Deserialize, Serialize};
 
@@ -99,7 +99,7 @@ fn move_replica(cluster: &Cluster, id: ShardId) {
 #[test]
 fn five_busy_nodes_are_restored_onto_three() {
     child::main(|config: String| {
-        let _node = build(Config::from_toml(&config).unwrap()).start().unwrap();
+        let _node = build(ConfigFile::parse(&config).unwrap().config).start().unwrap();
         loop {
             std::thread::park();
         }

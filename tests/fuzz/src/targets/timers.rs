@@ -1,6 +1,8 @@
 //! Fuzzes timers, both their log entries and their snapshots. An empty entry in the input calls the
 //! leader hook, which proposes to fire the timers that are due.
 
+#![allow(clippy::disallowed_types, reason = "the layer of timers is the target")]
+
 use bytes::Bytes;
 use coracle_engine::hook::{HookCall, LeaderHook};
 use coracle_engine::timers::{Entry, TimerId, TimerReply, Timers};

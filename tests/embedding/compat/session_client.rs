@@ -1,15 +1,14 @@
-//! Tests of names that are kept only for compatibility.
+//! Tests of `SessionClient`.
 
 use std::time::Duration;
 
 use bytes::Buf;
-use coracle::config::DetectorKind;
 use coracle::{Consistency, NodeHandle, SessionClient, SessionError, ShardId};
 use futures_executor::block_on;
 
 use crate::embedding::client::SHARD;
 use crate::embedding::cluster::Fixture;
-use crate::embedding::counter::machine;
+use crate::embedding::machines::{counter, plain_counter};
 
 async fn increment<F: Future<Output = ()>>(
     nodes: Vec<NodeHandle>,
@@ -24,7 +23,7 @@ async fn increment<F: Future<Output = ()>>(
 
 #[test]
 fn a_session_through_handles() {
-    let Fixture { client, cluster } = &Fixture::start(1, machine);
+    let Fixture { client, cluster } = &Fixture::start(1, counter());
     block_on(increment(cluster.handles(), |pause| async move { std::thread::sleep(pause) }))
         .unwrap();
     let mut total = client.query(SHARD, "", Consistency::Linearizable).wait().unwrap();
@@ -32,9 +31,9 @@ fn a_session_through_handles() {
 }
 
 #[test]
-fn the_kind_of_detector_keeps_its_former_name() {
-    use coracle::FailureDetector::Fixed;
-
-    assert_eq!(Fixed, DetectorKind::Fixed);
-    assert_eq!(coracle::config::FailureDetector::Phi, DetectorKind::Phi);
+fn no_request_reaches_a_machine_without_sessions() {
+    let Fixture { client, cluster } = &Fixture::start(1, plain_counter());
+    let opened = block_on(SessionClient::open(cluster.handles(), SHARD, 1, |_| async {}));
+    assert!(opened.err().unwrap().to_string().contains("has no sessions"));
+    assert_eq!(client.query(SHARD, "", Consistency::Linearizable).wait().unwrap().get_u64(), 0);
 }

@@ -1,19 +1,21 @@
-//! Tests of hooks and timers across leader changes and quiescence, on in-process nodes with real
-//! logs and connections.
+//! Tests of the `Timers` wrapper: leader changes, quiescence, and the layers and hooks around it.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::{BufMut, Bytes, BytesMut};
-use coracle::sessions::{Entry as SessionEntry, SessionId, SessionReply};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle::error::ClientError;
+use coracle::testing::MemoryCluster;
 use coracle::timers::{Entry, TimerReply};
 use coracle::{
-    Apply, Consistency, HookCall, HookTimes, LeaderHook, Node, NodeHandle, Sessions, ShardId,
-    StateMachine, Timers,
+    App, Apply, Consistency, HookCall, HookTimes, Kind, Layer, LeaderHook, Node, NodeHandle,
+    NodeId, ShardId, StateMachine, Timers,
 };
-use coracle_engine::core::CoreCounters;
 use futures_executor::block_on;
 
 use crate::embedding::cluster::{Cluster, until};
+use crate::embedding::machines::{Counter, counter};
+use crate::embedding::session_expiry::sum;
+use crate::embedding::versions::bytes::{FORGETFUL, NEW, total};
 
 const SHARD: ShardId = ShardId(1);
 
@@ -62,12 +64,7 @@ fn start(beat: Option<Duration>) -> Cluster {
     cluster
 }
 
-/// Proposes to the current leader.
-fn propose(nodes: &[NodeHandle], payload: &Bytes) -> Bytes {
-    propose_with(nodes, || payload.clone())
-}
-
-/// As [`propose`], with a new payload for each attempt.
+/// Proposes to the current leader, with a new payload for each attempt.
 fn propose_with(nodes: &[NodeHandle], mut payload: impl FnMut() -> Bytes) -> Bytes {
     until("a proposal", || {
         nodes.iter().find_map(|node| {
@@ -99,12 +96,6 @@ fn count(nodes: &[NodeHandle], line: &str) -> usize {
             .find_map(|node| block_on(node.query(SHARD, "", Consistency::Linearizable)).ok())
     });
     all.split(|byte| *byte == b'\n').filter(|found| *found == line.as_bytes()).count()
-}
-
-/// Returns the sum of a counter over all cores.
-fn sum(nodes: &[NodeHandle], counter: impl Fn(CoreCounters) -> u64) -> u64 {
-    let status = |node: &NodeHandle| block_on(node.status());
-    nodes.iter().flat_map(status).map(|core| counter(core.counters)).sum()
 }
 
 fn hand_over(nodes: &[NodeHandle]) {
@@ -150,30 +141,57 @@ fn a_shard_sleeps_until_its_next_timer_is_due() {
     assert_eq!((count(&nodes, &soon), count(&nodes, &late)), (1, 0));
 }
 
-/// Sessions get the time only from the leader's hook.
 #[test]
-fn sessions_expire_without_anybody_telling_the_time() {
-    let mut cluster = Cluster::new(3, 2);
-    let machine = |_| {
-        let journal = Journal { lines: Vec::new(), beat: None };
-        Box::new(Sessions::new(journal)) as Box<dyn StateMachine>
+fn timers_fire_in_a_cluster_in_memory() {
+    let cluster = MemoryCluster::start(|_| Box::new(Timers::new(Counter::default()))).unwrap();
+    let (client, shard) = (cluster.client(), ShardId(0));
+    let set = Entry::Set { at_ms: unix_ms() + 50, payload: Bytes::new() }.encode();
+    client.propose(shard, set).wait().unwrap();
+    let count = || client.query(shard, "", Consistency::Linearizable).wait().unwrap().get_u64();
+    until("the timer", || (count() == 1).then_some(()));
+}
+
+#[test]
+fn a_payload_that_the_timers_drop_is_not_acknowledged() {
+    let timed = Kind::bytes(|_| Timers::new(Counter::default()));
+    let app = App::new().fixed("counter", counter(), 1).fixed("timed", timed, 1);
+    let cluster = MemoryCluster::builder().nodes(1).start_app(&app).unwrap();
+    let client = cluster.client();
+    assert_eq!(client.layers(SHARD).wait(), Ok(Some(vec![Layer::Sessions, Layer::Timers])));
+    let error = client.propose_once(SHARD, "+1").wait().unwrap_err();
+    assert!(matches!(&error, ClientError::Rejected(why) if why.contains("has timers")), "{error}");
+}
+
+#[test]
+fn a_timer_that_the_program_cannot_read_waits_for_one_that_can() {
+    let (node, shard) = (NodeId(1), ShardId(0));
+    let program = |release| move |_| Box::new(Timers::new(total(release))) as Box<dyn StateMachine>;
+    let cluster = MemoryCluster::builder().nodes(1).start(program(NEW)).unwrap();
+    let propose = |entry: Entry| {
+        let committed = cluster.client_of(node).unwrap().propose(shard, entry.encode()).wait();
+        committed.map(|it| TimerReply::decode(&it.reply).unwrap())
     };
-    cluster.start_all(|config| Node::builder(config, machine));
-    let nodes = cluster.handles();
-    let ask =
-        |entry: SessionEntry| SessionReply::decode(&propose(&nodes, &entry.encode())).unwrap();
-    let SessionReply::Opened { limits, .. } = ask(SessionEntry::Open) else { panic!("no session") };
-    let limits = coracle::sessions::SessionLimits { idle_timeout_ms: 200, ..limits };
-    assert_eq!(ask(SessionEntry::Configure(limits)), SessionReply::Done);
-    let SessionReply::Opened { session, .. } = ask(SessionEntry::Open) else {
-        panic!("no session")
+    let at_ms = 1 << 50;
+    let Ok(TimerReply::Set(timer)) = propose(Entry::Set { at_ms, payload: "1".into() }) else {
+        panic!()
     };
-    // Using the session would keep it alive, so it is checked only once, at the end. Here, check
-    // the reply for an id that does not exist.
-    let other = SessionId(session.0 + 1);
-    assert_eq!(ask(SessionEntry::Close { session: other }), SessionReply::UnknownSession);
-    // Ticks every 20 ms keep the shard from quiescing. They stop when no session is left.
-    until("ticks", || (sum(&nodes, |counters| counters.hook_calls) >= 2).then_some(()));
-    until("sleep", || (sum(&nodes, |counters| counters.shards_awake) == 0).then_some(()));
-    assert_eq!(ask(SessionEntry::Close { session }), SessionReply::UnknownSession);
+    cluster.snapshot(shard).unwrap();
+    cluster.restart_with(node, program(FORGETFUL)).unwrap();
+    assert!(propose(Entry::Fire { timer, now_ms: at_ms }).unwrap_err().outcome_is_unknown());
+    cluster.restart_with(node, program(NEW)).unwrap();
+    assert_eq!(propose(Entry::Plain("1".into())), Ok(TimerReply::Applied(vec![0, 0, 0, 6].into())));
+}
+
+/// The store's client did not add the header of the timers that clients set.
+#[cfg(feature = "store")]
+#[test]
+fn the_built_in_commands_work_in_a_store_with_timers() {
+    use coracle::Store;
+
+    let cluster =
+        MemoryCluster::for_app(&App::new().fixed("s", Store::new().with_timers(), 1)).unwrap();
+    let store = cluster.client().shard::<Store>(0).wait().unwrap();
+    let puts = Vec::from_iter((0..100).map(|number| store.put("key", [number])));
+    puts.into_iter().for_each(|put| put.wait().unwrap());
+    assert_eq!(store.read("key").wait().unwrap().unwrap(), [99][..]);
 }
