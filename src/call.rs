@@ -9,7 +9,8 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use crate::sessions::{Answer, SessionReply};
-use crate::{ClientError, LogIndex, Pending};
+use crate::error::ClientError;
+use crate::{LogIndex, Pending};
 
 /// The result of a call. Await it on any runtime, or call [`wait`](Self::wait).
 ///

@@ -64,8 +64,8 @@ fn run(command: Command) -> Fallible {
 
 /// Runs the `coracle-bench` command.
 pub fn main() -> ExitCode {
-    coracle::abort_on_panic();
-    coracle::tune_process();
+    coracle::process::abort_on_panic();
+    coracle::process::tune_process();
     let Cli { command, mut report } = Cli::parse_from(current_arguments(std::env::args_os()));
     if matches!(command, Command::Suite(_)) {
         report.html.get_or_insert_with(|| suite::PAGE.into());

@@ -4,7 +4,9 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use coracle::sessions::Entry;
-use coracle::{Batch, BatchError, CommittedBatch, ProducerError, Replies};
+use coracle::batch::Replies;
+use coracle::error::{BatchError, ProducerError};
+use coracle::{Batch, CommittedBatch};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;

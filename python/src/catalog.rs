@@ -2,7 +2,8 @@
 
 use coracle::bytes::Bytes;
 use coracle::shards::{ShardInfo, ShardSpec};
-use coracle::{Client, ClientError};
+use coracle::error::ClientError;
+use coracle::Client;
 use pyo3::prelude::*;
 
 use crate::call::{Call, Value};

@@ -3,7 +3,8 @@
 use std::fmt::{Debug, Display};
 
 use coracle::versions::Refusal;
-use coracle::{ClientError, Error, ProposeError, ShardId, store};
+use coracle::error::{ClientError, ProposeError};
+use coracle::{Error, ShardId, store};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 

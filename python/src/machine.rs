@@ -9,9 +9,8 @@ use coracle::bytes::{Bytes, BytesMut};
 use coracle::digests::{self, Digest};
 use coracle::effects::Savepoint;
 use coracle::versions::{self, Schema};
-use coracle::{
-    Apply, Gauges, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
-};
+use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use coracle::{Apply, Gauges, StateMachine};
 use pyo3::exceptions::{PyNotImplementedError, PyValueError};
 use pyo3::prelude::*;
 

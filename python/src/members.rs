@@ -1,10 +1,9 @@
 //! Lists and changes the members of the cluster and the replicas of its shards.
 
 use coracle::membership::{Change, NodeSet, Reconfiguration, Transition};
-use coracle::{
-    AddMemberError, MemberStatus, NodeHandle, NodeId, ReconfigureError, ReconfigureRefusal,
-    RemoveMemberError, ShardId,
-};
+use coracle::error::{AddMemberError, ReconfigureError, ReconfigureRefusal, RemoveMemberError};
+use coracle::status::MemberStatus;
+use coracle::{NodeHandle, NodeId, ShardId};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 

@@ -13,7 +13,8 @@ use crate::durable::{Durable, DurableMachine, MachineError};
 use crate::logs::{Log, Retention};
 use crate::shards::{Calls, Signature};
 use crate::typed::InMemory;
-use crate::{Machine, Sessions, ShardId, StateMachine};
+use crate::sessions::Sessions;
+use crate::{Machine, ShardId, StateMachine};
 
 type Made<T> = Result<T, Box<dyn Error + Send + Sync>>;
 type Make = dyn Fn(ShardId, &[u8], SessionPlan) -> Made<Box<dyn StateMachine>> + Send + Sync;

@@ -37,7 +37,7 @@ pub enum ClientError {
     #[error("no space: the shard refuses writes until its disks have room again")]
     NoSpace,
     /// The proposal adds data, and a replica of the shard has reached its [memory
-    /// limit](crate::MemoryLimit).
+    /// limit](crate::memory::MemoryLimit).
     #[error(
         "out of memory: a replica of the shard has reached its memory limit; delete data or raise the limit"
     )]

@@ -248,7 +248,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError`].
-    pub fn layers(&self, shard: ShardId) -> Pending<Option<Vec<crate::Layer>>, ClientError> {
+    pub fn layers(&self, shard: ShardId) -> Pending<Option<Vec<crate::status::Layer>>, ClientError> {
         self.submit(shard, |answer| Kind::Unordered(Request::Layers(answer)))
     }
 
@@ -356,7 +356,7 @@ enum CatalogCall {
 /// A request that needs no ordering relative to other requests.
 #[derive(Debug)]
 enum Request {
-    Layers(Reply<Option<Vec<crate::Layer>>>),
+    Layers(Reply<Option<Vec<crate::status::Layer>>>),
     Kind(Reply<Option<KindReport>>),
     Verify(Reply<Verification>),
 }

@@ -144,7 +144,7 @@ impl<E: ClientEnv> Route<E> {
     pub(super) async fn layers(
         &self,
         deadline: Instant,
-    ) -> Result<Option<Vec<crate::Layer>>, ClientError> {
+    ) -> Result<Option<Vec<crate::status::Layer>>, ClientError> {
         let layers = match self.shard.is_fixed() {
             true => self.call(None, &self.leader, Request::Describe, deadline).await?.layers(),
             false => self.inspect(deadline).await?.0,
@@ -552,7 +552,7 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::QueryError;
+    use crate::error::QueryError;
 
     #[test]
     fn a_stopped_replica_is_reported_rather_than_the_lack_of_a_leader() {

@@ -111,7 +111,7 @@ impl Durable {
     /// They run beside the cores like any durable machine, and must have snapshots. A checkpoint
     /// writes a snapshot, and the shard applies nothing meanwhile. A transfer to a follower holds a
     /// second copy of the state in memory. Their [hooks](crate::hook) are not supported, and their
-    /// memory does not count towards a [limit](crate::MemoryLimit).
+    /// memory does not count towards a [limit](crate::memory::MemoryLimit).
     pub fn in_memory<M: StateMachine + Send>(
         make: impl Fn(ShardId) -> M + Send + Sync + 'static,
     ) -> Self {

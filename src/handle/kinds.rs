@@ -12,7 +12,8 @@ use crate::client::{Client, ClientError, Producer, ProducerError};
 use crate::logs::{Log, Pure};
 use crate::shards::{Calls, Signature};
 use crate::typed::format;
-use crate::{Consistency, Emits, Layer, Machine, ShardId};
+use crate::status::Layer;
+use crate::{Consistency, Emits, Machine, ShardId};
 
 /// The types that a [`Shard`] can have.
 #[diagnostic::on_unimplemented(note = "a shard is a `Machine`, `Store`, `Log` or `Bytes`")]

@@ -41,7 +41,7 @@ pub(crate) use self::feed::{Feed, LocalLogs, Source};
 pub(crate) use self::pure::Pure;
 #[doc(hidden)]
 pub use self::{error::Error, follower::Follower};
-use crate::Layer;
+use crate::status::Layer;
 #[doc(hidden)]
 pub use crate::compat::log_client::{LogClient, Pending};
 use crate::durable::Durable;

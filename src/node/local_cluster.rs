@@ -141,7 +141,8 @@ pub(crate) mod tests {
     use coracle_engine::core::ClusterEvent;
 
     use super::*;
-    use crate::{Apply, Consistency, Kind, ProposeError, QueryError, ShardId, StateMachine};
+    use crate::error::{ProposeError, QueryError};
+    use crate::{Apply, Consistency, Kind, ShardId, StateMachine};
 
     /// Returns the configuration of a cluster with two shards, on free ports.
     pub(crate) fn two_shards(dir: &tempfile::TempDir, nodes: u16) -> LocalClusterConfig {

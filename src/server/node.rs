@@ -15,7 +15,8 @@ use crate::memory::{MemoryLimit, default_limit};
 use crate::node::config::ConfigError;
 use crate::node::{NodeBuilder, ServiceContext};
 use crate::tls::TlsMode;
-use crate::{App, Config, CoreId, Kind, Member, Node, StartError};
+use crate::error::StartError;
+use crate::{App, Config, CoreId, Kind, Member, Node};
 
 /// Like [`builder_with`], but takes the [server settings](Config#server-settings) from `config`, as
 /// in a configuration file.

@@ -18,7 +18,8 @@ use super::placement::Placement;
 use crate::call::{Call, Decode, Request};
 use crate::client::Grouping;
 use crate::shards::Calls;
-use crate::{Client, ClientError, Consistency, Pending, ShardId};
+use crate::error::ClientError;
+use crate::{Client, Consistency, Pending, ShardId};
 
 /// A value with its revision and its deadline.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,7 +7,8 @@ use thiserror::Error;
 
 use super::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::durable::MachineError;
-use crate::{ClientError, ShardId};
+use crate::error::ClientError;
+use crate::ShardId;
 
 /// A call of a [`StoreClient`](super::StoreClient) failed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]

@@ -12,7 +12,8 @@ use super::{KeyRange, Store, WriteBatch};
 use crate::call::Call;
 use crate::handle::{Error, Protocol, Shard};
 use crate::shards::{Calls, Signature};
-use crate::{Client, ClientError, Consistency, ShardId};
+use crate::error::ClientError;
+use crate::{Client, Consistency, ShardId};
 
 impl Protocol for Store {
     type Refusal = Refusal;

@@ -24,7 +24,8 @@ use super::{codec, expiry};
 use crate::digests::Digest;
 use crate::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::versions::{Schema, scope, with_version};
-use crate::{Apply, ChunkSink, Gauges, LogIndex, ShardId};
+use crate::snapshot::ChunkSink;
+use crate::{Apply, Gauges, LogIndex, ShardId};
 
 pub(super) struct Machine<R = Arc<dyn Logic>> {
     shard: Shard,

@@ -146,7 +146,8 @@ use self::typed::Typed;
 pub use self::watch::{Watch, WatchPosition};
 use crate::durable::{Durable, DurableMachine, MachineError, SharedFiles};
 use crate::logs::Retention;
-use crate::{Layer, ShardId};
+use crate::status::Layer;
+use crate::ShardId;
 
 /// The [kind](crate::Kind) of shard that holds ordered keys and values on disk.
 #[derive(Clone)]

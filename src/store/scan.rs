@@ -20,7 +20,8 @@ use super::keys::{KeyRange, Order};
 use super::limits::{SCAN_FIRST_PAIRS, SCAN_SHARDS_AT_ONCE};
 use super::placement::Placement;
 use crate::call::Call;
-use crate::{Client, ClientError, Consistency, Pending, ShardId};
+use crate::error::ClientError;
+use crate::{Client, Consistency, Pending, ShardId};
 
 type Pair = (Bytes, Bytes);
 

@@ -34,7 +34,8 @@ use super::limits::{GAP_KEYS_MIN, KEY_BYTES_MAX, VALUE_BYTES_MAX, WAIT_MAX};
 use super::options::Options;
 use super::*;
 use crate::durable::{Commit, DurableMachine, MachineError, StateView};
-use crate::{Apply, ChunkSink, LogIndex, ShardId, Term};
+use crate::snapshot::ChunkSink;
+use crate::{Apply, LogIndex, ShardId, Term};
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 

@@ -17,7 +17,8 @@ use super::error::{Error, Refusal};
 use super::keys::KeyRange;
 use crate::call::Call;
 use crate::logs::HistoryId;
-use crate::{Client, Consistency, FeedPosition, Layer, Retention, ShardId, handle};
+use crate::status::Layer;
+use crate::{Client, Consistency, FeedPosition, Retention, ShardId, handle};
 
 /// An item of a feed, with the number of its shard.
 type Received = (u32, Result<handle::Event<Bytes>, handle::Error>);

@@ -1,6 +1,7 @@
 //! [`Error`], the error type of a cluster in memory.
 
-use crate::{ClientError, NodeId, ShardId, SnapshotRequestError};
+use crate::error::{ClientError, SnapshotRequestError};
+use crate::{NodeId, ShardId};
 
 /// An error from a [`MemoryCluster`](super::MemoryCluster).
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]

@@ -44,7 +44,7 @@
 //! - It skips idle time during a method call. Each call that changes the cluster skips about half
 //!   a second, so that elections and reconnections are normally over when the call returns.
 //!
-//! The intervals of [hooks](crate::LeaderHook) use this clock. Client timeouts use real time.
+//! The intervals of [hooks](crate::hook::LeaderHook) use this clock. Client timeouts use real time.
 //! So do timers, but [`MemoryCluster::advance`] moves their time forward.
 //! Runs are not reproducible; use the simulator if you need that.
 //!
@@ -73,8 +73,8 @@ pub use self::error::Error;
 use self::world::{Job, World};
 use crate::digests::Verification;
 use crate::limits::{MEMORY_CALL_TIMEOUT, SHARDS_MAX};
-use crate::status::MachineIssue;
-use crate::{App, Client, NodeId, ShardId, ShardStatus};
+use crate::status::{MachineIssue, ShardStatus};
+use crate::{App, Client, NodeId, ShardId};
 
 /// A builder for a [`MemoryCluster`], created by [`MemoryCluster::builder`].
 #[derive(Clone, Debug)]

@@ -35,7 +35,8 @@ use crate::io::memory::network::{Host, Network};
 use crate::limits::CLIENT_TIMEOUT;
 use crate::node::catalog::run_catalog;
 use crate::node::members::view_of;
-use crate::{Client, CoreId, NodeId, ShardId, ShardStatus, client};
+use crate::status::ShardStatus;
+use crate::{Client, CoreId, NodeId, ShardId, client};
 
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(100);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);

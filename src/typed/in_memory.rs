@@ -11,10 +11,8 @@ use super::snapshot::Shared;
 use crate::digests::Digest;
 use crate::io::executor;
 use crate::versions::Schema;
-use crate::{
-    Apply, ApplyRun, Gauges, Machine, Restore, SnapshotBuffer, SnapshotError, SnapshotStream,
-    StateMachine,
-};
+use crate::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use crate::{Apply, ApplyRun, Gauges, Machine, StateMachine};
 
 #[derive(Default)]
 pub(crate) struct InMemory<M> {

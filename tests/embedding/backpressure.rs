@@ -4,7 +4,8 @@ use std::cell::Cell;
 use std::rc::{Rc, Weak};
 
 use bytes::{Bytes, BytesMut};
-use coracle::{App, Apply, ChunkSink, Kind, ShardId, SnapshotError, SnapshotStream, StateMachine};
+use coracle::snapshot::{ChunkSink, SnapshotError, SnapshotStream};
+use coracle::{App, Apply, Kind, ShardId, StateMachine};
 use futures_executor::block_on;
 use futures_util::FutureExt;
 use futures_util::future::join_all;

@@ -3,10 +3,10 @@
 use std::sync::{Arc, Barrier};
 
 use bytes::{Buf, Bytes, BytesMut};
-use coracle::{
-    App, Apply, ApplyRun, Batch, BatchError, CommittedBatch, Config, Consistency, Kind,
-    MemoryLimit, Node, NodeBuilder, NodeHandle, ProposeError, Replies, ShardId, StateMachine,
-};
+use coracle::batch::Replies;
+use coracle::error::{BatchError, ProposeError};
+use coracle::memory::MemoryLimit;
+use coracle::{App, Apply, ApplyRun, Batch, CommittedBatch, Config, Consistency, Kind, Node, NodeBuilder, NodeHandle, ShardId, StateMachine};
 
 use crate::embedding::cluster::{Cluster, Fixture};
 use crate::embedding::machines::plain_counter;

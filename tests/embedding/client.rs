@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::logs::Start;
-use coracle::sessions::{Entry, SessionLimits, SessionReply};
-use coracle::{
-    App, Apply, Client, ClientError, ClusterIdentity, ClusterPhase, ClusterUuid, Consistency,
-    CoreId, Error, Kind, Log, LogIndex, MemberRecord, Node, NodeId, PAYLOAD_BYTES_MAX, Sessions,
-    ShardId, StateMachine, Term,
-};
+use coracle::sessions::{Entry, SessionLimits, SessionReply, Sessions};
+use coracle::error::ClientError;
+use coracle::limits::PAYLOAD_BYTES_MAX;
+use coracle::membership::MemberRecord;
+use coracle::status::{ClusterIdentity, ClusterPhase, ClusterUuid};
+use coracle::{App, Apply, Client, Consistency, CoreId, Error, Kind, Log, LogIndex, Node, NodeId, ShardId, StateMachine, Term};
 use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::session::{Cancellation, OrderedEntry};
 use coracle_engine::wire::MemberList;

@@ -4,10 +4,8 @@ use std::fmt::Debug;
 
 use coracle::error::StartError;
 use coracle::membership::{Change, Reconfiguration, Transition};
-use coracle::{
-    App, Client, Config, Consistency, Kind, LocalClusterConfig, Node, NodeBuilder, NodeHandle, Pin,
-    Protocol, Shard, ShardId,
-};
+use coracle::config::Pin;
+use coracle::{App, Client, Config, Consistency, Kind, LocalClusterConfig, Node, NodeBuilder, NodeHandle, Protocol, Shard, ShardId};
 use tempfile::TempDir;
 
 use crate::support::ports::Ports;

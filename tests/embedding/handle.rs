@@ -3,10 +3,9 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use coracle::{
-    App, Apply, ClusterEvent, Config, Consistency, Kind, Node, NodeBuilder, NodeHandle, Restore,
-    ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
-};
+use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use coracle::status::ClusterEvent;
+use coracle::{App, Apply, Config, Consistency, Kind, Node, NodeBuilder, NodeHandle, ShardId, StateMachine};
 use futures_util::StreamExt;
 
 use crate::embedding::cluster::Cluster;

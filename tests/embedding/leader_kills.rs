@@ -6,10 +6,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle::{
-    App, Apply, Call, Client, Consistency, Context, Error, Kind, LocalClusterConfig, Machine, Node,
-    Producer, Restore, Shard, SnapshotError, SnapshotStream, StateMachine, Tables,
-};
+use coracle::snapshot::{Restore, SnapshotError, SnapshotStream};
+use coracle::{App, Apply, Call, Client, Consistency, Context, Error, Kind, LocalClusterConfig, Machine, Node, Producer, Shard, StateMachine, Tables};
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::client::SHARD;

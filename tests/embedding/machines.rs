@@ -6,11 +6,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle::{
-    App, Apply, BufferedSnapshot, Config, Consistency, Context, Kind, Machine, Node, NodeBuilder,
-    NodeHandle, ProposeError, QueryError, Restore, ShardId, SnapshotBuffer, SnapshotError,
-    SnapshotRequestError, SnapshotStream, StateMachine, Tables,
-};
+use coracle::error::{ProposeError, QueryError, SnapshotRequestError};
+use coracle::snapshot::{BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use coracle::{App, Apply, Config, Consistency, Context, Kind, Machine, Node, NodeBuilder, NodeHandle, ShardId, StateMachine, Tables};
 use futures_executor::block_on;
 
 use crate::embedding::cluster::{Cluster, until};

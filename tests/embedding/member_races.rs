@@ -5,10 +5,9 @@ use std::thread;
 use std::time::Duration;
 
 use coracle::membership::{Change, Configuration, Reconfiguration, Transition};
-use coracle::{
-    Consistency, NodeHandle, NodeId, QueryError, ReconfigureError, RemoveMemberError, ShardId,
-    Subscription,
-};
+use coracle::error::{QueryError, ReconfigureError, RemoveMemberError};
+use coracle::status::Subscription;
+use coracle::{Consistency, NodeHandle, NodeId, ShardId};
 use coracle_engine::core::ClusterEvent;
 use coracle_engine::raft::ReconfigureRefusal;
 use futures_executor::block_on;

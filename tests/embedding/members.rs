@@ -3,11 +3,10 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use coracle::membership::{Change, Reconfiguration, Transition};
-use coracle::{
-    AddMemberError, Config, Member, MemberRecord, MemberStatus, NodeHandle, NodeId,
-    RemoveMemberError, ShardId, StartError, server,
-};
+use coracle::membership::{Change, MemberRecord, Reconfiguration, Transition};
+use coracle::error::{AddMemberError, RemoveMemberError, StartError};
+use coracle::status::MemberStatus;
+use coracle::{Config, Member, NodeHandle, NodeId, ShardId, server};
 use futures_executor::block_on;
 
 use crate::embedding::cluster::Cluster;

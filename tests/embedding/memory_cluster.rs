@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use coracle::bytes::{Buf, Bytes, BytesMut};
 use coracle::testing::{Error, MemoryCluster};
-use coracle::{
-    App, Apply, Batch, Client, Consistency, Kind, NodeId, PAYLOAD_BYTES_MAX, Restore, ShardId,
-    SnapshotBuffer, SnapshotError, SnapshotRequestError, SnapshotStream, StateMachine,
-};
+use coracle::error::SnapshotRequestError;
+use coracle::limits::PAYLOAD_BYTES_MAX;
+use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use coracle::{App, Apply, Batch, Client, Consistency, Kind, NodeId, ShardId, StateMachine};
 
 use crate::embedding::client::SHARD;
 use crate::embedding::cluster::open;

@@ -1,9 +1,9 @@
 //! Tests the memory limit on a node with a custom state machine.
 
 use bytes::{Bytes, BytesMut};
-use coracle::{
-    App, Apply, ClientError, Error, Kind, MemoryLimit, Node, ProposeError, ShardId, StateMachine,
-};
+use coracle::error::{ClientError, ProposeError};
+use coracle::memory::MemoryLimit;
+use coracle::{App, Apply, Error, Kind, Node, ShardId, StateMachine};
 
 use crate::embedding::cluster::{Cluster, open};
 

@@ -6,13 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle::error::StartError;
-use coracle::sessions::Entry;
+use coracle::error::{ClientError, StartError};
+use coracle::sessions::{Entry, Sessions};
 use coracle::stored_node::{StoredNode, random_cluster_uuid};
-use coracle::{
-    App, Apply, Client, ClientError, Config, Consistency, Error, Kind, Node, Restore, Sessions,
-    SnapshotError, SnapshotStream, StateMachine,
-};
+use coracle::snapshot::{Restore, SnapshotError, SnapshotStream};
+use coracle::{App, Apply, Client, Config, Consistency, Error, Kind, Node, StateMachine};
 
 use crate::embedding::client::SHARD;
 use crate::embedding::cluster::{Cluster, Fixture, open};

@@ -8,10 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle::logs::{Log, Start};
 use coracle::membership::{Change, Reconfiguration, Transition};
-use coracle::{
-    App, Client, Consistency, Context, Kind, LogIndex, Machine, Node, NodeHandle, NodeId,
-    QueryError, ShardId, Tables,
-};
+use coracle::error::QueryError;
+use coracle::{App, Client, Consistency, Context, Kind, LogIndex, Machine, Node, NodeHandle, NodeId, ShardId, Tables};
 use futures_executor::block_on;
 
 use crate::embedding::cluster::{Cluster, open, own_number, quick_elections, short_log};

@@ -9,7 +9,8 @@ use std::{fs, io, thread};
 
 use bytes::{Bytes, BytesMut};
 use coracle::logs::Start;
-use coracle::{App, Client, ClientError, Consistency, Error, ShardId};
+use coracle::error::ClientError;
+use coracle::{App, Client, Consistency, Error, ShardId};
 use coracle_engine::wire::client::{AnyResponse, Response};
 
 use crate::embedding::cluster::{Cluster, Fixture, open, quick_elections, until};

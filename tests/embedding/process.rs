@@ -13,10 +13,9 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use coracle::bytes::{Bytes, BytesMut};
-use coracle::{
-    App, Apply, Client, ClientError, Config, Consistency, Kind, LocalClusterConfig, Node, NodeId,
-    Pin, ProposeError, QueryError, RemoveMemberError, ShardId, StateMachine,
-};
+use coracle::config::Pin;
+use coracle::error::{ClientError, ProposeError, QueryError, RemoveMemberError};
+use coracle::{App, Apply, Client, Config, Consistency, Kind, LocalClusterConfig, Node, NodeId, ShardId, StateMachine};
 use futures_util::FutureExt;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -212,7 +211,7 @@ fn process_wide_settings_change_only_on_request() {
         }
         assert!(!maps_large_blocks());
 
-        coracle::tune_process();
+        coracle::process::tune_process();
         for (resource, _) in lowered {
             assert_eq!(getrlimit(resource).current, getrlimit(resource).maximum);
         }

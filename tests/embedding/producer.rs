@@ -2,10 +2,11 @@
 
 use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::sessions::{Entry, SessionLimits};
-use coracle::{
-    App, Apply, Batch, BatchError, ClientError, Kind, Node, PAYLOAD_BYTES_MAX, Replies, Restore,
-    ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
-};
+use coracle::batch::Replies;
+use coracle::error::{BatchError, ClientError};
+use coracle::limits::PAYLOAD_BYTES_MAX;
+use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use coracle::{App, Apply, Batch, Kind, Node, ShardId, StateMachine};
 
 use crate::embedding::client::SHARD;
 use crate::embedding::cluster::{Cluster, Fixture, open};

@@ -11,11 +11,11 @@ use coracle::durable::Durable;
 use coracle::logs::{Log, Start};
 use coracle::sessions::Entry;
 use coracle::versions::Schema;
-use coracle::{
-    App, Apply, Batch, Client, ClientError, Config, Consistency, Error, Kind, LogIndex,
-    MemoryLimit, Node, NodeBuilder, NodeHandle, ProposeError, QueryError, Replies, Restore, Shard,
-    ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
-};
+use coracle::batch::Replies;
+use coracle::error::{ClientError, ProposeError, QueryError};
+use coracle::memory::MemoryLimit;
+use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use coracle::{App, Apply, Batch, Client, Config, Consistency, Error, Kind, LogIndex, Node, NodeBuilder, NodeHandle, Shard, ShardId, StateMachine};
 use coracle_engine::durable::history::limits::{
     READ_WAIT_MAX, READ_WAIT_MIN, READS_PER_CONNECTION_MAX,
 };

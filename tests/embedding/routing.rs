@@ -1,9 +1,8 @@
 //! Tests of nodes that hold only some of the shards, or none.
 
 use coracle::membership::{Change, Reconfiguration, Transition};
-use coracle::{
-    Consistency, NodeHandle, NodeId, ProposeError, QueryError, RemoveMemberError, ShardId, server,
-};
+use coracle::error::{ProposeError, QueryError, RemoveMemberError};
+use coracle::{Consistency, NodeHandle, NodeId, ShardId, server};
 use coracle_testkit::slots::parse_cluster_slots;
 use futures_executor::block_on;
 

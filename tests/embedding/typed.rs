@@ -7,10 +7,9 @@ use bytes::{Bytes, BytesMut};
 use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
 use coracle::versions::Refusal;
-use coracle::{
-    App, Apply, ClientError, Context, Error, Kind, Machine, Shard, ShardId, SnapshotError,
-    StateMachine, Tables,
-};
+use coracle::error::ClientError;
+use coracle::snapshot::SnapshotError;
+use coracle::{App, Apply, Context, Error, Kind, Machine, Shard, ShardId, StateMachine, Tables};
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::client::SHARD;
@@ -217,8 +216,8 @@ impl StateMachine for Raw {
         reply.extend_from_slice(REPLY);
     }
 
-    fn snapshot(&mut self) -> Result<Box<dyn coracle::SnapshotStream>, SnapshotError> {
-        coracle::SnapshotBuffer::default().stream(self.0.to_vec())
+    fn snapshot(&mut self) -> Result<Box<dyn coracle::snapshot::SnapshotStream>, SnapshotError> {
+        coracle::snapshot::SnapshotBuffer::default().stream(self.0.to_vec())
     }
 }
 

@@ -1,10 +1,8 @@
 //! The state machine of the benchmark. It counts the commands and reads each of them.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use coracle::{
-    App, Apply, ApplyRun, BufferedSnapshot, Kind, Restore, SnapshotBuffer, SnapshotError,
-    SnapshotStream, StateMachine,
-};
+use coracle::snapshot::{BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use coracle::{App, Apply, ApplyRun, Kind, StateMachine};
 
 /// Size of the sequence number with which the commands of a producer start.
 pub const SEQUENCE_BYTES: usize = 8;
@@ -116,7 +114,8 @@ impl StateMachine for Reader {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use coracle::{LogIndex, Payloads, ShardId, Term};
+    use coracle::batch::Payloads;
+    use coracle::{LogIndex, ShardId, Term};
 
     use super::*;
 

@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
-use coracle::{BATCH_BYTES_MAX, Batch, Node, PAYLOAD_BYTES_MAX};
+use coracle::limits::{BATCH_BYTES_MAX, PAYLOAD_BYTES_MAX};
+use coracle::{Batch, Node};
 use serde::Serialize;
 
 use self::baseline::Baseline;

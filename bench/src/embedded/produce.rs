@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use coracle::{Client, Producer, ProducerError};
+use coracle::error::ProducerError;
+use coracle::{Client, Producer};
 
 use super::machine::{SEQUENCE_BYTES, Tally};
 use crate::driver::calls::Failure;

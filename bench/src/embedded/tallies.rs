@@ -1,7 +1,8 @@
 //! Reads from each shard how many commands it has applied.
 
 use bytes::Bytes;
-use coracle::{ClientError, Consistency, Pending};
+use coracle::error::ClientError;
+use coracle::{Consistency, Pending};
 
 use super::machine::Tally;
 use crate::frame::Fallible;

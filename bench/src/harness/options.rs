@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use coracle::BATCH_COMMANDS_MAX;
+use coracle::limits::BATCH_COMMANDS_MAX;
 use coracle::tls::Connector;
 use tempfile::TempDir;
 

@@ -251,7 +251,8 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use bytes::{Bytes, BytesMut};
-    use coracle::{Apply, Kind, Log, PAYLOAD_BYTES_MAX, Store};
+    use coracle::limits::PAYLOAD_BYTES_MAX;
+    use coracle::{Apply, Kind, Log, Store};
 
     use super::*;
     use crate::driver::{Mark, Stats};

@@ -8,7 +8,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use coracle::tls::{Connector, Stream};
-use coracle::{CredentialsError, Secret};
+use coracle::config::Secret;
+use coracle::error::CredentialsError;
 use coracle_resp::connection::Connection;
 use coracle_resp::resp::encode_auth;
 

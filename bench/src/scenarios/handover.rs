@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use coracle::{NodeHandle, NodeId, ShardId, TransferError, TransferRefusal};
+use coracle::error::{TransferError, TransferRefusal};
+use coracle::{NodeHandle, NodeId, ShardId};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 

@@ -21,7 +21,9 @@ use crate::server::commands::AclError;
 use crate::server::limits::{
     USER_JOBS_MAX, USERS_CHANGE_TIMEOUT, USERS_POLL_INTERVAL, USERS_READ_TIMEOUT,
 };
-use crate::{Client, ClientBuilder, Config, Consistency, Secret, ShardId, StartError};
+use crate::config::Secret;
+use crate::error::StartError;
+use crate::{Client, ClientBuilder, Config, Consistency, ShardId};
 
 const SHARD: ShardId = ShardId(0);
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::file;
 use super::user::{DEFAULT, User};
-use crate::Secret;
+use crate::config::Secret;
 use crate::server::commands::AclError;
 use crate::server::limits::USERS_BYTES_MAX;
 

@@ -205,7 +205,7 @@ fn a_store_that_is_full_of_changes_accepts_a_higher_limit() {
     let small = Retention::new().max_bytes(50_000).when_full(coracle::logs::WhenFull::Refuse);
     store.keep_changes(small).wait().unwrap();
     let put = || store.put("key", [0; 20_000]).wait();
-    assert_eq!((0..9).find_map(|_| put().err()), Some(coracle::ClientError::LogFull.into()));
+    assert_eq!((0..9).find_map(|_| put().err()), Some(coracle::error::ClientError::LogFull.into()));
     store.keep_changes(None).wait().unwrap();
     put().unwrap();
 }
@@ -217,7 +217,7 @@ fn a_store_that_is_full_of_changes_works_again_once_a_new_client_stops_the_watch
     let small = Retention::new().max_bytes(1000).when_full(coracle::logs::WhenFull::Refuse);
     store.keep_changes(small).wait().unwrap();
     store.put("key", [0; 1000]).wait().unwrap();
-    assert_eq!(store.delete("key").wait(), Err(coracle::ClientError::LogFull.into()));
+    assert_eq!(store.delete("key").wait(), Err(coracle::error::ClientError::LogFull.into()));
     StoreClient::new(cluster.client_of(NodeId(1)).unwrap()).stop_watches().wait().unwrap();
     store.delete("key").wait().unwrap();
     assert!(matches!(Vec::from_iter(watch.blocking())[..], [Ok(_), Err(Error::Gone { .. })]));

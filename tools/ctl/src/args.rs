@@ -339,7 +339,7 @@ impl FromStr for Newcomer {
         match text.trim().parse() {
             Ok(id) => Ok(Self::Known(id)),
             Err(_) => {
-                text.parse().map(Self::Member).map_err(|e: coracle::ConfigError| e.to_string())
+                text.parse().map(Self::Member).map_err(|e: coracle::error::ConfigError| e.to_string())
             }
         }
     }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use clap::FromArgMatches as _;
 use coracle::admin::SETTINGS;
 use coracle::admin::protocol::{Answer, FailureKind, Request};
-use coracle::{NodeId, Secret, ShardId};
+use coracle::config::Secret;
+use coracle::{NodeId, ShardId};
 use serde_json::{Value, json};
 
 use super::args::{AnyCommand, Args, Command, CommandLine, Extras, Newcomer, OnNodes, Shards};

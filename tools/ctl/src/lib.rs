@@ -63,7 +63,7 @@ pub use rdb::rewrite as rewrite_rdb;
 
 use std::path::Path;
 
-use coracle::CredentialsError;
+use coracle::error::CredentialsError;
 use serde_json::{Value, json};
 use thiserror::Error;
 

@@ -5,7 +5,8 @@ use std::io;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use coracle::{Client, ClientEnv, ClientError, LocalClient};
+use coracle::error::ClientError;
+use coracle::{Client, ClientEnv, LocalClient};
 use coracle_engine::env::Env;
 
 use super::env::SimEnv;

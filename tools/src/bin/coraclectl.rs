@@ -3,6 +3,6 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    coracle::tune_process();
+    coracle::process::tune_process();
     coracle_tools::ctl::main()
 }

@@ -3,7 +3,8 @@
 use std::fs;
 
 use bytes::{Buf, Bytes};
-use coracle::{App, Config, LocalClusterConfig, Member, Node, Pin, ShardId};
+use coracle::config::Pin;
+use coracle::{App, Config, LocalClusterConfig, Member, Node, ShardId};
 
 use super::tally;
 use super::tool::{self, digest, text};

@@ -7,10 +7,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::store::{KeyRange, WatchPosition, WriteBatch};
-use coracle::{
-    App, Client, Config, Consistency, Error, LocalClusterConfig, Log, Member, Node, NodeId, Pin,
-    ShardId, Start, Store,
-};
+use coracle::config::Pin;
+use coracle::{App, Client, Config, Consistency, Error, LocalClusterConfig, Log, Member, Node, NodeId, ShardId, Start, Store};
 use serde_json::json;
 use tempfile::TempDir;
 

@@ -1,6 +1,7 @@
 //! [`Failure`], the sender's common error type for all kinds of requests.
 
-use coracle::{BatchError, ClientError, Error, NodeId, ProposeError, QueryError};
+use coracle::error::{BatchError, ClientError, ProposeError, QueryError};
+use coracle::{Error, NodeId};
 
 /// The error of a load that ends with [`Cause::ShuttingDown`].
 pub const SHUT_DOWN: &str = "the cluster stopped during the run";

@@ -5,9 +5,9 @@ use std::future::{Ready, pending, ready};
 use std::sync::mpsc;
 use std::thread;
 
-use coracle::{
-    BatchError, CommittedBatch, LogIndex, NodeId, Payloads, ProposeError, ShardId, Term,
-};
+use coracle::batch::Payloads;
+use coracle::error::{BatchError, ProposeError};
+use coracle::{CommittedBatch, LogIndex, NodeId, ShardId, Term};
 use futures_channel::oneshot;
 use futures_util::FutureExt;
 

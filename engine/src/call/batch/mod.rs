@@ -18,7 +18,8 @@ use crate::{LogIndex, ProposeError, Term};
 ///
 /// ```
 /// # use coracle_engine as coracle;
-/// use coracle::{Batch, Replies};
+/// use coracle::batch::Replies;
+/// use coracle::Batch;
 ///
 /// let mut batch = Batch::new().with_replies(Replies::All);
 /// batch.push(b"add 1");

@@ -6,7 +6,8 @@ use coracle::server::commands::{self, CommandError, Handler, Parse, Spec};
 use coracle::server::kv::op::{Encoder, Head, Payload, Read};
 use coracle::server::kv::{ExpiryReport, TIME_MUST_ADVANCE};
 use coracle::server::resp::{Args, Decoder, Protocol};
-use coracle::{Apply, ChunkSink, LogIndex, ShardId, StateMachine, Term, restore_chunks};
+use coracle::snapshot::{ChunkSink, restore_chunks};
+use coracle::{Apply, LogIndex, ShardId, StateMachine, Term};
 use coracle_wal::AlignedBuf;
 
 use super::reply;

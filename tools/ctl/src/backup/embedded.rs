@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use coracle::backup::internals::{self, Meter, Nodes};
 use coracle::backup::{BackupError, BackupInfo, Backups, NewCluster};
-use coracle::{ClusterUuid, NodeId};
+use coracle::status::ClusterUuid;
+use coracle::NodeId;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use serde_json::json;
 

@@ -4,8 +4,7 @@ use std::io::{self, BufRead as _, BufReader, Read};
 use std::path::Path;
 use std::time::Duration;
 
-use coracle::Secret;
-use coracle::config::host_port;
+use coracle::config::{Secret, host_port};
 use coracle::tls::Connector;
 use coracle_resp::connection::Connection;
 

@@ -1,7 +1,8 @@
 //! The `coraclectl inspect` report on a whole data directory, as tables or as a JSON document.
 
 use coracle::membership::Configuration;
-use coracle::{ClusterUuid, CoreId, LogIndex, NodeId, ShardId};
+use coracle::status::ClusterUuid;
+use coracle::{CoreId, LogIndex, NodeId, ShardId};
 use coracle_engine::raft::VotingStatus;
 use coracle_engine::stored::{StoredError, StoredShard};
 use coracle_wal::recovery::{Extent, Label};

@@ -16,7 +16,8 @@ use std::collections::BTreeSet;
 
 use coracle::logs::HistoryId;
 use coracle::stored_node::Listing;
-use coracle::{ClusterUuid, LogIndex, NodeId, ShardId, Term};
+use coracle::status::ClusterUuid;
+use coracle::{LogIndex, NodeId, ShardId, Term};
 use coracle_engine::limits::{REBUILT_TERM_STEP, TERM_MAX};
 
 use super::survey::{Members, Replica, Survey};

@@ -12,7 +12,8 @@ use coracle::stored_node::{
     CatalogReplay, Listing, StateFiles, StoredNode, StoredNodeLock, StoredState,
     random_cluster_uuid,
 };
-use coracle::{CoreId, Layer, LogIndex, ShardId};
+use coracle::status::Layer;
+use coracle::{CoreId, LogIndex, ShardId};
 use coracle_engine::durable::Applied;
 use coracle_engine::log::ShardError;
 use coracle_engine::raft::{EntryKind, VotingStatus};

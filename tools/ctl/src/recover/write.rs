@@ -6,7 +6,8 @@ use std::pin::pin;
 
 use coracle::membership::Configuration;
 use coracle::stored_node::{Inherited, StoredNode};
-use coracle::{CoreId, Layer, LogIndex, NodeId, ShardId, Term};
+use coracle::status::Layer;
+use coracle::{CoreId, LogIndex, NodeId, ShardId, Term};
 use coracle_engine::raft::EntryKind;
 use coracle_engine::snapshot::SnapshotId;
 use coracle_engine::stored::{Rebuild, RebuildError, Start};

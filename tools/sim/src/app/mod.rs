@@ -70,8 +70,8 @@ impl<E: Debug> From<Error<E>> for Stop {
     }
 }
 
-impl From<coracle::ClientError> for Stop {
-    fn from(error: coracle::ClientError) -> Self {
+impl From<coracle::error::ClientError> for Stop {
+    fn from(error: coracle::error::ClientError) -> Self {
         Self::Unfinished(error.to_string())
     }
 }

@@ -5,7 +5,8 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle::{Client, ClientError};
+use coracle::error::ClientError;
+use coracle::Client;
 use coracle_engine::{ShardId, StateMachine};
 use fastrand::Rng;
 use futures_util::future::{Either, select};

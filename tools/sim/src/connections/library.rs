@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle::server::kv::op::{Read, Write};
-use coracle::{Batch, BatchError, Client, ClientError, Consistency, LocalClient, Replies};
+use coracle::batch::Replies;
+use coracle::error::{BatchError, ClientError};
+use coracle::{Batch, Client, Consistency, LocalClient};
 use coracle_engine::ShardId;
 use fastrand::Rng;
 use futures_util::future::{Either, join, join_all, select};

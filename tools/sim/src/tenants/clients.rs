@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle::shards::ShardSpec;
-use coracle::{Client, ClientError, Consistency, Error};
+use coracle::error::ClientError;
+use coracle::{Client, Consistency, Error};
 use coracle_engine::ShardId;
 use fastrand::Rng;
 
