@@ -2,7 +2,7 @@
 # Loads one Redis with `coracle-bench load`, redis-benchmark and memtier_benchmark in turn, to check that they agree.
 # Prints a Markdown table of medians, each with the range of its runs. Redis and the tool get one processor each.
 # Usage: bench/agreement.sh [RUNS] [REQUESTS per run, without pipelining]
-# Needs: cargo build --release; jq; taskset; two processors; redis-server and redis-benchmark 7 or newer;
+# Needs: the build in docs/performance.md; jq; taskset; two processors; redis-server and redis-benchmark 7 or newer;
 # optionally memtier_benchmark
 # BIN chooses another build, and PORT another port. With DURABLE=1, eight clients write to a Redis that syncs every write.
 # shellcheck source=bench/common.sh

@@ -2,7 +2,7 @@
 # Loads Coracle and a Redis that syncs every write in turn, and prints medians. One node is compared with one Redis, and
 # three nodes with a Redis that has two replicas and waits for one of them (`WAITAOF 1 1`, from Redis 7.2 on).
 # Usage: bench/compare.sh [ROUNDS [SECONDS per run [picture.svg]]]
-# Needs: cargo build --release --workspace; jq; redis-server, or another one in REDIS_SERVER
+# Needs: the build in docs/performance.md; jq; redis-server, or another one in REDIS_SERVER
 # BIN chooses another build, and READS, CLIENTS and PIPELINES other rows, as in READS=0 CLIENTS="64 512" PIPELINES=16.
 # shellcheck source=bench/common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"

@@ -2,7 +2,7 @@
 # Measures p99.9 of writes at a fixed rate on three nodes while node 3, which leads nothing, is healthy, runs for a tenth
 # of the time, or is dead. The three states take turns.
 # Usage: bench/degraded.sh [WRITES_PER_SECOND [ROUNDS]]
-# Needs: cargo build --release; jq
+# Needs: the build in docs/performance.md; jq
 # BIN chooses another build.
 # shellcheck source=bench/common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"

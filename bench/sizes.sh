@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures how BGSAVE, a restart and memory grow with the number of shards and of keys, on one node with one core.
 # Usage: bench/sizes.sh [SHARDS:KEYS ...]
-# Needs: cargo build --release; redis-cli
+# Needs: the build in docs/performance.md; redis-cli
 # BIN chooses another build.
 # shellcheck source=bench/common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"

@@ -2,7 +2,7 @@
 # Runs the YCSB workloads on the store and on other engines in turn, each process in its own memory cgroup. Prints
 # Markdown tables of the operations per second, and of the store's behaviour under faults.
 # Usage: bench/store.sh [RECORDS] [SECONDS] [ENGINE...]
-# Needs: cargo build --release; the builds in bench/peers/engines; jq; etcd; ports 27101 to 27106; root
+# Needs: the build in docs/performance.md; the builds in bench/peers/engines; jq; etcd; ports 27101 to 27106; root
 # DIR chooses the disk, BIN another build, and PEER and DB_BENCH other programs. CGROUP is the parent of the cgroups, and
 # CGROUP_MIB their size. The JSON results are kept in the directory RESULTS, if it is set.
 # WORKLOADS chooses some of a,b,c,d,e,f, and PLACEMENT=hash hashes the keys of the store.

@@ -2,7 +2,7 @@
 # Appends and consumes messages of 256 bytes on three durable copies with Coracle, Redis Streams and NATS JetStream in
 # turn. Prints Markdown tables of the median rates, and of Coracle's rate relative to the best one of each peer.
 # Usage: bench/streams.sh [SECONDS] [ROUNDS] [RUN...]
-# Needs: cargo build --release; the build in bench/peers/streams; jq; redis-server 7.2 or newer; nats-server 2.10 or
+# Needs: the build in docs/performance.md; the build in bench/peers/streams; jq; redis-server 7.2 or newer; nats-server 2.10 or
 # newer, and 2.14 or newer for all of its default runs
 # A RUN is coracle:STREAMS:IN_FLIGHT, or redis or nats followed by :STREAMS:IN_FLIGHT:BATCH:MODE. See
 # bench/peers/streams/README.md. DIR chooses the disk, BIN another build, and PEER another load generator.

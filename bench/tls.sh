@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures three nodes in plain text beside three with TLS on all ports and a user with restricted rights, in turn.
 # Usage: bench/tls.sh [ROUNDS [SECONDS per run]]
-# Needs: cargo build --release; jq; OpenSSL 3
+# Needs: the build in docs/performance.md; jq; OpenSSL 3
 # BIN chooses another build.
 # shellcheck source=bench/common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"

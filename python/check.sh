@@ -16,6 +16,6 @@ ruff format --no-cache --check .
 mypy --strict --cache-dir "$work/mypy" python/coracle python/examples src/server/testdata bench/rolling_restart.py
 
 rm -rf "$work/wheels"
-maturin build --quiet --locked --features coracle-test-features --manifest-path python/Cargo.toml --out "$work/wheels"
+maturin build --quiet --locked --profile dev --features coracle-test-features --manifest-path python/Cargo.toml --out "$work/wheels"
 pip install --quiet --force-reinstall "$work"/wheels/*.whl
 [ "${1:-}" = --no-tests ] || run_tests

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use crate::sessions::{Answer, SessionReply};
 use crate::error::ClientError;
+use crate::sessions::{Answer, SessionReply};
 use crate::{LogIndex, Pending};
 
 /// The result of a call. Await it on any runtime, or call [`wait`](Self::wait).

@@ -3,9 +3,9 @@
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use coracle::sessions::Entry;
 use coracle::batch::Replies;
 use coracle::error::{BatchError, ProducerError};
+use coracle::sessions::Entry;
 use coracle::{Batch, CommittedBatch};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;

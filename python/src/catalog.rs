@@ -1,9 +1,9 @@
 //! Creates, finds and deletes shards by name.
 
-use coracle::bytes::Bytes;
-use coracle::shards::{ShardInfo, ShardSpec};
-use coracle::error::ClientError;
 use coracle::Client;
+use coracle::bytes::Bytes;
+use coracle::error::ClientError;
+use coracle::shards::{ShardInfo, ShardSpec};
 use pyo3::prelude::*;
 
 use crate::call::{Call, Value};

@@ -2,8 +2,8 @@
 
 use std::fmt::{Debug, Display};
 
-use coracle::versions::Refusal;
 use coracle::error::{ClientError, ProposeError};
+use coracle::versions::Refusal;
 use coracle::{Error, ShardId, store};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;

@@ -1,7 +1,7 @@
 //! Lists and changes the members of the cluster and the replicas of its shards.
 
-use coracle::membership::{Change, NodeSet, Reconfiguration, Transition};
 use coracle::error::{AddMemberError, ReconfigureError, ReconfigureRefusal, RemoveMemberError};
+use coracle::membership::{Change, NodeSet, Reconfiguration, Transition};
 use coracle::status::MemberStatus;
 use coracle::{NodeHandle, NodeId, ShardId};
 use pyo3::exceptions::PyValueError;

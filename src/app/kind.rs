@@ -11,9 +11,9 @@ use coracle_engine::durable::DurableShards;
 
 use crate::durable::{Durable, DurableMachine, MachineError};
 use crate::logs::{Log, Retention};
+use crate::sessions::Sessions;
 use crate::shards::{Calls, Signature};
 use crate::typed::InMemory;
-use crate::sessions::Sessions;
 use crate::{Machine, ShardId, StateMachine};
 
 type Made<T> = Result<T, Box<dyn Error + Send + Sync>>;

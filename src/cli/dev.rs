@@ -101,12 +101,12 @@ fn write_welcome(
     writeln!(out, "Try, in another terminal:")?;
     writeln!(out, "  redis-cli -c -p {port} set greeting hello")?;
     writeln!(out, "  redis-cli -c -p {} get greeting", port + if *nodes > 1 { 10 } else { 0 })?;
-    writeln!(out, "  cargo run --release -p coracle-bench -- load --addr 127.0.0.1:{port}")?;
+    writeln!(out, "  cargo run --release --bin coracle-bench -- load --addr 127.0.0.1:{port}")?;
     if !no_admin {
         let admin = port + ADMIN_PORT_OFFSET;
         writeln!(
             out,
-            "  cargo run --release -p coracle-tools --bin coraclectl -- --admin 127.0.0.1:{admin} status"
+            "  cargo run --release --bin coraclectl -- --admin 127.0.0.1:{admin} status"
         )?;
     }
     writeln!(out, "Ctrl-C stops it.")

@@ -248,7 +248,10 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError`].
-    pub fn layers(&self, shard: ShardId) -> Pending<Option<Vec<crate::status::Layer>>, ClientError> {
+    pub fn layers(
+        &self,
+        shard: ShardId,
+    ) -> Pending<Option<Vec<crate::status::Layer>>, ClientError> {
         self.submit(shard, |answer| Kind::Unordered(Request::Layers(answer)))
     }
 

@@ -1,6 +1,5 @@
 //! The methods of [`Client`] for the shards that are [created at run time](crate::shards).
 
-
 use coracle_engine::ShardId;
 use coracle_engine::core::Pending;
 
@@ -63,7 +62,7 @@ impl Client {
     /// [`ClientError`]. After a timeout the shard may be deleted. Calling again deletes the shard
     /// that has the name by then, which may be a new one.
     pub fn delete_shard(&self, name: impl Into<String>) -> Pending<bool, ClientError> {
-let name = name.into();
+        let name = name.into();
         let check = check_name("shard", &name);
         self.call_catalog(check, |answer| CatalogCall::Delete(name, answer))
     }

@@ -11,8 +11,8 @@ use crate::call::{Call, Request};
 use crate::client::{Client, ClientError, Producer, ProducerError};
 use crate::logs::{Log, Pure};
 use crate::shards::{Calls, Signature};
-use crate::typed::format;
 use crate::status::Layer;
+use crate::typed::format;
 use crate::{Consistency, Emits, Machine, ShardId};
 
 /// The types that a [`Shard`] can have.

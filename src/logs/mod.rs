@@ -41,10 +41,10 @@ pub(crate) use self::feed::{Feed, LocalLogs, Source};
 pub(crate) use self::pure::Pure;
 #[doc(hidden)]
 pub use self::{error::Error, follower::Follower};
-use crate::status::Layer;
 #[doc(hidden)]
 pub use crate::compat::log_client::{LogClient, Pending};
 use crate::durable::Durable;
+use crate::status::Layer;
 
 /// The [kind](crate::Kind) of shard whose feed holds all its commands, on disk.
 ///

@@ -9,13 +9,13 @@ use super::limits::FILES_KEPT_PER_CORE;
 use super::metrics::{self, CoreMetrics};
 use super::state::NodeHandles;
 use super::{KvSessions, Server, ServerConfig, ServerOptions};
+use crate::error::StartError;
 use crate::io::runtime::preflight::open_files_max;
 use crate::limits::SHARDS_MAX;
 use crate::memory::{MemoryLimit, default_limit};
 use crate::node::config::ConfigError;
 use crate::node::{NodeBuilder, ServiceContext};
 use crate::tls::TlsMode;
-use crate::error::StartError;
 use crate::{App, Config, CoreId, Kind, Member, Node};
 
 /// Like [`builder_with`], but takes the [server settings](Config#server-settings) from `config`, as

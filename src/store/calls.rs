@@ -17,8 +17,8 @@ use super::limits::{GET_KEYS_AT_ONCE, SCAN_SHARDS_AT_ONCE};
 use super::placement::Placement;
 use crate::call::{Call, Decode, Request};
 use crate::client::Grouping;
-use crate::shards::Calls;
 use crate::error::ClientError;
+use crate::shards::Calls;
 use crate::{Client, Consistency, Pending, ShardId};
 
 /// A value with its revision and its deadline.

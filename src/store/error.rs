@@ -6,9 +6,9 @@ use std::{fmt, io};
 use thiserror::Error;
 
 use super::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::ShardId;
 use crate::durable::MachineError;
 use crate::error::ClientError;
-use crate::ShardId;
 
 /// A call of a [`StoreClient`](super::StoreClient) failed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]

@@ -10,9 +10,9 @@ use super::error::{self, Refusal};
 use super::placement::Placement;
 use super::{KeyRange, Store, WriteBatch};
 use crate::call::Call;
+use crate::error::ClientError;
 use crate::handle::{Error, Protocol, Shard};
 use crate::shards::{Calls, Signature};
-use crate::error::ClientError;
 use crate::{Client, Consistency, ShardId};
 
 impl Protocol for Store {

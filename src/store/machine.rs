@@ -23,8 +23,8 @@ use super::trees::{Found, Home};
 use super::{codec, expiry};
 use crate::digests::Digest;
 use crate::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
-use crate::versions::{Schema, scope, with_version};
 use crate::snapshot::ChunkSink;
+use crate::versions::{Schema, scope, with_version};
 use crate::{Apply, Gauges, LogIndex, ShardId};
 
 pub(super) struct Machine<R = Arc<dyn Logic>> {

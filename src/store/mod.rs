@@ -144,10 +144,10 @@ use self::trees::Home;
 pub(crate) use self::trees::{Trees, metrics};
 use self::typed::Typed;
 pub use self::watch::{Watch, WatchPosition};
+use crate::ShardId;
 use crate::durable::{Durable, DurableMachine, MachineError, SharedFiles};
 use crate::logs::Retention;
 use crate::status::Layer;
-use crate::ShardId;
 
 /// The [kind](crate::Kind) of shard that holds ordered keys and values on disk.
 #[derive(Clone)]

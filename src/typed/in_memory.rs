@@ -10,8 +10,8 @@ use super::runner::{Entry, Runner, decode_fields};
 use super::snapshot::Shared;
 use crate::digests::Digest;
 use crate::io::executor;
-use crate::versions::Schema;
 use crate::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use crate::versions::Schema;
 use crate::{Apply, ApplyRun, Gauges, Machine, StateMachine};
 
 #[derive(Default)]

@@ -153,8 +153,8 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
         false
     }
 
-    /// Like `frees_space`, for a machine in memory, whose state is at hand.
-    #[doc(hidden)]
+    /// Like [`frees_space`](Self::frees_space), which it calls by default, but with access to the
+    /// fields. Only a kind in memory uses it.
     fn frees_space_now(&self, command: &Self::Command) -> bool {
         Self::frees_space(command)
     }

@@ -6,7 +6,10 @@ use bytes::{Buf, Bytes, BytesMut};
 use coracle::batch::Replies;
 use coracle::error::{BatchError, ProposeError};
 use coracle::memory::MemoryLimit;
-use coracle::{App, Apply, ApplyRun, Batch, CommittedBatch, Config, Consistency, Kind, Node, NodeBuilder, NodeHandle, ShardId, StateMachine};
+use coracle::{
+    App, Apply, ApplyRun, Batch, CommittedBatch, Config, Consistency, Kind, Node, NodeBuilder,
+    NodeHandle, ShardId, StateMachine,
+};
 
 use crate::embedding::cluster::{Cluster, Fixture};
 use crate::embedding::machines::plain_counter;

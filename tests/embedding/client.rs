@@ -6,13 +6,16 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle::logs::Start;
-use coracle::sessions::{Entry, SessionLimits, SessionReply, Sessions};
 use coracle::error::ClientError;
 use coracle::limits::PAYLOAD_BYTES_MAX;
+use coracle::logs::Start;
 use coracle::membership::MemberRecord;
+use coracle::sessions::{Entry, SessionLimits, SessionReply, Sessions};
 use coracle::status::{ClusterIdentity, ClusterPhase, ClusterUuid};
-use coracle::{App, Apply, Client, Consistency, CoreId, Error, Kind, Log, LogIndex, Node, NodeId, ShardId, StateMachine, Term};
+use coracle::{
+    App, Apply, Client, Consistency, CoreId, Error, Kind, Log, LogIndex, Node, NodeId, ShardId,
+    StateMachine, Term,
+};
 use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::session::{Cancellation, OrderedEntry};
 use coracle_engine::wire::MemberList;

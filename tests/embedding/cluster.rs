@@ -2,10 +2,13 @@
 
 use std::fmt::Debug;
 
+use coracle::config::Pin;
 use coracle::error::StartError;
 use coracle::membership::{Change, Reconfiguration, Transition};
-use coracle::config::Pin;
-use coracle::{App, Client, Config, Consistency, Kind, LocalClusterConfig, Node, NodeBuilder, NodeHandle, Protocol, Shard, ShardId};
+use coracle::{
+    App, Client, Config, Consistency, Kind, LocalClusterConfig, Node, NodeBuilder, NodeHandle,
+    Protocol, Shard, ShardId,
+};
 use tempfile::TempDir;
 
 use crate::support::ports::Ports;

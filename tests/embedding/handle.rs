@@ -5,7 +5,9 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::status::ClusterEvent;
-use coracle::{App, Apply, Config, Consistency, Kind, Node, NodeBuilder, NodeHandle, ShardId, StateMachine};
+use coracle::{
+    App, Apply, Config, Consistency, Kind, Node, NodeBuilder, NodeHandle, ShardId, StateMachine,
+};
 use futures_util::StreamExt;
 
 use crate::embedding::cluster::Cluster;

@@ -7,7 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::snapshot::{Restore, SnapshotError, SnapshotStream};
-use coracle::{App, Apply, Call, Client, Consistency, Context, Error, Kind, LocalClusterConfig, Machine, Node, Producer, Shard, StateMachine, Tables};
+use coracle::{
+    App, Apply, Call, Client, Consistency, Context, Error, Kind, LocalClusterConfig, Machine, Node,
+    Producer, Shard, StateMachine, Tables,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::client::SHARD;

@@ -8,7 +8,10 @@ use std::path::Path;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::error::{ProposeError, QueryError, SnapshotRequestError};
 use coracle::snapshot::{BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
-use coracle::{App, Apply, Config, Consistency, Context, Kind, Machine, Node, NodeBuilder, NodeHandle, ShardId, StateMachine, Tables};
+use coracle::{
+    App, Apply, Config, Consistency, Context, Kind, Machine, Node, NodeBuilder, NodeHandle,
+    ShardId, StateMachine, Tables,
+};
 use futures_executor::block_on;
 
 use crate::embedding::cluster::{Cluster, until};

@@ -4,8 +4,8 @@
 use std::thread;
 use std::time::Duration;
 
-use coracle::membership::{Change, Configuration, Reconfiguration, Transition};
 use coracle::error::{QueryError, ReconfigureError, RemoveMemberError};
+use coracle::membership::{Change, Configuration, Reconfiguration, Transition};
 use coracle::status::Subscription;
 use coracle::{Consistency, NodeHandle, NodeId, ShardId};
 use coracle_engine::core::ClusterEvent;

@@ -3,8 +3,8 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use coracle::membership::{Change, MemberRecord, Reconfiguration, Transition};
 use coracle::error::{AddMemberError, RemoveMemberError, StartError};
+use coracle::membership::{Change, MemberRecord, Reconfiguration, Transition};
 use coracle::status::MemberStatus;
 use coracle::{Config, Member, NodeHandle, NodeId, ShardId, server};
 use futures_executor::block_on;

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use coracle::bytes::{Buf, Bytes, BytesMut};
-use coracle::testing::{Error, MemoryCluster};
 use coracle::error::SnapshotRequestError;
 use coracle::limits::PAYLOAD_BYTES_MAX;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use coracle::testing::{Error, MemoryCluster};
 use coracle::{App, Apply, Batch, Client, Consistency, Kind, NodeId, ShardId, StateMachine};
 
 use crate::embedding::client::SHARD;

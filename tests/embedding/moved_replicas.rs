@@ -6,10 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle::error::QueryError;
 use coracle::logs::{Log, Start};
 use coracle::membership::{Change, Reconfiguration, Transition};
-use coracle::error::QueryError;
-use coracle::{App, Client, Consistency, Context, Kind, LogIndex, Machine, Node, NodeHandle, NodeId, ShardId, Tables};
+use coracle::{
+    App, Client, Consistency, Context, Kind, LogIndex, Machine, Node, NodeHandle, NodeId, ShardId,
+    Tables,
+};
 use futures_executor::block_on;
 
 use crate::embedding::cluster::{Cluster, open, own_number, quick_elections, short_log};

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use bytes::{Bytes, BytesMut};
-use coracle::logs::Start;
 use coracle::error::ClientError;
+use coracle::logs::Start;
 use coracle::{App, Client, Consistency, Error, ShardId};
 use coracle_engine::wire::client::{AnyResponse, Response};
 

@@ -15,7 +15,10 @@ use std::{fs, io, thread};
 use coracle::bytes::{Bytes, BytesMut};
 use coracle::config::Pin;
 use coracle::error::{ClientError, ProposeError, QueryError, RemoveMemberError};
-use coracle::{App, Apply, Client, Config, Consistency, Kind, LocalClusterConfig, Node, NodeId, ShardId, StateMachine};
+use coracle::{
+    App, Apply, Client, Config, Consistency, Kind, LocalClusterConfig, Node, NodeId, ShardId,
+    StateMachine,
+};
 use futures_util::FutureExt;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -1,10 +1,10 @@
 //! Tests of a client's batches, producers and ordered proposals.
 
-use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle::sessions::{Entry, SessionLimits};
 use coracle::batch::Replies;
+use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::error::{BatchError, ClientError};
 use coracle::limits::PAYLOAD_BYTES_MAX;
+use coracle::sessions::{Entry, SessionLimits};
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::{App, Apply, Batch, Kind, Node, ShardId, StateMachine};
 

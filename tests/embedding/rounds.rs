@@ -7,15 +7,18 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use coracle::durable::Durable;
-use coracle::logs::{Log, Start};
-use coracle::sessions::Entry;
-use coracle::versions::Schema;
 use coracle::batch::Replies;
+use coracle::durable::Durable;
 use coracle::error::{ClientError, ProposeError, QueryError};
+use coracle::logs::{Log, Start};
 use coracle::memory::MemoryLimit;
+use coracle::sessions::Entry;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
-use coracle::{App, Apply, Batch, Client, Config, Consistency, Error, Kind, LogIndex, Node, NodeBuilder, NodeHandle, Shard, ShardId, StateMachine};
+use coracle::versions::Schema;
+use coracle::{
+    App, Apply, Batch, Client, Config, Consistency, Error, Kind, LogIndex, Node, NodeBuilder,
+    NodeHandle, Shard, ShardId, StateMachine,
+};
 use coracle_engine::durable::history::limits::{
     READ_WAIT_MAX, READ_WAIT_MIN, READS_PER_CONNECTION_MAX,
 };

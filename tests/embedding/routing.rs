@@ -1,7 +1,7 @@
 //! Tests of nodes that hold only some of the shards, or none.
 
-use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::error::{ProposeError, QueryError, RemoveMemberError};
+use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::{Consistency, NodeHandle, NodeId, ShardId, server};
 use coracle_testkit::slots::parse_cluster_slots;
 use futures_executor::block_on;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use bytes::{Bytes, BytesMut};
+use coracle::error::ClientError;
+use coracle::snapshot::SnapshotError;
 use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
 use coracle::versions::Refusal;
-use coracle::error::ClientError;
-use coracle::snapshot::SnapshotError;
 use coracle::{App, Apply, Context, Error, Kind, Machine, Shard, ShardId, StateMachine, Tables};
 use serde::{Deserialize, Serialize};
 

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use coracle::tls::{Connector, Stream};
 use coracle::config::Secret;
 use coracle::error::CredentialsError;
+use coracle::tls::{Connector, Stream};
 use coracle_resp::connection::Connection;
 use coracle_resp::resp::encode_auth;
 

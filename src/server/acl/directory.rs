@@ -15,14 +15,14 @@ use futures_channel::oneshot;
 
 use super::table::Table;
 use super::user::{DEFAULT, User};
+use crate::config::Secret;
+use crate::error::StartError;
 use crate::io::credentials::{self, CredentialsError, Reloaded, read_text};
 use crate::io::wait::wait_until;
 use crate::server::commands::AclError;
 use crate::server::limits::{
     USER_JOBS_MAX, USERS_CHANGE_TIMEOUT, USERS_POLL_INTERVAL, USERS_READ_TIMEOUT,
 };
-use crate::config::Secret;
-use crate::error::StartError;
 use crate::{Client, ClientBuilder, Config, Consistency, ShardId};
 
 const SHARD: ShardId = ShardId(0);

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use coracle::status::ReplicaState;
 use coracle::config::Pin;
+use coracle::status::ReplicaState;
 use coracle::{App, Config, Kind, Log, Node, NodeHandle, NodeId, Retention, Store};
 use futures_executor::block_on;
 use serde::{Deserialize, Serialize};

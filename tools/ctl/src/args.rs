@@ -338,9 +338,10 @@ impl FromStr for Newcomer {
     fn from_str(text: &str) -> Result<Self, String> {
         match text.trim().parse() {
             Ok(id) => Ok(Self::Known(id)),
-            Err(_) => {
-                text.parse().map(Self::Member).map_err(|e: coracle::error::ConfigError| e.to_string())
-            }
+            Err(_) => text
+                .parse()
+                .map(Self::Member)
+                .map_err(|e: coracle::error::ConfigError| e.to_string()),
         }
     }
 }

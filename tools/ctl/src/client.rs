@@ -6,11 +6,11 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle::NodeId;
 use coracle::admin::limits::{LOGIN_MAX, REPLY_BYTES_MAX, WAIT_MAX};
 use coracle::admin::protocol::{Answer, Envelope, Failure, FailureKind, Request};
-use coracle::tls::{Connector, Stream};
 use coracle::config::Secret;
-use coracle::NodeId;
+use coracle::tls::{Connector, Stream};
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

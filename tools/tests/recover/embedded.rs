@@ -5,10 +5,13 @@ use std::fs;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use coracle::config::Pin;
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::store::{KeyRange, WatchPosition, WriteBatch};
-use coracle::config::Pin;
-use coracle::{App, Client, Config, Consistency, Error, LocalClusterConfig, Log, Member, Node, NodeId, ShardId, Start, Store};
+use coracle::{
+    App, Client, Config, Consistency, Error, LocalClusterConfig, Log, Member, Node, NodeId,
+    ShardId, Start, Store,
+};
 use serde_json::json;
 use tempfile::TempDir;
 

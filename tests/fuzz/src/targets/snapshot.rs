@@ -2,10 +2,10 @@
 //!
 //! The input is a sequence of chunks, each prefixed with a four-byte length.
 
-use coracle::snapshot::restore_chunks;
 use coracle::server::Kv;
 use coracle::server::kv::op::{Encoder, Expiry, Head, SetIf, SetReply, Write};
 use coracle::server::resp::Protocol;
+use coracle::snapshot::restore_chunks;
 
 use super::commands::Shard;
 use crate::{Memory, Seed, Target};

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use coracle::NodeId;
 use coracle::backup::internals::{self, Meter, Nodes};
 use coracle::backup::{BackupError, BackupInfo, Backups, NewCluster};
 use coracle::status::ClusterUuid;
-use coracle::NodeId;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use serde_json::json;
 

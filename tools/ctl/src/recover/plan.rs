@@ -15,8 +15,8 @@
 use std::collections::BTreeSet;
 
 use coracle::logs::HistoryId;
-use coracle::stored_node::Listing;
 use coracle::status::ClusterUuid;
+use coracle::stored_node::Listing;
 use coracle::{LogIndex, NodeId, ShardId, Term};
 use coracle_engine::limits::{REBUILT_TERM_STEP, TERM_MAX};
 

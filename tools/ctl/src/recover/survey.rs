@@ -8,11 +8,11 @@ use std::time::UNIX_EPOCH;
 
 use coracle::logs::HistoryId;
 use coracle::membership::{Configuration, NodeSet};
+use coracle::status::Layer;
 use coracle::stored_node::{
     CatalogReplay, Listing, StateFiles, StoredNode, StoredNodeLock, StoredState,
     random_cluster_uuid,
 };
-use coracle::status::Layer;
 use coracle::{CoreId, LogIndex, ShardId};
 use coracle_engine::durable::Applied;
 use coracle_engine::log::ShardError;

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::pin::pin;
 
 use coracle::membership::Configuration;
-use coracle::stored_node::{Inherited, StoredNode};
 use coracle::status::Layer;
+use coracle::stored_node::{Inherited, StoredNode};
 use coracle::{CoreId, LogIndex, NodeId, ShardId, Term};
 use coracle_engine::raft::EntryKind;
 use coracle_engine::snapshot::SnapshotId;

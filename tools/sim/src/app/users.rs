@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle::error::ClientError;
 use coracle::Client;
+use coracle::error::ClientError;
 use coracle_engine::{ShardId, StateMachine};
 use fastrand::Rng;
 use futures_util::future::{Either, select};

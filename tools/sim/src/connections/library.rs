@@ -5,9 +5,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle::server::kv::op::{Read, Write};
 use coracle::batch::Replies;
 use coracle::error::{BatchError, ClientError};
+use coracle::server::kv::op::{Read, Write};
 use coracle::{Batch, Client, Consistency, LocalClient};
 use coracle_engine::ShardId;
 use fastrand::Rng;

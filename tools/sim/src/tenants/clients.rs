@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle::shards::ShardSpec;
 use coracle::error::ClientError;
+use coracle::shards::ShardSpec;
 use coracle::{Client, Consistency, Error};
 use coracle_engine::ShardId;
 use fastrand::Rng;
