@@ -42,6 +42,7 @@ pub(crate) use self::pure::Pure;
 #[doc(hidden)]
 pub use self::{error::Error, follower::Follower};
 #[doc(hidden)]
+#[allow(clippy::disallowed_types)]
 pub use crate::compat::log_client::{LogClient, Pending};
 use crate::durable::Durable;
 use crate::status::Layer;

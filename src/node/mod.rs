@@ -46,4 +46,5 @@ pub use service::ServiceContext;
 #[cfg(feature = "server")]
 pub(crate) use service::ServiceMetrics;
 
+#[allow(clippy::disallowed_types)]
 pub use crate::compat::app::MachineFactory;

@@ -51,4 +51,5 @@ pub(crate) use self::{
     rows::{Rows, Scan, add_row},
     runner::{Entry, Runner, decode_fields},
 };
+#[allow(clippy::disallowed_types)]
 pub use crate::compat::typed::{Client, Error, Handle, Machine, Pending, machine};

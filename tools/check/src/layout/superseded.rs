@@ -46,6 +46,8 @@ impl OldPaths {
         let instead = |new: &str| format!("this path is superseded; use `{new}`");
         let at_root = |name| self.at_root.iter().find(|(old, _)| old == name);
         match Vec::from_iter(named[0].segments.iter().map(String::as_str))[..] {
+            // A re-export keeps an old name at its path.
+            ["clippy", _] if is(1, "pub") && is(2, "use") => None,
             ["allow" | "expect"] => {
                 let is_export = is(2, "pub") && is(3, "use");
                 (is(1, "deprecated") && !is_export).then(hides_them)
@@ -59,6 +61,7 @@ impl OldPaths {
             ["coracle", "logs", "Entries" | "IntoIter", ..] => Some(instead("EventBatch")),
             ["coracle", "logs", "Entry", ..] => Some(instead("Event")),
             ["coracle", "logs", "Error", ..] => Some(instead("Error")),
+            ["coracle", "SessionClient" | "SessionError", ..] => Some(instead("Shard")),
             ["coracle", "shards", "Kind", ..] => Some(instead("Kind")),
             ["coracle", "config", "FailureDetector", ..] => Some(instead("config::DetectorKind")),
             ["coracle", name, ..] => Some(instead(&at_root(name)?.1)),
