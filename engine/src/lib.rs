@@ -58,7 +58,7 @@ pub use memory::MemoryLimit;
 pub use probe::probes;
 pub use services::effects;
 #[doc(hidden)]
-pub use task::origin;
+pub use task::{join::join_all, origin};
 pub use types::{CoreId, HistoryId, LogIndex, NodeId, ShardId, Term};
 
 #[doc(hidden)]

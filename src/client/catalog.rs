@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 
 use coracle_engine::core::Consistency;
 use coracle_engine::directory::Founder;
-use coracle_engine::{NodeId, ShardId};
+use coracle_engine::{NodeId, ShardId, join_all};
 use futures_util::StreamExt;
-use futures_util::future::{join, join_all};
+use futures_util::future::join;
 use futures_util::lock::Mutex;
 use futures_util::stream::FuturesUnordered;
 

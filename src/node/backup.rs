@@ -11,10 +11,10 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use coracle_engine::backup::{BackupPort, Channel, Import, Part, Seed};
 use coracle_engine::core::Presence;
-use coracle_engine::{HistoryId, QueryError, ShardId};
+use coracle_engine::{HistoryId, QueryError, ShardId, join_all};
 use futures_channel::mpsc;
 use futures_util::StreamExt;
-use futures_util::future::{LocalBoxFuture, join_all, poll_fn};
+use futures_util::future::{LocalBoxFuture, poll_fn};
 
 use super::NodeHandle;
 use super::data_dir::catalog_copy;

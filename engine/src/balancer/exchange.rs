@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, select};
 
 use super::wire::{BALANCER_SINCE, Body, Request, Shared};
 use super::{Balancer, Host};
@@ -14,6 +14,7 @@ use crate::env::{Env, StreamReader as _, StreamWriter as _};
 use crate::identity::ClusterUuid;
 use crate::limits::RECEIVE_CHUNK_BYTES;
 use crate::placement::BalancerError;
+use crate::task::join::join_all;
 use crate::transport::wire::client::{AnyRequest, Response};
 
 impl<E: Env, H: Host> Balancer<E, H> {

@@ -1,7 +1,6 @@
 //! A member's side of a round: report, and carry out the coordinator's orders.
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 
 use super::exchange::within;
 use super::survey::{Outages, Report};
@@ -12,6 +11,7 @@ use crate::client::status::ShardStatus;
 use crate::env::Env;
 use crate::placement::Action;
 use crate::raft::membership::{Change, Reconfiguration, Transition};
+use crate::task::join::join_all;
 use crate::{CoreId, NodeId, ReconfigureError};
 
 /// How often a refused change is tried. The first attempt wakes a quiescent shard, whose leader

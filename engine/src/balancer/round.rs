@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::future::join_all;
-
 use super::survey::{KnownShards, Outages, Survey};
 use super::wire::{Body, Order, Orders, Summary};
 use super::{Balancer, Host};
@@ -12,6 +10,7 @@ use crate::client::mailbox::RemoteCore;
 use crate::env::Env;
 use crate::limits::BALANCER_ORDERS_MAX;
 use crate::placement::{self, Action, BalancerError, Cluster, Obstacle, Plan};
+use crate::task::join::join_all;
 
 impl<E: Env, H: Host> Balancer<E, H> {
     /// Runs a round. Returns true if the next one should follow soon.

@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use coracle_wal::{AlignedBuf, Disk};
 use futures_channel::oneshot;
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, select};
 
 use crate::limits::{SNAPSHOT_GROUP_MAX, SNAPSHOT_GROUP_WRITES_MAX};
 use crate::raft::membership::Configuration;
@@ -19,6 +19,7 @@ use crate::snapshot::store::{Unsynced, Waiting};
 use crate::snapshot::writer::Claim;
 use crate::snapshot::{Manifest, SnapshotId, SnapshotStore, WriteError};
 use crate::task::fifo_lock::Turn;
+use crate::task::join::join_all;
 
 impl<D: Disk> SnapshotStore<D> {
     /// Stores a snapshot whose `chunks` are all in memory, each with its length. Like

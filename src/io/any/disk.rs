@@ -5,7 +5,7 @@ use std::io;
 use coracle_wal::mem::{MemDisk, MemFile};
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode};
 
-use super::Any;
+use super::{Any, boxed};
 use crate::io::uring::{UringDisk, UringFile};
 
 pub(crate) type AnyDisk = Any<UringDisk, MemDisk>;
@@ -15,68 +15,89 @@ type Transfer = (io::Result<usize>, AlignedBuf);
 impl Disk for AnyDisk {
     type File = AnyFile;
 
-    async fn open(&self, name: &str, mode: OpenMode) -> io::Result<AnyFile> {
-        match self {
-            Self::Real(disk) => disk.open(name, mode).await.map(Any::Real),
-            Self::Memory(disk) => disk.open(name, mode).await.map(Any::Memory),
-        }
+    fn open(&self, name: &str, mode: OpenMode) -> impl Future<Output = io::Result<AnyFile>> {
+        let name = name.to_owned();
+        boxed(async move {
+            match self {
+                Self::Real(disk) => disk.open(&name, mode).await.map(Any::Real),
+                Self::Memory(disk) => disk.open(&name, mode).await.map(Any::Memory),
+            }
+        })
     }
 
-    async fn list(&self) -> io::Result<Vec<String>> {
-        either!(self, disk => disk.list().await)
+    fn list(&self) -> impl Future<Output = io::Result<Vec<String>>> {
+        boxed(async move { either!(self, disk => disk.list().await) })
     }
 
-    async fn remove(&self, name: &str) -> io::Result<()> {
-        either!(self, disk => disk.remove(name).await)
+    fn remove(&self, name: &str) -> impl Future<Output = io::Result<()>> {
+        let name = name.to_owned();
+        boxed(async move { either!(self, disk => disk.remove(&name).await) })
     }
 
-    async fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        either!(self, disk => disk.rename(from, to).await)
+    fn rename(&self, from: &str, to: &str) -> impl Future<Output = io::Result<()>> {
+        let from = from.to_owned();
+        let to = to.to_owned();
+        boxed(async move { either!(self, disk => disk.rename(&from, &to).await) })
     }
 
-    async fn sync_dir(&self) -> io::Result<()> {
-        either!(self, disk => disk.sync_dir().await)
+    fn sync_dir(&self) -> impl Future<Output = io::Result<()>> {
+        boxed(async move { either!(self, disk => disk.sync_dir().await) })
     }
 
-    async fn pause(&self) {
-        either!(self, disk => disk.pause().await);
+    fn pause(&self) -> impl Future<Output = ()> {
+        boxed(async move { either!(self, disk => disk.pause().await) })
     }
 
-    async fn throttle(&self) {
-        either!(self, disk => disk.throttle().await);
+    fn throttle(&self) -> impl Future<Output = ()> {
+        boxed(async move { either!(self, disk => disk.throttle().await) })
     }
 
-    async fn lull(&self) {
-        either!(self, disk => disk.lull().await);
+    fn lull(&self) -> impl Future<Output = ()> {
+        boxed(async move { either!(self, disk => disk.lull().await) })
     }
 
-    async fn free_bytes(&self) -> io::Result<Option<u64>> {
-        either!(self, disk => disk.free_bytes().await)
+    fn free_bytes(&self) -> impl Future<Output = io::Result<Option<u64>>> {
+        boxed(async move { either!(self, disk => disk.free_bytes().await) })
     }
 }
 
 impl DiskFile for AnyFile {
-    async fn size(&self) -> io::Result<u64> {
-        either!(self, file => file.size().await)
+    fn size(&self) -> impl Future<Output = io::Result<u64>> {
+        boxed(async move { either!(self, file => file.size().await) })
     }
 
-    async fn allocate(&self, size: u64) -> io::Result<()> {
-        either!(self, file => file.allocate(size).await)
+    fn allocate(&self, size: u64) -> impl Future<Output = io::Result<()>> {
+        boxed(async move { either!(self, file => file.allocate(size).await) })
     }
 
-    async fn read_at(&self, position: u64, buf: AlignedBuf, len: usize) -> Transfer {
-        either!(self, file => file.read_at(position, buf, len).await)
+    fn read_at(
+        &self,
+        position: u64,
+        buf: AlignedBuf,
+        len: usize,
+    ) -> impl Future<Output = Transfer> {
+        boxed(async move { either!(self, file => file.read_at(position, buf, len).await) })
     }
 
-    async fn write_at(&self, position: u64, buf: AlignedBuf, len: usize) -> Transfer {
-        either!(self, file => file.write_at(position, buf, len).await)
+    fn write_at(
+        &self,
+        position: u64,
+        buf: AlignedBuf,
+        len: usize,
+    ) -> impl Future<Output = Transfer> {
+        boxed(async move { either!(self, file => file.write_at(position, buf, len).await) })
     }
 
-    async fn write_durable(&self, position: u64, buf: AlignedBuf, len: usize) -> Transfer {
-        either!(self, file => file.write_durable(position, buf, len).await)
+    fn write_durable(
+        &self,
+        position: u64,
+        buf: AlignedBuf,
+        len: usize,
+    ) -> impl Future<Output = Transfer> {
+        boxed(async move { either!(self, file => file.write_durable(position, buf, len).await) })
     }
 
-    async fn sync(&self) -> io::Result<()> {
-        either!(self, file => file.sync().await)
+    fn sync(&self) -> impl Future<Output = io::Result<()>> {
+        boxed(async move { either!(self, file => file.sync().await) })
     }
 }

@@ -25,6 +25,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use coracle_engine::env::Env;
+use futures_util::future::LocalBoxFuture;
 
 pub(crate) use self::disk::AnyDisk;
 use self::network::{AnyListener, AnyReader, AnyWriter};
@@ -36,6 +37,12 @@ use super::runtime::GlommioEnv;
 pub(crate) enum Any<R, M> {
     Real(R),
     Memory(M),
+}
+
+/// Keeps the code of an operation out of its callers. Use it where the operation takes far longer than
+/// an allocation.
+fn boxed<'a, F: Future + 'a>(operation: F) -> LocalBoxFuture<'a, F::Output> {
+    Box::pin(operation)
 }
 
 pub(crate) type AnyEnv = Any<GlommioEnv, Rc<MemoryEnv>>;
@@ -74,27 +81,33 @@ impl Env for AnyEnv {
         either!(self, env => env.yield_now().await);
     }
 
-    async fn connect(
+    fn connect(
         &self,
         address: &str,
         timeout: Duration,
-    ) -> io::Result<(AnyReader, AnyWriter)> {
-        match self {
-            Self::Real(env) => {
-                let (reader, writer) = env.connect(address, timeout).await?;
-                Ok((Any::Real(reader), Any::Real(writer)))
+    ) -> impl Future<Output = io::Result<(AnyReader, AnyWriter)>> {
+        let address = address.to_owned();
+        boxed(async move {
+            match self {
+                Self::Real(env) => {
+                    let (reader, writer) = env.connect(&address, timeout).await?;
+                    Ok((Any::Real(reader), Any::Real(writer)))
+                }
+                Self::Memory(env) => {
+                    let (reader, writer) = env.connect(&address, timeout).await?;
+                    Ok((Any::Memory(reader), Any::Memory(writer)))
+                }
             }
-            Self::Memory(env) => {
-                let (reader, writer) = env.connect(address, timeout).await?;
-                Ok((Any::Memory(reader), Any::Memory(writer)))
-            }
-        }
+        })
     }
 
-    async fn listen(&self, address: &str) -> io::Result<AnyListener> {
-        match self {
-            Self::Real(env) => env.listen(address).await.map(Any::Real),
-            Self::Memory(env) => env.listen(address).await.map(Any::Memory),
-        }
+    fn listen(&self, address: &str) -> impl Future<Output = io::Result<AnyListener>> {
+        let address = address.to_owned();
+        boxed(async move {
+            match self {
+                Self::Real(env) => env.listen(&address).await.map(Any::Real),
+                Self::Memory(env) => env.listen(&address).await.map(Any::Memory),
+            }
+        })
     }
 }

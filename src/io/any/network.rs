@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use coracle_engine::env::{Listener, StreamReader, StreamWriter};
 use coracle_wal::AlignedBuf;
 
-use super::Any;
+use super::{Any, boxed};
 use crate::io::memory::network::{Incoming, Stream};
 use crate::io::runtime::{TcpListener, TcpReader, TcpWriter};
 
@@ -19,17 +19,19 @@ impl Listener for AnyListener {
     type Reader = AnyReader;
     type Writer = AnyWriter;
 
-    async fn accept(&self) -> io::Result<(AnyReader, AnyWriter, String)> {
-        match self {
-            Self::Real(listener) => {
-                let (reader, writer, peer) = listener.accept().await?;
-                Ok((Any::Real(reader), Any::Real(writer), peer))
+    fn accept(&self) -> impl Future<Output = io::Result<(AnyReader, AnyWriter, String)>> {
+        boxed(async move {
+            match self {
+                Self::Real(listener) => {
+                    let (reader, writer, peer) = listener.accept().await?;
+                    Ok((Any::Real(reader), Any::Real(writer), peer))
+                }
+                Self::Memory(listener) => {
+                    let (reader, writer, peer) = listener.accept().await?;
+                    Ok((Any::Memory(reader), Any::Memory(writer), peer))
+                }
             }
-            Self::Memory(listener) => {
-                let (reader, writer, peer) = listener.accept().await?;
-                Ok((Any::Memory(reader), Any::Memory(writer), peer))
-            }
-        }
+        })
     }
 }
 
@@ -42,13 +44,13 @@ impl StreamReader for AnyReader {
         either!(self, reader => reader.readable().await);
     }
 
-    async fn read_aligned(
+    fn read_aligned(
         &mut self,
         buf: AlignedBuf,
         at: usize,
         len: usize,
-    ) -> (io::Result<()>, AlignedBuf) {
-        either!(self, reader => reader.read_aligned(buf, at, len).await)
+    ) -> impl Future<Output = (io::Result<()>, AlignedBuf)> {
+        boxed(async move { either!(self, reader => reader.read_aligned(buf, at, len).await) })
     }
 
     fn peer_may_be(&self, host: &str) -> bool {

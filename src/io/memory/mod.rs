@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use coracle_engine::env::Env;
 use coracle_wal::mem::MemDisk;
+use futures_util::FutureExt;
 
 use self::executor::{Clock, Spawner};
 use self::network::{Host, Incoming, Network, Stream};
@@ -52,8 +53,9 @@ impl Env for MemoryEnv {
         self.spawner.spawn(task);
     }
 
-    async fn sleep(&self, duration: Duration) {
-        self.clock.sleep(duration).await;
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> {
+        // The box keeps this code out of every task that sleeps on an `AnyEnv`.
+        self.clock.sleep(duration).boxed_local()
     }
 
     async fn yield_now(&self) {

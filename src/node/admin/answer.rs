@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use coracle_engine::core::{PartialStatus, ShardStatus};
 use coracle_engine::raft::membership::{Change, NodeSet, Reconfiguration, Transition};
 use coracle_engine::raft::{self, FollowerStatus, ReconfigureRefusal, TransferRefusal};
-use coracle_engine::{NodeId, ReconfigureError, ShardId, SnapshotRequestError, TransferError};
-use futures_util::future::join_all;
+use coracle_engine::{
+    NodeId, ReconfigureError, ShardId, SnapshotRequestError, TransferError, join_all,
+};
 
 use super::AdminOptions;
 use super::copy::SnapshotCopy;

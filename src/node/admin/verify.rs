@@ -8,7 +8,7 @@
 
 use std::time::Instant;
 
-use futures_util::future::join_all;
+use coracle_engine::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::answer::{Administered, not_yet, refused, within};

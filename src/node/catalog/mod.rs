@@ -30,9 +30,9 @@ use coracle_engine::directory::{Definition, Directory, Update};
 use coracle_engine::env::Env;
 use coracle_engine::layers::LayerMap;
 use coracle_engine::placement::{NodeRole, Zone};
-use coracle_engine::{CoreId, NodeId, ShardId};
+use coracle_engine::{CoreId, NodeId, ShardId, join_all};
 use futures_channel::oneshot;
-use futures_util::future::{LocalBoxFuture, join_all, select};
+use futures_util::future::{LocalBoxFuture, select};
 use futures_util::lock::Mutex;
 
 pub(super) use self::admission::Admission;

@@ -12,8 +12,7 @@ use std::collections::BTreeSet;
 
 use coracle_engine::core::Presence;
 use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, Transition};
-use coracle_engine::{NodeId, ShardId};
-use futures_util::future::join_all;
+use coracle_engine::{NodeId, ShardId, join_all};
 
 use super::Service;
 use crate::catalog::founders::Survey;

@@ -22,7 +22,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, select};
 
 use crate::client::backup::Import;
 use crate::client::created::{DELETED, Presence, REMOVED};
@@ -45,6 +45,7 @@ use crate::env::Env;
 use crate::limits::{CREATED_SHARDS_MAX, DELETIONS_MAX, Limits};
 use crate::raft::Message;
 use crate::raft::membership::Configuration;
+use crate::task::join::join_all;
 use crate::{CoreId, LogIndex, NodeId, ShardId};
 
 /// The replicas of a core that are starting or ending.

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use coracle_wal::Disk;
 use coracle_wal::limits::READS_IN_FLIGHT_MAX;
-use futures_util::future::join_all;
 use thiserror::Error;
 
 use crate::core::config::{CoreConfig, OpenError};
@@ -28,6 +27,7 @@ use crate::machine::versions::InEffect;
 use crate::raft::EntryKind;
 use crate::services::Services;
 use crate::snapshot::SnapshotStore;
+use crate::task::join::join_all;
 use crate::transport::wire::client::{AnyRequest, AnyResponse, Request};
 use crate::{CoreId, ShardId, StateMachine};
 

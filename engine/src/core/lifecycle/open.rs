@@ -4,7 +4,6 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use coracle_wal::{Disk, Driver, Lsn, Recovery, Wal, patiently};
-use futures_util::future::join_all;
 
 use crate::client::command_queue::CommandQueue;
 use crate::client::remote::ask_once;
@@ -15,6 +14,7 @@ use crate::env::Env;
 use crate::log;
 use crate::log::disk_share::{self, DiskShare};
 use crate::snapshot::{self, SnapshotStore};
+use crate::task::join::join_all;
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::Endpoint;
 use crate::transport::manager::ConnectionManager;

@@ -22,7 +22,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use coracle_wal::Lsn;
-use futures_util::future::join_all;
 
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::lifecycle::blueprint::Made;
@@ -40,6 +39,7 @@ use crate::raft::membership::Configuration;
 use crate::raft::{HardState, StartError};
 use crate::replica::{Replica, Scratch};
 use crate::snapshot::{Manifest, SnapshotId, SnapshotStore};
+use crate::task::join::join_all;
 use crate::{LogIndex, ShardId};
 
 /// Protects the files of a shard even if layers are not checked.
