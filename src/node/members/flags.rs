@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `--member`, changed since the last start | applied |
 //! | `--member`, unchanged; the member has moved or was removed since | a warning |
+//! | `--member` of another node, which only adds or drops its client address | left for that node to announce |
 //! | `--join`, changed along with this node's own address, and naming no member | rejected: the directory looks like a copy |
 //!
 //! Older releases do not write the file. Without it, `--member` flags count as changed if this
@@ -38,6 +39,17 @@ impl Flags {
     fn read(dir: &Path) -> Option<Self> {
         toml::from_str(&std::fs::read_to_string(dir.join(FILE)).ok()?).ok()
     }
+
+    fn names(&self, member: &MemberRecord) -> bool {
+        let mut named = self.members.iter().filter_map(|text| text.parse::<Member>().ok());
+        named.any(|it| it.id == member.id && is_same_place(&it.record(), member))
+    }
+}
+
+/// Returns true if the addresses that both records have are equal.
+fn is_same_place(a: &MemberRecord, b: &MemberRecord) -> bool {
+    a.has_peer_address_of(b)
+        && a.client_address().zip(b.client_address()).is_none_or(|(a, b)| a == b)
 }
 
 /// Returns the configured members that take precedence over the stored table. Blocking.
@@ -99,7 +111,10 @@ pub(super) fn members_to_obey(
         if known.version == 0 || known.has_addresses_of(flag) {
             return true;
         }
-        let is_changed = last.as_ref().map_or(has_moved, |it| !it.members.contains(&flag.to_string()));
+        if is_same_place(known, flag) {
+            return false;
+        }
+        let is_changed = last.as_ref().map_or(has_moved, |it| !it.names(flag));
         if is_changed {
             tracing::warn!("--member {flag} replaces the stored addresses {known}");
         } else {
@@ -199,6 +214,18 @@ mod tests {
         assert!(!obeys("a", "b"));
         assert!(obeys("a", "c"));
         assert!(obeys("a", "moved"));
+    }
+
+    #[test]
+    fn dropping_the_client_address_of_another_member_replaces_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        remember(&config("a", "b"), dir.path(), Vec::new());
+        for (host, is_obeyed) in [("moved", false), ("b", false), ("c", true)] {
+            let mut config = config("a", "unused");
+            config.members[1] = Member::at(NodeId(2), host, 2);
+            let obeyed = members_to_obey(&config, dir.path(), Some(&stored())).unwrap();
+            assert_eq!(obeyed.len() == 2, is_obeyed, "{host}");
+        }
     }
 
     #[test]
