@@ -35,7 +35,7 @@ use crate::io::credentials::Secret;
 pub(super) struct BackupService {
     kinds: Commitments,
     has_catalog: bool,
-    is_redis_server: bool,
+    pub(super) is_redis_server: bool,
     /// Each connection on a peer port holds a clone.
     connections: Arc<()>,
 }

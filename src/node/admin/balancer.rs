@@ -141,8 +141,10 @@ impl Administered {
             }
         }
         let leaving = || request.shrink.iter().copied().map(NodeId);
-        let members =
-            request.grow.iter().map(|text| Ok(text.parse::<Member>().map_err(refused)?.record()));
+        let members = request
+            .grow
+            .iter()
+            .map(|text| self.record_of(&text.parse::<Member>().map_err(refused)?));
         let members = members.collect::<Result<Vec<_>, Failure>>()?;
         if request.dry_run && !members.is_empty() {
             return Err(refused("a dry run cannot include nodes that are not members yet"));

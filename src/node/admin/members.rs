@@ -17,8 +17,16 @@ impl Administered {
         Ok(all.iter().map(member_info).collect())
     }
 
+    /// Returns the record to add for `member`. The Redis server redirects clients to every member.
+    pub(super) fn record_of(&self, member: &Member) -> Result<MemberRecord, Failure> {
+        if self.handle.0.backups.is_redis_server {
+            member.check_client_address().map_err(refused)?;
+        }
+        Ok(member.record())
+    }
+
     pub(super) fn add_member(&self, member: &Member, end: Instant) -> Result<Answer, Failure> {
-        let added = within(end, self.handle.add_member(member.record()))?;
+        let added = within(end, self.handle.add_member(self.record_of(member)?))?;
         added.map(|_| Answer::Done).map_err(|error| match error {
             AddMemberError::Full | AddMemberError::Flaw { .. } | AddMemberError::Storage { .. } => {
                 refused(error)

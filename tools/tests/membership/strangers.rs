@@ -87,6 +87,7 @@ fn a_node_of_another_cluster_does_not_join() {
 fn a_node_of_another_cluster_is_not_added() {
     let (ours, theirs) = clusters(4);
     let (we, they) = (ours.cluster_uuid(1), theirs.cluster_uuid(4));
+    ours.fails(&format!("add 4={}", theirs.peer_address(4)), "needs a client address");
     ours.fails(&format!("add {} --promote --timeout-s 5", theirs.member(4)), "node 4");
     for id in 1..=2 {
         refuses(&ours, id);
