@@ -130,7 +130,7 @@ where
         assert!(!nodes.is_empty(), "a session client needs at least one node");
         let lacks_sessions = |layers: &[Layer]| !layers.iter().any(|layer| layer.is_sessions());
         if nodes.iter().filter_map(|node| node.layers(shard)).any(lacks_sessions) {
-            let why = Malformed("the shard has no sessions: wrap its state machine in `Sessions`");
+            let why = Malformed("the shard has no sessions: add them with `Kind::sessions_since`");
             return Err(OpenError::from(why).into());
         }
         let way = Way { nodes, shard, attempts_max, pause, leader: AtomicUsize::new(0) };

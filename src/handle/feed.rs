@@ -118,6 +118,9 @@ fn converted<T, E: 'static>(
 /// Consecutive events of one shard, from [`Shard::read_batch`] or [`Events::next_batch`].
 ///
 /// It is an iterator that decodes each [`Event`]. [`slices`](Self::slices) is faster.
+///
+/// An event that cannot be decoded is an [`Error::UnreadableEvent`] in its place, and ends neither the
+/// batch nor its stream. If you stop there, resume from its number instead of [`end`](Self::end).
 pub struct EventBatch<K> {
     entries: IntoIter,
     history: HistoryId,

@@ -73,3 +73,17 @@ fn a_replica_can_be_followed_without_the_other_nodes() {
     cluster.stop(leader);
     assert_eq!(followed(), numbers);
 }
+
+#[test]
+fn a_batch_reports_each_unreadable_event_with_its_number() {
+    let cluster = MemoryCluster::for_app(&app()).unwrap();
+    let log = cluster.client().shard::<Log>(0).wait().unwrap();
+    let numbers = Vec::from_iter(fill(&log).iter().map(|it| it.0));
+    let misread = Shard::<super::ledger::Ledger>::unchecked(cluster.client(), log.id());
+    let batch = misread.read_batch(Start::First, usize::MAX).wait().unwrap();
+    let reported = batch.map(|event| match event {
+        Err(coracle::Error::UnreadableEvent { number, .. }) => number,
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(Vec::from_iter(reported), numbers);
+}

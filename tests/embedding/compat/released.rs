@@ -21,19 +21,19 @@ fn machines_on_bytes() {
             (_, lines) => Box::new(lines),
         })
     };
-    open_with("bytes", &[&old, &running(bytes::app())], bytes::check);
+    open_with("bytes", &[&old, &running(bytes::app()), &old], bytes::check);
 }
 
 #[test]
 fn typed_machines() {
     let old = |config| Node::builder(config, coracle::typed::machine::<Stock>);
-    open_with("typed", &[&old, &running(typed::app())], typed::check);
+    open_with("typed", &[&old, &running(typed::app()), &old], typed::check);
 }
 
 #[test]
 fn logs_for_readers() {
     let old = |config| Node::durable_builder(config, Log::new());
-    open_with("logs", &[&old, &running(logs::app())], logs::check);
+    open_with("logs", &[&old, &running(logs::app()), &old], logs::check);
 }
 
 #[cfg(feature = "store")]
@@ -42,7 +42,7 @@ fn the_store() {
     use crate::embedding::released::store;
 
     let old = |config| Node::durable_builder(config, coracle::Store::new().memory_mib(4));
-    open_with("store", &[&old, &running(store::app())], store::check);
+    open_with("store", &[&old, &running(store::app()), &old], store::check);
 }
 
 fn with_kinds(config: Config) -> NodeBuilder {
@@ -56,6 +56,6 @@ fn with_kinds(config: Config) -> NodeBuilder {
 }
 
 #[test]
-fn created_shards_also_return_from_an_app() {
+fn created_shards() {
     open_with("shards", &[&with_kinds, &running(shards::app()), &with_kinds], shards::check);
 }
