@@ -263,7 +263,7 @@ pub mod on_bytes {
     ///
     /// You need the types here only to change the limits, or to propose through a [`NodeHandle`].
     /// Every such proposal must be an [`Entry`](sessions::Entry), such as `Entry::Plain`, and every
-    /// reply is a [`SessionReply`](sessions::SessionReply). The module `coracle_engine::session`
+    /// reply is a [`SessionReply`](sessions::SessionReply). The module `coracle_engine::layers::session`
     /// describes the protocol.
     ///
     /// # Expiry
@@ -296,8 +296,8 @@ pub mod on_bytes {
         // Items that are not listed below, such as `ClientSession`, are exported only for
         // compatibility.
         #[doc(hidden)]
-        pub use coracle_engine::session::*;
-        pub use coracle_engine::session::{
+        pub use coracle_engine::layers::session::*;
+        pub use coracle_engine::layers::session::{
             Answer, Entry, Malformed, OrderedEntry, Owner, RequestId, SessionId, SessionLimits,
             SessionReply, Sessions,
         };
@@ -375,10 +375,10 @@ pub mod administration {
     /// # Ok::<(), coracle::membership::ChangeError>(())
     /// ```
     pub mod membership {
-        pub use coracle_engine::members::MemberRecord;
         pub use coracle_engine::raft::membership::*;
         pub use coracle_engine::raft::quorum::VoteResult;
         pub use coracle_engine::raft::{Membership, Readiness};
+        pub use coracle_engine::transport::members::MemberRecord;
     }
 
     /// Automatic placement of replicas: a replication factor, zones, and growing or shrinking a
@@ -465,8 +465,8 @@ pub mod administration {
         };
         pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
         pub use coracle_engine::layers::Layer;
-        pub use coracle_engine::members::Waiting;
         pub use coracle_engine::raft::{FollowerStatus, Role};
+        pub use coracle_engine::transport::members::Waiting;
 
         #[doc(inline)]
         pub use crate::node::Subscription;
@@ -505,7 +505,7 @@ pub use self::{
 };
 
 #[doc(hidden)]
-pub use coracle_engine::timers;
+pub use coracle_engine::layers::timers;
 
 #[doc(hidden)]
 pub use crate::compat::root::*;

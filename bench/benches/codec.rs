@@ -11,7 +11,7 @@ use coracle::server::resp::Decoder;
 use coracle_engine::raft::{
     Append, AppendOutcome, AppendReply, Entry, EntryKind, Message, VotingStatus,
 };
-use coracle_engine::wire::{FrameDecoder, OutBuf};
+use coracle_engine::transport::wire::{FrameDecoder, OutBuf};
 use coracle_engine::{LogIndex, ShardId, Term};
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use coracle_engine::snapshot::SnapshotId;
-use coracle_engine::transfer::message::{Answer, Part, Request, Status};
+use coracle_engine::snapshot::transfer::message::{Answer, Part, Request, Status};
 use coracle_engine::{LogIndex, ShardId, Term};
 
 fn request(part: Part) -> Request {

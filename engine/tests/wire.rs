@@ -14,7 +14,6 @@ use coracle_engine::limits::{
     CLUSTER_ID_BYTES_MAX, FRAME_BYTES_MAX, GATHER_BYTES_MIN, HOST_BYTES_MAX, MEMBER_RECORDS_MAX,
     MEMBER_VERSION_MAX, PAYLOAD_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, TERM_MAX,
 };
-use coracle_engine::members::{Floor, MemberRecord};
 use coracle_engine::raft::membership::{Change, Configuration};
 use coracle_engine::raft::{
     Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeMessage, BootstrapProbeReply,
@@ -22,7 +21,8 @@ use coracle_engine::raft::{
     PreVote, PreVoteReply, Quiesce, Quiesced, ReadIndex, ReadIndexReply, Readmission,
     SnapshotOffer, TimeoutNow, Vote, VoteReply, VotingStatus,
 };
-use coracle_engine::wire::{
+use coracle_engine::transport::members::{Floor, MemberRecord};
+use coracle_engine::transport::wire::{
     EncodeError, Frame, FrameDecoder, HEADER_BYTES, Hello, HelloReply, MemberList, NodeHeartbeat,
     NodeHeartbeatFrame, OutBuf, RefuseReason, VERSION, VERSION_MIN, WireError,
 };
@@ -404,7 +404,7 @@ fn long_texts_in_greetings_are_cut_at_a_character() {
 
 #[test]
 fn greetings_carry_the_upgrade_stage_from_version_7_on() {
-    use coracle_engine::members::UpgradeStage::{Committed, Complete, Reversible};
+    use coracle_engine::transport::members::UpgradeStage::{Committed, Complete, Reversible};
     for (version, stage, flags, heard) in [
         (7, Reversible, 0, Reversible),
         (7, Committed, 1, Committed),

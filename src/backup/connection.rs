@@ -6,7 +6,7 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use coracle_engine::wire::client::{AnyRequest, AnyResponse};
+use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse};
 use serde_json::{Value, json};
 
 use super::BackupError;

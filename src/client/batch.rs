@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use coracle_engine::core::Pending;
 use coracle_engine::round::Responder;
-use coracle_engine::wire::client::{AnyResponse, Cause};
+use coracle_engine::transport::wire::client::{AnyResponse, Cause};
 use coracle_engine::{Batch, BatchError, CommittedBatch, LogIndex, Payloads, ShardId, Term};
 use futures_channel::oneshot;
 

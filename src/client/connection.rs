@@ -12,10 +12,10 @@ use bytes::BytesMut;
 use coracle_engine::CoreId;
 use coracle_engine::env::{StreamReader, StreamWriter};
 use coracle_engine::limits::{CONNECT_TIMEOUT, SILENCE_TIMEOUTS};
-use coracle_engine::wire::client::{
+use coracle_engine::transport::wire::client::{
     AnyRequest, AnyResponse, Description, RECEIVING_ID, Request, Response, reserve_for_read,
 };
-use coracle_engine::wire::is_tls;
+use coracle_engine::transport::wire::is_tls;
 use futures_util::future::try_join3;
 use futures_util::lock::Mutex;
 
@@ -232,7 +232,7 @@ async fn next_response(
 mod tests {
     use bytes::Bytes;
     use coracle_engine::NodeId;
-    use coracle_engine::wire::MemberList;
+    use coracle_engine::transport::wire::MemberList;
     use futures_util::FutureExt;
 
     use super::*;

@@ -8,9 +8,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency, Pending};
+use coracle_engine::layers::session::{Answer, RoundHeader, SessionReply};
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::round::{CALLS_MAX, Completion};
-use coracle_engine::session::{Answer, RoundHeader, SessionReply};
 use coracle_engine::{Batch, ShardId};
 
 use super::room::{Permit, Room};

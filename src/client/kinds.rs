@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use coracle_engine::ShardId;
-use coracle_engine::wire::client::{AnyRequest, AnyResponse, Response};
+use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Response};
 
 use super::ClientError;
 use super::connection::Connection;

@@ -4,10 +4,10 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_engine::layers::session::{Cancellation, Entry, OrderedEntry, RequestId, RoundHeader};
+use coracle_engine::layers::timers;
 use coracle_engine::limits::{SESSION_CALLS_MAX, SESSION_WINDOW_MAX};
-use coracle_engine::session::{Cancellation, Entry, OrderedEntry, RequestId, RoundHeader};
-use coracle_engine::timers;
-use coracle_engine::wire::client::{AnyRequest, Request};
+use coracle_engine::transport::wire::client::{AnyRequest, Request};
 use coracle_engine::{Replies, SealedBatch};
 
 use super::ClientError;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use coracle_engine::ShardId;
 use coracle_engine::core::Pending;
-use coracle_engine::session::Answer;
+use coracle_engine::layers::session::Answer;
 
 use super::env::ClientEnv;
 use super::{Client, ClientError, THREAD_ENDED, run};

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use coracle_engine::round::Responder;
-use coracle_engine::wire::client::{AnyResponse, Response};
+use coracle_engine::transport::wire::client::{AnyResponse, Response};
 use coracle_engine::{CommittedBatch, LogIndex, Payloads, Term};
 
 use super::ClientError;
@@ -37,7 +37,7 @@ pub(super) struct Piece {
     round: Rc<(Option<Permit>, RefCell<Responder<ClientError>>)>,
 }
 
-/// The state of calls that are being [cancelled](coracle_engine::session::Cancellation).
+/// The state of calls that are being [cancelled](coracle_engine::layers::session::Cancellation).
 #[derive(Clone)]
 pub(super) struct Cancel {
     pub(super) token: [u8; 8],

@@ -14,9 +14,9 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use coracle_engine::Batch;
+use coracle_engine::layers::session::RoundHeader;
 use coracle_engine::origin::Origin;
 use coracle_engine::round::{Part, Responder};
-use coracle_engine::session::RoundHeader;
 use futures_channel::mpsc;
 use futures_util::task::AtomicWaker;
 use thiserror::Error;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use coracle_engine::Payloads;
 use coracle_engine::limits::GATHER_BYTES_MIN;
-use coracle_engine::wire::client::{AnyRequest, AnyResponse, Cause, Request, Response};
+use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Cause, Request, Response};
 
 use crate::limits::{CLIENT_SLOW_LINK, CLIENT_UNSENT_BYTES_MAX};
 

@@ -21,7 +21,9 @@ use coracle_engine::digests::{Verification, VerifyError};
 use coracle_engine::durable::history::Read;
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::LayerMap;
-use coracle_engine::wire::client::{AnyRequest, AnyResponse, Cause, Detail, Request, Response};
+use coracle_engine::transport::wire::client::{
+    AnyRequest, AnyResponse, Cause, Detail, Request, Response,
+};
 use coracle_engine::{NodeId, ShardId};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;

@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::identity::{self, ClusterIdentity, ClusterUuid, Comparison};
-use coracle_engine::members::MemberTable;
-use coracle_engine::wire::client::{AnyRequest, AnyResponse, Description, Response};
+use coracle_engine::transport::members::MemberTable;
+use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Description, Response};
 use coracle_engine::{CoreId, NodeId, ShardId};
 use futures_channel::oneshot;
 use futures_util::FutureExt;

@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::Layer;
-use coracle_engine::limits::PAYLOAD_BYTES_MAX;
-use coracle_engine::session::{
+use coracle_engine::layers::session::{
     Entry, KnownIndexes, RequestId, SessionId, SessionLimits, SessionReply,
 };
+use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 
 use super::ClientError;
 use super::env::ClientEnv;

@@ -7,7 +7,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use coracle_engine::SealedBatch;
 use coracle_engine::limits::SESSION_CALLS_MAX;
-use coracle_engine::wire::client::{AnyRequest, Cause, Request};
+use coracle_engine::transport::wire::client::{AnyRequest, Cause, Request};
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

@@ -24,9 +24,9 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use coracle_engine::layers::session::{KnownIndexes, RequestId, SessionReply};
 use coracle_engine::limits::SESSION_REPLY_COST_BYTES;
-use coracle_engine::session::{KnownIndexes, RequestId, SessionReply};
-use coracle_engine::wire::client::AnyResponse;
+use coracle_engine::transport::wire::client::AnyResponse;
 use coracle_engine::{CommittedBatch, LogIndex, NodeId, Payloads, Term};
 use futures_channel::mpsc;
 use futures_util::FutureExt;

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::digests::Digest;
-use coracle_engine::session::Answer;
+use coracle_engine::layers::session::Answer;
 use coracle_engine::{
     Apply, ApplyRun, BufferedSnapshot, LogIndex, Restore, SnapshotError, SnapshotStream,
     StateMachine,

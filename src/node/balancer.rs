@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use coracle_engine::balancer::Host;
 use coracle_engine::core::{Pending, RemoteCore};
-use coracle_engine::members::MemberRecord;
 use coracle_engine::placement::{
     BalancerError, Change, Directives, Liveness, NodeLoad, NodeRole, Settings, Status, Zone,
 };
+use coracle_engine::transport::members::MemberRecord;
 use coracle_engine::{NodeId, RemoveMemberError};
 
 use super::NodeHandle;

@@ -16,8 +16,8 @@ use coracle_engine::durable::history::Read;
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::limits::SUBSCRIBERS_MAX;
-use coracle_engine::members::{MemberRecord, Waiting};
 use coracle_engine::raft::membership::Reconfiguration;
+use coracle_engine::transport::members::{MemberRecord, Waiting};
 use coracle_engine::{
     AddMemberError, Batch, BatchError, CommittedBatch, CoreId, LogIndex, NodeId, ProposeError,
     QueryError, ReconfigureError, RemoveMemberError, ShardId, SnapshotRequestError, TransferError,

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use coracle_engine::directory::Directory;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::layers::Layer;
-use coracle_engine::members::{Floor, Knowledge, MemberRecord, MemberTable};
+use coracle_engine::transport::members::{Floor, Knowledge, MemberRecord, MemberTable};
 use coracle_engine::{CoreId, NodeId};
 use thiserror::Error;
 

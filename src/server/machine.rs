@@ -15,8 +15,8 @@ use coracle_engine::digests::Digest;
 use coracle_engine::hook::LeaderHook;
 use coracle_engine::layers::long::{self, LongEntries};
 use coracle_engine::layers::register::Register;
+use coracle_engine::layers::session::Sessions;
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
-use coracle_engine::session::Sessions;
 use coracle_engine::{Apply, Restore, ShardId, SnapshotError, SnapshotStream, StateMachine};
 
 use super::kv::{Kv, Replies, op};

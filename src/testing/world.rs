@@ -17,8 +17,8 @@ use coracle_engine::core::{
 };
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
 use coracle_engine::limits::Limits;
-use coracle_engine::members::{MemberRecord, MemberTable};
-use coracle_engine::wire::VERSION;
+use coracle_engine::transport::members::{MemberRecord, MemberTable};
+use coracle_engine::transport::wire::VERSION;
 use coracle_wal::mem::MemDisk;
 use futures_channel::oneshot;
 use tempfile::TempDir;

@@ -16,10 +16,10 @@ use coracle::{
     App, Apply, Client, Consistency, CoreId, Error, Kind, Log, LogIndex, Node, NodeId, ShardId,
     StateMachine, Term,
 };
+use coracle_engine::layers::session::{Cancellation, OrderedEntry};
 use coracle_engine::layers::{Layer, LayerMap};
-use coracle_engine::session::{Cancellation, OrderedEntry};
-use coracle_engine::wire::MemberList;
-use coracle_engine::wire::client::{
+use coracle_engine::transport::wire::MemberList;
+use coracle_engine::transport::wire::client::{
     AnyRequest, AnyResponse, Cause, Description, Request, Response,
 };
 

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use coracle::error::ClientError;
 use coracle::logs::Start;
 use coracle::{App, Client, Consistency, Error, ShardId};
-use coracle_engine::wire::client::{AnyResponse, Response};
+use coracle_engine::transport::wire::client::{AnyResponse, Response};
 
 use crate::embedding::cluster::{Cluster, Fixture, open, quick_elections, until};
 use crate::embedding::machines::counter;

@@ -5,7 +5,7 @@ use std::cell::LazyCell;
 use bytes::Bytes;
 use coracle::batch::Payloads;
 use coracle::sessions::{Entry, RequestId, SessionId, SessionReply, Sessions};
-use coracle_engine::session::RoundHeader;
+use coracle_engine::layers::session::RoundHeader;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
 
 use crate::machines::{Applier, Counter, RUN, VALUE};

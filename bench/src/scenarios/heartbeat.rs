@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use clap::Args;
 use coracle_engine::raft::{Append, Entry, EntryKind, Message};
-use coracle_engine::wire::{FrameDecoder, NodeHeartbeat, NodeHeartbeatFrame, OutBuf};
+use coracle_engine::transport::wire::{FrameDecoder, NodeHeartbeat, NodeHeartbeatFrame, OutBuf};
 use coracle_engine::{LogIndex, ShardId, Term};
 use serde::Serialize;
 use thiserror::Error;

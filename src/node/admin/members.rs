@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use coracle_engine::core::MemberStatus;
-use coracle_engine::members::MemberRecord;
+use coracle_engine::transport::members::MemberRecord;
 use coracle_engine::{AddMemberError, NodeId, RemoveMemberError};
 
 use super::answer::{Administered, not_yet, refused, within};

@@ -13,7 +13,7 @@ use std::time::Duration;
 use coracle_engine::core::{DISK_SEGMENTS_MIN, Detection};
 pub use coracle_engine::core::{Setting, Settings, TierConfig};
 use coracle_engine::limits::{PRIORITY_MAX, VOTERS_MAX};
-use coracle_engine::members::MemberRecord;
+use coracle_engine::transport::members::MemberRecord;
 use coracle_engine::{NodeId, ShardId};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;

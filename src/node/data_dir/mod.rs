@@ -46,8 +46,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_engine::CoreId;
-use coracle_engine::members::Floor;
-use coracle_engine::wire::VERSION;
+use coracle_engine::transport::members::Floor;
+use coracle_engine::transport::wire::VERSION;
 use coracle_wal::limits::BLOCK_BYTES;
 use thiserror::Error;
 

@@ -47,8 +47,8 @@ use std::path::Path;
 use coracle_engine::NodeId;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::limits::{HOST_BYTES_MAX, MEMBER_RECORDS_MAX};
-use coracle_engine::members::{Floor, Knowledge, MemberRecord, MemberTable};
-use coracle_engine::wire::VERSION;
+use coracle_engine::transport::members::{Floor, Knowledge, MemberRecord, MemberTable};
+use coracle_engine::transport::wire::VERSION;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

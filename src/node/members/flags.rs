@@ -18,7 +18,7 @@
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use coracle_engine::members::{Knowledge, MemberRecord};
+use coracle_engine::transport::members::{Knowledge, MemberRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::node::config::{Config, Member, host_port};

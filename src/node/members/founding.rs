@@ -11,7 +11,7 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::path::Path;
 use std::time::Duration;
 
-use coracle_engine::members::{Alone, MemberRecord};
+use coracle_engine::transport::members::{Alone, MemberRecord};
 
 use super::file;
 use crate::limits::{FOUND_AFTER, FOUND_AFTER_LOCAL, NEIGHBOURS_MAX};

@@ -4,7 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_engine::NodeId;
-use coracle_engine::members::{Alone, Knowledge, MemberRecord, MembershipService, Start};
+use coracle_engine::transport::members::{
+    Alone, Knowledge, MemberRecord, MembershipService, Start,
+};
 
 use super::founding::{self, Prospects};
 use super::{file, flags, resolve};

@@ -34,10 +34,10 @@ use std::time::{Duration, Instant};
 use coracle_engine::core::{
     Mailbox, MemberUpdate, MemberView, MembershipEvent, MembershipEvents, MembershipQueue,
 };
-use coracle_engine::members::{
+use coracle_engine::transport::members::{
     Knowledge, MemberRecord, MemberTable, MemberTableError, MembershipService, Waiting,
 };
-use coracle_engine::wire::VERSION;
+use coracle_engine::transport::wire::VERSION;
 use coracle_engine::{AddMemberError, CoreId, NodeId, RemoveMemberError};
 
 use crate::io::wait::thread_waker;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use coracle_engine::members::MemberRecord;
+use coracle_engine::transport::members::MemberRecord;
 
 use crate::io::runtime::{self, ResolveError};
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use coracle_engine::members::Knowledge;
+use coracle_engine::transport::members::Knowledge;
 
 use super::file;
 pub(crate) use super::file::write;

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::core::MemberStatus;
-use coracle_engine::members::MemberRecord;
-use coracle_engine::wire::client::{AnyRequest, Response};
+use coracle_engine::transport::members::MemberRecord;
+use coracle_engine::transport::wire::client::{AnyRequest, Response};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use coracle_engine::NodeId;
 use coracle_engine::core::{CoreMetrics, Histogram, MemberStatus, ReplicaState, ShardMetrics};
-use coracle_engine::members::Waiting;
 use coracle_engine::placement::Activity;
+use coracle_engine::transport::members::Waiting;
 use futures_util::FutureExt as _;
 
 use crate::catalog::messages::{Query, Reply, decode, encode};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Buf;
-use coracle_engine::session::Owner;
+use coracle_engine::layers::session::Owner;
 
 use super::directory::{Outcome, Users};
 use super::user::{DEFAULT, User};

@@ -43,7 +43,7 @@ fn view(shards: u32, cores: &[u16], leaders: &[u64]) -> ClusterView {
 
 #[test]
 fn no_client_is_sent_to_a_member_without_a_client_address() {
-    let record = coracle_engine::members::MemberRecord::at(NodeId(2), "db2", 8001);
+    let record = coracle_engine::transport::members::MemberRecord::at(NodeId(2), "db2", 8001);
     let member = crate::node::members::view_of(&record, |_| "10.0.0.2".to_owned());
     let mut cluster = view(1, &[1, 1], &[2]);
     cluster.members[1] = MemberView { cores: Some(1), up: true, ..member };

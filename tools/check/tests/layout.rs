@@ -298,7 +298,9 @@ fn only_compat_may_use_superseded_names() {
         ("src", "fn f() { crate::Old::new() }"),
         ("tools/ctl/src", "use coracle::logs::{Follower, Info};"),
         ("tests/embedding", "#![allow(dead_code, clippy::disallowed_methods)]"),
-        ("engine/src", "#[allow(deprecated)] fn f() {}"),
+        ("engine/src", "#[allow(unused, deprecated)] fn f() {}"),
+        ("src", "#![allow(warnings)]\npub use a::B;"),
+        ("bench/src", "use coracle_engine::tier::A;"),
     ] {
         let (fixture, text) = (Fixture::new(), format!("{HEAD}{code}"));
         fixture.write(&format!("{dir}/compat/old.rs"), &text);

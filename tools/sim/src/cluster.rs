@@ -10,7 +10,7 @@ use coracle_engine::core::{
     Mailbox, MembershipEvents, MembershipQueue, Observer, OpenError, RemoteCore, ScrubProgress,
 };
 use coracle_engine::env::Env;
-use coracle_engine::members::MembershipService;
+use coracle_engine::transport::members::MembershipService;
 use coracle_engine::{CoreId, LogIndex, MemoryLimit, NodeId, ShardId, StateMachine};
 use fastrand::Rng;
 

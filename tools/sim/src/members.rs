@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use coracle_engine::core::{Mailbox, MemberUpdate, MemberView, MembershipEvent, MembershipEvents};
 use coracle_engine::env::Env;
-use coracle_engine::members::{Alone, Floor, Knowledge, MemberRecord, MembershipService, Start};
+use coracle_engine::transport::members::{
+    Alone, Floor, Knowledge, MemberRecord, MembershipService, Start,
+};
 use coracle_engine::{AddMemberError, NodeId, RemoveMemberError};
 use futures_util::future::{Either, select};
 

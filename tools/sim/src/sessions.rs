@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::session::{
+use coracle_engine::layers::session::{
     ClientSession, Entry, RequestError, RequestId, SessionLimits, SessionReply, Sessions,
 };
 use coracle_engine::{ShardId, StateMachine};

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use coracle_engine::core::{CoreView, Observer};
 use coracle_engine::raft::Role;
 use coracle_engine::raft::membership::Configuration;
-use coracle_engine::wire::Frame;
+use coracle_engine::transport::wire::Frame;
 use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, StateMachine};
 use coracle_wal::follow::DurableFiles;
 

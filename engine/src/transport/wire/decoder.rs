@@ -69,7 +69,7 @@ pub use Frame::Pulse as NodeHeartbeatFrame;
 ///
 /// ```
 /// use bytes::BytesMut;
-/// use coracle_engine::wire::FrameDecoder;
+/// use coracle_engine::transport::wire::FrameDecoder;
 ///
 /// let mut decoder = FrameDecoder::new();
 /// let mut received = BytesMut::from(&b"GET / HTTP/1.1\r\nHost: localhost\r\n"[..]);

@@ -3,7 +3,7 @@
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::raft::{Append, Entry, EntryKind, EntryRun, Message};
-use coracle_engine::wire::{AnyFrame, Frame, FrameDecoder, OutBuf};
+use coracle_engine::transport::wire::{AnyFrame, Frame, FrameDecoder, OutBuf};
 use coracle_engine::{LogIndex, ShardId, Term};
 
 use super::frames;

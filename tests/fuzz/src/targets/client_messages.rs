@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::limits::REMOTE_REPLY_BYTES_MAX;
-use coracle_engine::wire::client::{
+use coracle_engine::transport::wire::client::{
     AnyRequest, AnyResponse, Cause, Description, InvalidMessage, Request, Response,
 };
 use coracle_engine::{Batch, CommittedBatch, CoreId, LogIndex, NodeId, Replies, ShardId, Term};

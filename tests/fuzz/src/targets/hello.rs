@@ -3,7 +3,7 @@
 //! The first byte of the input selects the frame type, and the rest is the body.
 
 use coracle_engine::limits::{CLUSTER_ID_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX};
-use coracle_engine::wire::{Frame, HEADER_BYTES, Hello, HelloReply, VERSION};
+use coracle_engine::transport::wire::{Frame, HEADER_BYTES, Hello, HelloReply, VERSION};
 
 use super::frames::{decode, encode, encode_like, examples, mend};
 use crate::{Memory, Seed, Target};

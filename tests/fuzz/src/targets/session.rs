@@ -1,7 +1,7 @@
 //! Fuzzes client sessions, both their log entries and their snapshots.
 
 use bytes::Bytes;
-use coracle_engine::session::{
+use coracle_engine::layers::session::{
     ClientSession, Entry, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply, Sessions,
 };
 

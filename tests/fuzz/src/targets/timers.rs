@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use coracle_engine::hook::{HookCall, LeaderHook};
-use coracle_engine::timers::{Entry, TimerId, TimerReply, Timers};
+use coracle_engine::layers::timers::{Entry, TimerId, TimerReply, Timers};
 use coracle_engine::{ShardId, Term};
 
 use super::echo::{self, Echo};

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use coracle_engine::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_MANIFEST_BYTES_MAX};
 use coracle_engine::snapshot::SnapshotId;
-use coracle_engine::transfer::message::{
+use coracle_engine::snapshot::transfer::message::{
     ANSWER_BYTES, Answer, Part, REQUEST_BYTES, Request, Status,
 };
 use coracle_engine::{LogIndex, ShardId, Term};

@@ -30,32 +30,37 @@ impl OldPaths {
         if is_compat || policy::USERS_OF_OLD_NAMES.iter().any(|it| path.starts_with(it)) {
             return;
         }
-        let named = tokens::paths(text).unwrap_or_default();
-        for (at, NamedPath { line, .. }) in named.iter().enumerate() {
-            if let Some(message) = self.flaw(path, &named[at..]) {
+        let (named, lines) =
+            (tokens::paths(text).unwrap_or_default(), Vec::from_iter(text.lines()));
+        for (at, NamedPath { segments, line, .. }) in named.iter().enumerate() {
+            let segments = Vec::from_iter(segments.iter().map(String::as_str));
+            let message = match segments[..] {
+                ["allow" | "expect"] => hides_old_names(path, &lines[line - 1..], &named[at..])
+                    .then(|| "this hides superseded names; use today's API".to_owned()),
+                _ => self.advice(path, &segments),
+            };
+            if let Some(message) = message {
                 let (path, rule) = (path.to_owned(), Rule::DependencyDirection);
                 findings.push(Finding { path, line: *line, rule, message });
             }
         }
     }
 
-    /// Returns what is wrong with the first of the paths in `named`.
-    fn flaw(&self, file: &str, named: &[NamedPath]) -> Option<String> {
-        let is = |at: usize, word: &str| named.get(at).is_some_and(|it| it.segments == [word]);
-        let hides_them = || "this hides superseded names; use today's API".to_owned();
+    /// Returns what to write instead of `path`, if that is superseded.
+    fn advice(&self, file: &str, path: &[&str]) -> Option<String> {
         let instead = |new: &str| format!("this path is superseded; use `{new}`");
         let at_root = |name| self.at_root.iter().find(|(old, _)| old == name);
-        match Vec::from_iter(named[0].segments.iter().map(String::as_str))[..] {
-            // A re-export keeps an old name at its path.
-            ["clippy", _] if is(1, "pub") && is(2, "use") => None,
-            ["allow" | "expect"] => {
-                let is_export = is(2, "pub") && is(3, "use");
-                (is(1, "deprecated") && !is_export).then(hides_them)
+        match *path {
+            ["coracle_engine", "tier", ..] => Some(instead("log")),
+            ["coracle_engine", "transfer", ..] => Some(instead("snapshot::transfer")),
+            ["coracle_engine", name @ ("members" | "wire"), ..] => {
+                Some(instead(&format!("transport::{name}")))
             }
-            // These two crates have lists of their own.
-            ["clippy", ..] if file.starts_with("engine/") || file.starts_with("wal/") => None,
-            ["clippy", "disallowed_methods" | "disallowed_types" | "style" | "all"] => {
-                Some(hides_them())
+            ["coracle_engine", name @ ("session" | "timers"), ..] => {
+                Some(instead(&format!("layers::{name}")))
+            }
+            ["coracle", "node", name @ ("Node" | "NodeBuilder" | "NodeHandle"), ..] => {
+                Some(instead(name))
             }
             ["coracle", "logs", "Follower", ..] => Some(instead("Events")),
             ["coracle", "logs", "Entries" | "IntoIter", ..] => Some(instead("EventBatch")),
@@ -69,4 +74,28 @@ impl OldPaths {
             _ => None,
         }
     }
+}
+
+/// Returns true if `lines` start with an attribute that silences the lints for superseded names.
+/// `named` starts with the paths in those lines.
+fn hides_old_names(file: &str, lines: &[&str], named: &[NamedPath]) -> bool {
+    let start = lines[0].trim_start();
+    let is_attribute = start.starts_with('#') || start.starts_with("allow(");
+    let Some(end) = lines.iter().position(|it| it.contains(")]")).filter(|_| is_attribute) else {
+        return false;
+    };
+    // A re-export keeps an old name at its path.
+    if start.starts_with("#[") && lines.get(end + 1).is_some_and(|it| it.starts_with("pub use ")) {
+        return false;
+    }
+    let has_own_list = file.starts_with("engine/") || file.starts_with("wal/");
+    let mut lints = named.iter().take_while(|it| it.line <= named[0].line + end);
+    lints.any(|lint| match &*lint.segments.join("::") {
+        "deprecated" | "warnings" => true,
+        "clippy::all"
+        | "clippy::style"
+        | "clippy::disallowed_methods"
+        | "clippy::disallowed_types" => !has_own_list,
+        _ => false,
+    })
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency, CoreHandle, RemoteCore};
-use coracle_engine::session::{Entry, SessionReply};
+use coracle_engine::layers::session::{Entry, SessionReply};
 use coracle_engine::{Batch, BatchError, CommittedBatch, ProposeError, Replies, ShardId};
 use fastrand::Rng;
 use futures_util::FutureExt;

@@ -24,7 +24,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::session::Sessions;
+use coracle_engine::layers::session::Sessions;
 use coracle_engine::{NodeId, ShardId, StateMachine};
 use fastrand::Rng;
 

@@ -20,7 +20,7 @@ use coracle_engine::raft::{
     AppendOutcome, AppendReply, BootstrapProbeMessage, BootstrapProbeReplyMessage, CommitMark,
     Message, Vote,
 };
-use coracle_engine::wire::Frame;
+use coracle_engine::transport::wire::Frame;
 use coracle_engine::{LogIndex, NodeId, ShardId, Term};
 
 use super::violation::{Checked, Invariant, Violation, fail};

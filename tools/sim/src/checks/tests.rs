@@ -11,7 +11,7 @@ use coracle_engine::raft::{
     Append, AppendOutcome, AppendReply, CommitMark, Entry, EntryKind, FollowerStatus, HardState,
     Heartbeat, HeartbeatReply, Membership, Message, Vote, VoteReply, VotingStatus,
 };
-use coracle_engine::wire::Frame;
+use coracle_engine::transport::wire::Frame;
 use coracle_wal::follow::DurableFiles;
 use coracle_wal::mem::{MemDisk, run_to_end};
 use coracle_wal::{Disk as _, Lsn, Wal};

@@ -9,7 +9,7 @@ use coracle_engine::core::{CoreView, Observer};
 use coracle_engine::hook::{HookCall, HookTimes, LeaderHook};
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
-use coracle_engine::wire::Frame;
+use coracle_engine::transport::wire::Frame;
 use coracle_engine::{
     Apply, ApplyRun, LogIndex, NodeId, Restore, ShardId, SnapshotError, SnapshotStream,
     StateMachine,

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::timers::{Entry, TimerReply};
+use coracle_engine::layers::timers::{Entry, TimerReply};
 use coracle_engine::{ShardId, StateMachine};
 
 use crate::clock::UNIX_START_MS;

@@ -6,7 +6,7 @@ use coracle_engine::limits::FRAME_BYTES_MAX;
 use coracle_engine::raft::{
     AppendOutcome, BootstrapProbeMessage, BootstrapProbeReplyMessage, Message,
 };
-use coracle_engine::wire::{
+use coracle_engine::transport::wire::{
     AnyFrame, Bundle, Frame, FrameDecoder, HEADER_BYTES, HelloReply, WireError,
 };
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use coracle_engine::raft::{AppendOutcome, AppendReply, Message, VotingStatus};
-use coracle_engine::wire::Bundle;
+use coracle_engine::transport::wire::Bundle;
 use coracle_engine::{LogIndex, ShardId, Term};
 
 use super::HostId;

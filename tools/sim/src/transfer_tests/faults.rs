@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use coracle_engine::snapshot::WriteError;
-use coracle_engine::transfer::budget::TransferBudget;
-use coracle_engine::transfer::pull::{PullError, PullLimits};
-use coracle_engine::transfer::serve::ServeLimits;
+use coracle_engine::snapshot::transfer::budget::TransferBudget;
+use coracle_engine::snapshot::transfer::pull::{PullError, PullLimits};
+use coracle_engine::snapshot::transfer::serve::ServeLimits;
 
 use super::rig::{Pulling, RECEIVER, Rig, SENDER, chunks_of, id};
 use super::{serve, serving};

@@ -9,10 +9,10 @@ mod rig;
 
 use std::time::Duration;
 
+use coracle_engine::snapshot::transfer::budget::TransferBudget;
+use coracle_engine::snapshot::transfer::pull::{PullError, PullLimits};
+use coracle_engine::snapshot::transfer::serve::ServeLimits;
 use coracle_engine::snapshot::{SnapshotId, WriteError};
-use coracle_engine::transfer::budget::TransferBudget;
-use coracle_engine::transfer::pull::{PullError, PullLimits};
-use coracle_engine::transfer::serve::ServeLimits;
 
 use self::rig::{OfShard, Rig, chunks_of, id};
 

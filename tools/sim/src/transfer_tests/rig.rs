@@ -11,12 +11,14 @@ use coracle_engine::core::MemberView;
 use coracle_engine::core::testing::accept_peers;
 use coracle_engine::env::{Env, Listener, StreamReader, StreamWriter};
 use coracle_engine::raft::membership::Configuration;
+use coracle_engine::snapshot::transfer::budget::TransferBudget;
+use coracle_engine::snapshot::transfer::cancel::Cancel;
+use coracle_engine::snapshot::transfer::pull::{
+    ConnectError, Pull, PullError, PullLimits, PullProgress,
+};
+use coracle_engine::snapshot::transfer::serve::{ServeLimits, SnapshotService};
 use coracle_engine::snapshot::{Manifest, SnapshotId, SnapshotStore};
-use coracle_engine::transfer::budget::TransferBudget;
-use coracle_engine::transfer::cancel::Cancel;
-use coracle_engine::transfer::pull::{ConnectError, Pull, PullError, PullLimits, PullProgress};
-use coracle_engine::transfer::serve::{ServeLimits, SnapshotService};
-use coracle_engine::wire::Hello;
+use coracle_engine::transport::wire::Hello;
 use coracle_engine::{LogIndex, NodeId, ShardId, Term};
 use coracle_wal::AlignedBuf;
 

@@ -92,7 +92,7 @@
 //!
 //! ```
 //! use bytes::{BufMut, Bytes, BytesMut};
-//! use coracle_engine::session::{ClientSession, Sessions};
+//! use coracle_engine::layers::session::{ClientSession, Sessions};
 //! use coracle_engine::{Apply, LogIndex, ShardId, StateMachine, Term};
 //!
 //! struct Counter(u64);

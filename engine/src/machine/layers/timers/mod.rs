@@ -75,7 +75,7 @@
 //! ```
 //! use bytes::{Bytes, BytesMut};
 //! use coracle_engine::hook::{HookCall, LeaderHook};
-//! use coracle_engine::timers::{Entry, TimerReply, Timers};
+//! use coracle_engine::layers::timers::{Entry, TimerReply, Timers};
 //! use coracle_engine::{Apply, LogIndex, ShardId, StateMachine, Term};
 //!
 //! struct Last(Bytes);
