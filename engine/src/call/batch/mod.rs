@@ -17,9 +17,9 @@ use crate::{LogIndex, ProposeError, Term};
 /// prefix may be committed. [`BatchError`] says what is known in that case.
 ///
 /// ```
-/// # use coracle_engine as coracle;
-/// use coracle::batch::Replies;
+/// # mod coracle { pub use coracle_engine::{self as batch, Batch}; }
 /// use coracle::Batch;
+/// use coracle::batch::Replies;
 ///
 /// let mut batch = Batch::new().with_replies(Replies::All);
 /// batch.push(b"add 1");
