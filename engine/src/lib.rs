@@ -6,6 +6,7 @@
 #[macro_use]
 mod probe;
 
+mod apply;
 pub mod balancer;
 mod call;
 mod client;

@@ -11,13 +11,12 @@ use coracle_engine::durable::DurableShards;
 
 use crate::durable::{Durable, DurableMachine, MachineError};
 use crate::logs::{Log, Retention};
-use crate::sessions::Sessions;
 use crate::shards::{Calls, Signature};
 use crate::typed::InMemory;
 use crate::{Machine, ShardId, StateMachine};
 
 type Made<T> = Result<T, Box<dyn Error + Send + Sync>>;
-type Make = dyn Fn(ShardId, &[u8], SessionPlan) -> Made<Box<dyn StateMachine>> + Send + Sync;
+type Make = dyn Fn(ShardId, &[u8]) -> Made<Box<dyn StateMachine>> + Send + Sync;
 type Choose = dyn Fn(&[u8]) -> Made<Kind> + Send + Sync;
 
 /// A kind of shard: its state machine, and where that keeps its state.
@@ -92,14 +91,7 @@ impl Kind {
     pub fn try_bytes<M: StateMachine>(
         make: impl Fn(ShardId, &[u8]) -> Made<M> + Send + Sync + 'static,
     ) -> Self {
-        Self::new(State::InMemory(Arc::new(move |shard, parameters, sessions| {
-            let machine = make(shard, parameters)?;
-            Ok(match sessions {
-                SessionPlan::Always => Box::new(Sessions::new(machine)),
-                SessionPlan::Since(version) => Box::new(Sessions::since(version, machine)),
-                SessionPlan::Never => boxed(machine),
-            })
-        })))
+        Self::new(State::InMemory(Arc::new(move |shard, given| make(shard, given).map(boxed))))
     }
 
     /// Describes a state machine that keeps its own files. `open` works as for [`Durable::new`],
@@ -206,10 +198,12 @@ impl Kind {
         let offers_feed = sessions != SessionPlan::Never || self.retention.is_some();
         match &self.state {
             State::InMemory(make) => {
-                let machine = make(shard, parameters, sessions)?;
-                Ok(match offers_feed {
-                    true => Blueprint::WithFeed(machine, self.retention),
-                    false => Blueprint::InMemory(machine),
+                let (machine, retention) = (make(shard, parameters)?, self.retention);
+                let since = self.first_version_with_sessions();
+                Ok(match sessions {
+                    SessionPlan::Never if offers_feed => Blueprint::WithFeed(machine, retention),
+                    SessionPlan::Never => Blueprint::InMemory(machine),
+                    _ => Blueprint::WithSessions { machine, since, retention },
                 })
             }
             State::OnDisk(durable) => {

@@ -142,7 +142,8 @@ pub use self::scan::Scan;
 pub use self::stand_in::in_memory;
 use self::trees::Home;
 pub(crate) use self::trees::{Trees, metrics};
-use self::typed::Typed;
+use self::typed::StoredFields;
+use crate::typed::Runner;
 pub use self::watch::{Watch, WatchPosition};
 use crate::ShardId;
 use crate::durable::{Durable, DurableMachine, MachineError, SharedFiles};
@@ -228,7 +229,7 @@ impl From<Store> for Durable {
 
 /// Describes typed machines whose tables are in the store.
 pub(crate) fn typed<M: crate::Machine + Send>() -> Durable {
-    with_rules(Typed::<M>::default, None).frees_space(Typed::<M>::frees_space)
+    with_rules(Runner::<StoredFields<M>>::default, None).frees_space(typed::frees_space::<M>)
 }
 
 impl SharedFiles for Trees {

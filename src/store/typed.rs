@@ -1,10 +1,10 @@
-//! [`Typed`]: runs a typed machine on a shard of the store.
+//! Runs a typed machine on a shard of the store.
 //!
 //! The rows of its tables are the shard's keys. Its own fields are encoded after each batch of
 //! commands, and stored in pieces under keys that start with a zero byte, as no row does.
 
 use std::any::type_name;
-use std::ops::Range;
+use std::ops::{Deref, DerefMut, Range};
 
 use bytes::{Bytes, BytesMut};
 use lsm_tree::Slice;
@@ -29,31 +29,43 @@ const _: () = assert!(
 
 const FIELDS: u8 = 0;
 
+/// The fields of a typed machine in the store.
 #[derive(Default)]
-pub(super) struct Typed<M> {
+pub(super) struct StoredFields<M> {
     state: M,
-    runner: Runner<M>,
-    /// The encoding of the fields that the keys hold.
+    /// The encoding that the keys hold.
     saved: Vec<u8>,
     /// False if the fields may have changed since.
     is_saved: bool,
 }
 
-impl<M: Machine> Typed<M> {
-    pub(super) fn frees_space(command: &[u8]) -> bool {
-        format::decode_request(command).is_ok_and(|command| M::frees_space(&command))
+impl<M> Deref for StoredFields<M> {
+    type Target = M;
+
+    fn deref(&self) -> &M {
+        &self.state
     }
 }
 
-impl<M: Machine + Send> Rules for Typed<M> {
+impl<M> DerefMut for StoredFields<M> {
+    fn deref_mut(&mut self) -> &mut M {
+        self.is_saved = false;
+        &mut self.state
+    }
+}
+
+pub(super) fn frees_space<M: Machine>(command: &[u8]) -> bool {
+    format::decode_request(command).is_ok_and(|command| M::frees_space(&command))
+}
+
+impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
     fn apply(
         &mut self,
         entry: Apply<'_>,
         keys: &mut Transaction,
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
-        self.is_saved = false;
-        keys.guard(|keys| self.runner.answer(&mut self.state, keys, Entry::of(entry), reply))
+        keys.guard(|keys| self.answer(keys, Entry::of(entry), reply))
     }
 
     fn query(
@@ -62,42 +74,42 @@ impl<M: Machine + Send> Rules for Typed<M> {
         keys: &Transaction,
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
-        self.runner.query(&self.state, keys, request, reply);
+        Runner::query(self, keys, request, reply);
         Ok(keys.settle(Ok(())).map(drop)?)
     }
 
     fn schema(&self) -> Schema {
-        self.runner.schema()
+        Runner::schema(self)
     }
 
     fn migrate(&mut self, version: u32, keys: &mut Transaction) -> Result<(), MachineError> {
-        self.is_saved = false;
-        keys.guard(|keys| self.runner.migrate(&mut self.state, keys, version))
+        keys.guard(|keys| Runner::migrate(self, keys, version))
     }
 
     fn load_fields(&mut self, keys: &Transaction) -> Result<(), MachineError> {
         let pieces: Vec<_> = Rows::scan(keys, &[FIELDS], &[FIELDS + 1]).map(|row| row.1).collect();
         keys.settle(Ok(()))?;
-        (self.saved, self.is_saved) = (pieces.concat(), true);
-        self.runner.forget_tables();
-        match decode_fields(&self.saved) {
-            Ok(state) => self.state = state,
+        (self.fields.saved, self.fields.is_saved) = (pieces.concat(), true);
+        self.forget_tables();
+        match decode_fields(&self.fields.saved) {
+            Ok(state) => self.fields.state = state,
             Err(reason) => scope::unreadable_state(&reason),
         }
         Ok(())
     }
 
     fn save_fields(&mut self, keys: &mut Transaction) -> Result<(), MachineError> {
-        if std::mem::replace(&mut self.is_saved, true) {
+        let StoredFields { state, saved, is_saved } = &mut self.fields;
+        if std::mem::replace(is_saved, true) {
             return Ok(());
         }
         let name = type_name::<M>();
         // The text form does not wait for an upgrade. Coracle 0.3 stops at such fields anyway, and
         // a shard that it has stopped must get past them.
-        let bytes = format::encode_changed_state(&self.state, &self.saved).map_err(|reason| {
+        let bytes = format::encode_changed_state(state, saved).map_err(|reason| {
             MachineError::failed(format!("`{name}` cannot be saved: {reason}"))
         })?;
-        if self.saved.len() < FIELDS_WARNING_BYTES && bytes.len() >= FIELDS_WARNING_BYTES {
+        if saved.len() < FIELDS_WARNING_BYTES && bytes.len() >= FIELDS_WARNING_BYTES {
             tracing::warn!(
                 bytes = bytes.len(),
                 "the fields of `{name}` are encoded after each \
@@ -105,24 +117,24 @@ impl<M: Machine + Send> Rules for Typed<M> {
             );
         }
         let (mut old, mut new) =
-            (self.saved.chunks(FIELD_PIECE_BYTES), bytes.chunks(FIELD_PIECE_BYTES));
+            (saved.chunks(FIELD_PIECE_BYTES), bytes.chunks(FIELD_PIECE_BYTES));
         for number in 0..old.len().max(new.len()) as u32 {
             let piece = new.next();
             if old.next() != piece {
                 keys.write_unchecked(&[&[FIELDS], &number.to_be_bytes()[..]].concat(), piece);
             }
         }
-        self.saved = bytes;
+        *saved = bytes;
         Ok(())
     }
 
     fn clear_fields(&mut self) {
-        (self.state, self.saved, self.is_saved) = Default::default();
+        self.fields = StoredFields::default();
     }
 
     /// Equal fields may have different encodings, so their keys are left out.
     fn compared(&self) -> (Digest, Range<Slice>) {
-        let fields = format::digest(&self.state).unwrap_or_default();
+        let fields = format::digest(&self.fields.state).unwrap_or_default();
         (fields.into(), Space::Data.range(&KeyRange::all().at_or_after([FIELDS + 1])))
     }
 
@@ -131,7 +143,7 @@ impl<M: Machine + Send> Rules for Typed<M> {
     }
 
     fn gauges(&self, gauges: &mut Gauges) {
-        self.state.gauges(gauges);
+        self.fields.state.gauges(gauges);
     }
 }
 

@@ -16,9 +16,8 @@ use crate::{Apply, ApplyRun, Gauges, Machine, StateMachine};
 
 #[derive(Default)]
 pub(crate) struct InMemory<M> {
-    state: Shared<M>,
     rows: MemoryRows,
-    runner: Runner<M>,
+    runner: Runner<Shared<M>>,
     buffer: SnapshotBuffer,
     /// Whether a restore has not reached the machine's fields yet.
     is_restoring_rows: bool,
@@ -28,28 +27,27 @@ pub(crate) struct InMemory<M> {
 
 impl<M: Machine> StateMachine for InMemory<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        self.runner.answer(self.state.get_mut(), &mut self.rows, Entry::of(entry), reply);
+        self.runner.answer(&mut self.rows, Entry::of(entry), reply);
     }
 
     #[inline]
     fn apply_borrowed(&mut self, run: &ApplyRun<'_>, payload: &[u8], reply: &mut BytesMut) {
         let entry = Entry::last_of(run, payload);
-        self.runner.answer(self.state.get_mut(), &mut self.rows, entry, reply);
+        self.runner.answer(&mut self.rows, entry, reply);
     }
 
     fn apply_run(&mut self, run: &mut ApplyRun<'_>, _scratch: &mut BytesMut) {
-        let state = self.state.get_mut();
         while let Some((_, payload)) = run.next() {
-            self.runner.run(state, &mut self.rows, Entry::last_of(run, payload));
+            self.runner.run(&mut self.rows, Entry::last_of(run, payload));
         }
     }
 
     fn apply_unanswered(&mut self, entry: Apply<'_>, _scratch: &mut BytesMut) {
-        self.runner.run(self.state.get_mut(), &mut self.rows, Entry::of(entry));
+        self.runner.run(&mut self.rows, Entry::of(entry));
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.runner.query(self.state.get(), &self.rows, request, reply);
+        self.runner.query(&self.rows, request, reply);
     }
 
     fn schema(&self) -> Schema {
@@ -57,29 +55,29 @@ impl<M: Machine> StateMachine for InMemory<M> {
     }
 
     fn migrate(&mut self, version: u32) {
-        self.runner.migrate(self.state.get_mut(), &mut self.rows, version);
+        self.runner.migrate(&mut self.rows, version);
     }
 
     fn digest(&self) -> Option<Digest> {
-        let fields = Digest::from(format::digest(self.state.get())?);
+        let fields = Digest::from(format::digest(&*self.runner.fields)?);
         Some(self.rows.iter().fold(fields, |digest, (key, value)| add_row(digest, key, value)))
     }
 
     fn gauges(&self, gauges: &mut Gauges) {
-        if !self.state.is_encoding() {
+        if !self.runner.fields.is_encoding() {
             let mut current = Gauges::default();
-            self.state.get().gauges(&mut current);
+            self.runner.fields.gauges(&mut current);
             self.gauges.replace(current);
         }
         self.gauges.borrow().iter().for_each(|(name, value)| gauges.add(name, value));
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.state.memory_bytes().saturating_add(self.rows.bytes as u64)
+        self.runner.fields.memory_bytes().saturating_add(self.rows.bytes as u64)
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {
-        format::decode_request(payload).is_ok_and(|it| self.state.get().frees_space_now(&it))
+        format::decode_request(payload).is_ok_and(|it| self.runner.fields.frees_space_now(&it))
     }
 
     fn is_self_contained(&self) -> bool {
@@ -89,15 +87,15 @@ impl<M: Machine> StateMachine for InMemory<M> {
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         // Any other thread may block, and a cluster in memory must not depend on a second thread.
         let fields = if M::SNAPSHOT_IN_STEPS && executor::is_core() {
-            self.state.snapshot_in_steps(executor::spawn_blocking)
+            self.runner.fields.snapshot_in_steps(executor::spawn_blocking)
         } else {
-            self.state.snapshot_at_once()
+            self.runner.fields.snapshot_at_once()
         };
         Ok(self.rows.snapshot(fields?))
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        self.state.cancel_encoding();
+        self.runner.fields.cancel_encoding();
         match part {
             Restore::Begin => {
                 (self.rows, self.is_restoring_rows) = (MemoryRows::default(), true);
@@ -107,7 +105,7 @@ impl<M: Machine> StateMachine for InMemory<M> {
             Restore::Chunk(_) | Restore::End => self.is_restoring_rows = false,
         }
         if let Some(bytes) = self.buffer.take(part)? {
-            *self.state.get_mut() = decode_fields(&bytes).map_err(SnapshotError::Damaged)?;
+            *self.runner.fields = decode_fields(&bytes).map_err(SnapshotError::Damaged)?;
         }
         Ok(())
     }

@@ -26,7 +26,7 @@
 //! Version 3 is like 2, but types such as `IpAddr` have their human-readable form, and the keys of
 //! a flattened map need not be strings. It is used only for values that do not read back otherwise.
 //!
-//! The [session layer](crate::sessions) adds its own framing to commands, their replies and
+//! [Sessions](crate::sessions) add their own framing to commands, their replies and
 //! snapshots.
 
 mod context;

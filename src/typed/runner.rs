@@ -3,7 +3,7 @@
 use std::any::type_name;
 use std::cell::{Cell, OnceCell};
 use std::hint::black_box;
-use std::marker::PhantomData;
+use std::ops::DerefMut;
 
 use bytes::BytesMut;
 
@@ -17,15 +17,15 @@ use crate::{Apply, ApplyRun, LogIndex, Machine, ShardId, Term, digests};
 pub(super) const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
 pub(super) const NEEDS_TEXT: &str = "its encoding needs Coracle 0.4 on all nodes";
 
-/// Nothing here is replicated.
+/// A typed machine. `F` holds its fields, and nothing else here is replicated.
 #[derive(Default)]
-pub(crate) struct Runner<M> {
+pub(crate) struct Runner<F> {
+    pub(crate) fields: F,
     /// Number of undecodable commands since the node started.
     skipped: u64,
     /// Set once the engine has asked for the schema, or a warning was logged.
     is_known: Cell<bool>,
     checked: Checked,
-    machine: PhantomData<fn(M)>,
 }
 
 /// Like [`Apply`], with a borrowed payload.
@@ -55,12 +55,11 @@ impl<'a> Entry<'a> {
     }
 }
 
-impl<M: Machine> Runner<M> {
+impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     /// Applies the entry's command. Returns `None` if it cannot be decoded.
     #[inline]
     pub(super) fn run(
         &mut self,
-        state: &mut M,
         rows: &mut dyn Rows,
         entry: Entry<'_>,
     ) -> Option<Result<M::Reply, M::Error>> {
@@ -76,6 +75,7 @@ impl<M: Machine> Runner<M> {
         let command = command.ok()?;
         // An indirect call is never inlined, so profiles name the method even without debug information.
         let apply = black_box(M::apply as fn(&mut M, &mut Context<M>, _) -> _);
+        let state = &mut *self.fields;
         let result = Context::run(rows, &self.checked, entry.index, |cx| apply(state, cx, command));
         digests::sample(entry.index, || {
             format::digest_in(&result, Form::in_effect()).unwrap_or(0).into()
@@ -125,12 +125,11 @@ impl<M: Machine> Runner<M> {
     #[inline]
     pub(crate) fn answer(
         &mut self,
-        state: &mut M,
         rows: &mut dyn Rows,
         entry: Entry<'_>,
         reply: &mut BytesMut,
     ) {
-        match self.run(state, rows, entry) {
+        match self.run(rows, entry) {
             Some(result) if !scope::is_upgraded() => format::put_plain_result(&result, reply),
             Some(result) => format::put_result(&result, Form::in_effect(), reply),
             // Sessions keep replies as replicated state, so the reply must not contain the reason,
@@ -139,11 +138,11 @@ impl<M: Machine> Runner<M> {
         }
     }
 
-    pub(crate) fn query(&self, state: &M, rows: &dyn Rows, request: &[u8], reply: &mut BytesMut) {
+    pub(crate) fn query(&self, rows: &dyn Rows, request: &[u8], reply: &mut BytesMut) {
         let failure = OnceCell::new();
         let tables = Tables { access: Access::Query(rows, &failure), checked: &self.checked };
         let answer = black_box(M::query as fn(&M, &Tables, _) -> _);
-        let result = format::decode_request(request).map(|query| answer(state, &tables, query));
+        let result = format::decode_request(request).map(|query| answer(&self.fields, &tables, query));
         match failure.into_inner().map_or(result, Err) {
             Ok(result) => format::put_result(&result, Form::Compact, reply),
             Err(reason) => format::put_undecodable(&reason, reply),
@@ -157,8 +156,8 @@ impl<M: Machine> Runner<M> {
         if M::USES_TIME { schema.with_time() } else { schema }
     }
 
-    pub(crate) fn migrate(&self, state: &mut M, rows: &mut dyn Rows, version: u32) {
-        let index = scope::switched_at();
+    pub(crate) fn migrate(&mut self, rows: &mut dyn Rows, version: u32) {
+        let (index, state) = (scope::switched_at(), &mut *self.fields);
         if let Err(error) =
             Context::run(rows, &self.checked, index, |cx| state.migrate(cx, version))
         {

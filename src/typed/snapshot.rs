@@ -18,6 +18,7 @@ use std::any::type_name;
 use std::cell::{Cell, RefCell};
 use std::marker::PhantomData;
 use std::mem::replace;
+use std::ops::{Deref, DerefMut};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -47,23 +48,29 @@ pub(super) struct Shared<M> {
     needs_core: Rc<Cell<bool>>,
 }
 
-impl<M: Machine> Shared<M> {
+impl<M: Machine> Deref for Shared<M> {
+    type Target = M;
+
     #[inline]
-    pub fn get(&self) -> &M {
+    fn deref(&self) -> &M {
         if self.is_encoding() {
             self.complete_encoding();
         }
         &self.state
     }
+}
 
+impl<M: Machine> DerefMut for Shared<M> {
     #[inline]
-    pub fn get_mut(&mut self) -> &mut M {
+    fn deref_mut(&mut self) -> &mut M {
         if self.is_encoding() {
             self.complete_encoding();
         }
         Rc::get_mut(&mut self.state).expect("a complete encoding has released the state")
     }
+}
 
+impl<M: Machine> Shared<M> {
     /// Abandons the snapshot in progress, if it still needs the state.
     pub fn cancel_encoding(&self) {
         if let Some(stage) = self.snapshot.upgrade().filter(|_| self.is_encoding()) {
@@ -80,7 +87,7 @@ impl<M: Machine> Shared<M> {
 
     /// Encodes and checks a snapshot before it returns.
     pub fn snapshot_at_once(&self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        Ok(Box::new(accept::<M>(format::encode_state(self.get()), Readable::now())?))
+        Ok(Box::new(accept::<M>(format::encode_state::<M>(self), Readable::now())?))
     }
 
     /// Does the first step of a snapshot. `spawn` runs a job on another thread.

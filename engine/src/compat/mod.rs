@@ -3,6 +3,7 @@
 //! Other modules name this one only to re-export an item at its released path.
 
 mod errors;
+pub(crate) mod layers;
 pub(crate) mod limits;
 mod open;
 pub(crate) mod read_ahead;

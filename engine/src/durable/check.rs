@@ -54,7 +54,7 @@ impl Worker {
         self.machine().check_running().map_err(|_| closed())?;
         let (machine, feed) = match files {
             Files::Machine => (self.stored.borrow().clone(), None),
-            Files::Feed => (None, self.feed.retained()),
+            Files::Feed => (None, self.machine().feed().retained()),
         };
         if machine.is_none() && feed.is_none() {
             return Ok(false);

@@ -18,41 +18,47 @@ use futures_channel::oneshot;
 use futures_util::FutureExt;
 
 use super::host::{DurableShards, ReadQueue, ReadThreads, Workers};
-use super::stack::{Job, Stack};
-use crate::feed::{CoreFiles, HistoryFiles, Retained, Started};
+use super::job::Job;
+use super::stored::DiskApplier;
+use crate::feed::{CoreFiles, History, HistoryFiles, Retained, Started};
 use crate::machine::durable::MachineError;
 use crate::machine::panics::contain_panic;
 use crate::raft::EntryRun;
 
-/// Prepares `stack` to run `job` on the core, apart from its flush. Returns false if it may block.
-pub(super) fn begin_job(stack: &mut Stack, job: &Job) -> bool {
-    let history = stack.parts_on_core().and_then(|parts| parts.services.feed_mut());
-    let Some((history, now_ms)) = history.zip(job.unix_ms) else { return false };
+/// Returns the feed, if the jobs of its machine need not block for the machine's sake.
+fn feed_on_core(applier: &mut DiskApplier) -> Option<&mut History> {
+    let is_plain = !applier.disk.needs_clear && applier.client_timers.is_none();
+    if is_plain && applier.state.runs_on_core() { applier.feed_mut() } else { None }
+}
+
+/// Prepares `applier` to run `job` on the core, apart from its flush. Returns false if it may block.
+pub(super) fn begin_job(applier: &mut DiskApplier, job: &Job) -> bool {
+    let Some((history, now_ms)) = feed_on_core(applier).zip(job.unix_ms) else { return false };
     let entries = job.runs.iter().flat_map(EntryRun::payloads);
     !(job.freezes || job.keeps_files || job.digests_at.is_some())
         && history.begin_on_core(entries, &job.queries, now_ms)
 }
 
 /// Returns the wait for the turn of the next job, if that may run on the core.
-pub(super) fn take_turn(host: &DurableShards, stack: &mut Stack) -> Option<Started<()>> {
-    Some(core_files(host, stack.parts_on_core()?.services.feed()?.retained()).take_turn())
+pub(super) fn take_turn(host: &DurableShards, applier: &mut DiskApplier) -> Option<Started<()>> {
+    Some(core_files(host, feed_on_core(applier)?.retained()).take_turn())
 }
 
 /// Carries out the writes of a job on the core. Returns the work that is left for a thread.
 pub(super) async fn end_job(
     host: &DurableShards,
-    stack: &mut Stack,
+    applier: &mut DiskApplier,
     flushes: bool,
 ) -> Result<Option<Job>, MachineError> {
-    let flushed = stack.status().flushed;
-    let Some(history) = stack.history() else { return Ok(None) };
+    let flushed = applier.disk.status.flushed;
+    let Some(history) = applier.feed_mut() else { return Ok(None) };
     let files = core_files(host, history.retained());
     for (file, parts) in history.end_on_core() {
         files.write(file, parts).await?;
     }
     let is_untidy = history.is_untidy(flushed);
-    let flushes = flushes || stack.parts_on_core().is_some_and(|it| it.wants_flush(flushed));
-    if let Some(history) = stack.history().filter(|_| flushes) {
+    let flushes = flushes || applier.wants_flush();
+    if let Some(history) = applier.feed_mut().filter(|_| flushes) {
         for file in history.unsynced_by_core() {
             files.sync(file).await.map_err(|error| MachineError::from(error).in_flush())?;
             history.note_synced(file);

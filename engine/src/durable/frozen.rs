@@ -10,12 +10,12 @@ use crate::machine::sink::ChunkSink;
 use crate::machine::versions::{InEffect, with_version};
 use crate::snapshot::Chunk;
 
-/// The start of the header. The number of the layers' chunks follows, as a little-endian `u32`.
+/// The start of the header. The number of the sessions' chunks follows, as a little-endian `u32`.
 const MAGIC: &[u8; 4] = b"CDU1";
 /// The start of a header that has an [`InEffect`] before that number.
 const MAGIC_MARKED: &[u8; 4] = b"CDU2";
 
-/// Decodes the header. The number is that of the layers' chunks.
+/// Decodes the header. The number is that of the sessions' chunks.
 pub(crate) fn decode_header(header: &[u8]) -> Option<(InEffect, u32)> {
     let (in_effect, count) = match header.strip_prefix(MAGIC_MARKED) {
         Some(rest) => InEffect::decode(rest)?,
@@ -27,19 +27,19 @@ pub(crate) fn decode_header(header: &[u8]) -> Option<(InEffect, u32)> {
 /// The state of a shard after one entry.
 pub(crate) struct Frozen {
     pub(super) progress: Progress,
-    /// The header and the chunks of the layers.
+    /// The header and the chunks of the sessions.
     pub(super) leading: Vec<Vec<u8>>,
     pub(super) view: Box<dyn StateView>,
 }
 
 impl Frozen {
-    pub(super) fn new(progress: Progress, layers: Vec<Vec<u8>>, view: Box<dyn StateView>) -> Self {
-        let count = (layers.len() as u32).to_le_bytes();
+    pub(super) fn new(progress: Progress, sessions: Vec<Vec<u8>>, view: Box<dyn StateView>) -> Self {
+        let count = (sessions.len() as u32).to_le_bytes();
         let header = match progress.in_effect.encode() {
             None => [*MAGIC, count].concat(),
             Some(in_effect) => [MAGIC_MARKED, &in_effect[..], &count].concat(),
         };
-        Self { progress, leading: std::iter::once(header).chain(layers).collect(), view }
+        Self { progress, leading: std::iter::once(header).chain(sessions).collect(), view }
     }
 
     pub(crate) fn index(&self) -> LogIndex {

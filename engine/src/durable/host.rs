@@ -79,8 +79,7 @@ pub struct DurableShards {
     pub files: Arc<dyn MachineFiles>,
     /// Runs them.
     pub workers: Rc<dyn Workers>,
-    /// The layers around each machine. Only sessions and timers are supported, in either form.
-    /// Sessions are always the outer layer.
+    /// Whether the shards have sessions, and timers that clients set. Other layers are ignored.
     pub layers: Vec<Layer>,
     /// Like [`StateMachine::frees_space`](crate::StateMachine::frees_space). It runs on the core.
     pub frees_space: fn(&[u8]) -> bool,

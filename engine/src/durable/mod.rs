@@ -4,11 +4,11 @@
 //! |---|---|
 //! | `../machine/durable.rs` | what the application implements |
 //! | `host.rs` | what the node or the simulator provides: threads and files |
-//! | `layered.rs`, `stack.rs` | a machine inside its layers; the work of each job |
+//! | `job.rs`, `stored.rs` | the work of each job; opening, storing and replacing the applier |
 //! | `records.rs` | the applied index, sessions and timers, stored with each batch |
 //! | `stored_layers.rs` | infers from those records which layers wrote them |
-//! | `worker.rs` | the core's handle, which lends the stack to one job at a time |
-//! | `parts.rs`, `readers.rs` | storing the timers and the feed, and serving readers |
+//! | `worker.rs` | the core's handle, which lends the applier to one job at a time |
+//! | `readers.rs` | serving the readers of a feed |
 //! | `feed_io.rs` | the jobs and the file operations of a feed that the core runs itself |
 //! | `frozen.rs`, `export.rs` | the whole state, served to a follower like a snapshot |
 //! | `scan.rs` | the same chunks in one pass, for a backup |
@@ -16,7 +16,7 @@
 //!
 //! # Checkpoints
 //! A machine's files are self-contained: they also hold the applied index, the membership and the
-//! state of the layers. A *checkpoint* is therefore a snapshot without chunks. It is written after
+//! rest of the applier. A *checkpoint* is therefore a snapshot without chunks. It is written after
 //! the machine has made its index durable, and it frees the log as any snapshot does.
 //!
 //! # Starting
@@ -38,12 +38,11 @@ mod export;
 mod feed_io;
 mod frozen;
 mod host;
-mod layered;
-mod parts;
+mod job;
 mod readers;
 mod records;
 mod scan;
-mod stack;
+mod stored;
 mod stored_layers;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -59,13 +58,13 @@ pub(crate) use frozen::{Frozen, decode_header};
 pub(crate) use host::ReadQueue;
 pub use host::{DurableShards, KeptLog, MachineFiles, Workers};
 #[doc(hidden)]
-pub use parts::verify_feed;
+pub use stored::verify_feed;
 pub(crate) use readers::{HistorySource, Lanes};
 #[doc(hidden)]
 pub use records::{Applied, applied_in, version_in};
-pub(crate) use records::{Progress, is_same_node};
+pub(crate) use records::{Progress, Records, Stored, is_same_node};
 pub(crate) use scan::Scan;
-pub(crate) use stack::{Job, Outcome};
+pub(crate) use job::{Job, Outcome};
 pub(crate) use worker::{Failure, Worker};
 
 /// The *history* of a shard: the commands that its state machine has seen, kept in files of their

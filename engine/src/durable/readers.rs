@@ -37,7 +37,7 @@ impl HistorySource {
     pub(crate) fn feed(&self) -> &Feed {
         match self {
             Self::InMemory(machine) => machine.feed(),
-            Self::OnDisk(worker) => &worker.feed,
+            Self::OnDisk(worker) => worker.machine().feed(),
         }
     }
 

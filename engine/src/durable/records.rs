@@ -1,7 +1,7 @@
 //! [`Records`]: the engine's part of a durable machine's files, which is stored with each batch.
 //!
 //! Storing all sessions and timers with each batch would cost too much. The records therefore hold
-//! a *base*, which is a snapshot of the layers, and a *journal* of what the layers have seen since:
+//! a *base*, which is a snapshot of the sessions, and a *journal* of what the sessions have seen since:
 //! each entry without the machine's payload, and the machine's reply if a session keeps it. A
 //! journal that outgrows its base is replaced by a new base. `docs/snapshot-format.md` specifies
 //! the encoding.
@@ -38,25 +38,25 @@ pub(crate) struct Progress {
     pub(crate) in_effect: InEffect,
 }
 
-/// Consecutive entries that look the same to the layers.
+/// Consecutive entries that look the same to the sessions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Item {
-    pub(super) indexes: Range<u64>,
+pub(crate) struct Item {
+    pub(crate) indexes: Range<u64>,
     pub(super) header: Vec<u8>,
     pub(super) reply: Vec<u8>,
 }
 
-/// The state of the layers, as read from the records.
+/// The state of the sessions, as read from the records.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Stored {
-    /// The chunks of the base. Without any, the layers start empty.
-    pub(super) base: Vec<Vec<u8>>,
-    pub(super) journal: Vec<Item>,
+pub(crate) struct Stored {
+    /// The chunks of the base. Without any, the sessions start empty.
+    pub(crate) base: Vec<Vec<u8>>,
+    pub(crate) journal: Vec<Item>,
 }
 
 /// Tracks which records exist, and encodes the changes to them.
 #[derive(Debug)]
-pub(super) struct Records {
+pub(crate) struct Records {
     pub(super) progress: Progress,
     /// The numbers of the base's records. The journal's records follow, up to `next`.
     base: Range<u64>,
@@ -85,7 +85,7 @@ impl Default for Records {
 
 impl Records {
     /// Decodes the records of a machine.
-    pub(super) fn decode(records: Vec<(u64, Vec<u8>)>) -> Result<(Self, Stored), MachineError> {
+    pub(crate) fn decode(records: Vec<(u64, Vec<u8>)>) -> Result<(Self, Stored), MachineError> {
         if records.is_empty() {
             return Ok(Default::default());
         }
@@ -144,6 +144,11 @@ impl Records {
         last.indexes.end = indexes.end;
     }
 
+    /// Returns about how much the journal has grown since the last commit.
+    pub(super) fn uncommitted_bytes(&self) -> usize {
+        self.tail.len()
+    }
+
     /// Returns true if the next commit should replace the journal with a new base.
     pub(super) fn wants_base(&self) -> bool {
         self.journal_cost >= self.base_bytes.max(JOURNAL_COST_MIN)
@@ -183,8 +188,8 @@ impl Records {
 }
 
 impl Item {
-    /// Returns the entry that has the same effect on the layers as each of the original ones.
-    pub(super) fn payload(&self) -> Bytes {
+    /// Returns the entry that has the same effect on the sessions as each of the original ones.
+    pub(crate) fn payload(&self) -> Bytes {
         Bytes::copy_from_slice(&self.header)
     }
 

@@ -12,9 +12,10 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
 
-use super::parts::Parts;
+use crate::apply::EntryFormat;
 use super::records::{Progress, Records};
-use super::stack::{Job, Stack};
+use super::job::Job;
+use super::stored::DiskApplier;
 use super::{
     Commit, DiskUse, DurableMachine, DurableShards, Failure, MachineError, MachineFiles, StateView,
     Worker, Workers,
@@ -27,7 +28,7 @@ use crate::machine::layers::timers::{self, TimerId};
 use crate::machine::sink::ChunkSink;
 use crate::raft::membership::Configuration;
 use crate::raft::{Entry, EntryKind, EntryRun};
-use crate::{Apply, LogIndex, NodeId, ShardId, Term, snapshot_chunks};
+use crate::{Apply, LogIndex, NodeId, ShardId, Term};
 
 /// Replies with the number of entries that it has applied.
 #[derive(Clone, Default)]
@@ -103,21 +104,20 @@ impl StateView for Counter {
     }
 }
 
-const LAYERS: [Layer; 3] = [Layer::Sessions, Layer::TimersOverOldLog, Layer::Durable];
-
-fn open(files: Counter) -> Stack {
-    open_with(&LAYERS, files)
+fn open(files: Counter) -> DiskApplier {
+    open_with(Some(Layer::TimersOverOldLog), files)
 }
 
-fn open_with(layers: &[Layer], files: Counter) -> Stack {
-    let mut stack = Stack::new(ShardId(0), [7; 16], layers.to_vec(), 1);
-    stack.open(Parts::new(Box::new(files), Default::default())).unwrap();
-    stack
+fn open_with(client_timers: Option<Layer>, files: Counter) -> DiskApplier {
+    let format = EntryFormat { client_timers, ..EntryFormat::sessions(None) };
+    let mut applier = DiskApplier::new(Box::new(files), Default::default(), format);
+    applier.open().unwrap();
+    applier
 }
 
-fn files(stack: &mut Stack) -> Counter {
+fn files(applier: &mut DiskApplier) -> Counter {
     let job = Job { queries: vec![Bytes::new()], ..Job::default() };
-    let mut bytes = stack.run(job).unwrap().answers.remove(0).unwrap();
+    let mut bytes = applier.run(job).unwrap().answers.remove(0).unwrap();
     let mut files = Counter { count: bytes.get_u64_le(), ..Counter::default() };
     while !bytes.is_empty() {
         let (number, len) = (bytes.get_u64_le(), bytes.get_u64_le());
@@ -126,13 +126,13 @@ fn files(stack: &mut Stack) -> Counter {
     files
 }
 
-fn apply(stack: &mut Stack, payloads: &[Bytes]) -> Vec<Bytes> {
+fn apply(applier: &mut DiskApplier, payloads: &[Bytes]) -> Vec<Bytes> {
     let entry = |(index, payload): (u64, &Bytes)| {
         let (index, payload) = (LogIndex(index), payload.clone());
         Entry { term: Term(1), index, kind: EntryKind::Normal, payload }.into()
     };
-    let runs = (stack.progress().index.0 + 1..).zip(payloads).map(entry).collect();
-    let outcome = stack.run(Job { runs, wants_replies: true, ..Job::default() }).unwrap();
+    let runs = (applier.progress().index.0 + 1..).zip(payloads).map(entry).collect();
+    let outcome = applier.run(Job { runs, wants_replies: true, ..Job::default() }).unwrap();
     outcome.replies.into_iter().map(|(_, reply)| reply).collect()
 }
 
@@ -185,23 +185,23 @@ fn a_machine_that_is_reopened_after_any_batch_continues_like_one_that_kept_runni
         let next = running.progress().index.0 + 1;
         batch = (next..next + 1 + below(39, next)).map(|at| draw(at, &mut requests)).collect();
     }
-    let layers = |stack: &mut Stack| snapshot_chunks(stack.layers().snapshot().unwrap()).unwrap();
+    let layers = |applier: &mut DiskApplier| applier.session_chunks().unwrap();
     assert!(layers(&mut reopened) == layers(&mut running));
     assert!(duplicates > 100 && has_shrunk, "{duplicates} duplicates, {most_records} records");
 }
 
 #[test]
 fn a_machine_that_is_reopened_inside_a_round_applies_the_rest_and_keeps_the_replies() {
-    let (mut stack, session, first) = (open(Counter::default()), SessionId(1), RequestId(1));
+    let (mut applier, session, first) = (open(Counter::default()), SessionId(1), RequestId(1));
     let mut round = vec![Bytes::from_static(&[RoundHeader::CALL, b'x']); 5];
     round[0] = [&RoundHeader { entries: 5, session, number: 1, first }.encode()[..], &round[0]]
         .concat()
         .into();
-    apply(&mut stack, &[session::Entry::Open.encode()]);
-    let mut replies = apply(&mut stack, &round[..3]);
-    stack = open(files(&mut stack));
-    replies.extend(apply(&mut stack, &round[3..]));
-    for (reply, again) in replies.iter().zip(apply(&mut stack, &round)) {
+    apply(&mut applier, &[session::Entry::Open.encode()]);
+    let mut replies = apply(&mut applier, &round[..3]);
+    applier = open(files(&mut applier));
+    replies.extend(apply(&mut applier, &round[3..]));
+    for (reply, again) in replies.iter().zip(apply(&mut applier, &round)) {
         let Ok(SessionReply::Applied(reply)) = SessionReply::decode(reply) else {
             panic!("{reply:?}")
         };
@@ -221,15 +221,15 @@ fn commands_that_are_applied_together_have_the_effect_of_single_ones() {
     // The second round repeats the first, and a stray member follows it.
     let entries =
         [&[session::Entry::Open.encode()], &round(5)[..], &round(9), &round(2)[1..]].concat();
-    let open = |files| open_with(&[Layer::Sessions, Layer::Durable], files);
+    let open = |files| open_with(None, files);
     let (mut single, mut together) = (open(Counter::default()), open(Counter::default()));
     let replies = apply(&mut single, &entries);
     let runs = vec![EntryRun::new(Term(1), LogIndex(1), entries.iter().collect())];
     let unanswered = [2..6, 7..15, 16..17].map(|it| LogIndex(it.start)..LogIndex(it.end)).into();
     let job = Job { runs, wants_replies: true, unanswered, ..Job::default() };
-    let expected = [1, 2, 6, 7, 15].map(|at| (LogIndex(at), replies[at as usize - 1].clone()));
+    let expected = [1, 6, 15].map(|at| (LogIndex(at), replies[at as usize - 1].clone()));
     assert_eq!(together.run(job).unwrap().replies, expected);
-    let layers = |stack: &mut Stack| snapshot_chunks(stack.layers().snapshot().unwrap()).unwrap();
+    let layers = |applier: &mut DiskApplier| applier.session_chunks().unwrap();
     assert_eq!(layers(&mut together), layers(&mut single));
     let left = files(&mut together);
     assert_eq!(left.count, 9);
@@ -238,28 +238,28 @@ fn commands_that_are_applied_together_have_the_effect_of_single_ones() {
 
 #[test]
 fn entries_outside_of_sessions_add_no_records() {
-    let mut stack = open(Counter::default());
+    let mut applier = open(Counter::default());
     let batch = vec![session::Entry::Plain(vec![b'x'; 100].into()).encode(); 10];
-    (0..100).for_each(|_| drop(apply(&mut stack, &batch)));
-    let files = files(&mut stack);
+    (0..100).for_each(|_| drop(apply(&mut applier, &batch)));
+    let files = files(&mut applier);
     assert_eq!((files.count, files.records.len()), (1000, 1));
     assert!(files.records[&0].len() < 64);
 }
 
 #[test]
 fn a_machine_with_a_damaged_or_missing_record_counts_as_empty() {
-    let mut stack = open(Counter::default());
+    let mut applier = open(Counter::default());
     let set = timers::Entry::Set { at_ms: 1, payload: vec![0; 500].into() };
-    apply(&mut stack, &[session::Entry::Plain(set.encode()).encode()]);
-    let whole = files(&mut stack);
+    apply(&mut applier, &[session::Entry::Plain(set.encode()).encode()]);
+    let whole = files(&mut applier);
     assert_eq!((whole.records.len(), open(whole.clone()).progress().index), (2, LogIndex(1)));
     for number in 0..2 {
         let (mut flipped, mut missing) = (whole.clone(), whole.clone());
         flipped.records.get_mut(&number).unwrap()[20] ^= 1;
         missing.records.remove(&number);
-        for mut stack in [flipped, missing].map(open) {
-            assert_eq!(stack.progress().index, LogIndex(0));
-            assert!(files(&mut stack).records.is_empty(), "the first job clears the files");
+        for mut applier in [flipped, missing].map(open) {
+            assert_eq!(applier.progress().index, LogIndex(0));
+            assert!(files(&mut applier).records.is_empty(), "the first job clears the files");
         }
     }
 }

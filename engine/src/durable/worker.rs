@@ -1,6 +1,6 @@
 //! [`Worker`]: a core's handle to a durable state machine.
 //!
-//! The [`Stack`] is either here or with a job on another thread, so it needs no lock. After an
+//! The [`DiskApplier`] is either here or with a job on another thread, so it needs no lock. After an
 //! error or a panic it is dropped, and the worker is never used again.
 
 use std::cell::{Cell, RefCell};
@@ -14,19 +14,20 @@ use futures_util::FutureExt;
 
 use super::check::Finding;
 use super::host::{DurableShards, MachineFiles};
-use super::layered::{Layered, stack_of};
-use super::parts::{Compared, Parts};
+use super::job::{Compared, Job, Outcome};
 use super::records::Progress;
-use super::stack::{Job, Outcome, Stack, Status};
+use super::stored::{DiskApplier, OnDisk, Status};
+use crate::apply::{Applier, EntryFormat, StandIn};
+use crate::machine::layers::Layer;
 use super::{feed_io, frozen};
-use crate::feed::{Durability, Feed, OwnChunks};
+use crate::feed::{Durability, OwnChunks};
 use crate::host::{Machine, Stopped};
 use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::panics::contain_panic;
 use crate::machine::stored_files::StoredFiles;
 use crate::machine::versions::scope::{self, Scope};
-use crate::machine::versions::with_version;
+use crate::machine::versions::{InEffect, with_version};
 use crate::raft::{Raft, VotingStatus};
 use crate::services::{DueTimers, FeedPlan, Services};
 use crate::snapshot::installer::RestoreError;
@@ -67,10 +68,11 @@ impl FilesInUse {
 pub(crate) struct Worker {
     shard: ShardId,
     host: Rc<DurableShards>,
-    /// Layers without a state, which tell the core whether a payload frees space. It also records
-    /// why the machine has stopped.
+    /// The core's view of the machine: its version, its readers, and why it has stopped.
     machine: Machine,
-    stack: RefCell<Option<Box<Stack>>>,
+    applier: RefCell<Option<Box<DiskApplier>>>,
+    /// The id of the log, until the machine is opened or closed.
+    unopened: Cell<Option<[u8; 16]>>,
     files: FilesInUse,
     pub(super) stored: RefCell<Option<Weak<dyn StoredFiles>>>,
     pub(super) finding: RefCell<Option<Box<Finding>>>,
@@ -93,16 +95,17 @@ pub(crate) struct Worker {
     /// Whether the last digest is missing for another reason than that the machine provides none.
     pub(crate) has_failed_digest: Cell<bool>,
     pub(crate) gauges: RefCell<Gauges>,
-    /// The history after the last job, and its readers.
-    pub(crate) feed: Feed,
 }
 
 impl Worker {
     /// Creates the worker of a shard. [`Worker::open`] must be called next.
     pub(crate) fn new(host: &Rc<DurableShards>, shard: ShardId, log_id: [u8; 16]) -> Rc<Self> {
-        let layers = stack_of(&host.layers, host.log.is_some());
-        let stateless = Layered::new(&layers, 1, host.frees_space).into_outer();
-        let machine = Machine::with_layers(stateless, layers.clone());
+        let find = |kind| host.layers.iter().copied().find(|layer| layer.kind() == kind);
+        let (sessions, client_timers) = (find(Layer::Sessions), find(Layer::Timers));
+        let format = EntryFormat { sessions, sessions_since: host.sessions_since, client_timers };
+        let stand_in = Box::new(StandIn { frees_space: host.frees_space, reply: Vec::new() });
+        let marks = &[Layer::Durable, Layer::Log][..=usize::from(host.log.is_some())];
+        let machine = Machine::with_format(stand_in, format, marks);
         if host.offers_feed || host.log.is_some() {
             machine.offer_feed(None);
         }
@@ -110,12 +113,8 @@ impl Worker {
             shard,
             host: host.clone(),
             machine,
-            stack: RefCell::new(Some(Box::new(Stack::new(
-                shard,
-                log_id,
-                layers,
-                host.sessions_since,
-            )))),
+            applier: RefCell::default(),
+            unopened: Cell::new(Some(log_id)),
             files: FilesInUse(Arc::new((host.files.clone(), shard))),
             stored: RefCell::default(),
             finding: RefCell::default(),
@@ -132,7 +131,6 @@ impl Worker {
             is_digesting: Cell::default(),
             has_failed_digest: Cell::default(),
             gauges: RefCell::default(),
-            feed: Feed::default(),
         })
     }
 
@@ -142,16 +140,18 @@ impl Worker {
         let next = Self::new(&self.host, self.shard, log_id);
         next.status.set(self.status());
         next.is_alone.set(self.is_alone.get());
-        next.stack.borrow_mut().iter_mut().for_each(|stack| stack.inherit(self.status()));
         next
     }
 
     /// Opens the machine's files. The error is the cause.
     pub(crate) async fn open(self: &Rc<Self>) -> Result<(), String> {
         let (files, shard) = (self.host.files.clone(), self.shard);
-        let (keeps_commands, offers_feed) = (self.has_history(), self.host.offers_feed);
+        let (keeps_commands, offers_empty_feed) = (self.has_history(), self.host.offers_feed);
         let log = self.host.log.as_ref().or(self.host.events.as_ref()).cloned();
-        let open = move |stack: &mut Stack| {
+        let (log_id, before) = (self.unopened.take(), self.status());
+        let format = self.machine.applier().format();
+        let open = move || {
+            let log_id = log_id.ok_or_else(has_stopped)?;
             let machine = files.open(shard)?;
             let plan = log.map(|log| FeedPlan {
                 retention: log.retention,
@@ -159,12 +159,14 @@ impl Worker {
                 durability: Durability::of(&*machine),
                 keeps_commands,
             });
-            let mut parts = Parts::new(machine, Services::new(plan)?);
-            parts.offers_feed = offers_feed;
-            parts.mark = files.is_marked(shard).then_some((files, shard));
-            stack.open(parts)
+            let services = Some(Box::new(Services::new(plan)?));
+            let marked_in = files.is_marked(shard).then_some(files);
+            let disk = OnDisk { shard, log_id, marked_in, ..OnDisk::default() };
+            let mut applier =
+                Box::new(Applier { services, offers_empty_feed, ..Applier::new(machine, disk, format) });
+            applier.open().map(|()| applier)
         };
-        self.lend(open)
+        self.lend_from(open, move |applier| applier.resume(before))
             .await
             .inspect_err(|error| drop(self.stop(error)))
             .map_err(|it| it.to_string())
@@ -225,7 +227,7 @@ impl Worker {
         self.can_resume.load(Ordering::Acquire)
     }
 
-    /// Returns true if a job has the stack.
+    /// Returns true if a job has the applier.
     pub(crate) fn is_lent(&self) -> bool {
         self.is_lent.get()
     }
@@ -236,14 +238,25 @@ impl Worker {
 
     /// Starts to drop a machine that gets no more jobs, unless one is still running.
     pub(crate) fn release(&self) {
-        self.feed.publish(None, None);
-        self.feed.interrupt();
-        self.stack.take().into_iter().for_each(|stack| self.drop_elsewhere(stack));
+        self.retire().into_iter().for_each(|applier| self.drop_elsewhere(applier));
+    }
+
+    /// Takes the applier for good.
+    fn retire(&self) -> Option<Box<DiskApplier>> {
+        self.close_feed();
+        self.unopened.set(None);
+        self.applier.take()
+    }
+
+    /// Withdraws the feed, and makes the waiting readers ask again.
+    pub(crate) fn close_feed(&self) {
+        self.machine.publish(None);
+        self.machine.interrupt_readers();
     }
 
     /// Returns true once the machine and all its views are dropped.
     pub(crate) fn is_closed(&self) -> bool {
-        self.stack.borrow().is_none() && Arc::strong_count(&self.files.0) == 1
+        self.applier.borrow().is_none() && Arc::strong_count(&self.files.0) == 1
     }
 
     pub(crate) fn host(&self) -> &DurableShards {
@@ -268,26 +281,28 @@ impl Worker {
         self.status.get()
     }
 
-    /// Returns the schedule of the layers' hook after the last job.
+    /// Returns the schedule of the hook after the last job.
     pub(crate) fn hook_times(&self) -> HookTimes {
         self.hook_times.get()
     }
 
-    /// Calls the layers' hook, unless a job is running. The layers do not block.
+    /// Calls the applier's hook, unless a job is running.
     pub(crate) fn call_hook(&self, call: HookCall) -> (Vec<bytes::Bytes>, Option<DueTimers>) {
-        self.stack.borrow_mut().as_mut().map(|stack| stack.call_hook(call)).unwrap_or_default()
+        let has_expired_data = self.status().deadline_ms.is_some_and(|it| it <= call.unix_ms);
+let mut applier = self.applier.borrow_mut();
+applier.as_mut().map(|it| it.call_hook(call, has_expired_data)).unwrap_or_default()
     }
 
     /// Returns the last applied entry. Only for the start, when no job is running.
     pub(crate) fn progress(&self) -> Progress {
-        self.stack.borrow().as_ref().map(|stack| stack.progress().clone()).unwrap_or_default()
+        self.applier.borrow().as_ref().map(|applier| applier.progress().clone()).unwrap_or_default()
     }
 
     /// Treats the machine as empty from now on. Only for the start, when no job is running.
     pub(crate) fn forget(&self) {
-        if let Some(mut stack) = self.stack.take() {
-            stack.forget();
-            self.take_back(stack);
+        if let Some(mut applier) = self.applier.take() {
+            applier.forget();
+            self.take_back(applier);
         }
     }
 
@@ -298,22 +313,22 @@ impl Worker {
     ) -> impl Future<Output = Result<Outcome, Stopped>> + use<> {
         let rewrites = self.wants_rewrite.take();
         let turn = self
-            .stack
+            .applier
             .borrow_mut()
             .as_mut()
             .filter(|_| !rewrites)
             .and_then(|it| feed_io::take_turn(&self.host, it));
-        let outcome = match turn.and_then(|turn| Some((turn, self.stack.take()?))) {
-            Some((turn, stack)) => {
+        let outcome = match turn.and_then(|turn| Some((turn, self.applier.take()?))) {
+            Some((turn, applier)) => {
                 self.is_lent.set(true);
-                let run = self.clone().run_on_core((stack, self.use_files()), job);
+                let run = self.clone().run_on_core((applier, self.use_files()), job);
                 turn.then(|_| run).boxed_local().left_future()
             }
             None => {
-                let run = move |stack: &mut Stack| {
-                    let outcome = stack.run(job)?;
+                let run = move |applier: &mut DiskApplier| {
+                    let outcome = applier.run(job)?;
                     if rewrites {
-                        stack.rewrite()?;
+                        applier.rewrite()?;
                     }
                     Ok(outcome)
                 };
@@ -327,29 +342,28 @@ impl Worker {
     /// Runs a job on the core, unless it may block.
     async fn run_on_core(
         self: Rc<Self>,
-        (mut stack, _files): (Box<Stack>, FilesInUse),
+        (mut applier, _files): (Box<DiskApplier>, FilesInUse),
         mut job: Job,
     ) -> Result<Outcome, MachineError> {
         let must_record = self
             .unrecorded_voters()
             .is_some_and(|is_alone| is_alone || self.was_alone.get().is_some());
-        if must_record || !feed_io::begin_job(&mut stack, &job) {
-            self.stack.replace(Some(stack));
-            return self.lend(move |stack| stack.run(job)).await;
+        if must_record || !feed_io::begin_job(&mut applier, &job) {
+            self.applier.replace(Some(applier));
+            return self.lend(move |applier| applier.run(job)).await;
         }
         let flushes = std::mem::take(&mut job.flushes);
-        let run = || Scope::new(stack.progress().in_effect).run(|| stack.run(job));
-        let (outcome, findings) =
-            (contain_panic(run).unwrap_or_else(panicked), scope::take_findings());
+        let outcome = in_scope(applier.in_effect, || applier.run(job));
+        let findings = scope::take_findings();
         let result =
-            async { Ok((outcome?, feed_io::end_job(&self.host, &mut stack, flushes).await?)) };
+            async { Ok((outcome?, feed_io::end_job(&self.host, &mut applier, flushes).await?)) };
         let result = result.await;
         let _ = self.machine.note(findings); // the next visit handles a suspension
         match result {
             Ok((outcome, rest)) => {
-                self.take_back(stack);
+                self.take_back(applier);
                 match rest {
-                    Some(rest) => drop(self.lend(move |stack| stack.run(rest)).await?),
+                    Some(rest) => drop(self.lend(move |applier| applier.run(rest)).await?),
                     None => {
                         self.is_lent.set(false);
                         self.returned.set();
@@ -359,7 +373,7 @@ impl Worker {
             }
             Err(error) => {
                 // Closing the machine and recording damage may block.
-                self.stack.replace(Some(stack));
+                self.applier.replace(Some(applier));
                 let is_suspended = self.machine.suspended().is_some();
                 let error = if is_suspended { MachineError::failed(error) } else { error };
                 self.lend(move |_| Err(error)).await
@@ -369,7 +383,7 @@ impl Worker {
 
     /// Returns the chunks of a newer state that this replica can make from its feed.
     pub(crate) fn own_chunks(&self) -> Option<OwnChunks> {
-        let retained = self.feed.retained()?;
+        let retained = self.machine.feed().retained()?;
         let files = feed_io::core_files(&self.host, &retained);
         Some(OwnChunks::new(retained, files))
     }
@@ -410,17 +424,15 @@ impl Worker {
     /// Starts to remove the whole state of a freed replica. No job may be running.
     pub(crate) fn free(self: &Rc<Self>) -> impl Future<Output = Result<(), Stopped>> + use<> {
         self.forget_damage();
-        let (worker, outcome) = (self.clone(), self.lend(Stack::free));
+        let (worker, outcome) = (self.clone(), self.lend(DiskApplier::free));
         async move { outcome.await.map_err(|error| worker.stop(&error)) }
     }
 
     /// Closes the machine's files. No job may be running.
     pub(crate) async fn close(&self) {
-        self.feed.publish(None, None);
-        self.feed.interrupt();
-        let stack = self.stack.take();
+        let applier = self.retire();
         // A machine that fails to close is deleted all the same.
-        let _ = self.run(move || Ok(stack.map(drop))).await;
+        let _ = self.run(move || Ok(applier.map(drop))).await;
     }
 
     /// Replaces the state with a snapshot from another replica. The replica must start no jobs
@@ -451,22 +463,22 @@ impl Worker {
         let header = header.and_then(|header| frozen::decode_header(header.bytes()));
         let (in_effect, count) =
             header.ok_or_else(|| refused("it is not that of a durable state machine"))?;
-        let mut layers = Vec::new();
+        let mut sessions = Vec::new();
         for _ in 0..count {
             let piece = chunks.next().await.ok_or_else(|| refused("it ends too early"))?;
-            layers.push(piece?.bytes().to_vec());
+            sessions.push(piece?.bytes().to_vec());
         }
         self.machine.check_running()?;
         if let Some(reason) = self.machine.schema().lacks(in_effect.version) {
             return Err(refused(&reason).into());
         }
         let stop = |error| self.stop(&error);
-        self.feed.publish(None, None);
-        self.lend(move |stack| stack.begin_load(in_effect)).await.map_err(stop)?;
+        self.machine.publish(None);
+        self.lend(move |applier| applier.clear(in_effect)).await.map_err(stop)?;
         while let Some(piece) = chunks.next().await.transpose()? {
             // One chunk at a time, because all shards of the core may be waiting here. The buffer
             // comes back, or each thread would keep spare buffers that it never uses.
-            self.lend(move |stack| stack.load(piece.bytes()).map(|()| piece))
+            self.lend(move |applier| applier.load(piece.bytes()).map(|()| piece))
                 .await
                 .map_err(stop)?;
         }
@@ -474,31 +486,45 @@ impl Worker {
             (manifest.id, manifest.configuration.clone());
         self.forget_damage();
         let progress = Progress { index, term, configuration, in_effect, ..Progress::default() };
-        Ok(self.lend(move |stack| stack.install(progress, &layers)).await.map_err(stop)?)
+        Ok(self.lend(move |applier| applier.install(progress, &sessions)).await.map_err(stop)?)
     }
 
-    /// Lends the stack to `job`, which starts at once.
+    /// Lends the applier to `job`, which starts at once.
     fn lend<T: Send + 'static, F>(
         self: &Rc<Self>,
         job: F,
     ) -> impl Future<Output = Result<T, MachineError>> + use<T, F>
     where
-        F: FnOnce(&mut Stack) -> Result<T, MachineError> + Send + 'static,
+        F: FnOnce(&mut DiskApplier) -> Result<T, MachineError> + Send + 'static,
     {
-        let (worker, stack, files) = (self.clone(), self.stack.take(), self.use_files());
+        let applier = self.applier.take();
+        self.lend_from(|| applier.ok_or_else(has_stopped), job)
+    }
+
+    /// Like [`Worker::lend`], with the applier that `get` returns on the other thread.
+    fn lend_from<T: Send + 'static, G, F>(
+        self: &Rc<Self>,
+        get: G,
+        job: F,
+    ) -> impl Future<Output = Result<T, MachineError>> + use<T, G, F>
+    where
+        G: FnOnce() -> Result<Box<DiskApplier>, MachineError> + Send + 'static,
+        F: FnOnce(&mut DiskApplier) -> Result<T, MachineError> + Send + 'static,
+    {
+        let (worker, files, is_alone) = (self.clone(), self.use_files(), self.unrecorded_voters());
         self.is_lent.set(true);
-        let is_alone = self.unrecorded_voters();
         let result = self.run(move || {
-            let mut stack = stack.ok_or_else(|| MachineError::failed("it has stopped"))?;
             let recorded = files.set_only_voter(is_alone);
-            let run = || Scope::new(stack.progress().in_effect).run(|| job(&mut stack));
-            let result = contain_panic(run).unwrap_or_else(panicked);
-            // Unreadable data is not damage, whatever the machine returned afterwards. Once the
-            // machine is dropped, another shard may replace shared files, so the mark comes first.
-            if !scope::has_unreadable() && stack.has_machine() {
-                files.mark_if_damaged(&result);
-            }
-            Ok((scope::take_findings(), recorded, result.map(|result| (stack, result))))
+            let result = in_scope(InEffect::INITIAL, get).and_then(|mut applier| {
+                let result = in_scope(applier.in_effect, || job(&mut applier));
+                // Unreadable data is not damage, whatever the machine returned afterwards. Once the
+                // machine is dropped, another shard may replace shared files, so the mark comes first.
+                if !scope::has_unreadable() {
+                    files.mark_if_damaged(&result);
+                }
+                result.map(|result| (applier, result))
+            });
+            Ok((scope::take_findings(), recorded, result))
         });
         async move {
             let result = result.await;
@@ -507,31 +533,32 @@ impl Worker {
             let (findings, recorded, result) = result?;
             worker.was_alone.update(|before| recorded.or(before));
             let _ = worker.machine.note(findings); // the next visit handles a suspension
-            let (stack, result) = result.inspect_err(|error| {
+            let (applier, result) = result.inspect_err(|error| {
                 let has_failed_flush = error.is_from_flush || worker.status().has_failed_flush;
                 worker.status.set(Status { has_failed_flush, ..worker.status() });
             })?;
-            worker.take_back(stack);
+            worker.take_back(applier);
             Ok(result)
         }
     }
 
-    fn take_back(&self, mut stack: Box<Stack>) {
-        self.machine.mirror(&stack.schema, stack.progress().in_effect);
-        self.status.set(stack.status());
-        self.stored.replace(stack.stored_files());
-        self.hook_times.set(stack.hook_times());
-        let (retained, appended) = stack.take_history();
-        if retained.is_some() {
+    fn take_back(&self, mut applier: Box<DiskApplier>) {
+        self.machine.mirror(&applier.schema, applier.in_effect);
+        self.status.set(applier.disk.status);
+        self.stored.replace(applier.disk.stored.as_ref().map(Arc::downgrade));
+        self.gauges.replace(std::mem::take(&mut applier.disk.gauges));
+        let deadline_ms = self.status().deadline_ms.filter(|it| *it < u64::MAX);
+        self.hook_times.set(applier.hook_times().or_at(deadline_ms));
+        let is_whole = applier.progress().index > LogIndex(0);
+        if is_whole && applier.offers_feed() {
             self.machine.offer_feed(None);
         }
-        self.gauges.replace(std::mem::take(&mut stack.gauges));
-        self.feed.publish(retained, appended);
-        self.stack.replace(Some(stack));
+        self.machine.publish(applier.services.as_deref_mut().filter(|_| is_whole));
+        self.applier.replace(Some(applier));
     }
 
     /// Runs the application's code on another thread, and turns its panic into an error.
-    pub(super) fn run<T: Send + 'static, F>(
+    pub(crate) fn run<T: Send + 'static, F>(
         &self,
         code: F,
     ) -> impl Future<Output = Result<T, MachineError>> + use<T, F>
@@ -612,14 +639,26 @@ impl Worker {
     }
 }
 
+/// Runs the machine's `code` with this version, and turns its panic into an error.
+fn in_scope<T>(
+    in_effect: InEffect,
+    code: impl FnOnce() -> Result<T, MachineError>,
+) -> Result<T, MachineError> {
+    contain_panic(|| Scope::new(in_effect).run(code)).unwrap_or_else(panicked)
+}
+
+fn has_stopped() -> MachineError {
+    MachineError::failed("it has stopped")
+}
+
 pub(super) fn panicked<T>(text: String) -> Result<T, MachineError> {
     Err(MachineError::failed(format!("it panicked: {text}")))
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        if let Some(stack) = self.stack.take() {
-            self.drop_elsewhere(stack);
+        if let Some(applier) = self.applier.take() {
+            self.drop_elsewhere(applier);
         }
     }
 }

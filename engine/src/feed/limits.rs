@@ -38,7 +38,7 @@ pub const READ_THREADS_MAX: usize = 4;
 pub const SHARED_BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// Size of the records at which a job ends. Small commands can emit large events.
-pub(super) const BATCH_BYTES_MAX: usize = 8 << 20;
+pub(crate) const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// Size of the records that get their checksums together. Reading bytes right after writing them
 /// stalls the processor, and these still fit into its first cache.

@@ -1,5 +1,7 @@
 //! [`Findings`]: what a replica's state machine has reported, and the core has not dealt with yet.
 
+use super::{Machine, Stopped};
+use crate::machine::versions::scope::Finding;
 use crate::LogIndex;
 use crate::limits::SAMPLES_PER_VISIT_MAX;
 use crate::machine::digests::Digest;
@@ -9,8 +11,8 @@ pub(crate) type Digests = (Vec<(LogIndex, Digest)>, Option<(LogIndex, Option<Dig
 
 #[derive(Default)]
 pub(super) struct Findings {
-    pub(super) digests: Digests,
-    pub(super) skips: Option<Skips>,
+    digests: Digests,
+    skips: Option<Skips>,
 }
 
 /// The unchecked commands that a replica has skipped since it started.
@@ -24,14 +26,58 @@ pub(crate) struct Skips {
 }
 
 impl Findings {
-    pub(super) fn add_sample(&mut self, index: LogIndex, digest: Digest) {
+    fn add_sample(&mut self, index: LogIndex, digest: Digest) {
         if self.digests.0.len() < SAMPLES_PER_VISIT_MAX {
             self.digests.0.push((index, digest));
         }
     }
 
-    pub(super) fn add_skip(&mut self, index: LogIndex, reason: String) {
+    fn add_skip(&mut self, index: LogIndex, reason: String) {
         let skips = self.skips.get_or_insert(Skips { count: 0, first: index, last: index, reason });
         (skips.count, skips.last) = (skips.count + 1, index);
+    }
+}
+
+impl Machine {
+    /// Records what the machine has reported. Fails if that suspends it.
+    pub(crate) fn note(&self, findings: Vec<Finding>) -> Result<(), Stopped> {
+        let mut kept = self.0.findings.borrow_mut();
+        for finding in findings {
+            match finding {
+                Finding::Sample(index, hash) => {
+                    kept.get_or_insert_default().add_sample(index, hash.into())
+                }
+                Finding::Skipped(index, reason) => {
+                    kept.get_or_insert_default().add_skip(index, reason)
+                }
+                Finding::Unreadable(cause) => {
+                    return Err(self.suspend(&format!(
+                        "{cause}; no data is lost: start this node with a program that can read it"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the digest of the whole state at `index`.
+    pub(crate) fn note_state(&self, index: LogIndex, digest: Option<Digest>) {
+        self.0.findings.borrow_mut().get_or_insert_default().digests.1 = Some((index, digest));
+    }
+
+    #[inline]
+    pub(crate) fn has_findings(&self) -> bool {
+        self.0.findings.borrow().is_some()
+    }
+
+    pub(crate) fn take_digests(&self) -> Digests {
+        let mut kept = self.0.findings.borrow_mut();
+        let digests = kept.as_mut().map(|it| std::mem::take(&mut it.digests));
+        kept.take_if(|it| it.skips.is_none());
+        digests.unwrap_or_default()
+    }
+
+    pub(crate) fn skips(&self) -> Option<Skips> {
+        self.0.findings.borrow().as_ref()?.skips.clone()
     }
 }

@@ -56,6 +56,7 @@ impl Layer {
 
     /// Returns true if the layer drops entries that are not in its format, instead of passing them
     /// on.
+    #[inline]
     pub(crate) fn is_strict(self) -> bool {
         matches!(self, Self::Sessions | Self::Timers)
     }

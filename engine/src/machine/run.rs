@@ -95,20 +95,41 @@ impl<'a> ApplyRun<'a> {
     }
 
     /// Runs `apply` with this run limited to its next `count` entries, each without its first
-    /// `header_bytes` bytes. Returns how many entries were taken.
-    pub(crate) fn narrow(
+    /// `header_bytes` bytes. Also returns how many entries were taken.
+    #[inline]
+    pub(crate) fn narrow<T>(
         &mut self,
         count: usize,
         header_bytes: usize,
-        apply: impl FnOnce(&mut Self),
-    ) -> usize {
+        apply: impl FnOnce(&mut Self) -> T,
+    ) -> (usize, T) {
         let (first, end) = (self.next, self.end);
         self.end = end.min(LogIndex(first.0.saturating_add(count as u64)));
         self.header_bytes += header_bytes;
-        apply(self);
+        let result = apply(self);
         self.header_bytes -= header_bytes;
         self.end = end;
-        (self.next.0 - first.0) as usize
+        ((self.next.0 - first.0) as usize, result)
+    }
+
+    /// Returns the payload that the iterator is certain to return next.
+    #[inline]
+    pub(crate) fn peek_in_time(&mut self) -> Option<&'a [u8]> {
+        self.peek().next().filter(|_| self.pace.has_time())
+    }
+
+    /// Takes the next entry, if `accept` returns true for its payload.
+    #[inline(always)]
+    pub(crate) fn next_if(
+        &mut self,
+        accept: impl FnOnce(&[u8]) -> bool,
+    ) -> Option<(LogIndex, &'a [u8])> {
+        let (index, mut rest) = (self.next, self.payloads.clone());
+        let payload = &rest.next().filter(|_| index < self.end)?[self.header_bytes..];
+        (accept(payload) && self.pace.admit()).then(|| {
+            (self.next, self.payloads) = (LogIndex(index.0 + 1), rest);
+            (index, payload)
+        })
     }
 
     /// Returns true unless the entries or the time are used up.
@@ -194,9 +215,14 @@ impl<'a> Pace<'a> {
     /// Returns true, and counts the entry, if there is time for another one.
     #[inline]
     pub(crate) fn admit(&mut self) -> bool {
-        let admits = self.admitted != self.check_at || self.check();
+        let admits = self.has_time();
         self.admitted += u64::from(admits);
         admits
+    }
+
+    #[inline]
+    fn has_time(&mut self) -> bool {
+        self.admitted != self.check_at || self.check()
     }
 
     /// Returns true if an entry has been refused because the time is up.
@@ -248,7 +274,7 @@ mod tests {
     fn the_default_applies_each_entry_and_a_layer_can_strip_its_header() {
         let (payloads, mut machine) = (numbers(40), Journal::default());
         let mut run = ApplyRun::new(ShardId(0), Term(1), LogIndex(100), &payloads);
-        let taken = run.narrow(3, 1, |run| machine.apply_run(run, &mut BytesMut::new()));
+        let (taken, ()) = run.narrow(3, 1, |run| machine.apply_run(run, &mut BytesMut::new()));
         machine.apply_run(&mut run, &mut BytesMut::new());
         let expected =
             (0..40).map(|at| (100 + at, format!("{}{at}", if at < 3 { "" } else { "#" })));

@@ -120,7 +120,7 @@ impl Replica {
             if unanswered > 1 && !self.machine.is_writing_snapshot() {
                 let start = (term, self.applied.next());
                 let mut rest = ApplyRun::paced(self.id, start, run.buffer(), payloads, *pace);
-                let outcome = self.machine.apply_run(&mut rest, unanswered, scratch);
+                let outcome = self.machine.apply_run(&mut rest, unanswered, None, scratch);
                 let taken = rest.next_index().prev();
                 pace.follow(&rest.pace);
                 payloads = rest.into_rest();
@@ -174,11 +174,7 @@ impl Replica {
         let (term, index) = (run.term(), self.applied.next());
         if run.kind() == EntryKind::Normal {
             let entry = Apply { shard: self.id, index, term, payload };
-            let outcome = match index > self.unanswered_until() {
-                true => self.machine.apply(entry, scratch),
-                false => self.machine.apply_unanswered(entry, scratch),
-            };
-            if outcome.is_err() {
+            if self.machine.apply(entry, index > self.unanswered_until(), scratch).is_err() {
                 return false;
             }
         } else if run.kind() == EntryKind::Noop && !payload.is_empty() {

@@ -204,8 +204,7 @@ impl Replica {
         (self.snapshot_seen, self.freshness) = (None, None);
         self.fetched.free();
         if let Some(worker) = self.durable.take().map(|durable| durable.worker) {
-            worker.feed.publish(None, None);
-            worker.feed.interrupt();
+            worker.close_feed();
             self.make_durable(worker, LogIndex(0));
         }
     }

@@ -119,7 +119,6 @@ impl Replica {
 
     /// Makes the waiting readers ask again.
     pub(crate) fn interrupt_readers(&self) {
-        self.durable.iter().for_each(|durable| durable.worker.feed.interrupt());
         self.machine.interrupt_readers();
     }
 

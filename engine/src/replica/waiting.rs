@@ -223,6 +223,8 @@ impl Replica {
     /// Returns the entries whose replies are not needed, of the batches that start by `last`.
     pub(super) fn unanswered(&self, last: LogIndex) -> Vec<Range<LogIndex>> {
         let requests = self.waiting.iter().take_while(|it| it.first() <= last);
+        // Other requests may have taken the indexes of a batch from an earlier term.
+        let requests = requests.filter(|it| it.position.term == self.raft.term());
         Vec::from_iter(requests.filter_map(|Waiting { position, answer }| match answer {
             Answer::Batch(it) => Some(it.first..it.first_reply(position.index).min(position.index)),
             _ => None,
@@ -253,7 +255,7 @@ impl Replica {
     ) -> Option<bool> {
         let Answer::Round(round) = &mut self.waiting.front_mut()?.answer else { return None };
         let (before, mut payloads) = (round.replies.len(), run.peek());
-        let outcome = self.machine.apply_answered(run, count, &mut round.replies, scratch);
+        let outcome = self.machine.apply_run(run, count, Some(&mut round.replies), scratch);
         let answered = round.replies.len() - before;
         self.applied.0 += answered as u64;
         outcome.ok()?;

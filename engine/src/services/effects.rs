@@ -30,10 +30,20 @@ struct State {
     /// Whether `LENT` holds anything. This is cheaper to read, because it has no destructor.
     is_lent: bool,
     history: HistoryId,
+    /// The size of the events and timers so far.
+    bytes: u32,
 }
 
 impl State {
-    const OUTSIDE: Self = Self { takes_events: false, is_lent: false, history: HistoryId(0) };
+    const OUTSIDE: Self = Self { takes_events: false, is_lent: false, history: HistoryId(0), bytes: 0 };
+}
+
+/// What the applier gives to a call of the machine.
+#[derive(Default)]
+pub(crate) struct EffectContext {
+    pub(super) clock: Option<Box<Clock>>,
+    pub(super) history: HistoryId,
+    pub(super) refuses_events: bool,
 }
 
 /// The part of a shard's services that its machine can change.
@@ -46,8 +56,7 @@ pub(crate) struct Lent {
 /// Runs `code`, which may have effects. Returns `clock` and the events, unless there are neither.
 #[inline]
 pub(crate) fn collect<T>(
-    (clock, history): (Option<Box<Clock>>, HistoryId),
-    takes_events: bool,
+    EffectContext { clock, history, refuses_events }: EffectContext,
     code: impl FnOnce() -> T,
 ) -> (T, Option<Lent>) {
     /// Keeps the effects of a call that panics from reaching the thread's next shard.
@@ -58,7 +67,7 @@ pub(crate) fn collect<T>(
             LENT.take();
         }
     }
-    STATE.set(State { takes_events, is_lent: clock.is_some(), history });
+    STATE.set(State { takes_events: !refuses_events, is_lent: clock.is_some(), history, bytes: 0 });
     if clock.is_some() {
         LENT.with_borrow_mut(|lent| lent.clock = clock);
     }
@@ -66,6 +75,17 @@ pub(crate) fn collect<T>(
     let result = code();
     std::mem::forget(guard);
     (result, STATE.replace(State::OUTSIDE).is_lent.then(|| LENT.take()))
+}
+
+/// Returns the memory that the effects of the current [`collect`] have taken.
+#[inline]
+pub(crate) fn bytes() -> usize {
+    STATE.get().bytes as usize
+}
+
+fn count_effect(bytes: usize) {
+    let bytes = STATE.get().bytes.saturating_add((bytes + size_of::<Vec<u8>>()) as u32);
+    STATE.set(State { is_lent: true, bytes, ..STATE.get() });
 }
 
 /// Why an effect was refused. All replicas refuse it alike.
@@ -146,7 +166,7 @@ pub fn history() -> HistoryId {
 pub fn after(delay: Duration, command: &[u8]) -> Result<TimerId, EffectError> {
     EffectError::check_size("a timer's command", command.len(), TIMER_PAYLOAD_BYTES_MAX as usize)?;
     let delay_ms = delay.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX);
-    let set = with_clock(|clock| clock.set(delay_ms, command));
+    let set = with_clock(|clock| clock.set(delay_ms, command).inspect(|_| count_effect(command.len())));
     set.ok_or(EffectError::NoTime)?.ok_or(EffectError::TooManyTimers)
 }
 
@@ -179,7 +199,7 @@ pub fn emit_large(event: Vec<u8>) -> Result<(), EffectError> {
     if !takes_events() {
         return Err(EffectError::NoFeed);
     }
-    STATE.set(State { is_lent: true, ..STATE.get() });
+    count_effect(event.len());
     LENT.with_borrow_mut(|lent| lent.events.push(event));
     Ok(())
 }

@@ -12,7 +12,7 @@ use crate::machine::sink::ChunkSink;
 
 const MAGIC: &[u8] = b"CORACLET";
 const VERSION: u8 = 1;
-/// The version once the shard has applied [`Marker::Name`](super::Marker::Name).
+/// The version once the shard has applied `Marker::Name`.
 const VERSION_NAMED: u8 = 2;
 const HAS_CLOCK: u8 = 1;
 const HAS_EVENTS: u8 = 2;

@@ -6,12 +6,12 @@
 //!
 //! | entry | effect |
 //! |---|---|
-//! | [`Marker::Time`] | sets the time; it precedes commands if the schema asks for it |
-//! | [`Marker::Fire`] | sets the time, and applies the earliest timer if it is due |
-//! | [`Marker::Feed`] | starts the feed; it precedes changes to a feed of events |
-//! | [`Marker::History`] | begins a new history, and records where the feed ended in the last one |
-//! | [`Marker::Name`] | names a first history, and allows stamped changes |
-//! | [`Marker::Expire`] | sets the time if there is one; the data of a durable machine then expires |
+//! | `Marker::Time` | sets the time; it precedes commands if the schema asks for it |
+//! | `Marker::Fire` | sets the time, and applies the earliest timer if it is due |
+//! | `Marker::Feed` | starts the feed; it precedes changes to a feed of events |
+//! | `Marker::History` | begins a new history, and records where the feed ended in the last one |
+//! | `Marker::Name` | names a first history, and allows stamped changes |
+//! | `Marker::Expire` | sets the time if there is one; the data of a durable machine then expires |
 //! | a [change](crate::feed::Change) | trims or configures the feed, if there is one |
 //! | a command | has the [`effects`] that the machine asks for; the first event starts the feed |
 //!
@@ -31,19 +31,18 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use self::clock::Clock;
-use self::effects::Lent;
+use self::effects::{EffectContext, Lent};
 use self::format::{Head, View, decode_timers, encode_timer};
 use crate::feed::{
     self, Durability, History, HistoryFiles, Lineage, MemoryFiles, Question, Retention, Stamp,
-    is_reserved,
 };
 use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::machine::digests::Digest;
 use crate::machine::durable::{MachineError, StateView};
-use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
+use crate::machine::hook::HookTimes;
 use crate::machine::versions::scope::{self, Finding};
-use crate::machine::versions::{Marker, Schema};
-use crate::{HistoryId, LogIndex};
+use crate::machine::versions::Schema;
+use crate::{HistoryId, LogIndex, ShardId};
 
 /// The number of the head's record. That of a timer is higher by its id.
 pub(crate) const RECORDS_FROM: u64 = 2 << 60;
@@ -89,7 +88,7 @@ pub(crate) struct Services {
     history: Option<Box<History>>,
     has_events: bool,
     lineage: Lineage,
-    /// Whether the shard has applied [`Marker::Name`].
+    /// Whether the shard has applied `Marker::Name`.
     is_named: bool,
     loading: Loading,
 }
@@ -162,7 +161,7 @@ impl Services {
         Ok(self.history.insert(history))
     }
 
-    fn start_feed(&mut self) -> Result<&mut History, MachineError> {
+    pub(crate) fn start_feed(&mut self) -> Result<&mut History, MachineError> {
         if !self.has_feed() {
             // A crash may have left files that no record describes.
             self.open_history()?.clear()?;
@@ -171,19 +170,11 @@ impl Services {
         self.open_history()
     }
 
-    /// Runs `code` of the machine, and carries out its effects.
-    pub(crate) fn run(
-        &mut self,
-        code: impl FnOnce() -> Result<(), MachineError>,
-    ) -> Result<(), MachineError> {
-        let takes_events = self.plan.is_some() && !self.keeps_commands();
-        let (result, lent) = effects::collect(self.lend(), takes_events, code);
-        result.and_then(|()| lent.map_or(Ok(()), |lent| self.take_back(lent)))
-    }
-
     /// Returns the argument for [`effects::collect`].
-    pub(crate) fn lend(&mut self) -> (Option<Box<Clock>>, HistoryId) {
-        (self.clock.take(), self.lineage.restored())
+    #[inline]
+    pub(crate) fn lend(&mut self) -> EffectContext {
+        let refuses_events = self.plan.is_none() || self.keeps_commands();
+        EffectContext { clock: self.clock.take(), history: self.lineage.restored(), refuses_events }
     }
 
     /// Takes the result of [`effects::collect`].
@@ -198,41 +189,35 @@ impl Services {
         if self.keeps_commands() { self.open_history()?.append(index, command) } else { Ok(()) }
     }
 
-    /// Applies a marker. Returns the command of the timer that fires, if one does.
-    pub(crate) fn apply_marker(&mut self, marker: Marker) -> Result<Option<Bytes>, MachineError> {
-        match marker {
-            Marker::Time(now_ms) | Marker::Fire(now_ms) => {
-                let clock = self.clock.get_or_insert_with(|| Clock::new(now_ms, 0));
-                clock.advance(now_ms);
-                Ok(matches!(marker, Marker::Fire(_)).then(|| clock.fire()).flatten())
-            }
-            Marker::Feed => self.start_feed().map(|_| None),
-            Marker::History(id, origin) => {
-                self.lineage.begin(id, origin, self.feed().map_or(LogIndex(1), History::end));
-                Ok(None)
-            }
-            Marker::Name(id, shard) => {
-                self.lineage.name(id, shard);
-                self.is_named = true;
-                Ok(None)
-            }
-            Marker::Expire(now_ms) => {
-                self.clock.iter_mut().for_each(|clock| clock.advance(now_ms));
-                Ok(None)
-            }
-            _ => Ok(None),
-        }
+    /// Starts the clock, or advances it.
+    pub(crate) fn set_time(&mut self, now_ms: u64) {
+        self.clock.get_or_insert_with(|| Clock::new(now_ms, 0)).advance(now_ms);
+    }
+
+    /// Advances the clock if it has started.
+    pub(crate) fn advance_time(&mut self, now_ms: u64) {
+        self.clock.iter_mut().for_each(|clock| clock.advance(now_ms));
+    }
+
+    /// Sets the time, and removes the earliest timer if it is due. Returns its command.
+    pub(crate) fn fire(&mut self, now_ms: u64) -> Option<Bytes> {
+        self.set_time(now_ms);
+        self.clock.as_mut()?.fire()
+    }
+
+    pub(crate) fn begin_history(&mut self, id: HistoryId, origin: ShardId) {
+        self.lineage.begin(id, origin, self.feed().map_or(LogIndex(1), History::end));
+    }
+
+    pub(crate) fn name_history(&mut self, id: HistoryId, shard: ShardId) {
+        self.lineage.name(id, shard);
+        self.is_named = true;
     }
 
     /// Has the replicas compare the extent of their feeds at `index`. They differ if a program has
     /// started to emit events without a new version, which the results of commands would not show.
     pub(crate) fn sample(&self, index: LogIndex) {
         self.feed().inspect(|feed| scope::report(Finding::Sample(index, feed.digest().0)));
-    }
-
-    /// Returns true if `entry` is a change to the feed.
-    pub(crate) fn is_change(&self, entry: &[u8]) -> bool {
-        self.has_feed() && is_reserved(entry)
     }
 
     /// Applies a change to the feed.
@@ -271,12 +256,6 @@ impl Services {
         HookTimes { every: machine.every.or(ticks.every), ..machine }
             .or_at(ticks.at_unix_ms)
             .or_at(self.clock.as_ref().and_then(|clock| clock.timers.next_ms()))
-    }
-
-    /// Calls the machine's hook if it is due by its own schedule.
-    pub(crate) fn call_machine(hook: &dyn LeaderHook, call: HookCall) -> Vec<Bytes> {
-        let interval = call.interval && hook.times().every.is_some();
-        HookCall { interval, ..call }.pass(Some(hook))
     }
 
     /// Adds the feed's tick to `payloads` if it is due. Returns the timers that are, if there are any

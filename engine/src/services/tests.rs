@@ -12,12 +12,12 @@ use crate::machine::sink::ChunkSink;
 
 fn at(now_ms: u64) -> Services {
     let mut services = Services::in_memory(Retention::new());
-    services.apply_marker(Marker::Time(now_ms)).unwrap();
+    services.set_time(now_ms);
     services
 }
 
 fn run<T>(services: &mut Services, code: impl FnOnce() -> T) -> T {
-    let (result, lent) = effects::collect(services.lend(), true, code);
+    let (result, lent) = effects::collect(services.lend(), code);
     lent.into_iter().for_each(|lent| services.take_back(lent).unwrap());
     result
 }
@@ -27,7 +27,7 @@ fn after(ms: u64, command: &str) -> TimerId {
 }
 
 fn fire_all(services: &mut Services, now_ms: u64) -> Vec<Bytes> {
-    std::iter::from_fn(|| services.apply_marker(Marker::Fire(now_ms)).unwrap()).collect()
+    std::iter::from_fn(|| services.fire(now_ms)).collect()
 }
 
 struct Machine;
@@ -64,7 +64,7 @@ fn timers_fire_once_in_the_order_of_their_deadlines_and_never_early() {
 fn the_time_ignores_skew_and_follows_the_correction_of_a_wrong_clock() {
     let services = &mut at(50_000);
     for (leader_ms, expected) in [(40_000, 50_000), (900_000, 900_000), (51_000, 51_000)] {
-        services.apply_marker(Marker::Time(leader_ms)).unwrap();
+        services.set_time(leader_ms);
         assert_eq!(run(services, effects::now), Some(UNIX_EPOCH + Duration::from_millis(expected)));
     }
 }
@@ -158,7 +158,7 @@ fn the_encoding_does_not_change() {
 fn a_history_is_stored_and_sent_even_if_the_feed_has_not_started() {
     let [mut services, mut opened, mut loaded] =
         [(); 3].map(|()| Services::in_memory(Retention::new()));
-    services.apply_marker(Marker::History(HistoryId(7), crate::ShardId(0))).unwrap();
+    services.begin_history(HistoryId(7), crate::ShardId(0));
     let records = services.commit(LogIndex(1)).unwrap().into_iter();
     opened.open(&records.map(|(number, it)| (number, it.unwrap())).collect()).unwrap();
     loaded.clear().unwrap();
@@ -182,10 +182,10 @@ fn a_name_allows_stamps_and_both_keep_their_encoding() {
         replies
     };
     let (services, copy) = (&mut at(0), &mut at(0));
-    services.apply_marker(Marker::Feed).unwrap();
+    services.start_feed().unwrap();
     assert_eq!(replies(services), "", "as in Coracle 0.3");
 
-    services.apply_marker(Marker::Name(HistoryId(7), crate::ShardId(0))).unwrap();
+    services.name_history(HistoryId(7), crate::ShardId(0));
     copy.clear().unwrap();
     chunks(services).iter().for_each(|chunk| _ = copy.load(chunk).unwrap());
     assert_eq!(replies(copy), b"\x01\x01\0\0\0\0\0\0\0"[..]);

@@ -13,6 +13,7 @@ use futures_channel::{mpsc, oneshot};
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 
+use crate::apply::EntryFormat;
 use crate::env::Env;
 use crate::host::{Machine, MachineStream};
 use crate::limits::{FOLD_READ_TIMEOUT, FOLD_READ_TRIES, LOG_READ_RETRY_PAUSE};
@@ -43,6 +44,7 @@ type StepAnswer = oneshot::Sender<Result<Option<Filled>, TakeError>>;
 #[derive(Debug)]
 pub struct FoldTask {
     shard: ShardId,
+    format: EntryFormat,
     steps: mpsc::UnboundedReceiver<(Step, StepAnswer)>,
 }
 
@@ -53,7 +55,8 @@ impl FoldTask {
         mut self,
         make: impl FnOnce(ShardId) -> Result<Box<dyn StateMachine>, String>,
     ) {
-        let made = contain_panic(|| make(self.shard)).and_then(|made| made).map(Machine::new);
+        let made = contain_panic(|| make(self.shard)).and_then(|made| made);
+let made = made.map(|machine| Machine::with_format(machine, self.format, &[]));
         let mut stream = None;
         while let Some((step, answer)) = self.steps.next().await {
             let _ = answer.send(match &made {
@@ -80,7 +83,7 @@ impl FoldTask {
                     let (index, term, payload) = (entry.index, entry.term, &entry.payload);
                     let next = Apply { shard, index, term, payload };
                     match entry.kind {
-                        EntryKind::Normal => machine.apply_unanswered(next, &mut scratch)?,
+                        EntryKind::Normal => machine.apply(next, false, &mut scratch)?,
                         EntryKind::Noop => machine.apply_noop(next)?,
                         EntryKind::Readmission | EntryKind::Reconfiguration => {}
                     }
@@ -125,9 +128,9 @@ pub(crate) struct Fold<E: Env> {
 
 impl<E: Env> Fold<E> {
     /// Prepares the snapshot `id`. The log is read through `wanted`.
-    pub(crate) fn new(env: E, id: SnapshotId, wanted: Report<EntriesWanted>) -> (Self, FoldTask) {
+    pub(crate) fn new(env: E, id: SnapshotId, format: EntryFormat, wanted: Report<EntriesWanted>) -> (Self, FoldTask) {
         let (steps, receiver) = mpsc::unbounded();
-        (Self { env, id, steps, wanted }, FoldTask { shard: id.shard, steps: receiver })
+        (Self { env, id, steps, wanted }, FoldTask { shard: id.shard, format, steps: receiver })
     }
 
     /// Writes the snapshot, starting from the `previous` one.

@@ -7,8 +7,8 @@ use crate::core::config::CoreConfig;
 use crate::durable::{DurableShards, ReadQueue, Worker};
 use crate::feed::Retention;
 use crate::host::Machine;
-use crate::machine::layers::stack;
-use crate::machine::panics::contain_panic;
+use crate::apply::EntryFormat;
+use crate::core::lifecycle::kind_check::run_factory;
 use crate::{ShardId, StateMachine};
 
 /// The state machine of a replica.
@@ -21,6 +21,9 @@ pub enum Blueprint {
     /// Like `InMemory`, and clients can follow its events, which have this retention or the default.
     #[doc(hidden)]
     WithFeed(Box<dyn StateMachine>, Option<Retention>),
+    /// Like `WithFeed`, with sessions from the machine version `since`, or from the first entry.
+    #[doc(hidden)]
+    WithSessions { machine: Box<dyn StateMachine>, since: Option<u32>, retention: Option<Retention> },
 }
 
 impl Blueprint {
@@ -47,26 +50,26 @@ pub(crate) struct Made {
 }
 
 impl Made {
-    /// Calls `factory`, and notes the layers that it constructs. The worker is not open yet.
+    /// Calls `factory`, and hosts its machine. The worker is not open yet.
     pub(crate) fn new(
         config: &CoreConfig,
         shard: ShardId,
         factory: impl FnOnce() -> Result<Blueprint, String>,
     ) -> Result<Self, String> {
-        let (made, layers) = stack::observe(|| contain_panic(factory));
-        Ok(match made.unwrap_or_else(|text| Err(format!("the factory panicked: {text}")))? {
-            Blueprint::InMemory(machine) => {
-                Self { machine: Machine::with_layers(machine, layers), worker: None }
-            }
-            Blueprint::WithFeed(machine, retention) => {
-                let machine = Machine::with_layers(machine, layers);
-                machine.offer_feed(retention);
-                Self { machine, worker: None }
+        let (blueprint, wrappers) = run_factory(factory)?;
+        let (machine, format, feed) = match blueprint {
+            Blueprint::InMemory(machine) => (machine, EntryFormat::default(), None),
+            Blueprint::WithFeed(machine, kept) => (machine, EntryFormat::default(), Some(kept)),
+            Blueprint::WithSessions { machine, since, retention } => {
+                (machine, EntryFormat::sessions(since), Some(retention))
             }
             Blueprint::Durable(host) => {
                 let worker = Worker::new(&Rc::new(host), shard, config.wal.log_id);
-                Self { machine: worker.machine().clone(), worker: Some(worker) }
+                return Ok(Self { machine: worker.machine().clone(), worker: Some(worker) });
             }
-        })
+        };
+        let machine = Machine::with_format(machine, format, &wrappers);
+        feed.into_iter().for_each(|retention| machine.offer_feed(retention));
+        Ok(Self { machine, worker: None })
     }
 }

@@ -308,8 +308,9 @@ impl<E: Env> Snapshots<E> {
             return false;
         }
         self.scheduler.begin(id);
+        let format = replica.machine().applier().format();
         let (fold, task) =
-            Fold::new(self.env.clone(), id, self.events.report(Event::EntriesWanted));
+            Fold::new(self.env.clone(), id, format, self.events.report(Event::EntriesWanted));
         host(task);
         let (store, writes, configuration) =
             (self.store.clone(), self.writes.clone(), configuration.clone());

@@ -1,22 +1,21 @@
-//! State machines that wrap another state machine to add a feature: [client sessions](session),
-//! [timers], [long entries](long) or a [register].
+//! The entries and tables of [client sessions](session) and of the [timers] that clients set, and
+//! wrappers that add [long entries](long) or a [register] to a state machine.
 //!
-//! A layer's state is replicated with that of the inner machine, and precedes it in snapshots.
+//! Their state is replicated with that of the machine, and precedes it in snapshots.
 
 pub(crate) mod detect;
 mod fields;
-mod forward;
-pub mod long;
+pub(crate) mod framing;
 mod map;
-pub mod register;
-mod section;
+pub(crate) mod section;
 pub mod session;
-mod snapshots;
+pub(crate) mod snapshots;
 pub(crate) mod stack;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod timers;
 pub(crate) mod varint;
 
+pub use crate::compat::layers::{long, register};
 pub use crate::machine::layer::Layer;
 pub use map::{LayerMap, LayerRun};

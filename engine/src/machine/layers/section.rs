@@ -12,7 +12,7 @@ use std::fmt::Debug;
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::SnapshotError;
+use crate::{SnapshotError, SnapshotStream};
 use crate::machine::layers::fields::Malformed;
 use crate::machine::layers::varint::{self, Taken};
 use crate::machine::sink::ChunkSink;
@@ -113,10 +113,10 @@ impl SectionWriter {
         crc.update(&header);
         Self { header: Some(header), records, pending: Vec::new(), written: 0, crc: Some(crc) }
     }
+}
 
-    /// Writes until the chunk is full or the section is complete. Returns `true` if more data
-    /// remains.
-    pub(super) fn fill(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError> {
+impl SnapshotStream for SectionWriter {
+    fn fill(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError> {
         if let Some(header) = self.header.take() {
             chunk.put(&header)?;
         }

@@ -4,21 +4,22 @@
 //! follow unchanged.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::machine::layers::section::{Section, SectionReader, SectionWriter, damaged};
-use crate::machine::layers::stack;
 use crate::machine::sink::ChunkSink;
-use crate::{Restore, SnapshotError, SnapshotStream, StateMachine};
+use crate::{Restore, SnapshotError, SnapshotStream};
+
+pub(crate) type BoxedStream = Box<dyn SnapshotStream>;
 
 /// The snapshot logic of a layer whose own state is `S`.
 #[derive(Debug)]
-pub(super) struct Snapshots<S: Section> {
+pub(crate) struct Snapshots<S: Section> {
     /// Whether a snapshot may lack the layer's section.
     is_optional: bool,
     restoring: Restoring<S>,
-    /// Number of restores so far. A snapshot stream created at an earlier count fails.
-    restores: Arc<AtomicU64>,
+    /// Set by the next restore, which fails the streams that were created before it.
+    is_replaced: Option<Arc<AtomicBool>>,
 }
 
 /// The progress of a restore.
@@ -32,50 +33,39 @@ enum Restoring<S: Section> {
 }
 
 impl<S: Section> Snapshots<S> {
-    /// Creates the snapshot logic, and registers the layer in the [`stack`].
-    ///
     /// If the section `is_optional`, a snapshot without it is passed to the inner machine. It is
     /// also omitted from new snapshots while the layer's state is empty, so that nodes without the
     /// layer can read them.
-    pub(super) fn new(is_optional: bool) -> Self {
-        let restores = Arc::default();
-        stack::register(S::MAGIC, is_optional, &restores);
-        Self { is_optional, restoring: Restoring::No, restores }
+    pub(crate) fn new(is_optional: bool) -> Self {
+        Self { is_optional, restoring: Restoring::No, is_replaced: None }
     }
 
-    /// Takes a snapshot of the layer's state, followed by the inner machine.
-    pub(super) fn snapshot(
-        &self,
-        outer: &S,
-        inner: &mut impl StateMachine,
-    ) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        let inner = inner.snapshot()?;
+    /// Takes a snapshot of the layer's state, which precedes `rest`.
+    pub(crate) fn snapshot(&mut self, outer: &S, rest: BoxedStream) -> BoxedStream {
         if self.is_optional && *outer == S::default() {
-            return Ok(inner);
+            return rest;
         }
-        let outer = Some(SectionWriter::new(outer));
-        let restores = self.restores.clone();
-        let begun_at = restores.load(Ordering::Relaxed);
-        Ok(Box::new(Stream { outer, inner, restores, begun_at }))
+        let is_replaced = Some(self.is_replaced.get_or_insert_default().clone());
+        Box::new(Chained { first: Some(SectionWriter::new(outer)), rest, is_replaced })
     }
 
     /// Performs one step of a restore. The layer's state, `outer`, is empty from the start of the
     /// restore until the layer's section of the snapshot has been read.
-    pub(super) fn restore(
+    pub(crate) fn restore(
         &mut self,
         part: Restore<'_>,
         outer: &mut S,
-        inner: &mut impl StateMachine,
+        rest: impl FnOnce(Restore<'_>) -> Result<(), SnapshotError>,
     ) -> Result<(), SnapshotError> {
         let early = || {
             SnapshotError::Damaged("received snapshot chunks before the restore began".to_owned())
         };
         match part {
             Restore::Begin => {
-                self.restores.fetch_add(1, Ordering::Relaxed);
+                self.is_replaced.take().inspect(|it| it.store(true, Ordering::Relaxed));
                 self.restoring = Restoring::Begun;
                 *outer = S::default();
-                inner.restore(part)
+                rest(part)
             }
             Restore::Chunk(chunk) => {
                 if matches!(self.restoring, Restoring::Begun) {
@@ -86,7 +76,7 @@ impl<S: Section> Snapshots<S> {
                 }
                 match &mut self.restoring {
                     Restoring::No | Restoring::Begun => Err(early()),
-                    Restoring::Inner => inner.restore(part),
+                    Restoring::Inner => rest(part),
                     Restoring::Outer(reader) => {
                         if let Some(state) = reader.chunk(chunk)? {
                             self.restoring = Restoring::Inner;
@@ -97,9 +87,9 @@ impl<S: Section> Snapshots<S> {
                 }
             }
             Restore::End => match std::mem::replace(&mut self.restoring, Restoring::No) {
-                Restoring::Inner => inner.restore(part),
+                Restoring::Inner => rest(part),
                 // An empty snapshot, taken before the layer was added.
-                Restoring::Begun if self.is_optional => inner.restore(part),
+                Restoring::Begun if self.is_optional => rest(part),
                 Restoring::No => Err(early()),
                 Restoring::Begun | Restoring::Outer(_) => {
                     Err(damaged::<S>("the snapshot ends before this section is complete"))
@@ -109,35 +99,34 @@ impl<S: Section> Snapshots<S> {
     }
 }
 
-/// A snapshot stream of the layer's section, followed by the inner machine.
-struct Stream {
-    outer: Option<SectionWriter>,
-    inner: Box<dyn SnapshotStream>,
-    restores: Arc<AtomicU64>,
-    begun_at: u64,
+/// Returns the chunks of `first`, followed by those of `rest`.
+pub(crate) fn chain(first: impl SnapshotStream + 'static, rest: BoxedStream) -> BoxedStream {
+    Box::new(Chained { first: Some(first), rest, is_replaced: None })
 }
 
-impl SnapshotStream for Stream {
+struct Chained<F> {
+    first: Option<F>,
+    rest: BoxedStream,
+    is_replaced: Option<Arc<AtomicBool>>,
+}
+
+impl<F: SnapshotStream> SnapshotStream for Chained<F> {
     fn fill(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError> {
-        if self.restores.load(Ordering::Relaxed) != self.begun_at {
+        if self.is_replaced.as_ref().is_some_and(|it| it.load(Ordering::Relaxed)) {
             return Err(SnapshotError::Abandoned("another state was restored".to_owned()));
         }
-        match &mut self.outer {
-            Some(outer) => {
-                if !outer.fill(chunk)? {
-                    self.outer = None;
-                }
-                Ok(true)
-            }
-            None => self.inner.fill(chunk),
+        let Some(first) = &mut self.first else { return self.rest.fill(chunk) };
+        if !first.fill(chunk)? {
+            self.first = None;
         }
+        Ok(true)
     }
 
     fn is_behind(&self) -> bool {
-        self.inner.is_behind()
+        self.rest.is_behind()
     }
 
     fn holds_queries(&self) -> bool {
-        self.inner.holds_queries()
+        self.rest.holds_queries()
     }
 }

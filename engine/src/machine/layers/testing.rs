@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use crate::machine::layers::fields::Malformed;
 use crate::machine::layers::section::{Section, SectionReader, SectionWriter};
 use crate::machine::sink::ChunkSink;
-use crate::{Apply, LogIndex, ShardId, SnapshotError, StateMachine, Term, snapshot_chunks};
+use crate::{Apply, LogIndex, ShardId, SnapshotError, SnapshotStream, StateMachine, Term, snapshot_chunks};
 
 /// A state machine that does nothing and has no snapshots.
 pub(crate) struct Nothing;
@@ -92,7 +92,7 @@ fn decode<S: Section>(chunks: &[Vec<u8>]) -> Result<Option<S>, SnapshotError> {
 }
 
 /// Asserts that `state` round-trips with several chunk sizes, and returns the decoded copies.
-pub(super) fn round_trip<S: Section + Debug>(state: &S) -> [S; 5] {
+pub(crate) fn round_trip<S: Section + Debug>(state: &S) -> [S; 5] {
     [1, 2, 7, 50, 4096].map(|target| {
         let chunks = chunks_with(SectionWriter::new(state), target, || {});
         assert_eq!(chunks.concat(), encode(state));
@@ -103,7 +103,7 @@ pub(super) fn round_trip<S: Section + Debug>(state: &S) -> [S; 5] {
 }
 
 /// Asserts that corrupting any byte of a section, truncating it or appending to it is detected.
-pub(super) fn assert_damage_is_detected<S: Section + Debug>(state: &S) {
+pub(crate) fn assert_damage_is_detected<S: Section + Debug>(state: &S) {
     let section = encode(state);
     for at in 0..section.len() {
         let mut corrupt = section.clone();

@@ -9,13 +9,11 @@
 //! cannot read. It keeps storing entries and voting, but applies nothing, serves nothing and hands
 //! leadership on. It deletes nothing, and continues when it is started with a suitable program.
 
-mod apply;
 mod marker;
 mod schema;
 #[doc(hidden)]
 pub mod scope;
 
-pub(crate) use apply::{apply_marker, recheck, version_of};
 pub(crate) use marker::InEffect;
 #[doc(hidden)]
 pub use marker::Marker;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use thiserror::Error;
 
-use crate::Payloads;
+use crate::machine::panics::contain_request;
+use crate::{LogIndex, Payloads};
 use crate::limits::PANIC_TEXT_BYTES_MAX;
 use crate::machine::digests::Digest;
 
@@ -176,10 +177,16 @@ impl Schema {
         self.recheck == Recheck::BeforeApply
     }
 
-    /// Returns the version that `command` needs, or the reason why it cannot be read.
+    /// Returns the version that `command` needs, or the reason why it cannot be read. A panic counts
+    /// as a refusal.
     pub(crate) fn version_of(&self, command: &Bytes) -> Result<u32, String> {
-        let needed = self.check.as_ref().map_or(Ok(1), |check| check(command, command));
-        needed.map_err(|reason| shorten(&reason).to_owned())
+        let check = || self.check.as_ref().map_or(Ok(1), |check| check(command, command));
+        contain_request("check", check)?.map_err(|reason| shorten(&reason).to_owned())
+    }
+
+    /// Returns true if a committed command passes the check, and otherwise reports it as unreadable.
+    pub(crate) fn recheck(&self, index: LogIndex, command: &Bytes) -> bool {
+        self.version_of(command).map_err(|reason| super::unreadable(index, &reason)).is_ok()
     }
 
     /// Returns true if all `commands` can be read, and none needs more than `version`.

@@ -15,7 +15,7 @@ thread_local! {
     static FINDINGS: RefCell<Vec<Finding>> = const { RefCell::new(Vec::new()) };
     /// Whether `FINDINGS` has any. This is cheaper to read, because it has no destructor.
     static HAS_FINDINGS: Cell<bool> = const { Cell::new(false) };
-    pub(super) static SWITCHED_AT: Cell<LogIndex> = const { Cell::new(LogIndex(0)) };
+    pub(crate) static SWITCHED_AT: Cell<LogIndex> = const { Cell::new(LogIndex(0)) };
     /// Whether a check has met a command that [needs the time](super::Schema::with_time_for).
     pub(crate) static NEEDS_TIME: Cell<bool> = const { Cell::new(false) };
     /// The earliest deadline that a query or a check has [met](note_deadline).

@@ -90,11 +90,6 @@ pub(crate) const APPLIED_BYTE: u8 = VERSION | status::APPLIED;
 
 pub(crate) const MALFORMED_BYTE: u8 = VERSION | status::MALFORMED;
 
-/// Returns `false` if no session keeps the inner machine's reply to this entry.
-pub(crate) fn may_keep_reply(entry: &[u8]) -> bool {
-    Entry::has_prefix(entry) && !matches!(entry[0], VERSION | COMMAND_BYTE | ROUND_COMMAND_BYTE)
-}
-
 /// A log entry in the format of [`Sessions`](super::Sessions).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {

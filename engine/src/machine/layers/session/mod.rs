@@ -1,8 +1,8 @@
 //! Client sessions: a request is applied at most once, however often it is sent.
 //!
 //! A client whose proposal fails with *outcome unknown* cannot tell whether it was applied.
-//! Retrying is safe only if the state machine detects duplicates. [`Sessions`] adds this to any
-//! state machine. It gives each client a *session* and caches the reply to each request until the
+//! Retrying is safe only if duplicates are detected. The engine does this for every kind of
+//! shard. It gives each client a *session* and caches the reply to each request until the
 //! client acknowledges it (Ongaro's thesis, 6.3). Sessions are replicated shard state: they change
 //! only through log entries, are identical on all replicas and are included in snapshots. The
 //! guarantee therefore holds across retries, leader changes, restarts and snapshots.
@@ -133,7 +133,8 @@ mod cancel;
 mod client;
 mod codec;
 mod indexes;
-mod machine;
+mod admit;
+mod groups;
 #[cfg(test)]
 mod model_tests;
 mod ordered;
@@ -153,9 +154,11 @@ pub use cancel::Cancellation;
 pub(crate) use cancel::settles_outcome;
 pub use client::{Answer, BeginError, ClientSession, OpenError, RequestError};
 pub use codec::{Entry, Malformed, SessionReply};
-pub(crate) use codec::{MALFORMED_BYTE, may_keep_reply};
+pub(crate) use codec::{APPLIED_BYTE, MALFORMED_BYTE};
 pub use indexes::KnownIndexes;
-pub use machine::Sessions;
+pub use crate::compat::layers::sessions::Sessions;
+pub(crate) use admit::ShardSessions;
+pub(crate) use groups::{CommandGroup, EntryGroup};
 pub use ordered::OrderedEntry;
 pub use owner::Owner;
 pub(crate) use round::{SEPARATE_BYTES_MAX, find_stray, separate};

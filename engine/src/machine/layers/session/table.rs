@@ -50,7 +50,7 @@ impl Session {
 }
 
 /// A session that one or more consecutive entries use.
-pub(super) struct InUse<'a> {
+pub(crate) struct InUse<'a> {
     session: &'a mut Session,
     kept_bytes: &'a mut u64,
     limits: &'a SessionLimits,

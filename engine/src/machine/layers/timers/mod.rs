@@ -114,7 +114,7 @@
 
 mod bounds;
 mod codec;
-mod machine;
+mod admit;
 #[cfg(test)]
 mod model_tests;
 mod snapshot;
@@ -123,9 +123,10 @@ mod table;
 use std::fmt;
 
 pub use bounds::TimerLimits;
-pub(crate) use codec::MALFORMED_BYTE;
+pub(crate) use codec::{FIRED_BYTE, MALFORMED_BYTE};
 pub use codec::{Entry, Malformed, TimerReply};
-pub use machine::Timers;
+pub use crate::compat::layers::timers::Timers;
+pub(crate) use admit::ClientTimers;
 pub(crate) use table::{Table, Timer};
 
 /// Identifies a timer within a shard. A shard never uses an id twice.

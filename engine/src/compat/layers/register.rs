@@ -14,12 +14,12 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::limits::PAYLOAD_BYTES_MAX;
-use crate::machine::digests::Digest;
 use crate::machine::hook::LeaderHook;
-use crate::machine::layers::forward::forward_run;
+use super::forward::forward_run;
+use super::observe::Observed;
 use crate::machine::layers::section::{DecodeError, Records, Section, take_bytes, take_numbers};
 use crate::machine::layers::snapshots::Snapshots;
-use crate::machine::layers::varint;
+use crate::machine::layers::{Layer, varint};
 use crate::machine::versions::Schema;
 use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
@@ -77,12 +77,14 @@ pub struct Register<M> {
     machine: M,
     content: Content,
     snapshots: Snapshots<Content>,
+    _observed: Observed,
 }
 
 impl<M: StateMachine> Register<M> {
     /// Wraps `machine` with an empty register.
     pub fn new(machine: M) -> Self {
-        Self { machine, content: Content::default(), snapshots: Snapshots::new(true) }
+        let _observed = Observed::new(Layer::Register);
+Self { machine, content: Content::default(), snapshots: Snapshots::new(true), _observed }
     }
 
     /// Returns the inner state machine.
@@ -97,6 +99,8 @@ impl<M: StateMachine> Register<M> {
 }
 
 impl<M: StateMachine> StateMachine for Register<M> {
+    pass_through!(machine);
+
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         let Some(Content { version, value }) = Content::of_entry(entry.payload) else {
             return self.machine.apply(entry, reply);
@@ -154,24 +158,12 @@ impl<M: StateMachine> StateMachine for Register<M> {
             .inside(|entry| Ok(Content::of_entry(entry).is_none().then(|| entry.clone())))
     }
 
-    fn migrate(&mut self, version: u32) {
-        self.machine.migrate(version);
-    }
-
-    fn digest(&self) -> Option<Digest> {
-        self.machine.digest()
-    }
-
-    fn is_self_contained(&self) -> bool {
-        self.machine.is_self_contained()
-    }
-
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.snapshots.snapshot(&self.content, &mut self.machine)
+        Ok(self.snapshots.snapshot(&self.content, self.machine.snapshot()?))
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        self.snapshots.restore(part, &mut self.content, &mut self.machine)
+        self.snapshots.restore(part, &mut self.content, |it| self.machine.restore(it))
     }
 
     fn hook(&self) -> Option<&dyn LeaderHook> {

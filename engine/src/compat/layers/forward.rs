@@ -1,101 +1,19 @@
-//! Passes entries and calls through a layer to the state machine inside it.
+//! Passes entries through a wrapper to the state machine inside it.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::BytesMut;
 
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
-use crate::machine::hook::HookCall;
-use crate::machine::layers::fields;
-use crate::{Apply, ApplyRun, StateMachine};
+use crate::{ApplyRun, StateMachine};
 
-/// The framing that the session and timer layers share.
-///
-/// The high nibble of the first byte of an entry or reply is `VERSION`. If the low nibble is zero,
-/// the entry is *plain*: the remaining bytes are a payload or a reply of the inner machine.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Framing<const VERSION: u8> {
-    /// Whether payloads that are not in the layer's format go to the inner machine unchanged.
-    pub(super) passes_through: bool,
-}
-
-impl<const VERSION: u8> Framing<VERSION> {
-    /// Returns `true` if `payload` goes to the inner machine unchanged.
-    pub(super) fn bypasses(self, payload: &[u8]) -> bool {
-        self.passes_through && !fields::has_version(VERSION, payload)
-    }
-
-    /// Returns the length of the layer's header if `entry` only concerns the inner machine.
-    pub(super) fn header_bytes(self, entry: &[u8]) -> Option<usize> {
-        if entry.first() == Some(&VERSION) { Some(1) } else { self.bypasses(entry).then_some(0) }
-    }
-
-    /// Forwards a read to the inner machine. Returns `false` if `payload` is malformed or is
-    /// addressed to the layer itself, because such entries are never read-only.
-    pub(super) fn read(
-        self,
-        inner: &impl StateMachine,
-        payload: &Bytes,
-        reply: &mut BytesMut,
-    ) -> bool {
-        match self.header_bytes(payload) {
-            None => return false,
-            Some(0) => inner.read(payload, reply),
-            Some(bytes) => {
-                reply.put_u8(VERSION);
-                inner.read(&payload.slice(bytes..), reply);
-            }
-        }
-        true
-    }
-
-    /// Prefetches the payloads that bypass the layer.
-    pub(super) fn prefetch(
-        self,
-        inner: &impl StateMachine,
-        payloads: &mut dyn Iterator<Item = &Bytes>,
-    ) {
-        if self.passes_through {
-            inner.prefetch(&mut payloads.filter(|payload| self.bypasses(payload)));
-        }
-    }
-
-    /// Calls the inner machine's hook if it is due, and frames its proposals as plain entries
-    /// unless they bypass the layer.
-    pub(super) fn call_hook(self, inner: &impl StateMachine, call: HookCall) -> Vec<Bytes> {
-        let frame = |payload: Bytes| match self.bypasses(&payload) {
-            true => payload,
-            false => [&[VERSION], &payload[..]].concat().into(),
-        };
-        call.pass(inner.hook()).into_iter().map(frame).collect()
-    }
-}
-
-/// Applies `payload` to the inner machine, and appends the `status` byte and the machine's reply to
-/// `reply`. Returns the machine's reply.
-pub(super) fn apply_inner<'r>(
-    inner: &mut impl StateMachine,
-    entry: Apply<'_>,
-    payload: &Bytes,
-    status: u8,
-    reply: &'r mut BytesMut,
-) -> &'r [u8] {
-    // The inner machine expects an empty buffer. Moving its reply is cheaper than splitting one off.
+/// Gives `apply` an empty buffer, even if an application's wrapper has begun the `reply`.
+#[inline]
+pub(super) fn with_empty(reply: &mut BytesMut, apply: impl FnOnce(&mut BytesMut)) {
     let before = (!reply.is_empty()).then(|| std::mem::take(reply));
-    inner.apply(Apply { payload, ..entry }, reply);
-    let length = reply.len();
-    prepend(status, reply);
+    apply(reply);
     if let Some(before) = before {
         let own = std::mem::replace(reply, before);
         reply.unsplit(own);
     }
-    &reply[reply.len() - length..]
-}
-
-#[inline]
-pub(super) fn prepend(status: u8, reply: &mut BytesMut) {
-    let length = reply.len();
-    reply.extend_from_slice(&[status]);
-    reply.copy_within(..length, 1);
-    reply[0] = status;
 }
 
 /// Implements [`StateMachine::apply_run`] for a layer.
@@ -113,7 +31,7 @@ pub(super) fn forward_run<L: StateMachine, M: StateMachine>(
     while let Some(header) = run.peek().next().map(&header_bytes) {
         let entries = run.peek().take(SESSION_RUN_ENTRIES_MAX);
         let count = entries.take_while(|entry| header_bytes(entry) == header).count();
-        let taken = match header {
+        let (taken, ()) = match header {
             Some(bytes) => run.narrow(count, bytes, |run| inner(layer).apply_run(run, scratch)),
             None => run.narrow(count, 0, |run| run.apply_each(layer, scratch)),
         };
@@ -131,6 +49,8 @@ mod tests {
     use std::cell::RefCell;
     use std::rc::Rc;
 
+    use bytes::Bytes;
+
     use super::*;
     use crate::limits::LONG_PART_BYTES_MAX;
     use crate::machine::layers::long::{LongEntries, parts};
@@ -138,7 +58,7 @@ mod tests {
     use crate::machine::layers::session::{self, Sessions};
     use crate::machine::layers::timers::{Entry, TimerId, Timers};
     use crate::{
-        BufferedSnapshot, LogIndex, Payloads, ShardId, SnapshotError, SnapshotStream, Term,
+        Apply, BufferedSnapshot, LogIndex, Payloads, ShardId, SnapshotError, SnapshotStream, Term,
         snapshot_chunks,
     };
 

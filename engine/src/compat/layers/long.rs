@@ -26,12 +26,12 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::limits::{LONG_ENTRY_BYTES_MAX, LONG_PART_BYTES_MAX};
-use crate::machine::digests::Digest;
 use crate::machine::hook::LeaderHook;
-use crate::machine::layers::forward::forward_run;
+use super::forward::forward_run;
+use super::observe::Observed;
 use crate::machine::layers::section::{DecodeError, Records, Section, take_bytes, take_numbers};
 use crate::machine::layers::snapshots::Snapshots;
-use crate::machine::layers::varint;
+use crate::machine::layers::{Layer, varint};
 use crate::machine::versions::Schema;
 use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
 
@@ -164,12 +164,14 @@ pub struct LongEntries<M> {
     machine: M,
     gathered: Gathered,
     snapshots: Snapshots<Gathered>,
+    _observed: Observed,
 }
 
 impl<M: StateMachine> LongEntries<M> {
     /// Wraps `machine` with support for long entries.
     pub fn new(machine: M) -> Self {
-        Self { machine, gathered: Gathered::default(), snapshots: Snapshots::new(true) }
+        let _observed = Observed::new(Layer::LongEntries);
+Self { machine, gathered: Gathered::default(), snapshots: Snapshots::new(true), _observed }
     }
 
     /// Returns the inner state machine.
@@ -186,6 +188,8 @@ impl<M: StateMachine> LongEntries<M> {
 }
 
 impl<M: StateMachine> StateMachine for LongEntries<M> {
+    pass_through!(machine);
+
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         self.drop_parts_before(entry.term);
         if !Part::has_prefix(entry.payload) {
@@ -246,24 +250,12 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
         inner.inside(|entry| Ok((!Part::has_prefix(entry)).then(|| entry.clone())))
     }
 
-    fn migrate(&mut self, version: u32) {
-        self.machine.migrate(version);
-    }
-
-    fn digest(&self) -> Option<Digest> {
-        self.machine.digest()
-    }
-
-    fn is_self_contained(&self) -> bool {
-        self.machine.is_self_contained()
-    }
-
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.snapshots.snapshot(&self.gathered, &mut self.machine)
+        Ok(self.snapshots.snapshot(&self.gathered, self.machine.snapshot()?))
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        self.snapshots.restore(part, &mut self.gathered, &mut self.machine)
+        self.snapshots.restore(part, &mut self.gathered, |it| self.machine.restore(it))
     }
 
     fn hook(&self) -> Option<&dyn LeaderHook> {

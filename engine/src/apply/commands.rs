@@ -1,0 +1,167 @@
+//! The applier's loop: ask the sessions about an entry, call the state, and record the reply.
+//!
+//! [`Applier::apply_command`] defines what an entry does. [`Applier::apply_commands`] has the same
+//! effect wherever a run begins and ends, because replicas split the log differently.
+
+use bytes::BytesMut;
+
+use super::{Applier, Journal, State};
+use crate::machine::durable::MachineError;
+use crate::machine::layers::framing::{Route, prepend};
+use crate::machine::layers::session::{APPLIED_BYTE, CommandGroup, EntryGroup};
+use crate::machine::layers::timers::FIRED_BYTE;
+use crate::machine::replies::RunReplies;
+use crate::{Apply, ApplyRun, LogIndex};
+
+impl<S: State, J: Journal> Applier<S, J> {
+    /// Returns true if entries may have headers.
+    #[inline]
+    pub(super) fn has_headers(&self) -> bool {
+        self.sessions.is_some() || self.client_timers.is_some()
+    }
+
+    /// Applies one entry, and writes its reply into the empty `reply`.
+    #[inline]
+    pub(crate) fn apply_command(
+        &mut self,
+        entry: Apply<'_>,
+        is_answered: bool,
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        if !self.has_headers() {
+            self.state.apply(entry, is_answered, reply)?;
+            return J::keep(&mut self.services, entry.index, entry.payload);
+        }
+        let (outer, slot) = match &mut self.sessions {
+            Some(sessions) => sessions.admit(entry, reply),
+            None => (Route::Unchanged, None),
+        };
+        let command = outer.command(entry.payload);
+        let inner = match (&mut self.client_timers, command) {
+            (Some(timers), Some(payload)) => {
+                timers.admit(Apply { payload, ..entry }, &|| self.state.schema(), reply)
+            }
+            _ => Route::Unchanged,
+        };
+        let (mut header, mut kept) = (&entry.payload[..], &[][..]);
+        if let Some(payload) = command.and_then(|it| inner.command(it)) {
+            self.state.apply(Apply { payload, ..entry }, true, reply)?;
+            J::keep(&mut self.services, entry.index, payload)?;
+            // The command is the end of the entry, unless a timer has stored it.
+            if !matches!(inner, Route::Command(FIRED_BYTE, _)) {
+                header = &header[..header.len() - payload.len()];
+            }
+            kept = if slot.is_some() { reply } else { kept };
+        }
+        self.disk.note(entry.index, 1, header, kept);
+        inner.frame(reply);
+        slot.into_iter().for_each(|slot| slot.record(reply));
+        outer.frame(reply);
+        self.sessions.iter_mut().for_each(|sessions| sessions.sweep());
+        Ok(())
+    }
+
+    /// Applies the command of a timer, which has no header.
+    pub(crate) fn apply_timer(
+        &mut self,
+        timer: Apply<'_>,
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        self.state.apply(timer, true, reply)?;
+        // A journal omits timers, so its replay could not repeat this sweep.
+        self.sessions.iter_mut().filter(|_| !J::IS_ON_DISK).for_each(|it| it.sweep());
+        J::keep(&mut self.services, timer.index, timer.payload)
+    }
+
+    /// Applies the entries of `run`, and stops as [`Applier::apply_run`] does.
+    pub(crate) fn apply_commands(
+        &mut self,
+        run: &mut ApplyRun<'_>,
+        mut replies: Option<&mut RunReplies>,
+        scratch: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        let mut goes_on = true;
+        while goes_on && let Some(head) = run.peek_in_time() {
+            let first = run.next_index();
+            let group = match &mut self.sessions {
+                _ if self.client_timers.is_some() => EntryGroup::Single,
+                Some(sessions) => sessions.group(head, run, replies.is_some()),
+                None => EntryGroup::Commands(CommandGroup::UNCHANGED),
+            };
+            match group {
+                EntryGroup::Calls(mut calls) => {
+                    let (members, mut next) = (calls.members, run.next());
+                    while let Some((index, entry)) = next {
+                        let status = if let Some(bytes) = calls.admit(index, scratch) {
+                            let (header, command) = entry.split_at(bytes);
+                            self.state.apply_borrowed(run, command, scratch)?;
+                            calls.record(scratch);
+                            J::keep(&mut self.services, index, command)?;
+                            self.disk.note(index, 1, header, scratch);
+                            Some(APPLIED_BYTE)
+                        } else {
+                            self.disk.note(index, 1, entry, &[]);
+                            None
+                        };
+                        goes_on = pass_on(&mut replies, status, scratch)
+                            && !(self.state.is_full() || self.disk.is_full());
+                        next = if goes_on { run.next_if(|it| calls.advance(it)) } else { None };
+                    }
+                    let taken = (run.next_index().0 - first.0) as usize;
+                    self.sessions.iter_mut().for_each(|it| it.advance_round(members.min(taken)));
+                }
+                EntryGroup::Commands(group) => {
+                    goes_on = self.apply_group(group, run, replies.as_deref_mut(), scratch)?;
+                }
+                EntryGroup::Single => {
+                    run.next();
+                    let (shard, term, payload) = (run.shard(), run.term(), &run.share(head));
+                    self.apply_command(Apply { shard, index: first, term, payload }, true, scratch)?;
+                    goes_on = pass_on(&mut replies, None, scratch);
+                }
+            }
+            goes_on &= !(self.state.is_full() || self.disk.is_full());
+        }
+        Ok(())
+    }
+
+    /// Hands `group` to the state as one run. Returns true if the loop may go on.
+    fn apply_group(
+        &mut self,
+        group: CommandGroup,
+        run: &mut ApplyRun<'_>,
+        mut replies: Option<&mut RunReplies>,
+        scratch: &mut BytesMut,
+    ) -> Result<bool, MachineError> {
+        let (first, entries, bytes) = (run.next_index(), run.peek(), group.header_bytes);
+        let before = replies.as_deref().map_or(0, RunReplies::len);
+        let (taken, result) = run.narrow(group.count, bytes, |run| {
+            self.state.apply_run(run, replies.as_deref_mut(), scratch)
+        });
+        result?;
+        self.sessions.iter_mut().for_each(|it| it.record_commands(group, first, taken));
+        if J::IS_ON_DISK {
+            // Longer headers have a number, and the others are all the same.
+            let alike = if bytes > 1 { 1 } else { taken };
+            for (index, entry) in (first.0..).map(LogIndex).zip(entries.take(taken)) {
+                J::keep(&mut self.services, index, &entry[bytes..])?;
+                if (alike == 1 || index == first) && self.has_headers() {
+                    self.disk.note(index, alike, &entry[..bytes], &[]);
+                }
+            }
+        }
+        Ok(taken == group.count && replies.is_none_or(|it| it.len() - before == taken))
+    }
+}
+
+/// Moves `reply` to the `replies`, if there are any. Returns false if they refuse it.
+#[inline]
+pub(super) fn pass_on(replies: &mut Option<&mut RunReplies>, status: Option<u8>, reply: &mut BytesMut) -> bool {
+    let is_taken = replies.as_mut().is_none_or(|it| it.offer(status, reply));
+    if is_taken {
+        reply.clear();
+    } else if let Some(status) = status {
+        prepend(status, reply);
+    }
+    is_taken
+}

@@ -1,0 +1,242 @@
+//! [`Applier`]: all that the engine replicates for a shard, and the only way into its machine.
+//!
+//! | file | contents |
+//! |---|---|
+//! | this one | what the engine's own entries do: markers, timers and changes to the feed |
+//! | `commands.rs` | the loop: ask the sessions, call the state, record the reply |
+//! | `state.rs` | the state behind an applier, with an adapter for each public trait |
+//! | `requests.rs` | the calls that change nothing, and the leader's hook |
+//! | `snapshot.rs` | the snapshots of a state in memory |
+//!
+//! An applier in memory runs on its core (`host`), and one on disk is lent to a thread for each job
+//! (`durable`). Both callers provide a [`Scope`] and contain panics. After a panic, an error or
+//! [unreadable data](scope::has_unreadable), they use the state no more until it is replaced.
+
+mod commands;
+mod requests;
+mod snapshot;
+mod state;
+
+use bytes::BytesMut;
+
+pub(crate) use self::state::{Journal, StandIn, State};
+use crate::feed::limits::MEMORY_FEED_BYTES;
+use crate::feed::{History, Retention, is_reserved};
+use crate::limits::SESSION_RUN_ENTRIES_MAX;
+use crate::machine::durable::MachineError;
+use crate::machine::layers::Layer;
+use crate::machine::layers::session::ShardSessions;
+use crate::machine::layers::timers::ClientTimers;
+use crate::machine::replies::RunReplies;
+use crate::machine::versions::scope::{self, Scope};
+use crate::machine::versions::{InEffect, Marker, Schema, unreadable};
+use crate::services::{Services, effects};
+use crate::{Apply, ApplyRun, LogIndex, Term};
+
+/// The headers that precede the commands in a shard's entries. The default is none.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct EntryFormat {
+    pub(crate) sessions: Option<Layer>,
+    /// The machine version that starts [`Layer::SessionsOverOldLog`].
+    pub(crate) sessions_since: u32,
+    pub(crate) client_timers: Option<Layer>,
+}
+
+impl EntryFormat {
+    /// Describes sessions that start with the version `since`, or with the first entry.
+    pub(crate) fn sessions(since: Option<u32>) -> Self {
+        let sessions = Some(since.map_or(Layer::Sessions, |_| Layer::SessionsOverOldLog));
+        Self { sessions, sessions_since: since.unwrap_or(1), client_timers: None }
+    }
+}
+
+/// Applies the entries of one shard to the state `S`. Each part costs a pointer until it is used.
+pub(crate) struct Applier<S, J = ()> {
+    pub(crate) in_effect: InEffect,
+    pub(crate) sessions: Option<Box<ShardSessions>>,
+    pub(crate) client_timers: Option<Box<ClientTimers>>,
+    /// The clock, the timers and the feed.
+    pub(crate) services: Option<Box<Services>>,
+    pub(crate) state: S,
+    /// What a state on disk needs in order to store all this with its own data.
+    pub(crate) disk: J,
+    /// The result of [`Applier::describe`].
+    pub(crate) schema: Schema,
+    /// The configured retention of a feed in memory, unless it is the default.
+    pub(crate) retention: Option<Box<Retention>>,
+    /// Whether clients can read and change the feed before it has an event.
+    pub(crate) offers_empty_feed: bool,
+    /// Whether the services may have changed since the caller has reset this.
+    pub(crate) has_changed_services: bool,
+}
+
+impl<S: State, J: Journal> Applier<S, J> {
+    /// Creates the applier of an empty `state`, without calling it.
+    pub(crate) fn new(state: S, disk: J, format: EntryFormat) -> Self {
+        let sessions = |layer| Box::new(ShardSessions::new(layer, format.sessions_since));
+        Self {
+            in_effect: InEffect::INITIAL,
+            sessions: format.sessions.map(sessions),
+            client_timers: format.client_timers.map(|layer| Box::new(ClientTimers::new(layer))),
+            services: None,
+            state,
+            disk,
+            schema: Schema::default(),
+            retention: None,
+            offers_empty_feed: false,
+            has_changed_services: false,
+        }
+    }
+
+    pub(crate) fn format(&self) -> EntryFormat {
+        let sessions = self.sessions.as_deref();
+        EntryFormat {
+            sessions: sessions.map(|it| it.framing.layer),
+            sessions_since: sessions.map_or(1, |it| it.since),
+            client_timers: self.client_timers.as_ref().map(|it| it.framing.layer),
+        }
+    }
+
+    /// Goes back to the first version, and to no sessions. The caller clears the rest.
+    pub(crate) fn reset(&mut self) {
+        let Applier { in_effect, sessions, client_timers, .. } = StandIn::applier(self.format());
+        (self.in_effect, self.sessions, self.client_timers) = (in_effect, sessions, client_timers);
+    }
+
+    /// Changes the version, also for the rest of the current [`Scope`].
+    pub(crate) fn set_in_effect(&mut self, in_effect: InEffect) {
+        self.in_effect = in_effect;
+        Scope::update(in_effect);
+    }
+
+    #[inline]
+    fn has_feed(&self) -> bool {
+        self.services.as_ref().is_some_and(|services| services.has_feed())
+    }
+
+    pub(crate) fn feed_mut(&mut self) -> Option<&mut History> {
+        self.services.as_mut()?.feed_mut()
+    }
+
+    fn unused_services(retention: Option<&Retention>) -> Box<Services> {
+        let default = Retention::new().max_bytes(MEMORY_FEED_BYTES);
+        Box::new(Services::in_memory(retention.copied().unwrap_or(default)))
+    }
+
+    /// Returns the services, in order to change them. Those on disk exist from the start.
+    pub(crate) fn services_mut(&mut self) -> &mut Services {
+        self.has_changed_services = true;
+        self.services.get_or_insert_with(|| Self::unused_services(self.retention.as_deref()))
+    }
+
+    /// Applies one proposed entry. Unless it `is_answered`, `reply` is only scratch space.
+    #[inline]
+    pub(crate) fn apply(
+        &mut self,
+        entry: Apply<'_>,
+        is_answered: bool,
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        if self.has_feed() && is_reserved(entry.payload) {
+            return self.services_mut().change(entry.payload, reply);
+        }
+        if self.rechecks(entry.term) && !self.schema.recheck(entry.index, entry.payload) {
+            return Ok(());
+        }
+        self.with_effects(|this| this.apply_command(entry, is_answered, reply))
+    }
+
+    /// Applies up to `count` proposed entries of `run`. It stops when the time of the run is up, the
+    /// batch is full, or `replies` refuses a reply, which is then left in `scratch`. If it takes no
+    /// entry, the next one needs [`Applier::apply`].
+    #[inline]
+    pub(crate) fn apply_run(
+        &mut self,
+        run: &mut ApplyRun<'_>,
+        mut count: usize,
+        replies: Option<&mut RunReplies>,
+        scratch: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        // On disk, even the entry right after the first event can be a change to the feed.
+        if J::IS_ON_DISK || self.has_feed() {
+            let next = run.peek().take(count.min(SESSION_RUN_ENTRIES_MAX));
+            count = next.take_while(|entry| !is_reserved(entry)).count();
+        }
+        if self.rechecks(run.term()) {
+            count = count.min(SESSION_RUN_ENTRIES_MAX);
+            let mut next = (run.next_index().0..).map(LogIndex).zip(run.peek().take(count));
+            if !next.all(|(index, entry)| self.schema.recheck(index, &run.share(entry))) {
+                return Ok(());
+            }
+        }
+        self.with_effects(|this| run.narrow(count, 0, |it| this.apply_commands(it, replies, scratch)).1)
+    }
+
+    /// Returns true if the commands of `term` must pass the schema's check again.
+    #[inline]
+    pub(crate) fn rechecks(&self, term: Term) -> bool {
+        self.schema.is_rechecked_before_apply() && self.in_effect.checked_term == term
+    }
+
+    /// Applies a no-op, which may have a [`Marker`].
+    pub(crate) fn apply_marker(&mut self, entry: Apply<'_>) -> Result<(), MachineError> {
+        let checked = InEffect { checked_term: entry.term, ..self.in_effect };
+        let Some(marker) = Marker::decode(entry.payload) else { return Ok(()) };
+        match marker {
+            Marker::Checked => self.set_in_effect(checked),
+            Marker::Text => self.set_in_effect(InEffect { allows_text: true, ..checked }),
+            Marker::Switch(version) => self.switch(entry.index, version)?,
+            Marker::Verify => {} // the replica decides whether to ask for a digest
+            Marker::Time(now_ms) => self.services_mut().set_time(now_ms),
+            Marker::Fire(now_ms) => {
+                if let Some(payload) = &self.services_mut().fire(now_ms) {
+                    let timer = Apply { payload, ..entry };
+                    let fire = |this: &mut Self| this.apply_timer(timer, &mut BytesMut::new());
+                    scope::as_timer(|| self.with_effects(fire))?;
+                }
+            }
+            Marker::Expire(now_ms) => {
+                self.services_mut().advance_time(now_ms);
+                self.with_effects(|this| this.state.expire())?;
+            }
+            Marker::Feed => {
+                self.services_mut().sample(entry.index);
+                self.services_mut().start_feed()?;
+            }
+            Marker::History(id, origin) => self.services_mut().begin_history(id, origin),
+            Marker::Name(id, shard) => self.services_mut().name_history(id, shard),
+        }
+        Ok(())
+    }
+
+    /// Migrates the state to each version up to `target`.
+    fn switch(&mut self, index: LogIndex, target: u32) -> Result<(), MachineError> {
+        if let Some(reason) = self.schema.lacks(target) {
+            unreadable(index, &reason);
+            self.in_effect.version = target;
+        }
+        scope::SWITCHED_AT.set(index);
+        self.with_effects(|this| {
+            while this.in_effect.version < target {
+                let next = InEffect { version: this.in_effect.version + 1, ..this.in_effect };
+                Scope::update(next);
+                this.state.migrate(next.version)?;
+                this.in_effect = next;
+            }
+            Ok(())
+        })
+    }
+
+    /// Runs `call` with the shard's time, timers and feed, and carries out its effects unless it fails.
+    #[inline]
+    fn with_effects(
+        &mut self,
+        call: impl FnOnce(&mut Self) -> Result<(), MachineError>,
+    ) -> Result<(), MachineError> {
+        let context = self.services.as_mut().map(|services| services.lend()).unwrap_or_default();
+        match effects::collect(context, || call(self)) {
+            (Ok(()), Some(lent)) if !scope::has_unreadable() => self.services_mut().take_back(lent),
+            (result, _) => result,
+        }
+    }
+}

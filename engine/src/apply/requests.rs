@@ -1,0 +1,122 @@
+//! The calls that change no replicated state: queries, questions about proposals, and the hook.
+
+use bytes::{Bytes, BytesMut};
+
+use super::{Applier, Journal, State};
+use crate::StateMachine;
+use crate::feed::is_reserved;
+use crate::machine::digests::Digest;
+use crate::machine::durable::MachineError;
+use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
+use crate::machine::versions::Schema;
+use crate::services::DueTimers;
+
+impl<S: State, J: Journal> Applier<S, J> {
+    /// Returns the state's schema, with a check that takes whole entries.
+    pub(crate) fn describe(&self) -> Schema {
+        let schema = self.client_timers.iter().fold(self.state.schema(), |of, it| it.schema(of));
+        self.sessions.iter().fold(schema, |of, it| it.schema(of))
+    }
+
+    /// Returns true if requests with the reserved prefix are for the feed.
+    #[inline]
+    pub(crate) fn offers_feed(&self) -> bool {
+        self.offers_empty_feed || self.has_feed()
+    }
+
+    #[inline]
+    pub(crate) fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError> {
+        match &self.services {
+            _ if !(is_reserved(request) && self.offers_feed()) => self.state.query(request, reply),
+            Some(services) => services.answer(request, reply),
+            None => Self::unused_services(self.retention.as_deref()).answer(request, reply),
+        }
+    }
+
+    /// Returns what the replicas compare besides the state.
+    pub(crate) fn digest(&self) -> Digest {
+        self.services.iter().map(|services| services.digest(&self.schema)).sum()
+    }
+
+    /// Returns true if a leader may have work even while the services are unused.
+    pub(crate) fn has_hook(&self) -> bool {
+        self.has_headers() || self.state.hook().is_some()
+    }
+
+    /// Returns the schedule of [`Applier::call_hook`].
+    #[inline]
+    pub(crate) fn hook_times(&self) -> HookTimes {
+        self.services.iter().fold(self.times(), |times, services| services.hook_times(times))
+    }
+
+    /// Returns the payloads to propose, and the timers to fire. It does not block.
+    pub(crate) fn call_hook(
+        &mut self,
+        call: HookCall,
+        has_expired_data: bool,
+    ) -> (Vec<Bytes>, Option<DueTimers>) {
+        // The interval may be that of the feed.
+        let interval = call.interval && self.times().every.is_some();
+        let mut payloads = HookCall { interval, ..call }.pass(Some(self));
+        let services = self.services.as_mut();
+        let due = services.and_then(|it| it.call_hook(call.unix_ms, has_expired_data, &mut payloads));
+        (payloads, due)
+    }
+}
+
+/// The proposals of the state and of the sessions.
+impl<S: State, J> LeaderHook for Applier<S, J> {
+    #[inline]
+    fn times(&self) -> HookTimes {
+        let next_ms = self.client_timers.as_ref().and_then(|it| it.table.next_ms());
+        let times = HookTimes::of(self.state.hook()).or_at(next_ms);
+        self.sessions.as_ref().map_or(times, |sessions| sessions.times(times))
+    }
+
+    fn call(&self, call: HookCall) -> Vec<Bytes> {
+        let mut payloads = call.pass(self.state.hook());
+        self.client_timers.iter().for_each(|timers| timers.propose(call, &mut payloads));
+        self.sessions.iter().for_each(|sessions| sessions.propose(call, &mut payloads));
+        payloads
+    }
+}
+
+/// Like the methods of [`StateMachine`], for whole entries.
+impl<M: StateMachine> Applier<M> {
+    pub(crate) fn read(&self, entry: &Bytes, reply: &mut BytesMut) {
+        match self.sessions.as_ref().filter(|sessions| !sessions.is_off()) {
+            Some(sessions) => sessions.framing.read(&self.state, entry, reply),
+            None => self.state.read(entry, reply),
+        }
+    }
+
+    pub(crate) fn prefetch(&self, entries: &mut dyn Iterator<Item = &Bytes>) {
+        match &self.sessions {
+            Some(sessions) => sessions.framing.prefetch(&self.state, entries),
+            None => self.state.prefetch(entries),
+        }
+    }
+
+    pub(crate) fn frees_space(&self, entry: &Bytes) -> bool {
+        let inner = |payload: &Bytes| match &self.client_timers {
+            Some(timers) => timers.frees_space(payload, &self.state),
+            None => self.state.frees_space(payload),
+        };
+        self.sessions.as_ref().map_or_else(|| inner(entry), |it| it.frees_space(entry, &inner))
+    }
+
+    pub(crate) fn memory_growth(&self, entry: &Bytes) -> u64 {
+        let inner = |payload: &Bytes| match &self.client_timers {
+            Some(timers) => timers.memory_growth(payload, &self.state),
+            None => self.state.memory_growth(payload),
+        };
+        self.sessions.as_ref().map_or_else(|| inner(entry), |it| it.memory_growth(entry, &inner))
+    }
+
+    #[inline]
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let replies = self.sessions.as_ref().map_or(0, |it| it.table.kept_bytes());
+        let services = self.services.as_ref().map_or(0, |it| it.bytes());
+        self.state.memory_bytes().saturating_add(replies + services)
+    }
+}

@@ -1,0 +1,186 @@
+//! [`Job`]: the entries, queries and other work for which a thread borrows a shard's applier.
+
+use std::iter::once_with;
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+
+use super::frozen::Frozen;
+use super::stored::{DiskApplier, ensure_readable};
+use crate::apply::Journal;
+use crate::host::{Unanswered, take_reply};
+use crate::limits::JOB_REPLY_BYTES;
+use crate::machine::digests::Digest;
+use crate::machine::durable::{MachineError, StateView};
+use crate::machine::panics::contain_request;
+use crate::machine::replies::RunReplies;
+use crate::machine::run::Pace;
+use crate::machine::versions::{InEffect, scope};
+use crate::raft::membership::Configuration;
+use crate::raft::{Entry, EntryKind, EntryRun};
+use crate::{Apply, ApplyRun, LogIndex, Payloads};
+
+/// The application's state, and the digest of the services at the same entry.
+pub(crate) type Compared = (Box<dyn StateView>, Digest);
+
+/// The work of one job, in the order in which it is done.
+#[derive(Debug, Default)]
+pub(crate) struct Job {
+    /// The shard's initial membership, if the machine has applied nothing yet.
+    pub(crate) configuration: Option<Configuration>,
+    pub(crate) runs: Vec<EntryRun>,
+    pub(crate) wants_replies: bool,
+    /// Entries whose replies are not needed even so, in order.
+    pub(crate) unanswered: Vec<Range<LogIndex>>,
+    pub(crate) queries: Vec<Bytes>,
+    pub(crate) flushes: bool,
+    pub(crate) freezes: bool,
+    /// The last entry of `runs`, if the replicas compare their states there.
+    pub(crate) digests_at: Option<LogIndex>,
+    /// The wall clock, if the shard has a history.
+    pub(crate) unix_ms: Option<u64>,
+    /// Whether the job has no work, and must leave the files of an empty machine as they are.
+    pub(crate) keeps_files: bool,
+}
+
+impl Job {
+    /// Returns whether the entry at `index` needs a reply, and how many from there on are like it.
+    fn span_at(&self, index: LogIndex) -> (bool, usize) {
+        match self.unanswered.get(self.unanswered.partition_point(|it| it.end <= index)) {
+            _ if !self.wants_replies => (false, usize::MAX),
+            Some(entries) if entries.start <= index => (false, (entries.end.0 - index.0) as usize),
+            Some(entries) => (true, (entries.start.0 - index.0) as usize),
+            None => (true, usize::MAX),
+        }
+    }
+}
+
+/// The results of a job. A job whose replies or writes grow too large leaves some entries and queries undone.
+#[derive(Default)]
+pub(crate) struct Outcome {
+    pub(crate) runs: Vec<EntryRun>,
+    pub(crate) applied: LogIndex,
+    /// One for each applied entry that needs a reply.
+    pub(crate) replies: Vec<(LogIndex, Bytes)>,
+    pub(crate) answers: Vec<Result<Bytes, Unanswered>>,
+    /// The positions of the answers with data that expires, each with its earliest deadline.
+    pub(crate) deadlines: Vec<(usize, u64)>,
+    pub(crate) frozen: Option<Frozen>,
+    /// The state at [`Job::digests_at`].
+    pub(crate) compared: Option<Compared>,
+}
+
+impl DiskApplier {
+    pub(super) fn run(&mut self, mut job: Job) -> Result<Outcome, MachineError> {
+        let mut outcome = Outcome::default();
+        self.state.check()?;
+        if job.keeps_files {
+            return Ok(outcome);
+        }
+        if self.disk.needs_clear {
+            self.clear(InEffect::INITIAL)?;
+        }
+        if let Some((feed, unix_ms)) = self.feed_mut().zip(job.unix_ms) {
+            feed.note_clock(unix_ms);
+        }
+        if let Some(configuration) = job.configuration.take() {
+            self.disk.records.progress.configuration = configuration;
+        }
+        if !job.runs.is_empty() {
+            // The files that a failed machine has left may be what fills the disk.
+            self.tidy()?;
+            self.apply_entries(&job, &mut outcome.replies)?;
+            self.commit(self.disk.records.wants_base())?;
+        }
+        self.answer(&job.queries, &mut outcome)?;
+        if job.flushes || self.wants_flush() {
+            self.flush()?;
+        }
+        self.tidy()?;
+        outcome.frozen = job.freezes.then(|| self.freeze()).transpose()?;
+        outcome.applied = self.progress().index;
+        if job.digests_at == Some(outcome.applied) {
+            outcome.compared = Some((self.state.view()?, self.digest()));
+        }
+        self.update_status();
+        Ok(Outcome { runs: job.runs, ..outcome })
+    }
+
+    fn tidy(&mut self) -> Result<(), MachineError> {
+        let flushed = self.disk.status.flushed;
+        self.feed_mut().map_or(Ok(()), |feed| feed.tidy(flushed))
+    }
+
+    /// Applies the entries of `job`, until the batch is full.
+    fn apply_entries(
+        &mut self,
+        job: &Job,
+        replies: &mut Vec<(LogIndex, Bytes)>,
+    ) -> Result<(), MachineError> {
+        let (shard, mut reply, mut reply_bytes) = (self.disk.shard, BytesMut::new(), 0);
+        for run in &job.runs {
+            let start @ (term, first) = (run.term(), run.first());
+            assert_eq!(first, self.progress().index.next(), "entries are applied in order");
+            let mut rest =
+                ApplyRun::paced(shard, start, run.buffer(), run.payloads(), Pace::unlimited());
+            while rest.next_index() <= run.last() {
+                let (first, mut packed) = (rest.next_index(), RunReplies::default());
+                let (is_answered, count) = job.span_at(first);
+                // A run is rechecked in advance, which would be repeated whenever the batch is full.
+                if first < run.last() && !self.rechecks(term) {
+                    self.apply_run(&mut rest, count, is_answered.then_some(&mut packed), &mut reply)?;
+                }
+                if rest.next_index() == first && let Some((index, payload)) = rest.next() {
+                    let entry = Apply { shard, index, term, payload: &rest.share(payload) };
+                    if run.kind() == EntryKind::Normal {
+                        self.apply(entry, is_answered, &mut reply)?;
+                    } else if run.kind() == EntryKind::Noop {
+                        self.apply_marker(entry)?;
+                    } else if let Some(members) = run.as_entry().and_then(Entry::configuration) {
+                        self.disk.records.progress.configuration = members;
+                    }
+                }
+                ensure_readable()?;
+                if is_answered {
+                    let (packed, last) = (packed.take(), once_with(|| take_reply(&mut reply)));
+                    let all = packed.iter().flat_map(Payloads::iter_shared).chain(last);
+                    let all = all.inspect(|reply| reply_bytes += reply.len());
+                    replies.extend((first.0..rest.next_index().0).map(LogIndex).zip(all));
+                }
+                reply.clear();
+                let progress = &mut self.disk.records.progress;
+                (progress.index, progress.term) = (rest.next_index().prev(), term);
+                if reply_bytes >= JOB_REPLY_BYTES
+                    || self.disk.is_full()
+                    || self.state.is_batch_full()
+                    || self.feed_mut().is_some_and(|feed| feed.is_batch_full())
+                {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn answer(&self, queries: &[Bytes], outcome: &mut Outcome) -> Result<(), MachineError> {
+        let (Outcome { answers, deadlines, .. }, mut reply_bytes) = (outcome, 0);
+        let mut reply = BytesMut::new();
+        answers.reserve(queries.len());
+        scope::DEADLINE_MS.set(None);
+        for request in queries {
+            let answered = contain_request("query", || self.query(request, &mut reply))
+                .map_err(Unanswered::Panicked);
+            reply_bytes += reply.len();
+            let reply = take_reply(&mut reply);
+            deadlines.extend(scope::DEADLINE_MS.take().map(|it| (answers.len(), it)));
+            answers.push(match answered {
+                Ok(result) => Ok(result.map(|()| reply)?),
+                Err(panicked) => Err(panicked),
+            });
+            if reply_bytes >= JOB_REPLY_BYTES {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

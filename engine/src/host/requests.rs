@@ -1,0 +1,105 @@
+//! The calls of a state machine that serve one request. A panic fails only that request.
+
+use bytes::{Bytes, BytesMut};
+
+use super::{Machine, MemoryApplier, Stopped};
+use crate::feed::is_reserved;
+use crate::machine::digests::Digest;
+use crate::machine::panics::contain_request;
+use crate::machine::versions::Refusal;
+use crate::machine::versions::scope::Scope;
+use crate::{Gauges, Payloads};
+
+/// Why a state machine did not answer a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Unanswered {
+    /// The state machine had already stopped.
+    Stopped(Stopped),
+    /// The state machine panicked on this request, and keeps serving.
+    Panicked(String),
+}
+
+impl Machine {
+    /// Returns the scope of a request, which may use the formats of `protocol`.
+    #[inline]
+    fn request_scope(&self, protocol: u8) -> Scope {
+        Scope { in_effect: self.applier().in_effect, protocol, takes_findings: false }
+    }
+
+    pub(super) fn serve<T>(
+        &self,
+        method: &'static str,
+        code: impl FnOnce(&MemoryApplier) -> T,
+    ) -> Result<T, Unanswered> {
+        self.check_running().map_err(Unanswered::Stopped)?;
+        let result = self.request_scope(0).run(|| contain_request(method, || code(&self.applier())));
+        result.map_err(Unanswered::Panicked)
+    }
+
+    pub(crate) fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), Unanswered> {
+        // Files in memory cannot be damaged, and a client rejects an empty reply.
+        self.serve("query", |applier| drop(applier.query(request, reply)))
+    }
+
+    pub(crate) fn read(&self, payload: &Bytes, reply: &mut BytesMut) -> Result<(), Unanswered> {
+        self.serve("read", |applier| applier.read(payload, reply))
+    }
+
+    pub(crate) fn frees_space(&self, payload: &Bytes) -> bool {
+        self.serve("frees_space", |applier| applier.frees_space(payload)).unwrap_or(false)
+    }
+
+    pub(crate) fn gauges(&self) -> Gauges {
+        let mut gauges = Gauges::default();
+        if self.0.may_have_gauges.get() {
+            let _ = self.serve("gauges", |applier| applier.state.gauges(&mut gauges));
+            self.0.may_have_gauges.set(gauges.iter().len() > 0);
+        }
+        gauges
+    }
+
+    /// Returns the memory growth that `payload` causes, or the payload's length if the state
+    /// machine panics.
+    pub(crate) fn memory_growth(&self, payload: &Bytes) -> u64 {
+        if is_reserved(payload) && self.offers_feed() {
+            return 0;
+        }
+        let growth = self.serve("memory_growth", |applier| applier.memory_growth(payload));
+        growth.unwrap_or(payload.len().max(1) as u64)
+    }
+
+    pub(crate) fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
+        // Prefetching is only a hint, so a failure is ignored.
+        let _ = self.serve("prefetch", |applier| applier.prefetch(payloads));
+    }
+
+    pub(crate) fn is_self_contained(&self) -> bool {
+        let ask =
+            || contain_request("is_self_contained", || self.applier().state.is_self_contained());
+        self.stopped().is_none() && ask().unwrap_or(false)
+    }
+
+    /// Decides whether `command` may enter the log. It may use the formats of `protocol`.
+    pub(crate) fn check(&self, command: &Bytes, protocol: u8) -> Result<(), Refusal> {
+        if is_reserved(command) && self.offers_feed() {
+            return Ok(());
+        }
+        let scope = self.request_scope(protocol);
+        let in_effect = self.version_in_effect();
+        match scope.run(|| self.schema().version_of(command)).map_err(Refusal::Unreadable)? {
+            needed if needed > in_effect => Err(Refusal::NeedsVersion { needed, in_effect }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns true if all `commands` pass the [check](Self::check).
+    pub(crate) fn accepts_all(&self, commands: &Payloads, protocol: u8) -> bool {
+        let scope = self.request_scope(protocol);
+        let accepts = || self.schema().accepts_all(commands, self.version_in_effect());
+        scope.run(|| contain_request("check", accepts)).unwrap_or(false)
+    }
+
+    pub(crate) fn digest(&self) -> Option<Digest> {
+        self.serve("digest", |it| Some([it.state.digest()?, it.digest()].into_iter().sum())).ok()?
+    }
+}

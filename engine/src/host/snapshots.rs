@@ -1,0 +1,140 @@
+//! Takes and restores the snapshots of a state machine in memory, and holds queries meanwhile.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use bytes::BytesMut;
+
+use super::{Machine, Stopped};
+use crate::machine::sink::ChunkSink;
+use crate::machine::versions::scope::Scope;
+use crate::{BufferedSnapshot, Restore, SnapshotError, SnapshotStream};
+
+/// Runs a query and sends its answer.
+type HeldQuery = Box<dyn FnOnce(&Machine, &mut BytesMut)>;
+
+/// A snapshot in progress, and the queries that wait for it.
+pub(super) struct OpenSnapshot {
+    stream: RefCell<Box<dyn SnapshotStream>>,
+    held: RefCell<Vec<HeldQuery>>,
+}
+
+impl OpenSnapshot {
+    fn answer_held(&self, machine: &Machine) {
+        let mut scratch = BytesMut::new();
+        for query in self.held.take() {
+            query(machine, &mut scratch);
+            scratch.clear();
+        }
+    }
+}
+
+impl Machine {
+    /// Runs one step of a restore. Its successful end also ends a suspension.
+    pub(crate) fn restore(&self, part: Restore<'_>) -> Result<Result<(), SnapshotError>, Stopped> {
+        self.answer_held();
+        self.0.stopped.get().cloned().map_or(Ok(()), Err)?;
+        let result = self.enter(|applier| {
+            let result = applier.restore(part, &self.0.is_restore_at_start);
+            self.commit(applier).map_err(|it| SnapshotError::Damaged(it.to_string())).and(result)
+        });
+        let result = match result {
+            Ok(result) => result.map_err(|text| self.stop("restored a snapshot", &text))?,
+            Err(suspended) => Err(SnapshotError::Damaged(suspended.to_string())),
+        };
+        if matches!(part, Restore::End) && result.is_ok() {
+            self.0.suspended.take();
+        }
+        Ok(result)
+    }
+
+    /// Starts a snapshot, which may use the formats of `protocol`.
+    pub(crate) fn snapshot(
+        &self,
+        protocol: u8,
+    ) -> Result<Result<MachineStream, SnapshotError>, Stopped> {
+        let scope = Scope { protocol, ..Scope::new(self.applier().in_effect) };
+        let stream = self.call("began a snapshot", |applier| scope.run(|| applier.snapshot()))?;
+        Ok(stream.map(|stream| {
+            let open = Rc::new(OpenSnapshot { stream: stream.into(), held: RefCell::default() });
+            self.0.snapshot.replace(Rc::downgrade(&open));
+            MachineStream { machine: self.clone(), open, scope }
+        }))
+    }
+
+    #[inline]
+    fn open_snapshot(&self) -> Option<Rc<OpenSnapshot>> {
+        self.0.snapshot.borrow().upgrade()
+    }
+
+    pub(crate) fn is_writing_snapshot(&self) -> bool {
+        self.0.snapshot.borrow().strong_count() > 0
+    }
+
+    /// Returns whether applying entries must pause until the snapshot in progress catches up.
+    #[inline]
+    pub(crate) fn is_snapshot_behind(&self) -> bool {
+        let Some(open) = self.open_snapshot() else { return false };
+        self.call("wrote a snapshot", |_| open.stream.borrow().is_behind()).unwrap_or(false)
+    }
+
+    /// Returns whether queries should wait for the snapshot in progress.
+    #[inline]
+    pub(crate) fn holds_queries(&self) -> bool {
+        let Some(open) = self.open_snapshot() else { return false };
+        self.serve("holds_queries", |_| open.stream.borrow().holds_queries()).unwrap_or(false)
+    }
+
+    /// Runs `query` once the snapshot allows it or has ended, and before the state is replaced.
+    pub(crate) fn hold(&self, query: impl FnOnce(&Self, &mut BytesMut) + 'static) {
+        match self.open_snapshot() {
+            Some(open) => open.held.borrow_mut().push(Box::new(query)),
+            None => query(self, &mut BytesMut::new()),
+        }
+    }
+
+    pub(crate) fn held_count(&self) -> usize {
+        self.open_snapshot().map_or(0, |open| open.held.borrow().len())
+    }
+
+    pub(super) fn answer_held(&self) {
+        self.open_snapshot().inspect(|open| open.answer_held(self));
+    }
+}
+
+/// A state machine's snapshot stream, with panics contained.
+pub(crate) struct MachineStream {
+    machine: Machine,
+    open: Rc<OpenSnapshot>,
+    /// The scope at the snapshot's index. The version may switch while the stream is filled.
+    scope: Scope,
+}
+
+impl MachineStream {
+    /// Returns whether applying entries must pause until this snapshot catches up.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.machine.is_snapshot_behind()
+    }
+
+    /// Fills the next chunk. Fails after any panic of the state machine, because the stream's data
+    /// can no longer be trusted.
+    pub(crate) fn fill(
+        &mut self,
+        chunk: &mut ChunkSink<'_>,
+    ) -> Result<Result<bool, SnapshotError>, Stopped> {
+        let fill = || self.open.stream.borrow_mut().fill(chunk);
+        let filled = self.machine.call("wrote a snapshot", |_| self.scope.run(fill));
+        if !self.machine.holds_queries() {
+            self.open.answer_held(&self.machine);
+        }
+        filled
+    }
+}
+
+impl Drop for MachineStream {
+    fn drop(&mut self) {
+        // The stream goes first, or a query would complete a snapshot that has failed.
+        drop(self.open.stream.replace(Box::new(BufferedSnapshot::new(Vec::new()))));
+        self.open.answer_held(&self.machine);
+    }
+}
