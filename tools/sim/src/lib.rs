@@ -70,7 +70,6 @@ pub mod shrink;
 mod story;
 #[cfg(feature = "server")]
 mod tenants;
-pub mod timers;
 #[cfg(test)]
 mod transfer_tests;
 mod wal_model;
@@ -81,6 +80,7 @@ pub mod world;
 
 pub use campaign::{Campaign, Counterexample, Failed, Total};
 pub use client::Tally;
+pub use compat::timers;
 pub use plan::Plan;
 #[doc(hidden)]
 pub use releases::ONE_IN as SEEDS_PER_UPGRADE;

@@ -2,7 +2,7 @@
 //! them once.
 //!
 //! [`WithSessions`] sits between the simulator and a [`Workload`]. In half of the seeds it wraps
-//! the state machines in [`Sessions`] and sends the workload's writes through sessions, one per
+//! the state machines in `Sessions` and sends the workload's writes through sessions, one per
 //! client and shard. Instead of reporting an unknown outcome, it resends the request and eventually
 //! passes the reply to the workload, whose checker sees one longer operation. A duplicated or lost
 //! write then shows up like any other wrong reply.
@@ -20,11 +20,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_engine::layers::session::{
-    ClientSession, Entry, RequestError, RequestId, SessionLimits, SessionReply, Sessions,
+    ClientSession, Entry, RequestError, RequestId, SessionLimits, SessionReply,
 };
 use coracle_engine::{ShardId, StateMachine};
 use fastrand::Rng;
 
+use super::compat::wrap_in_sessions;
 use super::settings::{Settings, log_uniform, one_of};
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
@@ -338,7 +339,7 @@ impl<W: Workload> Workload for WithSessions<W> {
     fn machine(&self, shard: ShardId) -> Box<dyn StateMachine> {
         let machine = self.inner.machine(shard);
         match self.habits {
-            Some(_) => Box::new(Sessions::new(machine)),
+            Some(_) => wrap_in_sessions(machine),
             None => machine,
         }
     }

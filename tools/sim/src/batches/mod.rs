@@ -24,7 +24,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::layers::session::Sessions;
 use coracle_engine::{NodeId, ShardId, StateMachine};
 use fastrand::Rng;
 
@@ -32,6 +31,7 @@ use self::callers::Callers;
 use self::ledger::Ledger;
 use self::machine::Digest;
 use super::cluster::Cluster;
+use super::compat::wrap_in_sessions;
 use super::plan::Plan;
 use super::releases::{Program, Rollout};
 use super::run::{Report, ScopeClients, run_with_clients};
@@ -72,7 +72,7 @@ pub fn run(plan: &Plan, story: bool) -> Report {
 pub(super) struct Batches {
     world: World,
     ledger: Rc<RefCell<Ledger>>,
-    /// Whether the state machines are wrapped in [`Sessions`], which strips the session headers
+    /// Whether the state machines are wrapped in `Sessions`, which strips the session headers
     /// from entries before forwarding them.
     has_sessions: bool,
     rollout: Option<Rc<Rollout>>,
@@ -97,7 +97,7 @@ impl Batches {
 
     fn machine_of(&self, program: Option<Program>) -> Box<dyn StateMachine> {
         let machine = Digest::new(&self.world, &self.ledger, program, self.rng.borrow_mut().fork());
-        if self.has_sessions { Box::new(Sessions::new(machine)) } else { Box::new(machine) }
+        if self.has_sessions { wrap_in_sessions(Box::new(machine)) } else { Box::new(machine) }
     }
 
     fn read(&mut self, client: u32, shard: ShardId) -> (String, Request) {

@@ -15,7 +15,6 @@
 //! - A token has not arrived when a client learns that its timer does not exist, or at the end of
 //!   the run, after all faults have ended, the wall clocks are correct and enough time has passed.
 //! - One leader's hook is called twice in one interval.
-#![allow(clippy::disallowed_types, reason = "this workload tests the `Timers` wrapper")]
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,11 +30,11 @@ use coracle_engine::{
 };
 use fastrand::Rng;
 
-use super::clock::UNIX_START_MS;
-use super::forward::forward;
-use super::settings::{Settings, log_uniform, one_of};
-use super::workload::{Ask, Outcome, Request, Then, Workload};
-use super::world::World;
+use crate::clock::UNIX_START_MS;
+use crate::forward::forward;
+use crate::settings::{Settings, log_uniform, one_of};
+use crate::workload::{Ask, Outcome, Request, Then, Workload};
+use crate::world::World;
 
 /// Prefix of every timer payload. No workload payload starts with it.
 const MARK: &[u8] = b"\xfftimer";
