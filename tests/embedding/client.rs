@@ -10,7 +10,7 @@ use coracle::error::ClientError;
 use coracle::limits::PAYLOAD_BYTES_MAX;
 use coracle::logs::Start;
 use coracle::membership::MemberRecord;
-use coracle::sessions::{Entry, SessionLimits, SessionReply, Sessions};
+use coracle::sessions::{Entry, SessionId, SessionLimits, SessionReply};
 use coracle::status::{ClusterIdentity, ClusterPhase, ClusterUuid};
 use coracle::{
     App, Apply, Client, Consistency, CoreId, Error, Kind, Log, LogIndex, Node, NodeId, ShardId,
@@ -24,7 +24,7 @@ use coracle_engine::transport::wire::client::{
 };
 
 use crate::embedding::cluster::{Fixture, open};
-use crate::embedding::machines::{Counter, counter, plain_counter};
+use crate::embedding::machines::{counter, plain_counter};
 use crate::support::wait::{self, SOON};
 
 pub const SHARD: ShardId = ShardId(0);
@@ -299,9 +299,8 @@ fn a_follower_does_not_repeat_the_sequels_that_an_older_node_refuses() {
 /// Returns the response to opening session 1.
 fn opened() -> Option<Response> {
     let mut opened = BytesMut::new();
-    let entry =
-        Apply { shard: SHARD, index: LogIndex(1), term: Term(1), payload: &Entry::Open.encode() };
-    Sessions::new(Counter::default()).apply(entry, &mut opened);
+    let limits = SessionLimits::default();
+    SessionReply::Opened { session: SessionId(1), limits }.encode(&mut opened);
     Some(Response::Committed(Term(1), LogIndex(1), opened.freeze()))
 }
 

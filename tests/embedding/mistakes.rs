@@ -7,48 +7,17 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::error::{ClientError, StartError};
-use coracle::sessions::{Entry, Sessions};
-use coracle::snapshot::{Restore, SnapshotError, SnapshotStream};
+use coracle::sessions::Entry;
 use coracle::stored_node::{StoredNode, random_cluster_uuid};
 use coracle::{App, Apply, Client, Config, Consistency, Error, Kind, Node, StateMachine};
 
 use crate::embedding::client::SHARD;
 use crate::embedding::cluster::{Cluster, Fixture, open};
+use crate::embedding::compat::wrappers::{migrated, wrapped};
 use crate::embedding::machines::{Counter, counter, plain_counter};
 use crate::embedding::typed::Stock;
 use crate::embedding::versions::releases::v1;
 use crate::support::wait::{self, SOON};
-
-fn migrated() -> Kind {
-    Kind::bytes(|_| Sessions::over_old_log(Counter::default())).without_sessions()
-}
-
-/// An application's wrapper that is unaware of layers. It skips the first `N` bytes of each
-/// payload.
-struct Wrapper<const N: usize>(Sessions<Counter>);
-
-impl<const N: usize> StateMachine for Wrapper<N> {
-    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        self.0.apply(Apply { payload: &entry.payload.slice(N..), ..entry }, reply);
-    }
-
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.0.query(request, reply);
-    }
-
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.0.snapshot()
-    }
-
-    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        self.0.restore(part)
-    }
-}
-
-/// Returns a counter whose sessions are inside a [`Wrapper`].
-fn wrapped<const N: usize>() -> Kind {
-    Kind::bytes(|_| Wrapper::<N>(Sessions::new(Counter::default()))).without_sessions()
-}
 
 /// Returns the configurations of a cluster whose nodes have two cores, with one shard per core.
 fn configs(nodes: u16) -> (Vec<Config>, Cluster) {

@@ -103,8 +103,8 @@ enum Command {
 /// you start any thread, and return its result.
 ///
 /// `machine` creates the state machine of each shard, as for [`coracle::Kind::bytes`]. `generate`
-/// writes the next command into an empty buffer. If the machine is wrapped in
-/// [`Sessions`](coracle::sessions::Sessions), the load test adds the framing that sessions need.
+/// writes the next command into an empty buffer. If the machine is wrapped in `Sessions`, the load
+/// test adds the framing that sessions need.
 ///
 /// If the compiler inlines your `apply`, a flame graph counts its time as that of the caller. Mark
 /// it `#[inline(never)]` to prevent this.

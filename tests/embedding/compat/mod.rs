@@ -13,3 +13,4 @@ mod timers;
 mod typed_client;
 mod typed_counter;
 mod typed_machine;
+pub mod wrappers;

@@ -3,16 +3,15 @@
 //! Each round set a timer that fired, one that was due soon after the crash, one for the year 2100,
 //! and one that it cancelled.
 
-#![allow(clippy::disallowed_types, reason = "the data has the layer of timers")]
-
 use std::time::SystemTime;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
-use coracle::timers::{Entry, TimerId, TimerReply, Timers};
+use coracle::timers::{Entry, TimerId, TimerReply};
 use coracle::{App, Apply, Client, Kind, ShardId, StateMachine};
 
 use super::{LOCAL, Notes, SHARDS, open, value};
+use crate::embedding::compat::wrappers;
 use crate::support::wait::{self, SOON};
 
 /// Keeps a line for each command that is not padding. Its snapshot is the plain text.
@@ -52,7 +51,7 @@ pub fn lines(client: &Client, shard: ShardId, prefix: &str) -> Vec<String> {
 }
 
 pub fn app() -> App {
-    let timed = Kind::bytes(|_| Timers::new(Lines::default()));
+    let timed = wrappers::timed::<Lines>();
     let plain = Kind::bytes(|_| Lines::default());
     App::new().fixed("timers", timed.clone().without_sessions(), 1).fixed("both", timed, 1).fixed(
         "plain",

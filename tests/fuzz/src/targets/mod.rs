@@ -7,6 +7,7 @@ mod bundles;
 mod catalog;
 mod client_messages;
 mod commands;
+mod compat;
 mod config;
 mod echo;
 mod feed_files;
@@ -19,12 +20,10 @@ mod rdb;
 mod reply;
 mod resp;
 mod script;
-mod session;
 mod snapshot;
 mod store;
 mod store_shard;
 mod store_state;
-mod timers;
 mod transfer;
 mod wal_batch;
 mod wal_image;
@@ -47,8 +46,8 @@ pub const TARGETS: &[Target] = &[
     backup::TARGET,
     manifest::TARGET,
     transfer::TARGET,
-    session::TARGET,
-    timers::TARGET,
+    compat::session::TARGET,
+    compat::timers::TARGET,
     admin::TARGET,
     balancer::TARGET,
     catalog::TARGET,

@@ -5,10 +5,10 @@ use coracle_engine::layers::session::{
     ClientSession, Entry, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply, Sessions,
 };
 
-use super::echo::{self, Echo};
+use crate::targets::echo::{self, Echo};
 use crate::{Memory, Seed, Target};
 
-pub(super) const TARGET: Target = Target {
+pub(crate) const TARGET: Target = Target {
     name: "session",
     run,
     mend: Some(echo::mend),

@@ -1,4 +1,6 @@
-//! The session layer, around a state machine that does almost nothing.
+//! Sessions, through the superseded wrapper around a state machine that does almost nothing.
+
+#![allow(clippy::disallowed_types, reason = "the wrapper runs the applier's loop without a node")]
 
 use std::cell::LazyCell;
 

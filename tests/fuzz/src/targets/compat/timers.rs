@@ -1,17 +1,15 @@
 //! Fuzzes timers, both their log entries and their snapshots. An empty entry in the input calls the
 //! leader hook, which proposes to fire the timers that are due.
 
-#![allow(clippy::disallowed_types, reason = "the layer of timers is the target")]
-
 use bytes::Bytes;
 use coracle_engine::hook::{HookCall, LeaderHook};
 use coracle_engine::layers::timers::{Entry, TimerId, TimerReply, Timers};
 use coracle_engine::{ShardId, Term};
 
-use super::echo::{self, Echo};
+use crate::targets::echo::{self, Echo};
 use crate::{Memory, Seed, Target};
 
-pub(super) const TARGET: Target = Target {
+pub(crate) const TARGET: Target = Target {
     name: "timers",
     run,
     mend: Some(echo::mend),
