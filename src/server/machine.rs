@@ -15,7 +15,7 @@ use coracle_engine::digests::Digest;
 use coracle_engine::hook::LeaderHook;
 use coracle_engine::layers::long::{self, LongEntries};
 use coracle_engine::layers::register::Register;
-use coracle_engine::layers::session::Sessions;
+use coracle_engine::layers::session;
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::{Apply, Restore, ShardId, SnapshotError, SnapshotStream, StateMachine};
 
@@ -41,6 +41,9 @@ pub(super) fn note_long_payload(id: u64, payload: &Bytes) {
         }
     });
 }
+
+#[allow(clippy::disallowed_types, reason = "the stored format has sessions inside other layers")]
+type Sessions<M> = session::Sessions<M>;
 
 pub(super) type Layered<M> = Register<LongEntries<Sessions<M>>>;
 

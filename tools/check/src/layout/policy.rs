@@ -98,9 +98,6 @@ pub const USERS_OF_OLD_NAMES: &[&str] = &[
     "engine/src/machine/contract.rs",
     "src/lib.rs",
     "tools/sim/src/workload.rs",
-    // These test the `Timers` wrapper, which the engine still runs.
-    "tests/embedding/created_shards/changed_kinds.rs",
-    "tests/embedding/released/bytes.rs",
-    "tests/fuzz/src/targets/timers.rs",
-    "tools/sim/src/timers.rs",
+    // The server's stored format has sessions inside other layers.
+    "src/server/machine.rs",
 ];
