@@ -263,8 +263,8 @@ pub mod on_bytes {
     ///
     /// You need the types here only to change the limits, or to propose through a [`NodeHandle`].
     /// Every such proposal must be an [`Entry`](sessions::Entry), such as `Entry::Plain`, and every
-    /// reply is a [`SessionReply`](sessions::SessionReply). The module `coracle_engine::layers::session`
-    /// describes the protocol.
+    /// reply is a [`SessionReply`](sessions::SessionReply). `docs/log-records.md` describes their
+    /// formats.
     ///
     /// # Expiry
     /// A session is dropped if it is not used for the idle timeout. Every entry of the session
@@ -464,6 +464,7 @@ pub mod administration {
             ShardStatus,
         };
         pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
+        #[doc(hidden)]
         pub use coracle_engine::layers::Layer;
         pub use coracle_engine::raft::{FollowerStatus, Role};
         pub use coracle_engine::transport::members::Waiting;

@@ -335,7 +335,7 @@ pub(crate) enum Stop<'a> {
 }
 
 impl ProposeError {
-    /// Returns the reason if the state machine rejected this request: a layer dropped the payload
+    /// Returns the reason if the state machine rejected this request: it dropped the payload
     /// as malformed, or [`read`](crate::StateMachine::read) panicked. The request had no effect,
     /// and repeating it does not help.
     #[must_use]

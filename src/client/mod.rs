@@ -248,6 +248,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError`].
+    #[doc(hidden)]
     pub fn layers(
         &self,
         shard: ShardId,

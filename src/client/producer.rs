@@ -120,7 +120,7 @@ impl Progress {
 /// a new producer can continue after them. There are two exceptions:
 ///
 /// - [`ClientError::TooLarge`] rejects a single command, and the producer stays usable.
-/// - [`ClientError::Rejected`] means that a layer inside the sessions dropped a command. Later
+/// - [`ClientError::Rejected`] means that a wrapper inside the sessions dropped a command. Later
 ///   commands may be applied. Only the last command of each batch is checked, so a dropped command
 ///   can also go unnoticed and count as applied.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]

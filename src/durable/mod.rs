@@ -52,10 +52,7 @@ enum Open {
     InStore(OpenIn<Arc<dyn SharedFiles>>),
 }
 
-/// Describes the durable state machines of a node: how to open them, and their
-/// [layers](crate::status::Layer).
-///
-/// All nodes of a cluster need the same layers, and a shard keeps those of its first entry.
+/// Describes how to open the durable state machines of a node.
 #[derive(Clone)]
 #[must_use]
 pub struct Durable {
@@ -200,6 +197,6 @@ impl Durable {
 
 impl fmt::Debug for Durable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Durable").field("layers", &self.layers).finish_non_exhaustive()
+        f.debug_struct("Durable").finish_non_exhaustive()
     }
 }

@@ -263,8 +263,8 @@ impl NodeBuilder {
     /// not count as in use.
     ///
     /// It creates no state machines, reads neither log entries nor snapshots, and contacts no other
-    /// node. A start can therefore still fail because of damaged data, mismatched
-    /// [layers](crate::status::Layer) or a full disk.
+    /// node. A start can therefore still fail because of damaged data, a changed kind or a full
+    /// disk.
     ///
     /// # Errors
     /// The [`StartError`] that starting the node would return.

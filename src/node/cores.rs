@@ -230,11 +230,8 @@ struct OpenedCore {
 /// Records and returns the layers of all cores. Must run only after every core has accepted its
 /// data, because a core with empty shards accepts any layers.
 fn record_layers(shared: &CoreStart, cores: Vec<OpenedCore>) -> Result<LayerMap, StartError> {
-    let merge = |part: fn(&CoreLayers) -> &LayerMap| {
-        let runs = cores.iter().flat_map(|core| part(&core.layers).runs().iter().cloned());
-        LayerMap::new(runs).expect("each shard is on one core")
-    };
-    let (record, current) = (merge(|layers| &layers.record), merge(|layers| &layers.current));
+    let record: LayerMap = cores.iter().flat_map(|core| core.layers.record.iter()).collect();
+    let current: LayerMap = cores.iter().flat_map(|core| core.layers.current.iter()).collect();
     let created = cores.iter().flat_map(|core| core.layers.created.iter());
     let changed =
         created.filter(|(shard, layers)| shared.created_layers.get(*shard) != Some(layers));
@@ -362,11 +359,9 @@ async fn open_core(
     };
     let peers = AnyEnv::Real(env.with_tls(tls.peers, tls.connector));
     let created = |kinds: &NodeKinds| {
-        // An operator can override the record of a created shard in `layers.toml`.
-        let records = vec![Arc::new(shared.recorded.0.clone()), shared.created_layers.clone()];
         let admission = Admission::new(peers.clone(), &core_config, kinds.clone());
         CreatedShards::new(&core_config, kinds.clone(), &kinds.stored())
-            .check_layers_with(admission, records)
+            .check_layers_with(admission, vec![shared.created_layers.clone()])
     };
     let (host, has_kinds) = (shared.kinds.host(), !shared.kinds.kinds().is_empty());
     let created = if has_kinds { created(&shared.kinds) } else { CreatedShards::default() };
@@ -377,6 +372,7 @@ async fn open_core(
         host.app.compare(&members).map_err(|reason| StartError::Core { core, reason })?;
     }
     let fixed = FixedMachines::Mixed(&|shard| shared.kinds.blueprint(shard, None));
+    // This also lets an operator override the record of a created shard.
     let recorded = Some(&shared.recorded.0);
     let opened = Core::open_with(peers.clone(), disk, core_config, fixed, recorded, created).await;
     let (mut opened, layers) = opened.map_err(|error| match error {

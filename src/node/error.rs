@@ -44,7 +44,7 @@ pub enum StartError {
     #[error(transparent)]
     Resolve(#[from] runtime::ResolveError),
     /// A core's thread or runtime could not be started, a kind failed to make a machine, or a
-    /// state machine's [layers](crate::status::Layer) do not match its shard's.
+    /// kind does not match the data of its shards.
     #[error("cannot start core {core}: {reason}")]
     Core {
         /// The core that failed.

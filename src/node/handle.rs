@@ -86,6 +86,7 @@ impl NodeHandle {
     /// Returns the layers of the state machine of `shard`, outermost first, or `None` unless it
     /// is one of the fixed shards.
     #[must_use]
+    #[doc(hidden)]
     pub fn layers(&self, shard: ShardId) -> Option<&[Layer]> {
         self.0.layers.get()?.get(shard)
     }

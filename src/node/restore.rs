@@ -196,7 +196,7 @@ impl Restore {
         let heads = self.shards_on(NodeId(identity.node)).map(|(_, state)| &state.head);
         let mut fixed: Stacks = heads.map(|head| (ShardId(head.shard), head.layers())).collect();
         let created = fixed.split_off(&ShardId::CATALOG);
-        let (fixed, count): (LayerMap, _) = (created_layers::map_of(fixed), created.len());
+        let (fixed, count) = (LayerMap::from_iter(fixed), created.len());
         kind_record::write(dir, &self.backup.manifest.cluster.kinds)?;
         layer_record::write(dir, identity, &fixed)?;
         if self.catalog.next == 0 {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use coracle_engine::core::{Blueprint, CoreConfig, CreatedShards, Kinds, LayerHost, NewReplica};
 use coracle_engine::directory::{Definition, Directory, Update};
 use coracle_engine::durable::Workers;
-use coracle_engine::layers::{Layer, LayerMap};
+use coracle_engine::layers::Layer;
 use coracle_engine::placement::Zone;
 use futures_util::future::LocalBoxFuture;
 
@@ -23,13 +23,6 @@ use crate::node::catalog::CatalogHost;
 pub(super) struct Stored {
     pub(super) directory: Directory,
     pub(super) layers: BTreeMap<ShardId, Vec<Layer>>,
-}
-
-impl Stored {
-    pub(super) fn layer_map(&self) -> LayerMap {
-        let runs = self.layers.iter().map(|(shard, layers)| (shard.0..=shard.0, layers.clone()));
-        LayerMap::new(runs).expect("the keys of a map are distinct")
-    }
 }
 
 #[derive(Clone)]
@@ -55,7 +48,7 @@ impl NodeHost {
         }
         let stored = self.stored.borrow();
         CreatedShards::new(config, self.clone(), &stored.directory)
-            .check_layers_with(self.clone(), vec![Arc::new(stored.layer_map())])
+            .check_layers_with(self.clone(), Vec::new())
     }
 }
 

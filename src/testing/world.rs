@@ -16,6 +16,7 @@ use coracle_engine::core::{
     RemoteCore, TierConfig,
 };
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
+use coracle_engine::layers::LayerMap;
 use coracle_engine::limits::Limits;
 use coracle_engine::transport::members::{MemberRecord, MemberTable};
 use coracle_engine::transport::wire::VERSION;
@@ -421,8 +422,8 @@ async fn open_core(
     config: CoreConfig,
     host: NodeHost,
 ) -> Result<Core<AnyEnv>, String> {
-    let (recorded, created) = (host.stored.borrow().layer_map(), host.created_shards(&config));
-    let created = host.machines.app.describe_in(created);
+    let recorded = LayerMap::from_iter(host.stored.borrow().layers.clone());
+    let created = host.machines.app.describe_in(host.created_shards(&config));
     let fixed = FixedMachines::Mixed(&|shard| host.blueprint(shard, None));
     let opened =
         Core::open_with(env.clone(), disk, config.clone(), fixed, Some(&recorded), created);

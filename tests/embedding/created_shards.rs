@@ -1,6 +1,6 @@
 //! Tests of the shards that clients create and delete while the cluster runs.
 
-mod changed_kinds;
+pub mod changed_kinds;
 
 use std::collections::VecDeque;
 use std::fs;
@@ -49,7 +49,7 @@ fn with_kinds(config: Config) -> NodeBuilder {
     Node::for_app(config, &counters().kind("topic", Log::new()))
 }
 
-fn started(nodes: u16, build: impl Fn(Config) -> NodeBuilder) -> Cluster {
+pub fn started(nodes: u16, build: impl Fn(Config) -> NodeBuilder) -> Cluster {
     let mut cluster = Cluster::new(nodes, 2).with(quick_elections);
     cluster.start_all(build);
     cluster
@@ -92,11 +92,11 @@ impl Cluster {
     }
 }
 
-fn create(client: &Client, name: &str, kind: impl Into<ShardSpec>) -> ShardId {
+pub fn create(client: &Client, name: &str, kind: impl Into<ShardSpec>) -> ShardId {
     client.create::<Bytes>(name, kind).wait().unwrap().id()
 }
 
-fn count(client: &Client, shard: ShardId) -> Result<u64, Error> {
+pub fn count(client: &Client, shard: ShardId) -> Result<u64, Error> {
     Ok(open::<Bytes>(client, shard).read("").wait()?.get_u64())
 }
 

@@ -243,7 +243,7 @@ fn a_shard_cannot_move_between_memory_and_disk() {
         let mut cluster = prepare(1);
         add(&cluster.start_all(first), SHARD);
         let error = cluster.try_start(0, second).unwrap_err().to_string();
-        assert!(error.contains("[sessions, durable]"), "{error}");
+        assert!(error.contains("a machine on disk, with sessions"), "{error}");
     }
 }
 

@@ -39,6 +39,7 @@ fn start(config: &Config, kind: Kind) -> (Node, Client) {
 fn assert_refused(config: &Config, kind: Kind, why: &str) {
     let error = try_start(config, kind).err().unwrap().to_string();
     assert!(error.contains(why) && error.contains("Kind::sessions_since"), "{error}");
+    assert!(!error.to_lowercase().contains("layer"), "{error}");
 }
 
 fn total(client: &Client) -> u64 {
@@ -137,7 +138,7 @@ fn a_refused_start_raises_the_format_of_no_node() {
         configs.iter().for_each(|config| undo_upgrade(&config.data_dir));
 
         let peer = configs.get(1).map(|it| try_start(it, plain_counter()).unwrap());
-        assert_refused(&configs[0], counter(), "written with no layers");
+        assert_refused(&configs[0], counter(), "written by a machine in memory, without sessions");
         let failing = Kind::try_bytes(|shard, _| match shard {
             SHARD => Ok(Counter::default()),
             _ => {
@@ -176,21 +177,26 @@ fn other_layers_are_refused_and_over_old_log_migrates() {
     let (node, client) = start(config, plain_counter());
     client.propose(SHARD, "+1").wait().unwrap();
     node.stop();
-    assert_refused(config, counter(), "[sessions], but its data was written with no layers");
-    assert_refused(config, wrapped::<0>(), "[sessions], but its data was written with no layers");
+    let why = "with sessions, but its data was written by a machine in memory, without sessions";
+    assert_refused(config, counter(), why);
+    assert_refused(config, wrapped::<0>(), why);
 
     let (node, client) = start(config, migrated());
     open::<Bytes>(&client, SHARD).write("+1").wait().unwrap();
     assert_eq!(total(&client), 2);
     node.stop();
-    assert_refused(config, plain_counter(), "written with the layers [sessions-over-old-log]");
+    assert_refused(config, plain_counter(), "by a machine in memory, with sessions added later");
 
     // The first step of `coraclectl recover`.
     let (old, new) = (StoredNode::read(&config.data_dir).unwrap(), tempfile::tempdir().unwrap());
     old.begin_successor(new.path(), random_cluster_uuid().unwrap()).unwrap().finish().unwrap();
     let mut recovered = config.clone();
     recovered.data_dir = new.path().into();
-    assert_refused(&recovered, plain_counter(), "written with the layers [sessions-over-old-log]");
+    assert_refused(
+        &recovered,
+        plain_counter(),
+        "by a machine in memory, with sessions added later",
+    );
 }
 
 #[test]
@@ -229,7 +235,7 @@ fn a_wrapper_that_translates_payloads_starts_with_a_record() {
     client.propose(SHARD, payload).wait().unwrap();
     node.stop();
     remove_record(&configs[0].data_dir);
-    assert_refused(&configs[0], wrapped::<1>(), "write `layers.toml`");
+    assert_refused(&configs[0], wrapped::<1>(), "if the kind is unchanged, see");
     let last = configs[0].shards - 1;
     let record =
         format!("format = 1\n[[shards]]\nfirst = 0\nlast = {last}\nlayers = ['sessions']\n");
@@ -244,7 +250,9 @@ fn a_new_node_with_other_layers_than_a_member_is_refused() {
     let _first = try_start(&configs[0], counter()).unwrap();
     // Retry, because a starting node does not wait for a member that is slow to answer.
     wait::until("a refusal", SOON, || match try_start(&configs[1], plain_counter()) {
-        Err(error) if error.to_string().contains("has the layers [sessions]") => Ok(()),
+        Err(error) if error.to_string().contains("has a machine in memory, with sessions") => {
+            Ok(())
+        }
         other => {
             let error = other.err();
             std::fs::remove_dir_all(&configs[1].data_dir).unwrap();

@@ -1,7 +1,9 @@
 //! Superseded names, and the encoding of new error causes in released types.
 //!
-//! Other modules name this one only to re-export an item at its released path.
+//! Other modules name this one only to re-export an item at its released path. The exception is
+//! the check of kinds, which needs `detect` for the data of earlier releases.
 
+pub(crate) mod detect;
 mod errors;
 pub(crate) mod layers;
 pub(crate) mod limits;

@@ -73,10 +73,11 @@ pub use config::{CoreConfig, OpenError};
 pub use event_loop::Core;
 pub use inspect::observe::{CoreView, Observer, Queues, ShardView};
 pub use lifecycle::blueprint::Blueprint;
+pub use lifecycle::kind_check::CoreLayers;
 #[doc(hidden)]
-pub use lifecycle::created_layers::{LayerHost, NewReplica};
+pub use lifecycle::kind_check::{LayerHost, NewReplica};
 pub use lifecycle::kinds::{CreatedShards, Kinds};
-pub use lifecycle::machines::{CheckedOpenError, CoreLayers, FixedMachines, TryMachine};
+pub use lifecycle::machines::{CheckedOpenError, FixedMachines, TryMachine};
 #[doc(hidden)]
 pub use lifecycle::open::applications_of_members;
 #[doc(hidden)]

@@ -6,7 +6,6 @@
 //! | `host.rs` | what the node or the simulator provides: threads and files |
 //! | `job.rs`, `stored.rs` | the work of each job; opening, storing and replacing the applier |
 //! | `records.rs` | the applied index, sessions and timers, stored with each batch |
-//! | `stored_layers.rs` | infers from those records which layers wrote them |
 //! | `worker.rs` | the core's handle, which lends the applier to one job at a time |
 //! | `readers.rs` | serving the readers of a feed |
 //! | `feed_io.rs` | the jobs and the file operations of a feed that the core runs itself |
@@ -43,7 +42,6 @@ mod readers;
 mod records;
 mod scan;
 mod stored;
-mod stored_layers;
 #[cfg(test)]
 pub(crate) mod tests;
 mod worker;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use coracle_engine::core::{CoreConfig, LayerHost, NewReplica};
 use coracle_engine::directory::{Definition, Founder};
-use coracle_engine::layers::{Layer, LayerMap};
+use coracle_engine::layers::LayerMap;
 use coracle_engine::{NodeId, ShardId};
 use futures_util::future::LocalBoxFuture;
 use futures_util::lock::Mutex;
@@ -26,7 +26,6 @@ use crate::catalog::messages::ReplicaReport;
 use crate::client::{CatalogClient, ClientEnv, Scoped};
 use crate::limits::{ADMISSION_QUESTION_TIMEOUTS, CATALOG_DEFINITIONS_SHARED, FOUNDING_PAUSES};
 use crate::node::data_dir::created_layers::Stacks;
-use crate::shards::KindReport;
 
 /// Checks and records the layers of one core's new replicas.
 pub(in crate::node) struct Admission<E: ClientEnv> {
@@ -51,8 +50,8 @@ struct Batch {
 
 /// The outcome of asking the members about a shard.
 enum Search {
-    /// This node runs a replica with these layers.
-    Running(NodeId, Vec<Layer>),
+    /// This node runs a replica of the same kind.
+    Running(NodeId),
     /// No running replica was found, and these nodes have none at all.
     Absent(BTreeSet<NodeId>),
 }
@@ -82,8 +81,7 @@ impl<E: ClientEnv> Admission<E> {
             let waited = self.env.instant() - begun;
             // The future is large, and most replicas do not need it.
             match Box::pin(self.search(replica, waited >= self.election_timeout / 2)).await? {
-                Search::Running(node, theirs) => {
-                    replica.compare(node, &theirs)?;
+                Search::Running(node) => {
                     if rank.is_some() && node == founders[0].node {
                         self.note_agreed(&replica.definition);
                     }
@@ -103,24 +101,6 @@ impl<E: ClientEnv> Admission<E> {
             pause = (pause * 3 / 2).min(self.election_timeout);
         }
         Ok(())
-    }
-
-    fn compare_machines(
-        &self,
-        replica: &NewReplica,
-        node: NodeId,
-        theirs: KindReport,
-    ) -> Result<(), String> {
-        match self.kinds.host().app.report_on(&replica.definition) {
-            Some(KindReport { name, machine, .. }) if machine.contradicts(&theirs.machine) => {
-                Err(format!(
-                    "the kind {name:?} gives this shard {machine}, but the replica on node {node} has {}: \
-                 give every node the previous kind, and register the new one under another name",
-                    theirs.machine
-                ))
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Returns true if none of the processes of these founders responds.
@@ -150,7 +130,7 @@ impl<E: ClientEnv> Admission<E> {
     }
 
     /// Asks the leader or the first founder for its replica, and then the other members if the
-    /// search `is_wide`.
+    /// search `is_wide`. Fails if the replica that it finds is of another kind.
     async fn search(&self, replica: &NewReplica, is_wide: bool) -> Result<Search, String> {
         let deadline = || self.env.instant() + ADMISSION_QUESTION_TIMEOUTS * self.election_timeout;
         let mut absent = BTreeSet::new();
@@ -162,12 +142,18 @@ impl<E: ClientEnv> Admission<E> {
         for node in first.into_iter().chain(others) {
             match self.client.inspect(node, replica.shard, deadline()).await {
                 Some(ReplicaReport::Running { layers, kind, .. }) => {
-                    self.compare_machines(replica, node, kind.unwrap_or_default())?;
+                    let theirs = kind.unwrap_or_default().machine;
+                    let ours = self.kinds.host().app.report_on(&replica.definition);
+                    if let Some(ours) =
+                        ours.map(|it| it.machine).filter(|it| it.contradicts(&theirs))
+                    {
+                        return Err(replica.refusal(&ours.to_string(), node, &theirs.to_string()));
+                    }
                     let map = LayerMap::decode(&layers).unwrap_or_default();
                     let layers = map.get(replica.shard).ok_or_else(|| {
-                        format!("the replica on node {node} has unknown layers: upgrade this node")
+                        format!("the replica on node {node} has an unknown kind: upgrade this node")
                     })?;
-                    return Ok(Search::Running(node, layers.to_vec()));
+                    return replica.compare(node, layers).map(|()| Search::Running(node));
                 }
                 Some(ReplicaReport::Deleted) if node == self.node => {
                     return Err("its shard was deleted".to_owned());

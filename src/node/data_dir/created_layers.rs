@@ -14,6 +14,7 @@ use coracle_engine::ShardId;
 use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::limits::CREATED_SHARDS_MAX;
 
+use super::kind_record::unless_full;
 use super::record_file::{self, End};
 use super::{DataDirError, io_error};
 use crate::limits::CREATED_LAYERS_GROWTH_BYTES_MIN;
@@ -26,7 +27,7 @@ pub(crate) type Stacks = BTreeMap<ShardId, Vec<Layer>>;
 
 /// Reads the record in `dir`. It is empty if there is no file.
 pub(crate) fn read(dir: &Path) -> Result<LayerMap, DataDirError> {
-    let (stacks, end) = load(dir).map_err(io_error(dir, "read the layers of its shards"))?;
+    let (stacks, end) = load(dir).map_err(io_error(dir, "read its kinds"))?;
     match end {
         End::Whole => {}
         End::Damaged => tracing::warn!(
@@ -36,7 +37,7 @@ pub(crate) fn read(dir: &Path) -> Result<LayerMap, DataDirError> {
         ),
         End::Newer(found) => return Err(DataDirError::Newer { path: dir.to_owned(), found }),
     }
-    Ok(map_of(stacks))
+    Ok(LayerMap::from_iter(stacks))
 }
 
 fn load(dir: &Path) -> io::Result<(Stacks, End)> {
@@ -49,11 +50,6 @@ fn load(dir: &Path) -> io::Result<(Stacks, End)> {
     Ok((stacks, end))
 }
 
-pub(crate) fn map_of(stacks: Stacks) -> LayerMap {
-    let runs = stacks.into_iter().map(|(shard, layers)| (shard.0..=shard.0, layers));
-    LayerMap::new(runs).expect("the keys of a map are distinct")
-}
-
 /// Adds to the record.
 #[derive(Default)]
 pub(crate) struct Recorder {
@@ -62,22 +58,14 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
-    /// Records `stacks` in `dir`, durably. A full disk is not an error: replicas must run so that
-    /// data can be deleted.
+    /// Records `stacks` in `dir`, durably, unless the disk is full.
     pub(crate) fn store(
         &mut self,
         dir: &Path,
         stacks: Stacks,
         is_deleted: impl Fn(ShardId) -> bool,
     ) -> Result<(), DataDirError> {
-        use io::ErrorKind::{QuotaExceeded, StorageFull};
-        match self.write(dir, stacks, is_deleted) {
-            Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
-                tracing::warn!("{FILE} will be completed at the next start: {error}");
-                Ok(())
-            }
-            written => written.map_err(io_error(dir, "record the layers of its shards")),
-        }
+        unless_full(dir, self.write(dir, stacks, is_deleted))
     }
 
     fn write(
@@ -88,7 +76,7 @@ impl Recorder {
     ) -> io::Result<()> {
         self.file = Some(match self.file.take() {
             Some((mut file, room @ 1..)) => {
-                let body = map_of(stacks).encode();
+                let body = LayerMap::from_iter(stacks).encode();
                 record_file::append(&mut file, &body)?;
                 (file, room.saturating_sub(body.len()))
             }
@@ -96,7 +84,7 @@ impl Recorder {
                 let (mut all, _) = load(dir)?;
                 all.extend(stacks);
                 all.retain(|shard, _| !is_deleted(*shard));
-                let body = map_of(all).encode();
+                let body = LayerMap::from_iter(all).encode();
                 let file = record_file::replace(&dir.join(FILE), MAGIC, &body)?;
                 (file, body.len().max(CREATED_LAYERS_GROWTH_BYTES_MIN))
             }

@@ -1,7 +1,7 @@
 //! The [record file](super::record_file) `kinds`, which holds the [`Commitments`] of the application
 //! that last ran, as JSON. All functions here block.
 
-use std::io::ErrorKind::{QuotaExceeded, StorageFull};
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use super::{DataDirError, io_error, record_file};
@@ -24,16 +24,24 @@ pub(crate) fn check(dir: &Path, app: &App) -> Result<(), DataDirError> {
     Err(DataDirError::Foreign { path: dir.to_owned(), what: "an application with", theirs, ours })
 }
 
-/// Updates the record, durably. A full disk is not an error: the node must start so that data can be
-/// deleted.
+/// Updates the record, durably, unless the disk is full.
 pub(crate) fn write(dir: &Path, commitments: &Commitments) -> Result<(), DataDirError> {
     if [Commitments::default(), read(dir)?].contains(commitments) {
         return Ok(());
     }
     let body = serde_json::to_vec(commitments).expect("it has only strings");
-    match record_file::replace(&dir.join(FILE), MAGIC, &body) {
-        Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => Ok(()),
-        written => written.map(drop).map_err(io_error(dir, "record its kinds")),
+    unless_full(dir, record_file::replace(&dir.join(FILE), MAGIC, &body).map(drop))
+}
+
+/// Converts the result of writing any record of kinds. A full disk is not an error: replicas must
+/// run so that data can be deleted.
+pub(super) fn unless_full(dir: &Path, written: io::Result<()>) -> Result<(), DataDirError> {
+    match written {
+        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            tracing::warn!("the kinds of shards will be recorded at the next start: {error}");
+            Ok(())
+        }
+        written => written.map_err(io_error(dir, "record its kinds")),
     }
 }
 

@@ -1,26 +1,17 @@
 //! `layers.toml` in a data directory, which records the layers (wrappers of the state machine, such
 //! as sessions and timers) that each shard was last started with.
 //!
-//! ```toml
-//! format = 1
-//!
-//! [[shards]]
-//! first = 0
-//! last = 15
-//! layers = ["sessions", "timers"]
-//! ```
-//!
-//! Layers are listed outermost first. The file is sealed and stored in two copies (`sealed.rs`).
-//! All functions here block.
+//! `docs/snapshot-format.md` has the format. The file is sealed and stored in two copies
+//! (`sealed.rs`). All functions here block.
 
-use std::io;
 use std::path::Path;
 
 use coracle_engine::layers::{Layer, LayerMap};
 use serde::{Deserialize, Serialize};
 
+use super::DataDirError;
+use super::kind_record::unless_full;
 use super::sealed::{self, Found, Identity, Seal};
-use super::{DataDirError, io_error};
 
 const FILE: &str = "layers.toml";
 const FORMAT: u32 = 1;
@@ -58,18 +49,10 @@ pub(crate) fn read(dir: &Path) -> Result<(LayerMap, bool), DataDirError> {
     }
 }
 
-/// Replaces the record in `dir`, durably. A full disk is not an error: the node must start so that
-/// data can be deleted.
+/// Replaces the record in `dir`, durably, unless the disk is full.
 pub(crate) fn write(dir: &Path, owner: &Identity, map: &LayerMap) -> Result<(), DataDirError> {
-    use io::ErrorKind::{QuotaExceeded, StorageFull};
     let seal = Seal { owner: owner.clone(), voters: None, cluster: None };
-    match sealed::write(dir, FILE, &seal, "", &record_of(map)) {
-        Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
-            tracing::warn!("{FILE} will be written at the next start: {error}");
-            Ok(())
-        }
-        written => written.map_err(io_error(dir, "record the layers of its shards")),
-    }
+    unless_full(dir, sealed::write(dir, FILE, &seal, "", &record_of(map)))
 }
 
 /// Copies the record in `from`, if there is one, to the new directory `to`.
@@ -88,7 +71,7 @@ fn parse(text: &str) -> Result<Result<LayerMap, u32>, String> {
         Err(format) => return Ok(Err(format)),
     };
     let runs = record.shards.into_iter().map(|run| {
-        let layers = run.layers.iter().map(|name| name.parse::<Layer>());
+        let layers = run.layers.iter().map(|name| name.parse::<Layer>().or(Err("unknown name")));
         Ok((run.first..=run.last, layers.collect::<Result<_, _>>()?))
     });
     let map = LayerMap::new(runs.collect::<Result<Vec<_>, &str>>()?);

@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "they are the subject")]
 
 mod builders;
+mod changed_kinds;
 mod client;
 mod config;
 mod log_client;

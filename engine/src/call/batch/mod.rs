@@ -236,8 +236,8 @@ impl CommittedBatch {
 /// lower bound on its length. The bound is exact unless the [cause](Self::cause) says that the
 /// outcome is unknown.
 ///
-/// [`Rejected`](Self::Rejected) is the exception: commands that the shard's layers drop leave gaps
-/// in that prefix.
+/// [`Rejected`](Self::Rejected) is the exception: commands that the shard drops as malformed leave
+/// gaps in that prefix.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BatchError<E = ProposeError> {

@@ -30,8 +30,9 @@ use crate::core::leadership::hints::LeaderHints;
 use crate::core::leadership::stall_detector::StallDetector;
 use crate::core::lifecycle::created::LifecycleState;
 use crate::core::lifecycle::healing::HealingState;
+use crate::core::lifecycle::kind_check::{CoreLayers, KindCheck};
 use crate::core::lifecycle::kinds::CreatedShards;
-use crate::core::lifecycle::machines::{CheckedOpenError, CoreLayers, FixedMachines, Machines};
+use crate::core::lifecycle::machines::{CheckedOpenError, FixedMachines, Machines};
 use crate::core::lifecycle::open;
 use crate::core::lifecycle::removals::RemovalState;
 use crate::core::lifecycle::start::Startup;
@@ -72,26 +73,19 @@ impl<E: Env> Core<E> {
         config: CoreConfig,
         fixed: FixedMachines<'_>,
         recorded: Option<&LayerMap>,
-        created: CreatedShards,
+        mut created: CreatedShards,
     ) -> Result<(Self, CoreLayers), CheckedOpenError> {
-        let nothing = LayerMap::default();
-        let (is_checked, recorded) = (recorded.is_some(), recorded.unwrap_or(&nothing));
-        let mut machines = Machines::open(&config, fixed, recorded).await?;
-        let mut core = Self::recover(env, disk, config, &mut machines, created).await?;
-        let checked = match is_checked {
-            true => core.check_layers(&machines).await,
-            false => Ok(LayerMap::default()),
-        };
-        let created = match checked {
-            Ok(created) => created,
-            Err(error) => {
-                core.close().await;
-                return Err(error);
-            }
-        };
+        let mut check = KindCheck::new(config.core, recorded, &mut created);
+        let mut machines = Machines::open(&config, fixed, &mut check).await?;
+        let mut core = Self::recover(env, disk, config, &mut machines, created, &mut check).await?;
+        let checked = if recorded.is_some() { core.check_data(&check).await } else { Ok(()) };
+        if let Err(error) = checked {
+            core.close().await;
+            return Err(error);
+        }
         core.finish_open().await;
-        let layers = machines.into_layers(&core.config, recorded, &core.replicas.failed.refused);
-        Ok((core, CoreLayers { created, ..layers }))
+        let layers = check.finish(&core.config, &core.replicas.failed.refused);
+        Ok((core, layers))
     }
 
     /// Restores the snapshots and starts the replicas, without applying any entries.
@@ -101,6 +95,7 @@ impl<E: Env> Core<E> {
         config: CoreConfig,
         fixed: &mut Machines<'_>,
         mut created: CreatedShards,
+        check: &mut KindCheck,
     ) -> Result<Self, CheckedOpenError> {
         // Take the mailbox first, so that senders get an answer even if the core fails to start.
         let mailbox = MailboxReceiver(config.mailboxes[usize::from(config.core.0)].clone());
@@ -111,8 +106,14 @@ impl<E: Env> Core<E> {
         let mut replay = log::Recovery::new(memory_bytes);
         let (wal, driver, recovery) = open::wal(&env, disk, &config, &store, &mut replay).await?;
         let disk_share = open::share_disk(&env, &config, &wal, &store).await;
-        let mut startup =
-            Startup { env: &env, config: &config, store: &store, fixed, created: &mut created };
+        let mut startup = Startup {
+            env: &env,
+            config: &config,
+            store: &store,
+            fixed,
+            created: &mut created,
+            check,
+        };
         let mut candidates = startup.restore(&mut replay).await?;
         let mut found = startup.reconcile(&mut candidates, replay).await?;
         let (core, address) = (config.core, config.peer_listen.clone());
@@ -131,7 +132,7 @@ impl<E: Env> Core<E> {
         let unreadable = std::mem::take(&mut started.unreadable);
         let snapshots = Snapshots::new(&env, &config.tiers, store, unreadable, &events, &manager);
         started.durable.iter().for_each(|shard| snapshots.service.serve_export(*shard, None));
-        let layers = fixed.layers();
+        let layers = (!fixed.is_opaque()).then_some(&check.fixed);
         let clients = ClientService::new(
             handle,
             config.cores,
@@ -195,23 +196,17 @@ impl<E: Env> Core<E> {
         })
     }
 
-    /// Compares the layers that have no record with the stored data and with the other members.
-    /// Returns the layers to record for the created shards.
-    async fn check_layers(&mut self, fixed: &Machines<'_>) -> Result<LayerMap, CheckedOpenError> {
+    /// Fails if the state machines do not fit the stored data or the other members.
+    async fn check_data(&self, check: &KindCheck) -> Result<(), CheckedOpenError> {
         let (env, config, storage) = (&self.env, &self.config, &self.log.storage);
         let (store, refused) = (&self.snapshots.store, &self.replicas.failed.refused);
-        fixed.check_data(env, storage, store, refused).await?;
-        // The peer port is open by now, so of two nodes that start together at least one sees the
-        // other.
-        fixed.check_members(env, config).await?;
-        let CreatedShards { layers, directory, .. } = &mut self.lifecycle.shards;
-        let created = layers.check_data(env, config, directory, storage, store, refused).await?;
+        check.data(env, config, &self.lifecycle.shards.directory, storage, store, refused).await?;
         // A start could complete an upgrade, and lock out the program that can read the data.
         match self.replicas.iter().find_map(|it| Some((it.id, it.machine().suspended()?))) {
             Some((shard, reason)) if self.cluster.defers_handshakes() => {
                 Err(CheckedOpenError::Unreadable { shard, reason: reason.to_string() })
             }
-            _ => Ok(created),
+            _ => Ok(()),
         }
     }
 

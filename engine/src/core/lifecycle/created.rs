@@ -32,8 +32,8 @@ use crate::core::event_queue::{Event, EventQueue};
 use crate::core::inspect::metrics::Meter;
 use crate::core::lifecycle::blueprint::Made;
 use crate::core::lifecycle::builder::{ReplicaBuilder, ShardData, Start};
-use crate::core::lifecycle::created_layers::NewReplica;
 use crate::core::lifecycle::import;
+use crate::core::lifecycle::kind_check::NewReplica;
 use crate::core::lifecycle::kinds::{CreatedShards, NO_KINDS, not_made};
 use crate::core::memory_guard::MemoryGuard;
 use crate::core::replicas::ReplicaSet;
@@ -252,7 +252,7 @@ impl<E: Env> Lifecycle<'_, E> {
         made: &Made,
         start: Start,
     ) -> Option<impl Future<Output = Result<(), String>> + use<E>> {
-        let host = self.state.shards.layers.host.clone()?;
+        let host = self.state.shards.host.clone()?;
         let definition = self.state.shards.directory.get(shard)?.clone();
         let contact = self.state.waiting.get(&shard).filter(|_| matches!(start, Start::Join));
         let (layers, leader) = (made.machine.layers().to_vec(), contact.map(|(from, _)| *from));

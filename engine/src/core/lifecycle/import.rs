@@ -7,8 +7,8 @@ use futures_util::StreamExt;
 
 use crate::client::backup::Import;
 use crate::core::lifecycle::blueprint::Made;
+use crate::core::lifecycle::kind_check;
 use crate::env::Env;
-use crate::machine::layers::stack;
 use crate::raft::membership::Configuration;
 use crate::snapshot::{SnapshotStore, installer};
 
@@ -19,10 +19,7 @@ pub(super) async fn run<E: Env>(
     Made { machine, worker }: Made,
     (mut import, voters): (Import, Configuration),
 ) -> Result<(), Box<dyn std::error::Error>> {
-    if !stack::can_replace(&import.layers, machine.layers()) {
-        let [old, new] = [&import.layers, machine.layers()].map(stack::describe);
-        return Err(format!("the backup was written with {old}, but its kind now has {new}").into());
-    }
+    kind_check::imported(&import.layers, machine.layers())?;
     let mut writer = store.create(import.seed.id).await?;
     loop {
         let mut buf = writer.buffer();

@@ -10,7 +10,7 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::core::config::CoreConfig;
 use crate::core::lifecycle::blueprint::{Blueprint, Made};
-use crate::core::lifecycle::created_layers::{LayerCheck, LayerHost};
+use crate::core::lifecycle::kind_check::LayerHost;
 use crate::directory::{Definition, Directory, Update};
 use crate::durable::ReadQueue;
 use crate::machine::layers::LayerMap;
@@ -45,7 +45,9 @@ pub struct CreatedShards {
     pub(crate) directory: Directory,
     /// The shards that have no replica here, but may have files.
     pub(crate) leftovers: BTreeSet<ShardId>,
-    pub(crate) layers: LayerCheck,
+    /// `None` if kinds are not checked.
+    pub(super) host: Option<Rc<dyn LayerHost>>,
+    pub(super) records: Vec<Arc<LayerMap>>,
     /// The highest machine version that the shards of each kind are known to have reached.
     pub(crate) versions: BTreeMap<String, u32>,
     fixed_kinds: Vec<(Range<u32>, String)>,
@@ -71,12 +73,11 @@ impl CreatedShards {
         created
     }
 
-    /// Turns on the check of layers. A shard is compared with the first of `records` that has it.
+    /// Turns on the check of kinds. `records` come after the one that the core is opened with.
     #[doc(hidden)]
     #[must_use]
-    pub fn check_layers_with(mut self, host: impl LayerHost, records: Vec<Arc<LayerMap>>) -> Self {
-        self.layers = LayerCheck::new(host, records);
-        self
+    pub fn check_layers_with(self, host: impl LayerHost, records: Vec<Arc<LayerMap>>) -> Self {
+        Self { host: Some(Rc::new(host)), records, ..self }
     }
 
     /// Names the kinds of the fixed shards, for metrics.

@@ -5,10 +5,10 @@
 pub(crate) mod blueprint;
 pub(crate) mod builder;
 pub(crate) mod created;
-pub(crate) mod created_layers;
 mod findings;
 pub(crate) mod healing;
 mod import;
+pub(crate) mod kind_check;
 pub(crate) mod kinds;
 pub(crate) mod machines;
 pub(crate) mod open;

@@ -14,7 +14,7 @@
 //! |---|---|
 //! | is deleted, or whose replica was freed or never stored | its records are forgotten, and its files are deleted later |
 //! | the directory lacks, or whose state machine cannot be made | the replica does not run, and its data is kept |
-//! | was written with other layers | the core does not start (`created_layers.rs`) |
+//! | was written with other layers | the core does not start (`kind_check.rs`) |
 //! | has only files, while the log is damaged | it starts as a damaged replica |
 //! | exists | it starts like a fixed shard |
 
@@ -26,6 +26,7 @@ use coracle_wal::Lsn;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::lifecycle::blueprint::Made;
 use crate::core::lifecycle::builder::{ReplicaBuilder, ShardData, mark_damaged};
+use crate::core::lifecycle::kind_check::KindCheck;
 use crate::core::lifecycle::kinds::{CreatedShards, not_made};
 use crate::core::lifecycle::machines::{CheckedOpenError, Machines};
 use crate::core::lifecycle::restore::{self, Restored};
@@ -85,6 +86,7 @@ pub(crate) struct Startup<'a, 'f, E: Env> {
     pub(crate) store: &'a SnapshotStore<E::Disk>,
     pub(crate) fixed: &'a mut Machines<'f>,
     pub(crate) created: &'a mut CreatedShards,
+    pub(crate) check: &'a mut KindCheck,
 }
 
 impl<E: Env> Startup<'_, '_, E> {
@@ -141,14 +143,13 @@ impl<E: Env> Startup<'_, '_, E> {
         shards: &[ShardId],
         with_files: &BTreeSet<ShardId>,
         replay: &log::Recovery,
-    ) -> Result<Vec<Result<Made, String>>, OpenError> {
+    ) -> Result<Vec<Result<Made, String>>, CheckedOpenError> {
         let made: Vec<_> = shards.iter().map(|it| self.created.make(self.config, *it)).collect();
-        let CreatedShards { layers, directory, .. } = &mut *self.created;
         for (shard, made) in shards.iter().zip(&made) {
             let Ok(made) = made else { continue };
             let has_files = Some(with_files.contains(shard))
                 .filter(|has| *has || !replay.was_started_empty(*shard));
-            layers.check_machine(self.config, directory, *shard, made, has_files).await?;
+            self.check.machine(*shard, self.created.definition(*shard), made, has_files).await?;
         }
         let opened = shards.iter().zip(made).map(|(shard, made)| async move {
             let made = made?;

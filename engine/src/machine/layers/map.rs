@@ -1,5 +1,6 @@
 //! [`LayerMap`]: the layers of many shards.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -88,6 +89,17 @@ impl LayerMap {
             ));
         }
         Self::new(runs)
+    }
+}
+
+/// Collects shards in any order. The last item for a shard counts.
+impl<L: AsRef<[Layer]>> FromIterator<(ShardId, L)> for LayerMap {
+    fn from_iter<I: IntoIterator<Item = (ShardId, L)>>(shards: I) -> Self {
+        let mut map = Self::default();
+        for (ShardId(id), layers) in BTreeMap::from_iter(shards) {
+            map.push(id..=id, layers.as_ref());
+        }
+        map
     }
 }
 

@@ -3,7 +3,6 @@
 //!
 //! Their state is replicated with that of the machine, and precedes it in snapshots.
 
-pub(crate) mod detect;
 mod fields;
 pub(crate) mod framing;
 mod map;

@@ -19,13 +19,29 @@ const _: () = assert!(
     may_be_dropped(&[session::MALFORMED_BYTE]) && may_be_dropped(&[timers::MALFORMED_BYTE])
 );
 
-/// Formats a stack for use in a message.
+/// Describes a stack from the inside out, in the terms of kinds.
 pub(crate) fn describe(stack: &[Layer]) -> String {
-    if stack.is_empty() {
-        return "no layers".to_owned();
+    let place = [Layer::Log, Layer::Durable].into_iter().find(|it| stack.contains(it));
+    let mut text = place.map_or("a machine in memory", term).to_owned();
+    for &layer in stack.iter().rev().filter(|it| !matches!(it, Layer::Durable | Layer::Log)) {
+        text += if layer.is_sessions() { ", with " } else { ", wrapped in " };
+        text += term(layer);
     }
-    let names: Vec<_> = stack.iter().map(|layer| layer.name()).collect();
-    format!("the layers [{}]", names.join(", "))
+    text + if stack.iter().any(|it| it.is_sessions()) { "" } else { ", without sessions" }
+}
+
+/// Returns what messages call `layer`.
+pub(crate) fn term(layer: Layer) -> &'static str {
+    match layer {
+        Layer::Sessions => "sessions",
+        Layer::SessionsOverOldLog => "sessions added later",
+        Layer::Timers => "`Timers`",
+        Layer::TimersOverOldLog => "`Timers::over_old_log`",
+        Layer::LongEntries => "`LongEntries`",
+        Layer::Register => "`Register`",
+        Layer::Durable => "a machine on disk",
+        Layer::Log => "a log",
+    }
 }
 
 /// Returns `true` if a machine with the layers `new` can read everything written with `old` and get

@@ -1,5 +1,4 @@
-//! Detects that stored data was written with different layers. Used for shards whose layers were
-//! never recorded.
+//! Recognizes the formats of layers in entries and snapshots.
 //!
 //! An application's payloads can look like those of a layer, so only clear evidence counts.
 
@@ -8,30 +7,31 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::LogIndex;
-use crate::machine::layers::{Layer, session, timers};
+use crate::machine::layers::{Layer, long, register, session, timers};
 
 /// The indexes and payloads of some entries of a shard.
-pub(crate) type Sample = Vec<(LogIndex, Bytes)>;
+pub(super) type Sample = Vec<(LogIndex, Bytes)>;
 
 /// Evidence that stored data does not match a layer stack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mismatch {
+pub(super) enum Mismatch {
     /// The data uses this layer, but the stack does not have it at that position.
     Uses(Layer),
-    /// The stack has this layer, which accepts only its own format, but the data is in another
-    /// format from this log index on.
-    Lacks(Layer, LogIndex),
+    /// The stack has this layer, which accepts only its own format, but the data is in another.
+    Lacks(Layer),
 }
 
-/// Compares `stack` with the layers at the start of a snapshot. Returns the first layer that the
-/// stack lacks at that position.
-pub(crate) fn in_snapshot(stack: &[Layer], found: &[Layer]) -> Option<Layer> {
-    let mut stack = stack.iter();
-    found.iter().copied().find(|found| !stack.any(|layer| layer.kind() == *found))
+/// Compares `stack` with the layers that were `found` in a snapshot. A layer counts as missing only
+/// if that list `is_complete`.
+pub(super) fn in_snapshot(stack: &[Layer], found: &[Layer], is_complete: bool) -> Option<Mismatch> {
+    let mut rest = stack.iter();
+    let unread = found.iter().copied().find(|found| !rest.any(|layer| layer.kind() == *found));
+    let missing = stack.iter().find(|it| is_complete && it.is_strict() && !found.contains(it));
+    unread.map(Mismatch::Uses).or(missing.copied().map(Mismatch::Lacks))
 }
 
 /// Compares `stack` with the first entries of a log.
-pub(crate) fn in_log(stack: &[Layer], mut entries: Sample) -> Option<Mismatch> {
+pub(super) fn in_log(stack: &[Layer], mut entries: Sample) -> Option<Mismatch> {
     for &layer in stack {
         let Peeled { inner, foreign, is_used } = peel(layer, &entries);
         // Logs from earlier versions may contain payloads that the layer drops as malformed, so a
@@ -40,7 +40,7 @@ pub(crate) fn in_log(stack: &[Layer], mut entries: Sample) -> Option<Mismatch> {
             && foreign.len() * 2 > entries.len()
             && !(is_used && foreign[0] != entries[0].0)
         {
-            return Some(Mismatch::Lacks(layer, foreign[0]));
+            return Some(Mismatch::Lacks(layer));
         }
         entries = inner;
     }
@@ -50,7 +50,7 @@ pub(crate) fn in_log(stack: &[Layer], mut entries: Sample) -> Option<Mismatch> {
 
 /// Compares `stack` with the journal of a durable state machine, which has each entry without the
 /// machine's own payload.
-pub(crate) fn in_journal(stack: &[Layer], headers: Sample) -> Option<Mismatch> {
+pub(super) fn in_journal(stack: &[Layer], headers: Sample) -> Option<Mismatch> {
     // A header that remains is one that no layer has removed.
     let rest = innermost(stack, headers.clone());
     let remains = |layer: &Layer| {
@@ -62,7 +62,7 @@ pub(crate) fn in_journal(stack: &[Layer], headers: Sample) -> Option<Mismatch> {
 }
 
 /// Returns the payloads that pass through `stack` to the state machine.
-pub(crate) fn innermost(stack: &[Layer], entries: Sample) -> Sample {
+pub(super) fn innermost(stack: &[Layer], entries: Sample) -> Sample {
     stack.iter().fold(entries, |entries, layer| peel(*layer, &entries).inner)
 }
 
@@ -144,8 +144,8 @@ fn meaning(layer: Layer, payload: &Bytes) -> Meaning {
             Ok(T::Configure(_)) => Meaning::Other,
             Err(_) => Meaning::Foreign,
         },
-        Layer::LongEntries if super::long::place_of(payload).is_some() => Meaning::Other,
-        Layer::Register if super::register::Content::of_entry(payload).is_some() => Meaning::Other,
+        Layer::LongEntries if long::place_of(payload).is_some() => Meaning::Other,
+        Layer::Register if register::Content::of_entry(payload).is_some() => Meaning::Other,
         _ => Meaning::Foreign,
     }
 }
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn a_plain_log_needs_the_over_old_log_forms() {
         let plain: &[&[u8]] = &[b"\xe0 by chance", b"a", b"b"];
-        assert_eq!(check(&[Sessions], plain), Some(Lacks(Sessions, LogIndex(2))));
+        assert_eq!(check(&[Sessions], plain), Some(Lacks(Sessions)));
         assert_eq!(check(&[SessionsOverOldLog, TimersOverOldLog], plain), None);
         assert_eq!(check(&[], plain), None);
         assert_eq!(check(&[Sessions], &[]), None);
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(check(&[], &[OPEN, REQUEST]), Some(Uses(Sessions)));
         assert_eq!(check(&[], &[OPEN, b"\xe9\x01\x01\0\0\0\0\0\0\0x"]), Some(Uses(Sessions)));
         assert_eq!(check(&[Sessions], &[OPEN, REQUEST, b"a", b"b", b"c"]), None);
-        assert_eq!(check(&[Sessions, Timers], &[OPEN, REQUEST]), Some(Lacks(Timers, LogIndex(2))));
+        assert_eq!(check(&[Sessions, Timers], &[OPEN, REQUEST]), Some(Lacks(Timers)));
     }
 
     #[test]
@@ -193,8 +193,11 @@ mod tests {
         assert_eq!(check(&[Sessions, Timers], nested), None);
         assert_eq!(check(&[Sessions], nested), Some(Uses(Timers)));
         assert_eq!(check(&[TimersOverOldLog, Sessions], nested), Some(Uses(Timers)));
-        assert_eq!(in_snapshot(&[Sessions, TimersOverOldLog], &[Sessions, Timers]), None);
-        assert_eq!(in_snapshot(&[Timers, Sessions], &[Sessions, Timers]), Some(Timers));
-        assert_eq!(in_snapshot(&[], &[Sessions]), Some(Sessions));
+        assert_eq!(in_snapshot(&[Sessions, TimersOverOldLog], &[Sessions, Timers], true), None);
+        assert_eq!(
+            in_snapshot(&[Timers, Sessions], &[Sessions, Timers], false),
+            Some(Uses(Timers))
+        );
+        assert_eq!(in_snapshot(&[], &[Sessions], false), Some(Uses(Sessions)));
     }
 }

@@ -1,0 +1,220 @@
+//! Checks that the kind of a shard still has the layers that wrote the shard's data.
+//!
+//! | a replica that | is compared with | on a mismatch |
+//! |---|---|---|
+//! | has a record | the record, before its files are opened | the core does not start |
+//! | has none | its data, before any entry is applied; if fixed, also the members that respond | the core does not start |
+//! | is added at run time | a running replica, by the [`LayerHost`] | the replica does not run |
+//! | is imported | its backup | the replica does not run |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+
+use crate::compat::detect;
+use crate::core::config::{CoreConfig, OpenError};
+use crate::core::lifecycle::blueprint::Made;
+use crate::core::lifecycle::kinds::CreatedShards;
+use crate::core::lifecycle::machines::CheckedOpenError;
+use crate::core::lifecycle::open::ask_members;
+use crate::directory::{Definition, Directory};
+use crate::env::Env;
+use crate::log::Storage;
+use crate::machine::layers::{Layer, LayerMap, stack};
+use crate::raft::StartError;
+use crate::snapshot::SnapshotStore;
+use crate::transport::wire::client::{AnyRequest, AnyResponse, Request};
+use crate::{CoreId, NodeId, ShardId};
+
+/// The node services that the check of kinds requires.
+pub trait LayerHost: 'static {
+    /// Returns true if `shard` had a directory for a readable log when the node started.
+    fn has_log(&self, shard: ShardId) -> bool;
+
+    /// Compares a new replica with the others of its shard, and then records its layers. The error
+    /// is the reason why the replica must not run.
+    fn admit(self: Rc<Self>, replica: NewReplica) -> LocalBoxFuture<'static, Result<(), String>>;
+}
+
+/// A replica that has no data yet.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct NewReplica {
+    /// The shard.
+    pub shard: ShardId,
+    /// The shard's definition.
+    pub definition: Arc<Definition>,
+    /// The layers of the replica's state machine, outermost first.
+    pub layers: Vec<Layer>,
+    /// The leader that has contacted the replica. `None` for a founder.
+    pub leader: Option<NodeId>,
+}
+
+impl NewReplica {
+    /// Compares the replica's layers with those that the replica on `node` has.
+    ///
+    /// # Errors
+    /// Returns the reason why the replica must not run.
+    pub fn compare(&self, node: NodeId, theirs: &[Layer]) -> Result<(), String> {
+        // Shards can be created while a rolling upgrade adds a layer that is not in use yet.
+        let is_behind = self.leader.is_none() && stack::can_replace(&self.layers, theirs);
+        if is_behind || stack::can_replace(theirs, &self.layers) {
+            return Ok(());
+        }
+        Err(self.refusal(&stack::describe(&self.layers), node, &stack::describe(theirs)))
+    }
+
+    /// Returns the reason why a replica with the machine `ours` must not join the one on `node`.
+    #[must_use]
+    pub fn refusal(&self, ours: &str, node: NodeId, theirs: &str) -> String {
+        let evidence = format!("the replica on node {node} has {theirs}");
+        message(Some(&self.definition), ours, &evidence)
+    }
+}
+
+/// The layers of the shards of a core.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CoreLayers {
+    /// The layers of the core's state machines.
+    pub current: LayerMap,
+    /// The layers to store on disk. A shard whose state machine rejected its snapshot keeps its
+    /// previously stored layers, if it has any.
+    pub record: LayerMap,
+    /// Whether the record has changed. If so, it must be made durable before the core runs.
+    pub is_changed: bool,
+    /// The layers to store for the core's created shards, if they are checked.
+    #[doc(hidden)]
+    pub created: LayerMap,
+}
+
+/// The check of the replicas that a core starts with.
+pub(crate) struct KindCheck {
+    core: CoreId,
+    /// `None` if created shards are not checked.
+    host: Option<Rc<dyn LayerHost>>,
+    /// A shard is compared with the first record that has it.
+    records: Vec<Arc<LayerMap>>,
+    pub(crate) fixed: LayerMap,
+    created: LayerMap,
+    unrecorded: BTreeMap<ShardId, Vec<Layer>>,
+}
+
+impl KindCheck {
+    /// Takes the records out of `shards`. `recorded` overrides them.
+    pub(crate) fn new(
+        core: CoreId,
+        recorded: Option<&LayerMap>,
+        shards: &mut CreatedShards,
+    ) -> Self {
+        let mut records = Vec::from_iter(recorded.cloned().map(Arc::new));
+        records.append(&mut shards.records);
+        let (fixed, created, unrecorded) = Default::default();
+        Self { core, host: shards.host.clone(), records, fixed, created, unrecorded }
+    }
+
+    fn recorded(&self, shard: ShardId) -> Option<&[Layer]> {
+        self.records.iter().find_map(|record| record.get(shard))
+    }
+
+    /// Compares a state machine that is not open yet with its record, or else with its files. Must
+    /// be called in order of shard id. `has_files` is known only for a created shard that has run.
+    pub(crate) async fn machine(
+        &mut self,
+        shard: ShardId,
+        definition: Option<&Arc<Definition>>,
+        made: &Made,
+        has_files: Option<bool>,
+    ) -> Result<(), CheckedOpenError> {
+        let layers = made.machine.layers();
+        match shard.is_fixed() {
+            true => self.fixed.push(shard.0..=shard.0, layers),
+            false if self.host.is_none() || shard == ShardId::CATALOG => return Ok(()),
+            false => self.created.push(shard.0..=shard.0, layers),
+        }
+        let evidence = if let Some(old) = self.recorded(shard) {
+            conflict("its data was written by", old, layers)
+        } else {
+            self.unrecorded.insert(shard, layers.to_vec());
+            let Some((host, has_files)) = self.host.as_ref().zip(has_files) else { return Ok(()) };
+            detect::in_files(made.worker.as_deref(), has_files, host.has_log(shard)).await
+        };
+        evidence.map_or(Ok(()), |evidence| Err(self.error(shard, definition, layers, evidence)))
+    }
+
+    /// Compares the shards that have no record with their snapshots and entries, and with the other
+    /// members. The `refused` shards have rejected their snapshots.
+    pub(crate) async fn data<E: Env>(
+        &self,
+        env: &E,
+        config: &CoreConfig,
+        directory: &Directory,
+        storage: &Storage<E::Disk>,
+        store: &SnapshotStore<E::Disk>,
+        refused: &BTreeSet<ShardId>,
+    ) -> Result<(), CheckedOpenError> {
+        let shards = &self.unrecorded;
+        let mut found = detect::in_data(env, storage, store, directory, shards, refused).await;
+        let fixed = || shards.range(..ShardId::CATALOG);
+        // The first cores of two nodes always have fixed shards in common. The peer port is open by
+        // now, so of two nodes that start together at least one sees the other.
+        if found.is_none() && self.core == CoreId(0) && fixed().next().is_some() {
+            let members = ask_members(env, config, &AnyRequest::Basic(Request::Describe)).await;
+            found = members.into_iter().find_map(|(address, response)| {
+                let AnyResponse::Basic(response) = response else { return None };
+                let (map, source) = (response.layers()?, format!("the member at {address} has"));
+                fixed().find_map(|(&id, ours)| Some((id, conflict(&source, map.get(id)?, ours)?)))
+            });
+        }
+        let Some((shard, evidence)) = found else { return Ok(()) };
+        Err(self.error(shard, directory.get(shard), &shards[&shard], evidence))
+    }
+
+    /// Returns the layers to record. The `refused` shards keep their records.
+    pub(crate) fn finish(self, config: &CoreConfig, refused: &BTreeSet<ShardId>) -> CoreLayers {
+        let kept = |id| if refused.contains(&id) { self.recorded(id) } else { self.fixed.get(id) };
+        let record: LayerMap =
+            config.hosted_shards().filter_map(|id| Some((id, kept(id)?))).collect();
+        let is_changed = record.iter().any(|(id, layers)| self.recorded(id) != Some(layers));
+        let created = self.created.iter().filter(|(id, _)| !refused.contains(id)).collect();
+        CoreLayers { current: self.fixed, record, is_changed, created }
+    }
+
+    fn error(
+        &self,
+        shard: ShardId,
+        definition: Option<&Arc<Definition>>,
+        layers: &[Layer],
+        evidence: String,
+    ) -> CheckedOpenError {
+        if shard.is_fixed() {
+            return CheckedOpenError::Layers { shard, layers: layers.to_vec(), evidence };
+        }
+        let source = StartError::Config(message(definition, &stack::describe(layers), &evidence));
+        OpenError::Replica { core: self.core, shard, source }.into()
+    }
+}
+
+/// Compares the `layers` of a new replica with those of the `backup` that it imports.
+pub(super) fn imported(backup: &[Layer], layers: &[Layer]) -> Result<(), String> {
+    conflict("the backup was written by", backup, layers)
+        .map_or(Ok(()), |evidence| Err(message(None, &stack::describe(layers), &evidence)))
+}
+
+/// Describes `theirs` and its `source`, unless `ours` can take its place.
+fn conflict(source: &str, theirs: &[Layer], ours: &[Layer]) -> Option<String> {
+    (!stack::can_replace(theirs, ours)).then(|| format!("{source} {}", stack::describe(theirs)))
+}
+
+/// Returns the message for every mismatch.
+pub(super) fn message(definition: Option<&Arc<Definition>>, ours: &str, evidence: &str) -> String {
+    let kind = definition.map_or("the program".to_owned(), |it| format!("the kind {:?}", it.kind));
+    format!(
+        "{kind} gives this shard {ours}, but {evidence}: no data was changed, so give every node \
+         the previous kind, and register the new one under another name. A kind that has shards \
+         cannot move between memory and disk, and can gain sessions only with \
+         `Kind::sessions_since`"
+    )
+}
