@@ -308,3 +308,36 @@ fn only_compat_may_use_superseded_names() {
         fixture.caught(Rule::DependencyDirection, &format!("{dir}/new.rs"), 2);
     }
 }
+
+#[test]
+fn only_exports_tests_and_listed_files_may_name_compat() {
+    for code in [
+        "use crate::compat;",
+        "use crate::{A, compat::detect};",
+        "pub(crate) use crate::compat::Old;",
+        "fn f() { super::compat::old() }",
+    ] {
+        let code = format!("pub use crate::compat::{{\n    Released,\n}};\n{code}");
+        code_is_caught("engine/src/a.rs", &code, Rule::DependencyDirection, 5);
+    }
+    let import = "use crate::compat::Old;";
+    for path in ["src/compat/a.rs", "src/server/a.rs", "src/a/tests.rs"] {
+        code_passes(path, import);
+    }
+    code_passes("src/lib.rs", &format!("mod compat;\n#[cfg(test)]\nmod tests {{ {import} }}"));
+}
+
+#[test]
+fn each_child_of_compat_is_a_module_of_its_own() {
+    let fixture = Fixture::new();
+    let write = |path: &str, code: &str| {
+        fixture.write(&format!("engine/src/{path}"), &format!("{HEAD}{code}"));
+    };
+    write("core/lifecycle/kind_check.rs", "use crate::compat::detect;");
+    write("compat/mod.rs", "mod detect; mod open; struct Old;");
+    write("compat/open.rs", "use crate::core::Core;");
+    write("compat/detect/mod.rs", "use super::Old;");
+    assert_eq!(fixture.findings(), []);
+    write("compat/detect/log.rs", "use crate::core::Core;");
+    fixture.caught(Rule::ImportCircle, "engine/src/compat/detect/log.rs", 2);
+}

@@ -3,7 +3,8 @@
 //!
 //! Nested modules may import each other, and unit tests may import anything. Re-exporting a
 //! superseded name from `compat` does not count as an import. A name that is imported through the
-//! crate root counts as an import of the module that the root has it from.
+//! crate root counts as an import of the module that the root has it from. Each child of
+//! `compat` counts as a top-level module, because they have only their age in common.
 
 mod names;
 
@@ -12,9 +13,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use self::names::Names;
 use super::tokens::{self, NamedPath};
 use super::{Finding, Rule};
-
-/// The text that marks the start of a file's unit tests.
-const TESTS: &str = "\n#[cfg(test)]\nmod tests {";
 
 /// The start of a re-export that keeps a superseded name at its released path.
 const COMPAT_EXPORT: &str = "pub use crate::compat::";
@@ -41,10 +39,10 @@ impl Modules {
     pub(super) fn add(&mut self, path: &str, inner: &str, text: &str) {
         let parts = inner.trim_end_matches(".rs").split('/').filter(|part| *part != "mod");
         let module: Vec<String> = parts.map(str::to_owned).collect();
-        let code = text.split(TESTS).next().unwrap_or(text);
+        let Some(code) = tokens::without_tests(inner, text) else { return };
         if ["lib.rs", "main.rs"].contains(&inner) {
             self.names.add(&[], code);
-        } else if !module.iter().any(|part| part == "tests" || part.ends_with("_tests")) {
+        } else {
             let code = code.replace(COMPAT_EXPORT, "pub use superseded::");
             self.names.add(&module, &code);
             let named = tokens::paths(&code).unwrap_or_default();
@@ -56,12 +54,14 @@ impl Modules {
     pub(super) fn check(&self, findings: &mut Vec<Finding>) {
         let mut imports = Imports::default();
         for File { path, module, named } in &self.files {
-            let Some(own) = module.first() else { continue };
+            let Some(own) = self.names.top_module(&[], module) else { continue };
             let known = imports.0.entry(own.clone()).or_default();
             for NamedPath { segments, line, .. } in named {
-                if let Some(other) = self.names.top_module(module, segments).filter(|it| it != own)
-                {
-                    known.entry(other.to_owned()).or_insert_with(|| (path.clone(), *line));
+                // `mod child;` is not an import.
+                let is_declaration = own == "compat" && segments.len() == 1;
+                let other = self.names.top_module(module, segments);
+                if let Some(other) = other.filter(|it| *it != own && !is_declaration) {
+                    known.entry(other).or_insert_with(|| (path.clone(), *line));
                 }
             }
         }
@@ -115,6 +115,7 @@ impl Imports {
 
 #[cfg(test)]
 mod tests {
+    use super::tokens::TESTS;
     use super::*;
 
     const ROOT: &str = "

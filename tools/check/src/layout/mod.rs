@@ -8,7 +8,7 @@
 //! * [`manifest`] checks the manifests.
 //! * [`source`] checks one Rust file.
 //! * `circles` finds import cycles among the modules of a crate.
-//! * `superseded` finds uses of superseded names.
+//! * `superseded` finds uses of superseded names, and imports of `compat`.
 //!
 //! The checker cannot see names introduced by another crate's macro.
 
@@ -116,6 +116,7 @@ pub fn check(root: &Path) -> Result<Vec<Finding>, LayoutError> {
             old_paths.check(&path, &text, &mut findings);
             findings.extend(unused_tests(root, &path));
             if let Some(inner) = path.strip_prefix(&src) {
+                superseded::check_imports(&path, inner, &text, &mut findings);
                 modules.add(&path, inner, &text);
             }
         }

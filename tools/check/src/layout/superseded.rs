@@ -26,8 +26,7 @@ impl OldPaths {
 
     /// Checks the Rust file at `path`.
     pub(super) fn check(&self, path: &str, text: &str, findings: &mut Vec<Finding>) {
-        let is_compat = path.contains("/compat/") || path.ends_with("/compat.rs");
-        if is_compat || policy::USERS_OF_OLD_NAMES.iter().any(|it| path.starts_with(it)) {
+        if is_compat(path) || policy::USERS_OF_OLD_NAMES.iter().any(|it| path.starts_with(it)) {
             return;
         }
         let (named, lines) =
@@ -72,6 +71,30 @@ impl OldPaths {
             ["coracle", name, ..] => Some(instead(&at_root(name)?.1)),
             ["crate", name, ..] if file.starts_with("src/") => Some(instead(&at_root(name)?.1)),
             _ => None,
+        }
+    }
+}
+
+fn is_compat(path: &str) -> bool {
+    path.contains("/compat/") || path.ends_with("/compat.rs")
+}
+
+/// Finds the paths through `compat` in the file at `path`, which is `inner` in its crate's `src`.
+pub(super) fn check_imports(path: &str, inner: &str, text: &str, findings: &mut Vec<Finding>) {
+    if is_compat(path) || policy::IMPORTERS_OF_COMPAT.iter().any(|it| path.starts_with(it)) {
+        return;
+    }
+    let Some(code) = tokens::without_tests(inner, text) else { return };
+    let lines = Vec::from_iter(code.lines());
+    let is_export = |line: usize| {
+        let start = lines[..line].iter().rposition(|it| it.trim_start().starts_with("pub use "));
+        start.is_some_and(|start| !lines[start..line - 1].iter().any(|it| it.contains(';')))
+    };
+    for NamedPath { segments, line, .. } in tokens::paths(code).unwrap_or_default() {
+        if segments.len() > 1 && segments.iter().any(|it| it == "compat") && !is_export(line) {
+            let message = "only `pub use` may name `compat`; move shared code out of it".to_owned();
+            let (path, rule) = (path.to_owned(), Rule::DependencyDirection);
+            findings.push(Finding { path, line, rule, message });
         }
     }
 }

@@ -2,6 +2,17 @@
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
+/// The text that marks the start of a file's unit tests.
+pub(super) const TESTS: &str = "\n#[cfg(test)]\nmod tests {";
+
+/// Returns the `text` before the unit tests, or `None` if the file has only tests. `inner` is its
+/// path in the crate's `src`.
+pub(super) fn without_tests<'a>(inner: &str, text: &'a str) -> Option<&'a str> {
+    let mut parts = inner.trim_end_matches(".rs").split('/');
+    let is_test = parts.any(|part| part == "tests" || part.ends_with("_tests"));
+    text.split(TESTS).next().filter(|_| !is_test)
+}
+
 /// A path as written, with the prefixes of grouped `use` items filled in.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NamedPath {
