@@ -40,6 +40,8 @@ mod host;
 mod job;
 mod readers;
 mod records;
+#[cfg(test)]
+mod replay_tests;
 mod scan;
 mod stored;
 #[cfg(test)]

@@ -1,0 +1,147 @@
+//! [`MemoryDriver`]: replays a log on a machine in memory.
+
+use bytes::{Bytes, BytesMut};
+use coracle_wal::AlignedBuf;
+
+use super::generator::{Logged, Setup, payloads_of, runs_of};
+use super::mixer::Mixer;
+use super::transcript::{PROTOCOL, Part, Transcript, queries};
+use super::{Driver, SHARD};
+use crate::host::Machine;
+use crate::layers::Layer;
+use crate::layers::session::Sessions;
+use crate::layers::timers::Timers;
+use crate::limits::SNAPSHOT_CHUNK_BYTES_MAX;
+use crate::machine::replies::RunReplies;
+use crate::machine::sink::ChunkSink;
+use crate::raft::{Entry, EntryKind};
+use crate::{Apply, ApplyRun, LogIndex, Payloads, Restore, StateMachine};
+
+/// Hosts `inner` with the sessions that a `Kind` adds. They are the first of `layers`.
+fn with_sessions(inner: Box<dyn StateMachine>, layers: Vec<Layer>, since: Option<u32>) -> Machine {
+    let sessions = match since {
+        None => Sessions::new(inner),
+        Some(version) => Sessions::since(version, inner),
+    };
+    Machine::with_layers(Box::new(sessions), layers)
+}
+
+fn to_apply(entry: &Entry) -> Apply<'_> {
+    Apply { shard: SHARD, index: entry.index, term: entry.term, payload: &entry.payload }
+}
+
+pub(super) struct MemoryDriver {
+    setup: Setup,
+    machine: Machine,
+}
+
+impl MemoryDriver {
+    pub(super) fn new(setup: Setup) -> Self {
+        let (mixer, layers) = (Mixer::new(setup), setup.layers());
+        let inner: Box<dyn StateMachine> = match setup.timers {
+            None => Box::new(mixer),
+            Some(Layer::Timers) => Box::new(Timers::new(mixer)),
+            Some(_) => Box::new(Timers::over_old_log(mixer)),
+        };
+        let machine = match setup.sessions {
+            None => Machine::with_layers(inner, layers),
+            Some(_) if !setup.is_wrapped => with_sessions(inner, layers, setup.since),
+            Some(Layer::Sessions) => Machine::with_layers(Box::new(Sessions::new(inner)), layers),
+            Some(_) => Machine::with_layers(Box::new(Sessions::over_old_log(inner)), layers),
+        };
+        if setup.uses_services {
+            machine.offer_feed(Some(setup.retention));
+        }
+        Self { setup, machine }
+    }
+
+    fn apply_run(&self, mut left: &[Logged], replies: &mut Vec<(LogIndex, Bytes)>) {
+        let (machine, payloads, scratch) = (&self.machine, payloads_of(left), &mut BytesMut::new());
+        let mut run = ApplyRun::new(SHARD, left[0].entry.term, left[0].entry.index, &payloads);
+        while let Some(next) = left.first() {
+            let (entry, mut packed) = (to_apply(&next.entry), RunReplies::default());
+            let count = left.iter().take_while(|it| it.is_answered == next.is_answered).count();
+            if count > 1 && next.is_answered {
+                machine.apply_answered(&mut run, count as u64, &mut packed, scratch).unwrap();
+            } else if count > 1 {
+                machine.apply_run(&mut run, count as u64, scratch).unwrap();
+            }
+            if run.next_index() == entry.index {
+                run.next();
+                match next.is_answered {
+                    true => machine.apply(entry, scratch).unwrap(),
+                    false => machine.apply_unanswered(entry, scratch).unwrap(),
+                }
+            }
+            let (taken, rest) = left.split_at((run.next_index().0 - entry.index.0) as usize);
+            // A reply that was not packed belongs to the last entry.
+            let (packed, unpacked) = (packed.take(), scratch.split().freeze());
+            if next.is_answered {
+                let all = packed.iter().flat_map(Payloads::iter_shared).chain([unpacked]);
+                replies.extend(taken.iter().map(|it| it.entry.index).zip(all));
+            }
+            left = rest;
+        }
+    }
+
+    fn snapshot(&self) -> Vec<Vec<u8>> {
+        let mut stream = self.machine.snapshot(PROTOCOL).unwrap().unwrap();
+        let (mut buffer, mut chunks) =
+            (AlignedBuf::arbitrary(SNAPSHOT_CHUNK_BYTES_MAX), Vec::new());
+        loop {
+            let mut chunk = ChunkSink::new(&mut buffer);
+            let has_more = stream.fill(&mut chunk).unwrap().unwrap();
+            chunks.push(chunk.bytes().to_vec());
+            if !has_more {
+                return chunks;
+            }
+        }
+    }
+}
+
+impl Driver for MemoryDriver {
+    fn apply(&mut self, entries: &[Logged], now_ms: u64) -> Vec<(LogIndex, Bytes)> {
+        if self.setup.uses_services {
+            self.machine.note_clock(now_ms);
+        }
+        let mut replies = Vec::new();
+        for run in runs_of(entries) {
+            match run[0].entry.kind {
+                EntryKind::Normal => self.apply_run(run, &mut replies),
+                _ => self.machine.apply_noop(to_apply(&run[0].entry)).unwrap(),
+            }
+        }
+        replies
+    }
+
+    fn observe(&mut self, last: &Logged, transcript: &mut Transcript) {
+        let (machine, mut reply) = (&self.machine, BytesMut::new());
+        if self.setup.uses_services {
+            machine.note_clock(last.now_ms);
+            transcript.add_feed(machine.feed());
+        }
+        transcript.add_snapshot(self.snapshot());
+        transcript.add_value("digest", &machine.digest().map(u64::from));
+        transcript.add_value("memory", &machine.memory_bytes().unwrap());
+        for request in queries() {
+            machine.query(&request, &mut reply).unwrap();
+            transcript.add(Part::Rest, reply.split().freeze());
+        }
+        for payload in &last.probes {
+            machine.read(payload, &mut reply).unwrap();
+            transcript.add(Part::Rest, reply.split().freeze());
+        }
+        transcript.add_admission(machine, &last.probes);
+        transcript.add_hook(last, machine.hook_times(), |call| machine.call_hook(call));
+    }
+
+    fn restart(&mut self) {
+        let chunks = self.snapshot();
+        *self = Self::new(self.setup);
+        self.machine.restore(Restore::Begin).unwrap().unwrap();
+        for chunk in chunks.iter().filter(|it| !it.is_empty()) {
+            self.machine.restore(Restore::Chunk(chunk)).unwrap().unwrap();
+        }
+        self.machine.restore(Restore::End).unwrap().unwrap();
+    }
+}
