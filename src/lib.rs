@@ -299,7 +299,7 @@ pub mod on_bytes {
         pub use coracle_engine::layers::session::*;
         pub use coracle_engine::layers::session::{
             Answer, Entry, Malformed, OrderedEntry, Owner, RequestId, SessionId, SessionLimits,
-            SessionReply, Sessions,
+            SessionReply,
         };
     }
 

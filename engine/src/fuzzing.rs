@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
+use crate::Apply;
+use crate::apply::{Applier, EntryFormat};
 pub use crate::balancer::wire::reencode as reencode_balancer_message;
 use crate::feed::{HistoryFiles, Read, Retained, Retention};
 use crate::machine::durable::{DurableMachine, MachineError, StateView};
 use crate::machine::versions::InEffect;
 use crate::machine::versions::scope::Scope;
-use crate::Apply;
-use crate::apply::{Applier, EntryFormat};
 use crate::services::Services;
 
 /// Returns true if `bytes` are the label of a snapshot, or a header that precedes a machine's chunks.

@@ -80,7 +80,9 @@ impl AppHost {
     /// Makes another instance of the state machine of a fixed shard in memory.
     pub(crate) fn make_in_memory(&self, shard: ShardId) -> Result<Box<dyn StateMachine>, String> {
         match self.make(shard, None, &|| None)? {
-            Blueprint::InMemory(machine) | Blueprint::WithFeed(machine, _) | Blueprint::WithSessions { machine, .. } => Ok(machine),
+            Blueprint::InMemory(machine)
+            | Blueprint::WithFeed(machine, _)
+            | Blueprint::WithSessions { machine, .. } => Ok(machine),
             _ => Err(ON_DISK.to_owned()),
         }
     }

@@ -116,8 +116,7 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
                 batch of commands: keep large data in a table"
             );
         }
-        let (mut old, mut new) =
-            (saved.chunks(FIELD_PIECE_BYTES), bytes.chunks(FIELD_PIECE_BYTES));
+        let (mut old, mut new) = (saved.chunks(FIELD_PIECE_BYTES), bytes.chunks(FIELD_PIECE_BYTES));
         for number in 0..old.len().max(new.len()) as u32 {
             let piece = new.next();
             if old.next() != piece {

@@ -123,12 +123,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     }
 
     #[inline]
-    pub(crate) fn answer(
-        &mut self,
-        rows: &mut dyn Rows,
-        entry: Entry<'_>,
-        reply: &mut BytesMut,
-    ) {
+    pub(crate) fn answer(&mut self, rows: &mut dyn Rows, entry: Entry<'_>, reply: &mut BytesMut) {
         match self.run(rows, entry) {
             Some(result) if !scope::is_upgraded() => format::put_plain_result(&result, reply),
             Some(result) => format::put_result(&result, Form::in_effect(), reply),
@@ -142,7 +137,8 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         let failure = OnceCell::new();
         let tables = Tables { access: Access::Query(rows, &failure), checked: &self.checked };
         let answer = black_box(M::query as fn(&M, &Tables, _) -> _);
-        let result = format::decode_request(request).map(|query| answer(&self.fields, &tables, query));
+        let result =
+            format::decode_request(request).map(|query| answer(&self.fields, &tables, query));
         match failure.into_inner().map_or(result, Err) {
             Ok(result) => format::put_result(&result, Form::Compact, reply),
             Err(reason) => format::put_undecodable(&reason, reply),

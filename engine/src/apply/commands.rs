@@ -116,7 +116,11 @@ impl<S: State, J: Journal> Applier<S, J> {
                 EntryGroup::Single => {
                     run.next();
                     let (shard, term, payload) = (run.shard(), run.term(), &run.share(head));
-                    self.apply_command(Apply { shard, index: first, term, payload }, true, scratch)?;
+                    self.apply_command(
+                        Apply { shard, index: first, term, payload },
+                        true,
+                        scratch,
+                    )?;
                     goes_on = pass_on(&mut replies, None, scratch);
                 }
             }
@@ -156,7 +160,11 @@ impl<S: State, J: Journal> Applier<S, J> {
 
 /// Moves `reply` to the `replies`, if there are any. Returns false if they refuse it.
 #[inline]
-pub(super) fn pass_on(replies: &mut Option<&mut RunReplies>, status: Option<u8>, reply: &mut BytesMut) -> bool {
+pub(super) fn pass_on(
+    replies: &mut Option<&mut RunReplies>,
+    status: Option<u8>,
+    reply: &mut BytesMut,
+) -> bool {
     let is_taken = replies.as_mut().is_none_or(|it| it.offer(status, reply));
     if is_taken {
         reply.clear();

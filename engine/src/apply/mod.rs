@@ -169,7 +169,9 @@ impl<S: State, J: Journal> Applier<S, J> {
                 return Ok(());
             }
         }
-        self.with_effects(|this| run.narrow(count, 0, |it| this.apply_commands(it, replies, scratch)).1)
+        self.with_effects(|this| {
+            run.narrow(count, 0, |it| this.apply_commands(it, replies, scratch)).1
+        })
     }
 
     /// Returns true if the commands of `term` must pass the schema's check again.

@@ -59,7 +59,8 @@ impl<S: State, J: Journal> Applier<S, J> {
         let interval = call.interval && self.times().every.is_some();
         let mut payloads = HookCall { interval, ..call }.pass(Some(self));
         let services = self.services.as_mut();
-        let due = services.and_then(|it| it.call_hook(call.unix_ms, has_expired_data, &mut payloads));
+        let due =
+            services.and_then(|it| it.call_hook(call.unix_ms, has_expired_data, &mut payloads));
         (payloads, due)
     }
 }

@@ -69,7 +69,7 @@ impl<M: StateMachine> Applier<M> {
             let version = InEffect::from_chunk(chunk);
             if let Some(found) = version.filter(|_| self.in_effect == InEffect::INITIAL) {
                 self.in_effect = found;
-is_at_start.set(true);
+                is_at_start.set(true);
                 let refusal = self.schema.lacks(found.version).map(SnapshotError::Damaged);
                 return refusal.map_or(Ok(()), Err);
             } else if Services::starts_with(chunk) {
@@ -84,7 +84,9 @@ is_at_start.set(true);
                 self.set_in_effect(InEffect::INITIAL);
                 self.clear_services().map_err(refused)?;
             }
-            (Restore::Chunk(it), Some(loading)) => return loading.load(it).map(drop).map_err(refused),
+            (Restore::Chunk(it), Some(loading)) => {
+                return loading.load(it).map(drop).map_err(refused);
+            }
             (Restore::Chunk(_), None) => {}
             (Restore::End, Some(_)) => {
                 return Err(SnapshotError::Damaged("it ends within its timers or feed".to_owned()));

@@ -120,7 +120,8 @@ impl State for Box<dyn DurableMachine> {
         let may_fill = !self.runs_on_core();
         while let Some((_, command)) = run.next() {
             self.apply_borrowed(run, command, scratch)?;
-            if !super::commands::pass_on(&mut replies, None, scratch) || may_fill && self.is_full() {
+            if !super::commands::pass_on(&mut replies, None, scratch) || may_fill && self.is_full()
+            {
                 break;
             }
         }

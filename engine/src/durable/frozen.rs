@@ -33,7 +33,11 @@ pub(crate) struct Frozen {
 }
 
 impl Frozen {
-    pub(super) fn new(progress: Progress, sessions: Vec<Vec<u8>>, view: Box<dyn StateView>) -> Self {
+    pub(super) fn new(
+        progress: Progress,
+        sessions: Vec<Vec<u8>>,
+        view: Box<dyn StateView>,
+    ) -> Self {
         let count = (sessions.len() as u32).to_le_bytes();
         let header = match progress.in_effect.encode() {
             None => [*MAGIC, count].concat(),

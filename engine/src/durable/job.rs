@@ -128,9 +128,16 @@ impl DiskApplier {
                 let (is_answered, count) = job.span_at(first);
                 // A run is rechecked in advance, which would be repeated whenever the batch is full.
                 if first < run.last() && !self.rechecks(term) {
-                    self.apply_run(&mut rest, count, is_answered.then_some(&mut packed), &mut reply)?;
+                    self.apply_run(
+                        &mut rest,
+                        count,
+                        is_answered.then_some(&mut packed),
+                        &mut reply,
+                    )?;
                 }
-                if rest.next_index() == first && let Some((index, payload)) = rest.next() {
+                if rest.next_index() == first
+                    && let Some((index, payload)) = rest.next()
+                {
                     let entry = Apply { shard, index, term, payload: &rest.share(payload) };
                     if run.kind() == EntryKind::Normal {
                         self.apply(entry, is_answered, &mut reply)?;

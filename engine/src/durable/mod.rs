@@ -57,14 +57,14 @@ pub(crate) use export::Export;
 pub(crate) use frozen::{Frozen, decode_header};
 pub(crate) use host::ReadQueue;
 pub use host::{DurableShards, KeptLog, MachineFiles, Workers};
-#[doc(hidden)]
-pub use stored::verify_feed;
+pub(crate) use job::{Job, Outcome};
 pub(crate) use readers::{HistorySource, Lanes};
 #[doc(hidden)]
 pub use records::{Applied, applied_in, version_in};
 pub(crate) use records::{Progress, Records, Stored, is_same_node};
 pub(crate) use scan::Scan;
-pub(crate) use job::{Job, Outcome};
+#[doc(hidden)]
+pub use stored::verify_feed;
 pub(crate) use worker::{Failure, Worker};
 
 /// The *history* of a shard: the commands that its state machine has seen, kept in files of their

@@ -106,7 +106,11 @@ impl DiskApplier {
     }
 
     /// Restores the sessions from `base`, if it has chunks, and applies the `journal` to them.
-    fn replay_sessions(&mut self, base: &[Vec<u8>], journal: Vec<Item>) -> Result<(), MachineError> {
+    fn replay_sessions(
+        &mut self,
+        base: &[Vec<u8>],
+        journal: Vec<Item>,
+    ) -> Result<(), MachineError> {
         let mut replay = StandIn::applier(self.format());
         let chunks = base.iter().map(|chunk| Restore::Chunk(chunk));
         let parts = [Restore::Begin].into_iter().chain(chunks).chain([Restore::End]);
@@ -193,7 +197,7 @@ impl DiskApplier {
             result => result?,
         }
         self.update_status();
-Ok(())
+        Ok(())
     }
 
     pub(super) fn update_status(&mut self) {
@@ -205,7 +209,8 @@ Ok(())
         usage.room.take_if(|_| is_paused && !services.keeps_commands());
         self.disk.gauges = Gauges::default();
         let _ = contain_request("gauges", || self.state.gauges(&mut self.disk.gauges));
-        let (flushed, deadline_ms) = (self.disk.status.flushed.max(durable), self.state.deadline_ms());
+        let (flushed, deadline_ms) =
+            (self.disk.status.flushed.max(durable), self.state.deadline_ms());
         self.disk.status = Status { flushed, disk, usage, deadline_ms, has_failed_flush: false };
     }
 
@@ -256,7 +261,11 @@ Ok(())
     }
 
     /// Completes the loaded state with its `sessions`, and makes it durable.
-    pub(super) fn install(&mut self, at: Progress, sessions: &[Vec<u8>]) -> Result<(), MachineError> {
+    pub(super) fn install(
+        &mut self,
+        at: Progress,
+        sessions: &[Vec<u8>],
+    ) -> Result<(), MachineError> {
         self.replay_sessions(sessions, Vec::new())?;
         (self.disk.records.progress, self.disk.needs_clear) = (at, false);
         self.commit(true)?;

@@ -12,14 +12,14 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
 
-use crate::apply::EntryFormat;
-use super::records::{Progress, Records};
 use super::job::Job;
+use super::records::{Progress, Records};
 use super::stored::DiskApplier;
 use super::{
     Commit, DiskUse, DurableMachine, DurableShards, Failure, MachineError, MachineFiles, StateView,
     Worker, Workers,
 };
+use crate::apply::EntryFormat;
 use crate::machine::layers::Layer;
 use crate::machine::layers::session::{
     self, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply,

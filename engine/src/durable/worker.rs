@@ -17,13 +17,13 @@ use super::host::{DurableShards, MachineFiles};
 use super::job::{Compared, Job, Outcome};
 use super::records::Progress;
 use super::stored::{DiskApplier, OnDisk, Status};
-use crate::apply::{Applier, EntryFormat, StandIn};
-use crate::machine::layers::Layer;
 use super::{feed_io, frozen};
+use crate::apply::{Applier, EntryFormat, StandIn};
 use crate::feed::{Durability, OwnChunks};
 use crate::host::{Machine, Stopped};
 use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes};
+use crate::machine::layers::Layer;
 use crate::machine::panics::contain_panic;
 use crate::machine::stored_files::StoredFiles;
 use crate::machine::versions::scope::{self, Scope};
@@ -162,8 +162,11 @@ impl Worker {
             let services = Some(Box::new(Services::new(plan)?));
             let marked_in = files.is_marked(shard).then_some(files);
             let disk = OnDisk { shard, log_id, marked_in, ..OnDisk::default() };
-            let mut applier =
-                Box::new(Applier { services, offers_empty_feed, ..Applier::new(machine, disk, format) });
+            let mut applier = Box::new(Applier {
+                services,
+                offers_empty_feed,
+                ..Applier::new(machine, disk, format)
+            });
             applier.open().map(|()| applier)
         };
         self.lend_from(open, move |applier| applier.resume(before))
@@ -289,8 +292,8 @@ impl Worker {
     /// Calls the applier's hook, unless a job is running.
     pub(crate) fn call_hook(&self, call: HookCall) -> (Vec<bytes::Bytes>, Option<DueTimers>) {
         let has_expired_data = self.status().deadline_ms.is_some_and(|it| it <= call.unix_ms);
-let mut applier = self.applier.borrow_mut();
-applier.as_mut().map(|it| it.call_hook(call, has_expired_data)).unwrap_or_default()
+        let mut applier = self.applier.borrow_mut();
+        applier.as_mut().map(|it| it.call_hook(call, has_expired_data)).unwrap_or_default()
     }
 
     /// Returns the last applied entry. Only for the start, when no job is running.

@@ -1,10 +1,10 @@
 //! [`Findings`]: what a replica's state machine has reported, and the core has not dealt with yet.
 
 use super::{Machine, Stopped};
-use crate::machine::versions::scope::Finding;
 use crate::LogIndex;
 use crate::limits::SAMPLES_PER_VISIT_MAX;
 use crate::machine::digests::Digest;
+use crate::machine::versions::scope::Finding;
 
 /// The digests of sampled results, and that of the whole state if it was asked for.
 pub(crate) type Digests = (Vec<(LogIndex, Digest)>, Option<(LogIndex, Option<Digest>)>);

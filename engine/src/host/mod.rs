@@ -73,10 +73,20 @@ impl Machine {
     }
 
     /// Hosts `machine`, which has the `inner` layers of its own.
-    pub(crate) fn with_format(machine: Box<dyn StateMachine>, format: EntryFormat, inner: &[Layer]) -> Self {
+    pub(crate) fn with_format(
+        machine: Box<dyn StateMachine>,
+        format: EntryFormat,
+        inner: &[Layer],
+    ) -> Self {
         let host = Self(Rc::new(Hosted {
             applier: RefCell::new(Applier::new(machine, (), format)),
-            layers: format.sessions.iter().chain(&format.client_timers).chain(inner).copied().collect(),
+            layers: format
+                .sessions
+                .iter()
+                .chain(&format.client_timers)
+                .chain(inner)
+                .copied()
+                .collect(),
             stopped: OnceCell::new(),
             suspended: RefCell::default(),
             findings: RefCell::default(),
@@ -197,14 +207,21 @@ impl Machine {
 
     /// Runs `code` unless the machine has stopped. `doing` describes it in case it panics.
     #[inline]
-    fn call<T>(&self, doing: &str, code: impl FnOnce(&mut MemoryApplier) -> T) -> Result<T, Stopped> {
+    fn call<T>(
+        &self,
+        doing: &str,
+        code: impl FnOnce(&mut MemoryApplier) -> T,
+    ) -> Result<T, Stopped> {
         self.check_running()?;
         self.enter(code)?.map_err(|text| self.stop(doing, &text))
     }
 
     /// Runs `code`, and takes the machine's findings. The inner error is a panic's message.
     #[inline]
-    fn enter<T>(&self, code: impl FnOnce(&mut MemoryApplier) -> T) -> Result<Result<T, String>, Stopped> {
+    fn enter<T>(
+        &self,
+        code: impl FnOnce(&mut MemoryApplier) -> T,
+    ) -> Result<Result<T, String>, Stopped> {
         let applier = &mut *self.0.applier.borrow_mut();
         let result = Scope::new(applier.in_effect).run(|| contain_panic(|| code(applier)));
         if scope::has_findings() {
@@ -243,7 +260,12 @@ impl Machine {
 
 /// Applying entries. The methods are like those of the [`Applier`].
 impl Machine {
-    pub(crate) fn apply(&self, entry: Apply<'_>, is_answered: bool, reply: &mut BytesMut) -> Result<(), Stopped> {
+    pub(crate) fn apply(
+        &self,
+        entry: Apply<'_>,
+        is_answered: bool,
+        reply: &mut BytesMut,
+    ) -> Result<(), Stopped> {
         self.change(|applier| applier.apply(entry, is_answered, reply))?.map_err(|text| {
             self.stop(&format!("applied entry {} of term {}", entry.index, entry.term), &text)
         })
@@ -302,7 +324,8 @@ impl Machine {
     }
 
     pub(crate) fn call_hook(&self, call: HookCall) -> (Vec<Bytes>, Option<DueTimers>) {
-        self.call("ran its leader hook", |applier| applier.call_hook(call, false)).unwrap_or_default()
+        self.call("ran its leader hook", |applier| applier.call_hook(call, false))
+            .unwrap_or_default()
     }
 }
 
@@ -325,9 +348,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::{LogIndex, Restore, ShardId, Term};
     use crate::limits::PANIC_TEXT_BYTES_MAX;
     use crate::machine::panics::{is_panic_contained, is_request_panic};
+    use crate::{LogIndex, Restore, ShardId, Term};
 
     /// A state machine that panics on request, and counts its calls.
     #[derive(Default)]

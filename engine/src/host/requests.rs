@@ -32,7 +32,8 @@ impl Machine {
         code: impl FnOnce(&MemoryApplier) -> T,
     ) -> Result<T, Unanswered> {
         self.check_running().map_err(Unanswered::Stopped)?;
-        let result = self.request_scope(0).run(|| contain_request(method, || code(&self.applier())));
+        let result =
+            self.request_scope(0).run(|| contain_request(method, || code(&self.applier())));
         result.map_err(Unanswered::Panicked)
     }
 

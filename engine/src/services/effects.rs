@@ -35,7 +35,8 @@ struct State {
 }
 
 impl State {
-    const OUTSIDE: Self = Self { takes_events: false, is_lent: false, history: HistoryId(0), bytes: 0 };
+    const OUTSIDE: Self =
+        Self { takes_events: false, is_lent: false, history: HistoryId(0), bytes: 0 };
 }
 
 /// What the applier gives to a call of the machine.
@@ -166,7 +167,8 @@ pub fn history() -> HistoryId {
 pub fn after(delay: Duration, command: &[u8]) -> Result<TimerId, EffectError> {
     EffectError::check_size("a timer's command", command.len(), TIMER_PAYLOAD_BYTES_MAX as usize)?;
     let delay_ms = delay.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX);
-    let set = with_clock(|clock| clock.set(delay_ms, command).inspect(|_| count_effect(command.len())));
+    let set =
+        with_clock(|clock| clock.set(delay_ms, command).inspect(|_| count_effect(command.len())));
     set.ok_or(EffectError::NoTime)?.ok_or(EffectError::TooManyTimers)
 }
 

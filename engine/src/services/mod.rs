@@ -40,8 +40,8 @@ use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::machine::digests::Digest;
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::hook::HookTimes;
-use crate::machine::versions::scope::{self, Finding};
 use crate::machine::versions::Schema;
+use crate::machine::versions::scope::{self, Finding};
 use crate::{HistoryId, LogIndex, ShardId};
 
 /// The number of the head's record. That of a timer is higher by its id.

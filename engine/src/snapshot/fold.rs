@@ -56,7 +56,7 @@ impl FoldTask {
         make: impl FnOnce(ShardId) -> Result<Box<dyn StateMachine>, String>,
     ) {
         let made = contain_panic(|| make(self.shard)).and_then(|made| made);
-let made = made.map(|machine| Machine::with_format(machine, self.format, &[]));
+        let made = made.map(|machine| Machine::with_format(machine, self.format, &[]));
         let mut stream = None;
         while let Some((step, answer)) = self.steps.next().await {
             let _ = answer.send(match &made {
@@ -128,7 +128,12 @@ pub(crate) struct Fold<E: Env> {
 
 impl<E: Env> Fold<E> {
     /// Prepares the snapshot `id`. The log is read through `wanted`.
-    pub(crate) fn new(env: E, id: SnapshotId, format: EntryFormat, wanted: Report<EntriesWanted>) -> (Self, FoldTask) {
+    pub(crate) fn new(
+        env: E,
+        id: SnapshotId,
+        format: EntryFormat,
+        wanted: Report<EntriesWanted>,
+    ) -> (Self, FoldTask) {
         let (steps, receiver) = mpsc::unbounded();
         (Self { env, id, steps, wanted }, FoldTask { shard: id.shard, format, steps: receiver })
     }

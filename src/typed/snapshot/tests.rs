@@ -68,7 +68,7 @@ fn the_shard_waits_for_the_encoding_but_not_for_the_check() {
     }
     assert!(!stream.is_behind() && !stream.holds_queries());
     assert!(stream.fill(&mut chunk).unwrap() && chunk.is_empty() && chunk.pause().is_some());
-    state.get_mut().last = 1;
+    state.last = 1;
     on_thread(jobs.try_recv().unwrap());
     assert_eq!(snapshot_chunks(stream).unwrap(), expected);
 }
@@ -93,9 +93,9 @@ fn a_call_that_does_not_wait_completes_the_encoding() {
     let mut state = large(0_u8);
     let expected = chunks_at_once(&state);
     let first = state.snapshot_in_steps(on_thread).unwrap();
-    assert!(state.get().numbers.try_lock().is_ok());
+    assert!(state.numbers.try_lock().is_ok());
     let second = state.snapshot_in_steps(on_thread).unwrap();
-    state.get_mut().last = 1;
+    state.last = 1;
     assert_eq!(snapshot_chunks(first).unwrap(), expected);
     assert_eq!(snapshot_chunks(second).unwrap(), expected);
 }
@@ -108,7 +108,7 @@ fn an_abandoned_encoding_releases_the_state_without_unwinding() {
     let stream = state.snapshot_in_steps(on_thread).unwrap();
     state.cancel_encoding();
     assert!(!state.is_encoding() && snapshot_chunks(stream).is_err());
-    assert!(state.get().numbers.try_lock().is_ok());
+    assert!(state.numbers.try_lock().is_ok());
 }
 
 #[test]

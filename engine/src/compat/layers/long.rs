@@ -25,10 +25,10 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::limits::{LONG_ENTRY_BYTES_MAX, LONG_PART_BYTES_MAX};
-use crate::machine::hook::LeaderHook;
 use super::forward::forward_run;
 use super::observe::Observed;
+use crate::limits::{LONG_ENTRY_BYTES_MAX, LONG_PART_BYTES_MAX};
+use crate::machine::hook::LeaderHook;
 use crate::machine::layers::section::{DecodeError, Records, Section, take_bytes, take_numbers};
 use crate::machine::layers::snapshots::Snapshots;
 use crate::machine::layers::{Layer, varint};
@@ -171,7 +171,7 @@ impl<M: StateMachine> LongEntries<M> {
     /// Wraps `machine` with support for long entries.
     pub fn new(machine: M) -> Self {
         let _observed = Observed::new(Layer::LongEntries);
-Self { machine, gathered: Gathered::default(), snapshots: Snapshots::new(true), _observed }
+        Self { machine, gathered: Gathered::default(), snapshots: Snapshots::new(true), _observed }
     }
 
     /// Returns the inner state machine.

@@ -13,10 +13,10 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::limits::PAYLOAD_BYTES_MAX;
-use crate::machine::hook::LeaderHook;
 use super::forward::forward_run;
 use super::observe::Observed;
+use crate::limits::PAYLOAD_BYTES_MAX;
+use crate::machine::hook::LeaderHook;
 use crate::machine::layers::section::{DecodeError, Records, Section, take_bytes, take_numbers};
 use crate::machine::layers::snapshots::Snapshots;
 use crate::machine::layers::{Layer, varint};
@@ -84,7 +84,7 @@ impl<M: StateMachine> Register<M> {
     /// Wraps `machine` with an empty register.
     pub fn new(machine: M) -> Self {
         let _observed = Observed::new(Layer::Register);
-Self { machine, content: Content::default(), snapshots: Snapshots::new(true), _observed }
+        Self { machine, content: Content::default(), snapshots: Snapshots::new(true), _observed }
     }
 
     /// Returns the inner state machine.

@@ -3,12 +3,12 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use crate::apply::EntryFormat;
 use crate::core::config::CoreConfig;
+use crate::core::lifecycle::kind_check::run_factory;
 use crate::durable::{DurableShards, ReadQueue, Worker};
 use crate::feed::Retention;
 use crate::host::Machine;
-use crate::apply::EntryFormat;
-use crate::core::lifecycle::kind_check::run_factory;
 use crate::{ShardId, StateMachine};
 
 /// The state machine of a replica.
@@ -23,7 +23,11 @@ pub enum Blueprint {
     WithFeed(Box<dyn StateMachine>, Option<Retention>),
     /// Like `WithFeed`, with sessions from the machine version `since`, or from the first entry.
     #[doc(hidden)]
-    WithSessions { machine: Box<dyn StateMachine>, since: Option<u32>, retention: Option<Retention> },
+    WithSessions {
+        machine: Box<dyn StateMachine>,
+        since: Option<u32>,
+        retention: Option<Retention>,
+    },
 }
 
 impl Blueprint {

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use futures_util::future::LocalBoxFuture;
 
 use crate::compat::detect;
+use crate::compat::layers::observe::observe;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::lifecycle::blueprint::Made;
 use crate::core::lifecycle::kinds::CreatedShards;
@@ -23,6 +24,7 @@ use crate::directory::{Definition, Directory};
 use crate::env::Env;
 use crate::log::Storage;
 use crate::machine::layers::{Layer, LayerMap, stack};
+use crate::machine::panics::contain_panic;
 use crate::raft::StartError;
 use crate::snapshot::SnapshotStore;
 use crate::transport::wire::client::{AnyRequest, AnyResponse, Request};
@@ -195,6 +197,14 @@ impl KindCheck {
         let source = StartError::Config(message(definition, &stack::describe(layers), &evidence));
         OpenError::Replica { core: self.core, shard, source }.into()
     }
+}
+
+/// Calls `factory`, and also returns the wrappers that it puts around its machine.
+pub(super) fn run_factory<T>(
+    factory: impl FnOnce() -> Result<T, String>,
+) -> Result<(T, Vec<Layer>), String> {
+    let (made, wrappers) = observe(|| contain_panic(factory));
+    Ok((made.map_err(|text| format!("the factory panicked: {text}"))??, wrappers))
 }
 
 /// Compares the `layers` of a new replica with those of the `backup` that it imports.

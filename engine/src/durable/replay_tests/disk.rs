@@ -17,15 +17,11 @@ use crate::durable::{
     Commit, DiskUse, DurableMachine, DurableShards, Frozen, Job, KeptLog, MachineError,
     MachineFiles, StateView, Worker, Workers,
 };
-use crate::feed::{Feed, HistoryFiles, MemoryFiles};
+use crate::feed::{HistoryFiles, MemoryFiles};
 use crate::machine::sink::ChunkSink;
 use crate::raft::EntryRun;
 use crate::versions::Schema;
 use crate::{Apply, LogIndex, ShardId, StateMachine};
-
-fn feed_of(worker: &Worker) -> &Feed {
-    &worker.feed
-}
 
 fn chunks_of(frozen: &Frozen) -> Vec<Vec<u8>> {
     let (mut chunks, mut position) = (frozen.leading.clone(), Some(Vec::<u8>::new()));
@@ -113,7 +109,7 @@ impl Driver for DiskDriver {
             ..Job::default()
         };
         let outcome = block_on(worker.start(job)).unwrap();
-        transcript.add_feed(feed_of(worker));
+        transcript.add_feed(worker.machine().feed());
         transcript.add_snapshot(chunks_of(&outcome.frozen.unwrap()));
         let (view, services) = outcome.compared.unwrap();
         let digests = [view.digest().unwrap().unwrap(), services];

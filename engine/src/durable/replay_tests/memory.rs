@@ -7,6 +7,7 @@ use super::generator::{Logged, Setup, payloads_of, runs_of};
 use super::mixer::Mixer;
 use super::transcript::{PROTOCOL, Part, Transcript, queries};
 use super::{Driver, SHARD};
+use crate::apply::EntryFormat;
 use crate::host::Machine;
 use crate::layers::Layer;
 use crate::layers::session::Sessions;
@@ -16,15 +17,6 @@ use crate::machine::replies::RunReplies;
 use crate::machine::sink::ChunkSink;
 use crate::raft::{Entry, EntryKind};
 use crate::{Apply, ApplyRun, LogIndex, Payloads, Restore, StateMachine};
-
-/// Hosts `inner` with the sessions that a `Kind` adds. They are the first of `layers`.
-fn with_sessions(inner: Box<dyn StateMachine>, layers: Vec<Layer>, since: Option<u32>) -> Machine {
-    let sessions = match since {
-        None => Sessions::new(inner),
-        Some(version) => Sessions::since(version, inner),
-    };
-    Machine::with_layers(Box::new(sessions), layers)
-}
 
 fn to_apply(entry: &Entry) -> Apply<'_> {
     Apply { shard: SHARD, index: entry.index, term: entry.term, payload: &entry.payload }
@@ -44,10 +36,12 @@ impl MemoryDriver {
             Some(_) => Box::new(Timers::over_old_log(mixer)),
         };
         let machine = match setup.sessions {
-            None => Machine::with_layers(inner, layers),
-            Some(_) if !setup.is_wrapped => with_sessions(inner, layers, setup.since),
-            Some(Layer::Sessions) => Machine::with_layers(Box::new(Sessions::new(inner)), layers),
-            Some(_) => Machine::with_layers(Box::new(Sessions::over_old_log(inner)), layers),
+            None => Machine::new(inner),
+            Some(_) if !setup.is_wrapped => {
+                Machine::with_format(inner, EntryFormat::sessions(setup.since), &layers[1..])
+            }
+            Some(Layer::Sessions) => Machine::new(Box::new(Sessions::new(inner))),
+            Some(_) => Machine::new(Box::new(Sessions::over_old_log(inner))),
         };
         if setup.uses_services {
             machine.offer_feed(Some(setup.retention));
@@ -61,17 +55,13 @@ impl MemoryDriver {
         while let Some(next) = left.first() {
             let (entry, mut packed) = (to_apply(&next.entry), RunReplies::default());
             let count = left.iter().take_while(|it| it.is_answered == next.is_answered).count();
-            if count > 1 && next.is_answered {
-                machine.apply_answered(&mut run, count as u64, &mut packed, scratch).unwrap();
-            } else if count > 1 {
-                machine.apply_run(&mut run, count as u64, scratch).unwrap();
+            if count > 1 {
+                let packed = next.is_answered.then_some(&mut packed);
+                machine.apply_run(&mut run, count as u64, packed, scratch).unwrap();
             }
             if run.next_index() == entry.index {
                 run.next();
-                match next.is_answered {
-                    true => machine.apply(entry, scratch).unwrap(),
-                    false => machine.apply_unanswered(entry, scratch).unwrap(),
-                }
+                machine.apply(entry, next.is_answered, scratch).unwrap();
             }
             let (taken, rest) = left.split_at((run.next_index().0 - entry.index.0) as usize);
             // A reply that was not packed belongs to the last entry.

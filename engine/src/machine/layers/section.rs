@@ -12,10 +12,10 @@ use std::fmt::Debug;
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::{SnapshotError, SnapshotStream};
 use crate::machine::layers::fields::Malformed;
 use crate::machine::layers::varint::{self, Taken};
 use crate::machine::sink::ChunkSink;
+use crate::{SnapshotError, SnapshotStream};
 
 const CRC_BYTES: usize = 4;
 

@@ -1,12 +1,5 @@
-//! Determines which layers a state machine has, and which changes to them are safe.
-//!
-//! A *stack* is a slice of layers, outermost first. Layers register themselves when they are
-//! constructed, and `observe` collects them while the factory runs. A `StateMachine` method would
-//! not work, because an application's wrapper that does not forward it would hide the inner layers.
-
-use std::cell::RefCell;
-use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Weak};
+//! Describes the layers of a shard, and decides which changes to them are safe. A *stack* is a slice
+//! of layers, outermost first.
 
 use bytes::Bytes;
 
@@ -113,46 +106,13 @@ pub(crate) fn why_dropped(layer: Layer) -> &'static str {
     }
 }
 
-/// A constructed layer, and a weak reference that shows whether it still exists.
-type Constructed = (Layer, Weak<AtomicU64>);
-
-thread_local! {
-    /// The layers constructed so far on this thread. `Some` only while [`observe`] runs.
-    static CONSTRUCTED: RefCell<Option<Vec<Constructed>>> = const { RefCell::new(None) };
-}
-
-/// Registers a newly constructed layer. The layer owns `alive`, so a weak reference to it shows
-/// whether the layer still exists.
-pub(super) fn register(magic: &[u8], passes_through: bool, alive: &Arc<AtomicU64>) {
-    let layer = match Layer::of_magic(magic) {
-        Some(Layer::Sessions) if passes_through => Layer::SessionsOverOldLog,
-        Some(Layer::Timers) if passes_through => Layer::TimersOverOldLog,
-        Some(layer) => layer,
-        None => return,
-    };
-    CONSTRUCTED.with_borrow_mut(|all| {
-        if let Some(all) = all {
-            all.push((layer, Arc::downgrade(alive)));
-        }
-    });
-}
-
-/// Runs `factory`, which must not panic, and returns its result together with the stack of the
-/// machine it created.
-pub(crate) fn observe<T>(factory: impl FnOnce() -> T) -> (T, Vec<Layer>) {
-    CONSTRUCTED.set(Some(Vec::new()));
-    let made = factory();
-    // Layers are constructed innermost first.
-    let all = CONSTRUCTED.take().unwrap_or_default().into_iter().rev();
-    (made, all.filter(|(_, alive)| alive.strong_count() > 0).map(|(layer, _)| layer).collect())
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;
 
     use super::Layer::{SessionsOverOldLog, TimersOverOldLog};
     use super::*;
+    use crate::compat::layers::observe::observe;
     use crate::machine::layers::long::LongEntries;
     use crate::machine::layers::register::Register;
     use crate::machine::layers::session::Sessions;

@@ -11,7 +11,9 @@ use proptest::prelude::*;
 use crate::machine::layers::fields::Malformed;
 use crate::machine::layers::section::{Section, SectionReader, SectionWriter};
 use crate::machine::sink::ChunkSink;
-use crate::{Apply, LogIndex, ShardId, SnapshotError, SnapshotStream, StateMachine, Term, snapshot_chunks};
+use crate::{
+    Apply, LogIndex, ShardId, SnapshotError, SnapshotStream, StateMachine, Term, snapshot_chunks,
+};
 
 /// A state machine that does nothing and has no snapshots.
 pub(crate) struct Nothing;

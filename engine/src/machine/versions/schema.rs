@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use thiserror::Error;
 
-use crate::machine::panics::contain_request;
-use crate::{LogIndex, Payloads};
 use crate::limits::PANIC_TEXT_BYTES_MAX;
 use crate::machine::digests::Digest;
+use crate::machine::panics::contain_request;
+use crate::{LogIndex, Payloads};
 
 /// Takes a buffer, and the command in it.
 type Check = dyn Fn(&Bytes, &[u8]) -> Result<u32, String> + Send + Sync;

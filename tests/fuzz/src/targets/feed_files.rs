@@ -16,7 +16,7 @@ const HEADER_BYTES: usize = 16;
 fn run(data: &[u8]) {
     let Some((slot, records)) = data.split_at_checked(SLOT_BYTES) else { return };
     let shard = Shard::after(&watched_writes());
-    let files = shard.services.files().expect("a watch starts the feed");
+    let files = shard.applier.files().expect("a watch starts the feed");
     files.write(0, 0, slot).and(files.write(0, TABLE_BYTES, records)).expect("it is in memory");
     let stored = segment(&shard);
     for from in 1..=3 {
@@ -37,7 +37,7 @@ fn run(data: &[u8]) {
 
 /// Returns the first segment in the format of an input.
 fn segment(shard: &Shard) -> Vec<u8> {
-    let files = shard.services.files().expect("a watch starts the feed");
+    let files = shard.applier.files().expect("a watch starts the feed");
     let size = files.list().expect("it is in memory")[&0];
     let mut bytes = vec![0; SLOT_BYTES + (size - TABLE_BYTES) as usize];
     let (slot, records) = bytes.split_at_mut(SLOT_BYTES);

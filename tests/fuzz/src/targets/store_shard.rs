@@ -1,9 +1,9 @@
 //! A shard of the store in memory, with its timers and the feed of its watches.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use coracle_engine::durable::history::{Entries, Info, Question, Read, Reply};
-use coracle_engine::durable::{Commit, DurableMachine, MachineError};
-use coracle_engine::fuzzing::ShardServices;
+use coracle_engine::durable::{Commit, MachineError};
+use coracle_engine::fuzzing::ShardApplier;
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::{Apply, LogIndex, ShardId, Term};
@@ -29,18 +29,16 @@ pub(super) const MEMORY: Memory = Memory {
 };
 
 pub(super) struct Shard {
-    pub(super) services: ShardServices,
-    machine: Box<dyn DurableMachine>,
+    pub(super) applier: ShardApplier,
 }
 
 impl Shard {
     pub(super) fn load<'a>(
         chunks: impl IntoIterator<Item = &'a [u8]>,
     ) -> Result<Self, MachineError> {
-        let mut machine = coracle::store::in_memory();
-        let services = ShardServices::load(chunks, |chunk| machine.load(chunk))?;
-        machine.commit(&Commit::new(LogIndex(0), Vec::new()))?;
-        Ok(Self { services, machine })
+        let mut applier = ShardApplier::load(coracle::store::in_memory(), chunks)?;
+        applier.machine().commit(&Commit::new(LogIndex(0), Vec::new()))?;
+        Ok(Self { applier })
     }
 
     /// Returns the shard that results from `script`.
@@ -52,17 +50,10 @@ impl Shard {
 
     pub(super) fn run(&mut self, script: &[u8]) -> Result<(), MachineError> {
         for ((kind, payload), index) in script::steps(script).zip((1..).map(LogIndex)) {
-            let apply = |payload: &Bytes| {
-                let entry = Apply { shard: ShardId(0), index, term: Term(1), payload };
-                self.machine.apply(entry, &mut BytesMut::new())
-            };
+            let entry = Apply { shard: ShardId(0), index, term: Term(1), payload: &payload };
             match kind % 4 {
-                COMMAND => self.services.apply(&payload, apply)?,
-                NOOP => self.services.apply_noop(&payload, apply)?,
-                QUERY => {
-                    self.services.answer(&payload)?;
-                    self.machine.query(&payload, &mut BytesMut::new())?;
-                }
+                kind @ (COMMAND | NOOP) => self.applier.apply(entry, kind == NOOP)?,
+                QUERY => drop(self.applier.query(&payload)?),
                 _ => drop(self.read(&payload)?),
             }
         }
@@ -70,9 +61,9 @@ impl Shard {
     }
 
     pub(super) fn read(&self, request: &[u8]) -> Result<Option<Entries>, MachineError> {
-        let info = Info::decode(&self.services.answer(&Question::Info.encode())?);
+        let info = Info::decode(&self.applier.query(&Question::Info.encode())?);
         let info = info.expect("a feed describes itself");
-        let records = self.services.read(request, info.first..info.end)?;
+        let records = self.applier.read(request, info.first..info.end)?;
         Ok(match records.and_then(|records| Reply::decode(records, Read::FIRST)) {
             Some(Reply::Entries(entries)) => Some(entries),
             _ => None,
@@ -80,7 +71,7 @@ impl Shard {
     }
 
     pub(super) fn chunks(&mut self) -> Result<Vec<Vec<u8>>, MachineError> {
-        let view = self.services.view(self.machine.view()?);
+        let view = self.applier.view()?;
         let mut buffer = AlignedBuf::arbitrary(SNAPSHOT_CHUNK_BYTES_MAX);
         let (mut chunks, mut next) = (Vec::new(), Some(Vec::new()));
         while let Some(position) = next {

@@ -69,11 +69,14 @@ impl ShardSessions {
         if self.framing.bypasses(payload) || self.is_off() {
             return (Route::Unchanged, None);
         }
-        let admitted = match self.table.round.take(index, payload).or_else(|| Header::decode(payload)) {
-            Some(Header::Request(header)) => self.admit_request(index, header).map(|slot| (payload.slice(header.bytes..), Some(slot))),
-            Some(Header::Command(header)) => self.admit_command(index, header, payload),
-            None => self.admit_other(index, payload),
-        };
+        let admitted =
+            match self.table.round.take(index, payload).or_else(|| Header::decode(payload)) {
+                Some(Header::Request(header)) => self
+                    .admit_request(index, header)
+                    .map(|slot| (payload.slice(header.bytes..), Some(slot))),
+                Some(Header::Command(header)) => self.admit_command(index, header, payload),
+                None => self.admit_other(index, payload),
+            };
         match admitted {
             Ok((command, slot)) => return (Route::Command(APPLIED_BYTE, command), slot),
             Err(answer) => answer.encode(reply),
@@ -102,7 +105,12 @@ impl ShardSessions {
         }
     }
 
-    fn admit_command(&mut self, at: LogIndex, header: CommandHeader, entry: &Bytes) -> Admitted<'_> {
+    fn admit_command(
+        &mut self,
+        at: LogIndex,
+        header: CommandHeader,
+        entry: &Bytes,
+    ) -> Admitted<'_> {
         let CommandHeader { session, sequence, bytes } = header;
         if self.table.is_foreign(session, None) {
             return Err(SessionReply::UnknownSession);
@@ -155,9 +163,7 @@ impl ShardSessions {
                 };
                 SessionReply::Opened { session, limits: table.limits() }
             }
-            Entry::KeepAlive { session, first } => {
-                done_if(table.keep_alive(index, session, first))
-            }
+            Entry::KeepAlive { session, first } => done_if(table.keep_alive(index, session, first)),
             Entry::Close { session } => done_if(table.close(session)),
             Entry::Tick { now_ms } => {
                 table.tick(now_ms);

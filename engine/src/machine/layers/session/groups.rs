@@ -2,10 +2,10 @@
 
 use bytes::BytesMut;
 
+use super::RoundHeader;
 use super::admit::{ShardSessions, refusal};
 use super::ordered::{CommandHeader, Header, RequestHeader};
 use super::table::{Admission, InUse};
-use super::RoundHeader;
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
 use crate::{ApplyRun, LogIndex};
 
@@ -43,7 +43,12 @@ impl ShardSessions {
     /// Returns the group that starts with `head`, the next entry of `run`. Unless that is a group of
     /// commands, the caller must apply at least this entry.
     #[inline]
-    pub(crate) fn group(&mut self, head: &[u8], run: &ApplyRun, is_answered: bool) -> EntryGroup<'_> {
+    pub(crate) fn group(
+        &mut self,
+        head: &[u8],
+        run: &ApplyRun,
+        is_answered: bool,
+    ) -> EntryGroup<'_> {
         if self.is_off() {
             return EntryGroup::Commands(CommandGroup::UNCHANGED);
         }
@@ -57,7 +62,8 @@ impl ShardSessions {
             }
             Some((Header::Command(first), members))
                 if !is_answered
-                    && self.table.check_command(first.session, first.sequence) == Admission::Apply =>
+                    && self.table.check_command(first.session, first.sequence)
+                        == Admission::Apply =>
             {
                 let is_member = |entry: &&[u8]| entry.first() == Some(&RoundHeader::COMMAND);
                 let count = match members {
@@ -70,7 +76,8 @@ impl ShardSessions {
             // The reply to an entry with a header needs a status byte.
             _ => match self.framing.header_bytes(head).filter(|it| *it == 0 || !is_answered) {
                 same @ Some(header_bytes) => {
-                    let count = entries.take_while(|it| self.framing.header_bytes(it) == same).count();
+                    let count =
+                        entries.take_while(|it| self.framing.header_bytes(it) == same).count();
                     EntryGroup::Commands(CommandGroup { count, header_bytes, producer: None })
                 }
                 None => EntryGroup::Single,

@@ -128,13 +128,13 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod admit;
 mod bounds;
 mod cancel;
 mod client;
 mod codec;
-mod indexes;
-mod admit;
 mod groups;
+mod indexes;
 #[cfg(test)]
 mod model_tests;
 mod ordered;
@@ -149,16 +149,16 @@ mod table;
 
 use std::fmt;
 
+pub use crate::compat::layers::sessions::Sessions;
+pub(crate) use admit::ShardSessions;
 pub use bounds::SessionLimits;
 pub use cancel::Cancellation;
 pub(crate) use cancel::settles_outcome;
 pub use client::{Answer, BeginError, ClientSession, OpenError, RequestError};
-pub use codec::{Entry, Malformed, SessionReply};
 pub(crate) use codec::{APPLIED_BYTE, MALFORMED_BYTE};
-pub use indexes::KnownIndexes;
-pub use crate::compat::layers::sessions::Sessions;
-pub(crate) use admit::ShardSessions;
+pub use codec::{Entry, Malformed, SessionReply};
 pub(crate) use groups::{CommandGroup, EntryGroup};
+pub use indexes::KnownIndexes;
 pub use ordered::OrderedEntry;
 pub use owner::Owner;
 pub(crate) use round::{SEPARATE_BYTES_MAX, find_stray, separate};

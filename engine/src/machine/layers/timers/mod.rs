@@ -112,9 +112,9 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod admit;
 mod bounds;
 mod codec;
-mod admit;
 #[cfg(test)]
 mod model_tests;
 mod snapshot;
@@ -122,11 +122,11 @@ mod table;
 
 use std::fmt;
 
-pub use bounds::TimerLimits;
-pub(crate) use codec::{FIRED_BYTE, MALFORMED_BYTE};
-pub use codec::{Entry, Malformed, TimerReply};
 pub use crate::compat::layers::timers::Timers;
 pub(crate) use admit::ClientTimers;
+pub use bounds::TimerLimits;
+pub use codec::{Entry, Malformed, TimerReply};
+pub(crate) use codec::{FIRED_BYTE, MALFORMED_BYTE};
 pub(crate) use table::{Table, Timer};
 
 /// Identifies a timer within a shard. A shard never uses an id twice.

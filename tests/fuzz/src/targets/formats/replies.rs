@@ -13,7 +13,7 @@ pub(super) const FEED: Format = Format {
     name: "feed-reply",
     parse: |data| Info::decode(data).is_some() | Located::with_lineage(data).is_some() | read(data),
     examples: || {
-        let info = Shard::after(&watched_writes()).services.answer(&Question::Info.encode());
+        let info = Shard::after(&watched_writes()).applier.query(&Question::Info.encode());
         vec![
             [&info.expect("a feed describes itself")[..], &numbers(&[2]), b"\x01r"].concat(),
             numbers(&[2, 1, 4, 9, 0, 3]),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle_engine::durable::{Applied, applied_in, version_in};
-use coracle_engine::fuzzing::{ShardServices, is_snapshot_header};
+use coracle_engine::fuzzing::is_snapshot_header;
 use coracle_engine::layers::long::LongEntries;
 use coracle_engine::layers::register::Register;
 use coracle_engine::log::Recovery;
@@ -93,11 +93,8 @@ pub(super) const SERVICES: Format = Format {
             }
             (u64::from(kind >> 4) << 60 | u64::from(kind & 15), record)
         });
-        ShardServices::open(&records.collect()).is_ok_and(|services| {
-            let mut shard = Shard::after(&[]);
-            shard.services = services;
-            exercise(shard)
-        })
+        let mut shard = Shard::after(&[]);
+        shard.applier.open(&records.collect()).is_ok() && exercise(shard)
     },
     examples: || {
         let chunks = Shard::after(&watched_writes()).chunks().expect("the state can be sent");
