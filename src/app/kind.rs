@@ -34,14 +34,14 @@ type Choose = dyn Fn(&[u8]) -> Made<Kind> + Send + Sync;
 /// A shard cannot change between memory and disk: a node refuses to start with such a program.
 #[derive(Clone)]
 pub struct Kind {
-    state: State,
+    state: Recipe,
     signature: Signature,
     retention: Option<Retention>,
     sessions: Option<SessionPlan>,
 }
 
 #[derive(Clone)]
-enum State {
+enum Recipe {
     InMemory(Arc<Make>),
     OnDisk(Durable),
     ByParameters { choose: Arc<Choose>, may_use_memory: bool },
@@ -56,7 +56,7 @@ enum SessionPlan {
 }
 
 impl Kind {
-    fn new(state: State) -> Self {
+    fn new(state: Recipe) -> Self {
         Self { state, signature: Signature::default(), retention: None, sessions: None }
     }
 
@@ -91,7 +91,7 @@ impl Kind {
     pub fn try_bytes<M: StateMachine>(
         make: impl Fn(ShardId, &[u8]) -> Made<M> + Send + Sync + 'static,
     ) -> Self {
-        Self::new(State::InMemory(Arc::new(move |shard, given| make(shard, given).map(boxed))))
+        Self::new(Recipe::InMemory(Arc::new(move |shard, given| make(shard, given).map(boxed))))
     }
 
     /// Describes a state machine that keeps its own files. `open` works as for [`Durable::new`],
@@ -118,7 +118,7 @@ impl Kind {
         choose: impl Fn(&[u8]) -> Made<Self> + Send + Sync + 'static,
         may_use_memory: bool,
     ) -> Self {
-        Self::new(State::ByParameters { choose: Arc::new(choose), may_use_memory })
+        Self::new(Recipe::ByParameters { choose: Arc::new(choose), may_use_memory })
     }
 
     /// Sets how much of its feed a shard keeps, unless it has a
@@ -148,26 +148,26 @@ impl Kind {
     }
 
     pub(super) fn may_use_disk(&self) -> bool {
-        !matches!(self.state, State::InMemory(_))
+        !matches!(self.state, Recipe::InMemory(_))
     }
 
     pub(super) fn may_use_memory(&self) -> bool {
-        matches!(self.state, State::InMemory(_) | State::ByParameters { may_use_memory: true, .. })
+        matches!(self.state, Recipe::InMemory(_) | Recipe::ByParameters { may_use_memory: true, .. })
     }
 
     /// Describes where the state is, unless that depends on parameters.
     pub(super) fn place(&self) -> Option<&'static str> {
         match &self.state {
-            State::InMemory(_) => Some("in memory"),
-            State::OnDisk(durable) if durable.is_in_store() => Some("in the store"),
-            State::OnDisk(_) => Some("in files of its own"),
-            State::ByParameters { .. } => None,
+            Recipe::InMemory(_) => Some("in memory"),
+            Recipe::OnDisk(durable) if durable.is_in_store() => Some("in the store"),
+            Recipe::OnDisk(_) => Some("in files of its own"),
+            Recipe::ByParameters { .. } => None,
         }
     }
 
     /// Returns the signature of a shard with these `parameters`, or that of all shards of the kind.
     pub(super) fn signature(&self, parameters: Option<&[u8]>) -> Signature {
-        if let (State::ByParameters { choose, .. }, Some(given)) = (&self.state, parameters)
+        if let (Recipe::ByParameters { choose, .. }, Some(given)) = (&self.state, parameters)
             && let Ok(Ok(chosen)) = contain_panic(|| choose(given))
         {
             return chosen.signature(parameters);
@@ -184,7 +184,7 @@ impl Kind {
     }
 
     pub(super) fn store_memory_mib(&self) -> Option<u64> {
-        if let State::OnDisk(durable) = &self.state { durable.store_memory_mib() } else { None }
+        if let Recipe::OnDisk(durable) = &self.state { durable.store_memory_mib() } else { None }
     }
 
     /// Makes the state machine of a replica. `place` gives one on disk its files and threads.
@@ -197,7 +197,7 @@ impl Kind {
         let sessions = self.sessions.unwrap_or(SessionPlan::Always);
         let offers_feed = sessions != SessionPlan::Never || self.retention.is_some();
         match &self.state {
-            State::InMemory(make) => {
+            Recipe::InMemory(make) => {
                 let (machine, retention) = (make(shard, parameters)?, self.retention);
                 let since = self.first_version_with_sessions();
                 Ok(match sessions {
@@ -206,7 +206,7 @@ impl Kind {
                     _ => Blueprint::WithSessions { machine, since, retention },
                 })
             }
-            State::OnDisk(durable) => {
+            Recipe::OnDisk(durable) => {
                 let durable = match sessions {
                     _ if durable.has_sessions() => durable.clone(),
                     SessionPlan::Always => durable.clone().with_sessions_from_start(),
@@ -218,7 +218,7 @@ impl Kind {
                 shards.offers_feed = offers_feed;
                 Ok(Blueprint::Durable(shards))
             }
-            State::ByParameters { choose, .. } => {
+            Recipe::ByParameters { choose, .. } => {
                 let chosen = choose(parameters)?;
                 let (retention, sessions) =
                     (chosen.retention.or(self.retention), chosen.sessions.or(self.sessions));
@@ -239,7 +239,7 @@ fn boxed<M: StateMachine>(machine: M) -> Box<dyn StateMachine> {
 
 impl From<Durable> for Kind {
     fn from(durable: Durable) -> Self {
-        Self::new(State::OnDisk(durable))
+        Self::new(Recipe::OnDisk(durable))
     }
 }
 

@@ -25,5 +25,5 @@ pub(crate) use self::snapshot::Listing;
 /// Returns the state machine of an empty catalog.
 #[must_use]
 pub fn machine() -> Box<dyn StateMachine> {
-    Box::new(snapshot::Machine::default())
+    Box::new(snapshot::CatalogMachine::default())
 }

@@ -21,7 +21,7 @@ use coracle_engine::{NodeId, Restore, ShardId, SnapshotError, StateMachine};
 use serde::{Deserialize, Serialize};
 
 use super::messages::{Command, Plan, decode, encode};
-use super::snapshot::Machine;
+use super::snapshot::CatalogMachine;
 use crate::shards::check_name;
 
 /// The number of ids that a catalog is assumed to have given out at most in the entries that it lost.
@@ -61,7 +61,7 @@ impl Listed {
 /// Replays a stored replica of the catalog.
 #[derive(Default)]
 #[allow(missing_debug_implementations)]
-pub struct CatalogReplay(Machine);
+pub struct CatalogReplay(CatalogMachine);
 
 impl CatalogReplay {
     /// Adds a chunk of its snapshot.
@@ -82,7 +82,7 @@ impl CatalogReplay {
     /// Returns the resulting state.
     #[must_use]
     pub fn finish(self) -> Listing {
-        let Machine(catalog) = self.0;
+        let CatalogMachine(catalog) = self.0;
         let shards = catalog.shards.iter().map(|(id, (name, plan))| {
             let (name, is_ready) = (Some(name.to_string()), !catalog.unfinished.contains(id));
             (*id, Listed { name, is_ready, plan: Plan::clone(plan) })

@@ -1,4 +1,4 @@
-//! [`Machine`]: the catalog as a state machine, and its snapshots. A snapshot is a sequence of
+//! [`CatalogMachine`]: the catalog as a state machine, and its snapshots. A snapshot is a sequence of
 //! [`Part`]s, none of which spans two chunks.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::state::Catalog;
 use crate::limits::CATALOG_PART_SHARDS;
 
 #[derive(Default)]
-pub(super) struct Machine(pub(super) Catalog);
+pub(super) struct CatalogMachine(pub(super) Catalog);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Part {
@@ -54,7 +54,7 @@ impl Listing {
     }
 }
 
-impl StateMachine for Machine {
+impl StateMachine for CatalogMachine {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         let result = decode(entry.payload).map_or(Reply::Invalid, |command| self.0.apply(command));
         reply.extend_from_slice(&encode(&result));

@@ -15,10 +15,10 @@ use super::env::ClientEnv;
 use super::round::{Method, Round};
 use super::route::Route;
 use super::router::Router;
-use super::{CatalogCall, Job, Kind, Permit, Request, log, unordered, writer};
+use super::{CatalogCall, Job, RequestKind, Permit, Request, log, unordered, writer};
 use crate::limits::{CLIENT_CATALOG_CALLS_MAX, CLIENT_REQUESTS_PER_SHARD_MAX};
 
-struct Shard<E: ClientEnv> {
+struct ShardTasks<E: ClientEnv> {
     route: Route<E>,
     /// Requests that may run in any order, each with its deadline and permit.
     queue: RefCell<VecDeque<(Request, Instant, Permit)>>,
@@ -38,7 +38,7 @@ pub(super) async fn run<E: ClientEnv>(
     router: Rc<Router<E>>,
     mut jobs: mpsc::UnboundedReceiver<(ShardId, Job)>,
 ) {
-    let mut shards: BTreeMap<ShardId, Rc<Shard<E>>> = BTreeMap::new();
+    let mut shards: BTreeMap<ShardId, Rc<ShardTasks<E>>> = BTreeMap::new();
     let mut lanes: BTreeMap<ShardId, [Option<mpsc::UnboundedSender<Round>>; Method::LANES]> =
         BTreeMap::new();
     // Each task holds a sender but never sends, so the channel closes when the last task ends.
@@ -53,7 +53,7 @@ pub(super) async fn run<E: ClientEnv>(
         let shard = shards.entry(id).or_insert_with(|| {
             let route = Route::new(router.clone(), id);
             let (queue, workers, log) = Default::default();
-            Rc::new(Shard { route, queue, workers, log })
+            Rc::new(ShardTasks { route, queue, workers, log })
         });
         let (deadline, kind, permit) = match job {
             Job::Single { deadline, kind, permit } => (deadline, kind, permit),
@@ -65,29 +65,29 @@ pub(super) async fn run<E: ClientEnv>(
             }
         };
         match kind {
-            Kind::Unordered(request) => {
+            RequestKind::Unordered(request) => {
                 shard.queue.borrow_mut().push_back((request, deadline, permit));
                 if shard.workers.get() < CLIENT_REQUESTS_PER_SHARD_MAX {
                     shard.workers.set(shard.workers.get() + 1);
                     router.env().spawn(work(shard.clone(), working.clone()));
                 }
             }
-            Kind::Log(request, answer) => {
+            RequestKind::Log(request, answer) => {
                 let (shard, working) = (shard.clone(), working.clone());
                 router.env().spawn(async move {
                     log::serve(&shard.route, &shard.log, *request, answer).await;
                     drop((working, permit));
                 });
             }
-            Kind::Catalog(call) => {
+            RequestKind::Catalog(call) => {
                 names.queue.borrow_mut().push_back((*call, deadline, permit));
                 if names.workers.get() < CLIENT_CATALOG_CALLS_MAX {
                     names.workers.set(names.workers.get() + 1);
                     router.env().spawn(work_on_names(names.clone(), working.clone()));
                 }
             }
-            Kind::Contacts(answer) => drop(answer.send(Ok(router.contacts()))),
-            Kind::Produce(rounds, timeout) => {
+            RequestKind::Contacts(answer) => drop(answer.send(Ok(router.contacts()))),
+            RequestKind::Produce(rounds, timeout) => {
                 let (shard, working) = (shard.clone(), working.clone());
                 router.env().spawn(async move {
                     writer::run(&shard.route, rounds, Some(timeout)).await;
@@ -101,7 +101,7 @@ pub(super) async fn run<E: ClientEnv>(
 }
 
 fn start_lane<E: ClientEnv>(
-    shard: Rc<Shard<E>>,
+    shard: Rc<ShardTasks<E>>,
     method: Method,
     working: mpsc::Sender<()>,
 ) -> mpsc::UnboundedSender<Round> {
@@ -118,8 +118,8 @@ fn start_lane<E: ClientEnv>(
     sender
 }
 
-async fn work<E: ClientEnv>(shard: Rc<Shard<E>>, _working: mpsc::Sender<()>) {
-    let Shard { route, queue, workers, .. } = &*shard;
+async fn work<E: ClientEnv>(shard: Rc<ShardTasks<E>>, _working: mpsc::Sender<()>) {
+    let ShardTasks { route, queue, workers, .. } = &*shard;
     let next = || queue.borrow_mut().pop_front();
     while let Some((request, deadline, _permit)) = next() {
         // Ignore send errors: the caller may have dropped the receiver.

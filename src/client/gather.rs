@@ -34,12 +34,12 @@ pub(super) struct Shards {
 
 #[derive(Default)]
 struct Stripe {
-    shards: BTreeMap<ShardId, Box<Shard>>,
+    shards: BTreeMap<ShardId, Box<GatheredCalls>>,
     /// The number of shards at which the idle ones are forgotten.
     sweep_at: usize,
 }
 
-struct Shard {
+struct GatheredCalls {
     room: Arc<Room>,
     tails: Tails,
 }
@@ -88,7 +88,7 @@ impl std::fmt::Debug for Shards {
 
 impl Shards {
     #[inline]
-    fn with<T>(&self, id: ShardId, work: impl FnOnce(&mut Shard) -> T) -> T {
+    fn with<T>(&self, id: ShardId, work: impl FnOnce(&mut GatheredCalls) -> T) -> T {
         let stripe = &self.stripes[id.0 as usize % STRIPES];
         let mut stripe = stripe.lock().unwrap_or_else(PoisonError::into_inner);
         work(match stripe.shards.get_mut(&id) {
@@ -98,12 +98,12 @@ impl Shards {
     }
 
     #[cold]
-    fn add<'a>(&self, stripe: &'a mut Stripe, id: ShardId) -> &'a mut Shard {
+    fn add<'a>(&self, stripe: &'a mut Stripe, id: ShardId) -> &'a mut GatheredCalls {
         if stripe.shards.len() >= stripe.sweep_at {
             stripe.shards.retain(|_, shard| Arc::strong_count(&shard.room) > 1);
             stripe.sweep_at = 2 * stripe.shards.len() + 64;
         }
-        let shard = Shard { room: Room::new(self.used_bytes.clone()), tails: Tails::default() };
+        let shard = GatheredCalls { room: Room::new(self.used_bytes.clone()), tails: Tails::default() };
         stripe.shards.entry(id).or_insert(Box::new(shard))
     }
 }
@@ -179,7 +179,7 @@ impl Client {
             return Pending::ready(Err(error));
         }
         let (class, deadline) = (call.class(method), call.now + self.timeout);
-        self.gathered.with(call.shard, |Shard { room, tails }| {
+        self.gathered.with(call.shard, |GatheredCalls { room, tails }| {
             let tail = lane(tails);
             if let Some(tail) = tail
                 && tail.class == class

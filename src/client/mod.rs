@@ -211,7 +211,7 @@ impl Client {
     pub(crate) fn open_producer<K>(&self, shard: ShardId) -> Producer<K> {
         let (rounds, receiver) = mpsc::unbounded();
         let admitted = self.admit(shard, 0).map(|permit| {
-            self.enqueue(self.now(), shard, Kind::Produce(receiver, self.timeout), permit);
+            self.enqueue(self.now(), shard, RequestKind::Produce(receiver, self.timeout), permit);
         });
         Producer::new(rounds, admitted.err())
     }
@@ -240,7 +240,7 @@ impl Client {
     /// [`ClientError::Unavailable`] without a leader or while a node runs an older release of
     /// Coracle. Replicas that differ are a result, and not an error.
     pub fn verify(&self, shard: ShardId) -> Pending<Verification, ClientError> {
-        self.submit(shard, |answer| Kind::Unordered(Request::Verify(answer)))
+        self.submit(shard, |answer| RequestKind::Unordered(Request::Verify(answer)))
     }
 
     /// Returns the layers of the state machine of `shard`, outermost first, or `None` if the
@@ -253,21 +253,21 @@ impl Client {
         &self,
         shard: ShardId,
     ) -> Pending<Option<Vec<crate::status::Layer>>, ClientError> {
-        self.submit(shard, |answer| Kind::Unordered(Request::Layers(answer)))
+        self.submit(shard, |answer| RequestKind::Unordered(Request::Layers(answer)))
     }
 
     /// Returns the kind of `shard`, unless the node that was asked does not report it.
     pub(crate) fn kind_of(&self, shard: ShardId) -> Pending<Option<KindReport>, ClientError> {
         match shard.is_fixed() && self.kinds.app.fixed_kind(shard).is_none() {
             true => Pending::ready(Ok(None)),
-            false => self.submit(shard, |answer| Kind::Unordered(Request::Kind(answer))),
+            false => self.submit(shard, |answer| RequestKind::Unordered(Request::Kind(answer))),
         }
     }
 
     /// Returns the way to reach the nodes without this client, unless their network is simulated.
     pub(crate) fn contacts(&self) -> Pending<Option<Contacts>, ClientError> {
         let shard = ShardId::CATALOG;
-        self.submit_admitted(shard, self.reserve(shard, 0), Kind::Contacts)
+        self.submit_admitted(shard, self.reserve(shard, 0), RequestKind::Contacts)
     }
 
     /// Sends a request to the log of `shard`, and resolves to the encoded reply.
@@ -282,7 +282,7 @@ impl Client {
             Ok(permit) => permit,
             Err(error) => return Pending::ready(Err(error)),
         };
-        self.submit(shard, |answer| Kind::Log(Box::new((request, self.clone())), answer))
+        self.submit(shard, |answer| RequestKind::Log(Box::new((request, self.clone())), answer))
     }
 
     #[inline]
@@ -293,7 +293,7 @@ impl Client {
     fn submit<T>(
         &self,
         shard: ShardId,
-        kind: impl FnOnce(Reply<T>) -> Kind,
+        kind: impl FnOnce(Reply<T>) -> RequestKind,
     ) -> Pending<T, ClientError> {
         self.submit_admitted(shard, self.admit(shard, 0), kind)
     }
@@ -302,7 +302,7 @@ impl Client {
         &self,
         shard: ShardId,
         admitted: Result<Permit, ClientError>,
-        kind: impl FnOnce(Reply<T>) -> Kind,
+        kind: impl FnOnce(Reply<T>) -> RequestKind,
     ) -> Pending<T, ClientError> {
         let permit = match admitted {
             Ok(permit) => permit,
@@ -313,7 +313,7 @@ impl Client {
         pending
     }
 
-    fn enqueue(&self, now: Instant, shard: ShardId, kind: Kind, permit: Permit) {
+    fn enqueue(&self, now: Instant, shard: ShardId, kind: RequestKind, permit: Permit) {
         self.send(shard, Job::Single { deadline: now + self.timeout, kind, permit });
     }
 
@@ -329,11 +329,11 @@ type Reply<T> = oneshot::Sender<Result<T, ClientError>>;
 #[derive(Debug)]
 enum Job {
     Round(Round),
-    Single { deadline: Instant, kind: Kind, permit: Permit },
+    Single { deadline: Instant, kind: RequestKind, permit: Permit },
 }
 
 #[derive(Debug)]
-enum Kind {
+enum RequestKind {
     Unordered(Request),
     /// Starts a producer with this timeout.
     Produce(mpsc::UnboundedReceiver<Round>, Duration),
@@ -361,6 +361,6 @@ enum CatalogCall {
 #[derive(Debug)]
 enum Request {
     Layers(Reply<Option<Vec<crate::status::Layer>>>),
-    Kind(Reply<Option<KindReport>>),
+    RequestKind(Reply<Option<KindReport>>),
     Verify(Reply<Verification>),
 }

@@ -28,7 +28,7 @@ use super::error::StorageError;
 use super::integrity::TRAILER_BYTES;
 use super::keys::{Space, contents, range_in_tree, shard_of};
 use super::limits::EVACUATED_TABLES_MAX;
-use super::shard::Shard;
+use super::shard::ShardKeys;
 use super::table_list::{CHECKSUM_TYPE, checksum_of};
 use super::tree::Tree;
 use super::{blocks, garbage, tables};
@@ -40,7 +40,7 @@ const TABLE_VERSION: u8 = 3;
 /// Stands for the list of tables among the shared files, which are otherwise known by their checksums.
 const LIST: u128 = 0;
 
-pub(super) struct ShardTables(pub Shard);
+pub(super) struct ShardTables(pub ShardKeys);
 
 impl StoredFiles for ShardTables {
     fn check(&self, cursor: &mut Cursor) -> Result<bool, MachineError> {

@@ -13,11 +13,11 @@ use super::bulk::{Bulk, Placed};
 use super::error::StorageError;
 use super::keys::{from_tree, in_tree};
 use super::limits::{LOAD_BATCH_BYTES, LOADERS_MAX};
-use super::shard::Shard;
+use super::shard::ShardKeys;
 
 /// Dropping it discards what it was given.
 pub(super) struct Loader {
-    shard: Shard,
+    shard: ShardKeys,
     /// A table's writer cannot move between threads as a shard's jobs do, so it has its own.
     writer: Option<(SyncSender<Vec<Item>>, Thread)>,
     last_key: Slice,
@@ -28,7 +28,7 @@ type Thread = JoinHandle<lsm_tree::Result<Bulk>>;
 
 impl Loader {
     /// Returns `None` if no thread is available. The shard must have been cleared.
-    pub fn start(shard: &Shard) -> Result<Option<Self>, StorageError> {
+    pub fn start(shard: &ShardKeys) -> Result<Option<Self>, StorageError> {
         let counted = Arc::clone(&shard.database.loaders);
         if Arc::strong_count(&counted) > 1 + LOADERS_MAX {
             return Ok(None);
@@ -97,7 +97,7 @@ impl Drop for Loader {
 
 /// Pairs of the tree that go through the buffers after all.
 struct Batch<'a> {
-    shard: &'a Shard,
+    shard: &'a ShardKeys,
     writes: Writes,
     bytes: usize,
 }

@@ -14,7 +14,7 @@ use super::error::{LogicError, Refusal, StorageError};
 use super::keys::{KeyRange, Order, Space};
 use super::limits::TRANSACTION_BYTES_MAX;
 use super::metadata::{self, Head, Metadata, Stamp};
-use super::shard::Shard;
+use super::shard::ShardKeys;
 use crate::Apply;
 use crate::digests::Digest;
 use crate::durable::MachineError;
@@ -79,7 +79,7 @@ pub trait Logic: Send + Sync + 'static {
 /// Reads the keys of one shard.
 pub struct Reader {
     /// `None` in the simulator, where all keys stay in `pending`.
-    shard: Option<Shard>,
+    shard: Option<ShardKeys>,
     /// The writes since the last commit.
     pending: Writes,
     /// `None` until the shard needs any.
@@ -89,7 +89,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(shard: impl Into<Option<Shard>>) -> Self {
+    pub(super) fn new(shard: impl Into<Option<ShardKeys>>) -> Self {
         Self {
             shard: shard.into(),
             pending: Writes::new(),

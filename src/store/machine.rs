@@ -17,7 +17,7 @@ use super::limits::{CLEAR_KEYS_AT_ONCE, LOAD_BATCH_BYTES};
 use super::loader::Loader;
 use super::logic::{Logic, Reader, Transaction};
 use super::rules::Rules;
-use super::shard::Shard;
+use super::shard::ShardKeys;
 use super::tables::Tables;
 use super::trees::{Found, Home};
 use super::{codec, expiry};
@@ -27,8 +27,8 @@ use crate::snapshot::ChunkSink;
 use crate::versions::{Schema, scope, with_version};
 use crate::{Apply, Gauges, LogIndex, ShardId};
 
-pub(super) struct Machine<R = Arc<dyn Logic>> {
-    shard: Shard,
+pub(super) struct StoreMachine<R = Arc<dyn Logic>> {
+    shard: ShardKeys,
     /// Present while the tree is not final. A `clear` precedes the first write of an empty shard.
     home: Option<Home>,
     rules: R,
@@ -44,11 +44,11 @@ pub(super) struct Machine<R = Arc<dyn Logic>> {
     commits: VecDeque<(u64, LogIndex)>,
 }
 
-impl<R> Machine<R> {
+impl<R> StoreMachine<R> {
     pub fn new(database: Arc<Database>, shard: ShardId, rules: R) -> Self {
         // An earlier machine of the shard may have left writes in the buffers.
         let written = database.last_generation(shard);
-        let shard = Shard::new(database, shard);
+        let shard = ShardKeys::new(database, shard);
         let transaction = Transaction::new(Reader::new(shard.clone()));
         Self {
             shard,
@@ -79,7 +79,7 @@ impl<R> Machine<R> {
     }
 }
 
-impl<R: Rules> DurableMachine for Machine<R> {
+impl<R: Rules> DurableMachine for StoreMachine<R> {
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
         let pairs = self.shard.range(&Space::Records.range(&KeyRange::all()));
         let record = |pair: Result<lsm_tree::KvPair, StorageError>| {
@@ -180,7 +180,7 @@ impl<R: Rules> DurableMachine for Machine<R> {
 
     fn clear(&mut self) -> Result<(), MachineError> {
         if let Some(home) = self.home.take() {
-            self.shard = Shard::new(home.final_tree(self.shard.id)?, self.shard.id);
+            self.shard = ShardKeys::new(home.final_tree(self.shard.id)?, self.shard.id);
             self.written = self.shard.database.last_generation(self.shard.id);
             self.transaction = Transaction::new(Reader::new(self.shard.clone()));
         }
@@ -255,7 +255,7 @@ impl<R: Rules> DurableMachine for Machine<R> {
 struct View {
     tables: Arc<Tables>,
     /// Keeps the directory locked until `tables` has released its files.
-    shard: Shard,
+    shard: ShardKeys,
     /// See [`Rules::compared`].
     compared: (Digest, Range<Slice>),
     add_to_digest: fn(Digest, &[u8], &[u8]) -> Digest,

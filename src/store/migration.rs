@@ -29,7 +29,7 @@ use super::database::Database;
 use super::error::StorageError;
 use super::keys::{in_tree, shard_of};
 use super::limits::POLL_INTERVAL;
-use super::shard::Shard;
+use super::shard::ShardKeys;
 use super::trees::Trees;
 use super::{files, rescue};
 use crate::ShardId;
@@ -103,7 +103,7 @@ fn sort(
             let strays = strays(&tree, is_stray)?;
             // Once the move has begun, damage would cost all trees, and not only one shard.
             for id in strays.iter().filter(|_| !was_moving) {
-                let shard = Shard::new(Arc::clone(&tree), *id);
+                let shard = ShardKeys::new(Arc::clone(&tree), *id);
                 shard.range(&keys_from(&[])).try_for_each(|pair| pair.map(drop))?;
             }
             Ok((tree, strays))
@@ -113,7 +113,7 @@ fn sort(
                 let tree = node.start(number, shares, memory_mib).ok().map(Arc::new);
                 let is_sorted = |tree: &Arc<Database>| {
                     let is_empty =
-                        |id| matches!(has_keys(&Shard::new(Arc::clone(tree), id)), Ok(false));
+                        |id| matches!(has_keys(&ShardKeys::new(Arc::clone(tree), id)), Ok(false));
                     rescue::shards(&tree.tables()).filter(|id| is_stray(*id)).all(is_empty)
                 };
                 Ok((tree.filter(is_sorted).ok_or(error)?, Vec::new()))
@@ -130,13 +130,13 @@ fn sort(
     let (mut moves, mut moved) = (Vec::new(), BTreeSet::new());
     for (tree, strays) in trees.iter().zip(strays) {
         for id in strays {
-            let to = Shard::new(Arc::clone(&trees[usize::from(node.home(id, count))]), id);
+            let to = ShardKeys::new(Arc::clone(&trees[usize::from(node.home(id, count))]), id);
             if !was_moving && (!moved.insert(id) || has_keys(&to)?) {
                 let cause =
                     format_args!("shard {} is also in another directory of the store", id.0);
                 return Err(StorageError::damaged(&tree.path, cause).into());
             }
-            moves.push((Shard::new(Arc::clone(tree), id), to));
+            moves.push((ShardKeys::new(Arc::clone(tree), id), to));
         }
     }
     if !moves.is_empty() {
@@ -167,7 +167,7 @@ fn strays(
         && let Some(item) = tree.range(in_tree(ShardId(first), &[])..[u8::MAX; 5].into()).next()
     {
         let id = shard_of(&item?.0);
-        if is_stray(id) && has_keys(&Shard::new(Arc::clone(tree), id))? {
+        if is_stray(id) && has_keys(&ShardKeys::new(Arc::clone(tree), id))? {
             strays.push(id);
         }
         next = id.0.checked_add(1);
@@ -180,11 +180,11 @@ fn keys_from(start: &[u8]) -> Range<Slice> {
     start.into()..[u8::MAX].into()
 }
 
-fn has_keys(shard: &Shard) -> Result<bool, StorageError> {
+fn has_keys(shard: &ShardKeys) -> Result<bool, StorageError> {
     Ok(shard.range(&keys_from(&[])).next().transpose()?.is_some())
 }
 
-fn move_all(moves: Vec<(Shard, Shard)>) -> Result<(), StorageError> {
+fn move_all(moves: Vec<(ShardKeys, ShardKeys)>) -> Result<(), StorageError> {
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for (from, to) in &moves {
         let (mut rest, batch_bytes) = (keys_from(&[]), to.database.generation_bytes());
@@ -209,7 +209,7 @@ fn move_all(moves: Vec<(Shard, Shard)>) -> Result<(), StorageError> {
     move_batch(batch, bytes)
 }
 
-fn move_batch(batch: Vec<(&Shard, &Shard, Writes)>, bytes: u64) -> Result<(), StorageError> {
+fn move_batch(batch: Vec<(&ShardKeys, &ShardKeys, Writes)>, bytes: u64) -> Result<(), StorageError> {
     let Some(tree) = batch.first().map(|(from, ..)| &from.database) else { return Ok(()) };
     // The deletions need room too, and so does freeing the keys that have moved already.
     let began = Instant::now();
@@ -225,7 +225,7 @@ fn move_batch(batch: Vec<(&Shard, &Shard, Writes)>, bytes: u64) -> Result<(), St
     store(deletions)
 }
 
-fn store(writes: Vec<(&Shard, Writes)>) -> Result<(), StorageError> {
+fn store(writes: Vec<(&ShardKeys, Writes)>) -> Result<(), StorageError> {
     let written = writes.into_iter().map(|(shard, writes)| Ok((shard, shard.write(writes)?)));
     let written = written.collect::<Result<Vec<_>, StorageError>>()?;
     written.into_iter().try_for_each(|(shard, generation)| shard.database.flush(generation))

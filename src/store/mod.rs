@@ -134,7 +134,7 @@ pub use self::commands::Commands;
 pub use self::error::{Error, LogicError, Refusal, StorageError};
 pub use self::keys::KeyRange;
 pub use self::logic::{Logic, Reader, Transaction};
-use self::machine::Machine;
+use self::machine::StoreMachine;
 use self::rules::Rules;
 pub use self::scan::Scan;
 #[cfg(feature = "internals")]
@@ -248,7 +248,7 @@ impl SharedFiles for Trees {
     fn remove(&self, shards: &[ShardId]) -> Result<(), MachineError> {
         let mut cleared = Vec::new();
         for &shard in shards {
-            let mut machine = <Machine>::new(self.forget(shard)?, shard, Arc::new(Commands));
+            let mut machine = <StoreMachine>::new(self.forget(shard)?, shard, Arc::new(Commands));
             machine.clear().inspect_err(|error| {
                 if error.is_damage() {
                     // The next attempt then repairs the tree.
@@ -276,7 +276,7 @@ fn with_rules<R: Rules>(
         Arc::new(move |shard, files| {
             let trees =
                 Arc::downcast(files.clone()).expect("only `Trees` implements `SharedFiles`");
-            Ok(Box::new(Machine::open(Home { trees, memory_mib }, shard, rules())?))
+            Ok(Box::new(StoreMachine::open(Home { trees, memory_mib }, shard, rules())?))
         }),
         memory_mib,
     );

@@ -21,7 +21,7 @@ use super::files;
 use super::keys::{KeyRange, Space, from_tree, range_in_tree};
 use super::limits::CORE_MEMORY_MIB;
 use super::options::Options;
-use super::shard::Shard;
+use super::shard::ShardKeys;
 use super::tree::Tree;
 use crate::durable::{MachineError, sync_name};
 use crate::{CoreId, ShardId};
@@ -104,7 +104,7 @@ pub(crate) fn copy_keys<'a>(
     fs::create_dir(&path).and_then(|()| sync_name(&path))?;
     let (tree, mut generation) = (Arc::new(Database::start(&path, options(1), Arc::default())?), 0);
     for (id, from) in shards {
-        let (to, mut batch, mut bytes) = (Shard::new(Arc::clone(&tree), id), Writes::new(), 0);
+        let (to, mut batch, mut bytes) = (ShardKeys::new(Arc::clone(&tree), id), Writes::new(), 0);
         for pair in from.pairs(id) {
             if bytes >= tree.generation_bytes() {
                 to.write(mem::take(&mut batch))?;

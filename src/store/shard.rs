@@ -1,4 +1,4 @@
-//! [`Shard`]: one shard's keys, in its buffers and in the tree.
+//! [`ShardKeys`]: one shard's keys, in its buffers and in the tree.
 
 use std::iter;
 use std::ops::Range;
@@ -17,13 +17,13 @@ use crate::ShardId;
 
 /// Reads and writes keys that were made by [`Space`](super::keys::Space).
 #[derive(Clone)]
-pub(super) struct Shard {
+pub(super) struct ShardKeys {
     pub id: ShardId,
     pub database: Arc<Database>,
     buffers: Arc<Buffers>,
 }
 
-impl Shard {
+impl ShardKeys {
     pub fn new(database: Arc<Database>, id: ShardId) -> Self {
         Self { id, buffers: database.buffers(id), database }
     }

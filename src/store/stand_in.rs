@@ -19,7 +19,7 @@ const CHUNK_BYTES: usize = 256;
 pub(super) fn of<R: Rules>(rules: Arc<impl Fn() -> R + Send + Sync + 'static>) -> StandIn {
     Arc::new(move |_| {
         let keys = Transaction::new(Reader::new(None));
-        Ok(Box::new(Machine { rules: rules(), keys, is_loading: false }))
+        Ok(Box::new(StandInMachine { rules: rules(), keys, is_loading: false }))
     })
 }
 
@@ -27,16 +27,16 @@ pub(super) fn of<R: Rules>(rules: Arc<impl Fn() -> R + Send + Sync + 'static>) -
 #[must_use]
 pub fn in_memory() -> Box<dyn DurableMachine> {
     let rules: Arc<dyn super::Logic> = Arc::new(super::Commands);
-    Box::new(Machine { rules, keys: Transaction::new(Reader::new(None)), is_loading: false })
+    Box::new(StandInMachine { rules, keys: Transaction::new(Reader::new(None)), is_loading: false })
 }
 
-struct Machine<R> {
+struct StandInMachine<R> {
     rules: R,
     keys: Transaction,
     is_loading: bool,
 }
 
-impl<R: Rules> DurableMachine for Machine<R> {
+impl<R: Rules> DurableMachine for StandInMachine<R> {
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
         Ok(Vec::new())
     }

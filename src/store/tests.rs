@@ -43,32 +43,32 @@ const TINY: Options =
     Options { memory_bytes: 64 << 10, trees: 1, free_bytes: files::free_bytes, wait_max: WAIT_MAX };
 const ROOMY: Options = Options { memory_bytes: 256 << 20, ..TINY };
 
-fn open(path: &Path, options: Options) -> [Machine; 2] {
+fn open(path: &Path, options: Options) -> [StoreMachine; 2] {
     let database = Arc::new(Database::open(path, options).unwrap());
-    [0, 1].map(|shard| <Machine>::new(Arc::clone(&database), ShardId(shard), Arc::new(Commands)))
+    [0, 1].map(|shard| <StoreMachine>::new(Arc::clone(&database), ShardId(shard), Arc::new(Commands)))
 }
 
-fn apply(machine: &mut Machine, payload: &Bytes) -> Result<Bytes, MachineError> {
+fn apply(machine: &mut StoreMachine, payload: &Bytes) -> Result<Bytes, MachineError> {
     let mut reply = BytesMut::new();
     let entry = Apply { shard: ShardId(0), index: LogIndex(1), term: Term(1), payload };
     machine.apply(entry, &mut reply).map(|()| reply.freeze())
 }
 
-fn write(machine: &mut Machine, batch: WriteBatch) -> Result<bool, Error> {
+fn write(machine: &mut StoreMachine, batch: WriteBatch) -> Result<bool, Error> {
     Ok(codec::decode_reply(apply(machine, &batch.encode().unwrap()).unwrap())?.0)
 }
 
-fn commit(machine: &mut Machine, index: u64) -> Result<(), MachineError> {
+fn commit(machine: &mut StoreMachine, index: u64) -> Result<(), MachineError> {
     machine.commit(&Commit::new(LogIndex(index), vec![(index, Some(vec![7])), (index - 1, None)]))
 }
 
-fn applied(machine: &mut Machine) -> u64 {
+fn applied(machine: &mut StoreMachine) -> u64 {
     let records = machine.records().unwrap();
     assert!(records.len() <= 1, "{records:?}");
     records.first().map_or(0, |(index, _)| *index)
 }
 
-fn contents(machine: &Machine) -> Model {
+fn contents(machine: &StoreMachine) -> Model {
     let mut reply = BytesMut::new();
     machine.query(&Query::Scan(KeyRange::all(), u32::MAX).encode(), &mut reply).unwrap();
     let (has_more, body) = codec::decode_reply(reply.freeze()).unwrap();
@@ -76,7 +76,7 @@ fn contents(machine: &Machine) -> Model {
     codec::decode_pairs(&body).unwrap().iter().map(|(k, v)| (k.to_vec(), v.to_vec())).collect()
 }
 
-fn copy(view: &dyn StateView, to: &mut Machine, target: usize) {
+fn copy(view: &dyn StateView, to: &mut StoreMachine, target: usize) {
     let mut buffer = AlignedBuf::zeroed(2 << 20);
     let mut position = Some(Vec::new());
     to.clear().unwrap();
@@ -94,7 +94,7 @@ fn random_key(random: &mut fastrand::Rng) -> Vec<u8> {
 }
 
 /// Applies and commits a few random batches, and appends the new state to `history`.
-fn step(machine: &mut Machine, history: &mut Vec<Model>, random: &mut fastrand::Rng) {
+fn step(machine: &mut StoreMachine, history: &mut Vec<Model>, random: &mut fastrand::Rng) {
     let mut model = history.last().unwrap().clone();
     for _ in 0..3 {
         let (mut batch, mut next, mut holds) = (WriteBatch::new(), model.clone(), true);
@@ -169,7 +169,7 @@ fn shards_match_a_model_across_crashes_and_transfers() {
 fn a_transaction_reads_its_own_writes_over_the_buffers_and_the_tree() {
     let (dir, mut random) = (tempfile::tempdir().unwrap(), fastrand::Rng::with_seed(1));
     let database = Arc::new(Database::without_threads(dir.path(), ROOMY).unwrap());
-    let shard = shard::Shard::new(Arc::clone(&database), ShardId(3));
+    let shard = shard::ShardKeys::new(Arc::clone(&database), ShardId(3));
     let (mut keys, mut sealed) = (Transaction::new(Reader::new(shard.clone())), None);
     let mut model = Model::new();
     for round in 0..500_u32 {
@@ -332,7 +332,7 @@ fn damage_is_reported_even_if_the_logic_ignores_it() {
 
     flip("tables/0", 500);
     let database = Arc::new(Database::open(dir.path(), ROOMY).unwrap());
-    let mut machine = <Machine>::new(database, ShardId(0), Arc::new(Careless));
+    let mut machine = <StoreMachine>::new(database, ShardId(0), Arc::new(Careless));
     assert!(machine.query(&Bytes::new(), &mut BytesMut::new()).unwrap_err().is_damage());
     assert!(apply(&mut machine, &Bytes::new()).unwrap_err().is_damage());
     drop(machine);
@@ -353,13 +353,13 @@ fn damage_is_reported_even_if_the_logic_ignores_it() {
 fn a_table_that_is_cut_or_has_any_byte_changed_is_damaged_or_reads_correctly() {
     let dir = tempfile::tempdir().unwrap();
     let open = || Database::without_threads(dir.path(), TINY).map(Arc::new);
-    let shard = shard::Shard::new(open().unwrap(), ShardId(0));
+    let shard = shard::ShardKeys::new(open().unwrap(), ShardId(0));
     set(&shard, 0..1, Some(b"value"));
     store(&shard);
     drop(shard);
     let table = dir.path().join("tables/0");
     let intact = fs::read(&table).unwrap();
-    let read = || shard::Shard::new(open()?, ShardId(0)).get(&numbered(0));
+    let read = || shard::ShardKeys::new(open()?, ShardId(0)).get(&numbered(0));
 
     // A crash may leave a table that the tree does not use yet.
     fs::write(dir.path().join("tables/9"), "").unwrap();
@@ -381,16 +381,16 @@ fn numbered(number: u32) -> lsm_tree::Slice {
     Space::Data.key(&number.to_be_bytes())
 }
 
-fn set(shard: &shard::Shard, numbers: Range<u32>, value: Option<&[u8]>) {
+fn set(shard: &shard::ShardKeys, numbers: Range<u32>, value: Option<&[u8]>) {
     shard.write(numbers.map(|number| (numbered(number), value.map(Into::into))).collect()).unwrap();
 }
 
-fn store(shard: &shard::Shard) {
+fn store(shard: &shard::ShardKeys) {
     shard.database.store(shard.database.seal()).unwrap();
 }
 
-fn shard_without_threads(path: &Path) -> shard::Shard {
-    shard::Shard::new(Arc::new(Database::without_threads(path, ROOMY).unwrap()), ShardId(0))
+fn shard_without_threads(path: &Path) -> shard::ShardKeys {
+    shard::ShardKeys::new(Arc::new(Database::without_threads(path, ROOMY).unwrap()), ShardId(0))
 }
 
 #[test]
@@ -446,13 +446,13 @@ fn clearing_a_shard_deletes_the_keys_that_dropped_tombstones_uncover() {
     let shard = shard_without_threads(dir.path());
     // This table stays, because it also has a key of another shard.
     set(&shard, 0..101, Some(b"old"));
-    set(&shard::Shard::new(Arc::clone(&shard.database), ShardId(1)), 0..1, Some(b""));
+    set(&shard::ShardKeys::new(Arc::clone(&shard.database), ShardId(1)), 0..1, Some(b""));
     store(&shard);
     set(&shard, 1..100, None);
     store(&shard);
     set(&shard, 0..1, None);
     store(&shard);
-    <Machine>::new(Arc::clone(&shard.database), shard.id, Arc::new(Commands)).clear().unwrap();
+    <StoreMachine>::new(Arc::clone(&shard.database), shard.id, Arc::new(Commands)).clear().unwrap();
     assert!((0..101).all(|number| shard.get(&numbered(number)).unwrap().is_none()));
 }
 
@@ -528,7 +528,7 @@ fn a_full_disk_delays_flushes_and_does_not_prevent_closing() {
 fn an_idle_store_flushes_and_frees_the_space_of_deleted_keys() {
     let dir = tempfile::tempdir().unwrap();
     let database = Arc::new(Database::open(dir.path(), ROOMY).unwrap());
-    let mut machine = <Machine>::new(Arc::clone(&database), ShardId(0), Arc::new(Commands));
+    let mut machine = <StoreMachine>::new(Arc::clone(&database), ShardId(0), Arc::new(Commands));
     let keys = || (0..100_u32).map(u32::to_be_bytes);
     let puts = keys().fold(WriteBatch::new(), |batch, key| batch.put(key, [1; 5000]));
     write(&mut machine, puts).unwrap();

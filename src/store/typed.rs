@@ -16,7 +16,7 @@ use super::rules::Rules;
 use crate::digests::Digest;
 use crate::durable::MachineError;
 use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
-use crate::typed::{Entry, Rows, Runner, Scan, add_row, decode_fields, format};
+use crate::typed::{BorrowedEntry, Rows, Runner, Scan, add_row, decode_fields, format};
 use crate::versions::{Schema, scope};
 use crate::{Apply, Gauges, Machine};
 
@@ -65,7 +65,7 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
         keys: &mut Transaction,
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
-        keys.guard(|keys| self.answer(keys, Entry::of(entry), reply))
+        keys.guard(|keys| self.answer(keys, BorrowedEntry::of(entry), reply))
     }
 
     fn query(

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::format;
 use super::rows::{MemoryRows, add_row};
-use super::runner::{Entry, Runner, decode_fields};
+use super::runner::{BorrowedEntry, Runner, decode_fields};
 use super::snapshot::Shared;
 use crate::digests::Digest;
 use crate::io::executor;
@@ -27,23 +27,23 @@ pub(crate) struct InMemory<M> {
 
 impl<M: Machine> StateMachine for InMemory<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        self.runner.answer(&mut self.rows, Entry::of(entry), reply);
+        self.runner.answer(&mut self.rows, BorrowedEntry::of(entry), reply);
     }
 
     #[inline]
     fn apply_borrowed(&mut self, run: &ApplyRun<'_>, payload: &[u8], reply: &mut BytesMut) {
-        let entry = Entry::last_of(run, payload);
+        let entry = BorrowedEntry::last_of(run, payload);
         self.runner.answer(&mut self.rows, entry, reply);
     }
 
     fn apply_run(&mut self, run: &mut ApplyRun<'_>, _scratch: &mut BytesMut) {
         while let Some((_, payload)) = run.next() {
-            self.runner.run(&mut self.rows, Entry::last_of(run, payload));
+            self.runner.run(&mut self.rows, BorrowedEntry::last_of(run, payload));
         }
     }
 
     fn apply_unanswered(&mut self, entry: Apply<'_>, _scratch: &mut BytesMut) {
-        self.runner.run(&mut self.rows, Entry::of(entry));
+        self.runner.run(&mut self.rows, BorrowedEntry::of(entry));
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {

@@ -49,7 +49,7 @@ pub use self::tables::{Table, Tables};
 #[cfg(feature = "store")]
 pub(crate) use self::{
     rows::{Rows, Scan, add_row},
-    runner::{Entry, Runner, decode_fields},
+    runner::{BorrowedEntry, Runner, decode_fields},
 };
 #[allow(clippy::disallowed_types)]
 pub use crate::compat::typed::{Client, Error, Handle, Machine, Pending, machine};

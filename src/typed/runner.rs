@@ -30,14 +30,14 @@ pub(crate) struct Runner<F> {
 
 /// Like [`Apply`], with a borrowed payload.
 #[derive(Clone, Copy)]
-pub(crate) struct Entry<'a> {
+pub(crate) struct BorrowedEntry<'a> {
     shard: ShardId,
     term: Term,
     index: LogIndex,
     payload: &'a [u8],
 }
 
-impl<'a> Entry<'a> {
+impl<'a> BorrowedEntry<'a> {
     #[inline]
     pub(crate) fn of(Apply { shard, term, index, payload }: Apply<'a>) -> Self {
         Self { shard, term, index, payload }
@@ -61,7 +61,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     pub(super) fn run(
         &mut self,
         rows: &mut dyn Rows,
-        entry: Entry<'_>,
+        entry: BorrowedEntry<'_>,
     ) -> Option<Result<M::Reply, M::Error>> {
         if scope::has_unreadable() {
             return None;
@@ -84,7 +84,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     }
 
     #[cold]
-    fn decode_unchecked(&mut self, entry: Entry<'_>) -> Result<M::Command, ()> {
+    fn decode_unchecked(&mut self, entry: BorrowedEntry<'_>) -> Result<M::Command, ()> {
         if !self.is_known.replace(true) {
             tracing::warn!(shard = %entry.shard, "commands are not checked: forward `schema`, \
                 `migrate` and `digest` in the wrapper of `{}`", type_name::<M>());
@@ -94,8 +94,8 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     }
 
     #[cold]
-    fn skip(&mut self, entry: Entry<'_>, reason: &str) {
-        let (Entry { shard, index, .. }, reason) = (entry, Self::explain(reason));
+    fn skip(&mut self, entry: BorrowedEntry<'_>, reason: &str) {
+        let (BorrowedEntry { shard, index, .. }, reason) = (entry, Self::explain(reason));
         self.skipped += 1;
         if self.skipped.is_power_of_two() {
             tracing::warn!(
@@ -123,7 +123,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     }
 
     #[inline]
-    pub(crate) fn answer(&mut self, rows: &mut dyn Rows, entry: Entry<'_>, reply: &mut BytesMut) {
+    pub(crate) fn answer(&mut self, rows: &mut dyn Rows, entry: BorrowedEntry<'_>, reply: &mut BytesMut) {
         match self.run(rows, entry) {
             Some(result) if !scope::is_upgraded() => format::put_plain_result(&result, reply),
             Some(result) => format::put_result(&result, Form::in_effect(), reply),

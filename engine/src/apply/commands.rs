@@ -7,7 +7,7 @@ use bytes::BytesMut;
 
 use super::{Applier, Journal, State};
 use crate::machine::durable::MachineError;
-use crate::machine::layers::framing::{Route, prepend};
+use crate::machine::layers::framing::{Delivery, prepend};
 use crate::machine::layers::session::{APPLIED_BYTE, CommandGroup, EntryGroup};
 use crate::machine::layers::timers::FIRED_BYTE;
 use crate::machine::replies::RunReplies;
@@ -34,21 +34,21 @@ impl<S: State, J: Journal> Applier<S, J> {
         }
         let (outer, slot) = match &mut self.sessions {
             Some(sessions) => sessions.admit(entry, reply),
-            None => (Route::Unchanged, None),
+            None => (Delivery::Unchanged, None),
         };
         let command = outer.command(entry.payload);
         let inner = match (&mut self.client_timers, command) {
             (Some(timers), Some(payload)) => {
                 timers.admit(Apply { payload, ..entry }, &|| self.state.schema(), reply)
             }
-            _ => Route::Unchanged,
+            _ => Delivery::Unchanged,
         };
         let (mut header, mut kept) = (&entry.payload[..], &[][..]);
         if let Some(payload) = command.and_then(|it| inner.command(it)) {
             self.state.apply(Apply { payload, ..entry }, true, reply)?;
             J::keep(&mut self.services, entry.index, payload)?;
             // The command is the end of the entry, unless a timer has stored it.
-            if !matches!(inner, Route::Command(FIRED_BYTE, _)) {
+            if !matches!(inner, Delivery::Command(FIRED_BYTE, _)) {
                 header = &header[..header.len() - payload.len()];
             }
             kept = if slot.is_some() { reply } else { kept };

@@ -21,7 +21,7 @@ use bytes::BytesMut;
 
 pub(crate) use self::state::{Journal, StandIn, State};
 use crate::feed::limits::MEMORY_FEED_BYTES;
-use crate::feed::{History, Retention, is_reserved};
+use crate::feed::{StoredFeed, Retention, is_reserved};
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
 use crate::machine::durable::MachineError;
 use crate::machine::layers::Layer;
@@ -114,7 +114,7 @@ impl<S: State, J: Journal> Applier<S, J> {
         self.services.as_ref().is_some_and(|services| services.has_feed())
     }
 
-    pub(crate) fn feed_mut(&mut self) -> Option<&mut History> {
+    pub(crate) fn feed_mut(&mut self) -> Option<&mut StoredFeed> {
         self.services.as_mut()?.feed_mut()
     }
 

@@ -124,8 +124,8 @@ pub(crate) enum Command {
         consistency: Consistency,
         answer: oneshot::Sender<Result<Bytes, QueryError>>,
     },
-    /// Reads the shard's history.
-    ReadHistory { shard: ShardId, read: Read, answer: oneshot::Sender<Result<Bytes, QueryError>> },
+    /// Reads the shard's feed.
+    ReadFeed { shard: ShardId, read: Read, answer: oneshot::Sender<Result<Bytes, QueryError>> },
     /// Returns the shard's status as seen by its leader.
     Status { shard: ShardId, answer: oneshot::Sender<Result<ShardStatus, QueryError>> },
     /// Changes the shard's membership.
@@ -219,7 +219,7 @@ impl Command {
             Self::ProposeRound { calls, mut responder, .. } => {
                 responder.fail(0, calls.close().len(), refused.into());
             }
-            Self::Query { answer, .. } | Self::ReadHistory { answer, .. } => {
+            Self::Query { answer, .. } | Self::ReadFeed { answer, .. } => {
                 drop(answer.send(Err(refused.into())))
             }
             Self::Status { answer, .. } => drop(answer.send(Err(refused.into()))),

@@ -21,9 +21,9 @@ use crate::client::metrics::Histogram;
 use crate::client::status::CoreCounters;
 use crate::client::trace::Tracer;
 use crate::collections::on_demand::give_back;
-use crate::durable::{HistorySource, Lanes};
+use crate::durable::{FeedSource, Lanes};
 use crate::feed::Read;
-use crate::host::Machine;
+use crate::host::HostedMachine;
 use crate::limits::{Limits, QUEUE_KEPT};
 use crate::task::cancel::Cancel;
 use crate::task::signal::Signal;
@@ -55,11 +55,11 @@ pub(crate) enum Request {
     },
     /// A query that further queries of a round follow.
     LeadingQuery { shard: ShardId, payload: Bytes, consistency: Consistency, then: Sequel },
-    /// Asks for a shard's history, for the read of a remote client.
+    /// Asks for a shard's feed, for the read of a remote client.
     History {
         shard: ShardId,
         read: Read,
-        answer: oneshot::Sender<Result<HistorySource, QueryError>>,
+        answer: oneshot::Sender<Result<FeedSource, QueryError>>,
     },
 }
 
@@ -67,7 +67,7 @@ pub(crate) enum Request {
 /// machine is as up to date as a successful query required.
 pub(crate) struct Sequel(pub(crate) Box<SequelFn>);
 
-type SequelFn = dyn FnOnce(Result<Bytes, QueryError>, Option<Machine>);
+type SequelFn = dyn FnOnce(Result<Bytes, QueryError>, Option<HostedMachine>);
 
 impl fmt::Debug for Sequel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -149,8 +149,8 @@ pub(crate) struct CommandQueue {
     pub(crate) proposed: ReplyPool<Result<Committed, ProposeError>>,
     pub(crate) asked: ReplyPool<Result<Bytes, QueryError>>,
     pub(crate) local_reads: LocalReads,
-    /// Shared by the readers of histories in this process.
-    pub(crate) history_lanes: Rc<Lanes>,
+    /// Shared by the readers of feeds in this process.
+    pub(crate) feed_lanes: Rc<Lanes>,
     /// Set when a request is queued.
     arrived: Rc<Signal>,
     pub(crate) cluster: Rc<Cluster>,
@@ -189,7 +189,7 @@ impl CommandQueue {
             proposed: ReplyPool::default(),
             asked: ReplyPool::default(),
             local_reads: LocalReads::default(),
-            history_lanes: Rc::default(),
+            feed_lanes: Rc::default(),
             arrived,
             cluster,
             request_latency: RefCell::default(),

@@ -14,7 +14,7 @@ use crate::client::command::{Command, Committed, Consistency, Position, Refused,
 use crate::client::command_queue::{CommandQueue, Request};
 use crate::client::status::{CoreCounters, ShardStatus};
 use crate::collections::payloads::Payloads;
-use crate::durable::HistorySource;
+use crate::durable::FeedSource;
 use crate::feed::Read;
 use crate::limits::Limits;
 use crate::machine::digests::{Verification, VerifyError};
@@ -187,8 +187,8 @@ impl CoreHandle {
         }
     }
 
-    /// Returns the history of `shard`, unless a remote client should send `read` elsewhere.
-    pub(crate) fn history(&self, shard: ShardId, read: Read) -> Pending<HistorySource, QueryError> {
+    /// Returns the feed of `shard`, unless a remote client should send `read` elsewhere.
+    pub(crate) fn feed(&self, shard: ShardId, read: Read) -> Pending<FeedSource, QueryError> {
         let (answer, pending) = Pending::channel(QueryError::ShuttingDown);
         match self.0.submit(Request::History { shard, read, answer }) {
             Ok(()) => pending,

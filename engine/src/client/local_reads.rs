@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use crate::ShardId;
-use crate::host::{Machine, take_reply};
+use crate::host::{HostedMachine, take_reply};
 
 /// The replicas of a core that can serve reads between turns.
 #[derive(Default)]
@@ -25,7 +25,7 @@ pub(crate) struct LocalReads {
 }
 
 struct OpenReplica {
-    machine: Machine,
+    machine: HostedMachine,
     /// No other replica can become leader before this time.
     until: Duration,
 }
@@ -51,7 +51,7 @@ impl LocalReads {
     }
 
     /// Allows a replica to serve reads before `until`, as long as it is not closed.
-    pub(crate) fn open(&self, shard: ShardId, machine: &Machine, until: Duration) {
+    pub(crate) fn open(&self, shard: ShardId, machine: &HostedMachine, until: Duration) {
         let (mut replicas, at) = (self.replicas.borrow_mut(), shard.0 as usize);
         if replicas.len() <= at {
             replicas.resize_with(at + 1, || None);
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn a_replica_answers_only_while_it_is_open() {
-        let (reads, machine) = (LocalReads::default(), Machine::new(Box::new(Fragile)));
+        let (reads, machine) = (LocalReads::default(), HostedMachine::new(Box::new(Fragile)));
         let (shard, second) = (ShardId(3), Duration::from_secs(1));
         let ask = |text: &'static str, now| reads.answer(shard, &Bytes::from(text), now);
         assert_eq!(ask("a", Duration::ZERO), None);

@@ -281,11 +281,11 @@ impl RemoteCore {
         self.call(QueryError::ShuttingDown, query)
     }
 
-    /// Reads the [history](crate::durable::history) of this core's replica of `shard`. Resolves to an
+    /// Reads the [feed](crate::durable::history) of this core's replica of `shard`. Resolves to an
     /// encoded [`Reply`](crate::durable::history::Reply).
     pub fn read_history(&self, shard: ShardId, read: Read) -> Pending<Bytes, QueryError> {
         let read = Read::new(read.from, read.max_bytes, read.wait);
-        self.call(QueryError::ShuttingDown, |answer| Command::ReadHistory { shard, read, answer })
+        self.call(QueryError::ShuttingDown, |answer| Command::ReadFeed { shard, read, answer })
     }
 
     /// Like [`CoreHandle::shard_status`](crate::core::CoreHandle::shard_status).

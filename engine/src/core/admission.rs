@@ -17,7 +17,7 @@ use crate::core::inspect::metrics::Meter;
 use crate::core::lifecycle::kinds::CreatedShards;
 use crate::core::replicas::ReplicaSet;
 use crate::core::storage::log::CoreLog;
-use crate::durable::{HistorySource, Lanes};
+use crate::durable::{FeedSource, Lanes};
 use crate::env::Env;
 use crate::feed::limits::READ_RETRY_PAUSE;
 use crate::feed::{Read, Verify};
@@ -184,14 +184,14 @@ impl<E: Env> Admission<'_, E> {
     }
 
     /// Serves a reader in this process, in a task of its own.
-    pub(crate) fn read_history(
+    pub(crate) fn read_feed(
         &mut self,
         shard: ShardId,
         read: Read,
         lanes: Rc<Lanes>,
         mut answer: oneshot::Sender<Result<Bytes, QueryError>>,
     ) {
-        let (admitted, env) = (self.history(shard), self.env.clone());
+        let (admitted, env) = (self.feed(shard), self.env.clone());
         self.env.spawn(async move {
             let reply = match admitted {
                 Ok((_, source)) => {
@@ -215,12 +215,12 @@ impl<E: Env> Admission<'_, E> {
         &mut self,
         shard: ShardId,
         read: &Read,
-    ) -> Result<HistorySource, QueryError> {
-        let (slot, source) = self.history(shard)?;
+    ) -> Result<FeedSource, QueryError> {
+        let (slot, source) = self.feed(shard)?;
         self.replicas[slot].redirect_reader(read).map_or(Ok(source), Err)
     }
 
-    fn history(&mut self, shard: ShardId) -> Result<(usize, HistorySource), QueryError> {
+    fn feed(&mut self, shard: ShardId) -> Result<(usize, FeedSource), QueryError> {
         let slot = self.replicas.in_service(shard).ok_or_else(|| self.no_replica(shard))?;
         if self.log.failed {
             return Err(QueryError::Stopped { shard, reason: self.log.failure_text() });
@@ -229,7 +229,7 @@ impl<E: Env> Admission<'_, E> {
             return Err(error);
         }
         // If an earlier read has found damage, the visit halts the replica.
-        let source = self.replicas[slot].history().inspect_err(|_| self.replicas.touch(slot))?;
+        let source = self.replicas[slot].feed().inspect_err(|_| self.replicas.touch(slot))?;
         Ok((slot, source))
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A pure log has no machine that could block, so most of its jobs need no thread:
 //!
-//! 1. The core applies the entries, and the history collects its writes.
+//! 1. The core applies the entries, and the feed collects its writes.
 //! 2. The core writes them. Only then do readers and proposers learn of the job.
 //! 3. If a flush is due, the core syncs the segments.
 //! 4. A thread flushes the machine and removes old segments, if there is such work.
@@ -20,23 +20,23 @@ use futures_util::FutureExt;
 use super::host::{DurableShards, ReadQueue, ReadThreads, Workers};
 use super::job::Job;
 use super::stored::DiskApplier;
-use crate::feed::{CoreFiles, History, HistoryFiles, Retained, Started};
+use crate::feed::{CoreFiles, StoredFeed, HistoryFiles, Retained, Started};
 use crate::machine::durable::MachineError;
 use crate::machine::panics::contain_panic;
 use crate::raft::EntryRun;
 
 /// Returns the feed, if the jobs of its machine need not block for the machine's sake.
-fn feed_on_core(applier: &mut DiskApplier) -> Option<&mut History> {
+fn feed_on_core(applier: &mut DiskApplier) -> Option<&mut StoredFeed> {
     let is_plain = !applier.disk.needs_clear && applier.client_timers.is_none();
     if is_plain && applier.state.runs_on_core() { applier.feed_mut() } else { None }
 }
 
 /// Prepares `applier` to run `job` on the core, apart from its flush. Returns false if it may block.
 pub(super) fn begin_job(applier: &mut DiskApplier, job: &Job) -> bool {
-    let Some((history, now_ms)) = feed_on_core(applier).zip(job.unix_ms) else { return false };
+    let Some((feed, now_ms)) = feed_on_core(applier).zip(job.unix_ms) else { return false };
     let entries = job.runs.iter().flat_map(EntryRun::payloads);
     !(job.freezes || job.keeps_files || job.digests_at.is_some())
-        && history.begin_on_core(entries, &job.queries, now_ms)
+        && feed.begin_on_core(entries, &job.queries, now_ms)
 }
 
 /// Returns the wait for the turn of the next job, if that may run on the core.
@@ -51,23 +51,23 @@ pub(super) async fn end_job(
     flushes: bool,
 ) -> Result<Option<Job>, MachineError> {
     let flushed = applier.disk.status.flushed;
-    let Some(history) = applier.feed_mut() else { return Ok(None) };
-    let files = core_files(host, history.retained());
-    for (file, parts) in history.end_on_core() {
+    let Some(feed) = applier.feed_mut() else { return Ok(None) };
+    let files = core_files(host, feed.retained());
+    for (file, parts) in feed.end_on_core() {
         files.write(file, parts).await?;
     }
-    let is_untidy = history.is_untidy(flushed);
+    let is_untidy = feed.is_untidy(flushed);
     let flushes = flushes || applier.wants_flush();
-    if let Some(history) = applier.feed_mut().filter(|_| flushes) {
-        for file in history.unsynced_by_core() {
+    if let Some(feed) = applier.feed_mut().filter(|_| flushes) {
+        for file in feed.unsynced_by_core() {
             files.sync(file).await.map_err(|error| MachineError::from(error).in_flush())?;
-            history.note_synced(file);
+            feed.note_synced(file);
         }
     }
     Ok((flushes || is_untidy).then(|| Job { flushes, ..Job::default() }))
 }
 
-/// Returns the core's access to the files of a history.
+/// Returns the core's access to the files of a feed.
 pub(super) fn core_files(host: &DurableShards, retained: &Retained) -> Box<dyn CoreFiles> {
     retained.files.clone().on_core().unwrap_or_else(|| {
         let (workers, reads) = (host.workers.clone(), host.reads.clone());

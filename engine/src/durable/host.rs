@@ -103,7 +103,7 @@ pub struct DurableShards {
     pub(crate) reads: Arc<ReadQueue>,
 }
 
-/// The files and the configured retention of the shards' [histories](super::history).
+/// The files and the configured retention of the shards' [feeds](super::history).
 #[derive(Clone)]
 pub struct KeptLog {
     pub(super) open: Arc<dyn Fn(ShardId) -> OpenedFiles + Send + Sync>,
@@ -113,7 +113,7 @@ pub struct KeptLog {
 type OpenedFiles = io::Result<Arc<dyn HistoryFiles>>;
 
 impl KeptLog {
-    /// Describes histories whose files `open` returns. It is called from [`Workers`].
+    /// Describes feeds whose files `open` returns. It is called from [`Workers`].
     pub fn new(
         open: impl Fn(ShardId) -> OpenedFiles + Send + Sync + 'static,
         retention: Retention,

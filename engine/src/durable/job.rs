@@ -37,7 +37,7 @@ pub(crate) struct Job {
     pub(crate) freezes: bool,
     /// The last entry of `runs`, if the replicas compare their states there.
     pub(crate) digests_at: Option<LogIndex>,
-    /// The wall clock, if the shard has a history.
+    /// The wall clock, if the shard has a feed.
     pub(crate) unix_ms: Option<u64>,
     /// Whether the job has no work, and must leave the files of an empty machine as they are.
     pub(crate) keeps_files: bool,

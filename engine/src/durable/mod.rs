@@ -58,7 +58,7 @@ pub(crate) use frozen::{Frozen, decode_header};
 pub(crate) use host::ReadQueue;
 pub use host::{DurableShards, KeptLog, MachineFiles, Workers};
 pub(crate) use job::{Job, Outcome};
-pub(crate) use readers::{HistorySource, Lanes};
+pub(crate) use readers::{FeedSource, Lanes};
 #[doc(hidden)]
 pub use records::{Applied, applied_in, version_in};
 pub(crate) use records::{Progress, Records, Stored, is_same_node};
@@ -67,10 +67,10 @@ pub(crate) use scan::Scan;
 pub use stored::verify_feed;
 pub(crate) use worker::{Failure, Worker};
 
-/// The *history* of a shard: the commands that its state machine has seen, kept in files of their
+/// The *feed* of a shard: the commands that its state machine has seen, kept in files of their
 /// own so that readers can follow them.
 ///
-/// A history depends only on the applied entries, so all replicas have the same one. After a crash
+/// A feed depends only on the applied entries, so all replicas have the same one. After a crash
 /// it ends exactly where the machine does, and the replay of the Raft log writes the rest again.
 pub mod history {
     pub use crate::compat::read_ahead::ReadAhead;

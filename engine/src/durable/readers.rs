@@ -1,4 +1,4 @@
-//! Serves reads of a shard's [history](super::history), beside the jobs of its machine.
+//! Serves reads of a shard's [feed](super::history), beside the jobs of its machine.
 //!
 //! A read takes no part in the core's turns. It waits on the shard's feed, and then gets the newest
 //! batch from memory, or reads the files through the core's cache. If that fails, another thread
@@ -17,23 +17,23 @@ use super::host::ReadThreads;
 use super::worker::Worker;
 use crate::feed::limits::{DISK_READS_PER_CONNECTION_MAX, READ_BYTES, SEQUELS_PER_CONNECTION_MAX};
 use crate::feed::{Feed, Next, Read, ReadCache, Reply, Verify};
-use crate::host::Machine;
+use crate::host::HostedMachine;
 use crate::task::fifo_lock::{FifoLock, Turn};
 use crate::{LogIndex, QueryError, ShardId};
 
-/// Access to the history of one replica.
-pub(crate) enum HistorySource {
-    InMemory(Machine),
+/// Access to the feed of one replica.
+pub(crate) enum FeedSource {
+    InMemory(HostedMachine),
     OnDisk(Rc<Worker>),
 }
 
-impl fmt::Debug for HistorySource {
+impl fmt::Debug for FeedSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HistorySource").finish_non_exhaustive()
+        f.debug_struct("FeedSource").finish_non_exhaustive()
     }
 }
 
-impl HistorySource {
+impl FeedSource {
     pub(crate) fn feed(&self) -> &Feed {
         match self {
             Self::InMemory(machine) => machine.feed(),

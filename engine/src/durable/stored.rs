@@ -9,7 +9,7 @@ use super::frozen::Frozen;
 use super::host::MachineFiles;
 use super::records::{Item, Progress, Records, Stored, seal, unseal};
 use crate::apply::{Applier, Journal, StandIn};
-use crate::feed::{self, Durability, History, HistoryFiles, Retention};
+use crate::feed::{self, Durability, StoredFeed, HistoryFiles, Retention};
 use crate::limits::JOB_REPLY_BYTES;
 use crate::machine::durable::{DiskUse, DurableMachine, MachineError};
 use crate::machine::panics::contain_request;
@@ -180,7 +180,7 @@ impl DiskApplier {
     }
 
     fn flush_files(&mut self) -> Result<(), MachineError> {
-        self.feed_mut().map_or(Ok(()), History::sync)?;
+        self.feed_mut().map_or(Ok(()), StoredFeed::sync)?;
         self.state.flush()?;
         self.feed_mut().map_or(Ok(()), |feed| feed.check_synced())
     }
@@ -204,7 +204,7 @@ impl DiskApplier {
         let durable = self.state.durable_index().min(self.progress().index);
         let (mut disk, is_paused) = (self.state.disk_use(), self.state.is_feed_paused());
         let services = self.services_mut();
-        disk.bytes += services.feed().map_or(0, History::disk_bytes);
+        disk.bytes += services.feed().map_or(0, StoredFeed::disk_bytes);
         let mut usage = services.usage();
         usage.room.take_if(|_| is_paused && !services.keeps_commands());
         self.disk.gauges = Gauges::default();
@@ -289,7 +289,7 @@ pub fn verify_feed(
 ) -> Result<(), MachineError> {
     let own =
         unseal_all(records.iter().filter(|(number, _)| *number >= feed::RECORDS_FROM).cloned())?;
-    let mut feed = History::new(files, Retention::new(), Durability::AtFlush);
+    let mut feed = StoredFeed::new(files, Retention::new(), Durability::AtFlush);
     if own.is_empty() { Ok(()) } else { feed.open(&own).and_then(|()| feed.verify()) }
 }
 

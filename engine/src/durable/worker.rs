@@ -20,7 +20,7 @@ use super::stored::{DiskApplier, OnDisk, Status};
 use super::{feed_io, frozen};
 use crate::apply::{Applier, EntryFormat, StandIn};
 use crate::feed::{Durability, OwnChunks};
-use crate::host::{Machine, Stopped};
+use crate::host::{HostedMachine, Stopped};
 use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::layers::Layer;
@@ -69,7 +69,7 @@ pub(crate) struct Worker {
     shard: ShardId,
     host: Rc<DurableShards>,
     /// The core's view of the machine: its version, its readers, and why it has stopped.
-    machine: Machine,
+    machine: HostedMachine,
     applier: RefCell<Option<Box<DiskApplier>>>,
     /// The id of the log, until the machine is opened or closed.
     unopened: Cell<Option<[u8; 16]>>,
@@ -105,7 +105,7 @@ impl Worker {
         let format = EntryFormat { sessions, sessions_since: host.sessions_since, client_timers };
         let stand_in = Box::new(StandIn { frees_space: host.frees_space, reply: Vec::new() });
         let marks = &[Layer::Durable, Layer::Log][..=usize::from(host.log.is_some())];
-        let machine = Machine::with_format(stand_in, format, marks);
+        let machine = HostedMachine::with_format(stand_in, format, marks);
         if host.offers_feed || host.log.is_some() {
             machine.offer_feed(None);
         }
@@ -146,7 +146,7 @@ impl Worker {
     /// Opens the machine's files. The error is the cause.
     pub(crate) async fn open(self: &Rc<Self>) -> Result<(), String> {
         let (files, shard) = (self.host.files.clone(), self.shard);
-        let (keeps_commands, offers_empty_feed) = (self.has_history(), self.host.offers_feed);
+        let (keeps_commands, offers_empty_feed) = (self.keeps_commands(), self.host.offers_feed);
         let log = self.host.log.as_ref().or(self.host.events.as_ref()).cloned();
         let (log_id, before) = (self.unopened.take(), self.status());
         let format = self.machine.applier().format();
@@ -267,7 +267,7 @@ impl Worker {
     }
 
     /// Returns true if the shard keeps its commands for readers.
-    pub(crate) fn has_history(&self) -> bool {
+    pub(crate) fn keeps_commands(&self) -> bool {
         self.host.log.is_some()
     }
 
@@ -275,7 +275,7 @@ impl Worker {
         self.shard
     }
 
-    pub(crate) fn machine(&self) -> &Machine {
+    pub(crate) fn machine(&self) -> &HostedMachine {
         &self.machine
     }
 

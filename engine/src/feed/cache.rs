@@ -1,4 +1,4 @@
-//! [`ReadCache`]: reads histories on a core, and prepares each reader's next read.
+//! [`ReadCache`]: reads feeds on a core, and prepares each reader's next read.
 //!
 //! A read leaves a *cursor* at the place where it ends. A read from the next index finds it, and
 //! needs no table. That reader is likely to go on, so its next records are read while it receives
@@ -41,7 +41,7 @@ struct State {
     seen_buffers: usize,
 }
 
-/// An address that identifies a history until it is cleared, and a number in that history.
+/// An address that identifies a feed until it is cleared, and a number in that feed.
 type Key = (usize, u64);
 
 fn key(retained: &Retained, number: u64) -> Key {
@@ -92,7 +92,7 @@ struct Run {
     bytes: Started<Bytes>,
 }
 
-/// Starts reads of up to `max_bytes` from one history.
+/// Starts reads of up to `max_bytes` from one feed.
 struct Reader<'a> {
     files: &'a dyn CoreFiles,
     retained: &'a Retained,

@@ -1,4 +1,4 @@
-//! Reads the segments of a history from the disk, in search of damage.
+//! Reads the segments of a feed from the disk, in search of damage.
 
 use std::sync::atomic::Ordering;
 

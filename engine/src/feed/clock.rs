@@ -1,4 +1,4 @@
-//! [`Clock`]: relates a replica's wall clock to the times in its history. It is not replicated.
+//! [`Clock`]: relates a replica's wall clock to the times in its feed. It is not replicated.
 //!
 //! The times of marks never go back. After a leader whose clock was ahead, nothing would expire
 //! until the other clocks had caught up. A leader therefore counts on from the recorded time,

@@ -1,4 +1,4 @@
-//! The files of a history, as the node or the simulator provides them.
+//! The files of a feed, as the node or the simulator provides them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +9,7 @@ use futures_util::future::{LocalBoxFuture, TryFutureExt};
 
 use super::buffers;
 
-/// The numbered files of one shard's history. The methods may block, and [`read`](Self::read) is
+/// The numbered files of one shard's feed. The methods may block, and [`read`](Self::read) is
 /// called from several threads while others run.
 #[allow(clippy::missing_errors_doc)] // any error of the disk
 pub trait HistoryFiles: Send + Sync + 'static {

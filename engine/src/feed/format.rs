@@ -1,4 +1,4 @@
-//! The records of a history, and the places between them. `docs/feed-format.md` specifies the encoding.
+//! The records of a feed, and the places between them. `docs/feed-format.md` specifies the encoding.
 //!
 //! ```text
 //! segment:  | table of places | record | record | ...
@@ -101,7 +101,7 @@ pub(crate) fn intact_bytes(bytes: &[u8]) -> usize {
     bytes.len() - rest.len()
 }
 
-/// A place between two records. `offset`, `last` and `time_ms` never decrease along a history.
+/// A place between two records. `offset`, `last` and `time_ms` never decrease along a feed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Place {
     /// The size of all earlier records, including those that were dropped.

@@ -1,4 +1,4 @@
-//! Limits of a shard's history and their rationale.
+//! Limits of a shard's feed and their rationale.
 
 use std::time::Duration;
 
@@ -73,7 +73,7 @@ pub(super) const CATCH_UP_PARTS: u64 = 16;
 /// Number of times that an idle shard is woken during its maximum age, to drop old commands.
 pub(super) const AGE_STEPS: u64 = 16;
 
-/// Number of segments that a full history has. The oldest is dropped as a whole.
+/// Number of segments that a full feed has. The oldest is dropped as a whole.
 pub(super) const SEGMENTS_PER_LIMIT: u64 = 8;
 
 /// Smallest size at which a segment ends. Removing a segment takes a flush.

@@ -1,4 +1,4 @@
-//! [`MemoryFiles`]: holds the history of a shard whose state is in memory.
+//! [`MemoryFiles`]: holds the feed of a shard whose state is in memory.
 
 use std::collections::BTreeMap;
 use std::io;

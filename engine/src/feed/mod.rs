@@ -1,4 +1,4 @@
-//! The *history* of a shard: the events that its state machine has emitted, or the commands that it
+//! The *feed* of a shard: the events that its state machine has emitted, or the commands that it
 //! has seen, kept in files of their own so that readers can follow them.
 //!
 //! | file | contents |
@@ -14,12 +14,12 @@
 //! | `stamps.rs` | applying a repeated change only once |
 //! | `lineage.rs` | where restores and recoveries have cut the feed |
 //! | `clock.rs` | the replica's own clock, and how it relates to the recorded time |
-//! | `transfer.rs` | the history as part of a state that is sent to a follower |
+//! | `transfer.rs` | the feed as part of a state that is sent to a follower |
 //! | `waiting.rs` | the readers that wait on a core |
 //! | `cache.rs`, `buffers.rs` | reading on a core: cursors, read-ahead, tables and spare buffers |
 //!
 //! # Consistency
-//! A history is written by the jobs of a [durable](crate::durable) machine, inside its sessions. It
+//! A feed is written by the jobs of a [durable](crate::durable) machine, inside its sessions. It
 //! depends only on the applied entries, so all replicas have the same one. Its bounds are stored in
 //! the machine's [records](crate::durable::Commit::records). After a crash it therefore ends exactly
 //! where the machine does, and the replay of the Raft log writes the rest again.
@@ -68,7 +68,7 @@ pub(crate) use retained::{Retained, Verify};
 pub use retention::{Retention, WhenFull};
 pub(crate) use segments::Appended;
 pub use stamps::Stamp;
-pub(crate) use state::{History, RECORDS_FROM};
+pub(crate) use state::{StoredFeed, RECORDS_FROM};
 pub(crate) use transfer::OwnChunks;
 pub(crate) use waiting::{Feed, Next};
 pub(crate) use writer::Durability;

@@ -1,4 +1,4 @@
-//! The requests that clients send to a history, and its replies. `docs/feed-format.md` specifies the encoding.
+//! The requests that clients send to a feed, and its replies. `docs/feed-format.md` specifies the encoding.
 //!
 //! A [`Change`] is a proposal, and a [`Question`] is a query. Both start with a reserved prefix, and
 //! reach neither the layers nor the state machine. A command inside a session is never taken for
@@ -20,7 +20,7 @@ use crate::LogIndex;
 
 const PREFIX: &[u8] = b"\xffCLG1\x9d\x3e\x71\xc4\x08\xb2\x5a";
 
-/// Returns true if a proposal or a query is meant for the history.
+/// Returns true if a proposal or a query is meant for the feed.
 pub(crate) fn is_reserved(payload: &[u8]) -> bool {
     payload.starts_with(PREFIX)
 }
@@ -66,7 +66,7 @@ impl From<u64> for Start {
     }
 }
 
-/// A proposal that changes a history. Applying it twice in a row has no further effect.
+/// A proposal that changes a feed. Applying it twice in a row has no further effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Change {
@@ -126,7 +126,7 @@ impl Change {
     }
 }
 
-/// A query of a history. One that is not understood has an empty reply.
+/// A query of a feed. One that is not understood has an empty reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Question {
@@ -195,7 +195,7 @@ pub(super) fn unix_ms(time: SystemTime) -> u64 {
 pub struct Located {
     /// The value for [`Read::from`].
     pub from: LogIndex,
-    /// The lowest index from which the history can be read.
+    /// The lowest index from which the feed can be read.
     pub first: LogIndex,
     /// The index after the newest command.
     pub end: LogIndex,

@@ -1,4 +1,4 @@
-//! [`Retained`]: finds and reads the records of a history as it was at one moment.
+//! [`Retained`]: finds and reads the records of a feed as it was at one moment.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::limits::READ_BYTES_MAX;
 use crate::LogIndex;
 use crate::machine::durable::MachineError;
 
-/// One file of a history. It ends where the next one starts.
+/// One file of a feed. It ends where the next one starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Segment {
     /// The number of the file. Later segments have higher numbers.
@@ -22,7 +22,7 @@ pub(super) struct Segment {
     pub(super) start: Place,
 }
 
-/// The bounds and the segments of a history. It is cheap to clone, and can be read on any thread.
+/// The bounds and the segments of a feed. It is cheap to clone, and can be read on any thread.
 #[derive(Clone)]
 pub(crate) struct Retained {
     pub(crate) files: Arc<dyn HistoryFiles>,

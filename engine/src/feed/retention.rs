@@ -1,4 +1,4 @@
-//! [`Retention`]: how much of its history a shard keeps.
+//! [`Retention`]: how much of its feed a shard keeps.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! [`Segments`]: appends records to the newest segment of a history, and removes the old ones.
+//! [`Segments`]: appends records to the newest segment of a feed, and removes the old ones.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -25,7 +25,7 @@ pub(crate) struct Appended {
     pub(super) records: Bytes,
 }
 
-/// A file that is no longer part of the history.
+/// A file that is no longer part of the feed.
 struct Dropped {
     bytes: u64,
     /// The first commit whose records do not list it, or `None` if that is the next one.
@@ -155,7 +155,7 @@ impl Segments {
         self.batch.len()
     }
 
-    /// Sets the place at which an empty history starts.
+    /// Sets the place at which an empty feed starts.
     pub(super) fn start_at(&mut self, place: Place) {
         (self.retained.first, self.retained.end) = (place, place);
     }

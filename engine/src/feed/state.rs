@@ -1,4 +1,4 @@
-//! [`History`]: decides which commands a shard keeps, and answers questions about them.
+//! [`StoredFeed`]: decides which commands a shard keeps, and answers questions about them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::machine::digests::Digest;
 use crate::machine::durable::{DiskUse, MachineError};
 use crate::machine::hook::HookTimes;
 
-/// The lowest number of the records that belong to a history.
+/// The lowest number of the records that belong to a feed.
 pub(crate) const RECORDS_FROM: u64 = 4 << 60;
 const HEAD: u64 = RECORDS_FROM;
 const POSITIONS: u64 = RECORDS_FROM + 1;
@@ -35,8 +35,8 @@ const VERSION: u8 = 1;
 /// The version of a head whose positions follow [`Stamps`].
 const VERSION_STAMPED: u8 = 2;
 
-/// The history of one shard.
-pub(crate) struct History {
+/// The feed of one shard.
+pub(crate) struct StoredFeed {
     pub(super) segments: Segments,
     /// The retention in this node's configuration. It takes effect when this replica leads.
     configured: Retention,
@@ -61,8 +61,8 @@ struct Settings {
     own: Option<Retention>,
 }
 
-impl History {
-    /// Creates an empty history.
+impl StoredFeed {
+    /// Creates an empty feed.
     pub(crate) fn new(
         files: Arc<dyn HistoryFiles>,
         retention: Retention,
@@ -80,7 +80,7 @@ impl History {
         }
     }
 
-    /// Restores the history that the records of a machine describe.
+    /// Restores the feed that the records of a machine describe.
     pub(crate) fn open(&mut self, records: &BTreeMap<u64, Vec<u8>>) -> Result<(), MachineError> {
         let corrupt = || MachineError::damaged("its record of the log is missing or corrupt");
         let head = records.get(&HEAD).ok_or_else(corrupt)?;
@@ -155,7 +155,7 @@ impl History {
         Some(())
     }
 
-    /// Returns the history as of the last commit. Only valid between batches.
+    /// Returns the feed as of the last commit. Only valid between batches.
     pub(crate) fn retained(&self) -> &Retained {
         self.segments.retained()
     }
@@ -270,7 +270,7 @@ impl History {
         Ok(self.segments.readable()?.place_at(wall_ms)?.is_none_or(|it| it.last <= first.last))
     }
 
-    /// Drops the oldest commands while the history is above its size limit.
+    /// Drops the oldest commands while the feed is above its size limit.
     fn keep_size(&mut self) -> Result<(), MachineError> {
         let Some(limit) = self.retention().limit(WhenFull::DropOldest) else { return Ok(()) };
         let step = limit / SEGMENTS_PER_LIMIT;
@@ -340,7 +340,7 @@ impl History {
         self.appended.take()
     }
 
-    /// Makes the history durable. The machine may be flushed only after this.
+    /// Makes the feed durable. The machine may be flushed only after this.
     pub(crate) fn sync(&mut self) -> Result<(), MachineError> {
         Ok(self.segments.sync()?)
     }
@@ -461,7 +461,7 @@ impl History {
         })
     }
 
-    /// Returns when a leader should call [`History::tick`].
+    /// Returns when a leader should call [`StoredFeed::tick`].
     pub(crate) fn tick_times(&self) -> HookTimes {
         let at_unix_ms = self.tick_due_ms();
         HookTimes { every: at_unix_ms.map(|_| CLOCK_CHECK_INTERVAL), at_unix_ms }
@@ -507,7 +507,7 @@ impl History {
 }
 
 /// Jobs on the core, which leave all use of the files for later.
-impl History {
+impl StoredFeed {
     /// Starts such a job and returns true, unless its `entries` or `queries` may read the files. An
     /// entry must append at most its own bytes. `now_ms` is the job's wall clock.
     pub(crate) fn begin_on_core<'a>(
@@ -545,7 +545,7 @@ impl History {
         self.is_on_core()
     }
 
-    /// Returns true if [`History::keep_size`] can make room for `bytes` without a search.
+    /// Returns true if [`StoredFeed::keep_size`] can make room for `bytes` without a search.
     fn drops_whole_segments(&self, bytes: u64) -> bool {
         let Some(limit) = self.retention().limit(WhenFull::DropOldest) else { return true };
         let Retained { segments, first, end, .. } = self.retained();
@@ -564,7 +564,7 @@ impl History {
         self.segments.writer.deferred.is_some()
     }
 
-    /// Ends the job. Its writes must be complete before the history is used again.
+    /// Ends the job. Its writes must be complete before the feed is used again.
     pub(crate) fn end_on_core(&mut self) -> Deferred {
         self.segments.writer.deferred.take().unwrap_or_default()
     }
@@ -586,7 +586,7 @@ impl History {
         }
     }
 
-    /// Returns true if [`History::tidy`] has a file to remove.
+    /// Returns true if [`StoredFeed::tidy`] has a file to remove.
     pub(crate) fn is_untidy(&self, flushed: LogIndex) -> bool {
         self.segments.unused(flushed).is_some()
     }

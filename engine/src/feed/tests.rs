@@ -1,4 +1,4 @@
-//! Tests a history against a list of its commands, on files that lose what is not synced.
+//! Tests a feed against a list of its commands, on files that lose what is not synced.
 
 #![allow(clippy::unwrap_used)]
 #![allow(clippy::disallowed_types, reason = "the files are shared between threads by contract")]
@@ -113,10 +113,10 @@ impl StateView for NoState {
     }
 }
 
-/// A history whose machine makes every commit durable at once.
+/// A feed whose machine makes every commit durable at once.
 struct Shard {
     files: Arc<Files>,
-    history: History,
+    feed: StoredFeed,
     records: Contents,
     commands: Vec<(LogIndex, Vec<u8>)>,
 }
@@ -128,20 +128,20 @@ impl Shard {
 
     fn with(durability: Durability) -> Self {
         let files = Arc::new(Files::default());
-        let history = History::new(files.clone(), Retention::new(), durability);
-        Self { files, history, records: Contents::new(), commands: Vec::new() }
+        let feed = StoredFeed::new(files.clone(), Retention::new(), durability);
+        Self { files, feed, records: Contents::new(), commands: Vec::new() }
     }
 
     fn append(&mut self, bytes: usize) -> LogIndex {
         let index = LogIndex(2 * self.commands.len() as u64 + 2);
         self.commands.push((index, vec![index.0 as u8; bytes]));
-        self.history.append(index, &self.commands.last().unwrap().1).unwrap();
+        self.feed.append(index, &self.commands.last().unwrap().1).unwrap();
         index
     }
 
     fn change(&mut self, change: &Change) -> bool {
         let mut reply = BytesMut::new();
-        self.history.change(&change.encode(), &mut reply).unwrap();
+        self.feed.change(&change.encode(), &mut reply).unwrap();
         reply == Change::DONE
     }
 
@@ -152,13 +152,13 @@ impl Shard {
     /// Proposes and applies ticks on the schedule of a leader whose clock passes through `span_ms`.
     /// Returns their number.
     fn lead(&mut self, span_ms: std::ops::Range<u64>) -> usize {
-        self.history.note_clock(span_ms.start);
+        self.feed.note_clock(span_ms.start);
         let mut ticks = 0;
         for now_ms in span_ms.step_by(100) {
-            if self.history.tick_times().at_unix_ms.is_some_and(|due_ms| due_ms <= now_ms) {
-                let tick = self.history.tick(now_ms).unwrap();
-                self.history.note_clock(now_ms);
-                self.history.change(&tick, &mut BytesMut::new()).unwrap();
+            if self.feed.tick_times().at_unix_ms.is_some_and(|due_ms| due_ms <= now_ms) {
+                let tick = self.feed.tick(now_ms).unwrap();
+                self.feed.note_clock(now_ms);
+                self.feed.change(&tick, &mut BytesMut::new()).unwrap();
                 self.commit();
                 ticks += 1;
             }
@@ -167,29 +167,29 @@ impl Shard {
     }
 
     fn commit(&mut self) {
-        for (number, record) in self.history.commit(LogIndex(1)).unwrap() {
+        for (number, record) in self.feed.commit(LogIndex(1)).unwrap() {
             match record {
                 Some(record) => self.records.insert(number, record),
                 None => Some(self.records.remove(&number).unwrap()),
             };
         }
-        self.history.tidy(LogIndex(1)).unwrap();
+        self.feed.tidy(LogIndex(1)).unwrap();
     }
 
     fn cut_power(&mut self) -> Result<(), MachineError> {
         self.files.current.lock().unwrap().clone_from(&self.files.synced.lock().unwrap());
-        self.history = History::new(self.files.clone(), Retention::new(), Durability::Copied);
-        self.history.open(&self.records)
+        self.feed = StoredFeed::new(self.files.clone(), Retention::new(), Durability::Copied);
+        self.feed.open(&self.records)
     }
 
     fn receive(&mut self, view: &dyn StateView) {
         self.records.clear();
-        self.history.clear().unwrap();
+        self.feed.clear().unwrap();
         let (mut buffer, mut from) = (AlignedBuf::zeroed(SNAPSHOT_CHUNK_BYTES_MAX), Vec::new());
         loop {
             let mut chunk = ChunkSink::with_target(&mut buffer, 100_000);
             from = view.read(&from, &mut chunk).unwrap().unwrap();
-            if self.history.load(chunk.bytes()).unwrap() {
+            if self.feed.load(chunk.bytes()).unwrap() {
                 break;
             }
         }
@@ -198,7 +198,7 @@ impl Shard {
 
     fn ask(&self, question: &Question) -> BytesMut {
         let mut reply = BytesMut::new();
-        self.history.answer(&question.encode(), &super::Lineage::default(), &mut reply).unwrap();
+        self.feed.answer(&question.encode(), &super::Lineage::default(), &mut reply).unwrap();
         reply
     }
 
@@ -216,9 +216,9 @@ impl Shard {
         let (Info { first, end, .. }, mut found) = (self.info(), Vec::new());
         let (mut from, cache, files) = (first, ReadCache::default(), OnCore(self.files.clone()));
         while from < end {
-            let records = self.history.retained().read(from, max_bytes)?.unwrap();
+            let records = self.feed.retained().read(from, max_bytes)?.unwrap();
             let verify = [Verify::All, Verify::Ends][found.len() % 2];
-            let cached = cache.read(&files, self.history.retained(), from, max_bytes, verify);
+            let cached = cache.read(&files, self.feed.retained(), from, max_bytes, verify);
             let (cached, next) = cached.now_or_never().flatten().unwrap();
             assert!(records.starts_with(&cached));
             let (bytes, records) = (cached.len(), cached);
@@ -246,7 +246,7 @@ fn a_check_finds_damage_in_tables_and_records_but_not_in_dropped_segments() {
         shard.append(bytes);
     }
     shard.commit();
-    let retained = shard.history.retained().clone();
+    let retained = shard.feed.retained().clone();
     let check = || {
         let mut cursor = Cursor::default();
         while retained.check(&mut cursor)? {}
@@ -263,7 +263,7 @@ fn a_check_finds_damage_in_tables_and_records_but_not_in_dropped_segments() {
     }
     shard.files.refuses_reads.store(true, Ordering::SeqCst);
     assert!(!check().unwrap_err().is_damage());
-    shard.history.clear().unwrap();
+    shard.feed.clear().unwrap();
     check().unwrap();
 }
 
@@ -320,7 +320,7 @@ proptest! {
             match *step {
                 Step::Tick(ms) => now_ms += ms / 2,
                 Step::CutPower => other.cut_power().unwrap(),
-                Step::Transfer => other.receive(&*steady.history.view(Box::new(NoState))),
+                Step::Transfer => other.receive(&*steady.feed.view(Box::new(NoState))),
                 _ => {}
             }
         }
@@ -339,22 +339,22 @@ proptest! {
     ) {
         let [on_thread, on_core] = [false, true].map(|may_use_core| {
             let mut shard = Shard::with(Durability::AtFlush);
-            shard.history.note_clock(0);
+            shard.feed.note_clock(0);
             shard.change(&Change::SetRetention(Some(Retention::new().max_bytes(limit))));
             for (&(count, bytes, ahead_ms), now_ms) in jobs.iter().zip((0..).step_by(500)) {
                 let (command, tick) = (vec![0; bytes], Change::Tick(now_ms + ahead_ms, Retention::new()));
                 let encoded = tick.encode();
                 let entries = std::iter::repeat_n(&command[..], count).chain([&encoded[..]]);
                 let is_easy = now_ms == 0 && ahead_ms < 1000 && limit > 300_000;
-                assert!(!may_use_core || shard.history.begin_on_core(entries, &[], now_ms) || !is_easy);
-                shard.history.note_clock(now_ms);
+                assert!(!may_use_core || shard.feed.begin_on_core(entries, &[], now_ms) || !is_easy);
+                shard.feed.note_clock(now_ms);
                 (0..count).for_each(|_| _ = shard.append(bytes));
                 shard.change(&tick);
                 shard.commit();
-                for (file, parts) in shard.history.end_on_core() {
+                for (file, parts) in shard.feed.end_on_core() {
                     parts.iter().for_each(|(at, it)| shard.files.write(file, *at, it).unwrap());
                 }
-                shard.history.tidy(LogIndex(1)).unwrap();
+                shard.feed.tidy(LogIndex(1)).unwrap();
             }
             (shard.records, shard.files.current.lock().unwrap().clone())
         });
@@ -367,9 +367,9 @@ proptest! {
         let request = [&prefix[..prefix.len() - 1], &[tag], &bytes].concat();
         let mut shard = Shard::new();
         shard.append(10);
-        shard.history.change(&request, &mut BytesMut::new()).unwrap();
+        shard.feed.change(&request, &mut BytesMut::new()).unwrap();
         shard.commit();
-        shard.history.answer(&request, &Default::default(), &mut BytesMut::new()).unwrap();
+        shard.feed.answer(&request, &Default::default(), &mut BytesMut::new()).unwrap();
         shard.check(100).unwrap();
     }
 }
@@ -419,7 +419,7 @@ fn times_find_commands_and_expire_them() {
         found,
         [LogIndex(1), LogIndex(1), indexes[0].next(), indexes[1].next(), indexes[2].next()]
     );
-    assert_eq!(shard.history.tick(9000), None, "an idle shard without a maximum age");
+    assert_eq!(shard.feed.tick(9000), None, "an idle shard without a maximum age");
 
     shard.change(&Change::SetRetention(Some(Retention::new().max_age(Duration::from_secs(2)))));
     shard.tick(3500);
@@ -427,7 +427,7 @@ fn times_find_commands_and_expire_them() {
     assert_eq!(shard.info().first, indexes[0].next());
     assert_eq!(shard.locate_ms(1001), indexes[0].next());
     assert!(shard.locate_ms(1000) < shard.info().first, "a dropped command is not skipped");
-    let ticks = [3400, 4499, 4500].map(|now_ms| shard.history.tick(now_ms).is_some());
+    let ticks = [3400, 4499, 4500].map(|now_ms| shard.feed.tick(now_ms).is_some());
     assert_eq!(ticks, [true, false, true]);
     shard.tick(5001);
     shard.commit();
@@ -485,13 +485,13 @@ fn a_recorded_time_that_is_ahead_returns_to_the_clock() {
         shard.append(10);
         shard.lead(second * 1000..(second + 1) * 1000);
     }
-    assert_eq!(shard.history.retained().end.time_ms, 200_000);
+    assert_eq!(shard.feed.retained().end.time_ms, 200_000);
 }
 
 #[test]
 fn a_time_after_the_newest_command_starts_at_the_end() {
     let mut shard = Shard::new();
-    shard.history.note_clock(5000);
+    shard.feed.note_clock(5000);
     let end = shard.append(10).next();
     let locate = |shard: &mut Shard| {
         shard.commit();
@@ -507,7 +507,7 @@ fn a_time_after_the_newest_command_starts_at_the_end() {
 #[test]
 fn a_replica_whose_clock_is_behind_dates_commands_by_their_marks() {
     let mut shard = Shard::new();
-    shard.history.note_clock(1000);
+    shard.feed.note_clock(1000);
     let end = shard.append(10).next();
     shard.tick(9000);
     shard.commit();
@@ -520,7 +520,7 @@ fn a_view_keeps_its_files_until_it_is_dropped() {
     (0..20).for_each(|_| _ = sender.append(100_000));
     sender.commit();
     let (view, before) =
-        (sender.history.view(Box::new(NoState)), sender.history.retained().clone());
+        (sender.feed.view(Box::new(NoState)), sender.feed.retained().clone());
     receiver.commands.clone_from(&sender.commands);
     sender.change(&Change::Trim(LogIndex(u64::MAX)));
     sender.commit();
@@ -570,11 +570,11 @@ fn positions_are_limited_and_survive_a_crash() {
 #[test]
 fn dropped_segments_are_closed_although_nothing_is_synced() {
     let mut shard = Shard::new();
-    shard.history = History::new(shard.files.clone(), Retention::new(), Durability::AtFlush);
+    shard.feed = StoredFeed::new(shard.files.clone(), Retention::new(), Durability::AtFlush);
     shard.change(&Change::SetRetention(Some(Retention::new().max_bytes(SEGMENT_BYTES_MIN))));
     for _ in 0..20 {
         shard.append(SEGMENT_BYTES_MIN as usize);
-        shard.history.commit(LogIndex(1)).unwrap();
+        shard.feed.commit(LogIndex(1)).unwrap();
     }
     assert_eq!(shard.files.list().unwrap().len(), 20);
     assert!(shard.files.open.lock().unwrap().len() <= 2);
@@ -616,7 +616,7 @@ fn several_reads_ahead_cross_segments_and_large_records_with_little_overlap() {
     let (cache, files, mut from) = (ReadCache::default(), OnCore(shard.files.clone()), LogIndex(1));
     let mut delivered = 0;
     for _ in 0..2 {
-        let read = cache.read(&files, shard.history.retained(), from, 3 << 20, Verify::Ends);
+        let read = cache.read(&files, shard.feed.retained(), from, 3 << 20, Verify::Ends);
         let (records, next) = read.now_or_never().flatten().unwrap();
         (from, delivered) = (next, delivered + records.len());
     }
@@ -636,7 +636,7 @@ fn damage_in_records_that_are_sent_as_stored_misleads_no_reader() {
         shard.tick(now_ms);
     }
     shard.commit();
-    let (files, retained) = (OnCore(shard.files.clone()), shard.history.retained());
+    let (files, retained) = (OnCore(shard.files.clone()), shard.feed.retained());
     let mut truncated = 0;
     for bit in 0..8 * shard.info().bytes as usize {
         let flip = || {
@@ -712,7 +712,7 @@ fn a_stamped_change_takes_effect_once_across_restarts_and_transfers() {
 
     let send = |shard: &mut Shard, stamp: Stamp, change: &Change| {
         let mut reply = BytesMut::new();
-        shard.history.change(&stamp.encode(change), &mut reply).unwrap();
+        shard.feed.change(&stamp.encode(change), &mut reply).unwrap();
         shard.commit();
         shard.cut_power().unwrap();
         reply
@@ -733,7 +733,7 @@ fn a_stamped_change_takes_effect_once_across_restarts_and_transfers() {
 
         assert!(shard.change(&undo));
         shard.commit();
-        other.receive(&*shard.history.view(Box::new(NoState)));
+        other.receive(&*shard.feed.view(Box::new(NoState)));
         assert_eq!(send(&mut other, second, &change), Stamp::CONFLICT);
         assert_eq!(other.info(), shard.info());
         assert_eq!(other.ask(&Question::Changes), 3_u64.to_le_bytes()[..]);
@@ -754,7 +754,7 @@ fn a_check_skips_the_trimmed_records_that_no_reader_needs() {
             files.values_mut().next().unwrap()[TABLE_BYTES as usize + offset] ^= 1;
         };
         flip();
-        let (retained, mut cursor) = (shard.history.retained(), Cursor::default());
+        let (retained, mut cursor) = (shard.feed.retained(), Cursor::default());
         let end = std::iter::repeat_with(|| retained.check(&mut cursor))
             .find(|it| !matches!(it, Ok(true)));
         flip();

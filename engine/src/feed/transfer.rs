@@ -1,4 +1,4 @@
-//! Sends a history to another replica, in front of the state of its machine.
+//! Sends a feed to another replica, in front of the state of its machine.
 //!
 //! | first byte of a chunk | rest |
 //! |---|---|
@@ -18,7 +18,7 @@ use super::files::CoreFiles;
 use super::format::{Place, Record};
 use super::protocol::take_number;
 use super::retained::Retained;
-use super::state::History;
+use super::state::StoredFeed;
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::sink::ChunkSink;
 
@@ -26,8 +26,8 @@ const SEGMENT: u8 = 0;
 const RECORDS: u8 = 1;
 const END: u8 = 2;
 
-/// Starts a position in the history. The number of a segment and an offset in it follow.
-const IN_HISTORY: u8 = 0;
+/// Starts a position in the feed. The number of a segment and an offset in it follow.
+const IN_FEED: u8 = 0;
 /// Starts a position of the machine.
 const IN_MACHINE: u8 = 1;
 
@@ -38,8 +38,8 @@ struct View {
     _pin: Arc<()>,
 }
 
-impl History {
-    /// Returns a view of this history, followed by that of its `machine`.
+impl StoredFeed {
+    /// Returns a view of this feed, followed by that of its `machine`.
     pub(crate) fn view(&mut self, machine: Box<dyn StateView>) -> Box<dyn StateView> {
         let mut last_chunk = vec![END];
         self.put_head(&mut last_chunk);
@@ -48,7 +48,7 @@ impl History {
         Box::new(View { retained, last_chunk, machine, _pin: self.segments.pin() })
     }
 
-    /// Adds a chunk to a history that was cleared. Returns true if it was the last one.
+    /// Adds a chunk to a feed that was cleared. Returns true if it was the last one.
     pub(crate) fn load(&mut self, chunk: &[u8]) -> Result<bool, MachineError> {
         let invalid = || MachineError::failed("the log that it received is invalid");
         let (&kind, mut rest) = chunk.split_first().ok_or_else(invalid)?;
@@ -122,16 +122,16 @@ impl StateView for View {
             chunk.put(&records).map_err(MachineError::failed)?;
             end += records.len() as u64;
         }
-        let mut next = vec![IN_HISTORY];
+        let mut next = vec![IN_FEED];
         let numbers = if end < size { [at, end] } else { [at + 1, 0] };
         numbers.into_iter().for_each(|number| next.put_u64_le(number));
         Ok(Some(next))
     }
 }
 
-/// Makes the chunks of another replica's view from this replica's older history.
+/// Makes the chunks of another replica's view from this replica's older feed.
 ///
-/// One received [`SEGMENT`] chunk says where it is in the history. The places of the later chunks
+/// One received [`SEGMENT`] chunk says where it is in the feed. The places of the later chunks
 /// follow from their lengths. The caller must compare each chunk with the sender's checksum.
 pub(crate) struct OwnChunks {
     retained: Retained,

@@ -1,4 +1,4 @@
-//! [`Unsynced`]: the writes to a history's files since their last sync.
+//! [`Unsynced`]: the writes to a feed's files since their last sync.
 //!
 //! A node may have more busy files than descriptors. If Linux fails to write a page of a closed file,
 //! it keeps the error only as long as it caches the file. A later sync thus either reports the error,
@@ -99,7 +99,7 @@ impl PendingWrites for HandedOver {
         let mut extents =
             Vec::from_iter((0..self.extents.len()).filter_map(|_| self.extents.pop()));
         by_file(&mut extents).try_for_each(|extents| match sync_file(&*self.files, extents) {
-            // The history has been cleared since.
+            // The feed has been cleared since.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             synced => synced,
         })

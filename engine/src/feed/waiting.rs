@@ -1,4 +1,4 @@
-//! [`Feed`]: a core's knowledge of a history, and the readers that wait for it to grow.
+//! [`Feed`]: a core's knowledge of a feed, and the readers that wait for it to grow.
 //!
 //! Waiting readers are not requests of the replica, so they do not keep an idle shard awake.
 
@@ -41,7 +41,7 @@ impl Drop for Ticket<'_> {
 }
 
 impl Feed {
-    /// Publishes the history after a job, and wakes the readers if it has new commands.
+    /// Publishes the feed after a job, and wakes the readers if it has new commands.
     pub(crate) fn publish(&self, retained: Option<Retained>, appended: Option<Appended>) {
         let before = self.last();
         self.retained.replace(retained);

@@ -1,6 +1,6 @@
-//! [`Writer`]: makes the writes to a history's files durable in time.
+//! [`Writer`]: makes the writes to a feed's files durable in time.
 //!
-//! A machine's records say where the history ends, so the files must have everything up to there
+//! A machine's records say where the feed ends, so the files must have everything up to there
 //! whenever those records are durable. A sync before each commit would double the cost of small
 //! batches. [`Durability`] lists the alternatives.
 

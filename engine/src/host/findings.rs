@@ -1,6 +1,6 @@
 //! [`Findings`]: what a replica's state machine has reported, and the core has not dealt with yet.
 
-use super::{Machine, Stopped};
+use super::{HostedMachine, Stopped};
 use crate::LogIndex;
 use crate::limits::SAMPLES_PER_VISIT_MAX;
 use crate::machine::digests::Digest;
@@ -38,7 +38,7 @@ impl Findings {
     }
 }
 
-impl Machine {
+impl HostedMachine {
     /// Records what the machine has reported. Fails if that suspends it.
     pub(crate) fn note(&self, findings: Vec<Finding>) -> Result<(), Stopped> {
         let mut kept = self.0.findings.borrow_mut();

@@ -1,4 +1,4 @@
-//! [`Machine`]: runs a replica's [`Applier`] on its core, and contains the panics of its state machine.
+//! [`HostedMachine`]: runs a replica's [`Applier`] on its core, and contains the panics of its state machine.
 //!
 //! The state machine is application code that runs on the core's thread. A panic in it means that
 //! its state can no longer be trusted, but does not affect the log, the other shards or the core.
@@ -51,7 +51,7 @@ pub(crate) struct Stopped(Arc<str>);
 
 /// A state machine, shared with the tasks that restore it or write its snapshot.
 #[derive(Clone)]
-pub(crate) struct Machine(Rc<Hosted>);
+pub(crate) struct HostedMachine(Rc<Hosted>);
 
 struct Hosted {
     applier: RefCell<MemoryApplier>,
@@ -67,7 +67,7 @@ struct Hosted {
     may_have_gauges: Cell<bool>,
 }
 
-impl Machine {
+impl HostedMachine {
     pub(crate) fn new(machine: Box<dyn StateMachine>) -> Self {
         Self::with_format(machine, EntryFormat::default(), &[])
     }
@@ -168,7 +168,7 @@ impl Machine {
 }
 
 /// Stopping and suspending.
-impl Machine {
+impl HostedMachine {
     /// Returns the reason why the state machine stopped, if it did.
     pub(crate) fn stopped(&self) -> Option<&str> {
         self.0.stopped.get().map(|Stopped(reason)| &**reason)
@@ -230,7 +230,7 @@ impl Machine {
         Ok(result)
     }
 
-    /// Like [`Machine::enter`], for `code` that changes the state.
+    /// Like [`HostedMachine::enter`], for `code` that changes the state.
     #[inline]
     fn change(
         &self,
@@ -259,7 +259,7 @@ impl Machine {
 }
 
 /// Applying entries. The methods are like those of the [`Applier`].
-impl Machine {
+impl HostedMachine {
     pub(crate) fn apply(
         &self,
         entry: Apply<'_>,
@@ -380,7 +380,7 @@ mod tests {
 
     #[test]
     fn a_panic_while_serving_a_request_fails_that_request_only() {
-        let machine = Machine::new(Box::<Fragile>::default());
+        let machine = HostedMachine::new(Box::<Fragile>::default());
         let (mut reply, stone) = (BytesMut::new(), Bytes::from("stone"));
         for result in [machine.query(&stone, &mut reply), machine.read(&stone, &mut reply)] {
             let Err(Unanswered::Panicked(why)) = result else { panic!("{result:?}") };
@@ -394,7 +394,7 @@ mod tests {
 
     #[test]
     fn checks_may_use_the_text_form_after_an_upgrade_and_entries_after_its_marker() {
-        let machine = Machine::new(Box::<Fragile>::default());
+        let machine = HostedMachine::new(Box::<Fragile>::default());
         let check = |_: &[u8]| scope::allows_text().then_some(1).ok_or(String::new());
         machine.mirror(&Schema::new(1).check(check), InEffect::INITIAL);
         assert_eq!([8, 9].map(|it| machine.check(&Bytes::new(), it).is_ok()), [false, true]);
@@ -409,7 +409,7 @@ mod tests {
     #[test]
     fn a_panic_stops_the_machine_and_says_where_it_was() {
         let calls = Rc::new(Cell::new(0));
-        let machine = Machine::new(Box::new(Fragile(calls.clone())));
+        let machine = HostedMachine::new(Box::new(Fragile(calls.clone())));
         let (mut reply, nothing, stone) = (BytesMut::new(), Bytes::new(), Bytes::from("stone"));
         let entry =
             |payload| Apply { shard: ShardId(0), index: LogIndex(17), term: Term(3), payload };

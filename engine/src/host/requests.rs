@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::{Machine, MemoryApplier, Stopped};
+use super::{HostedMachine, MemoryApplier, Stopped};
 use crate::feed::is_reserved;
 use crate::machine::digests::Digest;
 use crate::machine::panics::contain_request;
@@ -19,7 +19,7 @@ pub(crate) enum Unanswered {
     Panicked(String),
 }
 
-impl Machine {
+impl HostedMachine {
     /// Returns the scope of a request, which may use the formats of `protocol`.
     #[inline]
     fn request_scope(&self, protocol: u8) -> Scope {

@@ -5,13 +5,13 @@ use std::rc::Rc;
 
 use bytes::BytesMut;
 
-use super::{Machine, Stopped};
+use super::{HostedMachine, Stopped};
 use crate::machine::sink::ChunkSink;
 use crate::machine::versions::scope::Scope;
 use crate::{BufferedSnapshot, Restore, SnapshotError, SnapshotStream};
 
 /// Runs a query and sends its answer.
-type HeldQuery = Box<dyn FnOnce(&Machine, &mut BytesMut)>;
+type HeldQuery = Box<dyn FnOnce(&HostedMachine, &mut BytesMut)>;
 
 /// A snapshot in progress, and the queries that wait for it.
 pub(super) struct OpenSnapshot {
@@ -20,7 +20,7 @@ pub(super) struct OpenSnapshot {
 }
 
 impl OpenSnapshot {
-    fn answer_held(&self, machine: &Machine) {
+    fn answer_held(&self, machine: &HostedMachine) {
         let mut scratch = BytesMut::new();
         for query in self.held.take() {
             query(machine, &mut scratch);
@@ -29,7 +29,7 @@ impl OpenSnapshot {
     }
 }
 
-impl Machine {
+impl HostedMachine {
     /// Runs one step of a restore. Its successful end also ends a suspension.
     pub(crate) fn restore(&self, part: Restore<'_>) -> Result<Result<(), SnapshotError>, Stopped> {
         self.answer_held();
@@ -104,7 +104,7 @@ impl Machine {
 
 /// A state machine's snapshot stream, with panics contained.
 pub(crate) struct MachineStream {
-    machine: Machine,
+    machine: HostedMachine,
     open: Rc<OpenSnapshot>,
     /// The scope at the snapshot's index. The version may switch while the stream is filled.
     scope: Scope,

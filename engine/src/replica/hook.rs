@@ -224,7 +224,7 @@ impl Replica {
         if let Some(timers) = &mut state.timers
             && let Some(due) = timers.due.take().filter(|_| self.may_call_hook())
         {
-            let is_short = room != Room::Enough || self.is_history_full();
+            let is_short = room != Room::Enough || self.is_feed_full();
             timers.accepted = is_short.then(|| timers.accepted.unwrap_or(due.last_id));
             if room != Room::None {
                 timers.fired = self.append_expiry().unwrap_or(timers.fired);

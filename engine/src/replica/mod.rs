@@ -20,7 +20,7 @@ use crate::call::answer;
 use crate::client::command::{Committed, Position};
 use crate::client::status::{CoreCounters, ShardStatus};
 use crate::collections::on_demand::OnDemand;
-use crate::host::Machine;
+use crate::host::HostedMachine;
 use crate::limits::{COMMIT_HINT_BYTES, Limits, SHARING_LOOKBACK};
 use crate::log::LogSlots;
 use crate::raft::{
@@ -105,7 +105,7 @@ pub(crate) struct Replica {
     markers: versions::Markers,
     /// Size of the entries stored since the commit index was last stored, including overhead.
     unhinted: usize,
-    machine: Machine,
+    machine: HostedMachine,
     /// `None` if the state machine is in memory.
     pub(crate) durable: Option<Box<durable::Durable>>,
     applied: LogIndex,
@@ -147,7 +147,7 @@ impl Replica {
     pub(crate) fn new(
         id: ShardId,
         raft: Raft,
-        machine: Machine,
+        machine: HostedMachine,
         applied: LogIndex,
         scratch: Scratch,
         limits: Rc<Limits>,
@@ -300,7 +300,7 @@ impl Replica {
 
     /// Starts a restore and returns the state machine, or `None` if a restore is already in
     /// progress.
-    pub(crate) fn begin_restore(&mut self) -> Option<Machine> {
+    pub(crate) fn begin_restore(&mut self) -> Option<HostedMachine> {
         self.redirect_queued_queries();
         self.interrupt_readers();
         let again = std::mem::take(&mut self.refuses);
@@ -331,7 +331,7 @@ impl Replica {
     }
 
     /// Returns the state machine.
-    pub(crate) fn machine(&self) -> &Machine {
+    pub(crate) fn machine(&self) -> &HostedMachine {
         &self.machine
     }
 

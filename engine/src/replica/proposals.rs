@@ -12,7 +12,7 @@ use super::{AcceptedAnswer, ProposeAnswer, Replica};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
 use crate::collections::payloads::{self, LENGTH_BYTES, Payloads};
-use crate::host::Machine;
+use crate::host::HostedMachine;
 use crate::limits::{
     COLLECTED_BYTES_MAX, ENTRY_COST_BYTES, GATHER_BYTES_MIN, MERGE_BUFFER_BYTES,
     PIGGYBACKED_READ_BYTES_MAX,
@@ -64,7 +64,7 @@ impl Incoming {
     }
 
     /// Returns an upper bound on the memory that the request's entries add to the state.
-    pub(super) fn growth(&self, machine: &Machine) -> u64 {
+    pub(super) fn growth(&self, machine: &HostedMachine) -> u64 {
         match self {
             Self::Proposal { payload, .. } => machine.memory_growth(payload),
             Self::Batch { batch: SealedBatch { commands, .. }, .. }
@@ -76,7 +76,7 @@ impl Incoming {
         }
     }
 
-    fn frees_space(&self, machine: &Machine) -> bool {
+    fn frees_space(&self, machine: &HostedMachine) -> bool {
         match self {
             Self::Proposal { payload, .. } => machine.frees_space(payload),
             Self::Batch { batch: SealedBatch { commands, .. }, .. }
@@ -122,7 +122,7 @@ impl Replica {
 
     /// Like [`Replica::propose`], for each command of a round.
     pub(crate) fn propose_round(&mut self, round: Round) {
-        if self.history_may_refuse(round.commands.cost()) {
+        if self.feed_may_refuse(round.commands.cost()) {
             return round.split(&mut |payload, answer| self.propose(payload, None, answer));
         }
         self.enqueue(Incoming::Round(round));
@@ -150,7 +150,7 @@ impl Replica {
                     "too many proposals are waiting for a new leader or a snapshot of this shard";
                 return incoming.refuse(ProposeError::Overloaded(what));
             }
-            if let Some(error) = self.history_refusal(&incoming) {
+            if let Some(error) = self.feed_refusal(&incoming) {
                 return incoming.refuse(error);
             }
             sometimes!(proposal_held);
@@ -159,7 +159,7 @@ impl Replica {
         } else if self.refuses_proposals() {
             let what = "the state machine of this shard is behind";
             return incoming.refuse(ProposeError::Overloaded(what));
-        } else if let Some(error) = self.history_refusal(&incoming) {
+        } else if let Some(error) = self.feed_refusal(&incoming) {
             return incoming.refuse(error);
         }
         self.incoming_bytes = bytes;
@@ -221,7 +221,7 @@ impl Replica {
         self.split_rounds();
         for incoming in std::mem::take(&mut self.incoming) {
             if keep_freeing
-                && (self.changes_history(&incoming) || incoming.frees_space(&self.machine))
+                && (self.changes_feed(&incoming) || incoming.frees_space(&self.machine))
             {
                 sometimes!(space_freeing_admitted);
                 self.incoming_bytes += incoming.cost();

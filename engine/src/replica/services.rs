@@ -7,7 +7,7 @@ use super::Replica;
 use super::proposals::Incoming;
 use super::round::Round;
 use crate::client::metrics::KindMetrics;
-use crate::durable::HistorySource;
+use crate::durable::FeedSource;
 use crate::feed::{Read, is_reserved};
 use crate::machine::layers::Layer;
 use crate::machine::layers::session::{Entry, OrderedEntry, settles_outcome};
@@ -90,10 +90,10 @@ fn has_change(incoming: &Incoming) -> bool {
     }
 }
 
-/// Admitting readers and proposals to a shard that keeps a [history](crate::durable::history).
+/// Admitting readers and proposals to a shard that keeps a [feed](crate::durable::history).
 impl Replica {
-    /// Returns the history for a read.
-    pub(crate) fn history(&self) -> Result<HistorySource, QueryError> {
+    /// Returns the feed for a read.
+    pub(crate) fn feed(&self) -> Result<FeedSource, QueryError> {
         match (self.machine.stopped(), &self.durable) {
             _ if !self.machine.offers_feed() => {
                 Err(QueryError::rejected(self.id, "it keeps no log"))
@@ -101,8 +101,8 @@ impl Replica {
             (Some(reason), _) => {
                 Err(QueryError::Stopped { shard: self.id, reason: reason.to_owned() })
             }
-            (None, Some(durable)) => Ok(HistorySource::OnDisk(durable.worker.clone())),
-            (None, None) => Ok(HistorySource::InMemory(self.machine.clone())),
+            (None, Some(durable)) => Ok(FeedSource::OnDisk(durable.worker.clone())),
+            (None, None) => Ok(FeedSource::InMemory(self.machine.clone())),
         }
     }
 
@@ -111,7 +111,7 @@ impl Replica {
     pub(crate) fn redirect_reader(&self, read: &Read) -> Option<QueryError> {
         let is_misplaced = match self.raft.leader() {
             Some(leader) => read.prefers_leader && leader != self.raft.config().id,
-            None => !self.history().ok()?.feed().has(read.from) && !read.wait.is_zero(),
+            None => !self.feed().ok()?.feed().has(read.from) && !read.wait.is_zero(),
         };
         let is_empty = self.raft.is_damaged() || self.raft.is_freed();
         (is_misplaced || self.restoring || is_empty).then(|| self.redirect())
@@ -122,27 +122,27 @@ impl Replica {
         self.machine.interrupt_readers();
     }
 
-    /// Returns true if `incoming` only changes the history, for example to trim it.
-    pub(super) fn changes_history(&self, incoming: &Incoming) -> bool {
+    /// Returns true if `incoming` only changes the feed, for example to trim it.
+    pub(super) fn changes_feed(&self, incoming: &Incoming) -> bool {
         matches!(incoming, Incoming::Proposal { payload, .. } if is_reserved(payload))
             && self.machine.offers_feed()
     }
 
-    /// Returns true if the history may have no room for some of the next `bytes` bytes.
-    pub(super) fn history_may_refuse(&self, bytes: usize) -> bool {
-        self.history_room().is_some_and(|(room, coming)| {
+    /// Returns true if the feed may have no room for some of the next `bytes` bytes.
+    pub(super) fn feed_may_refuse(&self, bytes: usize) -> bool {
+        self.feed_room().is_some_and(|(room, coming)| {
             coming + bytes as u64 >= room || self.has_uncounted_entries()
         })
     }
 
-    pub(super) fn is_history_full(&self) -> bool {
-        self.history_room().is_some_and(|(room, _)| room == 0)
+    pub(super) fn is_feed_full(&self) -> bool {
+        self.feed_room().is_some_and(|(room, _)| room == 0)
     }
 
-    /// Returns the room in a history that refuses proposals at its limit, and the size of the
+    /// Returns the room in a feed that refuses proposals at its limit, and the size of the
     /// proposals that it has yet to see.
     #[inline]
-    fn history_room(&self) -> Option<(u64, u64)> {
+    fn feed_room(&self) -> Option<(u64, u64)> {
         let (room, backlog) = match &self.durable {
             Some(durable) => (durable.worker.status().usage.room?, durable.backlog_bytes()),
             None => (self.machine.services()?.feed()?.room()?, 0),
@@ -150,11 +150,11 @@ impl Replica {
         Some((room, (backlog + self.incoming_bytes) as u64))
     }
 
-    /// Returns the error for a proposal that the history has no room for. While that depends on
+    /// Returns the error for a proposal that the feed has no room for. While that depends on
     /// entries that are not applied yet, the proposer is asked to try again.
     #[inline]
-    pub(super) fn history_refusal(&self, incoming: &Incoming) -> Option<ProposeError> {
-        let (room, coming) = self.history_room().filter(|_| !self.changes_history(incoming))?;
+    pub(super) fn feed_refusal(&self, incoming: &Incoming) -> Option<ProposeError> {
+        let (room, coming) = self.feed_room().filter(|_| !self.changes_feed(incoming))?;
         if let Incoming::Proposal { payload, .. } = incoming
             && self.machine.layers().first().is_some_and(|layer| layer.is_sessions())
             && settles_outcome(payload)

@@ -41,7 +41,7 @@ fn shard(voters: &[NodeId], entries: Vec<Entry>) -> Replica {
     let config = Config::new(OWN, voters.to_vec(), 1);
     let state = HardState { term, commit, ..HardState::default() };
     let raft = Raft::new(config, state, log, Duration::ZERO).unwrap();
-    let machine = Machine::new(Box::new(Nothing));
+    let machine = HostedMachine::new(Box::new(Nothing));
     Replica::new(ShardId(0), raft, machine, LogIndex(0), Scratch::default(), Default::default())
 }
 
@@ -65,7 +65,7 @@ fn elect(shard: &mut Replica, now: Duration) -> Term {
 /// Returns the only voter of a shard, after it has stored its vote and its first entry.
 fn sole_leader(machine: impl StateMachine + 'static) -> Replica {
     let mut shard = shard(&[OWN], Vec::new());
-    shard.machine = Machine::new(Box::new(machine));
+    shard.machine = HostedMachine::new(Box::new(machine));
     shard.step(Event::Tick { now: Duration::from_secs(2) });
     (0..2).for_each(|_| store(&mut shard));
     shard
@@ -342,7 +342,7 @@ fn what_waits_is_taken_when_the_transfer_is_given_up_and_is_bounded_until_then()
 #[test]
 fn proposals_refused_for_memory_do_not_count_as_waiting() {
     let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
-    shard.machine = Machine::new(Box::new(Growing));
+    shard.machine = HostedMachine::new(Box::new(Growing));
     elect(&mut shard, Duration::from_secs(2));
     let (answer, pending) = oneshot::channel();
     shard.propose(Bytes::from_static(b"x"), None, answer.into());

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::limits::{CLOCK_SKEW_MAX, TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX};
-use crate::machine::layers::timers::{Table, Timer, TimerId, TimerLimits};
+use crate::machine::layers::timers::{TimerTable, Timer, TimerId, TimerLimits};
 
 pub(crate) struct Clock {
     /// Milliseconds since the Unix epoch.
     pub(super) now_ms: u64,
     /// The id of the newest timer. An undo leaves it, because the machine may have kept that id.
     pub(super) last_id: u64,
-    pub(super) timers: Table,
+    pub(super) timers: TimerTable,
     /// The timers that the current call has changed, and their previous values.
     undo: Vec<(TimerId, Option<Timer>)>,
     /// The timers that were added or removed since the last commit.
@@ -21,7 +21,7 @@ pub(crate) struct Clock {
 
 impl Clock {
     pub(super) fn new(now_ms: u64, last_id: u64) -> Box<Self> {
-        let timers = Table::restored(TimerLimits {
+        let timers = TimerTable::restored(TimerLimits {
             timers: TIMERS_MAX,
             payload_bytes: TIMER_PAYLOAD_BYTES_MAX,
             bytes: TIMERS_BYTES,

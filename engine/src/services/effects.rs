@@ -20,12 +20,12 @@ use crate::limits::{
 pub use crate::machine::layers::timers::TimerId;
 
 thread_local! {
-    static STATE: Cell<State> = const { Cell::new(State::OUTSIDE) };
+    static STATE: Cell<EffectState> = const { Cell::new(EffectState::OUTSIDE) };
     static LENT: RefCell<Lent> = const { RefCell::new(Lent { clock: None, events: Vec::new() }) };
 }
 
 #[derive(Clone, Copy)]
-struct State {
+struct EffectState {
     takes_events: bool,
     /// Whether `LENT` holds anything. This is cheaper to read, because it has no destructor.
     is_lent: bool,
@@ -34,7 +34,7 @@ struct State {
     bytes: u32,
 }
 
-impl State {
+impl EffectState {
     const OUTSIDE: Self =
         Self { takes_events: false, is_lent: false, history: HistoryId(0), bytes: 0 };
 }
@@ -64,18 +64,18 @@ pub(crate) fn collect<T>(
     struct Unwinding;
     impl Drop for Unwinding {
         fn drop(&mut self) {
-            STATE.set(State::OUTSIDE);
+            STATE.set(EffectState::OUTSIDE);
             LENT.take();
         }
     }
-    STATE.set(State { takes_events: !refuses_events, is_lent: clock.is_some(), history, bytes: 0 });
+    STATE.set(EffectState { takes_events: !refuses_events, is_lent: clock.is_some(), history, bytes: 0 });
     if clock.is_some() {
         LENT.with_borrow_mut(|lent| lent.clock = clock);
     }
     let guard = Unwinding;
     let result = code();
     std::mem::forget(guard);
-    (result, STATE.replace(State::OUTSIDE).is_lent.then(|| LENT.take()))
+    (result, STATE.replace(EffectState::OUTSIDE).is_lent.then(|| LENT.take()))
 }
 
 /// Returns the memory that the effects of the current [`collect`] have taken.
@@ -86,7 +86,7 @@ pub(crate) fn bytes() -> usize {
 
 fn count_effect(bytes: usize) {
     let bytes = STATE.get().bytes.saturating_add((bytes + size_of::<Vec<u8>>()) as u32);
-    STATE.set(State { is_lent: true, bytes, ..STATE.get() });
+    STATE.set(EffectState { is_lent: true, bytes, ..STATE.get() });
 }
 
 /// Why an effect was refused. All replicas refuse it alike.

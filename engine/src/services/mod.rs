@@ -34,7 +34,7 @@ use self::clock::Clock;
 use self::effects::{EffectContext, Lent};
 use self::format::{Head, View, decode_timers, encode_timer};
 use crate::feed::{
-    self, Durability, History, HistoryFiles, Lineage, MemoryFiles, Question, Retention, Stamp,
+    self, Durability, StoredFeed, HistoryFiles, Lineage, MemoryFiles, Question, Retention, Stamp,
 };
 use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::machine::digests::Digest;
@@ -85,7 +85,7 @@ pub(crate) struct Services {
     clock: Option<Box<Clock>>,
     plan: Option<FeedPlan>,
     /// Once opened, it stays open even without a feed, because a view may still need its files.
-    history: Option<Box<History>>,
+    feed: Option<Box<StoredFeed>>,
     has_events: bool,
     lineage: Lineage,
     /// Whether the shard has applied `Marker::Name`.
@@ -110,7 +110,7 @@ impl Services {
     pub(crate) fn new(plan: Option<FeedPlan>) -> Result<Self, MachineError> {
         let mut services = Self { plan, ..Self::default() };
         if services.keeps_commands() {
-            services.open_history()?;
+            services.open_feed()?;
         }
         Ok(services)
     }
@@ -135,39 +135,39 @@ impl Services {
         self.is_named
     }
 
-    pub(crate) fn feed(&self) -> Option<&History> {
-        self.history.as_deref().filter(|_| self.has_feed())
+    pub(crate) fn feed(&self) -> Option<&StoredFeed> {
+        self.feed.as_deref().filter(|_| self.has_feed())
     }
 
-    pub(crate) fn feed_mut(&mut self) -> Option<&mut History> {
+    pub(crate) fn feed_mut(&mut self) -> Option<&mut StoredFeed> {
         let has_feed = self.has_feed();
-        self.history.as_deref_mut().filter(|_| has_feed)
+        self.feed.as_deref_mut().filter(|_| has_feed)
     }
 
     /// Changes how the feed becomes durable. It must be cleared next.
     pub(crate) fn set_durability(&mut self, durability: Durability) {
-        self.history.iter_mut().for_each(|it| it.set_durability(durability.clone()));
+        self.feed.iter_mut().for_each(|it| it.set_durability(durability.clone()));
         self.plan.iter_mut().for_each(|it| it.durability = durability.clone());
     }
 
-    fn open_history(&mut self) -> Result<&mut History, MachineError> {
-        let history = match (self.history.take(), &self.plan) {
-            (Some(history), _) => history,
+    fn open_feed(&mut self) -> Result<&mut StoredFeed, MachineError> {
+        let feed = match (self.feed.take(), &self.plan) {
+            (Some(feed), _) => feed,
             (None, Some(it)) => {
-                Box::new(History::new((it.open)()?, it.retention, it.durability.clone()))
+                Box::new(StoredFeed::new((it.open)()?, it.retention, it.durability.clone()))
             }
             (None, None) => return Err(MachineError::failed("it has no files for its feed")),
         };
-        Ok(self.history.insert(history))
+        Ok(self.feed.insert(feed))
     }
 
-    pub(crate) fn start_feed(&mut self) -> Result<&mut History, MachineError> {
+    pub(crate) fn start_feed(&mut self) -> Result<&mut StoredFeed, MachineError> {
         if !self.has_feed() {
             // A crash may have left files that no record describes.
-            self.open_history()?.clear()?;
+            self.open_feed()?.clear()?;
             self.has_events = true;
         }
-        self.open_history()
+        self.open_feed()
     }
 
     /// Returns the argument for [`effects::collect`].
@@ -186,7 +186,7 @@ impl Services {
 
     /// Appends a command that the machine has applied, if the shard keeps those.
     pub(crate) fn keep(&mut self, index: LogIndex, command: &[u8]) -> Result<(), MachineError> {
-        if self.keeps_commands() { self.open_history()?.append(index, command) } else { Ok(()) }
+        if self.keeps_commands() { self.open_feed()?.append(index, command) } else { Ok(()) }
     }
 
     /// Starts the clock, or advances it.
@@ -206,7 +206,7 @@ impl Services {
     }
 
     pub(crate) fn begin_history(&mut self, id: HistoryId, origin: ShardId) {
-        self.lineage.begin(id, origin, self.feed().map_or(LogIndex(1), History::end));
+        self.lineage.begin(id, origin, self.feed().map_or(LogIndex(1), StoredFeed::end));
     }
 
     pub(crate) fn name_history(&mut self, id: HistoryId, shard: ShardId) {
@@ -240,7 +240,7 @@ impl Services {
             return feed.answer(question, &self.lineage, reply);
         }
         let retention = self.plan.as_ref().map(|plan| plan.retention).unwrap_or_default();
-        History::new(Arc::new(MemoryFiles::default()), retention, Durability::AtFlush).answer(
+        StoredFeed::new(Arc::new(MemoryFiles::default()), retention, Durability::AtFlush).answer(
             question,
             &self.lineage,
             reply,
@@ -252,7 +252,7 @@ impl Services {
 impl Services {
     /// Adds the next timer and the feed's next tick to the schedule of the machine's hook.
     pub(crate) fn hook_times(&self, machine: HookTimes) -> HookTimes {
-        let ticks = self.feed().map_or(HookTimes::NEVER, History::tick_times);
+        let ticks = self.feed().map_or(HookTimes::NEVER, StoredFeed::tick_times);
         HookTimes { every: machine.every.or(ticks.every), ..machine }
             .or_at(ticks.at_unix_ms)
             .or_at(self.clock.as_ref().and_then(|clock| clock.timers.next_ms()))
@@ -280,13 +280,13 @@ impl Services {
 
     pub(crate) fn usage(&self) -> Usage {
         let feed = self.feed();
-        let (feed_bytes, dropped_bytes) = feed.map_or((0, 0), History::kept_and_dropped_bytes);
+        let (feed_bytes, dropped_bytes) = feed.map_or((0, 0), StoredFeed::kept_and_dropped_bytes);
         Usage {
             timers: self.clock.as_ref().map_or(0, |clock| clock.timers.len() as u64),
             feed_bytes,
             dropped_bytes,
-            reader_lag: feed.map_or(0, History::reader_lag),
-            room: feed.and_then(History::room),
+            reader_lag: feed.map_or(0, StoredFeed::reader_lag),
+            room: feed.and_then(StoredFeed::room),
             has_feed: self.has_feed(),
             is_named: self.is_named,
         }
@@ -295,13 +295,13 @@ impl Services {
     /// Returns the size of the timers and of the feed's files.
     pub(crate) fn bytes(&self) -> u64 {
         self.clock.as_ref().map_or(0, |clock| clock.timers.bytes())
-            + self.feed().map_or(0, History::disk_bytes)
+            + self.feed().map_or(0, StoredFeed::disk_bytes)
     }
 
     /// Returns a digest of the timers and of the extent of the feed. It is the default without any.
     pub(crate) fn digest(&self, schema: &Schema) -> Digest {
         let timers = self.clock.iter().flat_map(|clock| clock.timers.share());
-        let events = self.feed().map(History::digest);
+        let events = self.feed().map(StoredFeed::digest);
         let timers = timers.map(|(id, it)| match schema.digest_of(&it.payload) {
             Some(command) => {
                 Digest::of([id.0, it.at_ms, command].map(u64::to_le_bytes).as_flattened())
@@ -339,7 +339,7 @@ impl Services {
                  this node with the previous program"
             )));
         }
-        if self.has_feed() { self.open_history()?.open(records) } else { Ok(()) }
+        if self.has_feed() { self.open_feed()?.open(records) } else { Ok(()) }
     }
 
     /// Ends a batch, and returns the changes to the records.
@@ -362,7 +362,7 @@ impl Services {
     /// Ends a batch of a machine that has no records.
     pub(crate) fn commit_in_memory(&mut self) -> Result<(), MachineError> {
         self.clock.iter_mut().for_each(|clock| clock.changed.clear());
-        self.feed_mut().map_or(Ok(()), History::commit_in_memory)
+        self.feed_mut().map_or(Ok(()), StoredFeed::commit_in_memory)
     }
 
     fn head(&self) -> Option<Vec<u8>> {
@@ -389,7 +389,7 @@ impl Services {
     pub(crate) fn clear(&mut self) -> Result<(), MachineError> {
         (self.clock, self.has_events, self.loading) = (None, false, Loading::Start);
         (self.lineage, self.is_named) = Default::default();
-        self.history.as_deref_mut().map_or(Ok(()), History::clear)
+        self.feed.as_deref_mut().map_or(Ok(()), StoredFeed::clear)
     }
 
     /// Adds the next chunk of a view. Returns false if the chunk is the machine's.
@@ -413,7 +413,7 @@ impl Services {
                 self.expect_timers(count);
             }
             Loading::Feed => {
-                if self.open_history()?.load(chunk)? {
+                if self.open_feed()?.load(chunk)? {
                     self.loading = Loading::Machine;
                 }
             }

@@ -30,9 +30,9 @@ fn fire_all(services: &mut Services, now_ms: u64) -> Vec<Bytes> {
     std::iter::from_fn(|| services.fire(now_ms)).collect()
 }
 
-struct Machine;
+struct FixedView;
 
-impl StateView for Machine {
+impl StateView for FixedView {
     fn read(&self, _: &[u8], chunk: &mut ChunkSink<'_>) -> Result<Option<Vec<u8>>, MachineError> {
         chunk.put(b"machine").unwrap();
         Ok(None)
@@ -41,7 +41,7 @@ impl StateView for Machine {
 
 fn chunks(services: &mut Services) -> Vec<Vec<u8>> {
     services.commit_in_memory().unwrap();
-    let (view, mut position) = (services.view(Box::new(Machine)), Some(Vec::new()));
+    let (view, mut position) = (services.view(Box::new(FixedView)), Some(Vec::new()));
     let mut buffer = AlignedBuf::arbitrary(SNAPSHOT_CHUNK_BYTES_MAX);
     let next = || {
         let mut chunk = ChunkSink::with_target(&mut buffer, 64);

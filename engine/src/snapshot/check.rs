@@ -6,7 +6,7 @@ use coracle_wal::{Disk, DiskFile, OpenMode};
 
 use crate::machine::durable::MachineError;
 use crate::machine::stored_files::Cursor;
-use crate::snapshot::name::{FileName, Kind};
+use crate::snapshot::name::{FileName, FileKind};
 use crate::snapshot::open::{Sheet, sheet};
 use crate::snapshot::problem::Problem;
 use crate::snapshot::{Manifest, ReadError, SnapshotId, SnapshotStore, label};
@@ -50,13 +50,13 @@ impl<D: Disk> SnapshotStore<D> {
         let damaged = |name: FileName, kind| {
             Err(MachineError::damaged(Problem { id, file: name.text(), kind }.to_string()))
         };
-        let name = FileName::new(id, Kind::Manifest);
+        let name = FileName::new(id, FileKind::Manifest);
         let file = open(name).await?;
         let found = sheet(disk, &file, file.size().await?, log_id, name).await;
         if let Sheet::Bad(kind) = found.map_err(MachineError::failed)? {
             return damaged(name, kind);
         }
-        let name = FileName::new(id, Kind::Chunks);
+        let name = FileName::new(id, FileKind::Chunks);
         if !self.0.state.borrow().files.contains_key(&name) {
             return Ok(());
         }

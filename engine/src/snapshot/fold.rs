@@ -15,7 +15,7 @@ use futures_util::future::{Either, select};
 
 use crate::apply::EntryFormat;
 use crate::env::Env;
-use crate::host::{Machine, MachineStream};
+use crate::host::{HostedMachine, MachineStream};
 use crate::limits::{FOLD_READ_TIMEOUT, FOLD_READ_TRIES, LOG_READ_RETRY_PAUSE};
 use crate::machine::panics::contain_panic;
 use crate::raft::membership::Configuration;
@@ -56,7 +56,7 @@ impl FoldTask {
         make: impl FnOnce(ShardId) -> Result<Box<dyn StateMachine>, String>,
     ) {
         let made = contain_panic(|| make(self.shard)).and_then(|made| made);
-        let made = made.map(|machine| Machine::with_format(machine, self.format, &[]));
+        let made = made.map(|machine| HostedMachine::with_format(machine, self.format, &[]));
         let mut stream = None;
         while let Some((step, answer)) = self.steps.next().await {
             let _ = answer.send(match &made {
@@ -69,7 +69,7 @@ impl FoldTask {
 
     fn perform(
         &self,
-        machine: &Machine,
+        machine: &HostedMachine,
         stream: &mut Option<MachineStream>,
         step: Step,
     ) -> Result<Option<Filled>, TakeError> {

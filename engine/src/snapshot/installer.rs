@@ -27,7 +27,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 use crate::env::Env;
-use crate::host::{Machine, Stopped};
+use crate::host::{HostedMachine, Stopped};
 use crate::limits::{PULL_RETRY_PAUSE, PULLS_MAX, REFUSED_RETRY_PAUSE};
 use crate::snapshot::transfer::pull::{PullError, PullProgress};
 use crate::snapshot::{Manifest, ReadError, SnapshotId, SnapshotStore};
@@ -189,7 +189,7 @@ pub(crate) async fn restore<E: Env>(
     env: &E,
     store: &SnapshotStore<E::Disk>,
     manifest: &Manifest,
-    machine: &Machine,
+    machine: &HostedMachine,
 ) -> Result<(), RestoreError> {
     let mut chunks = store.reader(manifest.id).await?.sequential(0);
     machine.restore(Restore::Begin)??;

@@ -31,7 +31,7 @@ impl SnapshotId {
     /// Returns the names of the snapshot's manifest file and chunk file.
     #[must_use]
     pub fn file_names(self) -> [String; 2] {
-        [Kind::Manifest, Kind::Chunks].map(|kind| FileName::new(self, kind).to_string())
+        [FileKind::Manifest, FileKind::Chunks].map(|kind| FileName::new(self, kind).to_string())
     }
 
     /// Returns a description of the first invalid field.
@@ -49,7 +49,7 @@ impl SnapshotId {
 
 /// The kind of a snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum FileKind {
     /// The manifest of a complete, durable snapshot. It sorts first, so that a manifest is handled
     /// before its chunks.
     Manifest,
@@ -61,22 +61,22 @@ pub(super) enum Kind {
     Chunks,
 }
 
-const KINDS: [(Kind, &str); 4] = [
-    (Kind::Manifest, "manifest"),
-    (Kind::Offer, "offer"),
-    (Kind::Part, "part"),
-    (Kind::Chunks, "chunks"),
+const KINDS: [(FileKind, &str); 4] = [
+    (FileKind::Manifest, "manifest"),
+    (FileKind::Offer, "offer"),
+    (FileKind::Part, "part"),
+    (FileKind::Chunks, "chunks"),
 ];
 
 /// The parsed name of a snapshot file. Names sort by snapshot, then by kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FileName {
     pub(super) id: SnapshotId,
-    pub(super) kind: Kind,
+    pub(super) kind: FileKind,
 }
 
 impl FileName {
-    pub(super) fn new(id: SnapshotId, kind: Kind) -> Self {
+    pub(super) fn new(id: SnapshotId, kind: FileKind) -> Self {
         Self { id, kind }
     }
 

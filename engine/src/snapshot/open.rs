@@ -32,7 +32,7 @@ use futures_util::stream::{self, StreamExt};
 use crate::limits::{SNAPSHOT_MANIFEST_BYTES_MAX, SNAPSHOTS_OPENED_AT_ONCE_MAX};
 use crate::snapshot::error::OpenError;
 use crate::snapshot::manifest::{HEAD_BYTES, INLINE_CHUNKS_OFFSET};
-use crate::snapshot::name::{FileName, Kind};
+use crate::snapshot::name::{FileName, FileKind};
 use crate::snapshot::problem::{Problem, ProblemKind};
 use crate::snapshot::store::{FileSizes, Shared, SnapshotStore, State};
 use crate::snapshot::{Manifest, SnapshotId, label};
@@ -92,7 +92,7 @@ fn classify(found: BTreeMap<SnapshotId, Found>) -> Verdict {
                 Err(problem) => verdict.problems.push(problem),
             }
             if files.offer.is_some() {
-                verdict.left_over.push(name(Kind::Offer));
+                verdict.left_over.push(name(FileKind::Offer));
             }
             continue;
         }
@@ -101,11 +101,11 @@ fn classify(found: BTreeMap<SnapshotId, Found>) -> Verdict {
                 verdict.offers.push(manifest);
                 continue;
             }
-            (Some(Sheet::Bad(_)), _) => verdict.left_over.push(name(Kind::Offer)),
+            (Some(Sheet::Bad(_)), _) => verdict.left_over.push(name(FileKind::Offer)),
             (None, _) => {}
         }
         if files.chunks.is_some() {
-            verdict.left_over.push(name(Kind::Chunks));
+            verdict.left_over.push(name(FileKind::Chunks));
         }
     }
     let newer_than = |id: SnapshotId, others: &[Rc<Manifest>]| {
@@ -118,8 +118,8 @@ fn classify(found: BTreeMap<SnapshotId, Found>) -> Verdict {
         let newest = !verdict.offers[place + 1..].iter().any(|other| other.id.shard == id.shard);
         if !newest || !newer_than(id, &verdict.good) {
             verdict.offers.remove(place);
-            verdict.left_over.push(FileName::new(id, Kind::Offer));
-            verdict.left_over.push(FileName::new(id, Kind::Chunks));
+            verdict.left_over.push(FileName::new(id, FileKind::Offer));
+            verdict.left_over.push(FileName::new(id, FileKind::Chunks));
         }
     }
     verdict
@@ -138,16 +138,16 @@ fn judge(
     };
     let manifest = match sheet {
         Sheet::Good(manifest) => manifest,
-        Sheet::Bad(kind) => return problem(Kind::Manifest, kind),
+        Sheet::Bad(kind) => return problem(FileKind::Manifest, kind),
     };
     let expected = manifest.file_bytes();
     match chunks {
-        None => problem(Kind::Chunks, ProblemKind::ChunksMissing),
+        None => problem(FileKind::Chunks, ProblemKind::ChunksMissing),
         Some(found) if found < expected => {
-            problem(Kind::Chunks, ProblemKind::ChunksShort { found, expected })
+            problem(FileKind::Chunks, ProblemKind::ChunksShort { found, expected })
         }
         Some(_) => match label {
-            Some(kind) => problem(Kind::Chunks, kind),
+            Some(kind) => problem(FileKind::Chunks, kind),
             None => Ok(manifest),
         },
     }
@@ -175,7 +175,7 @@ impl<D: Disk> SnapshotStore<D> {
         let verdict = classify(found);
 
         let mut state = State { files: FileSizes::new(files), ..State::default() };
-        state.garbage.extend(names.iter().filter(|name| name.kind == Kind::Part));
+        state.garbage.extend(names.iter().filter(|name| name.kind == FileKind::Part));
         state.garbage.extend(verdict.left_over.iter().filter(|name| names.contains(name)));
         state.damaged.extend(verdict.problems.iter().map(|problem| problem.id));
         verdict.good.iter().for_each(|manifest| state.hold(manifest.clone()));
@@ -249,7 +249,7 @@ async fn look_at<D: Disk>(
         let (file, bytes) = open(disk, *name).await?;
         sizes.push((*name, bytes));
         match name.kind {
-            Kind::Manifest => {
+            FileKind::Manifest => {
                 let sheet = sheet(disk, &file, bytes, log_id, *name).await?;
                 if let Sheet::Good(manifest) = &sheet
                     && !name.id.shard.is_fixed()
@@ -259,9 +259,9 @@ async fn look_at<D: Disk>(
                 }
                 found.manifest = Some(sheet);
             }
-            Kind::Offer => found.offer = Some(sheet(disk, &file, bytes, log_id, *name).await?),
-            Kind::Part => {}
-            Kind::Chunks => {
+            FileKind::Offer => found.offer = Some(sheet(disk, &file, bytes, log_id, *name).await?),
+            FileKind::Part => {}
+            FileKind::Chunks => {
                 found.chunks = Some(bytes);
                 if let Some(Sheet::Good(manifest)) = &found.manifest {
                     let checked = label::check(disk, &file, manifest, log_id).await;

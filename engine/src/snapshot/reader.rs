@@ -14,7 +14,7 @@ use futures_util::stream::FuturesOrdered;
 use crate::limits::SNAPSHOT_READS_IN_FLIGHT_MAX;
 use crate::snapshot::error::{Damage, ReadError};
 use crate::snapshot::manifest::{INLINE_CHUNKS_OFFSET, padded, position};
-use crate::snapshot::name::{FileName, Kind};
+use crate::snapshot::name::{FileName, FileKind};
 use crate::snapshot::store::{Pin, SnapshotStore};
 use crate::snapshot::{Manifest, SnapshotId};
 
@@ -45,9 +45,9 @@ pub(super) struct Source<D: Disk> {
 }
 
 impl<D: Disk> Source<D> {
-    pub(super) fn new(disk: D, file: D::File, kind: Kind, manifest: Rc<Manifest>) -> Self {
+    pub(super) fn new(disk: D, file: D::File, kind: FileKind, manifest: Rc<Manifest>) -> Self {
         let name = FileName::new(manifest.id, kind).text().into();
-        let start = if kind == Kind::Chunks { 0 } else { INLINE_CHUNKS_OFFSET };
+        let start = if kind == FileKind::Chunks { 0 } else { INLINE_CHUNKS_OFFSET };
         let (places, buffer_bytes) = (manifest.places(), manifest.buffer_bytes());
         Self { disk, file, name, manifest, start, places, buffer_bytes }
     }
@@ -127,8 +127,8 @@ impl<D: Disk> SnapshotStore<D> {
         let missing = || ReadError::Missing { id };
         let pin = self.pin(id).ok_or_else(missing)?;
         let manifest = self.manifest(id).ok_or_else(missing)?;
-        let has_file = self.0.state.borrow().files.contains_key(&FileName::new(id, Kind::Chunks));
-        let kind = if has_file { Kind::Chunks } else { Kind::Manifest };
+        let has_file = self.0.state.borrow().files.contains_key(&FileName::new(id, FileKind::Chunks));
+        let kind = if has_file { FileKind::Chunks } else { FileKind::Manifest };
         let name = FileName::new(id, kind).text();
         let disk = self.0.disk.clone();
         let open = async || disk.open(&name, OpenMode::Existing).await;

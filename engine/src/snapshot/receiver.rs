@@ -8,7 +8,7 @@ use coracle_wal::{AlignedBuf, Disk, OpenMode};
 use crate::identity::ClusterUuid;
 use crate::snapshot::error::{ChunkError, ReadError, WriteError};
 use crate::snapshot::manifest::{padded, position};
-use crate::snapshot::name::{FileName, Kind};
+use crate::snapshot::name::{FileName, FileKind};
 use crate::snapshot::pipe::Pipe;
 use crate::snapshot::reader::{Ahead, Source};
 use crate::snapshot::store::{Shared, SnapshotStore};
@@ -148,7 +148,7 @@ impl<D: Disk> SnapshotStore<D> {
         let resumed = known.is_some();
         let manifest = known.unwrap_or_else(|| Rc::new(manifest));
         shared.state.borrow_mut().offers.insert(id.shard, manifest.clone());
-        let pipe = Pipe::new(file, FileName::new(id, Kind::Chunks), manifest.buffer_bytes());
+        let pipe = Pipe::new(file, FileName::new(id, FileKind::Chunks), manifest.buffer_bytes());
         let present = Present::none(manifest.chunks.len());
         let places = manifest.places();
         let mut receiver = Receiver { pipe, manifest, places, present, claim };
@@ -183,7 +183,7 @@ async fn begin<D: Disk>(
     manifest: &Manifest,
     turn: &Turn<'_>,
 ) -> Result<D::File, WriteError> {
-    let offer = FileName::new(manifest.id, Kind::Offer);
+    let offer = FileName::new(manifest.id, FileKind::Offer);
     shared.write_file(offer, &manifest.encode(&shared.log_id), turn).await?;
     let file = new_chunks(shared, manifest, turn).await?;
     shared.sync_dir(turn).await?;
@@ -196,7 +196,7 @@ async fn new_chunks<D: Disk>(
     manifest: &Manifest,
     turn: &Turn<'_>,
 ) -> Result<D::File, WriteError> {
-    let name = FileName::new(manifest.id, Kind::Chunks);
+    let name = FileName::new(manifest.id, FileKind::Chunks);
     let file = shared.create(name, turn).await?;
     reserve(shared, &file, manifest).await?;
     Ok(file)
@@ -207,7 +207,7 @@ async fn reserve<D: Disk>(
     file: &D::File,
     manifest: &Manifest,
 ) -> Result<(), WriteError> {
-    let name = FileName::new(manifest.id, Kind::Chunks);
+    let name = FileName::new(manifest.id, FileKind::Chunks);
     shared.allocate(file, name, manifest.file_bytes() + BLOCK_BYTES as u64).await
 }
 
@@ -216,7 +216,7 @@ async fn reopen<D: Disk>(
     shared: &Shared<D>,
     id: SnapshotId,
 ) -> Result<Option<D::File>, WriteError> {
-    let name = FileName::new(id, Kind::Chunks);
+    let name = FileName::new(id, FileKind::Chunks);
     if !shared.state.borrow().files.contains_key(&name) {
         return Ok(None);
     }
@@ -237,7 +237,7 @@ async fn go_on<D: Disk>(
         // Rewrite the offer file, which later becomes the manifest. Like the chunks, it may exist
         // only in a cache: see `Receiver::find`.
         let name = |kind| FileName::new(manifest.id, kind);
-        let (part, offer) = (name(Kind::Part), name(Kind::Offer));
+        let (part, offer) = (name(FileKind::Part), name(FileKind::Offer));
         shared.write_file(part, &manifest.encode(&shared.log_id), turn).await?;
         shared.sync_dir(turn).await?;
         shared.put_in_place(part, offer, turn).await?;
@@ -266,7 +266,7 @@ impl<D: Disk> Receiver<D> {
         };
         let disk = self.claim.shared.disk.clone();
         let source =
-            Rc::new(Source::new(disk, self.pipe.file.clone(), Kind::Chunks, self.manifest.clone()));
+            Rc::new(Source::new(disk, self.pipe.file.clone(), FileKind::Chunks, self.manifest.clone()));
         let mut ahead = Ahead::new(source, 0);
         while let Some((number, result, mut buf)) = ahead.next().await {
             match result {
@@ -405,7 +405,7 @@ impl<D: Disk> Receiver<D> {
             drop(turn);
             return Err(self.fail(error).await);
         }
-        let (offer, name) = (FileName::new(id, Kind::Offer), FileName::new(id, Kind::Manifest));
+        let (offer, name) = (FileName::new(id, FileKind::Offer), FileName::new(id, FileKind::Manifest));
         // Renaming the offer file is enough. It already holds the manifest, and both it and the
         // chunk file's name are durable.
         shared.put_in_place(offer, name, &turn).await?;

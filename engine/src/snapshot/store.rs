@@ -14,7 +14,7 @@ use futures_channel::oneshot;
 use crate::identity::ClusterUuid;
 use crate::raft::membership::Configuration;
 use crate::snapshot::error::{OpenError, WriteError};
-use crate::snapshot::name::{FileName, Kind};
+use crate::snapshot::name::{FileName, FileKind};
 use crate::snapshot::pipe::Pipe;
 use crate::snapshot::{Manifest, SnapshotId};
 use crate::task::fifo_lock::{FifoLock, Turn};
@@ -181,7 +181,7 @@ impl State {
     /// Marks all files of `id` as garbage.
     pub(super) fn give_up(&mut self, id: SnapshotId) {
         self.damaged.remove(&id);
-        let files = [Kind::Manifest, Kind::Offer, Kind::Part, Kind::Chunks];
+        let files = [FileKind::Manifest, FileKind::Offer, FileKind::Part, FileKind::Chunks];
         let there = files.map(|kind| FileName::new(id, kind));
         self.garbage.extend(there.iter().filter(|name| self.files.contains_key(name)));
     }
@@ -333,7 +333,7 @@ impl<D: Disk> SnapshotStore<D> {
     pub fn newest_disk_bytes(&self, shard: ShardId) -> u64 {
         let Some(newest) = self.newest(shard) else { return 0 };
         let files = &self.0.state.borrow().files;
-        let kinds = [Kind::Manifest, Kind::Chunks].map(|kind| FileName::new(newest.id, kind));
+        let kinds = [FileKind::Manifest, FileKind::Chunks].map(|kind| FileName::new(newest.id, kind));
         kinds.iter().filter_map(|name| files.get(name)).sum()
     }
 
@@ -341,7 +341,7 @@ impl<D: Disk> SnapshotStore<D> {
     #[must_use]
     pub fn writing_bytes(&self) -> u64 {
         let state = self.0.state.borrow();
-        let chunks = |id: &SnapshotId| state.files.get(&FileName::new(*id, Kind::Chunks));
+        let chunks = |id: &SnapshotId| state.files.get(&FileName::new(*id, FileKind::Chunks));
         state.writing.values().filter_map(chunks).sum()
     }
 
@@ -649,7 +649,7 @@ impl<D: Disk> Shared<D> {
                 return Err(latched.clone());
             }
             let garbage = state.garbage.iter().copied();
-            garbage.partition::<Vec<_>, _>(|name| name.kind != Kind::Chunks)
+            garbage.partition::<Vec<_>, _>(|name| name.kind != FileKind::Chunks)
         };
         let mut freed = 0;
         let mut failure = None;
@@ -710,7 +710,7 @@ impl<D: Disk> Shared<D> {
             }
             Ok(()) | Err(_) => {}
         }
-        if name.kind == Kind::Chunks {
+        if name.kind == FileKind::Chunks {
             // The space is freed only once the file is closed.
             self.left.borrow_mut().retain(|_, pipe| pipe.name() != name);
         }

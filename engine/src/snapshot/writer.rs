@@ -10,7 +10,7 @@ use crate::limits::{SNAPSHOT_ALLOCATION_BYTES_MAX, SNAPSHOT_CHUNK_BYTES_MAX, SNA
 use crate::raft::membership::Configuration;
 use crate::snapshot::error::WriteError;
 use crate::snapshot::manifest::{INLINE_CHUNKS_OFFSET, padded};
-use crate::snapshot::name::{FileName, Kind};
+use crate::snapshot::name::{FileName, FileKind};
 use crate::snapshot::pipe::Pipe;
 use crate::snapshot::store::{Shared, SnapshotStore, Unsynced};
 use crate::snapshot::{Chunk, Manifest, ManifestError, SnapshotId, label};
@@ -62,7 +62,7 @@ impl<D: Disk> SnapshotStore<D> {
         let turn = self.0.gate.enter().await;
         let claim = self.claim(id, &turn)?;
         self.0.clear(id, &turn).await?;
-        let name = FileName::new(id, Kind::Chunks);
+        let name = FileName::new(id, FileKind::Chunks);
         let pipe = Pipe::new(self.0.create(name, &turn).await?, name, SNAPSHOT_CHUNK_BYTES_MAX);
         Ok(Writer { pipe, chunks: Vec::new(), position: 0, allocated: 0, claim })
     }
@@ -116,11 +116,11 @@ impl<D: Disk> Claim<D> {
             &shared.log_id,
             AlignedBuf::zeroed(BLOCK_BYTES),
         ));
-        let name = FileName::new(id, Kind::Chunks);
+        let name = FileName::new(id, FileKind::Chunks);
         shared.reserve(name, bytes.len() as u64)?;
         // The disk budget has a margin for a few manifests, but not for those of a whole group.
         if !is_first {
-            shared.reserve(FileName::new(id, Kind::Part), BLOCK_BYTES as u64)?;
+            shared.reserve(FileName::new(id, FileKind::Part), BLOCK_BYTES as u64)?;
         }
         // Wait for both, because a file must not be removed while writes are in flight.
         let written =
@@ -142,7 +142,7 @@ impl<D: Disk> Claim<D> {
         assert!(bytes.len() as u64 <= INLINE_CHUNKS_OFFSET, "{id} is not small");
         bytes.resize(INLINE_CHUNKS_OFFSET as usize, 0);
         bytes.extend_from_slice(chunks);
-        let name = FileName::new(*id, Kind::Part);
+        let name = FileName::new(*id, FileKind::Part);
         shared.reserve(name, bytes.len() as u64)?;
         shared.write_unsynced(name, &bytes, turn).await
     }
@@ -166,7 +166,7 @@ impl<D: Disk> Claim<D> {
         let Self { shared, id, .. } = self;
         shared.state.borrow().check_new(*id)?;
         let bytes = manifest.encode(&shared.log_id);
-        shared.write_unsynced(FileName::new(*id, Kind::Part), &bytes, turn).await
+        shared.write_unsynced(FileName::new(*id, FileKind::Part), &bytes, turn).await
     }
 
     /// Renames the manifest, which completes the snapshot. Its files must be durable.
@@ -175,7 +175,7 @@ impl<D: Disk> Claim<D> {
         manifest: Manifest,
         turn: &Turn<'_>,
     ) -> Result<Rc<Manifest>, WriteError> {
-        let [part, name] = [Kind::Part, Kind::Manifest].map(|kind| FileName::new(self.id, kind));
+        let [part, name] = [FileKind::Part, FileKind::Manifest].map(|kind| FileName::new(self.id, kind));
         // The names of the chunk file and the temporary manifest must be durable before the rename
         // marks the snapshot as complete.
         self.shared.sync_dir(turn).await?;
@@ -254,7 +254,7 @@ impl<D: Disk> Writer<D> {
         }
         let step = (self.allocated / 8).min(SNAPSHOT_ALLOCATION_BYTES_MAX);
         let size = needed.max(padded((self.allocated + step) as usize) as u64);
-        let name = FileName::new(self.id(), Kind::Chunks);
+        let name = FileName::new(self.id(), FileKind::Chunks);
         let Self { pipe, claim, .. } = self;
         match claim.shared.allocate(&pipe.file, name, size).await {
             Err(WriteError::NoRoom { .. }) if size > needed => {

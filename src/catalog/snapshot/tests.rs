@@ -14,8 +14,8 @@ use crate::catalog::page::Recent;
 use crate::limits::{CATALOG_DELETIONS_KEPT, CATALOG_PAGE_SHARDS};
 use crate::shards::ShardSpec;
 
-fn open() -> Machine {
-    let mut machine = Machine::default();
+fn open() -> CatalogMachine {
+    let mut machine = CatalogMachine::default();
     machine.0.apply(Command::Open);
     machine
 }
@@ -24,14 +24,14 @@ fn creation(name: impl ToString, spec: &ShardSpec) -> Command {
     Command::Create { name: name.to_string(), plan: Plan::new(spec, vec![(1, Some(u128::MAX))]) }
 }
 
-fn create(machine: &mut Machine, name: impl ToString) -> u32 {
+fn create(machine: &mut CatalogMachine, name: impl ToString) -> u32 {
     match machine.0.apply(creation(name, &ShardSpec::new("ledger"))) {
         Reply::Shard(Some(record)) => record.id,
         reply => panic!("{reply:?}"),
     }
 }
 
-fn restored(machine: &mut Machine) -> Machine {
+fn restored(machine: &mut CatalogMachine) -> CatalogMachine {
     let mut copy = open();
     create(&mut copy, "from before the restore");
     restore_chunks(&mut copy, snapshot_chunks(machine.snapshot().unwrap()).unwrap()).unwrap();
@@ -39,7 +39,7 @@ fn restored(machine: &mut Machine) -> Machine {
 }
 
 /// Applies one reply of the catalog to `directory`. Returns true if there is more.
-fn pull(machine: &Machine, directory: &mut Directory) -> bool {
+fn pull(machine: &CatalogMachine, directory: &mut Directory) -> bool {
     let query = Query::Changes { next: directory.next().0, count: directory.iter().len() };
     let reply: Reply = decode(&encode(&machine.0.query(query))).unwrap();
     let (update, has_more) = reply.into_update(directory, &mut Recent::default()).unwrap();
@@ -47,14 +47,14 @@ fn pull(machine: &Machine, directory: &mut Directory) -> bool {
     has_more
 }
 
-fn has_the_shards_of(directory: &Directory, machine: &Machine) -> bool {
+fn has_the_shards_of(directory: &Directory, machine: &CatalogMachine) -> bool {
     let ids = machine.0.shards.range(..directory.next().0).map(|(id, _)| ShardId(*id));
     directory.iter().map(|(id, _)| id).eq(ids)
 }
 
 #[test]
 fn a_name_keeps_its_id_until_it_is_deleted_and_then_gets_a_new_one() {
-    let mut machine = Machine::default();
+    let mut machine = CatalogMachine::default();
     assert_eq!(machine.0.apply(creation("a", &ShardSpec::new("ledger"))), Reply::Closed);
     machine.0.apply(Command::Open);
     let first = create(&mut machine, "a");

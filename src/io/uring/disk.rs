@@ -669,8 +669,8 @@ pub(super) fn is_retried(error: &io::Error) -> bool {
 /// Returns true for errors that tell the caller that nothing was done, such as a full disk. They
 /// may be passed on for a write, but never for a sync.
 fn is_refused(error: &io::Error) -> bool {
-    use io::ErrorKind as Kind;
-    matches!(error.kind(), Kind::StorageFull | Kind::QuotaExceeded | Kind::OutOfMemory)
+    use io::ErrorKind as OperationKind;
+    matches!(error.kind(), OperationKind::StorageFull | OperationKind::QuotaExceeded | OperationKind::OutOfMemory)
 }
 
 /// An I/O error with the operation and path that caused it.

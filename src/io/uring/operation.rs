@@ -94,8 +94,8 @@ impl Payload {
     ///
     /// # Safety
     /// `result` must come from an operation of this `kind`, and must be passed only once.
-    pub(super) unsafe fn adopt(&mut self, kind: Kind, result: i32) {
-        if kind == Kind::Opens && result >= 0 {
+    pub(super) unsafe fn adopt(&mut self, kind: OperationKind, result: i32) {
+        if kind == OperationKind::Opens && result >= 0 {
             // SAFETY: the kernel has just created this descriptor, and it has no other owner.
             *self = Self::Opened(unsafe { OwnedFd::from_raw_fd(result) });
         }
@@ -113,7 +113,7 @@ pub(super) struct Outcome {
 
 /// The category of an operation, used for pacing and cleanup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum OperationKind {
     /// A durable write.
     Log,
     /// A non-durable transfer of this many bytes.
@@ -141,14 +141,14 @@ fn other_payload() -> ! {
 }
 
 impl Request {
-    pub(super) fn kind(self) -> Kind {
+    pub(super) fn kind(self) -> OperationKind {
         match self {
-            Self::Open(_) => Kind::Opens,
+            Self::Open(_) => OperationKind::Opens,
             Self::Read { len, .. } | Self::Write { len, durable: Durable::No, .. } => {
-                Kind::Transfer(len as usize)
+                OperationKind::Transfer(len as usize)
             }
-            Self::Write { .. } => Kind::Log,
-            _ => Kind::Other,
+            Self::Write { .. } => OperationKind::Log,
+            _ => OperationKind::Other,
         }
     }
 

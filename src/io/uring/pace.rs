@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use coracle_wal::limits::{FILL_BYTES, READ_BYTES_MAX};
 
-use super::operation::Kind;
+use super::operation::OperationKind;
 
 /// Usual limit on the bulk I/O in flight per core while the log is writing. Two 1 MiB transfers keep
 /// the disk busy while one of them is being processed. More would only lengthen the queue ahead of
@@ -58,9 +58,9 @@ pub(super) struct Pace {
 }
 
 /// Returns the operation's size if it is a bulk transfer.
-fn bulk(kind: Kind) -> Option<usize> {
+fn bulk(kind: OperationKind) -> Option<usize> {
     match kind {
-        Kind::Transfer(bytes) if bytes > FILL_BYTES => Some(bytes),
+        OperationKind::Transfer(bytes) if bytes > FILL_BYTES => Some(bytes),
         _ => None,
     }
 }
@@ -72,8 +72,8 @@ fn is_large(bytes: usize) -> bool {
 impl Pace {
     /// Requests to start an operation. Returns false if it must wait until [`Pace::next`] returns
     /// its slot.
-    pub(super) fn begin(&mut self, slot: u32, kind: Kind, now: Instant) -> bool {
-        if kind == Kind::Log {
+    pub(super) fn begin(&mut self, slot: u32, kind: OperationKind, now: Instant) -> bool {
+        if kind == OperationKind::Log {
             self.log_writes += 1;
         }
         let Some(bytes) = bulk(kind) else { return true };
@@ -86,8 +86,8 @@ impl Pace {
     }
 
     /// Records that a started operation has completed.
-    pub(super) fn end(&mut self, kind: Kind, now: Instant) {
-        if kind == Kind::Log {
+    pub(super) fn end(&mut self, kind: OperationKind, now: Instant) {
+        if kind == OperationKind::Log {
             self.log_writes -= 1;
             self.log_wrote_at = Some(now);
         }
@@ -136,12 +136,12 @@ impl Pace {
 mod tests {
     use super::*;
 
-    const CHUNK: Kind = Kind::Transfer(READ_BYTES_MAX);
+    const CHUNK: OperationKind = OperationKind::Transfer(READ_BYTES_MAX);
 
     #[test]
     fn beside_the_log_only_so_much_is_in_flight_in_the_order_of_its_coming() {
         let (mut pace, now) = (Pace::default(), Instant::now());
-        assert!(pace.begin(0, Kind::Log, now));
+        assert!(pace.begin(0, OperationKind::Log, now));
         assert!(pace.begin(1, CHUNK, now) && pace.begin(2, CHUNK, now));
         assert!(!pace.begin(3, CHUNK, now) && !pace.begin(4, CHUNK, now));
         assert_eq!(pace.next(now), None);
@@ -157,12 +157,12 @@ mod tests {
     #[test]
     fn what_is_too_large_goes_alone_and_what_is_small_goes_at_once() {
         let (mut pace, now) = (Pace::default(), Instant::now());
-        let large = Kind::Transfer(10 * BULK_BESIDE_LOG_BYTES_MAX);
-        assert!(pace.begin(0, Kind::Log, now));
+        let large = OperationKind::Transfer(10 * BULK_BESIDE_LOG_BYTES_MAX);
+        assert!(pace.begin(0, OperationKind::Log, now));
         assert!(pace.begin(1, large, now) && !pace.begin(2, large, now));
-        assert!(pace.begin(3, Kind::Transfer(FILL_BYTES), now) && pace.begin(4, Kind::Other, now));
-        pace.end(Kind::Transfer(FILL_BYTES), now);
-        pace.end(Kind::Other, now);
+        assert!(pace.begin(3, OperationKind::Transfer(FILL_BYTES), now) && pace.begin(4, OperationKind::Other, now));
+        pace.end(OperationKind::Transfer(FILL_BYTES), now);
+        pace.end(OperationKind::Other, now);
         assert_eq!(pace.next(now), None);
         pace.end(large, now);
         assert_eq!(pace.next(now), Some(2));
@@ -171,8 +171,8 @@ mod tests {
     #[test]
     fn two_large_transfers_run_together_only_while_the_disk_is_quick() {
         let (mut pace, mut now) = (Pace::default(), Instant::now());
-        let large = Kind::Transfer(LARGE_BESIDE_LOG_BYTES_MAX / 2);
-        assert!(pace.begin(0, Kind::Log, now) && pace.begin(1, large, now));
+        let large = OperationKind::Transfer(LARGE_BESIDE_LOG_BYTES_MAX / 2);
+        assert!(pace.begin(0, OperationKind::Log, now) && pace.begin(1, large, now));
         assert!((2..9).all(|slot| !pace.begin(slot, large, now)));
         let (quick, slow) = (QUICK_TRANSFER / 2, 2 * QUICK_TRANSFER);
         for (took, started) in [(slow, 1), (quick, 2), (quick, 1), (slow, 0), (Duration::ZERO, 1)] {
@@ -186,8 +186,8 @@ mod tests {
     fn a_log_at_rest_holds_nothing_back() {
         let (mut pace, now) = (Pace::default(), Instant::now());
         assert!((0..20).all(|slot| pace.begin(slot, CHUNK, now)));
-        assert!(pace.begin(20, Kind::Log, now));
-        pace.end(Kind::Log, now);
+        assert!(pace.begin(20, OperationKind::Log, now));
+        pace.end(OperationKind::Log, now);
         assert!(!pace.begin(21, CHUNK, now), "it wrote just now");
         assert_eq!(pace.next(now), None);
         assert_eq!(pace.next(now + LOG_AT_REST_AFTER), Some(21));

@@ -35,7 +35,7 @@ use io_uring::squeue::{Entry, Flags};
 use io_uring::{IoUring, opcode, types};
 use rustix::event::{EventfdFlags, eventfd};
 
-use super::operation::{Entries, Kind, Outcome, Payload, Request};
+use super::operation::{Entries, OperationKind, Outcome, Payload, Request};
 use super::pace::Pace;
 use crate::io::executor::{self, Completions, Found};
 use crate::io::fork::CloseOnFork;
@@ -73,7 +73,7 @@ struct Busy {
     silent_result: Option<i32>,
     waker: Option<Waker>,
     abandoned: bool,
-    kind: Kind,
+    kind: OperationKind,
     /// The request of an operation that has not started yet.
     held: Option<Entry>,
     /// Whether the kernel accepted the write of a linked pair without its sync.
@@ -203,7 +203,7 @@ impl Ring {
             return;
         }
         let request = opcode::Close::new(types::Fd(fd)).build().flags(Flags::ASYNC);
-        let index = inner.start(Payload::None, None, Kind::Other, |_| Entries::One(request));
+        let index = inner.start(Payload::None, None, OperationKind::Other, |_| Entries::One(request));
         inner.abandon(index);
     }
 
@@ -268,7 +268,7 @@ impl Inner {
         &mut self,
         payload: Payload,
         descriptor: Option<Arc<OwnedFd>>,
-        kind: Kind,
+        kind: OperationKind,
         build: impl FnOnce(&mut Payload) -> Entries,
     ) -> u32 {
         let index = self.vacant.pop().expect("the caller waited for room");
@@ -411,7 +411,7 @@ impl Inner {
                     continue;
                 }
                 self.busy -= 1;
-                if busy.kind != Kind::Other {
+                if busy.kind != OperationKind::Other {
                     self.pace.end(busy.kind, *now.get_or_insert_with(Instant::now));
                 }
                 let done = std::mem::replace(&mut self.slots[index], Slot::Vacant);

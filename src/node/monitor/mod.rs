@@ -23,7 +23,7 @@ use std::thread;
 pub(crate) use self::exchange::reporter;
 use self::http::Response;
 pub(super) use self::last_copies::wait_until_spare;
-use self::overview::History;
+use self::overview::RecentSamples;
 pub(crate) use self::overview::{Detail, measure};
 pub(crate) use self::report::Vitals;
 use self::sample::Sample;
@@ -48,7 +48,7 @@ pub(crate) struct Sources {
 struct Pages {
     node: NodeHandle,
     sources: Sources,
-    history: Mutex<History>,
+    history: Mutex<RecentSamples>,
 }
 
 impl Monitor {
@@ -78,7 +78,7 @@ impl Monitor {
 }
 
 impl Pages {
-    fn history(&self) -> MutexGuard<'_, History> {
+    fn history(&self) -> MutexGuard<'_, RecentSamples> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

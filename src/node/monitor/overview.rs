@@ -28,12 +28,12 @@ pub(crate) enum Detail {
 }
 
 #[derive(Default)]
-pub(super) struct History {
+pub(super) struct RecentSamples {
     last: Option<Sample>,
     points: VecDeque<(Instant, Value)>,
 }
 
-impl History {
+impl RecentSamples {
     pub(super) fn push(&mut self, sample: Sample) {
         // Skip a sample that lacks a core, because its sums are not comparable with those of other
         // samples.
@@ -79,7 +79,7 @@ pub(crate) fn measure(
     detail: Detail,
     deadline: Instant,
 ) -> Value {
-    let (mut history, mut sample) = (History::default(), Sample::take(node, false));
+    let (mut history, mut sample) = (RecentSamples::default(), Sample::take(node, false));
     if !time.is_zero() {
         history.push(sample);
         std::thread::sleep(time);

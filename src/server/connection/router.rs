@@ -33,7 +33,7 @@ pub(super) struct Place {
 
 /// The kind of request sent to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum RouteKind {
     /// A query.
     Read,
     /// A read that goes through the log after the connection's own writes.
@@ -129,12 +129,12 @@ impl Router {
                 let in_turn = new_entries_allowed(&cx.server.core.view()).is_ok();
                 (
                     once.entry(place.shard, payload, in_turn, cx.client.login.owner())?,
-                    Kind::InSession { sets_expiry },
+                    RouteKind::InSession { sets_expiry },
                 )
             }
-            None if writes => (payload, Kind::Write { sets_expiry }),
-            None if in_order => (payload, Kind::LoggedRead),
-            None => (payload, Kind::Read),
+            None if writes => (payload, RouteKind::Write { sets_expiry }),
+            None if in_order => (payload, RouteKind::LoggedRead),
+            None => (payload, RouteKind::Read),
         };
         self.accept(cx, payload, place, kind, reply_bytes_max);
         Ok(Step::Next)
@@ -166,7 +166,7 @@ impl Router {
         if !admits_query(cx, place) {
             return Step::AfterLane(place.shard);
         }
-        self.accept(cx, payload, place, Kind::Read, REPLY_SHORT_BYTES_MAX);
+        self.accept(cx, payload, place, RouteKind::Read, REPLY_SHORT_BYTES_MAX);
         Step::Next
     }
 
@@ -199,7 +199,7 @@ impl Router {
             Err(step) => return Ok(step),
         };
         let entry = command.entry(&cx.server, place.shard, cx.client.login.owner())?;
-        let kind = Kind::InSession { sets_expiry: false };
+        let kind = RouteKind::InSession { sets_expiry: false };
         self.accept(cx, entry, place, kind, REPLY_SHORT_BYTES_MAX);
         Ok(Step::Next)
     }
@@ -235,14 +235,14 @@ impl Router {
         cx: &mut Context<E>,
         payload: Bytes,
         place: Place,
-        kind: Kind,
+        kind: RouteKind,
         reply_bytes_max: usize,
     ) {
         if cx.server.payload_bytes.get() + payload.len() > PAYLOADS_PER_CORE_BYTES_MAX {
             let limit = "too many request bytes under way on this core";
             return cx.push_refusal(refusal::overloaded(limit));
         }
-        let writes = matches!(kind, Kind::Write { .. } | Kind::InSession { .. });
+        let writes = matches!(kind, RouteKind::Write { .. } | RouteKind::InSession { .. });
         if writes && payload.len() > PAYLOAD_BYTES_MAX {
             let allowed = new_entries_allowed(&cx.server.core.view());
             if let Err(refused) = allowed {
@@ -257,13 +257,13 @@ impl Router {
         cx: &Context<E>,
         payload: Bytes,
         place: Place,
-        kind: Kind,
+        kind: RouteKind,
         reply_bytes_max: usize,
     ) {
         let Place { shard, slot, stale } = place;
         let sets_expiry = match kind {
-            Kind::Read | Kind::LoggedRead => false,
-            Kind::Write { sets_expiry } | Kind::InSession { sets_expiry } => sets_expiry,
+            RouteKind::Read | RouteKind::LoggedRead => false,
+            RouteKind::Write { sets_expiry } | RouteKind::InSession { sets_expiry } => sets_expiry,
         };
         if let Some(reply) = answer_now(cx, &payload, place, kind) {
             self.has_answered = true;
@@ -272,15 +272,15 @@ impl Router {
         let core = &cx.server.core;
         let bytes = payload.len();
         let path = match kind {
-            Kind::Read => Path::Query(cx.server.consistency(stale)),
+            RouteKind::Read => Path::Query(cx.server.consistency(stale)),
             _ => Path::Log,
         };
-        cx.client.begin(shard, bytes, path, !matches!(kind, Kind::Read | Kind::LoggedRead));
+        cx.client.begin(shard, bytes, path, !matches!(kind, RouteKind::Read | RouteKind::LoggedRead));
         let reply_bytes_max =
-            if kind == Kind::Read { REPLY_SHORT_BYTES_MAX } else { reply_bytes_max };
+            if kind == RouteKind::Read { REPLY_SHORT_BYTES_MAX } else { reply_bytes_max };
         cx.server.payload_bytes.set(cx.server.payload_bytes.get() + bytes);
         // A session entry does not count: it has no time, or may be a duplicate that is not applied.
-        let advances_time = matches!(kind, Kind::Write { .. } | Kind::LoggedRead)
+        let advances_time = matches!(kind, RouteKind::Write { .. } | RouteKind::LoggedRead)
             && cx.server.clocks.note_proposal(shard, shard_time_ms(cx, shard));
         macro_rules! in_flight {
             ($pending:expr, $payload:expr) => {
@@ -298,21 +298,21 @@ impl Router {
             };
         }
         cx.client.push(match kind {
-            Kind::Write { .. } => {
+            RouteKind::Write { .. } => {
                 Reply::Write(in_flight!(propose(cx, shard, payload), Bytes::new()))
             }
-            Kind::InSession { .. } => {
+            RouteKind::InSession { .. } => {
                 Reply::InSession(in_flight!(propose(cx, shard, payload), Bytes::new()))
             }
             // A piggybacked read cannot advance the log time, so it could not see a key expire.
-            Kind::LoggedRead if advances_time => {
+            RouteKind::LoggedRead if advances_time => {
                 Reply::LoggedRead(in_flight!(core.propose_here(shard, payload.clone()), payload))
             }
-            Kind::LoggedRead => Reply::LoggedRead(in_flight!(
+            RouteKind::LoggedRead => Reply::LoggedRead(in_flight!(
                 core.read_in_order_here(shard, payload.clone()),
                 payload
             )),
-            Kind::Read => {
+            RouteKind::Read => {
                 let consistency = cx.server.consistency(stale);
                 Reply::Read(in_flight!(
                     core.query_here(shard, payload.clone(), consistency),
@@ -421,8 +421,8 @@ fn can_answer_now<E: Env>(cx: &Context<E>, shard: ShardId) -> bool {
 
 /// Answers a read inline, without yielding to the core's event loop. Returns `None` if earlier
 /// requests to the shard are unfinished, or if the reply is long and must wait for buffer space.
-fn answer_now<E: Env>(cx: &Context<E>, payload: &Bytes, place: Place, kind: Kind) -> Option<Bytes> {
-    let may_be_now = kind == Kind::Read && !place.stale;
+fn answer_now<E: Env>(cx: &Context<E>, payload: &Bytes, place: Place, kind: RouteKind) -> Option<Bytes> {
+    let may_be_now = kind == RouteKind::Read && !place.stale;
     if !may_be_now || cx.client.lanes.get(place.shard).is_some() {
         return None;
     }

@@ -20,7 +20,7 @@ use bytes::{Bytes, BytesMut};
 use coracle_engine::env::Env;
 
 use super::context::{CommandResult, Context, Step};
-use super::router::{self, Kind, Router};
+use super::router::{self, RouteKind, Router};
 use crate::server::client::RequestInfo;
 use crate::server::commands::{
     self, AclError, CommandError, Handler, Local, Parse, ParseFn, Spec, Sub,
@@ -387,9 +387,9 @@ impl Multi {
                     (cx.server.core.view(), cx.server.settings.value_bytes_max.get());
                 let payload = encode_transaction(&mut router.encoder, &view, fence, steps, limit)?;
                 cx.server.watches.touch(place.shard, &payload);
-                (payload, Kind::Write { sets_expiry: transaction.sets_expiry })
+                (payload, RouteKind::Write { sets_expiry: transaction.sets_expiry })
             }
-            false => (router.encoder.each(steps), Kind::Read),
+            false => (router.encoder.each(steps), RouteKind::Read),
         };
         let mut parsing = Parse::new(&mut router.encoder, cx.now_ms);
         parsing.values = transaction.values;

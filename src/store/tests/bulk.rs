@@ -6,7 +6,7 @@ use super::*;
 use crate::store::bulk::{finish_placing, note_placing};
 use crate::store::limits::LOAD_BATCH_BYTES;
 use crate::store::loader::Loader;
-use crate::store::shard::Shard;
+use crate::store::shard::ShardKeys;
 use crate::store::tables::LAST_LEVEL;
 
 const SMALL: Options = Options { memory_bytes: 256 << 10, ..TINY };
@@ -23,13 +23,13 @@ fn loads_among_writes_compactions_and_restarts_match_a_model() {
     let (mut database, mut placed) = (Arc::new(Database::open(dir.path(), SMALL).unwrap()), 0);
     for round in 0..40_u8 {
         let id = random.usize(..models.len());
-        let (shard, model) = (Shard::new(database.clone(), ShardId(id as u32)), &mut models[id]);
+        let (shard, model) = (ShardKeys::new(database.clone(), ShardId(id as u32)), &mut models[id]);
         let numbers = (random.u32(..20)..random.u32(20..200)).step_by(random.usize(1..4));
         let items = Vec::from_iter(numbers.map(|it| (numbered(it), Some([round; 1500].into()))));
         if random.u8(..3) == 0 {
             shard.write(items.iter().cloned().collect()).unwrap();
         } else {
-            <Machine>::new(database.clone(), shard.id, Arc::new(Commands)).clear().unwrap();
+            <StoreMachine>::new(database.clone(), shard.id, Arc::new(Commands)).clear().unwrap();
             model.clear();
             // This scan records the deleted keys as a gap.
             assert_eq!(shard.range(&keys::contents()).count(), 0);
@@ -46,7 +46,7 @@ fn loads_among_writes_compactions_and_restarts_match_a_model() {
         model.extend(items.into_iter().map(|(key, value)| (key, value.unwrap())));
         database.flush(database.last_generation(shard.id)).unwrap();
         for (id, model) in (0..).map(ShardId).zip(&models) {
-            let shard = Shard::new(database.clone(), id);
+            let shard = ShardKeys::new(database.clone(), id);
             assert!(
                 shard.range(&keys::contents()).map(Result::unwrap).eq(model.clone()),
                 "seed {seed}"
@@ -73,7 +73,7 @@ fn loads_among_writes_compactions_and_restarts_match_a_model() {
 fn a_loaded_key_below_an_older_tombstone_stays_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let shard =
-        Shard::new(Arc::new(Database::without_threads(dir.path(), SMALL).unwrap()), ShardId(0));
+        ShardKeys::new(Arc::new(Database::without_threads(dir.path(), SMALL).unwrap()), ShardId(0));
     let delete = |numbers| {
         set(&shard, numbers, None);
         store(&shard);
@@ -115,7 +115,7 @@ fn a_large_state_skips_the_buffers_and_leaves_no_files_if_it_is_abandoned() {
 fn chunks_out_of_order_and_a_full_disk_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let full = Database::open(dir.path(), Options { free_bytes: |_| Ok(0), ..SMALL }).unwrap();
-    let mut loader = Loader::start(&Shard::new(Arc::new(full), ShardId(0))).unwrap().unwrap();
+    let mut loader = Loader::start(&ShardKeys::new(Arc::new(full), ShardId(0))).unwrap().unwrap();
     let mut add = |number| loader.add(vec![(numbered(number), Some([1].into()))]);
     add(2).unwrap();
     assert!(add(2).unwrap_err().to_string().contains("not in order"));
@@ -127,7 +127,7 @@ fn a_start_moves_level_0_down_only_if_a_load_was_being_placed() {
     for is_listed in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let database = Arc::new(Database::without_threads(dir.path(), SMALL).unwrap());
-        let shard = Shard::new(database, ShardId(0));
+        let shard = ShardKeys::new(database, ShardId(0));
         shard.write([(numbered(1), Some([1].into()))].into()).unwrap();
         store(&shard);
         let placed =

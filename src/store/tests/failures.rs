@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use super::*;
 use crate::store::bulk::Bulk;
-use crate::store::shard::Shard;
+use crate::store::shard::ShardKeys;
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
@@ -20,7 +20,7 @@ fn failed_sync() -> lsm_tree::Result<()> {
 }
 
 fn keys_in(dir: &Path) -> Result<usize, StorageError> {
-    let shard = Shard::new(Arc::new(Database::without_threads(dir, ROOMY)?), ShardId(0));
+    let shard = ShardKeys::new(Arc::new(Database::without_threads(dir, ROOMY)?), ShardId(0));
     Ok(shard.database.tables().range(&([0].into()..[255].into())).map(Result::unwrap).count())
 }
 

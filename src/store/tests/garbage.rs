@@ -6,10 +6,10 @@ use super::*;
 use crate::store::garbage::{Collector, Urgency, evacuate};
 use crate::store::levels::{Step, balance, drain};
 use crate::store::limits::{LEVEL_0_RUNS_WHILE_LOADING, ROOM_MARGIN_BYTES};
-use crate::store::shard::Shard;
+use crate::store::shard::ShardKeys;
 
-fn shard(path: &Path, options: Options) -> Shard {
-    Shard::new(Arc::new(Database::without_threads(path, options).unwrap()), ShardId(0))
+fn shard(path: &Path, options: Options) -> ShardKeys {
+    ShardKeys::new(Arc::new(Database::without_threads(path, options).unwrap()), ShardId(0))
 }
 
 fn file_bytes(path: &Path) -> u64 {
@@ -18,7 +18,7 @@ fn file_bytes(path: &Path) -> u64 {
 }
 
 /// Writes one generation, and compacts as the tree's threads would.
-fn flush(shard: &Shard, numbers: impl Iterator<Item = u32>, value: Option<&[u8]>) {
+fn flush(shard: &ShardKeys, numbers: impl Iterator<Item = u32>, value: Option<&[u8]>) {
     shard.write(numbers.map(|number| (numbered(number), value.map(Into::into))).collect()).unwrap();
     store(shard);
     while balance(&shard.database).unwrap() == Step::Taken {}
@@ -34,7 +34,7 @@ fn collect_all(tree: &Database, urgency: Urgency) {
     }
 }
 
-fn keys(shard: &Shard) -> Vec<Slice> {
+fn keys(shard: &ShardKeys) -> Vec<Slice> {
     shard.range(&Space::Data.range(&KeyRange::all())).map(|pair| pair.unwrap().0).collect()
 }
 

@@ -6,24 +6,24 @@ use lsm_tree::compaction::PullDown;
 use super::*;
 use crate::store::check::ShardTables;
 use crate::store::limits::{BLOCK_BYTES, HITS_WITHOUT_FILTER};
-use crate::store::shard::Shard;
+use crate::store::shard::ShardKeys;
 
 /// Enough keys for several parts of an index and of a filter.
 const KEYS: u32 = 8000;
 
-fn get(shard: &Shard, number: u32) -> Result<Option<lsm_tree::Slice>, StorageError> {
+fn get(shard: &ShardKeys, number: u32) -> Result<Option<lsm_tree::Slice>, StorageError> {
     shard.database.get(&keys::in_tree(shard.id, &numbered(number)))
 }
 
 /// Moves the writes into a `level`, and keeps all versions of their keys.
-fn compact(shard: &Shard, level: u8) {
+fn compact(shard: &ShardKeys, level: u8) {
     store(shard);
     shard.database.lsm.compact(Arc::new(PullDown(0, level)), 0).unwrap();
     shard.database.note_tables();
 }
 
 /// Overwrites a region of each table with zeros.
-fn erase(shard: &Shard, region: fn(&lsm_tree::Table) -> lsm_tree::table::BlockHandle) {
+fn erase(shard: &ShardKeys, region: fn(&lsm_tree::Table) -> lsm_tree::table::BlockHandle) {
     for table in shard.database.tables().iter() {
         let file = fs::File::options().write(true).open(&*table.path).unwrap();
         file.write_all_at(&vec![0; region(table).size() as usize], *region(table).offset())
@@ -32,7 +32,7 @@ fn erase(shard: &Shard, region: fn(&lsm_tree::Table) -> lsm_tree::table::BlockHa
 }
 
 /// Returns a shard whose last level has all keys but those from 100 to 199.
-fn compacted(path: &Path) -> Shard {
+fn compacted(path: &Path) -> ShardKeys {
     let shard = shard_without_threads(path);
     set(&shard, 0..100, Some(&[1; 300]));
     set(&shard, 200..KEYS, Some(&[1; 300]));
@@ -150,7 +150,7 @@ fn compressed_tables_are_read_and_never_written() {
 }
 
 /// Finishes a check, and returns the bytes that it has read.
-fn check(shard: &Shard, cursor: &mut Cursor) -> Result<u64, crate::durable::MachineError> {
+fn check(shard: &ShardKeys, cursor: &mut Cursor) -> Result<u64, crate::durable::MachineError> {
     while ShardTables(shard.clone()).check(cursor)? {}
     cursor.seek(None);
     Ok(std::mem::take(&mut cursor.bytes))
@@ -189,7 +189,7 @@ fn a_check_covers_a_table_to_its_last_byte_and_replaces_it_if_the_items_are_inta
 fn the_scrub_reads_a_shared_table_once_and_blames_only_the_damaged_shard() {
     let dir = tempfile::tempdir().unwrap();
     let first = shard_without_threads(dir.path());
-    let second = Shard::new(Arc::clone(&first.database), ShardId(first.id.0 + 1));
+    let second = ShardKeys::new(Arc::clone(&first.database), ShardId(first.id.0 + 1));
     [&first, &second].into_iter().for_each(|it| set(it, 0..100, Some(&[1; 300])));
     store(&first);
     let pass = || {

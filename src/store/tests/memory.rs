@@ -2,15 +2,15 @@
 
 use super::*;
 use crate::store::limits::LOADING_TREE_TABLES_MIN;
-use crate::store::shard::Shard;
+use crate::store::shard::ShardKeys;
 use crate::store::survey;
 
 const VALUE: Option<&[u8]> = Some(&[7; 1 << 10]);
 
 /// Returns a shard whose tree is being loaded.
-fn loading(path: &Path) -> Shard {
+fn loading(path: &Path) -> ShardKeys {
     let database = Database::without_threads(path, TINY).unwrap();
-    let shard = Shard::new(Arc::new(database), ShardId(0));
+    let shard = ShardKeys::new(Arc::new(database), ShardId(0));
     shard.database.state().has_ample_room = true;
     let keys = (LOADING_TREE_TABLES_MIN * TINY.generation_bytes()) as u32 >> 10;
     until(|| {

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use super::*;
 use crate::store::limits::FREED_PART_BYTES;
-use crate::store::shard::Shard;
+use crate::store::shard::ShardKeys;
 
 /// Returns a shard with one table of three parts, and the path of that table.
-fn shard_with_table(path: &Path) -> (Shard, PathBuf) {
+fn shard_with_table(path: &Path) -> (ShardKeys, PathBuf) {
     let shard = shard_without_threads(path);
     shard.database.state().has_ample_room = true;
     set(&shard, 0..5, Some(&vec![7; FREED_PART_BYTES as usize / 2]));
@@ -17,7 +17,7 @@ fn shard_with_table(path: &Path) -> (Shard, PathBuf) {
     (shard, table)
 }
 
-fn compact(shard: &Shard) {
+fn compact(shard: &ShardKeys) {
     shard.database.lsm.major_compact(u64::MAX, u64::MAX).unwrap();
     shard.database.note_tables();
 }

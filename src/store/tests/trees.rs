@@ -16,15 +16,15 @@ fn node(dir: &Path, node: NodeFacts) -> Arc<Trees> {
     Trees::new(dir, node, Some(1))
 }
 
-fn machine(trees: &Arc<Trees>, shard: u32) -> Result<Machine, MachineError> {
-    <Machine>::open(
+fn machine(trees: &Arc<Trees>, shard: u32) -> Result<StoreMachine, MachineError> {
+    <StoreMachine>::open(
         Home { trees: trees.clone(), memory_mib: None },
         ShardId(shard),
         Arc::new(Commands),
     )
 }
 
-fn machines(trees: &Arc<Trees>) -> Vec<Machine> {
+fn machines(trees: &Arc<Trees>) -> Vec<StoreMachine> {
     (0..SHARDS).map(|shard| machine(trees, shard).unwrap()).collect()
 }
 
@@ -32,7 +32,7 @@ fn model(shard: u8) -> Model {
     (0..30).map(|key| (vec![key], vec![shard; 5000])).collect()
 }
 
-fn fill(mut machines: Vec<Machine>) {
+fn fill(mut machines: Vec<StoreMachine>) {
     for (shard, machine) in (0..).zip(&mut machines) {
         machine.clear().unwrap();
         let puts = model(shard).into_iter().fold(WriteBatch::new(), |all, (k, v)| all.put(k, v));
@@ -98,7 +98,7 @@ fn interrupted() -> tempfile::TempDir {
     fs::create_dir(root.join("store.1")).unwrap();
     fs::write(root.join("store.moving"), [2, 0]).unwrap();
     let open = |name| Arc::new(Database::without_threads(&root.join(name), ROOMY).unwrap());
-    let [from, to] = ["store", "store.1"].map(|name| shard::Shard::new(open(name), ShardId(5)));
+    let [from, to] = ["store", "store.1"].map(|name| shard::ShardKeys::new(open(name), ShardId(5)));
     let pairs = Vec::from_iter(from.range(&([0].into()..[9].into())).take(20).map(Result::unwrap));
     from.write(pairs[..10].iter().map(|(key, _)| (key.clone(), None)).collect()).unwrap();
     to.write(pairs.into_iter().map(|(key, value)| (key, Some(value))).collect()).unwrap();
@@ -378,7 +378,7 @@ fn a_repair_needs_room_only_for_the_tables_that_a_lost_shard_shares() {
     fill(machines(&node(dir.path(), facts(1, true))));
     let root = dir.path().join("state");
     let tree = shard_without_threads(&root.join("store")).database;
-    let shards = [1, 3].map(|id| shard::Shard::new(Arc::clone(&tree), ShardId(id)));
+    let shards = [1, 3].map(|id| shard::ShardKeys::new(Arc::clone(&tree), ShardId(id)));
     shards.iter().for_each(|shard| set(shard, 0..1, Some(b"deleted")));
     store(&shards[0]);
     tree.update_list(|lsm| lsm.major_compact(20_000, u64::MAX)).unwrap();

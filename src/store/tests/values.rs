@@ -1,9 +1,9 @@
 //! Tests of the cache of values.
 
 use super::*;
-use crate::store::shard::Shard;
+use crate::store::shard::ShardKeys;
 
-fn get(shard: &Shard, number: u32) -> Option<Vec<u8>> {
+fn get(shard: &ShardKeys, number: u32) -> Option<Vec<u8>> {
     shard.get(&numbered(number)).unwrap().map(|value| value.to_vec())
 }
 
@@ -25,7 +25,7 @@ fn a_cached_value_outlives_a_compaction() {
 fn a_cached_value_is_never_stale_or_from_another_shard() {
     let dir = tempfile::tempdir().unwrap();
     let first = shard_without_threads(dir.path());
-    let second = Shard::new(Arc::clone(&first.database), ShardId(1));
+    let second = ShardKeys::new(Arc::clone(&first.database), ShardId(1));
     set(&second, 0..1, Some(b"other"));
     store(&second);
     for value in [Some(&b"old"[..]), Some(b"new"), None, Some(b"last")] {

@@ -161,7 +161,7 @@ impl ClientService {
         let (mut arrivals, mut requests) = (pin!(receive(reader, received)), VecDeque::new());
         let clock = env.clone();
         let clock = Rc::new(move || clock.now());
-        let lanes = self.core.commands().history_lanes.for_another_client();
+        let lanes = self.core.commands().feed_lanes.for_another_client();
         let (mut window, mut out) =
             (Window::new(self.core.view().node, clock, lanes), BytesMut::new());
         let has_room = |out: &BytesMut, window: &Window| {
@@ -296,7 +296,7 @@ impl ClientService {
                         failed(Cause::Overloaded, None, &"this connection has too many readers")
                     }
                     Some(read) => {
-                        return window.read(env, id, self.core.history(shard, read), read);
+                        return window.read(env, id, self.core.feed(shard, read), read);
                     }
                 };
                 return refusal.encode(id, out);

@@ -13,7 +13,7 @@ use crate::call::round::Part;
 use crate::client::command::Consistency;
 use crate::client::command_queue::{Request, Sequel};
 use crate::client::handle::CoreHandle;
-use crate::host::{Machine, take_reply};
+use crate::host::{HostedMachine, take_reply};
 use crate::limits::{QUERY_STEP_BYTES, QUERY_STEP_TIME, REMOTE_QUERIES_MAX};
 use crate::machine::replies::RunReplies;
 use crate::machine::run::Pace;
@@ -139,7 +139,7 @@ impl Answers {
     }
 
     /// Answers `queries` until the budget is spent or one fails, and returns how many succeeded.
-    fn evaluate(&mut self, machine: &Machine, queries: &Payloads, mut pace: Pace<'_>) -> usize {
+    fn evaluate(&mut self, machine: &HostedMachine, queries: &Payloads, mut pace: Pace<'_>) -> usize {
         let (mut reply, mut bytes) = (BytesMut::new(), 0);
         self.small.reserve(queries.len());
         for (count, query) in queries.iter_shared().enumerate() {
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_step_ends_when_its_replies_are_large_or_its_queries_slow() {
-        let (machine, now) = (Machine::new(Box::new(Inflater)), Cell::new(Duration::ZERO));
+        let (machine, now) = (HostedMachine::new(Box::new(Inflater)), Cell::new(Duration::ZERO));
         let evaluated = |kib: usize, tick: Duration| {
             let queries = std::iter::repeat_n(vec![0; kib], 1000).collect();
             Answers::new(NodeId(1), 1).evaluate(

@@ -20,7 +20,7 @@ use super::responses::{failed, of_proposal, of_query};
 use super::rounds::{Clock, Queries, Responses};
 use crate::call::pending::{CorePending, Pending};
 use crate::client::command::Committed;
-use crate::durable::{HistorySource, Lanes};
+use crate::durable::{FeedSource, Lanes};
 use crate::env::Env;
 use crate::feed::{Read, Reply, Verify};
 use crate::limits::{
@@ -196,7 +196,7 @@ impl Window {
         &mut self,
         env: &impl Env,
         id: u64,
-        source: Pending<HistorySource, QueryError>,
+        source: Pending<FeedSource, QueryError>,
         read: Read,
     ) {
         let (env, lanes, (wanted, cancelled)) =

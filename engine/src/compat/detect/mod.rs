@@ -81,7 +81,7 @@ pub(crate) async fn in_files(
         let (_, stored) = Records::decode(files.open(shard).ok()?.records().ok()?).ok()?;
         in_records(&layers, &stored)
     };
-    Some(match (worker.has_history(), has_log) {
+    Some(match (worker.keeps_commands(), has_log) {
         _ if !has_files => missing("state on disk", "shard"),
         (true, false) => missing("log for readers", "log"),
         (false, true) => "it has a log for readers".to_owned(),

@@ -48,12 +48,12 @@ pub(crate) struct Outages {
     election_timeout: Duration,
     observed_at: Duration,
     /// The members that have been connected at some time.
-    nodes: BTreeMap<NodeId, History>,
+    nodes: BTreeMap<NodeId, OutageRecord>,
 }
 
 /// The recent failures of one node.
 #[derive(Debug)]
-struct History {
+struct OutageRecord {
     last: Contact,
     state: State,
     failures: u32,
@@ -100,7 +100,7 @@ impl Outages {
         });
         for (node, contact) in members.clone() {
             let Some(history) = self.nodes.get_mut(&node) else {
-                self.nodes.extend(contact.map(|contact| (node, History::new(contact))));
+                self.nodes.extend(contact.map(|contact| (node, OutageRecord::new(contact))));
                 continue;
             };
             let before = history.last;
@@ -131,7 +131,7 @@ impl Outages {
     }
 }
 
-impl History {
+impl OutageRecord {
     fn new(last: Contact) -> Self {
         Self { last, state: State::Up, failures: 0, changed_at: last.heard, backs_off: false }
     }

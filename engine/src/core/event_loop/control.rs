@@ -53,9 +53,9 @@ impl<E: Env> Core<E> {
             | Command::ProposeRound { .. }
             | Command::ProposeBatch { .. }
             | Command::Query { .. } => unreachable!("the turn handles these itself"),
-            Command::ReadHistory { shard, read, answer } => {
-                let lanes = self.commands.history_lanes.clone();
-                self.admission().read_history(shard, read, lanes, answer);
+            Command::ReadFeed { shard, read, answer } => {
+                let lanes = self.commands.feed_lanes.clone();
+                self.admission().read_feed(shard, read, lanes, answer);
             }
             Command::Reconfigure { shard, change, answer } => {
                 self.admission().reconfigure(shard, change, answer);
@@ -403,7 +403,7 @@ impl<E: Env> Core<E> {
         self.replicas.shrink();
         AlignedBuf::give_back();
         batch::release_unused();
-        self.commands.history_lanes.cache.on_tick(now);
+        self.commands.feed_lanes.cache.on_tick(now);
         self.publisher.resend_updates(self.replicas.fixed());
     }
 

@@ -8,7 +8,7 @@ use crate::core::config::CoreConfig;
 use crate::core::lifecycle::kind_check::run_factory;
 use crate::durable::{DurableShards, ReadQueue, Worker};
 use crate::feed::Retention;
-use crate::host::Machine;
+use crate::host::HostedMachine;
 use crate::{ShardId, StateMachine};
 
 /// The state machine of a replica.
@@ -48,7 +48,7 @@ impl std::fmt::Debug for Blueprint {
 
 /// A [`Blueprint`] in the form that a replica uses.
 pub(crate) struct Made {
-    pub(crate) machine: Machine,
+    pub(crate) machine: HostedMachine,
     /// The worker of a durable state machine.
     pub(crate) worker: Option<Rc<Worker>>,
 }
@@ -72,7 +72,7 @@ impl Made {
                 return Ok(Self { machine: worker.machine().clone(), worker: Some(worker) });
             }
         };
-        let machine = Machine::with_format(machine, format, &wrappers);
+        let machine = HostedMachine::with_format(machine, format, &wrappers);
         feed.into_iter().for_each(|retention| machine.offer_feed(retention));
         Ok(Self { machine, worker: None })
     }

@@ -9,7 +9,7 @@ use crate::core::config::{CoreConfig, OpenError};
 use crate::core::lifecycle::blueprint::{Blueprint, Made};
 use crate::core::lifecycle::kind_check::{self, KindCheck};
 use crate::durable::{DurableShards, ReadQueue};
-use crate::host::Machine;
+use crate::host::HostedMachine;
 use crate::machine::layers::{Layer, stack};
 use crate::task::join::join_all;
 use crate::{ShardId, StateMachine};
@@ -50,7 +50,7 @@ impl FixedMachines<'_> {
             }
             Self::Mixed(factory) => Made::new(config, shard, || Ok(factory(shard)?.sharing(reads))),
             Self::Opaque(factory) => {
-                Ok(Made { machine: Machine::new(factory(shard)), worker: None })
+                Ok(Made { machine: HostedMachine::new(factory(shard)), worker: None })
             }
         };
         made.map_err(|reason| CheckedOpenError::Factory { shard, reason })

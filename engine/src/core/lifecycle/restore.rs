@@ -12,7 +12,7 @@ use crate::core::lifecycle::blueprint::Made;
 use crate::core::storage::snapshots::refused;
 use crate::durable::{Progress, Worker, is_same_node};
 use crate::env::Env;
-use crate::host::Machine;
+use crate::host::HostedMachine;
 use crate::log::Recovered;
 use crate::snapshot::installer::{self, RestoreError};
 use crate::snapshot::{self, Manifest, ReadError, SnapshotId, SnapshotStore, scheduler};
@@ -20,7 +20,7 @@ use crate::snapshot::{self, Manifest, ReadError, SnapshotId, SnapshotStore, sche
 /// The result of restoring a state machine from its newest snapshot.
 pub(super) enum Restored {
     /// The snapshot was restored, or there is none. A machine that rejected it is suspended.
-    Intact(Machine, Option<Rc<Manifest>>),
+    Intact(HostedMachine, Option<Rc<Manifest>>),
     /// The state machine panicked or failed. The snapshot itself may be intact.
     Refused { snapshot: Rc<Manifest>, reason: String },
     /// The snapshot is damaged.
@@ -32,7 +32,7 @@ pub(super) enum Restored {
 impl Restored {
     /// Interprets the result of restoring `machine` from `snapshot`.
     fn of(
-        machine: Machine,
+        machine: HostedMachine,
         snapshot: Rc<Manifest>,
         result: Result<(), RestoreError>,
     ) -> Result<Self, snapshot::OpenError> {

@@ -33,7 +33,7 @@ use crate::core::lifecycle::restore::{self, Restored};
 use crate::core::replicas::FailedReplicas;
 use crate::durable::Worker;
 use crate::env::Env;
-use crate::host::Machine;
+use crate::host::HostedMachine;
 use crate::limits::CREATED_OPENS_MAX;
 use crate::log::{self, Recovered, RecoveredShard, ShardIndex};
 use crate::raft::membership::Configuration;
@@ -323,7 +323,7 @@ impl<E: Env> Startup<'_, '_, E> {
         &mut self,
         shard: ShardId,
         worker: Option<&Worker>,
-    ) -> Result<Machine, CheckedOpenError> {
+    ) -> Result<HostedMachine, CheckedOpenError> {
         let made = match worker {
             Some(worker) => return Ok(worker.machine().clone()),
             None if shard.is_fixed() => self.fixed.take(self.config, shard)?,

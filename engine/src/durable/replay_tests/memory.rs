@@ -8,7 +8,7 @@ use super::mixer::Mixer;
 use super::transcript::{PROTOCOL, Part, Transcript, queries};
 use super::{Driver, SHARD};
 use crate::apply::EntryFormat;
-use crate::host::Machine;
+use crate::host::HostedMachine;
 use crate::layers::Layer;
 use crate::layers::session::Sessions;
 use crate::layers::timers::Timers;
@@ -24,7 +24,7 @@ fn to_apply(entry: &Entry) -> Apply<'_> {
 
 pub(super) struct MemoryDriver {
     setup: Setup,
-    machine: Machine,
+    machine: HostedMachine,
 }
 
 impl MemoryDriver {
@@ -36,12 +36,12 @@ impl MemoryDriver {
             Some(_) => Box::new(Timers::over_old_log(mixer)),
         };
         let machine = match setup.sessions {
-            None => Machine::new(inner),
+            None => HostedMachine::new(inner),
             Some(_) if !setup.is_wrapped => {
-                Machine::with_format(inner, EntryFormat::sessions(setup.since), &layers[1..])
+                HostedMachine::with_format(inner, EntryFormat::sessions(setup.since), &layers[1..])
             }
-            Some(Layer::Sessions) => Machine::new(Box::new(Sessions::new(inner))),
-            Some(_) => Machine::new(Box::new(Sessions::over_old_log(inner))),
+            Some(Layer::Sessions) => HostedMachine::new(Box::new(Sessions::new(inner))),
+            Some(_) => HostedMachine::new(Box::new(Sessions::over_old_log(inner))),
         };
         if setup.uses_services {
             machine.offer_feed(Some(setup.retention));

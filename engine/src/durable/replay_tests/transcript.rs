@@ -13,7 +13,7 @@ use crate::digests::Digest;
 use crate::feed::limits::READ_BYTES;
 use crate::feed::{Feed, Next, Question, Read, Reply, Start};
 use crate::hook::{HookCall, HookTimes};
-use crate::host::Machine;
+use crate::host::HostedMachine;
 use crate::services::DueTimers;
 
 /// The peer protocol whose formats checks and snapshots may use.
@@ -79,7 +79,7 @@ impl Transcript {
     }
 
     /// Adds the answers that decide whether `payloads` may enter the log.
-    pub(super) fn add_admission(&mut self, machine: &Machine, payloads: &[Bytes]) {
+    pub(super) fn add_admission(&mut self, machine: &HostedMachine, payloads: &[Bytes]) {
         for it in payloads {
             let answers =
                 (machine.check(it, PROTOCOL), machine.frees_space(it), machine.memory_growth(it));

@@ -56,7 +56,7 @@ impl<const VERSION: u8, const MALFORMED: u8> Framing<VERSION, MALFORMED> {
 }
 
 /// What the machine gets of an entry.
-pub(crate) enum Route {
+pub(crate) enum Delivery {
     /// Nothing. The reply is already written.
     Answered,
     /// The whole entry.
@@ -65,7 +65,7 @@ pub(crate) enum Route {
     Command(u8, Bytes),
 }
 
-impl Route {
+impl Delivery {
     #[inline]
     pub(crate) fn command<'a>(&'a self, entry: &'a Bytes) -> Option<&'a Bytes> {
         match self {

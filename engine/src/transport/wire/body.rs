@@ -16,7 +16,7 @@ use crate::raft::{
     PreVote, PreVoteReply, Quiesce, Quiesced, ReadIndex, ReadIndexReply, Readmission,
     SnapshotOffer, TimeoutNow, Vote, VoteReply, VotingStatus,
 };
-use crate::transport::wire::header::Kind;
+use crate::transport::wire::header::FrameKind;
 use crate::{LogIndex, Term};
 
 /// Length of the fixed part of an append's body.
@@ -43,24 +43,24 @@ impl Problem {
     pub(crate) const TERM: Self = Self("the term is out of range");
 }
 
-pub(crate) fn kind_of(message: &Message) -> Kind {
+pub(crate) fn kind_of(message: &Message) -> FrameKind {
     match message {
-        Message::PreVote(_) => Kind::PreVote,
-        Message::PreVoteReply(_) => Kind::PreVoteReply,
-        Message::Vote(_) => Kind::Vote,
-        Message::VoteReply(_) => Kind::VoteReply,
-        Message::Append(_) => Kind::Append,
-        Message::AppendReply(_) => Kind::AppendReply,
-        Message::Heartbeat(_) => Kind::Heartbeat,
-        Message::HeartbeatReply(_) => Kind::HeartbeatReply,
-        Message::SnapshotOffer(_) => Kind::SnapshotOffer,
-        Message::TimeoutNow(_) => Kind::TimeoutNow,
-        BootstrapProbeMessage(_) => Kind::BootstrapProbe,
-        BootstrapProbeReplyMessage(_) => Kind::BootstrapProbeReply,
-        Message::Quiesce(_) => Kind::Quiesce,
-        Message::Quiesced(_) => Kind::Quiesced,
-        Message::ReadIndex(_) => Kind::ReadIndex,
-        Message::ReadIndexReply(_) => Kind::ReadIndexReply,
+        Message::PreVote(_) => FrameKind::PreVote,
+        Message::PreVoteReply(_) => FrameKind::PreVoteReply,
+        Message::Vote(_) => FrameKind::Vote,
+        Message::VoteReply(_) => FrameKind::VoteReply,
+        Message::Append(_) => FrameKind::Append,
+        Message::AppendReply(_) => FrameKind::AppendReply,
+        Message::Heartbeat(_) => FrameKind::Heartbeat,
+        Message::HeartbeatReply(_) => FrameKind::HeartbeatReply,
+        Message::SnapshotOffer(_) => FrameKind::SnapshotOffer,
+        Message::TimeoutNow(_) => FrameKind::TimeoutNow,
+        BootstrapProbeMessage(_) => FrameKind::BootstrapProbe,
+        BootstrapProbeReplyMessage(_) => FrameKind::BootstrapProbeReply,
+        Message::Quiesce(_) => FrameKind::Quiesce,
+        Message::Quiesced(_) => FrameKind::Quiesced,
+        Message::ReadIndex(_) => FrameKind::ReadIndex,
+        Message::ReadIndexReply(_) => FrameKind::ReadIndexReply,
     }
 }
 
@@ -230,26 +230,26 @@ fn encode_voting_status(status: VotingStatus, out: &mut BytesMut) {
 }
 
 /// Decodes the body of a Raft frame. Returns `None` if `kind` is not a Raft message.
-pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<Message>, Problem> {
+pub(crate) fn decode(version: u8, kind: FrameKind, mut body: Bytes) -> Result<Option<Message>, Problem> {
     let b = &mut body;
     let message = match kind {
-        Kind::Hello
-        | Kind::HelloReply
-        | Kind::Introduction
-        | Kind::SnapshotHello
-        | Kind::SnapshotHelloReply
-        | Kind::Members
-        | Kind::LeaderQuery
-        | Kind::LeaderReport
-        | Kind::LeaderAnnouncement
-        | Kind::MachineNotes
-        | Kind::Bundle
-        | Kind::NodeHeartbeat => return Ok(None),
-        Kind::PreVote => {
+        FrameKind::Hello
+        | FrameKind::HelloReply
+        | FrameKind::Introduction
+        | FrameKind::SnapshotHello
+        | FrameKind::SnapshotHelloReply
+        | FrameKind::Members
+        | FrameKind::LeaderQuery
+        | FrameKind::LeaderReport
+        | FrameKind::LeaderAnnouncement
+        | FrameKind::MachineNotes
+        | FrameKind::Bundle
+        | FrameKind::NodeHeartbeat => return Ok(None),
+        FrameKind::PreVote => {
             let (term, last_index, last_term) = decode_question(b)?;
             Message::PreVote(PreVote { term, last_index, last_term, committed: decode_mark(b)? })
         }
-        Kind::Vote => {
+        FrameKind::Vote => {
             let (term, last_index, last_term) = decode_question(b)?;
             let transfer = decode_bool(b)?;
             let committed = decode_mark(b)?;
@@ -258,26 +258,26 @@ pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<
             let vote = Vote { term, last_index, last_term, transfer, committed, candidacy, early };
             Message::Vote(vote)
         }
-        Kind::PreVoteReply => {
+        FrameKind::PreVoteReply => {
             let (term, granted) = decode_answer(b)?;
             Message::PreVoteReply(PreVoteReply { term, granted, committed: decode_mark(b)? })
         }
-        Kind::VoteReply => {
+        FrameKind::VoteReply => {
             let (term, granted) = decode_answer(b)?;
             let (committed, candidacy) = (decode_mark(b)?, decode_candidacy(version, b)?);
             Message::VoteReply(VoteReply { term, granted, committed, candidacy })
         }
-        Kind::Append => Message::Append(decode_append(b)?),
-        Kind::AppendReply => Message::AppendReply(decode_append_reply(b)?),
-        Kind::Heartbeat => Message::Heartbeat(decode_heartbeat(b)?),
-        Kind::HeartbeatReply => Message::HeartbeatReply(decode_heartbeat_reply(b)?),
-        Kind::SnapshotOffer => {
+        FrameKind::Append => Message::Append(decode_append(b)?),
+        FrameKind::AppendReply => Message::AppendReply(decode_append_reply(b)?),
+        FrameKind::Heartbeat => Message::Heartbeat(decode_heartbeat(b)?),
+        FrameKind::HeartbeatReply => Message::HeartbeatReply(decode_heartbeat_reply(b)?),
+        FrameKind::SnapshotOffer => {
             let (term, index, snapshot_term) = decode_question(b)?;
             Message::SnapshotOffer(SnapshotOffer { term, index, snapshot_term })
         }
-        Kind::TimeoutNow => Message::TimeoutNow(TimeoutNow { term: begun_term(b)? }),
-        Kind::BootstrapProbe => BootstrapProbeMessage(BootstrapProbe { incarnation: get_u64(b)? }),
-        Kind::BootstrapProbeReply => {
+        FrameKind::TimeoutNow => Message::TimeoutNow(TimeoutNow { term: begun_term(b)? }),
+        FrameKind::BootstrapProbe => BootstrapProbeMessage(BootstrapProbe { incarnation: get_u64(b)? }),
+        FrameKind::BootstrapProbeReply => {
             let (term, empty) = decode_answer(b)?;
             BootstrapProbeReplyMessage(BootstrapProbeReply {
                 term,
@@ -285,18 +285,18 @@ pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<
                 incarnation: get_u64(b)?,
             })
         }
-        Kind::Quiesce => {
+        FrameKind::Quiesce => {
             Message::Quiesce(Quiesce { term: begun_term(b)?, last: LogIndex(get_u64(b)?) })
         }
-        Kind::Quiesced => {
+        FrameKind::Quiesced => {
             let (term, asleep) = decode_answer(b)?;
             Message::Quiesced(Quiesced { term, last: LogIndex(get_u64(b)?), asleep })
         }
-        Kind::ReadIndex => {
+        FrameKind::ReadIndex => {
             let (term, id) = (begun_term(b)?, get_u64(b)?);
             Message::ReadIndex(ReadIndex::new(term, id, decode_voting_status(b)?))
         }
-        Kind::ReadIndexReply => Message::ReadIndexReply(decode_read_reply(b)?),
+        FrameKind::ReadIndexReply => Message::ReadIndexReply(decode_read_reply(b)?),
     };
     finish(&body)?;
     if message.term().0 > TERM_MAX {

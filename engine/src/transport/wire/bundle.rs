@@ -21,7 +21,7 @@ use crate::collections::payloads::Payloads;
 use crate::limits::{PAYLOAD_BYTES_MAX, RUN_COST_BYTES_MAX, SUMMED_RUN_BYTES_MIN, TERM_MAX};
 use crate::raft::{Append, EntryKind, EntryRun, Envelope, Message, Runs};
 use crate::transport::wire::body::{self, Problem, begun_term, get_u8, get_u32, get_u64};
-use crate::transport::wire::header::Kind;
+use crate::transport::wire::header::FrameKind;
 use crate::{LogIndex, ShardId, Term};
 
 /// The first protocol version with bundles: frames that carry the messages of many shards.
@@ -138,12 +138,12 @@ fn decode_message(
     rest: &mut &[u8],
     runs: &mut Runs,
 ) -> Result<Message, Problem> {
-    Ok(match Kind::from_number(kind, version) {
-        Some(Kind::Append) => Message::Append(decode_append(frame, rest, runs)?),
-        Some(Kind::AppendReply) => Message::AppendReply(body::decode_append_reply(rest)?),
-        Some(Kind::Heartbeat) => Message::Heartbeat(body::decode_heartbeat(rest)?),
-        Some(Kind::HeartbeatReply) => Message::HeartbeatReply(body::decode_heartbeat_reply(rest)?),
-        Some(Kind::ReadIndexReply) if version >= ACKS_SINCE => {
+    Ok(match FrameKind::from_number(kind, version) {
+        Some(FrameKind::Append) => Message::Append(decode_append(frame, rest, runs)?),
+        Some(FrameKind::AppendReply) => Message::AppendReply(body::decode_append_reply(rest)?),
+        Some(FrameKind::Heartbeat) => Message::Heartbeat(body::decode_heartbeat(rest)?),
+        Some(FrameKind::HeartbeatReply) => Message::HeartbeatReply(body::decode_heartbeat_reply(rest)?),
+        Some(FrameKind::ReadIndexReply) if version >= ACKS_SINCE => {
             Message::ReadIndexReply(body::decode_read_reply(rest)?)
         }
         _ => return Err(Problem("this type of message is not sent in bundles")),

@@ -9,7 +9,7 @@ use crate::transport::wire::body::{self, Problem};
 use crate::transport::wire::bundle::Bundle;
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::fingerprint::Fingerprint;
-use crate::transport::wire::header::{HEADER_BYTES, Header, Kind};
+use crate::transport::wire::header::{HEADER_BYTES, Header, FrameKind};
 use crate::transport::wire::heartbeat::NodeHeartbeat;
 use crate::transport::wire::hello::{self, Hello, HelloReply};
 use crate::transport::wire::leaders::{self, LeaderReport};
@@ -100,15 +100,15 @@ impl FrameDecoder {
     ///
     /// Fails like `decode_any`, and with [`WireError::UnknownType`] for other types.
     pub fn decode(&mut self, received: &mut BytesMut) -> Result<Option<Frame>, WireError> {
-        let unknown = |kind: Kind| Err(WireError::UnknownType(kind as u8));
+        let unknown = |kind: FrameKind| Err(WireError::UnknownType(kind as u8));
         match self.decode_any(received)? {
             None => Ok(None),
             Some(AnyFrame::Basic(frame)) => Ok(Some(frame)),
-            Some(AnyFrame::LeaderQuery(_)) => unknown(Kind::LeaderQuery),
-            Some(AnyFrame::LeaderReport(_)) => unknown(Kind::LeaderReport),
-            Some(AnyFrame::LeaderAnnouncement(_)) => unknown(Kind::LeaderAnnouncement),
-            Some(AnyFrame::MachineNotes(_)) => unknown(Kind::MachineNotes),
-            Some(AnyFrame::Bundle(_)) => unknown(Kind::Bundle),
+            Some(AnyFrame::LeaderQuery(_)) => unknown(FrameKind::LeaderQuery),
+            Some(AnyFrame::LeaderReport(_)) => unknown(FrameKind::LeaderReport),
+            Some(AnyFrame::LeaderAnnouncement(_)) => unknown(FrameKind::LeaderAnnouncement),
+            Some(AnyFrame::MachineNotes(_)) => unknown(FrameKind::MachineNotes),
+            Some(AnyFrame::Bundle(_)) => unknown(FrameKind::Bundle),
         }
     }
 
@@ -218,50 +218,50 @@ impl FrameDecoder {
 
 fn decode_body(
     version: u8,
-    kind: Kind,
+    kind: FrameKind,
     shard: ShardId,
     body: Bytes,
     memory_room: &mut Option<u64>,
     fingerprint: &mut Fingerprint,
 ) -> Result<AnyFrame, Problem> {
     let basic = match kind {
-        Kind::Hello
-        | Kind::HelloReply
-        | Kind::Introduction
-        | Kind::SnapshotHello
-        | Kind::SnapshotHelloReply
-        | Kind::Members
-        | Kind::LeaderQuery
-        | Kind::LeaderReport
-        | Kind::LeaderAnnouncement
-        | Kind::MachineNotes
-        | Kind::Bundle
-        | Kind::NodeHeartbeat
+        FrameKind::Hello
+        | FrameKind::HelloReply
+        | FrameKind::Introduction
+        | FrameKind::SnapshotHello
+        | FrameKind::SnapshotHelloReply
+        | FrameKind::Members
+        | FrameKind::LeaderQuery
+        | FrameKind::LeaderReport
+        | FrameKind::LeaderAnnouncement
+        | FrameKind::MachineNotes
+        | FrameKind::Bundle
+        | FrameKind::NodeHeartbeat
             if shard != ShardId(0) =>
         {
             Err(Problem("this frame belongs to no shard"))
         }
-        Kind::Hello => hello::decode_hello(version, body, Some(fingerprint)).map(Frame::Hello),
-        Kind::HelloReply => hello::decode_reply(version, body).map(Frame::HelloReply),
-        Kind::Introduction => {
+        FrameKind::Hello => hello::decode_hello(version, body, Some(fingerprint)).map(Frame::Hello),
+        FrameKind::HelloReply => hello::decode_reply(version, body).map(Frame::HelloReply),
+        FrameKind::Introduction => {
             hello::decode_hello(version, body, Some(fingerprint)).map(Frame::Introduction)
         }
-        Kind::SnapshotHello => hello::decode_hello(version, body, None).map(Frame::SnapshotHello),
-        Kind::SnapshotHelloReply => {
+        FrameKind::SnapshotHello => hello::decode_hello(version, body, None).map(Frame::SnapshotHello),
+        FrameKind::SnapshotHelloReply => {
             hello::decode_reply(version, body).map(Frame::SnapshotHelloReply)
         }
-        Kind::Members => members::decode(version, body).map(Frame::Members),
-        Kind::NodeHeartbeat => NodeHeartbeat::decode(version, body).map(|(heartbeat, room)| {
+        FrameKind::Members => members::decode(version, body).map(Frame::Members),
+        FrameKind::NodeHeartbeat => NodeHeartbeat::decode(version, body).map(|(heartbeat, room)| {
             *memory_room = room;
             NodeHeartbeatFrame(heartbeat)
         }),
-        Kind::LeaderQuery => return leaders::decode_query(body).map(AnyFrame::LeaderQuery),
-        Kind::LeaderReport => return LeaderReport::decode(body).map(AnyFrame::LeaderReport),
-        Kind::LeaderAnnouncement => {
+        FrameKind::LeaderQuery => return leaders::decode_query(body).map(AnyFrame::LeaderQuery),
+        FrameKind::LeaderReport => return LeaderReport::decode(body).map(AnyFrame::LeaderReport),
+        FrameKind::LeaderAnnouncement => {
             return LeaderAnnouncement::decode(body).map(AnyFrame::LeaderAnnouncement);
         }
-        Kind::MachineNotes => return machines::decode(body).map(AnyFrame::MachineNotes),
-        Kind::Bundle => return Bundle::decode(version, &body).map(AnyFrame::Bundle),
+        FrameKind::MachineNotes => return machines::decode(body).map(AnyFrame::MachineNotes),
+        FrameKind::Bundle => return Bundle::decode(version, &body).map(AnyFrame::Bundle),
         _ => match body::decode(version, kind, body)? {
             Some(message) => Ok(Frame::Raft { shard, message }),
             None => Err(Problem("not a Raft message")),

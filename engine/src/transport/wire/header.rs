@@ -28,7 +28,7 @@ const CHECKED_BYTES: usize = 20;
 /// for snapshot extensions, and 4 was used by earlier versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Kind {
+pub(crate) enum FrameKind {
     Hello = 1,
     HelloReply = 2,
     NodeHeartbeat = 3,
@@ -59,7 +59,7 @@ pub(crate) enum Kind {
     SnapshotHelloReply = 33,
 }
 
-impl Kind {
+impl FrameKind {
     #[inline]
     pub(super) fn from_number(number: u8, version: u8) -> Option<Self> {
         Some(match number {
@@ -116,7 +116,7 @@ impl Kind {
 pub(crate) struct Header {
     /// The protocol version of the frame.
     pub(crate) version: u8,
-    pub(crate) kind: Kind,
+    pub(crate) kind: FrameKind,
     /// The sender's version floor. Only handshake frames carry it.
     pub(crate) floor: Floor,
     pub(crate) shard: ShardId,
@@ -157,7 +157,7 @@ impl Header {
         if !(VERSION_MIN..=VERSION).contains(&bytes[2]) {
             return Err(WireError::Version { found: bytes[2], expected: VERSION });
         }
-        let kind = Kind::from_number(bytes[3], bytes[2]).ok_or(WireError::UnknownType(bytes[3]))?;
+        let kind = FrameKind::from_number(bytes[3], bytes[2]).ok_or(WireError::UnknownType(bytes[3]))?;
         let flags = number_at(bytes, 4);
         let floor = floor_of(bytes[2], kind, flags).ok_or(WireError::Flags(flags))?;
         let (length, max) = (number_at(bytes, 12) as usize, kind.body_bytes_max());
@@ -183,7 +183,7 @@ mod tests {
     fn header() -> Header {
         Header {
             version: VERSION,
-            kind: Kind::Append,
+            kind: FrameKind::Append,
             floor: Floor::default(),
             shard: ShardId(7),
             length: 1000,
@@ -233,7 +233,7 @@ mod tests {
         assert!(matches!(change(7, 1), WireError::Flags(0x0100_0000)));
         assert!(matches!(change(15, 0xFF), WireError::TooLong { kind: 20, .. }));
         let mut small = header();
-        (small.kind, small.length) = (Kind::Hello, HELLO_BYTES_MAX + FINGERPRINT_BYTES_MAX + 1);
+        (small.kind, small.length) = (FrameKind::Hello, HELLO_BYTES_MAX + FINGERPRINT_BYTES_MAX + 1);
         assert!(matches!(Header::decode(&small.encode()), Err(WireError::TooLong { kind: 1, .. })));
     }
 }

@@ -7,7 +7,7 @@ use crate::limits::{CLUSTER_ID_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX};
 use crate::transport::members::{FLOOR_VERSION, Floor, UpgradeStage};
 use crate::transport::wire::body::{Problem, finish, get_u16, get_u32, get_u64};
 use crate::transport::wire::fingerprint::Fingerprint;
-use crate::transport::wire::header::Kind;
+use crate::transport::wire::header::FrameKind;
 use crate::{CoreId, NodeId};
 
 /// A core's description of itself in a handshake.
@@ -154,12 +154,12 @@ pub(crate) fn decode_reply(version: u8, mut body: Bytes) -> Result<HelloReply, P
     }
 }
 
-fn carries_floor(version: u8, kind: Kind) -> bool {
-    version >= FLOOR_VERSION && matches!(kind, Kind::Hello | Kind::HelloReply | Kind::Introduction)
+fn carries_floor(version: u8, kind: FrameKind) -> bool {
+    version >= FLOOR_VERSION && matches!(kind, FrameKind::Hello | FrameKind::HelloReply | FrameKind::Introduction)
 }
 
 /// Returns the header flags of a frame whose sender has `floor`.
-pub(super) fn floor_flags(version: u8, kind: Kind, floor: Floor) -> [u8; 2] {
+pub(super) fn floor_flags(version: u8, kind: FrameKind, floor: Floor) -> [u8; 2] {
     if !carries_floor(version, kind) {
         return [0, 0];
     }
@@ -172,7 +172,7 @@ pub(super) fn floor_flags(version: u8, kind: Kind, floor: Floor) -> [u8; 2] {
 
 /// Returns the floor that the header flags encode, or `None` if the flags are invalid for this
 /// frame.
-pub(super) fn floor_of(version: u8, kind: Kind, flags: u32) -> Option<Floor> {
+pub(super) fn floor_of(version: u8, kind: FrameKind, flags: u32) -> Option<Floor> {
     match (version, flags.to_le_bytes()) {
         _ if flags == 0 => Some(Floor::default()),
         _ if !carries_floor(version, kind) => None,

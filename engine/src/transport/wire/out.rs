@@ -16,7 +16,7 @@ use crate::transport::wire::body::{append_bytes, encode_fixed, kind_of};
 use crate::transport::wire::bundle::{self, RANGE_BYTES};
 use crate::transport::wire::error::EncodeError;
 use crate::transport::wire::fingerprint::Fingerprint;
-use crate::transport::wire::header::{HEADER_BYTES, Header, Kind};
+use crate::transport::wire::header::{HEADER_BYTES, Header, FrameKind};
 use crate::transport::wire::heartbeat::NodeHeartbeat;
 use crate::transport::wire::hello::{self, Hello, HelloReply};
 use crate::transport::wire::leaders::LeaderReport;
@@ -137,7 +137,7 @@ impl OutBuf {
         let start = self.begin();
         hello::encode_hello(self.version, hello, &mut self.tail);
         self.fingerprint.encode(self.version, &mut self.tail);
-        self.finish(start, Kind::Hello, ShardId(0))
+        self.finish(start, FrameKind::Hello, ShardId(0))
     }
 
     /// Adds an introduction: a handshake that only requests the reply.
@@ -149,7 +149,7 @@ impl OutBuf {
         let start = self.begin();
         hello::encode_hello(self.version, hello, &mut self.tail);
         self.fingerprint.encode(self.version, &mut self.tail);
-        self.finish(start, Kind::Introduction, ShardId(0))
+        self.finish(start, FrameKind::Introduction, ShardId(0))
     }
 
     /// Adds the handshake of a snapshot connection.
@@ -160,7 +160,7 @@ impl OutBuf {
     pub fn push_snapshot_hello(&mut self, hello: &Hello) -> Result<(), EncodeError> {
         let start = self.begin();
         hello::encode_hello(self.version, hello, &mut self.tail);
-        self.finish(start, Kind::SnapshotHello, ShardId(0))
+        self.finish(start, FrameKind::SnapshotHello, ShardId(0))
     }
 
     /// Adds the reply to the handshake of a snapshot connection.
@@ -171,7 +171,7 @@ impl OutBuf {
     pub fn push_snapshot_hello_reply(&mut self, reply: &HelloReply) -> Result<(), EncodeError> {
         let start = self.begin();
         hello::encode_reply(self.version, reply, &mut self.tail);
-        self.finish(start, Kind::SnapshotHelloReply, ShardId(0))
+        self.finish(start, FrameKind::SnapshotHelloReply, ShardId(0))
     }
 
     /// Adds a node heartbeat.
@@ -196,7 +196,7 @@ impl OutBuf {
     ) -> Result<(), EncodeError> {
         let start = self.begin();
         heartbeat.encode(self.version, memory_room, &mut self.tail);
-        self.finish(start, Kind::NodeHeartbeat, ShardId(0))
+        self.finish(start, FrameKind::NodeHeartbeat, ShardId(0))
     }
 
     /// Adds the reply to a handshake.
@@ -207,7 +207,7 @@ impl OutBuf {
     pub fn push_hello_reply(&mut self, reply: &HelloReply) -> Result<(), EncodeError> {
         let start = self.begin();
         hello::encode_reply(self.version, reply, &mut self.tail);
-        self.finish(start, Kind::HelloReply, ShardId(0))
+        self.finish(start, FrameKind::HelloReply, ShardId(0))
     }
 
     /// Adds a member table.
@@ -223,21 +223,21 @@ impl OutBuf {
     ) -> Result<(), EncodeError> {
         let start = self.begin();
         members::encode(self.version, identity, records, &mut self.tail);
-        self.finish(start, Kind::Members, ShardId(0))
+        self.finish(start, FrameKind::Members, ShardId(0))
     }
 
     /// Adds a request for the shards that `node` leads.
     pub(crate) fn push_leader_query(&mut self, node: NodeId) -> Result<(), EncodeError> {
         let start = self.begin();
         self.tail.put_u64_le(node.0);
-        self.finish(start, Kind::LeaderQuery, ShardId(0))
+        self.finish(start, FrameKind::LeaderQuery, ShardId(0))
     }
 
     /// Adds the response to a leader query.
     pub(crate) fn push_leader_report(&mut self, report: &LeaderReport) -> Result<(), EncodeError> {
         let start = self.begin();
         report.encode(&mut self.tail);
-        self.finish(start, Kind::LeaderReport, ShardId(0))
+        self.finish(start, FrameKind::LeaderReport, ShardId(0))
     }
 
     /// Adds an announcement of the shards that the sender leads.
@@ -247,14 +247,14 @@ impl OutBuf {
     ) -> Result<(), EncodeError> {
         let start = self.begin();
         announcement.encode(&mut self.tail);
-        self.finish(start, Kind::LeaderAnnouncement, ShardId(0))
+        self.finish(start, FrameKind::LeaderAnnouncement, ShardId(0))
     }
 
     /// Adds notes about state machines.
     pub(crate) fn push_machine_notes(&mut self, notes: &[Note]) -> Result<(), EncodeError> {
         let start = self.begin();
         machines::encode(notes, &mut self.tail);
-        self.finish(start, Kind::MachineNotes, ShardId(0))
+        self.finish(start, FrameKind::MachineNotes, ShardId(0))
     }
 
     /// Adds a Raft message of `shard`.
@@ -307,7 +307,7 @@ impl OutBuf {
             return self.push_message(shard, &message);
         }
         check_length(
-            Kind::Bundle,
+            FrameKind::Bundle,
             BUNDLE_BYTES_MAX + 2 * RANGE_BYTES + bundle::append_bytes(runs),
         )?;
         let renumbers = !runs.is_empty() && number != self.next_number;
@@ -395,7 +395,7 @@ impl OutBuf {
         runs.iter().for_each(|run| run.add_to(&mut checksum));
         // Write the header first, because adding a large payload by reference makes all earlier
         // bytes immutable.
-        self.put_header(start, Kind::Bundle, ShardId(0), body.len() + buffers, checksum.finalize());
+        self.put_header(start, FrameKind::Bundle, ShardId(0), body.len() + buffers, checksum.finalize());
         runs.iter().for_each(|run| self.put_payload(run.buffer()));
         self.bytes += buffers;
     }
@@ -407,7 +407,7 @@ impl OutBuf {
         append: &Append,
     ) -> Result<(), EncodeError> {
         let length = append_bytes(append);
-        check_length(Kind::Append, length)?;
+        check_length(FrameKind::Append, length)?;
         let start = self.begin();
         let payloads = || append.entries.iter().map(|entry| &entry.payload);
         if payloads().all(|payload| payload.len() < GATHER_BYTES_MIN) {
@@ -415,7 +415,7 @@ impl OutBuf {
             self.tail.reserve(length);
             encode_fixed(self.version, message, &mut self.tail);
             payloads().for_each(|payload| self.tail.put_slice(payload));
-            return self.finish(start, Kind::Append, shard);
+            return self.finish(start, FrameKind::Append, shard);
         }
         encode_fixed(self.version, message, &mut self.tail);
         let mut checksum = crc32fast::Hasher::new();
@@ -423,7 +423,7 @@ impl OutBuf {
         payloads().for_each(|payload| checksum.update(payload));
         // Write the header first, because adding a large payload by reference makes all earlier
         // bytes immutable.
-        self.put_header(start, Kind::Append, shard, length, checksum.finalize());
+        self.put_header(start, FrameKind::Append, shard, length, checksum.finalize());
         payloads().for_each(|payload| self.put_payload(payload));
         self.bytes += HEADER_BYTES + length;
         Ok(())
@@ -447,7 +447,7 @@ impl OutBuf {
     }
 
     /// Completes a frame that is entirely in `tail`.
-    fn finish(&mut self, start: usize, kind: Kind, shard: ShardId) -> Result<(), EncodeError> {
+    fn finish(&mut self, start: usize, kind: FrameKind, shard: ShardId) -> Result<(), EncodeError> {
         let body = &self.tail[start + HEADER_BYTES..];
         let (length, checksum) = (body.len(), crc32fast::hash(body));
         if let Err(error) = check_length(kind, length) {
@@ -462,7 +462,7 @@ impl OutBuf {
     fn put_header(
         &mut self,
         start: usize,
-        kind: Kind,
+        kind: FrameKind,
         shard: ShardId,
         length: usize,
         body_checksum: u32,
@@ -479,7 +479,7 @@ impl OutBuf {
     }
 }
 
-fn check_length(kind: Kind, bytes: usize) -> Result<(), EncodeError> {
+fn check_length(kind: FrameKind, bytes: usize) -> Result<(), EncodeError> {
     let max = kind.body_bytes_max();
     if bytes > max {
         return Err(EncodeError::TooLong { kind: kind as u8, bytes, max });

@@ -6,11 +6,11 @@ use bytes::{Bytes, BytesMut};
 
 use super::codec::{APPLIED_BYTE, Entry, MALFORMED_BYTE, SessionReply, VERSION};
 use super::ordered::{CommandHeader, Header, OrderedEntry, RequestHeader};
-use super::table::{Admission, InUse, Table};
+use super::table::{Admission, InUse, SessionTable};
 use super::{Cancellation, KnownIndexes, RequestId, SessionId, settles_outcome};
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::layers::Layer;
-use crate::machine::layers::framing::{Framing, Route};
+use crate::machine::layers::framing::{Framing, Delivery};
 use crate::machine::layers::snapshots::Snapshots;
 use crate::machine::layers::stack::why_dropped;
 use crate::machine::versions::{self, Schema};
@@ -18,9 +18,9 @@ use crate::{Apply, LogIndex, Term};
 
 /// The sessions of a shard. They never call its machine.
 pub(crate) struct ShardSessions {
-    pub(crate) table: Table,
+    pub(crate) table: SessionTable,
     pub(crate) framing: Framing<VERSION, MALFORMED_BYTE>,
-    pub(crate) snapshots: Snapshots<Table>,
+    pub(crate) snapshots: Snapshots<SessionTable>,
     /// The machine version that starts the sessions.
     pub(crate) since: u32,
     lag: ClockLag,
@@ -29,7 +29,7 @@ pub(crate) struct ShardSessions {
 /// Where a session keeps the reply to a request that it has admitted.
 pub(crate) enum ReplySlot<'a> {
     Ordered(InUse<'a>, RequestId),
-    Unordered(&'a mut Table, SessionId, RequestId),
+    Unordered(&'a mut SessionTable, SessionId, RequestId),
 }
 
 impl ReplySlot<'_> {
@@ -49,7 +49,7 @@ impl ShardSessions {
     pub(crate) fn new(layer: Layer, since: u32) -> Self {
         let (framing, snapshots) = (Framing { layer }, Snapshots::new(!layer.is_strict()));
         let since = if layer.is_strict() { 1 } else { since };
-        Self { table: Table::default(), framing, snapshots, since, lag: ClockLag::default() }
+        Self { table: SessionTable::default(), framing, snapshots, since, lag: ClockLag::default() }
     }
 
     /// Returns true if all entries still go to the machine unchanged.
@@ -65,9 +65,9 @@ impl ShardSessions {
         &mut self,
         Apply { index, payload, .. }: Apply<'_>,
         reply: &mut BytesMut,
-    ) -> (Route, Option<ReplySlot<'_>>) {
+    ) -> (Delivery, Option<ReplySlot<'_>>) {
         if self.framing.bypasses(payload) || self.is_off() {
-            return (Route::Unchanged, None);
+            return (Delivery::Unchanged, None);
         }
         let admitted =
             match self.table.round.take(index, payload).or_else(|| Header::decode(payload)) {
@@ -78,10 +78,10 @@ impl ShardSessions {
                 None => self.admit_other(index, payload),
             };
         match admitted {
-            Ok((command, slot)) => return (Route::Command(APPLIED_BYTE, command), slot),
+            Ok((command, slot)) => return (Delivery::Command(APPLIED_BYTE, command), slot),
             Err(answer) => answer.encode(reply),
         }
-        (Route::Answered, None)
+        (Delivery::Answered, None)
     }
 
     /// Frees a few expired sessions.
@@ -291,7 +291,7 @@ struct ClockLag {
 
 impl ClockLag {
     /// Returns the timestamp to propose in a tick entry, if the wall clock lags and a tick is due.
-    fn tick(&self, call: HookCall, table: &Table) -> Option<u64> {
+    fn tick(&self, call: HookCall, table: &SessionTable) -> Option<u64> {
         let latest_ms = table.clocks().0;
         let period_ms = table.tick_period()?.as_millis() as u64;
         if call.unix_ms >= latest_ms {

@@ -20,7 +20,7 @@ use crate::machine::layers::section::{
     DecodeError, Records, Section, check_limits, take_bytes, take_numbers,
 };
 use crate::machine::layers::session::replies::Replies;
-use crate::machine::layers::session::table::{Session, Table};
+use crate::machine::layers::session::table::{Session, SessionTable};
 use crate::machine::layers::session::{
     KnownIndexes, Owner, RequestId, RoundHeader, SessionId, SessionLimits,
 };
@@ -35,7 +35,7 @@ pub(crate) struct Cursor {
     open: Option<(Session, u64)>,
 }
 
-impl Section for Table {
+impl Section for SessionTable {
     const MAGIC: &'static [u8; 4] = b"CSE1";
     const NAME: &'static str = "sessions section";
     type Cursor = Cursor;
@@ -179,8 +179,8 @@ mod tests {
         assert_damage_is_detected, chunks_with, encode, round_trip,
     };
 
-    fn table() -> Table {
-        let mut table = Table::default();
+    fn table() -> SessionTable {
+        let mut table = SessionTable::default();
         table.tick(5000);
         for index in [3, 4, 9] {
             table.open(LogIndex(index));
@@ -204,8 +204,8 @@ mod tests {
 
     #[test]
     fn tables_round_trip_in_chunks_of_any_size() {
-        for table in [table(), Table::default()] {
-            round_trip(&table).iter().for_each(Table::assert_whole);
+        for table in [table(), SessionTable::default()] {
+            round_trip(&table).iter().for_each(SessionTable::assert_whole);
         }
     }
 

@@ -1,4 +1,4 @@
-//! [`Table`]: all sessions of a shard, updated one entry at a time. Its invariants are:
+//! [`SessionTable`]: all sessions of a shard, updated one entry at a time. Its invariants are:
 //!
 //! ```text
 //! first <= id of each reply              every session is in `by_use` once, and nothing else is
@@ -134,7 +134,7 @@ impl InUse<'_> {
 /// The admission decision for a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// The request is new. Apply it and record its reply with [`Table::applied`].
+    /// The request is new. Apply it and record its reply with [`SessionTable::applied`].
     Apply,
     /// The request was already applied. Contains its reply, if cached.
     Duplicate(Option<Bytes>),
@@ -146,7 +146,7 @@ pub(crate) enum Admission {
 
 /// All sessions of a shard.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Table {
+pub(crate) struct SessionTable {
     limits: SessionLimits,
     /// The highest wall clock value of any tick.
     wall_ms: u64,
@@ -161,14 +161,14 @@ pub(crate) struct Table {
     pub(super) round: OpenRound,
 }
 
-impl PartialEq for Table {
+impl PartialEq for SessionTable {
     fn eq(&self, other: &Self) -> bool {
         (self.limits, self.clocks(), &self.sessions, self.round)
             == (other.limits, other.clocks(), &other.sessions, other.round)
     }
 }
 
-impl Table {
+impl SessionTable {
     /// Creates an empty table with the given limits and clocks.
     pub(crate) fn restored(limits: SessionLimits, wall_ms: u64, clock_ms: u64) -> Self {
         Self { limits, wall_ms, clock_ms, ..Self::default() }
@@ -407,7 +407,7 @@ impl Table {
         Some(InUse { session, kept_bytes: &mut self.kept_bytes, limits: &self.limits })
     }
 
-    /// Like [`Table::use_at`], for an ordered request. Owned sessions accept none.
+    /// Like [`SessionTable::use_at`], for an ordered request. Owned sessions accept none.
     pub(super) fn use_ordered(&mut self, index: LogIndex, id: SessionId) -> Option<InUse<'_>> {
         if self.is_foreign(id, None) { None } else { self.use_at(index, id) }
     }
@@ -464,8 +464,8 @@ mod tests {
 
     const FIRST: RequestId = RequestId(1);
 
-    fn table(limits: SessionLimits) -> Table {
-        Table::restored(limits, 1000, 0)
+    fn table(limits: SessionLimits) -> SessionTable {
+        SessionTable::restored(limits, 1000, 0)
     }
 
     fn small() -> SessionLimits {
@@ -479,7 +479,7 @@ mod tests {
         }
     }
 
-    fn ask(table: &mut Table, index: u64, id: SessionId, request: u64, first: u64) -> Admission {
+    fn ask(table: &mut SessionTable, index: u64, id: SessionId, request: u64, first: u64) -> Admission {
         let request = (RequestId(request), false);
         let admission = table.admit(LogIndex(index), id, request, RequestId(first));
         table.assert_whole();
@@ -565,7 +565,7 @@ mod tests {
 
     #[test]
     fn a_clock_is_wanted_while_there_are_sessions() {
-        let mut table = Table::default();
+        let mut table = SessionTable::default();
         assert_eq!(table.tick_due_ms(), None);
         let id = table.open(LogIndex(1));
         assert_eq!(table.tick_due_ms(), Some(0), "any, for the first time");

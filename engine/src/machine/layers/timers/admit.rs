@@ -4,11 +4,11 @@ use bytes::{Bytes, BytesMut};
 
 use super::TimerId;
 use super::codec::{APPLIED_BYTE, Entry, FIRED_BYTE, MALFORMED_BYTE, TimerReply, VERSION};
-use super::table::{Refused, Table, Unfired};
+use super::table::{Refused, TimerTable, Unfired};
 use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::machine::hook::HookCall;
 use crate::machine::layers::Layer;
-use crate::machine::layers::framing::{Framing, Route};
+use crate::machine::layers::framing::{Framing, Delivery};
 use crate::machine::layers::snapshots::Snapshots;
 use crate::machine::layers::stack::why_dropped;
 use crate::machine::versions::{Schema, scope};
@@ -16,15 +16,15 @@ use crate::{Apply, StateMachine};
 
 #[derive(Debug)]
 pub(crate) struct ClientTimers {
-    pub(crate) table: Table,
+    pub(crate) table: TimerTable,
     pub(crate) framing: Framing<VERSION, MALFORMED_BYTE>,
-    pub(crate) snapshots: Snapshots<Table>,
+    pub(crate) snapshots: Snapshots<TimerTable>,
 }
 
 impl ClientTimers {
     pub(crate) fn new(layer: Layer) -> Self {
         let snapshots = Snapshots::new(!layer.is_strict());
-        Self { table: Table::default(), framing: Framing { layer }, snapshots }
+        Self { table: TimerTable::default(), framing: Framing { layer }, snapshots }
     }
 
     /// Applies the timers' part of `entry`. `schema` returns that of the machine.
@@ -33,17 +33,17 @@ impl ClientTimers {
         entry: Apply<'_>,
         schema: &dyn Fn() -> Schema,
         reply: &mut BytesMut,
-    ) -> Route {
+    ) -> Delivery {
         if self.framing.bypasses(entry.payload) {
-            return Route::Unchanged;
+            return Delivery::Unchanged;
         }
         let Ok(decoded) = Entry::decode(entry.payload) else {
             sometimes!(timer_entry_malformed);
             TimerReply::Malformed.encode(reply);
-            return Route::Answered;
+            return Delivery::Answered;
         };
         let answer = match decoded {
-            Entry::Plain(payload) => return Route::Command(APPLIED_BYTE, payload),
+            Entry::Plain(payload) => return Delivery::Command(APPLIED_BYTE, payload),
             Entry::Set { at_ms, payload } => {
                 let timer = TimerId(entry.index.0);
                 let set = self.table.set(timer, at_ms, &payload);
@@ -64,8 +64,8 @@ impl ClientTimers {
                     if scope::is_checked(entry.term) {
                         schema().recheck(entry.index, &payload);
                     }
-                    let fired = Route::Command(FIRED_BYTE, payload);
-                    return if scope::has_unreadable() { Route::Answered } else { fired };
+                    let fired = Delivery::Command(FIRED_BYTE, payload);
+                    return if scope::has_unreadable() { Delivery::Answered } else { fired };
                 }
                 Err(Unfired::Unknown) => {
                     sometimes!(timer_gone);
@@ -82,7 +82,7 @@ impl ClientTimers {
             }
         };
         answer.encode(reply);
-        Route::Answered
+        Delivery::Answered
     }
 
     pub(crate) fn frees_space(&self, payload: &Bytes, machine: &dyn StateMachine) -> bool {

@@ -13,11 +13,11 @@ use crate::limits::{TIMER_PAYLOAD_BYTES_MAX, TIMERS_MAX};
 use crate::machine::layers::section::{
     DecodeError, Records, Section, check_limits, take_bytes, take_numbers,
 };
-use crate::machine::layers::timers::table::{Table, Timer};
+use crate::machine::layers::timers::table::{TimerTable, Timer};
 use crate::machine::layers::timers::{TimerId, TimerLimits};
 use crate::machine::layers::varint;
 
-impl Section for Table {
+impl Section for TimerTable {
     const MAGIC: &'static [u8; 4] = b"CTI1";
     const NAME: &'static str = "timers section";
     /// The id of the previous timer.
@@ -71,8 +71,8 @@ mod tests {
     use super::*;
     use crate::machine::layers::testing::{assert_damage_is_detected, encode, round_trip};
 
-    fn table() -> Table {
-        let mut table = Table::default();
+    fn table() -> TimerTable {
+        let mut table = TimerTable::default();
         for (id, at_ms) in [(3, 5), (4, u64::MAX), (900, 0)] {
             table.set(TimerId(id), at_ms, &vec![7; id as usize]).unwrap();
         }
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn the_encoding_is_stable() {
-        let mut table = Table::restored(TimerLimits { timers: 5, payload_bytes: 6, bytes: 777 });
+        let mut table = TimerTable::restored(TimerLimits { timers: 5, payload_bytes: 6, bytes: 777 });
         assert_eq!(table.set(TimerId(300), 129, b"ab"), Ok(()));
         table.configure(TimerLimits { timers: 1, payload_bytes: 2, bytes: 3 });
         table.insert(TimerId(301), Timer { at_ms: 0, payload: Bytes::new() });
@@ -94,8 +94,8 @@ mod tests {
 
     #[test]
     fn tables_round_trip_in_chunks_of_any_size() {
-        for table in [table(), Table::default()] {
-            round_trip(&table).iter().for_each(Table::assert_whole);
+        for table in [table(), TimerTable::default()] {
+            round_trip(&table).iter().for_each(TimerTable::assert_whole);
         }
     }
 

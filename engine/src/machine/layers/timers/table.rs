@@ -1,4 +1,4 @@
-//! [`Table`]: all timers of a shard, updated one entry at a time. Its invariants are:
+//! [`TimerTable`]: all timers of a shard, updated one entry at a time. Its invariants are:
 //!
 //! ```text
 //! every timer is in `by_time` at its time, and nothing else is       `bytes` is the sum of what they count for
@@ -43,14 +43,14 @@ pub(crate) enum Unfired {
 
 /// All timers of a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Table {
+pub(crate) struct TimerTable {
     limits: TimerLimits,
     timers: BTreeMap<TimerId, Timer>,
     by_time: BTreeSet<(u64, TimerId)>,
     bytes: u64,
 }
 
-impl Table {
+impl TimerTable {
     /// Creates an empty table with the given limits.
     pub(crate) fn restored(limits: TimerLimits) -> Self {
         Self { limits, ..Self::default() }
@@ -151,9 +151,9 @@ impl Table {
 mod tests {
     use super::*;
 
-    fn table() -> Table {
+    fn table() -> TimerTable {
         let bytes = 3 * TIMER_COST_BYTES + 10;
-        Table::restored(TimerLimits { timers: 3, payload_bytes: 5, bytes })
+        TimerTable::restored(TimerLimits { timers: 3, payload_bytes: 5, bytes })
     }
 
     #[test]
