@@ -118,6 +118,7 @@ fn move_away_and_back(
             cluster.start(2, build);
             wait::until("the replica to stay freed", SOON, || is_freed(&mut cluster));
         }
+        // The leader has no snapshot, so the replica replays the log. That needs empty sessions.
         cluster.change(Change::AddLearner);
         cluster.change(Change::AddVoter);
         has(&cluster, 2 * round + 2);

@@ -117,6 +117,7 @@ fn change_releases(replays: bool, builder: fn(Config, Release) -> NodeBuilder) {
     }
 }
 
+/// Also shows that a fold stores the sessions, without which its snapshot cannot be restored.
 #[test]
 fn in_memory_with_fold_snapshots() {
     change_releases(true, |config, release| {
