@@ -3,7 +3,7 @@
 use coracle_engine::ShardId;
 use coracle_engine::core::Pending;
 
-use super::{CatalogCall, Client, ClientError, Kind, Reply};
+use super::{CatalogCall, Client, ClientError, RequestKind, Reply};
 use crate::catalog::messages::{Command, Record};
 use crate::shards::{ShardInfo, ShardSpec, check_name};
 
@@ -89,7 +89,7 @@ impl Client {
         if let Err(flaw) = check {
             return Pending::ready(Err(ClientError::InvalidShard(flaw)));
         }
-        let kind = |answer| Kind::Catalog(Box::new(call(answer)));
+        let kind = |answer| RequestKind::Catalog(Box::new(call(answer)));
         self.submit_admitted(ShardId::CATALOG, self.reserve(ShardId::CATALOG, 0), kind)
     }
 }

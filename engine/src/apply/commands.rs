@@ -5,7 +5,7 @@
 
 use bytes::BytesMut;
 
-use super::{Applier, Journal, State};
+use super::{Applier, Journal, MachineState};
 use crate::machine::durable::MachineError;
 use crate::machine::layers::framing::{Delivery, prepend};
 use crate::machine::layers::session::{APPLIED_BYTE, CommandGroup, EntryGroup};
@@ -13,7 +13,7 @@ use crate::machine::layers::timers::FIRED_BYTE;
 use crate::machine::replies::RunReplies;
 use crate::{Apply, ApplyRun, LogIndex};
 
-impl<S: State, J: Journal> Applier<S, J> {
+impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Returns true if entries may have headers.
     #[inline]
     pub(super) fn has_headers(&self) -> bool {

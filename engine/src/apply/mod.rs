@@ -19,7 +19,7 @@ mod state;
 
 use bytes::BytesMut;
 
-pub(crate) use self::state::{Journal, StandIn, State};
+pub(crate) use self::state::{Journal, StandIn, MachineState};
 use crate::feed::limits::MEMORY_FEED_BYTES;
 use crate::feed::{StoredFeed, Retention, is_reserved};
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
@@ -70,7 +70,7 @@ pub(crate) struct Applier<S, J = ()> {
     pub(crate) has_changed_services: bool,
 }
 
-impl<S: State, J: Journal> Applier<S, J> {
+impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Creates the applier of an empty `state`, without calling it.
     pub(crate) fn new(state: S, disk: J, format: EntryFormat) -> Self {
         let sessions = |layer| Box::new(ShardSessions::new(layer, format.sessions_since));
@@ -197,6 +197,7 @@ impl<S: State, J: Journal> Applier<S, J> {
                     scope::as_timer(|| self.with_effects(fire))?;
                 }
             }
+            Marker::Expire(_) if !S::CAN_EXPIRE => {}
             Marker::Expire(now_ms) => {
                 self.services_mut().advance_time(now_ms);
                 self.with_effects(|this| this.state.expire())?;

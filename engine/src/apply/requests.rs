@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::{Applier, Journal, State};
+use super::{Applier, Journal, MachineState};
 use crate::StateMachine;
 use crate::feed::is_reserved;
 use crate::machine::digests::Digest;
@@ -11,7 +11,7 @@ use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::versions::Schema;
 use crate::services::DueTimers;
 
-impl<S: State, J: Journal> Applier<S, J> {
+impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Returns the state's schema, with a check that takes whole entries.
     pub(crate) fn describe(&self) -> Schema {
         let schema = self.client_timers.iter().fold(self.state.schema(), |of, it| it.schema(of));
@@ -66,7 +66,7 @@ impl<S: State, J: Journal> Applier<S, J> {
 }
 
 /// The proposals of the state and of the sessions.
-impl<S: State, J> LeaderHook for Applier<S, J> {
+impl<S: MachineState, J> LeaderHook for Applier<S, J> {
     #[inline]
     fn times(&self) -> HookTimes {
         let next_ms = self.client_timers.as_ref().and_then(|it| it.table.next_ms());

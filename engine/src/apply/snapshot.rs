@@ -3,15 +3,15 @@
 
 use std::cell::Cell;
 
-use super::{Applier, Journal, State};
+use super::{Applier, Journal, MachineState};
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::layers::snapshots::{BoxedStream, chain};
 use crate::machine::sink::ChunkSink;
 use crate::machine::versions::InEffect;
 use crate::services::Services;
-use crate::{BufferedSnapshot, Restore, SnapshotError, SnapshotStream, StateMachine};
+use crate::{Restore, SnapshotError, SnapshotStream, StateMachine};
 
-impl<S: State, J: Journal> Applier<S, J> {
+impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Puts the sessions and the clients' timers in front of `stream`.
     pub(crate) fn snapshot_sessions(&mut self, mut stream: BoxedStream) -> BoxedStream {
         if let Some(timers) = self.client_timers.as_deref_mut() {
@@ -49,7 +49,7 @@ impl<M: StateMachine> Applier<M> {
             stream = chain(ViewStream { view, position: Vec::new() }, stream);
         }
         if let Some(version) = self.in_effect.to_chunk() {
-            stream = chain(BufferedSnapshot::new(version), stream);
+            stream = chain(OneChunk(version), stream);
         }
         Ok(stream)
     }
@@ -98,6 +98,14 @@ impl<M: StateMachine> Applier<M> {
 
     pub(crate) fn clear_services(&mut self) -> Result<(), MachineError> {
         if self.services.is_some() { self.services_mut().clear() } else { Ok(()) }
+    }
+}
+
+struct OneChunk(Vec<u8>);
+
+impl SnapshotStream for OneChunk {
+    fn fill(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError> {
+        Ok(chunk.put(&self.0).map(|()| false)?)
     }
 }
 

@@ -1,4 +1,4 @@
-//! [`State`]: what is behind an applier, with one adapter for each of the public traits.
+//! [`MachineState`]: what is behind an applier, with one adapter for each of the public traits.
 
 use bytes::{Bytes, BytesMut};
 
@@ -14,7 +14,9 @@ use crate::{Apply, ApplyRun, LogIndex, StateMachine};
 type Fallible = Result<(), MachineError>;
 
 /// The application's state. The methods are like those of [`StateMachine`] and [`DurableMachine`].
-pub(crate) trait State {
+pub(crate) trait MachineState {
+    const CAN_EXPIRE: bool = false;
+
     fn apply(&mut self, entry: Apply<'_>, is_answered: bool, reply: &mut BytesMut) -> Fallible;
 
     fn apply_borrowed(&mut self, run: &ApplyRun, command: &[u8], reply: &mut BytesMut) -> Fallible;
@@ -48,7 +50,7 @@ pub(crate) trait State {
     }
 }
 
-impl<M: StateMachine> State for M {
+impl<M: StateMachine> MachineState for M {
     #[inline]
     fn apply(&mut self, entry: Apply<'_>, is_answered: bool, reply: &mut BytesMut) -> Fallible {
         match is_answered {
@@ -101,7 +103,9 @@ impl<M: StateMachine> State for M {
     }
 }
 
-impl State for Box<dyn DurableMachine> {
+impl MachineState for Box<dyn DurableMachine> {
+    const CAN_EXPIRE: bool = true;
+
     fn apply(&mut self, entry: Apply<'_>, _: bool, reply: &mut BytesMut) -> Fallible {
         (**self).apply(entry, reply)
     }

@@ -56,7 +56,7 @@ pub(crate) enum Request {
     /// A query that further queries of a round follow.
     LeadingQuery { shard: ShardId, payload: Bytes, consistency: Consistency, then: Sequel },
     /// Asks for a shard's feed, for the read of a remote client.
-    History {
+    Feed {
         shard: ShardId,
         read: Read,
         answer: oneshot::Sender<Result<FeedSource, QueryError>>,
@@ -92,7 +92,7 @@ impl Request {
             | Self::Command(Command::Query { shard, consistency, .. }) => {
                 (*consistency != Consistency::Stale).then_some(*shard)
             }
-            Self::Command(_) | Self::History { .. } => None,
+            Self::Command(_) | Self::Feed { .. } => None,
         }
     }
 
@@ -104,7 +104,7 @@ impl Request {
             | Self::LeadingQuery { payload, .. }
             | Self::Query { payload, .. } => payload.len(),
             Self::Round { commands, .. } => commands.cost(),
-            Self::History { .. } => 0,
+            Self::Feed { .. } => 0,
         }
     }
 
@@ -121,7 +121,7 @@ impl Request {
                 responder.fail(0, commands.len(), refused.into());
             }
             Self::LeadingQuery { then, .. } => then.0(Err(refused.into()), None),
-            Self::History { answer, .. } => drop(answer.send(Err(refused.into()))),
+            Self::Feed { answer, .. } => drop(answer.send(Err(refused.into()))),
         }
     }
 }

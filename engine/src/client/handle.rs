@@ -190,7 +190,7 @@ impl CoreHandle {
     /// Returns the feed of `shard`, unless a remote client should send `read` elsewhere.
     pub(crate) fn feed(&self, shard: ShardId, read: Read) -> Pending<FeedSource, QueryError> {
         let (answer, pending) = Pending::channel(QueryError::ShuttingDown);
-        match self.0.submit(Request::History { shard, read, answer }) {
+        match self.0.submit(Request::Feed { shard, read, answer }) {
             Ok(()) => pending,
             Err(refused) => Pending::ready(Err(refused.into())),
         }

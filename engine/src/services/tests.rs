@@ -9,6 +9,7 @@ use super::effects::{self, EffectError, Savepoint, TimerId};
 use super::*;
 use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, TIMERS_MAX};
 use crate::machine::sink::ChunkSink;
+use crate::machine::versions::Marker;
 
 fn at(now_ms: u64) -> Services {
     let mut services = Services::in_memory(Retention::new());

@@ -268,7 +268,7 @@ impl<E: Env> Core<E> {
             Request::LeadingQuery { shard, payload, consistency, then } => {
                 self.admission().leading_query(shard, payload, consistency, then);
             }
-            Request::History { shard, read, answer } => {
+            Request::Feed { shard, read, answer } => {
                 drop(answer.send(self.admission().remote_reader(shard, &read)));
             }
         }

@@ -223,8 +223,8 @@ pub(super) fn message(definition: Option<&Arc<Definition>>, ours: &str, evidence
     let kind = definition.map_or("the program".to_owned(), |it| format!("the kind {:?}", it.kind));
     format!(
         "{kind} gives this shard {ours}, but {evidence}: no data was changed, so give every node \
-         the previous kind, and register the new one under another name. A kind that has shards \
-         cannot move between memory and disk, and can gain sessions only with \
-         `Kind::sessions_since`"
+         the previous kind, and register the new one under another name, or copy fixed shards to a \
+         new cluster. A kind that has shards cannot move between memory and disk, and can gain \
+         sessions only with `Kind::sessions_since`"
     )
 }
