@@ -8,7 +8,7 @@ use crate::feed::is_reserved;
 use crate::machine::digests::Digest;
 use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
-use crate::machine::versions::Schema;
+use crate::machine::versions::{Schema, scope};
 use crate::services::DueTimers;
 
 impl<S: MachineState, J: Journal> Applier<S, J> {
@@ -99,6 +99,9 @@ impl<M: StateMachine> Applier<M> {
     }
 
     pub(crate) fn frees_space(&self, entry: &Bytes) -> bool {
+        if scope::is_timer() {
+            return self.state.frees_space(entry);
+        }
         let inner = |payload: &Bytes| match &self.client_timers {
             Some(timers) => timers.frees_space(payload, &self.state),
             None => self.state.frees_space(payload),

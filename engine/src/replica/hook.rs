@@ -24,7 +24,7 @@ use futures_channel::oneshot;
 use crate::client::command::Committed;
 use crate::limits::{HOOK_PROPOSALS_MAX, HOOK_RETRY_PAUSE};
 use crate::machine::hook::{HookCall, HookTimes};
-use crate::machine::versions::Marker;
+use crate::machine::versions::{Marker, scope};
 use crate::replica::Replica;
 use crate::services::DueTimers;
 use crate::{LogIndex, ProposeError, Term};
@@ -233,7 +233,7 @@ impl Replica {
             for (id, command) in &due.commands {
                 let fits = timers.accepted.is_none_or(|accepted| *id <= accepted)
                     || !self.waits_for_snapshot()
-                        && (cleanup == Some(&command[..]) || self.machine.frees_space(command));
+                        && (cleanup == Some(&command[..]) || scope::as_timer(|| self.machine.frees_space(command)));
                 if room == Room::None || !fits {
                     state.paused = Some(now + HOOK_RETRY_PAUSE);
                     break;

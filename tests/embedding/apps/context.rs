@@ -61,6 +61,10 @@ impl Machine for Script {
         Ok((self.0, rows.map(|(key, value)| (key, value.len())).collect()))
     }
 
+    fn frees_space(steps: &Vec<Step>) -> bool {
+        matches!(steps[..], [Step::Remove(_), ..])
+    }
+
     fn query(&self, tables: &Tables, range: Self::Query) -> Result<Self::Reply, String> {
         let rows = Vec::from_iter(tables.range(ROWS, range.clone()));
         assert!(tables.range_rev(ROWS, range).eq(rows.iter().rev().cloned()));
@@ -191,5 +195,20 @@ fn a_series_of_timers_waits_while_the_shard_has_no_room() {
         assert_eq!((0..12).map(|_| end_after_a_minute()).max(), Some(3));
         shard.set_retention(None).wait().unwrap();
         until("the series to go on", || (end_after_a_minute() == 6).then_some(()));
+    });
+}
+
+#[test]
+fn a_series_of_timers_that_free_space_goes_on_while_the_shard_has_no_room() {
+    in_memory_and_on_disk(|cluster, shard| {
+        let remove = Step::Remove((0, String::new()));
+        let series = (0..3).fold(vec![], |rest, _| vec![remove.clone(), Step::Later(rest)]);
+        shard.write(&vec![Step::Emit(1000), Step::Later(series)]).wait().unwrap();
+        let full = Retention::new().max_bytes(500).when_full(WhenFull::Refuse);
+        shard.set_retention(full).wait().unwrap();
+        until("three timers to fire", || {
+            cluster.advance(Duration::from_secs(60)).unwrap();
+            (shard.read(&ALL).wait().unwrap().0 == 4).then_some(())
+        });
     });
 }

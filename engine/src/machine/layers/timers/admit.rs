@@ -86,7 +86,7 @@ impl ClientTimers {
     }
 
     pub(crate) fn frees_space(&self, payload: &Bytes, machine: &dyn StateMachine) -> bool {
-        if self.framing.bypasses(payload) {
+        if self.framing.bypasses(payload) || scope::is_timer() {
             return machine.frees_space(payload);
         }
         match Entry::decode(payload) {
