@@ -152,7 +152,10 @@ impl Kind {
     }
 
     pub(super) fn may_use_memory(&self) -> bool {
-        matches!(self.state, Recipe::InMemory(_) | Recipe::ByParameters { may_use_memory: true, .. })
+        matches!(
+            self.state,
+            Recipe::InMemory(_) | Recipe::ByParameters { may_use_memory: true, .. }
+        )
     }
 
     /// Describes where the state is, unless that depends on parameters.

@@ -15,7 +15,7 @@ use super::env::ClientEnv;
 use super::round::{Method, Round};
 use super::route::Route;
 use super::router::Router;
-use super::{CatalogCall, Job, RequestKind, Permit, Request, log, unordered, writer};
+use super::{CatalogCall, Job, Permit, Request, RequestKind, log, unordered, writer};
 use crate::limits::{CLIENT_CATALOG_CALLS_MAX, CLIENT_REQUESTS_PER_SHARD_MAX};
 
 struct ShardTasks<E: ClientEnv> {

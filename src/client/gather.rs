@@ -103,7 +103,8 @@ impl Shards {
             stripe.shards.retain(|_, shard| Arc::strong_count(&shard.room) > 1);
             stripe.sweep_at = 2 * stripe.shards.len() + 64;
         }
-        let shard = GatheredCalls { room: Room::new(self.used_bytes.clone()), tails: Tails::default() };
+        let shard =
+            GatheredCalls { room: Room::new(self.used_bytes.clone()), tails: Tails::default() };
         stripe.shards.entry(id).or_insert(Box::new(shard))
     }
 }

@@ -3,7 +3,7 @@
 use coracle_engine::ShardId;
 use coracle_engine::core::Pending;
 
-use super::{CatalogCall, Client, ClientError, RequestKind, Reply};
+use super::{CatalogCall, Client, ClientError, Reply, RequestKind};
 use crate::catalog::messages::{Command, Record};
 use crate::shards::{ShardInfo, ShardSpec, check_name};
 

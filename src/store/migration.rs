@@ -209,7 +209,10 @@ fn move_all(moves: Vec<(ShardKeys, ShardKeys)>) -> Result<(), StorageError> {
     move_batch(batch, bytes)
 }
 
-fn move_batch(batch: Vec<(&ShardKeys, &ShardKeys, Writes)>, bytes: u64) -> Result<(), StorageError> {
+fn move_batch(
+    batch: Vec<(&ShardKeys, &ShardKeys, Writes)>,
+    bytes: u64,
+) -> Result<(), StorageError> {
     let Some(tree) = batch.first().map(|(from, ..)| &from.database) else { return Ok(()) };
     // The deletions need room too, and so does freeing the keys that have moved already.
     let began = Instant::now();

@@ -143,12 +143,12 @@ pub use self::stand_in::in_memory;
 use self::trees::Home;
 pub(crate) use self::trees::{Trees, metrics};
 use self::typed::StoredFields;
-use crate::typed::Runner;
 pub use self::watch::{Watch, WatchPosition};
 use crate::ShardId;
 use crate::durable::{Durable, DurableMachine, MachineError, SharedFiles};
 use crate::logs::Retention;
 use crate::status::Layer;
+use crate::typed::Runner;
 
 /// The [kind](crate::Kind) of shard that holds ordered keys and values on disk.
 #[derive(Clone)]

@@ -45,7 +45,8 @@ const ROOMY: Options = Options { memory_bytes: 256 << 20, ..TINY };
 
 fn open(path: &Path, options: Options) -> [StoreMachine; 2] {
     let database = Arc::new(Database::open(path, options).unwrap());
-    [0, 1].map(|shard| <StoreMachine>::new(Arc::clone(&database), ShardId(shard), Arc::new(Commands)))
+    [0, 1]
+        .map(|shard| <StoreMachine>::new(Arc::clone(&database), ShardId(shard), Arc::new(Commands)))
 }
 
 fn apply(machine: &mut StoreMachine, payload: &Bytes) -> Result<Bytes, MachineError> {

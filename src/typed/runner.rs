@@ -123,7 +123,12 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     }
 
     #[inline]
-    pub(crate) fn answer(&mut self, rows: &mut dyn Rows, entry: BorrowedEntry<'_>, reply: &mut BytesMut) {
+    pub(crate) fn answer(
+        &mut self,
+        rows: &mut dyn Rows,
+        entry: BorrowedEntry<'_>,
+        reply: &mut BytesMut,
+    ) {
         match self.run(rows, entry) {
             Some(result) if !scope::is_upgraded() => format::put_plain_result(&result, reply),
             Some(result) => format::put_result(&result, Form::in_effect(), reply),

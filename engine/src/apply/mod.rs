@@ -19,9 +19,9 @@ mod state;
 
 use bytes::BytesMut;
 
-pub(crate) use self::state::{Journal, StandIn, MachineState};
+pub(crate) use self::state::{Journal, MachineState, StandIn};
 use crate::feed::limits::MEMORY_FEED_BYTES;
-use crate::feed::{StoredFeed, Retention, is_reserved};
+use crate::feed::{Retention, StoredFeed, is_reserved};
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
 use crate::machine::durable::MachineError;
 use crate::machine::layers::Layer;

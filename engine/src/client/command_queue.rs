@@ -56,11 +56,7 @@ pub(crate) enum Request {
     /// A query that further queries of a round follow.
     LeadingQuery { shard: ShardId, payload: Bytes, consistency: Consistency, then: Sequel },
     /// Asks for a shard's feed, for the read of a remote client.
-    Feed {
-        shard: ShardId,
-        read: Read,
-        answer: oneshot::Sender<Result<FeedSource, QueryError>>,
-    },
+    Feed { shard: ShardId, read: Read, answer: oneshot::Sender<Result<FeedSource, QueryError>> },
 }
 
 /// Gets the outcome of a query, and the shard's machine if it runs on the core. During the call, that

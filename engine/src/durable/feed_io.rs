@@ -20,7 +20,7 @@ use futures_util::FutureExt;
 use super::host::{DurableShards, ReadQueue, ReadThreads, Workers};
 use super::job::Job;
 use super::stored::DiskApplier;
-use crate::feed::{CoreFiles, StoredFeed, HistoryFiles, Retained, Started};
+use crate::feed::{CoreFiles, HistoryFiles, Retained, Started, StoredFeed};
 use crate::machine::durable::MachineError;
 use crate::machine::panics::contain_panic;
 use crate::raft::EntryRun;

@@ -9,7 +9,7 @@ use super::frozen::Frozen;
 use super::host::MachineFiles;
 use super::records::{Item, Progress, Records, Stored, seal, unseal};
 use crate::apply::{Applier, Journal, StandIn};
-use crate::feed::{self, Durability, StoredFeed, HistoryFiles, Retention};
+use crate::feed::{self, Durability, HistoryFiles, Retention, StoredFeed};
 use crate::limits::JOB_REPLY_BYTES;
 use crate::machine::durable::{DiskUse, DurableMachine, MachineError};
 use crate::machine::panics::contain_request;

@@ -519,8 +519,7 @@ fn a_view_keeps_its_files_until_it_is_dropped() {
     let (mut sender, mut receiver) = (Shard::new(), Shard::new());
     (0..20).for_each(|_| _ = sender.append(100_000));
     sender.commit();
-    let (view, before) =
-        (sender.feed.view(Box::new(NoState)), sender.feed.retained().clone());
+    let (view, before) = (sender.feed.view(Box::new(NoState)), sender.feed.retained().clone());
     receiver.commands.clone_from(&sender.commands);
     sender.change(&Change::Trim(LogIndex(u64::MAX)));
     sender.commit();

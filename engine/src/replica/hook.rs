@@ -233,7 +233,8 @@ impl Replica {
             for (id, command) in &due.commands {
                 let fits = timers.accepted.is_none_or(|accepted| *id <= accepted)
                     || !self.waits_for_snapshot()
-                        && (cleanup == Some(&command[..]) || scope::as_timer(|| self.machine.frees_space(command)));
+                        && (cleanup == Some(&command[..])
+                            || scope::as_timer(|| self.machine.frees_space(command)));
                 if room == Room::None || !fits {
                     state.paused = Some(now + HOOK_RETRY_PAUSE);
                     break;

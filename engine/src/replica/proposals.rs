@@ -220,8 +220,7 @@ impl Replica {
         self.incoming_bytes = 0;
         self.split_rounds();
         for incoming in std::mem::take(&mut self.incoming) {
-            if keep_freeing
-                && (self.changes_feed(&incoming) || incoming.frees_space(&self.machine))
+            if keep_freeing && (self.changes_feed(&incoming) || incoming.frees_space(&self.machine))
             {
                 sometimes!(space_freeing_admitted);
                 self.incoming_bytes += incoming.cost();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::limits::{CLOCK_SKEW_MAX, TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX};
-use crate::machine::layers::timers::{TimerTable, Timer, TimerId, TimerLimits};
+use crate::machine::layers::timers::{Timer, TimerId, TimerLimits, TimerTable};
 
 pub(crate) struct Clock {
     /// Milliseconds since the Unix epoch.

@@ -68,7 +68,12 @@ pub(crate) fn collect<T>(
             LENT.take();
         }
     }
-    STATE.set(EffectState { takes_events: !refuses_events, is_lent: clock.is_some(), history, bytes: 0 });
+    STATE.set(EffectState {
+        takes_events: !refuses_events,
+        is_lent: clock.is_some(),
+        history,
+        bytes: 0,
+    });
     if clock.is_some() {
         LENT.with_borrow_mut(|lent| lent.clock = clock);
     }

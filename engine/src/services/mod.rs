@@ -34,7 +34,7 @@ use self::clock::Clock;
 use self::effects::{EffectContext, Lent};
 use self::format::{Head, View, decode_timers, encode_timer};
 use crate::feed::{
-    self, Durability, StoredFeed, HistoryFiles, Lineage, MemoryFiles, Question, Retention, Stamp,
+    self, Durability, HistoryFiles, Lineage, MemoryFiles, Question, Retention, Stamp, StoredFeed,
 };
 use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::machine::digests::Digest;

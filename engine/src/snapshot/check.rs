@@ -6,7 +6,7 @@ use coracle_wal::{Disk, DiskFile, OpenMode};
 
 use crate::machine::durable::MachineError;
 use crate::machine::stored_files::Cursor;
-use crate::snapshot::name::{FileName, FileKind};
+use crate::snapshot::name::{FileKind, FileName};
 use crate::snapshot::open::{Sheet, sheet};
 use crate::snapshot::problem::Problem;
 use crate::snapshot::{Manifest, ReadError, SnapshotId, SnapshotStore, label};

@@ -32,7 +32,7 @@ use futures_util::stream::{self, StreamExt};
 use crate::limits::{SNAPSHOT_MANIFEST_BYTES_MAX, SNAPSHOTS_OPENED_AT_ONCE_MAX};
 use crate::snapshot::error::OpenError;
 use crate::snapshot::manifest::{HEAD_BYTES, INLINE_CHUNKS_OFFSET};
-use crate::snapshot::name::{FileName, FileKind};
+use crate::snapshot::name::{FileKind, FileName};
 use crate::snapshot::problem::{Problem, ProblemKind};
 use crate::snapshot::store::{FileSizes, Shared, SnapshotStore, State};
 use crate::snapshot::{Manifest, SnapshotId, label};

@@ -14,7 +14,7 @@ use futures_util::stream::FuturesOrdered;
 use crate::limits::SNAPSHOT_READS_IN_FLIGHT_MAX;
 use crate::snapshot::error::{Damage, ReadError};
 use crate::snapshot::manifest::{INLINE_CHUNKS_OFFSET, padded, position};
-use crate::snapshot::name::{FileName, FileKind};
+use crate::snapshot::name::{FileKind, FileName};
 use crate::snapshot::store::{Pin, SnapshotStore};
 use crate::snapshot::{Manifest, SnapshotId};
 
@@ -127,7 +127,8 @@ impl<D: Disk> SnapshotStore<D> {
         let missing = || ReadError::Missing { id };
         let pin = self.pin(id).ok_or_else(missing)?;
         let manifest = self.manifest(id).ok_or_else(missing)?;
-        let has_file = self.0.state.borrow().files.contains_key(&FileName::new(id, FileKind::Chunks));
+        let has_file =
+            self.0.state.borrow().files.contains_key(&FileName::new(id, FileKind::Chunks));
         let kind = if has_file { FileKind::Chunks } else { FileKind::Manifest };
         let name = FileName::new(id, kind).text();
         let disk = self.0.disk.clone();

@@ -8,7 +8,7 @@ use coracle_wal::{AlignedBuf, Disk, OpenMode};
 use crate::identity::ClusterUuid;
 use crate::snapshot::error::{ChunkError, ReadError, WriteError};
 use crate::snapshot::manifest::{padded, position};
-use crate::snapshot::name::{FileName, FileKind};
+use crate::snapshot::name::{FileKind, FileName};
 use crate::snapshot::pipe::Pipe;
 use crate::snapshot::reader::{Ahead, Source};
 use crate::snapshot::store::{Shared, SnapshotStore};
@@ -265,8 +265,12 @@ impl<D: Disk> Receiver<D> {
             state.unobserved.contains(&self.manifest.id.shard)
         };
         let disk = self.claim.shared.disk.clone();
-        let source =
-            Rc::new(Source::new(disk, self.pipe.file.clone(), FileKind::Chunks, self.manifest.clone()));
+        let source = Rc::new(Source::new(
+            disk,
+            self.pipe.file.clone(),
+            FileKind::Chunks,
+            self.manifest.clone(),
+        ));
         let mut ahead = Ahead::new(source, 0);
         while let Some((number, result, mut buf)) = ahead.next().await {
             match result {
@@ -405,7 +409,8 @@ impl<D: Disk> Receiver<D> {
             drop(turn);
             return Err(self.fail(error).await);
         }
-        let (offer, name) = (FileName::new(id, FileKind::Offer), FileName::new(id, FileKind::Manifest));
+        let (offer, name) =
+            (FileName::new(id, FileKind::Offer), FileName::new(id, FileKind::Manifest));
         // Renaming the offer file is enough. It already holds the manifest, and both it and the
         // chunk file's name are durable.
         shared.put_in_place(offer, name, &turn).await?;

@@ -14,7 +14,7 @@ use futures_channel::oneshot;
 use crate::identity::ClusterUuid;
 use crate::raft::membership::Configuration;
 use crate::snapshot::error::{OpenError, WriteError};
-use crate::snapshot::name::{FileName, FileKind};
+use crate::snapshot::name::{FileKind, FileName};
 use crate::snapshot::pipe::Pipe;
 use crate::snapshot::{Manifest, SnapshotId};
 use crate::task::fifo_lock::{FifoLock, Turn};
@@ -333,7 +333,8 @@ impl<D: Disk> SnapshotStore<D> {
     pub fn newest_disk_bytes(&self, shard: ShardId) -> u64 {
         let Some(newest) = self.newest(shard) else { return 0 };
         let files = &self.0.state.borrow().files;
-        let kinds = [FileKind::Manifest, FileKind::Chunks].map(|kind| FileName::new(newest.id, kind));
+        let kinds =
+            [FileKind::Manifest, FileKind::Chunks].map(|kind| FileName::new(newest.id, kind));
         kinds.iter().filter_map(|name| files.get(name)).sum()
     }
 

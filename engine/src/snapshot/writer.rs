@@ -10,7 +10,7 @@ use crate::limits::{SNAPSHOT_ALLOCATION_BYTES_MAX, SNAPSHOT_CHUNK_BYTES_MAX, SNA
 use crate::raft::membership::Configuration;
 use crate::snapshot::error::WriteError;
 use crate::snapshot::manifest::{INLINE_CHUNKS_OFFSET, padded};
-use crate::snapshot::name::{FileName, FileKind};
+use crate::snapshot::name::{FileKind, FileName};
 use crate::snapshot::pipe::Pipe;
 use crate::snapshot::store::{Shared, SnapshotStore, Unsynced};
 use crate::snapshot::{Chunk, Manifest, ManifestError, SnapshotId, label};
@@ -175,7 +175,8 @@ impl<D: Disk> Claim<D> {
         manifest: Manifest,
         turn: &Turn<'_>,
     ) -> Result<Rc<Manifest>, WriteError> {
-        let [part, name] = [FileKind::Part, FileKind::Manifest].map(|kind| FileName::new(self.id, kind));
+        let [part, name] =
+            [FileKind::Part, FileKind::Manifest].map(|kind| FileName::new(self.id, kind));
         // The names of the chunk file and the temporary manifest must be durable before the rename
         // marks the snapshot as complete.
         self.shared.sync_dir(turn).await?;

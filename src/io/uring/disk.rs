@@ -670,7 +670,10 @@ pub(super) fn is_retried(error: &io::Error) -> bool {
 /// may be passed on for a write, but never for a sync.
 fn is_refused(error: &io::Error) -> bool {
     use io::ErrorKind as OperationKind;
-    matches!(error.kind(), OperationKind::StorageFull | OperationKind::QuotaExceeded | OperationKind::OutOfMemory)
+    matches!(
+        error.kind(),
+        OperationKind::StorageFull | OperationKind::QuotaExceeded | OperationKind::OutOfMemory
+    )
 }
 
 /// An I/O error with the operation and path that caused it.

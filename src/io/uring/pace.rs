@@ -160,7 +160,10 @@ mod tests {
         let large = OperationKind::Transfer(10 * BULK_BESIDE_LOG_BYTES_MAX);
         assert!(pace.begin(0, OperationKind::Log, now));
         assert!(pace.begin(1, large, now) && !pace.begin(2, large, now));
-        assert!(pace.begin(3, OperationKind::Transfer(FILL_BYTES), now) && pace.begin(4, OperationKind::Other, now));
+        assert!(
+            pace.begin(3, OperationKind::Transfer(FILL_BYTES), now)
+                && pace.begin(4, OperationKind::Other, now)
+        );
         pace.end(OperationKind::Transfer(FILL_BYTES), now);
         pace.end(OperationKind::Other, now);
         assert_eq!(pace.next(now), None);

@@ -203,7 +203,8 @@ impl Ring {
             return;
         }
         let request = opcode::Close::new(types::Fd(fd)).build().flags(Flags::ASYNC);
-        let index = inner.start(Payload::None, None, OperationKind::Other, |_| Entries::One(request));
+        let index =
+            inner.start(Payload::None, None, OperationKind::Other, |_| Entries::One(request));
         inner.abandon(index);
     }
 

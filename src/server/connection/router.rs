@@ -275,7 +275,12 @@ impl Router {
             RouteKind::Read => Path::Query(cx.server.consistency(stale)),
             _ => Path::Log,
         };
-        cx.client.begin(shard, bytes, path, !matches!(kind, RouteKind::Read | RouteKind::LoggedRead));
+        cx.client.begin(
+            shard,
+            bytes,
+            path,
+            !matches!(kind, RouteKind::Read | RouteKind::LoggedRead),
+        );
         let reply_bytes_max =
             if kind == RouteKind::Read { REPLY_SHORT_BYTES_MAX } else { reply_bytes_max };
         cx.server.payload_bytes.set(cx.server.payload_bytes.get() + bytes);
@@ -421,7 +426,12 @@ fn can_answer_now<E: Env>(cx: &Context<E>, shard: ShardId) -> bool {
 
 /// Answers a read inline, without yielding to the core's event loop. Returns `None` if earlier
 /// requests to the shard are unfinished, or if the reply is long and must wait for buffer space.
-fn answer_now<E: Env>(cx: &Context<E>, payload: &Bytes, place: Place, kind: RouteKind) -> Option<Bytes> {
+fn answer_now<E: Env>(
+    cx: &Context<E>,
+    payload: &Bytes,
+    place: Place,
+    kind: RouteKind,
+) -> Option<Bytes> {
     let may_be_now = kind == RouteKind::Read && !place.stale;
     if !may_be_now || cx.client.lanes.get(place.shard).is_some() {
         return None;

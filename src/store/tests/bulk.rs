@@ -23,7 +23,8 @@ fn loads_among_writes_compactions_and_restarts_match_a_model() {
     let (mut database, mut placed) = (Arc::new(Database::open(dir.path(), SMALL).unwrap()), 0);
     for round in 0..40_u8 {
         let id = random.usize(..models.len());
-        let (shard, model) = (ShardKeys::new(database.clone(), ShardId(id as u32)), &mut models[id]);
+        let (shard, model) =
+            (ShardKeys::new(database.clone(), ShardId(id as u32)), &mut models[id]);
         let numbers = (random.u32(..20)..random.u32(20..200)).step_by(random.usize(1..4));
         let items = Vec::from_iter(numbers.map(|it| (numbered(it), Some([round; 1500].into()))));
         if random.u8(..3) == 0 {

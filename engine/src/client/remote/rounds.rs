@@ -139,7 +139,12 @@ impl Answers {
     }
 
     /// Answers `queries` until the budget is spent or one fails, and returns how many succeeded.
-    fn evaluate(&mut self, machine: &HostedMachine, queries: &Payloads, mut pace: Pace<'_>) -> usize {
+    fn evaluate(
+        &mut self,
+        machine: &HostedMachine,
+        queries: &Payloads,
+        mut pace: Pace<'_>,
+    ) -> usize {
         let (mut reply, mut bytes) = (BytesMut::new(), 0);
         self.small.reserve(queries.len());
         for (count, query) in queries.iter_shared().enumerate() {

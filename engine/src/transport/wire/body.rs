@@ -230,7 +230,11 @@ fn encode_voting_status(status: VotingStatus, out: &mut BytesMut) {
 }
 
 /// Decodes the body of a Raft frame. Returns `None` if `kind` is not a Raft message.
-pub(crate) fn decode(version: u8, kind: FrameKind, mut body: Bytes) -> Result<Option<Message>, Problem> {
+pub(crate) fn decode(
+    version: u8,
+    kind: FrameKind,
+    mut body: Bytes,
+) -> Result<Option<Message>, Problem> {
     let b = &mut body;
     let message = match kind {
         FrameKind::Hello
@@ -276,7 +280,9 @@ pub(crate) fn decode(version: u8, kind: FrameKind, mut body: Bytes) -> Result<Op
             Message::SnapshotOffer(SnapshotOffer { term, index, snapshot_term })
         }
         FrameKind::TimeoutNow => Message::TimeoutNow(TimeoutNow { term: begun_term(b)? }),
-        FrameKind::BootstrapProbe => BootstrapProbeMessage(BootstrapProbe { incarnation: get_u64(b)? }),
+        FrameKind::BootstrapProbe => {
+            BootstrapProbeMessage(BootstrapProbe { incarnation: get_u64(b)? })
+        }
         FrameKind::BootstrapProbeReply => {
             let (term, empty) = decode_answer(b)?;
             BootstrapProbeReplyMessage(BootstrapProbeReply {

@@ -142,7 +142,9 @@ fn decode_message(
         Some(FrameKind::Append) => Message::Append(decode_append(frame, rest, runs)?),
         Some(FrameKind::AppendReply) => Message::AppendReply(body::decode_append_reply(rest)?),
         Some(FrameKind::Heartbeat) => Message::Heartbeat(body::decode_heartbeat(rest)?),
-        Some(FrameKind::HeartbeatReply) => Message::HeartbeatReply(body::decode_heartbeat_reply(rest)?),
+        Some(FrameKind::HeartbeatReply) => {
+            Message::HeartbeatReply(body::decode_heartbeat_reply(rest)?)
+        }
         Some(FrameKind::ReadIndexReply) if version >= ACKS_SINCE => {
             Message::ReadIndexReply(body::decode_read_reply(rest)?)
         }

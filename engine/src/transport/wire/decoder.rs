@@ -9,7 +9,7 @@ use crate::transport::wire::body::{self, Problem};
 use crate::transport::wire::bundle::Bundle;
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::fingerprint::Fingerprint;
-use crate::transport::wire::header::{HEADER_BYTES, Header, FrameKind};
+use crate::transport::wire::header::{FrameKind, HEADER_BYTES, Header};
 use crate::transport::wire::heartbeat::NodeHeartbeat;
 use crate::transport::wire::hello::{self, Hello, HelloReply};
 use crate::transport::wire::leaders::{self, LeaderReport};
@@ -246,15 +246,19 @@ fn decode_body(
         FrameKind::Introduction => {
             hello::decode_hello(version, body, Some(fingerprint)).map(Frame::Introduction)
         }
-        FrameKind::SnapshotHello => hello::decode_hello(version, body, None).map(Frame::SnapshotHello),
+        FrameKind::SnapshotHello => {
+            hello::decode_hello(version, body, None).map(Frame::SnapshotHello)
+        }
         FrameKind::SnapshotHelloReply => {
             hello::decode_reply(version, body).map(Frame::SnapshotHelloReply)
         }
         FrameKind::Members => members::decode(version, body).map(Frame::Members),
-        FrameKind::NodeHeartbeat => NodeHeartbeat::decode(version, body).map(|(heartbeat, room)| {
-            *memory_room = room;
-            NodeHeartbeatFrame(heartbeat)
-        }),
+        FrameKind::NodeHeartbeat => {
+            NodeHeartbeat::decode(version, body).map(|(heartbeat, room)| {
+                *memory_room = room;
+                NodeHeartbeatFrame(heartbeat)
+            })
+        }
         FrameKind::LeaderQuery => return leaders::decode_query(body).map(AnyFrame::LeaderQuery),
         FrameKind::LeaderReport => return LeaderReport::decode(body).map(AnyFrame::LeaderReport),
         FrameKind::LeaderAnnouncement => {

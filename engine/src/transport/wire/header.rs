@@ -157,7 +157,8 @@ impl Header {
         if !(VERSION_MIN..=VERSION).contains(&bytes[2]) {
             return Err(WireError::Version { found: bytes[2], expected: VERSION });
         }
-        let kind = FrameKind::from_number(bytes[3], bytes[2]).ok_or(WireError::UnknownType(bytes[3]))?;
+        let kind =
+            FrameKind::from_number(bytes[3], bytes[2]).ok_or(WireError::UnknownType(bytes[3]))?;
         let flags = number_at(bytes, 4);
         let floor = floor_of(bytes[2], kind, flags).ok_or(WireError::Flags(flags))?;
         let (length, max) = (number_at(bytes, 12) as usize, kind.body_bytes_max());
@@ -233,7 +234,8 @@ mod tests {
         assert!(matches!(change(7, 1), WireError::Flags(0x0100_0000)));
         assert!(matches!(change(15, 0xFF), WireError::TooLong { kind: 20, .. }));
         let mut small = header();
-        (small.kind, small.length) = (FrameKind::Hello, HELLO_BYTES_MAX + FINGERPRINT_BYTES_MAX + 1);
+        (small.kind, small.length) =
+            (FrameKind::Hello, HELLO_BYTES_MAX + FINGERPRINT_BYTES_MAX + 1);
         assert!(matches!(Header::decode(&small.encode()), Err(WireError::TooLong { kind: 1, .. })));
     }
 }

@@ -155,7 +155,8 @@ pub(crate) fn decode_reply(version: u8, mut body: Bytes) -> Result<HelloReply, P
 }
 
 fn carries_floor(version: u8, kind: FrameKind) -> bool {
-    version >= FLOOR_VERSION && matches!(kind, FrameKind::Hello | FrameKind::HelloReply | FrameKind::Introduction)
+    version >= FLOOR_VERSION
+        && matches!(kind, FrameKind::Hello | FrameKind::HelloReply | FrameKind::Introduction)
 }
 
 /// Returns the header flags of a frame whose sender has `floor`.

@@ -16,7 +16,7 @@ use crate::transport::wire::body::{append_bytes, encode_fixed, kind_of};
 use crate::transport::wire::bundle::{self, RANGE_BYTES};
 use crate::transport::wire::error::EncodeError;
 use crate::transport::wire::fingerprint::Fingerprint;
-use crate::transport::wire::header::{HEADER_BYTES, Header, FrameKind};
+use crate::transport::wire::header::{FrameKind, HEADER_BYTES, Header};
 use crate::transport::wire::heartbeat::NodeHeartbeat;
 use crate::transport::wire::hello::{self, Hello, HelloReply};
 use crate::transport::wire::leaders::LeaderReport;
@@ -395,7 +395,13 @@ impl OutBuf {
         runs.iter().for_each(|run| run.add_to(&mut checksum));
         // Write the header first, because adding a large payload by reference makes all earlier
         // bytes immutable.
-        self.put_header(start, FrameKind::Bundle, ShardId(0), body.len() + buffers, checksum.finalize());
+        self.put_header(
+            start,
+            FrameKind::Bundle,
+            ShardId(0),
+            body.len() + buffers,
+            checksum.finalize(),
+        );
         runs.iter().for_each(|run| self.put_payload(run.buffer()));
         self.bytes += buffers;
     }

@@ -10,7 +10,7 @@ use super::table::{Admission, InUse, SessionTable};
 use super::{Cancellation, KnownIndexes, RequestId, SessionId, settles_outcome};
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::layers::Layer;
-use crate::machine::layers::framing::{Framing, Delivery};
+use crate::machine::layers::framing::{Delivery, Framing};
 use crate::machine::layers::snapshots::Snapshots;
 use crate::machine::layers::stack::why_dropped;
 use crate::machine::versions::{self, Schema};

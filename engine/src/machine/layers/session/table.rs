@@ -479,7 +479,13 @@ mod tests {
         }
     }
 
-    fn ask(table: &mut SessionTable, index: u64, id: SessionId, request: u64, first: u64) -> Admission {
+    fn ask(
+        table: &mut SessionTable,
+        index: u64,
+        id: SessionId,
+        request: u64,
+        first: u64,
+    ) -> Admission {
         let request = (RequestId(request), false);
         let admission = table.admit(LogIndex(index), id, request, RequestId(first));
         table.assert_whole();

@@ -8,7 +8,7 @@ use super::table::{Refused, TimerTable, Unfired};
 use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::machine::hook::HookCall;
 use crate::machine::layers::Layer;
-use crate::machine::layers::framing::{Framing, Delivery};
+use crate::machine::layers::framing::{Delivery, Framing};
 use crate::machine::layers::snapshots::Snapshots;
 use crate::machine::layers::stack::why_dropped;
 use crate::machine::versions::{Schema, scope};

@@ -127,7 +127,7 @@ pub(crate) use admit::ClientTimers;
 pub use bounds::TimerLimits;
 pub use codec::{Entry, Malformed, TimerReply};
 pub(crate) use codec::{FIRED_BYTE, MALFORMED_BYTE};
-pub(crate) use table::{TimerTable, Timer};
+pub(crate) use table::{Timer, TimerTable};
 
 /// Identifies a timer within a shard. A shard never uses an id twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

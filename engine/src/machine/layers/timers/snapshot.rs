@@ -13,7 +13,7 @@ use crate::limits::{TIMER_PAYLOAD_BYTES_MAX, TIMERS_MAX};
 use crate::machine::layers::section::{
     DecodeError, Records, Section, check_limits, take_bytes, take_numbers,
 };
-use crate::machine::layers::timers::table::{TimerTable, Timer};
+use crate::machine::layers::timers::table::{Timer, TimerTable};
 use crate::machine::layers::timers::{TimerId, TimerLimits};
 use crate::machine::layers::varint;
 
@@ -82,7 +82,8 @@ mod tests {
 
     #[test]
     fn the_encoding_is_stable() {
-        let mut table = TimerTable::restored(TimerLimits { timers: 5, payload_bytes: 6, bytes: 777 });
+        let mut table =
+            TimerTable::restored(TimerLimits { timers: 5, payload_bytes: 6, bytes: 777 });
         assert_eq!(table.set(TimerId(300), 129, b"ab"), Ok(()));
         table.configure(TimerLimits { timers: 1, payload_bytes: 2, bytes: 3 });
         table.insert(TimerId(301), Timer { at_ms: 0, payload: Bytes::new() });
