@@ -1,6 +1,5 @@
 //! [`Call`]: the result of a call of a shard.
 
-use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -121,8 +120,4 @@ impl<T, E> Future for Call<T, E> {
     }
 }
 
-impl<T, E> fmt::Debug for Call<T, E> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Call").finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Call<T, E>);

@@ -4,6 +4,8 @@
 //! through [`env::Env`].
 
 #[macro_use]
+mod macros;
+#[macro_use]
 mod probe;
 
 mod apply;

@@ -39,7 +39,6 @@ mod take;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -177,11 +176,7 @@ impl From<&Backups> for Backups {
     }
 }
 
-impl fmt::Debug for Backups {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Backups").field("dir", &self.dir).finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Backups, dir);
 
 /// The description of a finished backup.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]

@@ -80,11 +80,7 @@ impl Call<'_> {
     }
 }
 
-impl std::fmt::Debug for Shards {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shards").field("used_bytes", &self.used_bytes).finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Shards, used_bytes);
 
 impl Shards {
     #[inline]

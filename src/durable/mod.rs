@@ -19,7 +19,6 @@ pub(crate) mod stand_in;
 mod voters;
 mod wakeup;
 
-use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -195,8 +194,4 @@ impl Durable {
     }
 }
 
-impl fmt::Debug for Durable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Durable").finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Durable);

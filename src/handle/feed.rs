@@ -253,8 +253,4 @@ impl<K: HasEvents> Stream for Events<K> {
     }
 }
 
-impl<K> fmt::Debug for Events<K> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Events").finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Events<K>);

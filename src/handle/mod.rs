@@ -4,7 +4,6 @@ mod error;
 mod feed;
 mod kinds;
 
-use std::fmt;
 use std::marker::PhantomData;
 use std::time::Duration;
 
@@ -196,8 +195,4 @@ impl<K> Clone for Shard<K> {
     }
 }
 
-impl<K> fmt::Debug for Shard<K> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shard").field("id", &self.id).finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Shard<K>, id);

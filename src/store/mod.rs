@@ -123,7 +123,6 @@ mod watch;
 mod write_back;
 mod write_buffer;
 
-use std::fmt;
 use std::sync::Arc;
 
 pub use self::batch::WriteBatch;
@@ -210,11 +209,7 @@ impl Default for Store {
     }
 }
 
-impl fmt::Debug for Store {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Store").field("memory_mib", &self.memory_mib).finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Store, memory_mib);
 
 impl From<Store> for Durable {
     fn from(store: Store) -> Self {

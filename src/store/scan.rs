@@ -5,10 +5,10 @@ use std::collections::binary_heap::PeekMut;
 use std::collections::{BinaryHeap, VecDeque};
 use std::future::poll_fn;
 use std::marker::PhantomData;
+use std::mem;
 use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::{fmt, mem};
 
 use bytes::{Buf, Bytes};
 use futures_util::{FutureExt, Stream, StreamExt};
@@ -237,11 +237,7 @@ impl<E: From<Error> + Send + 'static> Stream for Scan<E> {
     }
 }
 
-impl<E> fmt::Debug for Scan<E> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Scan").field("order", &self.order).finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Scan<E>, order);
 
 /// The greatest page has the scan's next key.
 impl Ord for Page {

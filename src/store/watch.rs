@@ -1,7 +1,6 @@
 //! [`Watch`], which follows the feeds of the shards that have a range of keys.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -180,11 +179,7 @@ impl<E: From<Error>> Stream for Watch<E> {
     }
 }
 
-impl<E> fmt::Debug for Watch<E> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watch").field("position", &self.position).finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Watch<E>, position);
 
 impl WatchPosition {
     /// Encodes the position, so that it can be saved.

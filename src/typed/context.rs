@@ -1,7 +1,6 @@
 //! [`Context`]: what a typed machine can do while it applies a command.
 
 use std::borrow::Borrow;
-use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
 use std::time::{Duration, SystemTime};
@@ -198,8 +197,4 @@ impl<'a, M> Deref for Context<'a, M> {
     }
 }
 
-impl<M> fmt::Debug for Context<'_, M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Context").field("index", &self.index).finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Context<'_, M>, index);

@@ -87,11 +87,7 @@ impl LocalReads {
     }
 }
 
-impl std::fmt::Debug for LocalReads {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LocalReads").field("answered", &self.answered).finish_non_exhaustive()
-    }
-}
+opaque_debug!(LocalReads, answered);
 
 #[cfg(test)]
 mod tests {

@@ -143,11 +143,7 @@ impl DurableShards {
     }
 }
 
-impl std::fmt::Debug for DurableShards {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DurableShards").field("layers", &self.layers).finish_non_exhaustive()
-    }
-}
+opaque_debug!(DurableShards, layers);
 
 /// The reads of a core that wait for a thread.
 #[derive(Default)]

@@ -6,7 +6,6 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -27,11 +26,7 @@ pub(crate) enum FeedSource {
     OnDisk(Rc<Worker>),
 }
 
-impl fmt::Debug for FeedSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FeedSource").finish_non_exhaustive()
-    }
-}
+opaque_debug!(FeedSource);
 
 impl FeedSource {
     pub(crate) fn feed(&self) -> &Feed {

@@ -7,11 +7,11 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
+use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
-use std::{fmt, mem};
 
 use bytes::Bytes;
 use futures_util::TryFutureExt;
@@ -269,8 +269,4 @@ impl State {
     }
 }
 
-impl fmt::Debug for ReadCache {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReadCache").finish_non_exhaustive()
-    }
-}
+opaque_debug!(ReadCache);

@@ -1,7 +1,7 @@
 //! [`FeedSync`]: lets a durable machine sync feeds before it becomes durable on its own.
 
+use std::io;
 use std::sync::{Arc, OnceLock};
-use std::{fmt, io};
 
 use crossbeam_queue::SegQueue;
 
@@ -45,8 +45,4 @@ impl FeedSync {
     }
 }
 
-impl fmt::Debug for FeedSync {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FeedSync").finish_non_exhaustive()
-    }
-}
+opaque_debug!(FeedSync);

@@ -32,11 +32,7 @@ pub(crate) struct JobDone {
     result: Result<Outcome, Stopped>,
 }
 
-impl std::fmt::Debug for JobDone {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("JobDone").field("shard", &self.shard).finish_non_exhaustive()
-    }
-}
+opaque_debug!(JobDone, shard);
 
 /// The state that only replicas with a durable machine have.
 pub(crate) struct Durable {

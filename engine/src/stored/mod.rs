@@ -304,11 +304,7 @@ impl<D: Disk> StoredCore<D> {
     }
 }
 
-impl<D: Disk> std::fmt::Debug for StoredCore<D> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("StoredCore").field("log", &self.log).finish_non_exhaustive()
-    }
-}
+opaque_debug!(StoredCore<D: Disk>, log);
 
 /// Returns the entries that a record holds.
 fn entries_of<'a>(record: &RecordView<'a>) -> impl Iterator<Item = StoredEntry<'a>> + use<'a> {

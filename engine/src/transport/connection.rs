@@ -183,11 +183,7 @@ pub(crate) struct PeerConnection {
     notes_out: RefCell<Vec<Note>>,
 }
 
-impl fmt::Debug for PeerConnection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PeerConnection").field("peer", &self.peer).finish_non_exhaustive()
-    }
-}
+opaque_debug!(PeerConnection, peer);
 
 impl PeerConnection {
     /// Creates a connection to the peer process `instance`, using protocol version `protocol`.

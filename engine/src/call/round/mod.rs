@@ -6,8 +6,6 @@
 
 mod completion;
 
-use std::fmt;
-
 pub use self::completion::Completion;
 pub(crate) use self::completion::Ticket;
 use crate::CommittedBatch;
@@ -53,8 +51,4 @@ impl<E> Drop for Responder<E> {
     }
 }
 
-impl<E> fmt::Debug for Responder<E> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Responder").finish_non_exhaustive()
-    }
-}
+opaque_debug!(Responder<E>);

@@ -40,11 +40,7 @@ impl Blueprint {
     }
 }
 
-impl std::fmt::Debug for Blueprint {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Blueprint").finish_non_exhaustive()
-    }
-}
+opaque_debug!(Blueprint);
 
 /// A [`Blueprint`] in the form that a replica uses.
 pub(crate) struct Made {

@@ -58,11 +58,7 @@ pub struct CreatedShards {
     reads: Arc<ReadQueue>,
 }
 
-impl std::fmt::Debug for CreatedShards {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("CreatedShards").finish_non_exhaustive()
-    }
-}
+opaque_debug!(CreatedShards);
 
 impl CreatedShards {
     /// Describes the shards of the core with this `config`. `stored` is the node's directory.

@@ -57,11 +57,7 @@ impl FixedMachines<'_> {
     }
 }
 
-impl std::fmt::Debug for FixedMachines<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FixedMachines").finish_non_exhaustive()
-    }
-}
+opaque_debug!(FixedMachines<'_>);
 
 /// Why [`Core::open_with`](crate::core::Core::open_with) failed. The stored entries and snapshots
 /// are unchanged.

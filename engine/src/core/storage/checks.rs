@@ -16,7 +16,6 @@
 //! | in the file of a state that is also in memory | the machine writes it again |
 //! | any other | it is recorded, and the replica serves until it may be rebuilt (`lifecycle/findings.rs`) |
 
-use std::fmt;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -57,11 +56,7 @@ pub(crate) struct Check {
     failure: Option<(u8, MachineError)>,
 }
 
-impl fmt::Debug for Check {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Check").field("shard", &self.shard).finish_non_exhaustive()
-    }
-}
+opaque_debug!(Check, shard);
 
 /// The end of a check.
 pub(super) enum Verdict {

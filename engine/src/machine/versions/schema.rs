@@ -1,6 +1,5 @@
 //! [`Schema`]: the version of a state machine, and the commands that it can read.
 
-use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -210,11 +209,7 @@ impl Default for Schema {
     }
 }
 
-impl fmt::Debug for Schema {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Schema").field("version", &self.version).finish_non_exhaustive()
-    }
-}
+opaque_debug!(Schema, version);
 
 /// Cuts a reason from the application, which may quote its input.
 pub(super) fn shorten(reason: &str) -> &str {

@@ -1,6 +1,5 @@
 //! The futures that put records into the queue of a shared log.
 
-use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -108,14 +107,6 @@ impl<T: AsRef<[u8]>> Future for Enqueue<'_, T> {
     }
 }
 
-impl<T> fmt::Debug for Append<'_, T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Append").finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Append<'_, T>);
 
-impl<T> fmt::Debug for Enqueue<'_, T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Enqueue").finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Enqueue<'_, T>);

@@ -1,6 +1,5 @@
 //! A round of appends: their records in a [`Queue`], and their outcome in a [`Round`].
 
-use std::fmt;
 use std::ops::Range;
 use std::path::Path;
 use std::pin::Pin;
@@ -136,8 +135,4 @@ impl Future for Durable {
     }
 }
 
-impl fmt::Debug for Durable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Durable").finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Durable);

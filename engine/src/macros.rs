@@ -1,0 +1,21 @@
+//! Macros for trait implementations that have no logic of their own.
+
+/// Implements `Debug` for a type that cannot derive it, and shows only the listed fields.
+///
+/// `opaque_debug!(Shard<K>, id)` prints `Shard { id: 1, .. }`, whether or not `K` is `Debug`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! opaque_debug {
+    (
+        $name:ident $(<$($life:lifetime $(,)?)? $($param:ident $(: $bound:ident)?),*>)?
+        $(, $field:ident)*
+    ) => {
+        impl $(<$($param $(: $bound)?),*>)? std::fmt::Debug for $name $(<$($life,)? $($param),*>)? {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.debug_struct(stringify!($name))
+                    $(.field(stringify!($field), &self.$field))*
+                    .finish_non_exhaustive()
+            }
+        }
+    };
+}
