@@ -19,3 +19,17 @@ macro_rules! opaque_debug {
         }
     };
 }
+
+/// Implements each listed method by calling the method of the same name on `$inner`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! delegate {
+    (
+        to $inner:expr;
+        $(fn $name:ident(&$($receiver:ident)+ $(, $arg:ident: $input:ty)*) $(-> $output:ty)?;)+
+    ) => {
+        $(fn $name(&$($receiver)+ $(, $arg: $input)*) $(-> $output)? {
+            $inner.$name($($arg),*)
+        })+
+    };
+}

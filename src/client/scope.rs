@@ -93,18 +93,6 @@ impl<E: Env> Env for Scoped<E> {
     type Reader = E::Reader;
     type Writer = E::Writer;
 
-    fn now(&self) -> Duration {
-        self.env.now()
-    }
-
-    fn unix_ms(&self) -> u64 {
-        self.env.unix_ms()
-    }
-
-    fn random(&self) -> u64 {
-        self.env.random()
-    }
-
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         // Without the box, each future that wraps the task would double its size.
         self.env.spawn(within(self.scope.clone(), task.boxed_local()));
@@ -132,6 +120,13 @@ impl<E: Env> Env for Scoped<E> {
 
     async fn listen(&self, address: &str) -> io::Result<Self::Listener> {
         self.env.listen(address).await
+    }
+
+    coracle_engine::delegate! {
+        to self.env;
+        fn now(&self) -> Duration;
+        fn unix_ms(&self) -> u64;
+        fn random(&self) -> u64;
     }
 }
 

@@ -71,10 +71,6 @@ impl KvSessions {
 }
 
 impl StateMachine for KvSessions {
-    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        self.0.apply(entry, reply);
-    }
-
     fn apply_unanswered(&mut self, entry: Apply<'_>, scratch: &mut BytesMut) {
         // Skip replies only outside sessions. Sessions cache their replies, so every replica must
         // build them.
@@ -96,44 +92,25 @@ impl StateMachine for KvSessions {
             .for_each(|number| reply.put_u64(number));
     }
 
-    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        self.0.read(payload, reply);
-    }
-
-    fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
-        self.0.prefetch(payloads);
-    }
-
-    fn frees_space(&self, payload: &Bytes) -> bool {
-        self.0.frees_space(payload)
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.0.memory_bytes()
-    }
-
     fn memory_growth(&self, payload: &Bytes) -> u64 {
         let noted = |id| LONG_GROWTH.with_borrow(|noted| noted.get(&id).copied());
         long::id_of(payload).and_then(noted).unwrap_or_else(|| self.0.memory_growth(payload))
-    }
-
-    fn digest(&self) -> Option<Digest> {
-        self.0.digest()
     }
 
     fn is_self_contained(&self) -> bool {
         true
     }
 
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.0.snapshot()
-    }
-
-    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        self.0.restore(part)
-    }
-
-    fn hook(&self) -> Option<&dyn LeaderHook> {
-        self.0.hook()
+    coracle_engine::delegate! {
+        to self.0;
+        fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut);
+        fn read(&self, payload: &Bytes, reply: &mut BytesMut);
+        fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>);
+        fn frees_space(&self, payload: &Bytes) -> bool;
+        fn memory_bytes(&self) -> u64;
+        fn digest(&self) -> Option<Digest>;
+        fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError>;
+        fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError>;
+        fn hook(&self) -> Option<&dyn LeaderHook>;
     }
 }

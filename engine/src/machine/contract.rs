@@ -424,18 +424,6 @@ pub trait Fold: SnapshotStream {
 }
 
 impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
-    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        (**self).apply(entry, reply);
-    }
-
-    fn apply_unanswered(&mut self, entry: Apply<'_>, scratch: &mut BytesMut) {
-        (**self).apply_unanswered(entry, scratch);
-    }
-
-    fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
-        (**self).apply_run(run, scratch);
-    }
-
     fn apply_answered(
         &mut self,
         run: &mut ApplyRun<'_>,
@@ -445,64 +433,26 @@ impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
         (**self).apply_answered(run, replies, scratch);
     }
 
-    fn apply_borrowed(&mut self, run: &ApplyRun<'_>, payload: &[u8], reply: &mut BytesMut) {
-        (**self).apply_borrowed(run, payload, reply);
-    }
-
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        (**self).query(request, reply);
-    }
-
-    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        (**self).read(payload, reply);
-    }
-
-    fn frees_space(&self, payload: &Bytes) -> bool {
-        (**self).frees_space(payload)
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        (**self).memory_bytes()
-    }
-
-    fn memory_growth(&self, payload: &Bytes) -> u64 {
-        (**self).memory_growth(payload)
-    }
-
-    fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
-        (**self).prefetch(payloads);
-    }
-
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        (**self).snapshot()
-    }
-
-    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        (**self).restore(part)
-    }
-
-    fn schema(&self) -> Schema {
-        (**self).schema()
-    }
-
-    fn migrate(&mut self, version: u32) {
-        (**self).migrate(version);
-    }
-
-    fn digest(&self) -> Option<Digest> {
-        (**self).digest()
-    }
-
-    fn gauges(&self, gauges: &mut Gauges) {
-        (**self).gauges(gauges);
-    }
-
-    fn is_self_contained(&self) -> bool {
-        (**self).is_self_contained()
-    }
-
-    fn hook(&self) -> Option<&dyn LeaderHook> {
-        (**self).hook()
+    delegate! {
+        to **self;
+        fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut);
+        fn apply_unanswered(&mut self, entry: Apply<'_>, scratch: &mut BytesMut);
+        fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut);
+        fn apply_borrowed(&mut self, run: &ApplyRun<'_>, payload: &[u8], reply: &mut BytesMut);
+        fn query(&self, request: &Bytes, reply: &mut BytesMut);
+        fn read(&self, payload: &Bytes, reply: &mut BytesMut);
+        fn frees_space(&self, payload: &Bytes) -> bool;
+        fn memory_bytes(&self) -> u64;
+        fn memory_growth(&self, payload: &Bytes) -> u64;
+        fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>);
+        fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError>;
+        fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError>;
+        fn schema(&self) -> Schema;
+        fn migrate(&mut self, version: u32);
+        fn digest(&self) -> Option<Digest>;
+        fn gauges(&self, gauges: &mut Gauges);
+        fn is_self_contained(&self) -> bool;
+        fn hook(&self) -> Option<&dyn LeaderHook>;
     }
 }
 

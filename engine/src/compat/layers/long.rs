@@ -28,12 +28,13 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::forward::forward_run;
 use super::observe::Observed;
 use crate::limits::{LONG_ENTRY_BYTES_MAX, LONG_PART_BYTES_MAX};
+use crate::machine::digests::Digest;
 use crate::machine::hook::LeaderHook;
 use crate::machine::layers::section::{DecodeError, Records, Section, take_bytes, take_numbers};
 use crate::machine::layers::snapshots::Snapshots;
 use crate::machine::layers::{Layer, varint};
 use crate::machine::versions::Schema;
-use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
+use crate::{Apply, ApplyRun, Gauges, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
 
 /// The first byte of every part.
 const MARK: u8 = 0xc0;
@@ -188,8 +189,6 @@ impl<M: StateMachine> LongEntries<M> {
 }
 
 impl<M: StateMachine> StateMachine for LongEntries<M> {
-    pass_through!(machine);
-
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         self.drop_parts_before(entry.term);
         if !Part::has_prefix(entry.payload) {
@@ -215,24 +214,12 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
         }
     }
 
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.machine.query(request, reply);
-    }
-
-    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        self.machine.read(payload, reply);
-    }
-
     fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
         self.machine.prefetch(&mut payloads.filter(|payload| !Part::has_prefix(payload)));
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {
         !Part::has_prefix(payload) && self.machine.frees_space(payload)
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.machine.memory_bytes()
     }
 
     /// Reports the length of the whole payload for each of its parts, so that the memory limit
@@ -258,8 +245,16 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
         self.snapshots.restore(part, &mut self.gathered, |it| self.machine.restore(it))
     }
 
-    fn hook(&self) -> Option<&dyn LeaderHook> {
-        self.machine.hook()
+    delegate! {
+        to self.machine;
+        fn migrate(&mut self, version: u32);
+        fn digest(&self) -> Option<Digest>;
+        fn gauges(&self, gauges: &mut Gauges);
+        fn is_self_contained(&self) -> bool;
+        fn query(&self, request: &Bytes, reply: &mut BytesMut);
+        fn read(&self, payload: &Bytes, reply: &mut BytesMut);
+        fn memory_bytes(&self) -> u64;
+        fn hook(&self) -> Option<&dyn LeaderHook>;
     }
 }
 

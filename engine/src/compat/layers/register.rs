@@ -16,12 +16,13 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::forward::forward_run;
 use super::observe::Observed;
 use crate::limits::PAYLOAD_BYTES_MAX;
+use crate::machine::digests::Digest;
 use crate::machine::hook::LeaderHook;
 use crate::machine::layers::section::{DecodeError, Records, Section, take_bytes, take_numbers};
 use crate::machine::layers::snapshots::Snapshots;
 use crate::machine::layers::{Layer, varint};
 use crate::machine::versions::Schema;
-use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
+use crate::{Apply, ApplyRun, Gauges, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 const MARK: u8 = 0xc1;
 
@@ -99,8 +100,6 @@ impl<M: StateMachine> Register<M> {
 }
 
 impl<M: StateMachine> StateMachine for Register<M> {
-    pass_through!(machine);
-
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         let Some(Content { version, value }) = Content::of_entry(entry.payload) else {
             return self.machine.apply(entry, reply);
@@ -127,10 +126,6 @@ impl<M: StateMachine> StateMachine for Register<M> {
         }
     }
 
-    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        self.machine.read(payload, reply);
-    }
-
     fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
         self.machine.prefetch(&mut payloads.filter(|payload| payload.first() != Some(&MARK)));
     }
@@ -140,10 +135,6 @@ impl<M: StateMachine> StateMachine for Register<M> {
             Some(new) => new.value.len() < self.content.value.len(),
             None => self.machine.frees_space(payload),
         }
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.machine.memory_bytes()
     }
 
     /// Reports no growth for register writes: the register holds one bounded value and can always
@@ -166,8 +157,15 @@ impl<M: StateMachine> StateMachine for Register<M> {
         self.snapshots.restore(part, &mut self.content, |it| self.machine.restore(it))
     }
 
-    fn hook(&self) -> Option<&dyn LeaderHook> {
-        self.machine.hook()
+    delegate! {
+        to self.machine;
+        fn migrate(&mut self, version: u32);
+        fn digest(&self) -> Option<Digest>;
+        fn gauges(&self, gauges: &mut Gauges);
+        fn is_self_contained(&self) -> bool;
+        fn read(&self, payload: &Bytes, reply: &mut BytesMut);
+        fn memory_bytes(&self) -> u64;
+        fn hook(&self) -> Option<&dyn LeaderHook>;
     }
 }
 

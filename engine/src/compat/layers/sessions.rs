@@ -8,11 +8,12 @@ use bytes::{Bytes, BytesMut};
 use super::forward::with_empty;
 use super::observe::Observed;
 use crate::apply::{Applier, EntryFormat};
+use crate::machine::digests::Digest;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::layers::session::SessionLimits;
 use crate::machine::replies::RunReplies;
 use crate::machine::versions::{Schema, scope};
-use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
+use crate::{Apply, ApplyRun, Gauges, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 /// Adds [client sessions](crate::layers::session) to a state machine. Superseded by `Kind`, whose
 /// shards have sessions without a wrapper.
@@ -72,8 +73,6 @@ impl<M: StateMachine> Sessions<M> {
 }
 
 impl<M: StateMachine> StateMachine for Sessions<M> {
-    pass_through!(applier.state);
-
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         with_empty(reply, |reply| match scope::is_timer() {
             true => drop(self.applier.apply_timer(entry, reply)),
@@ -89,36 +88,8 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         let _ = self.applier.apply_commands(run, Some(to), scratch);
     }
 
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.machine().query(request, reply);
-    }
-
-    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        self.applier.read(payload, reply);
-    }
-
-    fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
-        self.applier.prefetch(payloads);
-    }
-
-    fn frees_space(&self, payload: &Bytes) -> bool {
-        self.applier.frees_space(payload)
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.applier.memory_bytes()
-    }
-
-    fn memory_growth(&self, payload: &Bytes) -> u64 {
-        self.applier.memory_growth(payload)
-    }
-
     fn schema(&self) -> Schema {
         self.applier.describe()
-    }
-
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.applier.snapshot()
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
@@ -127,6 +98,25 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
 
     fn hook(&self) -> Option<&dyn LeaderHook> {
         Some(self)
+    }
+
+    delegate! {
+        to self.applier.state;
+        fn migrate(&mut self, version: u32);
+        fn digest(&self) -> Option<Digest>;
+        fn gauges(&self, gauges: &mut Gauges);
+        fn is_self_contained(&self) -> bool;
+        fn query(&self, request: &Bytes, reply: &mut BytesMut);
+    }
+
+    delegate! {
+        to self.applier;
+        fn read(&self, payload: &Bytes, reply: &mut BytesMut);
+        fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>);
+        fn frees_space(&self, payload: &Bytes) -> bool;
+        fn memory_bytes(&self) -> u64;
+        fn memory_growth(&self, payload: &Bytes) -> u64;
+        fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError>;
     }
 }
 

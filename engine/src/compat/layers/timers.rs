@@ -4,11 +4,12 @@ use bytes::{Bytes, BytesMut};
 
 use super::forward::{forward_run, with_empty};
 use super::observe::Observed;
+use crate::machine::digests::Digest;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::layers::Layer;
 use crate::machine::layers::timers::{ClientTimers, TimerLimits};
 use crate::machine::versions::{Schema, scope};
-use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
+use crate::{Apply, ApplyRun, Gauges, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 /// Adds [timers](crate::layers::timers) to a state machine. Superseded by
 /// [`effects::after`](crate::effects::after).
@@ -61,8 +62,6 @@ impl<M: StateMachine> Timers<M> {
 }
 
 impl<M: StateMachine> StateMachine for Timers<M> {
-    pass_through!(machine);
-
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         if scope::is_timer() {
             return self.machine.apply(entry, reply);
@@ -79,10 +78,6 @@ impl<M: StateMachine> StateMachine for Timers<M> {
     fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
         let framing = self.timers.framing;
         forward_run(self, |this| &mut this.machine, |it| framing.header_bytes(it), run, scratch);
-    }
-
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.machine.query(request, reply);
     }
 
     fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
@@ -119,6 +114,15 @@ impl<M: StateMachine> StateMachine for Timers<M> {
 
     fn hook(&self) -> Option<&dyn LeaderHook> {
         Some(self)
+    }
+
+    delegate! {
+        to self.machine;
+        fn migrate(&mut self, version: u32);
+        fn digest(&self) -> Option<Digest>;
+        fn gauges(&self, gauges: &mut Gauges);
+        fn is_self_contained(&self) -> bool;
+        fn query(&self, request: &Bytes, reply: &mut BytesMut);
     }
 }
 
