@@ -61,7 +61,7 @@ pub use memory::MemoryLimit;
 pub use probe::probes;
 pub use services::effects;
 #[doc(hidden)]
-pub use task::{join::join_all, origin};
+pub use task::{join::join_all, origin, race::unless};
 pub use types::{CoreId, HistoryId, LogIndex, NodeId, ShardId, Term};
 
 #[doc(hidden)]

@@ -7,8 +7,9 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use coracle_engine::env::Env;
+use coracle_engine::unless;
 use futures_util::FutureExt;
-use futures_util::future::{Either, LocalBoxFuture, select};
+use futures_util::future::LocalBoxFuture;
 
 use crate::io::any::AnyEnv;
 use crate::io::runtime::{self, GlommioEnv};
@@ -79,10 +80,7 @@ pub(super) async fn before<T>(
     work: impl Future<Output = T>,
 ) -> Option<T> {
     let left = deadline.checked_duration_since(env.instant()).filter(|left| !left.is_zero())?;
-    match select(pin!(work), pin!(env.sleep_to_deadline(left))).await {
-        Either::Left((result, _)) => Some(result),
-        Either::Right(_) => None,
-    }
+    unless(pin!(work), pin!(env.sleep_to_deadline(left))).await
 }
 
 /// A timer for a deadline that is often postponed. A postponement does not rearm the timer; the

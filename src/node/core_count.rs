@@ -15,8 +15,8 @@ use coracle_engine::core::DISK_SEGMENTS_MIN;
 use coracle_engine::directory::Directory;
 use coracle_engine::env::Env;
 use coracle_engine::stored::Redistribution;
+use coracle_engine::unless;
 use coracle_wal::{Disk, Driver, Wal};
-use futures_util::future::{Either, select};
 
 use super::config::Config;
 use super::cores::{open_disk, wal_options};
@@ -103,10 +103,9 @@ async fn copy(
         }
         Ok(copy.finish().await?)
     });
-    match select(copied, is_full).await {
-        Either::Left((result, _)) => result,
-        Either::Right(_) => Err("the disk has no room for a copy of the logs and snapshots".into()),
-    }
+    unless(copied, is_full)
+        .await
+        .ok_or("the disk has no room for a copy of the logs and snapshots")?
 }
 
 /// Returns once a log has lacked space for several retries in a row.

@@ -21,9 +21,8 @@ use coracle_engine::raft::membership::Configuration;
 use coracle_engine::snapshot::SnapshotId;
 use coracle_engine::stored::Rebuild;
 use coracle_engine::transport::members::{Floor, Knowledge, MemberTable};
-use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, Term};
+use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, Term, unless};
 use coracle_wal::AlignedBuf;
-use futures_util::future::{Either, select};
 use futures_util::{TryStreamExt, stream};
 
 use super::config::Config;
@@ -247,10 +246,7 @@ impl Restore {
             }
             Ok(new.close().await?)
         });
-        match select(written, is_full).await {
-            Either::Left((result, _)) => result,
-            Either::Right(_) => Err(io::Error::from(io::ErrorKind::StorageFull).into()),
-        }
+        unless(written, is_full).await.ok_or(io::Error::from(io::ErrorKind::StorageFull))?
     }
 
     async fn write_catalog(&self, new: &Rebuild<AnyDisk>, node: NodeId) -> Result<(), Failure> {

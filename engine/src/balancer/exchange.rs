@@ -1,11 +1,9 @@
 //! Sends requests to the balancers of the other members, through the peer port of their first core.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::{Either, select};
 
 use super::wire::{BALANCER_SINCE, Body, Request, Shared};
 use super::{Balancer, Host};
@@ -15,6 +13,7 @@ use crate::identity::ClusterUuid;
 use crate::limits::RECEIVE_CHUNK_BYTES;
 use crate::placement::BalancerError;
 use crate::task::join::join_all;
+use crate::task::race::within;
 use crate::transport::wire::client::{AnyRequest, Response};
 
 impl<E: Env, H: Host> Balancer<E, H> {
@@ -76,17 +75,5 @@ async fn call(env: &impl Env, address: &str, request: Bytes, timeout: Duration) 
             None => buffer.reserve(RECEIVE_CHUNK_BYTES),
         }
         reader.read(&mut buffer).await.ok().filter(|bytes| *bytes > 0)?;
-    }
-}
-
-/// Returns the output of `future`, unless it takes longer than `timeout`.
-pub(super) async fn within<F: Future>(
-    env: &impl Env,
-    timeout: Duration,
-    future: F,
-) -> Option<F::Output> {
-    match select(pin!(future), pin!(env.sleep(timeout))).await {
-        Either::Left((output, _)) => Some(output),
-        Either::Right(_) => None,
     }
 }

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-use super::exchange::within;
 use super::survey::{Outages, Report};
 use super::wire::{Body, Order, Orders, Request, Shared};
 use super::{Balancer, Host};
@@ -12,6 +11,7 @@ use crate::env::Env;
 use crate::placement::Action;
 use crate::raft::membership::{Change, Reconfiguration, Transition};
 use crate::task::join::join_all;
+use crate::task::race::within;
 use crate::{CoreId, NodeId, ReconfigureError};
 
 /// How often a refused change is tried. The first attempt wakes a quiescent shard, whose leader

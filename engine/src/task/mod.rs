@@ -4,5 +4,6 @@ pub(crate) mod cancel;
 pub(crate) mod fifo_lock;
 pub(crate) mod join;
 pub mod origin;
+pub(crate) mod race;
 pub(crate) mod report;
 pub(crate) mod signal;

@@ -6,11 +6,11 @@ use std::mem::take;
 use std::pin::pin;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::{Either, select};
 use thiserror::Error;
 
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::limits::{HANDSHAKE_BYTES_MAX, HANDSHAKE_TIMEOUT, MEMBERS_BYTES_MAX};
+use crate::task::race::within;
 use crate::transport::wire::{
     EncodeError, Frame, FrameDecoder, HEADER_BYTES, MemberList, OutBuf, RefuseReason, WireError,
     client, is_tls,
@@ -55,10 +55,7 @@ pub(crate) async fn write<E: Env>(
     let mut bufs: Vec<Bytes> = Vec::new();
     out.take(&mut bufs);
     let writing = pin!(writer.write_all(&mut bufs));
-    match select(writing, pin!(env.sleep(HANDSHAKE_TIMEOUT))).await {
-        Either::Left((written, _)) => written,
-        Either::Right(_) => Err(io::ErrorKind::TimedOut.into()),
-    }
+    within(env, HANDSHAKE_TIMEOUT, writing).await.ok_or(io::ErrorKind::TimedOut)?
 }
 
 /// Reads the first frame of a connection, within the handshake's time and size limits.
@@ -124,13 +121,10 @@ async fn read_into<E: Env>(
             }
         }
     });
-    match select(reading, pin!(env.sleep(HANDSHAKE_TIMEOUT))).await {
-        Either::Left((result, _)) => result,
-        Either::Right(_) => {
-            sometimes!(hello_timeout);
-            Err(DialError::Timeout)
-        }
-    }
+    within(env, HANDSHAKE_TIMEOUT, reading).await.unwrap_or_else(|| {
+        sometimes!(hello_timeout);
+        Err(DialError::Timeout)
+    })
 }
 
 /// Reads the member table that follows a handshake.

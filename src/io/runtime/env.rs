@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::BytesMut;
 use coracle_engine::env::Env;
-use futures_util::future::{Either, select};
+use coracle_engine::unless;
 
 use super::net::{self, SocketListener};
 use super::stream::halves;
@@ -156,15 +156,10 @@ impl Env for GlommioEnv {
         if let Some(connector) = &self.0.connector {
             let handshake =
                 Session::establish(connector.begin(host)?, (&mut reader, &writer), &mut incoming);
-            match select(pin!(handshake), pin!(executor::sleep(timeout))).await {
-                Either::Left((session, _)) => tls = Some(session?),
-                Either::Right(_) => {
-                    return Err(io::Error::new(
-                        io::ErrorKind::TimedOut,
-                        "TLS: no response to the handshake",
-                    ));
-                }
-            }
+            let session = unless(pin!(handshake), pin!(executor::sleep(timeout))).await;
+            let late =
+                || io::Error::new(io::ErrorKind::TimedOut, "TLS: no response to the handshake");
+            tls = Some(session.ok_or_else(late)??);
         }
         Ok(halves(reader, writer, incoming, tls))
     }

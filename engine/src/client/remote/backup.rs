@@ -1,15 +1,15 @@
 //! Hands the connection of a backup client to the node's [`BackupPort`].
 
 use std::io;
-use std::pin::pin;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::{Either, LocalBoxFuture, select};
+use futures_util::future::LocalBoxFuture;
 
 use super::send;
 use crate::client::backup::{BackupPort, Channel};
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::limits::BACKUP_STALL_MAX;
+use crate::task::race::within;
 use crate::transport::wire::client::AnyResponse;
 
 pub(super) async fn run<E: Env>(
@@ -42,8 +42,5 @@ impl<E: Env> Channel for Connection<'_, E> {
 
 async fn in_time<T>(env: &impl Env, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     env.yield_now().await;
-    match select(pin!(work), pin!(env.sleep(BACKUP_STALL_MAX))).await {
-        Either::Left((result, _)) => result,
-        Either::Right(_) => Err(io::ErrorKind::TimedOut.into()),
-    }
+    within(env, BACKUP_STALL_MAX, work).await.ok_or(io::ErrorKind::TimedOut)?
 }

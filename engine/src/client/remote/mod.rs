@@ -37,6 +37,7 @@ use crate::limits::{
     REMOTE_STUCK_AFTER, REMOTE_WRITE_TIMEOUT,
 };
 use crate::machine::layers::LayerMap;
+use crate::task::race::within;
 use crate::transport::manager::ServeClients;
 use crate::transport::members::MemberList;
 use crate::transport::wire::HEADER_BYTES;
@@ -382,10 +383,7 @@ pub(crate) async fn ask_once<E: Env>(
             }
         }
     };
-    match select(pin!(ask), pin!(env.sleep(LAYER_QUERY_TIMEOUT))).await {
-        Either::Left((response, _)) => response,
-        Either::Right(_) => None,
-    }
+    within(env, LAYER_QUERY_TIMEOUT, pin!(ask)).await?
 }
 
 /// Answers a request, or each request of a round, that a full connection has no room for.
@@ -445,12 +443,8 @@ async fn send_parts<E: Env>(
             room -= bytes;
         }
         let began = (*write_bytes - room >= WRITE_BYTES_MIN).then(|| env.now());
-        match select(pin!(writer.write_all(&mut buffers)), pin!(env.sleep(REMOTE_WRITE_TIMEOUT)))
-            .await
-        {
-            Either::Left((written, _)) => written?,
-            Either::Right(_) => return Err(io::ErrorKind::TimedOut.into()),
-        }
+        let written = within(env, REMOTE_WRITE_TIMEOUT, pin!(writer.write_all(&mut buffers))).await;
+        written.ok_or(io::ErrorKind::TimedOut)??;
         match began.map(|began| env.now() - began <= QUICK_WRITE) {
             Some(true) => *write_bytes = WRITE_BYTES_MAX.min(*write_bytes + WRITE_BYTES_MIN),
             Some(false) => *write_bytes = WRITE_BYTES_MIN,

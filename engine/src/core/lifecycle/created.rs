@@ -22,8 +22,6 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
-
 use crate::client::backup::Import;
 use crate::client::created::{DELETED, Presence, REMOVED};
 use crate::core::cluster::peers::Peers;
@@ -46,6 +44,7 @@ use crate::limits::{CREATED_SHARDS_MAX, DELETIONS_MAX, Limits};
 use crate::raft::Message;
 use crate::raft::membership::Configuration;
 use crate::task::join::join_all;
+use crate::task::race::unless;
 use crate::{CoreId, LogIndex, NodeId, ShardId};
 
 /// The replicas of a core that are starting or ending.
@@ -259,10 +258,8 @@ impl<E: Env> Lifecycle<'_, E> {
         let admitted = host.admit(NewReplica { shard, definition, layers, leader });
         let stop = self.snapshots.cancel.clone();
         Some(async move {
-            match select(admitted, pin!(stop.cancelled())).await {
-                Either::Left((result, _)) => result,
-                Either::Right(_) => Err("the node is stopping".to_owned()),
-            }
+            let result = unless(admitted, pin!(stop.cancelled())).await;
+            result.unwrap_or_else(|| Err("the node is stopping".to_owned()))
         })
     }
 

@@ -41,7 +41,6 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_wal::{AlignedBuf, Disk};
-use futures_util::future::{Either, select};
 use thiserror::Error;
 
 use crate::env::{Env, StreamReader, StreamWriter};
@@ -55,12 +54,13 @@ use crate::snapshot::transfer::limits::{
 use crate::snapshot::transfer::message::{
     ANSWER_BYTES, Answer, MessageError, Part, REQUEST_BYTES, Request, Status,
 };
-use crate::snapshot::transfer::stream::{Incoming, within};
+use crate::snapshot::transfer::stream::Incoming;
 use crate::snapshot::transfer::window::{Verdict, Window};
 use crate::snapshot::{
     ChunkError, Manifest, ManifestError, Receiver, SnapshotId, SnapshotStore, WriteError,
 };
 use crate::task::cancel::Cancel;
+use crate::task::race::{unless, within};
 
 pub use crate::transport::snapshot_dial::ConnectError;
 
@@ -282,13 +282,10 @@ impl<E: Env> Pull<'_, E> {
         let mut reception = None;
         let result = {
             let pulling = pin!(self.pull_all(&mut connect, &mut reception, &mut own));
-            match select(pulling, pin!(self.cancel.cancelled())).await {
-                Either::Left((result, _)) => result,
-                Either::Right(_) => {
-                    sometimes!(transfer_cancelled);
-                    Err(PullError::Cancelled { id: self.id })
-                }
-            }
+            unless(pulling, pin!(self.cancel.cancelled())).await.unwrap_or_else(|| {
+                sometimes!(transfer_cancelled);
+                Err(PullError::Cancelled { id: self.id })
+            })
         };
         match (result, reception) {
             (Ok(Some(manifest)), _) => Ok(manifest),

@@ -48,8 +48,9 @@ use crate::snapshot::transfer::limits::{
 };
 use crate::snapshot::transfer::message::{Answer, Part, Request, Status};
 use crate::snapshot::transfer::requests::Requests;
-use crate::snapshot::transfer::stream::{Incoming, beside, within};
+use crate::snapshot::transfer::stream::{Incoming, beside};
 use crate::snapshot::{Manifest, Pin, ReadError, Reader, SnapshotId, SnapshotStore};
+use crate::task::race::within;
 use crate::transport::manager::ServeSnapshots;
 use crate::transport::wire::VERSION;
 

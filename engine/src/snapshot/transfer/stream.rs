@@ -1,18 +1,16 @@
-//! Stream and timeout helpers for both sides of a transfer.
+//! Stream helpers for both sides of a transfer.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::pin;
 use std::task::Poll;
-use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use coracle_wal::AlignedBuf;
-use futures_util::future::{Either, select};
 use futures_util::stream::{Stream, StreamExt};
 
-use crate::env::{Env, StreamReader, no_such_place, place_in};
+use crate::env::{StreamReader, no_such_place, place_in};
 
 /// The read half of a connection, plus the bytes that were already read from it.
 pub(crate) struct Incoming<R> {
@@ -57,18 +55,6 @@ impl<R: StreamReader> Incoming<R> {
             return Ok(early);
         }
         self.reader.read(buf).await
-    }
-}
-
-/// Awaits `future`, or returns `None` if it takes longer than `time`.
-pub(crate) async fn within<E: Env, F: Future>(
-    env: &E,
-    time: Duration,
-    future: F,
-) -> Option<F::Output> {
-    match select(pin!(future), pin!(env.sleep(time))).await {
-        Either::Left((output, _)) => Some(output),
-        Either::Right(_) => None,
     }
 }
 
