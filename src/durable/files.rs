@@ -111,8 +111,7 @@ pub(super) fn keys_file(root: &Path, shard: ShardId) -> PathBuf {
 }
 
 pub(crate) fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
-    removed
-        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    crate::io::directory::if_found(removed).map(drop)
 }
 
 /// Copies the machines' files from the data directory of a stopped node to a new one, durably.

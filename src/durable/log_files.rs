@@ -184,10 +184,8 @@ impl HistoryFiles for LogFiles {
 
     fn remove(&self, file: u64) -> io::Result<()> {
         self.close(file);
-        match fs::remove_file(self.path(file)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.map_err(cannot("remove", &self.path(file))),
-        }
+        let path = self.path(file);
+        super::files::unless_missing(fs::remove_file(&path)).map_err(cannot("remove", &path))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Makes the path to a directory durable.
+//! Makes the path to a directory durable, and tolerates missing files.
 
 use std::fs::File;
 use std::io;
@@ -25,5 +25,13 @@ pub(crate) fn sync_parents(dir: &Path) -> io::Result<()> {
         }
         parent.sync_all()?;
         inode = found.ino();
+    }
+}
+
+/// Turns the error for a missing file or directory into `None`.
+pub(crate) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
     }
 }

@@ -10,6 +10,7 @@ use lsm_tree::file::TABLES_FOLDER;
 
 use super::error::StorageError;
 use super::table_list;
+use crate::io::directory::if_found;
 
 /// The size of the trailer that ends a table.
 pub(super) const TRAILER_BYTES: u64 = 38;
@@ -46,10 +47,7 @@ pub(super) fn diagnose(path: &Path, error: lsm_tree::Error) -> StorageError {
 pub(super) fn has_plausible_end(table: &Path) -> io::Result<bool> {
     const POINTER_OFFSET: u64 = 22;
     const SECTIONS_MAX: u32 = 1 << 10;
-    let table = match File::open(table) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        table => table?,
-    };
+    let Some(table) = if_found(File::open(table))? else { return Ok(false) };
     let read = |offset| {
         let mut bytes = [0; 8];
         table.read_exact_at(&mut bytes, offset).map(|()| bytes)

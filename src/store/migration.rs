@@ -34,6 +34,7 @@ use super::trees::Trees;
 use super::{files, rescue};
 use crate::ShardId;
 use crate::durable::{MachineError, damage, sync_name, unless_missing};
+use crate::io::directory::if_found;
 
 /// Puts each shard into the tree of its core, and returns the number of trees. That is `count`,
 /// unless an only copy is found to be damaged.
@@ -240,10 +241,7 @@ fn marker(node: &Trees) -> PathBuf {
 
 /// Returns true if a migration was interrupted. Fails unless all its trees still exist.
 fn was_moving(node: &Trees) -> Result<bool, MachineError> {
-    let content = match fs::read(marker(node)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        content => content?,
-    };
+    let Some(content) = if_found(fs::read(marker(node)))? else { return Ok(false) };
     for number in 0..content.try_into().map_or(u16::MAX, u16::from_le_bytes) {
         if !files::exists(&node.path(number))? {
             let cause = "it was lost while shards were being moved between the cores";

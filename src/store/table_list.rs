@@ -21,6 +21,7 @@ use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER, rewrite_atomic};
 
 use super::tables::LAST_LEVEL;
+use crate::io::directory::if_found;
 
 /// The only type of checksum that `lsm-tree` has.
 pub(super) const CHECKSUM_TYPE: u8 = 0;
@@ -124,13 +125,6 @@ fn install(path: &Path, version: u64, list: &[u8]) -> io::Result<()> {
 
 fn file(path: &Path, version: u64) -> PathBuf {
     path.join(format!("v{version}"))
-}
-
-fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 pub(super) fn checksum_of(mut content: impl Read) -> io::Result<u128> {

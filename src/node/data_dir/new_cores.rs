@@ -17,6 +17,7 @@ use coracle_engine::CoreId;
 
 use super::sealed::Identity;
 use super::{core_dir, is_empty, write_identity};
+use crate::io::directory::if_found;
 use crate::limits::CORES_MAX;
 
 const DRAFT: &str = "new-cores.tmp";
@@ -37,7 +38,7 @@ pub(super) fn check_replaceable(path: &Path, old: u16) -> io::Result<()> {
     let device = fs::metadata(path)?.dev();
     for core in 0..CORES_MAX {
         let dir = core_dir(path, CoreId(core));
-        let Some(found) = if_exists(fs::symlink_metadata(&dir))? else { continue };
+        let Some(found) = if_found(fs::symlink_metadata(&dir))? else { continue };
         let flaw = if !found.is_dir() || found.dev() != device {
             "is a link, a file or a mount point, which cannot be replaced"
         } else if core >= old && !is_empty(&dir) {
@@ -95,7 +96,7 @@ fn committed_dir(path: &Path, cores: u16) -> PathBuf {
 
 /// Removes new cores that are not committed. Puts committed ones in place, and updates `identity`.
 pub(super) fn settle(path: &Path, identity: &mut Identity) -> io::Result<()> {
-    if_exists(fs::remove_dir_all(path.join(DRAFT)))?;
+    if_found(fs::remove_dir_all(path.join(DRAFT)))?;
     let Some(cores) = committed(path)? else { return Ok(()) };
     let source = committed_dir(path, cores);
     // The commit must be durable before any old core is removed.
@@ -103,9 +104,9 @@ pub(super) fn settle(path: &Path, identity: &mut Identity) -> io::Result<()> {
     for core in (0..CORES_MAX).map(CoreId) {
         let (from, to) = (core_dir(&source, core), core_dir(path, core));
         if core.0 >= cores {
-            if_exists(fs::remove_dir_all(&to))?;
+            if_found(fs::remove_dir_all(&to))?;
         } else if from.try_exists()? {
-            if_exists(fs::remove_dir_all(&to))?;
+            if_found(fs::remove_dir_all(&to))?;
             fs::rename(from, to)?;
         }
     }
@@ -119,13 +120,6 @@ pub(super) fn settle(path: &Path, identity: &mut Identity) -> io::Result<()> {
 
 fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
-}
-
-fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 #[cfg(test)]
@@ -183,7 +177,7 @@ mod tests {
                     let [from, to] = [&committed_dir(path, new), path]
                         .map(|parent| core_dir(parent, CoreId(step / 2)));
                     match step % 2 {
-                        0 => _ = if_exists(fs::remove_dir_all(to)).unwrap(),
+                        0 => _ = if_found(fs::remove_dir_all(to)).unwrap(),
                         _ => fs::rename(from, to).unwrap(),
                     }
                 }

@@ -13,6 +13,8 @@ use std::path::Path;
 
 use bytes::{Buf, BufMut};
 
+use crate::io::directory::if_found;
+
 const FORMAT: u32 = 1;
 
 /// How the reading of a file has ended.
@@ -30,10 +32,7 @@ pub(super) fn read(
     magic: &[u8],
     mut take: impl FnMut(&[u8]) -> Option<()>,
 ) -> io::Result<End> {
-    let bytes = match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(End::Whole),
-        read => read?,
-    };
+    let Some(bytes) = if_found(fs::read(path))? else { return Ok(End::Whole) };
     let mut rest = bytes.strip_prefix(magic).unwrap_or_default();
     let format = rest.try_get_u32_le().ok();
     match format.filter(|format| rest.try_get_u32_le() == Ok(!format)) {

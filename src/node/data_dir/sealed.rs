@@ -28,6 +28,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{DataDirError, io_error};
+use crate::io::directory::if_found;
 
 const MARK: &str = "# seal ";
 const HINT: &str = "# To change this file by hand, stop the node and remove the line above.\n";
@@ -162,11 +163,7 @@ pub(crate) fn parse_toml<T: DeserializeOwned>(
 /// Reads a file and verifies its seal. Returns `None` if the file does not exist, and an inner
 /// error if it is damaged.
 fn read_text(path: &Path, bytes_max: u64) -> io::Result<Option<Result<Text, String>>> {
-    let file = match File::open(path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
-    };
+    let Some(file) = if_found(File::open(path))? else { return Ok(None) };
     let mut bytes = Vec::new();
     file.take(bytes_max + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > bytes_max {
