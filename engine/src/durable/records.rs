@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::limits::{JOURNAL_COST_MIN, JOURNAL_TAIL_BYTES_MAX, SNAPSHOT_CHUNK_TARGET_BYTES};
 use crate::machine::durable::{Commit, MachineError};
-use crate::machine::layers::varint::{self, Taken};
+use crate::machine::layers::{fields, varint};
 use crate::machine::versions::InEffect;
 use crate::raft::membership::Configuration;
 use crate::{LogIndex, Term};
@@ -296,10 +296,7 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 fn take_number(rest: &mut &[u8]) -> Option<u64> {
-    match varint::take(rest) {
-        Taken::Number(number) => Some(number),
-        Taken::Truncated | Taken::Invalid => None,
-    }
+    fields::number(rest).ok()
 }
 
 fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {

@@ -15,6 +15,7 @@ use crate::limits::{SUMMARY_DROPPED_MAX, SUMMARY_ITEMS_MAX, TERM_MAX};
 use crate::log::place::{Place, Stretch};
 use crate::log::records::{decode_hard_state, hard_state_head};
 use crate::log::runs::Run;
+use crate::machine::layers::varint::put;
 use crate::raft::{Base, HardState};
 use crate::{LogIndex, ShardId, Term};
 
@@ -173,14 +174,6 @@ impl Part {
         self.items.push(item);
         true
     }
-}
-
-fn put(bytes: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        bytes.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    bytes.push(number as u8);
 }
 
 fn encode(start: Lsn, items: &[Item]) -> Vec<u8> {
