@@ -3,7 +3,7 @@
 //!
 //! Their state is replicated with that of the machine, and precedes it in snapshots.
 
-mod fields;
+pub(crate) mod fields;
 pub(crate) mod framing;
 mod map;
 pub(crate) mod section;
