@@ -3,17 +3,18 @@
 /// Implements `Debug` for a type that cannot derive it, and shows only the listed fields.
 ///
 /// `opaque_debug!(Shard<K>, id)` prints `Shard { id: 1, .. }`, whether or not `K` is `Debug`.
+/// `id in source.manifest` shows `self.source.manifest.id` instead.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! opaque_debug {
     (
         $name:ident $(<$($life:lifetime $(,)?)? $($param:ident $(: $bound:ident)?),*>)?
-        $(, $field:ident)*
+        $(, $field:ident $(in $($owner:tt).+)?)*
     ) => {
         impl $(<$($param $(: $bound)?),*>)? std::fmt::Debug for $name $(<$($life,)? $($param),*>)? {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.debug_struct(stringify!($name))
-                    $(.field(stringify!($field), &self.$field))*
+                    $(.field(stringify!($field), &self $($(.$owner)+)? .$field))*
                     .finish_non_exhaustive()
             }
         }

@@ -189,11 +189,7 @@ impl<D: Disk> Reader<D> {
     }
 }
 
-impl<D: Disk> std::fmt::Debug for Reader<D> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Reader").field("id", &self.source.manifest.id).finish_non_exhaustive()
-    }
-}
+opaque_debug!(Reader<D: Disk>, id in source.manifest);
 
 /// A chunk that was read.
 #[derive(Debug)]
@@ -237,11 +233,7 @@ impl<D: Disk> Sequential<D> {
     }
 }
 
-impl<D: Disk> std::fmt::Debug for Sequential<D> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Sequential").field("next", &self.ahead.next).finish_non_exhaustive()
-    }
-}
+opaque_debug!(Sequential<D: Disk>, next in ahead);
 
 type Read = (u32, Result<usize, ReadError>, AlignedBuf);
 

@@ -448,11 +448,4 @@ impl<D: Disk> Drop for Receiver<D> {
     }
 }
 
-impl<D: Disk> std::fmt::Debug for Receiver<D> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Receiver")
-            .field("id", &self.manifest.id)
-            .field("missing", &self.present.missing)
-            .finish_non_exhaustive()
-    }
-}
+opaque_debug!(Receiver<D: Disk>, id in manifest, missing in present);

@@ -292,11 +292,7 @@ async fn wait_for_lock(file: &fs::File, timeout: Duration) -> io::Result<()> {
     }
 }
 
-impl fmt::Debug for UringDisk {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("UringDisk").field("path", &self.0.path).finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(UringDisk, path in 0);
 
 impl Drop for Directory {
     /// Releases the lock immediately if no operation is in flight, since the ring may linger for a
@@ -486,11 +482,7 @@ impl Drop for OpenFile {
     }
 }
 
-impl fmt::Debug for UringFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("UringFile").field("name", &self.0.name).finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(UringFile, name in 0);
 
 impl DiskFile for UringFile {
     async fn size(&self) -> io::Result<u64> {

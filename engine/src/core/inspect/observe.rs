@@ -49,14 +49,7 @@ pub struct CoreView<'a> {
     pub(crate) touched: Option<&'a [usize]>,
 }
 
-impl std::fmt::Debug for CoreView<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (node, core, queues) = (&self.node, &self.core, &self.queues);
-        let mut view = f.debug_struct("CoreView");
-        view.field("node", node).field("core", core).field("queues", queues);
-        view.finish_non_exhaustive()
-    }
-}
+opaque_debug!(CoreView<'_>, node, core, queues);
 
 impl<'a> CoreView<'a> {
     /// Returns the shards that the turn touched.

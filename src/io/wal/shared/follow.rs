@@ -1,6 +1,5 @@
 //! [`Follow`], a stream of the records of a shared log.
 
-use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -67,8 +66,4 @@ impl FusedStream for Follow {
     }
 }
 
-impl fmt::Debug for Follow {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Follow").field("dir", &self.link.dir).finish_non_exhaustive()
-    }
-}
+coracle_engine::opaque_debug!(Follow, dir in link);
