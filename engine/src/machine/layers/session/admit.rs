@@ -200,16 +200,9 @@ impl ShardSessions {
             return machine(&payload.slice_ref(inner));
         }
         match Entry::decode_owned(payload).map(|(entry, _)| entry) {
-            Ok(
-                Entry::Plain(payload)
-                | Entry::Request { payload, .. }
-                | Entry::RequestInTurn { payload, .. },
-            ) => machine(&payload),
-            // A tick expires idle sessions.
-            Ok(Entry::Close { .. } | Entry::Tick { .. }) => true,
-            // A client needs a session in order to delete data.
-            Ok(Entry::Open | Entry::KeepAlive { .. }) => true,
             Ok(Entry::Configure(_)) => false,
+            // A tick expires idle sessions, and a client needs a session in order to delete data.
+            Ok(entry) => entry.into_command().is_none_or(|command| machine(&command)),
             // Deletes may be waiting behind the call.
             Err(_) => settles_outcome(payload),
         }
@@ -250,12 +243,8 @@ impl ShardSessions {
             let ordered = || Some(entry.len() - OrderedEntry::payload_of(entry)?.len());
             framing.header_bytes(entry).or_else(ordered)
         };
-        let unwrap = move |entry: &Bytes| match Entry::decode_owned(entry).map(|(entry, _)| entry) {
-            Ok(
-                Entry::Plain(payload)
-                | Entry::Request { payload, .. }
-                | Entry::RequestInTurn { payload, .. },
-            ) => Ok(Some(payload)),
+        let unwrap = move |entry: &Bytes| match Entry::decode_owned(entry) {
+            Ok((entry, _)) => Ok(entry.into_command()),
             Err(_) if !settles_outcome(entry) => Err(why_dropped(framing.layer)),
             _ => Ok(None),
         };

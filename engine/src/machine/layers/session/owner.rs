@@ -89,6 +89,16 @@ impl Entry {
         }
     }
 
+    /// Returns the payload for the state machine, if the entry has one.
+    pub(super) fn into_command(self) -> Option<Bytes> {
+        match self {
+            Self::Plain(payload)
+            | Self::Request { payload, .. }
+            | Self::RequestInTurn { payload, .. } => Some(payload),
+            _ => None,
+        }
+    }
+
     /// Returns the existing session that the entry refers to.
     pub(crate) fn session(&self) -> Option<SessionId> {
         match self {
