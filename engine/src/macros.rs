@@ -1,4 +1,4 @@
-//! Macros for trait implementations that have no logic of their own.
+//! Macros for implementations that have no logic of their own.
 
 /// Implements `Debug` for a type that cannot derive it, and shows only the listed fields.
 ///
@@ -32,5 +32,28 @@ macro_rules! delegate {
         $(fn $name(&$($receiver)+ $(, $arg: $input)*) $(-> $output)? {
             $inner.$name($($arg),*)
         })+
+    };
+}
+
+/// Declares an enum whose numbers are part of a format, and `from_repr`, which decodes them.
+macro_rules! numbered {
+    (
+        $(#[$meta:meta])*
+        $vis:vis enum $name:ident: $repr:ident { $($(#[$doc:meta])* $variant:ident = $n:literal,)+ }
+    ) => {
+        $(#[$meta])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[repr($repr)]
+        $vis enum $name { $($(#[$doc])* $variant = $n,)+ }
+
+        impl $name {
+            #[inline]
+            fn from_repr(number: $repr) -> Option<Self> {
+                match number {
+                    $($n => Some(Self::$variant),)+
+                    _ => None,
+                }
+            }
+        }
     };
 }

@@ -81,19 +81,19 @@ pub struct Request {
     pub part: Part,
 }
 
-/// The outcome of a request. The numeric values are part of the wire format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub enum Status {
-    /// The body follows.
-    Ok = 0,
-    /// There is no such snapshot, or no such chunk in it.
-    Unknown = 1,
-    /// The chunk is corrupt or unreadable on the sender's disk.
-    Damaged = 2,
-    /// The sender is temporarily unavailable or has too many connections. Disconnect and retry
-    /// later.
-    Busy = 3,
+numbered! {
+    /// The outcome of a request. The numeric values are part of the wire format.
+    pub enum Status: u8 {
+        /// The body follows.
+        Ok = 0,
+        /// There is no such snapshot, or no such chunk in it.
+        Unknown = 1,
+        /// The chunk is corrupt or unreadable on the sender's disk.
+        Damaged = 2,
+        /// The sender is temporarily unavailable or has too many connections. Disconnect and retry
+        /// later.
+        Busy = 3,
+    }
 }
 
 /// The header of a response.
@@ -224,13 +224,8 @@ impl Answer {
     /// Returns a [`MessageError`] if the header is invalid.
     pub fn decode(bytes: &[u8; ANSWER_BYTES]) -> Result<Self, MessageError> {
         check(bytes, ANSWER_MAGIC)?;
-        let status = match bytes[4] {
-            0 => Status::Ok,
-            1 => Status::Unknown,
-            2 => Status::Damaged,
-            3 => Status::Busy,
-            _ => return Err(MessageError::Malformed("unknown status")),
-        };
+        let status =
+            Status::from_repr(bytes[4]).ok_or(MessageError::Malformed("unknown status"))?;
         if bytes[5..8] != [0; 3] {
             return Err(MessageError::Malformed("reserved bytes are set"));
         }

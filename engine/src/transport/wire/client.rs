@@ -135,35 +135,25 @@ pub enum Detail {
     LogFull,
 }
 
-/// The cause of a [`Response::Failed`]. The numeric values are part of the wire format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u16)]
-pub enum Cause {
-    /// The request was not executed. Try another node.
-    Elsewhere = 1,
-    /// The request was not executed. Retry on this node later.
-    Overloaded = 2,
-    /// The request was not executed because the disks are full.
-    NoSpace = 3,
-    /// The proposal may or may not be applied.
-    OutcomeUnknown = 4,
-    /// The request was executed, but the reply exceeds [`REMOTE_REPLY_BYTES_MAX`].
-    ReplyTooLarge = 5,
+numbered! {
+    /// The cause of a [`Response::Failed`]. The numeric values are part of the wire format.
+    pub enum Cause: u16 {
+        /// The request was not executed. Try another node.
+        Elsewhere = 1,
+        /// The request was not executed. Retry on this node later.
+        Overloaded = 2,
+        /// The request was not executed because the disks are full.
+        NoSpace = 3,
+        /// The proposal may or may not be applied.
+        OutcomeUnknown = 4,
+        /// The request was executed, but the reply exceeds [`REMOTE_REPLY_BYTES_MAX`].
+        ReplyTooLarge = 5,
+    }
 }
 
 impl Cause {
-    const ALL: [Self; 5] = [
-        Self::Elsewhere,
-        Self::Overloaded,
-        Self::NoSpace,
-        Self::OutcomeUnknown,
-        Self::ReplyTooLarge,
-    ];
-
     fn take(body: &mut Bytes) -> Result<Self, InvalidMessage> {
-        let number = get_u16(body)?;
-        let cause = Self::ALL.into_iter().find(|cause| *cause as u16 == number);
-        cause.ok_or(InvalidMessage("unknown failure cause"))
+        Self::from_repr(get_u16(body)?).ok_or(InvalidMessage("unknown failure cause"))
     }
 }
 

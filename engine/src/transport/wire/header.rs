@@ -24,74 +24,51 @@ const MAGIC: [u8; 2] = [0xC0, 0xAC];
 /// Bytes that the header checksum covers.
 const CHECKED_BYTES: usize = 20;
 
-/// The frame type. The numeric values are part of the wire format. Values from 34 up are reserved
-/// for snapshot extensions, and 4 was used by earlier versions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub(crate) enum FrameKind {
-    Hello = 1,
-    HelloReply = 2,
-    NodeHeartbeat = 3,
-    Introduction = 5,
-    Members = 6,
-    LeaderQuery = 7,
-    LeaderReport = 8,
-    Bundle = 9,
-    LeaderAnnouncement = 10,
-    MachineNotes = 11,
-    PreVote = 16,
-    PreVoteReply = 17,
-    Vote = 18,
-    VoteReply = 19,
-    Append = 20,
-    AppendReply = 21,
-    Heartbeat = 22,
-    HeartbeatReply = 23,
-    TimeoutNow = 24,
-    SnapshotOffer = 25,
-    BootstrapProbe = 26,
-    BootstrapProbeReply = 27,
-    Quiesce = 28,
-    Quiesced = 29,
-    ReadIndex = 30,
-    ReadIndexReply = 31,
-    SnapshotHello = 32,
-    SnapshotHelloReply = 33,
+numbered! {
+    /// The frame type. The numeric values are part of the wire format. Values from 34 up are
+    /// reserved for snapshot extensions, and 4 was used by earlier versions.
+    pub(crate) enum FrameKind: u8 {
+        Hello = 1,
+        HelloReply = 2,
+        NodeHeartbeat = 3,
+        Introduction = 5,
+        Members = 6,
+        LeaderQuery = 7,
+        LeaderReport = 8,
+        Bundle = 9,
+        LeaderAnnouncement = 10,
+        MachineNotes = 11,
+        PreVote = 16,
+        PreVoteReply = 17,
+        Vote = 18,
+        VoteReply = 19,
+        Append = 20,
+        AppendReply = 21,
+        Heartbeat = 22,
+        HeartbeatReply = 23,
+        TimeoutNow = 24,
+        SnapshotOffer = 25,
+        BootstrapProbe = 26,
+        BootstrapProbeReply = 27,
+        Quiesce = 28,
+        Quiesced = 29,
+        ReadIndex = 30,
+        ReadIndexReply = 31,
+        SnapshotHello = 32,
+        SnapshotHelloReply = 33,
+    }
 }
 
 impl FrameKind {
     #[inline]
     pub(super) fn from_number(number: u8, version: u8) -> Option<Self> {
-        Some(match number {
-            1 => Self::Hello,
-            2 => Self::HelloReply,
-            3 => Self::NodeHeartbeat,
-            5 => Self::Introduction,
-            6 => Self::Members,
-            7 if version >= LEADERS_SINCE => Self::LeaderQuery,
-            8 if version >= LEADERS_SINCE => Self::LeaderReport,
-            9 if version >= BUNDLES_SINCE => Self::Bundle,
-            10 if version >= LEADERS_SINCE => Self::LeaderAnnouncement,
-            11 if version >= Marker::SINCE => Self::MachineNotes,
-            16 => Self::PreVote,
-            17 => Self::PreVoteReply,
-            18 => Self::Vote,
-            19 => Self::VoteReply,
-            20 => Self::Append,
-            21 => Self::AppendReply,
-            22 => Self::Heartbeat,
-            23 => Self::HeartbeatReply,
-            24 => Self::TimeoutNow,
-            25 => Self::SnapshotOffer,
-            26 => Self::BootstrapProbe,
-            27 => Self::BootstrapProbeReply,
-            28 => Self::Quiesce,
-            29 => Self::Quiesced,
-            30 => Self::ReadIndex,
-            31 => Self::ReadIndexReply,
-            32 => Self::SnapshotHello,
-            33 => Self::SnapshotHelloReply,
-            _ => return None,
+        Self::from_repr(number).filter(|kind| match kind {
+            Self::LeaderQuery | Self::LeaderReport | Self::LeaderAnnouncement => {
+                version >= LEADERS_SINCE
+            }
+            Self::Bundle => version >= BUNDLES_SINCE,
+            Self::MachineNotes => version >= Marker::SINCE,
+            _ => true,
         })
     }
 

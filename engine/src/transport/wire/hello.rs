@@ -32,41 +32,25 @@ pub struct Hello {
     pub protocol: u8,
 }
 
-/// The reason why a handshake was rejected. The numeric values are part of the wire format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u16)]
-pub enum RefuseReason {
-    /// The protocol version is not supported.
-    Version = 1,
-    /// The node belongs to a different cluster.
-    Cluster = 2,
-    /// The node is not a member of the cluster.
-    UnknownNode = 3,
-    /// Another process with the same node id is connected.
-    DuplicateNode = 4,
-    /// The core does not exist or is not the one this port belongs to.
-    WrongCore = 5,
-    /// The shard count differs.
-    Shards = 6,
-    /// A temporary condition, such as a shutdown or too many connections.
-    Busy = 7,
-    /// The node was removed from the cluster.
-    Removed = 8,
-}
-
-impl RefuseReason {
-    fn from_number(number: u16) -> Option<Self> {
-        Some(match number {
-            1 => Self::Version,
-            2 => Self::Cluster,
-            3 => Self::UnknownNode,
-            4 => Self::DuplicateNode,
-            5 => Self::WrongCore,
-            6 => Self::Shards,
-            7 => Self::Busy,
-            8 => Self::Removed,
-            _ => return None,
-        })
+numbered! {
+    /// The reason why a handshake was rejected. The numeric values are part of the wire format.
+    pub enum RefuseReason: u16 {
+        /// The protocol version is not supported.
+        Version = 1,
+        /// The node belongs to a different cluster.
+        Cluster = 2,
+        /// The node is not a member of the cluster.
+        UnknownNode = 3,
+        /// Another process with the same node id is connected.
+        DuplicateNode = 4,
+        /// The core does not exist or is not the one this port belongs to.
+        WrongCore = 5,
+        /// The shard count differs.
+        Shards = 6,
+        /// A temporary condition, such as a shutdown or too many connections.
+        Busy = 7,
+        /// The node was removed from the cluster.
+        Removed = 8,
     }
 }
 
@@ -147,7 +131,7 @@ pub(crate) fn decode_reply(version: u8, mut body: Bytes) -> Result<HelloReply, P
             let text = decode_text(&mut body, REFUSAL_TEXT_BYTES_MAX)?;
             finish(&body)?;
             let reason =
-                RefuseReason::from_number(number).ok_or(Problem("unknown refusal reason"))?;
+                RefuseReason::from_repr(number).ok_or(Problem("unknown refusal reason"))?;
             Ok(HelloReply::Refused { reason, text })
         }
         _ => Err(Problem("neither accepted nor refused")),
