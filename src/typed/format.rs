@@ -13,7 +13,7 @@ mod stored;
 mod tests;
 
 use std::cell::Cell;
-use std::fmt::{self, Display};
+use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::{BufMut, BytesMut};
@@ -449,7 +449,8 @@ fn catch_panic<T>(run: impl FnOnce() -> Result<T, Reason>) -> Result<T, Reason> 
 }
 
 /// Why a value cannot be encoded or decoded.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 struct Reason(Box<str>);
 
 impl Reason {
@@ -464,14 +465,6 @@ impl From<Reason> for String {
         reason.0.into()
     }
 }
-
-impl Display for Reason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Reason {}
 
 impl serde::ser::Error for Reason {
     fn custom<T: Display>(text: T) -> Self {
