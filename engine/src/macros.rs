@@ -3,10 +3,17 @@
 /// Implements `Debug` for a type that cannot derive it, and shows only the listed fields.
 ///
 /// `opaque_debug!(Shard<K>, id)` prints `Shard { id: 1, .. }`, whether or not `K` is `Debug`.
-/// `id in source.manifest` shows `self.source.manifest.id` instead.
+/// `id in source.manifest` shows `self.source.manifest.id` instead. `"text" for Type` prints that.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! opaque_debug {
+    ($text:literal for $name:ident $(<$param:ident>)?) => {
+        impl $(<$param>)? std::fmt::Debug for $name $(<$param>)? {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str($text)
+            }
+        }
+    };
     (
         $name:ident $(<$($life:lifetime $(,)?)? $($param:ident $(: $bound:ident)?),*>)?
         $(, $field:ident $(in $($owner:tt).+)?)*

@@ -24,11 +24,7 @@ pub(crate) enum Answer<T> {
 
 pub(crate) struct Callback<T>(Box<dyn FnOnce(T)>);
 
-impl<T> std::fmt::Debug for Callback<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Callback")
-    }
-}
+opaque_debug!("Callback" for Callback<T>);
 
 impl<T> Answer<T> {
     pub(crate) fn with(receive: impl FnOnce(T) + 'static) -> Self {

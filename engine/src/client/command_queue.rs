@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::fmt;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -65,11 +64,7 @@ pub(crate) struct Sequel(pub(crate) Box<SequelFn>);
 
 type SequelFn = dyn FnOnce(Result<Bytes, QueryError>, Option<HostedMachine>);
 
-impl fmt::Debug for Sequel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Sequel")
-    }
-}
+opaque_debug!("Sequel" for Sequel);
 
 impl Request {
     /// Returns the shard of a proposal, or of a query that may need the shard's other replicas.
@@ -130,11 +125,7 @@ pub(crate) struct HealthReporter(pub(crate) Box<dyn Fn(bool) -> HealthReports>);
 /// Resolves to encoded reports, or to `None` if the node is too busy.
 type HealthReports = LocalBoxFuture<'static, Option<Bytes>>;
 
-impl fmt::Debug for HealthReporter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("HealthReporter")
-    }
-}
+opaque_debug!("HealthReporter" for HealthReporter);
 
 /// State shared by a core's event loop and all of its handles. It never leaves the core's thread.
 #[derive(Debug)]

@@ -1,7 +1,6 @@
 //! A core's reports on the shards that are created at run time.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -66,8 +65,4 @@ pub(crate) struct CatalogPort(pub(crate) Box<dyn Fn(Bytes) -> CatalogReply>);
 
 type CatalogReply = LocalBoxFuture<'static, Option<Bytes>>;
 
-impl fmt::Debug for CatalogPort {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CatalogPort")
-    }
-}
+opaque_debug!("CatalogPort" for CatalogPort);

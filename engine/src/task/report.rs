@@ -1,6 +1,5 @@
 //! [`Report`]: delivers the results of background tasks to a core's loop.
 
-use std::fmt;
 use std::rc::Rc;
 
 /// A callback for results of one type. Clones share the callback.
@@ -23,8 +22,4 @@ impl<T> Clone for Report<T> {
     }
 }
 
-impl<T> fmt::Debug for Report<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Report")
-    }
-}
+opaque_debug!("Report" for Report<T>);
