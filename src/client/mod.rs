@@ -361,6 +361,6 @@ enum CatalogCall {
 #[derive(Debug)]
 enum Request {
     Layers(Reply<Option<Vec<crate::status::Layer>>>),
-    RequestKind(Reply<Option<KindReport>>),
+    Kind(Reply<Option<KindReport>>),
     Verify(Reply<Verification>),
 }
