@@ -57,7 +57,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         inner.frame(reply);
         slot.into_iter().for_each(|slot| slot.record(reply));
         outer.frame(reply);
-        self.sessions.iter_mut().for_each(|sessions| sessions.sweep());
+        self.sessions.iter_mut().for_each(|sessions| sessions.table.sweep());
         Ok(())
     }
 
@@ -69,7 +69,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     ) -> Result<(), MachineError> {
         self.state.apply(timer, true, reply)?;
         // A journal omits timers, so its replay could not repeat this sweep.
-        self.sessions.iter_mut().filter(|_| !J::IS_ON_DISK).for_each(|it| it.sweep());
+        self.sessions.iter_mut().filter(|_| !J::IS_ON_DISK).for_each(|it| it.table.sweep());
         J::keep(&mut self.services, timer.index, timer.payload)
     }
 

@@ -132,20 +132,12 @@ impl MachineState for Box<dyn DurableMachine> {
         Ok(())
     }
 
-    fn migrate(&mut self, version: u32) -> Fallible {
-        (**self).migrate(version)
-    }
-
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Fallible {
-        (**self).query(request, reply)
-    }
-
-    fn schema(&self) -> Schema {
-        (**self).schema()
-    }
-
-    fn expire(&mut self) -> Fallible {
-        (**self).expire()
+    delegate! {
+        to **self;
+        fn migrate(&mut self, version: u32) -> Fallible;
+        fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Fallible;
+        fn schema(&self) -> Schema;
+        fn expire(&mut self) -> Fallible;
     }
 
     #[inline]

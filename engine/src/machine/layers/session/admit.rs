@@ -59,7 +59,7 @@ impl ShardSessions {
     }
 
     /// Applies the sessions' part of `entry`. The caller then applies any command, records its reply
-    /// in the slot, and [sweeps](Self::sweep).
+    /// in the slot, and [sweeps](SessionTable::sweep).
     #[inline]
     pub(crate) fn admit(
         &mut self,
@@ -82,12 +82,6 @@ impl ShardSessions {
             Err(answer) => answer.encode(reply),
         }
         (Delivery::Answered, None)
-    }
-
-    /// Frees a few expired sessions.
-    #[inline]
-    pub(crate) fn sweep(&mut self) {
-        self.table.sweep();
     }
 
     #[inline]

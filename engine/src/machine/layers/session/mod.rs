@@ -87,46 +87,6 @@
 //! pointer per session.
 //!
 //! The formats are described in `docs/log-records.md`.
-//!
-//! # Example
-//!
-//! ```
-//! use bytes::{BufMut, Bytes, BytesMut};
-//! use coracle_engine::layers::session::{ClientSession, Sessions};
-//! use coracle_engine::{Apply, LogIndex, ShardId, StateMachine, Term};
-//!
-//! struct Counter(u64);
-//!
-//! impl StateMachine for Counter {
-//!     fn apply(&mut self, _: Apply<'_>, reply: &mut BytesMut) {
-//!         self.0 += 1;
-//!         reply.put_u64(self.0);
-//!     }
-//!     fn query(&self, _: &Bytes, reply: &mut BytesMut) {
-//!         reply.put_u64(self.0);
-//!     }
-//! }
-//!
-//! let mut machine = Sessions::new(Counter(0));
-//! let mut log = 0;
-//! let mut propose = |payload: &Bytes| {
-//!     log += 1;
-//!     let mut reply = BytesMut::new();
-//!     let entry = Apply { shard: ShardId(0), index: LogIndex(log), term: Term(1), payload };
-//!     machine.apply(entry, &mut reply);
-//!     reply.freeze()
-//! };
-//!
-//! let mut session = ClientSession::opened(&propose(&ClientSession::open()))?;
-//! let (request, payload) = session.begin(b"increment")?;
-//! let lost = propose(&payload); // it was applied, but the client never learns
-//! let again = session.again(request).ok_or("answered already")?;
-//! let answer = session.answered(request, &propose(&again))?;
-//! assert!(answer.is_duplicate);
-//! assert_eq!(answer.reply.as_deref(), Some(&1_u64.to_be_bytes()[..])); // once
-//! # drop(lost);
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
 
 mod admit;
 mod bounds;

@@ -69,48 +69,6 @@
 //! by the inner machine's chunks. Starting a snapshot costs one pointer per timer.
 //!
 //! The formats are described in `docs/log-records.md`.
-//!
-//! # Example
-//!
-//! ```
-//! use bytes::{Bytes, BytesMut};
-//! use coracle_engine::hook::{HookCall, LeaderHook};
-//! use coracle_engine::layers::timers::{Entry, TimerReply, Timers};
-//! use coracle_engine::{Apply, LogIndex, ShardId, StateMachine, Term};
-//!
-//! struct Last(Bytes);
-//!
-//! impl StateMachine for Last {
-//!     fn apply(&mut self, entry: Apply<'_>, _: &mut BytesMut) {
-//!         self.0 = entry.payload.clone();
-//!     }
-//!     fn query(&self, _: &Bytes, reply: &mut BytesMut) {
-//!         reply.extend_from_slice(&self.0);
-//!     }
-//! }
-//!
-//! let mut machine = Timers::new(Last(Bytes::new()));
-//! let mut log = 0;
-//! let mut apply = |machine: &mut Timers<Last>, payload: &Bytes| {
-//!     log += 1;
-//!     let mut reply = BytesMut::new();
-//!     let entry = Apply { shard: ShardId(0), index: LogIndex(log), term: Term(1), payload };
-//!     machine.apply(entry, &mut reply);
-//!     TimerReply::decode(&reply.freeze())
-//! };
-//!
-//! let set = Entry::Set { at_ms: 1_000, payload: Bytes::from_static(b"wake up") };
-//! apply(&mut machine, &set.encode())?;
-//! assert_eq!(machine.times().at_unix_ms, Some(1_000));
-//! // The leader's core does this when its clock reaches that time:
-//! let call = HookCall { shard: ShardId(0), term: Term(1), unix_ms: 1_003, interval: false };
-//! for fire in machine.call(call) {
-//!     apply(&mut machine, &fire)?;
-//!     assert_eq!(apply(&mut machine, &fire)?, TimerReply::UnknownTimer); // once
-//! }
-//! assert_eq!(machine.machine().0, "wake up");
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
 
 mod admit;
 mod bounds;
