@@ -26,13 +26,14 @@ pub fn is_snapshot_header(bytes: &[u8]) -> bool {
 pub struct ShardApplier(Applier<Box<dyn DurableMachine>>);
 
 impl ShardApplier {
-    /// Applies a proposed entry, or a no-op.
-    pub fn apply(&mut self, entry: Apply<'_>, is_noop: bool) -> Result<(), MachineError> {
+    /// Applies a proposed entry, or a no-op. Returns its reply.
+    pub fn apply(&mut self, entry: Apply<'_>, is_noop: bool) -> Result<Bytes, MachineError> {
+        let mut reply = BytesMut::new();
         Scope::current().run(|| match is_noop {
             true => self.0.apply_marker(entry),
-            false => self.0.apply(entry, true, &mut BytesMut::new()),
+            false => self.0.apply(entry, true, &mut reply),
         })?;
-        self.0.services_mut().commit_in_memory()
+        self.0.services_mut().commit_in_memory().map(|()| reply.freeze())
     }
 
     /// Returns the machine.

@@ -2,13 +2,14 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::fuzzing::ShardServices;
+use coracle_engine::fuzzing::ShardApplier;
 use coracle_engine::versions::Marker;
 
 use super::*;
+use crate::durable::{Commit, DiskUse, DurableMachine, StateView};
 use crate::store::codec::{self, NO, Query, SKIPPED, YES};
 use crate::store::limits::SCAN_SKIPPED_BYTES;
 use crate::store::rules::Rules;
@@ -17,26 +18,48 @@ use crate::{Apply, LogIndex, ShardId, Term};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-struct Shard {
-    services: ShardServices,
-    keys: Transaction,
+/// Applies commands to keys that the test can see. The second field serves the other methods.
+struct SharedKeys(Arc<Mutex<Transaction>>, Box<dyn DurableMachine>);
+
+impl DurableMachine for SharedKeys {
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
+        let keys = &mut *self.0.lock().unwrap();
+        keys.begin();
+        Rules::apply(&mut (Arc::new(Commands) as Arc<dyn Logic>), entry, keys, reply)
+    }
+
+    fn expire(&mut self) -> Result<(), MachineError> {
+        hide_due(&mut self.0.lock().unwrap())
+    }
+
+    coracle_engine::delegate! {
+        to self.1;
+        fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError>;
+        fn commit(&mut self, commit: &Commit) -> Result<(), MachineError>;
+        fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError>;
+        fn flush(&mut self) -> Result<(), MachineError>;
+        fn view(&mut self) -> Result<Box<dyn StateView>, MachineError>;
+        fn clear(&mut self) -> Result<(), MachineError>;
+        fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError>;
+        fn disk_use(&self) -> DiskUse;
+    }
 }
 
-fn apply(
-    keys: &mut Transaction,
-    payload: &Bytes,
-    reply: &mut BytesMut,
-) -> Result<(), MachineError> {
-    let entry = Apply { shard: ShardId(0), index: LogIndex(1), term: Term(1), payload };
-    keys.begin();
-    Rules::apply(&mut (Arc::new(Commands) as Arc<dyn Logic>), entry, keys, reply)
+struct Shard {
+    applier: ShardApplier,
+    keys: Arc<Mutex<Transaction>>,
+}
+
+fn entry(payload: &Bytes) -> Apply<'_> {
+    Apply { shard: ShardId(0), index: LogIndex(1), term: Term(1), payload }
 }
 
 impl Shard {
     /// Returns a shard whose keys expire at the time 100,000.
     fn with(keys: &[&str], value: &[u8]) -> Self {
-        let mut shard =
-            Self { services: ShardServices::default(), keys: Transaction::new(Reader::new(None)) };
+        let shared = Arc::new(Mutex::new(Transaction::new(Reader::new(None))));
+        let machine = Box::new(SharedKeys(shared.clone(), crate::store::in_memory()));
+        let mut shard = Self { applier: ShardApplier::load(machine, []).unwrap(), keys: shared };
         shard.mark(Marker::Time(99_000));
         for key in keys {
             shard.write(WriteBatch::new().put_expiring(key, value, SECOND));
@@ -44,25 +67,23 @@ impl Shard {
         shard
     }
 
+    fn keys(&self) -> MutexGuard<'_, Transaction> {
+        self.keys.lock().unwrap()
+    }
+
     fn mark(&mut self, marker: Marker) {
-        let Self { services, keys } = self;
-        services.apply_noop(&marker.encode(), |it| apply(keys, it, &mut BytesMut::new())).unwrap();
-        if let Marker::Expire(_) = marker {
-            services.apply(&Bytes::new(), |_| hide_due(keys)).unwrap();
-        }
+        self.applier.apply(entry(&marker.encode()), true).unwrap();
         // Only the stored head survives a restart.
-        keys.load_metadata().unwrap();
+        self.keys().load_metadata().unwrap();
     }
 
     fn write(&mut self, batch: WriteBatch) -> bool {
-        let (command, mut reply) = (batch.encode().unwrap(), BytesMut::new());
-        self.services.apply(&command, |it| apply(&mut self.keys, it, &mut reply)).unwrap();
-        reply[0] != NO
+        self.applier.apply(entry(&batch.encode().unwrap()), false).unwrap()[0] != NO
     }
 
     fn has(&mut self, key: &str) -> bool {
-        let is_found = self.keys.get(key).unwrap().is_some();
-        assert_eq!(self.keys.scan(&KeyRange::key(key)).next().is_some(), is_found);
+        let is_found = self.keys().get(key).unwrap().is_some();
+        assert_eq!(self.keys().scan(&KeyRange::key(key)).next().is_some(), is_found);
         assert_eq!(self.write(WriteBatch::new().if_absent(key)), !is_found);
         is_found
     }
@@ -77,7 +98,7 @@ fn only_the_new_marker_hides_a_key() {
     }
     shard.mark(Marker::Expire(100_000));
     assert!(!shard.has("a"));
-    assert_eq!(shard.keys.metadata().head.encode()[48..], *b"\xa0\x86\x01\0\0\0\0\0");
+    assert_eq!(shard.keys().metadata().head.encode()[48..], *b"\xa0\x86\x01\0\0\0\0\0");
 }
 
 #[test]
@@ -89,9 +110,9 @@ fn a_clock_that_goes_back_neither_revives_a_key_nor_hides_a_new_one() {
     assert_eq!([shard.has("old"), shard.has("new")], [false, true]);
 
     shard.mark(Marker::Fire(5000));
-    assert!(shard.keys.inspect(b"old").unwrap().is_none());
+    assert!(shard.keys().inspect(b"old").unwrap().is_none());
     shard.write(WriteBatch::new().put_expiring("later", "", SECOND));
-    assert_eq!(next_ms(&shard.keys), 6000);
+    assert_eq!(next_ms(&shard.keys()), 6000);
 }
 
 #[test]
@@ -101,7 +122,7 @@ fn one_request_steps_over_a_limited_size_of_expired_keys() {
     shard.mark(Marker::Expire(100_000));
     let ask = |query: Bytes| {
         let mut reply = BytesMut::new();
-        Commands.query(&query, &shard.keys, &mut reply).unwrap();
+        Commands.query(&query, &shard.keys(), &mut reply).unwrap();
         reply.freeze()
     };
     let page = |order| Query::Page(KeyRange::all(), 9, order).encode();

@@ -52,7 +52,7 @@ impl Shard {
         for ((kind, payload), index) in script::steps(script).zip((1..).map(LogIndex)) {
             let entry = Apply { shard: ShardId(0), index, term: Term(1), payload: &payload };
             match kind % 4 {
-                kind @ (COMMAND | NOOP) => self.applier.apply(entry, kind == NOOP)?,
+                kind @ (COMMAND | NOOP) => drop(self.applier.apply(entry, kind == NOOP)?),
                 QUERY => drop(self.applier.query(&payload)?),
                 _ => drop(self.read(&payload)?),
             }
