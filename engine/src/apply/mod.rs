@@ -58,7 +58,7 @@ pub(crate) struct Applier<S, J = ()> {
     /// The clock, the timers and the feed.
     pub(crate) services: Option<Box<Services>>,
     pub(crate) state: S,
-    /// What a state on disk needs in order to store all this with its own data.
+    /// For a state on disk, the records that store all this with its data.
     pub(crate) disk: J,
     /// The result of [`Applier::describe`].
     pub(crate) schema: Schema,
@@ -68,6 +68,10 @@ pub(crate) struct Applier<S, J = ()> {
     pub(crate) offers_empty_feed: bool,
     /// Whether the services may have changed since the caller has reset this.
     pub(crate) has_changed_services: bool,
+    /// Whether a restore has had no chunk yet, except that of the version.
+    pub(crate) is_restore_at_start: bool,
+    /// False if the machine has reported no gauges for its current state.
+    pub(crate) may_have_gauges: bool,
 }
 
 impl<S: MachineState, J: Journal> Applier<S, J> {
@@ -85,6 +89,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             retention: None,
             offers_empty_feed: false,
             has_changed_services: false,
+            is_restore_at_start: false,
+            may_have_gauges: true,
         }
     }
 

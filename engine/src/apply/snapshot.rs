@@ -1,8 +1,6 @@
 //! The applier's part of a snapshot. In memory, the chunks are those of the version, the services,
 //! the sessions and the machine, in this order. Parts that are not in use have none.
 
-use std::cell::Cell;
-
 use super::{Applier, Journal, MachineState};
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::layers::snapshots::{BoxedStream, chain};
@@ -54,22 +52,18 @@ impl<M: StateMachine> Applier<M> {
         Ok(stream)
     }
 
-    /// Runs one step of a restore. The caller keeps `is_at_start` between the steps: it is true while
-    /// no chunk has come, except that of the version.
-    pub(crate) fn restore(
-        &mut self,
-        part: Restore<'_>,
-        is_at_start: &Cell<bool>,
-    ) -> Result<(), SnapshotError> {
+    /// Runs one step of a restore.
+    pub(crate) fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         let refused = |why: MachineError| SnapshotError::Damaged(why.to_string());
-        let is_first = is_at_start.replace(matches!(part, Restore::Begin));
+        let is_first =
+            std::mem::replace(&mut self.is_restore_at_start, matches!(part, Restore::Begin));
         if let Restore::Chunk(chunk) = part
             && is_first
         {
             let version = InEffect::from_chunk(chunk);
             if let Some(found) = version.filter(|_| self.in_effect == InEffect::INITIAL) {
                 self.in_effect = found;
-                is_at_start.set(true);
+                self.is_restore_at_start = true;
                 let refusal = self.schema.lacks(found.version).map(SnapshotError::Damaged);
                 return refusal.map_or(Ok(()), Err);
             } else if Services::starts_with(chunk) {

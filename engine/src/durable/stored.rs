@@ -22,7 +22,7 @@ use crate::{
 
 pub(super) type DiskApplier = Applier<Box<dyn DurableMachine>, OnDisk>;
 
-/// What an applier knows about the files of its machine.
+/// The state of a machine's files.
 #[derive(Default)]
 pub(super) struct OnDisk {
     pub(super) shard: ShardId,

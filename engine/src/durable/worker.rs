@@ -244,7 +244,7 @@ impl Worker {
         self.retire().into_iter().for_each(|applier| self.drop_elsewhere(applier));
     }
 
-    /// Takes the applier for good.
+    /// Takes the applier, after which no job can start.
     fn retire(&self) -> Option<Box<DiskApplier>> {
         self.close_feed();
         self.unopened.set(None);

@@ -17,7 +17,7 @@ mod findings;
 mod requests;
 mod snapshots;
 
-use std::cell::{Cell, OnceCell, Ref, RefCell};
+use std::cell::{OnceCell, Ref, RefCell};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
@@ -56,15 +56,16 @@ pub(crate) struct HostedMachine(Rc<Hosted>);
 struct Hosted {
     applier: RefCell<MemoryApplier>,
     layers: SmallVec<[Layer; 8]>,
-    stopped: OnceCell<Stopped>,
-    suspended: RefCell<Option<Stopped>>,
+    faults: OnceCell<Box<Faults>>,
     findings: RefCell<Option<Box<Findings>>>,
     snapshot: RefCell<Weak<OpenSnapshot>>,
     feed: OnceCell<Box<Feed>>,
-    /// See [`Applier::restore`].
-    is_restore_at_start: Cell<bool>,
-    /// False if the machine has reported no gauges for its current state.
-    may_have_gauges: Cell<bool>,
+}
+
+#[derive(Default)]
+struct Faults {
+    stopped: OnceCell<Stopped>,
+    suspended: RefCell<Option<Stopped>>,
 }
 
 impl HostedMachine {
@@ -87,13 +88,10 @@ impl HostedMachine {
                 .chain(inner)
                 .copied()
                 .collect(),
-            stopped: OnceCell::new(),
-            suspended: RefCell::default(),
+            faults: OnceCell::new(),
             findings: RefCell::default(),
             snapshot: RefCell::default(),
             feed: OnceCell::new(),
-            is_restore_at_start: Cell::default(),
-            may_have_gauges: Cell::new(true),
         }));
         // A failure stops the machine.
         let _ = host.call("described its schema", |applier| applier.schema = applier.describe());
@@ -171,24 +169,33 @@ impl HostedMachine {
 impl HostedMachine {
     /// Returns the reason why the state machine stopped, if it did.
     pub(crate) fn stopped(&self) -> Option<&str> {
-        self.0.stopped.get().map(|Stopped(reason)| &**reason)
+        self.0.faults.get()?.stopped.get().map(|Stopped(reason)| &**reason)
     }
 
     /// Returns the reason why the machine is suspended, if it is.
     #[inline]
     pub(crate) fn suspended(&self) -> Option<Stopped> {
-        self.0.suspended.borrow().clone()
+        self.0.faults.get()?.suspended.borrow().clone()
     }
 
     /// Suspends the machine. If it is already suspended, the first reason stays.
     pub(crate) fn suspend(&self, reason: &str) -> Stopped {
-        self.0.suspended.borrow_mut().get_or_insert_with(|| Stopped(reason.into())).clone()
+        self.faults().suspended.borrow_mut().get_or_insert_with(|| Stopped(reason.into())).clone()
     }
 
     /// Fails if the machine is stopped or suspended.
     #[inline]
     pub(crate) fn check_running(&self) -> Result<(), Stopped> {
-        self.0.stopped.get().cloned().or_else(|| self.suspended()).map_or(Ok(()), Err)
+        let Some(faults) = self.0.faults.get() else { return Ok(()) };
+        faults.stopped.get().cloned().or_else(|| self.suspended()).map_or(Ok(()), Err)
+    }
+
+    fn faults(&self) -> &Faults {
+        self.0.faults.get_or_init(Box::default)
+    }
+
+    fn end_suspension(&self) {
+        self.0.faults.get().and_then(|faults| faults.suspended.take());
     }
 
     #[cold]
@@ -202,7 +209,7 @@ impl HostedMachine {
 
     /// Stops the machine. If it has already stopped, the first reason stays.
     pub(crate) fn stop_because(&self, reason: &str) -> Stopped {
-        self.0.stopped.get_or_init(|| Stopped(reason.into())).clone()
+        self.faults().stopped.get_or_init(|| Stopped(reason.into())).clone()
     }
 
     /// Runs `code` unless the machine has stopped. `doing` describes it in case it panics.
@@ -242,13 +249,14 @@ impl HostedMachine {
                 self.stop_because(&format!("its feed failed: {error}"));
             }
         });
-        self.0.stopped.get().cloned().map_or(result, Err)
+        self.check_running()?;
+        result
     }
 
     /// Ends a change, and shows its result to the readers.
     #[inline]
     fn commit(&self, applier: &mut MemoryApplier) -> Result<(), MachineError> {
-        self.0.may_have_gauges.set(true);
+        applier.may_have_gauges = true;
         if applier.has_changed_services {
             applier.services_mut().commit_in_memory()?;
             applier.has_changed_services = false;
@@ -301,7 +309,7 @@ impl HostedMachine {
     /// Drops the state machine, and continues with `new`, which must have the same layers.
     pub(crate) fn replace(&self, new: Box<dyn StateMachine>) {
         self.answer_held();
-        self.0.suspended.take();
+        self.end_suspension();
         self.0.findings.take();
         let old = std::mem::replace(&mut self.0.applier.borrow_mut().state, new);
         self.0.applier.borrow_mut().reset();
@@ -346,6 +354,8 @@ pub(crate) fn take_reply(scratch: &mut BytesMut) -> Bytes {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+
+    use std::cell::Cell;
 
     use super::*;
     use crate::limits::PANIC_TEXT_BYTES_MAX;

@@ -52,9 +52,9 @@ impl HostedMachine {
 
     pub(crate) fn gauges(&self) -> Gauges {
         let mut gauges = Gauges::default();
-        if self.0.may_have_gauges.get() {
+        if self.applier().may_have_gauges {
             let _ = self.serve("gauges", |applier| applier.state.gauges(&mut gauges));
-            self.0.may_have_gauges.set(gauges.iter().len() > 0);
+            self.0.applier.borrow_mut().may_have_gauges = gauges.iter().len() > 0;
         }
         gauges
     }

@@ -33,9 +33,9 @@ impl HostedMachine {
     /// Runs one step of a restore. Its successful end also ends a suspension.
     pub(crate) fn restore(&self, part: Restore<'_>) -> Result<Result<(), SnapshotError>, Stopped> {
         self.answer_held();
-        self.0.stopped.get().cloned().map_or(Ok(()), Err)?;
+        self.stopped().map_or(Ok(()), |_| self.check_running())?;
         let result = self.enter(|applier| {
-            let result = applier.restore(part, &self.0.is_restore_at_start);
+            let result = applier.restore(part);
             self.commit(applier).map_err(|it| SnapshotError::Damaged(it.to_string())).and(result)
         });
         let result = match result {
@@ -43,7 +43,7 @@ impl HostedMachine {
             Err(suspended) => Err(SnapshotError::Damaged(suspended.to_string())),
         };
         if matches!(part, Restore::End) && result.is_ok() {
-            self.0.suspended.take();
+            self.end_suspension();
         }
         Ok(result)
     }

@@ -39,7 +39,7 @@ impl EffectState {
         Self { takes_events: false, is_lent: false, history: HistoryId(0), bytes: 0 };
 }
 
-/// What the applier gives to a call of the machine.
+/// The context of a call of the machine.
 #[derive(Default)]
 pub(crate) struct EffectContext {
     pub(super) clock: Option<Box<Clock>>,

@@ -58,7 +58,7 @@ impl Shard {
     /// Returns a shard whose keys expire at the time 100,000.
     fn with(keys: &[&str], value: &[u8]) -> Self {
         let shared = Arc::new(Mutex::new(Transaction::new(Reader::new(None))));
-        let machine = Box::new(SharedKeys(shared.clone(), crate::store::in_memory()));
+        let machine = Box::new(SharedKeys(shared.clone(), crate::store::stand_in::in_memory()));
         let mut shard = Self { applier: ShardApplier::load(machine, []).unwrap(), keys: shared };
         shard.mark(Marker::Time(99_000));
         for key in keys {

@@ -107,7 +107,7 @@ impl Setup {
     }
 }
 
-/// What happens after an entry. Each includes the earlier ones.
+/// The steps after an entry. Each includes the earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Then {
     Nothing,

@@ -1,7 +1,7 @@
 //! Replays generated logs in memory and on disk, and checks that their results never change.
 //!
 //! A [`Transcript`] holds only what all builds must agree on. It does not show where a job or a run
-//! stopped, the replies that nobody waits for, or the records of the journal.
+//! stopped, replies that are not needed, or the records of the journal.
 //!
 //! With `CORACLE_REPLAY_LOGS=10000`, the first test prints a line for each of that many logs, so
 //! that two builds can be compared with `diff`.
@@ -35,7 +35,7 @@ const SEEDS: u64 = 200;
 /// itself changes: any other difference means that replicas of two releases would disagree.
 const RECORDED: u64 = 0xb3e6_31e4_6c45_8697;
 
-/// What must happen in those logs.
+/// The situations that must occur in those logs.
 const SITUATIONS: &[&str] = &[
     "a cached reply",
     "a reply that is gone",

@@ -55,7 +55,7 @@ impl<const VERSION: u8, const MALFORMED: u8> Framing<VERSION, MALFORMED> {
     }
 }
 
-/// What the machine gets of an entry.
+/// The part of an entry that the machine gets.
 pub(crate) enum Delivery {
     /// Nothing. The reply is already written.
     Answered,

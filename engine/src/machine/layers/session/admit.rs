@@ -268,8 +268,8 @@ impl ShardSessions {
 #[derive(Debug, Default)]
 struct ClockLag {
     /// The leader's term, and its wall clock time when it last proposed a tick or first noticed
-    /// that its clock lags.
-    since: Cell<Option<(Term, u64)>>,
+    /// that its clock lags. Otherwise the term is 0.
+    since: Cell<(Term, u64)>,
 }
 
 impl ClockLag {
@@ -278,22 +278,22 @@ impl ClockLag {
         let latest_ms = table.clocks().0;
         let period_ms = table.tick_period()?.as_millis() as u64;
         if call.unix_ms >= latest_ms {
-            self.since.set(None);
+            self.since.take();
             return None;
         }
         match self.since.get() {
-            Some((term, since_ms)) if term == call.term && since_ms <= call.unix_ms => {
+            (term, since_ms) if term == call.term && since_ms <= call.unix_ms => {
                 let passed_ms = call.unix_ms - since_ms;
                 // Hook calls are scheduled on the monotonic clock, so a full period may look
                 // slightly shorter on the wall clock.
                 if passed_ms < period_ms / 2 {
                     return None;
                 }
-                self.since.set(Some((call.term, call.unix_ms)));
+                self.since.set((call.term, call.unix_ms));
                 Some(latest_ms.saturating_add(passed_ms))
             }
             _ => {
-                self.since.set(Some((call.term, call.unix_ms)));
+                self.since.set((call.term, call.unix_ms));
                 None
             }
         }

@@ -23,6 +23,8 @@ pub(crate) struct CallGroup<'a> {
     header: RequestHeader,
     /// How many entries of the open round are left, including the current one.
     pub(crate) members: usize,
+    /// Whether the previous entry was a member of the same round, and was applied.
+    is_next_in_turn: bool,
 }
 
 /// Entries that all go to the machine, and whose replies no session keeps.
@@ -53,15 +55,24 @@ impl ShardSessions {
             return EntryGroup::Commands(CommandGroup::UNCHANGED);
         }
         let (index, entries) = (run.next_index(), run.peek().take(SESSION_RUN_ENTRIES_MAX));
-        let in_round = self.table.round.peek(index, head, 0);
+        let in_round = self.table.round.enter(index, head);
         match in_round.or_else(|| Some((Header::decode(head)?, 0))) {
             // A sweep makes room for replies, so every replica must sweep between the same entries.
             Some((Header::Request(header), members)) if self.table.next_expired().is_none() => {
-                let calls = |session| EntryGroup::Calls(CallGroup { session, header, members });
+                let calls = |session| {
+                    EntryGroup::Calls(CallGroup {
+                        session,
+                        header,
+                        members,
+                        is_next_in_turn: false,
+                    })
+                };
                 self.table.use_ordered(index, header.session).map_or(EntryGroup::Single, calls)
             }
+            // The first entry of a round has a longer header than the others.
             Some((Header::Command(first), members))
                 if !is_answered
+                    && (members == 0 || first.bytes == 1)
                     && self.table.check_command(first.session, first.sequence)
                         == Admission::Apply =>
             {
@@ -104,6 +115,11 @@ impl CallGroup<'_> {
     /// Returns the length of the current entry's header, or writes the reason why it is not applied.
     #[inline(always)]
     pub(crate) fn admit(&mut self, index: LogIndex, reply: &mut BytesMut) -> Option<usize> {
+        if std::mem::take(&mut self.is_next_in_turn)
+            && self.session.admits_next(index, self.header.request)
+        {
+            return Some(self.header.bytes);
+        }
         match self.session.admit(index, self.header) {
             Admission::Apply => return Some(self.header.bytes),
             refused => refusal(refused).encode(reply),
@@ -115,6 +131,7 @@ impl CallGroup<'_> {
     #[inline(always)]
     pub(crate) fn record(&mut self, reply: &[u8]) {
         self.session.applied(self.header.request, reply);
+        self.is_next_in_turn = self.members > 0;
     }
 
     /// Makes `next` the current entry. Returns false if it does not belong to the group.
@@ -123,6 +140,7 @@ impl CallGroup<'_> {
         if self.members > 1 && next.first() == Some(&RoundHeader::CALL) {
             self.members -= 1;
             self.header.request.0 += 1;
+            self.header.bytes = 1;
             return true;
         }
         let is_next = |it: &RequestHeader| self.members == 0 && it.session == self.header.session;

@@ -34,22 +34,21 @@ impl OpenRound {
     /// past that entry.
     #[inline]
     pub(super) fn take(&mut self, index: LogIndex, entry: &[u8]) -> Option<Header> {
+        self.enter(index, entry).map(|(header, _)| header).inspect(|_| self.advance(1))
+    }
+
+    /// Like [`Self::peek`], but an entry that starts a round also opens it.
+    #[inline]
+    pub(super) fn enter(&mut self, index: LogIndex, entry: &[u8]) -> Option<(Header, usize)> {
         let (header, member) = RoundHeader::split(entry)?;
         self.0 = header.map(|header| (index, header)).or(self.0);
-        let (header, _) = self.peek(index, member, entry.len() - member.len())?;
-        self.advance(1);
-        Some(header)
+        self.peek(index, member, entry.len() - member.len())
     }
 
     /// If `member` continues the round at `index`, returns its header and the number of members that
     /// are left. `offset` is its position in its entry.
     #[inline]
-    pub(super) fn peek(
-        &self,
-        index: LogIndex,
-        member: &[u8],
-        offset: usize,
-    ) -> Option<(Header, usize)> {
+    fn peek(&self, index: LogIndex, member: &[u8], offset: usize) -> Option<(Header, usize)> {
         let (_, RoundHeader { entries, session, number, first }) =
             self.0.filter(|(next, _)| *next == index)?;
         let (request, bytes) = (RequestId(number), offset + 1);

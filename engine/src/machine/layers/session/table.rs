@@ -92,6 +92,15 @@ impl InUse<'_> {
         }
     }
 
+    /// Returns true if [`Self::admit`] would accept the call after the one that was just applied, which
+    /// acknowledges nothing new.
+    #[inline(always)]
+    pub(super) fn admits_next(&mut self, index: LogIndex, request: RequestId) -> bool {
+        self.session.used = index;
+        let ahead = request.0 - self.session.first.0;
+        ahead < SESSION_CALLS_MAX && !self.lacks_room(ahead)
+    }
+
     /// Returns true if a request that is `ahead` of the oldest one must wait for acknowledgements. The
     /// large window of calls is available only while the shard has plenty of room for others.
     #[inline]
