@@ -81,6 +81,7 @@ pub mod logs;
 // This module is public only because existing programs use paths such as `coracle::node::Node`.
 #[doc(hidden)]
 pub mod node;
+mod row_map;
 #[cfg(feature = "server")]
 pub mod server;
 pub mod shards;
@@ -110,7 +111,7 @@ pub use store::Store;
 #[doc(inline)]
 pub use typed::machine::{Emits, Machine};
 #[doc(inline)]
-pub use typed::{Context, Key, Table, Tables, Timer};
+pub use typed::{Context, Key, Prefetch, Table, Tables, Timer};
 
 // These short paths are supported too. They are hidden only to keep the front page short.
 #[doc(hidden)]

@@ -421,6 +421,18 @@ pub(crate) const ROW_VALUE_BYTES_MAX: usize = 1 << 20;
 /// Memory that a row or another effect takes beside its bytes.
 pub(crate) const ROW_OVERHEAD_BYTES: usize = 128;
 
+/// Maximum size of the buffers that a thread keeps for its next row.
+pub(crate) const ROW_SCRATCH_BYTES_MAX: usize = 64 << 10;
+
+/// Part of a shard's tables that a snapshot may hold as old copies, before commands wait for it.
+pub(crate) const OLD_ROWS_ONE_IN: usize = 4;
+
+/// Size that those copies may have in any case. A core takes one snapshot at a time.
+pub(crate) const OLD_ROWS_BYTES_MIN: usize = 8 << 20;
+
+/// Maximum number of rows in one step of a snapshot, which take about a millisecond.
+pub(crate) const SNAPSHOT_STEP_ROWS_MAX: usize = 16 << 10;
+
 /// Maximum size of the effects of one command, which stay in memory until it ends.
 pub(crate) const EFFECT_BYTES_MAX: usize = 8 << 20;
 

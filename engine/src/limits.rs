@@ -1212,6 +1212,10 @@ pub const TRACE_SPANS_MAX: usize = 50_000;
 /// Larger batches save little, and delay the replies to their first entries.
 pub const JOB_ENTRY_BYTES: usize = 1 << 20;
 
+/// Number of commands whose rows a durable state machine reads ahead at once, while it applies as
+/// many. That fills the queue of a disk.
+pub(crate) const JOB_PREFETCH_COMMANDS: usize = 64;
+
 /// Maximum queries in one job of a durable state machine, so that reads from disk cannot hold back
 /// the shard's writes for long.
 pub const JOB_QUERIES_MAX: usize = 256;

@@ -5,62 +5,58 @@
 
 use std::cmp::Ordering;
 use std::iter;
-use std::ops::{Bound, Deref, Range};
+use std::ops::{Deref, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lsm_tree::Slice;
 
-use super::gaps::Gaps;
 use super::keys::Order;
-use super::limits::{UNREAD_WRITE_OVERHEAD_BYTES, WRITE_OVERHEAD_BYTES};
+use super::limits::WRITE_OVERHEAD_BYTES;
 use super::values::Owner;
 use super::write_buffer::WriteBuffer;
 pub(super) use super::write_buffer::{Item, Writes};
+use crate::row_map::Value;
 
-/// The two write buffers of a shard, and what it remembers from its reads. Every write must keep that
-/// up to date.
+/// The keys of a shard that are in memory.
 #[derive(Default)]
-pub(super) struct Buffers {
-    cached: Mutex<Owner>,
-    layers: Mutex<Layers>,
-    gaps: Mutex<Gaps>,
+pub(super) struct Buffers(Mutex<Generations>);
+
+#[derive(Default)]
+pub(super) struct Generations {
+    /// Every write must remove its key from the cache.
+    pub cached: Owner,
+    pub active: Option<WriteBuffer>,
+    /// Older writes, which are being flushed.
+    sealed: Option<WriteBuffer>,
+    /// The same writes after the flush, if they were read. They keep the rows that change often in
+    /// memory, until the next sealed generation needs their room.
+    pub flushed: Option<Arc<Writes>>,
 }
 
-#[derive(Clone, Default)]
-struct Layers {
-    active: Option<Arc<WriteBuffer>>,
-    /// Older writes, which are being flushed.
-    sealed: Option<Arc<WriteBuffer>>,
+impl Generations {
+    /// Returns the newest write of `key`, if there is one.
+    #[inline]
+    pub fn get(&mut self, key: &[u8]) -> Option<Value<'_>> {
+        let newest = self.active.as_mut().and_then(|buffer| buffer.sorted().get(key));
+        newest.or_else(|| {
+            self.sealed.as_mut().map(WriteBuffer::sorted).or(self.flushed.as_ref())?.get(key)
+        })
+    }
+
+    /// Starts a new active buffer, and returns the previous one. Scans still see it until
+    /// [`release`](Self::release) is called.
+    pub fn seal(&mut self) -> WriteBuffer {
+        self.sealed.insert(self.active.take().unwrap_or_default()).clone()
+    }
+
+    /// Records that the tree has the sealed writes. Returns the memory that they still take.
+    pub fn release(&mut self) -> usize {
+        self.flushed = self.sealed.take().and_then(WriteBuffer::into_sorted);
+        self.flushed.as_ref().map_or(0, |writes| writes.memory_bytes())
+    }
 }
 
 impl Buffers {
-    /// Returns the memory to count for adding `writes`. Writes count less until the active buffer is
-    /// read, and the next ones then make up for that.
-    pub fn charge(&self, writes: &Writes) -> usize {
-        const SAVED_BYTES: usize = WRITE_OVERHEAD_BYTES - UNREAD_WRITE_OVERHEAD_BYTES;
-        let bytes: usize = writes.iter().map(|(key, value)| cost(key, value.as_deref())).sum();
-        match self.lock().active.as_ref().and_then(|buffer| buffer.take_early_writes()) {
-            None => bytes - writes.len() * SAVED_BYTES,
-            Some(early) => bytes + early * SAVED_BYTES,
-        }
-    }
-
-    /// Adds `writes` to the active buffer. Returns true if they are its first ones.
-    pub fn add(&self, writes: &Writes) -> bool {
-        let mut gaps = self.gaps();
-        writes.iter().filter(|(_, value)| value.is_some()).for_each(|(key, _)| gaps.fill(key));
-        let active = &mut self.lock().active;
-        let is_first = active.is_none();
-        active.get_or_insert_default().add(writes);
-        is_first
-    }
-
-    /// Returns the newest write of `key`, if there is one.
-    pub fn get(&self, key: &Slice) -> Option<Option<Slice>> {
-        let Layers { active, sealed } = &*self.lock();
-        active.iter().chain(sealed).find_map(|buffer| buffer.sorted().get(key).cloned())
-    }
-
     /// Lays both buffers over the items that `stored` returns for `range`. It is called after the
     /// buffers are taken, so that a flush in between loses nothing.
     pub fn over<E, I: Iterator<Item = Result<Item, E>>, F: FnOnce() -> I>(
@@ -69,33 +65,15 @@ impl Buffers {
         order: Order,
         stored: F,
     ) -> impl Iterator<Item = Result<Item, E>> + use<E, I, F> {
-        let Layers { active, sealed } = self.lock().clone();
-        let [active, sealed] = [active, sealed].map(|buffer| Some(buffer?.sorted()));
+        let [active, sealed] = {
+            let Generations { active, sealed, .. } = &mut *self.lock();
+            [active, sealed].map(|buffer| Some(Arc::clone(buffer.as_mut()?.sorted())))
+        };
         overlay(active, range, order, overlay(sealed, range, order, stored()))
     }
 
-    /// Starts a new active buffer, and returns the previous one. Reads still see it until
-    /// [`release`](Self::release) is called.
-    pub fn seal(&self) -> Arc<WriteBuffer> {
-        let layers = &mut *self.lock();
-        Arc::clone(layers.sealed.insert(layers.active.take().unwrap_or_default()))
-    }
-
-    /// Forgets the sealed buffer, once the tree has its writes.
-    pub fn release(&self) {
-        self.lock().sealed = None;
-    }
-
-    pub fn cached(&self) -> MutexGuard<'_, Owner> {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub fn gaps(&self) -> MutexGuard<'_, Gaps> {
-        self.gaps.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Layers> {
-        self.layers.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn lock(&self) -> MutexGuard<'_, Generations> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -106,15 +84,11 @@ pub(super) fn overlay<E, W: Deref<Target = Writes>, I: Iterator<Item = Result<It
     order: Order,
     mut older: I,
 ) -> impl Iterator<Item = Result<Item, E>> + use<E, W, I> {
-    let (mut start, mut end) = (Bound::Included(range.start.clone()), range.end.clone());
+    let mut rest = writes.map(|writes| (writes.cursor(&range.start, Some(&range.end)), writes));
     let next_write = move || {
-        let rest = (start.as_ref(), Bound::Excluded(&end));
-        let (key, value) = order.next(&mut writes.as_ref()?.range::<Slice, _>(rest))?;
-        match order {
-            Order::Ascending => start = Bound::Excluded(key.clone()),
-            Order::Descending => end = key.clone(),
-        }
-        Some((key.clone(), value.clone()))
+        let (cursor, writes) = rest.as_mut()?;
+        let (key, value) = writes.step(cursor, order)?;
+        Some((Slice::new(key), value.map(Slice::new)))
     };
     // `held` is a result of `older` that had to wait for a write.
     let (mut writes, mut held) = (iter::from_fn(next_write).peekable(), None);
@@ -134,27 +108,7 @@ pub(super) fn overlay<E, W: Deref<Target = Writes>, I: Iterator<Item = Result<It
     })
 }
 
-/// Returns the memory that a buffered write takes.
+/// Returns the size that a write counts for.
 pub(super) fn cost(key: &[u8], value: Option<&[u8]>) -> usize {
     key.len() + value.map_or(0, <[u8]>::len) + WRITE_OVERHEAD_BYTES
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn writes_count_in_full_once_their_buffer_is_read_and_written_again() {
-        let buffers = Buffers::default();
-        let write = |key: u8| {
-            let writes = Writes::from([([key].into(), None)]);
-            let bytes = buffers.charge(&writes);
-            buffers.add(&writes);
-            bytes
-        };
-        let (unread, full) = (write(1) + write(2), cost(&[0], None));
-        assert!(unread < 2 * full);
-        assert_eq!(buffers.get(&[1].into()), Some(None));
-        assert_eq!((unread + write(3), write(4)), (3 * full, full));
-    }
 }

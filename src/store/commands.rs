@@ -212,7 +212,7 @@ fn place(range: KeyRange, boundaries: &[u8], keys: &mut Transaction) -> Result<(
         // A watched key may belong to another shard from now on.
         stop_watches(keys)?;
     }
-    keys.store(Metadata::boundaries_key(), Some(boundaries.into()));
+    keys.store(&Metadata::boundaries_key(), Some(boundaries));
     keys.set_ranges(|it| it.owned = range);
     Ok(())
 }

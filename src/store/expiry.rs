@@ -110,7 +110,7 @@ fn remove_due(keys: &mut Transaction, limit: usize) -> Result<(), LogicError> {
             (deadline_ms, key) if stamp.deadline_ms == Some(deadline_ms) => {
                 keys.remove(key, stamp, true)
             }
-            _ => keys.store(listed, None),
+            _ => keys.store(&listed, None),
         }
     }
     Ok(set_timer(keys, next_ms)?)

@@ -3,13 +3,17 @@
 //! A deleted key leaves a tombstone until a compaction drops it. Without this cache, each look at the
 //! head of a queue would step over the tombstones of all finished jobs.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::iter;
+use std::ops::Bound::{Included, Unbounded};
 use std::ops::Range;
 
-use lsm_tree::Slice;
+use lsm_tree::{KvPair, Slice};
 
-use super::buffer::cost;
-use super::limits::{GAP_SPLITS_MAX, GAPS_BYTES};
+use super::buffer::{Item, cost};
+use super::keys::Order;
+use super::limits::{GAP_KEYS_MIN, GAP_SPLITS_MAX, GAPS_BYTES};
 
 /// Disjoint ranges without a live key. Forgetting one is always safe.
 #[derive(Default)]
@@ -29,9 +33,10 @@ struct Gap {
 
 impl Gaps {
     /// Returns the gap that contains `key`.
-    pub fn around(&self, key: &Slice) -> Option<Range<Slice>> {
-        let (start, gap) = self.by_start.range::<Slice, _>(..=key).next_back()?;
-        (*key < gap.end).then(|| start.clone()..gap.end.clone())
+    pub fn around(&self, key: &[u8]) -> Option<Range<Slice>> {
+        let (start, gap) =
+            self.by_start.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
+        (*key < *gap.end).then(|| start.clone()..gap.end.clone())
     }
 
     /// Records that `range` has no live key, and merges it with the gaps that it touches.
@@ -48,12 +53,12 @@ impl Gaps {
     }
 
     /// Records that `key` has a value now.
-    pub fn fill(&mut self, key: &Slice) {
+    pub fn fill(&mut self, key: &[u8]) {
         if let Some(Range { start, .. }) = self.around(key)
             && let Some(gap) = self.remove(&start)
         {
             let splits = gap.splits.saturating_add(1);
-            self.insert(start, Gap { end: key.clone(), splits, ..gap });
+            self.insert(start, Gap { end: key.into(), splits, ..gap });
             if splits <= GAP_SPLITS_MAX {
                 self.insert([key, &[0][..]].concat().into(), Gap { splits, ..gap });
             }
@@ -77,6 +82,55 @@ impl Gaps {
         self.bytes -= cost(start, Some(&gap.end));
         Some(gap)
     }
+}
+
+/// Returns the live pairs among the items that `seek` finds. Skips known gaps, and records new ones.
+pub(super) fn live_pairs<'a, E, I, F>(
+    gaps: &'a RefCell<Gaps>,
+    range: &Range<Slice>,
+    order: Order,
+    seek: F,
+) -> impl Iterator<Item = Result<KvPair, E>> + use<'a, E, I, F>
+where
+    I: Iterator<Item = Result<Item, E>>,
+    F: Fn(&Range<Slice>) -> I,
+{
+    let (mut items, range) = (Some(seek(range)), range.clone());
+    iter::from_fn(move || {
+        let (mut passed, mut deleted) = (None::<Range<Slice>>, 0);
+        let pair = loop {
+            let key = match items.as_mut().and_then(Iterator::next) {
+                Some(Ok((key, None))) => key,
+                Some(Ok((key, Some(value)))) => break Some(Ok((key, value))),
+                Some(Err(error)) => {
+                    // Later items would lack the keys of the table that failed.
+                    items = None;
+                    return Some(Err(error));
+                }
+                None => break None,
+            };
+            let gap = gaps.borrow().around(&key);
+            if let Some(gap) = &gap {
+                let rest = match order {
+                    Order::Ascending => gap.end.clone()..range.end.clone(),
+                    Order::Descending => range.start.clone()..gap.start.clone(),
+                };
+                items = (!rest.is_empty()).then(|| seek(&rest));
+            }
+            deleted += if gap.is_some() { GAP_KEYS_MIN } else { 1 };
+            let step = gap.unwrap_or_else(|| key.clone()..key);
+            passed = Some(match (passed, order) {
+                (None, _) => step,
+                (Some(passed), Order::Ascending) => passed.start..step.end,
+                (Some(passed), Order::Descending) => step.start..passed.end,
+            });
+        };
+        if let Some(passed) = passed.filter(|_| deleted >= GAP_KEYS_MIN) {
+            // A key from the tree may keep its whole block in memory.
+            gaps.borrow_mut().add(Slice::new(&passed.start)..Slice::new(&passed.end));
+        }
+        pair
+    })
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use lsm_tree::{Builder, Slice};
 use super::features::{Build, Shared};
 use super::limits::KEY_BYTES_MAX;
 use crate::ShardId;
+pub(super) use crate::row_map::Order;
 
 /// A range of keys, which are ordered byte by byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +34,7 @@ impl KeyRange {
     /// Returns the range of the keys that start with `prefix`.
     #[must_use]
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
-        let start = bound(prefix.as_ref());
+        let start = bound(prefix.as_ref()).to_vec();
         let end = start.iter().rposition(|byte| *byte < u8::MAX).map(|last| {
             let mut end = start[..=last].to_vec();
             end[last] += 1;
@@ -45,7 +46,7 @@ impl KeyRange {
     /// Keeps only `key` and the keys after it.
     #[must_use]
     pub fn at_or_after(self, key: impl AsRef<[u8]>) -> Self {
-        Self { start: self.start.max(bound(key.as_ref())), ..self }
+        Self { start: self.start.max(bound(key.as_ref()).to_vec()), ..self }
     }
 
     /// Keeps only the keys after `key`. Pass the last key of a scan to continue it.
@@ -57,7 +58,7 @@ impl KeyRange {
     /// Keeps only the keys before `key`.
     #[must_use]
     pub fn before(self, key: impl AsRef<[u8]>) -> Self {
-        let end = bound(key.as_ref());
+        let end = bound(key.as_ref()).to_vec();
         Self { end: self.end.into_iter().chain([end]).min(), ..self }
     }
 
@@ -76,13 +77,6 @@ impl KeyRange {
     pub(super) fn is_empty(&self) -> bool {
         !self.contains(&self.start)
     }
-}
-
-/// The order of a scan.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Order {
-    Ascending,
-    Descending,
 }
 
 impl Order {
@@ -104,8 +98,8 @@ impl Order {
 }
 
 /// Cuts off the bytes of a bound that cannot affect a comparison with a valid key.
-fn bound(key: &[u8]) -> Vec<u8> {
-    key[..key.len().min(KEY_BYTES_MAX + 1)].to_vec()
+fn bound(key: &[u8]) -> &[u8] {
+    &key[..key.len().min(KEY_BYTES_MAX + 1)]
 }
 
 /// Returns a number that never decreases with the order of the keys.
@@ -135,6 +129,12 @@ impl Space {
         join(&[self as u8], key)
     }
 
+    /// Passes the result of [`key`](Self::key) to `work`, without allocating a short one.
+    #[inline]
+    pub fn with_key<T>(self, key: &[u8], work: impl FnOnce(&[u8]) -> T) -> T {
+        with_joined([self as u8], key, work)
+    }
+
     /// Reverses [`key`](Self::key).
     pub fn strip(key: &[u8]) -> &[u8] {
         key.get(1..).unwrap_or_default()
@@ -142,11 +142,15 @@ impl Space {
 
     /// Returns the range in the shard for a range of this space. It never ends before its start.
     pub fn range(self, range: &KeyRange) -> Range<Slice> {
-        let end = match &range.end {
-            Some(end) => self.key(end.max(&range.start)),
-            None => Slice::from([self as u8 + 1]),
-        };
-        self.key(&range.start)..end
+        match &range.end {
+            Some(end) => self.between(&range.start, end),
+            None => self.key(&range.start)..Slice::from([self as u8 + 1]),
+        }
+    }
+
+    /// Like [`range`](Self::range), for the keys at or after `start`, and before `end`.
+    pub fn between(self, start: &[u8], end: &[u8]) -> Range<Slice> {
+        self.key(bound(start))..self.key(bound(end.max(start)))
     }
 }
 
@@ -158,6 +162,12 @@ pub(super) fn contents() -> Range<Slice> {
 /// Returns the key in the tree for a key in a shard, by prefixing the shard in big-endian order.
 pub(super) fn in_tree(shard: ShardId, key: &[u8]) -> Slice {
     join(&shard.0.to_be_bytes(), key)
+}
+
+/// Passes the result of [`in_tree`] to `work`, without allocating a short one.
+#[inline]
+pub(super) fn with_in_tree<T>(shard: ShardId, key: &[u8], work: impl FnOnce(&[u8]) -> T) -> T {
+    with_joined(shard.0.to_be_bytes(), key, work)
 }
 
 /// Applies [`in_tree`] to both ends of `range`.
@@ -186,4 +196,21 @@ pub(super) fn shared_from_tree(key: Slice) -> Slice {
 /// Concatenates two parts, without a temporary allocation.
 pub(super) fn join(first: &[u8], second: &[u8]) -> Slice {
     Builder::joined(first, second).into()
+}
+
+#[inline]
+fn with_joined<T, const N: usize>(
+    first: [u8; N],
+    second: &[u8],
+    work: impl FnOnce(&[u8]) -> T,
+) -> T {
+    let (mut short, long) = ([0; 128], &mut None);
+    work(match short.get_mut(..N + second.len()) {
+        Some(joined) => {
+            joined[..N].copy_from_slice(&first);
+            joined[N..].copy_from_slice(second);
+            joined
+        }
+        None => &long.insert(join(&first, second))[..],
+    })
 }

@@ -18,12 +18,12 @@ pub const BATCH_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - (1 << 10);
 /// write counts as its key, its value and [`WRITE_OVERHEAD_BYTES`].
 pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 
-/// Memory that a buffered write takes beside its key and value: its place in a map, and the
-/// headers of its allocations. It decides which entries are refused, so it must never change.
+/// Size that each write of an entry counts for beside its key and value. It decides which entries
+/// are refused, so it must never change.
 pub const WRITE_OVERHEAD_BYTES: usize = 128;
 
-/// The same in a buffer that has not been read yet. Its first read builds a map with full nodes.
-pub(super) const UNREAD_WRITE_OVERHEAD_BYTES: usize = 64;
+/// Memory that a write takes in a buffer beside its key and value, including that for sorting it.
+pub(super) const BUFFERED_WRITE_OVERHEAD_BYTES: usize = 64;
 
 /// Default memory budget of a node's store, in MiB, with up to four cores.
 pub const MEMORY_MIB: u64 = 128;
@@ -57,6 +57,12 @@ pub(super) const TOP_INDEX_BYTES_MAX: u32 = 16 << 10;
 
 /// Most blocks of which a tree remembers that they were read once. Each takes four bytes.
 pub(super) const SEEN_BLOCKS_MAX: u64 = 1 << 20;
+
+/// While all rows are cached, those of one in this many commands are prefetched, to notice a change.
+pub(super) const PREFETCH_SAMPLE_ONE_IN: u32 = 128;
+
+/// Maximum number of rows that are read ahead at once. Their blocks take about 12 MiB of page cache.
+pub(super) const PREFETCH_ROWS_MAX: usize = 1024;
 
 /// Number of tables that the trees of a node keep open together.
 pub(super) const DESCRIPTORS: u64 = 256;

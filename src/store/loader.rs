@@ -63,7 +63,8 @@ impl Loader {
     /// Adds all items to the shard. They are durable after its next flush.
     pub fn finish(mut self) -> Result<(), StorageError> {
         let (bulk, shard) = (self.join()?, &self.shard);
-        let (tree, mut batch) = (&shard.database, Batch { shard, writes: Writes::new(), bytes: 0 });
+        let (tree, mut batch) =
+            (&shard.database, Batch { shard, writes: Writes::default(), bytes: 0 });
         let error = |error| tree.error(error);
         match bulk.place(tree).map_err(error).inspect_err(|it| tree.fail(it.clone()))? {
             Placed::No(bulk) => bulk.drain(tree, error, |pair| batch.add(pair))?,
@@ -105,7 +106,7 @@ struct Batch<'a> {
 impl Batch<'_> {
     fn add(&mut self, (key, value): KvPair) -> Result<(), StorageError> {
         self.bytes += cost(&key, Some(&value));
-        self.writes.insert(from_tree(&key).into(), Some(value));
+        self.writes.insert(from_tree(&key), Some(&value));
         if self.bytes >= LOAD_BATCH_BYTES {
             self.bytes = 0;
             self.shard.write(mem::take(&mut self.writes))?;

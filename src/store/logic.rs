@@ -1,6 +1,6 @@
 //! [`Logic`], and the [`Reader`] and [`Transaction`] through which it uses a shard's keys.
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::ops::{Deref, Range};
 use std::panic::{self, AssertUnwindSafe};
 use std::{fmt, mem};
@@ -8,16 +8,18 @@ use std::{fmt, mem};
 use bytes::{Bytes, BytesMut};
 use lsm_tree::{KvPair, Slice};
 
-use super::buffer::{self, Writes};
+use super::buffer::{self, Item, Writes};
 use super::changes;
 use super::error::{LogicError, Refusal, StorageError};
-use super::keys::{KeyRange, Order, Space};
-use super::limits::TRANSACTION_BYTES_MAX;
+use super::gaps::{Gaps, live_pairs};
+use super::keys::{KeyRange, Order, Space, in_tree};
+use super::limits::{PREFETCH_ROWS_MAX, TRANSACTION_BYTES_MAX};
 use super::metadata::{self, Head, Metadata, Stamp};
 use super::shard::ShardKeys;
 use crate::Apply;
 use crate::digests::Digest;
 use crate::durable::MachineError;
+use crate::row_map::{Undo, Value};
 use crate::versions::Schema;
 
 /// The application's commands and queries over the keys of a shard. See
@@ -82,6 +84,8 @@ pub struct Reader {
     shard: Option<ShardKeys>,
     /// The writes since the last commit.
     pending: Writes,
+    /// They include the pending writes, so they must not outlive them.
+    gaps: RefCell<Gaps>,
     /// `None` until the shard needs any.
     metadata: Option<Box<Metadata>>,
     /// The first failed read. The logic may have ignored it, and would then diverge from its peers.
@@ -92,7 +96,8 @@ impl Reader {
     pub(super) fn new(shard: impl Into<Option<ShardKeys>>) -> Self {
         Self {
             shard: shard.into(),
-            pending: Writes::new(),
+            pending: Writes::default(),
+            gaps: RefCell::default(),
             metadata: None,
             failure: OnceCell::new(),
         }
@@ -144,43 +149,75 @@ impl Reader {
         take: impl FnOnce(&[u8], Stamp) -> T,
     ) -> Result<Option<T>, LogicError> {
         Refusal::check(key, None)?;
-        Ok(self.stored(&Space::Data.key(key))?.and_then(|stored| {
-            self.metadata().visible(&stored).map(|(value, stamp)| take(value, stamp))
-        }))
+        let visible = |it: &[u8]| self.metadata().visible(it).map(|(it, stamp)| take(it, stamp));
+        Ok(Space::Data.with_key(key, |key| self.read_stored(key, visible))?.flatten())
     }
 
     /// Returns the length of the value of `key` and its stamp, even if it has expired.
     pub(super) fn inspect(&self, key: &[u8]) -> Result<Option<(usize, Stamp)>, StorageError> {
-        Ok(self.stored(&Space::Data.key(key))?.map(|stored| {
-            let (value, stamp) = self.metadata().split(&stored);
+        let measure = |stored: &[u8]| {
+            let (value, stamp) = self.metadata().split(stored);
             (value.len(), stamp)
-        }))
+        };
+        Space::Data.with_key(key, |key| self.read_stored(key, measure))
     }
 
     /// Returns the bytes under a key of any space.
-    pub(super) fn stored(&self, key: &Slice) -> Result<Option<Slice>, StorageError> {
+    pub(super) fn stored(&self, key: &[u8]) -> Result<Option<Slice>, StorageError> {
+        self.read_stored(key, Slice::new)
+    }
+
+    /// Like [`stored`](Self::stored), without a copy. `take` must not use the store.
+    #[inline]
+    pub(super) fn read_stored<T>(
+        &self,
+        key: &[u8],
+        take: impl FnOnce(&[u8]) -> T,
+    ) -> Result<Option<T>, StorageError> {
         match (self.pending.get(key), &self.shard) {
-            (Some(value), _) => Ok(value.clone()),
-            (None, Some(shard)) => shard.get(key).map_err(|error| self.latch(error)),
+            (Some(value), _) => Ok(value.map(take)),
+            (None, Some(shard)) => shard.read(key, take).map_err(|error| self.latch(error)),
             (None, None) => Ok(None),
         }
     }
 
-    /// Returns keys of any space with their bytes, without copying them.
+    /// Starts to read the keys that `name` passes to its argument.
+    pub(super) fn prefetch(&self, name: impl FnOnce(&mut dyn FnMut(&[u8]))) {
+        let mut keys = Vec::new();
+        name(&mut |key| {
+            let Some(shard) = self.shard.as_ref().filter(|_| keys.len() < PREFETCH_ROWS_MAX) else {
+                return;
+            };
+            Space::Data.with_key(key, |key| {
+                if self.pending.get(key).is_none() && !shard.is_in_memory(key) {
+                    keys.push(in_tree(shard.id, key));
+                }
+            });
+        });
+        if let Some(ShardKeys { database, .. }) = self.shard.as_ref().filter(|_| !keys.is_empty()) {
+            database.lookup.prefetch(&database.tables(), keys);
+        }
+    }
+
+    /// Returns keys of any space with their bytes.
     pub(super) fn stored_pairs<'a>(
         &'a self,
         range: &Range<Slice>,
         order: Order,
     ) -> impl Iterator<Item = Result<KvPair, StorageError>> + use<'a> {
-        let mut stored = self.shard.as_ref().map(|shard| shard.pairs(range, order));
+        let seek = move |range: &Range<Slice>| self.items(range, order);
+        live_pairs(&self.gaps, range, order, seek).map(|it| it.map_err(|error| self.latch(error)))
+    }
+
+    /// Like [`stored_pairs`](Self::stored_pairs), with the deleted keys.
+    fn items<'a>(
+        &'a self,
+        range: &Range<Slice>,
+        order: Order,
+    ) -> impl Iterator<Item = Result<Item, StorageError>> + use<'a> {
+        let mut stored = self.shard.as_ref().map(|shard| shard.items(range, order));
         let stored = std::iter::from_fn(move || stored.as_mut()?.next());
-        let stored = stored.map(|pair| pair.map(|(key, value)| (key, Some(value))));
-        buffer::overlay(Some(&self.pending), range, order, stored).filter_map(
-            move |item| match item {
-                Ok((key, value)) => value.map(|value| Ok((key, value))),
-                Err(error) => Some(Err(self.latch(error))),
-            },
-        )
+        buffer::overlay(Some(&self.pending), range, order, stored)
     }
 
     pub(super) fn metadata(&self) -> &Metadata {
@@ -222,9 +259,7 @@ impl fmt::Debug for Reader {
 pub struct Transaction {
     reader: Reader,
     /// The values in `pending` that the current entry has replaced.
-    undo: Vec<(Slice, Option<Option<Slice>>)>,
-    /// The length of `undo` at the last commit, which frees it.
-    usual_writes: usize,
+    undo: Undo,
     /// The size of the writes that the current entry has asked for.
     bytes: usize,
     /// The size of all writes since the last commit, including the store's own.
@@ -239,8 +274,7 @@ impl Transaction {
     pub(super) fn new(reader: Reader) -> Self {
         Self {
             reader,
-            undo: Vec::new(),
-            usual_writes: 0,
+            undo: Undo::default(),
             bytes: 0,
             batch_bytes: 0,
             has_revision: false,
@@ -291,9 +325,9 @@ impl Transaction {
         Ok(())
     }
 
-    /// Writes to a shard that has no revisions, regardless of the limits.
+    /// Sets or removes the bytes under an application's key, regardless of the limits.
     pub(super) fn write_unchecked(&mut self, key: &[u8], value: Option<&[u8]>) {
-        self.store(Space::Data.key(key), value.map(Slice::new));
+        Space::Data.with_key(key, |key| self.store(key, value));
     }
 
     fn put_stamped(&mut self, key: &[u8], value: &[u8], deadline_ms: Option<u64>) {
@@ -301,12 +335,12 @@ impl Transaction {
         if self.metadata().head.may_expire(key)
             && let Some(old) = self.stamp_of(key).and_then(|old| old.deadline_key(key))
         {
-            self.store(old, None);
+            self.store(&old, None);
         }
         if let Some(new) = stamp.deadline_key(key) {
-            self.store(new, Some(Slice::default()));
+            self.store(&new, Some(&[]));
         }
-        self.store(Space::Data.key(key), Some(self.metadata().join(value, stamp)));
+        self.write_unchecked(key, Some(&self.metadata().join(value, stamp)));
         if self.metadata().is_watched(key) {
             changes::emit_put(stamp.revision, key, value);
         }
@@ -314,9 +348,9 @@ impl Transaction {
 
     /// Removes a key that has this `stamp`, regardless of the limits.
     pub(super) fn remove(&mut self, key: &[u8], stamp: Stamp, is_expired: bool) {
-        self.store(Space::Data.key(key), None);
+        self.write_unchecked(key, None);
         if let Some(deadline) = stamp.deadline_key(key) {
-            self.store(deadline, None);
+            self.store(&deadline, None);
         }
         let revision = self.revision();
         if self.metadata().is_watched(key) {
@@ -345,10 +379,12 @@ impl Transaction {
     }
 
     /// Sets or removes the bytes under a key of any space.
-    pub(super) fn store(&mut self, key: Slice, value: Option<Slice>) {
-        self.batch_bytes += buffer::cost(&key, value.as_deref());
-        let replaced = self.reader.pending.insert(key.clone(), value);
-        self.undo.push((key, replaced));
+    pub(super) fn store(&mut self, key: &[u8], value: Value<'_>) {
+        self.batch_bytes += buffer::cost(key, value);
+        self.reader.pending.set(key, Some(value), |old| self.undo.note(key, old));
+        if value.is_some() {
+            self.reader.gaps.get_mut().fill(key);
+        }
     }
 
     /// Gives all later writes revisions, unless the shard does that already.
@@ -383,7 +419,7 @@ impl Transaction {
     /// Changes the range that the shard owns, or those that are watched.
     pub(super) fn set_ranges(&mut self, change: impl FnOnce(&mut Metadata)) {
         change(self.reader.metadata.get_or_insert_default());
-        self.store(Metadata::ranges_key(), Some(self.metadata().encode_ranges()));
+        self.store(&Metadata::ranges_key(), Some(&self.metadata().encode_ranges()));
     }
 
     /// Reads the metadata from the keys.
@@ -410,14 +446,13 @@ impl Transaction {
     /// Starts the next entry.
     pub(super) fn begin(&mut self) {
         self.undo.clear();
-        self.undo.reserve(self.usual_writes.next_power_of_two());
         (self.bytes, self.has_revision) = (0, false);
     }
 
     /// Ends the entry of a logic.
     pub(super) fn end(&mut self) {
         if mem::take(&mut self.has_new_head) {
-            self.store(Head::key(), Some(self.metadata().head.encode()));
+            self.store(&Head::key(), Some(&self.metadata().head.encode()));
         }
     }
 
@@ -428,32 +463,33 @@ impl Transaction {
 
     /// Returns a digest of the current entry's writes, regardless of their order.
     pub(super) fn digest(&self) -> Digest {
-        let of_write = |(key, _): &(Slice, _)| match self.reader.pending.get(key) {
+        let of_write = |(key, _): (&[u8], _)| match self.reader.pending.get(key) {
             Some(Some(value)) => Digest::of(key).and(value),
             _ => Digest::of(key),
         };
-        self.undo.iter().map(of_write).sum()
+        self.undo.changes().map(of_write).sum()
     }
 
     /// Undoes the writes of the current entry.
     pub(super) fn roll_back(&mut self) {
-        for (key, replaced) in self.undo.drain(..).rev() {
-            match replaced {
-                Some(value) => self.reader.pending.insert(key, value),
-                None => self.reader.pending.remove(&key),
-            };
+        for (key, old) in self.undo.changes() {
+            self.reader.pending.set(key, old, |_| {});
+            // The entry may have scanned past a key that it had removed.
+            self.reader.gaps.get_mut().fill(key);
         }
+        self.undo.clear();
     }
 
-    /// Forgets the pending writes and the metadata, because the shard is being emptied.
+    /// Forgets the pending writes and all that was read, because the shard's keys are replaced.
     pub(super) fn clear(&mut self) {
         self.take_writes();
+        self.reader.gaps.take();
         (self.reader.metadata, self.has_new_head) = (None, false);
     }
 
     /// Removes and returns the writes of all entries since the last call.
     pub(super) fn take_writes(&mut self) -> Writes {
-        self.usual_writes = mem::take(&mut self.undo).len();
+        self.undo = Undo::default();
         (self.bytes, self.batch_bytes) = (0, 0);
         mem::take(&mut self.reader.pending)
     }

@@ -3,6 +3,8 @@
 //! In a tree that is much larger than memory, most blocks are read for one key and then not for a long
 //! time. `lsm-tree` would cache them all, at the expense of the indexes and filters.
 
+mod prefetch;
+
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -18,6 +20,7 @@ use lsm_tree::{
 };
 
 use super::limits::{BLOCK_BYTES, HITS_WITHOUT_FILTER, SEEN_BLOCKS_MAX, TOP_INDEX_BYTES_MAX};
+use super::reads::Recent;
 use super::tables::{LAST_LEVEL, Tables};
 
 /// Shares the cache and the open files of its tree. Threads may lose each other's updates, which
@@ -29,6 +32,7 @@ pub(super) struct Lookup {
     seen: Box<[AtomicU32]>,
     /// The number of consecutive keys that the last level has had, up to [`HITS_WITHOUT_FILTER`].
     hits: AtomicU32,
+    device_read: Recent,
 }
 
 impl Lookup {
@@ -40,6 +44,7 @@ impl Lookup {
             files: config.descriptor_table.clone(),
             seen: (0..=blocks.min(SEEN_BLOCKS_MAX)).map(|_| AtomicU32::new(0)).collect(),
             hits: AtomicU32::new(0),
+            device_read: Recent::new(),
         }
     }
 
@@ -94,12 +99,8 @@ impl Lookup {
         Ok(DataBlock::new(self.block(table, items, BlockType::Data)?).point_read(key, SeqNo::MAX))
     }
 
-    /// Returns the first block in an `index` that ends at or after `key`.
     fn search(&self, table: &Table, index: BlockHandle, key: &[u8]) -> Result<Option<BlockHandle>> {
-        let index = IndexBlock::new(self.block(table, index, BlockType::Index)?);
-        let mut entries = index.iter();
-        let entry = if entries.seek(key, SeqNo::MAX) { entries.next() } else { None };
-        Ok(entry.map(|entry| BlockHandle::new(entry.offset, entry.size)))
+        Ok(first_block(self.block(table, index, BlockType::Index)?, key))
     }
 
     /// A block of items is cached only when it is read for the second time.
@@ -141,4 +142,12 @@ impl Lookup {
         }
         Ok(file)
     }
+}
+
+/// Returns the first block in an `index` that ends at or after `key`.
+fn first_block(index: Block, key: &[u8]) -> Option<BlockHandle> {
+    let index = IndexBlock::new(index);
+    let mut entries = index.iter();
+    let entry = if entries.seek(key, SeqNo::MAX) { entries.next() } else { None };
+    entry.map(|entry| BlockHandle::new(entry.offset, entry.size))
 }

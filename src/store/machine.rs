@@ -13,7 +13,7 @@ use super::check::ShardTables;
 use super::database::Database;
 use super::error::StorageError;
 use super::keys::{KeyRange, Space, contents, from_tree, join, range_in_tree};
-use super::limits::{CLEAR_KEYS_AT_ONCE, LOAD_BATCH_BYTES};
+use super::limits::{CLEAR_KEYS_AT_ONCE, LOAD_BATCH_BYTES, PREFETCH_SAMPLE_ONE_IN};
 use super::loader::Loader;
 use super::logic::{Logic, Reader, Transaction};
 use super::rules::Rules;
@@ -75,7 +75,7 @@ impl<R> StoreMachine<R> {
     /// Returns deletions of the first `limit` keys in `range`.
     fn deletions(&self, range: &Range<Slice>, limit: usize) -> Result<Writes, StorageError> {
         let pairs = self.shard.range(range).take(limit);
-        pairs.map(|pair| Ok((Slice::new(&pair?.0), None))).collect()
+        pairs.map(|pair| Ok((pair?.0, None))).collect()
     }
 }
 
@@ -108,6 +108,16 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         self.rules.apply(entry, &mut self.transaction, reply)
     }
 
+    fn wants_prefetch(&self) -> bool {
+        R::HAS_PREFETCH
+    }
+
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
+        let (is_cold, mut random) = (self.shard.database.lookup.is_cold(), fastrand::Rng::new());
+        let mut chosen = commands.filter(|_| is_cold || random.u32(..PREFETCH_SAMPLE_ONE_IN) == 0);
+        R::prefetch(&mut chosen, &self.transaction);
+    }
+
     fn schema(&self) -> Schema {
         self.rules.schema()
     }
@@ -136,6 +146,7 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
     fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
         if std::mem::take(&mut self.is_loading) {
             self.loader.take().map_or(Ok(()), Loader::finish)?;
+            self.transaction.clear();
             self.transaction.load_metadata()?;
             self.rules.load_fields(&self.transaction)?;
             if scope::has_unreadable() {
@@ -144,10 +155,9 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         }
         self.rules.save_fields(&mut self.transaction)?;
         let mut writes = self.transaction.take_writes();
-        writes.extend(commit.records.iter().map(|(number, value)| {
-            let key = Space::Records.key(&number.to_be_bytes());
-            (key, value.as_ref().map(Slice::from))
-        }));
+        for (number, value) in &commit.records {
+            writes.insert(&Space::Records.key(&number.to_be_bytes()), value.as_deref());
+        }
         self.write(writes)?;
         self.commits.retain(|(generation, _)| *generation != self.written);
         self.commits.push_back((self.written, commit.applied));
@@ -191,11 +201,11 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         (self.is_loading, self.loader) = (false, None);
         let mut rest = contents();
         let records = self.deletions(&Space::Records.range(&KeyRange::all()), usize::MAX)?;
-        if !records.is_empty() {
+        if records.last_key().is_some() {
             self.write(records)?;
             self.flush()?;
         }
-        if self.deletions(&rest, 1)?.is_empty() {
+        if self.deletions(&rest, 1)?.last_key().is_none() {
             return Ok(());
         }
         // An earlier machine may have deleted the records without flushing that.
@@ -204,7 +214,7 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         self.shard.drop_tables(&rest)?;
         loop {
             let deletions = self.deletions(&rest, CLEAR_KEYS_AT_ONCE)?;
-            let Some((last, _)) = deletions.last_key_value() else { return Ok(()) };
+            let Some(last) = deletions.last_key() else { return Ok(()) };
             rest.start = join(last, &[0]);
             self.write(deletions)?;
         }

@@ -190,16 +190,16 @@ fn move_all(moves: Vec<(ShardKeys, ShardKeys)>) -> Result<(), StorageError> {
     for (from, to) in &moves {
         let (mut rest, batch_bytes) = (keys_from(&[]), to.database.generation_bytes());
         loop {
-            let mut pairs = Writes::new();
+            let mut pairs = Writes::default();
             for pair in from.range(&rest) {
                 let (key, value) = pair?;
                 bytes += cost(&key, Some(&value)) as u64;
-                pairs.insert(key, Some(value));
+                pairs.insert(&key, Some(&value));
                 if bytes >= batch_bytes {
                     break;
                 }
             }
-            let Some((last, _)) = pairs.last_key_value() else { break };
+            let Some(last) = pairs.last_key() else { break };
             rest = keys_from(&[last, &[0][..]].concat());
             batch.push((from, to, pairs));
             if bytes >= batch_bytes {
@@ -223,7 +223,8 @@ fn move_batch(
         }
         thread::sleep(POLL_INTERVAL);
     }
-    let without_values = |pairs: &Writes| pairs.keys().map(|key| (Slice::new(key), None)).collect();
+    let without_values =
+        |pairs: &Writes| pairs.iter().map(|(key, _)| (Slice::new(key), None)).collect();
     let deletions = batch.iter().map(|(from, _, pairs)| (*from, without_values(pairs))).collect();
     store(batch.into_iter().map(|(_, to, pairs)| (to, pairs)).collect())?;
     store(deletions)

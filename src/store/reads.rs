@@ -8,22 +8,42 @@ use super::limits::IDLE_TIME;
 
 pub(super) struct Reads {
     cost: AtomicU64,
-    /// The whole seconds after `opened` until which the last read is recent.
-    recent_until: AtomicU64,
-    opened: Instant,
+    last: Recent,
+}
+
+/// Tells whether something has happened within about [`IDLE_TIME`].
+pub(super) struct Recent {
+    /// In whole seconds after `created`.
+    until: AtomicU64,
+    created: Instant,
+}
+
+impl Recent {
+    pub fn new() -> Self {
+        Self { until: AtomicU64::new(0), created: Instant::now() }
+    }
+
+    pub fn note(&self) {
+        let until = (self.created.elapsed() + IDLE_TIME).as_secs();
+        if self.until.load(Relaxed) < until {
+            self.until.store(until, Relaxed);
+        }
+    }
+
+    pub fn has_happened(&self) -> bool {
+        let until = self.until.load(Relaxed);
+        until > 0 && self.created.elapsed().as_secs() < until
+    }
 }
 
 impl Reads {
     pub fn new() -> Self {
-        Self { cost: AtomicU64::new(0), recent_until: AtomicU64::new(0), opened: Instant::now() }
+        Self { cost: AtomicU64::new(0), last: Recent::new() }
     }
 
     /// Counts a read that has this `cost` for each of the `runs` in level 0.
     pub fn note(&self, cost: u64, runs: usize) {
-        let until = (self.opened.elapsed() + IDLE_TIME).as_secs();
-        if self.recent_until.load(Relaxed) < until {
-            self.recent_until.store(until, Relaxed);
-        }
+        self.last.note();
         if runs > 1 {
             self.cost.fetch_add(cost * (runs as u64 - 1), Relaxed);
         }
@@ -34,7 +54,7 @@ impl Reads {
     }
 
     pub fn are_recent(&self) -> bool {
-        self.opened.elapsed().as_secs() < self.recent_until.load(Relaxed)
+        self.last.has_happened()
     }
 
     /// Returns the bytes that could have been merged in the time that reads have lost to the runs of

@@ -17,6 +17,8 @@ use crate::{Apply, Gauges};
 
 /// The *fields* are any state that the rules keep in memory.
 pub(super) trait Rules: Send + 'static {
+    const HAS_PREFETCH: bool = false;
+
     fn apply(
         &mut self,
         entry: Apply<'_>,
@@ -34,6 +36,9 @@ pub(super) trait Rules: Send + 'static {
     fn schema(&self) -> Schema;
 
     fn migrate(&mut self, version: u32, keys: &mut Transaction) -> Result<(), MachineError>;
+
+    /// Starts to read the keys that `commands` will need.
+    fn prefetch(_commands: &mut dyn Iterator<Item = &[u8]>, _keys: &Transaction) {}
 
     /// Reads the fields from the keys of a state that was opened or received.
     fn load_fields(&mut self, _keys: &Transaction) -> Result<(), MachineError> {

@@ -104,7 +104,8 @@ pub(crate) fn copy_keys<'a>(
     fs::create_dir(&path).and_then(|()| sync_name(&path))?;
     let (tree, mut generation) = (Arc::new(Database::start(&path, options(1), Arc::default())?), 0);
     for (id, from) in shards {
-        let (to, mut batch, mut bytes) = (ShardKeys::new(Arc::clone(&tree), id), Writes::new(), 0);
+        let (to, mut batch, mut bytes) =
+            (ShardKeys::new(Arc::clone(&tree), id), Writes::default(), 0);
         for pair in from.pairs(id) {
             if bytes >= tree.generation_bytes() {
                 to.write(mem::take(&mut batch))?;
@@ -112,8 +113,7 @@ pub(crate) fn copy_keys<'a>(
             }
             let (key, value) = pair?;
             bytes += cost(&key, Some(&value)) as u64;
-            // A value from a tree may keep its whole block in memory.
-            batch.insert(key, Some(Slice::new(&value)));
+            batch.insert(&key, Some(&value));
         }
         generation = to.write(batch)?;
     }

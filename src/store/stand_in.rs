@@ -46,6 +46,14 @@ impl<R: Rules> DurableMachine for StandInMachine<R> {
         self.rules.apply(entry, &mut self.keys, reply)
     }
 
+    fn wants_prefetch(&self) -> bool {
+        R::HAS_PREFETCH
+    }
+
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
+        R::prefetch(commands, &self.keys);
+    }
+
     fn commit(&mut self, _: &Commit) -> Result<(), MachineError> {
         if std::mem::take(&mut self.is_loading) {
             self.keys.load_metadata()?;
@@ -95,7 +103,7 @@ impl<R: Rules> DurableMachine for StandInMachine<R> {
     fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError> {
         self.is_loading = true;
         let pairs: Vec<_> = codec::decode_chunk(chunk).map_err(MachineError::failed)?;
-        pairs.into_iter().for_each(|(key, value)| self.keys.store(key, value));
+        pairs.into_iter().for_each(|(key, value)| self.keys.store(&key, value.as_deref()));
         Ok(())
     }
 

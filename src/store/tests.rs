@@ -11,7 +11,7 @@ mod obsolete;
 mod trees;
 mod values;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -398,7 +398,7 @@ fn shard_without_threads(path: &Path) -> shard::ShardKeys {
 fn finding_the_head_of_a_queue_does_not_visit_old_jobs_again() {
     let dir = tempfile::tempdir().unwrap();
     let shard = shard_without_threads(dir.path());
-    let (buffers, all) = (shard.database.buffers(shard.id), Space::Data.range(&KeyRange::all()));
+    let (gaps, all) = (RefCell::default(), Space::Data.range(&KeyRange::all()));
     // One job is never finished.
     set(&shard, 0..2, Some(b"job"));
     for job in 1..500 {
@@ -411,7 +411,7 @@ fn finding_the_head_of_a_queue_does_not_visit_old_jobs_again() {
         let seek = |range: &_| {
             shard.items(range, Ascending).inspect(|_| visited.update(|count| count + 1))
         };
-        let jobs = shard::live_pairs(&buffers, &all, Ascending, seek).map(|pair| pair.unwrap().0);
+        let jobs = gaps::live_pairs(&gaps, &all, Ascending, seek).map(|pair| pair.unwrap().0);
         assert!(jobs.eq([0, job + 1].map(numbered)));
         assert!(visited.get() <= GAP_KEYS_MIN + 2, "{visited:?} at job {job}");
     }
@@ -421,11 +421,16 @@ fn finding_the_head_of_a_queue_does_not_visit_old_jobs_again() {
 fn scans_match_a_model_while_long_runs_of_keys_are_deleted_and_put_back() {
     let (dir, mut random) = (tempfile::tempdir().unwrap(), fastrand::Rng::with_seed(2));
     let (shard, mut is_live) = (shard_without_threads(dir.path()), [false; 400]);
+    let mut keys = Transaction::new(Reader::new(shard.clone()));
     for round in 1..400 {
         let (start, puts) = (random.u32(..300), random.bool());
         let numbers = start..start + random.u32(..if puts { 4 } else { 100 });
-        numbers.clone().for_each(|number| is_live[number as usize] = puts);
-        set(&shard, numbers, puts.then_some(b""));
+        let before = is_live;
+        keys.begin();
+        for number in numbers {
+            is_live[number as usize] = puts;
+            keys.store(&numbered(number), puts.then_some(b""));
+        }
         if round % 50 == 0 {
             store(&shard);
         }
@@ -435,9 +440,16 @@ fn scans_match_a_model_while_long_runs_of_keys_are_deleted_and_put_back() {
         }
         let (start, limit) = (random.u32(..200), random.usize(1..20));
         let end = start + random.u32(..200);
-        let found = shard.range(&(numbered(start)..numbered(end))).map(|pair| pair.unwrap().0);
+        let found = keys.stored_pairs(&(numbered(start)..numbered(end)), Ascending);
+        let found = found.map(|pair| pair.unwrap().0);
         let expected = (start..end).filter(|number| is_live[*number as usize]).map(numbered);
         assert!(found.take(limit).eq(expected.take(limit)), "round {round}");
+        if random.u8(..3) == 0 {
+            keys.roll_back();
+            is_live = before;
+        } else if random.bool() {
+            shard.write(keys.take_writes()).unwrap();
+        }
     }
 }
 

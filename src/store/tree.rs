@@ -26,7 +26,6 @@ use super::buffer::{Buffers, Item, Writes};
 use super::error::StorageError;
 use super::files;
 use super::gate::Gate;
-use super::keys::in_tree;
 use super::limits::{
     AMPLE_ROOM_FACTOR, COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME,
     LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX, LEVEL_0_RUNS_WHILE_LOADING, LEVEL_0_RUNS_WITHOUT_ROOM,
@@ -42,7 +41,7 @@ use super::reads::Reads;
 use super::tables::{self, Tables};
 use super::values::ValueCache;
 use super::write_back::WriteBack;
-use super::write_buffer::WriteBuffer;
+use super::write_buffer::{Size, WriteBuffer};
 use crate::ShardId;
 use crate::durable::DiskUse;
 
@@ -71,7 +70,7 @@ pub(super) struct Tree {
     seqno: SequenceNumberCounter,
     /// The tables that reads use.
     tables: ArcSwap<Tables>,
-    lookup: Lookup,
+    pub lookup: Lookup,
     reads: Reads,
     totals: Arc<Totals>,
     /// Shared by compactions.
@@ -94,6 +93,9 @@ pub(super) struct State {
     active: u64,
     /// The shards that have writes in that generation.
     written: BTreeMap<ShardId, Arc<Buffers>>,
+    /// The shards that still have the last flushed generation in memory, and its size there.
+    kept: Vec<Arc<Buffers>>,
+    kept_bytes: u64,
     pub active_bytes: u64,
     /// The bytes that it may hold beyond its usual size. See [`Plan::lends_memory`].
     pub borrowed_bytes: u64,
@@ -202,7 +204,7 @@ pub(super) struct Sealed {
     generation: u64,
     pub bytes: u64,
     /// In the order of the shards.
-    shards: Vec<(ShardId, Arc<Buffers>, Arc<WriteBuffer>)>,
+    shards: Vec<(ShardId, Arc<Buffers>, WriteBuffer)>,
 }
 
 impl Tree {
@@ -213,6 +215,8 @@ impl Tree {
             buffers: HashMap::new(),
             active: 1,
             written: BTreeMap::new(),
+            kept: Vec::new(),
+            kept_bytes: 0,
             active_bytes: 0,
             borrowed_bytes: 0,
             wanted: 0,
@@ -340,9 +344,10 @@ impl Tree {
         &self,
         shard: ShardId,
         buffers: &Arc<Buffers>,
-        writes: Writes,
+        writes: &Writes,
     ) -> Result<u64, StorageError> {
-        let bytes = buffers.charge(&writes);
+        let size = Size::of(writes);
+        let bytes = size.memory_bytes();
         let pause = self.state().pace(bytes);
         thread::sleep(pause);
         let has_room = |state: &State| !self.is_full(state) && !state.is_level_0_full();
@@ -358,10 +363,21 @@ impl Tree {
                 break (rotation, state.active);
             }
         };
-        if buffers.add(&writes) {
-            self.state().written.insert(shard, Arc::clone(buffers));
+        let mut locked = buffers.lock();
+        let is_first = locked.active.is_none();
+        let growth = locked.active.get_or_insert_default().add(writes, size);
+        self.values.remove(&locked.cached, writes.iter().map(|(key, _)| key));
+        drop(locked);
+        if is_first || growth != bytes {
+            let mut state = self.state();
+            state.written.extend(is_first.then(|| (shard, Arc::clone(buffers))));
+            // The estimate has kept other writers from overfilling the generation meanwhile.
+            let was_full = self.is_full(&state);
+            state.active_bytes = state.active_bytes + growth as u64 - bytes as u64;
+            if self.is_full(&state) != was_full {
+                self.changed.notify_all();
+            }
         }
-        self.values.remove(&buffers.cached(), writes.into_keys());
         Ok(generation)
     }
 
@@ -388,6 +404,7 @@ impl Tree {
     /// Returns what the active generation may borrow, while another one of `sealed` bytes is in memory.
     fn spare_bytes(&self, state: &State, sealed: u64) -> u64 {
         let cached = self.values.bytes() + self.lsm.tree_config().cache.size();
+        let sealed = sealed + state.kept_bytes;
         if self.plan(state).lends_memory() { self.options.spare_bytes(cached, sealed) } else { 0 }
     }
 
@@ -509,13 +526,16 @@ impl Tree {
 
     /// Ends the active generation. The previous one must have been [stored](Self::store).
     pub fn seal(&self) -> Sealed {
+        let kept = mem::take(&mut self.state().kept);
+        drop(Vec::from_iter(kept.iter().map(|buffers| buffers.lock().flushed.take())));
         let _rotation = self.rotation.write().unwrap_or_else(PoisonError::into_inner);
         self.update(|state| {
-            let seal =
-                |(shard, buffers): (_, Arc<Buffers>)| (shard, Arc::clone(&buffers), buffers.seal());
+            let seal = |(shard, buffers): (_, Arc<Buffers>)| {
+                (shard, Arc::clone(&buffers), buffers.lock().seal())
+            };
             let shards = mem::take(&mut state.written).into_iter().map(seal).collect();
             state.buffers.retain(|_, buffers| buffers.strong_count() > 0);
-            state.active += 1;
+            (state.active, state.kept_bytes) = (state.active + 1, 0);
             let bytes = mem::take(&mut state.active_bytes);
             if bytes >= self.generation_bytes() / 4 {
                 state.last_large = Some(Instant::now());
@@ -539,16 +559,21 @@ impl Tree {
         }
         // Each buffer is sorted just before it is written, which finds it in the processor's cache.
         let items = sealed.shards.iter().flat_map(|(shard, _, buffer)| {
-            buffer.items().into_iter().map(move |(key, value)| {
+            buffer.items(*shard).map(|(key, value)| {
                 let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
-                let (key, value) = (in_tree(*shard, &key), value.unwrap_or_default());
-                Ok(InternalValue::from_components(key, value, 0, kind))
+                Ok(InternalValue::from_components(key, value.unwrap_or_default(), 0, kind))
             })
         });
         let mut writes = 0;
         self.add_run(items.inspect(|_| writes += 1))?;
-        sealed.shards.into_iter().for_each(|(_, buffers, _)| buffers.release());
+        let (mut kept, mut kept_bytes) = (Vec::new(), 0);
+        for (_, buffers, _writes) in sealed.shards {
+            let bytes = buffers.lock().release();
+            kept.extend((bytes > 0).then_some(buffers));
+            kept_bytes += bytes as u64;
+        }
         self.update(|state| {
+            (state.kept, state.kept_bytes) = (kept, kept_bytes);
             state.flushed = sealed.generation;
             state.flushed_writes += writes;
             state.borrowed_bytes = self.spare_bytes(state, 0);

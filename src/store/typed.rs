@@ -7,9 +7,9 @@ use std::any::type_name;
 use std::ops::{Deref, DerefMut, Range};
 
 use bytes::{Bytes, BytesMut};
-use lsm_tree::Slice;
+use lsm_tree::{KvPair, Slice};
 
-use super::keys::{KeyRange, Space};
+use super::keys::{KeyRange, Order, Space};
 use super::limits::{self, FIELD_PIECE_BYTES, FIELDS_WARNING_BYTES};
 use super::logic::Transaction;
 use super::rules::Rules;
@@ -18,7 +18,7 @@ use crate::durable::MachineError;
 use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
 use crate::typed::{BorrowedEntry, Rows, Runner, Scan, add_row, decode_fields, format};
 use crate::versions::{Schema, scope};
-use crate::{Apply, Gauges, Machine};
+use crate::{Apply, Gauges, Machine, Prefetch};
 
 const _: () = assert!(
     ROW_KEY_BYTES_MAX <= limits::KEY_BYTES_MAX
@@ -59,6 +59,8 @@ pub(super) fn frees_space<M: Machine>(command: &[u8]) -> bool {
 }
 
 impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
+    const HAS_PREFETCH: bool = true;
+
     fn apply(
         &mut self,
         entry: Apply<'_>,
@@ -86,8 +88,17 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
         keys.guard(|keys| Runner::migrate(self, keys, version))
     }
 
+    fn prefetch(commands: &mut dyn Iterator<Item = &[u8]>, keys: &Transaction) {
+        keys.prefetch(|add| {
+            for command in commands.flat_map(format::decode_request) {
+                M::prefetch(&command, &mut Prefetch { add });
+            }
+        });
+    }
+
     fn load_fields(&mut self, keys: &Transaction) -> Result<(), MachineError> {
-        let pieces: Vec<_> = Rows::scan(keys, &[FIELDS], &[FIELDS + 1]).map(|row| row.1).collect();
+        let pieces = (**keys).scan(&KeyRange::prefix([FIELDS])).map_while(Result::ok);
+        let pieces = Vec::from_iter(pieces.map(|(_, piece)| piece));
         keys.settle(Ok(()))?;
         (self.fields.saved, self.fields.is_saved) = (pieces.concat(), true);
         self.forget_tables();
@@ -109,6 +120,7 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
         let bytes = format::encode_changed_state(state, saved).map_err(|reason| {
             MachineError::failed(format!("`{name}` cannot be saved: {reason}"))
         })?;
+        let Some(bytes) = bytes else { return Ok(()) };
         if saved.len() < FIELDS_WARNING_BYTES && bytes.len() >= FIELDS_WARNING_BYTES {
             tracing::warn!(
                 bytes = bytes.len(),
@@ -147,18 +159,15 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
 }
 
 impl Rows for Transaction {
-    fn get(&self, key: &[u8]) -> Option<Bytes> {
-        (**self).get(key).ok()?
+    fn get(&self, key: &[u8], value: &mut Vec<u8>) -> bool {
+        let read = |key: &[u8]| self.read_stored(key, |found| value.extend_from_slice(found));
+        matches!(Space::Data.with_key(key, read), Ok(Some(())))
     }
 
-    fn scan(&self, start: &[u8], end: &[u8]) -> Scan<'_> {
-        let range = KeyRange::all().at_or_after(start).before(end);
-        Box::new((**self).scan(&range).map_while(Result::ok))
-    }
-
-    fn scan_rev(&self, start: &[u8], end: &[u8]) -> Scan<'_> {
-        let range = KeyRange::all().at_or_after(start).before(end);
-        Box::new((**self).scan_rev(&range).map_while(Result::ok))
+    fn scan(&self, start: &[u8], end: &[u8], order: Order) -> Box<dyn Scan + '_> {
+        let range = Space::Data.between(start, end);
+        let pairs = self.stored_pairs(&range, order).map_while(Result::ok);
+        Box::new(StoredScan { pairs, current: None })
     }
 
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
@@ -169,5 +178,17 @@ impl Rows for Transaction {
         if !has_succeeded {
             self.roll_back();
         }
+    }
+}
+
+struct StoredScan<I> {
+    pairs: I,
+    current: Option<KvPair>,
+}
+
+impl<I: Iterator<Item = KvPair>> Scan for StoredScan<I> {
+    fn next(&mut self) -> Option<(&[u8], &[u8])> {
+        let (key, value) = self.current.insert(self.pairs.next()?);
+        Some((Space::strip(key), value))
     }
 }

@@ -8,8 +8,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use lsm_tree::Slice;
-use quick_cache::Weighter;
 use quick_cache::sync::Cache;
+use quick_cache::{Equivalent, Weighter};
 
 use super::limits::{CACHED_PAIR_BYTES_MAX, CACHED_PAIR_OVERHEAD_BYTES};
 
@@ -24,6 +24,15 @@ pub(super) struct ValueCache {
 pub(super) struct Owner(Option<NonZeroU64>);
 
 type Key = (NonZeroU64, Slice);
+
+#[derive(Hash)]
+struct BorrowedKey<'a>(NonZeroU64, &'a [u8]);
+
+impl Equivalent<Key> for BorrowedKey<'_> {
+    fn equivalent(&self, (owner, key): &Key) -> bool {
+        self.0 == *owner && *self.1 == **key
+    }
+}
 
 #[derive(Clone)]
 struct Size;
@@ -44,8 +53,13 @@ impl ValueCache {
         self.values.weight()
     }
 
-    pub fn get(&self, owner: &Owner, key: &Slice) -> Option<Slice> {
-        self.values.get(&(owner.0?, key.clone()))
+    pub fn get(&self, owner: &Owner, key: &[u8]) -> Option<Slice> {
+        self.values.get(&BorrowedKey(owner.0?, key))
+    }
+
+    /// Unlike [`get`](Self::get), this does not count as a use.
+    pub fn has(&self, owner: &Owner, key: &[u8]) -> bool {
+        owner.0.is_some_and(|owner| self.values.contains_key(&BorrowedKey(owner, key)))
     }
 
     /// Keeps a copy of a small pair. The original may hold a whole block in memory.
@@ -56,9 +70,9 @@ impl ValueCache {
         }
     }
 
-    pub fn remove(&self, owner: &Owner, keys: impl Iterator<Item = Slice>) {
+    pub fn remove<'a>(&self, owner: &Owner, keys: impl Iterator<Item = &'a [u8]>) {
         if let Some(owner) = owner.0 {
-            keys.for_each(|key| drop(self.values.remove(&(owner, key))));
+            keys.for_each(|key| drop(self.values.remove(&BorrowedKey(owner, key))));
         }
     }
 }

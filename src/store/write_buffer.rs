@@ -1,11 +1,10 @@
 //! [`WriteBuffer`]: the writes of one shard in one generation.
 //!
-//! Each commit is packed into one allocation, and joins the sorted map only when the buffer is read.
-//! A shard that is only written thus sorts its keys once, for the flush. Inserting them one by one
-//! would miss the processor's cache at every level of the map.
+//! Until the buffer is read, each commit is packed into one allocation. A shard that is only written
+//! thus sorts its keys once, for the flush. The first read moves the writes into a map, where later
+//! ones replace them in place.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::{iter, mem};
 
 use bytes::{Buf, BufMut};
@@ -13,10 +12,13 @@ use coracle_wal::prefetch;
 use lsm_tree::{Builder, Slice};
 
 use super::features::{Build, Shared};
-use super::keys::prefix;
+use super::keys::{in_tree, prefix};
+use super::limits::BUFFERED_WRITE_OVERHEAD_BYTES;
+use crate::ShardId;
+use crate::row_map::RowMap;
 
 /// Keys of a shard with their new values. `None` deletes a key.
-pub(super) type Writes = BTreeMap<Slice, Option<Slice>>;
+pub(super) type Writes = RowMap;
 
 /// A key with its newest value, or with `None` if it was deleted.
 pub(super) type Item = (Slice, Option<Slice>);
@@ -27,57 +29,76 @@ const HEADER_BYTES: usize = 2 * size_of::<u32>();
 /// The length of a value that deletes its key.
 const DELETED: u32 = u32::MAX;
 
-#[derive(Default)]
-pub(super) struct WriteBuffer(Mutex<Parts>);
-
+/// A clone shares the writes.
 #[derive(Clone, Default)]
-struct Parts {
-    sorted: Arc<Writes>,
-    /// The later commits, from the oldest.
+pub(super) struct WriteBuffer {
+    /// The commits, from the oldest, until they move to `sorted`.
     packed: Vec<Shared>,
-    /// The number of writes before the first read.
-    early_writes: usize,
+    sorted: Option<Arc<Writes>>,
+    /// The most memory that the buffer has taken after a write.
+    bytes: usize,
 }
 
 impl WriteBuffer {
-    pub fn add(&self, writes: &Writes) {
-        let parts = &mut *self.lock();
-        parts.packed.push(pack(writes));
-        if parts.sorted.is_empty() {
-            parts.early_writes += writes.len();
-        }
-    }
-
-    /// Returns and resets the number of writes before the first read, or `None` until that read.
-    pub fn take_early_writes(&self) -> Option<usize> {
-        let parts = &mut *self.lock();
-        (!parts.sorted.is_empty()).then(|| mem::take(&mut parts.early_writes))
+    /// Returns how much the buffer has grown.
+    pub fn add(&mut self, writes: &Writes, size: Size) -> usize {
+        // No copy is made, because a shard's scans have ended when it writes.
+        let bytes = if let Some(sorted) = self.sorted.as_mut().map(Arc::make_mut) {
+            writes.iter().for_each(|(key, value)| sorted.insert(key, value));
+            sorted.memory_bytes().max(self.bytes)
+        } else {
+            self.packed.push(pack(writes, size));
+            self.bytes + size.memory_bytes()
+        };
+        bytes - mem::replace(&mut self.bytes, bytes)
     }
 
     /// Returns the newest write of each key.
-    pub fn sorted(&self) -> Arc<Writes> {
-        let Parts { sorted, packed, .. } = &mut *self.lock();
-        if !packed.is_empty() && sorted.is_empty() {
-            *sorted = Arc::new(Writes::from_iter(newest(packed.drain(..))));
-        } else if !packed.is_empty() {
-            // No copy is made, because a shard's scans have ended when it writes.
-            Arc::make_mut(sorted).extend(packed.drain(..).flat_map(unpack));
-        }
-        Arc::clone(sorted)
+    #[inline]
+    pub fn sorted(&mut self) -> &Arc<Writes> {
+        self.sorted.get_or_insert_with(|| {
+            Arc::new(Writes::from_iter(newest(mem::take(&mut self.packed).into_iter())))
+        })
     }
 
-    /// Like [`sorted`](Self::sorted), but builds no map for a buffer that was never read.
-    pub fn items(&self) -> Vec<Item> {
-        let Parts { sorted, packed, .. } = self.lock().clone();
-        if sorted.is_empty() {
-            return newest(packed.into_iter());
-        }
-        drop(sorted);
-        self.sorted().iter().map(|(key, value)| (key.clone(), value.clone())).collect()
+    /// Like [`sorted`](Self::sorted), but returns `None` for a buffer that was never read.
+    pub fn into_sorted(self) -> Option<Arc<Writes>> {
+        self.sorted
     }
 
-    fn lock(&self) -> MutexGuard<'_, Parts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the newest write of each key, in order and with its key in the tree.
+    pub fn items(&self, shard: ShardId) -> impl Iterator<Item = Item> {
+        let packed = newest(self.packed.iter().cloned()).into_iter();
+        let sorted = self.sorted.iter().flat_map(|writes| writes.iter());
+        let sorted = sorted.map(move |(key, value)| (in_tree(shard, key), value.map(Slice::new)));
+        packed.map(move |(key, value)| (in_tree(shard, &key), value)).chain(sorted)
+    }
+}
+
+/// The number of some writes, and the bytes of their keys and values.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Size {
+    count: usize,
+    bytes: usize,
+}
+
+impl Size {
+    pub fn of(writes: &Writes) -> Self {
+        let sizes = writes.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len));
+        sizes.fold(Self::default(), |sum, it| Self { count: sum.count + 1, bytes: sum.bytes + it })
+    }
+
+    /// Estimates the memory that the writes take in a buffer, if they replace nothing.
+    pub fn memory_bytes(self) -> usize {
+        self.bytes + self.count * BUFFERED_WRITE_OVERHEAD_BYTES
+    }
+}
+
+impl FromIterator<Item> for Writes {
+    fn from_iter<I: IntoIterator<Item = Item>>(items: I) -> Self {
+        let mut writes = Self::default();
+        items.into_iter().for_each(|(key, value)| writes.insert(&key, value.as_deref()));
+        writes
     }
 }
 
@@ -94,17 +115,19 @@ fn newest(commits: impl DoubleEndedIterator<Item = Shared>) -> Vec<Item> {
 }
 
 /// Puts all keys before the values, so that sorting touches little memory.
-fn pack(writes: &Writes) -> Shared {
-    let key_bytes: usize = writes.keys().map(|key| HEADER_BYTES + key.len()).sum();
-    let value_bytes: usize = writes.values().flatten().map(|value| value.len()).sum();
-    let mut packed = Builder::with_len(key_bytes + value_bytes);
+fn pack(writes: &Writes, size: Size) -> Shared {
+    let mut packed = Builder::with_len(size.bytes + size.count * HEADER_BYTES);
     let mut rest = &mut packed[..];
-    for (key, value) in writes {
+    for (key, value) in writes.iter() {
         rest.put_u32_le(key.len() as u32);
-        rest.put_u32_le(value.as_ref().map_or(DELETED, |value| value.len() as u32));
+        rest.put_u32_le(value.map_or(DELETED, |value| value.len() as u32));
         rest.put_slice(key);
+        if let Some(value) = value {
+            let (before, end) = rest.split_at_mut(rest.len() - value.len());
+            end.copy_from_slice(value);
+            rest = before;
+        }
     }
-    writes.values().rev().flatten().for_each(|value| rest.put_slice(value));
     packed.freeze()
 }
 

@@ -12,6 +12,7 @@ use super::format::{self, Form, Readers};
 use super::key::{Encode, Key};
 use super::machine::{Emits, Machine};
 use super::rows::Rows;
+use super::scratch::Scratch;
 use super::tables::{Access, Checked, Table, Tables};
 use crate::LogIndex;
 use crate::effects::{self, EffectError, Savepoint, TimerId};
@@ -90,9 +91,11 @@ impl<M: Machine> Context<'_, M> {
     /// The command exceeds 64 KiB, or the shard already has 65,536 timers or 16 MiB of them.
     pub fn after(&mut self, delay: Duration, command: &M::Command) -> Result<Timer, EffectError> {
         const { assert!(M::USES_TIME, "`after` needs `const USES_TIME: bool = true;` in the machine") }
-        let command = encode(command, Readers::Replicas)?;
-        self.spend(command.len())?;
-        let timer = effects::after(delay, &command);
+        let mut scratch = Scratch::take();
+        let [bytes, _] = scratch.buffers();
+        encode(command, Readers::Replicas, bytes)?;
+        self.spend(bytes.len())?;
+        let timer = effects::after(delay, bytes);
         if timer == Err(EffectError::NoTime) {
             self.lacks_time();
         }
@@ -121,9 +124,11 @@ impl<M: Machine> Context<'_, M> {
     where
         M: Emits,
     {
-        let event = encode(event, Readers::Clients)?;
-        self.spend(event.len())?;
-        effects::emit(event)
+        let mut scratch = Scratch::take();
+        let [bytes, _] = scratch.buffers();
+        encode(event, Readers::Clients, bytes)?;
+        self.spend(bytes.len())?;
+        effects::emit(bytes.clone())
     }
 
     /// Sets `key` to `value`.
@@ -141,7 +146,11 @@ impl<M: Machine> Context<'_, M> {
         Q: Encode + ?Sized,
         V: Serialize + DeserializeOwned,
     {
-        self.set(&self.row_key(table, key), Some(&encode(value, Readers::Replicas)?))
+        let mut scratch = Scratch::take();
+        let [row, bytes] = scratch.buffers();
+        self.put_key(table, key, row);
+        encode(value, Readers::Replicas, bytes)?;
+        self.set(row, Some(bytes))
     }
 
     /// Removes `key`, and returns its value.
@@ -154,9 +163,12 @@ impl<M: Machine> Context<'_, M> {
         Q: Encode + ?Sized,
         V: Serialize + DeserializeOwned,
     {
-        let old = self.get(table, key);
+        let mut scratch = Scratch::take();
+        let [row, bytes] = scratch.buffers();
+        self.put_key(table, key, row);
+        let old = self.read(table, row, bytes);
         if old.is_some() {
-            self.set(&self.row_key(table, key), None)?;
+            self.set(row, None)?;
         }
         Ok(old)
     }
@@ -185,8 +197,9 @@ impl<M: Machine> Context<'_, M> {
 fn encode<T: Serialize + DeserializeOwned>(
     value: &T,
     readers: Readers,
-) -> Result<Vec<u8>, EffectError> {
-    format::encode_effect(value, Form::in_effect(), readers).map_err(EffectError::Unencodable)
+    bytes: &mut Vec<u8>,
+) -> Result<(), EffectError> {
+    format::put_effect(value, Form::in_effect(), readers, bytes).map_err(EffectError::Unencodable)
 }
 
 impl<'a, M> Deref for Context<'a, M> {

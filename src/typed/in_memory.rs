@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use bytes::{Bytes, BytesMut};
 
 use super::format;
-use super::rows::{MemoryRows, add_row};
+use super::memory_rows::MemoryRows;
 use super::runner::{BorrowedEntry, Runner, decode_fields};
 use super::snapshot::Shared;
 use crate::digests::Digest;
@@ -60,7 +60,7 @@ impl<M: Machine> StateMachine for InMemory<M> {
 
     fn digest(&self) -> Option<Digest> {
         let fields = Digest::from(format::digest(&*self.runner.fields)?);
-        Some(self.rows.iter().fold(fields, |digest, (key, value)| add_row(digest, key, value)))
+        Some(self.rows.add_to(fields))
     }
 
     fn gauges(&self, gauges: &mut Gauges) {
@@ -73,7 +73,7 @@ impl<M: Machine> StateMachine for InMemory<M> {
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.runner.fields.memory_bytes().saturating_add(self.rows.bytes as u64)
+        self.runner.fields.memory_bytes().saturating_add(self.rows.memory_bytes() as u64)
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {

@@ -1,5 +1,7 @@
 //! [`Key`]: the types that can be keys of a table, and their encoding, which keeps their order.
 
+use memchr::memchr2;
+
 /// A type that can be the key of a [`Table`](super::Table): an integer of a fixed size, `bool`,
 /// `String`, `Vec<u8>`, an array of bytes, or a tuple of up to four keys. Tables order keys as
 /// [`Ord`] does.
@@ -25,16 +27,19 @@ pub trait Encode {
 macro_rules! integers {
     ($($type:ty = $letter:literal),*) => {$(
         impl Encode for $type {
+            #[inline]
             fn encode(&self, out: &mut Vec<u8>) {
                 out.extend_from_slice(&(*self ^ <$type>::MIN).to_be_bytes());
             }
         }
 
         impl Key for $type {
+            #[inline]
             fn describe(out: &mut Vec<u8>) {
                 out.push($letter);
             }
 
+            #[inline]
             fn decode(rest: &mut &[u8]) -> Option<Self> {
                 let bytes = rest.split_off(..size_of::<Self>())?.try_into().ok()?;
                 Some(Self::from_be_bytes(bytes) ^ Self::MIN)
@@ -47,16 +52,19 @@ integers!(u8 = b'B', u16 = b'H', u32 = b'I', u64 = b'Q', u128 = b'O');
 integers!(i8 = b'b', i16 = b'h', i32 = b'i', i64 = b'q', i128 = b'o');
 
 impl Encode for bool {
+    #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
         out.push((*self).into());
     }
 }
 
 impl Key for bool {
+    #[inline]
     fn describe(out: &mut Vec<u8>) {
         out.push(b'?');
     }
 
+    #[inline]
     fn decode(rest: &mut &[u8]) -> Option<Self> {
         u8::decode(rest).map(|byte| byte != 0)
     }
@@ -64,70 +72,87 @@ impl Key for bool {
 
 /// Bytes end with a 0. The bytes 0 and 1 are written as 1, 1 and as 1, 2.
 impl Encode for [u8] {
+    #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
-        for &byte in self {
-            if byte < 2 { out.extend([1, byte + 1]) } else { out.push(byte) }
+        let mut rest = self;
+        while let Some(at) = memchr2(0, 1, rest) {
+            out.extend_from_slice(&rest[..at]);
+            out.extend([1, rest[at] + 1]);
+            rest = &rest[at + 1..];
         }
+        out.extend_from_slice(rest);
         out.push(0);
     }
 }
 
 impl Encode for Vec<u8> {
+    #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
         self[..].encode(out);
     }
 }
 
 impl Key for Vec<u8> {
+    #[inline]
     fn describe(out: &mut Vec<u8>) {
         out.push(b'v');
     }
 
+    #[inline]
     fn decode(rest: &mut &[u8]) -> Option<Self> {
         let mut bytes = Self::new();
         loop {
+            bytes.extend_from_slice(rest.split_off(..memchr2(0, 1, rest)?)?);
             bytes.push(match u8::decode(rest)? {
                 0 => return Some(bytes),
-                1 => u8::decode(rest)?.checked_sub(1)?,
-                byte => byte,
+                _ => u8::decode(rest)?.checked_sub(1)?,
             });
         }
     }
 }
 
 impl<const N: usize> Encode for [u8; N] {
+    #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
         self[..].encode(out);
     }
 }
 
 impl<const N: usize> Key for [u8; N] {
+    #[inline]
     fn describe(out: &mut Vec<u8>) {
-        out.extend_from_slice(format!("a{N}").as_bytes());
+        out.push(b'a');
+        let places = (0..=N.max(1).ilog10()).rev();
+        out.extend(places.map(|place| b'0' + (N / 10_usize.pow(place) % 10) as u8));
     }
 
+    #[inline]
     fn decode(rest: &mut &[u8]) -> Option<Self> {
         Vec::decode(rest)?.try_into().ok()
     }
 }
 
 impl Encode for str {
+    #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
         self.as_bytes().encode(out);
     }
 }
 
 impl Encode for String {
+    #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
         self.as_bytes().encode(out);
     }
 }
 
 impl Key for String {
+    #[inline]
     fn describe(out: &mut Vec<u8>) {
         out.push(b's');
     }
 
+    #[inline]
     fn decode(rest: &mut &[u8]) -> Option<Self> {
         Self::from_utf8(Vec::decode(rest)?).ok()
     }
@@ -136,16 +161,19 @@ impl Key for String {
 macro_rules! tuple {
     ($($part:ident $at:tt),*) => {
         impl<$($part: Key),*> Encode for ($($part,)*) {
+            #[inline]
             fn encode(&self, out: &mut Vec<u8>) {
                 $(self.$at.encode(out);)*
             }
         }
 
         impl<$($part: Key),*> Key for ($($part,)*) {
+            #[inline]
             fn describe(out: &mut Vec<u8>) {
                 $($part::describe(out);)*
             }
 
+            #[inline]
             fn decode(rest: &mut &[u8]) -> Option<Self> {
                 Some(($($part::decode(rest)?,)*))
             }
@@ -187,6 +215,7 @@ mod tests {
         assert_eq!(encoded(&key), b"\x7f\xfea\x01\x01\0\x01\x02\x09\0\0\0\0\x03");
         let mut description = Vec::new();
         <(i16, String, [u8; 2], u32)>::describe(&mut description);
-        assert_eq!(description, b"hsa2I");
+        <([u8; 0], [u8; 120])>::describe(&mut description);
+        assert_eq!(description, b"hsa2Ia0a120");
     }
 }

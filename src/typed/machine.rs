@@ -4,7 +4,7 @@ use coracle_engine::MemoryLimit;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Context, Tables};
+use super::{Context, Prefetch, Tables};
 use crate::Gauges;
 use crate::effects::EffectError;
 
@@ -52,7 +52,8 @@ use crate::effects::EffectError;
 /// so it needs memory for the encoding and for a copy. Large fields are encoded in short steps: their
 /// shard's commands and queries wait, while the other shards of the core keep serving. The copy is
 /// then checked on another thread. If that fails, later snapshots run on the core, all at once.
-/// Tables need no copy, and only commands wait while they are written.
+/// Tables are written while the shard serves. Only the rows that change meanwhile are copied, and
+/// commands wait if those exceed both 8 MiB and a quarter of the tables.
 ///
 /// Restoring the fields and computing the state's digest each block the core for one pass. To avoid
 /// all these pauses, keep large data in tables on disk.
@@ -113,6 +114,15 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// # Errors
     /// An error goes to the caller.
     fn query(&self, tables: &Tables<'_>, query: Self::Query) -> Result<Self::Reply, Self::Error>;
+
+    /// Names the rows that `command` will read. When tables on disk have outgrown the memory, the
+    /// rows of many commands are then read from the device together, instead of one after another.
+    ///
+    /// This is a hint, which may be called for any command or for none. A wrong key, a missing key or
+    /// a panic changes only the speed. The default names no rows.
+    fn prefetch(command: &Self::Command, rows: &mut Prefetch<'_>) {
+        let _ = (command, rows);
+    }
 
     /// Returns the version that introduced `command`. Until that version is
     /// [in effect](crate::versions::in_effect), the command fails with

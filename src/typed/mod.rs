@@ -37,14 +37,18 @@ pub mod fuzzing;
 mod in_memory;
 mod key;
 pub(crate) mod machine;
+mod memory_rows;
+mod prefetch;
 mod rows;
 mod runner;
+mod scratch;
 mod snapshot;
 mod tables;
 
 pub use self::context::{Context, Timer};
 pub(crate) use self::in_memory::InMemory;
 pub use self::key::Key;
+pub use self::prefetch::Prefetch;
 pub use self::tables::{Table, Tables};
 #[cfg(feature = "store")]
 pub(crate) use self::{

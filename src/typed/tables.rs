@@ -19,7 +19,8 @@ use serde::de::DeserializeOwned;
 
 use super::format;
 use super::key::{Encode, Key};
-use super::rows::{Rows, Scan};
+use super::rows::{Order, Rows};
+use super::scratch::Scratch;
 use crate::limits::ROW_KEY_BYTES_MAX;
 use crate::{LogIndex, versions};
 
@@ -50,6 +51,15 @@ impl<K: Key, V> Table<K, V> {
     pub const fn new(name: &'static str) -> Self {
         assert!(matches!(name.len(), 1..=255), "the name of a table has 1 to 255 bytes");
         Self { name, types: PhantomData }
+    }
+
+    /// Appends the bytes that all row keys of this table start with.
+    #[inline]
+    pub(super) fn put_prefix(self, out: &mut Vec<u8>) {
+        out.push(self.name.len() as u8);
+        out.extend_from_slice(self.name.as_bytes());
+        K::describe(out);
+        out.push(0);
     }
 }
 
@@ -93,8 +103,22 @@ impl<'a> Tables<'a> {
         Q: Encode + ?Sized,
         V: Serialize + DeserializeOwned,
     {
-        let key = Some(self.row_key(table, key)).filter(|key| key.len() <= ROW_KEY_BYTES_MAX)?;
-        self.decode(table, &self.rows().get(&key)?)
+        let mut scratch = Scratch::take();
+        let [row, value] = scratch.buffers();
+        self.put_key(table, key, row);
+        self.read(table, row, value)
+    }
+
+    /// Decodes the row that has the key `row`, by way of the empty `buffer`.
+    #[inline]
+    pub(super) fn read<K, V: Serialize + DeserializeOwned>(
+        &self,
+        table: Table<K, V>,
+        row: &[u8],
+        buffer: &mut Vec<u8>,
+    ) -> Option<V> {
+        let is_found = row.len() <= ROW_KEY_BYTES_MAX && self.rows().get(row, buffer);
+        if is_found { self.decode(table, buffer) } else { None }
     }
 
     /// Returns the rows whose keys are in `range`, in ascending order. They are read on demand, so
@@ -104,8 +128,7 @@ impl<'a> Tables<'a> {
         table: Table<K, V>,
         range: impl RangeBounds<K>,
     ) -> impl Iterator<Item = (K, V)> {
-        let (start, end) = self.bounds(table, range);
-        self.decoded(table, self.rows().scan(&start, &end))
+        self.scan(table, self.bounds(table, range), Order::Ascending)
     }
 
     /// Like [`range`](Self::range), in descending order.
@@ -114,27 +137,33 @@ impl<'a> Tables<'a> {
         table: Table<K, V>,
         range: impl RangeBounds<K>,
     ) -> impl Iterator<Item = (K, V)> {
-        let (start, end) = self.bounds(table, range);
-        self.decoded(table, self.rows().scan_rev(&start, &end))
+        self.scan(table, self.bounds(table, range), Order::Descending)
     }
 
     fn bounds<K: Key, V: Serialize + DeserializeOwned>(
         &self,
         table: Table<K, V>,
         range: impl RangeBounds<K>,
-    ) -> (Vec<u8>, Vec<u8>) {
-        let after = |key| [self.row_key(table, key), vec![0]].concat();
-        let start = match range.start_bound() {
-            Bound::Included(key) => self.row_key(table, key),
-            Bound::Excluded(key) => after(key),
-            Bound::Unbounded => self.prefix(table),
+    ) -> Scratch {
+        let mut bounds = Scratch::take();
+        let [start, end] = bounds.buffers();
+        self.put_prefix(table, start);
+        end.extend_from_slice(start);
+        let put_after = |key: &K, out: &mut Vec<u8>| {
+            key.encode(out);
+            out.push(0);
         };
-        let end = match range.end_bound() {
-            Bound::Included(key) => after(key),
-            Bound::Excluded(key) => self.row_key(table, key),
-            Bound::Unbounded => end_of(&self.prefix(table)),
-        };
-        (start, end)
+        match range.start_bound() {
+            Bound::Included(key) => key.encode(start),
+            Bound::Excluded(key) => put_after(key, start),
+            Bound::Unbounded => {}
+        }
+        match range.end_bound() {
+            Bound::Included(key) => put_after(key, end),
+            Bound::Excluded(key) => key.encode(end),
+            Bound::Unbounded => move_past(end),
+        }
+        bounds
     }
 
     /// Like [`range`](Self::range), for the rows whose keys are pairs that start with `first`.
@@ -149,25 +178,36 @@ impl<'a> Tables<'a> {
         Q: Encode + ?Sized,
         V: Serialize + DeserializeOwned,
     {
-        let start = self.row_key(table, first);
-        self.decoded(table, self.rows().scan(&start, &end_of(&start)))
+        let mut bounds = Scratch::take();
+        let [start, end] = bounds.buffers();
+        self.put_key(table, first, start);
+        end.extend_from_slice(start);
+        move_past(end);
+        self.scan(table, bounds, Order::Ascending)
     }
 
-    fn decoded<'s, K: Key, V: Serialize + DeserializeOwned>(
+    fn scan<'s, K: Key, V: Serialize + DeserializeOwned>(
         &'s self,
         table: Table<K, V>,
-        rows: Scan<'s>,
+        mut bounds: Scratch,
+        order: Order,
     ) -> impl Iterator<Item = (K, V)> + use<'s, 'a, K, V> {
-        let prefix = self.prefix(table);
-        rows.map_while(move |(key, value)| {
-            let key = key.get(prefix.len()..).and_then(|mut key| K::decode(&mut key));
+        let [start, end] = bounds.buffers();
+        let mut rows = self.rows().scan(start, end, order);
+        start.clear();
+        table.put_prefix(start);
+        let prefix_bytes = start.len();
+        std::iter::from_fn(move || {
+            let (key, value) = rows.next()?;
+            let key = key.get(prefix_bytes..).and_then(|mut key| K::decode(&mut key));
             if key.is_none() {
                 self.fail(format!("the table {:?} has an invalid key", table.name));
             }
-            key.zip(self.decode(table, &value))
+            key.zip(self.decode(table, value))
         })
     }
 
+    #[inline]
     fn rows(&self) -> &dyn Rows {
         match &self.access {
             Access::Query(rows, _) => *rows,
@@ -175,42 +215,41 @@ impl<'a> Tables<'a> {
         }
     }
 
-    pub(super) fn row_key<K: Key, V: Serialize + DeserializeOwned>(
+    /// Writes the key of a row into the empty `out`.
+    #[inline]
+    pub(super) fn put_key<K: Key, V: Serialize + DeserializeOwned>(
         &self,
         table: Table<K, V>,
         key: &(impl Encode + ?Sized),
-    ) -> Vec<u8> {
-        let mut bytes = self.prefix(table);
-        key.encode(&mut bytes);
-        bytes
+        out: &mut Vec<u8>,
+    ) {
+        self.put_prefix(table, out);
+        key.encode(out);
     }
 
-    fn prefix<K: Key, V: Serialize + DeserializeOwned>(
+    #[inline]
+    fn put_prefix<K: Key, V: Serialize + DeserializeOwned>(
         &self,
-        table @ Table { name, .. }: Table<K, V>,
-    ) -> Vec<u8> {
-        let mut prefix = Vec::with_capacity(64);
-        prefix.push(name.len() as u8);
-        prefix.extend_from_slice(name.as_bytes());
-        K::describe(&mut prefix);
-        prefix.push(0);
-        if !RefCell::borrow(self.checked).contains(&prefix) {
-            self.check_types(table, &prefix);
+        table: Table<K, V>,
+        out: &mut Vec<u8>,
+    ) {
+        table.put_prefix(out);
+        if !RefCell::borrow(self.checked).contains(out) {
+            self.check_types(table, out);
         }
-        prefix
     }
 
     /// Checks the types of a table before its first use, so that a write cannot mix two of them.
     #[cold]
     fn check_types<K, V: Serialize + DeserializeOwned>(&self, table: Table<K, V>, prefix: &[u8]) {
-        let (name, end) = (table.name, end_of(prefix));
-        let (named, first) =
-            (&prefix[..=name.len()], |start, end| self.rows().scan(start, end).next());
+        let (name, named, mut end) = (table.name, &prefix[..=table.name.len()], prefix.to_vec());
+        move_past(&mut end);
         let last = [named, &[u8::MAX]].concat();
+        let first =
+            |start, end| Some(self.rows().scan(start, end, Order::Ascending).next()?.1.to_vec());
         if first(named, prefix).or_else(|| first(&end, &last)).is_some() {
             self.fail(format!("the table {name:?} has other keys than `{}`", type_name::<K>()));
-        } else if first(prefix, &end).is_none_or(|(_, value)| self.decode(table, &value).is_some())
-        {
+        } else if first(prefix, &end).is_none_or(|value| self.decode(table, &value).is_some()) {
             self.checked.borrow_mut().push(prefix.to_vec());
         }
     }
@@ -236,10 +275,11 @@ impl<'a> Tables<'a> {
     }
 }
 
-/// Returns the first key after all that start with `prefix`, which has a byte below 255.
-fn end_of(prefix: &[u8]) -> Vec<u8> {
+/// Turns `prefix`, which has a byte below 255, into the first key after all that start with it.
+fn move_past(prefix: &mut Vec<u8>) {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX).unwrap_or(0);
-    [&prefix[..last], &[prefix[last] + 1]].concat()
+    prefix.truncate(last + 1);
+    prefix[last] += 1;
 }
 
 coracle_engine::opaque_debug!(Tables<'_>);

@@ -9,7 +9,7 @@ use super::frozen::Frozen;
 use super::stored::{DiskApplier, ensure_readable};
 use crate::apply::Journal;
 use crate::host::{Unanswered, take_reply};
-use crate::limits::JOB_REPLY_BYTES;
+use crate::limits::{JOB_PREFETCH_COMMANDS, JOB_REPLY_BYTES};
 use crate::machine::digests::Digest;
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::panics::contain_request;
@@ -118,6 +118,8 @@ impl DiskApplier {
         replies: &mut Vec<(LogIndex, Bytes)>,
     ) -> Result<(), MachineError> {
         let (shard, mut reply, mut reply_bytes) = (self.disk.shard, BytesMut::new(), 0);
+        let mut ahead = job.runs.iter().flat_map(EntryRun::payloads);
+        let mut prefetched = self.state.wants_prefetch().then(|| self.progress().index.0);
         for run in &job.runs {
             let start @ (term, first) = (run.term(), run.first());
             assert_eq!(first, self.progress().index.next(), "entries are applied in order");
@@ -125,7 +127,14 @@ impl DiskApplier {
                 ApplyRun::paced(shard, start, run.buffer(), run.payloads(), Pace::unlimited());
             while rest.next_index() <= run.last() {
                 let (first, mut packed) = (rest.next_index(), RunReplies::default());
-                let (is_answered, count) = job.span_at(first);
+                let (is_answered, mut count) = job.span_at(first);
+                if let Some(last) = &mut prefetched {
+                    count = count.min(JOB_PREFETCH_COMMANDS);
+                    while *last < first.0 + JOB_PREFETCH_COMMANDS as u64 {
+                        self.prefetch_entries(ahead.by_ref().take(JOB_PREFETCH_COMMANDS));
+                        *last += JOB_PREFETCH_COMMANDS as u64;
+                    }
+                }
                 // A run is rechecked in advance, which would be repeated whenever the batch is full.
                 if first < run.last() && !self.rechecks(term) {
                     self.apply_run(
@@ -167,6 +176,15 @@ impl DiskApplier {
             }
         }
         Ok(())
+    }
+
+    fn prefetch_entries<'a>(&self, entries: impl Iterator<Item = &'a [u8]>) {
+        let header_bytes = self.sessions.as_ref().map(|sessions| sessions.header_bytes());
+        let start = |entry| header_bytes.as_ref().map_or(Some(0), |of| of(entry));
+        let mut commands = entries.filter_map(|entry| entry.get(start(entry)?..));
+        let _ = contain_request("prefetch", || self.state.prefetch(&mut commands));
+        // A panic may have left some.
+        commands.for_each(drop);
     }
 
     fn answer(&self, queries: &[Bytes], outcome: &mut Outcome) -> Result<(), MachineError> {

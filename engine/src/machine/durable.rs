@@ -152,6 +152,17 @@ pub trait DurableMachine: Send + 'static {
         self.apply(Apply { shard, index, term, payload: &run.share(payload) }, reply)
     }
 
+    /// Returns true if the next batch would gain from calls of [`prefetch`](Self::prefetch).
+    #[doc(hidden)]
+    fn wants_prefetch(&self) -> bool {
+        false
+    }
+
+    /// Starts to read what these commands will need. They may be invalid, or never be applied. It
+    /// must not change the state, and its panics are ignored.
+    #[doc(hidden)]
+    fn prefetch(&self, _commands: &mut dyn Iterator<Item = &[u8]>) {}
+
     /// Returns true if applying, committing and querying are quick, never block and emit nothing, so
     /// that the core can do them.
     #[doc(hidden)]

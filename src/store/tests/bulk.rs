@@ -129,7 +129,7 @@ fn a_start_moves_level_0_down_only_if_a_load_was_being_placed() {
         let dir = tempfile::tempdir().unwrap();
         let database = Arc::new(Database::without_threads(dir.path(), SMALL).unwrap());
         let shard = ShardKeys::new(database, ShardId(0));
-        shard.write([(numbered(1), Some([1].into()))].into()).unwrap();
+        shard.write([(numbered(1), Some([1].into()))].into_iter().collect()).unwrap();
         store(&shard);
         let placed =
             Vec::from_iter(shard.database.tables().level(0).filter(|_| is_listed).cloned());

@@ -231,18 +231,23 @@ impl ShardSessions {
         }
     }
 
-    pub(crate) fn schema(&self, machine: Schema) -> Schema {
+    /// Returns a function that finds the command in the usual kinds of entry, without any state.
+    pub(crate) fn header_bytes(&self) -> impl Fn(&[u8]) -> Option<usize> + use<> {
         let framing = self.framing;
-        let header_bytes = move |entry: &[u8]| {
+        move |entry| {
             let ordered = || Some(entry.len() - OrderedEntry::payload_of(entry)?.len());
             framing.header_bytes(entry).or_else(ordered)
-        };
+        }
+    }
+
+    pub(crate) fn schema(&self, machine: Schema) -> Schema {
+        let framing = self.framing;
         let unwrap = move |entry: &Bytes| match Entry::decode_owned(entry) {
             Ok((entry, _)) => Ok(entry.into_command()),
             Err(_) if !settles_outcome(entry) => Err(why_dropped(framing.layer)),
             _ => Ok(None),
         };
-        let schema = machine.after_header(header_bytes, unwrap);
+        let schema = machine.after_header(self.header_bytes(), unwrap);
         if self.since > 1 { schema.new_in(self.since, Entry::has_prefix) } else { schema }
     }
 

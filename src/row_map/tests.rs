@@ -1,0 +1,60 @@
+//! Compares the map with a `BTreeMap`.
+
+use std::collections::BTreeMap;
+use std::iter::from_fn;
+
+use super::*;
+
+/// Returns keys of three tables, with long and short prefixes, some of which start other keys.
+fn key(number: u32) -> Vec<u8> {
+    match number / 4000 {
+        0 => [&b"a long prefix"[..], &number.to_be_bytes()].concat(),
+        1 => format!("{:b}", number - 4000).bytes().map(|digit| digit - b'0').collect(),
+        _ => format!("z{}the same{number}", number % 7).into_bytes(),
+    }
+}
+
+#[test]
+fn the_map_matches_a_model_while_it_grows_and_shrinks() {
+    let seed = fastrand::u64(..);
+    println!("seed {seed}");
+    let random = &mut fastrand::Rng::with_seed(seed);
+    let (mut map, mut model) = (RowMap::default(), BTreeMap::<_, Option<Vec<u8>>>::new());
+    for round in 0..400 {
+        let removes = random.u8(..10) < if round < 200 { 2 } else { 9 };
+        let (first, step) = (random.u32(..12_000), [1, 11_999, 7919, 0][random.usize(..4)]);
+        for key in (0..random.u32(..400)).map(|at| key((first + at * step) % 12_000)) {
+            let bytes = [random.usize(..20), 8, random.usize(255..259)][random.usize(..3)];
+            let value = (random.u8(..10) > 0).then(|| vec![random.u8(..); bytes]);
+            let old = model.remove(&key);
+            let old = old.as_ref().map(Option::as_deref);
+            assert!(random.bool() || map.get(&key) == old);
+            map.set(&key, (!removes).then_some(value.as_deref()), |found| assert_eq!(found, old));
+            model.extend((!removes).then_some((key, value)));
+        }
+        let [start, end] = [first, first + random.u32(..200)].map(key);
+        let rows = model.range(start.clone()..end.clone().max(start.clone()));
+        let rows = rows.map(|(key, value)| (&key[..], value.as_deref()));
+        let [mut up, mut down] = [map.cursor(&start, Some(&end)); 2];
+        assert!(from_fn(|| map.next(&mut up)).eq(rows.clone()));
+        assert!(from_fn(|| map.next_back(&mut down)).eq(rows.rev()));
+    }
+    assert!(map.iter().eq(model.iter().map(|(key, value)| (&key[..], value.as_deref()))));
+    while let Some((key, _)) = if random.bool() { model.pop_first() } else { model.pop_last() } {
+        map.set(&key, None, |old| assert!(old.is_some()));
+        assert_eq!(map.last_key(), model.keys().next_back().map(|key| &key[..]));
+    }
+    assert_eq!(map.memory_bytes(), 0);
+}
+
+#[test]
+fn memory_follows_the_size_of_the_rows() {
+    let mut map = RowMap::default();
+    map.insert(b"the next table", Some(b""));
+    (0..10_000_u32).for_each(|number| map.insert(&number.to_be_bytes(), Some(&[0; 96])));
+    assert!((1_000_000..1_300_000).contains(&map.memory_bytes()), "{}", map.memory_bytes());
+    for number in (0..10_000_u32).filter(|number| number % 100 > 0) {
+        map.set(&number.to_be_bytes(), None, |_| {});
+    }
+    assert!(map.memory_bytes() < 40_000, "{}", map.memory_bytes());
+}

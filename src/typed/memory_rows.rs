@@ -1,0 +1,220 @@
+//! [`MemoryRows`]: the rows of a shard in memory, and their snapshots.
+//!
+//! A snapshot reads the live rows in order, while commands go on. Before a command changes a row
+//! that is still to be written, the old one is copied to the snapshot's [`Backlog`].
+
+use std::cell::{Ref, RefCell};
+use std::rc::{Rc, Weak};
+
+use bytes::Buf;
+
+use super::rows::{Order, Rows, Scan, add_row};
+use crate::digests::Digest;
+use crate::limits::{
+    OLD_ROWS_BYTES_MIN, OLD_ROWS_ONE_IN, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES,
+    SNAPSHOT_STEP_ROWS_MAX,
+};
+use crate::row_map::{Cursor, RowMap, Undo, Value};
+use crate::snapshot::{ChunkSink, SnapshotError, SnapshotStream};
+
+/// Starts each chunk of rows in a snapshot. The machine's fields start with another byte.
+const MAGIC: &[u8] = b"CTB1";
+
+/// A shard without tables allocates nothing.
+#[derive(Default)]
+pub(super) struct MemoryRows(Option<Rc<RefCell<LiveRows>>>);
+
+#[derive(Default)]
+struct LiveRows {
+    map: RowMap,
+    undo: Undo,
+    /// The size of the rows with their nominal overhead. Unlike their memory, it falls with every
+    /// removal.
+    bytes: usize,
+    snapshots: Vec<Weak<RefCell<Backlog>>>,
+}
+
+/// The part of a snapshot that is not written yet.
+struct Backlog {
+    /// The range of its keys.
+    start: Vec<u8>,
+    end: Vec<u8>,
+    /// The rows in that range that have changed, as they were. New keys count as deleted.
+    old: RowMap,
+}
+
+impl LiveRows {
+    fn set(&mut self, key: &[u8], value: Value<'_>) {
+        let cost = |value: Value| value.map_or(0, |it| key.len() + it.len() + ROW_OVERHEAD_BYTES);
+        self.map.set(key, value.map(Some), |old| {
+            self.undo.note(key, old);
+            self.bytes = self.bytes + cost(value) - cost(old.flatten());
+            for backlog in self.snapshots.iter().filter_map(Weak::upgrade) {
+                backlog.borrow_mut().keep(key, old.flatten());
+            }
+        });
+    }
+}
+
+impl Backlog {
+    fn keep(&mut self, key: &[u8], old: Value<'_>) {
+        if *self.start <= *key && *key < *self.end && self.old.get(key).is_none() {
+            self.old.insert(key, old);
+        }
+    }
+
+    /// Writes the next rows. Returns true if some are left.
+    fn write(&mut self, live: &RowMap, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError> {
+        let first = |old: &RowMap| old.iter().next().map(|(key, _)| key.to_vec());
+        let (mut cursor, mut old_key) =
+            (live.cursor(&self.start, Some(&self.end)), first(&self.old));
+        let (mut row, mut steps) = (live.next(&mut cursor), 0);
+        loop {
+            let changed = old_key.as_deref().filter(|old| row.is_none_or(|(key, _)| *old <= key));
+            let next = changed.map(|key| (key, self.old.get(key).flatten())).or(row);
+            let Some((key, value)) = next else { return Ok(false) };
+            let bytes = 2 * size_of::<u32>() + key.len() + value.map_or(0, <[u8]>::len);
+            let is_full = !chunk.is_empty() && (chunk.is_full() || bytes > chunk.remaining());
+            if is_full || steps >= SNAPSHOT_STEP_ROWS_MAX {
+                key.clone_into(&mut self.start);
+                return Ok(true);
+            }
+            if let Some(value) = value {
+                put_row(chunk, key, value)?;
+            }
+            if changed.is_none() || changed == row.map(|(key, _)| key) {
+                row = live.next(&mut cursor);
+            }
+            // An old row takes several times as long.
+            steps += if changed.is_some() { 8 } else { 1 };
+            if let Some(key) = changed {
+                self.old.set(key, None, |_| {});
+                old_key = first(&self.old);
+            }
+        }
+    }
+}
+
+fn put_row(chunk: &mut ChunkSink<'_>, key: &[u8], value: &[u8]) -> Result<(), SnapshotError> {
+    if chunk.is_empty() {
+        chunk.put(MAGIC)?;
+    }
+    for part in [key, value] {
+        chunk.put(&(part.len() as u32).to_le_bytes())?;
+        chunk.put(part)?;
+    }
+    Ok(())
+}
+
+impl MemoryRows {
+    fn live(&self) -> Option<Ref<'_, LiveRows>> {
+        self.0.as_deref().map(RefCell::borrow)
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.live().map_or(0, |live| live.bytes)
+    }
+
+    /// Returns a snapshot of the rows, followed by the machine's `fields`.
+    pub(super) fn snapshot(&self, fields: Box<dyn SnapshotStream>) -> Box<dyn SnapshotStream> {
+        let end = self.live().and_then(|live| Some([live.map.last_key()?, &[0]].concat()));
+        let Some((live, end)) = self.0.clone().zip(end) else { return fields };
+        let backlog = Rc::new(Backlog { start: Vec::new(), end, old: RowMap::default() }.into());
+        live.borrow_mut().snapshots.retain(|earlier| earlier.strong_count() > 0);
+        live.borrow_mut().snapshots.push(Rc::downgrade(&backlog));
+        let old_bytes_max = (self.memory_bytes() / OLD_ROWS_ONE_IN).max(OLD_ROWS_BYTES_MIN);
+        Box::new(RowStream { live, backlog: Some(backlog), old_bytes_max, fields })
+    }
+
+    /// Adds the rows of `chunk`. Returns false if it is the first chunk of the fields instead.
+    pub(super) fn restore<'a>(&mut self, chunk: &'a [u8]) -> Result<bool, SnapshotError> {
+        let Some(mut rest) = chunk.strip_prefix(MAGIC) else { return Ok(false) };
+        let take = |rest: &mut &'a [u8]| {
+            let length = rest.try_get_u32_le().ok()?;
+            rest.split_off(..length as usize)
+        };
+        let damaged = |what| SnapshotError::Damaged(format!("a row of a table {what}"));
+        while !rest.is_empty() {
+            let row = take(&mut rest).zip(take(&mut rest));
+            let (key, value) = row.ok_or_else(|| damaged("is truncated"))?;
+            if key.len() > ROW_KEY_BYTES_MAX {
+                return Err(damaged("has too long a key"));
+            }
+            self.set(key, Some(value));
+            self.end_command(true);
+        }
+        Ok(true)
+    }
+
+    pub(super) fn add_to(&self, digest: Digest) -> Digest {
+        let Some(live) = self.live() else { return digest };
+        live.map.iter().fold(digest, |sum, (key, value)| add_row(sum, key, value.unwrap_or(&[])))
+    }
+}
+
+impl Rows for MemoryRows {
+    fn get(&self, key: &[u8], value: &mut Vec<u8>) -> bool {
+        let Some(live) = self.live() else { return false };
+        live.map.get(key).flatten().inspect(|found| value.extend_from_slice(found)).is_some()
+    }
+
+    fn scan(&self, start: &[u8], end: &[u8], order: Order) -> Box<dyn Scan + '_> {
+        let rest = self.live().map(|live| (live.map.cursor(start, Some(end)), live));
+        Box::new(MemoryScan { rest, order })
+    }
+
+    fn set(&mut self, key: &[u8], value: Value<'_>) {
+        self.0.get_or_insert_default().borrow_mut().set(key, value);
+    }
+
+    fn end_command(&mut self, has_succeeded: bool) {
+        let Some(mut live) = self.0.as_deref().map(RefCell::borrow_mut) else { return };
+        if !has_succeeded {
+            let undo = std::mem::take(&mut live.undo);
+            undo.changes().for_each(|(key, old)| live.set(key, old.flatten()));
+        }
+        live.undo.clear();
+    }
+}
+
+struct MemoryScan<'a> {
+    rest: Option<(Cursor, Ref<'a, LiveRows>)>,
+    order: Order,
+}
+
+impl Scan for MemoryScan<'_> {
+    fn next(&mut self) -> Option<(&[u8], &[u8])> {
+        let (cursor, live) = self.rest.as_mut()?;
+        let (key, value) = live.map.step(cursor, self.order)?;
+        Some((key, value?))
+    }
+}
+
+struct RowStream {
+    live: Rc<RefCell<LiveRows>>,
+    /// `None` once all rows are written.
+    backlog: Option<Rc<RefCell<Backlog>>>,
+    old_bytes_max: usize,
+    fields: Box<dyn SnapshotStream>,
+}
+
+impl SnapshotStream for RowStream {
+    fn fill(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError> {
+        // Commands wait while the fields are encoded, so that comes first. It writes nothing.
+        let backlog = self.backlog.as_ref().filter(|_| !self.fields.is_behind());
+        let Some(backlog) = backlog else { return self.fields.fill(chunk) };
+        if !backlog.borrow_mut().write(&self.live.borrow().map, chunk)? {
+            self.backlog = None;
+        }
+        Ok(true)
+    }
+
+    fn is_behind(&self) -> bool {
+        let old_bytes = self.backlog.as_ref().map_or(0, |it| it.borrow().old.memory_bytes());
+        old_bytes > self.old_bytes_max || self.fields.is_behind()
+    }
+
+    fn holds_queries(&self) -> bool {
+        self.fields.holds_queries()
+    }
+}
