@@ -10,6 +10,8 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
+use coracle_wal::prefetch;
+
 /// Maximum number of records. Their heads take four lines of the processor's cache.
 pub(super) const SLOTS: usize = 64;
 
@@ -54,14 +56,16 @@ pub(super) struct TreeNode {
     /// The leaves before and after this one.
     pub previous: u32,
     pub next: u32,
-    /// The length of a prefix that all keys have, including the first one in the buffer.
+    /// The length of a prefix that all keys have.
     prefix_bytes: u16,
     len: u8,
     /// The slot after the latest insertion, or 0.
     next_insertion: u8,
     pub is_leaf: bool,
+    /// The start of the prefix, which spares most searches a visit to the buffer.
+    short_prefix: [u8; 39],
     heads: [u32; SLOTS],
-    offsets: [u32; SLOTS],
+    offsets: [[u8; 4]; SLOTS],
 }
 
 impl TreeNode {
@@ -75,8 +79,9 @@ impl TreeNode {
             len: 0,
             next_insertion: 0,
             is_leaf,
+            short_prefix: [0; _],
             heads: [0; SLOTS],
-            offsets: [0; SLOTS],
+            offsets: [[0; 4]; SLOTS],
         }
     }
 
@@ -90,10 +95,15 @@ impl TreeNode {
         size_of::<Self>() + self.records.capacity()
     }
 
+    #[inline]
+    fn offset(&self, slot: usize) -> usize {
+        u32::from_ne_bytes(self.offsets[slot]) as usize
+    }
+
     /// Returns the place of a record's key, its tag, and its end.
     #[inline]
     fn layout(&self, slot: usize) -> (Range<usize>, u16, usize) {
-        let start = self.offsets[slot] as usize + HEADER_BYTES;
+        let start = self.offset(slot) + HEADER_BYTES;
         let header = &self.records[start - HEADER_BYTES..start];
         let key_end = start + usize::from(u16::from_le_bytes([header[0], header[1]]));
         let tag = u16::from_le_bytes([header[2], header[3]]);
@@ -107,7 +117,7 @@ impl TreeNode {
 
     #[inline]
     fn record(&self, slot: usize) -> &[u8] {
-        &self.records[self.offsets[slot] as usize..self.layout(slot).2]
+        &self.records[self.offset(slot)..self.layout(slot).2]
     }
 
     #[inline]
@@ -139,13 +149,14 @@ impl TreeNode {
 
     #[inline]
     fn prefix(&self) -> &[u8] {
-        let end = HEADER_BYTES + usize::from(self.prefix_bytes);
-        self.records.get(HEADER_BYTES..end).unwrap_or_default()
+        let bytes = self.prefix_bytes.into();
+        self.short_prefix.get(..bytes).unwrap_or_else(|| &self.key(0)[..bytes])
     }
 
     /// Returns the slot that has `key`, or the one that would.
     #[inline]
     pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
+        prefetch::all(self.offsets.as_flattened());
         let (prefix, heads) = (self.prefix(), &self.heads[..self.len()]);
         let (start, rest) = key.split_at(prefix.len().min(key.len()));
         let wanted = head(rest);
@@ -244,7 +255,7 @@ impl TreeNode {
             let len = part.len() as u8;
             let mut node = Self { records, live_bytes, previous, next, len, ..Self::new(is_leaf) };
             for (offset, at) in node.offsets.iter_mut().zip(part) {
-                *offset = node.records.len() as u32;
+                *offset = (node.records.len() as u32).to_ne_bytes();
                 node.records.extend_from_slice(record(at));
             }
             node.update_heads();
@@ -255,7 +266,7 @@ impl TreeNode {
 
     /// Writes a record that has no slot yet, and returns its offset.
     #[inline]
-    fn append(&mut self, key: &[u8], body: Body<'_>) -> u32 {
+    fn append(&mut self, key: &[u8], body: Body<'_>) -> [u8; 4] {
         let (tag, body) = body.parts();
         let bytes = HEADER_BYTES + key.len() + body.len();
         if self.records.len() + bytes > self.records.capacity() {
@@ -265,7 +276,7 @@ impl TreeNode {
             self.compact((live + spare).max(BUFFER_BYTES_MIN));
         }
         let key_bytes = u16::try_from(key.len()).expect("the caller limits the size of keys");
-        let offset = self.records.len() as u32;
+        let offset = (self.records.len() as u32).to_ne_bytes();
         self.records
             .extend_from_slice(&(u32::from(tag) << 16 | u32::from(key_bytes)).to_le_bytes());
         self.records.extend_from_slice(key);
@@ -290,7 +301,7 @@ impl TreeNode {
             records.extend_from_slice(&self.records);
         } else {
             for slot in 0..self.len() {
-                let offset = records.len() as u32;
+                let offset = (records.len() as u32).to_ne_bytes();
                 records.extend_from_slice(self.record(slot));
                 self.offsets[slot] = offset;
             }
@@ -300,11 +311,10 @@ impl TreeNode {
 
     fn update_heads(&mut self) {
         let Some(last) = self.len().checked_sub(1) else { return };
-        // The prefix is read from the start of the buffer, where a dead record may be.
-        let keys = self.key(0).iter().zip(self.key(last)).zip(&self.records[HEADER_BYTES..]);
-        let oldest_key_bytes = u16::from_le_bytes([self.records[0], self.records[1]]);
-        let shared = keys.take_while(|((a, b), c)| a == b && b == c).count();
-        self.prefix_bytes = oldest_key_bytes.min(shared as u16);
+        let first = &self.records[self.layout(0).0];
+        let shared = first.iter().zip(self.key(last)).take_while(|(a, b)| a == b).count();
+        self.short_prefix.iter_mut().zip(first).for_each(|(to, from)| *to = *from);
+        self.prefix_bytes = shared as u16;
         for slot in 0..=last {
             self.heads[slot] = head(&self.key(slot)[self.prefix_bytes.into()..]);
         }

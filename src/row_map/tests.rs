@@ -8,7 +8,7 @@ use super::*;
 /// Returns keys of three tables, with long and short prefixes, some of which start other keys.
 fn key(number: u32) -> Vec<u8> {
     match number / 4000 {
-        0 => [&b"a long prefix"[..], &number.to_be_bytes()].concat(),
+        0 => [&[b'a'; 37][..], &number.to_be_bytes()].concat(),
         1 => format!("{:b}", number - 4000).bytes().map(|digit| digit - b'0').collect(),
         _ => format!("z{}the same{number}", number % 7).into_bytes(),
     }

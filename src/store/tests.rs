@@ -8,6 +8,7 @@ mod garbage;
 mod lookup;
 mod memory;
 mod obsolete;
+mod tables;
 mod trees;
 mod values;
 
@@ -59,7 +60,7 @@ fn write(machine: &mut StoreMachine, batch: WriteBatch) -> Result<bool, Error> {
     Ok(codec::decode_reply(apply(machine, &batch.encode().unwrap()).unwrap())?.0)
 }
 
-fn commit(machine: &mut StoreMachine, index: u64) -> Result<(), MachineError> {
+fn commit(machine: &mut dyn DurableMachine, index: u64) -> Result<(), MachineError> {
     machine.commit(&Commit::new(LogIndex(index), vec![(index, Some(vec![7])), (index - 1, None)]))
 }
 

@@ -218,3 +218,25 @@ impl SnapshotStream for RowStream {
         self.fields.holds_queries()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use coracle_wal::AlignedBuf;
+
+    use super::*;
+    use crate::snapshot::BufferedSnapshot;
+
+    #[test]
+    fn commands_wait_for_a_snapshot_only_while_it_holds_too_many_old_rows() {
+        let (mut rows, value) = (MemoryRows::default(), vec![0; OLD_ROWS_BYTES_MIN / 8]);
+        (0..12).for_each(|key| rows.set(&[key], Some(&value)));
+        let mut stream = rows.snapshot(Box::new(BufferedSnapshot::new(Vec::new())));
+        for key in 0..8 {
+            assert!(!stream.is_behind());
+            rows.set(&[key], None);
+        }
+        assert!(stream.is_behind());
+        assert!(stream.fill(&mut ChunkSink::new(&mut AlignedBuf::zeroed(2 << 20))).is_ok());
+        assert!(!stream.is_behind());
+    }
+}

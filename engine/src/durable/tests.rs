@@ -20,6 +20,7 @@ use super::{
     Worker, Workers,
 };
 use crate::apply::EntryFormat;
+use crate::limits::JOB_PREFETCH_COMMANDS;
 use crate::machine::layers::Layer;
 use crate::machine::layers::session::{
     self, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply,
@@ -37,6 +38,8 @@ struct Counter {
     records: BTreeMap<u64, Vec<u8>>,
     /// If set, a flush finds the disk full, and leaves the commits visible in these files.
     full_disk: Option<Cached>,
+    /// If set, it gets each prefetched command with the count at that time. An empty command panics.
+    hints: Option<std::sync::mpsc::Sender<(Vec<u8>, u64)>>,
 }
 
 impl DurableMachine for Counter {
@@ -91,6 +94,16 @@ impl DurableMachine for Counter {
 
     fn disk_use(&self) -> DiskUse {
         DiskUse::default()
+    }
+
+    fn wants_prefetch(&self) -> bool {
+        self.hints.is_some()
+    }
+
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
+        for command in commands.inspect(|command| assert!(!command.is_empty())) {
+            self.hints.as_ref().unwrap().send((command.to_vec(), self.count)).unwrap();
+        }
     }
 
     fn runs_on_core(&self) -> bool {
@@ -234,6 +247,20 @@ fn commands_that_are_applied_together_have_the_effect_of_single_ones() {
     let left = files(&mut together);
     assert_eq!(left.count, 9);
     assert_eq!(layers(&mut open(left)), layers(&mut single));
+}
+
+#[test]
+fn commands_are_prefetched_shortly_before_they_are_applied_even_after_a_panic() {
+    let ((hints, hinted), window) = (std::sync::mpsc::channel(), JOB_PREFETCH_COMMANDS as u64);
+    let mut applier = open_with(None, Counter { hints: Some(hints), ..Counter::default() });
+    let plain = |length| session::Entry::Plain(vec![0; length].into()).encode();
+    let runs = vec![EntryRun::new(Term(1), LogIndex(1), (0..500).map(plain).collect())];
+    assert_eq!(applier.run(Job { runs, ..Job::default() }).unwrap().applied, LogIndex(500));
+    for number in window..500 {
+        let (command, applied) = hinted.try_recv().unwrap();
+        assert_eq!(command.len() as u64, number);
+        assert!((window..2 * window).contains(&(number - applied)), "{number} at {applied}");
+    }
 }
 
 #[test]

@@ -216,3 +216,18 @@ fn a_check_takes_large_blocks_and_outlasts_a_compaction() {
     check(&shard, &mut cursor).unwrap();
     assert_eq!(check(&shard, &mut cursor).unwrap() / Cursor::STEP_BYTES as u64, 3);
 }
+
+#[test]
+fn a_prefetch_requests_the_blocks_that_gets_need() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = compacted(dir.path());
+    set(&shard, 1000..2000, Some(&[2; 300]));
+    store(&shard);
+    let numbers = [0, 150, 1500, 5000, KEYS];
+    let keys = numbers.map(|number| keys::in_tree(shard.id, &numbered(number)));
+    let prefetch = || shard.database.lookup.prefetch(&shard.database.tables(), keys.to_vec());
+    assert!(prefetch() > 3, "the filters are not cached yet");
+    assert_eq!(prefetch(), 3);
+    numbers.repeat(2).into_iter().for_each(|number| drop(get(&shard, number)));
+    assert_eq!(prefetch(), 0);
+}

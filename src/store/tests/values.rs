@@ -31,10 +31,32 @@ fn a_cached_value_is_never_stale_or_from_another_shard() {
     for value in [Some(&b"old"[..]), Some(b"new"), None, Some(b"last")] {
         set(&first, 0..1, value);
         assert_eq!(get(&first, 0).as_deref(), value);
-        store(&first);
-        assert_eq!(get(&first, 0).as_deref(), value);
+        // Only the second flush takes the value out of the buffers.
+        for _ in 0..2 {
+            store(&first);
+            assert_eq!(get(&first, 0).as_deref(), value);
+        }
         assert_eq!(get(&second, 0).unwrap(), b"other");
     }
+    set(&first, 1..2, Some(b"buffered"));
+    get(&first, 1);
+    store(&first);
     first.drop_tables(&keys::contents()).unwrap();
-    assert_eq!(get(&first, 0), None);
+    assert_eq!((get(&first, 0), get(&first, 1)), (None, None));
+}
+
+#[test]
+fn a_key_that_is_read_and_written_takes_memory_once_and_stays_there_after_a_flush() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard_without_threads(dir.path());
+    let sizes = [b"1", b"2", b"3"].map(|value| {
+        set(&shard, 0..100, Some(value));
+        get(&shard, 0);
+        shard.database.state().active_bytes
+    });
+    assert_eq!(sizes[1], sizes[2]);
+    store(&shard);
+    assert!(shard.is_in_memory(&numbered(7)));
+    store(&shard);
+    assert!(!shard.is_in_memory(&numbered(7)));
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::{Bytes, BytesMut};
 use coracle::digests::Digest;
 use coracle::snapshot::{BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
-use coracle::{Apply, Context, Emits, Machine, StateMachine, Table, Tables, Timer};
+use coracle::{Apply, Context, Emits, Machine, Prefetch, StateMachine, Table, Tables, Timer};
 use serde::{Deserialize, Serialize};
 
 /// The timer and the deadline of each pending alarm, by the id of the write that set it.
@@ -82,6 +82,14 @@ impl Machine for Alarms {
     fn query(&self, tables: &Tables, (): ()) -> Result<State, String> {
         let pending = tables.range(PENDING, ..).map(|(id, (_, due_ms))| (id, due_ms)).collect();
         Ok(State { events: self.events, pending })
+    }
+
+    fn prefetch(command: &Command, rows: &mut Prefetch) {
+        match command {
+            // Unlike `panic!`, this prints nothing.
+            Command::Set { is_refused: true, .. } => std::panic::resume_unwind(Box::new(())),
+            Command::Set { id, .. } | Command::Ring(id) => rows.row(PENDING, id),
+        }
     }
 }
 
