@@ -9,6 +9,9 @@ use crate::harness::options::RunArgs;
 use crate::harness::site::Site;
 use crate::harness::workload;
 
+/// The command of the load.
+pub const INCREMENT: u64 = 1;
+
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 pub struct Counter(u64);
 

@@ -26,6 +26,7 @@ use serde::Serialize;
 use self::baseline::Baseline;
 use self::cores::Cores;
 use self::machine::{FILLER, KIND, SEQUENCE_BYTES};
+pub use self::outcome::check_counts;
 use self::outcome::{Mismatch, Outcome};
 use self::produce::produce;
 use self::tallies::Growth;
@@ -35,7 +36,7 @@ use crate::harness::measure::{self, Rate, measure};
 use crate::harness::options::RunArgs;
 use crate::harness::serve::{self, ServeArgs};
 use crate::harness::site::Site;
-use crate::harness::workload::{measure_batches, measure_handles, plain_prefix};
+use crate::harness::workload::{encoded_bytes, measure_batches, measure_handles, plain_prefix};
 use crate::interrupt;
 
 /// Warm-up time for measuring the floor, the minimum cost of a durable commit on this machine.
@@ -84,7 +85,7 @@ enum Via {
     Handle,
     /// A client in another process: one producer per shard, or batches with --batch
     Client,
-    /// The shard handles of a typed counter, in this process; --value-bytes applies only to the floor
+    /// The shard handles of a typed counter, in this process; ignores --value-bytes
     Typed,
     /// A task on each core, which proposes to the shards of that core; needs --nodes 1
     Cores,
@@ -95,13 +96,18 @@ impl EmbeddedArgs {
         if self.run.processes || !self.run.addr.is_empty() { Via::Client } else { self.via }
     }
 
+    /// Returns the size of the commands that the load sends.
+    fn value_bytes(&self) -> usize {
+        if self.via() == Via::Typed { encoded_bytes(&counter::INCREMENT) } else { self.value_bytes }
+    }
+
     fn uses_producers(&self) -> bool {
         self.via() == Via::Client && self.run.batch.is_none()
     }
 
     /// Rejects incompatible options.
     fn check(&self) -> Result<(), String> {
-        let value_bytes = self.value_bytes;
+        let value_bytes = self.value_bytes();
         if self.uses_producers() && value_bytes < SEQUENCE_BYTES {
             return Err(format!(
                 "a producer's commands carry a sequence number: use --value-bytes {SEQUENCE_BYTES} or more"
@@ -244,7 +250,7 @@ fn measure_site(
     if args.via() == Via::Typed {
         let counters = counter::open(&args.run, site)?;
         let outcome = measure_handles(&args.run, site, &counters, |it, kind, _| match kind {
-            driver::Kind::Write => it.write(&1),
+            driver::Kind::Write => it.write(&counter::INCREMENT),
             driver::Kind::Read => it.read(&()),
         })?;
         return Ok((outcome, counter::growth(&args.run, site)));
@@ -254,7 +260,7 @@ fn measure_site(
         Site::InProcess(_) | Site::Children(..) => Vec::new(),
     };
     // A static command has no reference count that threads would share.
-    let (command, shape) = (&*vec![FILLER; args.value_bytes].leak(), &site.shape());
+    let (command, shape) = (&*vec![FILLER; args.value_bytes()].leak(), &site.shape());
     let outcome = if args.run.batch.is_some() {
         let command = [&plain_prefix(site.has_sessions()?), command].concat();
         measure_batches(&args.run, site, |it| fill_batch(it.commands, &command))
@@ -286,7 +292,7 @@ fn run_floor(args: &EmbeddedArgs, dir: &Path) -> Option<Rate> {
     eprintln!("measuring the floor");
     let (Plan { warmup, duration, .. }, in_flight) = (args.run.plan(), args.run.in_flight as usize);
     let (warmup, duration) = (warmup.min(FLOOR_WARMUP), duration.min(FLOOR_DURATION_MAX));
-    let (nodes, value_bytes) = (args.run.nodes.into(), args.value_bytes);
+    let (nodes, value_bytes) = (args.run.nodes.into(), args.value_bytes());
     let load = floor::Load { nodes, value_bytes, in_flight, warmup, duration };
     let skip = |error: &_| eprintln!("skipping the floor: {error}");
     floor::measure(dir, load).inspect_err(skip).ok().filter(|_| !interrupt::is_requested())
@@ -316,6 +322,7 @@ mod tests {
             let load = "--nodes 1 --shards 3 --in-flight 10 --requests 40 --seconds 600 --warmup 0";
             let found = run_to_json(run, &format!("{load} --no-floor {options}"));
             assert!(found["committed"] == 40 && found[key].to_string().contains(value), "{found}");
+            assert_eq!(found["value_bytes"], if found["via"] == "typed" { 2 } else { 256 });
             // Each shard commits a probe before the load begins.
             assert_eq!(found["applied"], 43 - found["reads"].as_u64().unwrap(), "{found}");
             assert!(found["cpu_us_per_commit"].as_f64() > Some(0.0), "{found}");

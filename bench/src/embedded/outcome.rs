@@ -82,7 +82,7 @@ impl Outcome {
         };
         let raw = raw.map(Baseline::summary);
         Self {
-            value_bytes: args.value_bytes,
+            value_bytes: args.value_bytes(),
             via: args.via(),
             created: args.created,
             floor: floor.map(compare),
@@ -129,7 +129,8 @@ impl Outcome {
     }
 }
 
-fn check_counts(acknowledged: u64, unknown: u64, applied: Option<u64>) -> Result<(), Mismatch> {
+/// Checks that the acknowledged commands were applied, and at most the `unknown` ones besides.
+pub fn check_counts(acknowledged: u64, unknown: u64, applied: Option<u64>) -> Result<(), Mismatch> {
     match applied.ok_or(Mismatch::Unchecked)? {
         applied if applied < acknowledged => Err(Mismatch::Lost { acknowledged, applied }),
         applied if applied > acknowledged + unknown => {

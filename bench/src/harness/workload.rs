@@ -42,6 +42,13 @@ pub fn plain_prefix(has_sessions: bool) -> Bytes {
     if has_sessions { Entry::Plain(Bytes::new()).encode() } else { Bytes::new() }
 }
 
+/// Returns the size of a typed command, which is a version byte and CBOR.
+pub fn encoded_bytes(command: &impl serde::Serialize) -> usize {
+    let mut bytes = Vec::new();
+    ciborium::into_writer(command, &mut bytes).expect("the tool's own commands can be encoded");
+    1 + bytes.len()
+}
+
 /// Measures a state machine whose commands are the bytes that `generate` writes.
 pub fn measure_raw(
     args: &RunArgs,

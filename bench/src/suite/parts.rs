@@ -104,7 +104,7 @@ const FLOOR_OF_SHARDS: &str = "floor: 256 B, for shards";
 pub static PARTS: &[Part] = &[
     Part {
         topic: Topic::Commits,
-        arguments: "embedded --via typed --value-bytes 16 --in-flight 4096 --no-floor",
+        arguments: "embedded --via typed --in-flight 4096 --no-floor",
         rows: &[commits("typed calls").against(FLOOR_16)],
     },
     Part {
