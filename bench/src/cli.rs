@@ -8,7 +8,7 @@ use coracle::manual::Generate;
 use crate::compat::program::current_arguments;
 use crate::frame::{self, Fallible, ReportArgs};
 use crate::scenarios::{Child, Scenario};
-use crate::{compare, embedded, load, log, suite};
+use crate::{apps, compare, embedded, load, log, suite};
 
 const EXIT_CODES: &str =
     "Exit codes: 0 success, 1 failed run or check, 2 usage error, 130 interrupted";
@@ -27,6 +27,8 @@ struct Cli {
 enum Command {
     /// Load a cluster, or with --single any RESP server, and measure throughput and latency
     Load(Box<load::LoadArgs>),
+    /// Load a bank or a shop, which keep their state in tables
+    App(apps::command::AppArgs),
     /// Load a cluster through the embedding API, without RESP
     Embedded(embedded::EmbeddedArgs),
     #[command(name = embedded::remote::SUBCOMMAND, hide = true)]
@@ -50,6 +52,7 @@ enum Command {
 fn run(command: Command) -> Fallible {
     match command {
         Command::Load(args) => load::run(&args),
+        Command::App(args) => apps::command::run(&args),
         Command::Embedded(args) => embedded::run(&args),
         Command::Log(args) => log::run(&args),
         Command::EmbeddedChild(args) => embedded::remote::run_child(&args),

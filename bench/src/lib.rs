@@ -38,6 +38,9 @@
     allow(dead_code, unused_imports, reason = "the program uses the rest of the shared modules")
 )]
 
+#[cfg(feature = "program")]
+#[doc(hidden)]
+mod apps;
 mod busy;
 #[cfg(feature = "program")]
 mod cli;
@@ -79,6 +82,9 @@ pub use cli::main as run_tool;
 pub use compat::typed::run_typed;
 pub use harness::program::{run, run_app};
 pub use harness::workload::Next;
-// For the profiler of the criterion benches.
+// For the criterion benches.
+#[cfg(feature = "program")]
+#[doc(hidden)]
+pub use apps::{Application, bank::Bank, shop::Shop};
 #[doc(hidden)]
 pub use flame::{FlameError, Profile};

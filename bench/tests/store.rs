@@ -9,7 +9,7 @@ fn run(options: &str) -> (Output, Value) {
     run_line(&format!("{store} {options}"))
 }
 
-fn run_line(line: &str) -> (Output, Value) {
+pub fn run_line(line: &str) -> (Output, Value) {
     let dir = tempfile::tempdir().unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_coracle-bench"))
         .args(line.split(' ').chain(["--json", "out"]))

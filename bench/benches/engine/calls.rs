@@ -13,7 +13,7 @@ use crate::machines::VALUE;
 use crate::turns::measure;
 
 /// Concurrent calls of one iteration. A debug build only tests the benchmarks, and needs few.
-const CALLS: u32 = if cfg!(debug_assertions) { 10 } else { 1000 };
+pub const CALLS: u32 = if cfg!(debug_assertions) { 10 } else { 1000 };
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 struct Sum(u64);
@@ -93,7 +93,8 @@ pub fn feed(criterion: &mut Criterion) {
     });
 }
 
-fn start<K: Protocol<Refusal: Debug>>(kind: impl Into<Kind>) -> (MemoryCluster, Shard<K>) {
+/// Starts a cluster with one shard of `kind`.
+pub fn start<K: Protocol<Refusal: Debug>>(kind: impl Into<Kind>) -> (MemoryCluster, Shard<K>) {
     let app = App::new().fixed("bench", kind, 1);
     let cluster = MemoryCluster::builder().nodes(1).start_app(&app).expect("a cluster in memory");
     let shard = cluster.client().shard(0).wait().expect("the fixed shard");
@@ -101,6 +102,6 @@ fn start<K: Protocol<Refusal: Debug>>(kind: impl Into<Kind>) -> (MemoryCluster, 
 }
 
 /// Starts all calls before it returns the first.
-fn at_once<C>(calls: u32, call: impl Fn(u32) -> C) -> impl Iterator<Item = C> {
+pub fn at_once<C>(calls: u32, call: impl Fn(u32) -> C) -> impl Iterator<Item = C> {
     Vec::from_iter((0..calls).map(call)).into_iter()
 }

@@ -3,6 +3,7 @@
 #![allow(missing_docs)] // criterion's macros make public items
 
 mod apply;
+mod apps;
 mod batches;
 mod calls;
 mod compat;
@@ -18,6 +19,7 @@ criterion_group! {
     name = benches;
     config = profiler::criterion();
     targets = batches::encode, batches::decode, turns::commit, apply::apply, compat::requests,
-        compat::producer, snapshots::write_and_restore, calls::typed, calls::store, calls::feed
+        compat::producer, snapshots::write_and_restore, calls::typed, calls::store, calls::feed,
+        apps::tables
 }
 criterion_main!(benches);

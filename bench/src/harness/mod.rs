@@ -4,7 +4,7 @@
 //! A [`site::Site`] is the cluster under load, and [`measure`] runs a load on it. [`program`] is the
 //! command line around the [`workload`] of a library user.
 
-mod check;
+pub mod check;
 pub mod cluster;
 pub mod measure;
 pub mod options;

@@ -20,7 +20,7 @@ use super::setup::Setup;
 use super::topology::Topology;
 use super::worker;
 use super::workload::{Codec, KeySpace};
-use crate::driver::{Mark, Plan, Results, Stop, total};
+use crate::driver::{Load, Mark, OnMark, Plan, Results, Stop, total};
 use crate::frame::Fallible;
 use crate::latency::latency_histogram;
 
@@ -125,12 +125,21 @@ impl Background {
             codec: Codec::new(new_run_id(), settings.value_bytes.into()),
             topology,
         };
+        Ok(Self::spawn(settings, setup.clients, move |plan, mark| worker::run(&setup, plan, mark)))
+    }
+
+    /// Starts any `load`, with the rate, the number of requests and the interval of `settings`.
+    pub fn spawn(
+        settings: &Settings,
+        in_flight: u32,
+        mut load: impl FnMut(&Plan, OnMark<'_>) -> Fallible + Send + 'static,
+    ) -> Self {
         let Settings { rate, requests, interval, .. } = *settings;
-        let plan = Plan { rate, requests, interval, ..Plan::unlimited(setup.clients) };
+        let plan = Plan { rate, requests, interval, ..Plan::unlimited(in_flight) };
         let (start, stop, slices) = (Instant::now(), plan.stop.clone(), Arc::default());
         let taken = Arc::clone(&slices);
-        let thread = std::thread::spawn(move || run(&setup, &plan, &taken));
-        Ok(Self { start, interval, stop, slices, thread: Some(thread) })
+        let thread = std::thread::spawn(move || run(&mut load, &plan, &taken));
+        Self { start, interval, stop, slices, thread: Some(thread) }
     }
 
     /// Returns the number of writes acknowledged up to the end of the last interval.
@@ -189,7 +198,7 @@ impl Drop for Background {
     }
 }
 
-fn run(setup: &Setup, plan: &Plan, slices: &Mutex<Vec<Slice>>) -> Fallible<Results> {
+fn run(load: Load<'_>, plan: &Plan, slices: &Mutex<Vec<Slice>>) -> Fallible<Results> {
     let each = |mark: &Mark| {
         let Mark::Interval(stats) = mark else { return };
         let latencies = stats.latencies.by_kind.iter().flat_map(Histogram::iter_recorded);
@@ -197,7 +206,7 @@ fn run(setup: &Setup, plan: &Plan, slices: &Mutex<Vec<Slice>>) -> Fallible<Resul
         let slice = Slice { ok: stats.ok, errors: stats.failed, latencies };
         slices.lock().unwrap_or_else(PoisonError::into_inner).push(slice);
     };
-    Ok(Results::new(plan.rate, total(|mark| worker::run(setup, plan, mark), each)?))
+    Ok(Results::new(plan.rate, total(|mark| load(plan, mark), each)?))
 }
 
 #[cfg(test)]

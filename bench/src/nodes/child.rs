@@ -80,6 +80,10 @@ fn answer(
     Ok(match serde_json::from_reader(io::BufReader::new(request))? {
         Request::Status => json!(Status::of(&finish(node.metrics())?)),
         Request::Leader(shard) => json!(finish(node.leader(ShardId(shard)))?.map(|id| id.0)),
+        Request::Applied => {
+            let shards = finish(node.status())?.into_iter().flat_map(|core| core.shards);
+            shards.map(|status| (status.shard.0.to_string(), status.applied.0)).collect()
+        }
         Request::Samples => {
             let samples = profile.take().ok_or("the node is not profiled")?.finish()?;
             *profile = Some(Profile::begin()?);

@@ -118,7 +118,8 @@ impl Cluster {
         self.ids().filter_map(|id| self.pid(id))
     }
 
-    fn running(&self) -> impl Iterator<Item = u16> {
+    /// Returns the ids of the nodes that are neither paused nor down.
+    pub fn running(&self) -> impl Iterator<Item = u16> {
         self.ids().filter(|&id| self.pid(id).is_some())
     }
 

@@ -22,6 +22,8 @@ pub enum Request {
     Status,
     /// Returns the leader of this shard, if the node knows it.
     Leader(u32),
+    /// Returns the applied index of each shard.
+    Applied,
     /// Takes a snapshot of every shard.
     Snapshots,
     /// Ends the profile, and returns its samples.
@@ -57,6 +59,16 @@ pub struct Status {
     pub elections_won: u64,
     /// The buckets of [`CoreMetrics::turn`].
     pub turns: [u64; Histogram::BUCKETS],
+    pub recovery: Recovery,
+}
+
+/// The progress of a node that has lost its data.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+pub struct Recovery {
+    /// Replicas that do not count toward a quorum yet.
+    pub replicas: u64,
+    /// Snapshot bytes received since the process started, if the node reports them.
+    pub received: Option<u64>,
 }
 
 impl Status {
@@ -69,6 +81,10 @@ impl Status {
         }
         Self {
             leaders,
+            recovery: Recovery {
+                replicas: cores.iter().map(|it| it.counters.shards_returning).sum(),
+                received: Some(cores.iter().map(|it| it.counters.snapshot_bytes_received).sum()),
+            },
             is_caught_up: groups().all(|group| group.state == ReplicaState::CaughtUp),
             failure: groups().find_map(|group| group.reason.clone()),
             elections_won: cores.iter().map(|core| core.elections_won).sum(),

@@ -13,7 +13,7 @@ use coracle_resp::slots::{SLOTS, SlotRange, parse_moved};
 
 use crate::load::access::Access;
 use crate::load::topology::ask_cluster;
-use crate::nodes::Cluster;
+use crate::nodes::{Cluster, Recovery};
 
 /// Timeout for one reply. A node may be slow while it recovers or takes a snapshot.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -22,6 +22,21 @@ const MOVED_MAX: usize = 4;
 
 /// `INFO` as names and values.
 pub type Info = BTreeMap<String, String>;
+
+/// Observes the progress of the nodes. An error describes what has not happened yet.
+pub trait Probes {
+    /// Makes one attempt to write `value` to the probe of `shard`, through the shard's leader.
+    fn put_probe(&mut self, shard: u32, value: &str) -> Result<(), String>;
+
+    /// Writes `value` to the probes of all shards.
+    fn put_probes(&mut self, value: &str) -> Result<(), String>;
+
+    /// Checks that node `id` has applied the latest [`Probes::put_probes`], which wrote `value`.
+    fn has_probes(&mut self, id: u16, value: &str) -> Result<(), String>;
+
+    /// Returns how far node `id` has recovered.
+    fn recovery(&mut self, id: u16) -> Result<Recovery, String>;
+}
 
 /// A client for control commands. It reconnects after an error.
 #[derive(Debug)]
@@ -73,11 +88,24 @@ impl Control {
         self.call(address, &[b"GET", key])
     }
 
-    /// Makes one attempt to write `value` to the probe of `shard`, through the shard's leader.
-    ///
-    /// # Errors
-    /// Returns the reason that the write was not acknowledged.
-    pub fn put_probe(&mut self, shard: u32, value: &str) -> Result<(), String> {
+    fn address(&self, id: u16) -> SocketAddr {
+        self.seeds[usize::from(id) - 1]
+    }
+
+    fn owner(&mut self, slot: u16) -> Option<SocketAddr> {
+        if self.slots.is_empty() {
+            let mut seeds = self.seeds.iter();
+            self.slots = seeds
+                .find_map(|seed| ask_cluster(*seed, &Access::default()).ok())
+                .unwrap_or_default();
+        }
+        let range = self.slots.iter().find(|range| (range.first..=range.last).contains(&slot));
+        range.map(|range| range.owner)
+    }
+}
+
+impl Probes for Control {
+    fn put_probe(&mut self, shard: u32, value: &str) -> Result<(), String> {
         let key = probe_key(shard, self.shards);
         let slot = slot_of(key.as_bytes());
         let mut target = self.owner(slot);
@@ -95,16 +123,12 @@ impl Control {
         Err("no known leader".to_owned())
     }
 
-    /// Writes `value` to the probes of all shards.
-    pub fn put_probes(&mut self, value: &str) -> Result<(), String> {
+    fn put_probes(&mut self, value: &str) -> Result<(), String> {
         (0..self.shards).try_for_each(|shard| self.put_probe(shard, value))
     }
 
-    /// Checks that the replica at `address` has applied `value` in every shard.
-    ///
-    /// # Errors
-    /// Names the first shard that differs, and its value.
-    pub fn has_probes(&mut self, address: SocketAddr, value: &str) -> Result<(), String> {
+    fn has_probes(&mut self, id: u16, value: &str) -> Result<(), String> {
+        let address = self.address(id);
         for shard in 0..self.shards {
             let found = self.replica_get(address, probe_key(shard, self.shards).as_bytes())?;
             if found != value {
@@ -114,15 +138,10 @@ impl Control {
         Ok(())
     }
 
-    fn owner(&mut self, slot: u16) -> Option<SocketAddr> {
-        if self.slots.is_empty() {
-            let mut seeds = self.seeds.iter();
-            self.slots = seeds
-                .find_map(|seed| ask_cluster(*seed, &Access::default()).ok())
-                .unwrap_or_default();
-        }
-        let range = self.slots.iter().find(|range| (range.first..=range.last).contains(&slot));
-        range.map(|range| range.owner)
+    fn recovery(&mut self, id: u16) -> Result<Recovery, String> {
+        let info = self.info(self.address(id))?;
+        let replicas = number(&info, "shards_returning").unwrap_or(0);
+        Ok(Recovery { replicas, received: number(&info, "snapshot_bytes_received").ok() })
     }
 }
 

@@ -71,7 +71,7 @@ impl EnduranceArgs {
             true => written_mib * 3,
             false => self.common.tier.log_disk_mib.unwrap_or(LOG_DISK_MIB) + 512,
         };
-        Needs { nodes: NODES, node_mib, defaults }
+        Needs { nodes: NODES, node_mib, defaults, app: None }
     }
 }
 

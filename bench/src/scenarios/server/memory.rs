@@ -67,7 +67,7 @@ impl MemoryArgs {
             defaults.keep_log_s = Some(NEVER_S);
             node_mib += self.entries * self.value_kib / 1024 * 11 / 10;
         }
-        Needs { nodes: NODES, node_mib, defaults }
+        Needs { nodes: NODES, node_mib, defaults, app: None }
     }
 }
 

@@ -2,7 +2,9 @@
 //!
 //! A [`stage::Stage`] loads the cluster over RESP, samples its processes and directories
 //! ([`monitor`]), and collects the [`outcome`]. [`raw`] measures the machine in the same run.
+//! Some scenarios can run an [`app`] instead of the server.
 
+mod app;
 mod control;
 pub mod endurance;
 pub mod idle;

@@ -1,5 +1,5 @@
 //! Chooses the program of the nodes: `coracle serve`, or for a flame graph this program, which has
-//! the same server and a profiler.
+//! the same server and a profiler. It also runs the applications.
 
 use std::path::Path;
 
@@ -7,6 +7,7 @@ use clap::Args;
 use coracle::admin::AdminAddress;
 
 use super::settings::Tier;
+use crate::apps::options::{Name, Storage};
 use crate::frame::{self, Fallible};
 use crate::nodes::{ChildArgs, Spec};
 
@@ -17,6 +18,10 @@ pub struct NodeArgs {
     child: ChildArgs,
     #[command(flatten)]
     tier: Tier,
+    #[arg(long)]
+    app: Option<Name>,
+    #[command(flatten)]
+    storage: Storage,
 }
 
 /// Describes a cluster of servers with the flags of a [`Tier`], and `extra` ones from the user.
@@ -44,11 +49,10 @@ pub fn spec(
     Ok(spec)
 }
 
-/// Runs the server until the process is killed.
-pub fn run(NodeArgs { child, tier }: &NodeArgs) -> Fallible {
+/// Runs the server or the application until the process is killed.
+pub fn run(NodeArgs { child, tier, app, storage }: &NodeArgs) -> Fallible {
     child.run(&|mut config| {
         config.segment_mib = tier.segment_mib.unwrap_or(config.segment_mib);
-        config.admin = AdminAddress::Off;
         config.archive = tier.archive;
         for (setting, value) in [
             (&mut config.log_memory_mib, tier.log_memory_mib),
@@ -61,6 +65,11 @@ pub fn run(NodeArgs { child, tier }: &NodeArgs) -> Fallible {
         ] {
             *setting = value.unwrap_or(*setting);
         }
+        if let Some(name) = *app {
+            let app = storage.define(name, config.shards);
+            return coracle::Node::for_app(config, &app);
+        }
+        config.admin = AdminAddress::Off;
         coracle::server::builder(config)
     })
 }

@@ -19,20 +19,20 @@
 //! With `--interrupt`, the node is killed again when half of the state has arrived, and must not
 //! receive that half again.
 
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use clap::builder::ArgPredicate;
 
-use super::control::{Control, number};
+use super::app::{AppChoice, DEFAULT_MIB};
+use super::control::Probes;
 use super::outcome::Report;
 use super::raw::{RawRates, Relay};
 use super::settings::{Common, Tier};
 use super::spans::{latency_us, no_failures, report_spans};
 use super::stage::{Needs, SETTLE, Stage, around, play};
 use crate::frame::{Fallible, Limit};
-use crate::load::background::{Background, Settings, Span};
-use crate::load::workload::KEYS_MAX;
+use crate::load::background::{Settings, Span};
 use crate::report::{Table, duration, mib, short, whole};
 
 /// Number of nodes.
@@ -55,10 +55,6 @@ const REJOIN_BOUND: Duration = Duration::from_secs(1200);
 const FAILOVER_BOUND: Duration = Duration::from_secs(30);
 /// Maximum number of keys compared across the replicas at the end.
 const COMPARED_MAX: u32 = 500;
-/// The `INFO` field that counts recovering replicas, which do not count toward a quorum yet.
-const RETURNING: &str = "shards_returning";
-/// The `INFO` field that counts the snapshot bytes received since the process started.
-const RECEIVED: &str = "snapshot_bytes_received";
 /// Minimum interval between polls of the node's count of received snapshot bytes.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
@@ -67,6 +63,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 pub struct RejoinArgs {
     /// Size of the state, in MiB of values
     #[arg(long, default_value_t = 2048, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
+    #[arg(default_value_if("app", ArgPredicate::IsPresent, DEFAULT_MIB))]
     state_mib: u64,
     /// Size of each value in bytes
     #[arg(long, default_value_t = 4096, value_parser = clap::value_parser!(u32).range(64..=1 << 20))]
@@ -82,25 +79,29 @@ pub struct RejoinArgs {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(0..=3600))]
     away_s: u64,
     /// Kill the node again halfway through the transfer
-    #[arg(long)]
+    #[arg(long, conflicts_with = "app")]
     interrupt: bool,
     /// Size of the files for the raw measurements, in MiB
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(16..=1 << 16))]
     raw_mib: u64,
     #[command(flatten)]
     common: Common,
+    #[command(flatten)]
+    app: AppChoice,
 }
 
 impl RejoinArgs {
-    fn keys(&self) -> u32 {
-        let keys = (self.state_mib << 20) / u64::from(self.value_bytes);
-        keys.clamp(1, KEYS_MAX.into()) as u32
-    }
-
     fn needs(&self) -> Needs {
-        let defaults = Tier { log_memory_mib: Some(256), ..Tier::default() };
+        // An application's log is so short that it would otherwise be sent instead of snapshots.
+        let keep_log_mib = self.app.app.map(|_| 0);
+        let defaults = Tier { log_memory_mib: Some(256), keep_log_mib, ..Tier::default() };
         let node_mib = self.common.tier.log_disk_mib.unwrap_or(self.state_mib * 4 + 2048);
-        Needs { nodes: NODES, node_mib: node_mib + 2 * self.raw_mib / u64::from(NODES), defaults }
+        Needs {
+            nodes: NODES,
+            node_mib: node_mib + 2 * self.raw_mib / u64::from(NODES),
+            defaults,
+            app: Some(self.app),
+        }
     }
 }
 
@@ -129,15 +130,18 @@ pub fn run(args: &RejoinArgs) -> Fallible {
 }
 
 fn measure(args: &RejoinArgs, stage: &Stage, report: &mut Report) -> Fallible {
-    let settings = stage.load(args.value_bytes, args.keys(), 32, 8);
-    stage.fill(&settings)?;
+    let settings = stage.fill_state(args.state_mib, args.value_bytes)?;
+    let keys = settings.keys;
     stage.catches_up(VICTIM, "filled", REJOIN_BOUND)?;
+    if let Some(app) = &stage.app {
+        app.save(&Vec::from_iter(stage.cluster.ids()))?;
+    }
     stage.say(&format!("measuring the raw baseline with files of {} MiB", args.raw_mib));
     let files = Relay::prepare(stage.dir.path(), args.raw_mib << 20)?;
     let raw = RawRates::with(&files)?;
 
     stage.say("full load");
-    let load = Background::start(&Settings { rate: args.rate.map(f64::from), ..settings })?;
+    let load = stage.start(&Settings { rate: args.rate.map(f64::from), ..settings })?;
     let mut bounds = Vec::new();
     let ending = wipe_under_load(args, stage, (&raw, &files), &mut bounds, report);
     let spans: Vec<Span> = bounds.iter().map(|&(from, to)| load.between(from, to)).collect();
@@ -146,12 +150,12 @@ fn measure(args: &RejoinArgs, stage: &Stage, report: &mut Report) -> Fallible {
     load.finish()?;
     judge(&spans, report);
 
-    let same = stage.replicas_agree(args.keys().min(COMPARED_MAX))?;
+    let same = stage.replicas_agree(keys.min(COMPARED_MAX))?;
     report.targets.push(Limit::holds("all replicas have the same values", same));
     stage.say(&format!("killing node {OTHER}: the quorum now depends on node {VICTIM}"));
     stage.cluster.kill(OTHER);
     let failover = Instant::now();
-    let mut control = Control::new(&stage.cluster);
+    let mut control = stage.probes();
     let what = format!("writes go on after node {OTHER} is killed");
     let goes_on = stage.succeeds("writes", FAILOVER_BOUND, || control.put_probes("without"))?;
     report.figure("failover_seconds", goes_on.then(|| failover.elapsed().as_secs_f64()));
@@ -203,21 +207,20 @@ fn come_back(args: &RejoinArgs, stage: &Stage) -> Fallible<Comeback> {
         let again = stage.cluster.start_node(VICTIM)?;
         resumed = Some(Resumed { had, again });
     }
-    let mut control = Control::new(&stage.cluster);
-    let address = stage.cluster.address(VICTIM);
+    let mut control = stage.probes();
     let mut received = Vec::new();
     stage.cluster.until("a mark in every shard", REJOIN_BOUND, || control.put_probes("back"))?;
     stage.cluster.until("the node to catch up", REJOIN_BOUND, || {
-        look_at_received(&mut control, address, &mut received);
-        control.has_probes(address, "back")
+        look_at_received(&mut *control, &mut received);
+        control.has_probes(VICTIM, "back")
     })?;
     let applied = Instant::now();
     stage.say(&format!("it has applied all entries after {}", duration(applied - started)));
     stage.cluster.until("the node to be readmitted", REJOIN_BOUND, || {
-        look_at_received(&mut control, address, &mut received);
-        match number(&control.info(address)?, RETURNING) {
-            Err(_) | Ok(0) => Ok(()),
-            Ok(count) => Err(format!("{count} of its replicas are recovering")),
+        look_at_received(&mut *control, &mut received);
+        match control.recovery(VICTIM)?.replicas {
+            0 => Ok(()),
+            count => Err(format!("{count} of its replicas are recovering")),
         }
     })?;
     let counts = Instant::now();
@@ -226,12 +229,12 @@ fn come_back(args: &RejoinArgs, stage: &Stage) -> Fallible<Comeback> {
 }
 
 /// Samples the node's received snapshot bytes, unless the last sample is recent.
-fn look_at_received(control: &mut Control, node: SocketAddr, received: &mut Vec<(Instant, u64)>) {
+fn look_at_received(control: &mut dyn Probes, received: &mut Vec<(Instant, u64)>) {
     if received.last().is_some_and(|(at, _)| at.elapsed() < LOOK_EVERY) {
         return;
     }
     // A node that does not answer yet has received nothing.
-    if let Ok(bytes) = control.info(node).and_then(|info| number(&info, RECEIVED)) {
+    if let Some(bytes) = control.recovery(VICTIM).ok().and_then(|it| it.received) {
         received.push((Instant::now(), bytes));
     }
 }

@@ -7,7 +7,9 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use clap::builder::ArgPredicate;
 
+use super::app::{AppChoice, DEFAULT_MIB};
 use super::outcome::Report;
 use super::raw;
 use super::settings::{Common, NEVER_MIB, NEVER_S, Tier};
@@ -30,21 +32,26 @@ const COMPARED_MAX: u32 = 500;
 pub struct RestartArgs {
     /// MiB of log to write
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
+    #[arg(default_value_if("app", ArgPredicate::IsPresent, DEFAULT_MIB))]
     log_mib: u64,
     /// Size of each value in bytes
     #[arg(long, default_value_t = 4096, value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     value_bytes: u32,
     /// Number of distinct keys
     #[arg(long, default_value_t = 4096, value_parser = clap::value_parser!(u32).range(1..=i64::from(KEYS_MAX)))]
+    #[arg(conflicts_with = "app")]
     keys: u32,
     /// Number of nodes
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=9))]
+    #[arg(conflicts_with = "app")]
     nodes: u16,
     /// Number of restarts
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     #[command(flatten)]
     common: Common,
+    #[command(flatten)]
+    app: AppChoice,
 }
 
 impl RestartArgs {
@@ -55,7 +62,12 @@ impl RestartArgs {
             keep_log_s: Some(NEVER_S),
             ..Tier::default()
         };
-        Needs { nodes: self.nodes, node_mib: self.log_mib * 3 / 2 + 512, defaults }
+        Needs {
+            nodes: self.nodes,
+            node_mib: self.log_mib * 3 / 2 + 512,
+            defaults,
+            app: Some(self.app),
+        }
     }
 }
 
@@ -67,17 +79,18 @@ pub fn run(args: &RestartArgs) -> Fallible {
 fn measure(args: &RestartArgs, stage: &Stage, report: &mut Report) -> Fallible {
     // Measure startup with an empty log, which is a fixed cost of every restart.
     let kill_all = || stage.cluster.ids().for_each(|id| stage.cluster.kill(id));
+    stage.catches_up(1, "empty", READY_BOUND)?;
     kill_all();
     let empty = time_start(stage)?;
     stage.start_all()?;
 
-    let writes = (args.log_mib << 20).div_ceil(u64::from(args.value_bytes));
+    let writes = (args.log_mib << 20).div_ceil(u64::from(stage.write_bytes(args.value_bytes)));
     let settings = Settings { in_turn: true, ..stage.load(args.value_bytes, args.keys, 32, 16) };
     stage.say(&format!("writing {} MiB of log, {writes} values", args.log_mib));
     let (from, _) = stage.write(&settings, writes, ("writing the log", "writing"), report)?;
     stage.catches_up(1, "written", READY_BOUND)?;
     kill_all();
-    let values_mib = mib(writes * u64::from(args.value_bytes));
+    let values_mib = mib(writes * u64::from(stage.write_bytes(args.value_bytes)));
 
     let mut table = Table::new(
         "recovery of node 1",
@@ -135,9 +148,13 @@ fn measure(args: &RestartArgs, stage: &Stage, report: &mut Report) -> Fallible {
 }
 
 /// Starts node 1, and returns the time until it serves.
-fn time_start(Stage { cluster, .. }: &Stage) -> Fallible<Duration> {
+fn time_start(stage @ Stage { cluster, .. }: &Stage) -> Fallible<Duration> {
     let began = cluster.start_node(1)?;
     let serves = || cluster.output(1).find(SERVES).ok_or("it is starting".to_owned());
     cluster.until("node 1", READY_BOUND, serves)?;
+    if stage.app.is_some() {
+        // An application may still be applying its log.
+        cluster.until("the replay", READY_BOUND, || stage.probes().has_probes(1, ""))?;
+    }
     Ok(began.elapsed())
 }

@@ -7,15 +7,16 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
+use clap::builder::ArgPredicate;
 
+use super::app::{AppChoice, DEFAULT_MIB};
 use super::control::{Control, number};
 use super::outcome::Report;
 use super::settings::{Common, NEVER_MIB, NEVER_S, Tier};
 use super::spans::{latency_us, no_failures, report_spans};
 use super::stage::{Needs, SETTLE, Stage, around, play};
 use crate::frame::{Fallible, Limit};
-use crate::load::background::{Background, Settings, Span};
-use crate::load::workload::KEYS_MAX;
+use crate::load::background::{Settings, Span};
 use crate::report::{Table, grouped, mib, peak, whole};
 
 /// Number of nodes.
@@ -37,6 +38,7 @@ const VALUE_BYTES_MIN: u32 = 64;
 pub struct SnapshotArgs {
     /// Size of the state, in MiB of values
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
+    #[arg(default_value_if("app", ArgPredicate::IsPresent, DEFAULT_MIB))]
     state_mib: u64,
     /// Size of each value in bytes
     #[arg(long, default_value_t = 4096, value_parser = clap::value_parser!(u32).range(i64::from(VALUE_BYTES_MIN)..=1 << 20))]
@@ -52,14 +54,11 @@ pub struct SnapshotArgs {
     seconds: u64,
     #[command(flatten)]
     common: Common,
+    #[command(flatten)]
+    app: AppChoice,
 }
 
 impl SnapshotArgs {
-    fn keys(&self) -> u32 {
-        let keys = (self.state_mib << 20) / u64::from(self.value_bytes);
-        keys.clamp(1, KEYS_MAX.into()) as u32
-    }
-
     fn needs(&self) -> Needs {
         let defaults = Tier {
             log_memory_mib: Some(64),
@@ -68,7 +67,7 @@ impl SnapshotArgs {
             keep_log_s: Some(NEVER_S),
             ..Tier::default()
         };
-        Needs { nodes: NODES, node_mib: self.state_mib * 8 + 2048, defaults }
+        Needs { nodes: NODES, node_mib: self.state_mib * 8 + 2048, defaults, app: Some(self.app) }
     }
 }
 
@@ -86,15 +85,15 @@ pub fn run(args: &SnapshotArgs) -> Fallible {
 }
 
 fn measure(args: &SnapshotArgs, stage: &Stage, report: &mut Report) -> Fallible {
-    let base = stage.load(args.value_bytes, args.keys(), 32, 8);
-    stage.fill(&base)?;
+    let base = stage.fill_state(args.state_mib, args.value_bytes)?;
     stage.catches_up(1, "filled", SAVE_BOUND)?;
     let rate = match args.rate {
         Some(rate) => rate.into(),
         None => steady_rate(args, stage, &base)?,
     };
     stage.say(&format!("steady load of {} writes per second", grouped(rate.round() as u64)));
-    let load = Background::start(&Settings { rate: Some(rate), ..base })?;
+    let state_mib = mib(u64::from(base.keys) * base.value_bytes as u64);
+    let load = stage.start(&Settings { rate: Some(rate), ..base })?;
     let mut bounds = Vec::new();
     let ending = take_snapshots(args, stage, &mut bounds);
     let phases: Vec<Phase> = bounds
@@ -109,7 +108,10 @@ fn measure(args: &SnapshotArgs, stage: &Stage, report: &mut Report) -> Fallible 
     report.figure("rate", rate);
     ending?;
     load.finish()?;
-    judge(args, stage, &phases, report);
+    judge(state_mib, stage, &phases, report);
+    if let Some(app) = &stage.app {
+        report.targets.push(Limit::holds("all replicas have the same values", app.verify()?));
+    }
     Ok(())
 }
 
@@ -135,7 +137,7 @@ fn take_snapshots(
 /// Measures the cluster's maximum throughput and returns the requested fraction of it.
 fn steady_rate(args: &SnapshotArgs, stage: &Stage, settings: &Settings) -> Fallible<f64> {
     stage.say("measuring the maximum throughput");
-    let load = Background::start(settings)?;
+    let load = stage.start(settings)?;
     let (from, to) = stage.cluster.pass(PROBE_FOR)?;
     let most = load.between(from, to).per_second();
     load.finish()?;
@@ -149,6 +151,10 @@ fn steady_rate(args: &SnapshotArgs, stage: &Stage, settings: &Settings) -> Falli
 /// Requests snapshots from the nodes and waits until all have finished. Returns the start and end
 /// times.
 fn save(stage: &Stage, ids: &[u16]) -> Fallible<(Instant, Instant)> {
+    if let Some(app) = &stage.app {
+        let from = Instant::now();
+        return app.save(ids).map(|()| (from, Instant::now()));
+    }
     let mut control = Control::new(&stage.cluster);
     // `INFO` reports snapshot times in whole seconds, so wait until a new snapshot gets a different
     // time from the previous one.
@@ -193,8 +199,7 @@ fn rss_of(stage: &Stage, phase: &Phase) -> Vec<f64> {
     stage.cluster.ids().map(|id| stage.seen.rss_mib(id, phase.from, phase.to)).collect()
 }
 
-fn judge(args: &SnapshotArgs, stage: &Stage, phases: &[Phase], report: &mut Report) {
-    let state_mib = mib(u64::from(args.keys()) * u64::from(args.value_bytes));
+fn judge(state_mib: f64, stage: &Stage, phases: &[Phase], report: &mut Report) {
     // Each snapshot is compared with the quiet phase just before it.
     for pair in phases.windows(2) {
         let [calm, busy] = pair else { continue };

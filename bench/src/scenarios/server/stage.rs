@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::control::Control;
+use super::app::{AppChoice, RunningApp};
+use super::control::{Control, Probes};
 use super::monitor::Monitor;
 use super::node;
 use super::outcome::Report;
@@ -14,8 +15,8 @@ use super::spans::{self, Figures, latency_text, latency_us};
 use crate::driver::Results;
 use crate::frame::{self, Fallible};
 use crate::load::background::{Background, Settings};
-use crate::load::workload::key_bytes;
-use crate::nodes::{Cluster, ClusterError};
+use crate::load::workload::{KEYS_MAX, key_bytes};
+use crate::nodes::{Cluster, ClusterError, Spec};
 use crate::report::{Table, grouped};
 use crate::scratch::scratch;
 use crate::wait::PARK_MAX;
@@ -46,12 +47,16 @@ pub struct Needs {
     pub node_mib: u64,
     /// Node settings that apply unless the command line overrides them.
     pub defaults: Tier,
+    /// The options for an application, if the scenario can run one.
+    pub app: Option<AppChoice>,
 }
 
 /// A running cluster. The fields are dropped in this order.
 pub struct Stage {
     /// Memory and disk samples of the nodes.
     pub seen: Monitor,
+    /// The application that runs instead of the server.
+    pub app: Option<RunningApp>,
     pub cluster: Arc<Cluster>,
     pub dir: TempDir,
     common: Common,
@@ -66,7 +71,14 @@ pub fn play(
     scenario: impl FnOnce(&Stage, &mut Report) -> Fallible,
 ) -> Fallible {
     let (size, tier) = ((needs.nodes, common.cores, common.shards), common.flags(&needs.defaults));
-    let spec = node::spec(common.server.as_deref(), size, &tier, &common.server_args)?;
+    let app = needs.app.and_then(|it| Some((it.app?, it.storage, it.data)));
+    let spec = match app {
+        Some((name, storage, _)) => {
+            let command = format!("{} {}", storage.child_command(name), tier.join(" "));
+            Spec::own(&command, needs.nodes, common.cores, common.shards)
+        }
+        None => node::spec(common.server.as_deref(), size, &tier, &common.server_args)?,
+    };
     let mut dir = scratch(&common.files.dir)?;
     let free_mib = rustix::fs::statvfs(dir.path()).map(|it| (it.f_bavail * it.f_frsize) >> 20)?;
     let needed_mib = needs.node_mib * u64::from(needs.nodes);
@@ -84,10 +96,18 @@ pub fn play(
     let cluster = Arc::new(Cluster::prepare(&spec, dir.path())?);
     let (dirs, shared) = (cluster.ids().map(|id| cluster.data_dir(id)).collect(), cluster.clone());
     let seen = Monitor::start(dirs, move |id| shared.pid(id));
-    let stage = Stage { seen, cluster, dir, common: common.clone(), begun: Instant::now() };
+    let app = app.map(|(name, _, data)| RunningApp::start(name, data, &cluster)).transpose()?;
+    let stage = Stage { seen, app, cluster, dir, common: common.clone(), begun: Instant::now() };
     let mut report = Report::new(name, [tier, common.server_args.clone()].concat());
     let ending = stage.start_all().and_then(|_| scenario(&stage, &mut report));
     let ending = ending.and_then(|()| Ok(stage.cluster.check()?));
+    if let Some(app) = &stage.app {
+        let bytes = app.load.command_bytes();
+        let mut table = Table::new("the application", &[]);
+        table.row(["mean size of a command".to_owned(), format!("{bytes} B")]);
+        report.tables.push(table);
+        report.figure("command_bytes", bytes);
+    }
     drop(stage);
     report.tables.iter().for_each(Table::print);
     frame::conclude(&report, ending.and(report.verdict()))
@@ -107,7 +127,7 @@ impl Stage {
 
     /// Waits until every shard has acknowledged a write. Returns the first and the last time.
     pub fn wait_ready(&self) -> Fallible<(Instant, Instant)> {
-        let (mut control, mut first) = (Control::new(&self.cluster), None);
+        let (mut control, mut first) = (self.probes(), None);
         for shard in 0..self.common.shards {
             let what = format!("a write to shard {shard}");
             self.cluster.until(&what, READY_BOUND, || control.put_probe(shard, "ready"))?;
@@ -115,6 +135,33 @@ impl Stage {
         }
         let last = Instant::now();
         Ok((first.unwrap_or(last), last))
+    }
+
+    pub fn probes(&self) -> Box<dyn Probes + '_> {
+        match &self.app {
+            Some(app) => Box::new(app),
+            None => Box::new(Control::new(&self.cluster)),
+        }
+    }
+
+    /// Returns the size of a write: that of the application's commands, or else `value_bytes`.
+    pub fn write_bytes(&self, value_bytes: u32) -> u32 {
+        self.app.as_ref().map_or(value_bytes, |app| app.load.command_bytes() as u32)
+    }
+
+    /// Starts a load. An application chooses its own keys and values.
+    pub fn start(&self, settings: &Settings) -> Fallible<Background> {
+        let Some(app) = &self.app else { return Background::start(settings) };
+        let (load, in_flight) = (app.load.clone(), settings.clients * settings.pipeline as u32);
+        Ok(Background::spawn(settings, in_flight, move |plan, mark| load.run(0, plan, mark)))
+    }
+
+    /// Writes a state of `mib`, and returns a load for it.
+    pub fn fill_state(&self, mib: u64, value_bytes: u32) -> Fallible<Settings> {
+        let bytes = self.write_bytes(value_bytes);
+        let keys = ((mib << 20) / u64::from(bytes)).clamp(1, KEYS_MAX.into());
+        let load = self.load(bytes, keys as u32, 32, 8);
+        self.fill(&load).map(|()| load)
     }
 
     /// Returns an endless closed loop. The command line overrides `clients` and `pipeline`.
@@ -139,9 +186,9 @@ impl Stage {
         let window = (FILL_WINDOW_BYTES / load.value_bytes as u32).max(1);
         let (clients, keys) = (window.min(FILL_MAX), load.keys.into());
         let (pipeline, requests) = ((window / clients).min(FILL_MAX) as usize, Some(keys));
-        self.say(&format!("filling {keys} keys with {} bytes each", load.value_bytes));
+        self.say(&format!("filling the state with {keys} writes of {} bytes", load.value_bytes));
         let settings = Settings { clients, pipeline, requests, in_turn: true, ..load.clone() };
-        let load = Background::start(&settings)?;
+        let load = self.start(&settings)?;
         self.run_to_end(&load, keys, |_| {})?;
         complete(&load.finish()?, keys)
     }
@@ -189,7 +236,7 @@ impl Stage {
         report: &mut Report,
     ) -> Fallible<(Instant, Instant)> {
         let from = Instant::now();
-        let load = Background::start(&Settings { requests: Some(writes), ..load.clone() })?;
+        let load = self.start(&Settings { requests: Some(writes), ..load.clone() })?;
         let (ending, to) = (self.run_to_end(&load, writes, |_| {}), Instant::now());
         let outcome = load.finish()?;
         let figures = Figures::from(&outcome);
@@ -200,10 +247,10 @@ impl Stage {
 
     /// Writes `mark` to every shard, and waits until node `id` has applied it in all of them.
     pub fn catches_up(&self, id: u16, mark: &str, bound: Duration) -> Fallible {
-        let (mut control, address) = (Control::new(&self.cluster), self.cluster.address(id));
+        let mut control = self.probes();
         self.cluster.until("a mark in every shard", bound, || control.put_probes(mark))?;
         let what = format!("node {id} to catch up");
-        Ok(self.cluster.until(&what, bound, || control.has_probes(address, mark))?)
+        Ok(self.cluster.until(&what, bound, || control.has_probes(id, mark))?)
     }
 
     /// Returns whether `poll` succeeds within `bound`.
@@ -223,8 +270,11 @@ impl Stage {
     }
 
     /// Returns whether all replicas have the same values for the first `keys` keys of the load.
-    /// Waits briefly for replicas that are still applying.
+    /// Waits briefly for replicas that are still applying. An application is verified as a whole.
     pub fn replicas_agree(&self, keys: u32) -> Fallible<bool> {
+        if let Some(app) = &self.app {
+            return app.verify();
+        }
         let mut control = Control::new(&self.cluster);
         for key in (0..keys).map(key_bytes) {
             let compare = || {

@@ -1,0 +1,36 @@
+//! Runs the bank and the shop on child processes.
+
+use crate::store::run_line;
+
+#[test]
+fn the_shop_is_loaded_and_verified_on_disk() {
+    let (output, found) = run_line(
+        "app shop --processes --nodes 1 --on-disk --store-memory-mib 8 --feed --accounts 4 \
+         --requests 60 --seconds 600 --warmup 0",
+    );
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(found["applied"], found["committed_ever"]);
+    assert!(found["ok"] == 60 && found["reads"].as_u64() > Some(0), "{found}");
+}
+
+#[test]
+fn a_scenario_restarts_an_application_and_verifies_it() {
+    let (output, found) =
+        run_line("scenario restart --app bank --accounts 4 --shards 2 --log-mib 1 --rounds 1");
+    // The exit code depends on whether so short a log measurably delays the start.
+    assert_eq!(found["targets"][1]["met"], true, "{output:?}");
+}
+
+#[test]
+fn options_that_would_have_no_effect_are_refused() {
+    for (line, cause) in [
+        ("app bank --batch 2", "omit --batch"),
+        ("app bank --store-memory-mib 8", "--on-disk"),
+        ("scenario snapshot --on-disk", "--app"),
+        ("scenario rejoin --app shop --value-bytes 100", "cannot be used with"),
+    ] {
+        let (output, _) = run_line(line);
+        let is_explained = String::from_utf8_lossy(&output.stderr).contains(cause);
+        assert!(output.status.code() == Some(2) && is_explained, "{output:?}");
+    }
+}
