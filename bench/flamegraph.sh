@@ -12,5 +12,5 @@ perf record --quiet --all-cpus --freq 997 -g --kernel-callchains --output "$samp
   perf script -i "$samples" --no-inline | inferno-collapse-perf | sed 's/;/;kernel;/'
   perf script -i "$samples" --no-inline --hide-call-graph -F comm,period,ip,sym |
     awk '$3 !~ /^ffff/ { thread = $1; period = $2; $1 = $2 = $3 = ""; gsub(/^ +|;/, ""); print thread ";user;" $0, period }'
-} | grep -E '^(coracle|iou-|load|bench|wal)' | sed -E 's/^([a-z-]*[a-z])[-0-9]*;/\1;/' |
+} | grep -E '^(coracle|store|iou-|load|bench|wal)' | sed -E 's/^([a-z-]*[a-z])[-0-9]*;/\1;/' |
   inferno-flamegraph --minwidth 0.6 --deterministic --title "${*:3}" >"$1"
