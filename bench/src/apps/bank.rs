@@ -1,10 +1,10 @@
 //! A bank. A transfer refuses a repeated id, changes two accounts, and stores itself.
 
-use coracle::{Context, Emits, Machine, Shard, Table, Tables};
+use coracle::{Context, Emits, Machine, Prefetch, Shard, Table, Tables};
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Application, Audit, PAGE_ROWS, check_equal};
+use super::{Application, Audit, PAGE_ROWS, check_equal, prefetches};
 use crate::frame::Fallible;
 use crate::wait::answer;
 
@@ -77,6 +77,16 @@ impl Machine for Bank {
                 Ok(row.debits)
             }
             Command::Transfer(transfer) => self.transfer(cx, &transfer),
+        }
+    }
+
+    fn prefetch(command: &Command, rows: &mut Prefetch<'_>) {
+        if let Command::Transfer(transfer) = command
+            && prefetches()
+        {
+            rows.row(TRANSFERS, &transfer.id);
+            rows.row(ACCOUNTS, &transfer.from);
+            rows.row(ACCOUNTS, &transfer.to);
         }
     }
 

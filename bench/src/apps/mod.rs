@@ -8,6 +8,8 @@ pub mod options;
 pub mod shop;
 pub mod workload;
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use coracle::{Emits, Shard};
 use fastrand::Rng;
 
@@ -15,6 +17,13 @@ use crate::frame::Fallible;
 
 /// Rows that one query of an audit reads.
 const PAGE_ROWS: usize = 1000;
+
+/// Set by `--no-prefetch`. It applies to the process, because `Machine::prefetch` has no `self`.
+static NO_PREFETCH: AtomicBool = AtomicBool::new(false);
+
+fn prefetches() -> bool {
+    !NO_PREFETCH.load(Ordering::Relaxed)
+}
 
 /// A machine, with the requests of its load.
 pub trait Application: Emits<Error = String> + Send {

@@ -1,9 +1,12 @@
 //! The options that choose an application, its storage and its data.
 
+use std::sync::atomic::Ordering;
+
 use clap::{Args, ValueEnum, value_parser};
 use coracle::{App, Kind};
 use serde::Serialize;
 
+use super::NO_PREFETCH;
 use super::bank::Bank;
 use super::shop::Shop;
 
@@ -34,11 +37,15 @@ pub struct Storage {
     #[arg(long, value_name = "MIB", requires = "on_disk", help_heading = "Application")]
     #[arg(value_parser = value_parser!(u64).range(1..=1 << 20))]
     store_memory_mib: Option<u64>,
+    /// Read rows from the disk one by one, without the hints of `Machine::prefetch`
+    #[arg(long, requires = "on_disk", help_heading = "Application")]
+    no_prefetch: bool,
 }
 
 impl Storage {
     /// Defines the application with `shards` fixed shards.
     pub fn define(self, name: Name, shards: u32) -> App {
+        NO_PREFETCH.store(self.no_prefetch, Ordering::Relaxed);
         let kind = match (name, self.on_disk) {
             (Name::Bank, false) => Kind::of::<Bank>(),
             (Name::Bank, true) => Kind::on_disk::<Bank>(),
@@ -54,6 +61,7 @@ impl Storage {
         let mut words = vec![format!("node server --app {}", name.as_str())];
         words.extend(self.on_disk.then(|| "--on-disk".to_owned()));
         words.extend(self.store_memory_mib.map(|mib| format!("--store-memory-mib {mib}")));
+        words.extend(self.no_prefetch.then(|| "--no-prefetch".to_owned()));
         words.join(" ")
     }
 }

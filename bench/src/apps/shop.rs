@@ -2,11 +2,11 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
-use coracle::{Context, Emits, Machine, Shard, Table, Tables};
+use coracle::{Context, Emits, Machine, Prefetch, Shard, Table, Tables};
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Application, Audit, PAGE_ROWS, check_equal};
+use super::{Application, Audit, PAGE_ROWS, check_equal, prefetches};
 use crate::frame::Fallible;
 use crate::wait::answer;
 
@@ -141,6 +141,21 @@ impl Machine for Shop {
         }
         cx.insert(CUSTOMERS, &email, &customer)?;
         Ok(Reply::Visits(customer.visits))
+    }
+
+    fn prefetch(command: &Command, rows: &mut Prefetch<'_>) {
+        if !prefetches() {
+            return;
+        }
+        match command {
+            Command::Place { email, id, .. } => {
+                rows.row(CUSTOMERS, email);
+                rows.row(ORDERS, id);
+            }
+            Command::Register { email, .. } | Command::Collect { email } => {
+                rows.row(CUSTOMERS, email)
+            }
+        }
     }
 
     fn query(&self, tables: &Tables, query: Query) -> Result<Reply, String> {
