@@ -7,6 +7,8 @@ mod hash;
 mod legacy;
 mod limits;
 mod loss;
+mod outline;
+mod stack;
 mod steps;
 mod stored;
 #[cfg(test)]
@@ -24,9 +26,10 @@ use self::decode::{Decoder, Dialect};
 use self::encode::{Found, encode};
 use self::hash::Hasher;
 use self::limits::{
-    REASON_CHARS_MAX, REQUEST_DEPTH_MAX, SCRATCH_BYTES_MAX, SHALLOW_DEPTH, STATE_DEPTH_MAX,
-    with_stack,
+    REASON_CHARS_MAX, REQUEST_DEPTH_MAX, SCRATCH_BYTES_MAX, SHALLOW_DEPTH, STATE_DEPTH_MAX, deeper,
 };
+pub(super) use self::stack::NO_STACK;
+use self::stack::{catch_no_stack, resume_no_stack, try_with_stack, with_stack};
 pub(super) use self::steps::Encoding;
 pub(crate) use self::stored::digest_stored;
 use crate::client::ClientError;
@@ -75,7 +78,7 @@ impl Form {
 }
 
 /// Encodes a value into the empty `bytes`. An error leaves a part of it there.
-#[inline]
+#[cfg_attr(not(debug_assertions), inline(always))]
 fn put_compact(value: &impl Serialize, bytes: &mut Vec<u8>, form: Form) -> Result<Found, String> {
     debug_assert!(bytes.is_empty(), "the version must be the first byte");
     bytes.push(PLAIN);
@@ -87,28 +90,37 @@ fn put_compact(value: &impl Serialize, bytes: &mut Vec<u8>, form: Form) -> Resul
 }
 
 /// Replaces the result of [`put_compact`] with the text form, if the value needs that.
-#[inline]
-fn settle_form<T>(value: &T, bytes: &mut Vec<u8>, found: Found) -> Found
+#[cfg_attr(not(debug_assertions), inline(always))]
+fn settle_form<T>(value: &T, bytes: &mut Vec<u8>, found: &mut Found)
 where
     T: Serialize + DeserializeOwned,
 {
-    if found.may_need_text.get()
-        && let Some((text, found)) = forms::better_text(value, &bytes[1..], REQUEST_DEPTH_MAX)
-    {
-        *bytes = [&[TEXT], &text[..]].concat();
-        return found;
+    if found.may_need_text.get() {
+        prefer_text(value, bytes, found);
     }
-    found
+}
+
+#[cold]
+fn prefer_text<T: Serialize + DeserializeOwned>(value: &T, bytes: &mut Vec<u8>, found: &mut Found) {
+    if let Some((text, in_text)) = forms::better_text(value, &bytes[1..], REQUEST_DEPTH_MAX) {
+        bytes.clear();
+        bytes.push(TEXT);
+        bytes.extend_from_slice(&text);
+        *found = in_text;
+    }
 }
 
 /// Encodes a command or query into the empty `bytes`. An error leaves a part of it there.
+#[inline]
 fn put_request<T>(value: &T, bytes: &mut Vec<u8>) -> Result<(), String>
 where
     T: Serialize + DeserializeOwned,
 {
-    let found = put_compact(value, bytes, Form::Compact)?;
-    settle_form(value, bytes, found);
-    Ok(())
+    catch_no_stack(|| {
+        let mut found = put_compact(value, bytes, Form::Compact)?;
+        settle_form(value, bytes, &mut found);
+        Ok(())
+    })
 }
 
 #[cfg(any(test, feature = "internals"))]
@@ -128,24 +140,28 @@ pub(super) enum Readers {
     Clients,
 }
 
-/// Encodes a value that can be read back. Any other would later suspend all replicas, or stop
-/// readers.
-pub(super) fn encode_effect<T>(value: &T, form: Form, readers: Readers) -> Result<Vec<u8>, String>
+/// Encodes a value into the empty `bytes`, and checks that it can be read back. Any other would
+/// later suspend all replicas, or stop readers. An error may leave a part of it there.
+pub(super) fn put_effect<T>(
+    value: &T,
+    form: Form,
+    readers: Readers,
+    bytes: &mut Vec<u8>,
+) -> Result<(), String>
 where
     T: Serialize + DeserializeOwned,
 {
-    let mut bytes = Vec::new();
-    let mut found = put_compact(value, &mut bytes, form)?;
-    let is_settled = found.may_need_text.get() && forms::unbuffered::<T>(&bytes).is_some();
+    let mut found = put_compact(value, bytes, form)?;
+    let is_settled = found.may_need_text.get() && forms::unbuffered::<T>(bytes).is_some();
     if form != Form::Original {
         if !is_settled {
-            found = settle_form(value, &mut bytes, found);
+            settle_form(value, bytes, &mut found);
         }
         if readers == Readers::Replicas && found.tuple && !found.sequence {
             bytes[0] |= ORDERED;
         }
     }
-    if is_settled { Ok(bytes) } else { decode_request::<T>(&bytes).map(|_| bytes) }
+    if is_settled { Ok(()) } else { decode_request::<T>(bytes).map(drop) }
 }
 
 /// Encodes `request` and passes it to `send`, without an allocation. No code of the application
@@ -155,16 +171,23 @@ pub(crate) fn with_request<T>(
     request: &(impl Serialize + DeserializeOwned),
     send: impl FnOnce(&mut Vec<u8>) -> T,
 ) -> Result<T, ClientError> {
+    with_scratch(|bytes| put_request(request, bytes).map(|()| send(bytes)))
+        .map_err(ClientError::Unencodable)
+}
+
+/// Calls `run` with an empty buffer that the thread reuses.
+#[inline]
+fn with_scratch<T>(run: impl FnOnce(&mut Vec<u8>) -> T) -> T {
     thread_local! {
         static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
     }
     let mut bytes = SCRATCH.try_with(Cell::take).unwrap_or_default();
-    let sent = put_request(request, &mut bytes).map(|()| send(&mut bytes));
+    let result = run(&mut bytes);
     if bytes.capacity() <= SCRATCH_BYTES_MAX {
         bytes.clear();
         let _ = SCRATCH.try_with(|scratch| scratch.set(bytes));
     }
-    sent.map_err(ClientError::Unencodable)
+    result
 }
 
 /// Decodes a command or query. Fails if `T` would lose a part of it.
@@ -183,7 +206,7 @@ pub(super) fn decode_unchecked<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, S
 
 /// Encodes a snapshot, and checks that it decodes to the same state.
 pub(super) fn encode_state<M: Serialize + DeserializeOwned>(state: &M) -> Result<Vec<u8>, String> {
-    with_stack(STATE_DEPTH_MAX, || {
+    try_with_stack(SHALLOW_DEPTH, || {
         let encode = |form| {
             let mut bytes = vec![PLAIN];
             let found = encode(state, &mut bytes, form, STATE_DEPTH_MAX)?;
@@ -193,25 +216,28 @@ pub(super) fn encode_state<M: Serialize + DeserializeOwned>(state: &M) -> Result
     })
 }
 
-/// Like [`encode_state`], and cheaper for a state that is shallow or still has the encoding `before`.
+/// Like [`encode_state`], and cheaper for a state that is shallow. Returns `None` if it still has
+/// the encoding `before`.
 #[cfg(feature = "store")]
 pub(crate) fn encode_changed_state<M: Serialize + DeserializeOwned>(
     state: &M,
     before: &[u8],
-) -> Result<Vec<u8>, String> {
-    let reads_back =
-        |it: &[u8]| decode_request::<M>(it).is_ok_and(|it| digest(&it) == digest(state));
-    let mut bytes = Vec::new();
-    let Ok(found) = put_compact(state, &mut bytes, Form::Compact) else {
-        return encode_state(state);
-    };
-    let is_settled =
-        || forms::unbuffered::<M>(&bytes).is_some_and(|it| digest(&it) == digest(state));
-    if bytes == before || found.may_need_text.get() && is_settled() {
-        return Ok(bytes);
-    }
-    settle_form(state, &mut bytes, found);
-    if bytes == before || reads_back(&bytes) { Ok(bytes) } else { encode_state(state) }
+) -> Result<Option<Vec<u8>>, String> {
+    let is_same = |copy: M| digest(&copy) == digest(state);
+    with_scratch(|bytes| {
+        let is_valid = put_compact(state, bytes, Form::Compact).is_ok_and(|mut found| {
+            let is_settled = || forms::unbuffered(bytes).is_some_and(is_same);
+            if bytes == before || found.may_need_text.get() && is_settled() {
+                return true;
+            }
+            settle_form(state, bytes, &mut found);
+            bytes == before || decode_request(bytes).is_ok_and(is_same)
+        });
+        if is_valid {
+            return Ok((bytes != before).then(|| bytes.clone()));
+        }
+        Ok(Some(encode_state(state)?).filter(|bytes| bytes != before))
+    })
 }
 
 /// An encoded state that has not been read back, and whose format version is not decided yet.
@@ -240,9 +266,10 @@ impl Unchecked {
     pub fn check<M: Serialize + DeserializeOwned>(self) -> Result<Vec<u8>, String> {
         let Self { compact: Encoded { mut bytes, found, expected }, text } = self;
         let expected_text = text.as_ref().map(|text| text.expected);
+        let depth = found.depth().max(text.as_ref().map_or(0, |text| text.found.depth()));
         // Returns whether the text form of the copy is right too.
         let read_back = |bytes: &[u8]| {
-            let copy: M = decode_state(bytes).map_err(|reason| {
+            let copy: M = read_exact(bytes, STATE_DEPTH_MAX).map_err(|reason| {
                 format!("it cannot be decoded from its own encoding: {reason}")
             })?;
             if digest(&copy) != expected {
@@ -253,7 +280,7 @@ impl Unchecked {
             Ok(expected_text.is_none_or(|it| digest_in(&copy, Form::Text) == it))
         };
         // Dropping the decoded copies is recursive too.
-        with_stack(STATE_DEPTH_MAX, || {
+        try_with_stack(depth, || {
             let is_plain = !found.some_tag
                 && (!found.maybe_extended
                     || legacy::read::<M>(&bytes[1..], legacy::STATE_DEPTH_MAX)
@@ -277,7 +304,7 @@ impl Unchecked {
 
 /// Decodes a snapshot. Fails if `M` would lose a part of it.
 pub(super) fn decode_state<M: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<M, String> {
-    read_exact(bytes, STATE_DEPTH_MAX)
+    catch_no_stack(|| read_exact(bytes, STATE_DEPTH_MAX))
 }
 
 /// Returns whether an encoded request or state has a version that Coracle 0.2 does not read.
@@ -302,7 +329,7 @@ pub(crate) fn digest(value: &impl Serialize) -> Option<u64> {
 pub(super) fn digest_in(value: &impl Serialize, form: Form) -> Option<u64> {
     let mut hasher = Hasher::default();
     let hash = AssertUnwindSafe(|| encode(value, &mut hasher, form, STATE_DEPTH_MAX));
-    catch_unwind(hash).ok()?.ok()?;
+    catch_unwind(hash).map_err(resume_no_stack).ok()?.ok()?;
     Some(hasher.finish())
 }
 
@@ -349,8 +376,10 @@ pub(super) fn put_plain_result(
     if needs_upgrade(reply) {
         reply.truncate(2);
         reply[0] = PLAIN;
+        let found = encode(result, &mut Hasher::default(), Form::Original, STATE_DEPTH_MAX);
+        let depth = found.map_or(STATE_DEPTH_MAX, |found| found.depth());
         // The value has just been encoded, and a truncated reply would only be reported as lost.
-        let _ = with_stack(STATE_DEPTH_MAX, || match result {
+        let _ = with_stack(depth, || match result {
             Ok(value) => ciborium::into_writer(value, reply.writer()),
             Err(error) => ciborium::into_writer(error, reply.writer()),
         });
@@ -410,59 +439,73 @@ fn read_exact<T: Serialize + DeserializeOwned>(
 }
 
 fn read_lenient<T: DeserializeOwned>(bytes: &[u8], dialect: Dialect) -> Result<T, String> {
-    read(bytes, dialect, STATE_DEPTH_MAX, |_, _| Ok(()))
+    catch_no_stack(|| read(bytes, dialect, STATE_DEPTH_MAX, |_, _| Ok(())))
 }
 
 /// Decodes a value that passes `check`. Most values take one attempt, on the caller's stack.
 #[inline]
 fn read<T: DeserializeOwned>(
     bytes: &[u8],
-    mut dialect: Dialect,
+    dialect: Dialect,
     depth_max: usize,
     check: impl Fn(&T, &Decoder<'_>) -> Result<(), Reason>,
 ) -> Result<T, String> {
-    let mut depth = SHALLOW_DEPTH;
+    let mut decoder = Decoder::new(bytes, dialect, SHALLOW_DEPTH);
     loop {
-        let mut decoder = Decoder::new(bytes, dialect, depth);
+        let depth = decoder.depth.max;
         let attempt = || decoder.read().and_then(|value| check(&value, &decoder).map(|()| value));
-        let reason = match with_stack(depth, || catch_panic(attempt)) {
+        match with_stack(depth, || catch_panic(attempt)) {
             Ok(value) => return Ok(value),
-            Err(reason) => reason,
-        };
-        if decoder.depth.was_exceeded && depth < depth_max {
-            depth = depth_max;
-        } else if decoder.seen.untyped_null && !dialect.null_is_unit {
-            dialect.null_is_unit = true;
-        } else {
-            // Malformed input explains more than the type mismatch that it causes.
-            let malformed = Decoder::new(bytes, dialect, depth_max).read::<IgnoredAny>().err();
-            return Err(malformed.unwrap_or(reason).into());
+            Err(reason) => prepare_retry(&mut decoder, depth_max, reason)?,
         }
     }
+}
+
+/// Resets a decoder that has failed, or returns the error if no other attempt can succeed.
+#[cold]
+fn prepare_retry(
+    decoder: &mut Decoder<'_>,
+    depth_max: usize,
+    reason: Reason,
+) -> Result<(), String> {
+    let (bytes, mut dialect, mut depth) = (decoder.input, decoder.dialect, decoder.depth.max);
+    if decoder.depth.was_exceeded && depth < depth_max {
+        depth = deeper(depth).min(depth_max);
+    } else if decoder.seen.untyped_null && !dialect.null_is_unit {
+        dialect.null_is_unit = true;
+    } else {
+        // Malformed input explains more than the type mismatch that it causes.
+        let malformed = Decoder::new(bytes, dialect, depth_max).read::<IgnoredAny>().err();
+        return Err(malformed.unwrap_or(reason).into());
+    }
+    *decoder = Decoder::new(bytes, dialect, depth);
+    Ok(())
 }
 
 /// Keeps a panic in an application's `Deserialize` from stopping every replica of the shard.
 #[inline]
 fn catch_panic<T>(run: impl FnOnce() -> Result<T, Reason>) -> Result<T, Reason> {
-    catch_unwind(AssertUnwindSafe(run))
-        .unwrap_or_else(|_| Err(Reason::new("its `Deserialize` implementation panicked")))
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
+        resume_no_stack(panic);
+        Err(Reason::new("its `Deserialize` implementation panicked"))
+    })
 }
 
-/// Why a value cannot be encoded or decoded.
+/// Why a value cannot be encoded or decoded. It is one word, so that results fit into registers.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Reason(Box<str>);
+struct Reason(Box<Box<str>>);
 
 impl Reason {
     #[cold]
     fn new(text: impl Display) -> Self {
-        Self(text.to_string().chars().take(REASON_CHARS_MAX).collect())
+        Self(Box::new(text.to_string().chars().take(REASON_CHARS_MAX).collect()))
     }
 }
 
 impl From<Reason> for String {
     fn from(reason: Reason) -> Self {
-        reason.0.into()
+        (*reason.0).into()
     }
 }
 

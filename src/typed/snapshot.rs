@@ -185,7 +185,7 @@ impl<M: Machine> SnapshotStream for Stream<M> {
             Stage::Encoded(encoded) => self.start_check(encoded.map_err(abandon::<M>)?),
             Stage::Checking(mut result) => match result.try_recv() {
                 Ok(Some(checked)) => {
-                    self.needs_core.set(checked.is_err());
+                    self.needs_core.set(checked.as_ref().is_err_and(|it| it != format::NO_STACK));
                     Stage::Writing(accept::<M>(checked, self.readable)?)
                 }
                 Ok(None) => {

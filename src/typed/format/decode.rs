@@ -1,19 +1,34 @@
 //! A CBOR deserializer that notes where a type may have dropped a part of its input.
 //!
 //! It converts between CBOR and serde types as ciborium does, so stored values keep their meaning.
+//!
+//! Each method first looks for the item that the encoder writes for its type, and leaves all others
+//! to a general function that is not inlined.
 
 use std::borrow::Cow;
-use std::mem::take;
+use std::mem::{replace, take};
+use std::slice;
 
 use ciborium_ll::{Header, simple, tag};
 use serde::de::value::{SeqDeserializer, StrDeserializer};
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, Unexpected, Visitor};
 
-use super::limits::{Depth, Level, descend};
+use super::limits::{COMPARED_VARIANTS_MAX, Depth, Level, UNCHECKED_TYPE_BYTES_MAX};
+use super::stack::descend;
 use super::{PLAIN, Reason, SOME_TAG, TAG_ENUM, TAGGED, TEXT, UNTAGGED};
 
 type Result<T> = std::result::Result<T, Reason>;
 type Name = &'static str;
+type Names = slice::Iter<'static, Name>;
+
+// The major types of CBOR, as the first byte of a header has them.
+const POSITIVE: u8 = 0;
+const NEGATIVE: u8 = 1 << 5;
+const STRING: u8 = 3 << 5;
+const ARRAY: u8 = 4 << 5;
+const MAP: u8 = 5 << 5;
+const TAG: u8 = 6 << 5;
+const SIMPLE: u8 = 7 << 5;
 
 const TRUNCATED: &str = "it is truncated";
 const SURPLUS: &str = "it has more data than the type takes";
@@ -57,6 +72,8 @@ pub(super) struct Decoder<'de> {
     /// How many more elements the input can hold. Collections reserve memory for the lengths that
     /// the input claims, so their sum must not exceed its size.
     elements_left: usize,
+    /// The fields and aliases of the current struct, after the last one that was read.
+    fields: Names,
     is_skipping: bool,
     /// Whether the type asked for the number of the next tag.
     wants_tag: bool,
@@ -72,6 +89,7 @@ impl<'de> Decoder<'de> {
             seen: Seen::default(),
             rest: input,
             elements_left: input.len(),
+            fields: [].iter(),
             is_skipping: false,
             wants_tag: false,
         }
@@ -87,8 +105,14 @@ impl<'de> Decoder<'de> {
         if self.rest.is_empty() { Ok(value) } else { Err(Reason::new(SURPLUS)) }
     }
 
+    #[inline]
     pub fn offset(&self) -> usize {
         self.input.len() - self.rest.len()
+    }
+
+    /// Continues at an offset within the input.
+    pub fn seek(&mut self, offset: usize) {
+        self.rest = &self.input[offset..];
     }
 
     #[inline]
@@ -101,18 +125,7 @@ impl<'de> Decoder<'de> {
     #[inline(always)]
     fn common_header(&mut self) -> Option<Header> {
         let (&first, rest) = self.rest.split_first()?;
-        let (number, rest) = match first & 31 {
-            small @ ..24 => (small.into(), rest),
-            24 => rest.split_first().map(|(it, rest)| ((*it).into(), rest))?,
-            25 => {
-                rest.split_first_chunk().map(|(it, rest)| (u16::from_be_bytes(*it).into(), rest))?
-            }
-            26 => {
-                rest.split_first_chunk().map(|(it, rest)| (u32::from_be_bytes(*it).into(), rest))?
-            }
-            27 => rest.split_first_chunk().map(|(it, rest)| (u64::from_be_bytes(*it), rest))?,
-            _ => return None,
-        };
+        let (number, rest) = split_number(first & 31, rest)?;
         let length = Some(usize::try_from(number).ok()?);
         let header = match first >> 5 {
             0 => Header::Positive(number),
@@ -126,6 +139,44 @@ impl<'de> Decoder<'de> {
         };
         self.rest = rest;
         Some(header)
+    }
+
+    /// Reads the next byte if it is `byte`.
+    #[cfg_attr(not(debug_assertions), inline(always))]
+    fn skip(&mut self, byte: u8) -> bool {
+        match self.rest {
+            [first, rest @ ..] if *first == byte => self.rest = rest,
+            _ => return false,
+        }
+        true
+    }
+
+    /// Reads the next header if it has the type `major` and a number that fits `N`.
+    #[cfg_attr(not(debug_assertions), inline(always))]
+    fn number<N: TryFrom<u64>>(&mut self, major: u8) -> Option<N> {
+        let (first, rest) = self.rest.split_first()?;
+        let (number, rest) = split_number(first ^ major, rest)?;
+        let number = number.try_into().ok()?;
+        self.rest = rest;
+        Some(number)
+    }
+
+    /// Reads the next item if it is a short string among `names`, which saves checking its UTF-8.
+    /// Also returns the names after it.
+    ///
+    /// The position of a name does not identify a field or variant, since aliases are listed too.
+    #[cfg_attr(not(debug_assertions), inline(always))]
+    fn known_name(&mut self, mut names: Names) -> Option<(Name, Names)> {
+        let (first, rest) = self.rest.split_first()?;
+        let len = Some(usize::from(*first).wrapping_sub(STRING.into())).filter(|len| *len < 24)?;
+        let (text, rest) = rest.split_at_checked(len)?;
+        loop {
+            let name = *names.next()?;
+            if name.len() == len && is_same_name(name.as_bytes(), text) {
+                self.rest = rest;
+                return Some((name, names));
+            }
+        }
     }
 
     fn any_header(&mut self) -> Result<Header> {
@@ -191,16 +242,130 @@ impl<'de> Decoder<'de> {
         self.common_header().map_or_else(|| self.tagged_item(), Ok)
     }
 
-    #[inline(always)]
-    fn next_integer<N: TryFrom<u128> + TryFrom<i128>>(&mut self) -> Result<N> {
-        let header = match self.common_header() {
-            Some(Header::Positive(number)) => {
-                return N::try_from(u128::from(number)).map_err(|_| Reason::new(OUT_OF_RANGE));
-            }
-            Some(header) => header,
-            None => self.tagged_item()?,
-        };
+    #[cfg_attr(not(debug_assertions), inline(always))]
+    fn unsigned<N: From<u64> + TryFrom<u128> + TryFrom<i128>>(&mut self) -> Result<N> {
+        match self.number::<u64>(POSITIVE) {
+            Some(number) => Ok(number.into()),
+            None => self.any_integer(),
+        }
+    }
+
+    #[inline]
+    fn signed<N: From<i64> + TryFrom<u128> + TryFrom<i128>>(&mut self) -> Result<N> {
+        match self.number(POSITIVE).or_else(|| self.number(NEGATIVE).map(|it: i64| !it)) {
+            Some(number) => Ok(number.into()),
+            None => self.any_integer(),
+        }
+    }
+
+    #[cold]
+    fn any_integer<N: TryFrom<u128> + TryFrom<i128>>(&mut self) -> Result<N> {
+        let header = self.item()?;
         self.integer(header)
+    }
+
+    #[cold]
+    fn any_bool(&mut self) -> Result<bool> {
+        match self.item()? {
+            Header::Simple(value @ (simple::FALSE | simple::TRUE)) => Ok(value == simple::TRUE),
+            other => Err(mismatch(other, "bool")),
+        }
+    }
+
+    #[cold]
+    fn any_map(&mut self) -> Result<Option<usize>> {
+        match self.item()? {
+            Header::Map(len) => Ok(len),
+            other => Err(mismatch(other, "map")),
+        }
+    }
+
+    fn next_text(&mut self) -> Result<Cow<'de, str>> {
+        match self.number(STRING) {
+            Some(len) => {
+                let offset = self.offset();
+                let bytes = self.rest.split_off(..len).ok_or_else(|| Reason::new(TRUNCATED))?;
+                str::from_utf8(bytes).map(Cow::from).map_err(|_| invalid(offset))
+            }
+            None => match self.item()? {
+                header @ Header::Text(_) => self.text(header),
+                other => Err(mismatch(other, "string")),
+            },
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn any_identifier<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value> {
+        match self.item()? {
+            header @ (Header::Text(_) | Header::Bytes(_)) => self.visit(header, visitor),
+            // The key of a flattened map.
+            header if self.dialect.is_text => self.visit(header, visitor),
+            other => Err(mismatch(other, "a name")),
+        }
+    }
+
+    /// Reads a null or the tag of a `Some`, if there is one. Returns whether a value follows.
+    #[inline]
+    fn option(&mut self) -> Result<bool> {
+        match self.rest {
+            // An integer, string or collection, whose header is complete.
+            [first @ ..TAG, rest @ ..] if split_number(first & 31, rest).is_some() => Ok(true),
+            _ => Ok(!self.skip(SIMPLE | simple::NULL) && self.any_option()?),
+        }
+    }
+
+    fn any_option(&mut self) -> Result<bool> {
+        let start = self.rest;
+        match self.header()? {
+            Header::Simple(simple::NULL | simple::UNDEFINED) => return Ok(false),
+            Header::Tag(tag) if self.is_some(tag) => {}
+            _ => self.rest = start,
+        }
+        Ok(true)
+    }
+
+    /// Reads the start of a variant if it is one of `variants`.
+    #[cfg_attr(not(debug_assertions), inline(always))]
+    fn known_variant(&mut self, variants: &'static [Name]) -> Option<(Name, Content)> {
+        let start = self.rest;
+        let content = if self.skip(MAP | 1) { Content::Value } else { Content::Absent };
+        let Some((name, _)) = self.known_name(variants.iter()) else {
+            self.rest = start;
+            return None;
+        };
+        Some((name, content))
+    }
+
+    #[cold]
+    fn any_variant(&mut self, name: Name, variants: &[Name]) -> Result<(Cow<'de, str>, Content)> {
+        if name == TAG_ENUM {
+            return Ok(match self.peek()? {
+                Header::Tag(tag) if !self.is_some(tag) => (TAGGED.into(), Content::Tagged),
+                _ => (UNTAGGED.into(), Content::Value),
+            });
+        }
+        let (header, content) = match self.item()? {
+            Header::Map(Some(1)) => (self.item()?, Content::Value),
+            header @ Header::Text(_) => (header, Content::Absent),
+            other => return Err(mismatch(other, "enum")),
+        };
+        if !matches!(header, Header::Text(_) | Header::Bytes(_)) {
+            return Err(mismatch(header, "a name"));
+        }
+        let variant = self.text(header)?;
+        // `#[serde(other)]` accepts any name for a variant without content.
+        self.seen.possible_loss |= content == Content::Absent && !variants.contains(&&*variant);
+        Ok((variant, content))
+    }
+
+    /// Calls `read` for a struct that has these fields.
+    #[cfg_attr(not(debug_assertions), inline(always))]
+    fn with_fields<T>(&mut self, fields: &'static [Name], read: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = replace(&mut self.fields, fields.iter());
+        let result = read(self);
+        self.fields = outer;
+        result
     }
 
     fn tagged_item(&mut self) -> Result<Header> {
@@ -238,13 +403,16 @@ impl<'de> Decoder<'de> {
         number.ok_or_else(|| Reason::new(OUT_OF_RANGE))
     }
 
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn nest<T>(&mut self, level: Level, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         self.depth.enter(level)?;
-        let result = descend(|| read(self));
+        let needs_check = self.depth.is_deep() || size_of::<T>() > UNCHECKED_TYPE_BYTES_MAX;
+        let result = if needs_check { descend(|| read(self)) } else { read(self) };
         self.depth.leave(level);
         result
     }
 
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn items<T>(
         &mut self,
         len: Option<usize>,
@@ -252,24 +420,24 @@ impl<'de> Decoder<'de> {
     ) -> Result<T> {
         let elements_left = self.elements_left.checked_sub(len.unwrap_or(0));
         self.elements_left = elements_left.ok_or_else(|| Reason::new(TRUNCATED))?;
-        self.nest(Level::Container, |decoder| {
-            let mut items = Items { decoder, left: len };
-            let value = visit(&mut items)?;
-            if items.decoder.has_next(&mut items.left) {
-                Err(Reason::new(SURPLUS))
-            } else {
-                Ok(value)
+        self.nest(Level::Container, move |decoder| {
+            let mut items = Items { decoder, left: len.unwrap_or(0), needs_break: len.is_none() };
+            let mut result = visit(&mut items);
+            if result.is_ok() && items.has_next() {
+                result = Err(Reason::new(SURPLUS));
             }
+            result
         })
     }
 
+    #[inline]
     fn variant<V: Visitor<'de>>(
         &mut self,
         name: &str,
         content: Content,
         visitor: V,
     ) -> Result<V::Value> {
-        self.nest(Level::Container, |decoder| {
+        self.nest(Level::Container, move |decoder| {
             visitor.visit_enum(Variant { decoder, name, content })
         })
     }
@@ -300,6 +468,37 @@ impl<'de> Decoder<'de> {
     }
 }
 
+/// Splits off the number of a header whose first byte has `size` in its low bits.
+#[cfg_attr(not(debug_assertions), inline(always))]
+fn split_number(size: u8, rest: &[u8]) -> Option<(u64, &[u8])> {
+    if size < 24 {
+        return Some((size.into(), rest));
+    }
+    match size {
+        24 => rest.split_first().map(|(it, rest)| ((*it).into(), rest)),
+        25 => rest.split_first_chunk().map(|(it, rest)| (u16::from_be_bytes(*it).into(), rest)),
+        26 => rest.split_first_chunk().map(|(it, rest)| (u32::from_be_bytes(*it).into(), rest)),
+        27 => rest.split_first_chunk().map(|(it, rest)| (u64::from_be_bytes(*it), rest)),
+        _ => None,
+    }
+}
+
+/// Compares two names of the same length, which is at most 32, without a call.
+#[cfg_attr(not(debug_assertions), inline(always))]
+fn is_same_name(a: &[u8], b: &[u8]) -> bool {
+    #[cfg_attr(not(debug_assertions), inline(always))]
+    fn have_same_ends<const N: usize>(a: &[u8], b: &[u8]) -> bool {
+        a.first_chunk::<N>() == b.first_chunk() && a.last_chunk::<N>() == b.last_chunk()
+    }
+    if a.len() > 8 {
+        if a.len() > 16 { have_same_ends::<16>(a, b) } else { have_same_ends::<8>(a, b) }
+    } else if a.len() >= 4 {
+        have_same_ends::<4>(a, b)
+    } else {
+        have_same_ends::<1>(a, b) && a.get(1) == b.get(1)
+    }
+}
+
 fn invalid(offset: usize) -> Reason {
     Reason::new(format_args!("its CBOR is invalid at byte {offset}"))
 }
@@ -322,16 +521,17 @@ fn mismatch(found: Header, expected: &str) -> Reason {
 }
 
 macro_rules! integers {
-    ($visit:ident: $($method:ident)*) => {$(
+    ($read:ident, $visit:ident: $($method:ident)*) => {$(
         #[inline]
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-            visitor.$visit(self.next_integer()?)
+            visitor.$visit(self.$read()?)
         }
     )*};
 }
 
 macro_rules! forward {
     ($method:ident($($unused:ty),*) => $target:ident) => {
+        #[inline]
         fn $method<V: Visitor<'de>>(self, $(_: $unused,)* visitor: V) -> Result<V::Value> {
             self.$target(visitor)
         }
@@ -340,6 +540,7 @@ macro_rules! forward {
 
 macro_rules! accept {
     ($method:ident, $expected:literal, $headers:pat) => {
+        #[inline]
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
             match self.item()? {
                 header @ $headers => self.visit(header, visitor),
@@ -352,18 +553,15 @@ macro_rules! accept {
 impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     type Error = Reason;
 
-    integers!(visit_i64: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64);
-    integers!(visit_u64: deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64);
-    integers!(visit_i128: deserialize_i128);
-    integers!(visit_u128: deserialize_u128);
-    accept!(deserialize_bool, "bool", Header::Simple(simple::FALSE | simple::TRUE));
+    integers!(signed, visit_i64: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64);
+    integers!(unsigned, visit_u64: deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64);
+    integers!(signed, visit_i128: deserialize_i128);
+    integers!(unsigned, visit_u128: deserialize_u128);
     accept!(deserialize_f64, "float", Header::Float(_));
-    accept!(deserialize_str, "string", Header::Text(_));
     accept!(deserialize_bytes, "bytes", Header::Bytes(_) | Header::Array(_));
     forward!(deserialize_unit_struct(Name) => deserialize_unit);
     forward!(deserialize_tuple(usize) => deserialize_seq);
     forward!(deserialize_tuple_struct(Name, usize) => deserialize_seq);
-    forward!(deserialize_struct(Name, &'static [Name]) => deserialize_map);
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         self.seen.possible_loss = true;
@@ -380,17 +578,17 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         }
     }
 
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        match self.item()? {
-            header @ (Header::Text(_) | Header::Bytes(_)) => self.visit(header, visitor),
-            // The key of a flattened map.
-            header if self.dialect.is_text => self.visit(header, visitor),
-            other => Err(mismatch(other, "a name")),
-        }
+        let Some((name, later)) = self.known_name(self.fields.clone()) else {
+            return self.any_identifier(visitor);
+        };
+        self.fields = later;
+        visitor.visit_str(name)
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let was_skipping = std::mem::replace(&mut self.is_skipping, true);
+        let was_skipping = replace(&mut self.is_skipping, true);
         if !was_skipping {
             self.seen.skipped.push(self.offset());
         }
@@ -416,11 +614,21 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         }
     }
 
+    #[inline]
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        match self.item()? {
-            header @ Header::Text(_) => visitor.visit_string(self.text(header)?.into()),
-            other => Err(mismatch(other, "string")),
+        visitor.visit_string(self.next_text()?.into())
+    }
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        visitor.visit_str(&self.next_text()?)
+    }
+
+    #[inline]
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        if self.skip(SIMPLE | simple::FALSE) {
+            return visitor.visit_bool(false);
         }
+        visitor.visit_bool(self.skip(SIMPLE | simple::TRUE) || self.any_bool()?)
     }
 
     fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -431,12 +639,10 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         }
     }
 
+    #[inline]
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let start = self.rest;
-        match self.header()? {
-            Header::Simple(simple::NULL | simple::UNDEFINED) => return visitor.visit_none(),
-            Header::Tag(tag) if self.is_some(tag) => {}
-            _ => self.rest = start,
+        if !self.option()? {
+            return visitor.visit_none();
         }
         self.nest(Level::Wrapper, |decoder| visitor.visit_some(decoder))
     }
@@ -448,55 +654,64 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         }
     }
 
+    #[inline]
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: Name, visitor: V) -> Result<V::Value> {
         self.nest(Level::Wrapper, |decoder| visitor.visit_newtype_struct(decoder))
     }
 
+    #[inline]
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        match self.item()? {
-            Header::Array(len) => self.items(len, |items| visitor.visit_seq(items)),
-            header @ Header::Bytes(_) => {
-                SeqDeserializer::new(self.string(header)?.iter().copied()).deserialize_any(visitor)
-            }
-            other => Err(mismatch(other, "array")),
-        }
+        let len = match self.number(ARRAY) {
+            Some(len) => Some(len),
+            None => match self.item()? {
+                Header::Array(len) => len,
+                header @ Header::Bytes(_) => {
+                    let bytes = self.string(header)?;
+                    return SeqDeserializer::new(bytes.iter().copied()).deserialize_any(visitor);
+                }
+                other => return Err(mismatch(other, "array")),
+            },
+        };
+        self.items(len, |items| visitor.visit_seq(items))
     }
 
+    #[inline]
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        match self.item()? {
-            Header::Map(len) => self.items(len, |items| visitor.visit_map(items)),
-            other => Err(mismatch(other, "map")),
-        }
+        let len = match self.number(MAP) {
+            Some(len) => Some(len),
+            None => self.any_map()?,
+        };
+        self.items(len, |items| visitor.visit_map(items))
     }
 
+    #[inline]
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: Name,
+        fields: &'static [Name],
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.with_fields(fields, |decoder| decoder.deserialize_map(visitor))
+    }
+
+    #[inline]
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         name: Name,
         variants: &'static [Name],
         visitor: V,
     ) -> Result<V::Value> {
-        if name == TAG_ENUM {
-            return match self.peek()? {
-                Header::Tag(tag) if !self.is_some(tag) => {
-                    self.variant(TAGGED, Content::Tagged, visitor)
-                }
-                _ => self.variant(UNTAGGED, Content::Value, visitor),
-            };
+        if name != TAG_ENUM
+            && variants.len() <= COMPARED_VARIANTS_MAX
+            && let Some((variant, content)) = self.known_variant(variants)
+        {
+            return self.variant(variant, content, visitor);
         }
-        let (header, content) = match self.item()? {
-            Header::Map(Some(1)) => (self.item()?, Content::Value),
-            header @ Header::Text(_) => (header, Content::Absent),
-            other => return Err(mismatch(other, "enum")),
-        };
-        if !matches!(header, Header::Text(_) | Header::Bytes(_)) {
-            return Err(mismatch(header, "a name"));
-        }
-        let variant = self.text(header)?;
-        // `#[serde(other)]` accepts any name for a variant without content.
-        self.seen.possible_loss |= content == Content::Absent && !variants.contains(&&*variant);
+        let (variant, content) = self.any_variant(name, variants)?;
         self.variant(&variant, content, visitor)
     }
 
+    #[inline]
     fn is_human_readable(&self) -> bool {
         self.dialect.is_text
     }
@@ -505,37 +720,56 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 /// An array or map that is being read.
 struct Items<'a, 'de> {
     decoder: &'a mut Decoder<'de>,
-    left: Option<usize>,
+    left: usize,
+    /// Whether the length is unknown, and the end has not been read yet.
+    needs_break: bool,
+}
+
+impl Items<'_, '_> {
+    #[cfg_attr(not(debug_assertions), inline(always))]
+    fn has_next(&mut self) -> bool {
+        if self.left > 0 {
+            self.left -= 1;
+            return true;
+        }
+        self.needs_break = self.needs_break && self.decoder.has_next(&mut None);
+        self.needs_break
+    }
 }
 
 impl<'de> de::SeqAccess<'de> for Items<'_, 'de> {
     type Error = Reason;
 
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
-        if !self.decoder.has_next(&mut self.left) {
+        if !self.has_next() {
             return Ok(None);
         }
         seed.deserialize(&mut *self.decoder).map(Some)
     }
 
+    #[inline]
     fn size_hint(&self) -> Option<usize> {
-        self.left
+        (!self.needs_break).then_some(self.left)
     }
 }
 
 impl<'de> de::MapAccess<'de> for Items<'_, 'de> {
     type Error = Reason;
 
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
         de::SeqAccess::next_element_seed(self, seed)
     }
 
+    #[inline]
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
         seed.deserialize(&mut *self.decoder)
     }
 
+    #[inline]
     fn size_hint(&self) -> Option<usize> {
-        self.left
+        (!self.needs_break).then_some(self.left)
     }
 }
 
@@ -555,6 +789,7 @@ struct Variant<'a, 'de> {
 }
 
 impl<'a, 'de> Variant<'a, 'de> {
+    #[inline]
     fn value(self) -> Result<&'a mut Decoder<'de>> {
         match self.content {
             Content::Absent => {
@@ -570,6 +805,7 @@ impl<'de> de::EnumAccess<'de> for Variant<'_, 'de> {
     type Error = Reason;
     type Variant = Self;
 
+    #[inline]
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self)> {
         Ok((seed.deserialize(StrDeserializer::<Reason>::new(self.name))?, self))
     }
@@ -578,6 +814,7 @@ impl<'de> de::EnumAccess<'de> for Variant<'_, 'de> {
 impl<'de> de::VariantAccess<'de> for Variant<'_, 'de> {
     type Error = Reason;
 
+    #[inline]
     fn unit_variant(self) -> Result<()> {
         if self.content == Content::Absent {
             return Ok(());
@@ -585,6 +822,7 @@ impl<'de> de::VariantAccess<'de> for Variant<'_, 'de> {
         Err(Reason::new(format_args!("variant `{}` has more data than the type takes", self.name)))
     }
 
+    #[inline]
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value> {
         seed.deserialize(self.value()?)
     }
@@ -592,13 +830,22 @@ impl<'de> de::VariantAccess<'de> for Variant<'_, 'de> {
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value> {
         if self.content == Content::Tagged {
             self.decoder.wants_tag = true;
-            return visitor.visit_seq(Items { decoder: self.decoder, left: Some(2) });
+            return visitor.visit_seq(Items { decoder: self.decoder, left: 2, needs_break: false });
         }
         self.struct_variant(&[], visitor)
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, _: &'static [Name], visitor: V) -> Result<V::Value> {
+    #[inline]
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [Name],
+        visitor: V,
+    ) -> Result<V::Value> {
         let decoder = self.value()?;
+        if let Some(len) = decoder.number(MAP) {
+            return decoder
+                .with_fields(fields, |it| it.items(Some(len), |items| visitor.visit_map(items)));
+        }
         let header = decoder.header()?;
         decoder.visit(header, visitor)
     }

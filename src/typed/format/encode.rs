@@ -1,6 +1,9 @@
 //! A serializer that turns a value into CBOR items, for a buffer or a hash.
 //!
 //! In [`Form::Original`], it writes the same bytes as ciborium, except for [`SOME_TAG`].
+//!
+//! Inlining turns names and headers into constants. It is not forced in debug builds, where it
+//! would only enlarge the stack frames.
 
 use std::cell::Cell;
 use std::mem::take;
@@ -9,7 +12,8 @@ use bytes::BytesMut;
 use ciborium_ll::{Header, simple, tag};
 use serde::ser::{self, Serialize, Serializer};
 
-use super::limits::{Depth, Level, descend};
+use super::limits::{Depth, Level, SHALLOW_DEPTH, deeper};
+use super::stack::descend;
 use super::{Form, Reason, SOME_TAG, TAG_ENUM, TAGGED, UNTAGGED, legacy};
 
 type Done = Result<(), Reason>;
@@ -21,10 +25,10 @@ const JSON_NUMBER: Name = "$serde_json::private::Number";
 
 /// A receiver of CBOR items.
 pub(super) trait Sink {
-    /// False if the sink is used on a stack that has room for the deepest value.
+    /// False if the sink is used on a stack of a fixed size, which [`Sink::reach`] guards.
     const GROWS_STACK: bool = true;
 
-    #[inline]
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn header(&mut self, header: Header) {
         // This is several times faster than ciborium, which gets the rare headers.
         let (major, number) = match header {
@@ -37,10 +41,19 @@ pub(super) trait Sink {
             Header::Simple(simple) => (7 << 5, simple.into()),
             _ => return self.bytes(rare_header(header, &mut [0; 9])),
         };
+        if number < 24 {
+            self.bytes(&[major | number as u8])
+        } else {
+            self.long_header(major, number)
+        }
+    }
+
+    /// Writes a header whose number does not fit into its first byte.
+    #[inline]
+    fn long_header(&mut self, major: u8, number: u64) {
         let [a, b, c, d, e, f, g, h] = number.to_be_bytes();
         match number {
-            ..24 => self.bytes(&[major | h]),
-            24..=0xff => self.bytes(&[major | 24, h]),
+            ..=0xff => self.bytes(&[major | 24, h]),
             0x100..=0xffff => self.bytes(&[major | 25, g, h]),
             0x1_0000..=0xffff_ffff => self.bytes(&[major | 26, e, f, g, h]),
             _ => self.bytes(&[major | 27, a, b, c, d, e, f, g, h]),
@@ -49,12 +62,19 @@ pub(super) trait Sink {
 
     fn bytes(&mut self, bytes: &[u8]);
 
+    /// Is called on entering a deep level. Fails if the stack has no room for it.
+    fn reach(&mut self, _depth: usize) -> Done {
+        Ok(())
+    }
+
     /// Returns the hash of the items so far, and starts a new one.
+    #[inline]
     fn take_hash(&mut self) -> u64 {
         0
     }
 
     /// Adds a word to the hash.
+    #[inline]
     fn mix(&mut self, _word: u64) {}
 
     /// Is called before each element or field. Fails if the rest is no longer wanted.
@@ -72,20 +92,20 @@ fn rare_header(header: Header, buffer: &mut [u8; 9]) -> &[u8] {
 }
 
 impl Sink for Vec<u8> {
-    #[inline]
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn bytes(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);
     }
 }
 
 impl Sink for BytesMut {
-    #[inline]
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn bytes(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);
     }
 }
 
-/// The parts of a value that decide its format version.
+/// The parts of a value that decide its format version, and the stack that it needs.
 #[derive(Default)]
 pub(super) struct Found {
     pub some_tag: bool,
@@ -98,6 +118,15 @@ pub(super) struct Found {
     pub tuple: bool,
     /// An array that may be a set of several elements.
     pub sequence: bool,
+    /// How many times a decoder has to make room for [`deeper`] nesting.
+    deepenings: u8,
+}
+
+impl Found {
+    /// Returns the nesting to reserve stack space for.
+    pub fn depth(&self) -> usize {
+        (0..self.deepenings).fold(SHALLOW_DEPTH, |depth, _| deeper(depth))
+    }
 }
 
 /// Writes `value` to `sink`.
@@ -135,13 +164,19 @@ struct Next {
 }
 
 impl<'s, S: Sink> Encoder<'s, S> {
-    #[inline]
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn put(&mut self, header: Header) -> Done {
         self.next = Next::default();
         self.sink.header(header);
         Ok(())
     }
 
+    #[cold]
+    fn tag(&mut self, tag: u64) -> Done {
+        self.put(Header::Tag(tag))
+    }
+
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn string(&mut self, header: Header, bytes: &[u8]) -> Done {
         if bytes.len() > legacy::STRING_BYTES_MAX {
             self.found.maybe_extended = true;
@@ -176,33 +211,56 @@ impl<'s, S: Sink> Encoder<'s, S> {
         if let Ok(magnitude) = magnitude.try_into() {
             return self.put(small(magnitude));
         }
-        self.put(Header::Tag(big_tag))?;
+        self.tag(big_tag)?;
         self.serialize_bytes(&magnitude.to_be_bytes()[magnitude.leading_zeros() as usize / 8..])
     }
 
-    fn enter(&mut self, level: Level) -> Done {
+    /// Returns whether the new level is deep.
+    #[cfg_attr(not(debug_assertions), inline(always))]
+    fn enter(&mut self, level: Level) -> Result<bool, Reason> {
         self.depth.enter(level)?;
+        if self.depth.is_deep() { self.note_depth().map(|()| true) } else { Ok(false) }
+    }
+
+    #[cold]
+    fn note_depth(&mut self) -> Done {
         self.found.maybe_extended |= self.depth.containers >= legacy::STATE_DEPTH_MAX;
-        Ok(())
+        self.found.deepenings += u8::from(self.depth.levels() > self.found.depth());
+        self.sink.reach(self.depth.levels())
+    }
+
+    #[cfg_attr(not(debug_assertions), inline(always))]
+    fn child(&mut self, value: &(impl Serialize + ?Sized), is_deep: bool) -> Done {
+        /// Without this hint, the compiler expects an error before the later fields of a struct,
+        /// and does not inline their code.
+        #[cold]
+        #[inline(never)]
+        fn unlikely(reason: Reason) -> Reason {
+            reason
+        }
+        let result = if S::GROWS_STACK && is_deep {
+            descend(move || value.serialize(self))
+        } else {
+            value.serialize(self)
+        };
+        if let Err(reason) = result { Err(unlikely(reason)) } else { Ok(()) }
     }
 
     #[inline]
-    fn child(&mut self, value: &(impl Serialize + ?Sized)) -> Done {
-        if S::GROWS_STACK { descend(|| value.serialize(&mut *self)) } else { value.serialize(self) }
-    }
-
     fn nest(&mut self, level: Level, value: &(impl Serialize + ?Sized)) -> Done {
-        self.enter(level)?;
-        self.child(value)?;
+        let is_deep = self.enter(level)?;
+        self.child(value, is_deep)?;
         self.depth.leave(level);
         Ok(())
     }
 
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn variant(&mut self, name: Name) -> Done {
         self.put(Header::Map(Some(1)))?;
-        self.serialize_str(name)
+        self.string(Header::Text(Some(name.len())), name.as_bytes())
     }
 
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn open(
         &mut self,
         variant: Option<Name>,
@@ -213,7 +271,7 @@ impl<'s, S: Sink> Encoder<'s, S> {
             self.enter(Level::Container)?;
             self.variant(name)?;
         }
-        self.enter(Level::Container)?;
+        let is_deep = self.enter(Level::Container)?;
         if let Some(header) = header {
             self.put(header)?;
         }
@@ -225,6 +283,7 @@ impl<'s, S: Sink> Encoder<'s, S> {
             outer_hash,
             sum: 0,
             needs_break,
+            is_deep,
             is_json_number: false,
         })
     }
@@ -232,6 +291,7 @@ impl<'s, S: Sink> Encoder<'s, S> {
 
 macro_rules! widen {
     ($wide:ident: $($method:ident($narrow:ty)),*) => {$(
+        #[inline]
         fn $method(self, number: $narrow) -> Done {
             self.$wide(number.into())
         }
@@ -249,17 +309,23 @@ impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
     type SerializeStruct = Items<'a, 's, S>;
     type SerializeStructVariant = Items<'a, 's, S>;
 
-    widen!(serialize_i128: serialize_i8(i8), serialize_i16(i16));
-    widen!(serialize_i128: serialize_i32(i32), serialize_i64(i64));
+    widen!(serialize_i64: serialize_i8(i8), serialize_i16(i16), serialize_i32(i32));
     widen!(serialize_u64: serialize_u8(u8), serialize_u16(u16), serialize_u32(u32));
     widen!(serialize_f64: serialize_f32(f32));
 
+    #[inline]
     fn serialize_bool(self, value: bool) -> Done {
         self.put(Header::Simple(if value { simple::TRUE } else { simple::FALSE }))
     }
 
+    #[inline]
     fn serialize_u64(self, number: u64) -> Done {
-        self.put(if self.next.is_tag { Header::Tag(number) } else { Header::Positive(number) })
+        if self.next.is_tag { self.tag(number) } else { self.put(Header::Positive(number)) }
+    }
+
+    #[inline]
+    fn serialize_i64(self, number: i64) -> Done {
+        self.put(number.try_into().map_or(Header::Negative(!number as u64), Header::Positive))
     }
 
     fn serialize_u128(self, number: u128) -> Done {
@@ -281,6 +347,7 @@ impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
         self.serialize_str(value.encode_utf8(&mut [0; 4]))
     }
 
+    #[inline]
     fn serialize_str(self, text: &str) -> Done {
         if self.next.is_json_number {
             return self.json_number(text);
@@ -292,19 +359,22 @@ impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
         self.string(Header::Bytes(Some(bytes.len())), bytes)
     }
 
+    #[inline]
     fn serialize_none(self) -> Done {
         for _ in 0..take(&mut self.next.somes) {
             self.found.some_tag = true;
-            self.put(Header::Tag(SOME_TAG))?;
+            self.tag(SOME_TAG)?;
         }
         self.put(Header::Simple(simple::NULL))
     }
 
+    #[inline]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Done {
         self.next.somes += 1;
         self.nest(Level::Wrapper, value)
     }
 
+    #[inline]
     fn serialize_unit(self) -> Done {
         self.found.maybe_extended = true;
         self.serialize_none()
@@ -314,14 +384,17 @@ impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
         self.serialize_unit()
     }
 
+    #[inline]
     fn serialize_unit_variant(self, _: Name, _: u32, variant: Name) -> Done {
         self.serialize_str(variant)
     }
 
+    #[inline]
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: Name, value: &T) -> Done {
         self.nest(Level::Wrapper, value)
     }
 
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
         name: Name,
@@ -335,11 +408,13 @@ impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
         self.nest(Level::Container, value)
     }
 
+    #[inline]
     fn serialize_seq(self, len: Option<usize>) -> Result<Items<'a, 's, S>, Reason> {
         self.found.sequence |= len.is_none_or(|len| len > 1);
         self.open(None, Some(Header::Array(len)))
     }
 
+    #[inline]
     fn serialize_tuple(self, len: usize) -> Result<Items<'a, 's, S>, Reason> {
         self.found.tuple = true;
         self.open(None, Some(Header::Array(Some(len))))
@@ -364,11 +439,12 @@ impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
         self.open(Some(variant), Some(Header::Array(Some(len))))
     }
 
+    #[inline]
     fn serialize_map(self, len: Option<usize>) -> Result<Items<'a, 's, S>, Reason> {
         self.open(None, Some(Header::Map(len)))
     }
 
-    #[inline]
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn serialize_struct(self, name: Name, len: usize) -> Result<Items<'a, 's, S>, Reason> {
         if name == JSON_NUMBER && self.form != Form::Original {
             let (outer_depth, outer_hash, sum) = Default::default();
@@ -378,12 +454,14 @@ impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
                 outer_hash,
                 sum,
                 needs_break: false,
+                is_deep: true,
                 is_json_number: true,
             });
         }
-        self.serialize_map(Some(len))
+        self.open(None, Some(Header::Map(Some(len))))
     }
 
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn serialize_struct_variant(
         self,
         _: Name,
@@ -408,22 +486,26 @@ struct Items<'a, 's, S> {
     /// The sum of the hashes of unordered elements.
     sum: u64,
     needs_break: bool,
+    is_deep: bool,
     /// Whether this is a [`JSON_NUMBER`], for which no map is open.
     is_json_number: bool,
 }
 
 impl<S: Sink> Items<'_, '_, S> {
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn ordered(&mut self, value: &(impl Serialize + ?Sized)) -> Done {
         self.encoder.sink.proceed()?;
-        self.encoder.child(value)
+        self.encoder.child(value, self.is_deep)
     }
 
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn unordered(&mut self, value: &(impl Serialize + ?Sized)) -> Done {
         self.ordered(value)?;
         self.sum = self.sum.wrapping_add(self.encoder.sink.take_hash());
         Ok(())
     }
 
+    #[inline]
     fn key(&mut self, key: &(impl Serialize + ?Sized)) -> Done {
         (self.encoder.next.is_key, self.encoder.has_name) = (true, false);
         self.ordered(key)?;
@@ -433,6 +515,7 @@ impl<S: Sink> Items<'_, '_, S> {
         Ok(())
     }
 
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn field(&mut self, name: Name, value: &(impl Serialize + ?Sized)) -> Done {
         if self.is_json_number {
             self.encoder.next.is_json_number = true;
@@ -442,6 +525,7 @@ impl<S: Sink> Items<'_, '_, S> {
         self.unordered(value)
     }
 
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn close(self) -> Done {
         if self.is_json_number {
             return Ok(());
@@ -459,10 +543,12 @@ macro_rules! items {
             type Ok = ();
             type Error = Reason;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, $($name: Name,)? value: &T) -> Done {
+            $(#[cfg_attr(not(debug_assertions), inline(always))]
+            fn $method<T: Serialize + ?Sized>(&mut self, $($name: Name,)? value: &T) -> Done {
                 self.$target($($name,)? value)
             })*
 
+            #[cfg_attr(not(debug_assertions), inline(always))]
             fn end(self) -> Done {
                 self.close()
             }

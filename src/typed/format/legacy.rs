@@ -5,7 +5,8 @@ use std::panic::catch_unwind;
 use ciborium::de::{self, from_reader_with_recursion_limit};
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use super::limits::{REASON_CHARS_MAX, SHALLOW_DEPTH, with_stack};
+use super::limits::{REASON_CHARS_MAX, SHALLOW_DEPTH};
+use super::stack::with_stack;
 
 /// Maximum nesting of a state.
 pub(super) const STATE_DEPTH_MAX: usize = 128;

@@ -1,8 +1,8 @@
-//! The limits of the format, and the stack space that nested values need.
+//! The limits of the format, and the count of levels that enforces them.
 
 use super::Reason;
 
-/// Maximum size of the buffer that a thread keeps for its next request.
+/// Maximum size of the buffer that a thread keeps for the next value that it encodes.
 pub(super) const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum nesting of a command or query. This limit decides which commands are applied, so
@@ -12,7 +12,7 @@ pub(super) const REQUEST_DEPTH_MAX: usize = 64;
 /// Maximum nesting of a state or reply. The application has to drop such a value on its own stack.
 pub(super) const STATE_DEPTH_MAX: usize = 2048;
 
-/// The nesting for which [`with_stack`] finds enough room on an ordinary thread.
+/// The nesting for which the stack of an ordinary thread has enough room.
 pub(super) const SHALLOW_DEPTH: usize = 24;
 
 /// Maximum length of an error message, which may quote the input.
@@ -24,17 +24,33 @@ pub(super) const PROBES_MAX: usize = 64;
 /// Maximum number of fields that are considered as the new name of a renamed field.
 pub(super) const RENAMES_MAX: usize = 32;
 
+/// Maximum number of variants that a name is compared with in order to skip its check for UTF-8.
+pub(super) const COMPARED_VARIANTS_MAX: usize = 32;
+
 /// How many options and newtypes may be nested for each level of a depth limit.
 const WRAPPERS_PER_LEVEL: usize = 4;
 
 /// Stack space for one level of a large type in an unoptimised build.
-const LEVEL_STACK_BYTES: usize = 32 << 10;
+pub(super) const LEVEL_STACK_BYTES: usize = 32 << 10;
 
-/// Address space for encoding a state in steps: as much as [`with_stack`] reserves to decode it.
-pub(super) const COROUTINE_STACK_BYTES: usize = 4 * STATE_DEPTH_MAX * LEVEL_STACK_BYTES;
+/// How many times larger a new stack is than the space that was asked for.
+pub(super) const STACK_GROWTH: usize = 4;
 
-/// Stack space for resuming a coroutine, and for passing on its panic.
-pub(super) const RESUME_STACK_BYTES: usize = 256 << 10;
+/// The stack space, in levels, that is enough for one level of a very large type.
+pub(super) const SPARE_LEVELS: usize = 8;
+
+/// The stack space, in levels, for resuming a coroutine and for passing on its panic.
+pub(super) const RESUME_LEVELS: usize = 2;
+
+/// How many containers and wrappers are entered before each further one checks the stack.
+const UNCHECKED_LEVELS: usize = 6;
+
+/// Maximum size of a type that is decoded in those levels without a check of the stack.
+pub(super) const UNCHECKED_TYPE_BYTES_MAX: usize = 1024;
+
+/// Maximum number of bytes that the check for losses reads to hash an item again. It remembers at
+/// most one hash for this many bytes.
+pub(super) const REREAD_BYTES_MAX: usize = 128;
 
 /// The work in one step of a snapshot, where a byte of a string counts as 1. A state below this is
 /// also checked on the core, which should take no more than about a millisecond.
@@ -46,18 +62,9 @@ pub(super) const ITEM_WORK: usize = 32;
 const _: () = assert!(STEP_WORK.is_multiple_of(8), "long strings are hashed in whole words");
 const _: () = assert!(SHALLOW_DEPTH < REQUEST_DEPTH_MAX && REQUEST_DEPTH_MAX < STATE_DEPTH_MAX);
 
-/// Calls `run` with stack space for `depth` levels, on a temporary stack if necessary.
-///
-/// Serde decodes buffered content without calling the format, so that space is reserved up front.
-#[inline]
-pub(super) fn with_stack<T>(depth: usize, run: impl FnOnce() -> T) -> T {
-    stacker::maybe_grow(depth * LEVEL_STACK_BYTES, 4 * depth * LEVEL_STACK_BYTES, run)
-}
-
-/// Calls `run` with stack space for one more level, even of a very large type.
-#[inline]
-pub(super) fn descend<T>(run: impl FnOnce() -> T) -> T {
-    with_stack(8, run)
+/// Returns the nesting to make room for after `depth` was too little.
+pub(super) fn deeper(depth: usize) -> usize {
+    (4 * depth).next_power_of_two().min(STATE_DEPTH_MAX)
 }
 
 /// A kind of nesting.
@@ -101,6 +108,18 @@ impl Depth {
         }
     }
 
+    /// Returns whether the stack has to be checked at this position.
+    #[inline]
+    pub fn is_deep(&self) -> bool {
+        self.containers + self.wrappers > UNCHECKED_LEVELS
+    }
+
+    /// Returns the lowest limit that allows this position.
+    pub fn levels(&self) -> usize {
+        self.containers.max(self.wrappers.div_ceil(WRAPPERS_PER_LEVEL))
+    }
+
+    #[cold]
     pub fn exceeded(&mut self) -> Reason {
         self.was_exceeded = true;
         Reason::new(format_args!("it is nested more than {} levels deep", self.max))

@@ -9,19 +9,18 @@
 //! Suspects with the same name and the same neighbours share a probe. Those beyond [`PROBES_MAX`]
 //! are accepted, since so many arise when a type converts the keys or strings of a collection.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::ops::Range;
 
 use ciborium_ll::Header;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::decode::Decoder;
-use super::encode::{Sink, encode};
-use super::hash::Hasher;
-use super::limits::{Level, PROBES_MAX, RENAMES_MAX, STATE_DEPTH_MAX, descend};
+use super::encode::encode;
+use super::limits::{PROBES_MAX, RENAMES_MAX, STATE_DEPTH_MAX};
+use super::outline::{Item, Outline};
+use super::stack::descend;
 use super::{Form, Reason, catch_panic, digest};
 
 /// A string that only a catch-all variant accepts as its name.
@@ -54,7 +53,7 @@ fn check_by_encoding<T: Serialize + DeserializeOwned>(
     }
     let expected = digest(value);
     compare(decoder, is_encoded.then_some(&output), &|item, replacement| {
-        let (before, after) = (&decoder.input[..item.span.start], &decoder.input[item.span.end..]);
+        let (before, after) = (&decoder.input[..item.start], &decoder.input[item.end..]);
         let changed = [before, replacement, after].concat();
         catch_panic(|| Decoder::new(&changed, decoder.dialect, decoder.depth.max).read::<T>())
             .is_ok_and(|value| digest(&value) == expected)
@@ -65,24 +64,22 @@ fn check_by_encoding<T: Serialize + DeserializeOwned>(
 fn compare(
     decoder: &Decoder<'_>,
     output: Option<&[u8]>,
-    is_same_with: &dyn Fn(&Item<'_>, &[u8]) -> bool,
+    is_same_with: &dyn Fn(Item<'_>, &[u8]) -> bool,
 ) -> Result<(), Reason> {
-    // Tags are items too, so allow more levels than the value may have.
-    let parse = |bytes| Item::parse(&mut Decoder::new(bytes, decoder.dialect, 2 * STATE_DEPTH_MAX));
-    let (input, output) = (parse(decoder.input)?, output.and_then(|bytes| parse(bytes).ok()));
+    let (input, output) = (Outline::new(decoder.input), output.map(Outline::new));
     let mut suspects = Suspects { skipped: &decoder.seen.skipped, ..Suspects::default() };
-    suspects.collect(&input, output.as_ref())?;
+    suspects.collect(input.root()?, output.as_ref().and_then(|it| it.root().ok()))?;
     let is_unread = |item| is_same_with(item, ODD_NAME) && is_same_with(item, ODD_NUMBER);
-    for (map, [key, value]) in suspects.fields.values().take(PROBES_MAX) {
+    for (map, [key, value]) in suspects.fields.into_values() {
         // If the whole map is unread, it is within a field that is judged by itself.
         if is_unread(value) && !is_unread(map) {
-            return Err(key.unknown("field"));
+            return Err(unknown("field", key));
         }
     }
-    for name in suspects.names.values().take(PROBES_MAX) {
+    for name in suspects.names.into_values() {
         // A field that takes a number as well is one that the type writes but never reads.
         if is_same_with(name, ODD_NAME) && !is_same_with(name, ODD_NUMBER) {
-            return Err(name.unknown("variant"));
+            return Err(unknown("variant", name));
         }
     }
     Ok(())
@@ -92,65 +89,15 @@ fn rounded(number: impl Display) -> Reason {
     Reason::new(format_args!("the type would round the number {number}"))
 }
 
-/// A CBOR item with its position and content.
-struct Item<'a> {
-    header: Header,
-    span: Range<usize>,
-    /// A hash that ignores the order of elements.
-    hash: u64,
-    string: Cow<'a, [u8]>,
-    /// In a map, keys and values alternate.
-    children: Vec<Self>,
-}
-
-impl<'a> Item<'a> {
-    fn parse(decoder: &mut Decoder<'a>) -> Result<Self, Reason> {
-        let (start, header) = (decoder.offset(), decoder.header()?);
-        let (mut left, width, string) = match header {
-            Header::Array(len) => (len, 1, Cow::default()),
-            Header::Map(len) => (len, 2, Cow::default()),
-            Header::Tag(_) => (Some(1), 1, Cow::default()),
-            Header::Text(_) | Header::Bytes(_) => (Some(0), 0, decoder.string(header)?),
-            _ => (Some(0), 0, Cow::default()),
-        };
-        let (mut hasher, mut sum, mut children) = (Hasher::default(), 0u64, Vec::new());
-        decoder.depth.enter(Level::Wrapper)?;
-        while decoder.has_next(&mut left) {
-            for _ in 0..width {
-                let child = descend(|| Self::parse(decoder))?;
-                hasher.mix(child.hash);
-                children.push(child);
-            }
-            sum = sum.wrapping_add(hasher.take_hash());
-        }
-        decoder.depth.leave(Level::Wrapper);
-        hasher.header(header);
-        hasher.bytes(&string);
-        hasher.mix(sum);
-        Ok(Self { header, span: start..decoder.offset(), hash: hasher.finish(), string, children })
-    }
-
-    fn entries(&self) -> &[[Self; 2]] {
-        if matches!(self.header, Header::Map(_)) { self.children.as_chunks().0 } else { &[] }
-    }
-
-    /// Returns a hash of the keys.
-    fn shape(&self) -> u64 {
-        self.entries().iter().fold(0, |sum, [key, _]| sum.wrapping_add(key.hash))
-    }
-
-    fn unknown(&self, what: &str) -> Reason {
-        Reason::new(match self.header {
-            Header::Text(_) => {
-                format!("unknown {what} `{}`", String::from_utf8_lossy(&self.string))
-            }
-            _ => format!("unknown {what} at byte {}", self.span.start),
-        })
-    }
+fn unknown(what: &str, name: Item<'_>) -> Reason {
+    Reason::new(match name.text() {
+        Some(text) => format!("unknown {what} `{}`", String::from_utf8_lossy(&text)),
+        None => format!("unknown {what} at byte {}", name.start),
+    })
 }
 
 /// A map and one of its entries.
-type Field<'a> = (&'a Item<'a>, &'a [Item<'a>; 2]);
+type Field<'a> = (Item<'a>, [Item<'a>; 2]);
 
 /// The parts of an input that have no counterpart in the output.
 #[derive(Default)]
@@ -161,54 +108,60 @@ struct Suspects<'a> {
     /// Map entries: outer ones first, and then those of small maps, which tend to be structs.
     fields: BTreeMap<(usize, usize, [u64; 3]), Field<'a>>,
     /// Strings that turned into other strings, as the name of an unknown variant can.
-    names: BTreeMap<[u64; 2], &'a Item<'a>>,
+    names: BTreeMap<[u64; 2], Item<'a>>,
 }
 
 impl<'a> Suspects<'a> {
     /// Adds the suspects within `input`. Fails on a loss that needs no probe.
-    fn collect(&mut self, input: &'a Item<'a>, output: Option<&Item<'_>>) -> Result<(), Reason> {
+    fn collect(&mut self, input: Item<'a>, output: Option<Item<'_>>) -> Result<(), Reason> {
         descend(|| match (input.header, output) {
             (_, Some(output)) if output.hash == input.hash => Ok(()),
             // The type writes this field itself, but has `skip_deserializing` on it.
             (_, Some(_)) if self.was_skipped(input) => Ok(()),
             (Header::Map(_), _) => self.collect_entries(input, output),
             (Header::Tag(_), Some(Item { header: Header::Tag(_), .. })) | (Header::Array(_), _) => {
-                self.collect_elements(&input.children, output.map_or(&[], |it| &it.children))
+                self.collect_elements(input, output)
             }
-            (Header::Tag(_), _) => self.collect(&input.children[0], output),
+            (Header::Tag(_), _) => input.children().try_for_each(|it| self.collect(it, output)),
             (Header::Text(_), Some(Item { header: Header::Text(_), hash, .. })) => {
-                self.names.insert([input.hash, *hash], input);
+                self.names.insert([input.hash, hash], input);
+                keep_probed(&mut self.names);
                 Ok(())
             }
-            (number, Some(Item { header: Header::Float(kept), .. })) => check_number(number, *kept),
+            (number, Some(Item { header: Header::Float(kept), .. })) => check_number(number, kept),
             _ => Ok(()),
         })
     }
 
-    fn collect_entries(
-        &mut self,
-        input: &'a Item<'a>,
-        output: Option<&Item<'_>>,
-    ) -> Result<(), Reason> {
-        let entries = output.map_or(&[][..], Item::entries);
-        let kept: BTreeMap<_, _> = entries.iter().map(|[key, value]| (key.hash, value)).collect();
-        let keys: BTreeSet<_> = input.entries().iter().map(|[key, _]| key.hash).collect();
-        let added = kept.iter().filter(|(key, _)| !keys.contains(key)).map(|(_, value)| *value);
+    fn collect_entries(&mut self, input: Item<'a>, output: Option<Item<'_>>) -> Result<(), Reason> {
+        // The shape of a map is a hash of its keys.
+        let (mut keys, mut kept, mut shapes) = (BTreeSet::new(), BTreeMap::new(), (0u64, 0u64));
+        for [key, _] in input.entries() {
+            keys.insert(key.hash);
+            shapes.0 = shapes.0.wrapping_add(key.hash);
+        }
+        for [key, value] in output.into_iter().flat_map(Item::entries) {
+            kept.insert(key.hash, value.start);
+            shapes.1 = shapes.1.wrapping_add(key.hash);
+        }
+        let kept_value = |key: &u64| Some(output?.child_at(*kept.get(key)?));
+        let added = kept.keys().filter(|key| !keys.contains(key)).filter_map(kept_value);
         let added: Vec<_> = added.take(RENAMES_MAX).collect();
-        let shapes = (input.shape(), output.map_or(0, Item::shape));
         for entry @ [key, value] in input.entries() {
-            if let Some(counterpart) = kept.get(&key.hash) {
+            if let Some(counterpart) = kept_value(&key.hash) {
                 self.collect(value, Some(counterpart))?;
                 continue;
             }
             if self.was_skipped(value) {
-                return Err(key.unknown("field"));
+                return Err(unknown("field", key));
             }
             let group = (self.enclosing, keys.len(), [key.hash, shapes.0, shapes.1]);
             self.fields.entry(group).or_insert((input, entry));
-            let counterpart = added.iter().copied().min_by_key(|new| {
-                (new.hash != value.hash, new.span.len().abs_diff(value.span.len()))
-            });
+            keep_probed(&mut self.fields);
+            let counterpart = added
+                .iter()
+                .copied()
+                .min_by_key(|new| (new.hash != value.hash, new.size().abs_diff(value.size())));
             self.enclosing += 1;
             self.collect(value, counterpart)?;
             self.enclosing -= 1;
@@ -219,26 +172,37 @@ impl<'a> Suspects<'a> {
     /// Pairs equal elements first, because a set may change their order, and the others in order.
     fn collect_elements(
         &mut self,
-        input: &'a [Item<'a>],
-        output: &[Item<'_>],
+        input: Item<'a>,
+        output: Option<Item<'_>>,
     ) -> Result<(), Reason> {
-        let mut changed = without(output, input);
-        without(input, output).try_for_each(|item| self.collect(item, changed.next()))
+        let mut changed = without(output, Some(input));
+        without(Some(input), output).try_for_each(|item| self.collect(item, changed.next()))
     }
 
-    fn was_skipped(&self, item: &Item<'_>) -> bool {
-        self.skipped.binary_search(&item.span.start).is_ok()
+    fn was_skipped(&self, item: Item<'_>) -> bool {
+        self.skipped.binary_search(&item.start).is_ok()
     }
 }
 
-/// Returns what remains of `items` after each of `others` has cancelled one equal item.
-fn without<'a>(items: &'a [Item<'a>], others: &[Item<'_>]) -> impl Iterator<Item = &'a Item<'a>> {
+/// Forgets the last suspect if there are more than can be probed.
+fn keep_probed<K: Ord, V>(suspects: &mut BTreeMap<K, V>) {
+    if suspects.len() > PROBES_MAX {
+        suspects.pop_last();
+    }
+}
+
+/// Returns the children of `items` that remain after each child of `others` has cancelled an equal
+/// one.
+fn without<'a>(
+    items: Option<Item<'a>>,
+    others: Option<Item<'_>>,
+) -> impl Iterator<Item = Item<'a>> {
     let mut counts = BTreeMap::<u64, isize>::new();
-    for other in others {
+    for other in others.into_iter().flat_map(Item::children) {
         *counts.entry(other.hash).or_default() += 1;
     }
-    items.iter().filter(move |item| {
-        let count = counts.entry(item.hash).or_default();
+    items.into_iter().flat_map(Item::children).filter(move |item| {
+        let Some(count) = counts.get_mut(&item.hash) else { return true };
         *count -= 1;
         *count < 0
     })

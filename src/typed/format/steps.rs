@@ -1,22 +1,21 @@
 //! Encodes a state in steps of a fixed amount of work.
 //!
 //! Serde cannot return in the middle of a value, so the encoder runs in a coroutine, which its sink
-//! suspends.
+//! suspends. The stack of a coroutine cannot grow, so a state that is too deep for it starts again
+//! on a larger one.
 
 use std::mem::replace;
 use std::rc::Rc;
 
 use ciborium_ll::Header;
 use coracle_engine::core::contain_panic;
-use corosensei::stack::DefaultStack;
-use corosensei::{Coroutine, Yielder};
+use corosensei::{Coroutine, CoroutineResult, Yielder};
 use serde::Serialize;
 
 use super::encode::{Sink, encode};
 use super::hash::Hasher;
-use super::limits::{
-    COROUTINE_STACK_BYTES, ITEM_WORK, RESUME_STACK_BYTES, STATE_DEPTH_MAX, STEP_WORK,
-};
+use super::limits::{ITEM_WORK, RESUME_LEVELS, SHALLOW_DEPTH, STATE_DEPTH_MAX, STEP_WORK, deeper};
+use super::stack::{new_stack, on_new_stack};
 use super::{Encoded, PLAIN, Reason, Unchecked};
 use crate::versions;
 
@@ -27,41 +26,61 @@ enum Order {
     Cancel,
 }
 
-/// An encoding in progress. It shares the state until it ends or is dropped.
+/// A coroutine that encodes a state, or returns `None` if that is too deep for its stack.
+type Attempt = Coroutine<Order, (), Option<Result<Unchecked, String>>>;
+
+/// An encoding in progress. It shares the state until it is dropped.
 pub(in crate::typed) struct Encoding {
-    coroutine: Coroutine<Order, (), Result<Unchecked, String>>,
+    coroutine: Attempt,
+    /// The nesting for which the coroutine has room.
+    depth: usize,
+    start: Box<dyn Fn(usize) -> Result<Attempt, String>>,
     /// The version in effect at the start. A migration may be what completes the encoding.
     version: u32,
 }
 
 impl Encoding {
     pub fn new<M: Serialize + 'static>(state: Rc<M>) -> Result<Self, String> {
-        let stack = DefaultStack::new(COROUTINE_STACK_BYTES)
-            .map_err(|error| format!("cannot allocate a stack: {error}"))?;
-        let coroutine = Coroutine::with_stack(stack, move |yielder: &Yielder<Order, ()>, order| {
-            let (output, hasher) = (vec![PLAIN], Hasher::default());
-            let mut sink = Paced { output, hasher, yielder, order, work: 0 };
-            Unchecked::new(|form| {
-                let found = encode(&*state, &mut sink, form, STATE_DEPTH_MAX)?;
-                let bytes = replace(&mut sink.output, vec![PLAIN]);
-                Ok(Encoded { bytes, found, expected: Some(sink.take_hash()) })
-            })
-        });
-        Ok(Self { coroutine, version: versions::in_effect() })
+        let (start, depth) = (Box::new(move |depth| attempt(state.clone(), depth)), SHALLOW_DEPTH);
+        Ok(Self { coroutine: start(depth)?, depth, start, version: versions::in_effect() })
     }
 
     /// Does one step, and returns the result if it was the last. Panics if `Serialize` does.
     pub fn step(&mut self) -> Option<Result<Unchecked, String>> {
-        self.resume(Order::Continue)
+        self.try_step().transpose()
     }
 
-    fn resume(&mut self, order: Order) -> Option<Result<Unchecked, String>> {
-        // A `Serialize` that uses stacker changes the thread's stack limit, which would then be
-        // wrong while it is suspended. `grow` restores the limit when it returns.
-        stacker::grow(RESUME_STACK_BYTES, || {
-            versions::with_version(self.version, || self.coroutine.resume(order).as_return())
-        })
+    fn try_step(&mut self) -> Result<Option<Unchecked>, String> {
+        loop {
+            // A `Serialize` that uses stacker changes the thread's stack limit, which would then be
+            // wrong while it is suspended. Leaving a temporary stack restores the limit.
+            match on_new_stack(RESUME_LEVELS, || self.resume(Order::Continue))? {
+                CoroutineResult::Yield(()) => return Ok(None),
+                CoroutineResult::Return(Some(result)) => return result.map(Some),
+                CoroutineResult::Return(None) => {
+                    self.depth = deeper(self.depth);
+                    self.coroutine = (self.start)(self.depth)?;
+                }
+            }
+        }
     }
+
+    fn resume(&mut self, order: Order) -> CoroutineResult<(), Option<Result<Unchecked, String>>> {
+        versions::with_version(self.version, || self.coroutine.resume(order))
+    }
+}
+
+fn attempt<M: Serialize + 'static>(state: Rc<M>, depth: usize) -> Result<Attempt, String> {
+    Ok(Coroutine::with_stack(new_stack(depth)?, move |yielder: &Yielder<Order, ()>, order| {
+        let (output, hasher) = (vec![PLAIN], Hasher::default());
+        let mut sink = Paced { output, hasher, yielder, order, work: 0, depth, is_too_deep: false };
+        let result = Unchecked::new(|form| {
+            let found = encode(&*state, &mut sink, form, STATE_DEPTH_MAX)?;
+            let bytes = replace(&mut sink.output, vec![PLAIN]);
+            Ok(Encoded { bytes, found, expected: Some(sink.take_hash()) })
+        });
+        (!sink.is_too_deep).then_some(result)
+    }))
 }
 
 impl Drop for Encoding {
@@ -69,7 +88,10 @@ impl Drop for Encoding {
         // Dropping a suspended coroutine unwinds it, which would poison the state's locks, or end a
         // program that is built with `panic = "abort"`. Let it return an error instead.
         if self.coroutine.started() && !self.coroutine.done() {
-            let _ = contain_panic(|| self.resume(Order::Cancel));
+            let mut cancel = || self.resume(Order::Cancel);
+            let _ = contain_panic(|| {
+                on_new_stack(RESUME_LEVELS, &mut cancel).unwrap_or_else(|_| cancel())
+            });
         }
     }
 }
@@ -81,6 +103,9 @@ struct Paced<'a> {
     yielder: &'a Yielder<Order, ()>,
     order: Order,
     work: usize,
+    /// The nesting for which the stack has room.
+    depth: usize,
+    is_too_deep: bool,
 }
 
 impl Paced<'_> {
@@ -132,6 +157,11 @@ impl Sink for Paced<'_> {
 
     // Stacker does not know the coroutine's stack, so it cannot tell how much of it is left.
     const GROWS_STACK: bool = false;
+
+    fn reach(&mut self, depth: usize) -> Result<(), Reason> {
+        self.is_too_deep |= depth > self.depth;
+        if self.is_too_deep { Err(Reason::new("it needs a larger stack")) } else { Ok(()) }
+    }
 
     #[inline]
     fn proceed(&mut self) -> Result<(), Reason> {

@@ -5,7 +5,8 @@ use ciborium_ll::Header;
 use super::decode::Decoder;
 use super::encode::Sink;
 use super::hash::Hasher;
-use super::limits::{Level, REQUEST_DEPTH_MAX, descend};
+use super::limits::{Level, REQUEST_DEPTH_MAX};
+use super::stack::descend;
 use super::{ORDERED, Reason, split_version};
 use crate::digests::Digest;
 
@@ -36,7 +37,9 @@ fn hash_item(decoder: &mut Decoder<'_>, orders_arrays: bool) -> Result<u64, Reas
     decoder.depth.enter(Level::Wrapper)?;
     while decoder.has_next(&mut left) {
         for _ in 0..width {
-            hasher.mix(descend(|| hash_item(decoder, orders_arrays))?);
+            let is_deep = decoder.depth.is_deep();
+            let mut child = || hash_item(decoder, orders_arrays);
+            hasher.mix(if is_deep { descend(child) } else { child() }?);
         }
         if !is_ordered {
             sum = sum.wrapping_add(hasher.take_hash());

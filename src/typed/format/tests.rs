@@ -1,14 +1,17 @@
-//! Tests of round trips, compatibility with ciborium, exact decoding, depth limits and digests.
+//! Tests of round trips, compatibility with ciborium, exact decoding, limits and digests.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Debug;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::rc::Rc;
 
+use coracle_test_support::child;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop_oneof, proptest};
 use proptest::sample::Index;
 use proptest::test_runner::RngSeed;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
@@ -394,6 +397,14 @@ fn headers_are_written_and_read_as_ciborium_does() {
 
 const HOST: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
+fn encode_effect<T>(value: &T, form: Form, readers: Readers) -> Result<Vec<u8>, String>
+where
+    T: Serialize + DeserializeOwned,
+{
+    let mut bytes = Vec::new();
+    put_effect(value, form, readers, &mut bytes).map(|()| bytes)
+}
+
 fn row<T: Serialize + DeserializeOwned>(value: &T) -> Vec<u8> {
     encode_effect(value, Form::Compact, Readers::Replicas).unwrap()
 }
@@ -513,4 +524,101 @@ fn the_digest_of_a_row_ignores_only_the_order_of_collections() {
     assert_eq!(HashSet::from(distinct).len(), distinct.len());
     // Replicas of different releases compare these.
     assert_eq!([distinct[0], distinct[8]], [9_937_473_643_676_667_580, 9_233_234_518_956_136_213]);
+}
+
+#[test]
+fn a_name_that_differs_in_one_byte_is_unknown() {
+    #[derive(Default, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Names {
+        a: (),
+        abc: (),
+        seven_b: (),
+        nine_byte: (),
+        seventeen_letters: (),
+        a_name_with_a_long_header: (),
+    }
+    for name in json!(Names::default()).as_object().unwrap().keys() {
+        assert_eq!(refusal::<Names>(&json!({ name: null })), None);
+        for at in 0..name.len() {
+            let other = format!("{}?{}", &name[..at], &name[at + 1..]);
+            let expected = format!("unknown field `{other}`");
+            assert_eq!(refusal::<Names>(&json!({ other: null })), Some(expected));
+        }
+    }
+}
+
+#[test]
+fn a_loss_is_found_among_large_items() {
+    let account = json!({ "label": "x".repeat(200), "owner": { "amount": 1 } });
+    let mut accounts = vec![account; 3];
+    assert_outcome("List", json!(accounts), Ok(()));
+    accounts[2]["owner"]["fee"] = json!(vec![0; 200]);
+    assert_outcome("List", json!(accounts), Err("unknown field `fee`"));
+}
+
+#[cfg(feature = "store")]
+#[test]
+fn only_a_changed_state_has_a_new_encoding() {
+    fn check<T: Serialize + DeserializeOwned>(state: T) {
+        let bytes = encode_state(&state).unwrap();
+        assert_eq!(encode_changed_state(&state, &bytes), Ok(None));
+        assert_eq!(encode_changed_state(&state, &bytes[..1]), Ok(Some(bytes)));
+    }
+    check(arrays(1));
+    check(arrays(REQUEST_DEPTH_MAX + 1));
+    check(Untagged::A { value: HOST });
+}
+
+fn arrays(depth: usize) -> Json {
+    (0..depth).fold(Json::Null, |inner, _| Json::Array(vec![inner]))
+}
+
+fn in_steps<T: Serialize + DeserializeOwned + 'static>(state: T) -> Result<Vec<u8>, String> {
+    let mut encoding = Encoding::new(Rc::new(state))?;
+    std::iter::repeat_with(|| encoding.step()).flatten().next().unwrap()?.check::<T>()
+}
+
+/// Calls `run` while the process can map only `mib` more.
+fn with_spare_memory<T>(mib: u64, run: impl FnOnce() -> T) -> T {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let used = status.lines().find_map(|it| it.strip_prefix("VmData:")).unwrap();
+    let used = used.trim_end_matches("kB").trim().parse::<u64>().unwrap() << 10;
+    let before = getrlimit(Resource::Data);
+    setrlimit(Resource::Data, Rlimit { current: Some(used + (mib << 20)), ..before }).unwrap();
+    let result = run();
+    setrlimit(Resource::Data, before).unwrap();
+    result
+}
+
+#[test]
+fn the_check_for_losses_needs_little_memory() {
+    child::alone(|| {
+        let files: HashMap<u8, _> = (0..32).map(|it| (it, vec![0u8; 2048])).collect();
+        with_spare_memory(4, || encode_state(&(Named {}, files))).unwrap();
+    });
+}
+
+#[test]
+fn a_snapshot_needs_stacks_only_for_its_depth_and_fails_without_them() {
+    child::alone(|| {
+        for (depth, mib, expected) in [(1, 8, None), (100, 40, None), (600, 40, Some(NO_STACK))] {
+            let bytes = by_ciborium(&arrays(depth));
+            let errors = with_spare_memory(mib, || {
+                let decoded = decode_state::<Json>(&bytes);
+                [decoded.err(), encode_state(&arrays(depth)).err(), in_steps(arrays(depth)).err()]
+            });
+            assert_eq!(errors.each_ref().map(Option::as_deref), [expected; 3]);
+        }
+    });
+}
+
+/// Other replicas store the row, so the command must not see an error.
+#[test]
+fn a_row_is_not_refused_for_lack_of_a_stack() {
+    child::alone(|| {
+        let put = || encode_effect(&arrays(60), Form::Compact, Readers::Replicas);
+        let outcome = stacker::grow(1 << 20, || with_spare_memory(4, || catch_unwind(put)));
+        assert_eq!(outcome.unwrap_err().downcast_ref(), Some(&NO_STACK));
+    });
 }
