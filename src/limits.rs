@@ -101,11 +101,21 @@ pub(crate) const CLIENT_GROUP_BYTES_MAX: usize = 64 << 10;
 /// a fifth of the calls are therefore held back, and none of the first few.
 pub(crate) const CLIENT_HOLD_FACTOR: usize = 4;
 
+/// A connection with this many rounds of writes in flight is *busy*. Its core has enough to do,
+/// so a small round waits for the previous one of its shard, and gathers calls meanwhile.
+pub(crate) const CLIENT_BUSY_ROUNDS: usize = 128;
+
+/// Number of calls with which a round no longer counts as small. They share most of its fixed cost.
+pub(crate) const CLIENT_BUSY_CALLS: usize = 16;
+
+/// Longest time for which such a round waits and takes calls. They may time out this much later.
+pub(crate) const CLIENT_BUSY_HOLD: Duration = Duration::from_millis(500);
+
 /// Size at which a round of calls is full.
 pub(crate) const CLIENT_ROUND_BYTES_MAX: usize = 512 << 10;
 
 /// Largest difference between the deadline of a round's first call and that of another. A call thus
-/// times out at most twice this late, and never early.
+/// times out at most twice this late, apart from [`CLIENT_BUSY_HOLD`], and never early.
 pub(crate) const CLIENT_DEADLINE_SPREAD: Duration = Duration::from_millis(10);
 
 /// Overhead charged against `CLIENT_QUEUE_BYTES_MAX` for each call of a round.

@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use super::ClientError;
 use super::env::{Alarm, ClientEnv};
 use super::piece::Piece;
-use super::round::Round;
+use super::round::{Round, Times};
 use super::route::Route;
 
 /// The least time between two searches for expired calls, for each round that waits.
@@ -104,12 +104,19 @@ impl<'a, E: ClientEnv> Backlog<'a, E> {
         self.pieces.front_mut()
     }
 
-    /// Like [`front`](Self::front), but lets the newest round grow until it has `enough` calls.
-    pub(super) fn poll_front(&mut self, cx: &mut Context<'_>, enough: usize) -> Option<&mut Piece> {
+    /// Like [`front`](Self::front), but lets the newest round grow until it has `enough` calls. It may
+    /// take longer for that if the connection `is_busy`.
+    pub(super) fn poll_front(
+        &mut self,
+        cx: &mut Context<'_>,
+        enough: usize,
+        is_busy: bool,
+    ) -> Option<&mut Piece> {
         if enough > 1 && self.pieces.is_empty() && self.rounds.len() == 1 {
             let Round { buffer, times, .. } = &self.rounds[0];
+            let due = |it: Times| if is_busy { it.due_if_busy } else { it.due };
             if !buffer.is_ready(cx, enough)
-                && times.is_none_or(|times| self.linger.poll_until(cx, times.due).is_pending())
+                && times.is_none_or(|times| self.linger.poll_until(cx, due(times)).is_pending())
             {
                 return None;
             }

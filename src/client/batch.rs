@@ -39,7 +39,7 @@ impl Client {
             buffer: Buffer::full(batch.commands().clone(), permit),
             method: Method::Batch(batch.replies()),
             grouping: None,
-            times: Some(Times { due: now, deadline: now + self.timeout }),
+            times: Some(Times { due: now, due_if_busy: now, deadline: now + self.timeout }),
             responder: responder(answer),
         };
         self.send(shard, Job::Round(round));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
 
@@ -18,7 +18,7 @@ use super::round::{self, Buffer, Capacity, Grouping, Method, Round, Times};
 use super::session::SESSION_PAYLOAD_BYTES_MAX;
 use super::{Client, ClientError, Job, THREAD_ENDED};
 use crate::limits::{
-    CLIENT_DEADLINE_SPREAD, CLIENT_GROUP_BYTES_MAX, CLIENT_GROUP_CALLS_MAX, CLIENT_REQUEST_BYTES,
+    CLIENT_BUSY_ROUNDS, CLIENT_GROUP_BYTES_MAX, CLIENT_GROUP_CALLS_MAX, CLIENT_REQUEST_BYTES,
     CLIENT_ROUND_BYTES_MAX,
 };
 
@@ -83,6 +83,11 @@ impl Call<'_> {
 coracle_engine::opaque_debug!(Shards, used_bytes);
 
 impl Shards {
+    /// Returns false if too few rounds are unfinished to make a connection [busy](CLIENT_BUSY_ROUNDS).
+    fn may_be_busy(&self) -> bool {
+        self.used_bytes.load(Ordering::Relaxed) >= CLIENT_BUSY_ROUNDS * CLIENT_REQUEST_BYTES
+    }
+
     #[inline]
     fn with<T>(&self, id: ShardId, work: impl FnOnce(&mut GatheredCalls) -> T) -> T {
         let stripe = &self.stripes[id.0 as usize % STRIPES];
@@ -206,14 +211,13 @@ impl Client {
                 capacity,
                 Some(permit),
             );
-            // Another thread may have read the clock earlier and still come later.
-            let spread = CLIENT_DEADLINE_SPREAD.min(self.timeout / 64);
-            let deadlines = deadline - spread..=deadline + spread;
-            let times = Some(Times { due: call.now + spread, deadline: deadline + spread });
+            let may_be_busy = is_once && self.gathered.may_be_busy();
+            let (times, deadlines) = Times::open(call.now, self.timeout, may_be_busy);
             let weak = Arc::downgrade(&completion);
             *tail = Some(Tail { buffer: buffer.clone(), completion: weak, class, deadlines });
             // The lock is still held, so rounds arrive in the order of their calls.
-            let round = Round { buffer, method, grouping: call.grouping, times, responder };
+            let round =
+                Round { buffer, method, grouping: call.grouping, times: Some(times), responder };
             self.send(call.shard, Job::Round(round));
             Pending::in_round(completion, 0)
         })

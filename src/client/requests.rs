@@ -12,7 +12,7 @@ use coracle_engine::Payloads;
 use coracle_engine::limits::GATHER_BYTES_MIN;
 use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Cause, Request, Response};
 
-use crate::limits::{CLIENT_SLOW_LINK, CLIENT_UNSENT_BYTES_MAX};
+use crate::limits::{CLIENT_BUSY_ROUNDS, CLIENT_SLOW_LINK, CLIENT_UNSENT_BYTES_MAX};
 
 /// The request id of the handshake and of heartbeats.
 pub(super) const DESCRIBE: u64 = 0;
@@ -26,6 +26,8 @@ pub(super) struct Requests {
     last_id: Cell<u64>,
     /// The calls by their first id. A round has one id for each payload.
     waiting: RefCell<BTreeMap<u64, Waiting>>,
+    /// The number of calls that were [counted](Call::counted).
+    writes: Cell<usize>,
     /// The reason that the connection closed, if it has.
     ended: RefCell<Option<String>>,
     has_rounds: Cell<bool>,
@@ -63,6 +65,11 @@ impl Requests {
 
     pub(super) fn is_open(&self) -> bool {
         self.ended.borrow().is_none()
+    }
+
+    /// See [`CLIENT_BUSY_ROUNDS`].
+    pub(super) fn is_busy(&self) -> bool {
+        self.writes.get() >= CLIENT_BUSY_ROUNDS
     }
 
     /// Returns true if all nodes are known to support rounds.
@@ -126,7 +133,14 @@ impl Requests {
         let answered = if is_refused { count } else { 0 };
         self.last_id.update(|last| last + count as u64);
         self.waiting.borrow_mut().insert(id, Waiting { count, answered, responses, caller: None });
-        Call { requests: self.clone(), id, is_refused, is_read: false, extension: None }
+        Call {
+            requests: self.clone(),
+            id,
+            is_refused,
+            is_read: false,
+            is_counted: false,
+            extension: None,
+        }
     }
 
     fn push(&self, id: u64, request: &AnyRequest) {
@@ -217,6 +231,7 @@ pub(super) struct Call {
     is_refused: bool,
     /// Whether the node can cancel it: a read of a log, or a round of queries.
     is_read: bool,
+    is_counted: bool,
     extension: Option<Extension>,
 }
 
@@ -228,6 +243,13 @@ enum Extension {
 }
 
 impl Call {
+    /// Makes a round of writes count towards [`Requests::is_busy`], until it is dropped.
+    pub(super) fn counted(mut self) -> Self {
+        self.requests.writes.update(|writes| writes + 1);
+        self.is_counted = true;
+        self
+    }
+
     /// Returns true if nothing was sent.
     pub(super) fn is_refused(&self) -> bool {
         self.is_refused
@@ -305,6 +327,7 @@ impl Future for Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
+        self.requests.writes.update(|writes| writes - usize::from(self.is_counted));
         self.leave();
     }
 }
@@ -317,6 +340,20 @@ pub(super) fn failed(cause: Cause, text: &str) -> AnyResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_unfinished_writes_make_a_connection_busy() {
+        let requests = Requests::new();
+        let start = || requests.start(&AnyRequest::IsUpgraded);
+        let _writes = Vec::from_iter((1..CLIENT_BUSY_ROUNDS).map(|_| start().counted()));
+        let other = start();
+        assert!(!requests.is_busy());
+        let last = start().counted();
+        drop(other);
+        assert!(requests.is_busy());
+        last.finish();
+        assert!(!requests.is_busy());
+    }
 
     #[test]
     fn a_slow_link_extends_a_deadline_until_heartbeats_overtake_the_call() {

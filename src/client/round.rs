@@ -3,9 +3,10 @@
 //! A round is handed over with its first call. Later calls join it through its [`Buffer`], until it is
 //! full or the client's thread closes it in order to send it.
 
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Waker};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::core::Consistency;
@@ -14,7 +15,9 @@ use coracle_engine::{Batch, Payloads, Replies};
 
 use super::ClientError;
 use super::room::Permit;
-use crate::limits::{CLIENT_CALL_BYTES, CLIENT_REQUEST_BYTES};
+use crate::limits::{
+    CLIENT_BUSY_HOLD, CLIENT_CALL_BYTES, CLIENT_DEADLINE_SPREAD, CLIENT_REQUEST_BYTES,
+};
 
 /// The operation of all calls in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,8 +73,26 @@ pub(super) struct Round {
 pub(super) struct Times {
     /// When the round stops waiting for more calls.
     pub(super) due: Instant,
+    /// The same on a [busy](crate::limits::CLIENT_BUSY_ROUNDS) connection.
+    pub(super) due_if_busy: Instant,
     /// No call has a later deadline.
     pub(super) deadline: Instant,
+}
+
+impl Times {
+    /// Returns the times of a round that opens `now`, and the deadlines of the calls that may join.
+    pub(super) fn open(
+        now: Instant,
+        timeout: Duration,
+        may_be_busy: bool,
+    ) -> (Self, RangeInclusive<Instant>) {
+        let spread = CLIENT_DEADLINE_SPREAD.min(timeout / 64);
+        let hold = if may_be_busy { CLIENT_BUSY_HOLD.min(timeout / 64) } else { spread };
+        let deadline = now + timeout + hold;
+        // Another thread may have read the clock earlier and still come later.
+        let deadlines = now + timeout - spread..=deadline;
+        (Self { due: now + spread, due_if_busy: now + hold, deadline }, deadlines)
+    }
 }
 
 /// The size at which a round is full.
@@ -181,5 +202,23 @@ fn wake_taker(mut state: MutexGuard<'_, State>) {
     if let Some((taker, _)) = state.taker.take() {
         drop(state);
         taker.wake();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_takes_calls_for_as_long_as_it_may_wait_and_none_times_out_early() {
+        let (now, ms) = (Instant::now(), Duration::from_millis);
+        for (timeout, may_be_busy, hold) in
+            [(6400, false, 10), (6400, true, 100), (640_000, true, 500)]
+        {
+            let (times, deadlines) = Times::open(now, ms(timeout), may_be_busy);
+            assert_eq!((times.due, times.due_if_busy), (now + ms(10), now + ms(hold)));
+            assert_eq!(deadlines, now + ms(timeout - 10)..=now + ms(timeout + hold));
+            assert_eq!(times.deadline, *deadlines.end());
+        }
     }
 }

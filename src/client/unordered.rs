@@ -32,7 +32,7 @@ pub(super) async fn run(route: &Route<impl ClientEnv>, rounds: mpsc::UnboundedRe
                 while running.len() < CLIENT_REQUESTS_PER_SHARD_MAX
                     && load.calls < SESSION_CALLS_MAX as usize
                     && load.bytes < CLIENT_ORDERED_BYTES_MAX
-                    && backlog.poll_front(cx, load.calls / CLIENT_HOLD_FACTOR).is_some()
+                    && backlog.poll_front(cx, load.calls / CLIENT_HOLD_FACTOR, false).is_some()
                     && let Some(piece) = backlog.pieces.pop_front()
                 {
                     load.add(Load::of(&piece));

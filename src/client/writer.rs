@@ -42,7 +42,7 @@ use super::round::Round;
 use super::route::{Backoff, MISMATCH, Route};
 use super::session::{EXPIRED, in_doubt};
 use crate::limits::{
-    CLIENT_HOLD_FACTOR, CLIENT_ORDERED_BYTES_MAX, CLIENT_REQUESTS_PER_LOG_MAX,
+    CLIENT_BUSY_CALLS, CLIENT_HOLD_FACTOR, CLIENT_ORDERED_BYTES_MAX, CLIENT_REQUESTS_PER_LOG_MAX,
     CLIENT_REQUESTS_PER_SHARD_MAX, PRODUCER_BATCHES_MAX, PRODUCER_SMALL_BATCHES_MAX,
 };
 
@@ -273,11 +273,16 @@ impl<E: ClientEnv> Writer<'_, E> {
         if room <= window / 8 || (follows_gap && unordered_until.is_none()) {
             return None;
         }
-        let piece = match self.backlog.poll_front(cx, enough)? {
+        let is_busy = enough < CLIENT_BUSY_CALLS
+            && self.producer.is_none()
+            && !self.in_flight.is_empty()
+            && self.link.connection.as_ref().is_some_and(|it| it.requests.is_busy());
+        let enough = if is_busy { CLIENT_BUSY_CALLS } else { enough };
+        let piece = match self.backlog.poll_front(cx, enough, is_busy)? {
             front if front.payloads.len() as u64 > room => front.split_to(room as usize),
             _ => self.backlog.pieces.pop_front()?,
         };
-        let call = self.link.send(&piece, RequestId(first));
+        let call = self.link.send(&piece, RequestId(first)).counted();
         self.is_halted |= call.is_refused();
         self.load.add(Load::of(&piece));
         self.watch(piece.deadline.unwrap_or(self.producer_deadline));
