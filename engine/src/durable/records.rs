@@ -23,6 +23,8 @@ const VERSION: u8 = 1;
 const VERSION_MARKED: u8 = 2;
 /// The number of the record that names all others.
 const HEAD: u64 = 0;
+/// Room for that record without its part of the journal, unless the shard has many members.
+const USUAL_HEAD_BYTES: usize = 128;
 /// The cost of replaying one entry of the journal, expressed in bytes.
 const ENTRY_COST: usize = 4;
 
@@ -168,16 +170,23 @@ impl Records {
         let Item { header, reply, .. } = &self.last;
         if self.tail.len() + header.len() + reply.len() > JOURNAL_TAIL_BYTES_MAX {
             std::mem::take(&mut self.last).encode(&mut self.tail);
-            for part in std::mem::take(&mut self.tail).chunks(SNAPSHOT_CHUNK_TARGET_BYTES) {
+            for part in self.tail.chunks(SNAPSHOT_CHUNK_TARGET_BYTES) {
                 records.push((self.next, seal(part.to_vec())));
                 self.next += 1;
             }
+            self.tail.clear();
+            self.tail.shrink_to(2 * JOURNAL_TAIL_BYTES_MAX);
         }
         let Progress { index, term, configuration, log_id, in_effect } = &self.progress;
-        let mut head = match in_effect.encode() {
-            None => [&[VERSION], &log_id[..]].concat(),
-            Some(in_effect) => [&[VERSION_MARKED], &in_effect[..], log_id].concat(),
-        };
+        let mut head = Vec::with_capacity(USUAL_HEAD_BYTES + JOURNAL_TAIL_BYTES_MAX);
+        match in_effect.encode() {
+            None => head.push(VERSION),
+            Some(in_effect) => {
+                head.push(VERSION_MARKED);
+                head.extend_from_slice(&in_effect);
+            }
+        }
+        head.extend_from_slice(log_id);
         varint::put_all(&mut head, [index.0, term.0, self.base.start, self.base.end, self.next]);
         put_bytes(&mut head, &configuration.encode());
         head.extend_from_slice(&self.tail);

@@ -47,7 +47,7 @@ pub(super) const UNSUMMED_BYTES_MAX: usize = 8 << 10;
 /// Large reads of one connection for which a sequel can be requested.
 pub(crate) const SEQUELS_PER_CONNECTION_MAX: usize = 64;
 
-/// Maximum number of earlier histories that a shard remembers. They are stored with every batch. A
+/// Maximum number of earlier histories that a shard remembers. They are stored in one record. A
 /// position in an older one counts as rolled back.
 pub const HISTORIES_MAX: usize = 32;
 

@@ -30,6 +30,8 @@ use crate::machine::hook::HookTimes;
 /// The lowest number of the records that belong to a feed.
 pub(crate) const RECORDS_FROM: u64 = 4 << 60;
 const HEAD: u64 = RECORDS_FROM;
+/// The size of that record, with its checksum.
+const HEAD_BYTES: usize = 112;
 const POSITIONS: u64 = RECORDS_FROM + 1;
 const VERSION: u8 = 1;
 /// The version of a head whose positions follow [`Stamps`].
@@ -318,7 +320,8 @@ impl StoredFeed {
     /// Ends a batch, and returns the changes to the machine's records.
     pub(crate) fn commit(&mut self, applied: LogIndex) -> Result<Changes, MachineError> {
         self.appended = self.segments.end_batch()?;
-        let (mut changes, mut head) = (self.segments.commit(applied)?, Vec::new());
+        let (mut changes, mut head) =
+            (self.segments.commit(applied)?, Vec::with_capacity(HEAD_BYTES));
         self.put_head(&mut head);
         changes.insert(HEAD, Some(head));
         if std::mem::take(&mut self.has_new_positions) {

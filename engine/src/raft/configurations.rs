@@ -37,7 +37,9 @@ impl Configuration {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let sets = [self.incoming(), self.outgoing(), self.learners(), self.learners_next()];
-        let mut bytes = vec![VERSION];
+        let nodes: usize = sets.iter().map(|set| set.len()).sum();
+        let mut bytes = Vec::with_capacity(HEAD_BYTES + 8 * nodes);
+        bytes.push(VERSION);
         bytes.extend(sets.iter().map(|set| set.len() as u8)); // bounded at construction
         bytes.push(u8::from(self.auto_leave()));
         for node in sets.iter().flat_map(|set| set.iter()) {

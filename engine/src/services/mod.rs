@@ -91,6 +91,8 @@ pub(crate) struct Services {
     /// Whether the shard has applied `Marker::Name`.
     is_named: bool,
     loading: Loading,
+    /// The head that the records have, if a commit of these services has stored it.
+    stored_head: Vec<u8>,
 }
 
 /// The part that the next chunk of a snapshot belongs to.
@@ -349,7 +351,10 @@ impl Services {
     ) -> Result<BTreeMap<u64, Option<Vec<u8>>>, MachineError> {
         let feed = self.feed_mut().map(|feed| feed.commit(applied));
         let mut changes = feed.transpose()?.unwrap_or_default();
-        changes.extend(self.head().map(|head| (RECORDS_FROM, Some(head))));
+        if let Some(head) = self.head().filter(|head| *head != self.stored_head) {
+            self.stored_head.clone_from(&head);
+            changes.insert(RECORDS_FROM, Some(head));
+        }
         if let Some(clock) = &mut self.clock {
             for id in std::mem::take(&mut clock.changed) {
                 let record = clock.timers.get(id).map(|timer| encode_timer(id, timer));
@@ -388,7 +393,7 @@ impl Services {
     /// Makes the services unused, and ready to [load](Self::load) others.
     pub(crate) fn clear(&mut self) -> Result<(), MachineError> {
         (self.clock, self.has_events, self.loading) = (None, false, Loading::Start);
-        (self.lineage, self.is_named) = Default::default();
+        (self.lineage, self.is_named, self.stored_head) = Default::default();
         self.feed.as_deref_mut().map_or(Ok(()), StoredFeed::clear)
     }
 

@@ -107,6 +107,17 @@ fn unused_services_store_nothing() {
 }
 
 #[test]
+fn an_unchanged_head_is_stored_again_only_after_a_clear() {
+    let services = &mut Services::default();
+    for _ in 0..2 {
+        services.set_time(7);
+        assert!(services.commit(LogIndex(1)).unwrap().contains_key(&RECORDS_FROM));
+        assert!(services.commit(LogIndex(2)).unwrap().is_empty());
+        services.clear().unwrap();
+    }
+}
+
+#[test]
 fn records_bring_the_timers_back_and_a_missing_one_is_damage() {
     let (services, mut records) = (&mut at(0), BTreeMap::new());
     for now_ms in [10, 20, 30] {
