@@ -35,6 +35,8 @@ pub(super) struct LogFiles {
     closed_below: AtomicU64,
     /// No file from this number on was dropped or removed.
     dropped_below: AtomicU64,
+    /// The last file whose name was synced, or `u64::MAX`. A feed never reuses a number.
+    named: AtomicU64,
 }
 
 /// The number of files that the feeds of this process keep open.
@@ -67,7 +69,7 @@ impl LogFiles {
 
     pub(super) fn at(dir: PathBuf) -> Self {
         let (unsynced, closed_below, dropped_below) = Default::default();
-        Self { dir, unsynced, closed_below, dropped_below }
+        Self { dir, unsynced, closed_below, dropped_below, named: u64::MAX.into() }
     }
 
     /// Must be called before a file with unsynced writes is closed.
@@ -148,7 +150,13 @@ impl HistoryFiles for LogFiles {
         let (kept, path) = (self.unsynced().remove(&file), self.path(file));
         let open = kept.map_or_else(|| File::open(&path), |(open, _)| Ok(open));
         open.and_then(|open| open.sync_data()).map_err(cannot("sync", &path))?;
-        File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(cannot("sync", &self.dir))
+        if self.named.load(SeqCst) != file {
+            File::open(&self.dir)
+                .and_then(|dir| dir.sync_all())
+                .map_err(cannot("sync", &self.dir))?;
+            self.named.store(file, SeqCst);
+        }
+        Ok(())
     }
 
     fn read(&self, file: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {

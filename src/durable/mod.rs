@@ -6,6 +6,8 @@
 //! files do not have. The [guide](crate::guide::own_files) explains the steps.
 
 pub(crate) mod damage;
+#[cfg(feature = "store")]
+mod feed_syncs;
 mod files;
 mod in_memory;
 mod log_files;
@@ -29,6 +31,8 @@ pub use coracle_engine::durable::{
 use coracle_engine::layers::Layer;
 use coracle_engine::{ShardId, StateMachine};
 
+#[cfg(feature = "store")]
+pub(crate) use self::feed_syncs::sync_feeds;
 use self::files::Opened;
 pub(crate) use self::files::{STATE_DIR, copy_state, is_in_store, shards_with_files};
 #[cfg(feature = "store")]

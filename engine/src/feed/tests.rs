@@ -696,6 +696,25 @@ fn a_machine_that_syncs_its_feed_stores_no_copies() {
 }
 
 #[test]
+fn threads_that_share_a_sync_cover_all_feeds() {
+    let feed_sync = FeedSync::default();
+    let mut shards = [(); 5].map(|()| Shard::with(Durability::ByMachine(feed_sync.clone())));
+    for shard in &mut shards {
+        shard.append(1000);
+        shard.commit();
+    }
+    let synced = feed_sync.sync_with(&|feeds, work| {
+        assert_eq!(feeds, 5);
+        std::thread::scope(|scope| (0..2).for_each(|_| drop(scope.spawn(work))));
+    });
+    synced.unwrap();
+    for shard in &mut shards {
+        shard.cut_power().unwrap();
+        shard.check(1).unwrap();
+    }
+}
+
+#[test]
 fn a_sync_fails_permanently_if_a_closed_file_has_lost_a_write() {
     let feed_sync = FeedSync::default();
     let mut shard = Shard::with(Durability::ByMachine(feed_sync.clone()));

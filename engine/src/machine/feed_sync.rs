@@ -1,6 +1,7 @@
 //! [`FeedSync`]: lets a durable machine sync feeds before it becomes durable on its own.
 
 use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use crossbeam_queue::SegQueue;
@@ -17,6 +18,8 @@ struct Shared {
     pending: SegQueue<Arc<dyn PendingWrites>>,
     failure: OnceLock<io::ErrorKind>,
 }
+
+type SharedWork<'a> = &'a (dyn Fn() + Sync);
 
 /// The writes to one feed.
 pub(crate) trait PendingWrites: Send + Sync {
@@ -36,11 +39,32 @@ impl FeedSync {
     /// The files cannot be written. The commits must then not become durable, and all later calls
     /// fail too.
     pub fn sync(&self) -> io::Result<()> {
+        self.sync_with(&|_, _| {})
+    }
+
+    /// Like [`sync`](Self::sync), with help. `share` gets the number of feeds, and work that it may
+    /// run on any number of threads at once.
+    #[doc(hidden)]
+    pub fn sync_with(&self, share: &dyn Fn(usize, SharedWork<'_>)) -> io::Result<()> {
         let Shared { pending, failure } = &*self.0;
         if let Some(kind) = failure.get() {
             return Err(io::Error::new(*kind, "an earlier sync of a feed has failed"));
         }
-        let synced = (0..pending.len()).filter_map(|_| pending.pop()).try_for_each(|it| it.sync());
+        // Feeds that are added from here on wait for the next call.
+        let feeds = Vec::from_iter((0..pending.len()).filter_map(|_| pending.pop()));
+        let (next, first_error) = (AtomicUsize::new(0), OnceLock::new());
+        let work = || {
+            while first_error.get().is_none()
+                && let Some(feed) = feeds.get(next.fetch_add(1, Ordering::Relaxed))
+            {
+                if let Err(error) = feed.sync() {
+                    drop(first_error.set(error));
+                }
+            }
+        };
+        share(feeds.len(), &work);
+        work();
+        let synced = first_error.into_inner().map_or(Ok(()), Err);
         synced.inspect_err(|error| _ = failure.set(error.kind()))
     }
 }
