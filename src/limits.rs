@@ -193,7 +193,7 @@ pub(crate) const FEED_READS_MAX: usize = 8;
 pub(crate) const FEED_WRITES_MAX: usize = 24;
 pub(crate) const FEED_SYNCS_MAX: usize = 8;
 
-/// Number of feeds that are worth a thread when the store syncs them, up to [`FEED_SYNCS_MAX`] threads.
+/// Feeds for each thread that syncs them for the store, up to [`FEED_SYNCS_MAX`] threads.
 #[cfg(feature = "store")]
 pub(crate) const FEEDS_PER_SYNC_THREAD: usize = 16;
 

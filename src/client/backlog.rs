@@ -104,8 +104,8 @@ impl<'a, E: ClientEnv> Backlog<'a, E> {
         self.pieces.front_mut()
     }
 
-    /// Like [`front`](Self::front), but lets the newest round grow until it has `enough` calls. It may
-    /// take longer for that if the connection `is_busy`.
+    /// Like [`front`](Self::front), but lets the newest round grow until it has `enough` calls.
+    /// It may take longer for that if the connection `is_busy`.
     pub(super) fn poll_front(
         &mut self,
         cx: &mut Context<'_>,

@@ -83,7 +83,7 @@ impl Call<'_> {
 coracle_engine::opaque_debug!(Shards, used_bytes);
 
 impl Shards {
-    /// Returns false if too few rounds are unfinished to make a connection [busy](CLIENT_BUSY_ROUNDS).
+    /// Returns false if there are too few rounds to make a connection [busy](CLIENT_BUSY_ROUNDS).
     fn may_be_busy(&self) -> bool {
         self.used_bytes.load(Ordering::Relaxed) >= CLIENT_BUSY_ROUNDS * CLIENT_REQUEST_BYTES
     }
