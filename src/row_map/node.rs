@@ -224,7 +224,7 @@ impl TreeNode {
     /// Inserts a record into a full node, and returns a new node with the larger keys.
     pub fn split(&mut self, slot: usize, key: &[u8], body: Body<'_>) -> Self {
         // Ascending keys leave full leaves behind.
-        let is_ascending = self.is_leaf && slot == self.next_insertion.into();
+        let is_ascending = self.is_leaf && slot == usize::from(self.next_insertion);
         let kept = if is_ascending { slot.max(SLOTS / 2) } else { SLOTS / 2 };
         let mut right = Self::new(self.is_leaf);
         if kept == SLOTS {

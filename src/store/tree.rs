@@ -43,7 +43,7 @@ use super::values::ValueCache;
 use super::write_back::WriteBack;
 use super::write_buffer::{Size, WriteBuffer};
 use crate::ShardId;
-use crate::durable::DiskUse;
+use crate::durable::{DiskUse, sync_feeds};
 
 /// The disk use of all trees in a node. Only writing or removing a table changes it.
 #[derive(Default)]
@@ -552,7 +552,7 @@ impl Tree {
     /// Writes a generation to disk, as one new run of level 0, unless the tree has stopped meanwhile.
     pub fn store(&self, sealed: Sealed) -> lsm_tree::Result<()> {
         // The generation has the records that say where the feeds end.
-        self.gate.write(|| Ok(self.feeds.sync()?))?;
+        self.gate.write(|| Ok(sync_feeds(&self.feeds)?))?;
         let _flushes = self.pause_flushes();
         if !self.is_running() {
             return Ok(());

@@ -158,7 +158,7 @@ impl DiskApplier {
                 }
                 ensure_readable()?;
                 if is_answered {
-                    let (packed, last) = (packed.take(), once_with(|| take_reply(&mut reply)));
+                    let (packed, last) = (packed.take(), once_with(|| reply.split().freeze()));
                     let all = packed.iter().flat_map(Payloads::iter_shared).chain(last);
                     let all = all.inspect(|reply| reply_bytes += reply.len());
                     replies.extend((first.0..rest.next_index().0).map(LogIndex).zip(all));
