@@ -35,7 +35,7 @@ pub(super) struct LogFiles {
     closed_below: AtomicU64,
     /// No file from this number on was dropped or removed.
     dropped_below: AtomicU64,
-    /// The last file whose name was synced, or `u64::MAX`. A feed never reuses a number.
+    /// The last file whose name was synced, or `u64::MAX`.
     named: AtomicU64,
 }
 
@@ -192,6 +192,7 @@ impl HistoryFiles for LogFiles {
 
     fn remove(&self, file: u64) -> io::Result<()> {
         self.close(file);
+        self.named.store(u64::MAX, SeqCst);
         let path = self.path(file);
         super::files::unless_missing(fs::remove_file(&path)).map_err(cannot("remove", &path))
     }

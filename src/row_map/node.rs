@@ -285,11 +285,11 @@ impl TreeNode {
         offset
     }
 
-    /// Counts `bytes` as dead, and shrinks a buffer that is mostly dead.
+    /// Counts `bytes` as dead, and shrinks a buffer that is mostly unused.
     #[inline]
     fn free(&mut self, bytes: usize) {
         self.live_bytes -= bytes as u32;
-        if self.records.len() > 2 * self.live_bytes as usize {
+        if bytes > 0 && self.records.capacity() > 2 * self.live_bytes as usize + BUFFER_BYTES_MIN {
             self.compact(self.live_bytes as usize * 3 / 2);
         }
     }

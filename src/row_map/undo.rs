@@ -1,5 +1,7 @@
 //! [`Undo`]: the rows that the current command has replaced.
 
+use std::ops::Range;
+
 use super::Value;
 
 /// Maximum size of each buffer that is kept for the next command. A node may have thousands of them.
@@ -7,15 +9,23 @@ const KEPT_BYTES_MAX: usize = 4 << 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct Undo {
-    /// Each key, followed by its old value.
+    /// The keys, and the first old values.
     bytes: Vec<u8>,
     changes: Vec<Change>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Change {
-    key_bytes: u32,
-    value_bytes: Option<Option<u32>>,
+    /// The place of the key in the buffer.
+    key: Range<usize>,
+    old: Option<Option<OldValue>>,
+}
+
+#[derive(Debug)]
+enum OldValue {
+    AfterKey,
+    /// A command may remove far more than it may write. Separate copies reuse the memory that it frees.
+    Separate(Box<[u8]>),
 }
 
 impl Undo {
@@ -26,22 +36,33 @@ impl Undo {
             self.bytes.reserve(KEPT_BYTES_MAX / 16);
         }
         self.bytes.extend_from_slice(key);
-        old.flatten().inspect(|value| self.bytes.extend_from_slice(value));
-        let value_bytes = old.map(|value| value.map(|it| it.len() as u32));
-        self.changes.push(Change { key_bytes: key.len() as u32, value_bytes });
+        let key = self.bytes.len() - key.len()..self.bytes.len();
+        let keep = |value: &[u8]| {
+            if key.end + value.len() > KEPT_BYTES_MAX {
+                return OldValue::Separate(value.into());
+            }
+            self.bytes.extend_from_slice(value);
+            OldValue::AfterKey
+        };
+        let old = old.map(|value| value.map(keep));
+        self.changes.push(Change { key, old });
     }
 
-    /// Returns what was noted, from the latest change.
-    pub fn changes(&self) -> impl Iterator<Item = (&[u8], Option<Value<'_>>)> {
-        let mut end = self.bytes.len();
-        let mut take = move |bytes: u32| {
-            end -= bytes as usize;
-            &self.bytes[end..][..bytes as usize]
-        };
-        self.changes.iter().rev().map(move |change| {
-            let old = change.value_bytes.map(|bytes| bytes.map(&mut take));
-            (take(change.key_bytes), old)
-        })
+    #[cfg(feature = "store")]
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.changes.iter().map(|change| &self.bytes[change.key.clone()])
+    }
+
+    /// Passes what was noted to `restore`, from the latest change.
+    pub fn unwind(mut self, mut restore: impl FnMut(&[u8], Option<Value<'_>>)) {
+        while let Some(Change { key, old }) = self.changes.pop() {
+            let old = old.as_ref().map(|value| match value.as_ref()? {
+                OldValue::AfterKey => Some(&self.bytes[key.end..]),
+                OldValue::Separate(value) => Some(&value[..]),
+            });
+            restore(&self.bytes[key.clone()], old);
+            self.bytes.truncate(key.start);
+        }
     }
 
     #[inline]

@@ -43,16 +43,9 @@ impl Generations {
         })
     }
 
-    /// Starts a new active buffer, and returns the previous one. Scans still see it until
-    /// [`release`](Self::release) is called.
-    pub fn seal(&mut self) -> WriteBuffer {
-        self.sealed.insert(self.active.take().unwrap_or_default()).clone()
-    }
-
-    /// Records that the tree has the sealed writes. Returns the memory that they still take.
-    pub fn release(&mut self) -> usize {
-        self.flushed = self.sealed.take().and_then(WriteBuffer::into_sorted);
-        self.flushed.as_ref().map_or(0, |writes| writes.memory_bytes())
+    /// Starts a new active buffer. Scans see the previous one until it is [released](Buffers::release).
+    pub fn seal(&mut self) {
+        self.sealed = self.active.take();
     }
 }
 
@@ -72,6 +65,18 @@ impl Buffers {
         overlay(active, range, order, overlay(sealed, range, order, stored()))
     }
 
+    pub fn sealed(&self) -> WriteBuffer {
+        self.lock().sealed.clone().unwrap_or_default()
+    }
+
+    /// Records that the tree has the sealed writes. Returns the memory that they still take.
+    pub fn release(&self) -> usize {
+        // Any other memory is freed after the lock.
+        let (_writes, mut locked) = (self.sealed(), self.lock());
+        locked.flushed = locked.sealed.take().and_then(WriteBuffer::into_sorted);
+        locked.flushed.as_ref().map_or(0, |writes| writes.memory_bytes())
+    }
+
     pub fn lock(&self) -> MutexGuard<'_, Generations> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -85,26 +90,25 @@ pub(super) fn overlay<E, W: Deref<Target = Writes>, I: Iterator<Item = Result<It
     mut older: I,
 ) -> impl Iterator<Item = Result<Item, E>> + use<E, W, I> {
     let mut rest = writes.map(|writes| (writes.cursor(&range.start, Some(&range.end)), writes));
-    let next_write = move || {
-        let (cursor, writes) = rest.as_mut()?;
-        let (key, value) = writes.step(cursor, order)?;
-        Some((Slice::new(key), value.map(Slice::new)))
-    };
-    // `held` is a result of `older` that had to wait for a write.
-    let (mut writes, mut held) = (iter::from_fn(next_write).peekable(), None);
+    // A result of `older` that had to wait for a write.
+    let mut held = None;
     iter::from_fn(move || {
         let old = held.take().unwrap_or_else(|| older.next());
-        let place = match (writes.peek(), &old) {
-            (Some((key, _)), Some(Ok((old, _)))) => order.compare(key, old),
-            (Some(_), None) => Ordering::Less,
-            _ => Ordering::Greater,
+        let Some((cursor, writes)) = &mut rest else { return old };
+        let mut after = *cursor;
+        let Some((key, value)) = writes.step(&mut after, order) else { return old };
+        let place = match &old {
+            Some(Ok((old, _))) => order.compare(key, old),
+            Some(Err(_)) => Ordering::Greater,
+            None => Ordering::Less,
         };
         match place {
             Ordering::Greater => return old,
             Ordering::Less => held = Some(old),
             Ordering::Equal => {}
         }
-        writes.next().map(Ok)
+        *cursor = after;
+        Some(Ok((Slice::new(key), value.map(Slice::new))))
     })
 }
 

@@ -1,6 +1,7 @@
 //! [`Logic`], and the [`Reader`] and [`Transaction`] through which it uses a shard's keys.
 
 use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
 use std::panic::{self, AssertUnwindSafe};
 use std::{fmt, mem};
@@ -463,21 +464,21 @@ impl Transaction {
 
     /// Returns a digest of the current entry's writes, regardless of their order.
     pub(super) fn digest(&self) -> Digest {
-        let of_write = |(key, _): (&[u8], _)| match self.reader.pending.get(key) {
+        let of_write = |key: &[u8]| match self.reader.pending.get(key) {
             Some(Some(value)) => Digest::of(key).and(value),
             _ => Digest::of(key),
         };
-        self.undo.changes().map(of_write).sum()
+        self.undo.keys().map(of_write).sum()
     }
 
     /// Undoes the writes of the current entry.
     pub(super) fn roll_back(&mut self) {
-        for (key, old) in self.undo.changes() {
-            self.reader.pending.set(key, old, |_| {});
-            // The entry may have scanned past a key that it had removed.
-            self.reader.gaps.get_mut().fill(key);
-        }
-        self.undo.clear();
+        // The entry may have scanned past keys that it had removed. In descending order, they leave
+        // both ends of a gap intact.
+        let gaps = self.reader.gaps.get_mut();
+        let passed = BTreeSet::from_iter(self.undo.keys().filter(|key| gaps.around(key).is_some()));
+        passed.into_iter().rev().for_each(|key| gaps.fill(key));
+        mem::take(&mut self.undo).unwind(|key, old| self.reader.pending.set(key, old, |_| {}));
     }
 
     /// Forgets the pending writes and all that was read, because the shard's keys are replaced.

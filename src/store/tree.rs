@@ -41,7 +41,7 @@ use super::reads::Reads;
 use super::tables::{self, Tables};
 use super::values::ValueCache;
 use super::write_back::WriteBack;
-use super::write_buffer::{Size, WriteBuffer};
+use super::write_buffer::Size;
 use crate::ShardId;
 use crate::durable::{DiskUse, sync_feeds};
 
@@ -203,8 +203,7 @@ impl Drop for Unlisted {
 pub(super) struct Sealed {
     generation: u64,
     pub bytes: u64,
-    /// In the order of the shards.
-    shards: Vec<(ShardId, Arc<Buffers>, WriteBuffer)>,
+    shards: BTreeMap<ShardId, Arc<Buffers>>,
 }
 
 impl Tree {
@@ -530,10 +529,8 @@ impl Tree {
         drop(Vec::from_iter(kept.iter().map(|buffers| buffers.lock().flushed.take())));
         let _rotation = self.rotation.write().unwrap_or_else(PoisonError::into_inner);
         self.update(|state| {
-            let seal = |(shard, buffers): (_, Arc<Buffers>)| {
-                (shard, Arc::clone(&buffers), buffers.lock().seal())
-            };
-            let shards = mem::take(&mut state.written).into_iter().map(seal).collect();
+            let shards = mem::take(&mut state.written);
+            shards.values().for_each(|buffers| buffers.lock().seal());
             state.buffers.retain(|_, buffers| buffers.strong_count() > 0);
             (state.active, state.kept_bytes) = (state.active + 1, 0);
             let bytes = mem::take(&mut state.active_bytes);
@@ -558,8 +555,8 @@ impl Tree {
             return Ok(());
         }
         // Each buffer is sorted just before it is written, which finds it in the processor's cache.
-        let items = sealed.shards.iter().flat_map(|(shard, _, buffer)| {
-            buffer.items(*shard).map(|(key, value)| {
+        let items = sealed.shards.iter().flat_map(|(shard, buffers)| {
+            buffers.sealed().into_items(*shard).map(|(key, value)| {
                 let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
                 Ok(InternalValue::from_components(key, value.unwrap_or_default(), 0, kind))
             })
@@ -567,8 +564,8 @@ impl Tree {
         let mut writes = 0;
         self.add_run(items.inspect(|_| writes += 1))?;
         let (mut kept, mut kept_bytes) = (Vec::new(), 0);
-        for (_, buffers, _writes) in sealed.shards {
-            let bytes = buffers.lock().release();
+        for buffers in sealed.shards.into_values() {
+            let bytes = buffers.release();
             kept.extend((bytes > 0).then_some(buffers));
             kept_bytes += bytes as u64;
         }

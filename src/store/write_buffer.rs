@@ -50,7 +50,8 @@ impl WriteBuffer {
             self.packed.push(pack(writes, size));
             self.bytes + size.memory_bytes()
         };
-        bytes - mem::replace(&mut self.bytes, bytes)
+        // Each commit may also leave a note for the sync of a feed.
+        (bytes - mem::replace(&mut self.bytes, bytes)).max(BUFFERED_WRITE_OVERHEAD_BYTES)
     }
 
     /// Returns the newest write of each key.
@@ -67,10 +68,13 @@ impl WriteBuffer {
     }
 
     /// Returns the newest write of each key, in order and with its key in the tree.
-    pub fn items(&self, shard: ShardId) -> impl Iterator<Item = Item> {
-        let packed = newest(self.packed.iter().cloned()).into_iter();
-        let sorted = self.sorted.iter().flat_map(|writes| writes.iter());
-        let sorted = sorted.map(move |(key, value)| (in_tree(shard, key), value.map(Slice::new)));
+    pub fn into_items(self, shard: ShardId) -> impl Iterator<Item = Item> {
+        let packed = newest(self.packed.into_iter()).into_iter();
+        let mut rest = self.sorted.map(|writes| (writes.cursor(&[], None), writes));
+        let sorted = iter::from_fn(move || {
+            let (cursor, writes) = rest.as_mut()?;
+            writes.next(cursor).map(|(key, value)| (in_tree(shard, key), value.map(Slice::new)))
+        });
         packed.map(move |(key, value)| (in_tree(shard, &key), value)).chain(sorted)
     }
 }

@@ -28,8 +28,7 @@ pub(super) struct MemoryRows(Option<Rc<RefCell<LiveRows>>>);
 struct LiveRows {
     map: RowMap,
     undo: Undo,
-    /// The size of the rows with their nominal overhead. Unlike their memory, it falls with every
-    /// removal.
+    /// The size of the rows with their nominal overhead. Small rows take less memory than that.
     bytes: usize,
     snapshots: Vec<Weak<RefCell<Backlog>>>,
 }
@@ -112,7 +111,7 @@ impl MemoryRows {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.live().map_or(0, |live| live.bytes)
+        self.live().map_or(0, |live| live.bytes.max(live.map.memory_bytes()))
     }
 
     /// Returns a snapshot of the rows, followed by the machine's `fields`.
@@ -123,7 +122,14 @@ impl MemoryRows {
         live.borrow_mut().snapshots.retain(|earlier| earlier.strong_count() > 0);
         live.borrow_mut().snapshots.push(Rc::downgrade(&backlog));
         let old_bytes_max = (self.memory_bytes() / OLD_ROWS_ONE_IN).max(OLD_ROWS_BYTES_MIN);
-        Box::new(RowStream { live, backlog: Some(backlog), old_bytes_max, fields })
+        Box::new(RowStream {
+            live,
+            backlog: Some(backlog),
+            old_bytes_max,
+            last_old_bytes: 0,
+            is_outrun: false,
+            fields,
+        })
     }
 
     /// Adds the rows of `chunk`. Returns false if it is the first chunk of the fields instead.
@@ -170,8 +176,7 @@ impl Rows for MemoryRows {
     fn end_command(&mut self, has_succeeded: bool) {
         let Some(mut live) = self.0.as_deref().map(RefCell::borrow_mut) else { return };
         if !has_succeeded {
-            let undo = std::mem::take(&mut live.undo);
-            undo.changes().for_each(|(key, old)| live.set(key, old.flatten()));
+            std::mem::take(&mut live.undo).unwind(|key, old| live.set(key, old.flatten()));
         }
         live.undo.clear();
     }
@@ -195,7 +200,17 @@ struct RowStream {
     /// `None` once all rows are written.
     backlog: Option<Rc<RefCell<Backlog>>>,
     old_bytes_max: usize,
+    /// The size of the old rows after the last step.
+    last_old_bytes: usize,
+    /// Whether commands add keys ahead of the stream faster than it skips them.
+    is_outrun: bool,
     fields: Box<dyn SnapshotStream>,
+}
+
+impl RowStream {
+    fn old_bytes(&self) -> usize {
+        self.backlog.as_ref().map_or(0, |backlog| backlog.borrow().old.memory_bytes())
+    }
 }
 
 impl SnapshotStream for RowStream {
@@ -206,12 +221,15 @@ impl SnapshotStream for RowStream {
         if !backlog.borrow_mut().write(&self.live.borrow().map, chunk)? {
             self.backlog = None;
         }
+        let has_grown = self.old_bytes() >= self.last_old_bytes;
+        self.is_outrun =
+            self.backlog.is_some() && chunk.is_empty() && (self.is_outrun || has_grown);
+        self.last_old_bytes = self.old_bytes();
         Ok(true)
     }
 
     fn is_behind(&self) -> bool {
-        let old_bytes = self.backlog.as_ref().map_or(0, |it| it.borrow().old.memory_bytes());
-        old_bytes > self.old_bytes_max || self.fields.is_behind()
+        self.is_outrun || self.old_bytes() > self.old_bytes_max || self.fields.is_behind()
     }
 
     fn holds_queries(&self) -> bool {
@@ -225,6 +243,18 @@ mod tests {
 
     use super::*;
     use crate::snapshot::BufferedSnapshot;
+
+    #[test]
+    fn a_snapshot_gets_past_a_table_that_grows_faster_than_it_is_read() {
+        let (mut rows, mut ids) = (MemoryRows::default(), (0_u32..).map(u32::to_be_bytes));
+        rows.set(b"the last table", Some(b""));
+        let mut stream = rows.snapshot(Box::new(BufferedSnapshot::new(Vec::new())));
+        assert!((0..10).any(|_| {
+            let count = if stream.is_behind() { 0 } else { SNAPSHOT_STEP_ROWS_MAX / 4 };
+            ids.by_ref().take(count).for_each(|id| rows.set(&id, Some(b"")));
+            matches!(stream.fill(&mut ChunkSink::new(&mut AlignedBuf::zeroed(4096))), Ok(false))
+        }));
+    }
 
     #[test]
     fn commands_wait_for_a_snapshot_only_while_it_holds_too_many_old_rows() {
