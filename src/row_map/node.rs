@@ -160,7 +160,7 @@ impl TreeNode {
         let (prefix, heads) = (self.prefix(), &self.heads[..self.len()]);
         let (start, rest) = key.split_at(prefix.len().min(key.len()));
         let wanted = head(rest);
-        // Unlike a binary search, this loads all lines of a cold node at once.
+        // Unlike a binary search, this loads all heads into the cache at once.
         let mut low = heads.iter().map(|head| u32::from(*head < wanted)).sum::<u32>() as usize;
         match compare(start, prefix) {
             Ordering::Less => return Err(0),

@@ -113,8 +113,10 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
     }
 
     fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
-        let (is_cold, mut random) = (self.shard.database.lookup.is_cold(), fastrand::Rng::new());
-        let mut chosen = commands.filter(|_| is_cold || random.u32(..PREFETCH_SAMPLE_ONE_IN) == 0);
+        let (takes_all, mut random) =
+            (self.shard.database.lookup.needs_device(), fastrand::Rng::new());
+        let mut chosen =
+            commands.filter(|_| takes_all || random.u32(..PREFETCH_SAMPLE_ONE_IN) == 0);
         R::prefetch(&mut chosen, &self.transaction);
     }
 

@@ -21,7 +21,7 @@ use crate::store::tables::Tables;
 
 impl Lookup {
     /// Returns true if a recent prefetch has needed the device.
-    pub fn is_cold(&self) -> bool {
+    pub fn needs_device(&self) -> bool {
         self.device_read.has_happened()
     }
 
