@@ -8,7 +8,7 @@ mod garbage;
 mod lookup;
 mod memory;
 mod obsolete;
-mod tables;
+mod rows;
 mod trees;
 mod values;
 

@@ -57,7 +57,8 @@ fn loads_among_writes_compactions_and_restarts_match_a_model() {
                 streamed.map(|pair| pair.unwrap().1).eq(model.values().cloned()),
                 "seed {seed}"
             );
-            let is_right = |key| shard.get(&key).unwrap().as_ref() == model.get(&key);
+            let is_right =
+                |key: lsm_tree::Slice| shard.get(&key).unwrap().as_ref() == model.get(&key);
             assert!((0..200).map(numbered).all(is_right), "seed {seed}");
         }
         let step = if random.bool() { levels::balance } else { levels::drain };
