@@ -42,6 +42,7 @@ pub(crate) struct RowMap {
     root: Option<u32>,
     large_values: Slab<Box<[u8]>>,
     shortcuts: Shortcuts,
+    growing: Option<GrowingLeaf>,
     /// The memory of the nodes and the large values.
     bytes: usize,
 }
@@ -50,6 +51,14 @@ pub(crate) struct RowMap {
 struct Place {
     leaf: u32,
     slot: usize,
+}
+
+/// The leaf that ascending keys have started last. The next ones need no search.
+#[derive(Clone)]
+struct GrowingLeaf {
+    leaf: u32,
+    /// The lower bound of the next leaf.
+    end: Option<Box<[u8]>>,
 }
 
 /// The rows that a scan has not returned yet. It is valid until its map changes.
@@ -161,6 +170,13 @@ impl RowMap {
 
     /// Like [`search`](Self::search), with a shortcut if there is one.
     fn find(&self, root: u32, key: &[u8]) -> Result<Place, Place> {
+        if let Some(&GrowingLeaf { leaf, ref end }) = self.growing.as_ref()
+            && let slot = self.node(leaf).len()
+            && self.node(leaf).key(slot - 1) < key
+            && end.as_deref().is_none_or(|end| key < end)
+        {
+            return Err(Place { leaf, slot });
+        }
         let Some(shortcut) = self.shortcuts.of(key) else { return self.search(root, key) };
         if let Some(place) = shortcut.get()
             && let Some(leaf) = self.nodes.get(place.leaf as usize).filter(|node| node.is_leaf)
@@ -199,6 +215,17 @@ impl RowMap {
             id = node.child(choose(node));
         }
         id
+    }
+
+    /// Returns the lower bound of the leaf after the one for `key`.
+    fn next_bound(&self, key: &[u8]) -> Option<&[u8]> {
+        let (mut node, mut bound) = (self.node(self.root?), None);
+        while !node.is_leaf {
+            let slot = node.child_slot(key);
+            bound = (slot + 1 < node.len()).then(|| node.key(slot + 1)).or(bound);
+            node = self.node(node.child(slot));
+        }
+        bound
     }
 
     /// Returns the parent of `child`, and the child's slot there. `key` must be in the child's range.
@@ -244,6 +271,11 @@ impl RowMap {
             self.link(id, right);
         }
         self.insert_record(root, (parent, own_slot + 1), &bound, Body::Number(right.to_le_bytes()));
+        self.growing.take_if(|growing| growing.leaf == id);
+        if slot == SLOTS && self.node(right).len() == 1 {
+            self.growing =
+                Some(GrowingLeaf { leaf: right, end: self.next_bound(key).map(Box::from) });
+        }
         self.shortcuts.resize(self.nodes.len());
     }
 
@@ -269,6 +301,7 @@ impl RowMap {
 
     /// Merges a child into the previous one, or evens the two out if that would nearly fill it.
     fn balance(&mut self, parent: u32, slot: usize) {
+        self.growing = None;
         let left = self.node(parent).child(slot - 1);
         let mut right = self.take_node(self.node(parent).child(slot));
         self.change(parent, |parent| parent.remove(slot));
