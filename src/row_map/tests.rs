@@ -58,3 +58,11 @@ fn memory_follows_the_size_of_the_rows() {
     }
     assert!(map.memory_bytes() < 40_000, "{}", map.memory_bytes());
 }
+
+#[test]
+fn rows_stay_in_order_if_the_end_of_a_growing_table_is_filled_in() {
+    let mut map = RowMap::default();
+    let numbers = (0..100).chain((100..200).rev()).chain(200..=255);
+    numbers.for_each(|number| map.insert(&[number], None));
+    assert!(map.iter().map(|(key, _)| key[0]).eq(0..=255));
+}
