@@ -28,8 +28,8 @@ use self::hash::Hasher;
 use self::limits::{
     REASON_CHARS_MAX, REQUEST_DEPTH_MAX, SCRATCH_BYTES_MAX, SHALLOW_DEPTH, STATE_DEPTH_MAX, deeper,
 };
-pub(super) use self::stack::NO_STACK;
-use self::stack::{catch_no_stack, resume_no_stack, try_with_stack, with_stack};
+pub(super) use self::stack::NoStack;
+use self::stack::{catch_no_stack, on_state_stack, resume_no_stack, with_stack};
 pub(super) use self::steps::Encoding;
 pub(crate) use self::stored::digest_stored;
 use crate::client::ClientError;
@@ -120,7 +120,7 @@ where
         let mut found = put_compact(value, bytes, Form::Compact)?;
         settle_form(value, bytes, &mut found);
         Ok(())
-    })
+    })?
 }
 
 #[cfg(any(test, feature = "internals"))]
@@ -206,14 +206,12 @@ pub(super) fn decode_unchecked<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, S
 
 /// Encodes a snapshot, and checks that it decodes to the same state.
 pub(super) fn encode_state<M: Serialize + DeserializeOwned>(state: &M) -> Result<Vec<u8>, String> {
-    try_with_stack(SHALLOW_DEPTH, || {
-        let encode = |form| {
-            let mut bytes = vec![PLAIN];
-            let found = encode(state, &mut bytes, form, STATE_DEPTH_MAX)?;
-            Ok(Encoded { bytes, found, expected: digest_in(state, form) })
-        };
-        Unchecked::new(encode)?.check::<M>()
-    })
+    let encode = |form| {
+        let mut bytes = vec![PLAIN];
+        let found = encode(state, &mut bytes, form, STATE_DEPTH_MAX)?;
+        Ok(Encoded { bytes, found, expected: digest_in(state, form) })
+    };
+    on_state_stack(SHALLOW_DEPTH, || Unchecked::new(encode))??.check::<M>()?
 }
 
 /// Like [`encode_state`], and cheaper for a state that is shallow. Returns `None` if it still has
@@ -247,6 +245,9 @@ pub(super) struct Unchecked {
     text: Option<Encoded>,
 }
 
+/// A snapshot, or the reason why the state cannot be saved.
+pub(super) type Checked = Result<Vec<u8>, String>;
+
 /// A state in one form.
 struct Encoded {
     bytes: Vec<u8>,
@@ -263,7 +264,7 @@ impl Unchecked {
     }
 
     /// Returns the snapshot if it decodes to the state that was encoded.
-    pub fn check<M: Serialize + DeserializeOwned>(self) -> Result<Vec<u8>, String> {
+    pub fn check<M: Serialize + DeserializeOwned>(self) -> Result<Checked, NoStack> {
         let Self { compact: Encoded { mut bytes, found, expected }, text } = self;
         let expected_text = text.as_ref().map(|text| text.expected);
         let depth = found.depth().max(text.as_ref().map_or(0, |text| text.found.depth()));
@@ -280,7 +281,7 @@ impl Unchecked {
             Ok(expected_text.is_none_or(|it| digest_in(&copy, Form::Text) == it))
         };
         // Dropping the decoded copies is recursive too.
-        try_with_stack(depth, || {
+        on_state_stack(depth, || {
             let is_plain = !found.some_tag
                 && (!found.maybe_extended
                     || legacy::read::<M>(&bytes[1..], legacy::STATE_DEPTH_MAX)
@@ -302,9 +303,13 @@ impl Unchecked {
     }
 }
 
-/// Decodes a snapshot. Fails if `M` would lose a part of it.
-pub(super) fn decode_state<M: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<M, String> {
-    catch_no_stack(|| read_exact(bytes, STATE_DEPTH_MAX))
+/// Decodes a snapshot. The inner error says what `M` cannot read, or would lose.
+pub(super) fn try_decode_state<M: Serialize + DeserializeOwned>(
+    bytes: &[u8],
+) -> Result<Result<M, String>, NoStack> {
+    // Most states need no stack of their own, so a lack of memory must not keep them from loading.
+    let read = || read_exact(bytes, STATE_DEPTH_MAX);
+    on_state_stack(SHALLOW_DEPTH, read).or_else(|_| catch_no_stack(read))
 }
 
 /// Returns whether an encoded request or state has a version that Coracle 0.2 does not read.
@@ -439,7 +444,7 @@ fn read_exact<T: Serialize + DeserializeOwned>(
 }
 
 fn read_lenient<T: DeserializeOwned>(bytes: &[u8], dialect: Dialect) -> Result<T, String> {
-    catch_no_stack(|| read(bytes, dialect, STATE_DEPTH_MAX, |_, _| Ok(())))
+    catch_no_stack(|| read(bytes, dialect, STATE_DEPTH_MAX, |_, _| Ok(())))?
 }
 
 /// Decodes a value that passes `check`. Most values take one attempt, on the caller's stack.

@@ -63,6 +63,10 @@ use crate::effects::EffectError;
 /// counted separately, with four times these limits. Deeper fields cannot be saved: a shard in memory
 /// then keeps its log, and a replica on disk stops. The same holds for types that serde cannot restore
 /// in any format, such as a 128-bit integer inside an internally tagged, untagged or flattened type.
+///
+/// In memory, the fields are saved and restored on a stack of 16 MiB, or more if they are deeply
+/// nested. On disk, they are saved on that of an ordinary thread. Overflowing a stack ends the
+/// process, so keep large arrays in a `Vec`.
 pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// The newest [version](crate::versions) that this program supports. Raise it when a release
     /// adds a command, or changes what a command does or returns.

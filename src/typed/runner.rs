@@ -177,7 +177,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
 
 /// Decodes the stored fields of a machine. The error names the cause and the remedy.
 pub(crate) fn decode_fields<M: Machine>(bytes: &[u8]) -> Result<M, String> {
-    format::decode_state(bytes).map_err(|reason| {
+    format::try_decode_state(bytes)?.map_err(|reason| {
         format!(
             "it cannot be decoded as `{}`: {reason}; run the program that wrote it, or make the \
              type accept it: keep its old fields, and give new ones a default",

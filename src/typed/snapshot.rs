@@ -25,7 +25,7 @@ use std::time::Duration;
 use coracle_engine::core::contain_panic;
 use futures_channel::oneshot;
 
-use super::format::{self, Encoding, Unchecked};
+use super::format::{self, Checked, Encoding, NoStack, Unchecked};
 use super::machine::Machine;
 use super::runner::{NEEDS_TEXT, NEEDS_UPGRADE};
 use crate::snapshot::{BufferedSnapshot, ChunkSink, SnapshotError, SnapshotStream};
@@ -102,7 +102,7 @@ impl<M: Machine> Shared<M> {
         let (version, readable) = (versions::in_effect(), Readable::now());
         let mut encoding = Encoding::new(self.state.clone()).map_err(abandon::<M>)?;
         if let Some(encoded) = encoding.step() {
-            let checked = encoded.and_then(Unchecked::check::<M>);
+            let checked = encoded.and_then(|encoded| encoded.check::<M>()?);
             return Ok(Box::new(accept::<M>(checked, readable)?));
         }
         let stage = Rc::new(RefCell::new(Stage::Encoding(encoding)));
@@ -138,7 +138,7 @@ impl<M: Machine> Shared<M> {
 enum Stage {
     Encoding(Encoding),
     Encoded(Result<Unchecked, String>),
-    Checking(oneshot::Receiver<Result<Vec<u8>, String>>),
+    Checking(oneshot::Receiver<Result<Checked, NoStack>>),
     Writing(BufferedSnapshot),
     /// A restore, an error or a panic has ended the snapshot.
     Interrupted,
@@ -170,7 +170,7 @@ impl<M: Machine> Stream<M> {
         (self.spawn)(Box::new(move || {
             let checked =
                 versions::with_version(version, || contain_panic(|| encoded.check::<M>()))
-                    .unwrap_or_else(|text| Err(format!("its decoded copy panicked: {text}")));
+                    .unwrap_or_else(|text| Ok(Err(format!("its decoded copy panicked: {text}"))));
             let _ = sender.send(checked);
         }));
         Stage::Checking(result)
@@ -185,7 +185,8 @@ impl<M: Machine> SnapshotStream for Stream<M> {
             Stage::Encoded(encoded) => self.start_check(encoded.map_err(abandon::<M>)?),
             Stage::Checking(mut result) => match result.try_recv() {
                 Ok(Some(checked)) => {
-                    self.needs_core.set(checked.as_ref().is_err_and(|it| it != format::NO_STACK));
+                    let checked = checked.map_err(|no_stack| abandon::<M>(no_stack.into()))?;
+                    self.needs_core.set(checked.is_err());
                     Stage::Writing(accept::<M>(checked, self.readable)?)
                 }
                 Ok(None) => {
@@ -228,10 +229,7 @@ impl Readable {
 }
 
 /// Returns the stream of a checked encoding, if all nodes can read it.
-fn accept<M>(
-    checked: Result<Vec<u8>, String>,
-    readable: Readable,
-) -> Result<BufferedSnapshot, SnapshotError> {
+fn accept<M>(checked: Checked, readable: Readable) -> Result<BufferedSnapshot, SnapshotError> {
     let bytes = checked.map_err(abandon::<M>)?;
     if format::needs_upgrade(&bytes) && !readable.extended {
         return Err(abandon::<M>(NEEDS_UPGRADE.into()));

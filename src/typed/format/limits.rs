@@ -15,6 +15,10 @@ pub(super) const STATE_DEPTH_MAX: usize = 2048;
 /// The nesting for which the stack of an ordinary thread has enough room.
 pub(super) const SHALLOW_DEPTH: usize = 24;
 
+/// The least nesting for which a whole state gets a stack. Large types need space at any depth, and
+/// so does the application's own recursion. This gives them more than an ordinary thread has.
+pub(super) const STATE_LEVELS_MIN: usize = 128;
+
 /// Maximum length of an error message, which may quote the input.
 pub(super) const REASON_CHARS_MAX: usize = 256;
 

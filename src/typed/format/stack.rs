@@ -9,10 +9,19 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use corosensei::stack::DefaultStack;
 
-use super::limits::{LEVEL_STACK_BYTES, SPARE_LEVELS, STACK_GROWTH};
+use super::limits::{LEVEL_STACK_BYTES, SPARE_LEVELS, STACK_GROWTH, STATE_LEVELS_MIN};
 
-pub(in crate::typed) const NO_STACK: &str =
+pub(super) const NO_STACK: &str =
     "there is no memory for a stack; free some, or raise the memory limit of the process";
+
+/// A stack could not be allocated.
+pub(in crate::typed) struct NoStack;
+
+impl From<NoStack> for String {
+    fn from(_: NoStack) -> Self {
+        NO_STACK.into()
+    }
+}
 
 /// Returns whether the current stack has space for `depth` levels.
 #[inline]
@@ -35,8 +44,8 @@ fn reserve<T>(depth: usize, run: impl FnOnce() -> T) -> T {
     fn call(depth: usize, run: &mut dyn FnMut()) {
         if has_stack(depth) {
             run();
-        } else if let Err(reason) = on_new_stack(depth, run) {
-            resume_unwind(Box::new(reason));
+        } else if on_new_stack(depth, run).is_err() {
+            resume_unwind(Box::new(NO_STACK));
         }
     }
     let (mut run, mut result) = (Some(run), None);
@@ -44,12 +53,9 @@ fn reserve<T>(depth: usize, run: impl FnOnce() -> T) -> T {
     result.expect("the function was called once")
 }
 
-/// Like [`with_stack`], but returns an error if this or a further stack cannot be allocated.
-pub(super) fn try_with_stack<T>(
-    depth: usize,
-    run: impl FnOnce() -> Result<T, String>,
-) -> Result<T, String> {
-    catch_no_stack(|| if has_stack(depth) { run() } else { on_new_stack(depth, run)? })
+/// Calls `run` on a new stack for a whole state. Fails if this or a further one cannot be allocated.
+pub(super) fn on_state_stack<T>(depth: usize, run: impl FnOnce() -> T) -> Result<T, NoStack> {
+    catch_no_stack(|| on_new_stack(depth.max(STATE_LEVELS_MIN), run))?
 }
 
 /// Calls `run` with stack space for one more level, even of a very large type.
@@ -60,25 +66,28 @@ pub(super) fn descend<T>(run: impl FnOnce() -> T) -> T {
 
 /// Calls `run` on a temporary stack for `depth` levels.
 #[cold]
-pub(super) fn on_new_stack<T>(depth: usize, run: impl FnOnce() -> T) -> Result<T, &'static str> {
-    // Stacker panics if it gets no memory, so try that first.
+pub(super) fn on_new_stack<T>(depth: usize, run: impl FnOnce() -> T) -> Result<T, NoStack> {
+    // Stacker panics if it gets no memory, so try that first. Another thread may still take it.
     drop(new_stack(depth)?);
-    Ok(stacker::grow(STACK_GROWTH * depth * LEVEL_STACK_BYTES, run))
+    let mut has_started = false;
+    let start = || {
+        has_started = true;
+        run()
+    };
+    let grow = AssertUnwindSafe(|| stacker::grow(STACK_GROWTH * depth * LEVEL_STACK_BYTES, start));
+    catch_unwind(grow).map_err(|panic| if has_started { resume_unwind(panic) } else { NoStack })
 }
 
 /// Allocates a stack for `depth` levels.
-pub(super) fn new_stack(depth: usize) -> Result<DefaultStack, &'static str> {
-    DefaultStack::new(STACK_GROWTH * depth * LEVEL_STACK_BYTES).map_err(|_| NO_STACK)
+pub(super) fn new_stack(depth: usize) -> Result<DefaultStack, NoStack> {
+    DefaultStack::new(STACK_GROWTH * depth * LEVEL_STACK_BYTES).map_err(|_| NoStack)
 }
 
 /// Turns the lack of a stack within `run` into an error.
 #[inline]
-pub(super) fn catch_no_stack<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
-    match catch_unwind(AssertUnwindSafe(run)) {
-        Ok(result) => result,
-        Err(panic) if is_no_stack(&*panic) => Err(NO_STACK.into()),
-        Err(panic) => resume_unwind(panic),
-    }
+pub(super) fn catch_no_stack<T>(run: impl FnOnce() -> T) -> Result<T, NoStack> {
+    catch_unwind(AssertUnwindSafe(run))
+        .map_err(|panic| if is_no_stack(&*panic) { NoStack } else { resume_unwind(panic) })
 }
 
 /// Drops a caught panic of the application, but lets the lack of a stack unwind further.

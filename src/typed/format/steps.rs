@@ -5,6 +5,7 @@
 //! on a larger one.
 
 use std::mem::replace;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
 
 use ciborium_ll::Header;
@@ -14,7 +15,9 @@ use serde::Serialize;
 
 use super::encode::{Sink, encode};
 use super::hash::Hasher;
-use super::limits::{ITEM_WORK, RESUME_LEVELS, SHALLOW_DEPTH, STATE_DEPTH_MAX, STEP_WORK, deeper};
+use super::limits::{
+    ITEM_WORK, RESUME_LEVELS, STATE_DEPTH_MAX, STATE_LEVELS_MIN, STEP_WORK, deeper,
+};
 use super::stack::{new_stack, on_new_stack};
 use super::{Encoded, PLAIN, Reason, Unchecked};
 use crate::versions;
@@ -41,7 +44,8 @@ pub(in crate::typed) struct Encoding {
 
 impl Encoding {
     pub fn new<M: Serialize + 'static>(state: Rc<M>) -> Result<Self, String> {
-        let (start, depth) = (Box::new(move |depth| attempt(state.clone(), depth)), SHALLOW_DEPTH);
+        let (start, depth) =
+            (Box::new(move |depth| attempt(state.clone(), depth)), STATE_LEVELS_MIN);
         Ok(Self { coroutine: start(depth)?, depth, start, version: versions::in_effect() })
     }
 
@@ -74,12 +78,14 @@ fn attempt<M: Serialize + 'static>(state: Rc<M>, depth: usize) -> Result<Attempt
     Ok(Coroutine::with_stack(new_stack(depth)?, move |yielder: &Yielder<Order, ()>, order| {
         let (output, hasher) = (vec![PLAIN], Hasher::default());
         let mut sink = Paced { output, hasher, yielder, order, work: 0, depth, is_too_deep: false };
-        let result = Unchecked::new(|form| {
+        let encode = |form| {
             let found = encode(&*state, &mut sink, form, STATE_DEPTH_MAX)?;
             let bytes = replace(&mut sink.output, vec![PLAIN]);
             Ok(Encoded { bytes, found, expected: Some(sink.take_hash()) })
-        });
-        (!sink.is_too_deep).then_some(result)
+        };
+        // A `Serialize` may unwrap the error that ends an attempt.
+        let result = catch_unwind(AssertUnwindSafe(|| Unchecked::new(encode)));
+        (!sink.is_too_deep).then(|| result.unwrap_or_else(|panic| resume_unwind(panic)))
     }))
 }
 

@@ -15,6 +15,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
+use super::stack::NO_STACK;
 use super::*;
 
 /// Any value that serde can buffer, which excludes 128-bit integers.
@@ -570,13 +571,17 @@ fn only_a_changed_state_has_a_new_encoding() {
     check(Untagged::A { value: HOST });
 }
 
+fn decode_state<M: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<M, String> {
+    try_decode_state(bytes)?
+}
+
 fn arrays(depth: usize) -> Json {
     (0..depth).fold(Json::Null, |inner, _| Json::Array(vec![inner]))
 }
 
 fn in_steps<T: Serialize + DeserializeOwned + 'static>(state: T) -> Result<Vec<u8>, String> {
     let mut encoding = Encoding::new(Rc::new(state))?;
-    std::iter::repeat_with(|| encoding.step()).flatten().next().unwrap()?.check::<T>()
+    std::iter::repeat_with(|| encoding.step()).flatten().next().unwrap()?.check::<T>()?
 }
 
 /// Calls `run` while the process can map only `mib` more.
@@ -595,22 +600,61 @@ fn with_spare_memory<T>(mib: u64, run: impl FnOnce() -> T) -> T {
 fn the_check_for_losses_needs_little_memory() {
     child::alone(|| {
         let files: HashMap<u8, _> = (0..32).map(|it| (it, vec![0u8; 2048])).collect();
-        with_spare_memory(4, || encode_state(&(Named {}, files))).unwrap();
+        let stack_mib = 16;
+        with_spare_memory(stack_mib + 4, || encode_state(&(Named {}, files))).unwrap();
     });
 }
 
 #[test]
 fn a_snapshot_needs_stacks_only_for_its_depth_and_fails_without_them() {
     child::alone(|| {
-        for (depth, mib, expected) in [(1, 8, None), (100, 40, None), (600, 40, Some(NO_STACK))] {
+        for (depth, expected) in [(1, None), (100, None), (600, Some(NO_STACK))] {
             let bytes = by_ciborium(&arrays(depth));
-            let errors = with_spare_memory(mib, || {
+            let errors = with_spare_memory(40, || {
                 let decoded = decode_state::<Json>(&bytes);
                 [decoded.err(), encode_state(&arrays(depth)).err(), in_steps(arrays(depth)).err()]
             });
             assert_eq!(errors.each_ref().map(Option::as_deref), [expected; 3]);
         }
     });
+}
+
+/// A flat state overflowed the stack of its thread, because only its depth counted.
+#[test]
+fn a_state_with_a_large_type_is_saved_and_restored() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(from = "Vec<u8>")]
+    struct Large(Vec<u8>);
+
+    impl From<Vec<u8>> for Large {
+        fn from(bytes: Vec<u8>) -> Self {
+            std::hint::black_box(&[bytes[0]; 3 << 20]);
+            Self(bytes)
+        }
+    }
+
+    child::alone(|| {
+        let state = || Large(vec![0]);
+        for bytes in [encode_state(&state()), in_steps(state())] {
+            let restore = || decode_state::<Large>(&bytes.unwrap()).unwrap().0;
+            assert_eq!(stacker::grow(2 << 20, restore), state().0);
+        }
+    });
+}
+
+#[test]
+fn a_deep_state_is_saved_even_if_its_serialize_unwraps_errors() {
+    #[derive(Deserialize)]
+    #[serde(transparent)]
+    struct Unwrapping(Json);
+
+    impl Serialize for Unwrapping {
+        fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            Ok(self.0.serialize(serializer).unwrap())
+        }
+    }
+
+    assert_eq!(in_steps(Unwrapping(arrays(200))), Ok(encode_state(&arrays(200)).unwrap()));
 }
 
 /// Other replicas store the row, so the command must not see an error.
