@@ -52,8 +52,8 @@ const UNCHECKED_LEVELS: usize = 6;
 /// Maximum size of a type that is decoded in those levels without a check of the stack.
 pub(super) const UNCHECKED_TYPE_BYTES_MAX: usize = 1024;
 
-/// Maximum number of bytes that the check for losses reads to hash an item again. It remembers at
-/// most one hash for this many bytes.
+/// Maximum number of bytes that the check for losses reads to hash an item again, counted once for
+/// each of the item's levels. Beyond that, it remembers the hash.
 pub(super) const REREAD_BYTES_MAX: usize = 128;
 
 /// The work in one step of a snapshot, where a byte of a string counts as 1. A state below this is

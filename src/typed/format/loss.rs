@@ -198,7 +198,7 @@ fn without<'a>(
     others: Option<Item<'_>>,
 ) -> impl Iterator<Item = Item<'a>> {
     let mut counts = BTreeMap::<u64, isize>::new();
-    for other in others.into_iter().flat_map(Item::children) {
+    for other in items.and(others).into_iter().flat_map(Item::children) {
         *counts.entry(other.hash).or_default() += 1;
     }
     items.into_iter().flat_map(Item::children).filter(move |item| {

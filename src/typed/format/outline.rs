@@ -35,6 +35,13 @@ pub(super) struct Item<'a> {
     pub hash: u64,
 }
 
+/// The work of reading some items again.
+#[derive(Default)]
+struct Reread {
+    bytes_saved: usize,
+    levels: usize,
+}
+
 impl<'a> Outline<'a> {
     pub fn new(bytes: &'a [u8]) -> Self {
         Self { bytes, large: RefCell::default() }
@@ -42,7 +49,7 @@ impl<'a> Outline<'a> {
 
     /// Returns the outermost item. Fails if any part of it is malformed.
     pub fn root(&'a self) -> Result<Item<'a>, Reason> {
-        self.read(&mut self.decoder(0), &mut 0)
+        self.read(&mut self.decoder(0), &mut Reread::default())
     }
 
     fn decoder(&self, offset: usize) -> Decoder<'a> {
@@ -52,8 +59,8 @@ impl<'a> Outline<'a> {
         decoder
     }
 
-    /// Reads an item, and adds to `saved` how many of its bytes will not be read again.
-    fn read(&'a self, decoder: &mut Decoder<'_>, saved: &mut usize) -> Result<Item<'a>, Reason> {
+    /// Reads an item, and adds it to `outer`.
+    fn read(&'a self, decoder: &mut Decoder<'_>, outer: &mut Reread) -> Result<Item<'a>, Reason> {
         let (start, header) = (decoder.offset(), decoder.header()?);
         let (mut left, width) = contents(header);
         let is_string = matches!(header, Header::Text(_) | Header::Bytes(_));
@@ -61,16 +68,16 @@ impl<'a> Outline<'a> {
             && let Some(&(end, hash)) = self.large.borrow().get(&start)
         {
             decoder.seek(end);
-            *saved += end - start - 1;
+            outer.bytes_saved += end - start - 1;
             return Ok(Item { outline: self, header, start, end, hash });
         }
-        let (mut hasher, mut sum, mut saved_within) = (Hasher::default(), 0u64, 0);
+        let (mut hasher, mut sum, mut inner) = (Hasher::default(), 0u64, Reread::default());
         if width > 0 {
             decoder.depth.enter(Level::Wrapper)?;
             descend(|| {
                 while decoder.has_next(&mut left) {
                     for _ in 0..width {
-                        hasher.mix(self.read(decoder, &mut saved_within)?.hash);
+                        hasher.mix(self.read(decoder, &mut inner)?.hash);
                     }
                     sum = sum.wrapping_add(hasher.take_hash());
                 }
@@ -82,11 +89,14 @@ impl<'a> Outline<'a> {
         hasher.bytes(&if is_string { decoder.string(header)? } else { Cow::default() });
         hasher.mix(sum);
         let (end, hash) = (decoder.offset(), hasher.finish());
-        if end - start - saved_within > REREAD_BYTES_MAX {
+        let levels = inner.levels + usize::from(width > 0);
+        if (end - start - inner.bytes_saved) * levels.max(1) > REREAD_BYTES_MAX {
             self.large.borrow_mut().insert(start, (end, hash));
-            saved_within = end - start - 1;
+            outer.bytes_saved += end - start - 1;
+        } else {
+            outer.bytes_saved += inner.bytes_saved;
+            outer.levels = outer.levels.max(levels);
         }
-        *saved += saved_within;
         Ok(Item { outline: self, header, start, end, hash })
     }
 }
@@ -112,13 +122,13 @@ impl<'a> Item<'a> {
         let end = if width == 0 { self.start } else { self.end - usize::from(len.is_none()) };
         from_fn(move || {
             (decoder.offset() < end)
-                .then(|| self.outline.read(&mut decoder, &mut 0).expect(WAS_READ))
+                .then(|| self.outline.read(&mut decoder, &mut Reread::default()).expect(WAS_READ))
         })
     }
 
     /// Returns the child that begins at `start`.
     pub fn child_at(self, start: usize) -> Self {
-        self.outline.read(&mut self.outline.decoder(start), &mut 0).expect(WAS_READ)
+        self.outline.read(&mut self.outline.decoder(start), &mut Reread::default()).expect(WAS_READ)
     }
 
     /// Returns the keys and values, if this is a map.
@@ -137,5 +147,22 @@ impl<'a> Item<'a> {
         let mut decoder = self.outline.decoder(self.start);
         decoder.header().expect(WAS_READ);
         decoder
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each level of the check reads the items below it, down to those that are remembered.
+    #[test]
+    fn deep_items_are_remembered_even_if_they_are_small() {
+        let remembered = |arrays| {
+            let bytes = [vec![0x81; arrays], vec![0]].concat();
+            let outline = Outline::new(&bytes);
+            assert!(outline.root().is_ok());
+            outline.large.take().len()
+        };
+        assert_eq!([4, 60].map(remembered), [0, 5]);
     }
 }
