@@ -34,12 +34,16 @@ struct LiveRows {
 }
 
 /// The part of a snapshot that is not written yet.
+#[derive(Default)]
 struct Backlog {
     /// The range of its keys.
     start: Vec<u8>,
     end: Vec<u8>,
     /// The rows in that range that have changed, as they were. New keys count as deleted.
     old: RowMap,
+    /// How many new keys it must still skip to have skipped twice as many as commands have added
+    /// since it last wrote a row.
+    owed_skips: usize,
 }
 
 impl LiveRows {
@@ -59,6 +63,7 @@ impl Backlog {
     fn keep(&mut self, key: &[u8], old: Value<'_>) {
         if *self.start <= *key && *key < *self.end && self.old.get(key).is_none() {
             self.old.insert(key, old);
+            self.owed_skips += if old.is_none() { 2 } else { 0 };
         }
     }
 
@@ -78,9 +83,10 @@ impl Backlog {
                 key.clone_into(&mut self.start);
                 return Ok(true);
             }
-            if let Some(value) = value {
-                put_row(chunk, key, value)?;
-            }
+            self.owed_skips = match value {
+                Some(value) => put_row(chunk, key, value).map(|()| 0)?,
+                None => self.owed_skips.saturating_sub(1),
+            };
             if changed.is_none() || changed == row.map(|(key, _)| key) {
                 row = live.next(&mut cursor);
             }
@@ -118,7 +124,7 @@ impl MemoryRows {
     pub(super) fn snapshot(&self, fields: Box<dyn SnapshotStream>) -> Box<dyn SnapshotStream> {
         let end = self.live().and_then(|live| Some([live.map.last_key()?, &[0]].concat()));
         let Some((live, end)) = self.0.clone().zip(end) else { return fields };
-        let backlog = Rc::new(Backlog { start: Vec::new(), end, old: RowMap::default() }.into());
+        let backlog = Rc::new(Backlog { end, ..Backlog::default() }.into());
         live.borrow_mut().snapshots.retain(|earlier| earlier.strong_count() > 0);
         live.borrow_mut().snapshots.push(Rc::downgrade(&backlog));
         let old_bytes_max = (self.memory_bytes() / OLD_ROWS_ONE_IN).max(OLD_ROWS_BYTES_MIN);
@@ -126,7 +132,6 @@ impl MemoryRows {
             live,
             backlog: Some(backlog),
             old_bytes_max,
-            last_old_bytes: 0,
             is_outrun: false,
             fields,
         })
@@ -200,9 +205,7 @@ struct RowStream {
     /// `None` once all rows are written.
     backlog: Option<Rc<RefCell<Backlog>>>,
     old_bytes_max: usize,
-    /// The size of the old rows after the last step.
-    last_old_bytes: usize,
-    /// Whether commands add keys ahead of the stream faster than it skips them.
+    /// Whether commands add keys ahead of the stream so fast that it might never get past them.
     is_outrun: bool,
     fields: Box<dyn SnapshotStream>,
 }
@@ -218,13 +221,11 @@ impl SnapshotStream for RowStream {
         // Commands wait while the fields are encoded, so that comes first. It writes nothing.
         let backlog = self.backlog.as_ref().filter(|_| !self.fields.is_behind());
         let Some(backlog) = backlog else { return self.fields.fill(chunk) };
-        if !backlog.borrow_mut().write(&self.live.borrow().map, chunk)? {
+        let has_more = backlog.borrow_mut().write(&self.live.borrow().map, chunk)?;
+        self.is_outrun = has_more && backlog.borrow().owed_skips > 0;
+        if !has_more {
             self.backlog = None;
         }
-        let has_grown = self.old_bytes() >= self.last_old_bytes;
-        self.is_outrun =
-            self.backlog.is_some() && chunk.is_empty() && (self.is_outrun || has_grown);
-        self.last_old_bytes = self.old_bytes();
         Ok(true)
     }
 
@@ -254,6 +255,22 @@ mod tests {
             ids.by_ref().take(count).for_each(|id| rows.set(&id, Some(b"")));
             matches!(stream.fill(&mut ChunkSink::new(&mut AlignedBuf::zeroed(4096))), Ok(false))
         }));
+    }
+
+    /// Changes to a later table made commands wait until all new keys were skipped.
+    #[test]
+    fn commands_do_not_wait_while_a_snapshot_skips_keys_faster_than_they_add_them() {
+        let (mut rows, mut ids) = (MemoryRows::default(), (0_u32..).map(u32::to_be_bytes));
+        rows.set(&[0], Some(b""));
+        (0..3).for_each(|key| rows.set(&[u8::MAX, key], Some(&[0; 1 << 20])));
+        let mut stream = rows.snapshot(Box::new(BufferedSnapshot::new(Vec::new())));
+        ids.by_ref().take(SNAPSHOT_STEP_ROWS_MAX).for_each(|id| rows.set(&id, Some(b"")));
+        for key in 0..3 {
+            assert!(stream.fill(&mut ChunkSink::new(&mut AlignedBuf::zeroed(4096))).is_ok());
+            assert!(!stream.is_behind());
+            ids.by_ref().take(10).for_each(|id| rows.set(&id, Some(b"")));
+            rows.set(&[u8::MAX, key], None);
+        }
     }
 
     #[test]
