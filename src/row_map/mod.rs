@@ -17,7 +17,7 @@ use slab::Slab;
 
 use self::node::{Body, NO_NODE, SLOTS, TreeNode};
 use self::shortcuts::Shortcuts;
-pub(crate) use self::undo::Undo;
+pub(crate) use self::undo::{Undo, UndoMark};
 
 /// The value of a row. `None` records that an older row elsewhere is deleted.
 pub(crate) type Value<'a> = Option<&'a [u8]>;
@@ -71,6 +71,11 @@ pub(crate) struct Cursor {
 impl RowMap {
     pub fn memory_bytes(&self) -> usize {
         self.bytes + self.shortcuts.memory_bytes()
+    }
+
+    #[cfg(feature = "store")]
+    pub fn is_empty(&self) -> bool {
+        self.root.is_none_or(|root| self.node(root).len() == 0)
     }
 
     #[inline]

@@ -2,20 +2,31 @@
 //!
 //! These buffers take the place of the tree's memtable. Because only one job at a time uses a
 //! shard, they are cheaper to fill than a skiplist that all shards share.
+//!
+//! An active buffer that has tables, or has been read, is a map that jobs change in place. Those
+//! writes must not reach the disk without their commit, so an undo log tracks them:
+//!
+//! | event | the uncommitted writes |
+//! |---|---|
+//! | their entry is refused | are undone, back to the start of that entry |
+//! | the job commits | become part of the active generation, and the log is cleared |
+//! | the generation ends | are undone in the sealed buffer, and repeated in a new active one |
+//! | the machine is cleared or dropped | are undone |
 
 use std::cmp::Ordering;
-use std::iter;
 use std::ops::{Deref, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+use std::{iter, mem, thread};
 
 use lsm_tree::Slice;
 
 use super::keys::Order;
-use super::limits::WRITE_OVERHEAD_BYTES;
+use super::limits::{SCAN_POLL_INTERVAL, SCAN_WAIT_MAX, WRITE_OVERHEAD_BYTES};
 use super::values::Owner;
-use super::write_buffer::WriteBuffer;
 pub(super) use super::write_buffer::{Item, Writes};
-use crate::row_map::Value;
+use super::write_buffer::{Size, WriteBuffer};
+use crate::row_map::{Undo, UndoMark, Value};
 
 /// The keys of a shard that are in memory.
 #[derive(Default)]
@@ -25,7 +36,9 @@ pub(super) struct Buffers(Mutex<Generations>);
 pub(super) struct Generations {
     /// Every write must remove its key from the cache.
     pub cached: Owner,
-    pub active: Option<WriteBuffer>,
+    active: Option<WriteBuffer>,
+    /// The rows of `active` that the running job has replaced.
+    uncommitted: Undo,
     /// Older writes, which are being flushed.
     sealed: Option<WriteBuffer>,
     /// The same writes after the flush, if they were read. They keep the rows that change often in
@@ -43,9 +56,62 @@ impl Generations {
         })
     }
 
-    /// Starts a new active buffer. Scans see the previous one until it is [released](Buffers::release).
-    pub fn seal(&mut self) {
-        self.sealed = self.active.take();
+    /// Turns the active buffer into a map, as its first read would.
+    #[inline]
+    pub fn start_map(&mut self) {
+        self.active.get_or_insert_default().sorted();
+    }
+
+    /// Returns the active buffer and its undo log, if it can be changed in place.
+    #[inline]
+    pub fn in_place(&mut self) -> Option<(&mut Writes, &mut Undo)> {
+        Some((self.active.as_mut()?.map_mut()?, &mut self.uncommitted))
+    }
+
+    /// Returns the memory that the next commit adds, apart from the writes that it passes.
+    pub fn uncommitted_bytes(&self) -> usize {
+        self.active.as_ref().map_or(0, WriteBuffer::uncounted_bytes)
+    }
+
+    /// Commits the writes that were made in place, and then `writes`. Returns whether they are the
+    /// first of their generation, and how much it has grown.
+    pub fn commit(&mut self, writes: &Writes, size: Size) -> (bool, usize) {
+        self.uncommitted = Undo::default();
+        let active = self.active.get_or_insert_default();
+        (active.is_new(), active.add(writes, size))
+    }
+
+    /// Undoes all uncommitted writes.
+    pub fn abort(&mut self) {
+        // No flush would remove a buffer without commits.
+        self.active.take_if(|active| active.is_new());
+        if let Some((writes, undo)) = self.in_place() {
+            undo.unwind(UndoMark::default(), |key, old| writes.set(key, old, |_| {}));
+        }
+        self.uncommitted = Undo::default();
+    }
+
+    fn has_uncommitted(&self) -> bool {
+        self.uncommitted.end() != UndoMark::default()
+    }
+
+    fn seal(&mut self) {
+        let mut next = None;
+        // The undo log fits the new buffer too: a row that it removes there shows its sealed value.
+        if self.has_uncommitted()
+            && let Some((writes, undo)) = self.in_place()
+        {
+            let mut repeated = Writes::default();
+            for (key, old) in undo.since(UndoMark::default()) {
+                writes.set(key, old, |new| {
+                    if repeated.get(key).is_none() {
+                        repeated.insert(key, new.flatten());
+                    }
+                });
+            }
+            next = Some(WriteBuffer::from(repeated));
+        }
+        self.sealed = mem::replace(&mut self.active, next);
     }
 }
 
@@ -63,6 +129,21 @@ impl Buffers {
             [active, sealed].map(|buffer| Some(Arc::clone(buffer.as_mut()?.sorted())))
         };
         overlay(active, range, order, overlay(sealed, range, order, stored()))
+    }
+
+    /// Starts a new active buffer. Scans see the previous one until it is [released](Self::release).
+    pub fn seal(&self) {
+        let (start, mut locked) = (Instant::now(), self.lock());
+        // Undoing writes under a scan takes a copy of the whole buffer.
+        while locked.has_uncommitted()
+            && locked.active.as_ref().is_some_and(WriteBuffer::is_scanned)
+            && start.elapsed() < SCAN_WAIT_MAX
+        {
+            drop(locked);
+            thread::sleep(SCAN_POLL_INTERVAL);
+            locked = self.lock();
+        }
+        locked.seal();
     }
 
     pub fn sealed(&self) -> WriteBuffer {

@@ -85,5 +85,5 @@ fn without_a_time_the_commands_have_the_effects_of_the_previous_release() {
             assert_eq!(apply(&entry), [2, 0, 0, 0, 0, 0, 0, 0, 0, 0][..]);
         }
     }
-    assert!(keys.take_writes().iter().eq([(&b"\x01k"[..], Some(&b"kept"[..]))]));
+    assert!(keys.commit(Ok::<_, ()>).unwrap().iter().eq([(&b"\x01k"[..], Some(&b"kept"[..]))]));
 }

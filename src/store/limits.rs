@@ -44,6 +44,9 @@ pub(super) const CACHED_PAIR_OVERHEAD_BYTES: usize = 160;
 /// cache.
 pub(super) const BLOCK_BYTES: u32 = 8 << 10;
 
+/// Size of the keys that share an allocation during a flush. The index keeps one for each block.
+pub(super) const SHARED_KEY_BYTES: usize = 512;
+
 /// Bits for each key in the filters of level 0, and of the other levels. A get consults every run of
 /// level 0, and reads a block in vain from about one in 800 of them, instead of one in 120.
 pub(super) const FILTER_BITS: [f32; 2] = [14.0, 10.0];
@@ -259,6 +262,13 @@ pub(super) const TIGHT_DISK_BYTES: u64 = 1 << 30;
 
 /// Longest time that a write stays in memory. A delete frees space only once it is on disk.
 pub(super) const GENERATION_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// Longest time that the end of a generation, and with it all commits, waits for a command's scan.
+/// After that it copies the shard's buffer, and the scan keeps the original until it ends.
+pub(super) const SCAN_WAIT_MAX: Duration = Duration::from_millis(100);
+
+/// Interval at which it checks whether the scan has ended.
+pub(super) const SCAN_POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Number of deleted keys in a row from which a seek is cheaper than stepping over them.
 pub(super) const GAP_KEYS_MIN: usize = 32;

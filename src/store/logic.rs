@@ -20,7 +20,7 @@ use super::shard::ShardKeys;
 use crate::Apply;
 use crate::digests::Digest;
 use crate::durable::MachineError;
-use crate::row_map::{Undo, Value};
+use crate::row_map::{Undo, UndoMark, Value};
 use crate::versions::Schema;
 
 /// The application's commands and queries over the keys of a shard. See
@@ -83,7 +83,7 @@ pub trait Logic: Send + Sync + 'static {
 pub struct Reader {
     /// `None` in the simulator, where all keys stay in `pending`.
     shard: Option<ShardKeys>,
-    /// The writes since the last commit.
+    /// The writes since the last commit, unless they could be made [in place](super::buffer).
     pending: Writes,
     /// They include the pending writes, so they must not outlive them.
     gaps: RefCell<Gaps>,
@@ -261,6 +261,12 @@ pub struct Transaction {
     reader: Reader,
     /// The values in `pending` that the current entry has replaced.
     undo: Undo,
+    /// The start of the current entry in the shard's own undo log, if it has written in place.
+    in_place_from: Option<UndoMark>,
+    /// Whether any entry since the last commit has done so.
+    has_written_in_place: bool,
+    /// Whether all writes go in place, so that no read has to wait while they are sorted.
+    pub(super) expects_reads: bool,
     /// The size of the writes that the current entry has asked for.
     bytes: usize,
     /// The size of all writes since the last commit, including the store's own.
@@ -276,6 +282,9 @@ impl Transaction {
         Self {
             reader,
             undo: Undo::default(),
+            in_place_from: None,
+            has_written_in_place: false,
+            expects_reads: false,
             bytes: 0,
             batch_bytes: 0,
             has_revision: false,
@@ -382,7 +391,16 @@ impl Transaction {
     /// Sets or removes the bytes under a key of any space.
     pub(super) fn store(&mut self, key: &[u8], value: Value<'_>) {
         self.batch_bytes += buffer::cost(key, value);
-        self.reader.pending.set(key, Some(value), |old| self.undo.note(key, old));
+        // Pending writes would hide a later one in the buffer.
+        let shard = self.reader.shard.as_ref().filter(|_| self.reader.pending.is_empty());
+        if let Some(start) =
+            shard.and_then(|shard| shard.set_in_place(key, value, self.expects_reads))
+        {
+            self.in_place_from.get_or_insert(start);
+            self.has_written_in_place = true;
+        } else {
+            self.reader.pending.set(key, Some(value), |old| self.undo.note(key, old));
+        }
         if value.is_some() {
             self.reader.gaps.get_mut().fill(key);
         }
@@ -447,7 +465,7 @@ impl Transaction {
     /// Starts the next entry.
     pub(super) fn begin(&mut self) {
         self.undo.clear();
-        (self.bytes, self.has_revision) = (0, false);
+        (self.bytes, self.has_revision, self.in_place_from) = (0, false, None);
     }
 
     /// Ends the entry of a logic.
@@ -464,35 +482,70 @@ impl Transaction {
 
     /// Returns a digest of the current entry's writes, regardless of their order.
     pub(super) fn digest(&self) -> Digest {
-        let of_write = |key: &[u8]| match self.reader.pending.get(key) {
-            Some(Some(value)) => Digest::of(key).and(value),
-            _ => Digest::of(key),
+        let of_writes = |writes: &Writes, undo: &Undo, start| -> Digest {
+            let of_write = |(key, _)| match writes.get(key) {
+                Some(Some(value)) => Digest::of(key).and(value),
+                _ => Digest::of(key),
+            };
+            undo.since(start).map(of_write).sum()
         };
-        self.undo.keys().map(of_write).sum()
+        let in_place = self.shard.as_ref().zip(self.in_place_from);
+        in_place
+            .and_then(|(shard, start)| {
+                shard.in_place(|writes, undo| of_writes(writes, undo, start))
+            })
+            .unwrap_or_else(|| of_writes(&self.pending, &self.undo, UndoMark::default()))
     }
 
     /// Undoes the writes of the current entry.
     pub(super) fn roll_back(&mut self) {
-        // The entry may have scanned past keys that it had removed. In descending order, they leave
-        // both ends of a gap intact.
-        let gaps = self.reader.gaps.get_mut();
-        let passed = BTreeSet::from_iter(self.undo.keys().filter(|key| gaps.around(key).is_some()));
-        passed.into_iter().rev().for_each(|key| gaps.fill(key));
-        mem::take(&mut self.undo).unwind(|key, old| self.reader.pending.set(key, old, |_| {}));
+        let Reader { shard, pending, gaps, .. } = &mut self.reader;
+        let mut unwind = |writes: &mut Writes, undo: &mut Undo, start| {
+            // The entry may have scanned past keys that it had removed. In descending order, they
+            // leave both ends of a gap intact.
+            let (gaps, keys) = (gaps.get_mut(), undo.since(start).map(|(key, _)| key));
+            let passed = BTreeSet::from_iter(keys.filter(|key| gaps.around(key).is_some()));
+            passed.into_iter().rev().for_each(|key| gaps.fill(key));
+            undo.unwind(start, |key, old| writes.set(key, old, |_| {}));
+        };
+        unwind(pending, &mut self.undo, UndoMark::default());
+        if let Some((shard, start)) = shard.as_ref().zip(self.in_place_from.take()) {
+            shard.in_place(|writes, undo| unwind(writes, undo, start));
+        }
     }
 
-    /// Forgets the pending writes and all that was read, because the shard's keys are replaced.
+    /// Forgets the uncommitted writes and all that was read, because the shard's keys are replaced.
     pub(super) fn clear(&mut self) {
-        self.take_writes();
+        self.abort();
+        self.take_pending();
         self.reader.gaps.take();
         (self.reader.metadata, self.has_new_head) = (None, false);
     }
 
-    /// Removes and returns the writes of all entries since the last call.
-    pub(super) fn take_writes(&mut self) -> Writes {
-        self.undo = Undo::default();
+    /// Passes the pending writes to `write`, which must [commit](ShardKeys::write) them.
+    pub(super) fn commit<T, E>(
+        &mut self,
+        write: impl FnOnce(Writes) -> Result<T, E>,
+    ) -> Result<T, E> {
+        write(self.take_pending()).inspect(|_| self.has_written_in_place = false)
+    }
+
+    fn take_pending(&mut self) -> Writes {
+        (self.undo, self.in_place_from) = (Undo::default(), None);
         (self.bytes, self.batch_bytes) = (0, 0);
         mem::take(&mut self.reader.pending)
+    }
+
+    fn abort(&mut self) {
+        if mem::take(&mut self.has_written_in_place) {
+            self.shard.iter().for_each(ShardKeys::abort);
+        }
+    }
+}
+
+impl Drop for Transaction {
+    fn drop(&mut self) {
+        self.abort();
     }
 }
 

@@ -156,11 +156,12 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
             }
         }
         self.rules.save_fields(&mut self.transaction)?;
-        let mut writes = self.transaction.take_writes();
-        for (number, value) in &commit.records {
-            writes.insert(&Space::Records.key(&number.to_be_bytes()), value.as_deref());
-        }
-        self.write(writes)?;
+        self.written = self.transaction.commit(|mut writes| {
+            for (number, value) in &commit.records {
+                writes.insert(&Space::Records.key(&number.to_be_bytes()), value.as_deref());
+            }
+            self.shard.write(writes)
+        })?;
         self.commits.retain(|(generation, _)| *generation != self.written);
         self.commits.push_back((self.written, commit.applied));
         let flushed = self.shard.database.state().flushed;

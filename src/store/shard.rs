@@ -12,6 +12,7 @@ use super::error::StorageError;
 use super::keys::{Order, range_in_tree, shared_from_tree, with_in_tree};
 use super::values::Owner;
 use crate::ShardId;
+use crate::row_map::{Undo, UndoMark, Value};
 
 /// Reads and writes keys that were made by [`Space`](super::keys::Space).
 #[derive(Clone)]
@@ -84,7 +85,40 @@ impl ShardKeys {
         })
     }
 
-    /// Stores `writes` atomically, and returns their generation.
+    /// Sets a key in place if the active buffer is a map, which it becomes if the caller
+    /// `expects_reads`. Returns the end of the undo log before that change.
+    #[inline]
+    pub fn set_in_place(
+        &self,
+        key: &[u8],
+        value: Value<'_>,
+        expects_reads: bool,
+    ) -> Option<UndoMark> {
+        let mut buffers = self.buffers.lock();
+        if expects_reads {
+            buffers.start_map();
+        }
+        let (writes, undo) = buffers.in_place()?;
+        let (start, mut may_be_cached) = (undo.end(), false);
+        writes.set(key, Some(value), |old| {
+            undo.note(key, old);
+            may_be_cached = old.is_none();
+        });
+        self.database.values.remove(&buffers.cached, may_be_cached.then_some(key).into_iter());
+        Some(start)
+    }
+
+    /// Passes the active buffer and its undo log to `work`, if it can have uncommitted writes.
+    pub fn in_place<T>(&self, work: impl FnOnce(&mut Writes, &mut Undo) -> T) -> Option<T> {
+        self.buffers.lock().in_place().map(|(writes, undo)| work(writes, undo))
+    }
+
+    /// Undoes the keys that were set in place since the last [`write`](Self::write).
+    pub fn abort(&self) {
+        self.buffers.lock().abort();
+    }
+
+    /// Stores `writes` atomically with the keys that were set in place, and returns their generation.
     pub fn write(&self, writes: Writes) -> Result<u64, StorageError> {
         self.database.write(self.id, &self.buffers, &writes)
     }

@@ -5,6 +5,7 @@
 mod bulk;
 mod failures;
 mod garbage;
+mod in_place;
 mod lookup;
 mod memory;
 mod obsolete;
@@ -184,7 +185,7 @@ fn a_transaction_reads_its_own_writes_over_the_buffers_and_the_tree() {
             model.remove(&key);
         }
         if round % 10 == 0 {
-            shard.write(keys.take_writes()).unwrap();
+            keys.commit(|writes| shard.write(writes)).unwrap();
         }
         // Keeps writes in every layer: pending, active, sealed and stored.
         if round % 40 == 0 {
@@ -449,7 +450,7 @@ fn scans_match_a_model_while_long_runs_of_keys_are_deleted_and_put_back() {
             keys.roll_back();
             is_live = before;
         } else if random.bool() {
-            shard.write(keys.take_writes()).unwrap();
+            keys.commit(|writes| shard.write(writes)).unwrap();
         }
     }
 }

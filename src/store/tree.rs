@@ -337,8 +337,8 @@ impl Tree {
         frozen
     }
 
-    /// Adds `writes` to the `buffers` of a shard, and returns their generation. Waits while flushes
-    /// or compactions are behind.
+    /// Commits the changes to the `buffers` of a shard together with `writes`, and returns their
+    /// generation. Waits while flushes or compactions are behind.
     pub fn write(
         &self,
         shard: ShardId,
@@ -346,7 +346,7 @@ impl Tree {
         writes: &Writes,
     ) -> Result<u64, StorageError> {
         let size = Size::of(writes);
-        let bytes = size.memory_bytes();
+        let bytes = size.memory_bytes() + buffers.lock().uncommitted_bytes();
         let pause = self.state().pace(bytes);
         thread::sleep(pause);
         let has_room = |state: &State| !self.is_full(state) && !state.is_level_0_full();
@@ -363,8 +363,7 @@ impl Tree {
             }
         };
         let mut locked = buffers.lock();
-        let is_first = locked.active.is_none();
-        let growth = locked.active.get_or_insert_default().add(writes, size);
+        let (is_first, growth) = locked.commit(writes, size);
         self.values.remove(&locked.cached, writes.iter().map(|(key, _)| key));
         drop(locked);
         if is_first || growth != bytes {
@@ -528,9 +527,10 @@ impl Tree {
         let kept = mem::take(&mut self.state().kept);
         drop(Vec::from_iter(kept.iter().map(|buffers| buffers.lock().flushed.take())));
         let _rotation = self.rotation.write().unwrap_or_else(PoisonError::into_inner);
+        let written = Vec::from_iter(self.state().written.values().cloned());
+        written.iter().for_each(|buffers| buffers.seal());
         self.update(|state| {
             let shards = mem::take(&mut state.written);
-            shards.values().for_each(|buffers| buffers.lock().seal());
             state.buffers.retain(|_, buffers| buffers.strong_count() > 0);
             (state.active, state.kept_bytes) = (state.active + 1, 0);
             let bytes = mem::take(&mut state.active_bytes);

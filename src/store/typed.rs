@@ -171,6 +171,7 @@ impl Rows for Transaction {
     }
 
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
+        self.expects_reads = true;
         self.write_unchecked(key, value);
     }
 

@@ -4,6 +4,7 @@
 //! thus sorts its keys once, for the flush. The first read moves the writes into a map, where later
 //! ones replace them in place.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::{iter, mem};
 
@@ -13,7 +14,7 @@ use lsm_tree::{Builder, Slice};
 
 use super::features::{Build, Shared};
 use super::keys::{in_tree, prefix};
-use super::limits::BUFFERED_WRITE_OVERHEAD_BYTES;
+use super::limits::{BLOCK_BYTES, BUFFERED_WRITE_OVERHEAD_BYTES, SHARED_KEY_BYTES};
 use crate::ShardId;
 use crate::row_map::RowMap;
 
@@ -35,15 +36,14 @@ pub(super) struct WriteBuffer {
     /// The commits, from the oldest, until they move to `sorted`.
     packed: Vec<Shared>,
     sorted: Option<Arc<Writes>>,
-    /// The most memory that the buffer has taken after a write.
+    /// The most memory that the buffer has taken after a commit.
     bytes: usize,
 }
 
 impl WriteBuffer {
     /// Returns how much the buffer has grown.
     pub fn add(&mut self, writes: &Writes, size: Size) -> usize {
-        // No copy is made, because a shard's scans have ended when it writes.
-        let bytes = if let Some(sorted) = self.sorted.as_mut().map(Arc::make_mut) {
+        let bytes = if let Some(sorted) = self.map_mut() {
             writes.iter().for_each(|(key, value)| sorted.insert(key, value));
             sorted.memory_bytes().max(self.bytes)
         } else {
@@ -54,11 +54,33 @@ impl WriteBuffer {
         (bytes - mem::replace(&mut self.bytes, bytes)).max(BUFFERED_WRITE_OVERHEAD_BYTES)
     }
 
+    /// Returns true if nothing has been [added](Self::add).
+    pub fn is_new(&self) -> bool {
+        self.bytes == 0
+    }
+
+    /// Returns how much the map has grown since the last [`add`](Self::add).
+    pub fn uncounted_bytes(&self) -> usize {
+        self.sorted.as_ref().map_or(0, |sorted| sorted.memory_bytes().saturating_sub(self.bytes))
+    }
+
+    pub fn is_scanned(&self) -> bool {
+        self.sorted.as_ref().is_some_and(|sorted| Arc::strong_count(sorted) > 1)
+    }
+
+    /// Returns the map, if the buffer has one. It is copied if a scan is using it, which can happen
+    /// only at the end of a generation.
+    #[inline]
+    pub fn map_mut(&mut self) -> Option<&mut Writes> {
+        self.sorted.as_mut().map(Arc::make_mut)
+    }
+
     /// Returns the newest write of each key.
     #[inline]
     pub fn sorted(&mut self) -> &Arc<Writes> {
         self.sorted.get_or_insert_with(|| {
-            Arc::new(Writes::from_iter(newest(mem::take(&mut self.packed).into_iter())))
+            // Each commit is freed as soon as it is copied.
+            Arc::new(mem::take(&mut self.packed).into_iter().flat_map(unpack).collect())
         })
     }
 
@@ -70,13 +92,43 @@ impl WriteBuffer {
     /// Returns the newest write of each key, in order and with its key in the tree.
     pub fn into_items(self, shard: ShardId) -> impl Iterator<Item = Item> {
         let packed = newest(self.packed.into_iter()).into_iter();
-        let mut rest = self.sorted.map(|writes| (writes.cursor(&[], None), writes));
-        let sorted = iter::from_fn(move || {
-            let (cursor, writes) = rest.as_mut()?;
-            writes.next(cursor).map(|(key, value)| (in_tree(shard, key), value.map(Slice::new)))
-        });
+        let sorted = self.sorted.into_iter().flat_map(move |writes| copies(writes, shard));
         packed.map(move |(key, value)| (in_tree(shard, &key), value)).chain(sorted)
     }
+}
+
+impl From<Writes> for WriteBuffer {
+    fn from(writes: Writes) -> Self {
+        Self { sorted: Some(Arc::new(writes)), ..Self::default() }
+    }
+}
+
+/// Returns the rows of `writes` with their keys in the tree. Neighbours share one allocation for their
+/// keys, and one for their values, which a table's index must not keep alive.
+fn copies(writes: Arc<Writes>, shard: ShardId) -> impl Iterator<Item = Item> {
+    let (mut cursor, mut places) = (writes.cursor(&[], None), VecDeque::new());
+    let (mut keys, mut values, mut shared) = (Vec::new(), Vec::new(), <[Shared; 2]>::default());
+    iter::from_fn(move || {
+        if places.is_empty() {
+            let append = |to: &mut Vec<u8>, parts: &[&[u8]]| {
+                let start = to.len();
+                parts.iter().for_each(|part| to.extend_from_slice(part));
+                start..to.len()
+            };
+            while keys.len() < SHARED_KEY_BYTES
+                && values.len() < BLOCK_BYTES as usize
+                && let Some((key, value)) = writes.next(&mut cursor)
+            {
+                let key = append(&mut keys, &[&shard.0.to_be_bytes(), key]);
+                places.push_back((key, value.map(|value| append(&mut values, &[value]))));
+            }
+            shared = [&keys, &values].map(|bytes| Builder::joined(bytes, &[]));
+            keys.clear();
+            values.clear();
+        }
+        let (key, value) = places.pop_front()?;
+        Some((shared[0].slice(key).into(), value.map(|value| shared[1].slice(value).into())))
+    })
 }
 
 /// The number of some writes, and the bytes of their keys and values.

@@ -14,7 +14,7 @@ use crate::limits::{
     OLD_ROWS_BYTES_MIN, OLD_ROWS_ONE_IN, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES,
     SNAPSHOT_STEP_ROWS_MAX,
 };
-use crate::row_map::{Cursor, RowMap, Undo, Value};
+use crate::row_map::{Cursor, RowMap, Undo, UndoMark, Value};
 use crate::snapshot::{ChunkSink, SnapshotError, SnapshotStream};
 
 /// Starts each chunk of rows in a snapshot. The machine's fields start with another byte.
@@ -181,7 +181,8 @@ impl Rows for MemoryRows {
     fn end_command(&mut self, has_succeeded: bool) {
         let Some(mut live) = self.0.as_deref().map(RefCell::borrow_mut) else { return };
         if !has_succeeded {
-            std::mem::take(&mut live.undo).unwind(|key, old| live.set(key, old.flatten()));
+            let mut undo = std::mem::take(&mut live.undo);
+            undo.unwind(UndoMark::default(), |key, old| live.set(key, old.flatten()));
         }
         live.undo.clear();
     }
