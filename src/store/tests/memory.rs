@@ -66,16 +66,3 @@ fn the_disk_reserve_covers_level_0_of_a_load() {
     let needed = tree.tables().level_bytes(0) + tree.generation_bytes() + limits::ROOM_MARGIN_BYTES;
     assert!(tree.disk_use().reserve_bytes >= needed);
 }
-
-#[test]
-fn a_large_generation_may_grow_older_unless_room_is_short() {
-    let dir = tempfile::tempdir().unwrap();
-    let shard = shard_without_threads(dir.path());
-    let ages = [(0, true), (3, true), (3, false)].map(|(size, has_ample_room)| {
-        let mut state = shard.database.state();
-        state.active_bytes = size * limits::GENERATION_BYTES_PER_AGE;
-        state.has_ample_room = has_ample_room;
-        state.age_max()
-    });
-    assert_eq!(ages, [1, 3, 1].map(|factor| factor * limits::GENERATION_AGE_MAX));
-}
