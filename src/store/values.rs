@@ -7,15 +7,16 @@ use std::num::NonZeroU64;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use foldhash::quality::RandomState;
 use lsm_tree::Slice;
-use quick_cache::sync::Cache;
+use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{Equivalent, Weighter};
 
 use super::limits::{CACHED_PAIR_BYTES_MAX, CACHED_PAIR_OVERHEAD_BYTES};
 
 /// All shards of a tree share one cache.
 pub(super) struct ValueCache {
-    values: Cache<Key, Slice, Size>,
+    values: Cache<Key, Slice, Size, RandomState>,
     owners: AtomicU64,
 }
 
@@ -46,7 +47,9 @@ impl Weighter<Key, Slice> for Size {
 impl ValueCache {
     pub fn new(bytes: u64) -> Self {
         let pairs = bytes as usize / (2 * CACHED_PAIR_OVERHEAD_BYTES);
-        Self { values: Cache::with_weighter(pairs, bytes, Size), owners: AtomicU64::new(0) }
+        let values =
+            Cache::with(pairs, bytes, Size, RandomState::default(), DefaultLifecycle::default());
+        Self { values, owners: AtomicU64::new(0) }
     }
 
     pub fn bytes(&self) -> u64 {
