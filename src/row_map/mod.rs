@@ -8,6 +8,7 @@
 //! key of a child is a lower bound of all keys below it, and above those of the previous child.
 
 mod node;
+mod nodes;
 mod shortcuts;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ mod undo;
 use slab::Slab;
 
 use self::node::{Body, NO_NODE, SLOTS, TreeNode};
+use self::nodes::Nodes;
 use self::shortcuts::Shortcuts;
 pub(crate) use self::undo::{Undo, UndoMark};
 
@@ -38,12 +40,12 @@ const LARGE_VALUE_OVERHEAD_BYTES: usize = 48;
 /// Keys must be shorter than 64 KiB.
 #[derive(Clone, Default)]
 pub(crate) struct RowMap {
-    nodes: Slab<Box<TreeNode>>,
+    nodes: Nodes,
     root: Option<u32>,
     large_values: Slab<Box<[u8]>>,
     shortcuts: Shortcuts,
     growing: Option<GrowingLeaf>,
-    /// The memory of the nodes and the large values.
+    /// The memory of the nodes' buffers and of the large values.
     bytes: usize,
 }
 
@@ -70,7 +72,7 @@ pub(crate) struct Cursor {
 
 impl RowMap {
     pub fn memory_bytes(&self) -> usize {
-        self.bytes + self.shortcuts.memory_bytes()
+        self.bytes + self.nodes.memory_bytes() + self.shortcuts.memory_bytes()
     }
 
     #[cfg(feature = "store")]
@@ -108,11 +110,18 @@ impl RowMap {
             return Cursor::default();
         };
         let place = |key| self.search(root, key).unwrap_or_else(|place| place);
+        let start = place(start);
+        let leaf = self.node(start.leaf);
+        // A short range often ends in the same leaf.
+        let end = end.map(|end| match leaf.search(end).unwrap_or_else(|slot| slot) {
+            slot if slot < leaf.len() => Place { slot, ..start },
+            _ => place(end),
+        });
         let last = || {
             let leaf = self.descend(root, |node| node.len() - 1);
             Place { leaf, slot: self.node(leaf).len() }
         };
-        Cursor { start: place(start), end: end.map_or_else(last, place) }
+        Cursor { start, end: end.unwrap_or_else(last) }
     }
 
     #[inline]
@@ -161,15 +170,15 @@ impl RowMap {
 
     #[inline]
     fn node(&self, id: u32) -> &TreeNode {
-        &self.nodes[id as usize]
+        &self.nodes[id]
     }
 
     #[inline]
     fn value(&self, Place { leaf, slot }: Place) -> Value<'_> {
         match self.node(leaf).body(slot) {
             Body::Value(value) => Some(value),
-            Body::Number(id) => Some(&self.large_values[u32::from_le_bytes(id) as usize]),
-            Body::Deleted => None,
+            Body::Large(id) => Some(&self.large_values[u32::from_le_bytes(id) as usize]),
+            Body::Deleted | Body::Child(_) => None,
         }
     }
 
@@ -184,7 +193,7 @@ impl RowMap {
         }
         let Some(shortcut) = self.shortcuts.of(key) else { return self.search(root, key) };
         if let Some(place) = shortcut.get()
-            && let Some(leaf) = self.nodes.get(place.leaf as usize).filter(|node| node.is_leaf)
+            && let Some(leaf) = self.nodes.get(place.leaf).filter(|node| node.is_leaf)
         {
             if place.slot < leaf.len() && leaf.key(place.slot) == key {
                 return Ok(place);
@@ -201,9 +210,9 @@ impl RowMap {
                 Err(_) => {}
             }
         }
-        // A key that is missing is often inserted next.
+        // A key that is missing is often inserted next. Its leaf is worth noting, but no slot is.
         let found = self.search(root, key);
-        shortcut.set(found.unwrap_or_else(|place| place));
+        shortcut.set(found.unwrap_or_else(|place| Place { slot: SLOTS, ..place }));
         found
     }
 
@@ -218,6 +227,7 @@ impl RowMap {
     fn descend(&self, mut id: u32, choose: impl Fn(&TreeNode) -> usize) -> u32 {
         while let node @ TreeNode { is_leaf: false, .. } = self.node(id) {
             id = node.child(choose(node));
+            self.node(id).prefetch();
         }
         id
     }
@@ -265,7 +275,7 @@ impl RowMap {
         }
         let (parent, own_slot) = self.parent(root, id, key).unwrap_or_else(|| {
             let mut top = TreeNode::new(false);
-            top.insert(0, &[], Body::Number(id.to_le_bytes()));
+            top.insert(0, &[], Body::Child(id));
             let top = self.add_node(top);
             (*self.root.insert(top), 0)
         });
@@ -275,7 +285,7 @@ impl RowMap {
             self.link(right, self.node(id).next);
             self.link(id, right);
         }
-        self.insert_record(root, (parent, own_slot + 1), &bound, Body::Number(right.to_le_bytes()));
+        self.insert_record(root, (parent, own_slot + 1), &bound, Body::Child(right));
         self.growing.take_if(|growing| growing.leaf == id);
         if slot == SLOTS && self.node(right).len() == 1 {
             self.growing =
@@ -316,7 +326,7 @@ impl RowMap {
         if kept < len {
             let bound = right.key(0).to_vec();
             last = self.add_node(right);
-            self.change(parent, |it| it.insert(slot, &bound, Body::Number(last.to_le_bytes())));
+            self.change(parent, |it| it.insert(slot, &bound, Body::Child(last)));
         }
         if self.node(left).is_leaf {
             if last != left {
@@ -328,29 +338,29 @@ impl RowMap {
     }
 
     fn link(&mut self, left: u32, right: u32) {
-        self.nodes[left as usize].next = right;
+        self.nodes[left].next = right;
         if right != NO_NODE {
-            self.nodes[right as usize].previous = left;
+            self.nodes[right].previous = left;
         }
     }
 
     /// Changes a node, and accounts for its memory.
     #[inline]
     fn change<T>(&mut self, id: u32, change: impl FnOnce(&mut TreeNode) -> T) -> T {
-        let node = &mut self.nodes[id as usize];
-        let (before, result) = (node.memory_bytes(), change(node));
-        self.bytes = self.bytes + node.memory_bytes() - before;
+        let node = &mut self.nodes[id];
+        let (before, result) = (node.buffer_bytes(), change(node));
+        self.bytes = self.bytes + node.buffer_bytes() - before;
         result
     }
 
     fn add_node(&mut self, node: TreeNode) -> u32 {
-        self.bytes += node.memory_bytes();
-        self.nodes.insert(Box::new(node)) as u32
+        self.bytes += node.buffer_bytes();
+        self.nodes.insert(node)
     }
 
     fn take_node(&mut self, id: u32) -> TreeNode {
-        self.bytes -= self.node(id).memory_bytes();
-        *self.nodes.remove(id as usize)
+        self.bytes -= self.node(id).buffer_bytes();
+        self.nodes.remove(id)
     }
 
     #[inline]
@@ -359,7 +369,7 @@ impl RowMap {
             Some(value) if value.len() > PACKED_VALUE_BYTES_MAX => {
                 self.bytes += value.len() + LARGE_VALUE_OVERHEAD_BYTES;
                 let id = u32::try_from(self.large_values.insert(value.into()));
-                Body::Number(id.expect("a map has less than a TiB of values").to_le_bytes())
+                Body::Large(id.expect("a map has less than a TiB of values").to_le_bytes())
             }
             value => value.map_or(Body::Deleted, Body::Value),
         }
@@ -367,7 +377,7 @@ impl RowMap {
 
     #[inline]
     fn large_value_at(&self, Place { leaf, slot }: Place) -> Option<usize> {
-        let Body::Number(id) = self.node(leaf).body(slot) else { return None };
+        let Body::Large(id) = self.node(leaf).body(slot) else { return None };
         Some(u32::from_le_bytes(id) as usize)
     }
 

@@ -23,17 +23,22 @@ const HEADER_BYTES: usize = 4;
 /// The smallest buffer, which has room for a few short rows.
 const BUFFER_BYTES_MIN: usize = 256;
 
+/// Most records that a search loads at once, instead of one after another.
+const LOADED_RECORDS_MAX: usize = 16;
+
 // Any other tag is the length of the body.
 const DELETED: u16 = u16::MAX;
-const NUMBER: u16 = u16::MAX - 1;
+const LARGE: u16 = u16::MAX - 1;
 
 /// The part of a record after its key.
 #[derive(Clone, Copy)]
 pub(super) enum Body<'a> {
     Value(&'a [u8]),
     Deleted,
-    /// The number of a child, or in a leaf that of a large value.
-    Number([u8; 4]),
+    /// The number of a large value.
+    Large([u8; 4]),
+    /// The number of a child, which is kept beside the records.
+    Child(u32),
 }
 
 impl Body<'_> {
@@ -42,7 +47,8 @@ impl Body<'_> {
         match self {
             Self::Value(value) => (value.len() as u16, value),
             Self::Deleted => (DELETED, &[]),
-            Self::Number(number) => (NUMBER, number),
+            Self::Large(number) => (LARGE, number),
+            Self::Child(_) => (0, &[]),
         }
     }
 }
@@ -64,6 +70,8 @@ pub(super) struct TreeNode {
     pub is_leaf: bool,
     /// The start of the prefix, which spares most searches a visit to the buffer.
     short_prefix: [u8; 39],
+    /// The child of each record. A leaf has none.
+    children: Vec<u32>,
     heads: [u32; SLOTS],
     offsets: [[u8; 4]; SLOTS],
 }
@@ -80,6 +88,7 @@ impl TreeNode {
             next_insertion: 0,
             is_leaf,
             short_prefix: [0; _],
+            children: Vec::new(),
             heads: [0; SLOTS],
             offsets: [[0; 4]; SLOTS],
         }
@@ -91,8 +100,14 @@ impl TreeNode {
     }
 
     #[inline]
-    pub fn memory_bytes(&self) -> usize {
-        size_of::<Self>() + self.records.capacity()
+    pub fn buffer_bytes(&self) -> usize {
+        self.records.capacity() + self.children.capacity() * size_of::<u32>()
+    }
+
+    /// Starts to load all that a search needs, instead of one part after another.
+    #[inline]
+    pub fn prefetch(&self) {
+        prefetch::all(std::slice::from_ref(self));
     }
 
     #[inline]
@@ -109,7 +124,7 @@ impl TreeNode {
         let tag = u16::from_le_bytes([header[2], header[3]]);
         let body_bytes = match tag {
             DELETED => 0,
-            NUMBER => size_of::<u32>(),
+            LARGE => size_of::<u32>(),
             length => length.into(),
         };
         (start..key_end, tag, key_end + body_bytes)
@@ -130,20 +145,20 @@ impl TreeNode {
         let (key, tag, end) = self.layout(slot);
         match (tag, &self.records[key.end..end]) {
             (DELETED, _) => Body::Deleted,
-            (NUMBER, &[a, b, c, d]) => Body::Number([a, b, c, d]),
+            (LARGE, &[a, b, c, d]) => Body::Large([a, b, c, d]),
             (_, value) => Body::Value(value),
         }
     }
 
     #[inline]
     pub fn child(&self, slot: usize) -> u32 {
-        let Body::Number(child) = self.body(slot) else { unreachable!("a leaf has no children") };
-        u32::from_le_bytes(child)
+        self.children[slot]
     }
 
     /// Returns the slot of the child whose range has `key`. The first child has all smaller keys.
     #[inline]
     pub fn child_slot(&self, key: &[u8]) -> usize {
+        prefetch::all(&self.children);
         self.search(key).unwrap_or_else(|after| after.saturating_sub(1))
     }
 
@@ -156,7 +171,6 @@ impl TreeNode {
     /// Returns the slot that has `key`, or the one that would.
     #[inline]
     pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        prefetch::all(self.offsets.as_flattened());
         let (prefix, heads) = (self.prefix(), &self.heads[..self.len()]);
         let (start, rest) = key.split_at(prefix.len().min(key.len()));
         let wanted = head(rest);
@@ -168,7 +182,7 @@ impl TreeNode {
             Ordering::Equal => {}
         }
         let mut high = match heads[low..] {
-            [_, second, ..] if second == wanted => heads.partition_point(|head| *head <= wanted),
+            [_, second, ..] if second == wanted => self.load_equal(low, wanted),
             [first, ..] if first == wanted => low + 1,
             _ => low,
         };
@@ -183,10 +197,24 @@ impl TreeNode {
         Err(low)
     }
 
+    /// Returns the end of the slots from `start` on that have the head `wanted`. Starts to load their
+    /// records, unless they are so many that a binary search skips most.
+    #[inline]
+    fn load_equal(&self, start: usize, wanted: u32) -> usize {
+        let end = self.heads[..self.len()].partition_point(|head| *head <= wanted);
+        if end - start <= LOADED_RECORDS_MAX {
+            (start..end).for_each(|slot| prefetch::all(&self.records[self.offset(slot)..][..1]));
+        }
+        end
+    }
+
     /// Adds a record to a node that is not full.
     pub fn insert(&mut self, slot: usize, key: &[u8], body: Body<'_>) {
         let (offset, len) = (self.append(key, body), self.len());
         let is_inside = 0 < slot && slot < len || len > 0 && key.starts_with(self.prefix());
+        if let Body::Child(child) = body {
+            self.children.insert(slot, child);
+        }
         if slot < len {
             self.heads.copy_within(slot..len, slot + 1);
             self.offsets.copy_within(slot..len, slot + 1);
@@ -215,6 +243,9 @@ impl TreeNode {
 
     pub fn remove(&mut self, slot: usize) {
         let (bytes, len) = (self.record(slot).len(), self.len());
+        if !self.is_leaf {
+            self.children.remove(slot);
+        }
         self.heads.copy_within(slot + 1..len, slot);
         self.offsets.copy_within(slot + 1..len, slot);
         (self.len, self.next_insertion) = (self.len - 1, 0);
@@ -254,6 +285,8 @@ impl TreeNode {
             let (records, live_bytes) = (Vec::with_capacity(bytes + bytes / 2), bytes as u32);
             let len = part.len() as u8;
             let mut node = Self { records, live_bytes, previous, next, len, ..Self::new(is_leaf) };
+            let children = self.children.iter().chain(&right.children);
+            node.children.extend(children.skip(part.start).take(part.len()));
             for (offset, at) in node.offsets.iter_mut().zip(part) {
                 *offset = (node.records.len() as u32).to_ne_bytes();
                 node.records.extend_from_slice(record(at));

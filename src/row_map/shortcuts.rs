@@ -14,6 +14,9 @@ use super::node::SLOTS;
 /// Maximum number of shortcuts. More would not stay in the processor's cache.
 const SHORTCUTS_MAX: usize = 1 << 16;
 
+/// Number of neighbouring entries among which a key can have its shortcut.
+const WAYS: usize = 4;
+
 /// The part of a shortcut that has its place. The other bits are those of the hash.
 const PLACE_BITS: u64 = (1 << 40) - 1;
 
@@ -40,10 +43,17 @@ impl Shortcuts {
         size_of_val(&*self.0)
     }
 
+    /// Returns the entry of `key`, or else an unused one, or else one to replace.
     #[inline]
     pub fn of(&self, key: &[u8]) -> Option<Shortcut<'_>> {
         let (mask, hash) = (self.0.len().checked_sub(1)?, xxh3_64(key));
-        Some(Shortcut { entry: &self.0[hash as usize & mask], hash: hash & !PLACE_BITS })
+        let (at, hash) = (hash as usize & mask, hash & !PLACE_BITS);
+        let fits = |entry: &&AtomicU64| {
+            let entry = entry.load(Relaxed);
+            (entry ^ hash) <= PLACE_BITS || entry == 0
+        };
+        let entry = (0..WAYS).map(|way| &self.0[at ^ way]).find(fits).unwrap_or(&self.0[at]);
+        Some(Shortcut { entry, hash })
     }
 }
 

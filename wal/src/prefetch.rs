@@ -13,10 +13,10 @@ const BYTES_AHEAD: usize = 2 << 10;
 /// The same for a pass that reads only headers.
 const HEADERS_AHEAD: usize = 16;
 
-/// Loads all of `bytes`.
+/// Loads all of `items`.
 #[inline]
-pub fn all(bytes: &[u8]) {
-    lines(bytes.as_ptr(), bytes.len());
+pub fn all<T>(items: &[T]) {
+    lines(items.as_ptr().cast(), size_of_val(items));
 }
 
 /// Keeps ahead of a pass that reads or writes every byte, and has reached `record`.
