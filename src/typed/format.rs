@@ -1,5 +1,6 @@
 //! Encoding of requests, replies and snapshots. The [parent module](super) describes the format.
 
+mod ascii;
 mod decode;
 mod encode;
 mod forms;

@@ -13,6 +13,7 @@ use ciborium_ll::{Header, simple, tag};
 use serde::de::value::{SeqDeserializer, StrDeserializer};
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, Unexpected, Visitor};
 
+use super::ascii::to_text;
 use super::limits::{COMPARED_VARIANTS_MAX, Depth, Level, UNCHECKED_TYPE_BYTES_MAX};
 use super::stack::descend;
 use super::{PLAIN, Reason, SOME_TAG, TAG_ENUM, TAGGED, TEXT, UNTAGGED};
@@ -285,7 +286,7 @@ impl<'de> Decoder<'de> {
             Some(len) => {
                 let offset = self.offset();
                 let bytes = self.rest.split_off(..len).ok_or_else(|| Reason::new(TRUNCATED))?;
-                str::from_utf8(bytes).map(Cow::from).map_err(|_| invalid(offset))
+                to_text(bytes).map(Cow::from).ok_or_else(|| invalid(offset))
             }
             None => match self.item()? {
                 header @ Header::Text(_) => self.text(header),
@@ -616,7 +617,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 
     #[inline]
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor.visit_string(self.next_text()?.into())
+        visitor.visit_string(self.next_text()?.into_owned())
     }
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
