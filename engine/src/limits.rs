@@ -1212,6 +1212,15 @@ pub const TRACE_SPANS_MAX: usize = 50_000;
 /// Larger batches save little, and delay the replies to their first entries.
 pub const JOB_ENTRY_BYTES: usize = 1 << 20;
 
+/// Number of running jobs from which a core's followers collect entries for larger ones.
+pub(crate) const CROWDED_JOBS_MIN: usize = 4;
+
+/// Bytes of entries, including overhead, that such a follower applies without waiting for more.
+pub(crate) const POSTPONED_BYTES_MAX: usize = 8 << 10;
+
+/// Longest time for which it waits, if the election timeout is longer.
+pub(crate) const POSTPONED_TIME_MAX: Duration = Duration::from_secs(1);
+
 /// Number of commands whose rows a durable state machine reads ahead at once, while it applies as
 /// many. That fills the queue of a disk.
 pub(crate) const JOB_PREFETCH_COMMANDS: usize = 64;

@@ -230,6 +230,8 @@ declare_probes! {
     /// A busy core held back a shard's proposals, to batch them, until earlier proposals were
     /// committed.
     proposals_collected,
+    /// A follower on a core with many jobs waited for more entries before it applied any.
+    job_postponed,
     /// A turn of the event loop stopped taking events because it had reached its limit of shards to
     /// process.
     turn_short,

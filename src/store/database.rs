@@ -171,7 +171,7 @@ fn compact(tree: &Tree) -> lsm_tree::Result<()> {
 /// Frees the space of obsolete tables: gradually, unless it is needed.
 fn remove(tree: &Tree) -> lsm_tree::Result<()> {
     let rest = |took: Duration| {
-        tree.has_ample_room().unwrap_or(false)
+        tree.check_room().unwrap_or(false)
             && sleep(tree, (took * FREEING_REST_FACTOR).min(POLL_INTERVAL))
     };
     tree.obsolete.keep_during(|| {
@@ -186,6 +186,7 @@ fn remove(tree: &Tree) -> lsm_tree::Result<()> {
 fn collect(tree: &Tree) -> lsm_tree::Result<()> {
     let (mut collector, mut pause) = (Collector::default(), COMPACTION_DELAY);
     while sleep(tree, pause) {
+        tree.check_room()?;
         let urgency = Urgency::of(tree)?;
         if collector.is_survey_due(tree, urgency) {
             collector.survey(tree, urgency, |took| yield_to_reads(tree, took));

@@ -19,7 +19,8 @@ use lsm_tree::{AbstractTree, InternalValue, SeqNo, Slice, Table, TableId};
 use super::buffer::cost;
 use super::levels::{self, Step};
 use super::limits::{
-    COMPACTION_GENERATIONS, EVACUATED_TABLES_MAX, LEVEL_0_RUNS_WITHOUT_ROOM, TABLE_BYTES_MAX,
+    COMPACTION_GENERATIONS, EVACUATED_TABLES_MAX, LEVEL_0_RUNS_WITHOUT_ROOM, LEVEL_0_TABLES,
+    TABLE_BYTES_MAX,
 };
 use super::survey;
 use super::tables::{self, Tables};
@@ -147,7 +148,11 @@ impl Collector {
     fn step(&self, tree: &Tree, urgency: Urgency) -> lsm_tree::Result<Step> {
         let (all, table_bytes) = (self.estimate(&tree.tables()), tree.table_bytes());
         let least = table_bytes / if urgency == Urgency::Busy { 2 } else { 512 };
-        let is_excessive = all.share() >= urgency.tolerance() && all.garbage >= least;
+        // The next compaction of level 0 frees that much anyway.
+        let can_wait = urgency == Urgency::Busy
+            && tree.state().has_ample_room
+            && all.garbage < table_bytes * u64::from(LEVEL_0_TABLES);
+        let is_excessive = all.share() >= urgency.tolerance() && all.garbage >= least && !can_wait;
         let small = COMPACTION_GENERATIONS * table_bytes;
         if is_excessive && all.room() <= small && all.bytes <= 2 * small {
             let _compactions = tree.pause_compactions();

@@ -24,8 +24,7 @@ pub(super) enum Step {
 
 /// Takes one step that brings the levels closer to their usual sizes.
 pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
-    let has_ample_room = tree.has_ample_room()?;
-    tree.state().has_ample_room = has_ample_room;
+    tree.check_room()?;
     let plan = tree.plan(&tree.state());
     if (plan.empties_level_0_early() || plan.joins_level_0()) && merge_runs(tree)? == Step::Taken {
         return Ok(Step::Taken);

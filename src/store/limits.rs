@@ -260,8 +260,12 @@ pub(super) const EVACUATED_TABLES_MAX: u64 = 8;
 /// log's reserve, so that garbage is freed before the node refuses writes.
 pub(super) const TIGHT_DISK_BYTES: u64 = 1 << 30;
 
-/// Longest time that a write stays in memory. A delete frees space only once it is on disk.
+/// Age at which a generation is flushed. A delete frees space only once it is on disk.
 pub(super) const GENERATION_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// A larger generation gets that much time for each this many bytes, if the disk has room. Flushes
+/// would otherwise keep rewriting the rows that change often, however much memory the store has.
+pub(super) const GENERATION_BYTES_PER_AGE: u64 = 32 << 20;
 
 /// Longest time that the end of a generation, and with it all commits, waits for a command's scan.
 /// After that it copies the shard's buffer, and the scan keeps the original until it ends.

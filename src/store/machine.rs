@@ -156,12 +156,10 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
             }
         }
         self.rules.save_fields(&mut self.transaction)?;
-        self.written = self.transaction.commit(|mut writes| {
-            for (number, value) in &commit.records {
-                writes.insert(&Space::Records.key(&number.to_be_bytes()), value.as_deref());
-            }
-            self.shard.write(writes)
-        })?;
+        for (number, value) in &commit.records {
+            self.transaction.store(&Space::Records.key(&number.to_be_bytes()), value.as_deref());
+        }
+        self.written = self.transaction.commit(|writes| self.shard.write(writes))?;
         self.commits.retain(|(generation, _)| *generation != self.written);
         self.commits.push_back((self.written, commit.applied));
         let flushed = self.shard.database.state().flushed;
@@ -177,6 +175,11 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
 
     fn flush(&mut self) -> Result<(), MachineError> {
         Ok(self.shard.database.flush(self.written)?)
+    }
+
+    fn start_flush(&mut self, index: LogIndex) -> bool {
+        let covering = self.commits.iter().find(|(_, applied)| *applied >= index);
+        covering.is_some_and(|(generation, _)| self.shard.database.start_flush(*generation))
     }
 
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {

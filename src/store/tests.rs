@@ -521,6 +521,26 @@ fn until(mut is_done: impl FnMut() -> bool) {
 }
 
 #[test]
+fn a_flush_in_the_background_covers_its_index_and_no_later_generation() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard_without_threads(dir.path());
+    let tree = &shard.database;
+    let mut machine = <StoreMachine>::new(Arc::clone(tree), shard.id, Arc::new(Commands));
+    commit(&mut machine, 1).unwrap();
+    assert!(!machine.start_flush(LogIndex(2)) && machine.start_flush(LogIndex(1)));
+    assert!(tree.needs_flush(&tree.state()));
+    let sealed = tree.seal();
+    commit(&mut machine, 2).unwrap();
+    assert!(machine.start_flush(LogIndex(1)) && machine.durable_index() == LogIndex(0));
+    tree.store(sealed).unwrap();
+    assert_eq!(machine.durable_index(), LogIndex(1));
+    tree.state().active_bytes = 0; // so that its age cannot matter
+    assert!(!tree.needs_flush(&tree.state()));
+    tree.state().cannot_flush = true;
+    assert!(!machine.start_flush(LogIndex(2)));
+}
+
+#[test]
 fn a_full_disk_delays_flushes_and_does_not_prevent_closing() {
     static FREE: AtomicU64 = AtomicU64::new(0);
     let free_bytes = |_: &Path| Ok(FREE.load(Ordering::Relaxed));

@@ -27,11 +27,11 @@ use super::error::StorageError;
 use super::files;
 use super::gate::Gate;
 use super::limits::{
-    AMPLE_ROOM_FACTOR, COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME,
-    LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX, LEVEL_0_RUNS_WHILE_LOADING, LEVEL_0_RUNS_WITHOUT_ROOM,
-    LEVEL_0_TABLES_WHILE_LOADING, LOOKUP_COST_BYTES, POLL_INTERVAL, ROOM_MARGIN_BYTES,
-    SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS, SLOW_WAIT_MAX, TABLE_BYTES_MAX,
-    TIGHT_DISK_BYTES,
+    AMPLE_ROOM_FACTOR, COMPACTION_GENERATIONS, GENERATION_AGE_MAX, GENERATION_BYTES_PER_AGE,
+    IDLE_TIME, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX, LEVEL_0_RUNS_WHILE_LOADING,
+    LEVEL_0_RUNS_WITHOUT_ROOM, LEVEL_0_TABLES_WHILE_LOADING, LOOKUP_COST_BYTES, POLL_INTERVAL,
+    ROOM_MARGIN_BYTES, SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS, SLOW_WAIT_MAX,
+    TABLE_BYTES_MAX, TIGHT_DISK_BYTES,
 };
 use super::lookup::Lookup;
 use super::obsolete::Obsolete;
@@ -135,7 +135,14 @@ pub(super) struct State {
 
 impl State {
     pub fn is_busy(&self) -> bool {
-        self.last_large.is_some_and(|time| time.elapsed() < GENERATION_AGE_MAX)
+        self.active_bytes > GENERATION_BYTES_PER_AGE
+            || self.last_large.is_some_and(|time| time.elapsed() < GENERATION_AGE_MAX)
+    }
+
+    /// Returns the age at which the active generation ends.
+    pub fn age_max(&self) -> Duration {
+        let bytes = if self.has_ample_room { self.active_bytes } else { 0 };
+        GENERATION_AGE_MAX.mul_f64((bytes as f64 / GENERATION_BYTES_PER_AGE as f64).max(1.0))
     }
 
     fn has_few_writes(&self) -> bool {
@@ -313,6 +320,10 @@ impl Tree {
 
     /// Returns the value of a key as of the last flush.
     pub fn get(&self, key: &[u8]) -> Result<Option<Slice>, StorageError> {
+        // No compaction would speed up the read of a key that is beyond all tables.
+        if self.tables.load().around(key).next().is_none() {
+            return Ok(None);
+        }
         self.lookup.get(&self.read(LOOKUP_COST_BYTES), key).map_err(|error| self.read_error(error))
     }
 
@@ -408,8 +419,19 @@ impl Tree {
 
     /// Returns when `generation` is on disk. Concurrent callers share a flush.
     pub fn flush(&self, generation: u64) -> Result<(), StorageError> {
-        self.update(|state| state.wanted = state.wanted.max(generation));
+        self.start_flush(generation);
         self.wait_until(|state| state.flushed >= generation, |state| state.cannot_flush)
+    }
+
+    /// Has `generation` written in the background. Returns false while flushes lack disk space, for
+    /// which only [`flush`](Self::flush) has a time limit.
+    pub fn start_flush(&self, generation: u64) -> bool {
+        let mut state = self.state();
+        if state.wanted < generation {
+            state.wanted = generation;
+            self.changed.notify_all();
+        }
+        !state.cannot_flush
     }
 
     /// Removes the tables that lie wholly in `range`. This may uncover older values in the range.
@@ -492,8 +514,11 @@ impl Tree {
         2 * self.reserve_bytes(0) * self.options.trees + TIGHT_DISK_BYTES
     }
 
-    pub fn has_ample_room(&self) -> io::Result<bool> {
-        Ok(self.free_bytes()? >= AMPLE_ROOM_FACTOR * self.tight_bytes())
+    /// Updates and returns [`State::has_ample_room`].
+    pub fn check_room(&self) -> io::Result<bool> {
+        let is_ample = self.free_bytes()? >= AMPLE_ROOM_FACTOR * self.tight_bytes();
+        self.state().has_ample_room = is_ample;
+        Ok(is_ample)
     }
 
     pub fn is_running(&self) -> bool {
@@ -650,7 +675,7 @@ impl Tree {
     pub fn needs_flush(&self, state: &State) -> bool {
         let is_old = || {
             state.last_write.elapsed() >= IDLE_TIME
-                || state.first_write.elapsed() >= GENERATION_AGE_MAX
+                || state.first_write.elapsed() >= state.age_max()
         };
         self.is_full(state) || state.wanted > state.flushed || state.active_bytes > 0 && is_old()
     }

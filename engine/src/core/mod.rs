@@ -37,6 +37,7 @@ mod config;
 mod event_loop;
 mod event_queue;
 mod inspect;
+mod job_pacer;
 mod leadership;
 mod lifecycle;
 mod memory_guard;

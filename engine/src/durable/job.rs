@@ -34,6 +34,8 @@ pub(crate) struct Job {
     pub(crate) unanswered: Vec<Range<LogIndex>>,
     pub(crate) queries: Vec<Bytes>,
     pub(crate) flushes: bool,
+    /// The index that this flush must cover, if the machine may do it in the background.
+    pub(crate) flush_goal: Option<LogIndex>,
     pub(crate) freezes: bool,
     /// The last entry of `runs`, if the replicas compare their states there.
     pub(crate) digests_at: Option<LogIndex>,
@@ -65,6 +67,8 @@ pub(crate) struct Outcome {
     pub(crate) answers: Vec<Result<Bytes, Unanswered>>,
     /// The positions of the answers with data that expires, each with its earliest deadline.
     pub(crate) deadlines: Vec<(usize, u64)>,
+    /// Whether the flush was left to the background.
+    pub(crate) is_flushing: bool,
     pub(crate) frozen: Option<Frozen>,
     /// The state at [`Job::digests_at`].
     pub(crate) compared: Option<Compared>,
@@ -93,7 +97,8 @@ impl DiskApplier {
             self.commit(self.disk.records.wants_base())?;
         }
         self.answer(&job.queries, &mut outcome)?;
-        if job.flushes || self.wants_flush() {
+        outcome.is_flushing = job.flush_goal.is_some_and(|goal| self.state.start_flush(goal));
+        if job.flushes && !outcome.is_flushing || self.wants_flush() {
             self.flush()?;
         }
         self.tidy()?;

@@ -40,6 +40,8 @@ struct Counter {
     full_disk: Option<Cached>,
     /// If set, it gets each prefetched command with the count at that time. An empty command panics.
     hints: Option<std::sync::mpsc::Sender<(Vec<u8>, u64)>>,
+    /// The index of each call of `start_flush`. The third one finds the flush complete.
+    started: Vec<LogIndex>,
 }
 
 impl DurableMachine for Counter {
@@ -77,6 +79,15 @@ impl DurableMachine for Counter {
         let Some(files) = self.full_disk.take() else { return Ok(()) };
         *files.0.lock().unwrap() = self.clone();
         Err(io::Error::from(io::ErrorKind::StorageFull).into())
+    }
+
+    fn start_flush(&mut self, index: LogIndex) -> bool {
+        self.started.push(index);
+        true
+    }
+
+    fn durable_index(&self) -> LogIndex {
+        self.started.get(2).copied().unwrap_or_default()
     }
 
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {

@@ -356,6 +356,7 @@ impl Worker {
             return self.lend(move |applier| applier.run(job)).await;
         }
         let flushes = std::mem::take(&mut job.flushes);
+        job.flush_goal = None;
         let outcome = in_scope(applier.in_effect, || applier.run(job));
         let findings = scope::take_findings();
         let result =

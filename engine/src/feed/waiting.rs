@@ -55,6 +55,11 @@ impl Feed {
         drop(self.waiting.take());
     }
 
+    /// Returns true if a reader has ever waited here.
+    pub(crate) fn is_followed(&self) -> bool {
+        self.last_ticket.get() > 0
+    }
+
     /// Returns true if a read from `from` need not wait.
     pub(crate) fn has(&self, from: LogIndex) -> bool {
         let retained = self.retained.borrow();

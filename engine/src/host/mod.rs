@@ -159,6 +159,11 @@ impl HostedMachine {
         }
     }
 
+    /// Returns true if a reader has ever waited for this replica's feed.
+    pub(crate) fn is_followed(&self) -> bool {
+        self.0.feed.get().is_some_and(|feed| feed.is_followed())
+    }
+
     /// Makes the waiting readers ask again.
     pub(crate) fn interrupt_readers(&self) {
         self.0.feed.get().inspect(|feed| feed.interrupt());

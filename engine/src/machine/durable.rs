@@ -195,6 +195,14 @@ pub trait DurableMachine: Send + 'static {
         LogIndex(0)
     }
 
+    /// Starts to make the commit that covers `index` durable, without waiting for that. It is called
+    /// again until [`durable_index`](Self::durable_index) gets there. After `false`, which is the
+    /// default, [`flush`](Self::flush) is called instead.
+    #[doc(hidden)]
+    fn start_flush(&mut self, _index: LogIndex) -> bool {
+        false
+    }
+
     /// Returns the files that the scrub reads. Called when the machine is opened, and after each
     /// [`clear`](Self::clear).
     #[doc(hidden)]

@@ -2,7 +2,8 @@
 //!
 //! The replica has at most one job running. Meanwhile, committed entries wait in the log and queries
 //! in a queue. The visit after a job starts the next one with everything that has collected.
-//! `core/leadership/hang_detector.rs` describes what happens if a job does not end.
+//! `core/leadership/hang_detector.rs` describes what happens if a job does not end, and
+//! `core/job_pacer.rs` which jobs wait for a tick.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -20,7 +21,7 @@ use crate::durable::{Extent, Failure, Frozen, Job, Outcome, Worker};
 use crate::host::Stopped;
 use crate::limits::{
     FOLLOWER_BACKLOG_FACTOR, HUNG_JOB_TIMEOUTS, HUNG_LEADER_TIMEOUTS, JOB_ENTRY_BYTES,
-    JOB_QUERIES_MAX, MACHINE_BACKLOG_BYTES,
+    JOB_QUERIES_MAX, MACHINE_BACKLOG_BYTES, POSTPONED_BYTES_MAX, POSTPONED_TIME_MAX,
 };
 use crate::machine::hook::HookTimes;
 use crate::raft::{EntryRun, Role};
@@ -43,6 +44,10 @@ pub(crate) struct Durable {
     queries: VecDeque<(Bytes, QueryAnswer, bool)>,
     /// The index up to which the machine must be flushed for the next checkpoint.
     flush_goal: Cell<LogIndex>,
+    /// Whether it does so in the background, and is not to be asked again before the next tick.
+    is_flushing: bool,
+    /// How long the next job has waited for more entries, if it does.
+    postponed: Option<Duration>,
     /// Whether the next job is to take a view of the state, for a follower.
     pub(crate) wants_view: bool,
     /// Whether a job is to run even without work, so that the machine checks its files and reports
@@ -71,6 +76,17 @@ impl Durable {
 
     pub(super) fn is_applying(&self) -> bool {
         self.running.as_ref().is_some_and(|job| job.has_entries)
+    }
+
+    /// Returns the index up to which the machine has yet to be flushed.
+    fn open_flush_goal(&self) -> Option<LogIndex> {
+        Some(self.flush_goal.get()).filter(|goal| *goal > self.worker.status().flushed)
+    }
+
+    /// Returns true if a job is needed even without entries.
+    fn has_other_work(&self) -> bool {
+        let flushes = self.open_flush_goal().is_some() && !self.is_flushing;
+        flushes || self.wants_view || !self.queries.is_empty()
     }
 
     /// Removes all queries, including those that the running job has.
@@ -137,6 +153,8 @@ impl Replica {
             running: None,
             queries: VecDeque::new(),
             flush_goal: Cell::default(),
+            is_flushing: false,
+            postponed: None,
             wants_view: false,
             wants_status: false,
             missed_hook: false,
@@ -217,6 +235,48 @@ impl Replica {
         self.durable.as_ref().is_some_and(|durable| durable.is_running())
     }
 
+    /// Returns true if the machine flushes in the background.
+    pub(crate) fn is_flushing(&self) -> bool {
+        self.durable.as_ref().is_some_and(|durable| durable.is_flushing)
+    }
+
+    /// Decides whether the next job waits for more entries. It begins to only on a core that
+    /// `is_crowded`.
+    pub(crate) fn postpone_job(&mut self, is_crowded: bool) -> bool {
+        let Some(waited) = self.durable.as_ref().map(|it| it.postponed) else { return false };
+        let waits = (is_crowded || waited.is_some()) && self.can_job_wait();
+        self.durable
+            .iter_mut()
+            .for_each(|it| it.postponed = waits.then(|| waited.unwrap_or_default()));
+        waits
+    }
+
+    #[inline]
+    pub(super) fn is_job_postponed(&self) -> bool {
+        self.durable.as_ref().is_some_and(|durable| durable.postponed.is_some())
+    }
+
+    /// Returns true if the next job would only apply a few entries that nobody here waits for.
+    fn can_job_wait(&self) -> bool {
+        let Some(durable) = &self.durable else { return false };
+        let time_max = self.raft.config().election_timeout.min(POSTPONED_TIME_MAX);
+        self.raft.role() == Role::Follower
+            && self.lag.is_caught_up
+            && self.outage.is_none()
+            && self.applied < self.raft.commit()
+            && durable.backlog_bytes() < POSTPONED_BYTES_MAX
+            && durable.postponed.is_none_or(|waited| waited < time_max)
+            && !(durable.is_running() || durable.has_other_work() || durable.wants_status)
+            && !(self.is_busy() || self.has_other_requests() || self.machine.is_followed())
+    }
+
+    /// Adds `elapsed` to the wait of the next job. Returns true if it goes on waiting.
+    pub(crate) fn age_next_job(&mut self, elapsed: Duration) -> bool {
+        let Some(durable) = &mut self.durable else { return false };
+        durable.is_flushing = false;
+        durable.postponed.as_mut().map(|waited| *waited += elapsed).is_some() && self.can_job_wait()
+    }
+
     /// Starts a job if there is work for one, and none is running.
     pub(crate) fn start_job(
         &mut self,
@@ -229,8 +289,10 @@ impl Replica {
         let unanswered = runs.last().map(|run| self.unanswered(run.last())).unwrap_or_default();
         let durable = self.durable.as_mut()?;
         let is_new = self.applied == LogIndex(0);
+        let has_work = !runs.is_empty() || durable.has_other_work();
+        let flush_goal = durable.open_flush_goal();
         let queries = durable.queries.iter().take(JOB_QUERIES_MAX);
-        let mut job = Job {
+        let job = Job {
             configuration: is_new.then(|| log.configuration_at(self.applied).clone()),
             digests_at: runs
                 .last()
@@ -240,19 +302,18 @@ impl Replica {
             wants_replies: !self.waiting.is_empty(),
             unanswered,
             queries: queries.map(|(payload, ..)| payload.clone()).collect(),
-            flushes: durable.flush_goal.get() > durable.worker.status().flushed,
+            flushes: flush_goal.is_some(),
+            flush_goal,
             freezes: std::mem::take(&mut durable.wants_view),
             unix_ms: self.machine.offers_feed().then(unix_ms),
-            keeps_files: false,
+            // A damaged replica's first job would clear files that may be the last copy.
+            keeps_files: is_new && !has_work,
         };
         let running = Running {
             has_entries: !job.runs.is_empty(),
             queries: job.queries.len(),
             ..Running::default()
         };
-        let has_work = running.has_entries || running.queries > 0 || job.flushes || job.freezes;
-        // A damaged replica's first job would clear files that may be the last copy.
-        job.keeps_files = is_new && !has_work;
         if !(std::mem::take(&mut durable.wants_status)
             || has_work
             || durable.worker.wants_rewrite())
@@ -356,8 +417,9 @@ impl Replica {
             self.raft.set_hung(false, &mut self.ready);
         }
         // After an error, the visit halts the replica.
-        let Outcome { runs, applied, replies, answers, mut deadlines, frozen, .. } =
+        let Outcome { runs, applied, replies, answers, mut deadlines, frozen, is_flushing, .. } =
             done.result.ok()?;
+        durable.is_flushing = is_flushing;
         durable.backlog.remove_to(applied);
         if durable.worker.hook_times() != HookTimes::NEVER {
             self.hook.get_or_insert_default();

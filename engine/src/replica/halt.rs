@@ -178,7 +178,8 @@ impl Replica {
         let is_closed = self.suspended().is_some()
             && self.worker().is_some_and(|it| it.failure().is_none())
             && self.id.is_fixed();
-        is_running && !(is_closed || has_output || self.is_busy() || self.awaits_task())
+        let has_job = self.awaits_task() || self.is_job_postponed();
+        is_running && !(is_closed || has_output || self.is_busy() || has_job)
     }
 
     /// Returns true if the result of a job or a log read is still to come.

@@ -17,6 +17,7 @@ use crate::raft::{
 use crate::{Apply, StateMachine};
 
 mod changes;
+mod jobs;
 mod overload;
 
 /// A state machine whose memory use grows with every entry.

@@ -91,7 +91,7 @@ impl Replica {
     /// answer, or may have ended a quorum probe.
     #[inline]
     pub(crate) fn needs_visit(&self) -> bool {
-        self.applied < self.raft.commit()
+        self.applied < self.raft.commit() && !self.is_job_postponed()
             || self.raft.has_unstored()
             || !self.ready.is_empty()
             || self.held_change.is_some()

@@ -141,6 +141,21 @@ fn a_busy_tree_frees_a_deleted_range_and_leaves_the_rest_alone() {
 }
 
 #[test]
+fn a_busy_tree_leaves_a_few_tables_of_garbage_to_its_compactions_unless_room_is_short() {
+    for has_ample_room in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let (shard, mut collector) = (shard(dir.path(), TINY), Collector::default());
+        for _ in 0..3 {
+            set(&shard, 0..12, Some(&[1; 1000]));
+            store(&shard);
+        }
+        shard.database.state().has_ample_room = has_ample_room;
+        collector.survey(&shard.database, Urgency::Busy, drop);
+        assert_eq!(collector.collect(&shard.database, Urgency::Busy).unwrap(), !has_ample_room);
+    }
+}
+
+#[test]
 fn small_flushes_do_not_rewrite_the_next_level() {
     let dir = tempfile::tempdir().unwrap();
     let shard = shard(dir.path(), Options { memory_bytes: 256 << 10, ..TINY });

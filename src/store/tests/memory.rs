@@ -29,9 +29,11 @@ fn a_generation_grows_beyond_its_usual_size_until_the_tree_is_read() {
     set(&shard, 0..16, VALUE);
     assert!(tree.state().active_bytes > TINY.generation_bytes());
     assert!(!tree.is_full(&tree.state()));
+    tree.get(b"beyond all tables").unwrap();
+    assert!(!tree.plan(&tree.state()).has_reads);
     // A read counts only while it is recent.
     until(|| {
-        tree.get(b"any").unwrap();
+        tree.get(&keys::in_tree(shard.id, &numbered(0))).unwrap();
         set(&shard, 0..1, Some(&[]));
         tree.is_full(&tree.state())
     });
@@ -65,4 +67,17 @@ fn the_disk_reserve_covers_level_0_of_a_load() {
     let tree = loading(dir.path()).database;
     let needed = tree.tables().level_bytes(0) + tree.generation_bytes() + limits::ROOM_MARGIN_BYTES;
     assert!(tree.disk_use().reserve_bytes >= needed);
+}
+
+#[test]
+fn a_large_generation_may_grow_older_unless_room_is_short() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard_without_threads(dir.path());
+    let ages = [(0, true), (3, true), (3, false)].map(|(size, has_ample_room)| {
+        let mut state = shard.database.state();
+        state.active_bytes = size * limits::GENERATION_BYTES_PER_AGE;
+        state.has_ample_room = has_ample_room;
+        state.age_max()
+    });
+    assert_eq!(ages, [1, 3, 1].map(|factor| factor * limits::GENERATION_AGE_MAX));
 }

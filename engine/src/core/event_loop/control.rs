@@ -296,6 +296,7 @@ impl<E: Env> Core<E> {
     }
 
     fn on_job_done(&mut self, mut done: JobDone) {
+        self.jobs.note_end();
         let Some(slot) = self.replicas.slot_of(done.shard) else { return };
         self.replicas.touch(slot);
         let shard = &mut self.replicas[slot];
@@ -377,6 +378,7 @@ impl<E: Env> Core<E> {
         replicas.tick((now, timeout), send);
         replicas.call_hooks(now, counters);
         self.hangs.check(gap - lateness, replicas);
+        self.jobs.on_tick(gap, replicas);
         let is_drained = self.drain.is_requested();
         self.stall.check(now, config, &log.storage, is_drained, replicas, publisher);
         if self.drain.is_in_progress() && !replicas.transfer_leaders() {

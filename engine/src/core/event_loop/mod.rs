@@ -28,6 +28,7 @@ use crate::core::event_queue::{Event, EventQueue};
 use crate::core::inspect::metrics::Meter;
 use crate::core::inspect::observe::Observer;
 use crate::core::inspect::status;
+use crate::core::job_pacer::JobPacer;
 use crate::core::leadership::balancer::LeaderBalancer;
 use crate::core::leadership::drain::Drain;
 use crate::core::leadership::hang_detector::HangDetector;
@@ -85,6 +86,7 @@ pub struct Core<E: Env> {
     drain: Drain,
     stall: StallDetector,
     hangs: HangDetector,
+    jobs: JobPacer,
     last_tick: Option<Duration>,
     balancer: LeaderBalancer,
     publisher: Publisher,
@@ -543,9 +545,11 @@ impl<E: Env> Core<E> {
             shard.applies_quickly = spent <= QUICK_APPLY_MAX;
         }
         if shard.durable.is_some()
+            && self.jobs.admit(shard)
             && let Some(job) = shard.start_job(&|| self.env.unix_ms())
         {
             self.hangs.watch(shard.id);
+            self.jobs.note_start();
             let done = self.events.report(Event::JobDone);
             self.env.spawn(async move { done.send(job.await) });
         }

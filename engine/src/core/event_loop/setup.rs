@@ -23,6 +23,7 @@ use crate::core::config::{CoreConfig, OpenError};
 use crate::core::event_queue::Event;
 use crate::core::inspect::metrics::Meter;
 use crate::core::inspect::observe::Observer;
+use crate::core::job_pacer::JobPacer;
 use crate::core::leadership::balancer::LeaderBalancer;
 use crate::core::leadership::drain::Drain;
 use crate::core::leadership::hang_detector::HangDetector;
@@ -178,6 +179,7 @@ impl<E: Env> Core<E> {
             drain: Drain::default(),
             stall: StallDetector::default(),
             hangs: HangDetector::default(),
+            jobs: JobPacer::default(),
             last_tick: None,
             balancer: LeaderBalancer::default(),
             counters: CoreCounters::default(),

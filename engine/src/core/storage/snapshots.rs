@@ -219,7 +219,7 @@ impl<E: Env> Snapshots<E> {
         }
         let newest = self.store.newest(shard).map(|manifest| manifest.id.index);
         let Some(index) = replica.snapshot_index(newest.unwrap_or_default()) else {
-            if !replica.has_job() {
+            if !(replica.has_job() || replica.is_flushing()) {
                 replicas.touch(slot); // the visit starts the flush
             }
             self.scheduler.postpone(shard);

@@ -298,6 +298,18 @@ impl DurableMachine for Machine {
         let mut model = self.model.lock();
         if model.own_flushes > 0.0 { model.files(self.place).durable_index() } else { LogIndex(0) }
     }
+
+    /// Some of the machines that flush on their own take several calls for it.
+    fn start_flush(&mut self, _: LogIndex) -> bool {
+        let mut model = self.model.lock();
+        if model.own_flushes == 0.0 || self.place.1.0.is_multiple_of(2) {
+            return false;
+        }
+        model.note(self.place, "durable.flushed_in_background");
+        let has_ended = model.rng.bool();
+        drop(model);
+        !has_ended || self.store().is_ok()
+    }
 }
 
 /// The files of a machine, as a check reads them.
