@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use super::halt::Outage;
 use super::reads::{Query, query_error};
+use super::versions::Markers;
 use super::{QueryAnswer, Replica};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
@@ -44,10 +45,15 @@ pub(crate) struct Durable {
     queries: VecDeque<(Bytes, QueryAnswer, bool)>,
     /// The index up to which the machine must be flushed for the next checkpoint.
     flush_goal: Cell<LogIndex>,
-    /// Whether it does so in the background, and is not to be asked again before the next tick.
+    /// Whether that goal has moved before it was reached. Entries then wait for the flush, or a
+    /// series of requests could keep it out of reach.
+    has_moved_goal: Cell<bool>,
+    /// Whether the machine flushes in the background, and is not to be asked again before the next tick.
     is_flushing: bool,
     /// How long the next job has waited for more entries, if it does.
     postponed: Option<Duration>,
+    /// The last entry at which the leader waits for a digest of the state.
+    last_compared: LogIndex,
     /// Whether the next job is to take a view of the state, for a follower.
     pub(crate) wants_view: bool,
     /// Whether a job is to run even without work, so that the machine checks its files and reports
@@ -105,8 +111,13 @@ impl Durable {
     }
 
     /// Counts entries that are about to be stored.
-    pub(super) fn note_appended(&mut self, runs: &[EntryRun]) {
-        runs.iter().for_each(|run| self.backlog.append(run));
+    pub(super) fn note_appended(&mut self, runs: &[EntryRun], markers: &Markers) {
+        for run in runs {
+            self.backlog.append(run);
+            if markers.wants_digest(run) {
+                self.last_compared = run.last();
+            }
+        }
     }
 }
 
@@ -153,8 +164,10 @@ impl Replica {
             running: None,
             queries: VecDeque::new(),
             flush_goal: Cell::default(),
+            has_moved_goal: Cell::default(),
             is_flushing: false,
             postponed: None,
+            last_compared: LogIndex(0),
             wants_view: false,
             wants_status: false,
             missed_hook: false,
@@ -214,7 +227,10 @@ impl Replica {
 
     /// Makes the next checkpoint cover everything that is applied now.
     pub(crate) fn request_flush(&self) {
-        self.durable.iter().for_each(|durable| durable.flush_goal.set(self.applied));
+        let Some(durable) = &self.durable else { return };
+        let has_moved = |goal| goal < self.applied || durable.has_moved_goal.get();
+        durable.has_moved_goal.set(durable.open_flush_goal().is_some_and(has_moved));
+        durable.flush_goal.set(self.applied);
     }
 
     /// Returns the index for a snapshot that follows the one at `newest`. Returns `None` if a
@@ -263,7 +279,7 @@ impl Replica {
         self.raft.role() == Role::Follower
             && self.lag.is_caught_up
             && self.outage.is_none()
-            && self.applied < self.raft.commit()
+            && (durable.last_compared..self.raft.commit()).contains(&self.applied)
             && durable.backlog_bytes() < POSTPONED_BYTES_MAX
             && durable.postponed.is_none_or(|waited| waited < time_max)
             && !(durable.is_running() || durable.has_other_work() || durable.wants_status)
@@ -303,7 +319,7 @@ impl Replica {
             unanswered,
             queries: queries.map(|(payload, ..)| payload.clone()).collect(),
             flushes: flush_goal.is_some(),
-            flush_goal,
+            flush_goal: flush_goal.filter(|_| !durable.has_moved_goal.get()),
             freezes: std::mem::take(&mut durable.wants_view),
             unix_ms: self.machine.offers_feed().then(unix_ms),
             // A damaged replica's first job would clear files that may be the last copy.

@@ -367,7 +367,7 @@ impl Replica {
         if self.suspended().is_none()
             && let Some(durable) = &mut self.durable
         {
-            durable.note_appended(&runs);
+            durable.note_appended(&runs, &self.markers);
         }
         self.unhinted += cost_of(&runs);
         if self.ready.hard_state.is_none() && self.unhinted >= COMMIT_HINT_BYTES {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::durable::tests::{Jobs, open_worker};
 use crate::limits::POSTPONED_BYTES_MAX;
+use crate::machine::versions::Marker;
 
 const TICK: Duration = Duration::from_millis(100);
 
@@ -20,9 +21,13 @@ fn durable_follower() -> (Replica, Rc<Jobs>) {
 
 /// Stores and commits one more entry of this size.
 fn commit(shard: &mut Replica, bytes: usize) {
+    commit_entry(shard, EntryKind::Normal, vec![b'x'; bytes].into());
+}
+
+fn commit_entry(shard: &mut Replica, kind: EntryKind, payload: Bytes) {
     let (term, prev_index) = (Term(1), shard.raft.last_index());
     let (commit, prev_term) = (prev_index.next(), Term(prev_index.0.min(1)));
-    let entries = vec![Entry { payload: vec![b'x'; bytes].into(), ..entry(commit.0) }];
+    let entries = vec![Entry { kind, payload, ..entry(commit.0) }];
     let append = Message::Append(Append { term, prev_index, prev_term, commit, entries });
     shard.observe_leader(&append);
     shard.message(FRIEND, append);
@@ -51,7 +56,8 @@ fn a_follower_on_a_crowded_core_collects_entries_for_an_election_timeout() {
 
 #[test]
 fn a_follower_stops_collecting_once_its_entries_are_needed_or_large() {
-    let causes: [fn(&mut Replica); 4] = [
+    let causes: [fn(&mut Replica); 5] = [
+        |shard| commit_entry(shard, EntryKind::Noop, Marker::Verify.encode()),
         |shard| commit(shard, POSTPONED_BYTES_MAX),
         |shard| shard.query_stale(&Bytes::new(), oneshot::channel().0.into()),
         |shard| shard.request_flush(),
@@ -78,4 +84,16 @@ fn entries_are_applied_during_a_flush_in_the_background_which_is_checked_once_pe
     assert!(!shard.age_next_job(TICK));
     run_job(&mut shard, &jobs);
     assert_eq!(shard.snapshot_index(LogIndex(0)), Some(LogIndex(1)));
+}
+
+/// The files of these tests fail their first blocking flush.
+#[test]
+fn a_request_that_moves_the_goal_of_a_flush_makes_it_block() {
+    let (mut shard, jobs) = durable_follower();
+    for is_blocking in [false, true] {
+        shard.request_flush();
+        commit(&mut shard, 1);
+        run_job(&mut shard, &jobs);
+        assert_eq!(shard.failure().is_some(), is_blocking);
+    }
 }
