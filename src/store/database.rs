@@ -1,4 +1,4 @@
-//! An open tree, with the threads that flush and compact it.
+//! An open tree, with the threads that flush, compact and prefetch it.
 
 use std::mem;
 use std::ops::Deref;
@@ -6,6 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Sender, TrySendError};
+use lsm_tree::Slice;
 
 use super::bulk;
 use super::error::StorageError;
@@ -25,6 +28,8 @@ use crate::io::fork::LockedFile;
 pub(super) struct Database {
     tree: Arc<Tree>,
     threads: Vec<JoinHandle<()>>,
+    /// Passes keys to the thread that prefetches, if that is idle.
+    prefetcher: Option<Sender<Vec<Slice>>>,
     /// Declared last, so that it is released after the tree is closed.
     _lock: LockedFile,
 }
@@ -40,6 +45,12 @@ impl Database {
         for _ in 0..COMPACTION_THREADS {
             database.spawn("store-compact", compact)?;
         }
+        let (prefetcher, batches) = crossbeam_channel::bounded(0);
+        database.prefetcher = Some(prefetcher);
+        database.spawn("store-prefetch", move |tree| {
+            batches.iter().for_each(|keys| _ = tree.lookup.prefetch(&tree.tables(), keys));
+            Ok(())
+        })?;
         Ok(database)
     }
 
@@ -59,7 +70,19 @@ impl Database {
         let tree = Arc::new(Tree::open(path, options, totals)?);
         let (bytes, ms) = (tree.state().disk_bytes, began.elapsed().as_millis() as u64);
         tracing::info!(bytes, ms, "store opened");
-        Ok(Self { tree, threads: Vec::new(), _lock: lock })
+        Ok(Self { tree, threads: Vec::new(), prefetcher: None, _lock: lock })
+    }
+
+    /// Starts to read the blocks of `keys`. Finding and requesting them takes longer than applying
+    /// their commands, so another thread shares that work.
+    pub fn prefetch(&self, keys: Vec<Slice>) {
+        let left = match self.prefetcher.as_ref().filter(|_| self.lookup.needs_device()) {
+            Some(prefetcher) => prefetcher.try_send(keys).err().map(TrySendError::into_inner),
+            None => Some(keys),
+        };
+        if let Some(keys) = left {
+            self.lookup.prefetch(&self.tables(), keys);
+        }
     }
 
     /// Closes the tree. Its tables stay readable through the result, even if damage keeps them from
@@ -72,6 +95,7 @@ impl Database {
     fn end_threads(&mut self) {
         // A running compaction is not interrupted: `lsm-tree` would install its partial output.
         self.tree.update(|state| state.is_closing = true);
+        self.prefetcher = None;
         for thread in self.threads.drain(..) {
             drop(thread.join());
         }

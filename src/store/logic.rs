@@ -196,7 +196,7 @@ impl Reader {
             });
         });
         if let Some(ShardKeys { database, .. }) = self.shard.as_ref().filter(|_| !keys.is_empty()) {
-            database.lookup.prefetch(&database.tables(), keys);
+            database.prefetch(keys);
         }
     }
 

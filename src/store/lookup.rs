@@ -57,7 +57,7 @@ impl Lookup {
                     if table.regions.tli.size().max(filters.size()) <= TOP_INDEX_BYTES_MAX =>
                 {
                     let hits = (level == LAST_LEVEL).then(|| self.hits.load(Relaxed));
-                    let is_likely = hits == Some(HITS_WITHOUT_FILTER)
+                    let is_likely = self.skips_filter(level)
                         || self.passes_filter(table, filters, key, hash)?;
                     let item = if is_likely { self.item(table, key)? } else { None };
                     hits.inspect(|hits| self.count_hit(*hits, item.is_some()));
@@ -71,6 +71,11 @@ impl Lookup {
             }
         }
         Ok(None)
+    }
+
+    /// Returns true if this level has had so many keys in a row that its filters are not worth reading.
+    fn skips_filter(&self, level: usize) -> bool {
+        level == LAST_LEVEL && self.hits.load(Relaxed) == HITS_WITHOUT_FILTER
     }
 
     fn count_hit(&self, before: u32, is_hit: bool) {

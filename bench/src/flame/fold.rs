@@ -23,6 +23,7 @@ const NODE_THREADS: &[&str] = &[
     "store-compact",
     "store-flush",
     "store-load",
+    "store-prefetch",
     "store-remove",
 ];
 

@@ -52,10 +52,11 @@ impl Round<'_> {
     /// get that far.
     fn follow(&mut self, tables: &Tables, key: &[u8]) -> Option<()> {
         let hash = standard_bloom::Builder::get_hash(key);
-        for (_, table) in tables.around(key) {
+        for (level, table) in tables.around(key) {
             let passes = |filter: &FilterBlock| filter.maybe_contains_hash(hash).ok();
             let is_likely = match (&table.pinned_filter_block, &table.regions) {
                 (Some(filter), _) => passes(filter)?,
+                (None, _) if self.lookup.skips_filter(level) => true,
                 (None, regions) => {
                     let part = regions.filter_tli.map(|top| self.search_top(table, top, key));
                     let filter =
