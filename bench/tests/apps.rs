@@ -25,6 +25,8 @@ fn a_scenario_restarts_an_application_and_verifies_it() {
 fn options_that_would_have_no_effect_are_refused() {
     for (line, cause) in [
         ("app bank --batch 2", "omit --batch"),
+        ("app bank --cores 2", "pass --shards 2"),
+        ("app bank --requests 0", "--requests"),
         ("app bank --store-memory-mib 8", "--on-disk"),
         ("scenario snapshot --on-disk", "--app"),
         ("scenario rejoin --app shop --value-bytes 100", "cannot be used with"),

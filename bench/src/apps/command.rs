@@ -85,6 +85,9 @@ pub fn run(args: &AppArgs) -> Fallible {
     if run.batch.is_some() {
         Err("typed calls are batched automatically: omit --batch")?;
     }
+    if run.addr.is_empty() && run.shards < run.cores.into() {
+        Err(format!("each core needs a shard: pass --shards {} or more", run.cores))?;
+    }
     let dir = run.begin()?;
     let site = match dir.as_ref().map(|dir| dir.path()) {
         Some(dir) if run.processes => Site::children(run, dir, &[&storage.child_command(name)])?,

@@ -30,7 +30,7 @@ pub struct PaceArgs {
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, help_heading = "Workload")]
     pub warmup: Option<f64>,
     /// Stop after measuring this many requests, unless the time runs out first
-    #[arg(long, help_heading = "Workload")]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..), help_heading = "Workload")]
     pub requests: Option<u64>,
 }
 
