@@ -272,7 +272,7 @@ impl Replica {
         self.durable.as_ref().is_some_and(|durable| durable.postponed.is_some())
     }
 
-    /// Returns true if the next job would only apply a few entries that nobody here waits for.
+    /// Returns true if the next job would only apply a few entries, and no client waits for them.
     fn can_job_wait(&self) -> bool {
         let Some(durable) = &self.durable else { return false };
         let time_max = self.raft.config().election_timeout.min(POSTPONED_TIME_MAX);
