@@ -10,7 +10,7 @@ use slab::Slab;
 use super::node::TreeNode;
 
 /// Number of nodes in a chunk. One node that outlives the others keeps the memory of all.
-const CHUNK_NODES: usize = 16;
+const CHUNK_NODES: usize = 8;
 
 #[derive(Clone, Default)]
 pub(super) struct Nodes {

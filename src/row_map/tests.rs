@@ -56,7 +56,7 @@ fn memory_follows_the_size_of_the_rows() {
     for number in (0..10_000_u32).filter(|number| number % 100 > 0) {
         map.set(&number.to_be_bytes(), None, |_| {});
     }
-    assert!(map.memory_bytes() < 100_000, "{}", map.memory_bytes());
+    assert!(map.memory_bytes() < 40_000, "{}", map.memory_bytes());
 }
 
 #[test]
