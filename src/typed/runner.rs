@@ -153,7 +153,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     pub(crate) fn schema(&self) -> Schema {
         self.is_known.set(true);
         let schema = Schema::new(M::VERSION).check(Self::check).rechecked_by_apply();
-        let schema = schema.typed(format::digest_stored);
+        let schema = schema.typed(std::sync::Arc::new(format::digest_stored));
         if M::USES_TIME { schema.with_time() } else { schema }
     }
 

@@ -26,7 +26,7 @@ use crate::machine::panics::contain_hint;
 use crate::machine::replies::RunReplies;
 use crate::machine::run::ApplyRun;
 use crate::machine::sink::{ChunkFull, ChunkSink};
-use crate::machine::versions::Schema;
+use crate::machine::versions::{Schema, upgrade};
 use crate::{LogIndex, ShardId, Term};
 
 /// One committed entry, as it is given to [`StateMachine::apply`].
@@ -386,6 +386,12 @@ pub trait StateMachine: 'static {
         let _ = version;
     }
 
+    /// Takes part in the rehearsal of a switch, and in the work around it.
+    #[doc(hidden)]
+    fn serve_upgrade(&mut self, _request: upgrade::Request<'_>) -> upgrade::Answer {
+        upgrade::Answer::Done
+    }
+
     /// Returns a [digest](crate::digests) of the whole state, when the replicas are compared on
     /// request. It blocks all shards of the core. With the default, `None`, they cannot be compared.
     fn digest(&self) -> Option<Digest> {
@@ -449,6 +455,7 @@ impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
         fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError>;
         fn schema(&self) -> Schema;
         fn migrate(&mut self, version: u32);
+        fn serve_upgrade(&mut self, request: upgrade::Request<'_>) -> upgrade::Answer;
         fn digest(&self) -> Option<Digest>;
         fn gauges(&self, gauges: &mut Gauges);
         fn is_self_contained(&self) -> bool;

@@ -12,7 +12,7 @@ use crate::machine::feed_sync::FeedSync;
 use crate::machine::gauges::Gauges;
 use crate::machine::sink::ChunkSink;
 use crate::machine::stored_files::StoredFiles;
-use crate::machine::versions::Schema;
+use crate::machine::versions::{Schema, upgrade};
 use crate::{Apply, ApplyRun, LogIndex, ShardId};
 
 /// The state of one shard, kept in the application's own files.
@@ -110,6 +110,12 @@ pub trait DurableMachine: Send + 'static {
     fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
         let _ = version;
         Ok(())
+    }
+
+    /// Takes part in the rehearsal of a switch, and in the work around it.
+    #[doc(hidden)]
+    fn serve_upgrade(&mut self, _: upgrade::Request<'_>) -> Result<upgrade::Answer, MachineError> {
+        Ok(upgrade::Answer::Done)
     }
 
     /// Reports numbers for the node's metrics. Called after each batch, so it must be cheap.

@@ -13,10 +13,14 @@ mod marker;
 mod schema;
 #[doc(hidden)]
 pub mod scope;
+#[doc(hidden)]
+pub mod upgrade;
 
 pub(crate) use marker::InEffect;
 #[doc(hidden)]
 pub use marker::Marker;
+#[doc(hidden)]
+pub use schema::{EventCheck, TypedSchema};
 pub use schema::{Refusal, Schema};
 
 use self::scope::{Finding, Scope};

@@ -13,6 +13,33 @@ use crate::{LogIndex, Payloads};
 /// Takes a buffer, and the command in it.
 type Check = dyn Fn(&Bytes, &[u8]) -> Result<u32, String> + Send + Sync;
 
+/// The parts of a typed machine's schema that the engine needs without a call of the machine.
+#[doc(hidden)]
+pub trait TypedSchema: Send + Sync {
+    /// Hashes a command. Equal commands may have different bytes.
+    fn digest(&self, command: &[u8]) -> Digest;
+
+    /// Returns the [step](super::upgrade) that must precede a new leader's first command, if any.
+    fn first_step(&self) -> Option<Bytes> {
+        None
+    }
+
+    /// Returns the check that a rehearsal makes of each stored event, if one is needed.
+    fn event_check(&self) -> Option<EventCheck> {
+        None
+    }
+}
+
+impl<F: Fn(&[u8]) -> Digest + Send + Sync> TypedSchema for F {
+    fn digest(&self, command: &[u8]) -> Digest {
+        self(command)
+    }
+}
+
+/// Returns the reason why a program cannot read an event.
+#[doc(hidden)]
+pub type EventCheck = fn(&[u8]) -> Result<(), String>;
+
 /// The version of a state machine, and the commands that it can read. The default has version 1 and
 /// accepts all commands.
 ///
@@ -31,8 +58,7 @@ pub struct Schema {
     check: Option<Arc<Check>>,
     recheck: Recheck,
     uses_time: bool,
-    /// For a typed machine, the function that hashes a command.
-    typed: Option<fn(&[u8]) -> Digest>,
+    typed: Option<Arc<dyn TypedSchema>>,
 }
 
 /// How a replica finds a committed command that its program cannot read.
@@ -118,10 +144,10 @@ impl Schema {
         Self { recheck: Recheck::InApply, ..self }
     }
 
-    /// Declares a typed machine, whose equal commands may have different bytes but one `digest`.
+    /// Declares a typed machine.
     #[doc(hidden)]
-    pub fn typed(self, digest: fn(&[u8]) -> Digest) -> Self {
-        Self { typed: Some(digest), ..self }
+    pub fn typed(self, typed: Arc<dyn TypedSchema>) -> Self {
+        Self { typed: Some(typed), ..self }
     }
 
     pub(crate) fn is_typed(&self) -> bool {
@@ -130,7 +156,7 @@ impl Schema {
 
     /// Returns the digest of a command, unless its bytes can be compared.
     pub(crate) fn digest_of(&self, command: &[u8]) -> Option<u64> {
-        self.typed.map(|digest| digest(command).0)
+        self.typed.as_ref().map(|typed| typed.digest(command).0)
     }
 
     /// States that some commands reach the log without the check.

@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn typed_states_are_not_compared_with_those_of_earlier_releases() {
-        let (plain, typed) = (Schema::new(1), Schema::new(1).typed(|it| Digest::of(it)));
+        let (plain, typed) =
+            (Schema::new(1), Schema::new(1).typed(std::sync::Arc::new(|it: &[u8]| Digest::of(it))));
         let state = Topic::State(LogIndex(1), Some(Digest(2)));
         assert_eq!([state.comparable(&plain, 8), state.comparable(&typed, 9)], [state; 2]);
         assert_eq!(state.comparable(&typed, 8), Topic::State(LogIndex(1), None));
