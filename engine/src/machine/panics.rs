@@ -63,10 +63,19 @@ pub(crate) fn contain_request<T>(
     method: &'static str,
     code: impl FnOnce() -> T,
 ) -> Result<T, String> {
+    contain_expected_panic(code).map_err(|text| request_panicked(method, &text))
+}
+
+/// Like [`contain_panic`], for a panic that a hook [may skip](is_request_panic).
+///
+/// # Errors
+/// Returns the panic message.
+#[doc(hidden)]
+pub fn contain_expected_panic<T>(code: impl FnOnce() -> T) -> Result<T, String> {
     let before = IN_REQUEST.replace(true);
     let result = contain_panic(code);
     IN_REQUEST.set(before);
-    result.map_err(|text| request_panicked(method, &text))
+    result
 }
 
 fn text_of(panic: &(dyn Any + Send)) -> String {
