@@ -3,17 +3,26 @@
 mod ascii;
 mod decode;
 mod encode;
+mod fit;
 mod forms;
+mod grow;
 mod hash;
 mod legacy;
 mod limits;
 mod loss;
 mod outline;
+mod place;
+mod probe;
+mod rewrite;
+mod sample;
+mod shape;
+mod shrink;
 mod stack;
 mod steps;
 mod stored;
 #[cfg(test)]
 mod tests;
+mod trace;
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -25,10 +34,17 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 
 use self::decode::{Decoder, Dialect};
 use self::encode::{Found, encode};
+pub(crate) use self::fit::{
+    SHAPES_QUERY, decode_shapes, fit, fit_message, fit_request, fit_state, put_shapes,
+};
+pub(crate) use self::grow::fits;
+use self::grow::{ADD_DEFAULT, Surplus, grow};
 use self::hash::Hasher;
 use self::limits::{
     REASON_CHARS_MAX, REQUEST_DEPTH_MAX, SCRATCH_BYTES_MAX, SHALLOW_DEPTH, STATE_DEPTH_MAX, deeper,
 };
+use self::probe::Subject;
+pub(crate) use self::shape::Shape;
 pub(super) use self::stack::NoStack;
 use self::stack::{catch_no_stack, on_state_stack, resume_no_stack, with_stack};
 pub(super) use self::steps::Encoding;
@@ -441,11 +457,56 @@ fn read_exact<T: Serialize + DeserializeOwned>(
     depth_max: usize,
 ) -> Result<T, String> {
     let (dialect, bytes) = split_version(bytes)?;
-    read(bytes, dialect, depth_max, loss::check)
+    match read(bytes, dialect, depth_max, loss::check) {
+        Err(reason) => read_grown(bytes, dialect, depth_max, reason),
+        value => value,
+    }
+}
+
+/// Decodes a value that `T` has refused for this `reason`, if an earlier form of `T` wrote it.
+#[cold]
+#[inline(never)]
+fn read_grown<T: Serialize + DeserializeOwned>(
+    bytes: &[u8],
+    dialect: Dialect,
+    depth_max: usize,
+    reason: String,
+) -> Result<T, String> {
+    let grown = grow(bytes, dialect, depth_max, &Shape::of::<T>(), Surplus::Refused)?;
+    read(&grown.ok_or(reason)?, dialect, depth_max, loss::check)
 }
 
 fn read_lenient<T: DeserializeOwned>(bytes: &[u8], dialect: Dialect) -> Result<T, String> {
-    catch_no_stack(|| read(bytes, dialect, STATE_DEPTH_MAX, |_, _| Ok(())))?
+    let has_skipped = Cell::new(false);
+    let read = |bytes: &[u8]| {
+        read(bytes, dialect, STATE_DEPTH_MAX, |_, decoder| {
+            has_skipped.set(!decoder.seen.skipped.is_empty());
+            Ok(())
+        })
+    };
+    catch_no_stack(|| match read(bytes) {
+        Ok(value) if !has_skipped.get() => Ok(value),
+        first => match grow_leniently(bytes, dialect, probe::read_only::<T>, first.is_ok()) {
+            Ok(Some(grown)) => read(&grown),
+            Ok(None) => first,
+            Err(reason) => first.map_err(|_| reason.into()),
+        },
+    })?
+}
+
+#[cold]
+fn grow_leniently(
+    bytes: &[u8],
+    dialect: Dialect,
+    subject: Subject,
+    was_read: bool,
+) -> Result<Option<Vec<u8>>, Reason> {
+    let shape = Shape::of_subject(subject);
+    // The fields that a struct has skipped may be those of its content.
+    if was_read && !shape.has_content_field() {
+        return Ok(None);
+    }
+    grow(bytes, dialect, STATE_DEPTH_MAX, &shape, Surplus::Ignored)
 }
 
 /// Decodes a value that passes `check`. Most values take one attempt, on the caller's stack.
@@ -522,6 +583,11 @@ impl serde::ser::Error for Reason {
 }
 
 impl serde::de::Error for Reason {
+    #[cold]
+    fn missing_field(field: &'static str) -> Self {
+        Self::new(format_args!("missing field `{field}`; {ADD_DEFAULT}"))
+    }
+
     fn custom<T: Display>(text: T) -> Self {
         Self::new(text)
     }

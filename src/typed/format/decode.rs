@@ -15,6 +15,7 @@ use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, Unexpected, Vi
 
 use super::ascii::to_text;
 use super::limits::{COMPARED_VARIANTS_MAX, Depth, Level, UNCHECKED_TYPE_BYTES_MAX};
+use super::shape::CONTENT;
 use super::stack::descend;
 use super::{PLAIN, Reason, SOME_TAG, TAG_ENUM, TAGGED, TEXT, UNTAGGED};
 
@@ -33,7 +34,7 @@ const SIMPLE: u8 = 7 << 5;
 
 const TRUNCATED: &str = "it is truncated";
 const SURPLUS: &str = "it has more data than the type takes";
-const OUT_OF_RANGE: &str = "an integer is out of range for its type";
+pub(super) const OUT_OF_RANGE: &str = "an integer is out of range for its type";
 
 /// How to read the items that have more than one meaning.
 #[derive(Clone, Copy)]
@@ -230,7 +231,8 @@ impl<'de> Decoder<'de> {
         text.ok_or_else(|| invalid(offset))
     }
 
-    fn peek(&mut self) -> Result<Header> {
+    #[inline]
+    pub fn peek(&mut self) -> Result<Header> {
         let rest = self.rest;
         let header = self.header();
         self.rest = rest;
@@ -385,7 +387,7 @@ impl<'de> Decoder<'de> {
         tag == SOME_TAG && self.dialect.has_some_tags
     }
 
-    fn integer<N: TryFrom<u128> + TryFrom<i128>>(&mut self, header: Header) -> Result<N> {
+    pub fn integer<N: TryFrom<u128> + TryFrom<i128>>(&mut self, header: Header) -> Result<N> {
         let magnitude = match header {
             Header::Positive(magnitude) | Header::Negative(magnitude) => Some(magnitude.into()),
             Header::Tag(tag::BIGPOS | tag::BIGNEG) => match self.header()? {
@@ -504,7 +506,7 @@ fn invalid(offset: usize) -> Reason {
     Reason::new(format_args!("its CBOR is invalid at byte {offset}"))
 }
 
-fn mismatch(found: Header, expected: &str) -> Reason {
+pub(super) fn mismatch(found: Header, expected: &str) -> Reason {
     let found = match found {
         Header::Positive(_) | Header::Negative(_) => "integer",
         Header::Float(_) => "float",
@@ -847,7 +849,10 @@ impl<'de> de::VariantAccess<'de> for Variant<'_, 'de> {
             return decoder
                 .with_fields(fields, |it| it.items(Some(len), |items| visitor.visit_map(items)));
         }
-        let header = decoder.header()?;
-        decoder.visit(header, visitor)
+        match decoder.header()? {
+            // The aliases say where the elements belong, whatever the order of the fields.
+            header @ Header::Array(_) if fields.contains(&CONTENT) => Err(mismatch(header, "map")),
+            header => decoder.visit(header, visitor),
+        }
     }
 }

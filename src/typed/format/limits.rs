@@ -63,6 +63,38 @@ pub(super) const STEP_WORK: usize = 256 << 10;
 /// The work for one CBOR item, without the bytes of a string.
 pub(super) const ITEM_WORK: usize = 32;
 
+/// Maximum size of an encoded shape, which every shard stores. Further parts of a type are unknown.
+pub(super) const SHAPE_BYTES_MAX: usize = 16 << 10;
+
+/// Maximum number of made-up items that a type reads while it is traced, which bounds that pause.
+pub(super) const TRACE_WORK_MAX: usize = 1 << 20;
+
+/// Maximum nesting that is traced. It ends the recursion of types that give no name.
+pub(super) const TRACE_DEPTH_MAX: usize = 48;
+
+/// Maximum length of a traced tuple or array. The work grows with its square.
+pub(super) const TRACE_TUPLE_MAX: usize = 128;
+
+/// Like the last two, within serde's buffer, where each part is found by trial and error.
+pub(super) const TRACE_BUFFERED_DEPTH_MAX: usize = 5;
+pub(super) const TRACE_BUFFERED_TUPLE_MAX: usize = 32;
+
+/// How often each byte may be read again, on average, to try the earlier forms of nested types.
+pub(super) const REWOUND_PER_BYTE_MAX: usize = 16;
+
+/// Maximum number of items or names that count as evidence for one place of a type.
+pub(super) const SAMPLE_ITEMS_MAX: usize = 256;
+
+/// Maximum number of changes suggested by a sample that are tested singly, each by decoding.
+pub(super) const GUESSES_MAX: usize = 16;
+
+/// How often an array must keep its order when it is decoded, to count as a list and not as a set.
+pub(super) const REORDERINGS_MAX: usize = 64;
+
+/// Maximum size of a state, in memory and encoded, that is fitted on the caller's stack.
+pub(super) const SMALL_STATE_BYTES_MAX: usize = 2 << 10;
+
+const _: () = assert!(SHAPE_BYTES_MAX < 1 << 16, "the number of a node takes at most three bytes");
 const _: () = assert!(STEP_WORK.is_multiple_of(8), "long strings are hashed in whole words");
 const _: () = assert!(SHALLOW_DEPTH < REQUEST_DEPTH_MAX && REQUEST_DEPTH_MAX < STATE_DEPTH_MAX);
 

@@ -137,6 +137,11 @@ impl<'a> Item<'a> {
         from_fn(move || if is_map { Some([items.next()?, items.next()?]) } else { None })
     }
 
+    /// Returns the value of a field, if this is a map that has it.
+    pub fn field(self, name: &str) -> Option<Self> {
+        self.entries().find(|it| it[0].text().as_deref() == Some(name.as_bytes())).map(|it| it[1])
+    }
+
     /// Returns the content, if this is a text string.
     pub fn text(self) -> Option<Cow<'a, [u8]>> {
         matches!(self.header, Header::Text(_))

@@ -20,7 +20,7 @@ pub(crate) fn digest_stored(bytes: &[u8]) -> Digest {
     hash.map_or_else(|| Digest::of(bytes), Digest::from)
 }
 
-fn hash_item(decoder: &mut Decoder<'_>, orders_arrays: bool) -> Result<u64, Reason> {
+pub(super) fn hash_item(decoder: &mut Decoder<'_>, orders_arrays: bool) -> Result<u64, Reason> {
     let (header, mut hasher) = (decoder.header()?, Hasher::default());
     hasher.header(header);
     let (mut left, width, is_ordered) = match header {
