@@ -17,6 +17,7 @@ pub fn reencode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<Vec<u8>
 #[must_use]
 pub fn decode_leniently<T: DeserializeOwned>(bytes: &[u8]) -> bool {
     let _ = format::digest_stored(bytes);
+    let _ = format::decode_event(bytes).and_then(|shape| format::fits(bytes, &shape));
     format::decode_unchecked::<T>(bytes).is_ok()
         | format::decode_event::<T>(bytes).is_ok()
         | format::decode_reply::<T, String>(bytes).is_ok()
