@@ -350,6 +350,13 @@ pub(crate) const WORKER_NICENESS: i32 = 2;
 pub(crate) const CLIENT_CHECKED_HANDLES_MAX: usize =
     SHARDS_MAX as usize + coracle_engine::limits::CREATED_SHARDS_MAX;
 
+/// Maximum wait for each answer about the types in effect on a shard. It delays only the first handle
+/// to a shard that does not respond.
+pub(crate) const CLIENT_SHAPES_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Minimum time between such questions, while a client's version is above the one in effect.
+pub(crate) const CLIENT_SHAPES_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Maximum calls of a client that create, delete or look up shards at once. Others wait.
 pub(crate) const CLIENT_CATALOG_CALLS_MAX: usize = 256;
 

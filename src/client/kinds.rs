@@ -1,9 +1,9 @@
 //! A client's knowledge of the kinds of shards, against which its handles are checked.
 
-use std::any::TypeId;
-use std::collections::BTreeSet;
+use std::any::{Any, TypeId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use coracle_engine::ShardId;
@@ -25,6 +25,8 @@ pub(crate) struct KnownKinds {
     pub(crate) app: AppReport,
     /// The types of handles that a request has shown to fit.
     checked: Mutex<BTreeSet<(ShardId, TypeId)>>,
+    /// The state that the handles of one type to one shard share.
+    shared: Mutex<BTreeMap<(ShardId, TypeId), Arc<dyn Any + Send + Sync>>>,
 }
 
 impl KnownKinds {
@@ -37,7 +39,9 @@ impl KnownKinds {
         loop {
             let connection = router.bootstrap(deadline).await?;
             let text = match application(&connection, deadline).await {
-                Ok(app) => return Ok(Self { app, checked: Mutex::default() }),
+                Ok(app) => {
+                    return Ok(Self { app, checked: Mutex::default(), shared: Mutex::default() });
+                }
                 Err(text) => text,
             };
             backoff.pause(router.env(), deadline).await;
@@ -67,6 +71,21 @@ impl KnownKinds {
             checked.clear();
         }
         checked.insert((shard, TypeId::of::<K>()));
+    }
+
+    /// Returns the state of the handles of type `K` to `shard`, which `create` makes at first.
+    pub(crate) fn shared<K: 'static, T: Any + Send + Sync>(
+        &self,
+        shard: ShardId,
+        create: impl FnOnce() -> T,
+    ) -> Arc<T> {
+        let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        if shared.len() > CLIENT_CHECKED_HANDLES_MAX {
+            shared.clear();
+        }
+        let state =
+            shared.entry((shard, TypeId::of::<(K, T)>())).or_insert_with(|| Arc::new(create()));
+        state.clone().downcast().expect("the key includes the type")
     }
 
     fn checked(&self) -> MutexGuard<'_, BTreeSet<(ShardId, TypeId)>> {

@@ -58,6 +58,7 @@ use self::kinds::KnownKinds;
 #[cfg(feature = "internals")]
 pub use self::local::LocalClient;
 pub(crate) use self::log::LogRequest;
+pub(crate) use self::producer::Rewrite;
 pub use self::producer::{Producer, ProducerError};
 use self::room::Permit;
 #[cfg(feature = "store")]
@@ -286,7 +287,7 @@ impl Client {
     }
 
     #[inline]
-    fn now(&self) -> Instant {
+    pub(crate) fn now(&self) -> Instant {
         (self.clock)()
     }
 

@@ -72,6 +72,12 @@ pub struct Producer<K = Bytes> {
     sent: Total,
     /// The totals before each round, from the oldest one that may be unfinished.
     starts: VecDeque<Total>,
+    pub(crate) rewrite: Option<Box<dyn Rewrite>>,
+}
+
+/// Changes a typed command after it has been encoded.
+pub(crate) trait Rewrite: std::fmt::Debug + Send + Sync {
+    fn rewrite(&self, command: &mut Vec<u8>);
 }
 
 impl<K> UnwindSafe for Producer<K> {}
@@ -168,8 +174,18 @@ impl<K> Producer<K> {
         let failure = failure.map_or_else(OnceLock::new, OnceLock::from);
         let progress = Arc::new(Progress { failure, ..Progress::default() });
         let (origin, window) = (Origin::current(), PRODUCER_IN_FLIGHT);
-        let (open, sent, starts) = Default::default();
-        Self { commands: PhantomData, origin, rounds, open, progress, window, sent, starts }
+        let (open, sent, starts, rewrite) = Default::default();
+        Self {
+            commands: PhantomData,
+            origin,
+            rounds,
+            open,
+            progress,
+            window,
+            sent,
+            starts,
+            rewrite,
+        }
     }
 
     /// Sets the maximum number of unacknowledged commands. The default is 65,536 and the minimum

@@ -5,10 +5,13 @@ use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
+use super::rollout::Sent;
 use super::{Error, Shard};
 use crate::call::{Call, Request};
-use crate::client::{Client, ClientError, Producer, ProducerError};
+use crate::client::{Client, ClientError, Producer, ProducerError, Rewrite};
 use crate::logs::{Log, Pure};
 use crate::shards::{Calls, Signature};
 use crate::status::Layer;
@@ -20,6 +23,10 @@ use crate::{Consistency, Emits, Machine, ShardId};
 pub trait Protocol: 'static {
     /// The content of [`Error::Refused`].
     type Refusal: 'static;
+
+    /// The version of the machine that the types of the requests belong to.
+    #[doc(hidden)]
+    const REQUEST_VERSION: u32 = 1;
 
     /// Returns the machine that these calls are for, or `None` if any will do.
     fn signature() -> Option<Signature> {
@@ -44,6 +51,8 @@ pub trait HasEvents: Protocol {
 impl<M: Machine> Protocol for M {
     type Refusal = M::Error;
 
+    const REQUEST_VERSION: u32 = M::VERSION;
+
     fn signature() -> Option<Signature> {
         Some(Signature::typed::<M>(M::IDENTITY))
     }
@@ -66,13 +75,19 @@ impl<M: Emits> HasEvents for M {
 impl<M: Machine> Shard<M> {
     /// Applies `command` exactly once, and returns the machine's reply.
     pub fn write(&self, command: &M::Command) -> Call<M::Reply, Error<M::Error>> {
-        let request = format::with_request(command, |bytes| self.start_write(bytes));
+        let request = format::with_request(command, |bytes| {
+            self.fit::<M::Command>(Sent::Command, bytes);
+            self.start_write(bytes)
+        });
         Call::request(request.unwrap_or_else(Request::failed), decode_typed::<M>)
     }
 
     /// Returns the machine's answer to `query`.
     pub fn read(&self, query: &M::Query) -> Call<M::Reply, Error<M::Error>> {
-        let request = format::with_request(query, |bytes| self.start_read(bytes));
+        let request = format::with_request(query, |bytes| {
+            self.fit::<M::Query>(Sent::Query, bytes);
+            self.start_read(bytes)
+        });
         Call::request(request.unwrap_or_else(Request::failed), decode_typed::<M>)
     }
 
@@ -80,7 +95,26 @@ impl<M: Machine> Shard<M> {
     /// machine's errors**.
     #[must_use]
     pub fn producer(&self) -> Producer<M> {
-        self.client.open_producer(self.id)
+        let mut producer = self.client.open_producer(self.id);
+        if M::VERSION > 1 {
+            producer.rewrite = Some(Box::new(self.clone()));
+        }
+        producer
+    }
+
+    #[inline]
+    fn fit<T: Serialize + DeserializeOwned>(&self, sent: Sent, bytes: &mut Vec<u8>) {
+        if M::VERSION > 1
+            && let Some(rollout) = &self.rollout
+        {
+            rollout.fit::<T>(&self.client, sent, bytes);
+        }
+    }
+}
+
+impl<M: Machine> Rewrite for Shard<M> {
+    fn rewrite(&self, command: &mut Vec<u8>) {
+        self.fit::<M::Command>(Sent::Command, command);
     }
 }
 
@@ -115,8 +149,15 @@ impl<M: Machine> Producer<M> {
         cx: &mut Context<'_>,
         command: &M::Command,
     ) -> Poll<Result<(), ProducerError>> {
-        format::with_request(command, |bytes| self.poll_send(cx, bytes))
-            .map_err(|it| self.error(it))?
+        let send = |bytes: &mut Vec<u8>| {
+            if M::VERSION > 1
+                && let Some(shard) = &self.rewrite
+            {
+                shard.rewrite(bytes);
+            }
+            self.poll_send(cx, bytes)
+        };
+        format::with_request(command, send).map_err(|it| self.error(it))?
     }
 }
 

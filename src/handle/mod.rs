@@ -3,13 +3,16 @@
 mod error;
 mod feed;
 mod kinds;
+mod rollout;
 
 use std::marker::PhantomData;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::error::Error;
 pub use self::feed::{Event, EventBatch, Events};
 pub use self::kinds::{HasEvents, Protocol};
+use self::rollout::Rollout;
 use crate::call::{Call, Request};
 use crate::client::{Client, ClientError};
 use crate::digests::Verification;
@@ -30,10 +33,15 @@ use crate::{Consistency, ShardId};
 ///
 /// Each call starts at once. Calls that are in flight together share their buffers, messages and
 /// durable writes, so throughput needs only concurrency. Every call can fail with an [`Error`].
+///
+/// While an earlier [version](crate::versions) of a machine is in effect, commands and queries are
+/// sent in the form of that version if nothing is lost, as when their new fields have default values.
 pub struct Shard<K> {
     pub(crate) client: Client,
     id: ShardId,
     pub(crate) consistency: Consistency,
+    /// Is present for a machine that has earlier versions.
+    rollout: Option<Arc<Rollout>>,
     kind: PhantomData<fn() -> K>,
 }
 
@@ -122,7 +130,9 @@ impl<K: Protocol> Shard<K> {
     #[doc(hidden)]
     #[must_use]
     pub fn unchecked(client: Client, id: ShardId) -> Self {
-        Self { client, id, consistency: Consistency::Linearizable, kind: PhantomData }
+        let rollout = (K::REQUEST_VERSION > 1 && client.check(id).is_ok())
+            .then(|| client.kinds.shared::<K, _>(id, || Rollout::new(id, K::REQUEST_VERSION)));
+        Self { client, id, consistency: Consistency::Linearizable, rollout, kind: PhantomData }
     }
 
     /// Returns a handle unless `K` does not fit the shard, which might take its writes for others.
@@ -147,7 +157,11 @@ impl<K: Protocol> Shard<K> {
                 }
                 client.kinds.note_checked::<K>(id);
             }
-            Ok(Self::unchecked(client, id))
+            let shard = Self::unchecked(client, id);
+            if let Some(rollout) = &shard.rollout {
+                rollout.learn(&shard.client).await;
+            }
+            Ok(shard)
         })
     }
 
@@ -169,7 +183,7 @@ impl<K: Protocol> Shard<K> {
     /// Returns a clone whose calls have another [timeout](crate::ClientBuilder::timeout).
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { client: self.client.with_timeout(timeout), ..*self }
+        Self { client: self.client.with_timeout(timeout), rollout: self.rollout.clone(), ..*self }
     }
 
     /// Compares the whole states of the replicas, like [`Client::verify`].
@@ -191,7 +205,7 @@ impl<K: Protocol> Shard<K> {
 
 impl<K> Clone for Shard<K> {
     fn clone(&self) -> Self {
-        Self { client: self.client.clone(), ..*self }
+        Self { client: self.client.clone(), rollout: self.rollout.clone(), ..*self }
     }
 }
 
