@@ -17,7 +17,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use coracle::{
-    App, Client, Config, Context, Error, Kind, Machine, Node, NodeId, Shard, Table, Tables,
+    App, Client, Config, Context, Error, Kind, Machine, Node, NodeId, Shard, Table, TableList,
+    Tables, tables,
 };
 
 const COUNTS: Table<String, u64> = Table::new("counts");
@@ -26,6 +27,7 @@ const COUNTS: Table<String, u64> = Table::new("counts");
 struct Visits {}
 
 impl Machine for Visits {
+    const TABLES: TableList = tables![COUNTS];
     type Command = String;
     type Query = String;
     type Reply = u64;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use coracle::{App, Context, Gauges, Kind, LocalCluster, Machine, Table, Tables, Timer};
+use coracle::{
+    App, Context, Gauges, Kind, LocalCluster, Machine, Table, TableList, Tables, Timer, tables,
+};
 use serde::{Deserialize, Serialize};
 
 const LEASE: Duration = Duration::from_secs(1);
@@ -26,6 +28,7 @@ enum Command {
 }
 
 impl Machine for Queue {
+    const TABLES: TableList = tables![WAITING, LEASED];
     const USES_TIME: bool = true;
     type Command = Command;
     /// Returns the oldest waiting job, without taking it.

@@ -2,7 +2,8 @@
 
 use coracle::logs::HistoryId;
 use coracle::{
-    App, Context, FeedPosition, Kind, LocalCluster, Log, Machine, Retention, Table, Tables,
+    App, Context, FeedPosition, Kind, LocalCluster, Log, Machine, Retention, Table, TableList,
+    Tables, tables,
 };
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +19,7 @@ struct Totals {
 }
 
 impl Machine for Totals {
+    const TABLES: TableList = tables![VIEWS];
     type Command = (Saved, String);
     type Query = String;
     type Reply = (u64, Saved);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle::effects::EffectError;
-use coracle::{App, Context, Emits, Kind, Machine, Table, Tables, Timer};
+use coracle::{App, Context, Emits, Kind, Machine, Table, TableList, Tables, Timer, tables};
 use coracle::{Client, Config, Error, Node, NodeId, Start};
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +56,7 @@ impl From<EffectError> for Refusal {
 }
 
 impl Machine for Venue {
+    const TABLES: TableList = tables![GUESTS, UNPAID];
     const USES_TIME: bool = true;
     type Command = Command;
     type Query = Query;

@@ -111,7 +111,9 @@ pub use store::Store;
 #[doc(inline)]
 pub use typed::machine::{Emits, Machine};
 #[doc(inline)]
-pub use typed::{Context, Key, Prefetch, Table, Tables, Timer};
+pub use typed::{
+    Context, Key, Prefetch, Table, TableChanges, TableList, Tables, Timer, VersionChanges,
+};
 
 // These short paths are supported too. They are hidden only to keep the front page short.
 #[doc(hidden)]

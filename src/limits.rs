@@ -457,5 +457,39 @@ pub(crate) const SNAPSHOT_STEP_ROWS_MAX: usize = 16 << 10;
 /// Maximum size of the effects of one command, which stay in memory until it ends.
 pub(crate) const EFFECT_BYTES_MAX: usize = 8 << 20;
 
+/// Most tables that a machine declares. With `TABLE_CHANGES_MAX`, it keeps their layout within a row.
+pub(crate) const DECLARED_TABLES_MAX: usize = 256;
+
+/// Most changes to tables that one program lists, for all its versions.
+pub(crate) const TABLE_CHANGES_MAX: usize = 256;
+
+/// Length to which the last key of a task is cut in the layout. It is replicated, so it must not change.
+pub(crate) const TASK_END_BYTES_MAX: usize = 64;
+
+/// Maximum size of the shapes of a machine's rows, which share a log entry. Further ones stay unknown.
+pub(crate) const DESCRIBED_ROWS_BYTES_MAX: usize = 96 << 10;
+
+/// Number of descriptions that the shards of a kind share. An upgrade involves two or three.
+pub(crate) const SHARED_DESCRIPTIONS_MAX: usize = 8;
+
+/// Rows in the first step over a table. Later steps double.
+pub(crate) const STEP_ROWS_MIN: usize = 16;
+
+/// Most rows in a step of a rehearsal or a change, for which the shard's commands wait.
+pub(crate) const STEP_ROWS_MAX: usize = 1024;
+
+/// A step also ends once the rows that it reads and writes have this size.
+pub(crate) const STEP_BYTES: usize = 1 << 20;
+
+/// Most rows from which a switch fills tables itself, which saves a small shard several entries.
+pub(crate) const SWITCH_ROWS_MAX: usize = 256;
+
+/// Number of new keys among which a rehearsal looks for duplicates, in 9 MiB. Filling finds the others.
+pub(crate) const REHEARSED_KEYS_MAX: usize = 900_000;
+
+/// Largest encoded fields on which a replica tries `migrate` more than once. Copying larger ones right
+/// before the switch could cost each leader in turn its leadership.
+pub(crate) const RETRIED_FIELDS_BYTES_MAX: usize = 4 << 20;
+
 /// The feeds of a process keep at most one in this many of its file descriptors open.
 pub(crate) const FEED_DESCRIPTORS_ONE_IN: u64 = 4;

@@ -11,7 +11,7 @@ use coracle_engine::durable::DurableShards;
 use crate::durable::{Durable, DurableMachine, MachineError};
 use crate::logs::{Log, Retention};
 use crate::shards::{Calls, Signature};
-use crate::typed::InMemory;
+use crate::typed::{Descriptions, InMemory};
 use crate::{Machine, ShardId, StateMachine};
 
 type Made<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -37,6 +37,8 @@ pub struct Kind {
     signature: Signature,
     retention: Option<Retention>,
     sessions: Option<SessionPlan>,
+    /// Why the declaration of its tables cannot work.
+    pub(super) mistake: Option<String>,
 }
 
 #[derive(Clone)]
@@ -56,17 +58,25 @@ enum SessionPlan {
 
 impl Kind {
     fn new(state: Recipe) -> Self {
-        Self { state, signature: Signature::default(), retention: None, sessions: None }
+        Self {
+            state,
+            signature: Signature::default(),
+            retention: None,
+            sessions: None,
+            mistake: None,
+        }
     }
 
-    fn typed<M: Machine>(self) -> Self {
-        Self { signature: Signature::typed::<M>(M::IDENTITY), ..self }
+    fn typed<M: Machine>(make: impl FnOnce(Descriptions) -> Self) -> Self {
+        let (descriptions, signature) =
+            (Descriptions::of::<M>(), Signature::typed::<M>(M::IDENTITY));
+        Self { signature, mistake: descriptions.mistake(), ..make(descriptions) }
     }
 
     /// Describes a typed machine that runs on its core, and has its fields, tables and feed in
     /// memory. The log and snapshots make them durable. This is the fastest typed kind.
     pub fn of<M: Machine>() -> Self {
-        Self::bytes(|_| InMemory::<M>::default()).typed::<M>()
+        Self::typed::<M>(|shared| Self::bytes(move |_| InMemory::<M>::new(shared.clone())))
     }
 
     /// Describes a typed machine whose tables and feed are on disk. It runs on threads beside its
@@ -76,7 +86,7 @@ impl Kind {
     /// commands, so keep them small.
     #[cfg(feature = "store")]
     pub fn on_disk<M: Machine + Send>() -> Self {
-        Self::from(crate::store::typed::<M>()).typed::<M>()
+        Self::typed::<M>(|shared| crate::store::typed::<M>(shared).into())
     }
 
     /// Describes a state machine on bytes, in memory. `make` returns an empty one whenever a replica
@@ -196,6 +206,7 @@ impl Kind {
         parameters: &[u8],
         place: &dyn Fn(&Durable) -> Made<DurableShards>,
     ) -> Made<Blueprint> {
+        self.mistake.clone().map_or(Ok(()), Err)?;
         let sessions = self.sessions.unwrap_or(SessionPlan::Always);
         let offers_feed = sessions != SessionPlan::Never || self.retention.is_some();
         match &self.state {

@@ -129,6 +129,12 @@ impl App {
         if self.fixed_shards() == 0 && self.kinds.is_empty() {
             return Err("the application has no shards: add `App::kind` or `App::fixed`".to_owned());
         }
-        self.fixed_kinds().iter().try_for_each(|(_, name)| check_name("kind", name))
+        self.fixed_kinds().iter().try_for_each(|(_, name)| check_name("kind", name))?;
+        self.check_tables()
+    }
+
+    /// Returns a message if a machine's declaration of its tables cannot work.
+    pub(crate) fn check_tables(&self) -> Result<(), String> {
+        self.all_kinds().find_map(|kind| kind.mistake.clone()).map_or(Ok(()), Err)
     }
 }

@@ -60,7 +60,8 @@ pub trait Logic: Send + Sync + 'static {
     /// Convert more data with commands of the new version, or when it is read.
     ///
     /// # Errors
-    /// Any error stops the replica, and leaves its keys unchanged.
+    /// It is tried before the switch, and its writes are undone. After a refusal or a panic there, the
+    /// shard stays at its version.
     fn migrate(&self, version: u32, keys: &mut Transaction) -> Result<(), LogicError> {
         let _ = (version, keys);
         Ok(())
@@ -456,10 +457,30 @@ impl Transaction {
 
     /// Runs `code`, which does not see failed reads. Such a read is the error even if `code` panics
     /// over the missing key.
-    pub(super) fn guard(&mut self, code: impl FnOnce(&mut Self)) -> Result<(), MachineError> {
+    pub(super) fn guard<T>(
+        &mut self,
+        code: impl FnOnce(&mut Self) -> T,
+    ) -> Result<T, MachineError> {
         let outcome = panic::catch_unwind(AssertUnwindSafe(|| code(self)));
         self.settle(Ok(()))?;
         outcome.map_err(|payload| panic::resume_unwind(payload))
+    }
+
+    /// Runs `entry` for each of `versions` until one fails, and then undoes all their writes.
+    pub(super) fn try_out(
+        &mut self,
+        mut versions: impl Iterator<Item = u32>,
+        entry: impl Fn(u32, &mut Self) -> Result<(), String>,
+    ) -> Result<Result<(), String>, StorageError> {
+        let batch_bytes = self.batch_bytes;
+        let result = versions.try_for_each(|version| {
+            (self.bytes, self.has_revision) = (0, false);
+            entry(version, self)
+        });
+        self.roll_back();
+        self.batch_bytes = batch_bytes;
+        self.settle(Ok(()))?;
+        self.load_metadata().map(|()| result)
     }
 
     /// Starts the next entry.

@@ -24,6 +24,7 @@ use super::{codec, expiry};
 use crate::digests::Digest;
 use crate::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::snapshot::ChunkSink;
+use crate::versions::upgrade::{Answer, Request};
 use crate::versions::{Schema, scope, with_version};
 use crate::{Apply, Gauges, LogIndex, ShardId};
 
@@ -117,7 +118,7 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
             (self.shard.database.lookup.needs_device(), fastrand::Rng::new());
         let mut chosen =
             commands.filter(|_| takes_all || random.u32(..PREFETCH_SAMPLE_ONE_IN) == 0);
-        R::prefetch(&mut chosen, &self.transaction);
+        self.rules.prefetch(&mut chosen, &self.transaction);
     }
 
     fn schema(&self) -> Schema {
@@ -127,6 +128,11 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
     fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
         self.transaction.begin();
         self.rules.migrate(version, &mut self.transaction)
+    }
+
+    fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
+        self.transaction.begin();
+        self.rules.serve_upgrade(request, &mut self.transaction)
     }
 
     fn deadline_ms(&self) -> Option<u64> {

@@ -147,7 +147,7 @@ use crate::ShardId;
 use crate::durable::{Durable, DurableMachine, MachineError, SharedFiles};
 use crate::logs::Retention;
 use crate::status::Layer;
-use crate::typed::Runner;
+use crate::typed::{Descriptions, Runner};
 
 /// The [kind](crate::Kind) of shard that holds ordered keys and values on disk.
 #[derive(Clone)]
@@ -223,8 +223,9 @@ impl From<Store> for Durable {
 }
 
 /// Describes typed machines whose tables are in the store.
-pub(crate) fn typed<M: crate::Machine + Send>() -> Durable {
-    with_rules(Runner::<StoredFields<M>>::default, None).frees_space(typed::frees_space::<M>)
+pub(crate) fn typed<M: crate::Machine + Send>(descriptions: Descriptions) -> Durable {
+    with_rules(move || Runner::<StoredFields<M>>::new(descriptions.clone()), None)
+        .frees_space(typed::frees_space::<M>)
 }
 
 impl SharedFiles for Trees {

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::core::contain_panic;
 use lsm_tree::Slice;
 
 use super::keys::contents;
@@ -12,7 +13,8 @@ use super::{codec, expiry};
 use crate::digests::{self, Digest};
 use crate::durable::MachineError;
 use crate::effects::Savepoint;
-use crate::versions::{Schema, scope};
+use crate::versions::upgrade::{Answer, Request};
+use crate::versions::{self, Schema, scope};
 use crate::{Apply, Gauges};
 
 /// The *fields* are any state that the rules keep in memory.
@@ -37,8 +39,14 @@ pub(super) trait Rules: Send + 'static {
 
     fn migrate(&mut self, version: u32, keys: &mut Transaction) -> Result<(), MachineError>;
 
+    fn serve_upgrade(
+        &mut self,
+        request: Request<'_>,
+        keys: &mut Transaction,
+    ) -> Result<Answer, MachineError>;
+
     /// Starts to read the keys that `commands` will need.
-    fn prefetch(_commands: &mut dyn Iterator<Item = &[u8]>, _keys: &Transaction) {}
+    fn prefetch(&self, _commands: &mut dyn Iterator<Item = &[u8]>, _keys: &Transaction) {}
 
     /// Reads the fields from the keys of a state that was opened or received.
     fn load_fields(&mut self, _keys: &Transaction) -> Result<(), MachineError> {
@@ -135,6 +143,20 @@ impl Rules for Arc<dyn Logic> {
                 "the migration to version {version} failed: {refusal}"
             )))
         })
+    }
+
+    fn serve_upgrade(
+        &mut self,
+        request: Request<'_>,
+        keys: &mut Transaction,
+    ) -> Result<Answer, MachineError> {
+        let Request::Try { target, .. } = request else { return Ok(Answer::Done) };
+        let tried = keys.try_out(versions::in_effect() + 1..=target, |version, keys| {
+            let migrate = || Logic::migrate(&**self, version, keys).map_err(|it| it.to_string());
+            let result = versions::with_version(version, || contain_panic(migrate)?);
+            result.map_err(|reason| format!("the migration to version {version} fails: {reason}"))
+        })?;
+        Ok(tried.err().map_or(Answer::Done, Answer::Failed))
     }
 }
 

@@ -11,6 +11,7 @@ use super::logic::{Reader, Transaction};
 use super::rules::Rules;
 use crate::Apply;
 use crate::durable::{Chunks, Commit, DiskUse, DurableMachine, MachineError, StandIn, StateView};
+use crate::versions::upgrade::{Answer, Request};
 use crate::versions::{Schema, scope};
 
 /// Small enough that the transfer of a simulated state has several chunks.
@@ -51,7 +52,7 @@ impl<R: Rules> DurableMachine for StandInMachine<R> {
     }
 
     fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
-        R::prefetch(commands, &self.keys);
+        self.rules.prefetch(commands, &self.keys);
     }
 
     fn commit(&mut self, _: &Commit) -> Result<(), MachineError> {
@@ -130,5 +131,10 @@ impl<R: Rules> DurableMachine for StandInMachine<R> {
     fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
         self.keys.begin();
         self.rules.migrate(version, &mut self.keys)
+    }
+
+    fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
+        self.keys.begin();
+        self.rules.serve_upgrade(request, &mut self.keys)
     }
 }

@@ -16,8 +16,11 @@ use super::rules::Rules;
 use crate::digests::Digest;
 use crate::durable::MachineError;
 use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
-use crate::typed::{BorrowedEntry, Rows, Runner, Scan, add_row, decode_fields, format};
-use crate::versions::{Schema, scope};
+use crate::typed::{
+    BorrowedEntry, DESCRIPTIONS_KEY, Part, Rows, Runner, Scan, add_row, decode_fields, format,
+};
+use crate::versions::upgrade::{Answer, Request};
+use crate::versions::{self, Schema, scope};
 use crate::{Apply, Gauges, Machine, Prefetch};
 
 const _: () = assert!(
@@ -58,6 +61,25 @@ pub(super) fn frees_space<M: Machine>(command: &[u8]) -> bool {
     format::decode_request(command).is_ok_and(|command| M::frees_space(&command))
 }
 
+impl<M: Machine> Runner<StoredFields<M>> {
+    fn save_descriptions(&self, keys: &mut Transaction) {
+        let (new, mut old) = (self.tables.descriptions.encode(), Vec::new());
+        if Rows::get(keys, DESCRIPTIONS_KEY, &mut old).then_some(old) != new {
+            keys.write_unchecked(DESCRIPTIONS_KEY, new.as_deref());
+        }
+    }
+
+    fn load(&mut self, keys: &Transaction) -> Result<(), String> {
+        let mut descriptions = Vec::new();
+        self.tables.clear();
+        self.fields.state = decode_fields(&self.fields.saved)?;
+        if Rows::get(keys, DESCRIPTIONS_KEY, &mut descriptions) {
+            self.tables.descriptions.load(&descriptions)?;
+        }
+        self.tables.load(keys)
+    }
+}
+
 impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
     const HAS_PREFETCH: bool = true;
 
@@ -85,13 +107,30 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
     }
 
     fn migrate(&mut self, version: u32, keys: &mut Transaction) -> Result<(), MachineError> {
-        keys.guard(|keys| Runner::migrate(self, keys, version))
+        keys.guard(|keys| {
+            Runner::migrate(self, keys, version);
+            self.save_descriptions(keys);
+        })
     }
 
-    fn prefetch(commands: &mut dyn Iterator<Item = &[u8]>, keys: &Transaction) {
+    fn serve_upgrade(
+        &mut self,
+        request: Request<'_>,
+        keys: &mut Transaction,
+    ) -> Result<Answer, MachineError> {
+        keys.guard(|keys| {
+            let answer = Runner::serve_upgrade(self, keys, request);
+            if matches!(request, Request::Apply { .. }) {
+                self.save_descriptions(keys);
+            }
+            answer
+        })
+    }
+
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>, keys: &Transaction) {
         keys.prefetch(|add| {
             for command in commands.flat_map(format::decode_request) {
-                M::prefetch(&command, &mut Prefetch { add });
+                M::prefetch(&command, &mut Prefetch { layout: self.tables.layout(), add });
             }
         });
     }
@@ -101,11 +140,9 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
         let pieces = Vec::from_iter(pieces.map(|(_, piece)| piece));
         keys.settle(Ok(()))?;
         (self.fields.saved, self.fields.is_saved) = (pieces.concat(), true);
-        self.forget_tables();
-        match decode_fields(&self.fields.saved) {
-            Ok(state) => self.fields.state = state,
-            Err(reason) => scope::unreadable_state(&reason),
-        }
+        let loaded = self.load(keys);
+        keys.settle(Ok(()))?;
+        loaded.unwrap_or_else(|reason| scope::unreadable_state(&reason));
         Ok(())
     }
 
@@ -120,7 +157,19 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
         let bytes = format::encode_changed_state(state, saved).map_err(|reason| {
             MachineError::failed(format!("`{name}` cannot be saved: {reason}"))
         })?;
-        let Some(bytes) = bytes else { return Ok(()) };
+        let Some(mut bytes) = bytes else { return Ok(()) };
+        if M::VERSION > 1 && M::VERSION > versions::in_effect() {
+            let sample = || Some(saved.clone()).filter(|it| !it.is_empty());
+            let fitted = self.tables.descriptions.fit(
+                Part::Fields,
+                &mut bytes,
+                format::fit_state::<M>,
+                &sample,
+            );
+            fitted
+                .inspect_err(|reason| scope::unreadable_state(reason))
+                .map_err(MachineError::failed)?;
+        }
         if saved.len() < FIELDS_WARNING_BYTES && bytes.len() >= FIELDS_WARNING_BYTES {
             tracing::warn!(
                 bytes = bytes.len(),
@@ -141,6 +190,7 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
 
     fn clear_fields(&mut self) {
         self.fields = StoredFields::default();
+        self.tables.clear();
     }
 
     /// Equal fields may have different encodings, so their keys are left out.

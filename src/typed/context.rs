@@ -11,12 +11,13 @@ use serde::{Deserialize, Serialize};
 use super::format::{self, Form, Readers};
 use super::key::{Encode, Key};
 use super::machine::{Emits, Machine};
+use super::release::{OpenTable, OpenTables, Part};
 use super::rows::Rows;
 use super::scratch::Scratch;
-use super::tables::{Access, Checked, Table, Tables};
-use crate::LogIndex;
+use super::tables::{Access, Table, Tables};
 use crate::effects::{self, EffectError, Savepoint, TimerId};
 use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
+use crate::{LogIndex, versions};
 
 /// Identifies a timer within its shard. Keep it in the state to [cancel](Context::cancel) the timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -44,11 +45,11 @@ impl<M: Machine> Context<'_, M> {
     #[inline]
     pub(super) fn run<T, E>(
         rows: &mut dyn Rows,
-        checked: &Checked,
+        open: &OpenTables,
         index: LogIndex,
         command: impl FnOnce(&mut Context<'_, M>) -> Result<T, E>,
     ) -> Result<T, E> {
-        let tables = Tables { access: Access::Command(rows, index), checked };
+        let tables = Tables { access: Access::Command(rows, index), open };
         let mut cx = Context { tables, index, bytes: 0, savepoint: None, machine: PhantomData };
         let result = command(&mut cx);
         if let Some(savepoint) = cx.savepoint {
@@ -58,6 +59,22 @@ impl<M: Machine> Context<'_, M> {
             }
         }
         result
+    }
+
+    /// Calls the migration to the version that has just taken effect.
+    pub(super) fn migrate(
+        fields: &mut M,
+        rows: &mut dyn Rows,
+        open: &OpenTables,
+        index: LogIndex,
+    ) -> Result<(), String> {
+        let result = Self::run(rows, open, index, |cx| fields.migrate(cx, versions::in_effect()));
+        result.map_err(|error| match error {
+            EffectError::TooLarge { max: EFFECT_BYTES_MAX, .. } => {
+                format!("{error}; change large tables in `change_tables`")
+            }
+            error => error.into(),
+        })
     }
 
     /// Returns the log index of the command. It rises with each command of the shard, so it can
@@ -70,7 +87,7 @@ impl<M: Machine> Context<'_, M> {
     /// Returns true if the command comes from a [timer](Self::after), and not from a client.
     #[must_use]
     pub fn is_timer(&self) -> bool {
-        crate::versions::scope::is_timer()
+        versions::scope::is_timer()
     }
 
     /// Returns the leader's [time](effects::now) when it accepted the command, which is the same on
@@ -94,6 +111,7 @@ impl<M: Machine> Context<'_, M> {
         let mut scratch = Scratch::take();
         let [bytes, _] = scratch.buffers();
         encode(command, Readers::Replicas, bytes)?;
+        self.fit::<M::Command>(Part::Timer, bytes);
         self.spend(bytes.len())?;
         let timer = effects::after(delay, bytes);
         if timer == Err(EffectError::NoTime) {
@@ -107,7 +125,7 @@ impl<M: Machine> Context<'_, M> {
     fn lacks_time(&self) {
         let reason = "it was written without the time: raise `VERSION`, and use the time and timers \
                       only once that version is in effect";
-        crate::versions::unreadable(self.index, reason);
+        self.fail(reason.to_owned());
     }
 
     /// Cancels a timer. Returns false if it has fired or was cancelled before.
@@ -127,6 +145,7 @@ impl<M: Machine> Context<'_, M> {
         let mut scratch = Scratch::take();
         let [bytes, _] = scratch.buffers();
         encode(event, Readers::Clients, bytes)?;
+        self.fit::<M::Event>(Part::Event, bytes);
         self.spend(bytes.len())?;
         effects::emit(bytes.clone())
     }
@@ -148,9 +167,9 @@ impl<M: Machine> Context<'_, M> {
     {
         let mut scratch = Scratch::take();
         let [row, bytes] = scratch.buffers();
-        self.put_key(table, key, row);
+        let Some(open) = self.tables.put_key(table, key, row) else { return Ok(()) };
         encode(value, Readers::Replicas, bytes)?;
-        self.set(row, Some(bytes))
+        self.set(open, row, Some(bytes))
     }
 
     /// Removes `key`, and returns its value.
@@ -165,23 +184,43 @@ impl<M: Machine> Context<'_, M> {
     {
         let mut scratch = Scratch::take();
         let [row, bytes] = scratch.buffers();
-        self.put_key(table, key, row);
-        let old = self.read(table, row, bytes);
+        let Some(open) = self.tables.put_key(table, key, row) else { return Ok(None) };
+        let old = self.read(table, open, row, bytes);
         if old.is_some() {
-            self.set(row, None)?;
+            self.set(open, row, None)?;
         }
         Ok(old)
     }
 
-    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), EffectError> {
-        let value_bytes = value.map_or(0, <[u8]>::len);
+    fn set(
+        &mut self,
+        table: &OpenTable,
+        key: &[u8],
+        mut value: Option<&mut Vec<u8>>,
+    ) -> Result<(), EffectError> {
+        let (open, is_ahead) = (self.tables.open, M::VERSION > 1 && table.is_ahead);
         EffectError::check_size("a key with its table's name", key.len(), ROW_KEY_BYTES_MAX)?;
+        if is_ahead && let Some(value) = &mut value {
+            self.or_fail(open.fit(self.rows(), table, key, value));
+        }
+        let value_bytes = value.as_deref().map_or(0, Vec::len);
         EffectError::check_size("a value", value_bytes, ROW_VALUE_BYTES_MAX)?;
         self.spend(key.len() + value_bytes)?;
         if let Access::Command(rows, _) = &mut self.tables.access {
-            rows.set(key, value);
+            if is_ahead {
+                open.before_write(*rows, table, key, value.as_deref().map(Vec::as_slice));
+            }
+            rows.set(key, value.map(|value| table.mark(value)));
         }
         Ok(())
+    }
+
+    /// Keeps an encoded `T` readable for the program of the version in effect.
+    #[inline]
+    fn fit<T: Serialize + DeserializeOwned>(&self, part: Part, bytes: &mut Vec<u8>) {
+        if M::VERSION > 1 && M::VERSION > versions::in_effect() {
+            self.or_fail(self.open.descriptions.fit(part, bytes, format::fit::<T>, &|| None));
+        }
     }
 
     /// Accounts for an effect that is about to happen.

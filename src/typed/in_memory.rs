@@ -1,20 +1,25 @@
 //! [`InMemory`]: runs a typed machine on its core, with its tables in memory.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
 use super::format;
 use super::memory_rows::MemoryRows;
+use super::release::{Descriptions, FitFields, Part};
 use super::runner::{BorrowedEntry, Runner, decode_fields};
 use super::snapshot::Shared;
 use crate::digests::Digest;
 use crate::io::executor;
-use crate::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
-use crate::versions::Schema;
+use crate::snapshot::{ChunkSink, Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use crate::versions::upgrade::{Answer, Request};
+use crate::versions::{self, Schema};
 use crate::{Apply, ApplyRun, Gauges, Machine, StateMachine};
 
-#[derive(Default)]
+/// Starts the chunk of a snapshot that holds the shard's descriptions.
+const MAGIC: &[u8] = b"CTD1";
+
 pub(crate) struct InMemory<M> {
     rows: MemoryRows,
     runner: Runner<Shared<M>>,
@@ -23,6 +28,37 @@ pub(crate) struct InMemory<M> {
     is_restoring_rows: bool,
     /// The last gauges, which are repeated while a snapshot encodes the state.
     gauges: RefCell<Gauges>,
+    /// The fields as they were restored, if only those show what the old program can read.
+    old_fields: Option<Arc<[u8]>>,
+}
+
+impl<M: Machine> InMemory<M> {
+    pub(crate) fn new(descriptions: Descriptions) -> Self {
+        let (rows, buffer, is_restoring_rows, gauges, old_fields) = Default::default();
+        Self {
+            rows,
+            runner: Runner::new(descriptions),
+            buffer,
+            is_restoring_rows,
+            gauges,
+            old_fields,
+        }
+    }
+
+    fn fit_fields(&self) -> Option<FitFields> {
+        (M::VERSION > 1 && M::VERSION > versions::in_effect()).then(|| {
+            let (all, old) = (self.runner.tables.descriptions.clone(), self.old_fields.clone());
+            let sample = move || old.as_deref().map(<[u8]>::to_vec);
+            Arc::new(move |it: &mut _| all.fit(Part::Fields, it, format::fit_state::<M>, &sample))
+                as _
+        })
+    }
+}
+
+impl<M: Machine> Default for InMemory<M> {
+    fn default() -> Self {
+        Self::new(Descriptions::of::<M>())
+    }
 }
 
 impl<M: Machine> StateMachine for InMemory<M> {
@@ -55,7 +91,12 @@ impl<M: Machine> StateMachine for InMemory<M> {
     }
 
     fn migrate(&mut self, version: u32) {
+        self.old_fields = None;
         self.runner.migrate(&mut self.rows, version);
+    }
+
+    fn serve_upgrade(&mut self, request: Request<'_>) -> Answer {
+        self.runner.serve_upgrade(&mut self.rows, request)
     }
 
     fn digest(&self) -> Option<Digest> {
@@ -85,13 +126,15 @@ impl<M: Machine> StateMachine for InMemory<M> {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        let fit = self.fit_fields();
         // Any other thread may block, and a cluster in memory must not depend on a second thread.
         let fields = if M::SNAPSHOT_IN_STEPS && executor::is_core() {
-            self.runner.fields.snapshot_in_steps(executor::spawn_blocking)
+            self.runner.fields.snapshot_in_steps(fit, executor::spawn_blocking)
         } else {
-            self.runner.fields.snapshot_at_once()
+            self.runner.fields.snapshot_at_once(fit)
         };
-        Ok(self.rows.snapshot(fields?))
+        let descriptions = self.runner.tables.descriptions.encode();
+        Ok(Box::new(DescribedStream { descriptions, rest: self.rows.snapshot(fields?) }))
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
@@ -99,14 +142,43 @@ impl<M: Machine> StateMachine for InMemory<M> {
         match part {
             Restore::Begin => {
                 (self.rows, self.is_restoring_rows) = (MemoryRows::default(), true);
-                self.runner.forget_tables();
+                self.runner.tables.clear();
+            }
+            Restore::Chunk(it) if self.is_restoring_rows && it.starts_with(MAGIC) => {
+                let loaded = self.runner.tables.descriptions.load(&it[MAGIC.len()..]);
+                return loaded.map_err(SnapshotError::Damaged);
             }
             Restore::Chunk(it) if self.is_restoring_rows && self.rows.restore(it)? => return Ok(()),
             Restore::Chunk(_) | Restore::End => self.is_restoring_rows = false,
         }
         if let Some(bytes) = self.buffer.take(part)? {
             *self.runner.fields = decode_fields(&bytes).map_err(SnapshotError::Damaged)?;
+            self.runner.tables.load(&self.rows).map_err(SnapshotError::Damaged)?;
+            let is_needed = self.runner.tables.descriptions.needs_sample_of_fields();
+            self.old_fields = is_needed.then(|| bytes[..].into());
         }
         Ok(())
+    }
+}
+
+/// Puts the descriptions in front of a snapshot.
+struct DescribedStream {
+    descriptions: Option<Vec<u8>>,
+    rest: Box<dyn SnapshotStream>,
+}
+
+impl SnapshotStream for DescribedStream {
+    fn fill(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError> {
+        // The shard waits while the fields are encoded, so that comes first. It writes nothing.
+        match self.descriptions.take_if(|_| !self.rest.holds_queries()) {
+            Some(bytes) => Ok(chunk.put(&[MAGIC, &bytes].concat()).map(|()| true)?),
+            None => self.rest.fill(chunk),
+        }
+    }
+
+    coracle_engine::delegate! {
+        to self.rest;
+        fn is_behind(&self) -> bool;
+        fn holds_queries(&self) -> bool;
     }
 }

@@ -4,7 +4,7 @@ use coracle_engine::MemoryLimit;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Context, Prefetch, Tables};
+use super::{Context, Prefetch, TableChanges, TableList, Tables};
 use crate::Gauges;
 use crate::effects::EffectError;
 
@@ -15,14 +15,15 @@ use crate::effects::EffectError;
 /// results. The order of a `HashMap` or `HashSet` differs between replicas, so do not depend on it.
 ///
 /// ```
-/// use coracle::{Context, Machine, Table, Tables};
+/// use coracle::{Context, Machine, Table, TableList, Tables, tables};
 ///
 /// const OWNERS: Table<String, u64> = Table::new("owners");
 ///
 /// #[derive(Default, serde::Serialize, serde::Deserialize)]
-/// struct Names;
+/// struct Names {}
 ///
 /// impl Machine for Names {
+///     const TABLES: TableList = tables![OWNERS];
 ///     type Command = (String, u64);
 ///     type Query = String;
 ///     type Reply = u64;
@@ -71,6 +72,13 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// The newest [version](crate::versions) that this program supports. Raise it when a release
     /// adds a command, or changes what a command does or returns.
     const VERSION: u32 = 1;
+
+    /// The tables of the newest version, as `tables![FIRST, SECOND]`. A replica that has or uses any
+    /// other table is suspended, and a [new version](crate::guide::versions) takes effect only if it
+    /// can read all their rows, and the stored events.
+    ///
+    /// Without it, only the first row of a table is checked, at its first use.
+    const TABLES: TableList = TableList::UNDECLARED;
 
     /// A name that identifies this machine in all programs and releases, whatever its Rust type is
     /// called. A handle, a node or a backup with another identity is refused. A release may add one,
@@ -131,17 +139,26 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// Returns the version that introduced `command`. Until that version is
     /// [in effect](crate::versions::in_effect), the command fails with
     /// [`Error::NotApplied`](crate::Error::NotApplied). The default is 1.
+    ///
+    /// A command with a field or a variant that the version in effect is known to lack fails anyway.
     fn version_of(command: &Self::Command) -> u32 {
         let _ = command;
         1
     }
 
+    /// Lists the tables that each version converts, fills, renames, clears or drops. It needs
+    /// [`TABLES`](Self::TABLES). Keep a version's changes for as long as you keep its other code.
+    fn change_tables(changes: &mut TableChanges) {
+        let _ = changes;
+    }
+
     /// Converts the state from the previous version to `version`. It must be deterministic. Every
     /// replica calls it at the same log index, once for each version from 2 on, even in a new shard.
+    /// Rehearsals also call it, on a copy of the state.
     ///
     /// # Errors
-    /// It may have as many effects as one command, and an error [suspends](crate::versions) the
-    /// replica. Convert a large table with commands or timers of the new version, or when it is read.
+    /// After an error or a panic, the shard stays at its version. It may have as many effects as one
+    /// command, so change large tables in [`change_tables`](Self::change_tables).
     fn migrate(&mut self, cx: &mut Context<'_, Self>, version: u32) -> Result<(), EffectError> {
         let _ = (cx, version);
         Ok(())

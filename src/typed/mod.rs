@@ -1,7 +1,8 @@
 //! State machines whose commands, queries, replies and state are serde types.
 //!
 //! [`crate::Machine`] describes them. A `runner` calls a machine with a `context`, whose `tables` are
-//! `rows` in memory or in the store. This module is public for the superseded names of 0.2.
+//! `rows` in memory or in the store. `release` checks and changes them for a new version. This module
+//! is public for the superseded names of 0.2.
 //!
 //! # Format
 //! Values are [CBOR](https://www.rfc-editor.org/rfc/rfc8949). A struct is a map from field names to
@@ -38,7 +39,9 @@ mod in_memory;
 mod key;
 pub(crate) mod machine;
 mod memory_rows;
+mod overlay;
 mod prefetch;
+mod release;
 mod rows;
 mod runner;
 mod scratch;
@@ -49,9 +52,14 @@ pub use self::context::{Context, Timer};
 pub(crate) use self::in_memory::InMemory;
 pub use self::key::Key;
 pub use self::prefetch::Prefetch;
+pub(crate) use self::release::Descriptions;
+#[doc(hidden)]
+pub use self::release::{AnyTable, EventsOf, NoEvents};
+pub use self::release::{TableChanges, TableList, VersionChanges};
 pub use self::tables::{Table, Tables};
 #[cfg(feature = "store")]
 pub(crate) use self::{
+    release::{DESCRIPTIONS_KEY, Part},
     rows::{Rows, Scan, add_row},
     runner::{BorrowedEntry, Runner, decode_fields},
 };

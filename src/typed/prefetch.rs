@@ -3,6 +3,7 @@
 use std::borrow::Borrow;
 
 use super::key::{Encode, Key};
+use super::release::Layout;
 use super::scratch::Scratch;
 use super::tables::Table;
 use crate::limits::ROW_KEY_BYTES_MAX;
@@ -11,6 +12,7 @@ use crate::limits::ROW_KEY_BYTES_MAX;
 /// [`Machine::prefetch`](crate::Machine::prefetch).
 #[non_exhaustive]
 pub struct Prefetch<'a> {
+    pub(crate) layout: &'a Layout,
     pub(crate) add: &'a mut dyn FnMut(&[u8]),
 }
 
@@ -24,6 +26,7 @@ impl Prefetch<'_> {
         let mut scratch = Scratch::take();
         let [row, _] = scratch.buffers();
         table.put_prefix(row);
+        self.layout.redirect(row);
         key.encode(row);
         if row.len() <= ROW_KEY_BYTES_MAX {
             (self.add)(row);

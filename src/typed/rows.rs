@@ -1,6 +1,7 @@
 //! [`Rows`]: the ordered bytes under a machine's tables, in memory or in the store.
 
 use super::format;
+use super::release::without_generation;
 use crate::digests::Digest;
 pub(super) use crate::row_map::Order;
 
@@ -25,7 +26,32 @@ pub(crate) trait Scan {
     fn next(&mut self) -> Option<(&[u8], &[u8])>;
 }
 
+/// Returns the first row of a scan.
+pub(super) fn first_row(
+    rows: &dyn Rows,
+    start: &[u8],
+    end: &[u8],
+    order: Order,
+) -> Option<(Vec<u8>, Vec<u8>)> {
+    rows.scan(start, end, order).next().map(|(key, value)| (key.to_vec(), value.to_vec()))
+}
+
+/// Turns `prefix`, which has a byte below 255, into the first key after all that start with it.
+pub(super) fn move_past(prefix: &mut Vec<u8>) {
+    let last = prefix.iter().rposition(|byte| *byte < u8::MAX).unwrap_or(0);
+    prefix.truncate(last + 1);
+    prefix[last] += 1;
+}
+
+/// Like [`move_past`], with a copy.
+pub(super) fn past(prefix: &[u8]) -> Vec<u8> {
+    let mut end = prefix.to_vec();
+    move_past(&mut end);
+    end
+}
+
 /// Adds a row to the digest of a state. Equal values may have different encodings.
 pub(crate) fn add_row(digest: Digest, key: &[u8], value: &[u8]) -> Digest {
+    let value = &*without_generation(value);
     digest.and(key).and(u64::from(format::digest_stored(value)).to_le_bytes())
 }

@@ -4,28 +4,30 @@ use std::any::type_name;
 use std::cell::{Cell, OnceCell};
 use std::hint::black_box;
 use std::ops::DerefMut;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 
 use super::format::Form;
+use super::release::{Descriptions, OpenTables, Requests};
 use super::rows::Rows;
-use super::tables::{Access, Checked, Tables};
+use super::tables::{Access, Tables};
 use super::{Context, format};
+use crate::versions::upgrade::{Answer, Request};
 use crate::versions::{self, Schema, scope};
 use crate::{Apply, ApplyRun, LogIndex, Machine, ShardId, Term, digests};
 
 pub(super) const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
 pub(super) const NEEDS_TEXT: &str = "its encoding needs Coracle 0.4 on all nodes";
 
-/// A typed machine. `F` holds its fields, and nothing else here is replicated.
-#[derive(Default)]
+/// A typed machine. `F` holds its fields.
 pub(crate) struct Runner<F> {
     pub(crate) fields: F,
     /// Number of undecodable commands since the node started.
     skipped: u64,
     /// Set once the engine has asked for the schema, or a warning was logged.
     is_known: Cell<bool>,
-    checked: Checked,
+    pub(crate) tables: OpenTables,
 }
 
 /// Like [`Apply`], with a borrowed payload.
@@ -56,6 +58,14 @@ impl<'a> BorrowedEntry<'a> {
 }
 
 impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
+    pub(crate) fn new(descriptions: Descriptions) -> Self
+    where
+        F: Default,
+    {
+        let (fields, skipped, is_known) = Default::default();
+        Self { fields, skipped, is_known, tables: OpenTables::new(descriptions) }
+    }
+
     /// Applies the entry's command. Returns `None` if it cannot be decoded.
     #[inline]
     pub(super) fn run(
@@ -76,7 +86,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         // An indirect call is never inlined, so profiles name the method even without debug information.
         let apply = black_box(M::apply as fn(&mut M, &mut Context<M>, _) -> _);
         let state = &mut *self.fields;
-        let result = Context::run(rows, &self.checked, entry.index, |cx| apply(state, cx, command));
+        let result = Context::run(rows, &self.tables, entry.index, |cx| apply(state, cx, command));
         digests::sample(entry.index, || {
             format::digest_in(&result, Form::in_effect()).unwrap_or(0).into()
         });
@@ -111,7 +121,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     }
 
     /// Returns the version that a proposed command needs.
-    fn check(bytes: &[u8]) -> Result<u32, String> {
+    fn check(requests: &Requests, bytes: &[u8]) -> Result<u32, String> {
         let command = format::decode_request(bytes)?;
         if format::needs_text(bytes) && !scope::allows_text() {
             return Err(NEEDS_TEXT.to_owned());
@@ -119,7 +129,9 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         if !scope::is_upgraded() && format::decode_unchecked::<M::Command>(bytes).is_err() {
             return Err(NEEDS_UPGRADE.to_owned());
         }
-        Ok(M::version_of(&command))
+        let next = versions::in_effect().saturating_add(1);
+        let is_new = M::VERSION > 1 && M::VERSION >= next && requests.is_too_new(bytes);
+        Ok(M::version_of(&command).max(if is_new { next } else { 1 }))
     }
 
     #[inline]
@@ -139,8 +151,11 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     }
 
     pub(crate) fn query(&self, rows: &dyn Rows, request: &[u8], reply: &mut BytesMut) {
+        if request == format::SHAPES_QUERY {
+            return self.tables.descriptions.put_shapes(reply);
+        }
         let failure = OnceCell::new();
-        let tables = Tables { access: Access::Query(rows, &failure), checked: &self.checked };
+        let tables = Tables { access: Access::Query(rows, &failure), open: &self.tables };
         let answer = black_box(M::query as fn(&M, &Tables, _) -> _);
         let result =
             format::decode_request(request).map(|query| answer(&self.fields, &tables, query));
@@ -152,26 +167,37 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
 
     pub(crate) fn schema(&self) -> Schema {
         self.is_known.set(true);
-        let schema = Schema::new(M::VERSION).check(Self::check).rechecked_by_apply();
-        let schema = schema.typed(std::sync::Arc::new(format::digest_stored));
+        let (descriptions, in_effect) = (self.tables.descriptions.clone(), versions::in_effect());
+        let requests = Arc::new(Requests { descriptions, in_effect });
+        let schema = Schema::new(M::VERSION).typed(requests.clone());
+        let schema = schema.check(move |it| Self::check(&requests, it)).rechecked_by_apply();
         if M::USES_TIME { schema.with_time() } else { schema }
     }
 
     pub(crate) fn migrate(&mut self, rows: &mut dyn Rows, version: u32) {
-        let (index, state) = (scope::switched_at(), &mut *self.fields);
-        if let Err(error) =
-            Context::run(rows, &self.checked, index, |cx| state.migrate(cx, version))
-        {
-            versions::unreadable(
-                index,
-                &format!("the migration to version {version} fails: {error}"),
-            );
-        }
+        let (index, fields) = (scope::switched_at(), &mut *self.fields);
+        let switched = versions::with_version(version, || {
+            self.tables.finish_filling(rows, version)?;
+            self.tables
+                .switch(rows, version, &mut |rows, it| Context::migrate(fields, rows, it, index))
+        });
+        switched.unwrap_or_else(|reason| versions::unreadable(index, &reason));
     }
 
-    /// Forgets what is known about the tables, because the rows are being replaced.
-    pub(crate) fn forget_tables(&mut self) {
-        self.checked.take();
+    pub(crate) fn serve_upgrade(&mut self, rows: &mut dyn Rows, request: Request<'_>) -> Answer {
+        match request {
+            Request::Read { from_start } => self.tables.rehearse(rows, from_start),
+            Request::Try { target, index } if M::VERSION > 1 => {
+                self.tables.try_switch::<M>((&self.fields, rows), target, index)
+            }
+            Request::NextStep => self.tables.next_step(rows).map_or(Answer::Done, Answer::Step),
+            Request::Apply { index, step } => {
+                let applied = self.tables.apply_step(rows, step);
+                applied.unwrap_or_else(|reason| versions::unreadable(index, &reason));
+                Answer::Done
+            }
+            _ => Answer::Done,
+        }
     }
 }
 

@@ -27,6 +27,7 @@ use futures_channel::oneshot;
 
 use super::format::{self, Checked, Encoding, NoStack, Unchecked};
 use super::machine::Machine;
+use super::release::FitFields;
 use super::runner::{NEEDS_TEXT, NEEDS_UPGRADE};
 use crate::snapshot::{BufferedSnapshot, ChunkSink, SnapshotError, SnapshotStream};
 use crate::versions::{self, scope};
@@ -86,24 +87,28 @@ impl<M: Machine> Shared<M> {
     }
 
     /// Encodes and checks a snapshot before it returns.
-    pub fn snapshot_at_once(&self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        Ok(Box::new(accept::<M>(format::encode_state::<M>(self), Readable::now())?))
+    pub fn snapshot_at_once(
+        &self,
+        fit: Option<FitFields>,
+    ) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        Ok(Box::new(accept::<M>(fitted(format::encode_state::<M>(self), fit), Readable::now())?))
     }
 
     /// Does the first step of a snapshot. `spawn` runs a job on another thread.
     pub fn snapshot_in_steps(
         &mut self,
+        fit: Option<FitFields>,
         spawn: impl Fn(Job) + 'static,
     ) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         if self.needs_core.get() {
-            return self.snapshot_at_once();
+            return self.snapshot_at_once(fit);
         }
         self.complete_encoding();
         let (version, readable) = (versions::in_effect(), Readable::now());
         let mut encoding = Encoding::new(self.state.clone()).map_err(abandon::<M>)?;
         if let Some(encoded) = encoding.step() {
             let checked = encoded.and_then(|encoded| encoded.check::<M>()?);
-            return Ok(Box::new(accept::<M>(checked, readable)?));
+            return Ok(Box::new(accept::<M>(fitted(checked, fit), readable)?));
         }
         let stage = Rc::new(RefCell::new(Stage::Encoding(encoding)));
         self.snapshot = Rc::downgrade(&stage);
@@ -114,6 +119,7 @@ impl<M: Machine> Shared<M> {
             needs_core,
             version,
             readable,
+            fit,
             machine: PhantomData,
         }))
     }
@@ -160,6 +166,7 @@ struct Stream<M> {
     /// The version in effect at the snapshot's index.
     version: u32,
     readable: Readable,
+    fit: Option<FitFields>,
     machine: PhantomData<M>,
 }
 
@@ -167,10 +174,11 @@ impl<M: Machine> Stream<M> {
     /// The copy never leaves the thread that decodes it, so `M` need not be `Send`.
     fn start_check(&self, encoded: Unchecked) -> Stage {
         let (version, (sender, result)) = (self.version, oneshot::channel());
+        let fit = self.fit.clone();
+        let check = move || Ok(fitted(encoded.check::<M>()?, fit));
         (self.spawn)(Box::new(move || {
-            let checked =
-                versions::with_version(version, || contain_panic(|| encoded.check::<M>()))
-                    .unwrap_or_else(|text| Ok(Err(format!("its decoded copy panicked: {text}"))));
+            let checked = versions::with_version(version, || contain_panic(check))
+                .unwrap_or_else(|text| Ok(Err(format!("its decoded copy panicked: {text}"))));
             let _ = sender.send(checked);
         }));
         Stage::Checking(result)
@@ -226,6 +234,11 @@ impl Readable {
     fn now() -> Self {
         Self { extended: scope::is_upgraded(), text: scope::allows_text() }
     }
+}
+
+fn fitted(checked: Checked, fit: Option<FitFields>) -> Checked {
+    let mut bytes = checked?;
+    fit.map_or(Ok(()), |fit| fit(&mut bytes)).map(|()| bytes)
 }
 
 /// Returns the stream of a checked encoding, if all nodes can read it.

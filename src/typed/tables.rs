@@ -9,7 +9,7 @@
 
 use std::any::type_name;
 use std::borrow::Borrow;
-use std::cell::{OnceCell, RefCell};
+use std::cell::OnceCell;
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
@@ -19,10 +19,11 @@ use serde::de::DeserializeOwned;
 
 use super::format;
 use super::key::{Encode, Key};
-use super::rows::{Order, Rows};
+use super::release::{OpenTable, OpenTables};
+use super::rows::{Order, Rows, move_past};
 use super::scratch::Scratch;
+use crate::LogIndex;
 use crate::limits::ROW_KEY_BYTES_MAX;
-use crate::{LogIndex, versions};
 
 /// The name and the types of an ordered table. Each shard has its own rows, and starts with none.
 ///
@@ -33,12 +34,10 @@ use crate::{LogIndex, versions};
 /// Tables are in memory for [`Kind::of`](crate::Kind::of), and on disk for `Kind::on_disk`. A key
 /// and the table's name may have about 4 KiB together, and an encoded value 1 MiB.
 ///
-/// A later release must still be able to read the stored values, like the fields of its
-/// [`Machine`](crate::Machine), and cannot change the type of the keys. Otherwise its replica is
-/// [suspended](crate::versions) by the first command that needs them. Use a new table instead.
-/// The name identifies the rows, so a renamed table is a new, empty one.
+/// List it in [`Machine::TABLES`](crate::Machine::TABLES). A later release changes its name or its
+/// types with [`Machine::change_tables`](crate::Machine::change_tables).
 pub struct Table<K, V> {
-    name: &'static str,
+    pub(super) name: &'static str,
     types: PhantomData<fn() -> (K, V)>,
 }
 
@@ -53,13 +52,30 @@ impl<K: Key, V> Table<K, V> {
         Self { name, types: PhantomData }
     }
 
-    /// Appends the bytes that all row keys of this table start with.
+    /// Appends the bytes that all row keys of this table start with, unless a change has moved it.
     #[inline]
     pub(super) fn put_prefix(self, out: &mut Vec<u8>) {
         out.push(self.name.len() as u8);
         out.extend_from_slice(self.name.as_bytes());
         K::describe(out);
         out.push(0);
+    }
+
+    /// Decodes a key without its prefix.
+    #[inline]
+    pub(super) fn decode_key(self, mut key: &[u8]) -> Result<K, String> {
+        K::decode(&mut key).ok_or_else(|| format!("the table {:?} has an invalid key", self.name))
+    }
+
+    #[inline]
+    pub(super) fn decode(self, value: &[u8]) -> Result<V, String>
+    where
+        V: Serialize + DeserializeOwned,
+    {
+        format::decode_request(value).map_err(|reason| {
+            let (name, value_type) = (self.name, type_name::<V>());
+            format!("a value in the table {name:?} is not a valid `{value_type}`: {reason}")
+        })
     }
 }
 
@@ -77,9 +93,6 @@ impl<K, V> fmt::Debug for Table<K, V> {
     }
 }
 
-/// The row prefixes of the tables whose types have been checked.
-pub(super) type Checked = RefCell<Vec<Vec<u8>>>;
-
 pub(super) enum Access<'a> {
     /// A query, and the reason why it must fail.
     Query(&'a dyn Rows, &'a OnceCell<String>),
@@ -92,7 +105,7 @@ pub(super) enum Access<'a> {
 /// the result of the command or query is discarded, and the cause is reported.
 pub struct Tables<'a> {
     pub(super) access: Access<'a>,
-    pub(super) checked: &'a Checked,
+    pub(super) open: &'a OpenTables,
 }
 
 impl<'a> Tables<'a> {
@@ -105,20 +118,26 @@ impl<'a> Tables<'a> {
     {
         let mut scratch = Scratch::take();
         let [row, value] = scratch.buffers();
-        self.put_key(table, key, row);
-        self.read(table, row, value)
+        let open = self.put_key(table, key, row)?;
+        self.read(table, open, row, value)
     }
 
     /// Decodes the row that has the key `row`, by way of the empty `buffer`.
     #[inline]
-    pub(super) fn read<K, V: Serialize + DeserializeOwned>(
+    pub(super) fn read<K: Key, V: Serialize + DeserializeOwned>(
         &self,
         table: Table<K, V>,
+        open: &OpenTable,
         row: &[u8],
         buffer: &mut Vec<u8>,
     ) -> Option<V> {
         let is_found = row.len() <= ROW_KEY_BYTES_MAX && self.rows().get(row, buffer);
-        if is_found { self.decode(table, buffer) } else { None }
+        if !is_found {
+            return None;
+        } else if !open.is_plain() {
+            self.or_fail(self.open.make_current(open, buffer))?;
+        }
+        self.or_fail(table.decode(buffer))
     }
 
     /// Returns the rows whose keys are in `range`, in ascending order. They are read on demand, so
@@ -144,10 +163,10 @@ impl<'a> Tables<'a> {
         &self,
         table: Table<K, V>,
         range: impl RangeBounds<K>,
-    ) -> Scratch {
+    ) -> Option<(&'a OpenTable, Scratch)> {
         let mut bounds = Scratch::take();
         let [start, end] = bounds.buffers();
-        self.put_prefix(table, start);
+        let open = self.put_prefix(table, start)?;
         end.extend_from_slice(start);
         let put_after = |key: &K, out: &mut Vec<u8>| {
             key.encode(out);
@@ -163,7 +182,7 @@ impl<'a> Tables<'a> {
             Bound::Excluded(key) => key.encode(end),
             Bound::Unbounded => move_past(end),
         }
-        bounds
+        Some((open, bounds))
     }
 
     /// Like [`range`](Self::range), for the rows whose keys are pairs that start with `first`.
@@ -180,35 +199,38 @@ impl<'a> Tables<'a> {
     {
         let mut bounds = Scratch::take();
         let [start, end] = bounds.buffers();
-        self.put_key(table, first, start);
-        end.extend_from_slice(start);
-        move_past(end);
-        self.scan(table, bounds, Order::Ascending)
+        let open = self.put_key(table, first, start).inspect(|_| {
+            end.extend_from_slice(start);
+            move_past(end);
+        });
+        self.scan(table, open.zip(Some(bounds)), Order::Ascending)
     }
 
     fn scan<'s, K: Key, V: Serialize + DeserializeOwned>(
         &'s self,
         table: Table<K, V>,
-        mut bounds: Scratch,
+        bounds: Option<(&'a OpenTable, Scratch)>,
         order: Order,
     ) -> impl Iterator<Item = (K, V)> + use<'s, 'a, K, V> {
-        let [start, end] = bounds.buffers();
-        let mut rows = self.rows().scan(start, end, order);
-        start.clear();
-        table.put_prefix(start);
-        let prefix_bytes = start.len();
+        let mut rest = bounds.map(|(open, mut bounds)| {
+            let [start, end] = bounds.buffers();
+            (open, self.rows().scan(start, end, order), Vec::new())
+        });
         std::iter::from_fn(move || {
-            let (key, value) = rows.next()?;
-            let key = key.get(prefix_bytes..).and_then(|mut key| K::decode(&mut key));
-            if key.is_none() {
-                self.fail(format!("the table {:?} has an invalid key", table.name));
+            let (open, rows, converted) = rest.as_mut()?;
+            let (key, mut value) = rows.next()?;
+            if !open.is_plain() {
+                value.clone_into(converted);
+                self.or_fail(self.open.make_current(open, converted))?;
+                value = converted;
             }
-            key.zip(self.decode(table, value))
+            let key = table.decode_key(key.get(open.prefix.len()..).unwrap_or_default());
+            Some((self.or_fail(key)?, self.or_fail(table.decode(value))?))
         })
     }
 
     #[inline]
-    fn rows(&self) -> &dyn Rows {
+    pub(super) fn rows(&self) -> &dyn Rows {
         match &self.access {
             Access::Query(rows, _) => *rows,
             Access::Command(rows, _) => &**rows,
@@ -222,9 +244,8 @@ impl<'a> Tables<'a> {
         table: Table<K, V>,
         key: &(impl Encode + ?Sized),
         out: &mut Vec<u8>,
-    ) {
-        self.put_prefix(table, out);
-        key.encode(out);
+    ) -> Option<&'a OpenTable> {
+        self.put_prefix(table, out).inspect(|_| key.encode(out))
     }
 
     #[inline]
@@ -232,54 +253,26 @@ impl<'a> Tables<'a> {
         &self,
         table: Table<K, V>,
         out: &mut Vec<u8>,
-    ) {
-        table.put_prefix(out);
-        if !RefCell::borrow(self.checked).contains(out) {
-            self.check_types(table, out);
-        }
+    ) -> Option<&'a OpenTable> {
+        let open =
+            self.open.find(table).or_else(|| self.or_fail(self.open.open(self.rows(), table)))?;
+        out.extend_from_slice(&open.prefix);
+        Some(open)
     }
 
-    /// Checks the types of a table before its first use, so that a write cannot mix two of them.
-    #[cold]
-    fn check_types<K, V: Serialize + DeserializeOwned>(&self, table: Table<K, V>, prefix: &[u8]) {
-        let (name, named, mut end) = (table.name, &prefix[..=table.name.len()], prefix.to_vec());
-        move_past(&mut end);
-        let last = [named, &[u8::MAX]].concat();
-        let first =
-            |start, end| Some(self.rows().scan(start, end, Order::Ascending).next()?.1.to_vec());
-        if first(named, prefix).or_else(|| first(&end, &last)).is_some() {
-            self.fail(format!("the table {name:?} has other keys than `{}`", type_name::<K>()));
-        } else if first(prefix, &end).is_none_or(|value| self.decode(table, &value).is_some()) {
-            self.checked.borrow_mut().push(prefix.to_vec());
-        }
-    }
-
-    fn decode<K, V: Serialize + DeserializeOwned>(
-        &self,
-        table: Table<K, V>,
-        value: &[u8],
-    ) -> Option<V> {
-        let explain = |reason| {
-            let (name, value_type) = (table.name, type_name::<V>());
-            format!("a value in the table {name:?} is not a valid `{value_type}`: {reason}")
-        };
-        format::decode_request(value).map_err(|reason| self.fail(explain(reason))).ok()
+    /// After an error, the result of the command or query is discarded.
+    #[inline]
+    pub(super) fn or_fail<T>(&self, result: Result<T, String>) -> Option<T> {
+        result.map_err(|reason| self.fail(reason)).ok()
     }
 
     #[cold]
-    fn fail(&self, reason: String) {
+    pub(super) fn fail(&self, reason: String) {
         match self.access {
             Access::Query(_, failure) => drop(failure.set(reason)),
-            Access::Command(_, index) => versions::unreadable(index, &reason),
+            Access::Command(_, index) => self.open.fail(index, reason),
         }
     }
-}
-
-/// Turns `prefix`, which has a byte below 255, into the first key after all that start with it.
-fn move_past(prefix: &mut Vec<u8>) {
-    let last = prefix.iter().rposition(|byte| *byte < u8::MAX).unwrap_or(0);
-    prefix.truncate(last + 1);
-    prefix[last] += 1;
 }
 
 coracle_engine::opaque_debug!(Tables<'_>);

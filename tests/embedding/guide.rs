@@ -16,7 +16,7 @@ use coracle::testing::MemoryCluster;
 use coracle::{
     App, Apply, Batch, Client, Config, Context, Emits, Kind, LocalCluster, LocalClusterConfig, Log,
     Machine, Member, Node, NodeBuilder, NodeHandle, NodeId, Retention, Shard, ShardId, ShardSpec,
-    Start, StateMachine, Tables, versions,
+    Start, StateMachine, Table, TableChanges, TableList, Tables, tables, versions,
 };
 use futures_executor::block_on;
 use serde::{Deserialize, Serialize};
@@ -194,6 +194,50 @@ fn a_new_version_starts_a_feed() -> Outcome {
     let mut later = account.follow(Start::End).wait()?.blocking();
     account.write(&3).wait()?;
     assert_eq!(later.next().ok_or("the feed has ended")??.value, 300);
+    Ok(())
+}
+
+const EUROS: Table<u64, u32> = Table::new("balances");
+const CENTS: Table<u64, u64> = Table::new("balances");
+const RICHEST: Table<(u64, u64), ()> = Table::new("richest");
+
+#[derive(Default, Serialize, Deserialize)]
+struct Ranking {}
+
+impl Machine for Ranking {
+    const VERSION: u32 = 2;
+    const TABLES: TableList = tables![CENTS, RICHEST];
+
+    fn change_tables(changes: &mut TableChanges) {
+        let second = changes.version(2).convert(EUROS, CENTS, |euros| u64::from(euros) * 100);
+        second.fill(RICHEST, CENTS, |account, cents| [((cents, account), ())]);
+    }
+
+    type Command = (u64, u64);
+    type Query = ();
+    type Reply = Option<u64>;
+    type Error = String;
+
+    fn apply(
+        &mut self,
+        cx: &mut Context<Self>,
+        (account, cents): (u64, u64),
+    ) -> Result<Option<u64>, String> {
+        cx.insert(CENTS, &account, &cents)?;
+        cx.insert(RICHEST, &(cents, account), &())?;
+        self.query(cx, ())
+    }
+
+    fn query(&self, tables: &Tables, (): ()) -> Result<Option<u64>, String> {
+        Ok(tables.range_rev(RICHEST, ..).next().map(|((_, account), ())| account))
+    }
+}
+
+#[test]
+fn a_new_shard_starts_with_the_changed_tables() -> Outcome {
+    let cluster = MemoryCluster::for_app(&App::new().fixed("ranking", Kind::of::<Ranking>(), 1))?;
+    let ranking = cluster.client().shard::<Ranking>(0).wait()?;
+    assert_eq!(ranking.write(&(7, 500)).wait()?, Some(7));
     Ok(())
 }
 

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
-use coracle::{App, Context, Error, Kind, Machine, Table, Tables};
+use coracle::{App, Context, Error, Kind, Machine, Table, TableList, Tables, tables};
 use coracle_sim::app::{self, AppWorkload, Stop, User};
 use coracle_sim::{Campaign, Report};
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,7 @@ enum Bug {
 struct Bank;
 
 impl Machine for Bank {
+    const TABLES: TableList = tables![BALANCES];
     /// Deposits a coin into one of these accounts.
     type Command = Vec<u32>;
     /// Adds up all balances.

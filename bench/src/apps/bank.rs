@@ -1,6 +1,6 @@
 //! A bank. A transfer refuses a repeated id, changes two accounts, and stores itself.
 
-use coracle::{Context, Emits, Machine, Prefetch, Shard, Table, Tables};
+use coracle::{Context, Emits, Machine, Prefetch, Shard, Table, TableList, Tables, tables};
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
@@ -63,6 +63,7 @@ impl Emits for Bank {
 }
 
 impl Machine for Bank {
+    const TABLES: TableList = tables![ACCOUNTS, TRANSFERS];
     type Command = Command;
     type Query = Query;
     type Reply = u64;

@@ -2,7 +2,7 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
-use coracle::{Context, Emits, Machine, Prefetch, Shard, Table, Tables};
+use coracle::{Context, Emits, Machine, Prefetch, Shard, Table, TableList, Tables, tables};
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
@@ -104,6 +104,7 @@ impl Emits for Shop {
 }
 
 impl Machine for Shop {
+    const TABLES: TableList = tables![CUSTOMERS, ORDERS, OPEN];
     type Command = Command;
     type Query = Query;
     type Reply = Reply;

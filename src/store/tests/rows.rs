@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::*;
 use crate::snapshot::Restore;
 use crate::store::typed::StoredFields;
-use crate::typed::{InMemory, Runner, format};
+use crate::typed::{Descriptions, InMemory, Runner, format};
 use crate::{Context, Machine, Prefetch, StateMachine, Table, Tables};
 
 const TABLES: [Table<u16, String>; 2] = [Table::new("first"), Table::new("second")];
@@ -140,7 +140,8 @@ fn tables_on_disk_match_a_model_across_evictions_transfers_and_crashes() {
     for _ in 0..4 {
         let options = Options { memory_bytes: 256 << 10, ..TINY };
         let database = Arc::new(Database::open(dir.path(), options).unwrap());
-        let mut machine = OnDisk::new(database, ShardId(0), Runner::default());
+        let mut machine =
+            OnDisk::new(database, ShardId(0), Runner::new(Descriptions::of::<Script>()));
         history.truncate(machine.records().unwrap().first().map_or(0, |it| it.0) as usize + 1);
         let mut model = history.last().unwrap().clone();
         for batch in 0..40 {

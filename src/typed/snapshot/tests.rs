@@ -47,18 +47,18 @@ fn on_thread(job: Job) {
 }
 
 fn chunks_at_once(state: &Shared<impl Machine>) -> Vec<Vec<u8>> {
-    snapshot_chunks(state.snapshot_at_once().unwrap()).unwrap()
+    snapshot_chunks(state.snapshot_at_once(None).unwrap()).unwrap()
 }
 
 fn chunks_in_steps(state: &mut Shared<impl Machine>) -> Result<Vec<Vec<u8>>, SnapshotError> {
-    snapshot_chunks(state.snapshot_in_steps(on_thread).unwrap())
+    snapshot_chunks(state.snapshot_in_steps(None, on_thread).unwrap())
 }
 
 #[test]
 fn the_shard_waits_for_the_encoding_but_not_for_the_check() {
     let (mut state, (sender, jobs)) = (large(0_u8), mpsc::channel());
     let (expected, size) = (chunks_at_once(&state), state.memory_bytes());
-    let mut stream = state.snapshot_in_steps(move |job| sender.send(job).unwrap()).unwrap();
+    let mut stream = state.snapshot_in_steps(None, move |job| sender.send(job).unwrap()).unwrap();
     let mut buf = AlignedBuf::zeroed(4096);
     let mut chunk = ChunkSink::new(&mut buf);
     for _ in 0..3 {
@@ -76,7 +76,7 @@ fn the_shard_waits_for_the_encoding_but_not_for_the_check() {
 #[test]
 fn a_small_state_needs_no_other_thread() {
     let mut state = Shared::<State<u8>>::default();
-    let stream = state.snapshot_in_steps(drop).unwrap();
+    let stream = state.snapshot_in_steps(None, drop).unwrap();
     assert!(!stream.is_behind());
     assert_eq!(snapshot_chunks(stream).unwrap(), chunks_at_once(&state));
 }
@@ -92,9 +92,9 @@ fn a_long_string_at_great_depth_is_stored_unchanged() {
 fn a_call_that_does_not_wait_completes_the_encoding() {
     let mut state = large(0_u8);
     let expected = chunks_at_once(&state);
-    let first = state.snapshot_in_steps(on_thread).unwrap();
+    let first = state.snapshot_in_steps(None, on_thread).unwrap();
     assert!(state.numbers.try_lock().is_ok());
-    let second = state.snapshot_in_steps(on_thread).unwrap();
+    let second = state.snapshot_in_steps(None, on_thread).unwrap();
     state.last = 1;
     assert_eq!(snapshot_chunks(first).unwrap(), expected);
     assert_eq!(snapshot_chunks(second).unwrap(), expected);
@@ -103,9 +103,9 @@ fn a_call_that_does_not_wait_completes_the_encoding() {
 #[test]
 fn an_abandoned_encoding_releases_the_state_without_unwinding() {
     let mut state = large(0_u8);
-    drop(state.snapshot_in_steps(on_thread).unwrap());
+    drop(state.snapshot_in_steps(None, on_thread).unwrap());
     assert!(!state.is_encoding());
-    let stream = state.snapshot_in_steps(on_thread).unwrap();
+    let stream = state.snapshot_in_steps(None, on_thread).unwrap();
     state.cancel_encoding();
     assert!(!state.is_encoding() && snapshot_chunks(stream).is_err());
     assert!(state.numbers.try_lock().is_ok());
@@ -136,7 +136,7 @@ impl Serialize for Versioned {
 #[test]
 fn the_encoding_and_the_check_see_the_version_of_the_snapshot() {
     let mut state = large(Versioned);
-    let stream = versions::with_version(2, || state.snapshot_in_steps(on_thread)).unwrap();
+    let stream = versions::with_version(2, || state.snapshot_in_steps(None, on_thread)).unwrap();
     snapshot_chunks(stream).unwrap();
 }
 

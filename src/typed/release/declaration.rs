@@ -1,0 +1,140 @@
+//! [`TableList`]: the tables that a machine declares, without their static types.
+
+use std::any::type_name;
+use std::marker::PhantomData;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::layout::TableId;
+use crate::limits::DECLARED_TABLES_MAX;
+use crate::typed::format::{self, Shape};
+use crate::typed::machine::Emits;
+use crate::typed::{Key, Table};
+use crate::versions::EventCheck;
+
+/// Lists the tables of a machine, for [`Machine::TABLES`](crate::Machine::TABLES). Use it only there,
+/// because it also looks up the type of the machine's events.
+///
+/// ```
+/// use coracle::{Machine, Table, TableList, tables};
+///
+/// const GUESTS: Table<u32, String> = Table::new("guests");
+/// const PRICES: Table<u32, u64> = Table::new("prices");
+/// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// # struct Venue {}
+///
+/// impl Machine for Venue {
+///     const TABLES: TableList = tables![GUESTS, PRICES];
+///     // ...
+/// #   type Command = (); type Query = (); type Reply = (); type Error = ();
+/// #   fn apply(&mut self, _: &mut coracle::Context<Self>, (): ()) -> Result<(), ()> { Ok(()) }
+/// #   fn query(&self, _: &coracle::Tables, (): ()) -> Result<(), ()> { Ok(()) }
+/// }
+/// ```
+#[macro_export]
+macro_rules! tables {
+    ($($table:expr),* $(,)?) => {{
+        #[allow(unused_imports)]
+        use $crate::typed::NoEvents as _;
+        $crate::TableList::new(
+            const { &[$($crate::typed::AnyTable::of($table)),*] },
+            $crate::typed::EventsOf::<Self>::EVENTS,
+        )
+    }};
+}
+
+/// The tables of a machine, from [`tables!`](crate::tables).
+#[derive(Clone, Copy)]
+#[non_exhaustive]
+pub struct TableList {
+    pub(super) tables: Option<&'static [AnyTable]>,
+    pub(super) events: Option<AnyEvent>,
+}
+
+impl TableList {
+    pub(crate) const UNDECLARED: Self = Self { tables: None, events: None };
+
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn new(tables: &'static [AnyTable], events: Option<AnyEvent>) -> Self {
+        assert!(tables.len() <= DECLARED_TABLES_MAX, "a machine declares at most 256 tables");
+        Self { tables: Some(tables), events }
+    }
+}
+
+/// [`format::fit`] for one type.
+pub(super) type Fit = fn(&mut Vec<u8>, &Shape, &dyn Fn() -> Option<Vec<u8>>) -> Result<(), String>;
+
+/// A table, and the functions that depend on its types.
+#[derive(Clone, Copy)]
+#[non_exhaustive]
+pub struct AnyTable {
+    pub(super) name: &'static str,
+    describe_key: fn(&mut Vec<u8>),
+    pub(super) key_type: fn() -> &'static str,
+    /// Tells apart the tables that had one name in different versions.
+    pub(super) row_type: fn() -> &'static str,
+    pub(super) shape: fn() -> Shape,
+    pub(super) check_value: fn(&'static str, &[u8]) -> Result<(), String>,
+    pub(super) fit: Fit,
+}
+
+impl AnyTable {
+    /// Erases the types of `table`.
+    #[must_use]
+    pub const fn of<K: Key, V: Serialize + DeserializeOwned>(table: Table<K, V>) -> Self {
+        Self {
+            name: table.name,
+            describe_key: K::describe,
+            key_type: type_name::<K>,
+            row_type: type_name::<(K, V)>,
+            shape: Shape::of::<V>,
+            check_value: |name, bytes| Table::<K, V>::new(name).decode(bytes).map(drop),
+            fit: format::fit::<V>,
+        }
+    }
+
+    pub(super) fn id(&self) -> TableId {
+        let mut keys = Vec::new();
+        (self.describe_key)(&mut keys);
+        TableId { name: self.name.to_owned(), keys: String::from_utf8_lossy(&keys).into_owned() }
+    }
+}
+
+/// The functions that depend on the type of a machine's events.
+#[derive(Clone, Copy)]
+#[non_exhaustive]
+pub struct AnyEvent {
+    pub(super) shape: fn() -> Shape,
+    pub(super) check_exactly: EventCheck,
+    pub(super) check_as_reader: EventCheck,
+}
+
+/// Its `EVENTS` is the inherent constant if `M` emits events, and that of [`NoEvents`] otherwise.
+#[non_exhaustive]
+pub struct EventsOf<M>(PhantomData<M>);
+
+impl<M: Emits> EventsOf<M> {
+    /// The machine's events.
+    pub const EVENTS: Option<AnyEvent> = Some(AnyEvent {
+        shape: Shape::of::<M::Event>,
+        check_exactly: |bytes| Self::explain(format::decode_request(bytes)),
+        check_as_reader: |bytes| Self::explain(format::decode_event(bytes)),
+    });
+
+    fn explain(event: Result<M::Event, String>) -> Result<(), String> {
+        let name = type_name::<M::Event>();
+        event.map(drop).map_err(|reason| format!("it is not a valid `{name}`: {reason}"))
+    }
+}
+
+/// See [`EventsOf`].
+pub trait NoEvents {
+    /// The machine has no events.
+    const EVENTS: Option<AnyEvent> = None;
+}
+
+impl<M> NoEvents for EventsOf<M> {}
+
+coracle_engine::opaque_debug!(TableList);

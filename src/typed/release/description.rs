@@ -1,0 +1,290 @@
+//! [`Descriptions`]: what the older programs that may still run a shard can read.
+//!
+//! A leader whose program has the version in effect writes its description into the log, and so does
+//! a switch. A newer program fits all that it stores to that description. A shard without one, such as
+//! one that was created during a rollout, borrows it from another shard of its kind.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use arc_swap::ArcSwap;
+use bytes::{Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+
+use super::changes::Action;
+use super::declaration::Fit;
+use super::layout::{TableId, encode_record};
+use super::program::Program;
+use super::steps::Step;
+use crate::Machine;
+use crate::digests::Digest;
+use crate::limits::{DESCRIBED_ROWS_BYTES_MAX, SHARED_DESCRIPTIONS_MAX};
+use crate::typed::format::{self, Shape};
+use crate::versions::{self, EventCheck, TypedSchema};
+
+/// The types of the program that has `version`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Description {
+    pub version: u32,
+    fields: Shape,
+    command: Shape,
+    query: Shape,
+    event: Shape,
+    /// `None` if the program does not declare them.
+    pub tables: Option<BTreeMap<TableId, Shape>>,
+}
+
+impl Description {
+    pub fn of<M: Machine>() -> Self {
+        let mut bytes = 0;
+        let mut within_limit = |shape: &Shape| {
+            bytes += encode_record(shape).len();
+            bytes <= DESCRIBED_ROWS_BYTES_MAX
+        };
+        let tables = M::TABLES.tables.map(|tables| {
+            let shapes = tables.iter().map(|it| (it.id(), Some((it.shape)())));
+            shapes.map(|(id, it)| (id, it.filter(&mut within_limit).unwrap_or_default())).collect()
+        });
+        Self {
+            version: M::VERSION.max(1),
+            fields: Shape::of::<M>(),
+            command: Shape::of::<M::Command>(),
+            query: Shape::of::<M::Query>(),
+            event: M::TABLES.events.map(|it| (it.shape)()).unwrap_or_default(),
+            tables,
+        }
+    }
+}
+
+/// The descriptions of one shard. A clone of a new value serves another shard of the same kind.
+#[derive(Clone)]
+pub(crate) struct Descriptions {
+    kind: Arc<KindState>,
+    /// That of the version in effect, and that of the next one once the way back is closed.
+    recorded: [Option<Arc<Description>>; 2],
+}
+
+struct KindState {
+    program: Arc<Program>,
+    /// The last descriptions that its shards have recorded, so that they can share them.
+    seen: ArcSwap<Vec<Arc<Description>>>,
+    has_warned: AtomicBool,
+}
+
+/// A stored value other than a row.
+#[derive(Clone, Copy)]
+pub(crate) enum Part {
+    Fields,
+    Timer,
+    Event,
+}
+
+/// Fits the encoded fields of a snapshot, on any thread.
+pub(crate) type FitFields = Arc<dyn Fn(&mut Vec<u8>) -> Result<(), String> + Send + Sync>;
+
+type Sample<'a> = &'a dyn Fn() -> Option<Vec<u8>>;
+
+impl Descriptions {
+    pub(crate) fn of<M: Machine>() -> Self {
+        let (seen, has_warned) = Default::default();
+        let kind = Arc::new(KindState { program: Program::of::<M>(), seen, has_warned });
+        Self { kind, recorded: Default::default() }
+    }
+
+    #[inline]
+    pub(super) fn program(&self) -> &Arc<Program> {
+        &self.kind.program
+    }
+
+    /// Returns the reason why the machine's declaration cannot work.
+    pub(crate) fn mistake(&self) -> Option<String> {
+        self.program().mistake.clone()
+    }
+
+    /// Returns true for the first shard of the kind that asks.
+    pub(super) fn should_warn(&self) -> bool {
+        !self.kind.has_warned.swap(true, Ordering::Relaxed)
+    }
+
+    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+        let all = Vec::from_iter(self.recorded.iter().flatten().map(|it| Description::clone(it)));
+        (!all.is_empty()).then(|| encode_record(&all))
+    }
+
+    pub(crate) fn load(&mut self, bytes: &[u8]) -> Result<(), String> {
+        let all: Vec<Description> = format::decode_request(bytes)
+            .map_err(|reason| format!("the description of its types is invalid: {reason}"))?;
+        all.into_iter().for_each(|it| self.record(it));
+        Ok(())
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.recorded = Default::default();
+    }
+
+    pub(super) fn record(&mut self, description: Description) {
+        let (seen, own) = (self.kind.seen.load(), &self.program().description);
+        let known = seen.iter().find(|it| ***it == description).cloned();
+        let shared = known.unwrap_or_else(|| {
+            let new = if **own == description { own.clone() } else { Arc::new(description) };
+            self.kind.seen.rcu(|seen| {
+                Vec::from_iter(
+                    [&new].into_iter().chain(&**seen).take(SHARED_DESCRIPTIONS_MAX).cloned(),
+                )
+            });
+            new
+        });
+        self.assume(shared);
+    }
+
+    /// Like [`record`](Self::record), without a trace for other shards.
+    pub(super) fn assume(&mut self, description: Arc<Description>) {
+        if let Some(ahead) = description.version.checked_sub(versions::in_effect()) {
+            self.recorded[ahead.min(1) as usize] = Some(description);
+        }
+    }
+
+    /// Follows a switch to `version`.
+    pub(super) fn advance(&mut self, version: u32) {
+        self.recorded[0] = self.recorded[1].take_if(|next| next.version == version);
+    }
+
+    /// Returns the shard's own description of the version in effect, while that program may return.
+    pub(super) fn binding(&self) -> Option<&Description> {
+        self.recorded[0].as_deref().filter(|_| self.recorded[1].is_none())
+    }
+
+    /// Returns the description of the oldest known program that supports `version`.
+    fn oldest_for(&self, version: u32) -> Option<Arc<Description>> {
+        self.recorded.iter().flatten().find(|it| it.version >= version).cloned().or_else(|| {
+            let (seen, older) = (self.kind.seen.load(), version..self.program().version());
+            seen.iter()
+                .filter(|it| older.contains(&it.version))
+                .min_by_key(|it| it.version)
+                .cloned()
+        })
+    }
+
+    pub(super) fn exactly(&self, version: u32) -> Option<Arc<Description>> {
+        let own = Some(&self.program().description).filter(|it| it.version == version).cloned();
+        own.or_else(|| self.oldest_for(version).filter(|it| it.version == version))
+    }
+
+    fn has_kind_passed(&self, version: u32) -> bool {
+        self.kind.seen.load().iter().any(|it| it.version > version)
+    }
+
+    /// Fits a value that is about to be stored. Fails if it would keep the old program from returning.
+    pub(crate) fn fit(
+        &self,
+        part: Part,
+        bytes: &mut Vec<u8>,
+        fit: Fit,
+        sample: Sample<'_>,
+    ) -> Result<(), String> {
+        let oldest = self.oldest_for(versions::in_effect());
+        let (what, shape) = match (part, oldest.as_deref()) {
+            (_, None) => ("a value", &Shape::default()),
+            (Part::Fields, Some(it)) => ("the fields", &it.fields),
+            (Part::Timer, Some(it)) => ("the command of a timer", &it.command),
+            (Part::Event, Some(it)) => ("an event", &it.event),
+        };
+        fit(bytes, shape, sample).or_else(|reason| self.object_to(what, &reason))
+    }
+
+    /// Returns true if the stored fields may show more of their old shape than the descriptions do.
+    pub(crate) fn needs_sample_of_fields(&self) -> bool {
+        self.program().version() > versions::in_effect()
+            && self.recorded[0].as_ref().is_none_or(|it| !it.fields.is_complete())
+    }
+
+    /// Like [`fit`](Self::fit), for a row that `table` gets in `version`, before the change at `next`.
+    pub(super) fn fit_row(
+        &self,
+        (version, next): (u32, usize),
+        table: &TableId,
+        bytes: &mut Vec<u8>,
+        (fit, sample): (Fit, Sample<'_>),
+    ) -> Result<(), String> {
+        let (program, oldest) = (self.program(), self.oldest_for(version));
+        let version = oldest.as_ref().map_or(version, |it| it.version);
+        if version >= program.version() {
+            return Ok(());
+        }
+        let mut described = table;
+        for (_, change) in program.path(table, next..program.between(0, version).end) {
+            match change.action {
+                // That program describes another type.
+                Action::Convert(_) | Action::Clear | Action::Drop => return Ok(()),
+                Action::Rename => described = &change.id.table,
+                Action::Fill(_) => {}
+            }
+        }
+        let fitted = match oldest.as_ref().and_then(|it| Some(it.tables.as_ref()?.get(described))) {
+            Some(Some(shape)) => fit(bytes, shape, sample),
+            Some(None) => Err("it has no table with this name and these keys".to_owned()),
+            None => fit(bytes, &Shape::default(), sample),
+        };
+        fitted.or_else(|it| self.object_to(&format!("a row of the table {:?}", table.name), &it))
+    }
+
+    /// Once any shard has switched, the old program cannot take over, so this one must keep serving.
+    fn object_to(&self, what: &str, reason: &str) -> Result<(), String> {
+        match self.binding().filter(|it| !self.has_kind_passed(it.version)) {
+            None => Ok(()),
+            Some(Description { version, .. }) => Err(format!(
+                "version {version} is in effect, and its program could not read {what}: {reason}; \
+                 store new data only once `versions::in_effect()` has reached its version"
+            )),
+        }
+    }
+
+    /// Answers a client that wants to fit its requests.
+    pub(crate) fn put_shapes(&self, reply: &mut BytesMut) {
+        let (version, unknown) = (versions::in_effect(), Shape::default());
+        match self.exactly(version) {
+            Some(it) => format::put_shapes(version, &it.command, &it.query, reply),
+            None => format::put_shapes(version, &unknown, &unknown, reply),
+        }
+    }
+}
+
+/// The descriptions as the core sees them, which checks requests without the machine.
+pub(crate) struct Requests {
+    pub descriptions: Descriptions,
+    pub in_effect: u32,
+}
+
+impl Requests {
+    /// Returns true if the program of the version in effect cannot read `command`.
+    pub fn is_too_new(&self, command: &[u8]) -> bool {
+        let old = self.descriptions.exactly(versions::in_effect());
+        old.is_some_and(|it| format::fits(command, &it.command).is_err())
+    }
+}
+
+impl TypedSchema for Requests {
+    fn digest(&self, command: &[u8]) -> Digest {
+        format::digest_stored(command)
+    }
+
+    fn first_step(&self) -> Option<Bytes> {
+        let Self { descriptions: all, in_effect } = self;
+        let is_useful = *in_effect == all.program().version() || !all.has_kind_passed(*in_effect);
+        let new = all.exactly(*in_effect).filter(|it| all.recorded[0].as_ref() != Some(it))?;
+        let description = Some(Description::clone(&new));
+        is_useful.then(|| Step { description, target: None, rows: 0 }.encode())
+    }
+
+    fn event_check(&self) -> Option<EventCheck> {
+        let program = self.descriptions.program();
+        let (events, own) = (program.events?, &program.description.event);
+        match self.descriptions.recorded[0].as_ref().filter(|it| it.tables.is_some()) {
+            Some(old) if old.event == *own && own.is_complete() => None,
+            Some(old) if old.event != *own => Some(events.check_exactly),
+            // An earlier release may have removed a field that the oldest events have.
+            _ => Some(events.check_as_reader),
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! [`Program`]: the tables of each version of a machine, and the changes between them.
+
+use std::any::{TypeId, type_name};
+use std::borrow::Cow;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::changes::{Action, ListedChange, TableChanges};
+use super::declaration::{AnyEvent, AnyTable, Fit};
+use super::description::Description;
+use super::layout::{ChangeId, TableId};
+use crate::Machine;
+use crate::limits::TABLE_CHANGES_MAX;
+
+/// All that a machine's type says about its stored data.
+pub(super) struct Program {
+    pub machine: &'static str,
+    pub description: Arc<Description>,
+    pub events: Option<AnyEvent>,
+    /// In the order in which they apply.
+    pub changes: Vec<Change>,
+    /// The tables from each version on. It is empty if the machine declares none.
+    tables: BTreeMap<u32, Vec<Declared>>,
+    /// Why the program must not run.
+    pub mistake: Option<String>,
+}
+
+/// A table in some version.
+#[derive(Clone)]
+pub(super) struct Declared {
+    /// Has the name of that version, whereas `table` may have a later one.
+    pub id: TableId,
+    pub table: AnyTable,
+}
+
+pub(super) struct Change {
+    /// The version, and the resulting table.
+    pub id: ChangeId,
+    pub old: Declared,
+    pub action: Action,
+    /// Fits a value of the resulting table.
+    pub fit: Fit,
+}
+
+/// Takes the position of a fill among the changes, and a key and a value for its table.
+pub(super) type TakeRow<'a> = dyn FnMut(usize, &[u8], Vec<u8>) -> Result<(), String> + 'a;
+
+impl Program {
+    /// Returns the program of `M`. A kind with parameters asks for it for each shard.
+    pub fn of<M: Machine>() -> Arc<Self> {
+        thread_local! {
+            static MADE: RefCell<BTreeMap<TypeId, Arc<Program>>> = RefCell::default();
+        }
+        MADE.with_borrow(|made| made.get(&TypeId::of::<M>()).cloned()).unwrap_or_else(|| {
+            let mut changes = TableChanges { listed: Vec::new() };
+            M::change_tables(&mut changes);
+            let mut program = Self {
+                machine: type_name::<M>(),
+                description: Arc::new(Description::of::<M>()),
+                events: M::TABLES.events,
+                changes: Vec::new(),
+                tables: BTreeMap::new(),
+                mistake: None,
+            };
+            let mistake = program.declare(M::TABLES.tables, changes.listed).err();
+            program.mistake = mistake.map(|it| format!("`{}` {it}", program.machine));
+            let program = Arc::new(program);
+            MADE.with_borrow_mut(|made| made.insert(TypeId::of::<M>(), program.clone()));
+            program
+        })
+    }
+
+    /// Finds the tables of the earlier versions by undoing the changes.
+    fn declare(
+        &mut self,
+        newest: Option<&[AnyTable]>,
+        mut listed: Vec<ListedChange>,
+    ) -> Result<(), String> {
+        let Some(newest) = newest else {
+            let mistake = "has `change_tables`, so it must list its tables in `TABLES`";
+            return if listed.is_empty() { Ok(()) } else { Err(mistake.to_owned()) };
+        };
+        let mut names = BTreeSet::new();
+        if let Some(AnyTable { name, .. }) = newest.iter().find(|it| !names.insert(it.name)) {
+            return Err(format!(
+                "declares two tables with the name {name:?}: rename one, or name the older one only \
+                 in `change_tables`"
+            ));
+        }
+        if listed.len() > TABLE_CHANGES_MAX {
+            return Err(format!("has over {TABLE_CHANGES_MAX} changes of tables: delete old ones"));
+        }
+        let mut tables = Vec::from_iter(newest.iter().map(Declared::new));
+        listed.sort_by_key(|change| change.version);
+        for change in listed.into_iter().rev() {
+            let (version, name, own) = (change.version, change.new.name, self.version());
+            let explain =
+                |why| format!("changes the table {name:?} in version {version}, but {why}");
+            if !(2..=own).contains(&version) {
+                return Err(explain(format!("that must be from 2 to its `VERSION`, {own}")));
+            }
+            self.tables.entry(version).or_insert_with(|| tables.clone());
+            let change = undo(change, &mut tables).map_err(explain)?;
+            let action = discriminant(&change.action);
+            if self
+                .changes
+                .iter()
+                .any(|it| it.id == change.id && discriminant(&it.action) == action)
+            {
+                return Err(explain("does so twice: combine the two calls".to_owned()));
+            }
+            self.changes.insert(0, change);
+        }
+        self.tables.insert(0, tables);
+        Ok(())
+    }
+
+    #[inline]
+    pub fn version(&self) -> u32 {
+        self.description.version
+    }
+
+    /// Returns the tables of `version`, if they are declared. A table that starts empty belongs to
+    /// the earlier versions too.
+    pub fn tables_at(&self, version: u32) -> Option<&[Declared]> {
+        self.tables.range(..=version).next_back().map(|(_, tables)| &tables[..])
+    }
+
+    /// Returns the positions of the changes that lead from one version to another.
+    pub fn between(&self, from: u32, to: u32) -> Range<usize> {
+        let after = |version| self.changes.partition_point(|it| it.id.version <= version);
+        after(from)..after(to.max(from))
+    }
+
+    /// Returns the position of a conversion that a shard has not finished.
+    pub fn conversion(&self, id: &ChangeId) -> Result<usize, String> {
+        let is_it = |it: &Change| it.id == *id && matches!(it.action, Action::Convert(_));
+        self.changes.iter().position(is_it).ok_or_else(|| id.explain_absence())
+    }
+
+    /// Returns the `changes` that the rows of `table` meet, with their positions.
+    pub fn path<'a>(
+        &'a self,
+        table: &'a TableId,
+        changes: Range<usize>,
+    ) -> impl Iterator<Item = (usize, &'a Change)> {
+        let mut table = Some(table);
+        changes.map(|at| (at, &self.changes[at])).filter(move |(_, change)| {
+            let is_met = table == Some(&change.old.id);
+            match change.action {
+                Action::Convert(_) | Action::Rename if is_met => table = Some(&change.id.table),
+                Action::Clear | Action::Drop if is_met => table = None,
+                _ => {}
+            }
+            is_met
+        })
+    }
+
+    /// Passes a row of `table` through `changes`, and gives the rows of filled tables to `take`.
+    pub fn follow_row(
+        &self,
+        table: &TableId,
+        changes: Range<usize>,
+        (key, value): (&[u8], &[u8]),
+        take: &mut TakeRow<'_>,
+    ) -> Result<(), String> {
+        let mut value = Cow::Borrowed(value);
+        for (at, change) in self.path(table, changes.clone()) {
+            match &change.action {
+                Action::Convert(convert) => value = convert(&value)?.into(),
+                Action::Fill(rows) => {
+                    for (key, value) in rows(key, &value)? {
+                        self.follow_row(
+                            &change.id.table,
+                            at + 1..changes.end,
+                            (&key, &value),
+                            take,
+                        )?;
+                        take(at, &key, value)?;
+                    }
+                }
+                Action::Rename | Action::Clear | Action::Drop => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Change {
+    pub fn is_fill(&self) -> bool {
+        matches!(self.action, Action::Fill(_))
+    }
+
+    pub fn explain_duplicate(&self) -> String {
+        format!(
+            "the table {:?} cannot be filled, because two rows of {:?} give the same key: change one \
+             of them, or make their own keys a part of the new ones",
+            self.id.table.name, self.old.id.name
+        )
+    }
+}
+
+impl Declared {
+    fn new(table: &AnyTable) -> Self {
+        Self { id: table.id(), table: *table }
+    }
+
+    /// Returns the position of `wanted`, which may have the table's newest name or its current one.
+    pub fn find(tables: &[Self], wanted: &AnyTable) -> Option<usize> {
+        let fits = |it: &Self| (it.table.row_type)() == (wanted.row_type)();
+        let by_newest = tables.iter().position(|it| it.table.name == wanted.name && fits(it));
+        by_newest.or_else(|| tables.iter().position(|it| it.id.name == wanted.name && fits(it)))
+    }
+}
+
+/// Turns the `tables` after a change into those before it.
+fn undo(change: ListedChange, tables: &mut Vec<Declared>) -> Result<Change, String> {
+    let ListedChange { version, old, new, action } = change;
+    let find = |tables: &[Declared], table: &AnyTable| {
+        Declared::find(tables, table).ok_or_else(|| {
+            format!(
+                "then has no table {:?} with rows of `{}`: list it in `TABLES` or in a later change, \
+                 and check the order of the changes",
+                table.name,
+                (table.row_type)()
+            )
+        })
+    };
+    let after = match action {
+        Action::Drop => Declared::new(&old),
+        _ => find(tables, &new).map(|at| tables.remove(at))?,
+    };
+    let before = match action {
+        Action::Fill(_) => tables[find(tables, &old)?].clone(),
+        Action::Rename => Declared { id: old.id(), table: after.table },
+        Action::Clear => after.clone(),
+        // A later version may have renamed both.
+        Action::Convert(_) if old.name == new.name => Declared { id: after.id.clone(), table: old },
+        Action::Convert(_) | Action::Drop => Declared::new(&old),
+    };
+    // Any other table with that name is new.
+    tables.retain(|it| it.id != before.id);
+    tables.push(before.clone());
+    Ok(Change { id: ChangeId { version, table: after.id }, old: before, action, fit: new.fit })
+}

@@ -1,0 +1,282 @@
+//! The checks of a shard's data against its program. None of them changes the shard.
+
+use std::cell::OnceCell;
+use std::collections::HashSet;
+
+use coracle_engine::core::contain_panic;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::changes::Action;
+use super::description::{Description, Part};
+use super::layout::{Layout, TableId};
+use super::open::OpenTables;
+use super::program::Declared;
+use super::steps::{Step, lacks_version};
+use crate::limits::{
+    REHEARSED_KEYS_MAX, RETRIED_FIELDS_BYTES_MAX, STEP_BYTES, STEP_ROWS_MAX, STEP_ROWS_MIN,
+    SWITCH_ROWS_MAX,
+};
+use crate::typed::overlay::Overlay;
+use crate::typed::rows::{Order, Rows, first_row, past};
+use crate::typed::runner::decode_fields;
+use crate::typed::{Context, format};
+use crate::versions::upgrade::Answer;
+use crate::{LogIndex, Machine, versions};
+
+/// The keys of all rows lie between these. No name of a table starts with the byte 255.
+const ALL_ROWS: [&[u8]; 2] = [&[1], &[u8::MAX; 2]];
+
+/// The progress of a replica's rehearsal. Writes are checked too while it exists, so a row need not
+/// be read again.
+#[derive(Default)]
+pub(super) struct Rehearsal {
+    /// The rows that are left to read.
+    unread: Vec<Unread>,
+    /// The hashes of the first keys of filled tables.
+    keys: HashSet<u64>,
+    pub failure: OnceCell<String>,
+    /// The result of the only trial of fields that take long to copy.
+    of_large_fields: Option<Result<(), String>>,
+    /// Whether this belongs to the copy of the tables on which `migrate` is tried.
+    pub is_trial: bool,
+}
+
+struct Unread {
+    home: TableId,
+    start: Vec<u8>,
+    end: Vec<u8>,
+}
+
+impl OpenTables {
+    /// Reads the layout of a state that was opened or received. Fails unless the program knows all its
+    /// tables, and can read the first row of each.
+    pub(crate) fn load(&mut self, rows: &dyn Rows) -> Result<(), String> {
+        self.close_all();
+        self.layout = Layout::load(rows)?;
+        self.descriptions.mistake().map_or(Ok(()), Err)?;
+        let (program, layout) = (self.program(), self.layout());
+        if let Some(filling) = &layout.filling {
+            if filling.target > program.version() {
+                return Err(lacks_version(filling.target, program.version()));
+            }
+            let changes = &program.changes[program.between(versions::in_effect(), filling.target)];
+            let fills = Vec::from_iter(changes.iter().filter(|it| it.is_fill()).map(|it| &it.id));
+            if fills.len() != filling.homes.len()
+                || filling.homes.keys().any(|it| !fills.contains(&it))
+            {
+                return Err(format!(
+                    "it fills other tables for version {} than this program: restore that version's \
+                     part of `change_tables`",
+                    filling.target
+                ));
+            }
+        }
+        let mut unfinished = layout.converted.values().flat_map(|it| &it.unfinished);
+        unfinished.try_for_each(|it| program.conversion(it).map(drop))?;
+        if program.tables_at(versions::in_effect()).is_none() {
+            return Ok(());
+        }
+        for (home, value) in stored_homes(rows) {
+            if let Some(Declared { id, table }) = self.kept_in(&home)? {
+                let value = self.current(&self.resolve(id.clone(), table)?, &value)?;
+                (table.check_value)(table.name, &value).map_err(advise)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the table in `home`, unless the next version discards its rows.
+    fn kept_in(&self, home: &TableId) -> Result<Option<&Declared>, String> {
+        let program = self.program();
+        let later = program.between(versions::in_effect(), u32::MAX);
+        Ok(self.declared_in(home)?.filter(|table| {
+            let next = program.path(&table.id, later).next();
+            !next.is_some_and(|(_, change)| matches!(change.action, Action::Drop))
+        }))
+    }
+
+    /// Passes the next rows through all later versions.
+    pub(crate) fn rehearse(&mut self, rows: &dyn Rows, from_start: bool) -> Answer {
+        let from_start = from_start || self.rehearsal.is_none();
+        let mut rehearsal = self.rehearsal.take().unwrap_or_default();
+        let read = contain_panic(|| {
+            if from_start {
+                (rehearsal.failure, rehearsal.keys) = Default::default();
+                rehearsal.unread = self.rows_to_read(rows)?;
+            }
+            self.read_next(rows, &mut rehearsal)
+        });
+        if let Err(reason) = read.and_then(|it| it) {
+            rehearsal.failure.get_or_init(|| reason);
+        }
+        let answer = match rehearsal.failure.get() {
+            Some(reason) => Answer::Failed(reason.clone()),
+            None if rehearsal.unread.is_empty() => Answer::Done,
+            None => Answer::More,
+        };
+        if answer != Answer::More {
+            (rehearsal.unread, rehearsal.keys) = Default::default();
+        }
+        self.rehearsal = Some(rehearsal);
+        answer
+    }
+
+    fn rows_to_read(&self, rows: &dyn Rows) -> Result<Vec<Unread>, String> {
+        let (program, mut unread) = (self.program(), Vec::new());
+        if program.tables_at(versions::in_effect()).is_none() {
+            let has_tables = stored_homes(rows).any(|it| self.layout().table_in(&it.0).is_some());
+            if has_tables && self.descriptions.should_warn() {
+                tracing::warn!(
+                    "the tables of `{}` are not checked before version {} takes effect: declare them \
+                     in `Machine::TABLES`",
+                    program.machine,
+                    program.version()
+                );
+            }
+            return Ok(unread);
+        }
+        // A replica that runs the old program may write to a table that is empty here.
+        let described = self.descriptions.binding().and_then(|it| it.tables.as_ref());
+        described.into_iter().flatten().try_for_each(|(id, _)| self.declared(id).map(drop))?;
+        for (home, _) in stored_homes(rows) {
+            if let Some(last) = self.kept_in(&home)?.and_then(|_| home.last_key(rows)) {
+                unread.push(Unread { start: home.prefix(), end: past(&last), home });
+            }
+        }
+        Ok(unread)
+    }
+
+    fn read_next(&self, rows: &dyn Rows, rehearsal: &mut Rehearsal) -> Result<(), String> {
+        let (program, mut count, mut bytes) = (self.program(), 0, 0);
+        let later = program.between(versions::in_effect(), u32::MAX);
+        while let Some(unread) = rehearsal.unread.pop() {
+            let Some(Declared { id, table }) = self.kept_in(&unread.home)? else { continue };
+            let open = self.resolve(id.clone(), table)?;
+            let mut scan = rows.scan(&unread.start, &unread.end, Order::Ascending);
+            while let Some((key, stored)) = scan.next() {
+                if count >= STEP_ROWS_MAX || bytes >= STEP_BYTES {
+                    rehearsal.unread.push(Unread { start: key.to_vec(), ..unread });
+                    return Ok(());
+                }
+                (count, bytes) = (count + 1, bytes + key.len() + stored.len());
+                let (key, value) = (&key[open.prefix.len()..], self.current(&open, stored)?);
+                (table.check_value)(table.name, &value).map_err(advise)?;
+                program.follow_row(id, later.clone(), (key, &value), &mut |at, key, value| {
+                    bytes += key.len() + value.len();
+                    let (keys, hash) = (&mut rehearsal.keys, xxh3_64_with_seed(key, at as u64));
+                    let has_room = keys.len() < REHEARSED_KEYS_MAX;
+                    let is_new = if has_room { keys.insert(hash) } else { !keys.contains(&hash) };
+                    if is_new { Ok(()) } else { Err(program.changes[at].explain_duplicate()) }
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Tries the switch to `target` on a copy of the `fields`, and on an overlay of the `rows`.
+    pub(crate) fn try_switch<M: Machine>(
+        &mut self,
+        (fields, rows): (&M, &dyn Rows),
+        target: u32,
+        index: LogIndex,
+    ) -> Answer {
+        if self.has_failed_fill(rows) {
+            return Answer::Step(Step { description: None, target: None, rows: 0 }.encode());
+        }
+        let mut rows = Overlay::new(rows);
+        let mut try_all = || {
+            self.verdict()?;
+            let (mut trial, answer) = self.begin_trial(&mut rows, target)?;
+            if let Some(result) = &self.rehearsal.get_or_insert_default().of_large_fields {
+                return result.clone().map(|()| answer);
+            }
+            let bytes = format::encode_state(fields)
+                .map_err(|reason| format!("its fields cannot be saved: {reason}"))?;
+            let is_large = bytes.len() > RETRIED_FIELDS_BYTES_MAX;
+            let result = self.copy_fields::<M>(bytes).and_then(|mut copy| {
+                trial.migrate_to(&mut rows, target, &mut |rows, tables| {
+                    Context::migrate(&mut copy, rows, tables, index)
+                })
+            });
+            self.rehearsal.get_or_insert_default().of_large_fields =
+                is_large.then(|| result.clone());
+            result.map(|()| answer)
+        };
+        contain_panic(&mut try_all).and_then(|it| it).unwrap_or_else(Answer::Failed)
+    }
+
+    fn verdict(&self) -> Result<(), String> {
+        self.rehearsal.as_ref().and_then(|it| it.failure.get().cloned()).map_or(Ok(()), Err)
+    }
+
+    /// Fields that the old program could not store differ between replicas, depending on the entry
+    /// from which each has run this program.
+    fn copy_fields<M: Machine>(&self, mut bytes: Vec<u8>) -> Result<M, String> {
+        let fit =
+            |it: &mut _| self.descriptions.fit(Part::Fields, it, format::fit_state::<M>, &|| None);
+        if let Ok(mut first) = format::encode_state(&M::default()) {
+            fit(&mut first).map_err(|it| format!("its `Default` state has changed: {it}"))?;
+        }
+        fit(&mut bytes)?;
+        decode_fields(&bytes)
+    }
+
+    /// Returns a copy of the tables that has taken the step of a switch, and the answer if it passes.
+    fn begin_trial(&self, rows: &mut dyn Rows, target: u32) -> Result<(Self, Answer), String> {
+        let (mut trial, next) =
+            (Self::new(self.descriptions.clone()), self.descriptions.exactly(target));
+        trial.layout.clone_from(&self.layout);
+        trial.rehearsal = Some(Box::new(Rehearsal { is_trial: true, ..Rehearsal::default() }));
+        next.iter().for_each(|it| trial.descriptions.assume(it.clone()));
+        trial.start_filling(rows, target);
+        let count = trial.measure(rows, &mut trial.layout().fills(), SWITCH_ROWS_MAX);
+        trial.work(rows, count)?;
+        trial.verdict()?;
+        let description = next.as_deref().map(Description::clone);
+        let step = Step { description, target: Some(target), rows: count };
+        let answer = match trial.layout().fills().next() {
+            None => Answer::Switch(step.encode()),
+            Some(_) => Answer::Step(Step { rows: count.min(STEP_ROWS_MIN), ..step }.encode()),
+        };
+        Ok((trial, answer))
+    }
+
+    fn migrate_to(
+        &mut self,
+        rows: &mut dyn Rows,
+        target: u32,
+        migrate: &mut dyn FnMut(&mut dyn Rows, &Self) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let filling = self.layout().filling.as_ref().filter(|_| self.layout().fills().count() > 0);
+        let partial = Vec::from_iter(filling.iter().flat_map(|it| it.homes.keys().cloned()));
+        let mut has_seen_a_part = false;
+        let mut migrate = |rows: &mut dyn Rows, tables: &Self| {
+            let result = contain_panic(|| migrate(rows, tables));
+            has_seen_a_part |=
+                tables.iter().any(|open| partial.iter().any(|it| it.table == open.id));
+            result.unwrap_or_else(|text| Err(format!("it panicked: {text}")))
+        };
+        let result = (versions::in_effect() + 1..=target).try_for_each(|version| {
+            versions::with_version(version, || self.switch(rows, version, &mut migrate))
+        });
+        // Only the trial after the last step can judge a migration that needs a filled table.
+        self.verdict().and(if has_seen_a_part { Ok(()) } else { result })
+    }
+}
+
+/// Returns each home that has rows, with its first value.
+fn stored_homes(rows: &dyn Rows) -> impl Iterator<Item = (TableId, Vec<u8>)> {
+    let mut start = ALL_ROWS[0].to_vec();
+    std::iter::from_fn(move || {
+        let (key, value) = first_row(rows, &start, ALL_ROWS[1], Order::Ascending)?;
+        let home = TableId::of_row(&key)?;
+        start = past(&home.prefix());
+        Some((home, value))
+    })
+}
+
+fn advise(reason: String) -> String {
+    format!(
+        "{reason}; keep the old type, or convert the table in `change_tables` with a new version"
+    )
+}

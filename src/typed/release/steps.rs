@@ -1,0 +1,367 @@
+//! The replicated work on a shard's tables: bounded steps over their rows, and the switch.
+//!
+//! The leader measures the next rows, and a step names only their number. All replicas thus stop at
+//! the same row, even if their programs encode values differently.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::changes::Action;
+use super::description::Description;
+use super::layout::{
+    FAILED_FILL_KEY, Filling, GENERATIONS, Layout, TableId, Task, TaskKind, encode_record,
+};
+use super::open::{Copied, OpenTable, OpenTables};
+use super::program::Change;
+use crate::limits::{ROW_OVERHEAD_BYTES, STEP_BYTES, STEP_ROWS_MAX, STEP_ROWS_MIN};
+use crate::typed::format;
+use crate::typed::rows::{Order, Rows};
+use crate::versions;
+
+const FILL_HAS_FAILED: &str = "a row could not be copied into a new table";
+
+/// Its parts apply in this order.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Step {
+    pub description: Option<Description>,
+    /// Starts to fill the tables for a switch to this version, unless that has begun.
+    pub target: Option<u32>,
+    /// The number of rows to visit. The end of a task counts as one.
+    pub rows: usize,
+}
+
+impl Step {
+    pub fn encode(&self) -> Bytes {
+        encode_record(self).into()
+    }
+}
+
+/// The writes that a task makes for one row.
+enum Visit {
+    Copy(Vec<Copied>),
+    Replace(Option<Vec<u8>>),
+    Skip,
+}
+
+impl Visit {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Copy(all) => {
+                all.iter().map(|it| it.1.len() + it.2.len() + ROW_OVERHEAD_BYTES).sum()
+            }
+            Self::Replace(value) => value.as_ref().map_or(0, Vec::len),
+            Self::Skip => 0,
+        }
+    }
+}
+
+/// Steps.
+impl OpenTables {
+    /// Returns the step that continues the unfinished tasks.
+    pub(crate) fn next_step(&self, rows: &dyn Rows) -> Option<Bytes> {
+        let tasks = &self.layout().tasks;
+        let first = tasks.first()?;
+        // Small steps at first keep the many small shards of a core from holding it for long.
+        let most = (first.visited as usize).clamp(STEP_ROWS_MIN, STEP_ROWS_MAX);
+        let count = self.measure(rows, &mut tasks.iter(), most);
+        (count > 0).then(|| Step { description: None, target: None, rows: count }.encode())
+    }
+
+    /// Returns how many of the next rows of `tasks` fit into a step.
+    pub(super) fn measure<'a>(
+        &self,
+        rows: &dyn Rows,
+        tasks: &mut dyn Iterator<Item = &'a Task>,
+        most: usize,
+    ) -> usize {
+        let (mut count, mut bytes) = (0, 0);
+        for task in tasks {
+            let Ok(table) = self.table_of(task) else { break };
+            let mut scan = rows.scan(&task.start, &task.end, Order::Ascending);
+            while let Some((key, value)) = scan.next() {
+                if count >= most || bytes >= STEP_BYTES {
+                    return count;
+                }
+                match self.visit(rows, task, table.as_ref(), key, value) {
+                    Ok(visit) => bytes += key.len() + value.len() + visit.bytes(),
+                    Err(_) if task.kind == TaskKind::Fill => return count + 1,
+                    // The step would suspend all replicas, whereas no command may ever need the row.
+                    Err(reason) => {
+                        tracing::error!("a conversion waits for a corrected program: {reason}");
+                        return count;
+                    }
+                }
+                count += 1;
+            }
+            count += 1;
+        }
+        count
+    }
+
+    /// Applies an encoded step. After an error, the replica must be suspended.
+    pub(crate) fn apply_step(&mut self, rows: &mut dyn Rows, step: &[u8]) -> Result<(), String> {
+        let step: Step = format::decode_request(step)?;
+        let own = self.program().version();
+        if let Some(target) = step.target.filter(|target| *target > own) {
+            return Err(lacks_version(target, own));
+        }
+        step.description.into_iter().for_each(|it| self.descriptions.record(it));
+        step.target.into_iter().for_each(|target| self.start_filling(rows, target));
+        self.work(rows, step.rows)?;
+        self.save(rows);
+        Ok(())
+    }
+
+    fn layout_mut(&mut self) -> &mut Layout {
+        self.close_all();
+        self.layout.get_or_insert_default()
+    }
+
+    fn save(&mut self, rows: &mut dyn Rows) {
+        self.layout.take_if(|layout| !layout.save(rows));
+        rows.end_command(true);
+    }
+
+    pub(super) fn has_failed_fill(&self, rows: &dyn Rows) -> bool {
+        self.layout().filling.is_some() && rows.get(FAILED_FILL_KEY, &mut Vec::new())
+    }
+
+    /// Visits the next `count` rows.
+    pub(super) fn work(&mut self, rows: &mut dyn Rows, mut count: usize) -> Result<(), String> {
+        while count > 0
+            && !self.has_failed_fill(rows)
+            && let Some(task) = self.layout().tasks.first()
+        {
+            let table = self.table_of(task)?;
+            count -= self.advance(rows, 0, table.as_ref(), count.min(STEP_ROWS_MAX))?;
+        }
+        if self.has_failed_fill(rows) {
+            self.fail_rehearsal(FILL_HAS_FAILED.to_owned());
+            self.stop_filling(rows);
+        }
+        Ok(())
+    }
+
+    /// Visits up to `most` rows of the task at `at`, and returns their number.
+    fn advance(
+        &mut self,
+        rows: &mut dyn Rows,
+        at: usize,
+        table: Option<&OpenTable>,
+        most: usize,
+    ) -> Result<usize, String> {
+        let (task, mut visits) = (&self.layout().tasks[at], Vec::new());
+        let mut scan = rows.scan(&task.start, &task.end, Order::Ascending);
+        while visits.len() < most
+            && let Some((key, value)) = scan.next()
+        {
+            visits.push((key.to_vec(), self.visit(rows, task, table, key, value)));
+        }
+        drop(scan);
+        let count = visits.len();
+        let next = visits.last().filter(|_| count == most).map(|(key, _)| [key, &[0][..]].concat());
+        let written = visits.into_iter().try_for_each(|(key, visit)| {
+            match visit? {
+                Visit::Copy(copies) => self.add_copies(rows, copies)?,
+                Visit::Replace(value) => rows.set(&key, value.as_deref()),
+                Visit::Skip => {}
+            }
+            Ok(())
+        });
+        match written {
+            Err(reason) if task.kind == TaskKind::Fill => self.fail_fill(rows, reason),
+            written => written?,
+        }
+        let layout = self.layout_mut();
+        if let Some(next) = next {
+            let task = &mut layout.tasks[at];
+            (task.start, task.visited) = (next, task.visited + count as u64);
+            return Ok(count);
+        }
+        if let Task { kind: TaskKind::Convert, home, .. } = layout.tasks.remove(at) {
+            layout.converted.entry(home).or_default().unfinished.clear();
+        }
+        Ok(count + 1)
+    }
+
+    /// Returns the table whose rows `task` visits, unless it deletes them.
+    fn table_of(&self, task: &Task) -> Result<Option<OpenTable>, String> {
+        self.declared_in(&task.home)?.map(|it| self.resolve(it.id.clone(), &it.table)).transpose()
+    }
+
+    fn visit(
+        &self,
+        rows: &dyn Rows,
+        task: &Task,
+        table: Option<&OpenTable>,
+        key: &[u8],
+        stored: &[u8],
+    ) -> Result<Visit, String> {
+        Ok(match (task.kind, table) {
+            (TaskKind::Delete, _) => Visit::Replace(None),
+            (TaskKind::Fill, Some(table)) => {
+                Visit::Copy(self.copies(table, key, &self.current(table, stored)?)?)
+            }
+            (TaskKind::Convert, Some(table)) if !table.is_current(stored) => {
+                let mut value = self.current(table, stored)?.into_owned();
+                if table.is_ahead {
+                    self.fit(rows, table, key, &mut value)?;
+                }
+                table.mark(&mut value);
+                Visit::Replace(Some(value))
+            }
+            _ => Visit::Skip,
+        })
+    }
+
+    pub(super) fn start_filling(&mut self, rows: &mut dyn Rows, target: u32) {
+        let (program, version) = (Arc::clone(self.descriptions.program()), versions::in_effect());
+        if target <= version || self.layout().filling.as_ref().is_some_and(|it| it.target == target)
+        {
+            return;
+        }
+        self.stop_filling(rows);
+        let changes = program.between(version, target);
+        let fills = program.changes[changes.clone()].iter().filter(|it| it.is_fill());
+        let homes = Vec::from_iter(fills.map(|it| (it.id.clone(), self.layout_mut().new_home())));
+        if homes.is_empty() {
+            return;
+        }
+        let layout = self.layout_mut();
+        layout.filling = Some(Filling { target, homes: homes.into_iter().collect() });
+        let mut sources =
+            Vec::from_iter(program.tables_at(version).into_iter().flatten().map(|it| &it.id));
+        sources.retain(|id| program.path(id, changes.clone()).any(|(_, it)| it.is_fill()));
+        // Another release may declare them in another order.
+        sources.sort_unstable();
+        for id in sources {
+            layout.add_task(rows, TaskKind::Fill, &layout.home_of(id).clone());
+        }
+    }
+
+    fn stop_filling(&mut self, rows: &mut dyn Rows) {
+        let Some(filling) = self.layout.as_mut().and_then(|it| it.filling.take()) else { return };
+        let layout = self.layout_mut();
+        layout.tasks.retain(|task| task.kind != TaskKind::Fill);
+        filling.homes.values().for_each(|home| layout.discard(rows, home));
+        rows.set(FAILED_FILL_KEY, None);
+    }
+}
+
+/// The switch.
+impl OpenTables {
+    /// Completes the tables that `version` fills. That is left to do only behind a wrapper that keeps
+    /// the engine's steps from the machine.
+    pub(crate) fn finish_filling(
+        &mut self,
+        rows: &mut dyn Rows,
+        version: u32,
+    ) -> Result<(), String> {
+        versions::with_version(version.saturating_sub(1), || {
+            if self.layout().filling.is_none() {
+                self.start_filling(rows, version);
+            }
+            while self.layout().fills().next().is_some() {
+                self.work(rows, STEP_ROWS_MAX)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Makes the changes of `version`, which has just taken effect, and calls `migrate`.
+    pub(crate) fn switch(
+        &mut self,
+        rows: &mut dyn Rows,
+        version: u32,
+        migrate: &mut dyn FnMut(&mut dyn Rows, &Self) -> Result<(), String>,
+    ) -> Result<(), String> {
+        self.descriptions.mistake().map_or(Ok(()), Err)?;
+        self.descriptions.advance(version);
+        let (program, last) = (Arc::clone(self.descriptions.program()), self.dropped_last(version));
+        for change in &program.changes[program.between(version - 1, version)] {
+            if !(matches!(change.action, Action::Drop)
+                && last.iter().any(|it| it.id == change.old.id))
+            {
+                self.change(rows, change)?;
+            }
+        }
+        self.layout.iter_mut().for_each(|it| drop(it.filling.take_if(|it| it.homes.is_empty())));
+        self.close_all();
+        self.is_migrating = true;
+        migrate(rows, self)
+            .map_err(|it| format!("the migration to version {version} fails: {it}"))?;
+        self.is_migrating = false;
+        last.iter().for_each(|table| self.empty(rows, &table.id));
+        self.save(rows);
+        self.rehearsal.take_if(|it| !it.is_trial && version == program.version());
+        Ok(())
+    }
+
+    fn change(&mut self, rows: &mut dyn Rows, change: &Change) -> Result<(), String> {
+        let (old, new) = (&change.old.id, &change.id.table);
+        let home = match change.action {
+            Action::Clear | Action::Drop => {
+                self.empty(rows, old);
+                None
+            }
+            Action::Fill(_) => {
+                let is_whole = !self.has_failed_fill(rows);
+                let filling = self.layout_mut().filling.as_mut().filter(|_| is_whole);
+                let home = filling.and_then(|it| it.homes.remove(&change.id));
+                Some(home.ok_or(FILL_HAS_FAILED)?).filter(|it| it.last_key(rows).is_some())
+            }
+            Action::Convert(_) | Action::Rename => {
+                if matches!(change.action, Action::Convert(_)) {
+                    self.start_converting(rows, change)?;
+                }
+                if old == new { None } else { self.layout_mut().move_out(rows, old) }
+            }
+        };
+        home.into_iter().for_each(|home| self.layout_mut().move_in(new, home));
+        Ok(())
+    }
+
+    fn empty(&mut self, rows: &dyn Rows, table: &TableId) {
+        let layout = self.layout_mut();
+        layout.move_out(rows, table).inspect(|home| layout.discard(rows, home));
+    }
+
+    fn start_converting(&mut self, rows: &mut dyn Rows, change: &Change) -> Result<(), String> {
+        let home = self.layout().home_of(&change.old.id).clone();
+        let is_full = |layout: &Layout| {
+            layout
+                .converted
+                .get(&home)
+                .is_some_and(|it| it.unfinished.len() + 1 >= GENERATIONS.into())
+        };
+        // A new shard takes the rows of its first `migrate` through all versions at once.
+        let is_its_task = |task: &Task| task.kind == TaskKind::Convert && task.home == home;
+        if is_full(self.layout())
+            && let Some(at) = self.layout().tasks.iter().position(is_its_task)
+        {
+            let mut table = self.resolve(change.old.id.clone(), &change.old.table)?;
+            table.is_ahead = false;
+            self.advance(rows, at, Some(&table), STEP_ROWS_MAX)?;
+        }
+        let layout = self.layout_mut();
+        if is_full(layout) {
+            let name = &change.old.id.name;
+            return Err(format!(
+                "the table {name:?} cannot take {GENERATIONS} conversions at once: run an earlier \
+                 release first"
+            ));
+        }
+        if layout.add_task(rows, TaskKind::Convert, &home) {
+            let converted = layout.converted.entry(home).or_default();
+            converted.generation = converted.generation.wrapping_add(1) % GENERATIONS;
+            converted.unfinished.push(change.id.clone());
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn lacks_version(needed: u32, own: u32) -> String {
+    format!("it fills tables for machine version {needed}, but this program has version {own}")
+}
