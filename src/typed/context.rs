@@ -219,7 +219,12 @@ impl<M: Machine> Context<'_, M> {
     #[inline]
     fn fit<T: Serialize + DeserializeOwned>(&self, part: Part, bytes: &mut Vec<u8>) {
         if M::VERSION > 1 && M::VERSION > versions::in_effect() {
-            self.or_fail(self.open.descriptions.fit(part, bytes, format::fit::<T>, &|| None));
+            let fit = if matches!(part, Part::Event) {
+                format::fit_message::<T>
+            } else {
+                format::fit::<T>
+            };
+            self.or_fail(self.open.descriptions.fit(part, bytes, fit, &|| None));
         }
     }
 
