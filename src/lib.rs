@@ -464,7 +464,7 @@ pub mod administration {
         pub use coracle_engine::core::{
             ClusterEvent, CoreCounters, CoreMetrics, CoreStatus, DrainReport, Histogram,
             KindMetrics, MachineIssue, MemberStatus, ReplicaGroup, ReplicaState, ShardMetrics,
-            ShardStatus,
+            ShardStatus, UpgradeState, UpgradeWait,
         };
         pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
         #[doc(hidden)]

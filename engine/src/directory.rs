@@ -88,6 +88,11 @@ impl Definition {
         self.version.filter(|it| *it != Self::ANY_VERSION || is_founder()).unwrap_or(1)
     }
 
+    /// Returns true if the shard began with the state of a backup.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.founders.iter().filter_map(|it| it.instance).any(Founder::is_ticket)
+    }
+
     /// Returns the initial voters in ascending order.
     pub(crate) fn voters(&self) -> Vec<NodeId> {
         let mut voters: Vec<NodeId> = self.founders.iter().map(|founder| founder.node).collect();

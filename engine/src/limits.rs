@@ -122,6 +122,53 @@ pub(crate) const VERIFICATIONS_MAX: usize = 64;
 /// Maximum number of shards whose members are asked for their machine version in one tick.
 pub(crate) const SURVEYS_PER_TICK_MAX: usize = 256;
 
+/// For this many election timeouts after a start, a new leader lets writes wait for a rehearsal, for
+/// up to one such timeout.
+pub(crate) const STARTUP_TIMEOUTS: u32 = 5;
+
+/// Maximum number of replicas of a core that rehearse at once. Each may hold about 10 MiB.
+pub(crate) const REHEARSALS_MAX: usize = 4;
+
+/// Maximum number of shards of a core whose writes wait for a switch, apart from unused ones.
+pub(crate) const SWITCHES_MAX: usize = 32;
+
+/// How often one job of a rehearsal asks its machine to read. Under load, a job waits for its turn
+/// longer than one read takes.
+pub(crate) const REHEARSAL_READS_PER_JOB: usize = 4;
+
+/// The size of the timers or events that one piece of a rehearsal checks, in about a millisecond.
+pub(crate) const REHEARSAL_PIECE_BYTES: usize = 64 << 10;
+
+/// Maximum size of the reason for a failed rehearsal, which may quote stored data.
+pub(crate) const REHEARSAL_REASON_BYTES_MAX: usize = 1024;
+
+/// The longest pause before a failed rehearsal is repeated, in election timeouts.
+pub(crate) const REHEARSAL_PAUSE_TIMEOUTS_MAX: u32 = 64;
+
+/// While a core has other work, rehearsals and steps get one of this many parts of its time.
+pub(crate) const UPGRADE_TIME_PARTS: u32 = 3;
+
+/// How long a core counts as busy after other work. It covers a slow commit.
+pub(crate) const UPGRADE_BUSY_TIME: Duration = Duration::from_millis(50);
+
+/// The unused time that upgrades may make up for, so that the wait for a commit counts as a pause.
+pub(crate) const UPGRADE_CREDIT_MAX: Duration = Duration::from_millis(20);
+
+/// The longest pause between two pieces of an upgrade, however long the first one took.
+pub(crate) const UPGRADE_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// A leader waits for a follower that has between one and two times this many steps to apply.
+pub(crate) const STEPS_AHEAD: u32 = 32;
+
+/// The number of steps that cause a snapshot. Replaying them takes several seconds.
+pub(crate) const STEPS_PER_SNAPSHOT: u32 = 4096;
+
+/// The number of steps that cause a snapshot once no more are left.
+pub(crate) const LAST_STEPS_PER_SNAPSHOT: u32 = 16;
+
+/// Maximum number of polls of the upgrade barrier that a core answers at once.
+pub(crate) const BARRIER_POLLS_MAX: usize = 256;
+
 /// Maximum number of notes about state machines in one frame.
 pub(crate) const MACHINE_NOTES_PER_FRAME_MAX: usize = 1024;
 

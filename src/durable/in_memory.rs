@@ -19,6 +19,7 @@ use coracle_engine::durable::{
 };
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
+use coracle_engine::versions::upgrade::{Answer, Request};
 use coracle_engine::versions::{Schema, scope, with_version};
 use coracle_engine::{
     Apply, ApplyRun, Gauges, LogIndex, Restore, SnapshotError, StateMachine, snapshot_chunks,
@@ -392,6 +393,10 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
     fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
         self.machine.migrate(version);
         Ok(())
+    }
+
+    fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
+        Ok(self.machine.serve_upgrade(request))
     }
 
     fn gauges(&self, gauges: &mut Gauges) {

@@ -6,6 +6,7 @@
 //! | `commands.rs` | the loop: ask the sessions, call the state, record the reply |
 //! | `state.rs` | the state behind an applier, with an adapter for each public trait |
 //! | `requests.rs` | the calls that change nothing, and the leader's hook |
+//! | `upgrade.rs` | steps and switches, and the rehearsal that precedes them |
 //! | `snapshot.rs` | the snapshots of a state in memory |
 //!
 //! An applier in memory runs on its core (`host`), and one on disk is lent to a thread for each job
@@ -16,10 +17,12 @@ mod commands;
 mod requests;
 mod snapshot;
 mod state;
+pub(crate) mod upgrade;
 
 use bytes::BytesMut;
 
 pub(crate) use self::state::{Journal, MachineState, StandIn};
+use self::upgrade::Steps;
 use crate::feed::limits::MEMORY_FEED_BYTES;
 use crate::feed::{Retention, StoredFeed, is_reserved};
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
@@ -29,7 +32,7 @@ use crate::machine::layers::session::ShardSessions;
 use crate::machine::layers::timers::ClientTimers;
 use crate::machine::replies::RunReplies;
 use crate::machine::versions::scope::{self, Scope};
-use crate::machine::versions::{InEffect, Marker, Schema, unreadable};
+use crate::machine::versions::{InEffect, Marker, Schema};
 use crate::services::{Services, effects};
 use crate::{Apply, ApplyRun, LogIndex, Term};
 
@@ -62,6 +65,7 @@ pub(crate) struct Applier<S, J = ()> {
     pub(crate) disk: J,
     /// The result of [`Applier::describe`].
     pub(crate) schema: Schema,
+    pub(crate) steps: Steps,
     /// The configured retention of a feed in memory, unless it is the default.
     pub(crate) retention: Option<Box<Retention>>,
     /// Whether clients can read and change the feed before it has an event.
@@ -86,6 +90,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             state,
             disk,
             schema: Schema::default(),
+            steps: Steps::None,
             retention: None,
             offers_empty_feed: false,
             has_changed_services: false,
@@ -107,6 +112,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     pub(crate) fn reset(&mut self) {
         let Applier { in_effect, sessions, client_timers, .. } = StandIn::applier(self.format());
         (self.in_effect, self.sessions, self.client_timers) = (in_effect, sessions, client_timers);
+        self.steps = Steps::None;
     }
 
     /// Changes the version, also for the rest of the current [`Scope`].
@@ -189,11 +195,28 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Applies a no-op, which may have a [`Marker`].
     pub(crate) fn apply_marker(&mut self, entry: Apply<'_>) -> Result<(), MachineError> {
         let checked = InEffect { checked_term: entry.term, ..self.in_effect };
-        let Some(marker) = Marker::decode(entry.payload) else { return Ok(()) };
+        let Some((marker, step)) = Marker::split(entry.payload) else { return Ok(()) };
         match marker {
             Marker::Checked => self.set_in_effect(checked),
-            Marker::Text => self.set_in_effect(InEffect { allows_text: true, ..checked }),
-            Marker::Switch(version) => self.switch(entry.index, version)?,
+            Marker::Text => {
+                self.set_in_effect(InEffect { allows_text: true, ..checked });
+                if !step.is_empty() {
+                    self.apply_step(entry.index, step)?;
+                    self.review();
+                }
+            }
+            Marker::Step => {
+                self.apply_step(entry.index, step)?;
+                (self.schema, self.steps) = (self.describe(), Steps::Unknown);
+            }
+            Marker::Switch(version) => self.switch(entry.index, version, &[])?,
+            Marker::SwitchAfter { version, tried, unix_ms } => {
+                if tried == entry.index.prev() && version > self.in_effect.version {
+                    self.set_in_effect(InEffect { allows_text: true, ..self.in_effect });
+                    unix_ms.into_iter().for_each(|now_ms| self.services_mut().set_time(now_ms));
+                    self.switch(entry.index, version, step)?;
+                }
+            }
             Marker::Verify => {} // the replica decides whether to ask for a digest
             Marker::Time(now_ms) => self.services_mut().set_time(now_ms),
             Marker::Fire(now_ms) => {
@@ -216,24 +239,6 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             Marker::Name(id, shard) => self.services_mut().name_history(id, shard),
         }
         Ok(())
-    }
-
-    /// Migrates the state to each version up to `target`.
-    fn switch(&mut self, index: LogIndex, target: u32) -> Result<(), MachineError> {
-        if let Some(reason) = self.schema.lacks(target) {
-            unreadable(index, &reason);
-            self.in_effect.version = target;
-        }
-        scope::SWITCHED_AT.set(index);
-        self.with_effects(|this| {
-            while this.in_effect.version < target {
-                let next = InEffect { version: this.in_effect.version + 1, ..this.in_effect };
-                Scope::update(next);
-                this.state.migrate(next.version)?;
-                this.in_effect = next;
-            }
-            Ok(())
-        })
     }
 
     /// Runs `call` with the shard's time, timers and feed, and carries out its effects unless it fails.

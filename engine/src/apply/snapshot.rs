@@ -87,7 +87,11 @@ impl<M: StateMachine> Applier<M> {
             }
             (Restore::End, None) => self.has_changed_services = self.services.is_some(),
         }
-        self.restore_sessions(part, M::restore)
+        self.restore_sessions(part, M::restore)?;
+        if matches!(part, Restore::End) {
+            self.review();
+        }
+        Ok(())
     }
 
     pub(crate) fn clear_services(&mut self) -> Result<(), MachineError> {

@@ -7,6 +7,7 @@ use crate::feed::limits::BATCH_BYTES_MAX;
 use crate::machine::durable::{DurableMachine, MachineError};
 use crate::machine::hook::LeaderHook;
 use crate::machine::replies::RunReplies;
+use crate::machine::versions::upgrade::{Answer, Request};
 use crate::machine::versions::{Schema, scope};
 use crate::services::{Services, effects};
 use crate::{Apply, ApplyRun, LogIndex, StateMachine};
@@ -30,6 +31,8 @@ pub(crate) trait MachineState {
     ) -> Fallible;
 
     fn migrate(&mut self, version: u32) -> Fallible;
+
+    fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError>;
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Fallible;
 
@@ -87,6 +90,10 @@ impl<M: StateMachine> MachineState for M {
         Ok(())
     }
 
+    fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
+        Ok(StateMachine::serve_upgrade(self, request))
+    }
+
     #[inline]
     fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Fallible {
         StateMachine::query(self, request, reply);
@@ -135,6 +142,7 @@ impl MachineState for Box<dyn DurableMachine> {
     delegate! {
         to **self;
         fn migrate(&mut self, version: u32) -> Fallible;
+        fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError>;
         fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Fallible;
         fn schema(&self) -> Schema;
         fn expire(&mut self) -> Fallible;

@@ -27,6 +27,7 @@ use crate::placement::BalancerError;
 use crate::raft::membership::{NodeSet, Reconfiguration};
 use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
+use crate::transport::wire::Standings;
 use crate::{
     BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError, ReconfigureError,
     SealedBatch, ShardId, SnapshotRequestError, Term, TransferError,
@@ -159,6 +160,14 @@ pub(crate) enum Command {
     Balancer(Box<BalancerCall>),
     /// Returns the leaders and members of those of `shards` that the core hosts.
     Locate { shards: Range<u32>, answer: oneshot::Sender<Vec<ShardLocation>> },
+    /// Returns how far the core's replicas are from a switch.
+    Standings { repeats_trials: bool, answer: oneshot::Sender<Standings> },
+    /// Excludes shards from the barrier of this machine version, or of none.
+    Exclude {
+        shards: Vec<ShardId>,
+        version: Option<u32>,
+        answer: oneshot::Sender<Result<(), SettingError>>,
+    },
     /// Subscribes to future events.
     Subscribe(Source),
     /// Changes a setting.
@@ -238,6 +247,8 @@ impl Command {
             | Self::Members(_)
             | Self::Placement(_)
             | Self::Locate { .. }
+            | Self::Standings { .. }
+            | Self::Exclude { .. }
             | Self::Subscribe(_)
             | Self::Set { .. }
             | Self::Drain(_)

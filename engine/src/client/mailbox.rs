@@ -39,6 +39,7 @@ use crate::raft::membership::Reconfiguration;
 use crate::snapshot::SnapshotId;
 use crate::task::origin::Origin;
 use crate::transport::view::{MemberStatus, MemberUpdate};
+use crate::transport::wire::Standings;
 use crate::{
     Batch, BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError,
     ReconfigureError, ShardId, SnapshotRequestError, TransferError,
@@ -355,6 +356,25 @@ impl RemoteCore {
     /// Returns a [`SettingError`] and leaves the setting unchanged.
     pub fn set(&self, setting: Setting) -> Pending<(), SettingError> {
         self.call(SettingError::ShuttingDown, |answer| Command::Set { setting, answer })
+    }
+
+    /// Lets other shards switch without waiting for this core's replicas of `shards`, while their
+    /// program has this [machine version](crate::versions). `None` undoes that. The core stores
+    /// the choice, and ignores the shards of other cores.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`SettingError`] if the choice may not be stored. The call can be repeated.
+    pub fn exclude_from_upgrade(
+        &self,
+        shards: Vec<ShardId>,
+        version: Option<u32>,
+    ) -> Pending<(), SettingError> {
+        self.call(SettingError::ShuttingDown, |answer| Command::Exclude { shards, version, answer })
+    }
+
+    pub(crate) async fn standings(&self, repeats_trials: bool) -> Option<Standings> {
+        self.ask(|answer| Command::Standings { repeats_trials, answer }).await
     }
 
     /// Subscribes to the events of `cores`. Returns `None` if one of them has stopped or its

@@ -138,6 +138,8 @@ pub struct CoreMetrics {
     pub balancer: Option<Activity>,
     /// Problems with state machines, for at most 64 shards of each kind.
     pub machine_issues: Vec<MachineIssue>,
+    /// Why shards that are led here do not switch to the program's machine version.
+    pub upgrade_wait: Option<UpgradeWait>,
     /// The metrics of the core's shards by the name of their kind, which is empty if they have none.
     pub kinds: BTreeMap<String, KindMetrics>,
     /// The bytes that the scrub has read.
@@ -219,6 +221,53 @@ pub enum MachineIssue {
         /// The cause.
         reason: String,
     },
+    /// The program cannot take the replica to its machine version. The old version stays in effect.
+    #[non_exhaustive]
+    RehearsalFailed {
+        /// The shard.
+        shard: ShardId,
+        /// The program's version.
+        version: u32,
+        /// The cause.
+        reason: String,
+        /// Whether an operator has let the other shards switch without this one.
+        is_excluded: bool,
+    },
+}
+
+/// How far a replica has come with the [machine version](crate::versions) of its program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum UpgradeState {
+    /// The version is in effect, and no work is left.
+    None,
+    /// The rehearsal has not ended yet.
+    Rehearsing,
+    /// The replica is ready for the switch.
+    Passed,
+    /// The last rehearsal has failed. See [`MachineIssue::RehearsalFailed`].
+    Failed,
+    /// Tables are being filled before the switch, or converted and removed after it.
+    Working,
+}
+
+/// What the switch to a new [machine version](crate::versions) waits for. The causes that need an
+/// operator sort first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum UpgradeWait {
+    /// This replica's rehearsal has failed.
+    Failed(NodeId, ShardId),
+    /// This replica is suspended or stopped, or did not start.
+    Unusable(NodeId, ShardId),
+    /// Some nodes run a release of Coracle that cannot rehearse.
+    OldCoracle,
+    /// This node does not answer.
+    Silent(NodeId),
+    /// This node's program has an older version.
+    OldProgram(NodeId),
+    /// This replica has not finished its rehearsal.
+    Rehearsal(NodeId, ShardId),
 }
 
 /// Replicas of one core that have the same state, leader and members.
@@ -280,6 +329,10 @@ pub struct ShardMetrics {
     pub machine_version: u32,
     /// The machine version in effect, as far as this replica has applied the log.
     pub version_in_effect: u32,
+    /// The replica's progress towards the program's version.
+    pub upgrade: UpgradeState,
+    /// Whether other shards may switch although this replica has not passed its rehearsal.
+    pub is_excluded: bool,
 }
 
 #[cfg(test)]

@@ -56,6 +56,7 @@ pub use crate::client::handle::CoreHandle;
 pub use crate::client::mailbox::{Mailbox, RemoteCore};
 pub use crate::client::metrics::{
     CoreMetrics, Histogram, KindMetrics, MachineIssue, ReplicaGroup, ReplicaState, ShardMetrics,
+    UpgradeState, UpgradeWait,
 };
 pub use crate::client::settings::{Setting, SettingError, Settings};
 pub use crate::client::status::{

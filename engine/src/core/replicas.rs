@@ -5,6 +5,7 @@
 //! idle core's work therefore scales with its peers, not its shards. `wakeups.rs` limits how many
 //! wake at once.
 
+use std::cell::RefMut;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 use std::rc::Rc;
@@ -28,6 +29,7 @@ use crate::raft::{
 };
 use crate::replica::grace::Grace;
 use crate::replica::hook::Hooks;
+use crate::replica::pacer::Pacer;
 use crate::replica::{Replica, Scratch};
 use crate::transport::connection::PeerCore;
 use crate::transport::view::ClusterView;
@@ -191,6 +193,11 @@ impl<E: Env> ReplicaSet<E> {
     pub(crate) fn allow_markers(&self, view: &ClusterView) {
         self.scratch.allows_markers.set(view.all_support(Marker::SINCE));
         self.scratch.allows_all_markers.set(view.all_support(Marker::ALL_SINCE));
+    }
+
+    #[inline]
+    pub(crate) fn pacer(&self) -> RefMut<'_, Pacer> {
+        self.scratch.pacer.borrow_mut()
     }
 
     pub(crate) fn scratch(&self) -> Scratch {

@@ -35,7 +35,7 @@ fn feed_on_core(applier: &mut DiskApplier) -> Option<&mut StoredFeed> {
 pub(super) fn begin_job(applier: &mut DiskApplier, job: &Job) -> bool {
     let Some((feed, now_ms)) = feed_on_core(applier).zip(job.unix_ms) else { return false };
     let entries = job.runs.iter().flat_map(EntryRun::payloads);
-    !(job.freezes || job.keeps_files || job.digests_at.is_some())
+    !(job.freezes || job.keeps_files || job.digests_at.is_some() || job.task.is_some())
         && feed.begin_on_core(entries, &job.queries, now_ms)
 }
 

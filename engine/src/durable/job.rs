@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 use super::frozen::Frozen;
 use super::stored::{DiskApplier, ensure_readable};
 use crate::apply::Journal;
+use crate::apply::upgrade::{Found, Task};
 use crate::host::{Unanswered, take_reply};
 use crate::limits::{JOB_PREFETCH_COMMANDS, JOB_REPLY_BYTES};
 use crate::machine::digests::Digest;
@@ -33,6 +34,7 @@ pub(crate) struct Job {
     /// Entries whose replies are not needed even so, in order.
     pub(crate) unanswered: Vec<Range<LogIndex>>,
     pub(crate) queries: Vec<Bytes>,
+    pub(crate) task: Option<Task>,
     pub(crate) flushes: bool,
     /// The index that this flush must cover, if the machine may do it in the background.
     pub(crate) flush_goal: Option<LogIndex>,
@@ -67,6 +69,8 @@ pub(crate) struct Outcome {
     pub(crate) answers: Vec<Result<Bytes, Unanswered>>,
     /// The positions of the answers with data that expires, each with its earliest deadline.
     pub(crate) deadlines: Vec<(usize, u64)>,
+    /// The result of [`Job::task`].
+    pub(crate) found: Option<Found>,
     /// Whether the flush was left to the background.
     pub(crate) is_flushing: bool,
     pub(crate) frozen: Option<Frozen>,
@@ -97,6 +101,7 @@ impl DiskApplier {
             self.commit(self.disk.records.wants_base())?;
         }
         self.answer(&job.queries, &mut outcome)?;
+        outcome.found = job.task.take().map(|task| self.run_task(task)).transpose()?;
         outcome.is_flushing = job.flush_goal.is_some_and(|goal| self.state.start_flush(goal));
         if job.flushes && !outcome.is_flushing || self.wants_flush() {
             self.flush()?;

@@ -88,6 +88,8 @@ impl DiskApplier {
         self.schema = self.describe();
         if let Some(reason) = self.schema.lacks(in_effect.version) {
             scope::unreadable_state(&format!("at entry {index}, {reason}"));
+        } else if !self.disk.needs_clear {
+            self.review();
         }
         Ok(())
     }
@@ -237,6 +239,7 @@ impl DiskApplier {
         self.forget();
         self.state.clear()?;
         self.set_in_effect(in_effect);
+        self.schema = self.describe();
         (self.disk.stored, self.disk.needs_clear) = (self.state.stored_files(), false);
         let durability = Durability::of(&*self.state);
         self.services_mut().set_durability(durability);
@@ -269,6 +272,7 @@ impl DiskApplier {
         self.replay_sessions(sessions, Vec::new())?;
         (self.disk.records.progress, self.disk.needs_clear) = (at, false);
         self.commit(true)?;
+        self.review();
         self.flush().map(|()| self.update_status())
     }
 }

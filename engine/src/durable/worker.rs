@@ -547,7 +547,7 @@ impl Worker {
     }
 
     fn take_back(&self, mut applier: Box<DiskApplier>) {
-        self.machine.mirror(&applier.schema, applier.in_effect);
+        self.machine.mirror(&applier.schema, applier.in_effect, applier.steps);
         self.status.set(applier.disk.status);
         self.stored.replace(applier.disk.stored.as_ref().map(Arc::downgrade));
         self.gauges.replace(std::mem::take(&mut applier.disk.gauges));

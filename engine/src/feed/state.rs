@@ -94,14 +94,26 @@ impl StoredFeed {
 
     /// Reads all commands that are kept, to find any damage.
     pub(crate) fn verify(&self) -> Result<(), MachineError> {
-        let mut next = self.retained().first.last.next();
-        while next < self.end() {
-            let read =
-                self.retained().read(next, READ_BYTES)?.and_then(|it| Entries::decode(it, next));
-            let corrupt = || MachineError::damaged(format!("its feed is corrupt at index {next}"));
-            next = read.filter(|it| !it.is_empty()).ok_or_else(corrupt)?.next_index();
+        let mut next = LogIndex(0);
+        while let Some(entries) = self.read_from(next, READ_BYTES)? {
+            next = entries.next_index();
         }
         Ok(())
+    }
+
+    /// Returns at least one of the commands that are kept from `from` on, or `None` if there is none.
+    pub(crate) fn read_from(
+        &self,
+        from: LogIndex,
+        max_bytes: usize,
+    ) -> Result<Option<Entries>, MachineError> {
+        let next = from.max(self.retained().first.last.next());
+        if next >= self.end() {
+            return Ok(None);
+        }
+        let read = self.retained().read(next, max_bytes)?.and_then(|it| Entries::decode(it, next));
+        let corrupt = || MachineError::damaged(format!("its feed is corrupt at index {next}"));
+        read.filter(|it| !it.is_empty()).ok_or_else(corrupt).map(Some)
     }
 
     /// Removes all commands and all settings.

@@ -29,6 +29,7 @@ use self::findings::Findings;
 pub(crate) use self::requests::Unanswered;
 pub(crate) use self::snapshots::MachineStream;
 use self::snapshots::OpenSnapshot;
+use crate::apply::upgrade::{Found, Steps, Task};
 use crate::apply::{Applier, EntryFormat};
 use crate::feed::{Feed, Retention};
 use crate::limits::REPLY_SCRATCH_BYTES;
@@ -123,15 +124,27 @@ impl HostedMachine {
         self.applier().in_effect.version
     }
 
+    /// Returns true if the program has a version that is not in effect.
+    #[inline]
+    pub(crate) fn is_ahead(&self) -> bool {
+        let applier = self.applier();
+        applier.schema.version() > applier.in_effect.version
+    }
+
+    #[inline]
+    pub(crate) fn steps(&self) -> Steps {
+        self.applier().steps
+    }
+
     #[inline]
     pub(crate) fn services(&self) -> Option<Ref<'_, Services>> {
         Ref::filter_map(self.applier(), |applier| applier.services.as_deref()).ok()
     }
 
     /// Copies the state of the durable machine that this one stands in for.
-    pub(crate) fn mirror(&self, schema: &Schema, in_effect: InEffect) {
+    pub(crate) fn mirror(&self, schema: &Schema, in_effect: InEffect, steps: Steps) {
         let mut applier = self.0.applier.borrow_mut();
-        (applier.schema, applier.in_effect) = (schema.clone(), in_effect);
+        (applier.schema, applier.in_effect, applier.steps) = (schema.clone(), in_effect, steps);
     }
 
     /// Lets clients read and change the shard's feed, even before it has an event.
@@ -306,6 +319,11 @@ impl HostedMachine {
         self.change(|applier| applier.apply_marker(entry))?.map_err(|it| self.stop(&doing(), &it))
     }
 
+    pub(crate) fn run_task(&self, task: Task) -> Result<Found, Stopped> {
+        self.call("prepared an upgrade", |applier| applier.run_task(task))?
+            .map_err(|error| self.stop_because(&format!("its feed failed: {error}")))
+    }
+
     /// Tells the feed the wall clock, before entries are applied.
     pub(crate) fn note_clock(&self, unix_ms: u64) {
         self.0.applier.borrow_mut().feed_mut().into_iter().for_each(|it| it.note_clock(unix_ms));
@@ -320,6 +338,7 @@ impl HostedMachine {
         self.0.applier.borrow_mut().reset();
         // A failure stops the machine.
         let _ = self.change(Applier::clear_services);
+        let _ = self.call("described its schema", Applier::review);
         let _ = self.call("was dropped", |_| drop(old));
         self.interrupt_readers();
     }
@@ -411,7 +430,7 @@ mod tests {
     fn checks_may_use_the_text_form_after_an_upgrade_and_entries_after_its_marker() {
         let machine = HostedMachine::new(Box::<Fragile>::default());
         let check = |_: &[u8]| scope::allows_text().then_some(1).ok_or(String::new());
-        machine.mirror(&Schema::new(1).check(check), InEffect::INITIAL);
+        machine.mirror(&Schema::new(1).check(check), InEffect::INITIAL, Steps::None);
         assert_eq!([8, 9].map(|it| machine.check(&Bytes::new(), it).is_ok()), [false, true]);
         let allowed = [Marker::Checked, Marker::Text, Marker::Checked].map(|marker| {
             let (shard, index, term) = (ShardId(0), LogIndex(1), Term(1));

@@ -14,6 +14,7 @@ use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use super::Replica;
+use super::upgrade::is_step;
 use super::waiting::Waiting;
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
@@ -105,11 +106,12 @@ impl Replica {
         run.slice(next, last).filter(|run| run.first() == next)
     }
 
-    /// Applies `run`, which starts at the next entry. Returns false if it stopped before the end.
+    /// Applies `run`, which starts at the next entry. Returns false if the next run must wait.
     fn apply_run(&mut self, run: &EntryRun, pace: &mut Pace<'_>, scratch: &mut BytesMut) -> bool {
         let term = run.term();
         if let Some(entry) = run.as_entry() {
-            return self.apply_entry(run, &entry.payload, pace, scratch);
+            // A step takes as long as thousands of commands, so it ends the visit.
+            return self.apply_entry(run, &entry.payload, pace, scratch) && !is_step(run);
         }
         let mut payloads = run.payloads();
         while self.applied < run.last() {
@@ -178,8 +180,12 @@ impl Replica {
                 return false;
             }
         } else if run.kind() == EntryKind::Noop && !payload.is_empty() {
+            let step_began = is_step(run).then(|| self.now());
             if self.machine.apply_noop(Apply { shard: self.id, index, term, payload }).is_err() {
                 return false;
+            }
+            if let Some(began) = step_began {
+                self.note_step(began);
             }
             if self.markers.wants_digest(run) {
                 self.machine.note_state(index, self.machine.digest());

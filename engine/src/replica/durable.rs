@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use super::halt::Outage;
 use super::reads::{Query, query_error};
+use super::upgrade::is_step;
 use super::versions::Markers;
 use super::{QueryAnswer, Replica};
 use crate::client::command::Position;
@@ -67,6 +68,8 @@ pub(crate) struct Durable {
 #[derive(Default)]
 struct Running {
     has_entries: bool,
+    /// When the job began, if it has a step or a task of an upgrade.
+    upgrade_began: Option<Duration>,
     /// The number of queries at the front of the queue that the job has.
     queries: usize,
     /// How long the job has run, without the time in which the core was paused.
@@ -199,6 +202,7 @@ impl Replica {
         self.make_durable(worker, applied);
         (self.restoring, self.refuses, self.freshness) = (false, false, None);
         self.fetched.free();
+        self.upgrade = None;
         self.markers.replay_to(self.raft.commit());
         if let Some(reason) = self.machine.suspended() {
             self.outage = Some(Outage::Suspended(reason.to_string()).into());
@@ -283,6 +287,7 @@ impl Replica {
             && durable.backlog_bytes() < POSTPONED_BYTES_MAX
             && durable.postponed.is_none_or(|waited| waited < time_max)
             && !(durable.is_running() || durable.has_other_work() || durable.wants_status)
+            && !self.has_queued_task()
             && !(self.is_busy() || self.has_other_requests() || self.machine.is_followed())
     }
 
@@ -301,11 +306,14 @@ impl Replica {
         if self.has_job() || self.worker()?.is_lent() || !self.has_state() {
             return None;
         }
-        let (runs, log) = (self.next_runs(), self.raft.log());
+        let mut runs = self.next_runs();
+        let (task, log) = (self.take_task(&mut runs), self.raft.log());
+        let is_upgrade = task.is_some() || runs.first().is_some_and(is_step);
+        let upgrade_began = is_upgrade.then(|| self.now());
         let unanswered = runs.last().map(|run| self.unanswered(run.last())).unwrap_or_default();
         let durable = self.durable.as_mut()?;
         let is_new = self.applied == LogIndex(0);
-        let has_work = !runs.is_empty() || durable.has_other_work();
+        let has_work = !runs.is_empty() || is_upgrade || durable.has_other_work();
         let flush_goal = durable.open_flush_goal();
         let queries = durable.queries.iter().take(JOB_QUERIES_MAX);
         let job = Job {
@@ -318,6 +326,7 @@ impl Replica {
             wants_replies: !self.waiting.is_empty(),
             unanswered,
             queries: queries.map(|(payload, ..)| payload.clone()).collect(),
+            task,
             flushes: flush_goal.is_some(),
             flush_goal: flush_goal.filter(|_| !durable.has_moved_goal.get()),
             freezes: std::mem::take(&mut durable.wants_view),
@@ -327,6 +336,7 @@ impl Replica {
         };
         let running = Running {
             has_entries: !job.runs.is_empty(),
+            upgrade_began,
             queries: job.queries.len(),
             ..Running::default()
         };
@@ -350,8 +360,9 @@ impl Replica {
         let (mut runs, mut next, mut bytes) = (Vec::new(), self.applied.next(), 0);
         while next <= last
             && bytes < JOB_ENTRY_BYTES
-            && !runs.last().is_some_and(|run| self.markers.wants_digest(run))
+            && !runs.last().is_some_and(|run| self.markers.wants_digest(run) || is_step(run))
             && let Some(run) = self.run_at(next, last)
+            && (runs.is_empty() || !is_step(&run))
         {
             (next, bytes) = (run.last().next(), bytes + run.cost());
             runs.push(run);
@@ -427,14 +438,23 @@ impl Replica {
     /// Answers the requests of a job that has ended. Returns the view that it took, if any.
     pub(crate) fn end_job(&mut self, done: JobDone, counters: &mut CoreCounters) -> Option<Frozen> {
         let durable = self.durable.as_mut()?;
-        let Running { queries: asked, age, is_hung, .. } = durable.running.take()?;
+        let Running { queries: asked, age, is_hung, upgrade_began, .. } = durable.running.take()?;
         if is_hung && self.outage.is_none() {
             tracing::info!(shard = %self.id, "the state machine responds again after {age:.1?}");
             self.raft.set_hung(false, &mut self.ready);
         }
         // After an error, the visit halts the replica.
-        let Outcome { runs, applied, replies, answers, mut deadlines, frozen, is_flushing, .. } =
-            done.result.ok()?;
+        let Outcome {
+            runs,
+            applied,
+            replies,
+            answers,
+            mut deadlines,
+            frozen,
+            is_flushing,
+            found,
+            ..
+        } = done.result.ok()?;
         durable.is_flushing = is_flushing;
         durable.backlog.remove_to(applied);
         if durable.worker.hook_times() != HookTimes::NEVER {
@@ -453,6 +473,9 @@ impl Replica {
                 let _ = answer.send(result.map_err(|error| query_error(self.id, error)));
                 self.reads_count -= 1;
             }
+        }
+        if let Some(began) = upgrade_began {
+            self.end_upgrade_job(began, !runs.is_empty(), found);
         }
         if runs.is_empty() {
             return frozen;

@@ -74,6 +74,7 @@ impl Replica {
     }
 
     fn refuse_as_stopped(&mut self, reason: &str) {
+        self.upgrade = None;
         let shard = self.id;
         let stopped = |in_log| ProposeError::Stopped { shard, reason: reason.to_owned(), in_log };
         let unanswered = QueryError::Stopped { shard, reason: reason.to_owned() };
@@ -202,7 +203,7 @@ impl Replica {
         self.raft.free(incarnation, &mut self.ready);
         (self.applied, self.unhinted, self.lag) = (LogIndex(0), 0, Lag::default());
         (self.restoring, self.refuses, self.refilling) = (false, false, true);
-        (self.snapshot_seen, self.freshness) = (None, None);
+        (self.snapshot_seen, self.freshness, self.upgrade) = (None, None, None);
         self.fetched.free();
         if let Some(worker) = self.durable.take().map(|durable| durable.worker) {
             worker.close_feed();

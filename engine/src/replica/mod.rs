@@ -61,8 +61,11 @@ pub(crate) struct Buffers {
     pub(crate) allows_all_markers: Cell<bool>,
     /// Reads the milliseconds since the Unix epoch.
     pub(crate) wall_clock: OnceCell<Box<dyn Fn() -> u64>>,
+    /// Reads the monotonic time.
+    pub(crate) clock: OnceCell<Box<dyn Fn() -> Duration>>,
     pub(crate) random: OnceCell<Box<dyn Fn() -> u64>>,
     pub(crate) grace: RefCell<Grace>,
+    pub(crate) pacer: RefCell<pacer::Pacer>,
 }
 
 pub(crate) type Scratch = Rc<Buffers>;
@@ -103,8 +106,11 @@ pub(crate) struct Replica {
     /// `None` while the replica takes requests.
     outage: Option<Box<halt::Outage>>,
     markers: versions::Markers,
+    /// The last result of [`Replica::take_new_version`].
+    reported_version: u32,
+    upgrade: Option<Box<upgrade::Upgrade>>,
     /// Size of the entries stored since the commit index was last stored, including overhead.
-    unhinted: usize,
+    unhinted: u32,
     machine: HostedMachine,
     /// `None` if the state machine is in memory.
     pub(crate) durable: Option<Box<durable::Durable>>,
@@ -172,6 +178,8 @@ impl Replica {
             snapshot_seen: None,
             hook,
             outage: None,
+            reported_version: 1,
+            upgrade: None,
             unhinted: 0,
             machine,
             durable: None,
@@ -303,6 +311,7 @@ impl Replica {
     pub(crate) fn begin_restore(&mut self) -> Option<HostedMachine> {
         self.redirect_queued_queries();
         self.interrupt_readers();
+        self.upgrade = None;
         let again = std::mem::take(&mut self.refuses);
         (!std::mem::replace(&mut self.restoring, true) || again).then(|| self.machine.clone())
     }
@@ -325,9 +334,10 @@ impl Replica {
         settled.then(|| self.raft.term())
     }
 
-    /// Returns true unless a halt, a restore or a leadership transfer prevents calling the hook.
+    /// Returns true unless a halt, a restore, a switch or a leadership transfer prevents calling the hook.
     pub(crate) fn may_call_hook(&self) -> bool {
-        self.out_of_service().is_none() && !self.restoring && !self.raft.holds_clients()
+        self.out_of_service().is_none()
+            && !(self.restoring || self.is_switching() || self.raft.holds_clients())
     }
 
     /// Returns the state machine.
@@ -369,8 +379,8 @@ impl Replica {
         {
             durable.note_appended(&runs, &self.markers);
         }
-        self.unhinted += cost_of(&runs);
-        if self.ready.hard_state.is_none() && self.unhinted >= COMMIT_HINT_BYTES {
+        self.unhinted += cost_of(&runs).min(COMMIT_HINT_BYTES) as u32;
+        if self.ready.hard_state.is_none() && self.unhinted as usize >= COMMIT_HINT_BYTES {
             self.ready.hard_state = Some(self.raft.hard_state());
         }
         if self.ready.hard_state.is_some() {
@@ -478,12 +488,14 @@ mod halt;
 pub(crate) mod hook;
 mod lag;
 mod marks;
+pub(crate) mod pacer;
 mod proposals;
 mod reads;
 pub(crate) mod round;
 mod services;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 mod versions;
 mod visits;
 pub(crate) mod waiting;

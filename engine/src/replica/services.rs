@@ -34,7 +34,9 @@ impl Replica {
         }
         if !self.allows_markers() {
             // A shard of an earlier release starts to use the time only with its next version.
-            let is_old = self.wants_switch() && self.markers.has_earlier_entries();
+            // A node that has joined since got all its entries after it started.
+            let is_old =
+                self.wants_switch() && (self.markers.has_earlier_entries() || !self.is_unused());
             return !changes_events && (is_old || !self.machine.schema().uses_time());
         }
         self.append_time() && (!changes_events || self.append_marker(Marker::Feed).is_ok())

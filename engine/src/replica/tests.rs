@@ -19,6 +19,7 @@ use crate::{Apply, StateMachine};
 mod changes;
 mod jobs;
 mod overload;
+mod upgrades;
 
 /// A state machine whose memory use grows with every entry.
 struct Growing;

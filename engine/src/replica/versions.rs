@@ -16,8 +16,6 @@ pub(super) struct Markers {
     led: Option<Box<Led>>,
     /// The end of the log at the start. No caller waits for an earlier [`Marker::Verify`].
     replayed: LogIndex,
-    /// The last result of [`Replica::take_new_version`].
-    reported_version: u32,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -26,8 +24,6 @@ struct Led {
     checked: Option<(Term, Marker)>,
     /// The last term in which it surveyed the members' versions.
     surveyed_term: Term,
-    /// The switch that followed that survey, or 0.
-    switch: LogIndex,
     /// The term and the value of its last [`Marker::Time`].
     time: (Term, u64),
     marks: Marks,
@@ -35,7 +31,7 @@ struct Led {
 
 impl Markers {
     pub(super) fn new(replayed: LogIndex) -> Self {
-        Self { led: None, replayed, reported_version: 1 }
+        Self { led: None, replayed }
     }
 
     /// Records that the entries up to `index` are applied again.
@@ -72,7 +68,7 @@ impl Replica {
     /// Returns true if this replica leads, and its program has a version that is not in effect.
     #[inline]
     pub(crate) fn wants_switch(&self) -> bool {
-        self.machine.supported_version() > self.machine.version_in_effect()
+        self.machine.is_ahead()
             && self.raft.role() == Role::Leader
             && self.out_of_service().is_none()
     }
@@ -81,8 +77,7 @@ impl Replica {
     #[inline]
     pub(crate) fn take_new_version(&mut self) -> Option<u32> {
         let version = self.machine.version_in_effect();
-        (std::mem::replace(&mut self.markers.reported_version, version) != version)
-            .then_some(version)
+        (std::mem::replace(&mut self.reported_version, version) != version).then_some(version)
     }
 
     /// Returns true if proposals must wait: for a new leader, for a snapshot, or for a switch that may
@@ -90,10 +85,8 @@ impl Replica {
     /// its first command at the newest version.
     #[inline]
     pub(super) fn holds_proposals(&self) -> bool {
-        let is_settled = || {
-            let Led { surveyed_term, switch, .. } = self.markers.led();
-            self.hook_term() == Some(surveyed_term) && switch <= self.applied
-        };
+        let is_settled =
+            || self.hook_term() == Some(self.markers.led().surveyed_term) && !self.is_switching();
         self.raft.holds_clients()
             || self.waits_for_snapshot()
             || self.wants_switch() && self.allows_markers() && !is_settled()
@@ -109,34 +102,37 @@ impl Replica {
         self.scratch.allows_markers.get()
     }
 
+    /// Returns true once all nodes support [all of them](Marker::ALL_SINCE).
+    pub(crate) fn allows_all_markers(&self) -> bool {
+        self.scratch.allows_all_markers.get()
+    }
+
     /// Returns true if this leader has finished a survey of the members' versions in its term.
     pub(crate) fn has_surveyed(&self) -> bool {
         self.markers.led().surveyed_term == self.raft.term()
     }
 
-    /// Ends a survey, and switches to `version` if that is higher than the one in effect.
-    pub(crate) fn end_survey(&mut self, version: u32) {
-        if self.has_surveyed() && self.markers.led().switch > self.applied {
-            return;
-        }
-        let is_due = version > self.machine.version_in_effect() && self.append_time();
-        if is_due && self.check_marker() == Marker::Text {
-            // The migration may store values in that form.
-            self.mark_checked();
-        }
-        let index = is_due.then(|| self.append_marker(Marker::Switch(version)).ok()).flatten();
-        let led = self.markers.led.get_or_insert_default();
-        (led.surveyed_term, led.switch) = (self.raft.term(), index.unwrap_or_default());
+    /// Stops holding proposals for a survey.
+    pub(crate) fn end_survey(&mut self) {
+        self.markers.led.get_or_insert_default().surveyed_term = self.raft.term();
     }
 
     /// Appends a marker, and returns its index. All nodes must support markers.
     pub(crate) fn append_marker(&mut self, marker: Marker) -> Result<LogIndex, ProposeError> {
+        self.append_with_step(marker, &[])
+    }
+
+    pub(super) fn append_with_step(
+        &mut self,
+        marker: Marker,
+        step: &[u8],
+    ) -> Result<LogIndex, ProposeError> {
         if self.raft.role() != Role::Leader || self.raft.holds_clients() {
             return Err(self.not_leader());
         }
         let index = self.raft.last_index().next();
         self.drop_replaced(index);
-        self.raft.append_noop(marker.encode(), &mut self.ready);
+        self.raft.append_noop(marker.with_step(step), &mut self.ready);
         Ok(index)
     }
 
@@ -165,7 +161,7 @@ impl Replica {
     /// Returns the newest peer protocol version that all nodes support, of those that gave machines
     /// new formats.
     pub(crate) fn protocol(&self) -> u8 {
-        match (self.scratch.allows_all_markers.get(), self.allows_markers()) {
+        match (self.allows_all_markers(), self.allows_markers()) {
             (true, _) => Marker::ALL_SINCE,
             (false, true) => Marker::SINCE,
             (false, false) => 0,
@@ -173,21 +169,25 @@ impl Replica {
     }
 
     fn check_marker(&self) -> Marker {
-        let has_text = self.scratch.allows_all_markers.get() && self.machine.schema().is_typed();
+        let has_text = self.allows_all_markers() && self.machine.schema().is_typed();
         if has_text { Marker::Text } else { Marker::Checked }
     }
 
-    /// Records in the log that this leader checks its commands, unless it has done so.
-    fn mark_checked(&mut self) {
+    /// Records in the log that this leader checks its commands. Returns true if that took an entry.
+    pub(super) fn mark_checked(&mut self) -> bool {
         let marker = self.check_marker();
         let checked = Some((self.raft.term(), marker));
-        if self.markers.led().checked != checked
-            && self.machine.schema().is_rechecked()
-            && self.allows_markers()
-            && self.append_marker(marker).is_ok()
+        if self.markers.led().checked == checked
+            || !(self.machine.schema().is_rechecked() && self.allows_markers())
         {
+            return false;
+        }
+        let step = self.machine.schema().first_step().filter(|_| marker == Marker::Text);
+        let is_appended = self.append_with_step(marker, &step.unwrap_or_default()).is_ok();
+        if is_appended {
             self.markers.led.get_or_insert_default().checked = checked;
         }
+        is_appended
     }
 
     fn refusal_of(&self, incoming: &Incoming) -> Option<String> {

@@ -40,6 +40,7 @@ use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::machine::digests::Digest;
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::hook::HookTimes;
+use crate::machine::layers::timers::TimerTable;
 use crate::machine::versions::Schema;
 use crate::machine::versions::scope::{self, Finding};
 use crate::{HistoryId, LogIndex, ShardId};
@@ -141,6 +142,15 @@ impl Services {
         self.feed.as_deref().filter(|_| self.has_feed())
     }
 
+    /// Returns the feed, unless it holds commands.
+    pub(crate) fn events(&self) -> Option<&StoredFeed> {
+        self.feed().filter(|_| !self.keeps_commands())
+    }
+
+    pub(crate) fn timers(&self) -> Option<&TimerTable> {
+        self.clock.as_ref().map(|clock| &clock.timers)
+    }
+
     pub(crate) fn feed_mut(&mut self) -> Option<&mut StoredFeed> {
         let has_feed = self.has_feed();
         self.feed.as_deref_mut().filter(|_| has_feed)
@@ -184,6 +194,23 @@ impl Services {
         self.clock = clock;
         self.clock.iter_mut().for_each(|clock| clock.end_call());
         events.iter().try_for_each(|event| self.start_feed()?.append_event(event))
+    }
+
+    /// Runs `code`, which must not panic, as if an entry had set the time. Then undoes all effects.
+    pub(crate) fn without_effects<T>(
+        &mut self,
+        now_ms: Option<u64>,
+        code: impl FnOnce() -> T,
+    ) -> T {
+        let before = self.clock.as_ref().map(|clock| (clock.now_ms, clock.last_id));
+        now_ms.into_iter().for_each(|now_ms| self.set_time(now_ms));
+        let (result, lent) = effects::collect(self.lend(), code);
+        self.clock = lent.and_then(|it| it.clock).zip(before).map(|(mut clock, before)| {
+            clock.undo_to(0);
+            (clock.now_ms, clock.last_id) = before;
+            clock
+        });
+        result
     }
 
     /// Appends a command that the machine has applied, if the shard keeps those.

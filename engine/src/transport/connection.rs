@@ -29,7 +29,6 @@ use crate::limits::{
     DIRECT_RECEIVE_BYTES_MIN, DIRECT_RECEIVE_STEP_BYTES, LINK_RESERVE_BYTES, Limits,
     MACHINE_NOTES_PER_FRAME_MAX, MACHINE_NOTES_QUEUED_MAX, MACHINE_NOTES_RESERVE_BYTES,
 };
-use crate::machine::versions::Marker;
 use crate::raft::{EntryRun, Envelope, Message, Runs, cost_of};
 use crate::task::signal::Signal;
 use crate::transport::acks::{Expected, Outstanding};
@@ -297,20 +296,21 @@ impl PeerConnection {
         has_room
     }
 
-    /// Adds a note to the frame that [`Self::flush_notes`] sends.
+    /// Adds a note to the frame that [`Self::flush_notes`] sends, if the peer supports it.
     pub(crate) fn send_note(&self, note: Note) {
+        if self.protocol < note.topic.since() {
+            return;
+        }
         self.notes_out.borrow_mut().push(note);
         if self.notes_out.borrow().len() >= MACHINE_NOTES_PER_FRAME_MAX {
             self.flush_notes();
         }
     }
 
-    /// Queues the waiting notes. Drops them if the peer does not support them, or if their share of
-    /// the reserve is used up.
+    /// Queues the waiting notes. Drops them if their share of the reserve is used up.
     pub(crate) fn flush_notes(&self) {
         let notes = self.notes_out.take();
         if !notes.is_empty()
-            && self.protocol >= Marker::SINCE
             && !self.is_closed()
             && self.buffered() <= self.out_bytes_max.saturating_add(MACHINE_NOTES_RESERVE_BYTES)
             && let Err(error) = self.out.borrow_mut().push_machine_notes(&notes)

@@ -33,7 +33,7 @@ use crate::machine::hook::LeaderHook;
 use crate::machine::layers::section::{DecodeError, Records, Section, take_bytes, take_numbers};
 use crate::machine::layers::snapshots::Snapshots;
 use crate::machine::layers::{Layer, varint};
-use crate::machine::versions::Schema;
+use crate::machine::versions::{Schema, upgrade};
 use crate::{Apply, ApplyRun, Gauges, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
 
 /// The first byte of every part.
@@ -248,6 +248,7 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
     delegate! {
         to self.machine;
         fn migrate(&mut self, version: u32);
+        fn serve_upgrade(&mut self, request: upgrade::Request<'_>) -> upgrade::Answer;
         fn digest(&self) -> Option<Digest>;
         fn gauges(&self, gauges: &mut Gauges);
         fn is_self_contained(&self) -> bool;

@@ -12,7 +12,7 @@ use crate::machine::digests::Digest;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::layers::session::SessionLimits;
 use crate::machine::replies::RunReplies;
-use crate::machine::versions::{Schema, scope};
+use crate::machine::versions::{Schema, scope, upgrade};
 use crate::{Apply, ApplyRun, Gauges, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 /// Adds [client sessions](crate::layers::session) to a state machine. Superseded by `Kind`, whose
@@ -103,6 +103,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     delegate! {
         to self.applier.state;
         fn migrate(&mut self, version: u32);
+        fn serve_upgrade(&mut self, request: upgrade::Request<'_>) -> upgrade::Answer;
         fn digest(&self) -> Option<Digest>;
         fn gauges(&self, gauges: &mut Gauges);
         fn is_self_contained(&self) -> bool;

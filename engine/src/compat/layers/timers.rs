@@ -8,7 +8,7 @@ use crate::machine::digests::Digest;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::layers::Layer;
 use crate::machine::layers::timers::{ClientTimers, TimerLimits};
-use crate::machine::versions::{Schema, scope};
+use crate::machine::versions::{Schema, scope, upgrade};
 use crate::{Apply, ApplyRun, Gauges, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 /// Adds [timers](crate::layers::timers) to a state machine. Superseded by
@@ -119,6 +119,7 @@ impl<M: StateMachine> StateMachine for Timers<M> {
     delegate! {
         to self.machine;
         fn migrate(&mut self, version: u32);
+        fn serve_upgrade(&mut self, request: upgrade::Request<'_>) -> upgrade::Answer;
         fn digest(&self) -> Option<Digest>;
         fn gauges(&self, gauges: &mut Gauges);
         fn is_self_contained(&self) -> bool;

@@ -1,12 +1,15 @@
-//! [`Surveys`]: leaders ask their members which machine version they support, and switch to the
-//! lowest.
+//! [`Surveys`]: leaders ask their members which machine version they support, and decide when to
+//! switch.
+//!
+//! A shard with data switches to its program's version once all members support it, its leader has
+//! passed its rehearsal, and the [barrier](super::barrier) is open.
 //!
 //! Only the replies of one round count together, so a member that has gone back to an older program
 //! or is down prevents the switch. One that goes back just after its reply is suspended at the
 //! switch, which loses nothing. Surveys do not wake quiescent shards.
 //!
-//! An unused shard does not wait for a silent member to reach the version that its kind had when it
-//! was created. Other shards have closed the way back to older programs already.
+//! An unused shard does not wait for the barrier or a silent member to reach the version that its kind
+//! had when it was created. Other shards have closed the way back to older programs already.
 //!
 //! A replica takes part only after it has applied its old log. Otherwise a program that cannot read
 //! that log would switch, and so lock out the previous program too.
@@ -16,13 +19,18 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
+use crate::client::metrics::UpgradeWait;
+use crate::core::cluster::barrier::{Barrier, KindVersion};
 use crate::core::cluster::peers::Peers;
+use crate::core::cluster::standings::kind_id;
+use crate::core::config::CoreConfig;
+use crate::core::lifecycle::kinds::CreatedShards;
 use crate::core::replicas::ReplicaSet;
-use crate::directory::Directory;
+use crate::directory::Definition;
 use crate::env::Env;
-use crate::limits::SURVEYS_PER_TICK_MAX;
-use crate::raft::EntryKind;
-use crate::transport::wire::{Note, Topic};
+use crate::limits::{STARTUP_TIMEOUTS, SURVEYS_PER_TICK_MAX};
+use crate::replica::Replica;
+use crate::transport::wire::{Note, Standing, Topic};
 use crate::{NodeId, ShardId};
 
 /// The shards led here whose program has a version that is not in effect.
@@ -32,12 +40,52 @@ pub(crate) struct SurveyState {
     /// The shards of `rounds`, by [`Round::due`].
     schedule: BTreeSet<(Duration, ShardId)>,
     last_id: u64,
+    /// The shards to decide on again, once the core has room for another switch.
+    undecided: BTreeSet<ShardId>,
+    /// The end of the time in which the core counts as just started.
+    starting_until: Duration,
+    pub(crate) barrier: Barrier,
+}
+
+impl SurveyState {
+    pub(crate) fn new(now: Duration, config: &CoreConfig) -> Self {
+        Self { starting_until: now + config.election_timeout * STARTUP_TIMEOUTS, ..Self::default() }
+    }
+
+    #[inline]
+    pub(crate) fn is_active(&self) -> bool {
+        !self.rounds.is_empty()
+    }
+
+    /// Decides on the shards again for which the barrier's new verdict may end a wait.
+    pub(crate) fn reconsider_all(&mut self) {
+        let waiting = self.rounds.iter().filter(|(_, round)| round.awaits_barrier);
+        self.undecided.extend(waiting.map(|(shard, _)| *shard));
+    }
+
+    /// Returns the most serious reason why a shard does not switch.
+    pub(crate) fn wait(&self, replicas: &ReplicaSet<impl Env>) -> Option<UpgradeWait> {
+        let wants = |shard| replicas.slot_of(shard).is_some_and(|it| replicas[it].wants_switch());
+        self.rounds.iter().filter_map(|(shard, round)| round.wait.filter(|_| wants(*shard))).min()
+    }
+}
+
+/// What a leader does after a survey.
+enum Decision {
+    /// Proposals that wait for the first survey go on waiting.
+    Hold,
+    Stay,
+    /// An unused shard switches to this version.
+    Start(u32),
+    Switch,
 }
 
 struct Round {
     id: u64,
-    /// The version that a member is taken to support if it does not reply.
-    assumed: u32,
+    wait: Option<UpgradeWait>,
+    awaits_barrier: bool,
+    /// When proposals stop waiting for rehearsals.
+    patient_until: Option<Duration>,
     ends: Duration,
     /// When to ask again.
     due: Duration,
@@ -55,11 +103,9 @@ pub(crate) struct Surveys<'a, E: Env> {
     pub(crate) state: &'a mut SurveyState,
     pub(crate) replicas: &'a mut ReplicaSet<E>,
     pub(crate) peers: &'a Peers<E>,
-    pub(crate) directory: &'a Directory,
-    /// This [process](crate::core::CoreConfig::instance).
-    pub(crate) instance: u128,
+    pub(crate) config: &'a CoreConfig,
+    pub(crate) shards: &'a CreatedShards,
     pub(crate) now: Duration,
-    pub(crate) log_has_room: bool,
 }
 
 impl<E: Env> Surveys<'_, E> {
@@ -67,17 +113,13 @@ impl<E: Env> Surveys<'_, E> {
     pub(crate) fn begin(&mut self, slot: usize) {
         let replica = &self.replicas[slot];
         let config = replica.raft.config();
-        let log = replica.raft.log();
-        // Each election adds at most one entry. That must do for the entries that are only on disk.
-        let is_unused = log.first_in_memory().0 <= replica.raft.term().0 + 1
-            && log
-                .runs(log.first_in_memory(), log.last_index())
-                .all(|run| run.kind() != EntryKind::Normal);
-        let definition = self.directory.get(replica.id).filter(|_| is_unused);
         self.state.last_id += 1;
+        let old = self.state.rounds.get(&replica.id);
         let round = Round {
             id: self.state.last_id,
-            assumed: definition.map_or(1, |it| it.first_version(self.instance)),
+            wait: old.and_then(|it| it.wait),
+            patient_until: old.and_then(|it| it.patient_until),
+            awaits_barrier: false,
             ends: self.now + config.election_timeout,
             due: self.now,
             replies: [(config.id, replica.machine().supported_version())].into_iter().collect(),
@@ -114,24 +156,130 @@ impl<E: Env> Surveys<'_, E> {
         }
     }
 
-    /// Switches if all members support a higher version, and releases the proposals that wait for
-    /// the first round once no more replies are expected.
+    /// Starts a switch if one is due, and releases the proposals that wait for the first round once
+    /// no more replies are expected.
     fn decide(&mut self, slot: usize) {
-        let replica = &self.replicas[slot];
-        let Some(round) = self.state.rounds.get(&replica.id) else { return };
-        let (members, is_over) = (replica.raft.configuration().members(), self.now >= round.ends);
+        let (decision, replica) = (self.decision(slot), &self.replicas[slot]);
+        let switch = match decision {
+            Decision::Hold => return,
+            Decision::Stay => None,
+            Decision::Start(version) => Some((version, None)),
+            Decision::Switch if self.has_room() => {
+                Some((replica.machine().supported_version(), self.replicas.pacer().switches.take()))
+            }
+            Decision::Switch => {
+                self.state.undecided.insert(replica.id);
+                None
+            }
+        };
+        if switch.is_some() || !replica.has_surveyed() {
+            self.replicas.touch(slot);
+            self.replicas[slot].end_survey();
+        }
+        if let Some((version, permit)) = switch.filter(|_| self.replicas[slot].wants_switch()) {
+            self.replicas[slot].begin_switch(version, permit);
+        }
+    }
+
+    fn decision(&mut self, slot: usize) -> Decision {
+        let (replica, now) = (&self.replicas[slot], self.now);
+        let (standing, timeout) = (replica.standing(), self.config.election_timeout);
+        let is_unused = standing == Some(Standing::Unused);
+        let (assumed, version @ (_, newest)) = (self.assumed(replica), self.kind_version(replica));
+        let SurveyState { rounds, barrier, starting_until, .. } = &mut *self.state;
+        let Some(round) = rounds.get_mut(&replica.id) else { return Decision::Hold };
+        let (members, is_over) = (replica.raft.configuration().members(), now >= round.ends);
         let is_awaited =
             |node| !is_over && round.reply_of(node).is_none() && self.peers.reaches(node);
-        let is_ready = replica.allows_markers() && replica.hook_term().is_some();
-        if !replica.wants_switch() || !is_ready || members.iter().any(is_awaited) {
-            return;
+        let is_ready = replica.hook_term().is_some() && !replica.is_switching();
+        if !replica.allows_markers() {
+            round.wait = Some(UpgradeWait::OldCoracle);
+            return Decision::Hold;
+        } else if !replica.wants_switch() || !is_ready || members.iter().any(is_awaited) {
+            return Decision::Hold;
         }
-        let lowest = members.iter().map(|node| round.reply_of(node).unwrap_or(round.assumed)).min();
-        let lowest = lowest.filter(|_| self.log_has_room).unwrap_or(1);
-        let lowest = if is_over { lowest.min(round.assumed) } else { lowest };
-        if lowest > replica.machine().version_in_effect() || !replica.has_surveyed() {
-            self.replicas.touch(slot);
-            self.replicas[slot].end_survey(lowest);
+        let lowest = members.iter().map(|node| round.reply_of(node).unwrap_or(assumed)).min();
+        let lowest = lowest.unwrap_or(1).min(if is_over { assumed } else { newest }).min(newest);
+        // The version that a new shard can reach without ending the way back.
+        let harmless = match assumed {
+            _ if is_unused && lowest < newest => lowest,
+            Definition::ANY_VERSION => 1,
+            assumed => assumed.min(lowest),
+        };
+        let (is_final, verdict) = (barrier.is_final(version), barrier.verdict(now));
+        let is_open =
+            is_final || verdict.is_some_and(|it| it.is_open || is_unused && !it.is_rollout);
+        let is_supported = lowest == newest && (is_unused || replica.allows_all_markers());
+        let has_passed = is_unused || standing == Some(Standing::Passed);
+        if !is_final && harmless < newest {
+            barrier.want(is_supported && has_passed, now + 2 * timeout);
+        }
+        round.awaits_barrier = is_supported && !is_open;
+        let missing = members.iter().filter_map(|node| match round.reply_of(node) {
+            None => Some(UpgradeWait::Silent(node)),
+            Some(version) => (version < newest).then_some(UpgradeWait::OldProgram(node)),
+        });
+        let old = (!replica.allows_all_markers()).then_some(UpgradeWait::OldCoracle);
+        round.wait =
+            missing.chain(old).chain(verdict.and_then(|it| it.wait).filter(|_| !is_open)).min();
+
+        if is_over && members.iter().all(|node| round.reply_of(node).is_some()) {
+            // The replies have grown old. The next round renews them.
+            return Decision::Hold;
+        } else if replica.has_steps() || standing == Some(Standing::Failed) {
+            return Decision::Stay;
+        } else if is_supported && is_open && has_passed {
+            return if is_unused { Decision::Start(newest) } else { Decision::Switch };
+        }
+        // A short wait lets the first commands of a new shard, or of a small cluster that has just
+        // restarted, run at the new version.
+        let is_patient = (is_unused || now < *starting_until)
+            && now < *round.patient_until.get_or_insert(now + timeout);
+        let may_open = match verdict {
+            None => is_patient || is_unused,
+            Some(verdict) => is_patient && !verdict.is_blocked(),
+        };
+        if is_supported && may_open && harmless < newest {
+            Decision::Hold
+        } else if harmless > replica.machine().version_in_effect() {
+            Decision::Start(harmless)
+        } else {
+            Decision::Stay
+        }
+    }
+
+    /// Returns the version that a member is taken to support if it does not reply.
+    fn assumed(&self, replica: &Replica) -> u32 {
+        let definition = self.shards.directory.get(replica.id).filter(|it| !it.is_restored());
+        let first = definition.map_or(1, |it| it.first_version(self.config.instance));
+        // A snapshot hides which entries were commands. Each election adds at most one other entry.
+        let seems_unused = || {
+            replica.raft.log().first_in_memory().0 <= replica.raft.term().0 + 1
+                && !replica.has_command_in_memory()
+        };
+        if replica.is_unused() || first != Definition::ANY_VERSION && seems_unused() {
+            first
+        } else {
+            1
+        }
+    }
+
+    fn kind_version(&self, replica: &Replica) -> KindVersion {
+        (kind_id(self.shards.kind_of(replica.id)), replica.machine().supported_version())
+    }
+
+    /// Returns true if the writes of another shard may wait for its switch.
+    fn has_room(&self) -> bool {
+        let pacer = self.replicas.pacer();
+        pacer.switches.has_room() && pacer.has_time(self.now)
+    }
+
+    /// Decides on some of the shards that have waited for room or for the barrier.
+    pub(crate) fn resume(&mut self) {
+        for _ in 0..SURVEYS_PER_TICK_MAX {
+            let next = self.has_room().then(|| self.state.undecided.pop_first());
+            let Some(shard) = next.flatten() else { break };
+            self.replicas.slot_of(shard).into_iter().for_each(|slot| self.decide(slot));
         }
     }
 

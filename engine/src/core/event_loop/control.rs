@@ -1,6 +1,7 @@
 //! The work of a [`Core`] besides replication: operators' commands, ticks, the results of background
 //! tasks, and failures. Each goes to the component that owns it.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,6 @@ use crate::ShardId;
 use crate::call::batch;
 use crate::client::command::{Command, CreatedCommand};
 use crate::client::events::ClusterEvent;
-use crate::core::cluster::surveys::Surveys;
 use crate::core::event_queue::Event;
 use crate::core::inspect::status::{self, Inspector};
 use crate::core::lifecycle::created::Lifecycle;
@@ -21,13 +21,14 @@ use crate::core::storage::checks::{Check, Checker, Purpose};
 use crate::core::storage::old_entries::OldEntries;
 use crate::env::Env;
 use crate::limits::MACHINE_ISSUES_MAX;
+use crate::machine::versions::Marker;
 use crate::placement::BalancerError;
 use crate::raft::{self, Message};
 use crate::replica::Replica;
 use crate::replica::durable::JobDone;
 use crate::transport::connection::{PeerConnection, PeerEvent};
 use crate::transport::view::MemberUpdate;
-use crate::transport::wire::Topic;
+use crate::transport::wire::{Note, Topic};
 
 use super::Core;
 
@@ -102,8 +103,14 @@ impl<E: Env> Core<E> {
                         self.leader_hints.is_excluded_from(shard)
                     });
                 self.scrub.iter().for_each(|scrub| scrub.add_metrics(&mut metrics));
+                self.add_upgrade_metrics(&mut metrics);
                 let _ = answer.send(metrics);
             }
+            Command::Standings { .. } if self.log.failed => {}
+            Command::Standings { repeats_trials, answer } => {
+                drop(answer.send(self.report_standings(repeats_trials)));
+            }
+            Command::Exclude { shards, version, answer } => self.exclude(shards, version, answer),
             Command::Trace { shortest, answer } => {
                 drop(answer.send(self.commands.tracer.restart(shortest, self.env.now())));
             }
@@ -237,6 +244,7 @@ impl<E: Env> Core<E> {
             Event::Checked(check) => self.advance_checks(Some(*check)),
             Event::MachineOpened(opened) => self.lifecycle().on_opened(*opened),
             Event::MachineReopened(shard) => self.healing().on_reopened(*shard),
+            Event::NodeStandings(reply) => self.surveys.barrier.on_reply(config.node, *reply),
             Event::FilesDeleted(is_done) => {
                 self.lifecycle().on_files_deleted(*is_done);
                 self.healing().state.note_deletion(*is_done);
@@ -262,10 +270,13 @@ impl<E: Env> Core<E> {
     }
 
     /// Handles what a peer has sent about its state machines.
-    fn on_notes(&mut self, connection: &PeerConnection) {
+    fn on_notes(&mut self, connection: &Rc<PeerConnection>) {
         let (from, now) = (connection.peer.node, self.env.now());
         let mut has_replies = false;
         for note in connection.notes_in.take() {
+            if self.surveys.barrier.on_note(&self.env, &self.config, connection, note) {
+                continue;
+            }
             let Some(slot) = self.replicas.slot_of(note.shard) else { continue };
             let replica = &self.replicas[slot];
             match note.topic {
@@ -275,10 +286,25 @@ impl<E: Env> Core<E> {
                     self.peers.send_note(from, replica, Topic::State(index, None));
                 }
                 Topic::VersionQuery { round } => {
-                    self.peers.send_note(from, replica, Topic::VersionReply { round });
+                    // A leader with Coracle 0.3 would switch without a rehearsal.
+                    let version =
+                        match connection.protocol < Marker::ALL_SINCE && !replica.is_unused() {
+                            true => replica.machine().version_in_effect(),
+                            false => replica.machine().supported_version(),
+                        };
+                    connection.send_note(Note {
+                        version,
+                        topic: Topic::VersionReply { round },
+                        ..note
+                    });
                     has_replies = true;
                 }
                 Topic::VersionReply { round } => self.surveys().on_reply(slot, from, note, round),
+                Topic::StepApplied(index) => {
+                    if self.replicas[slot].on_step_report(from, index) {
+                        self.replicas.touch(slot);
+                    }
+                }
                 Topic::RebuildRequest => self.healing().on_request(slot, from),
                 Topic::RebuildPermit => self.healing().on_permit(slot, from),
                 topic @ Topic::State(..) => {
@@ -471,14 +497,6 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Asks for the members' machine versions, if this replica leads and has a newer one.
-    fn survey_versions(&mut self, slot: usize) {
-        if self.replicas[slot].wants_switch() {
-            self.surveys().begin(slot);
-            self.peers.flush_notes();
-        }
-    }
-
     /// Publishes the digests of a replica's state machine. Halts or suspends the replica if the
     /// machine has panicked or met unreadable data. The machine is not called after either, so no
     /// result of the failed entry or request reaches a client.
@@ -488,6 +506,7 @@ impl<E: Env> Core<E> {
     pub(super) fn check_machine(&mut self, slot: usize, now: Duration) {
         if let Some(version) = self.replicas[slot].take_new_version() {
             self.lifecycle.shards.note_version(&self.config, self.replicas[slot].id, version);
+            self.note_final(slot, version);
         }
         let replica = &self.replicas[slot];
         let (shard, machine) = (replica.id, replica.machine());
@@ -575,13 +594,6 @@ impl<E: Env> Core<E> {
             self;
         let receipts = &mut self.receipts;
         Healing { state, env, config, events, replicas, log, receipts, snapshots, peers }
-    }
-
-    fn surveys(&mut self) -> Surveys<'_, E> {
-        let Self { surveys: state, env, replicas, log, peers, .. } = self;
-        let log_has_room = !log.failed && log.storage.is_accepting();
-        let (directory, instance) = (&self.lifecycle.shards.directory, self.config.instance);
-        Surveys { state, replicas, peers, directory, instance, now: env.now(), log_has_room }
     }
 
     pub(super) fn inspect(&self) -> Inspector<'_, E> {

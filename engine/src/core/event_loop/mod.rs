@@ -3,6 +3,7 @@
 
 mod control;
 mod setup;
+mod upgrades;
 
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -21,6 +22,7 @@ use crate::core::cluster::comparisons::Comparisons;
 use crate::core::cluster::membership::Membership;
 use crate::core::cluster::peers::Peers;
 use crate::core::cluster::publisher::Publisher;
+use crate::core::cluster::standings::Reporter;
 use crate::core::cluster::surveys::SurveyState;
 use crate::core::commit_announcer::CommitAnnouncer;
 use crate::core::config::CoreConfig;
@@ -82,6 +84,7 @@ pub struct Core<E: Env> {
     scrub: Option<Scrub>,
     lifecycle: LifecycleState,
     surveys: SurveyState,
+    standings: Reporter<E>,
     comparisons: Comparisons,
     drain: Drain,
     stall: StallDetector,
@@ -187,6 +190,9 @@ impl<E: Env> Core<E> {
         let is_short = self.take_events(may_be_short);
         often!(events_left_over, !self.events.is_empty());
         self.finish_turn();
+        if self.surveys.is_active() || self.replicas.pacer().has_waiting() {
+            self.resume_upgrades();
+        }
         let log_failed = self.log.failed;
         self.peers.report_disk_space(self.log.lacks_space(), log_failed);
         if self.drain.check(&self.env, self.config.core, &self.replicas, log_failed) {
@@ -414,16 +420,11 @@ impl<E: Env> Core<E> {
         let mut held_workers = None;
         for i in 0..done {
             let slot = self.replicas.begin_visit(i);
-            let (shard, counters) = (&mut self.replicas[slot], &mut self.counters);
-            if shard.has_due_timers() {
-                let is_full = self.memory.is_full(shard) || self.peers.is_majority_full(shard);
-                let room = match refusal {
-                    Some(_) if !accepts_space_freeing => Room::None,
-                    None if !is_full => Room::Enough,
-                    _ => Room::Short,
-                };
-                shard.fire_timers(room, now);
+            if self.replicas[slot].has_due_timers() {
+                let room = self.room_for(slot);
+                self.replicas[slot].fire_timers(room, now);
             }
+            let (shard, counters) = (&mut self.replicas[slot], &mut self.counters);
             if shard.has_requests() {
                 if let Some(error) = &refusal {
                     shard.refuse_incoming(error, accepts_space_freeing, counters);
@@ -485,6 +486,17 @@ impl<E: Env> Core<E> {
         self.end_visits(done, now);
     }
 
+    /// Returns the room for the entries that a shard appends by itself.
+    fn room_for(&self, slot: usize) -> Room {
+        let (shard, is_stopping) = (&self.replicas[slot], self.commands.stop.is_cancelled());
+        let is_full = self.memory.is_full(shard) || self.peers.is_majority_full(shard);
+        match self.log.write_refusal(is_stopping) {
+            Some(error) if !self.log.accepts_space_freeing(&error, is_stopping) => Room::None,
+            None if !is_full => Room::Enough,
+            _ => Room::Short,
+        }
+    }
+
     /// Ends a turn that has visited the first `done` touched replicas.
     fn end_visits(&mut self, done: usize, now: Duration) {
         if let Some(mut observer) = self.observer.take() {
@@ -544,6 +556,10 @@ impl<E: Env> Core<E> {
             clock.spent += spent;
             shard.applies_quickly = spent <= QUICK_APPLY_MAX;
         }
+        if shard.is_upgrading() {
+            self.advance_upgrade(slot);
+        }
+        let shard = &mut self.replicas[slot];
         if shard.durable.is_some()
             && self.jobs.admit(shard)
             && let Some(job) = shard.start_job(&|| self.env.unix_ms())

@@ -14,9 +14,12 @@ use crate::client::mailbox::{MailboxReceiver, RemoteCore};
 use crate::client::remote::ClientService;
 use crate::client::status::CoreCounters;
 use crate::core::cluster::comparisons::Comparisons;
+use crate::core::cluster::differences::Differences;
+use crate::core::cluster::exclusions::Exclusions;
 use crate::core::cluster::membership::Membership;
 use crate::core::cluster::peers::Peers;
 use crate::core::cluster::publisher::Publisher;
+use crate::core::cluster::standings::Reporter;
 use crate::core::cluster::surveys::SurveyState;
 use crate::core::commit_announcer::CommitAnnouncer;
 use crate::core::config::{CoreConfig, OpenError};
@@ -102,7 +105,9 @@ impl<E: Env> Core<E> {
         let mailbox = MailboxReceiver(config.mailboxes[usize::from(config.core.0)].clone());
 
         let store = open::snapshot_store(disk.clone(), &config).await?;
-        let differences = open::differences(&env, &disk, &config).await?;
+        let names = open::file_names(&disk, &config).await?;
+        let differences = Differences::open(env.clone(), disk.clone(), &names);
+        let exclusions = Exclusions::open(disk.clone(), &names);
         let memory_bytes = config.tiers.log_memory_bytes;
         let mut replay = log::Recovery::new(memory_bytes);
         let (wal, driver, recovery) = open::wal(&env, disk, &config, &store, &mut replay).await?;
@@ -174,7 +179,8 @@ impl<E: Env> Core<E> {
             leader_hints: LeaderHints::default(),
             healing: HealingState::default(),
             scrub: None,
-            surveys: SurveyState::default(),
+            surveys: SurveyState::new(env.now(), &config),
+            standings: Reporter::new(exclusions),
             comparisons: Comparisons::new(differences),
             drain: Drain::default(),
             stall: StallDetector::default(),

@@ -167,6 +167,8 @@ impl<'a, E: Env> Inspector<'a, E> {
                 snapshot_bytes: with_sizes.then(snapshot),
                 machine_version: replica.machine().supported_version(),
                 version_in_effect: replica.machine().version_in_effect(),
+                upgrade: replica.upgrade_state(),
+                is_excluded: false,
             }
         };
         let mut kinds = BTreeMap::<&str, KindMetrics>::new();
@@ -205,6 +207,7 @@ impl<'a, E: Env> Inspector<'a, E> {
             follower_lag: replica_groups::follower_lag(replicas),
             flapping: self.peers.flapping(now),
             machine_issues: self.machine_issues(),
+            upgrade_wait: None,
             scrubbed_bytes: 0,
             scrub_finished_unix_ms: None,
             needed_nodes: BTreeMap::new(),

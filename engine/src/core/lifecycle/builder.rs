@@ -130,6 +130,10 @@ impl<E: Env> ReplicaBuilder<'_, E> {
             let env = self.env.clone();
             Box::new(move || env.random())
         });
+        self.scratch.clock.get_or_init(|| {
+            let env = self.env.clone();
+            Box::new(move || env.now())
+        });
         self.scratch.wall_clock.get_or_init(|| {
             let env = self.env.clone();
             Box::new(move || env.unix_ms())

@@ -404,10 +404,9 @@ impl<E: Env> Lifecycle<'_, E> {
         }
         let slot = self.replicas.slot_of(shard).filter(|_| !self.state.ending.contains(&shard));
         let Some(replica) = slot.map(|slot| &self.replicas[slot]) else { return Presence::Absent };
-        let founders = self.state.shards.definition(shard).map_or(&[][..], |it| &it.founders);
         let commit = replica.raft.commit();
         let is_restored = commit > LogIndex(0)
-            && founders.iter().filter_map(|it| it.instance).any(Founder::is_ticket);
+            && self.state.shards.definition(shard).is_some_and(|it| it.is_restored());
         match replica.halted() {
             Some(reason) => Presence::Failed(reason.to_owned()),
             None => Presence::Running {

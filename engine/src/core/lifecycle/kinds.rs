@@ -50,6 +50,8 @@ pub struct CreatedShards {
     pub(super) records: Vec<Arc<LayerMap>>,
     /// The highest machine version that the shards of each kind are known to have reached.
     pub(crate) versions: BTreeMap<String, u32>,
+    /// The machine versions of the program's kinds, as far as they are known without a replica.
+    pub(crate) declared_versions: BTreeMap<String, u32>,
     fixed_kinds: Vec<(Range<u32>, String)>,
     pub(crate) properties: Vec<Property>,
     pub(crate) description: Bytes,
@@ -81,6 +83,14 @@ impl CreatedShards {
     #[must_use]
     pub fn with_fixed_kinds(self, fixed_kinds: Vec<(Range<u32>, String)>) -> Self {
         Self { fixed_kinds, ..self }
+    }
+
+    /// Declares the machine versions of kinds, so that an older program is noticed on a node that has
+    /// no replica of them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_versions(self, declared_versions: BTreeMap<String, u32>) -> Self {
+        Self { declared_versions, ..self }
     }
 
     /// Sets the names and values that peers must not contradict, most important first, and the

@@ -7,7 +7,6 @@ use coracle_wal::{Disk, Driver, Lsn, Recovery, Wal, patiently};
 
 use crate::client::command_queue::CommandQueue;
 use crate::client::remote::ask_once;
-use crate::core::cluster::differences::Differences;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::event_queue::EventQueue;
 use crate::env::Env;
@@ -67,18 +66,16 @@ pub(crate) async fn snapshot_store<D: Disk>(
     Ok(store)
 }
 
-/// Reads which shards are known to have replicas that differ.
-pub(crate) async fn differences<E: Env>(
-    env: &E,
-    disk: &E::Disk,
+/// Returns the names of the files in the core's directory.
+pub(crate) async fn file_names(
+    disk: &impl Disk,
     config: &CoreConfig,
-) -> Result<Differences, OpenError> {
-    let names = patiently(disk, async || disk.list().await).await.map_err(|source| {
+) -> Result<Vec<String>, OpenError> {
+    patiently(disk, async || disk.list().await).await.map_err(|source| {
         let source =
             snapshot::OpenError { action: "listing", what: "the directory".into(), source };
         OpenError::Snapshots { core: config.core, source }
-    })?;
-    Ok(Differences::open(env.clone(), disk.clone(), &names))
+    })
 }
 
 /// Opens the log, and passes its records to `replay`.

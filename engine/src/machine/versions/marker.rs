@@ -2,9 +2,9 @@
 //!
 //! `docs/log-records.md` and `docs/snapshot-format.md` specify the encodings.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
-use crate::{HistoryId, ShardId, Term};
+use crate::{HistoryId, LogIndex, ShardId, Term};
 
 /// The payload of a no-op entry. Leaders append markers only once all nodes support them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,9 +28,25 @@ pub enum Marker {
     Name(HistoryId, ShardId),
     /// Like `Time` in a shard that has a time, and the machine's data that is due expires.
     Expire(u64),
-    /// Like `Checked`, and a typed machine may use the formats of Coracle 0.4 from here on.
+    /// Like `Checked`, and a typed machine may use the formats of Coracle 0.4 from here on. A
+    /// [step](super::upgrade) may follow it.
     Text,
+    /// The machine applies the step that follows.
+    Step,
+    /// Like `Switch`, but only as the entry right after a trial. It also allows the formats of `Text`,
+    /// and a step may follow it.
+    SwitchAfter {
+        /// The version that takes effect.
+        version: u32,
+        /// The last entry of the state on which the migrations were tried.
+        tried: LogIndex,
+        /// The time of that trial, if the machine uses the time.
+        unix_ms: Option<u64>,
+    },
 }
+
+/// Encodes the absence of a time.
+const NO_TIME: u64 = u64::MAX;
 
 impl Marker {
     /// The first peer protocol version with markers.
@@ -57,12 +73,43 @@ impl Marker {
                 [&[8], &id.0.to_le_bytes()[..], &shard.0.to_le_bytes()].concat().into()
             }
             Self::Expire(now_ms) => [&[9], &now_ms.to_le_bytes()[..]].concat().into(),
+            Self::Step => Bytes::from_static(&[11]),
+            Self::SwitchAfter { version, tried, unix_ms } => {
+                let numbers = [tried.0, unix_ms.unwrap_or(NO_TIME)].map(u64::to_le_bytes);
+                [&[12], &version.to_le_bytes()[..], numbers.as_flattened()].concat().into()
+            }
         }
+    }
+
+    /// Returns the payload with a `step`, which must be empty unless this marker can have one.
+    #[must_use]
+    pub fn with_step(self, step: &[u8]) -> Bytes {
+        if step.is_empty() { self.encode() } else { [&self.encode(), step].concat().into() }
     }
 
     /// Decodes the payload of a no-op. An ordinary no-op is empty, and has no marker.
     #[must_use]
     pub fn decode(payload: &[u8]) -> Option<Self> {
+        Self::split(payload).map(|(marker, _)| marker)
+    }
+
+    /// Like [`Marker::decode`], and also returns the step, which is empty if there is none.
+    #[must_use]
+    pub fn split(payload: &[u8]) -> Option<(Self, &[u8])> {
+        match payload.split_first()? {
+            (10, step) => Some((Self::Text, step)),
+            (11, step) => Some((Self::Step, step)),
+            (12, mut rest) => {
+                let version = rest.try_get_u32_le().ok()?;
+                let tried = LogIndex(rest.try_get_u64_le().ok()?);
+                let unix_ms = Some(rest.try_get_u64_le().ok()?).filter(|it| *it != NO_TIME);
+                Some((Self::SwitchAfter { version, tried, unix_ms }, rest))
+            }
+            _ => Some((Self::without_step(payload)?, &[])),
+        }
+    }
+
+    fn without_step(payload: &[u8]) -> Option<Self> {
         match *payload {
             [1] => Some(Self::Checked),
             [2, a, b, c, d] => Some(Self::Switch(u32::from_le_bytes([a, b, c, d]))),
@@ -76,7 +123,6 @@ impl Marker {
                 Some(marker(id, ShardId(u32::from_le_bytes([a, b, c, d]))))
             }
             [9, ref time @ ..] => Some(Self::Expire(u64::from_le_bytes(time.try_into().ok()?))),
-            [10] => Some(Self::Text),
             _ => None,
         }
     }
@@ -143,6 +189,23 @@ impl InEffect {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn steps_follow_their_markers() {
+        let switch = |unix_ms| Marker::SwitchAfter { version: 2, tried: LogIndex(5), unix_ms };
+        let markers: [(_, &[u8]); 4] = [
+            (Marker::Text, b"\x0astep"),
+            (Marker::Step, b"\x0bstep"),
+            (switch(Some(7)), b"\x0c\x02\0\0\0\x05\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0step"),
+            (switch(None), b"\x0c\x02\0\0\0\x05\0\0\0\0\0\0\0\xff\xff\xff\xff\xff\xff\xff\xffstep"),
+        ];
+        for (marker, bytes) in markers {
+            assert_eq!(marker.with_step(b"step"), bytes);
+            assert_eq!(Marker::split(bytes), Some((marker, &b"step"[..])));
+            assert_eq!(Marker::decode(&bytes[..bytes.len() - 5]), None);
+        }
+        assert_eq!(Marker::decode(b"\x01step"), None);
+    }
 
     #[test]
     fn the_formats_are_stable() {

@@ -2,8 +2,9 @@
 //!
 //! A machine declares its version and the commands that it can read in a [`Schema`]. Each shard has
 //! a version [in effect](in_effect), which starts at 1. Once the programs of all members support a
-//! higher one, the leader appends an entry that switches to it, and every replica migrates its
-//! state at that entry. A replay therefore gives the results of the first run.
+//! higher one, and all shards have passed a rehearsal, the leader appends an entry that switches to
+//! it. Every replica migrates its state at that entry, so a replay gives the results of the first
+//! run.
 //!
 //! A replica is *suspended* when it reaches a version, a command or a snapshot that its program
 //! cannot read. It keeps storing entries and voting, but applies nothing, serves nothing and hands

@@ -154,6 +154,14 @@ impl Schema {
         self.typed.is_some()
     }
 
+    pub(crate) fn first_step(&self) -> Option<Bytes> {
+        self.typed.as_ref()?.first_step()
+    }
+
+    pub(crate) fn event_check(&self) -> Option<EventCheck> {
+        self.typed.as_ref()?.event_check()
+    }
+
     /// Returns the digest of a command, unless its bytes can be compared.
     pub(crate) fn digest_of(&self, command: &[u8]) -> Option<u64> {
         self.typed.as_ref().map(|typed| typed.digest(command).0)
@@ -184,6 +192,7 @@ impl Schema {
         let Some(inner) = self.check else { return self };
         let check = move |buffer: &Bytes, entry: &[u8]| match header_bytes(entry) {
             Some(bytes) => inner(buffer, &entry[bytes..]),
+            None if super::scope::is_timer() => inner(buffer, entry),
             None => unwrap(&buffer.slice_ref(entry))?.map_or(Ok(1), |it| inner(&it, &it)),
         };
         Self { check: Some(Arc::new(check)), ..self }

@@ -95,6 +95,18 @@ pub(crate) fn take_findings() -> Vec<Finding> {
     FINDINGS.take()
 }
 
+/// Runs `code`, which must not panic, and keeps its findings from the replica. Fails if it has found
+/// unreadable data.
+pub(crate) fn without_findings<T>(code: impl FnOnce() -> T) -> Result<T, String> {
+    let earlier = take_findings();
+    let result = code();
+    HAS_FINDINGS.set(!earlier.is_empty());
+    match FINDINGS.replace(earlier).pop() {
+        Some(Finding::Unreadable(reason)) => Err(reason),
+        _ => Ok(result),
+    }
+}
+
 /// Returns true if the current call has found data that it cannot read.
 #[inline]
 #[must_use]

@@ -1,5 +1,7 @@
 //! The frame in which replicas exchange the versions and digests of their state machines.
 
+use std::collections::BTreeMap;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::limits::MACHINE_NOTES_PER_FRAME_MAX;
@@ -44,9 +46,70 @@ pub(crate) enum Topic {
     /// Asks the leader whether the sender may give up its vote in order to be rebuilt.
     RebuildRequest,
     RebuildPermit,
+    /// The sender has applied a step of an upgrade, and all entries up to this one.
+    StepApplied(LogIndex),
+    /// Asks how far the receiver's whole node is from a switch. The note's shard and version are 0.
+    BarrierQuery {
+        poll: u32,
+        repeats_trials: bool,
+    },
+    /// One of the `count` facts of the reply. It is about the note's version of the kind with this
+    /// hash, and the note's shard is an example.
+    BarrierFact {
+        poll: u32,
+        count: u16,
+        kind: u64,
+        standing: Standing,
+    },
+}
+
+/// What a node reports about one version of one kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Standing {
+    /// Every node with the same program has this version.
+    Declared = 0,
+    /// The way back from this version has ended.
+    Final = 1,
+    /// A replica has no data to rehearse with.
+    Unused = 2,
+    /// A replica has passed, or is excluded.
+    Passed = 3,
+    /// A replica has passed, and is repeating its trial.
+    Stale = 4,
+    Rehearsing = 5,
+    Failed = 6,
+    /// A replica is suspended or stopped, or did not start.
+    Unusable = 7,
+}
+
+/// The facts of a core or a node: the hash of a kind's name, a version and its standing, each with a
+/// shard as an example. Version 0 stands for a replica that holds up the switches of all kinds.
+pub(crate) type Standings = BTreeMap<(u64, u32, Standing), ShardId>;
+
+impl Standing {
+    const ALL: [Self; 8] = [
+        Self::Declared,
+        Self::Final,
+        Self::Unused,
+        Self::Passed,
+        Self::Stale,
+        Self::Rehearsing,
+        Self::Failed,
+        Self::Unusable,
+    ];
 }
 
 impl Topic {
+    /// Returns the first peer protocol version with this topic.
+    pub(crate) fn since(self) -> u8 {
+        match self {
+            Self::StepApplied(_) | Self::BarrierQuery { .. } | Self::BarrierFact { .. } => {
+                Marker::ALL_SINCE
+            }
+            _ => Marker::SINCE,
+        }
+    }
+
     /// Drops a digest that cannot be compared over a connection with this `protocol`. Coracle 0.3
     /// hashes the rows and timers of a typed machine as bytes.
     pub(crate) fn comparable(self, schema: &Schema, protocol: u8) -> Self {
@@ -71,6 +134,13 @@ pub(super) fn encode(notes: &[Note], out: &mut BytesMut) {
             Topic::Odd(index, node) => (7, index.0, node.0),
             Topic::RebuildRequest => (8, 0, 0),
             Topic::RebuildPermit => (9, 0, 0),
+            Topic::StepApplied(index) => (10, index.0, 0),
+            Topic::BarrierQuery { poll, repeats_trials } => {
+                (11, poll.into(), repeats_trials.into())
+            }
+            Topic::BarrierFact { poll, count, kind, standing } => {
+                (12, u64::from(poll) | u64::from(count) << 32 | (standing as u64) << 48, kind)
+            }
         };
         out.put_u16_le(kind);
         out.put_u32_le(note.shard.0);
@@ -94,6 +164,15 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<MachineNotes, Problem> {
             (7, index, node) => Topic::Odd(LogIndex(index), NodeId(node)),
             (8, 0, 0) => Topic::RebuildRequest,
             (9, 0, 0) => Topic::RebuildPermit,
+            (10, index, 0) => Topic::StepApplied(LogIndex(index)),
+            (11, poll @ ..=0xFFFF_FFFF, repeats @ (0 | 1)) => {
+                Topic::BarrierQuery { poll: poll as u32, repeats_trials: repeats == 1 }
+            }
+            (12, number, kind) if number >> 48 < Standing::ALL.len() as u64 => {
+                let (poll, count) = (number as u32, (number >> 32) as u16);
+                let standing = Standing::ALL[(number >> 48) as usize];
+                Topic::BarrierFact { poll, count, kind, standing }
+            }
             _ => return Err(Problem("an invalid note about a state machine")),
         };
         notes.push(Note { shard, version, topic });
@@ -128,10 +207,24 @@ mod tests {
             Topic::RebuildRequest,
             Topic::RebuildPermit,
         ];
+        assert_encoding(topics, include_str!("../../../testdata/wire/v8-machines.txt"));
+    }
+
+    #[test]
+    fn the_notes_of_upgrades_match_the_golden_file() {
+        let topics = [
+            Topic::StepApplied(LogIndex(0x0304)),
+            Topic::BarrierQuery { poll: 9, repeats_trials: true },
+            Topic::BarrierFact { poll: 9, count: 3, kind: 0x0506, standing: Standing::Failed },
+        ];
+        assert_encoding(topics, include_str!("../../../testdata/wire/v9-upgrades.txt"));
+        assert_eq!(Standing::ALL.map(|it| it as u8), [0, 1, 2, 3, 4, 5, 6, 7]);
+    }
+
+    fn assert_encoding<const N: usize>(topics: [Topic; N], golden: &str) {
         let notes = topics.map(|topic| Note { shard: ShardId(0x0A0B), version: 2, topic });
         let mut bytes = BytesMut::new();
         encode(&notes, &mut bytes);
-        let golden = include_str!("../../../testdata/wire/v8-machines.txt");
         assert_eq!(format!("{bytes:x}"), golden.split_whitespace().collect::<String>());
         let bytes = bytes.freeze();
         assert!(decode(bytes.slice(..bytes.len() - 1)).is_err());

@@ -41,7 +41,10 @@ pub fn text(shard: ShardId, entry: &StoredEntry<'_>) -> String {
             Some(Marker::Checked | Marker::Text) => {
                 "the leader checks the commands that follow".to_owned()
             }
-            Some(Marker::Switch(version)) => format!("machine version {version} takes effect"),
+            Some(Marker::Step) => "a step of an upgrade".to_owned(),
+            Some(Marker::Switch(version) | Marker::SwitchAfter { version, .. }) => {
+                format!("machine version {version} takes effect")
+            }
             Some(Marker::Verify) => "the replicas compare their states".to_owned(),
             Some(Marker::Time(now_ms)) => format!("the time is {now_ms} ms since 1970"),
             Some(Marker::Fire(now_ms)) => {

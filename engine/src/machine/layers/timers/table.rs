@@ -75,6 +75,11 @@ impl TimerTable {
         self.timers.iter().map(|(id, timer)| (*id, timer.clone())).collect()
     }
 
+    /// Iterates over the timers with a lower id than `end`, highest first.
+    pub(crate) fn below(&self, end: TimerId) -> impl Iterator<Item = (TimerId, &Timer)> {
+        self.timers.range(..end).rev().map(|(id, timer)| (*id, timer))
+    }
+
     /// Adds a timer without checking the limits.
     pub(crate) fn insert(&mut self, id: TimerId, timer: Timer) {
         self.bytes += timer.cost();

@@ -1,0 +1,232 @@
+//! The applier's part in an [upgrade](crate::versions::upgrade): it applies steps and switches, and
+//! rehearses a switch in bounded pieces.
+//!
+//! A rehearsal reads the machine's data, the timers and the events, and then tries the migrations.
+//! It changes no replicated state. A panic or unreadable data only fails it. An error of the
+//! machine's files has the same effect as in any other call.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::{Applier, Journal, MachineState};
+use crate::LogIndex;
+use crate::limits::{REHEARSAL_PIECE_BYTES, REHEARSAL_READS_PER_JOB};
+use crate::machine::durable::MachineError;
+use crate::machine::layers::timers::{TimerId, TimerTable};
+use crate::machine::panics::contain_request;
+use crate::machine::versions::scope::{self, Scope};
+use crate::machine::versions::upgrade::{Answer, Request};
+use crate::machine::versions::{InEffect, unreadable};
+
+/// Whether the machine has unfinished work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Steps {
+    None,
+    /// It has applied a step, and has not been asked since.
+    Unknown,
+    Due,
+}
+
+/// A bounded piece of work that changes no replicated state.
+#[derive(Clone, Debug)]
+pub(crate) enum Task {
+    Rehearse(Cursor, Trial),
+    NextStep,
+}
+
+/// The place at which a rehearsal continues.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Cursor {
+    Data {
+        from_start: bool,
+    },
+    /// The timers below this id. Descending keeps new timers from prolonging the rehearsal.
+    Timers(TimerId),
+    ClientTimers(TimerId),
+    Events(Range<LogIndex>),
+    Trial,
+}
+
+/// The switch that a trial stands for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Trial {
+    pub(crate) target: u32,
+    /// The last applied entry. The migrations see the next index.
+    pub(crate) after: LogIndex,
+    pub(crate) unix_ms: Option<u64>,
+}
+
+/// The result of a [`Task`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Found {
+    More(Cursor),
+    Failed(String),
+    /// The trial has passed. The switch must carry this step, which may be empty.
+    Passed(Trial, Bytes),
+    /// The trial has passed, but this step and its successors must precede the switch.
+    Unprepared(Trial, Bytes),
+    NextStep(Option<Bytes>),
+}
+
+const ALL_TIMERS: TimerId = TimerId(u64::MAX);
+
+/// Changing the state.
+impl<S: MachineState, J: Journal> Applier<S, J> {
+    pub(super) fn apply_step(&mut self, index: LogIndex, step: &[u8]) -> Result<(), MachineError> {
+        self.state.serve_upgrade(Request::Apply { index, step }).map(drop)
+    }
+
+    /// Applies `step` unless it is empty, and migrates the state to each version up to `target`.
+    pub(super) fn switch(
+        &mut self,
+        index: LogIndex,
+        target: u32,
+        step: &[u8],
+    ) -> Result<(), MachineError> {
+        if let Some(reason) = self.schema.lacks(target) {
+            unreadable(index, &reason);
+            self.in_effect.version = target;
+        } else if !step.is_empty() {
+            self.apply_step(index, step)?;
+        }
+        scope::SWITCHED_AT.set(index);
+        self.with_effects(|this| {
+            while this.in_effect.version < target && !scope::has_unreadable() {
+                let next = InEffect { version: this.in_effect.version + 1, ..this.in_effect };
+                Scope::update(next);
+                this.state.migrate(next.version)?;
+                this.in_effect = next;
+            }
+            Ok(())
+        })?;
+        self.review();
+        Ok(())
+    }
+
+    /// Asks the machine again for its schema and its unfinished work, which depend on its state.
+    pub(crate) fn review(&mut self) {
+        if !scope::has_unreadable() {
+            (self.schema, self.steps) = (self.describe(), Steps::Unknown);
+            // After an error, a task asks again and reports it.
+            let _ = self.next_step();
+        }
+    }
+}
+
+/// Running tasks.
+impl<S: MachineState, J: Journal> Applier<S, J> {
+    pub(crate) fn run_task(&mut self, task: Task) -> Result<Found, MachineError> {
+        let Task::Rehearse(cursor, trial) = task else {
+            return self.next_step().map(Found::NextStep);
+        };
+        let rehearse = || contain_request("rehearsal", || self.rehearse(cursor, trial));
+        scope::without_findings(rehearse).flatten().unwrap_or_else(|it| Ok(Found::Failed(it)))
+    }
+
+    fn next_step(&mut self) -> Result<Option<Bytes>, MachineError> {
+        let step = match self.state.serve_upgrade(Request::NextStep)? {
+            Answer::Step(step) => Some(step),
+            _ => None,
+        };
+        self.steps = if step.is_some() { Steps::Due } else { Steps::None };
+        Ok(step)
+    }
+
+    /// Does at most one piece of each phase, so that a small shard needs only one task.
+    fn rehearse(&mut self, mut cursor: Cursor, trial: Trial) -> Result<Found, MachineError> {
+        loop {
+            let services = self.services.as_deref();
+            let (found, next) = match cursor {
+                Cursor::Data { from_start } => {
+                    (self.read_data(from_start)?, Cursor::Timers(ALL_TIMERS))
+                }
+                Cursor::Timers(below) => {
+                    let timers = services.and_then(|it| it.timers());
+                    let found = self.check_timers(timers, below, Cursor::Timers);
+                    (found, Cursor::ClientTimers(ALL_TIMERS))
+                }
+                Cursor::ClientTimers(below) => {
+                    let timers = self.client_timers.as_ref().map(|it| &it.table);
+                    let end = services.and_then(|it| it.events()).map(|feed| feed.end());
+                    let found = self.check_timers(timers, below, Cursor::ClientTimers);
+                    (found, Cursor::Events(LogIndex(0)..end.unwrap_or_default()))
+                }
+                Cursor::Events(range) => (self.check_events(range)?, Cursor::Trial),
+                Cursor::Trial => return self.try_switch(trial),
+            };
+            match found {
+                Some(found) => return Ok(found),
+                None => cursor = next,
+            }
+        }
+    }
+
+    /// Returns `None` once this phase has passed, as the next two methods do.
+    fn read_data(&mut self, from_start: bool) -> Result<Option<Found>, MachineError> {
+        for nth in 0..if J::IS_ON_DISK { REHEARSAL_READS_PER_JOB } else { 1 } {
+            match self.state.serve_upgrade(Request::Read { from_start: from_start && nth == 0 })? {
+                Answer::More => {}
+                Answer::Failed(reason) => return Ok(Some(Found::Failed(reason))),
+                _ => return Ok(None),
+            }
+        }
+        Ok(Some(Found::More(Cursor::Data { from_start: false })))
+    }
+
+    fn check_timers(
+        &self,
+        timers: Option<&TimerTable>,
+        below: TimerId,
+        cursor: fn(TimerId) -> Cursor,
+    ) -> Option<Found> {
+        // Other machines may have commands for their timers that the check keeps from clients.
+        let timers = timers.filter(|_| self.schema.is_typed())?;
+        let (schema, mut bytes) = (self.state.schema(), 0);
+        for (id, timer) in timers.below(below) {
+            if let Err(reason) = scope::as_timer(|| schema.version_of(&timer.payload)) {
+                let reason = format!("the command of timer {id} cannot be read: {reason}");
+                return Some(Found::Failed(reason));
+            }
+            bytes += timer.cost();
+            if bytes >= REHEARSAL_PIECE_BYTES as u64 {
+                return Some(Found::More(cursor(id)));
+            }
+        }
+        None
+    }
+
+    fn check_events(&self, range: Range<LogIndex>) -> Result<Option<Found>, MachineError> {
+        let feed = self.services.as_ref().and_then(|services| services.events());
+        let Some((feed, check)) = feed.zip(self.schema.event_check()) else { return Ok(None) };
+        let Some(events) = feed.read_from(range.start, REHEARSAL_PIECE_BYTES)? else {
+            return Ok(None);
+        };
+        for (index, event) in events.slices() {
+            if let Err(reason) = check(event) {
+                return Ok(Some(Found::Failed(format!("event {index} cannot be read: {reason}"))));
+            }
+        }
+        let rest = events.next_index()..range.end;
+        Ok((!rest.is_empty()).then_some(Found::More(Cursor::Events(rest))))
+    }
+
+    fn try_switch(&mut self, trial: Trial) -> Result<Found, MachineError> {
+        let (target, index) = (trial.target, trial.after.next());
+        let mut unused = None;
+        let services = match &mut self.services {
+            Some(services) => services,
+            None => unused.insert(Self::unused_services(None)),
+        };
+        scope::SWITCHED_AT.set(index);
+        let scope = Scope::new(InEffect { allows_text: true, ..self.in_effect });
+        let ask = || scope.run(|| self.state.serve_upgrade(Request::Try { target, index }));
+        let answer = services.without_effects(trial.unix_ms, || contain_request("migrate", ask));
+        Ok(match answer.unwrap_or_else(|panic| Ok(Answer::Failed(panic)))? {
+            Answer::Failed(reason) => Found::Failed(reason),
+            Answer::Step(step) => Found::Unprepared(trial, step),
+            Answer::Switch(step) => Found::Passed(trial, step),
+            Answer::Done | Answer::More => Found::Passed(trial, Bytes::new()),
+        })
+    }
+}

@@ -1,0 +1,101 @@
+//! [`Reporter`]: tells the [barrier](super::barrier) how far a core's replicas are from a switch.
+//!
+//! The size of a report depends on the number of kinds, and not on that of shards.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::ShardId;
+use crate::core::cluster::exclusions::Exclusions;
+use crate::core::config::CoreConfig;
+use crate::core::leadership::hints::LeaderHints;
+use crate::core::lifecycle::created::LifecycleState;
+use crate::core::replicas::ReplicaSet;
+use crate::env::Env;
+use crate::machine::digests::Digest;
+use crate::replica::Replica;
+use crate::transport::wire::{Standing, Standings};
+
+/// Returns the number that stands for a kind in a report.
+pub(crate) fn kind_id(name: &str) -> u64 {
+    Digest::of(name).0
+}
+
+pub(crate) struct Reporter<E: Env> {
+    pub(crate) exclusions: Rc<Exclusions<E::Disk>>,
+    /// The last report, and its end. All cores of the cluster may ask at about the same time.
+    cached: (Standings, Duration),
+    /// Until then, a poll that asks for new trials belongs to the attempt that has caused the last ones.
+    attempt_until: Duration,
+}
+
+impl<E: Env> Reporter<E> {
+    pub(crate) fn new(exclusions: Rc<Exclusions<E::Disk>>) -> Self {
+        Self { exclusions, cached: Default::default(), attempt_until: Duration::ZERO }
+    }
+
+    /// Has the changed replicas repeat their trials, once for each attempt to open the barrier.
+    pub(crate) fn repeat_trials(
+        &mut self,
+        config: &CoreConfig,
+        replicas: &mut [Replica],
+        now: Duration,
+    ) {
+        if now >= std::mem::replace(&mut self.attempt_until, now + 2 * config.election_timeout) {
+            replicas.iter_mut().for_each(Replica::repeat_trial);
+            self.cached.1 = now;
+        }
+    }
+
+    pub(crate) fn report(
+        &mut self,
+        config: &CoreConfig,
+        replicas: &ReplicaSet<E>,
+        (lifecycle, hints): (&LifecycleState, &LeaderHints),
+        now: Duration,
+    ) -> Standings {
+        if now < self.cached.1 {
+            return self.cached.0.clone();
+        }
+        let (shards, mut facts) = (&lifecycle.shards, Standings::new());
+        for (kind, version) in &shards.declared_versions {
+            facts.insert((kind_id(kind), *version, Standing::Declared), ShardId(0));
+        }
+        let stays = |shard| shard != ShardId::CATALOG && !lifecycle.ending.contains(&shard);
+        for replica in replicas.iter().filter(|it| stays(it.id)) {
+            let (shard, machine) = (replica.id, replica.machine());
+            let (name, version) = (shards.kind_of(shard), machine.supported_version());
+            let kind = kind_id(name);
+            let mut add = |version, it| _ = facts.entry((kind, version, it)).or_insert(shard);
+            // A machine that has failed to open has not told its version.
+            let is_known = version > 1 || machine.check_running().is_ok();
+            // Parameters may select another machine, which not all nodes have a replica of.
+            if is_known && shards.definition(shard).is_none_or(|it| it.parameters.is_empty()) {
+                add(version, Standing::Declared);
+            }
+            if !replica.raft.configuration().is_member(config.node)
+                || replica.raft.is_freed()
+                || hints.is_excluded_from(shard)
+            {
+                continue;
+            }
+            let known = is_known.then_some(version).or(shards.declared_versions.get(name).copied());
+            let rises_to = if machine.is_ahead() { version } else { 0 };
+            match replica.standing() {
+                None => {}
+                Some(_) if self.exclusions.contains(shard, known) => {
+                    add(rises_to, Standing::Passed)
+                }
+                Some(standing) => add(rises_to, standing),
+            }
+        }
+        for &shard in replicas.failed.reasons.keys().filter(|shard| stays(**shard)) {
+            let name = shards.kind_of(shard);
+            if !self.exclusions.contains(shard, shards.declared_versions.get(name).copied()) {
+                facts.entry((kind_id(name), 0, Standing::Unusable)).or_insert(shard);
+            }
+        }
+        self.cached = (facts.clone(), now + config.heartbeat_interval / 4);
+        facts
+    }
+}

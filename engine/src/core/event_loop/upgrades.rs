@@ -1,0 +1,145 @@
+//! Connects the parts of a [`Core`] that take shards to a new [machine version](crate::versions).
+//!
+//! | part | job |
+//! |---|---|
+//! | `replica/upgrade.rs` | rehearses, and appends steps and the switch |
+//! | `replica/pacer.rs` | leaves most of the core's time to clients |
+//! | `cluster/surveys.rs` | decides when a shard switches |
+//! | `cluster/barrier.rs` | finds out whether the whole cluster has rehearsed |
+
+use futures_channel::oneshot;
+
+use super::Core;
+use crate::ShardId;
+use crate::client::metrics::{CoreMetrics, MachineIssue};
+use crate::client::settings::SettingError;
+use crate::core::cluster::standings::kind_id;
+use crate::core::cluster::surveys::Surveys;
+use crate::env::Env;
+use crate::limits::{MACHINE_ISSUES_MAX, REHEARSALS_MAX};
+use crate::transport::wire::{Standings, Topic};
+
+impl<E: Env> Core<E> {
+    pub(super) fn surveys(&mut self) -> Surveys<'_, E> {
+        let Self { surveys: state, env, config, replicas, peers, .. } = self;
+        Surveys { state, replicas, peers, config, shards: &self.lifecycle.shards, now: env.now() }
+    }
+
+    /// Asks for the members' machine versions, if this replica leads and has a newer one.
+    pub(super) fn survey_versions(&mut self, slot: usize) {
+        if self.replicas[slot].wants_switch() {
+            self.surveys().begin(slot);
+            self.peers.flush_notes();
+        }
+    }
+
+    fn has_stopped_upgrades(&self) -> bool {
+        self.log.failed || self.commands.stop.is_cancelled()
+    }
+
+    /// Continues the upgrade of a replica that is being visited.
+    #[cold]
+    pub(super) fn advance_upgrade(&mut self, slot: usize) {
+        if self.has_stopped_upgrades() {
+            return;
+        }
+        let (room, now) = (self.room_for(slot), self.env.now());
+        self.replicas.pacer().note_work(self.counters.applied + self.counters.queries, now);
+        let needs = self.replicas[slot].advance_upgrade(room);
+        let replica = &self.replicas[slot];
+        if needs.snapshot {
+            replica.request_flush();
+            self.snapshots.scheduler.want(replica.id, now);
+        }
+        if needs.report
+            && let Some(leader) = replica.raft.leader().filter(|it| *it != self.config.node)
+        {
+            self.peers.send_note(leader, replica, Topic::StepApplied(replica.applied()));
+            self.peers.flush_notes();
+        }
+        if needs.release {
+            self.note_final(slot, replica.machine().supported_version());
+        }
+        if needs.visit {
+            self.replicas.touch(slot);
+        }
+    }
+
+    /// Records that a replica can no longer go back from `version`.
+    pub(super) fn note_final(&mut self, slot: usize, version: u32) {
+        let kind = kind_id(self.lifecycle.shards.kind_of(self.replicas[slot].id));
+        self.surveys.barrier.note_final((kind, version));
+    }
+
+    /// Continues the surveys and the replicas whose wait is over. Called after each turn.
+    #[cold]
+    pub(super) fn resume_upgrades(&mut self) {
+        if self.has_stopped_upgrades() {
+            return;
+        }
+        let Self { env, config, peers, events, .. } = self;
+        let now = env.now();
+        self.replicas.pacer().note_work(self.counters.applied + self.counters.queries, now);
+        if self.surveys.barrier.advance(env, config, peers, events) {
+            self.surveys.reconsider_all();
+        }
+        self.surveys().resume();
+        for _ in 0..REHEARSALS_MAX {
+            let due = std::iter::from_fn(|| self.replicas.pacer().next_due(now))
+                .find_map(|shard| self.replicas.running(shard));
+            let Some(slot) = due else { break };
+            self.replicas.touch(slot);
+        }
+        if let Some(pause) = self.replicas.pacer().take_wakeup(now) {
+            let (env, arrived) = (self.env.clone(), self.events.arrived.clone());
+            self.env.spawn(async move {
+                env.sleep(pause).await;
+                arrived.set();
+            });
+        }
+    }
+
+    pub(super) fn report_standings(&mut self, repeats_trials: bool) -> Standings {
+        let Self { env, config, standings, replicas, lifecycle, leader_hints, .. } = self;
+        if repeats_trials {
+            standings.repeat_trials(config, replicas, env.now());
+        }
+        let mut facts = standings.report(config, replicas, (lifecycle, leader_hints), env.now());
+        self.surveys.barrier.add_finals(&mut facts);
+        facts
+    }
+
+    pub(super) fn exclude(
+        &self,
+        shards: Vec<ShardId>,
+        version: Option<u32>,
+        answer: oneshot::Sender<Result<(), SettingError>>,
+    ) {
+        let directory = &self.lifecycle.shards.directory;
+        let exists = |shard| self.replicas.hosts(shard) || directory.get(shard).is_some();
+        let stored = self.standings.exclusions.set(shards, version, exists);
+        self.env.spawn(async move { drop(answer.send(stored.await)) });
+    }
+
+    pub(super) fn add_upgrade_metrics(&self, metrics: &mut CoreMetrics) {
+        metrics.upgrade_wait = self.surveys.wait(&self.replicas);
+        let mut failures = Vec::new();
+        for it in metrics.shards.iter_mut().filter(|it| it.machine_version > it.version_in_effect) {
+            it.is_excluded = self.standings.exclusions.contains(it.shard, Some(it.machine_version));
+            let slot = self.replicas.slot_of(it.shard);
+            let reason = slot.and_then(|slot| self.replicas[slot].rehearsal_failure());
+            failures.extend(reason.map(|why| (it.is_excluded, it.shard, it.machine_version, why)));
+        }
+        // Excluded shards must not hide those that still hold up the others.
+        failures.sort_unstable();
+        for (is_excluded, shard, version, reason) in failures.into_iter().take(MACHINE_ISSUES_MAX) {
+            let reason = reason.to_owned();
+            metrics.machine_issues.push(MachineIssue::RehearsalFailed {
+                shard,
+                version,
+                reason,
+                is_excluded,
+            });
+        }
+    }
+}

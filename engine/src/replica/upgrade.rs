@@ -1,0 +1,556 @@
+//! A replica's part in an [upgrade](crate::versions::upgrade): its rehearsal, and a leader's steps
+//! and switch. None of this state is stored, because the machine knows its unfinished work.
+//!
+//! # Rehearsing
+//! Every replica whose program is ahead rehearses by itself, once it has replayed its log.
+//!
+//! ```text
+//! waiting -> reading -> passed <-> stale: the barrier asks for another trial
+//!    ^          |                    |
+//!    +------ failed <----------------+   repeated after a pause, once the shard has changed
+//! ```
+//!
+//! # Switching
+//! A survey (`core/cluster/surveys.rs`) starts the switch. The leader holds proposals and timers,
+//! applies its whole log, and repeats the trial.
+//!
+//! | the trial | result |
+//! |---|---|
+//! | passes | the switch is the next entry, and writes go on once it is applied |
+//! | asks for a step | writes go on, and a survey tries again after the last step |
+//! | fails | writes go on at the old version |
+//! | is overtaken by another entry | writes go on, and a later survey tries again |
+//!
+//! # Steps
+//! A leader has one step in flight. Steps are small, so Raft's flow control would not notice a
+//! follower that applies them too slowly. Followers therefore report the steps that they apply.
+
+use std::cell::RefMut;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Replica;
+use super::hook::Room;
+use super::pacer::Pacer;
+use crate::apply::upgrade::{Cursor, Found, Steps, Task, Trial};
+use crate::client::metrics::UpgradeState;
+use crate::limits::{
+    LAST_STEPS_PER_SNAPSHOT, REHEARSAL_PAUSE_TIMEOUTS_MAX, REHEARSAL_REASON_BYTES_MAX, STEPS_AHEAD,
+    STEPS_PER_SNAPSHOT,
+};
+use crate::machine::versions::Marker;
+use crate::raft::{EntryKind, EntryRun};
+use crate::task::permits::Permit;
+use crate::transport::wire::Standing;
+use crate::{LogIndex, NodeId, Term};
+
+/// The state of a replica whose program is ahead, or whose machine has unfinished work.
+#[derive(Default)]
+pub(super) struct Upgrade {
+    /// The version in effect that `rehearsal` and `failure` belong to.
+    version: u32,
+    rehearsal: Rehearsal,
+    /// The last reason and pause, until a trial passes.
+    failure: Option<(String, Duration)>,
+    call: Call,
+    lead: Lead,
+    /// The steps that were applied since the last request for a snapshot.
+    unsaved_steps: u32,
+    last_step_at: Duration,
+    /// The last alarm that was set.
+    alarm: Duration,
+    needs: Needs,
+}
+
+#[derive(Default)]
+enum Rehearsal {
+    #[default]
+    Waiting,
+    Reading {
+        cursor: Cursor,
+        began: Duration,
+        _permit: Permit,
+    },
+    Passed {
+        at: LogIndex,
+    },
+    Stale,
+    Failed {
+        at: LogIndex,
+        retry_at: Duration,
+    },
+}
+
+/// The progress of a task. Only a durable machine has the states in the middle.
+#[derive(Default)]
+enum Call {
+    #[default]
+    None,
+    Queued {
+        task: Task,
+        has_yielded: bool,
+    },
+    Running,
+    Done(Found),
+}
+
+/// The state that ends with a leader's term.
+#[derive(Default)]
+struct Lead {
+    term: Option<Term>,
+    switch: Option<Switch>,
+    /// The last step or switch that it has appended.
+    appended: LogIndex,
+    /// Whether that step is the first one towards the program's version.
+    is_first_step: bool,
+    next_step: Option<Bytes>,
+    steps: u32,
+    /// The indexes of two recent steps that are [`STEPS_AHEAD`] apart.
+    milestones: [LogIndex; 2],
+    /// A follower that has not reached the older one, and when it counts as gone.
+    laggard: Option<(NodeId, Duration)>,
+}
+
+/// A switch for which writes wait.
+struct Switch {
+    target: u32,
+    /// `None` for an unused shard.
+    permit: Option<Permit>,
+    is_appended: bool,
+}
+
+/// What the core must do after [`Replica::advance_upgrade`].
+#[derive(Debug, Default)]
+pub(crate) struct Needs {
+    pub(crate) visit: bool,
+    pub(crate) snapshot: bool,
+    /// The leader is to learn that steps were applied.
+    pub(crate) report: bool,
+    /// The barrier is to learn that a step has ended the way back.
+    pub(crate) release: bool,
+}
+
+#[inline]
+pub(super) fn is_step(run: &EntryRun) -> bool {
+    run.kind() == EntryKind::Noop
+        && run.as_entry().and_then(|it| Marker::decode(&it.payload)) == Some(Marker::Step)
+}
+
+/// The calls of surveys, the barrier and metrics.
+impl Replica {
+    /// Returns true if the shard has had neither a command nor a switch.
+    pub(crate) fn is_unused(&self) -> bool {
+        let log = self.raft.log();
+        // Of the entries that are only on disk, the first of each term is known to be empty.
+        let starts_term = |index: LogIndex| {
+            index.0 == 1
+                || index > log.base_index() && log.term_at(index.prev()) != log.term_at(index)
+        };
+        self.machine.version_in_effect() == 1
+            && (1..log.first_in_memory().0).map(LogIndex).all(starts_term)
+            && !self.has_command_in_memory()
+    }
+
+    pub(crate) fn has_command_in_memory(&self) -> bool {
+        let log = self.raft.log();
+        log.runs(log.first_in_memory(), log.last_index()).any(|it| it.kind() == EntryKind::Normal)
+    }
+
+    /// Returns how far this replica is from a switch, or `None` if it serves at its program's version.
+    pub(crate) fn standing(&self) -> Option<Standing> {
+        if self.out_of_service().is_some() || self.refuses || self.machine.check_running().is_err()
+        {
+            return Some(Standing::Unusable);
+        } else if !self.machine.is_ahead() {
+            return (!self.has_replayed()).then_some(Standing::Rehearsing);
+        }
+        Some(match self.upgrade.as_ref().map(|it| &it.rehearsal) {
+            _ if self.rehearsal_failure().is_some() => Standing::Failed,
+            _ if self.is_unused() => Standing::Unused,
+            Some(Rehearsal::Passed { .. }) => Standing::Passed,
+            Some(Rehearsal::Stale) => Standing::Stale,
+            _ => Standing::Rehearsing,
+        })
+    }
+
+    pub(crate) fn upgrade_state(&self) -> UpgradeState {
+        match self.machine.is_ahead().then(|| self.standing()).flatten() {
+            Some(Standing::Failed) => UpgradeState::Failed,
+            _ if self.machine.steps() != Steps::None => UpgradeState::Working,
+            None => UpgradeState::None,
+            Some(Standing::Unused | Standing::Passed | Standing::Stale) => UpgradeState::Passed,
+            Some(_) => UpgradeState::Rehearsing,
+        }
+    }
+
+    pub(crate) fn rehearsal_failure(&self) -> Option<&str> {
+        self.upgrade.as_ref()?.failure.as_ref().map(|(reason, _)| &**reason)
+    }
+
+    /// Asks for another trial, if the shard has changed since it passed.
+    pub(crate) fn repeat_trial(&mut self) {
+        if let Some(upgrade) = &mut self.upgrade
+            && matches!(upgrade.rehearsal, Rehearsal::Passed { at } if at != self.applied)
+        {
+            upgrade.rehearsal = Rehearsal::Stale;
+            self.pacer().set_alarm(self.id, Duration::ZERO);
+        }
+    }
+
+    /// Returns true if a step or a switch is in flight or due.
+    pub(crate) fn has_steps(&self) -> bool {
+        self.machine.steps() != Steps::None
+            || self.upgrade.as_ref().is_some_and(|it| it.lead.appended > self.applied)
+    }
+
+    #[inline]
+    pub(crate) fn is_switching(&self) -> bool {
+        self.upgrade.as_ref().is_some_and(|it| it.lead.switch.is_some())
+    }
+
+    /// Holds the writes of this leader for a switch. Only an unused shard needs no `permit`.
+    pub(crate) fn begin_switch(&mut self, target: u32, permit: Option<Permit>) {
+        let switch = Some(Switch { target, permit, is_appended: false });
+        self.upgrade.get_or_insert_default().lead =
+            Lead { term: self.hook_term(), switch, ..Lead::default() };
+    }
+
+    /// Handles the report of a follower that has applied a step. Returns true if that ends a wait.
+    pub(crate) fn on_step_report(&mut self, from: NodeId, applied: LogIndex) -> bool {
+        let until = self.now() + self.raft.config().election_timeout;
+        let Some(Upgrade { lead, .. }) = self.upgrade.as_deref_mut() else { return false };
+        if applied < lead.milestones[0] {
+            lead.laggard = Some((from, until));
+            return false;
+        }
+        lead.laggard.take_if(|(node, _)| *node == from).is_some()
+    }
+}
+
+/// The work of a visit.
+impl Replica {
+    #[inline]
+    pub(crate) fn is_upgrading(&self) -> bool {
+        self.upgrade.is_some() || self.machine.is_ahead() || self.machine.steps() != Steps::None
+    }
+
+    /// Does at most one task, and appends at most one step or switch.
+    #[cold]
+    pub(crate) fn advance_upgrade(&mut self, room: Room) -> Needs {
+        if !self.has_state() || self.applied == LogIndex(0) {
+            self.upgrade = None;
+            return Needs::default();
+        }
+        let mut upgrade = self.upgrade.take().unwrap_or_default();
+        let now = self.now();
+        self.drop_outdated(&mut upgrade);
+        self.take_result(&mut upgrade, room);
+        self.append_step(&mut upgrade, room, now);
+        if matches!(upgrade.call, Call::None)
+            && let Some(task) = self.next_task(&mut upgrade, room, now)
+        {
+            if self.durable.is_some() {
+                upgrade.call = Call::Queued { task, has_yielded: false };
+            } else if let Ok(found) = self.machine.run_task(task) {
+                self.pacer().charge(now, self.now());
+                (upgrade.call, upgrade.needs.visit) = (Call::Done(found), true);
+                self.take_result(&mut upgrade, room);
+            }
+        }
+        let has_steps = self.machine.steps() != Steps::None;
+        let unsaved_max = if has_steps { STEPS_PER_SNAPSHOT } else { LAST_STEPS_PER_SNAPSHOT };
+        if upgrade.unsaved_steps >= unsaved_max {
+            (upgrade.unsaved_steps, upgrade.needs.snapshot) = (0, true);
+        }
+        let needs = std::mem::take(&mut upgrade.needs);
+        let is_waiting = upgrade.lead.switch.is_some() || matches!(upgrade.call, Call::Running);
+        self.upgrade = (has_steps || is_waiting || self.machine.is_ahead()).then_some(upgrade);
+        needs
+    }
+
+    /// Forgets what belongs to another version or term, or to an entry that is applied.
+    fn drop_outdated(&self, upgrade: &mut Upgrade) {
+        let version = self.machine.version_in_effect();
+        if std::mem::replace(&mut upgrade.version, version) != version {
+            (upgrade.rehearsal, upgrade.failure, upgrade.call) = Default::default();
+        }
+        let (Upgrade { lead, needs, .. }, term) = (upgrade, self.hook_term());
+        if lead.term != term {
+            *lead = Lead { term, ..Lead::default() };
+        } else if lead.appended <= self.applied {
+            needs.visit |= lead.switch.take_if(|switch| switch.is_appended).is_some();
+            needs.release |= std::mem::take(&mut lead.is_first_step);
+        }
+    }
+
+    fn next_task(&mut self, upgrade: &mut Upgrade, room: Room, now: Duration) -> Option<Task> {
+        let soon = now + self.raft.config().heartbeat_interval;
+        if !self.has_replayed() {
+            return None;
+        } else if self.machine.holds_queries() || self.machine.is_snapshot_behind() {
+            self.set_alarm(upgrade, soon, now);
+            return None;
+        }
+        if let Some(Switch { target, is_appended, .. }) = upgrade.lead.switch {
+            if room == Room::None || self.raft.holds_clients() {
+                self.set_alarm(upgrade, soon, now);
+                return None;
+            } else if !is_appended && self.machine.schema().first_step().is_some() {
+                upgrade.needs.visit |= self.mark_checked();
+            }
+            let is_applied = self.applied == self.raft.last_index();
+            return is_applied.then(|| Task::Rehearse(Cursor::Trial, self.trial(target)));
+        }
+        let task = match self.wants_next_step(upgrade, room, now) {
+            true => Task::NextStep,
+            false => {
+                let cursor = self.next_cursor(upgrade, now)?;
+                Task::Rehearse(cursor, self.trial(self.machine.supported_version()))
+            }
+        };
+        self.pacer().admit(self.id, now).then_some(task)
+    }
+
+    fn trial(&self, target: u32) -> Trial {
+        let unix_ms = self.machine.schema().uses_time().then(|| self.unix_ms());
+        Trial { target, after: self.applied, unix_ms }
+    }
+
+    /// Returns the place at which the rehearsal goes on, unless it waits or has ended.
+    fn next_cursor(&self, upgrade: &mut Upgrade, now: Duration) -> Option<Cursor> {
+        match upgrade.rehearsal {
+            _ if !self.machine.is_ahead() => None,
+            Rehearsal::Reading { ref cursor, .. } => Some(cursor.clone()),
+            Rehearsal::Stale => Some(Cursor::Trial),
+            Rehearsal::Passed { .. } => None,
+            Rehearsal::Waiting if self.is_unused() => None,
+            Rehearsal::Failed { at, .. } if at == self.applied => None,
+            Rehearsal::Failed { retry_at, .. } if now < retry_at => {
+                self.set_alarm(upgrade, retry_at, now);
+                None
+            }
+            Rehearsal::Waiting | Rehearsal::Failed { .. } => {
+                let _permit = self.pacer().admit_rehearsal(self.id)?;
+                let cursor = Cursor::Data { from_start: true };
+                upgrade.rehearsal =
+                    Rehearsal::Reading { cursor: cursor.clone(), began: now, _permit };
+                Some(cursor)
+            }
+        }
+    }
+
+    fn take_result(&mut self, upgrade: &mut Upgrade, room: Room) {
+        let found = match std::mem::take(&mut upgrade.call) {
+            Call::Done(found) => found,
+            unfinished => return upgrade.call = unfinished,
+        };
+        match found {
+            Found::NextStep(step) => upgrade.lead.next_step = upgrade.lead.term.and(step),
+            Found::More(next) => {
+                if let Rehearsal::Reading { cursor, .. } = &mut upgrade.rehearsal {
+                    *cursor = next;
+                }
+            }
+            Found::Failed(reason) => self.fail_rehearsal(upgrade, reason),
+            Found::Passed(trial, step) => {
+                if let Some(switch) = self.pass_trial(upgrade, trial) {
+                    self.append_switch(&mut upgrade.lead, switch, trial, &step);
+                }
+            }
+            Found::Unprepared(trial, step) => {
+                if self.pass_trial(upgrade, trial).is_some() && self.may_step(room) {
+                    upgrade.lead.is_first_step = self.push_step(&mut upgrade.lead, &step);
+                }
+            }
+        }
+    }
+
+    fn fail_rehearsal(&self, upgrade: &mut Upgrade, mut reason: String) {
+        reason.truncate(reason.floor_char_boundary(REHEARSAL_REASON_BYTES_MAX));
+        let (now, timeout) = (self.now(), self.raft.config().election_timeout);
+        if upgrade.failure.is_none()
+            && let Some(count) = count_for_log(&mut self.pacer().failed)
+        {
+            tracing::warn!(
+                shard = %self.id,
+                count,
+                "the rehearsal of machine version {} failed: {reason}; the shard keeps serving, \
+                 and this is logged whenever the count doubles",
+                self.machine.supported_version()
+            );
+        }
+        let pause = upgrade.failure.as_ref().map_or(timeout, |(_, pause)| *pause * 2);
+        let pause = pause.min(timeout * REHEARSAL_PAUSE_TIMEOUTS_MAX);
+        // A large shard would otherwise be read nearly all the time.
+        let took = match upgrade.rehearsal {
+            Rehearsal::Reading { began, .. } => now.saturating_sub(began),
+            _ => Duration::ZERO,
+        };
+        upgrade.rehearsal =
+            Rehearsal::Failed { at: self.applied, retry_at: now + pause + 2 * took };
+        upgrade.failure = Some((reason, pause));
+        upgrade.needs.visit |= upgrade.lead.switch.take().is_some();
+    }
+
+    /// Records a trial that has passed. Takes the switch that waits for it, if the log still ends there.
+    fn pass_trial(&self, upgrade: &mut Upgrade, trial: Trial) -> Option<Switch> {
+        (upgrade.rehearsal, upgrade.failure) = (Rehearsal::Passed { at: trial.after }, None);
+        let is_current = trial.after == self.raft.last_index() && !self.raft.holds_clients();
+        // An unused shard tries again at once, or its first command would get the old version.
+        let ends =
+            |it: &mut Switch| it.target == trial.target && (is_current || it.permit.is_some());
+        let switch = upgrade.lead.switch.take_if(ends);
+        upgrade.needs.visit |= switch.is_some();
+        switch.filter(|_| is_current)
+    }
+
+    fn append_switch(&mut self, lead: &mut Lead, switch: Switch, trial: Trial, step: &[u8]) {
+        let Trial { target: version, after: tried, unix_ms } = trial;
+        let appended = if self.allows_all_markers() {
+            self.append_with_step(Marker::SwitchAfter { version, tried, unix_ms }, step).ok()
+        } else {
+            self.append_time().then(|| self.append_marker(Marker::Switch(version)).ok()).flatten()
+        };
+        let Some(index) = appended else { return };
+        if switch.permit.is_some()
+            && let Some(count) = count_for_log(&mut self.pacer().switched)
+        {
+            tracing::info!(
+                shard = %self.id,
+                count,
+                "machine version {version} takes effect at entry {index}; this is logged whenever \
+                 the count doubles"
+            );
+        }
+        (lead.appended, lead.switch) = (index, Some(Switch { is_appended: true, ..switch }));
+    }
+
+    /// Steps before a switch add rows, and those after it mostly remove some.
+    fn may_step(&self, room: Room) -> bool {
+        let fits = room == Room::Enough || room == Room::Short && !self.machine.is_ahead();
+        fits && self.allows_all_markers() && !self.raft.holds_clients()
+    }
+
+    fn wants_next_step(&self, upgrade: &mut Upgrade, room: Room, now: Duration) -> bool {
+        let (lead, pause) = (&upgrade.lead, self.raft.config().heartbeat_interval);
+        let at = match (self.machine.steps(), lead.term) {
+            (Steps::None, _) | (Steps::Due, None) => return false,
+            // A follower asks only to learn whether the steps have ended.
+            (Steps::Unknown, None) => upgrade.last_step_at + pause,
+            _ if lead.appended > self.applied || lead.next_step.is_some() => return false,
+            (Steps::Due, _) if !self.may_step(room) => now + pause,
+            _ => now,
+        };
+        if now < at {
+            self.set_alarm(upgrade, at, now);
+        }
+        now >= at
+    }
+
+    /// Appends the step that the machine has named, unless it has to wait.
+    fn append_step(&mut self, upgrade: &mut Upgrade, room: Room, now: Duration) {
+        let Some(step) = upgrade.lead.next_step.take().filter(|_| self.may_step(room)) else {
+            return;
+        };
+        if let Some((_, until)) = upgrade.lead.laggard.filter(|(_, until)| now < *until) {
+            self.set_alarm(upgrade, until, now);
+        } else if self.pacer().admit(self.id, now) {
+            upgrade.needs.visit |= self.push_step(&mut upgrade.lead, &step);
+            return;
+        }
+        upgrade.lead.next_step = Some(step);
+    }
+
+    /// Returns true if `step` was appended.
+    fn push_step(&mut self, lead: &mut Lead, step: &[u8]) -> bool {
+        // The step may store values in the text form.
+        self.mark_checked();
+        let Ok(index) = self.append_with_step(Marker::Step, step) else { return false };
+        (lead.appended, lead.steps) = (index, lead.steps.wrapping_add(1));
+        if lead.steps % STEPS_AHEAD == 1 {
+            lead.milestones = [lead.milestones[1], index];
+        }
+        true
+    }
+
+    /// Asks for a visit at the time `at`, unless an earlier one is still to come.
+    fn set_alarm(&self, upgrade: &mut Upgrade, at: Duration, now: Duration) {
+        if upgrade.alarm <= now || at < upgrade.alarm {
+            upgrade.alarm = at;
+            self.pacer().set_alarm(self.id, at);
+        }
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.scratch.clock.get().map_or(Duration::ZERO, |read| read())
+    }
+
+    fn pacer(&self) -> RefMut<'_, Pacer> {
+        self.scratch.pacer.borrow_mut()
+    }
+
+    /// Records a step whose application `began` at that time, and has just ended.
+    pub(super) fn note_step(&mut self, began: Duration) {
+        let now = self.now();
+        self.pacer().note_step();
+        self.pacer().charge(began, now);
+        let upgrade = self.upgrade.get_or_insert_default();
+        upgrade.unsaved_steps += 1;
+        (upgrade.last_step_at, upgrade.needs.report) = (now, true);
+    }
+}
+
+/// The jobs of a durable machine. A task or a step has a job of its own, so that its time is known.
+impl Replica {
+    pub(super) fn has_queued_task(&self) -> bool {
+        self.upgrade.as_ref().is_some_and(|it| matches!(it.call, Call::Queued { .. }))
+    }
+
+    /// Returns the task of the next job, and removes the `runs` that must wait for it.
+    #[inline]
+    pub(super) fn take_task(&mut self, runs: &mut Vec<EntryRun>) -> Option<Task> {
+        let upgrade = self.upgrade.as_deref_mut()?;
+        let task = match &mut upgrade.call {
+            Call::None if upgrade.lead.term.is_some() && runs.first().is_some_and(is_step) => {
+                Task::NextStep
+            }
+            // Tasks take turns with entries.
+            Call::Queued { has_yielded: has_yielded @ false, .. } if !runs.is_empty() => {
+                *has_yielded = true;
+                return None;
+            }
+            Call::Queued { task, .. } => {
+                runs.clear();
+                task.clone()
+            }
+            _ => return None,
+        };
+        upgrade.call = Call::Running;
+        Some(task)
+    }
+
+    /// Takes the result of a job that `began` at that time, and had a step, a task or both.
+    pub(super) fn end_upgrade_job(
+        &mut self,
+        began: Duration,
+        had_step: bool,
+        found: Option<Found>,
+    ) {
+        match had_step {
+            true => self.note_step(began),
+            false => self.pacer().charge(began, self.now()),
+        }
+        if let Some((upgrade, found)) = self.upgrade.as_mut().zip(found)
+            && matches!(upgrade.call, Call::Running)
+        {
+            upgrade.call = Call::Done(found);
+        }
+    }
+}
+
+/// Counts an event. Returns the count for the 1st, 2nd, 4th, 8th ... one.
+fn count_for_log(count: &mut u64) -> Option<u64> {
+    *count += 1;
+    count.is_power_of_two().then_some(*count)
+}
