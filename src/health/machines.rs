@@ -65,7 +65,7 @@ pub(super) fn problems(report: &Report, names: &Names) -> impl Iterator<Item = P
 }
 
 /// Names ascending shards, and leads up to the details of the first.
-fn place(shards: impl Iterator<Item = u32>, names: &Names) -> String {
+pub(super) fn place(shards: impl Iterator<Item = u32>, names: &Names) -> String {
     let shards: Vec<_> = shards.collect();
     match shards[..] {
         [first, _, ..] => format!("{}. Shard {first}", names.shards(shards)),

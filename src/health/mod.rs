@@ -8,7 +8,7 @@
 //! A node reports only what it knows first-hand. Any report may be missing, and the reports are
 //! taken at slightly different moments. `network` decides which nodes and links are up, `shards`
 //! and `group` decide which shards have a quorum, `resources` checks disks, memory and
-//! certificates, and `machines` checks the state machines.
+//! certificates, and `machines` and `upgrades` check the state machines.
 
 mod group;
 mod machines;
@@ -19,6 +19,7 @@ mod report;
 mod resources;
 mod shards;
 pub mod text;
+mod upgrades;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,8 +31,8 @@ pub use self::names::{NameMap, Names};
 use self::network::Network;
 pub use self::problem::{Kind, Problem, Severity, Status};
 pub use self::report::{
-    Certificate, CoreReport, Divergence, Link, MachineVersion, Replicas, Report, Skips, State,
-    Usage,
+    Certificate, CoreReport, Divergence, FailedRehearsal, Link, MachineVersion, Replicas, Report,
+    Skips, State, Upgrade, Usage, Wait,
 };
 use self::shards::Shards;
 pub use self::shards::{ShardGroup, ShardHealth, Unsafe};
@@ -67,6 +68,9 @@ pub struct Health {
     pub under_replicated_shards: Vec<u32>,
     /// The shards whose replicas differ.
     pub diverged_shards: Vec<Divergence>,
+    /// Describes a switch to a new machine version, while one is in progress.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub upgrade: Vec<String>,
     /// The members.
     pub nodes: Vec<NodeHealth>,
     /// The fixed shards, in order.
@@ -186,11 +190,13 @@ pub fn examine(observation: &Observation, look_up: impl FnOnce(&[u32]) -> NameMa
     let network = Network::new(observation);
     let shards = Shards::new(&network);
     let diverged_shards = machines::diverged(network.witnesses());
-    let mut problems = Names::render(look_up, |names| {
+    let reports = Vec::from_iter(network.witnesses());
+    let (mut problems, upgrade) = Names::render(look_up, |names| {
         let mut problems = shards.problems(names);
         problems.extend(machines::divergence_problems(&diverged_shards, names));
         problems.extend(network.witnesses().flat_map(|report| machines::problems(report, names)));
-        problems
+        problems.extend(upgrades::problems(&reports, names));
+        (problems, upgrades::progress(&reports, names))
     });
     problems.extend(network.problems(shards.have_quorum()));
     for report in observation.reports.values().flatten() {
@@ -211,12 +217,17 @@ pub fn examine(observation: &Observation, look_up: impl FnOnce(&[u32]) -> NameMa
         unavailable_shards,
         under_replicated_shards: shards.under_replicated(),
         diverged_shards,
+        upgrade,
         nodes,
         shards: shards.each(),
     };
     health.summary = health.summarize(shards.count());
     let reported = network.witnesses().flat_map(|it| {
-        it.failing_snapshots.keys().chain(it.skipped.keys()).chain(it.unreadable.keys())
+        it.failing_snapshots
+            .keys()
+            .chain(it.skipped.keys())
+            .chain(it.unreadable.keys())
+            .chain(it.upgrade.failed.keys())
     });
     let faulty =
         reported.copied().chain(health.diverged_shards.iter().map(|it| it.shard)).collect();

@@ -133,6 +133,8 @@ kinds! {
     FormerMember = "former_member", Degraded, Warning;
     /// Replicas have skipped commands that they could not read.
     CommandsSkipped = "commands_skipped", Warning, Warning;
+    /// The program cannot take some shards to its machine version. They keep serving.
+    RehearsalFailed = "rehearsal_failed", Warning, Warning;
     /// The last snapshot of some replicas failed.
     SnapshotsFailing = "snapshots_failing", Warning, Warning;
     /// The scrub has found files that it can neither read nor have rebuilt.

@@ -57,6 +57,8 @@ pub struct Report {
     pub unreadable: BTreeMap<u32, String>,
     /// The first shards in which it has skipped commands since its start.
     pub skipped: BTreeMap<u32, Skips>,
+    /// Its progress towards the machine versions of its program.
+    pub upgrade: Upgrade,
 }
 
 impl Report {
@@ -192,6 +194,65 @@ pub struct MachineVersion {
     pub replicas: usize,
     /// Their first shards, as [ranges](super::text::ranges).
     pub shards: String,
+}
+
+/// The progress of a node's replicas towards the machine versions of its program.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Upgrade {
+    /// The number of replicas that have yet to finish their rehearsal.
+    pub rehearsing: usize,
+    /// The first shards whose rehearsal has failed.
+    pub failed: BTreeMap<u32, FailedRehearsal>,
+    /// The first shards that are excluded.
+    pub excluded: Vec<u32>,
+    /// The first shards that have steps left.
+    pub working: Vec<u32>,
+    /// Why the shards that it leads do not switch.
+    pub wait: Option<Wait>,
+}
+
+/// A replica's failed rehearsal.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct FailedRehearsal {
+    /// The program's version.
+    pub version: u32,
+    /// The cause.
+    pub reason: String,
+    /// Whether the other shards may switch without this one.
+    pub is_excluded: bool,
+}
+
+/// What a switch waits for. See [`UpgradeWait`](crate::status::UpgradeWait).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(tag = "cause", rename_all = "snake_case")]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the variants are those of `UpgradeWait`")]
+pub enum Wait {
+    Failed {
+        node: u64,
+        shard: u32,
+    },
+    Unusable {
+        node: u64,
+        shard: u32,
+    },
+    OldCoracle,
+    Silent {
+        node: u64,
+    },
+    OldProgram {
+        node: u64,
+    },
+    Rehearsal {
+        node: u64,
+        shard: u32,
+    },
+    #[serde(other)]
+    Unknown,
 }
 
 /// A shard whose replicas differ.

@@ -431,6 +431,26 @@ impl NodeHandle {
         Ok(())
     }
 
+    /// Lets the other shards switch to a new [machine version](crate::versions) although `shards` have
+    /// not passed their rehearsal of `version`. `None` undoes that. An excluded shard keeps serving,
+    /// and switches if it passes later.
+    ///
+    /// The node stores the choice for its own replicas, so call this on every node, as
+    /// `coraclectl exclude` does. Shards that do not exist are ignored.
+    ///
+    /// # Errors
+    /// [`SettingError`]. Some cores may have stored the choice, and the call can be repeated.
+    pub async fn exclude_from_upgrade(
+        &self,
+        shards: &[ShardId],
+        version: Option<u32>,
+    ) -> Result<(), SettingError> {
+        for core in &self.0.cores {
+            core.exclude_from_upgrade(shards.to_vec(), version).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the leader of `shard`, as last known to this node. The node need not be a member of
     /// a fixed shard, but knows the leader of a created one only if it has a replica.
     pub async fn leader(&self, shard: ShardId) -> Option<NodeId> {

@@ -27,9 +27,13 @@ pub struct Cluster {
 impl Cluster {
     /// Prepares nodes with one core each, without starting them.
     pub fn new(nodes: u16, shards: u32) -> Self {
+        Self::with_cores(nodes, 1, shards)
+    }
+
+    pub fn with_cores(nodes: u16, cores: u16, shards: u32) -> Self {
         let (ports, dir) = (Ports::reserve(), crate::support::scratch::directory());
         let (port, data_dir) = (ports.base, dir.path().into());
-        let configs = LocalClusterConfig { nodes, cores: 1, shards, port, data_dir }.nodes();
+        let configs = LocalClusterConfig { nodes, cores, shards, port, data_dir }.nodes();
         let nodes = configs.iter().map(|_| None).collect();
         Self { nodes, configs, dir, ports }
             .with(|config| (config.segment_mib, config.pin) = (16, Pin::Never))

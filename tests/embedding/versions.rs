@@ -1,5 +1,6 @@
 //! Tests of programs that change between restarts.
 
+mod barrier;
 pub mod bytes;
 #[cfg(feature = "server")]
 mod processes;

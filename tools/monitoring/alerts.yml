@@ -107,6 +107,14 @@ groups:
           summary: "{{ $labels.instance }} has skipped commands that it cannot read"
           description: coraclectl health names them. If the previous program could read them, go back to it.
 
+      - alert: CoracleRehearsalFailed
+        expr: coracle_problems{kind="rehearsal_failed"} > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The program on {{ $labels.instance }} cannot take some shards to its machine version"
+          description: They keep serving at their old version. coraclectl health names the shards and the cause.
+
       - alert: CoracleShardsWithoutSnapshots
         expr: coracle_problems{kind="snapshots_failing"} > 0
         for: 15m

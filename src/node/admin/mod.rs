@@ -20,6 +20,7 @@ pub mod protocol;
 mod server;
 mod settings;
 mod trace;
+mod upgrade;
 pub mod verify;
 
 use std::fmt;

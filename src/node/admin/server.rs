@@ -130,6 +130,10 @@ fn serve(
                         let ids = Vec::from_iter((0..node.handle.shards()).chain(ids).map(ShardId));
                         Ok(json!({"replicas": node.replicas(Some(&ids), end)?}))
                     }
+                    Extension::Versions {} => Ok(json!({"versions": node.versions(end)?})),
+                    Extension::Exclude { shards, version } => {
+                        node.exclude(shards, version, end).map(|()| json!({"exclude": null}))
+                    }
                     Extension::Backup {} => Ok(json!({"backup": null})),
                     Extension::Undrain {} => node.undrain(end).map(|()| json!({"undrain": null})),
                 });
@@ -168,6 +172,11 @@ enum Extension {
     Catalog(CatalogRequest),
     Verify(Vec<u32>),
     Undrain {},
+    Versions {},
+    Exclude {
+        shards: Vec<u32>,
+        version: Option<u32>,
+    },
     /// Switches the connection to the protocol of backups.
     Backup {},
     /// Like [`Request::Overview`], with a limited list of shards.
@@ -186,9 +195,12 @@ fn parse(line: &[u8]) -> serde_json::Result<(Envelope, Option<Extension>)> {
     };
     let Ok(mut document) = serde_json::from_slice::<Value>(line) else { return Err(error) };
     let is_extension = |it: &&mut Value| {
-        ["balancer", "catalog", "verify", "undrain", "summary", "replicas", "backup"]
-            .iter()
-            .any(|name| it.get(name).is_some())
+        [
+            "balancer", "catalog", "verify", "undrain", "summary", "replicas", "backup",
+            "versions", "exclude",
+        ]
+        .iter()
+        .any(|name| it.get(name).is_some())
     };
     let request = document.get_mut("request").filter(is_extension).ok_or(error)?;
     let request = std::mem::replace(request, json!(Request::Status));

@@ -2,7 +2,7 @@
 
 use std::fmt::{Arguments, Display, Write as _};
 
-use coracle_engine::core::{Histogram, KindMetrics, ShardMetrics};
+use coracle_engine::core::{Histogram, KindMetrics, ShardMetrics, UpgradeState};
 use coracle_engine::placement::Activity;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -15,6 +15,13 @@ use crate::node::NodeHandle;
 use crate::node::service::ServiceMetrics;
 
 pub(super) const TYPE: &str = "text/plain; version=0.0.4";
+
+const UPGRADE_STATES: [(&str, UpgradeState); 4] = [
+    ("rehearsing", UpgradeState::Rehearsing),
+    ("passed", UpgradeState::Passed),
+    ("failed", UpgradeState::Failed),
+    ("working", UpgradeState::Working),
+];
 
 /// Per-core metrics. Names that end in `_total` are counters, and the rest are gauges.
 #[rustfmt::skip]
@@ -84,6 +91,14 @@ pub(super) fn node(node: &NodeHandle, sample: &Sample, sources: &Sources) -> Str
     out.family("core_up", "1 if the core has answered in time.", "core", answered);
     let led = sample.cores().map(|core| (core.core, led_by(core, Some(id))));
     out.family("leaders", "Shards led.", "core", led);
+    let count = |state| sample.shards().filter(|it| it.upgrade == state).count() as u64;
+    let upgrading = UPGRADE_STATES.iter().map(|(name, state)| (name, count(*state)));
+    out.family(
+        "replicas_upgrading",
+        "Replicas on their way to a new machine version.",
+        "state",
+        upgrading,
+    );
     for (name, help, read) in BY_CORE {
         out.family(name, help, "core", sample.cores().map(|core| (core.core, read(core))));
     }

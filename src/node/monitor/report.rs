@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use coracle_engine::core::{CoreMetrics, MachineIssue, MemberStatus, ReplicaGroup, ReplicaState};
+use coracle_engine::core::{
+    CoreMetrics, MachineIssue, MemberStatus, ReplicaGroup, ReplicaState, ShardMetrics,
+    UpgradeState, UpgradeWait,
+};
 use coracle_engine::raft::membership::NodeSet;
 use coracle_engine::{MemoryLimit, ShardId};
 
 use super::sample::Sample;
 use crate::health::{
-    Certificate, CoreReport, Divergence, Link, MachineVersion, Observation, Replicas, Report,
-    Skips, State, Usage, text,
+    Certificate, CoreReport, Divergence, FailedRehearsal, Link, MachineVersion, Observation,
+    Replicas, Report, Skips, State, Upgrade, Usage, Wait, text,
 };
 use crate::limits::{HEALTH_MACHINE_ITEMS_MAX, HEALTH_REASON_BYTES_MAX};
 use crate::node::NodeHandle;
@@ -88,6 +91,7 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
         certificate_flaw: security.tls.objection_of_peers().map(|error| error.to_string()),
         rejected_files: security.rejected_files().iter().map(ToString::to_string).collect(),
         machines: machine_versions(sample),
+        upgrade: upgrade(sample),
         diverged: issues(sample, |issue| {
             let MachineIssue::Diverged { shard, index, odd, .. } = issue else { return None };
             let odd = odd.iter().map(|node| node.0).collect();
@@ -107,6 +111,40 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
             };
             let reason = shorten(reason);
             Some((shard.0, Skips { count: *count, first: first.0, last: last.0, reason }))
+        }),
+    }
+}
+
+fn upgrade(sample: &Sample) -> Upgrade {
+    let first = |is_wanted: fn(&&ShardMetrics) -> bool| {
+        sample
+            .shards()
+            .filter(is_wanted)
+            .map(|it| it.shard.0)
+            .take(HEALTH_MACHINE_ITEMS_MAX)
+            .collect()
+    };
+    let issues = sample.cores().flat_map(|core| &core.machine_issues);
+    let mut failed = Vec::from_iter(issues.filter_map(|issue| match *issue {
+        MachineIssue::RehearsalFailed { shard, version, ref reason, is_excluded, .. } => {
+            Some((shard.0, FailedRehearsal { version, reason: shorten(reason), is_excluded }))
+        }
+        _ => None,
+    }));
+    failed.sort_by_key(|(shard, it)| (it.is_excluded, *shard));
+    Upgrade {
+        rehearsing: sample.shards().filter(|it| it.upgrade == UpgradeState::Rehearsing).count(),
+        failed: failed.into_iter().take(HEALTH_MACHINE_ITEMS_MAX).collect(),
+        excluded: first(|it| it.is_excluded),
+        working: first(|it| it.upgrade == UpgradeState::Working),
+        wait: sample.cores().filter_map(|core| core.upgrade_wait).min().map(|wait| match wait {
+            UpgradeWait::Failed(node, shard) => Wait::Failed { node: node.0, shard: shard.0 },
+            UpgradeWait::Unusable(node, shard) => Wait::Unusable { node: node.0, shard: shard.0 },
+            UpgradeWait::OldCoracle => Wait::OldCoracle,
+            UpgradeWait::Silent(node) => Wait::Silent { node: node.0 },
+            UpgradeWait::OldProgram(node) => Wait::OldProgram { node: node.0 },
+            UpgradeWait::Rehearsal(node, shard) => Wait::Rehearsal { node: node.0, shard: shard.0 },
+            _ => Wait::Unknown,
         }),
     }
 }

@@ -13,6 +13,7 @@ use coracle::{Member, ShardId};
 pub use super::backup::{ImportArgs, RestoreArgs, TargetArgs};
 use super::balancer::{BalancerArgs, GrowArgs, ShrinkArgs};
 use super::catalog::CatalogArgs;
+use super::exclude::ExcludeArgs;
 use super::health::HealthArgs;
 use super::inspect::InspectArgs;
 use super::recover::{self, RecoverArgs};
@@ -126,6 +127,11 @@ pub(super) enum AnyCommand {
     /// Exits with 0 if all replicas are equal; with 4 if some differ; with 3 if none differ, but not
     /// all were compared; and with 1 if no node answers. --timeout-s applies to each shard.
     Verify(VerifyArgs),
+    /// Let the other shards switch to a new machine version although these have not passed.
+    ///
+    /// After that switch, the previous program cannot return. An excluded shard keeps serving at its
+    /// old version, and switches once it passes its rehearsal. All nodes must be up.
+    Exclude(ExcludeArgs),
     /// Print the commands in the log of a shard, and optionally follow new ones.
     ///
     /// The shard must keep a log for readers, and the peer ports of the nodes must be reachable.

@@ -23,8 +23,8 @@ use super::session::{Listing, Session};
 use super::shards::check_shards;
 use super::show::{self, count_of, shard_list};
 use super::{
-    CtlError, Done, backup, balancer, catalog, health, inspect, observe, recover, shards, tail,
-    top, trace, verify,
+    CtlError, Done, backup, balancer, catalog, exclude, health, inspect, observe, recover, shards,
+    tail, top, trace, verify,
 };
 
 /// Pause before a retry.
@@ -92,6 +92,7 @@ fn run_and_print(
         AnyCommand::Health(what) => health::run(&mut session, &what, args.admin.len()),
         AnyCommand::Verify(what) => verify::run(&mut session, &what, args.json),
         AnyCommand::Balancer(what) => Ok((balancer::run(&mut session, what)?, 0)),
+        AnyCommand::Exclude(what) => Ok((exclude::run(&mut session, &what)?, 0)),
         AnyCommand::Grow(what) => Ok((balancer::grow(&mut session, &what)?, 0)),
         AnyCommand::Shrink(what) => Ok((balancer::shrink(&mut session, what)?, 0)),
         AnyCommand::Catalog(what) => Ok((catalog::run(&mut session, what, args.json)?, 0)),

@@ -37,6 +37,7 @@ mod compat;
 mod date;
 mod disk;
 mod drive;
+mod exclude;
 mod health;
 pub mod inspect;
 mod keyboard;

@@ -134,8 +134,10 @@ pub(super) fn machine_versions(health: &Health) -> String {
     let mut text =
         "\n".to_owned() + &table(&heads, &[0, 1, 2, 3], &Vec::from_iter(all.clone().map(row)));
     if all.any(|(_, it)| it.supported > it.in_effect) {
-        text += "A shard switches to a newer version once all its members are up and support it.\n";
+        text +=
+            "A shard switches to a newer version once all nodes support it and have rehearsed.\n";
     }
+    text.extend(health.upgrade.iter().map(|line| printable(line) + "\n"));
     text
 }
 
@@ -238,6 +240,7 @@ pub(super) fn status_json_with(cluster: &Cluster, health: &Health) -> Value {
         "shards": cluster.shard_count,
         "nodes": nodes,
         "problems": all_problems(cluster, health, " "),
+        "upgrade": health.upgrade,
         "warnings": warnings(health, " "),
         "health": health.status,
     })

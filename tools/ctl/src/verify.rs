@@ -31,7 +31,7 @@ pub(super) fn run(
     as_json: bool,
 ) -> Result<(Done, u8), CtlError> {
     let (cluster, observation) = observe::now(session)?;
-    let mut shards = choose(&observation, args.shards.as_ref())?;
+    let mut shards = choose(&observation, args.shards.as_ref(), "compare")?;
     // Shards without a leader come last, because they may end the run.
     let unavailable = assess(&observation).unavailable_shards;
     shards.sort_by_key(|shard| unavailable.binary_search(shard).is_ok());
@@ -42,7 +42,11 @@ pub(super) fn run(
 }
 
 /// Returns the `wanted` shards, or all that any node knows, except the catalog.
-fn choose(observation: &Observation, wanted: Option<&Shards>) -> Result<Vec<u32>, CtlError> {
+pub(super) fn choose(
+    observation: &Observation,
+    wanted: Option<&Shards>,
+    verb: &str,
+) -> Result<Vec<u32>, CtlError> {
     let mut known: BTreeSet<u32> = (0..observation.shards).collect();
     for report in observation.reports.values().flatten() {
         known.extend(report.replicas.iter().flat_map(|replicas| &replicas.shards));
@@ -51,7 +55,7 @@ fn choose(observation: &Observation, wanted: Option<&Shards>) -> Result<Vec<u32>
     known.remove(&ShardId::CATALOG.0);
     let Some(Shards(wanted)) = wanted else { return Ok(Vec::from_iter(known)) };
     let find = |shard: &ShardId| {
-        let message = || format!("there is no shard {shard} to compare; see coraclectl shards");
+        let message = || format!("there is no shard {shard} to {verb}; see coraclectl shards");
         known.get(&shard.0).copied().ok_or_else(|| CtlError::Unfit(message()))
     };
     wanted.iter().map(find).collect()

@@ -2,6 +2,7 @@
 
 use coracle::bytes::{Bytes, BytesMut};
 use coracle::config::ConfigFile;
+use coracle::effects::EffectError;
 use coracle::{App, Apply, Context, Kind, Machine, Node, StateMachine, Tables};
 use serde_json::{Value, json};
 
@@ -24,6 +25,10 @@ impl<const VERSION: u32, const FACTOR: u64> Machine for Cell<VERSION, FACTOR> {
     fn apply(&mut self, _: &mut Context<'_, Self>, value: u64) -> Result<u64, ()> {
         self.0 = value * FACTOR;
         Ok(self.0)
+    }
+
+    fn migrate(&mut self, _: &mut Context<'_, Self>, _: u32) -> Result<(), EffectError> {
+        EffectError::check_size("the cell", self.0 as usize, 100)
     }
 
     fn query(&self, _: &Tables<'_>, (): ()) -> Result<u64, ()> {
@@ -124,4 +129,47 @@ fn versions_suspensions_and_differences_are_shown() {
         "exit 3: incomplete: Not all replicas were compared in 1 of 1 shard. shard 0: node 3 not",
         || ctl("verify 0 --timeout-s 1"),
     );
+}
+
+#[test]
+fn a_failed_rehearsal_is_shown_and_can_be_excluded() {
+    let site = Site::new(3);
+    let ctl = |line: &str| site.ctl(line).unwrap_or_else(|error| error);
+    let get = |path: &str| {
+        format!("{:?}", http::request(site.ports.admin(1) + 1, &format!("GET {path}"), ""))
+    };
+    let [first, second, third] = [1, 2, 3].map(|id| start::<Cell<1, 1>>(&site, id));
+    let write = |node: &Node, value| {
+        let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
+        client.create::<Cell<1, 1>>("large", "cell").wait().unwrap().write(&value).wait().unwrap();
+    };
+    let upgrade = |node: Node, id| {
+        node.stop();
+        start::<Cell<2, 1>>(&site, id)
+    };
+    write(&first, 101);
+
+    let first = upgrade(first, 1);
+    until_has("version 2 fails in shard 1000001 (\"large\")", || ctl("health"));
+    until_has("the cell has 101 bytes", || ctl("status"));
+    until_has(r#"coracle_replicas_upgrading{state=\"failed\"} 1"#, || get("/metrics"));
+    until_has("Ok((200", || get("/readyz"));
+    assert_has(ctl("exclude 7"), "there is no shard 7 to exclude");
+    assert_has(ctl("exclude large"), "version 2 does not wait for shard 1000001");
+    let first = upgrade(first, 1);
+    until_has("Excluded from the upgrade: shard 1000001", || ctl("status"));
+
+    // An exclusion counts for one version only.
+    assert_has(ctl("exclude large --undo"), "a switch waits for shard 1000001");
+    until_has("go ahead with coraclectl exclude", || ctl("health"));
+    assert_has(ctl("exclude large --machine-version 3"), "version 3");
+    let _others = [upgrade(second, 2), upgrade(third, 3)];
+    until_has("The switch waits for shard 1000001 (\"large\"), whose", || ctl("status"));
+    let has_switched = |count| format!(r#"{{supported=\"2\",in_effect=\"2\"}} {count}"#);
+    assert_has(get("/metrics"), r#"{supported=\"2\",in_effect=\"1\"} 3"#);
+
+    assert_has(ctl("exclude large"), "version 2");
+    until_has(&has_switched(2), || get("/metrics"));
+    write(&first, 1);
+    until_has(&has_switched(3), || get("/metrics"));
 }
