@@ -238,8 +238,8 @@ pub(crate) const LOG_CACHED_BYTES: u64 = 32 << 20;
 /// connection before the sender waits.
 pub(crate) const MEMORY_STREAM_BYTES_MAX: usize = 1 << 20;
 
-/// Real time after which a call to a [`MemoryCluster`](crate::testing::MemoryCluster) fails. Only a
-/// state machine that blocks should take this long.
+/// Real time after which a call fails if its [`MemoryCluster`](crate::testing::MemoryCluster) stands
+/// still. Only a state machine that blocks should take this long.
 pub(crate) const MEMORY_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sampling interval of the live page, the dashboard on the monitoring port.

@@ -1,6 +1,8 @@
-//! [`Error`], the error type of a cluster in memory.
+//! [`Error`], the error type of a cluster in memory, and [`ShardFailure`].
 
-use crate::error::{ClientError, SnapshotRequestError};
+use std::fmt;
+
+use crate::error::{ClientError, SettingError, SnapshotRequestError};
 use crate::{NodeId, ShardId};
 
 /// An error from a [`MemoryCluster`](super::MemoryCluster).
@@ -50,6 +52,18 @@ pub enum Error {
         /// The cause, including the message of a panic.
         reason: String,
     },
+    /// A node's new program does not fit the data of a shard. The node keeps running.
+    #[error("the upgrade of node {node} fails for {failure}")]
+    #[non_exhaustive]
+    Upgrade {
+        /// The node.
+        node: NodeId,
+        /// The first shard that has failed.
+        failure: ShardFailure,
+    },
+    /// A node has refused a setting.
+    #[error(transparent)]
+    Setting(#[from] SettingError),
     /// A replica could not take a snapshot.
     #[error("node {node} cannot take a snapshot: {source}")]
     Snapshot {
@@ -67,4 +81,26 @@ pub enum Error {
     /// The cluster did not complete the call in time, or its thread has panicked.
     #[error("the cluster does not respond: check that no state machine blocks or loops forever")]
     Unresponsive,
+}
+
+/// A shard whose data a new program cannot take over.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShardFailure {
+    /// The shard.
+    pub shard: ShardId,
+    /// Its name, unless it is a fixed shard or the catalog is unavailable.
+    pub name: Option<String>,
+    /// The cause.
+    pub reason: String,
+}
+
+impl fmt::Display for ShardFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { shard, name, reason } = self;
+        match name {
+            Some(name) => write!(f, "shard {shard} ({name:?}): {reason}"),
+            None => write!(f, "shard {shard}: {reason}"),
+        }
+    }
 }

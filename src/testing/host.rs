@@ -19,7 +19,7 @@ use crate::io::memory::executor::Spawner;
 use crate::node::catalog::CatalogHost;
 
 /// The records that survive a restart.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Stored {
     pub(super) directory: Directory,
     pub(super) layers: BTreeMap<ShardId, Vec<Layer>>,

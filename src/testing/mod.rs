@@ -56,6 +56,7 @@
 //! | no majority is running and connected | [`Error::NoLeader`]; client requests time out |
 //! | the state machine factory panics | [`Error::Start`] |
 //! | `apply` panics, or data is unreadable | the replica halts or is suspended, as in production: [`Error::Halted`] |
+//! | a new program fails its rehearsal | [`Error::Upgrade`]; the old version stays in effect |
 //! | a state machine blocks | [`Error::Unresponsive`] after a minute |
 //! | the cluster is dropped | all nodes stop, and client requests fail at once |
 
@@ -63,13 +64,15 @@ mod error;
 mod host;
 mod world;
 
-use std::sync::mpsc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_engine::limits::VOTERS_MAX;
 
-pub use self::error::Error;
+pub use self::error::{Error, ShardFailure};
 use self::world::{Job, World};
 use crate::digests::Verification;
 use crate::limits::{MEMORY_CALL_TIMEOUT, SHARDS_MAX};
@@ -95,7 +98,8 @@ impl MemoryClusterBuilder {
     /// Starts the cluster, and returns once the fixed shards have leaders and others can be created.
     ///
     /// # Errors
-    /// [`Error::OutOfRange`] for an invalid setting, or [`Error::Start`] if a machine cannot be made.
+    /// [`Error::OutOfRange`] for an invalid setting, or [`Error::Start`] if a machine cannot be made
+    /// or declares its tables wrongly.
     pub fn start_app(self, app: &App) -> Result<MemoryCluster, Error> {
         let (nodes, app) = (self.nodes, app.clone());
         let shards = app.fixed_shards().max((!app.kinds().is_empty()).into());
@@ -108,11 +112,13 @@ impl MemoryClusterBuilder {
         }
         let nodes: Vec<NodeId> = (1..=nodes.into()).map(NodeId).collect();
         let ((jobs, queue), ids) = (mpsc::channel(), nodes.clone());
+        let rounds = Arc::<AtomicU64>::default();
+        let counter = rounds.clone();
         let handle = thread::Builder::new()
             .name("coracle-memory".to_owned())
-            .spawn(move || World::new(ids, &app).serve(&queue))
+            .spawn(move || World::new(ids, &app, counter).serve(&queue))
             .map_err(|error| Error::Thread(error.to_string()))?;
-        let thread = WorldThread { jobs, handle: Some(handle) };
+        let thread = WorldThread { jobs, rounds, handle: Some(handle) };
         let client = thread.call(World::start)?;
         Ok(MemoryCluster { thread, nodes, client })
     }
@@ -206,15 +212,31 @@ impl MemoryCluster {
         self.thread.call(move |world| world.restart(node))
     }
 
-    /// Restarts `node` with another program, to test an upgrade or a downgrade. The node keeps using
-    /// `app` at later restarts.
+    /// Restarts `node` with another program, to test an upgrade or a downgrade, and waits for the
+    /// node's [rehearsals](crate::versions). The node keeps using `app` at later restarts.
+    ///
+    /// As in production, the new program meets both stored state and old commands. If the node is
+    /// running, its old program first takes snapshots. The second replica of each shard replays its
+    /// log instead, unless it goes back before the switch. A shard with one replica replays its log
+    /// on a copy. A stopped node starts from the data that it has.
     ///
     /// # Errors
-    /// Same as [`restart`](Self::restart). [`Error::Start`] also reports a kind that has changed in a
-    /// way that its shards cannot follow.
+    /// [`Error::Upgrade`] if the rehearsal of a shard fails, or if replicas with the new version
+    /// differ, unless the shard is [excluded](Self::exclude_from_upgrade). Otherwise the same as
+    /// [`restart`](Self::restart). [`Error::Start`] also reports wrongly declared tables, and a kind
+    /// that has changed in a way that its shards cannot follow.
     pub fn upgrade(&self, node: NodeId, app: &App) -> Result<(), Error> {
-        let app = app.clone();
-        self.thread.call(move |world| world.upgrade(node, app))
+        let (app, client) = (app.clone(), self.client());
+        self.thread.call(move |world| world.upgrade(node, app, &client))
+    }
+
+    /// Lets the other shards switch to `version` even if `shard` fails its rehearsal, as an operator
+    /// can. Call it before or after [`upgrade`](Self::upgrade).
+    ///
+    /// # Errors
+    /// [`Error::UnknownShard`], [`Error::Setting`], or [`Error::Stopped`] unless all nodes are running.
+    pub fn exclude_from_upgrade(&self, shard: ShardId, version: u32) -> Result<(), Error> {
+        self.thread.call(move |world| world.exclude_from_upgrade(shard, version))
     }
 
     /// Stops the wall clocks of all nodes, so that only [`advance`](Self::advance) moves them. A short
@@ -238,7 +260,8 @@ impl MemoryCluster {
         self.thread.call(move |world| world.advance(duration))
     }
 
-    /// Returns the [machine version](crate::versions) of `shard`, after any switch that is due.
+    /// Returns the [machine version](crate::versions) of `shard`, after any switch that is due. It
+    /// waits until all shards have finished their rehearsals and the changes to their tables.
     ///
     /// # Errors
     /// Same as [`leader`](Self::leader).
@@ -309,6 +332,8 @@ struct WorldThread {
     /// Callers wait for their jobs, so this channel holds about one job per calling thread. `None`
     /// ends the thread.
     jobs: mpsc::Sender<Option<Job>>,
+    /// Rises unless the thread is blocked.
+    rounds: Arc<AtomicU64>,
     /// `None` once the thread has been joined.
     handle: Option<JoinHandle<()>>,
 }
@@ -321,7 +346,18 @@ impl WorldThread {
     ) -> Result<T, Error> {
         let (reply, result) = mpsc::channel();
         self.send(Some(Box::new(move |world| drop(reply.send(job(world))))));
-        result.recv_timeout(MEMORY_CALL_TIMEOUT).unwrap_or(Err(Error::Unresponsive))
+        let rounds = || self.rounds.load(Ordering::Relaxed);
+        let (mut seen, mut since) = (rounds(), Instant::now());
+        loop {
+            match result.recv_timeout(Duration::from_secs(1)) {
+                Ok(result) => return result,
+                Err(RecvTimeoutError::Timeout) if rounds() != seen => {
+                    (seen, since) = (rounds(), Instant::now());
+                }
+                Err(RecvTimeoutError::Timeout) if since.elapsed() < MEMORY_CALL_TIMEOUT => {}
+                Err(_) => return Err(Error::Unresponsive),
+            }
+        }
     }
 
     fn send(&self, job: Option<Job>) {

@@ -1,12 +1,15 @@
 //! [`World`]: the nodes of a cluster in memory, and the operations on them. It never leaves the
 //! cluster's thread.
 
+mod upgrade;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
@@ -26,7 +29,7 @@ use tempfile::TempDir;
 
 use super::Error;
 use super::host::{NodeHost, Stored};
-use crate::app::{App, AppHost, Commitments};
+use crate::app::{App, AppHost};
 use crate::digests::Verification;
 use crate::durable::{NodeFacts, OpenFiles};
 use crate::io::any::{AnyDisk, AnyEnv};
@@ -65,6 +68,8 @@ pub(super) struct World {
     clients: Tasks,
     shards: u32,
     identity: ClusterIdentity,
+    /// Counts the executor's rounds, so that callers can distinguish a long job from a blocked one.
+    rounds: Arc<AtomicU64>,
 }
 
 struct Node {
@@ -85,7 +90,7 @@ struct Process {
 
 impl World {
     /// Creates stopped nodes with empty disks.
-    pub(super) fn new(nodes: Vec<NodeId>, app: &App) -> Self {
+    pub(super) fn new(nodes: Vec<NodeId>, app: &App, rounds: Arc<AtomicU64>) -> Self {
         let node = || {
             let (disk, stored, process, files) = Default::default();
             Node { app: app.clone(), disk, stored, process, files }
@@ -97,6 +102,7 @@ impl World {
             clients: Tasks::default(),
             shards: app.fixed_shards(),
             identity: ClusterIdentity::founded(ClusterUuid::from_random(fastrand::u128(..))),
+            rounds,
         }
     }
 
@@ -164,20 +170,12 @@ impl World {
         self.crash(node)?;
         self.boot(node).or_else(|error| self.stop(node).and(Err(error)))?;
         self.skip(SETTLE_TIME);
-        self.statuses(node)?.into_iter().try_for_each(|status| check_not_halted(node, status))
+        self.check_replicas(node)
     }
 
-    pub(super) fn upgrade(&mut self, node: NodeId, app: App) -> Result<(), Error> {
-        let count = (self.shards != app.fixed_shards())
-            .then(|| (format!("{} fixed shards", self.shards), app.fixed_shards().to_string()));
-        let conflict = Commitments::of(&self.node(node)?.app).conflict(&Commitments::of(&app));
-        if let Some((old, new)) = conflict.or(count) {
-            self.stop(node)?;
-            let reason = format!("its data belongs to an application with {old}, not {new}");
-            return Err(Error::Start { node, reason });
-        }
-        self.node(node)?.app = app;
-        self.restart(node)
+    /// Fails if a replica on `node` has halted.
+    fn check_replicas(&mut self, node: NodeId) -> Result<(), Error> {
+        self.statuses(node)?.into_iter().try_for_each(|status| check_not_halted(node, status))
     }
 
     pub(super) fn pause_time(&self) {
@@ -201,14 +199,6 @@ impl World {
     fn timers(&mut self) -> Result<u64, Error> {
         let of_node = |it: CoreMetrics| it.kinds.values().map(|kind| kind.timers).sum::<u64>();
         self.running().into_iter().map(|node| self.metrics(node).map(of_node)).sum()
-    }
-
-    pub(super) fn version_in_effect(&mut self, shard: ShardId) -> Result<u32, Error> {
-        self.leader(shard)?;
-        self.skip(SETTLE_TIME);
-        let leader = self.leader(shard)?;
-        let found = self.metrics(leader)?.shards.into_iter().find(|it| it.shard == shard);
-        found.map(|it| it.version_in_effect).ok_or(Error::UnknownShard(shard))
     }
 
     pub(super) fn verify(&mut self, shard: ShardId) -> Result<Verification, Error> {
@@ -303,6 +293,7 @@ impl World {
         let (env, config) = (self.env(Host::Node(id), &tasks), self.config(id, mailbox.clone()));
         let node = self.node(id)?;
         let failed = |reason| Error::Start { node: id, reason };
+        node.app.check_tables().map_err(failed)?;
         if node.files.is_none() && (node.app.may_use_disk() || !node.app.kinds().is_empty()) {
             let cannot = |error| failed(format!("cannot create a temporary directory: {error}"));
             node.files = Some(TempDir::new().map_err(cannot)?);
@@ -392,6 +383,7 @@ impl World {
         let processes = self.nodes.values_mut().filter_map(|node| node.process.as_mut());
         let groups = processes.map(|process| &mut process.tasks).chain([&mut self.clients]);
         self.executor.round(groups, idle);
+        self.rounds.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Runs the cluster for `duration` on its clock, skipping idle time.

@@ -78,6 +78,7 @@ fn the_version_switches_once_all_members_run_it_at_the_same_time() {
     assert_eq!(cluster.version_in_effect(SHARD), Ok(2));
     assert_eq!(interest(cluster.client(), 7), Ok(207));
     for place in ["entry", "snapshot"] {
+        cluster.stop(a).unwrap(); // without a new snapshot
         let downgraded = cluster.upgrade(a, &app::<v1::Account>());
         assert_suspended(downgraded, &[place, "needs machine version 2"]);
         cluster.upgrade(a, &app::<v2::Account>()).unwrap();
@@ -93,6 +94,7 @@ fn a_program_that_cannot_read_the_log_or_the_snapshot_changes_nothing() {
     deposit(cluster.client(), 1000);
     for cause in [["entry", "missing field `bonus`"], ["snapshot", "missing field `last_bonus`"]] {
         for node in NODES {
+            cluster.stop(node).unwrap(); // without a new snapshot
             // A replica learns what is committed only once there is a leader.
             let _ = cluster.upgrade(node, &app::<careless::Account<u64>>());
         }

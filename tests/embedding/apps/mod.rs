@@ -20,4 +20,5 @@ mod replaced;
 mod stores;
 mod tallies;
 mod tenants;
+mod upgrades;
 mod values;

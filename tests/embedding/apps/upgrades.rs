@@ -1,0 +1,187 @@
+//! Tests that the tools for testing a release find its mistakes.
+
+use coracle::effects::EffectError;
+use coracle::testing::{Error, MemoryCluster};
+use coracle::{
+    App, Client, Context, Kind, Machine, NodeId, Shard, ShardSpec, Table, TableChanges, TableList,
+    Tables, tables, versions,
+};
+use serde::{Deserialize, Serialize};
+
+const ROWS: Table<u64, u64> = Table::new("rows");
+const OTHER: Table<u64, u64> = Table::new("other");
+const BY_VALUE: Table<u64, u64> = Table::new("by value");
+
+const OLD: u8 = 0;
+const RENAMES_TABLE: u8 = 1;
+const CHANGES_RULE: u8 = 2;
+const REJECTS_OLD_COMMANDS: u8 = 3;
+
+/// Version 1, or a version 2 with a mistake. It declares no tables. A command sets a range of rows to
+/// their keys plus an offset, and a query counts the rows.
+#[derive(Default, Serialize, Deserialize)]
+struct Release<const CHANGE: u8> {}
+
+type Command = (std::ops::Range<u64>, u64);
+
+impl<const CHANGE: u8> Release<CHANGE> {
+    const TABLE: Table<u64, u64> = if CHANGE == RENAMES_TABLE { OTHER } else { ROWS };
+}
+
+impl<const CHANGE: u8> Machine for Release<CHANGE> {
+    const VERSION: u32 = if CHANGE == OLD { 1 } else { 2 };
+    type Command = Command;
+    type Query = ();
+    type Reply = usize;
+    type Error = String;
+
+    fn apply(&mut self, cx: &mut Context<Self>, (keys, offset): Command) -> Result<usize, String> {
+        if CHANGE == REJECTS_OLD_COMMANDS {
+            versions::unreadable(cx.index(), "an old command");
+        }
+        for key in keys {
+            cx.insert(Self::TABLE, &key, &(key + offset + u64::from(CHANGE == CHANGES_RULE)))?;
+        }
+        Ok(0)
+    }
+
+    fn query(&self, tables: &Tables, (): ()) -> Result<usize, String> {
+        Ok(tables.range(Self::TABLE, ..).count())
+    }
+}
+
+/// The key of a row that the migration of [`Indexed`] does not expect.
+const UNEXPECTED: u64 = 1 << 40;
+
+/// Version 2, with an index that needs distinct values. A query counts the rows of the index.
+#[derive(Default, Serialize, Deserialize)]
+struct Indexed<const IS_DECLARED_TWICE: bool = false> {}
+
+impl<const IS_DECLARED_TWICE: bool> Machine for Indexed<IS_DECLARED_TWICE> {
+    const VERSION: u32 = 2;
+    const TABLES: TableList = match IS_DECLARED_TWICE {
+        true => tables![ROWS, BY_VALUE, Table::<u64, bool>::new("rows")],
+        false => tables![ROWS, BY_VALUE],
+    };
+    type Command = Command;
+    type Query = ();
+    type Reply = usize;
+    type Error = String;
+
+    fn change_tables(changes: &mut TableChanges) {
+        changes.version(2).fill(BY_VALUE, ROWS, |key, value| [(value, key)]);
+    }
+
+    fn migrate(&mut self, cx: &mut Context<Self>, _: u32) -> Result<(), EffectError> {
+        assert!(cx.get(ROWS, &UNEXPECTED).is_none(), "an unexpected row");
+        Ok(())
+    }
+
+    fn apply(&mut self, cx: &mut Context<Self>, (keys, offset): Command) -> Result<usize, String> {
+        for key in keys {
+            cx.insert(ROWS, &key, &(key + offset))?;
+        }
+        Ok(0)
+    }
+
+    fn query(&self, tables: &Tables, (): ()) -> Result<usize, String> {
+        Ok(tables.range(BY_VALUE, ..).count())
+    }
+}
+
+const KINDS: [&str; 2] = ["memory", "disk"];
+
+fn app<M: Machine + Send>() -> App {
+    App::new().kind(KINDS[0], Kind::of::<M>()).kind(KINDS[1], Kind::on_disk::<M>())
+}
+
+fn create(client: &Client, name: &str, kind: &str, first: Command) -> Shard<Release<OLD>> {
+    let shard = client.create::<Release<OLD>>(name, ShardSpec::new(kind)).wait().unwrap();
+    shard.write(&first).wait().unwrap();
+    shard
+}
+
+/// Starts the old release, with a shard that has one row.
+fn start(nodes: u16, kind: &str) -> (MemoryCluster, Shard<Release<OLD>>) {
+    let cluster = MemoryCluster::builder().nodes(nodes).start_app(&app::<Release<OLD>>()).unwrap();
+    let shard = create(&cluster.client(), "tenant", kind, (0..1, 0));
+    (cluster, shard)
+}
+
+fn roll<M: Machine + Send>(cluster: &MemoryCluster) -> Result<(), Error> {
+    cluster.nodes().into_iter().try_for_each(|node| cluster.upgrade(node, &app::<M>()))
+}
+
+/// The new program used to replay the whole log, and so never met an old row.
+#[test]
+fn a_lost_table_shows() {
+    for (nodes, kind) in [1, 3].into_iter().flat_map(|nodes| KINDS.map(|kind| (nodes, kind))) {
+        let (cluster, shard) = start(nodes, kind);
+        match roll::<Release<RENAMES_TABLE>>(&cluster) {
+            Ok(()) => assert_eq!(shard.read(&()).wait(), Ok(0), "{nodes} nodes, {kind}"),
+            Err(error) => assert!(error.to_string().contains("table"), "{error}"),
+        }
+    }
+}
+
+/// A shard on disk may have flushed its commands, so this test and the next use one in memory.
+#[test]
+fn old_commands_are_replayed() {
+    for nodes in [1, 3] {
+        let (cluster, shard) = start(nodes, "memory");
+        let error = roll::<Release<REJECTS_OLD_COMMANDS>>(&cluster).unwrap_err();
+        assert!(error.to_string().contains("an old command"), "{error}");
+        roll::<Release<OLD>>(&cluster).unwrap();
+        assert_eq!(shard.read(&()).wait(), Ok(1));
+    }
+}
+
+#[test]
+fn a_rule_that_changes_before_its_version_is_reported() {
+    let (cluster, shard) = start(3, "memory");
+    let error = roll::<Release<CHANGES_RULE>>(&cluster).unwrap_err();
+    assert!(error.to_string().contains(r#"("tenant"): replaying the old commands"#), "{error}");
+    assert_eq!(cluster.version_in_effect(shard.id()), Ok(1));
+}
+
+#[test]
+fn going_back_meets_what_the_new_program_has_stored() {
+    let (cluster, shard) = start(3, "memory");
+    cluster.snapshot(shard.id()).unwrap();
+    cluster.upgrade(NodeId(2), &app::<Release<CHANGES_RULE>>()).unwrap();
+    shard.write(&(1..2, 0)).wait().unwrap();
+    cluster.upgrade(NodeId(2), &app::<Release<OLD>>()).unwrap();
+    assert_eq!(cluster.verify(shard.id()).unwrap().odd, [NodeId(2)]);
+}
+
+#[test]
+fn a_failed_rehearsal_holds_up_all_shards_until_its_shard_is_excluded() {
+    for (nodes, kind) in [(3, "memory"), (1, "disk")] {
+        let (cluster, good) = start(nodes, kind);
+        good.write(&(0..10_000, 0)).wait().unwrap();
+        let bad = create(&cluster.client(), "bad", kind, (UNEXPECTED..UNEXPECTED + 1, 0));
+        for node in cluster.nodes() {
+            let result = cluster.upgrade(node, &app::<Indexed>());
+            let Err(Error::Upgrade { failure, .. }) = result else { panic!("{result:?}") };
+            assert_eq!((failure.shard, failure.name.as_deref()), (bad.id(), Some("bad")));
+            assert!(failure.reason.contains("an unexpected row"), "{failure}");
+        }
+        assert_eq!(cluster.version_in_effect(good.id()), Ok(1));
+        cluster.exclude_from_upgrade(bad.id(), 2).unwrap();
+        assert_eq!([good.id(), bad.id()].map(|it| cluster.version_in_effect(it)), [Ok(2), Ok(1)]);
+        assert_eq!(good.read(&()).wait(), Ok(10_000));
+        cluster.upgrade(NodeId(1), &app::<Indexed>()).unwrap();
+    }
+}
+
+#[test]
+fn two_tables_with_one_name_are_refused() {
+    let (cluster, shard) = start(1, "memory");
+    let wrong = app::<Indexed<true>>();
+    for result in [MemoryCluster::for_app(&wrong).map(drop), cluster.upgrade(NodeId(1), &wrong)] {
+        let Err(Error::Start { reason, .. }) = result else { panic!("{result:?}") };
+        assert!(reason.contains("rows"), "{reason}");
+    }
+    cluster.restart(NodeId(1)).unwrap();
+    assert_eq!(shard.read(&()).wait(), Ok(1));
+}
