@@ -99,6 +99,11 @@ impl App {
         self.named_fixed().map(|(shards, name, _)| (shards.clone(), name.clone())).collect()
     }
 
+    /// Returns the application without its fixed shards.
+    pub(crate) fn without_fixed(&self) -> Self {
+        Self { fixed: Vec::new(), ..self.clone() }
+    }
+
     fn named_fixed(&self) -> impl Iterator<Item = &(Range<u32>, String, Kind)> {
         self.fixed.iter().filter(|(shards, name, _)| !shards.is_empty() && !name.is_empty())
     }

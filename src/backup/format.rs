@@ -30,7 +30,7 @@ const MAGIC: &[u8; 8] = b"CRCLBKUP";
 pub(super) const TRAILER_BYTES: usize = 20;
 
 /// The description of a backup.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) number: u32,
     pub(crate) began_unix_ms: u64,
@@ -43,7 +43,7 @@ pub(crate) struct Manifest {
 }
 
 /// The properties of a cluster that a backup keeps.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Cluster {
     pub(crate) name: String,
     pub(crate) uuid: String,
@@ -65,7 +65,7 @@ impl Cluster {
 }
 
 /// A pack that a backup needs.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct PackUse {
     pub(crate) bytes: u64,
     /// The start and end of each range of the pack's states that belong to the backup.

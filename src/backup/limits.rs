@@ -71,3 +71,11 @@ pub(crate) const UNFINISHED_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Number of shard ids that a restored cluster skips. The old one may have used them after the backup.
 pub(crate) const SKIPPED_IDS: u32 = 1_000_000;
+
+/// Maximum number and size of the shards that a rehearsal restores at a time. One host can thus check
+/// the data of many. A single shard, or all fixed shards together, may exceed these limits.
+pub(crate) const PART_SHARDS_MAX: usize = 512;
+pub(crate) const PART_BYTES_MAX: usize = 256 << 20;
+
+/// Time after which a rehearsal gives up on shards that neither load, read nor apply anything.
+pub(crate) const REHEARSAL_STALL_MAX: Duration = Duration::from_secs(120);

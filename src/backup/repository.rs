@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use tempfile::NamedTempFile;
 
 use super::format::{self, Chunk, Flaw, Index, Manifest, PackId, State, TRAILER_BYTES};
-use super::limits::UNFINISHED_AGE_MAX;
+use super::limits::{PART_BYTES_MAX, PART_SHARDS_MAX, UNFINISHED_AGE_MAX};
 use super::progress::Meter;
 use super::{BackupError, Pruned};
 use crate::io::directory::sync_parents;
@@ -42,6 +42,30 @@ pub(crate) struct Backup {
     /// Ordered by id.
     pub(crate) shards: Vec<State>,
     pub(super) places: BTreeMap<u32, Place>,
+}
+
+impl Backup {
+    /// Splits the shards into parts of a bounded size, each of which can be restored as a cluster. The
+    /// first part has all fixed shards.
+    pub(crate) fn into_parts(self) -> impl Iterator<Item = Self> {
+        let (mut parts, mut last, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for state in self.shards {
+            let size: usize = state.chunks.iter().map(Chunk::len).sum();
+            let fits = last.len() < PART_SHARDS_MAX && bytes + size <= PART_BYTES_MAX;
+            if !fits && !last.is_empty() && state.created.is_some() {
+                parts.push(std::mem::take(&mut last));
+                bytes = 0;
+            }
+            last.push(state);
+            bytes += size;
+        }
+        let mut next = self.manifest;
+        parts.into_iter().chain([last]).map(move |shards| {
+            let manifest = next.clone();
+            next.cluster.fixed_shards = 0;
+            Self { manifest, shards, places: BTreeMap::new() }
+        })
+    }
 }
 
 /// The pack whose index has a state, and the state's position in it.

@@ -64,6 +64,16 @@ impl Backups {
     /// [`BackupError`]. An error or a crash never leaves an incomplete data directory.
     pub fn restore(&self, cluster: &NewCluster) -> Result<ClusterUuid, BackupError> {
         let (repository, backup) = self.open()?;
+        self.restore_opened(Arc::new(repository), backup, cluster)
+    }
+
+    /// Restores `backup`, which may be a [part](Backup::into_parts) of one.
+    pub(crate) fn restore_opened(
+        &self,
+        repository: Arc<Repository>,
+        backup: Backup,
+        cluster: &NewCluster,
+    ) -> Result<ClusterUuid, BackupError> {
         let uuid = cluster.identity(&backup.manifest)?;
         let (dir, draft) = places(&cluster.dir)?;
         if cluster.only == Some(NodeId(1)) {
@@ -137,7 +147,7 @@ fn catalog_of(backup: &Backup, cluster: &NewCluster) -> Listing {
 }
 
 struct Restore {
-    repository: Repository,
+    repository: Arc<Repository>,
     backup: Backup,
     cluster: NewCluster,
     uuid: ClusterUuid,

@@ -1,4 +1,5 @@
-//! [`MemoryCluster`], a whole cluster in memory for unit tests.
+//! [`MemoryCluster`], a whole cluster in memory for unit tests, and [`rehearse`], which tries a new
+//! release on a backup.
 //!
 //! The cluster runs the real engine and the real [`Client`], but needs no sockets or io_uring.
 //! Kinds on disk get a temporary directory. Clusters share nothing, so tests can run in parallel.
@@ -62,6 +63,7 @@
 
 mod error;
 mod host;
+mod rehearsal;
 mod world;
 
 use std::sync::Arc;
@@ -73,6 +75,7 @@ use std::time::{Duration, Instant};
 use coracle_engine::limits::VOTERS_MAX;
 
 pub use self::error::{Error, ShardFailure};
+pub use self::rehearsal::{RehearsalError, rehearse};
 use self::world::{Job, World};
 use crate::digests::Verification;
 use crate::limits::{MEMORY_CALL_TIMEOUT, SHARDS_MAX};

@@ -1,12 +1,16 @@
 //! Tests that the tools for testing a release find its mistakes.
 
+use coracle::backup::Backups;
 use coracle::effects::EffectError;
-use coracle::testing::{Error, MemoryCluster};
+use coracle::testing::{Error, MemoryCluster, RehearsalError, rehearse};
 use coracle::{
     App, Client, Context, Kind, Machine, NodeId, Shard, ShardSpec, Table, TableChanges, TableList,
     Tables, tables, versions,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::embedding::cluster::Cluster;
+use crate::support::wait::SOON;
 
 const ROWS: Table<u64, u64> = Table::new("rows");
 const OTHER: Table<u64, u64> = Table::new("other");
@@ -184,4 +188,63 @@ fn two_tables_with_one_name_are_refused() {
     }
     cluster.restart(NodeId(1)).unwrap();
     assert_eq!(shard.read(&()).wait(), Ok(1));
+}
+
+/// Returns the names of the shards that fail, and the causes.
+fn failures(app: &App, backups: &Backups) -> Vec<(String, String)> {
+    let result = rehearse(app, backups);
+    let Err(RehearsalError::Shards(all)) = result else { panic!("{result:?}") };
+    all.into_iter().map(|it| (it.name.unwrap_or_default(), it.reason)).collect()
+}
+
+#[test]
+fn a_rehearsal_on_a_backup_names_each_shard_that_fails() {
+    let mut cluster = Cluster::new(1, 0);
+    let client = cluster.start_app(&app::<Release<OLD>>());
+    let backups = Backups::new(cluster.dir.path().join("backups"));
+    let shards = KINDS.map(|kind| create(&client, kind, kind, (0..5_000, 1)));
+    create(&client, "good", "disk", (0..1, 0));
+    let first = client.backup(&backups).wait().unwrap();
+    shards[0].write(&(UNEXPECTED..UNEXPECTED + 1, 0)).wait().unwrap();
+    shards[1].write(&(0..1, 5_000)).wait().unwrap(); // the value of the last row
+    client.backup(&backups).wait().unwrap();
+    cluster.stop_all();
+
+    let found = failures(&app::<Indexed>(), &backups);
+    assert!(found.iter().map(|it| &it.0).eq(KINDS), "{found:?}");
+    assert!(found[0].1.contains("unexpected row") && found[1].1.contains("by value"), "{found:?}");
+    let backups = backups.number(1);
+    assert_eq!(rehearse(&app::<Indexed>(), &backups).unwrap(), first);
+
+    // One kind is missing, and the other cannot read its fields.
+    let found = failures(&App::new().kind("disk", Kind::on_disk::<super::tallies::Typed>()), &backups);
+    assert!(found.len() == 3 && found[0].1.contains("kind"), "{found:?}");
+    let missing = rehearse(&app::<Indexed>(), cluster.dir.path().join("missing"));
+    assert!(matches!(missing, Err(RehearsalError::Backup(_))), "{missing:?}");
+}
+
+/// There are more shards than are restored at a time, and more failures than a core's metrics list.
+#[test]
+fn a_rehearsal_covers_all_of_many_shards() {
+    fn with_fixed<M: Machine + Send>() -> App {
+        app::<M>().fixed("fixed", Kind::of::<M>(), 1)
+    }
+    let mut cluster = Cluster::new(1, 1);
+    let client = cluster.start_app(&with_fixed::<Release<OLD>>()).with_timeout(4 * SOON);
+    let create = |nth: u32| client.create::<Release<OLD>>(nth.to_string(), "memory");
+    let mut shards = vec![client.shard::<Release<OLD>>(0).wait().unwrap()];
+    let created = futures_util::future::try_join_all((0..530).map(create));
+    shards.extend(futures_executor::block_on(created).unwrap());
+    shards.sort_by_key(Shard::id);
+    let bad = || shards.iter().step_by(6);
+    let writes = Vec::from_iter(bad().map(|it| it.write(&(UNEXPECTED..UNEXPECTED + 1, 0))));
+    writes.into_iter().for_each(|it| _ = it.wait().unwrap());
+    let dir = cluster.dir.path().join("backups");
+    client.backup(&dir).wait().unwrap();
+    cluster.stop_all();
+
+    let result = rehearse(&with_fixed::<Indexed>(), dir);
+    let Err(RehearsalError::Shards(all)) = result else { panic!("{result:?}") };
+    assert!(all.iter().map(|it| it.shard).eq(bad().map(Shard::id)), "{all:?}");
+    assert!(all.iter().all(|it| it.reason.contains("an unexpected row")), "{all:?}");
 }

@@ -178,3 +178,14 @@ fn a_backup_is_restored_as_a_cluster_and_as_single_shards() -> Outcome {
     }
     Ok(())
 }
+
+#[test]
+fn a_release_is_rehearsed_on_a_full_and_on_an_incremental_backup() -> Outcome {
+    let (cluster, _) = unpack("backup")?;
+    for number in [1, 2] {
+        let backups = Backups::new(cluster.dir.path().join("backups")).number(number);
+        let passed = coracle::testing::rehearse(&app(), &backups)?;
+        assert_eq!(passed, backups.verify()?);
+    }
+    Ok(())
+}
