@@ -1,4 +1,4 @@
-//! Runs the bank and the shop on child processes.
+//! Runs applications with tables on child processes.
 
 use crate::store::run_line;
 
@@ -19,6 +19,19 @@ fn a_scenario_restarts_an_application_and_verifies_it() {
         run_line("scenario restart --app bank --accounts 4 --shards 2 --log-mib 1 --rounds 1");
     // The exit code depends on whether so short a log measurably delays the start.
     assert_eq!(found["targets"][1]["met"], true, "{output:?}");
+}
+
+#[test]
+fn a_table_is_converted_and_indexed_under_load_and_kills() {
+    for storage in ["--on-disk", "--shards 3"] {
+        let (output, found) = run_line(&format!(
+            "scenario upgrade {storage} --rows 20000 --in-flight 4 --seconds 0 --kills"
+        ));
+        assert!(output.status.success(), "{output:?}");
+        let last = found["targets"].as_array().unwrap().last().unwrap();
+        assert!(last["what"] == "all replicas are equal" && last["met"] == true, "{found}");
+        assert!(found["roll_writes_per_s"].as_f64() > Some(0.0), "{found}");
+    }
 }
 
 #[test]

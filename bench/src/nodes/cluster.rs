@@ -69,6 +69,11 @@ impl Cluster {
         &self.spec
     }
 
+    /// Replaces the subcommand and its options for the nodes that start from now on.
+    pub fn set_command(&mut self, command: &str) {
+        self.spec.arguments = command.split_whitespace().map(str::to_owned).collect();
+    }
+
     /// Returns the ids of the nodes that have a process of their own.
     pub fn ids(&self) -> RangeInclusive<u16> {
         1..=self.last()
@@ -238,11 +243,11 @@ impl Cluster {
         named.find(|leader| self.running().any(|id| id == *leader))
     }
 
-    /// Returns the status of a node. Fails if one of its replicas has stopped.
-    fn status(&self, id: u16) -> Result<Status> {
+    /// Returns the status of a node. Fails if one of its replicas has stopped, or failed a rehearsal.
+    pub fn status(&self, id: u16) -> Result<Status> {
         let status: Status = self.ask(id, Request::Status)?;
         match &status.failure {
-            Some(reason) => Err(self.node(id).failure(format!("has stopped a replica: {reason}"))),
+            Some(reason) => Err(self.node(id).failure(format!("has a failed replica: {reason}"))),
             None => Ok(status),
         }
     }

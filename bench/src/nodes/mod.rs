@@ -24,4 +24,4 @@ pub use self::cluster::Cluster;
 pub use self::error::ClusterError;
 pub use self::process::Activity;
 pub use self::spec::Spec;
-pub use self::status::{Recovery, Request, Status};
+pub use self::status::{Recovery, Request, Stage, Status};

@@ -6,7 +6,9 @@ use std::net::{Ipv4Addr, Shutdown, TcpStream};
 use std::time::Duration;
 
 use coracle::Member;
-use coracle::status::{CoreMetrics, Histogram, ReplicaState};
+use coracle::status::{
+    CoreMetrics, Histogram, MachineIssue, ReplicaState, ShardMetrics, UpgradeState,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -52,7 +54,7 @@ impl Request {
 pub struct Status {
     /// Whether all its replicas have a leader, may vote, and have applied what is committed.
     pub is_caught_up: bool,
-    /// The reason that one of its replicas has stopped.
+    /// The reason that one of its replicas has stopped, or has failed a rehearsal.
     pub failure: Option<String>,
     /// The number of its replicas that follow each leader, or 0 for none.
     pub leaders: BTreeMap<u64, usize>,
@@ -60,6 +62,33 @@ pub struct Status {
     /// The buckets of [`CoreMetrics::turn`].
     pub turns: [u64; Histogram::BUCKETS],
     pub recovery: Recovery,
+    /// The stage of its slowest replica.
+    pub stage: Stage,
+}
+
+/// The progress of a replica towards its program's machine version.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+pub enum Stage {
+    /// It rehearses, or waits for the other replicas.
+    Rehearsing,
+    /// It applies the steps before the switch.
+    Filling,
+    /// It applies the steps after the switch.
+    Rewriting,
+    #[default]
+    Done,
+}
+
+impl Stage {
+    fn of(replica: &ShardMetrics) -> Self {
+        let has_switched = replica.version_in_effect >= replica.machine_version;
+        match (has_switched, replica.upgrade == UpgradeState::Working) {
+            (false, false) => Self::Rehearsing,
+            (false, true) => Self::Filling,
+            (true, true) => Self::Rewriting,
+            (true, false) => Self::Done,
+        }
+    }
 }
 
 /// The progress of a node that has lost its data.
@@ -79,14 +108,19 @@ impl Status {
         for group in groups() {
             *leaders.entry(group.leader.map_or(0, |id| id.0)).or_default() += group.shards.len();
         }
+        let failed = cores.iter().flat_map(|core| &core.machine_issues).find_map(|it| match it {
+            MachineIssue::RehearsalFailed { reason, .. } => Some(reason.clone()),
+            _ => None,
+        });
         Self {
+            stage: cores.iter().flat_map(|it| &it.shards).map(Stage::of).min().unwrap_or_default(),
             leaders,
             recovery: Recovery {
                 replicas: cores.iter().map(|it| it.counters.shards_returning).sum(),
                 received: Some(cores.iter().map(|it| it.counters.snapshot_bytes_received).sum()),
             },
             is_caught_up: groups().all(|group| group.state == ReplicaState::CaughtUp),
-            failure: groups().find_map(|group| group.reason.clone()),
+            failure: groups().find_map(|group| group.reason.clone()).or(failed),
             elections_won: cores.iter().map(|core| core.elections_won).sum(),
             turns: cores.iter().map(|core| core.turn).sum::<Histogram>().buckets,
         }

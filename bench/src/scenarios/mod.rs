@@ -13,6 +13,7 @@ mod server;
 mod shards;
 mod store;
 mod transfer;
+mod upgrade;
 pub mod wal;
 
 use clap::Subcommand;
@@ -45,6 +46,8 @@ pub enum Scenario {
     Shards(shards::ShardsArgs),
     /// Library: backup and restore, beside a durable copy
     Backup(backup::BackupArgs),
+    /// Library: a release that converts a table and fills an index, under load
+    Upgrade(upgrade::UpgradeArgs),
     /// Server: the cost of idle shards, and their failover
     Idle(idle::IdleArgs),
     /// Server: memory while large entries are written and a node catches up
@@ -75,6 +78,7 @@ impl Scenario {
             Self::Follow(args) => follow::run(args),
             Self::Shards(args) => shards::run(args),
             Self::Backup(args) => backup::run(args),
+            Self::Upgrade(args) => upgrade::run(args),
             Self::Idle(args) => idle::run(args),
             Self::Memory(args) => memory::run(args),
             Self::Endurance(args) => endurance::run(args),
@@ -93,6 +97,7 @@ pub enum Child {
     Follow(follow::node::NodeArgs),
     Shards(ChildArgs),
     Backup(ChildArgs),
+    Upgrade(upgrade::node::NodeArgs),
     Server(server::node::NodeArgs),
 }
 
@@ -104,6 +109,7 @@ impl Child {
             Self::Follow(args) => follow::node::run(args),
             Self::Shards(args) => args.run(&shards::node::build),
             Self::Backup(args) => args.run(&backup::node::build),
+            Self::Upgrade(args) => upgrade::node::run(args),
             Self::Server(args) => server::node::run(args),
         }
     }
