@@ -38,6 +38,7 @@ use std::time::Duration;
 
 use coracle::backup::{Backups, NewCluster};
 use coracle::logs::WhenFull;
+use coracle::store::{KeyRange, StoreClient, WriteBatch};
 use coracle::{App, Client, FeedPosition, Kind, Log, Node, Retention, Store};
 use serde::de::DeserializeOwned;
 
@@ -161,6 +162,23 @@ fn a_cluster_keeps_its_data_and_continues_its_backups() -> Outcome {
 fn a_restored_cluster_keeps_its_data() -> Outcome {
     let (mut cluster, notes) = unpack("restored")?;
     check(&mut cluster, &notes, 3)
+}
+
+/// The third node stays down, so the others must assume that it still runs the earlier release.
+#[test]
+fn no_write_to_a_store_waits_for_the_end_of_the_upgrade() -> Outcome {
+    let (mut cluster, _) = unpack("app")?;
+    (0..2).for_each(|at| cluster.start(at, |config| Node::for_app(config, &app())));
+    let store = StoreClient::open(cluster.client().with_timeout(4 * SOON)).wait()?;
+    let puts = [store.put("k", "1"), store.put_expiring("k", "2", FAR), store.put("k", "3")];
+    let commit = store.commit(WriteBatch::new().put("k", "4"));
+    puts.into_iter().try_for_each(|put| put.wait())?;
+    let revision = commit.wait()?.unwrap();
+    assert!(store.write(WriteBatch::new().if_revision("k", revision).delete("k")).wait()?);
+    drop(store.watch(KeyRange::all()).wait()?);
+    store.stop_watches().wait()?;
+    assert!(store.delete_range(KeyRange::all()).wait()? > 0);
+    Ok(())
 }
 
 /// The second backup also uses files of the first.
