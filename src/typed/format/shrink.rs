@@ -375,7 +375,8 @@ impl<'a, 's> Shrinker<'a, 's> {
             }
             self.entries.push((index.unwrap_or(usize::MAX), start..self.io.out.len()));
         }
-        let count = self.finish_entries(outer, is_closed(old));
+        let knows_order = !is_guess && self.entries[outer..].iter().all(|it| it.0 != usize::MAX);
+        let count = self.finish_entries(outer, knows_order);
         if is_guess
             && *new == Node::Unknown
             && (count == 0 || required < old_fields.iter().filter(|it| it.is_required).count())
@@ -529,8 +530,10 @@ fn counterpart(
 }
 
 fn old_name<'a>(old: Option<&'a Member>, new: Option<&Member>, name: &'a [u8]) -> &'a [u8] {
-    // If a trace has not found the name that is written, both shapes start with the same alias.
-    let is_renamed =
-        |old: &&Member| !old.has(name) || new.is_some_and(|it| it.name() != old.name());
+    // If a trace has not found the name that is written, its member starts with an alias.
+    let is_renamed = |old: &&Member| {
+        !old.has(name)
+            || new.is_some_and(|it| it.name().as_bytes() == name && it.name() != old.name())
+    };
     old.filter(is_renamed).map_or(name, |it| it.name().as_bytes())
 }
