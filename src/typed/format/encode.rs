@@ -12,8 +12,8 @@ use bytes::BytesMut;
 use ciborium_ll::{Header, simple, tag};
 use serde::ser::{self, Serialize, Serializer};
 
-use super::limits::{Depth, Level, SHALLOW_DEPTH, deeper};
-use super::stack::descend;
+use super::limits::{BUFFER_LEVELS, Depth, Level, SHALLOW_DEPTH, STATE_LEVELS_MIN, deeper};
+use super::stack::{descend, has_stack, with_stack};
 use super::{Form, Reason, SOME_TAG, TAG_ENUM, TAGGED, UNTAGGED, legacy};
 
 type Done = Result<(), Reason>;
@@ -62,6 +62,14 @@ pub(super) trait Sink {
 
     fn bytes(&mut self, bytes: &[u8]);
 
+    /// Returns the current position, if the sink [grows the stack](Self::GROWS_STACK).
+    fn mark(&self) -> u64 {
+        0
+    }
+
+    /// Forgets the items since a [`Sink::mark`].
+    fn rewind(&mut self, _mark: u64) {}
+
     /// Is called on entering a deep level. Fails if the stack has no room for it.
     fn reach(&mut self, _depth: usize) -> Done {
         Ok(())
@@ -92,6 +100,15 @@ fn rare_header(header: Header, buffer: &mut [u8; 9]) -> &[u8] {
 }
 
 impl Sink for Vec<u8> {
+    #[inline]
+    fn mark(&self) -> u64 {
+        self.len() as u64
+    }
+
+    fn rewind(&mut self, mark: u64) {
+        self.truncate(mark as usize);
+    }
+
     #[cfg_attr(not(debug_assertions), inline(always))]
     fn bytes(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);
@@ -99,6 +116,15 @@ impl Sink for Vec<u8> {
 }
 
 impl Sink for BytesMut {
+    #[inline]
+    fn mark(&self) -> u64 {
+        self.len() as u64
+    }
+
+    fn rewind(&mut self, mark: u64) {
+        self.truncate(mark as usize);
+    }
+
     #[cfg_attr(not(debug_assertions), inline(always))]
     fn bytes(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);
@@ -137,10 +163,28 @@ pub(super) fn encode(
     form: Form,
     depth_max: usize,
 ) -> Result<Found, Reason> {
-    let (depth, found) = (Depth::new(depth_max), Found::default());
-    let mut encoder = Encoder { sink, form, depth, found, next: Next::default(), has_name: false };
-    value.serialize(&mut encoder)?;
-    Ok(encoder.found)
+    let (mark, mut encoder) = (sink.mark(), Encoder::new(sink, form, depth_max));
+    match value.serialize(&mut encoder) {
+        Ok(()) => Ok(encoder.found),
+        Err(_) if encoder.needs_stack => encode_again(value, sink, mark, form, depth_max),
+        Err(reason) => Err(reason),
+    }
+}
+
+/// Starts again at `mark`, on the stack of a whole state.
+#[cold]
+#[inline(never)]
+fn encode_again(
+    value: &impl Serialize,
+    sink: &mut impl Sink,
+    mark: u64,
+    form: Form,
+    depth_max: usize,
+) -> Result<Found, Reason> {
+    sink.rewind(mark);
+    let mut encoder = Encoder { needs_stack: true, ..Encoder::new(sink, form, depth_max) };
+    with_stack(BUFFER_LEVELS.max(STATE_LEVELS_MIN), || value.serialize(&mut encoder))
+        .map(|()| encoder.found)
 }
 
 struct Encoder<'s, S> {
@@ -151,6 +195,8 @@ struct Encoder<'s, S> {
     next: Next,
     /// Whether a string was written since the start of the last key of a map.
     has_name: bool,
+    /// Whether the first attempt had too little stack space for serde's buffer.
+    needs_stack: bool,
 }
 
 /// The context of the next item.
@@ -164,6 +210,12 @@ struct Next {
 }
 
 impl<'s, S: Sink> Encoder<'s, S> {
+    #[inline]
+    fn new(sink: &'s mut S, form: Form, depth_max: usize) -> Self {
+        let (found, next, has_name, needs_stack) = Default::default();
+        Self { sink, form, depth: Depth::new(depth_max), found, next, has_name, needs_stack }
+    }
+
     #[cfg_attr(not(debug_assertions), inline(always))]
     fn put(&mut self, header: Header) -> Done {
         self.next = Next::default();
@@ -560,6 +612,45 @@ items!(SerializeSeq: serialize_element() => unordered);
 items!(SerializeTuple: serialize_element() => ordered);
 items!(SerializeTupleStruct: serialize_field() => ordered);
 items!(SerializeTupleVariant: serialize_field() => ordered);
-items!(SerializeMap: serialize_key() => key, serialize_value() => unordered);
 items!(SerializeStruct: serialize_field(name) => field);
 items!(SerializeStructVariant: serialize_field(name) => field);
+
+impl<S: Sink> ser::SerializeMap for Items<'_, '_, S> {
+    type Ok = ();
+    type Error = Reason;
+
+    /// Serde writes the name of a flattened variant by itself. It then copies all levels of the
+    /// content into a buffer without calling the encoder, so the stack must have room for them now.
+    #[inline]
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Done {
+        if S::GROWS_STACK
+            && self.needs_break
+            && !self.encoder.needs_stack
+            && !has_stack(BUFFER_LEVELS)
+        {
+            self.encoder.needs_stack = true;
+            return Err(Reason::new("it needs a larger stack"));
+        }
+        self.key(key)
+    }
+
+    #[cfg_attr(not(debug_assertions), inline(always))]
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {
+        self.unordered(value)
+    }
+
+    #[inline]
+    fn serialize_entry<K, V>(&mut self, key: &K, value: &V) -> Done
+    where
+        K: Serialize + ?Sized,
+        V: Serialize + ?Sized,
+    {
+        self.key(key)?;
+        self.unordered(value)
+    }
+
+    #[cfg_attr(not(debug_assertions), inline(always))]
+    fn end(self) -> Done {
+        self.close()
+    }
+}

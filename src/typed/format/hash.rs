@@ -26,6 +26,15 @@ impl Hasher {
 
 impl Sink for Hasher {
     #[inline]
+    fn mark(&self) -> u64 {
+        self.0
+    }
+
+    fn rewind(&mut self, mark: u64) {
+        self.0 = mark;
+    }
+
+    #[inline]
     fn header(&mut self, header: Header) {
         let (kind, word) = match header {
             Header::Positive(number) => (1, number),

@@ -43,6 +43,10 @@ pub(super) const STACK_GROWTH: usize = 4;
 /// The stack space, in levels, that is enough for one level of a very large type.
 pub(super) const SPARE_LEVELS: usize = 8;
 
+/// The stack space, in levels, in which serde can buffer a value of [`STATE_DEPTH_MAX`] levels. In an
+/// optimised build, an ordinary thread has that much.
+pub(super) const BUFFER_LEVELS: usize = if cfg!(debug_assertions) { 256 } else { 32 };
+
 /// The stack space, in levels, for resuming a coroutine and for passing on its panic.
 pub(super) const RESUME_LEVELS: usize = 2;
 

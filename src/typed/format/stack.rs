@@ -25,7 +25,7 @@ impl From<NoStack> for String {
 
 /// Returns whether the current stack has space for `depth` levels.
 #[inline]
-fn has_stack(depth: usize) -> bool {
+pub(super) fn has_stack(depth: usize) -> bool {
     stacker::remaining_stack().is_some_and(|bytes| bytes >= depth * LEVEL_STACK_BYTES)
 }
 

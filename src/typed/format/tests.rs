@@ -340,6 +340,38 @@ fn endless_nesting_does_not_overflow_a_small_stack() {
     std::thread::Builder::new().stack_size(128 << 10).spawn(run).unwrap().join().unwrap();
 }
 
+/// The stack overflowed while serde buffered the variant, before the encoder saw any of its levels.
+#[test]
+fn a_recursive_variant_of_a_flattened_enum_meets_the_depth_limit() {
+    #[derive(Serialize, Deserialize)]
+    struct Tree {
+        #[serde(flatten)]
+        kind: Kind,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    enum Kind {
+        Leaf {},
+        Branch { child: Box<Tree> },
+    }
+
+    let tree = |nodes| {
+        let branch = |child: Tree, _| Tree { kind: Kind::Branch { child: child.into() } };
+        (1..nodes).fold(Tree { kind: Kind::Leaf {} }, branch)
+    };
+    child::alone(move || {
+        assert_eq!(encode_request(&tree(3)), Ok(by_ciborium(&tree(3))));
+        assert_eq!(digest(&tree(3)), digest(&json!(tree(3))));
+        for nodes in [STATE_DEPTH_MAX / 2, STATE_DEPTH_MAX] {
+            let (state, is_valid) = (tree(nodes), 2 * nodes <= STATE_DEPTH_MAX);
+            assert!(encode_request(&state).is_err());
+            assert_eq!(digest(&state).is_some(), is_valid);
+        }
+        assert!(through_reply::<Tree>(&tree(3)).is_some());
+        assert!(in_steps(tree(STATE_DEPTH_MAX)).is_err());
+    });
+}
+
 #[test]
 fn digests_ignore_only_the_order_of_collections() {
     let pairs = || (0..100).map(|it| (it, it * it));
