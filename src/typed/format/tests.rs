@@ -1,6 +1,8 @@
 //! Tests of round trips, compatibility with ciborium, exact decoding, limits and digests.
 #![allow(clippy::unwrap_used)]
 
+mod growth;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Debug;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
