@@ -17,6 +17,7 @@ mod ledger;
 mod mix_ups;
 mod releases;
 mod replaced;
+mod rollouts;
 mod stores;
 mod tallies;
 mod tenants;
