@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use coracle_wal::Lsn;
 
+use crate::client::metrics::UpgradeState;
 use crate::limits::Limits;
 use crate::raft::Raft;
 use crate::replica::Replica;
@@ -130,6 +131,18 @@ impl<'a> ShardView<'a> {
     #[must_use]
     pub fn version_in_effect(&self) -> u32 {
         self.0.machine().version_in_effect()
+    }
+
+    /// Returns how far the replica is from its program's machine version.
+    #[must_use]
+    pub fn upgrade_state(&self) -> UpgradeState {
+        self.0.upgrade_state()
+    }
+
+    /// Returns true if the replica leads, and holds writes for a switch that it has decided on.
+    #[must_use]
+    pub fn is_switching(&self) -> bool {
+        self.0.is_switching()
     }
 
     /// Returns the index of the last entry applied to the state machine.
