@@ -217,7 +217,8 @@ fn a_rehearsal_on_a_backup_names_each_shard_that_fails() {
     assert_eq!(rehearse(&app::<Indexed>(), &backups).unwrap(), first);
 
     // One kind is missing, and the other cannot read its fields.
-    let found = failures(&App::new().kind("disk", Kind::on_disk::<super::tallies::Typed>()), &backups);
+    let found =
+        failures(&App::new().kind("disk", Kind::on_disk::<super::tallies::Typed>()), &backups);
     assert!(found.len() == 3 && found[0].1.contains("kind"), "{found:?}");
     let missing = rehearse(&app::<Indexed>(), cluster.dir.path().join("missing"));
     assert!(matches!(missing, Err(RehearsalError::Backup(_))), "{missing:?}");

@@ -137,6 +137,10 @@ pub(crate) trait CreatedShardsHost {
     fn can_spare(&self, _at: usize) -> bool {
         true
     }
+    /// Returns true if damage has cost a shard its quorum nevertheless.
+    fn has_excused(&self) -> bool {
+        false
+    }
 }
 
 impl CreatedShardsHost for () {}

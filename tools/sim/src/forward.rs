@@ -38,6 +38,14 @@ macro_rules! forward {
             self.$field.migrate(version);
         }
     };
+    (@serve_upgrade $field:tt) => {
+        fn serve_upgrade(
+            &mut self,
+            request: coracle_engine::versions::upgrade::Request<'_>,
+        ) -> coracle_engine::versions::upgrade::Answer {
+            self.$field.serve_upgrade(request)
+        }
+    };
     (@digest $field:tt) => {
         fn digest(&self) -> Option<coracle_engine::digests::Digest> {
             self.$field.digest()

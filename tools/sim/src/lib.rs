@@ -10,8 +10,9 @@
 //! code. [Disks](disk), the [network](net), clocks and the scheduler ([`world`]) are simulated.
 //!
 //! The feature `server` adds the workloads of Coracle's key-value server (the modules `kv`,
-//! `connections` and `scope`), the readers of [`durable`] runs, and the runs of the balancer and the
-//! catalog (`balancer`). Without it, this crate depends only on the engine and the log.
+//! `connections` and `scope`), the readers of [`durable`] runs, the runs of the balancer and the
+//! catalog (`balancer`), and those of applications (`services` and `upgrades`). Without it, this crate
+//! depends only on the engine and the log.
 //!
 //! # Probes that runs do not reach
 //! - `own_vote_awaited`: in a transfer, a majority would have to vote before the candidate's own vote
@@ -72,6 +73,8 @@ mod story;
 mod tenants;
 #[cfg(test)]
 mod transfer_tests;
+#[cfg(feature = "server")]
+pub mod upgrades;
 mod wal_model;
 pub mod wal_only;
 mod watch;

@@ -92,7 +92,7 @@ impl StateMachine for Programmed {
     }
 
     forward!(inner: query, read, frees_space, memory_bytes, memory_growth, snapshot, hook);
-    forward!(inner: schema, migrate, digest);
+    forward!(inner: schema, migrate, serve_upgrade, digest);
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         let ends = matches!(part, Restore::End);

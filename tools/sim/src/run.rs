@@ -70,6 +70,8 @@ use churn::Operators;
 
 #[cfg(feature = "server")]
 pub(super) use balancing::run_balanced;
+#[cfg(feature = "server")]
+pub(super) use churn::next_step;
 pub(super) use machines::run_on_host;
 
 /// A violation found in a run.
@@ -455,7 +457,8 @@ impl<W: Workload> Driver<W> {
     fn bring_all_back(&mut self) -> Result<(), Failure> {
         self.world.story(|| "all nodes come back".to_owned());
         self.net.heal();
-        let renew = self.rng.bool();
+        // An upgrade can finish only with all nodes.
+        let renew = self.rng.bool() || self.checks.rollout().is_some_and(|it| it.is_directed());
         for at in 0..self.nodes() {
             if !self.cluster.borrow().is_damaged(at) {
                 self.revive(at);

@@ -3,7 +3,7 @@
 use super::plan::Plan;
 use super::run::{Report, run};
 use super::sessions::WithSessions;
-use super::{balancer, batches, connections, durable, services};
+use super::{balancer, batches, connections, durable, services, upgrades};
 
 /// The part of the product that a run tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,16 +21,19 @@ pub enum Scope {
     Balancer,
     /// An application with all kinds of shards; see [`services`]. No seed has it by default.
     Services,
+    /// Releases of an application that change its tables; see [`upgrades`].
+    Upgrades,
 }
 
 impl Scope {
-    /// Returns the default scope of a seed. One seed in four runs the connection layer, and one in
-    /// eight runs batches.
+    /// Returns the default scope of a seed. One seed in four runs the connection layer, one in
+    /// eight runs batches, and one in sixteen runs upgrades.
     #[must_use]
     pub fn of(seed: u64) -> Self {
-        match seed % 8 {
-            3 | 7 => Self::Connections,
-            5 => Self::Batches,
+        match seed % 16 {
+            3 | 7 | 11 | 15 => Self::Connections,
+            5 | 13 => Self::Batches,
+            12 => Self::Upgrades,
             _ => Self::Engine,
         }
     }
@@ -45,6 +48,7 @@ impl Scope {
             Self::Durable => durable::draw(seed),
             Self::Balancer => balancer::draw(seed),
             Self::Services => services::draw(seed),
+            Self::Upgrades => upgrades::draw(seed),
         }
     }
 
@@ -58,6 +62,7 @@ impl Scope {
             Self::Durable => durable::run(plan, story),
             Self::Balancer => balancer::run(plan, story),
             Self::Services => services::run(plan, story),
+            Self::Upgrades => upgrades::run(plan, story),
         }
     }
 }

@@ -78,6 +78,8 @@ enum With {
     Balancer,
     /// The simulator, with tables, timers and feeds.
     Services,
+    /// The simulator, with releases that change tables.
+    Upgrades,
     /// Only the compiler.
     Check,
 }
@@ -90,6 +92,7 @@ impl With {
             (Self::Durable, _) => "sim --durable",
             (Self::Balancer, _) => "sim --balancer",
             (Self::Services, _) => "sim --services",
+            (Self::Upgrades, _) => "sim --upgrades",
             (Self::WalOnly, _) => "test coracle-sim --lib wal_only::tests::the_log",
             (Self::Tests, Part::Wal) => "test coracle-wal",
             (Self::Tests, Part::Engine) => "test coracle-engine",

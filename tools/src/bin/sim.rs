@@ -52,6 +52,10 @@ struct Args {
     /// Run an application with tables, timers and feeds in every seed, or in the plan.
     #[arg(long, conflicts_with_all = ["connections", "batches", "durable", "balancer"])]
     services: bool,
+    /// Take an application through releases that change its tables in every seed, or in the plan. By
+    /// default, one seed in sixteen does.
+    #[arg(long, conflicts_with_all = ["connections", "batches", "durable", "balancer", "services"])]
+    upgrades: bool,
     /// Stop starting new seeds after a failure.
     #[arg(long)]
     until_failure: bool,
@@ -81,6 +85,7 @@ impl Args {
             _ if self.durable => Scope::Durable,
             _ if self.balancer => Scope::Balancer,
             _ if self.services => Scope::Services,
+            _ if self.upgrades => Scope::Upgrades,
             Some(_) => Scope::Engine,
             None => Scope::of(seed),
         }
@@ -220,7 +225,7 @@ fn summarise(total: &Total) {
     println!("requests: {replied} answered, {refused} refused, {unknown} unknown");
     println!("faults:");
     for (kind, count) in &total.faults {
-        println!("  {kind:<28} {count:>12}");
+        println!("  {kind:<32} {count:>12}");
     }
     let probes = || {
         coracle_wal::probes()
@@ -264,6 +269,7 @@ fn explain(args: &Args, failed: &Failed) {
         Scope::Durable => " --durable",
         Scope::Balancer => " --balancer",
         Scope::Services => " --services",
+        Scope::Upgrades => " --upgrades",
         _ => "",
     };
     println!("replay: cargo sim{flag} --seed {}", failed.seed);

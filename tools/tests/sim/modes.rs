@@ -4,6 +4,7 @@ use coracle_testkit::seeds::{assert_reached_soon, seeds};
 use coracle_tools::sim::campaign::{Runner, run_seed};
 use coracle_tools::sim::{
     Failed, Plan, SEEDS_PER_UPGRADE, World, balancer, batches, durable, full_log, services,
+    upgrades,
 };
 
 const DURABLE_STEPS: &[&str] = &[
@@ -75,6 +76,21 @@ const RELEASE_STEPS: &[&str] = &[
     "verified",
 ];
 
+const TABLE_STEPS: &[&str] = &[
+    "older_after_failure",
+    "rehearsal_failed",
+    "switch_beside_excluded",
+    "created_in_rollout",
+    "jump",
+    "fill_resumed",
+    "cleanup_resumed",
+    "write_in_fill",
+    "write_in_cleanup",
+    "move_between_steps",
+    "opened_between_steps",
+    "restored_between_steps",
+];
+
 /// Runs seeds, the `promising` ones first, until they have counted each of `steps` under `prefix`.
 /// Asserts that they pass.
 fn assert_reaches(
@@ -127,6 +143,11 @@ fn upgrades_of_durable_machines() {
     let draw = |nth| durable::draw(nth * SEEDS_PER_UPGRADE);
     let steps = [RELEASE_STEPS, &["suspended_at_files"]].concat();
     assert_reaches(&[5, 2, 6, 7, 8, 9], (&draw, &durable::run), "release", &steps);
+}
+
+#[test]
+fn upgrades_that_change_tables() {
+    assert_reaches(&[1, 2], (&upgrades::draw, &upgrades::run), "release", TABLE_STEPS);
 }
 
 #[test]

@@ -21,11 +21,11 @@ use coracle::{App, Error};
 
 pub use self::plan::draw;
 pub use self::users::User;
-use self::users::{NoRequests, Users};
+pub(crate) use self::users::{NoRequests, Users};
 use crate::campaign::{Campaign, Counterexample, Total};
 use crate::plan::Plan;
 use crate::run::{Report, run_with_clients};
-use crate::tenants::{Nodes, Tenants};
+use crate::tenants::Tenants;
 
 /// The clients of an application, and the checks of their results.
 ///
@@ -87,9 +87,9 @@ pub fn run<W: AppWorkload>(plan: &Plan, app: &App, make: &dyn Fn() -> W, story: 
         &plan,
         &|_, world| NoRequests(world.clone()),
         &|NoRequests(world), net, cluster| {
-            let zones = vec![None; plan.settings.nodes as usize];
-            let tenants = Tenants::new(world, net, &plan.settings, zones, Some(app.clone()));
-            cluster.borrow_mut().created_shards = Nodes::new(&tenants);
+            let app = app.clone();
+            let make_app = Box::new(move |_| app.clone());
+            let tenants = Tenants::of_app(world, net, &plan.settings, cluster, make_app);
             Some(Box::new(Users::new(tenants, make())))
         },
         story,

@@ -45,7 +45,7 @@ impl User {
     }
 }
 
-pub(super) struct Users<W> {
+pub(crate) struct Users<W> {
     tenants: Rc<Tenants>,
     workload: W,
     wrong: RefCell<Option<(&'static str, String)>>,
@@ -54,7 +54,7 @@ pub(super) struct Users<W> {
 }
 
 impl<W: AppWorkload> Users<W> {
-    pub(super) fn new(tenants: Rc<Tenants>, workload: W) -> Rc<Self> {
+    pub(crate) fn new(tenants: Rc<Tenants>, workload: W) -> Rc<Self> {
         Rc::new(Self { tenants, workload, wrong: RefCell::default(), tally: Cell::default() })
     }
 
@@ -123,7 +123,7 @@ impl<W: AppWorkload> Users<W> {
 
     async fn compare_replicas(&self, client: &Client) -> Result<(), Stop> {
         let mut shards = Vec::from_iter((0..client.shards()).map(ShardId));
-        if self.tenants.has_catalog() {
+        if self.tenants.has_catalog {
             shards.extend(client.list_shards().await?.iter().map(|info| info.id));
         }
         for shard in shards {
@@ -181,7 +181,7 @@ impl<W: AppWorkload> ScopeClients for Rc<Users<W>> {
 }
 
 /// Takes the place of the requests that other runs send directly to the cores.
-pub(super) struct NoRequests(pub(super) World);
+pub(crate) struct NoRequests(pub(crate) World);
 
 impl Workload for NoRequests {
     fn machine(&self, _: ShardId) -> Box<dyn StateMachine> {

@@ -10,6 +10,7 @@ use coracle_engine::hook::{HookCall, HookTimes, LeaderHook};
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::transport::wire::Frame;
+use coracle_engine::versions::upgrade::{Answer, Request};
 use coracle_engine::{
     Apply, ApplyRun, LogIndex, NodeId, Restore, ShardId, SnapshotError, SnapshotStream,
     StateMachine,
@@ -225,6 +226,11 @@ impl StateMachine for Watched {
     fn migrate(&mut self, version: u32) {
         self.inner.migrate(version);
         self.migrated = true;
+    }
+
+    fn serve_upgrade(&mut self, request: Request<'_>) -> Answer {
+        self.migrated |= matches!(request, Request::Apply { .. });
+        self.inner.serve_upgrade(request)
     }
 
     fn is_self_contained(&self) -> bool {

@@ -385,7 +385,7 @@ impl StateMachine for Receiver {
         }
     }
 
-    forward!(inner: query, read, frees_space, snapshot, migrate, digest);
+    forward!(inner: query, read, frees_space, snapshot, migrate, serve_upgrade, digest);
 
     fn schema(&self) -> Schema {
         let is_own = |entry: &Bytes| entry.starts_with(MARK) || &entry[..] == BEAT;
@@ -429,7 +429,7 @@ impl StateMachine for Caller {
         self.timers.apply_run(run, scratch);
     }
 
-    forward!(timers: query, read, frees_space, snapshot, schema, migrate, digest);
+    forward!(timers: query, read, frees_space, snapshot, schema, migrate, serve_upgrade, digest);
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         self.timers.restore(part)

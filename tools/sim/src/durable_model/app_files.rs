@@ -15,7 +15,8 @@ use coracle_engine::durable::{
 };
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
-use coracle_engine::versions::{Schema, with_version};
+use coracle_engine::versions::upgrade::{Answer, Request};
+use coracle_engine::versions::{Schema, scope, with_version};
 use coracle_engine::{Apply, LogIndex, ShardId};
 use coracle_wal::AlignedBuf;
 use fastrand::Rng;
@@ -112,13 +113,16 @@ impl MachineFiles for Opener {
         let Files { chunks, records, .. } = &*self.0.lock();
         let (files, make, records) = (self.0.clone(), self.1.clone(), records.clone());
         let mut inner = make(shard)?;
-        if !chunks.is_empty() {
-            with_version(version_in(&records.values), || {
+        // Like a store, it opens a state that it cannot read. The engine then suspends the replica.
+        let version = version_in(&records.values);
+        if !chunks.is_empty() && version <= inner.schema().version() {
+            with_version(version, || {
                 chunks.iter().try_for_each(|chunk| inner.load(chunk))?;
-                inner.commit(&Commit::new(records.applied, Vec::new()))
+                let loaded = inner.commit(&Commit::new(records.applied, Vec::new()));
+                if scope::has_unreadable() { Ok(()) } else { loaded }
             })?;
         }
-        Ok(Box::new(Machine { shard, files, make, inner, records }))
+        Ok(Box::new(Machine { shard, files, make, inner, records, is_changed: false }))
     }
 
     fn mark_damaged(&self, shard: ShardId) {
@@ -132,6 +136,8 @@ struct Machine {
     make: StandIn,
     inner: Box<dyn DurableMachine>,
     records: Records,
+    /// Whether it has had a commit since its last flush.
+    is_changed: bool,
 }
 
 impl DurableMachine for Machine {
@@ -145,7 +151,7 @@ impl DurableMachine for Machine {
 
     fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
         self.inner.commit(commit)?;
-        self.records.applied = commit.applied;
+        (self.records.applied, self.is_changed) = (commit.applied, true);
         for (number, record) in &commit.records {
             match record {
                 Some(record) => self.records.values.insert(*number, record.clone()),
@@ -161,7 +167,7 @@ impl DurableMachine for Machine {
     }
 
     fn flush(&mut self) -> Result<(), MachineError> {
-        if self.records.values.is_empty() {
+        if !std::mem::take(&mut self.is_changed) || self.records.values.is_empty() {
             return Ok(());
         }
         let (view, mut buffer) = (self.view()?, AlignedBuf::arbitrary(SNAPSHOT_CHUNK_BYTES_MAX));
@@ -201,6 +207,10 @@ impl DurableMachine for Machine {
 
     fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
         self.inner.migrate(version)
+    }
+
+    fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
+        self.inner.serve_upgrade(request)
     }
 
     fn runs_on_core(&self) -> bool {

@@ -1,5 +1,6 @@
 //! One release of the application: the commands that it reads, and the calls that it may get.
 
+use coracle_engine::ShardId;
 use coracle_engine::versions::{self, Schema};
 
 use super::Wrong;
@@ -30,6 +31,24 @@ impl Feature {
     pub(crate) fn of(command: &[u8]) -> Option<Self> {
         let (rest, &[since, gated, stored]) = command.split_last_chunk()?;
         rest.ends_with(MARK).then_some(Self { since, is_gated: gated == 1, is_stored: stored == 1 })
+    }
+}
+
+/// The build that a process runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Release {
+    pub(crate) program: Program,
+    /// The shard whose rehearsal fails, if the build is faulty.
+    pub(crate) fails_for: Option<ShardId>,
+}
+
+impl Release {
+    pub(super) const FIRST: Self = Self { program: Program(1), fails_for: None };
+}
+
+impl From<Program> for Release {
+    fn from(program: Program) -> Self {
+        Self { program, fails_for: None }
     }
 }
 

@@ -239,7 +239,7 @@ impl Operators {
 }
 
 /// Returns the next change needed to make `voters` the voters, or `None` if they already are.
-fn next_step(now: &Configuration, voters: &[NodeId]) -> Option<Reconfiguration> {
+pub(crate) fn next_step(now: &Configuration, voters: &[NodeId]) -> Option<Reconfiguration> {
     if now.is_joint() {
         return Some(Reconfiguration::Leave);
     }

@@ -21,8 +21,8 @@ impl<W: Workload> Driver<W> {
         self.world.spawn(CLIENTS, async move {
             loop {
                 world.sleep(settings.election_timeout().mul_f64(rng.f64())).await;
-                let at = rng.usize(..settings.nodes as usize);
-                let place = (node(at), ShardId(rng.u32(..settings.shards)));
+                let Some(place) = rollout.draw_replica(&mut rng) else { continue };
+                let at = cluster.borrow().place(place.0);
                 let Some(core) = cluster.borrow().core_of(at, place.1) else { continue };
                 world.spawn(CLIENTS, inspect(world.clone(), rollout.clone(), core.clone(), place));
                 // Comparisons append entries, so they end with the faults.
@@ -45,12 +45,14 @@ impl<W: Workload> Driver<W> {
         });
     }
 
-    /// Reports what the checks of releases found, and upgrades a node that waits for it.
-    pub(super) fn poll_rollout(&self) -> Result<(), Failure> {
+    /// Reports what the checks of releases found, injects the requested faults, and upgrades a node
+    /// that waits for it.
+    pub(super) fn poll_rollout(&mut self) -> Result<(), Failure> {
         let Some(rollout) = self.checks.rollout() else { return Ok(()) };
         if let Some((invariant, message)) = rollout.take_wrong() {
             return Err(self.failure(invariant, message));
         }
+        rollout.take_requested().into_iter().for_each(|fault| self.inflict(fault));
         if let Some(node) = rollout.awaits_upgrade() {
             self.power_cycle(&[node.0 as usize - 1]);
         }
@@ -85,6 +87,14 @@ impl<W: Workload> Driver<W> {
         old.retain(|at| rollout.program(node(*at)) < Some(Program::NEWEST));
         self.power_cycle(&old);
         let has_switched = |driver: &Self| {
+            // A lost node or quorum keeps the barrier closed, unless it has opened before.
+            let is_final =
+                |node: &NodeId| driver.shards().any(|it| rollout.has_switched((*node, it)));
+            let is_whole = sound.len() == driver.nodes()
+                && !driver.cluster.borrow().created_shards.has_excused();
+            if !is_whole && !sound.iter().any(is_final) {
+                return true;
+            }
             driver.shards().all(|shard| {
                 let members = driver.checks.configuration(shard).members();
                 // A member that is lost prevents the switch.

@@ -20,7 +20,7 @@ use fastrand::Rng;
 
 use self::alarms::History;
 use self::machines::{Alarms, Tape};
-use self::writes::Writes;
+pub(crate) use self::writes::Writes;
 use crate::app::{self, AppWorkload, Stop, User};
 use crate::plan::Plan;
 use crate::run::Report;

@@ -8,7 +8,7 @@ use coracle::{Call, Error};
 use crate::app::Stop;
 
 #[derive(Default)]
-pub(super) struct Writes {
+pub(crate) struct Writes {
     last_id: Cell<u64>,
     /// Whether each write with a known outcome has had an effect.
     outcomes: RefCell<BTreeMap<u64, bool>>,
@@ -16,7 +16,7 @@ pub(super) struct Writes {
 
 impl Writes {
     /// Makes a write with a new id, and records its outcome.
-    pub(super) async fn make<T, E>(
+    pub(crate) async fn make<T, E>(
         &self,
         write: impl FnOnce(u64) -> Call<T, Error<E>>,
     ) -> Result<T, Error<E>> {
@@ -30,7 +30,7 @@ impl Writes {
     }
 
     /// Checks the ids of the writes that the shard has.
-    pub(super) fn check(&self, found: impl IntoIterator<Item = u64>) -> Result<(), Stop> {
+    pub(crate) fn check(&self, found: impl IntoIterator<Item = u64>) -> Result<(), Stop> {
         let mut ids = BTreeSet::new();
         for id in found {
             Stop::unless(ids.insert(id), || format!("write {id} was applied twice"))?;

@@ -30,13 +30,15 @@ pub(super) struct TenantHost {
     tenants: Rc<Tenants>,
     node: NodeId,
     process: ProcessId,
+    pub(super) app: Option<Rc<App>>,
     /// Cleared when the process ends.
     is_alive: Rc<Cell<bool>>,
 }
 
 impl TenantHost {
     pub(super) fn start(tenants: &Rc<Tenants>, node: NodeId, process: ProcessId) -> Self {
-        Self { tenants: tenants.clone(), node, process, is_alive: Rc::new(true.into()) }
+        let app = tenants.make_app.as_ref().map(|make| Rc::new(make(node)));
+        Self { tenants: tenants.clone(), node, process, app, is_alive: Rc::new(true.into()) }
     }
 
     /// Records that the process is about to be killed.
@@ -82,7 +84,7 @@ impl TenantHost {
 
 impl Kinds for TenantHost {
     fn make(&self, shard: ShardId, definition: &Definition) -> Result<Blueprint, String> {
-        if let Some(app) = self.tenants.app.as_ref().filter(|_| shard != ShardId::CATALOG) {
+        if let Some(app) = self.app().filter(|_| shard != ShardId::CATALOG) {
             return Ok(self.make_of(app, shard, Some(definition)));
         }
         let ledger = Ledger::new(&self.tenants.ledgers, (self.node, shard));
@@ -128,11 +130,11 @@ impl CatalogHost for TenantHost {
     }
 
     fn kinds(&self) -> Vec<String> {
-        self.tenants.app.as_ref().map_or_else(|| KINDS.map(str::to_owned).into(), App::kinds)
+        self.app().map_or_else(|| KINDS.map(str::to_owned).into(), App::kinds)
     }
 
     fn app(&self) -> Option<&App> {
-        self.tenants.app.as_ref()
+        self.app.as_deref()
     }
 
     fn address(&self) -> (String, u16) {

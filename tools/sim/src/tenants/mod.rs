@@ -28,10 +28,14 @@ use self::clients::History;
 use self::machines::Ledgers;
 pub(crate) use self::nodes::Nodes;
 use self::replicas::Replicas;
+use crate::cluster::Cluster;
 use crate::durable_model::AppFiles;
 use crate::net::Net;
 use crate::settings::Settings;
 use crate::world::World;
+
+/// Makes the application of a process that starts on a node.
+type MakeApp = dyn Fn(NodeId) -> App;
 
 /// The created shards of a run.
 pub(crate) struct Tenants {
@@ -41,7 +45,9 @@ pub(crate) struct Tenants {
     zones: Vec<Option<u8>>,
     ledgers: Ledgers,
     /// If set, all shards have the kinds of this application, and their files are in `app_files`.
-    app: Option<App>,
+    make_app: Option<Box<MakeApp>>,
+    /// False for an application that has only fixed shards.
+    pub(crate) has_catalog: bool,
     app_files: RefCell<BTreeMap<(NodeId, ShardId), AppFiles>>,
     pub(crate) replicas: RefCell<Replicas>,
     /// The stored copy of the catalog on each node.
@@ -60,7 +66,7 @@ impl Tenants {
         net: &Net,
         settings: &Settings,
         zones: Vec<Option<u8>>,
-        app: Option<App>,
+        make_app: Option<Box<MakeApp>>,
     ) -> Rc<Self> {
         Rc::new(Self {
             world: world.clone(),
@@ -68,7 +74,8 @@ impl Tenants {
             settings: settings.clone(),
             zones,
             ledgers: Ledgers::default(),
-            app,
+            has_catalog: make_app.as_ref().is_none_or(|make| !make(NodeId(1)).kinds().is_empty()),
+            make_app,
             app_files: RefCell::default(),
             replicas: RefCell::default(),
             directories: RefCell::default(),
@@ -79,9 +86,18 @@ impl Tenants {
         })
     }
 
-    /// Returns false for an application that has only fixed shards.
-    pub(crate) fn has_catalog(&self) -> bool {
-        self.app.as_ref().is_none_or(|app| !app.kinds().is_empty())
+    /// Gives `cluster` the shards of an application.
+    pub(crate) fn of_app(
+        world: &World,
+        net: &Net,
+        settings: &Settings,
+        cluster: &RefCell<Cluster>,
+        make: Box<MakeApp>,
+    ) -> Rc<Self> {
+        let tenants =
+            Self::new(world, net, settings, vec![None; settings.nodes as usize], Some(make));
+        cluster.borrow_mut().created_shards = Nodes::new(&tenants);
+        tenants
     }
 
     /// Takes the first violation.

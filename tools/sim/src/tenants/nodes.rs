@@ -28,11 +28,12 @@ impl CreatedShardsHost for Nodes {
     }
 
     fn describe(&self, config: &CoreConfig) -> Option<CreatedShards> {
-        Some(self.1.borrow().get(&config.node).filter(|_| self.0.has_catalog())?.shards(config))
+        Some(self.1.borrow().get(&config.node).filter(|_| self.0.has_catalog)?.shards(config))
     }
 
     fn fixed_machines(&self, node: NodeId) -> Option<Box<MakeFixed>> {
-        let (app, host) = (self.0.app.clone()?, self.1.borrow().get(&node)?.clone());
+        let host = self.1.borrow().get(&node)?.clone();
+        let app = host.app.clone()?;
         Some(Box::new(move |shard| Ok(host.make_of(&app, shard, None))))
     }
 
@@ -47,7 +48,7 @@ impl CreatedShardsHost for Nodes {
         (core, config, env): (&mut Core<SimEnv>, &CoreConfig, &SimEnv),
         observer: Box<dyn Observer>,
     ) -> Box<dyn Observer> {
-        if config.core == CoreId(0) && self.0.has_catalog() {
+        if config.core == CoreId(0) && self.0.has_catalog {
             let host = self.1.borrow()[&config.node].clone();
             coracle::node::run_catalog(core, config, env.clone(), host);
         }
@@ -77,6 +78,10 @@ impl CreatedShardsHost for Nodes {
 
     fn can_spare(&self, at: usize) -> bool {
         self.0.replicas.borrow().can_spare(NodeId(at as u64 + 1))
+    }
+
+    fn has_excused(&self) -> bool {
+        self.0.replicas.borrow().has_excused()
     }
 }
 

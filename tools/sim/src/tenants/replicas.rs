@@ -143,6 +143,12 @@ impl Replicas {
         })
     }
 
+    /// Returns the latest leader of `shard`, and its committed configuration.
+    pub(crate) fn lead(&self, shard: ShardId) -> Option<(NodeId, Configuration)> {
+        let shard = self.shards.get(&shard)?;
+        Some((*shard.leaders.last_key_value()?.1, shard.committed.clone()))
+    }
+
     /// Returns true if the replica of `shard` on `node` may vote.
     pub(crate) fn is_member(&self, node: NodeId, shard: ShardId) -> bool {
         self.shards.get(&shard).and_then(|it| it.held.get(&node)).is_some_and(|it| it.is_member)
