@@ -33,6 +33,10 @@ use crate::replica::Replica;
 use crate::transport::wire::{Note, Standing, Topic};
 use crate::{NodeId, ShardId};
 
+/// The reply of a member that has not passed its rehearsal. The leader's own result cannot stand in
+/// for it, because a corrected program may have the same version as a faulty one.
+pub(crate) const UNREHEARSED: u32 = 0;
+
 /// The shards led here whose program has a version that is not in effect.
 #[derive(Default)]
 pub(crate) struct SurveyState {
@@ -217,6 +221,7 @@ impl<E: Env> Surveys<'_, E> {
         round.awaits_barrier = is_supported && !is_open;
         let missing = members.iter().filter_map(|node| match round.reply_of(node) {
             None => Some(UpgradeWait::Silent(node)),
+            Some(UNREHEARSED) => has_passed.then_some(UpgradeWait::Rehearsal(node, replica.id)),
             Some(version) => (version < newest).then_some(UpgradeWait::OldProgram(node)),
         });
         let old = (!replica.allows_all_markers()).then_some(UpgradeWait::OldCoracle);

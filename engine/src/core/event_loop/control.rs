@@ -21,7 +21,6 @@ use crate::core::storage::checks::{Check, Checker, Purpose};
 use crate::core::storage::old_entries::OldEntries;
 use crate::env::Env;
 use crate::limits::MACHINE_ISSUES_MAX;
-use crate::machine::versions::Marker;
 use crate::placement::BalancerError;
 use crate::raft::{self, Message};
 use crate::replica::Replica;
@@ -286,12 +285,7 @@ impl<E: Env> Core<E> {
                     self.peers.send_note(from, replica, Topic::State(index, None));
                 }
                 Topic::VersionQuery { round } => {
-                    // A leader with Coracle 0.3 would switch without a rehearsal.
-                    let version =
-                        match connection.protocol < Marker::ALL_SINCE && !replica.is_unused() {
-                            true => replica.machine().version_in_effect(),
-                            false => replica.machine().supported_version(),
-                        };
+                    let version = self.offered_version(slot, connection.protocol);
                     connection.send_note(Note {
                         version,
                         topic: Topic::VersionReply { round },

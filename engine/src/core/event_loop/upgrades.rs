@@ -14,10 +14,11 @@ use crate::ShardId;
 use crate::client::metrics::{CoreMetrics, MachineIssue};
 use crate::client::settings::SettingError;
 use crate::core::cluster::standings::kind_id;
-use crate::core::cluster::surveys::Surveys;
+use crate::core::cluster::surveys::{Surveys, UNREHEARSED};
 use crate::env::Env;
 use crate::limits::{MACHINE_ISSUES_MAX, REHEARSALS_MAX};
-use crate::transport::wire::{Standings, Topic};
+use crate::machine::versions::Marker;
+use crate::transport::wire::{Standing, Standings, Topic};
 
 impl<E: Env> Core<E> {
     pub(super) fn surveys(&mut self) -> Surveys<'_, E> {
@@ -30,6 +31,25 @@ impl<E: Env> Core<E> {
         if self.replicas[slot].wants_switch() {
             self.surveys().begin(slot);
             self.peers.flush_notes();
+        }
+    }
+
+    /// Returns a replica's reply to the survey of a leader that has this `protocol`.
+    pub(super) fn offered_version(&self, slot: usize, protocol: u8) -> u32 {
+        let replica = &self.replicas[slot];
+        let version = replica.machine().supported_version();
+        let is_past_barrier = || {
+            let kind = kind_id(self.lifecycle.shards.kind_of(replica.id));
+            self.surveys.barrier.is_final((kind, version))
+                || self.standings.exclusions.contains(replica.id, Some(version))
+        };
+        match replica.standing() {
+            _ if replica.is_unused() => version,
+            // A leader with Coracle 0.3 would switch without a rehearsal.
+            _ if protocol < Marker::ALL_SINCE => replica.machine().version_in_effect(),
+            Some(Standing::Failed) => UNREHEARSED,
+            Some(Standing::Rehearsing) if is_past_barrier() => UNREHEARSED,
+            _ => version,
         }
     }
 
