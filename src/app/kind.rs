@@ -37,8 +37,8 @@ pub struct Kind {
     signature: Signature,
     retention: Option<Retention>,
     sessions: Option<SessionPlan>,
-    /// Why the declaration of its tables cannot work.
-    pub(super) mistake: Option<String>,
+    /// What the shards of a typed machine share.
+    pub(super) descriptions: Option<Descriptions>,
 }
 
 #[derive(Clone)]
@@ -63,14 +63,14 @@ impl Kind {
             signature: Signature::default(),
             retention: None,
             sessions: None,
-            mistake: None,
+            descriptions: None,
         }
     }
 
     fn typed<M: Machine>(make: impl FnOnce(Descriptions) -> Self) -> Self {
         let (descriptions, signature) =
             (Descriptions::of::<M>(), Signature::typed::<M>(M::IDENTITY));
-        Self { signature, mistake: descriptions.mistake(), ..make(descriptions) }
+        Self { signature, descriptions: Some(descriptions.clone()), ..make(descriptions) }
     }
 
     /// Describes a typed machine that runs on its core, and has its fields, tables and feed in
@@ -156,6 +156,11 @@ impl Kind {
         Self { sessions: Some(SessionPlan::Since(version)), ..self }
     }
 
+    /// Returns the reason why the declaration of its tables cannot work.
+    pub(super) fn mistake(&self) -> Option<String> {
+        self.descriptions.as_ref()?.mistake()
+    }
+
     pub(super) fn may_use_disk(&self) -> bool {
         !matches!(self.state, Recipe::InMemory(_))
     }
@@ -206,7 +211,7 @@ impl Kind {
         parameters: &[u8],
         place: &dyn Fn(&Durable) -> Made<DurableShards>,
     ) -> Made<Blueprint> {
-        self.mistake.clone().map_or(Ok(()), Err)?;
+        self.mistake().map_or(Ok(()), Err)?;
         let sessions = self.sessions.unwrap_or(SessionPlan::Always);
         let offers_feed = sessions != SessionPlan::Never || self.retention.is_some();
         match &self.state {

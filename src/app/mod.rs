@@ -16,6 +16,7 @@ pub use self::kind::Kind;
 use crate::ShardId;
 use crate::client::slots::{key_hash_slot, shard_of_slot};
 use crate::shards::check_name;
+use crate::typed::Descriptions;
 
 /// The definition of an application: its [kinds](Kind) of shards.
 ///
@@ -115,6 +116,11 @@ impl App {
         kind.ok_or_else(|| format!("this program does not register the kind {name:?}"))
     }
 
+    /// Returns the descriptions that the created shards of a typed kind share.
+    pub(crate) fn descriptions(&self, kind: &str) -> Option<Descriptions> {
+        self.kinds.get(kind)?.descriptions.clone()
+    }
+
     fn all_kinds(&self) -> impl Iterator<Item = &Kind> {
         self.fixed.iter().map(|(.., kind)| kind).chain(self.kinds.values())
     }
@@ -140,6 +146,6 @@ impl App {
 
     /// Returns a message if a machine's declaration of its tables cannot work.
     pub(crate) fn check_tables(&self) -> Result<(), String> {
-        self.all_kinds().find_map(|kind| kind.mistake.clone()).map_or(Ok(()), Err)
+        self.all_kinds().find_map(Kind::mistake).map_or(Ok(()), Err)
     }
 }

@@ -160,6 +160,9 @@ pub(crate) enum Question {
     AwaitLeader(u32),
     /// Like `Inspect`, once the node has learned that the shard is deleted.
     AwaitDeletion(u32),
+    /// Returns the description of the types that a kind has in `version`, or nothing. The kind is
+    /// given by the digest of its name. It needs peer protocol 9.
+    Types { kind: u64, version: u32 },
 }
 
 /// A node's report of its own state.

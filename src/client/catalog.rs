@@ -90,6 +90,17 @@ impl<E: ClientEnv> CatalogClient<E> {
         join_all(members.into_iter().map(ask)).await.into_iter().collect()
     }
 
+    /// Asks all members, and returns the first answer that is not empty.
+    pub(crate) async fn ask_any(&self, question: Question, deadline: Instant) -> Option<Vec<u8>> {
+        let ask = |node| self.router.ask(node, question, deadline);
+        let mut answers: FuturesUnordered<_> = self.members().into_iter().map(ask).collect();
+        loop {
+            if let Some(answer) = answers.next().await?.filter(|it| !it.is_empty()) {
+                return Some(answer.into());
+            }
+        }
+    }
+
     async fn describe(&self, node: NodeId, deadline: Instant) -> Option<NodeReport> {
         let answer = self.router.ask(node, Question::Describe, deadline).await?;
         if answer.is_empty() { Some(NodeReport::default()) } else { decode(&answer) }

@@ -2,7 +2,8 @@
 //!
 //! A leader whose program has the version in effect writes its description into the log, and so does
 //! a switch. A newer program fits all that it stores to that description. A shard without one, such as
-//! one that was created during a rollout, borrows it from another shard of its kind.
+//! one that was created during a rollout, borrows it from another shard of its kind. A node without
+//! such a shard asks the other nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -169,6 +170,17 @@ impl Descriptions {
     pub(super) fn exactly(&self, version: u32) -> Option<Arc<Description>> {
         let own = Some(&self.program().description).filter(|it| it.version == version).cloned();
         own.or_else(|| self.oldest_for(version).filter(|it| it.version == version))
+    }
+
+    /// Returns true if a new shard that stays at `version` would find no description to borrow.
+    pub(crate) fn lacks(&self, version: u32) -> bool {
+        version < self.program().version()
+            && self.kind.seen.load().iter().all(|it| it.version < version)
+    }
+
+    /// Encodes the description of `version`, for another node to [load](Self::load).
+    pub(crate) fn lend(&self, version: u32) -> Option<Vec<u8>> {
+        self.exactly(version).map(|it| encode_record(&vec![Description::clone(&it)]))
     }
 
     fn has_kind_passed(&self, version: u32) -> bool {
