@@ -80,7 +80,7 @@ const TABLE_STEPS: &[&str] = &[
     "older_after_failure",
     "rehearsal_failed",
     "switch_beside_excluded",
-    "created_in_rollout",
+    "description_borrowed",
     "jump",
     "fill_resumed",
     "cleanup_resumed",

@@ -31,7 +31,9 @@ impl<W: Workload> Driver<W> {
                     let (own_world, rollout) = (world.clone(), rollout.clone());
                     world.spawn(CLIENTS, async move {
                         match verified.await {
-                            Ok(found) if !found.odd.is_empty() => {
+                            Ok(found)
+                                if !found.odd.is_empty() && !rollout.is_undescribed(place.1) =>
+                            {
                                 rollout.fail(place, "false_alarm", &format!("{found:?}"));
                             }
                             Ok(found) if found.equal.len() > 1 => {
@@ -138,7 +140,9 @@ async fn inspect(world: World, rollout: Rc<Rollout>, core: RemoteCore, place: (N
         }
     }
     for issue in core.metrics(false).await.into_iter().flat_map(|it| it.machine_issues) {
-        if matches!(issue, MachineIssue::Diverged { .. } | MachineIssue::Skipped { .. }) {
+        if let MachineIssue::Diverged { shard, .. } | MachineIssue::Skipped { shard, .. } = issue
+            && !rollout.is_undescribed(shard)
+        {
             rollout.fail(place, "false_alarm", &format!("{issue:?}"));
         }
     }

@@ -173,7 +173,8 @@ impl AppWorkload for Rc<Customers> {
         let any = Some(&all[user.rng.usize(..all.len())]).filter(|_| user.rng.u8(..5) == 0);
         for idle in [any, None] {
             if let Some(branch) = self.busy().or(idle).filter(|it| it.is_loaded()) {
-                self.judge(branch, branch.step(user).await)?;
+                let is_described = branch.id.get().is_some_and(|it| self.compares(it));
+                self.judge(branch, branch.step(user, is_described).await)?;
             }
         }
         Ok(())
@@ -186,6 +187,10 @@ impl AppWorkload for Rc<Customers> {
         }
         user.world.count("upgrades.finished");
         Ok(())
+    }
+
+    fn compares(&self, shard: ShardId) -> bool {
+        !self.rollout.is_undescribed(shard)
     }
 }
 
@@ -213,7 +218,7 @@ impl Branch {
         Ok(())
     }
 
-    async fn step(&self, user: &mut User) -> Result<(), Stop> {
+    async fn step(&self, user: &mut User, is_described: bool) -> Result<(), Stop> {
         let rng = &mut user.rng.fork();
         // Some accounts lie beyond the end of a task.
         let (first, desk) = (rng.u16(..self.accounts + 8), rng.u8(..));
@@ -228,9 +233,9 @@ impl Branch {
         match rng.u8(..12) {
             0 => self.read(user, None, consistency).await,
             1 => self.read(user, Some(first), consistency).await,
-            2 => self.write(user, order, ThirdNote { fee: 1, ..note }).await,
-            3 => self.write(user, order, ThirdNote { tip: Some(1), ..note }).await,
-            4..8 => self.write(user, order, note).await,
+            2 if is_described => self.write(user, order, ThirdNote { fee: 1, ..note }).await,
+            3 if is_described => self.write(user, order, ThirdNote { tip: Some(1), ..note }).await,
+            4..8 if is_described => self.write(user, order, note).await,
             _ => self.write(user, order, FirstNote { desk }).await,
         }
     }
