@@ -85,6 +85,12 @@ impl Database {
         }
     }
 
+    /// Waits until the thread that prefetches is idle, and passes `keys` to it.
+    #[cfg(test)]
+    pub fn prefetch_in_background(&self, keys: Vec<Slice>) {
+        self.prefetcher.as_ref().unwrap().send_timeout(keys, Duration::from_secs(60)).unwrap();
+    }
+
     /// Closes the tree. Its tables stay readable through the result, even if damage keeps them from
     /// being opened again. There is none if their order is not final.
     pub fn close(mut self) -> Option<Tables> {

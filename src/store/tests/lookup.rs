@@ -231,3 +231,21 @@ fn a_prefetch_requests_the_blocks_that_gets_need() {
     numbers.repeat(2).into_iter().for_each(|number| drop(get(&shard, number)));
     assert_eq!(prefetch(), 0);
 }
+
+#[test]
+fn the_prefetching_thread_caches_filters_and_leaves_damage_to_the_gets() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(compacted(dir.path()));
+    let shard = ShardKeys::new(Arc::new(Database::open(dir.path(), ROOMY).unwrap()), ShardId(0));
+    let prefetch = |number| {
+        shard.database.prefetch_in_background(vec![keys::in_tree(shard.id, &numbered(number))]);
+        // The thread takes this batch only after it has finished the first.
+        shard.database.prefetch_in_background(Vec::new());
+    };
+    prefetch(0);
+    erase(&shard, |table| table.regions.filter.unwrap());
+    prefetch(KEYS - 1);
+    shard.database.check().unwrap();
+    assert!(get(&shard, 0).unwrap().is_some());
+    assert!(get(&shard, KEYS - 1).unwrap_err().is_damage());
+}
