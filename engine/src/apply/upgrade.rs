@@ -33,6 +33,7 @@ pub(crate) enum Steps {
 pub(crate) enum Task {
     Rehearse(Cursor, Trial),
     NextStep,
+    FreeingStep,
 }
 
 /// The place at which a rehearsal continues.
@@ -67,6 +68,7 @@ pub(crate) enum Found {
     /// The trial has passed, but this step and its successors must precede the switch.
     Unprepared(Trial, Bytes),
     NextStep(Option<Bytes>),
+    FreeingStep(Answer),
 }
 
 const ALL_TIMERS: TimerId = TimerId(u64::MAX);
@@ -117,8 +119,12 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
 /// Running tasks.
 impl<S: MachineState, J: Journal> Applier<S, J> {
     pub(crate) fn run_task(&mut self, task: Task) -> Result<Found, MachineError> {
-        let Task::Rehearse(cursor, trial) = task else {
-            return self.next_step().map(Found::NextStep);
+        let (cursor, trial) = match task {
+            Task::Rehearse(cursor, trial) => (cursor, trial),
+            Task::NextStep => return self.next_step().map(Found::NextStep),
+            Task::FreeingStep => {
+                return self.state.serve_upgrade(Request::FreeingStep).map(Found::FreeingStep);
+            }
         };
         let rehearse = || contain_request("rehearsal", || self.rehearse(cursor, trial));
         scope::without_findings(rehearse).flatten().unwrap_or_else(|it| Ok(Found::Failed(it)))

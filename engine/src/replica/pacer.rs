@@ -4,6 +4,7 @@
 //! quiescent replica gets no ticks, so it could not wait by itself.
 
 use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
 use crate::ShardId;
@@ -31,6 +32,8 @@ pub(crate) struct Pacer {
     pub(super) failed: u64,
     awaiting_time: BTreeSet<ShardId>,
     awaiting_permit: BTreeSet<ShardId>,
+    /// The last of those that was due. They take turns, or retries could keep all permits.
+    last_admitted: Option<ShardId>,
     alarms: BTreeSet<(Duration, ShardId)>,
     /// The last result of [`Pacer::take_wakeup`].
     wakeup: Duration,
@@ -97,7 +100,10 @@ impl Pacer {
         if self.alarms.first().is_some_and(|(at, _)| *at <= now) {
             self.alarms.pop_first().map(|(_, shard)| shard)
         } else if self.rehearsals.has_room() && !self.awaiting_permit.is_empty() {
-            self.awaiting_permit.pop_first()
+            let after = (self.last_admitted.map_or(Unbounded, Excluded), Unbounded);
+            let next = self.awaiting_permit.range(after).chain(&self.awaiting_permit).next();
+            self.last_admitted = next.copied();
+            self.awaiting_permit.take(&self.last_admitted?)
         } else if self.has_time(now) {
             self.awaiting_time.pop_first()
         } else {

@@ -128,10 +128,16 @@ impl Replica {
         self.reads.as_ref().is_some_and(|it| it.needs.name || it.needs.expiry)
     }
 
+    /// A leader appends no markers during a transfer, and one would overtake the trial of a switch.
+    #[inline]
+    fn holds_markers(&self) -> bool {
+        self.raft.holds_clients() || self.is_switching() && self.raft.role() == Role::Leader
+    }
+
     /// Appends the markers that the new reads want, and makes the reads wait for them.
     pub(crate) fn mark_for_reads(&mut self) {
         let Some(mut reads) = self.reads.take() else { return };
-        if self.raft.role() == Role::Leader && !self.raft.holds_clients() {
+        if self.raft.role() == Role::Leader && !self.holds_markers() {
             if reads.needs.name {
                 self.append_name();
             }
@@ -160,11 +166,10 @@ impl Replica {
 
     /// Starts a ReadIndex round for the new reads.
     pub(super) fn submit_reads(&mut self, now: Duration) {
-        let (holds, wants_marker) = (self.raft.holds_clients(), self.reads_want_marker());
+        let (holds, wants_marker) = (self.holds_markers(), self.reads_want_marker());
         if let Some(reads) = &mut self.reads
             && !reads.new.is_empty()
-            // A leader appends no markers during a transfer.
- && (!holds || self.raft.role() == Role::Leader && !wants_marker)
+            && (!holds || self.raft.role() == Role::Leader && !wants_marker)
         {
             self.read_id_last += 1;
             let id = self.read_id_last;

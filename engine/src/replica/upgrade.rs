@@ -40,6 +40,7 @@ use crate::limits::{
     STEPS_PER_SNAPSHOT,
 };
 use crate::machine::versions::Marker;
+use crate::machine::versions::upgrade::Answer;
 use crate::raft::{EntryKind, EntryRun};
 use crate::task::permits::Permit;
 use crate::transport::wire::Standing;
@@ -53,6 +54,9 @@ pub(super) struct Upgrade {
     rehearsal: Rehearsal,
     /// The last reason and pause, until a trial passes.
     failure: Option<(String, Duration)>,
+    /// When this replica last asked for steps towards a switch, and how many such attempts have failed.
+    prepared_at: Option<Duration>,
+    failed_attempts: u32,
     call: Call,
     lead: Lead,
     /// The steps that were applied since the last request for a snapshot.
@@ -105,6 +109,8 @@ struct Lead {
     /// Whether that step is the first one towards the program's version.
     is_first_step: bool,
     next_step: Option<Bytes>,
+    /// When it may ask again for a step that frees room.
+    frees_at: Duration,
     steps: u32,
     /// The indexes of two recent steps that are [`STEPS_AHEAD`] apart.
     milestones: [LogIndex; 2],
@@ -274,6 +280,7 @@ impl Replica {
         let version = self.machine.version_in_effect();
         if std::mem::replace(&mut upgrade.version, version) != version {
             (upgrade.rehearsal, upgrade.failure, upgrade.call) = Default::default();
+            (upgrade.prepared_at, upgrade.failed_attempts) = (None, 0);
         }
         let (Upgrade { lead, needs, .. }, term) = (upgrade, self.hook_term());
         if lead.term != term {
@@ -286,24 +293,29 @@ impl Replica {
 
     fn next_task(&mut self, upgrade: &mut Upgrade, room: Room, now: Duration) -> Option<Task> {
         let soon = now + self.raft.config().heartbeat_interval;
+        let is_held = self.machine.holds_queries() || self.machine.is_snapshot_behind();
+        if is_held || room == Room::None {
+            // Clients must not wait for that. A later survey tries again.
+            let ends = |it: &mut Switch| it.permit.is_some() && !it.is_appended;
+            upgrade.needs.visit |= upgrade.lead.switch.take_if(ends).is_some();
+        }
         if !self.has_replayed() {
             return None;
-        } else if self.machine.holds_queries() || self.machine.is_snapshot_behind() {
+        } else if is_held {
             self.set_alarm(upgrade, soon, now);
             return None;
         }
-        if let Some(Switch { target, is_appended, .. }) = upgrade.lead.switch {
+        if let Some(Switch { target, .. }) = upgrade.lead.switch {
             if room == Room::None || self.raft.holds_clients() {
                 self.set_alarm(upgrade, soon, now);
                 return None;
-            } else if !is_appended && self.machine.schema().first_step().is_some() {
-                upgrade.needs.visit |= self.mark_checked();
             }
             let is_applied = self.applied == self.raft.last_index();
             return is_applied.then(|| Task::Rehearse(Cursor::Trial, self.trial(target)));
         }
         let task = match self.wants_next_step(upgrade, room, now) {
             true => Task::NextStep,
+            false if room == Room::Short && self.may_free(&upgrade.lead, now) => Task::FreeingStep,
             false => {
                 let cursor = self.next_cursor(upgrade, now)?;
                 Task::Rehearse(cursor, self.trial(self.machine.supported_version()))
@@ -347,6 +359,12 @@ impl Replica {
         };
         match found {
             Found::NextStep(step) => upgrade.lead.next_step = upgrade.lead.term.and(step),
+            Found::FreeingStep(Answer::Step(step)) if upgrade.lead.term.is_some() => {
+                upgrade.needs.visit |= self.push_step(&mut upgrade.lead, &step);
+            }
+            Found::FreeingStep(_) => {
+                upgrade.lead.frees_at = self.now() + self.raft.config().heartbeat_interval;
+            }
             Found::More(next) => {
                 if let Rehearsal::Reading { cursor, .. } = &mut upgrade.rehearsal {
                     *cursor = next;
@@ -360,6 +378,7 @@ impl Replica {
             }
             Found::Unprepared(trial, step) => {
                 if self.pass_trial(upgrade, trial).is_some() && self.may_step(room) {
+                    upgrade.prepared_at = Some(self.now());
                     upgrade.lead.is_first_step = self.push_step(&mut upgrade.lead, &step);
                 }
             }
@@ -387,8 +406,15 @@ impl Replica {
             Rehearsal::Reading { began, .. } => now.saturating_sub(began),
             _ => Duration::ZERO,
         };
-        upgrade.rehearsal =
-            Rehearsal::Failed { at: self.applied, retry_at: now + pause + 2 * took };
+        let (mut at, mut retry_at) = (self.applied, now + pause + 2 * took);
+        if let Some(began) = upgrade.prepared_at.take() {
+            // Steps write much, and a lack of room can end without a change to the shard.
+            upgrade.failed_attempts += 1;
+            let factor = 2_u32.saturating_pow(upgrade.failed_attempts);
+            let pause = now.saturating_sub(began) * factor.min(REHEARSAL_PAUSE_TIMEOUTS_MAX);
+            (at, retry_at) = (LogIndex(0), retry_at + pause);
+        }
+        upgrade.rehearsal = Rehearsal::Failed { at, retry_at };
         upgrade.failure = Some((reason, pause));
         upgrade.needs.visit |= upgrade.lead.switch.take().is_some();
     }
@@ -430,6 +456,13 @@ impl Replica {
     fn may_step(&self, room: Room) -> bool {
         let fits = room == Room::Enough || room == Room::Short && !self.machine.is_ahead();
         fits && self.allows_all_markers() && !self.raft.holds_clients()
+    }
+
+    /// Returns true if steps towards a switch wait for room, which they may have taken themselves.
+    fn may_free(&self, lead: &Lead, now: Duration) -> bool {
+        let is_due = self.machine.is_ahead() && self.machine.steps() == Steps::Due;
+        let is_next = lead.term.is_some() && lead.appended <= self.applied && now >= lead.frees_at;
+        is_due && is_next && self.may_step(Room::Enough)
     }
 
     fn wants_next_step(&self, upgrade: &mut Upgrade, room: Room, now: Duration) -> bool {

@@ -22,6 +22,8 @@ pub(super) struct Markers {
 struct Led {
     /// Its last [`Marker::Checked`] or [`Marker::Text`], with the term.
     checked: Option<(Term, Marker)>,
+    /// The index of that marker.
+    checked_at: LogIndex,
     /// The last term in which it surveyed the members' versions.
     surveyed_term: Term,
     /// The term and the value of its last [`Marker::Time`].
@@ -95,6 +97,11 @@ impl Replica {
     /// Returns true if the program has read all the data that this replica started with.
     pub(crate) fn has_replayed(&self) -> bool {
         self.has_state() && self.applied >= self.markers.replayed.min(self.raft.last_index())
+    }
+
+    /// Returns true if this replica began in this process.
+    pub(crate) fn is_new(&self) -> bool {
+        self.markers.replayed == LogIndex(0)
     }
 
     /// Returns true once all nodes support markers.
@@ -173,21 +180,23 @@ impl Replica {
         if has_text { Marker::Text } else { Marker::Checked }
     }
 
-    /// Records in the log that this leader checks its commands. Returns true if that took an entry.
-    pub(super) fn mark_checked(&mut self) -> bool {
-        let marker = self.check_marker();
+    /// Records in the log that this leader checks its commands, with any step that must precede them.
+    pub(super) fn mark_checked(&mut self) {
+        let (marker, led) = (self.check_marker(), self.markers.led());
         let checked = Some((self.raft.term(), marker));
-        if self.markers.led().checked == checked
+        let may_have_step = self.machine.is_ahead() && led.checked_at <= self.applied;
+        if led.checked == checked && !may_have_step
             || !(self.machine.schema().is_rechecked() && self.allows_markers())
         {
-            return false;
+            return;
         }
         let step = self.machine.schema().first_step().filter(|_| marker == Marker::Text);
-        let is_appended = self.append_with_step(marker, &step.unwrap_or_default()).is_ok();
-        if is_appended {
-            self.markers.led.get_or_insert_default().checked = checked;
+        if (led.checked != checked || step.is_some())
+            && let Ok(index) = self.append_with_step(marker, &step.unwrap_or_default())
+        {
+            let led = self.markers.led.get_or_insert_default();
+            (led.checked, led.checked_at) = (checked, index);
         }
-        is_appended
     }
 
     fn refusal_of(&self, incoming: &Incoming) -> Option<String> {

@@ -10,6 +10,7 @@ use crate::core::cluster::exclusions::Exclusions;
 use crate::core::config::CoreConfig;
 use crate::core::leadership::hints::LeaderHints;
 use crate::core::lifecycle::created::LifecycleState;
+use crate::core::lifecycle::kinds::CreatedShards;
 use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
 use crate::machine::digests::Digest;
@@ -19,6 +20,18 @@ use crate::transport::wire::{Standing, Standings};
 /// Returns the number that stands for a kind in a report.
 pub(crate) fn kind_id(name: &str) -> u64 {
     Digest::of(name).0
+}
+
+/// Like [`kind_id`], but tells apart the typed machines that the parameters of one kind select.
+pub(crate) fn machine_id(shards: &CreatedShards, replica: &Replica) -> u64 {
+    let (name, schema) = (shards.kind_of(replica.id), replica.machine().schema());
+    let is_selected = !shards.declared_versions.contains_key(name)
+        && shards.definition(replica.id).is_some_and(|it| !it.parameters.is_empty());
+    if is_selected && schema.is_typed() {
+        Digest::of(name).and(schema.machine()).0
+    } else {
+        kind_id(name)
+    }
 }
 
 pub(crate) struct Reporter<E: Env> {
@@ -65,7 +78,7 @@ impl<E: Env> Reporter<E> {
         for replica in replicas.iter().filter(|it| stays(it.id)) {
             let (shard, machine) = (replica.id, replica.machine());
             let (name, version) = (shards.kind_of(shard), machine.supported_version());
-            let kind = kind_id(name);
+            let kind = machine_id(shards, replica);
             let mut add = |version, it| _ = facts.entry((kind, version, it)).or_insert(shard);
             // A machine that has failed to open has not told its version.
             let is_known = version > 1 || machine.check_running().is_ok();

@@ -20,9 +20,9 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use crate::client::metrics::UpgradeWait;
-use crate::core::cluster::barrier::{Barrier, KindVersion};
+use crate::core::cluster::barrier::{Barrier, KindVersion, Verdict};
 use crate::core::cluster::peers::Peers;
-use crate::core::cluster::standings::kind_id;
+use crate::core::cluster::standings::machine_id;
 use crate::core::config::CoreConfig;
 use crate::core::lifecycle::kinds::CreatedShards;
 use crate::core::replicas::ReplicaSet;
@@ -206,13 +206,16 @@ impl<E: Env> Surveys<'_, E> {
         let lowest = lowest.unwrap_or(1).min(if is_over { assumed } else { newest }).min(newest);
         // The version that a new shard can reach without ending the way back.
         let harmless = match assumed {
-            _ if is_unused && lowest < newest => lowest,
+            _ if is_unused && lowest < newest && barrier.is_final((version.0, lowest)) => lowest,
             Definition::ANY_VERSION => 1,
             assumed => assumed.min(lowest),
         };
         let (is_final, verdict) = (barrier.is_final(version), barrier.verdict(now));
-        let is_open =
-            is_final || verdict.is_some_and(|it| it.is_open || is_unused && !it.is_rollout);
+        // A silent node may hold all the data of the kind. Only a new shard cannot wait for it.
+        let is_alone = |it: Verdict| {
+            !it.is_rollout && (replica.is_new() || !matches!(it.wait, Some(UpgradeWait::Silent(_))))
+        };
+        let is_open = is_final || verdict.is_some_and(|it| it.is_open || is_unused && is_alone(it));
         let is_supported = lowest == newest && (is_unused || replica.allows_all_markers());
         let has_passed = is_unused || standing == Some(Standing::Passed);
         if !is_final && harmless < newest {
@@ -270,7 +273,7 @@ impl<E: Env> Surveys<'_, E> {
     }
 
     fn kind_version(&self, replica: &Replica) -> KindVersion {
-        (kind_id(self.shards.kind_of(replica.id)), replica.machine().supported_version())
+        (machine_id(self.shards, replica), replica.machine().supported_version())
     }
 
     /// Returns true if the writes of another shard may wait for its switch.

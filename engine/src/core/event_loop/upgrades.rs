@@ -13,7 +13,7 @@ use super::Core;
 use crate::ShardId;
 use crate::client::metrics::{CoreMetrics, MachineIssue};
 use crate::client::settings::SettingError;
-use crate::core::cluster::standings::kind_id;
+use crate::core::cluster::standings::machine_id;
 use crate::core::cluster::surveys::{Surveys, UNREHEARSED};
 use crate::env::Env;
 use crate::limits::{MACHINE_ISSUES_MAX, REHEARSALS_MAX};
@@ -39,7 +39,7 @@ impl<E: Env> Core<E> {
         let replica = &self.replicas[slot];
         let version = replica.machine().supported_version();
         let is_past_barrier = || {
-            let kind = kind_id(self.lifecycle.shards.kind_of(replica.id));
+            let kind = machine_id(&self.lifecycle.shards, replica);
             self.surveys.barrier.is_final((kind, version))
                 || self.standings.exclusions.contains(replica.id, Some(version))
         };
@@ -87,7 +87,7 @@ impl<E: Env> Core<E> {
 
     /// Records that a replica can no longer go back from `version`.
     pub(super) fn note_final(&mut self, slot: usize, version: u32) {
-        let kind = kind_id(self.lifecycle.shards.kind_of(self.replicas[slot].id));
+        let kind = machine_id(&self.lifecycle.shards, &self.replicas[slot]);
         self.surveys.barrier.note_final((kind, version));
     }
 

@@ -19,9 +19,14 @@ pub trait TypedSchema: Send + Sync {
     /// Hashes a command. Equal commands may have different bytes.
     fn digest(&self, command: &[u8]) -> Digest;
 
-    /// Returns the [step](super::upgrade) that must precede a new leader's first command, if any.
+    /// Returns the [step](super::upgrade) that must precede a leader's next command, if any.
     fn first_step(&self) -> Option<Bytes> {
         None
+    }
+
+    /// Returns a name that no other machine of this program has.
+    fn machine(&self) -> &str {
+        ""
     }
 
     /// Returns the check that a rehearsal makes of each stored event, if one is needed.
@@ -148,6 +153,10 @@ impl Schema {
     #[doc(hidden)]
     pub fn typed(self, typed: Arc<dyn TypedSchema>) -> Self {
         Self { typed: Some(typed), ..self }
+    }
+
+    pub(crate) fn machine(&self) -> &str {
+        self.typed.as_ref().map_or("", |typed| typed.machine())
     }
 
     pub(crate) fn is_typed(&self) -> bool {

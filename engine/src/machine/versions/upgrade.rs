@@ -28,6 +28,8 @@ pub enum Request<'a> {
     },
     /// Asks for the step that continues unfinished work. The answer is `Step` or `Done`.
     NextStep,
+    /// Like `NextStep`, while memory or the disk is full. The step must not add data.
+    FreeingStep,
     /// Applies a step. The answer is `Done`.
     Apply {
         /// The index of the marker.
