@@ -53,6 +53,9 @@ impl<M: Machine> Context<'_, M> {
         let mut cx = Context { tables, index, bytes: 0, savepoint: None, machine: PhantomData };
         let result = command(&mut cx);
         if let Some(savepoint) = cx.savepoint {
+            if M::VERSION > 1 {
+                open.end_command(rows, result.is_ok());
+            }
             rows.end_command(result.is_ok());
             if result.is_err() {
                 savepoint.roll_back();

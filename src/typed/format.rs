@@ -341,6 +341,12 @@ pub(super) fn needs_text(bytes: &[u8]) -> bool {
     bytes.first() > Some(&EXTENDED)
 }
 
+/// Returns whether `T` reads a request only as an earlier form of itself, as Coracle 0.3 does not.
+pub(super) fn needs_growing<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
+    let read = |(dialect, bytes)| read::<T>(bytes, dialect, REQUEST_DEPTH_MAX, loss::check);
+    split_version(bytes).and_then(read).is_err()
+}
+
 /// Hashes a value, ignoring the order within maps, structs and sequences, but not within tuples.
 /// Returns `None` if the value cannot be encoded.
 pub(crate) fn digest(value: &impl Serialize) -> Option<u64> {

@@ -123,7 +123,9 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     /// Returns the version that a proposed command needs.
     fn check(requests: &Requests, bytes: &[u8]) -> Result<u32, String> {
         let command = format::decode_request(bytes)?;
-        if format::needs_text(bytes) && !scope::allows_text() {
+        if !scope::allows_text()
+            && (format::needs_text(bytes) || format::needs_growing::<M::Command>(bytes))
+        {
             return Err(NEEDS_TEXT.to_owned());
         }
         if !scope::is_upgraded() && format::decode_unchecked::<M::Command>(bytes).is_err() {
@@ -191,6 +193,9 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
                 self.tables.try_switch::<M>((&self.fields, rows), target, index)
             }
             Request::NextStep => self.tables.next_step(rows).map_or(Answer::Done, Answer::Step),
+            Request::FreeingStep => {
+                self.tables.freeing_step(rows).map_or(Answer::Done, Answer::Step)
+            }
             Request::Apply { index, step } => {
                 let applied = self.tables.apply_step(rows, step);
                 applied.unwrap_or_else(|reason| versions::unreadable(index, &reason));

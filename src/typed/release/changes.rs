@@ -128,7 +128,7 @@ impl VersionChanges<'_> {
     }
 
     /// Gives the table that was called `old` the name of `new`. The machine can use `new` in the
-    /// earlier versions too.
+    /// earlier versions too, unless they have another table of that name.
     ///
     /// # Panics
     /// Unless `old` has 1 to 255 bytes.

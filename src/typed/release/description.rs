@@ -25,7 +25,7 @@ use crate::typed::format::{self, Shape};
 use crate::versions::{self, EventCheck, TypedSchema};
 
 /// The types of the program that has `version`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Description {
     pub version: u32,
     fields: Shape,
@@ -38,6 +38,9 @@ pub(super) struct Description {
 
 impl Description {
     pub fn of<M: Machine>() -> Self {
+        if !is_traced(M::TABLES.tables.is_some()) {
+            return Self { version: M::VERSION.max(1), ..Self::default() };
+        }
         let mut bytes = 0;
         let mut within_limit = |shape: &Shape| {
             bytes += encode_record(shape).len();
@@ -56,6 +59,12 @@ impl Description {
             tables,
         }
     }
+}
+
+/// Tracing gives made-up values to a `Deserialize`, which may panic. A program that would abort then is
+/// traced only if it has asked for the checks.
+fn is_traced(is_declared: bool) -> bool {
+    cfg!(panic = "unwind") || is_declared
 }
 
 /// The descriptions of one shard. A clone of a new value serves another shard of the same kind.
@@ -195,6 +204,9 @@ impl Descriptions {
         fit: Fit,
         sample: Sample<'_>,
     ) -> Result<(), String> {
+        if !is_traced(self.program().description.tables.is_some()) {
+            return Ok(());
+        }
         let oldest = self.oldest_for(versions::in_effect());
         let (what, shape) = match (part, oldest.as_deref()) {
             (_, None) => ("a value", &Shape::default()),
@@ -221,7 +233,7 @@ impl Descriptions {
     ) -> Result<(), String> {
         let (program, oldest) = (self.program(), self.oldest_for(version));
         let version = oldest.as_ref().map_or(version, |it| it.version);
-        if version >= program.version() {
+        if version >= program.version() || !is_traced(program.description.tables.is_some()) {
             return Ok(());
         }
         let mut described = table;
@@ -241,9 +253,9 @@ impl Descriptions {
         fitted.or_else(|it| self.object_to(&format!("a row of the table {:?}", table.name), &it))
     }
 
-    /// Once any shard has switched, the old program cannot take over, so this one must keep serving.
+    /// The result depends only on the shard's own log, so a replay fails only where the first run did.
     fn object_to(&self, what: &str, reason: &str) -> Result<(), String> {
-        match self.binding().filter(|it| !self.has_kind_passed(it.version)) {
+        match self.binding() {
             None => Ok(()),
             Some(Description { version, .. }) => Err(format!(
                 "version {version} is in effect, and its program could not read {what}: {reason}; \
@@ -283,10 +295,18 @@ impl TypedSchema for Requests {
 
     fn first_step(&self) -> Option<Bytes> {
         let Self { descriptions: all, in_effect } = self;
-        let is_useful = *in_effect == all.program().version() || !all.has_kind_passed(*in_effect);
-        let new = all.exactly(*in_effect).filter(|it| all.recorded[0].as_ref() != Some(it))?;
-        let description = Some(Description::clone(&new));
-        is_useful.then(|| Step { description, target: None, rows: 0 }.encode())
+        let own = &all.program().description;
+        let new = if own.version > *in_effect && all.has_kind_passed(*in_effect) {
+            // The old program cannot take over any more, so this one must serve every command.
+            all.binding().map(|_| own.clone())?
+        } else {
+            all.exactly(*in_effect).filter(|it| all.recorded[0].as_ref() != Some(it))?
+        };
+        Some(Step { description: Some(Description::clone(&new)), ..Step::default() }.encode())
+    }
+
+    fn machine(&self) -> &str {
+        self.descriptions.program().machine
     }
 
     fn event_check(&self) -> Option<EventCheck> {

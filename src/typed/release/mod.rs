@@ -24,7 +24,7 @@
 //! | a stored table is not declared, or its first row is unreadable | the replica is suspended when it opens |
 //! | any row cannot be read, converted or copied, or `migrate` fails | the rehearsal fails |
 //! | a command uses a table or stores a value that its version lacks | the replica is suspended before it stores that |
-//! | a row cannot be copied while filling | the hidden tables are deleted, and the next trial fails |
+//! | a row cannot be copied while filling, or the node becomes full | the hidden tables are deleted, and the next trial fails |
 //! | a crash or a new leader | the layout is a row like any other, so the steps continue |
 
 mod changes;

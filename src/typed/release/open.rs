@@ -34,6 +34,8 @@ pub(crate) struct OpenTables {
     first: OnceCell<Box<OpenTable>>,
     /// The undeclared tables whose stored types have been checked, with their types of rows.
     checked: RefCell<BTreeMap<TableId, &'static str>>,
+    /// The old and the new copies of the rows that the current command has written.
+    mirrored: RefCell<BTreeMap<Vec<u8>, [Vec<Copied>; 2]>>,
 }
 
 /// A table in the version in effect.
@@ -87,8 +89,8 @@ impl OpenTable {
 /// Resolving tables.
 impl OpenTables {
     pub(crate) fn new(descriptions: Descriptions) -> Self {
-        let (layout, rehearsal, is_migrating, first, checked) = Default::default();
-        Self { descriptions, layout, rehearsal, is_migrating, first, checked }
+        let (layout, rehearsal, is_migrating, first, checked, mirrored) = Default::default();
+        Self { descriptions, layout, rehearsal, is_migrating, first, checked, mirrored }
     }
 
     /// Forgets everything about the shard, because its state is being replaced.
@@ -334,13 +336,8 @@ impl OpenTables {
                 self.fail_fill(rows, reason);
             }
         }
-        if let Some(value) = value.filter(|_| self.rehearsal.is_some() && tried < program.version())
-        {
-            let (row, later) =
-                ((&key[table.prefix.len()..], value), program.between(version, u32::MAX));
-            if let Err(reason) = program.follow_row(&table.id, later, row, &mut |_, _, _| Ok(())) {
-                self.fail_rehearsal(reason);
-            }
+        if tried < program.version() {
+            self.rehearse_write(rows, table, key, value);
         }
     }
 
@@ -357,11 +354,20 @@ impl OpenTables {
             old = self.copies(table, key, &stored)?;
         }
         let new = value.map_or(Ok(Vec::new()), |value| self.copies(table, key, value))?;
-        if old == new {
-            return Ok(());
+        self.mirrored.borrow_mut().entry(key.to_vec()).or_insert([old, Vec::new()])[1] = new;
+        Ok(())
+    }
+
+    /// Updates the hidden tables. Within a command, two rows may briefly give the same key.
+    #[inline]
+    pub(crate) fn end_command(&self, rows: &mut dyn Rows, has_succeeded: bool) {
+        if self.layout().filling.is_some() {
+            let mut changed = self.mirrored.take();
+            changed.retain(|_, [old, new]| has_succeeded && old != new);
+            changed.values().flat_map(|[old, _]| old).for_each(|(_, key, _)| rows.set(key, None));
+            let added = changed.into_values().try_for_each(|[_, new]| self.add_copies(rows, new));
+            added.unwrap_or_else(|reason| self.fail_fill(rows, reason));
         }
-        old.iter().for_each(|(_, key, _)| rows.set(key, None));
-        self.add_copies(rows, new)
     }
 
     /// Returns the rows that the hidden tables get for a row of `table`.

@@ -208,11 +208,11 @@ impl Declared {
         Self { id: table.id(), table: *table }
     }
 
-    /// Returns the position of `wanted`, which may have the table's newest name or its current one.
+    /// Returns the position of `wanted`. It may have a later name that no table has yet.
     pub fn find(tables: &[Self], wanted: &AnyTable) -> Option<usize> {
         let fits = |it: &Self| (it.table.row_type)() == (wanted.row_type)();
-        let by_newest = tables.iter().position(|it| it.table.name == wanted.name && fits(it));
-        by_newest.or_else(|| tables.iter().position(|it| it.id.name == wanted.name && fits(it)))
+        let by_name = tables.iter().position(|it| it.id.name == wanted.name && fits(it));
+        by_name.or_else(|| tables.iter().position(|it| it.table.name == wanted.name && fits(it)))
     }
 }
 

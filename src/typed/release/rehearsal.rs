@@ -1,6 +1,6 @@
 //! The checks of a shard's data against its program. None of them changes the shard.
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::HashSet;
 
 use coracle_engine::core::contain_panic;
@@ -9,12 +9,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::changes::Action;
 use super::description::{Description, Part};
 use super::layout::{Layout, TableId};
-use super::open::OpenTables;
+use super::open::{OpenTable, OpenTables};
 use super::program::Declared;
 use super::steps::{Step, lacks_version};
 use crate::limits::{
-    REHEARSED_KEYS_MAX, RETRIED_FIELDS_BYTES_MAX, STEP_BYTES, STEP_ROWS_MAX, STEP_ROWS_MIN,
-    SWITCH_ROWS_MAX,
+    REHEARSED_KEYS_MAX, RETRIED_FIELDS_BYTES_MAX, STEP_BYTES, STEP_ROWS_MAX, SWITCH_ROWS_MAX,
 };
 use crate::typed::overlay::Overlay;
 use crate::typed::rows::{Order, Rows, first_row, past};
@@ -33,10 +32,10 @@ pub(super) struct Rehearsal {
     /// The rows that are left to read.
     unread: Vec<Unread>,
     /// The hashes of the first keys of filled tables.
-    keys: HashSet<u64>,
+    keys: RefCell<HashSet<u64>>,
     pub failure: OnceCell<String>,
-    /// The result of the only trial of fields that take long to copy.
-    of_large_fields: Option<Result<(), String>>,
+    /// The highest version that fields which take long to copy have reached in a trial.
+    reached_by_large_fields: u32,
     /// Whether this belongs to the copy of the tables on which `migrate` is tried.
     pub is_trial: bool,
 }
@@ -163,7 +162,7 @@ impl OpenTables {
                 (table.check_value)(table.name, &value).map_err(advise)?;
                 program.follow_row(id, later.clone(), (key, &value), &mut |at, key, value| {
                     bytes += key.len() + value.len();
-                    let (keys, hash) = (&mut rehearsal.keys, xxh3_64_with_seed(key, at as u64));
+                    let (keys, hash) = (rehearsal.keys.get_mut(), hash_key(at, key));
                     let has_room = keys.len() < REHEARSED_KEYS_MAX;
                     let is_new = if has_room { keys.insert(hash) } else { !keys.contains(&hash) };
                     if is_new { Ok(()) } else { Err(program.changes[at].explain_duplicate()) }
@@ -171,6 +170,34 @@ impl OpenTables {
             }
         }
         Ok(())
+    }
+
+    /// Checks a write that is about to happen, because its row may have been read already.
+    pub(super) fn rehearse_write(
+        &self,
+        rows: &dyn Rows,
+        table: &OpenTable,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) {
+        let (program, Some(rehearsal)) = (self.program(), &self.rehearsal) else { return };
+        let later = program.between(versions::in_effect(), u32::MAX);
+        let (own, mut old, mut keys) =
+            (&key[table.prefix.len()..], Vec::new(), rehearsal.keys.borrow_mut());
+        // A row that is still unread may take over one of its keys.
+        if !keys.is_empty() && rows.get(key, &mut old) && self.make_current(table, &mut old).is_ok()
+        {
+            let _ = program.follow_row(&table.id, later.clone(), (own, &old), &mut |at, key, _| {
+                keys.remove(&hash_key(at, key));
+                Ok(())
+            });
+        }
+        if let Some(value) = value
+            && let Err(reason) =
+                program.follow_row(&table.id, later, (own, value), &mut |_, _, _| Ok(()))
+        {
+            self.fail_rehearsal(reason);
+        }
     }
 
     /// Tries the switch to `target` on a copy of the `fields`, and on an overlay of the `rows`.
@@ -181,26 +208,26 @@ impl OpenTables {
         index: LogIndex,
     ) -> Answer {
         if self.has_failed_fill(rows) {
-            return Answer::Step(Step { description: None, target: None, rows: 0 }.encode());
+            return Answer::Step(Step { stops: true, ..Step::default() }.encode());
         }
         let mut rows = Overlay::new(rows);
         let mut try_all = || {
             self.verdict()?;
             let (mut trial, answer) = self.begin_trial(&mut rows, target)?;
-            if let Some(result) = &self.rehearsal.get_or_insert_default().of_large_fields {
-                return result.clone().map(|()| answer);
+            if self.rehearsal.get_or_insert_default().reached_by_large_fields >= target {
+                return Ok(answer);
             }
             let bytes = format::encode_state(fields)
                 .map_err(|reason| format!("its fields cannot be saved: {reason}"))?;
             let is_large = bytes.len() > RETRIED_FIELDS_BYTES_MAX;
-            let result = self.copy_fields::<M>(bytes).and_then(|mut copy| {
-                trial.migrate_to(&mut rows, target, &mut |rows, tables| {
-                    Context::migrate(&mut copy, rows, tables, index)
-                })
-            });
-            self.rehearsal.get_or_insert_default().of_large_fields =
-                is_large.then(|| result.clone());
-            result.map(|()| answer)
+            let mut copy = self.copy_fields::<M>(bytes)?;
+            let is_conclusive = trial.migrate_to(&mut rows, target, &mut |rows, tables| {
+                Context::migrate(&mut copy, rows, tables, index)
+            })?;
+            if is_large && is_conclusive {
+                self.rehearsal.get_or_insert_default().reached_by_large_fields = target;
+            }
+            Ok(answer)
         };
         contain_panic(&mut try_all).and_then(|it| it).unwrap_or_else(Answer::Failed)
     }
@@ -229,24 +256,25 @@ impl OpenTables {
         trial.rehearsal = Some(Box::new(Rehearsal { is_trial: true, ..Rehearsal::default() }));
         next.iter().for_each(|it| trial.descriptions.assume(it.clone()));
         trial.start_filling(rows, target);
-        let count = trial.measure(rows, &mut trial.layout().fills(), SWITCH_ROWS_MAX);
-        trial.work(rows, count)?;
+        let pieces = trial.measure(rows, &mut trial.layout().fills(), SWITCH_ROWS_MAX);
+        trial.work(rows, &pieces)?;
         trial.verdict()?;
         let description = next.as_deref().map(Description::clone);
-        let step = Step { description, target: Some(target), rows: count };
+        let step = Step { description, target: Some(target), pieces, stops: false };
         let answer = match trial.layout().fills().next() {
             None => Answer::Switch(step.encode()),
-            Some(_) => Answer::Step(Step { rows: count.min(STEP_ROWS_MIN), ..step }.encode()),
+            Some(_) => Answer::Step(Step { pieces: Vec::new(), ..step }.encode()),
         };
         Ok((trial, answer))
     }
 
+    /// Returns false if only the trial after the last step can tell, because `migrate` needs its rows.
     fn migrate_to(
         &mut self,
         rows: &mut dyn Rows,
         target: u32,
         migrate: &mut dyn FnMut(&mut dyn Rows, &Self) -> Result<(), String>,
-    ) -> Result<(), String> {
+    ) -> Result<bool, String> {
         let filling = self.layout().filling.as_ref().filter(|_| self.layout().fills().count() > 0);
         let partial = Vec::from_iter(filling.iter().flat_map(|it| it.homes.keys().cloned()));
         let mut has_seen_a_part = false;
@@ -259,9 +287,12 @@ impl OpenTables {
         let result = (versions::in_effect() + 1..=target).try_for_each(|version| {
             versions::with_version(version, || self.switch(rows, version, &mut migrate))
         });
-        // Only the trial after the last step can judge a migration that needs a filled table.
-        self.verdict().and(if has_seen_a_part { Ok(()) } else { result })
+        self.verdict().and(if has_seen_a_part { Ok(false) } else { result.map(|()| true) })
     }
+}
+
+fn hash_key(fill: usize, key: &[u8]) -> u64 {
+    xxh3_64_with_seed(key, fill as u64)
 }
 
 /// Returns each home that has rows, with its first value.

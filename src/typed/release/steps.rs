@@ -1,7 +1,8 @@
 //! The replicated work on a shard's tables: bounded steps over their rows, and the switch.
 //!
-//! The leader measures the next rows, and a step names only their number. All replicas thus stop at
-//! the same row, even if their programs encode values differently.
+//! The leader measures the next rows, and a step names the key at which it ends. All replicas thus stop
+//! at the same row, and a repeated step does nothing. Only the log stops a fill, so a program with a
+//! corrected function replays a failed one to the same result.
 
 use std::sync::Arc;
 
@@ -23,13 +24,23 @@ use crate::versions;
 const FILL_HAS_FAILED: &str = "a row could not be copied into a new table";
 
 /// Its parts apply in this order.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Step {
     pub description: Option<Description>,
     /// Starts to fill the tables for a switch to this version, unless that has begun.
     pub target: Option<u32>,
-    /// The number of rows to visit. The end of a task counts as one.
-    pub rows: usize,
+    pub pieces: Vec<Piece>,
+    /// Whether the hidden tables are discarded.
+    pub stops: bool,
+}
+
+/// A part of a task.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Piece {
+    pub kind: TaskKind,
+    pub home: TableId,
+    /// The first key that is left, unless the task ends.
+    pub until: Option<Vec<u8>>,
 }
 
 impl Step {
@@ -61,43 +72,59 @@ impl Visit {
 impl OpenTables {
     /// Returns the step that continues the unfinished tasks.
     pub(crate) fn next_step(&self, rows: &dyn Rows) -> Option<Bytes> {
+        if self.has_failed_fill(rows) {
+            return Some(Step { stops: true, ..Step::default() }.encode());
+        }
         let tasks = &self.layout().tasks;
-        let first = tasks.first()?;
         // Small steps at first keep the many small shards of a core from holding it for long.
-        let most = (first.visited as usize).clamp(STEP_ROWS_MIN, STEP_ROWS_MAX);
-        let count = self.measure(rows, &mut tasks.iter(), most);
-        (count > 0).then(|| Step { description: None, target: None, rows: count }.encode())
+        let most = (tasks.first()?.visited as usize).clamp(STEP_ROWS_MIN, STEP_ROWS_MAX);
+        let pieces = self.measure(rows, &mut tasks.iter(), most);
+        (!pieces.is_empty()).then(|| Step { pieces, ..Step::default() }.encode())
     }
 
-    /// Returns how many of the next rows of `tasks` fit into a step.
+    /// Like [`next_step`](Self::next_step), but stops a fill, whose rows would keep the node full.
+    pub(crate) fn freeing_step(&mut self, rows: &dyn Rows) -> Option<Bytes> {
+        let Some(fill) = self.layout().fills().next() else { return self.next_step(rows) };
+        let source = &self.layout().table_in(&fill.home)?.name;
+        let reason = format!(
+            "memory or the disk became full while a table was filled from {source:?}: make room for \
+             both tables"
+        );
+        self.rehearsal.get_or_insert_default().failure.get_or_init(|| reason);
+        Some(Step { stops: true, ..Step::default() }.encode())
+    }
+
+    /// Returns the parts of `tasks` that fit into a step of at `most` rows.
     pub(super) fn measure<'a>(
         &self,
         rows: &dyn Rows,
         tasks: &mut dyn Iterator<Item = &'a Task>,
         most: usize,
-    ) -> usize {
-        let (mut count, mut bytes) = (0, 0);
+    ) -> Vec<Piece> {
+        let (mut pieces, mut count, mut bytes) = (Vec::new(), 0, 0);
         for task in tasks {
             let Ok(table) = self.table_of(task) else { break };
-            let mut scan = rows.scan(&task.start, &task.end, Order::Ascending);
+            let piece = |until| Piece { kind: task.kind, home: task.home.clone(), until };
+            let (mut scan, before) = (rows.scan(&task.start, &task.end, Order::Ascending), count);
             while let Some((key, value)) = scan.next() {
-                if count >= most || bytes >= STEP_BYTES {
-                    return count;
-                }
-                match self.visit(rows, task, table.as_ref(), key, value) {
-                    Ok(visit) => bytes += key.len() + value.len() + visit.bytes(),
-                    Err(_) if task.kind == TaskKind::Fill => return count + 1,
-                    // The step would suspend all replicas, whereas no command may ever need the row.
-                    Err(reason) => {
-                        tracing::error!("a conversion waits for a corrected program: {reason}");
-                        return count;
+                let fits = count < most && bytes < STEP_BYTES;
+                match fits.then(|| self.visit(rows, task, table.as_ref(), key, value)) {
+                    Some(Ok(visit)) => bytes += key.len() + value.len() + visit.bytes(),
+                    Some(Err(_)) if task.kind == TaskKind::Fill => bytes = STEP_BYTES,
+                    // A step over that row would suspend all replicas, whereas no command may need it.
+                    end => {
+                        if let Some(Err(reason)) = end {
+                            tracing::error!("a conversion waits for a corrected program: {reason}");
+                        }
+                        pieces.extend((count > before).then(|| piece(Some(key.to_vec()))));
+                        return pieces;
                     }
                 }
                 count += 1;
             }
-            count += 1;
+            pieces.push(piece(None));
         }
-        count
+        pieces
     }
 
     /// Applies an encoded step. After an error, the replica must be suspended.
@@ -109,7 +136,13 @@ impl OpenTables {
         }
         step.description.into_iter().for_each(|it| self.descriptions.record(it));
         step.target.into_iter().for_each(|target| self.start_filling(rows, target));
-        self.work(rows, step.rows)?;
+        self.work(rows, &step.pieces)?;
+        if step.stops {
+            if self.has_failed_fill(rows) {
+                self.fail_rehearsal(FILL_HAS_FAILED.to_owned());
+            }
+            self.stop_filling(rows);
+        }
         self.save(rows);
         Ok(())
     }
@@ -128,40 +161,41 @@ impl OpenTables {
         self.layout().filling.is_some() && rows.get(FAILED_FILL_KEY, &mut Vec::new())
     }
 
-    /// Visits the next `count` rows.
-    pub(super) fn work(&mut self, rows: &mut dyn Rows, mut count: usize) -> Result<(), String> {
-        while count > 0
-            && !self.has_failed_fill(rows)
-            && let Some(task) = self.layout().tasks.first()
-        {
-            let table = self.table_of(task)?;
-            count -= self.advance(rows, 0, table.as_ref(), count.min(STEP_ROWS_MAX))?;
-        }
-        if self.has_failed_fill(rows) {
-            self.fail_rehearsal(FILL_HAS_FAILED.to_owned());
-            self.stop_filling(rows);
+    pub(super) fn work(&mut self, rows: &mut dyn Rows, pieces: &[Piece]) -> Result<(), String> {
+        for Piece { kind, home, until } in pieces {
+            let tasks = &self.layout().tasks;
+            if let Some(at) = tasks.iter().position(|it| it.kind == *kind && it.home == *home) {
+                let table = self.table_of(&tasks[at])?;
+                while !self.advance(rows, at, table.as_ref(), until.as_deref())? {}
+            }
         }
         Ok(())
     }
 
-    /// Visits up to `most` rows of the task at `at`, and returns their number.
+    /// Visits some rows of the task at `at`. Returns true if it has reached `until`, or else its end.
     fn advance(
         &mut self,
         rows: &mut dyn Rows,
         at: usize,
         table: Option<&OpenTable>,
-        most: usize,
-    ) -> Result<usize, String> {
+        until: Option<&[u8]>,
+    ) -> Result<bool, String> {
         let (task, mut visits) = (&self.layout().tasks[at], Vec::new());
-        let mut scan = rows.scan(&task.start, &task.end, Order::Ascending);
-        while visits.len() < most
-            && let Some((key, value)) = scan.next()
-        {
-            visits.push((key.to_vec(), self.visit(rows, task, table, key, value)));
-        }
+        let until = until.map(|it| it.min(&task.end[..]).max(&task.start[..]));
+        let mut scan = rows.scan(&task.start, until.unwrap_or(&task.end), Order::Ascending);
+        let (next, has_arrived) = loop {
+            match scan.next() {
+                None => break (until.map(<[u8]>::to_vec), true),
+                Some((key, _)) if visits.len() >= STEP_ROWS_MAX => {
+                    break (Some(key.to_vec()), false);
+                }
+                Some((key, it)) => {
+                    visits.push((key.to_vec(), self.visit(rows, task, table, key, it)))
+                }
+            }
+        };
         drop(scan);
         let count = visits.len();
-        let next = visits.last().filter(|_| count == most).map(|(key, _)| [key, &[0][..]].concat());
         let written = visits.into_iter().try_for_each(|(key, visit)| {
             match visit? {
                 Visit::Copy(copies) => self.add_copies(rows, copies)?,
@@ -178,12 +212,10 @@ impl OpenTables {
         if let Some(next) = next {
             let task = &mut layout.tasks[at];
             (task.start, task.visited) = (next, task.visited + count as u64);
-            return Ok(count);
-        }
-        if let Task { kind: TaskKind::Convert, home, .. } = layout.tasks.remove(at) {
+        } else if let Task { kind: TaskKind::Convert, home, .. } = layout.tasks.remove(at) {
             layout.converted.entry(home).or_default().unfinished.clear();
         }
-        Ok(count + 1)
+        Ok(has_arrived)
     }
 
     /// Returns the table whose rows `task` visits, unless it deletes them.
@@ -263,10 +295,9 @@ impl OpenTables {
             if self.layout().filling.is_none() {
                 self.start_filling(rows, version);
             }
-            while self.layout().fills().next().is_some() {
-                self.work(rows, STEP_ROWS_MAX)?;
-            }
-            Ok(())
+            let whole = |it: &Task| Piece { kind: it.kind, home: it.home.clone(), until: None };
+            let pieces = Vec::from_iter(self.layout().fills().map(whole));
+            self.work(rows, &pieces)
         })
     }
 
@@ -343,7 +374,7 @@ impl OpenTables {
         {
             let mut table = self.resolve(change.old.id.clone(), &change.old.table)?;
             table.is_ahead = false;
-            self.advance(rows, at, Some(&table), STEP_ROWS_MAX)?;
+            self.advance(rows, at, Some(&table), None)?;
         }
         let layout = self.layout_mut();
         if is_full(layout) {

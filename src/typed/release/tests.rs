@@ -8,7 +8,7 @@ use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::layout::{Layout, TableId, TaskKind, encode_record};
-use super::steps::Step;
+use super::steps::{Piece, Step};
 use super::*;
 use crate::effects::EffectError;
 use crate::snapshot::{Restore, snapshot_chunks};
@@ -71,6 +71,10 @@ impl<const V: u32> Machine for Bank<V> {
     }
 
     fn apply(&mut self, cx: &mut Context<Self>, it: Self::Command) -> Result<Balances, String> {
+        if in_effect() == 1 {
+            // For a moment, this row gives the same key as the first.
+            set(cx, it.0, Some(10))?;
+        }
         set(cx, it.0, it.1)?;
         it.2.then(Balances::new).ok_or_else(String::new)
     }
@@ -178,6 +182,12 @@ impl Replica {
         self.take(&answer)
     }
 
+    fn finish(&mut self, target: u32) {
+        while let Answer::Step(_) = self.try_for(target) {
+            self.step();
+        }
+    }
+
     /// Switches, or takes a step towards that.
     fn try_for(&mut self, target: u32) -> Answer {
         let before = self.machine.digest();
@@ -257,7 +267,7 @@ fn a_duplicate_key_while_filling_keeps_the_version_until_it_is_gone() {
     for id in [5, 399] {
         let mut replica = Replica::with_rows(400);
         replica.restart_as::<Bank<2>>().unwrap();
-        assert!(matches!(replica.try_for(2), Answer::Step(_)));
+        assert!(matches!(replica.try_for(2), Answer::Step(_)) && replica.step());
         assert!(replica.restart_as::<Bank<1>>().unwrap_err().contains("version 2"));
         replica.write((id, Some(10), true));
         while replica.step() {}
@@ -265,9 +275,36 @@ fn a_duplicate_key_while_filling_keeps_the_version_until_it_is_gone() {
         replica.check();
         replica.write((id, None, true));
         assert_eq!(replica.read_all(), Answer::Done);
-        while let Answer::Step(_) = replica.try_for(2) {}
+        replica.finish(2);
         assert_eq!(replica.version, 2);
         replica.check();
+    }
+}
+
+#[test]
+fn a_fill_gives_back_its_room_and_can_start_again() {
+    let mut replica = Replica::with_rows(400);
+    replica.restart_as::<Bank<2>>().unwrap();
+    let before = replica.machine.digest();
+    assert!(matches!(replica.try_for(2), Answer::Step(_)) && replica.step());
+    while let step @ Answer::Step(_) = replica.ask(Request::FreeingStep) {
+        replica.take(&step);
+    }
+    assert_eq!(replica.machine.digest(), before);
+    assert_fails(replica.try_for(2), "make room");
+    assert_eq!(replica.read_all(), Answer::Done);
+    replica.finish(2);
+    assert_eq!(replica.version, 2);
+    replica.check();
+}
+
+#[test]
+fn a_name_that_changes_hands_means_the_table_of_the_version_in_effect() {
+    let program = program::Program::of::<Other<6>>();
+    let tables = program.tables_at(1).unwrap();
+    for table in [CENTS, MILLS] {
+        let found = program::Declared::find(tables, &AnyTable::of(table)).unwrap();
+        assert_eq!(tables[found].id.name, table.name);
     }
 }
 
@@ -302,6 +339,7 @@ impl<const CASE: u32> Machine for Other<CASE> {
             2 | 3 => changes.version(3).clear(CENTS),
             4 => changes.version(2).clear(MILLS),
             5 => changes.version(2).clear(CENTS).clear(CENTS),
+            6 => changes.version(2).drop(CENTS).rename("accounts", CENTS),
             _ => return,
         };
     }
@@ -365,10 +403,13 @@ fn the_formats_are_stable() {
     layout.move_out(&rows, &table);
     layout.add_task(&rows, TaskKind::Convert, &table);
     layout.converted.entry(table.clone()).or_default().unfinished.push(change.clone());
+    let pieces = vec![Piece { kind: TaskKind::Fill, home: table.clone(), until: Some(vec![9]) }];
     layout.filling = Some(layout::Filling { target: 3, homes: [(change, table)].into() });
     let description = Some(description::Description::of::<Bank<1>>());
-    let records =
-        [encode_record(&layout), encode_record(&Step { description, target: Some(2), rows: 9 })];
+    let records = [
+        encode_record(&layout),
+        encode_record(&Step { description, target: Some(2), pieces, stops: false }),
+    ];
     let lines = records.map(|it| format!("{}\n", it.escape_ascii())).concat();
     assert!(lines == include_str!("records.txt"), "the records are now:\n{lines}");
 }
