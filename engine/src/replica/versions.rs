@@ -5,6 +5,7 @@ use super::marks::Marks;
 use super::proposals::Incoming;
 use super::round::Round;
 use crate::client::status::CoreCounters;
+use crate::machine::digests::Digest;
 use crate::machine::layers::{session, stack};
 use crate::machine::versions::{Marker, Refusal, scope};
 use crate::raft::{EntryKind, EntryRun, Role};
@@ -22,8 +23,8 @@ pub(super) struct Markers {
 struct Led {
     /// Its last [`Marker::Checked`] or [`Marker::Text`], with the term.
     checked: Option<(Term, Marker)>,
-    /// The index of that marker.
-    checked_at: LogIndex,
+    /// The digest of the step that this marker carried.
+    checked_step: Digest,
     /// The last term in which it surveyed the members' versions.
     surveyed_term: Term,
     /// The term and the value of its last [`Marker::Time`].
@@ -184,18 +185,18 @@ impl Replica {
     pub(super) fn mark_checked(&mut self) {
         let (marker, led) = (self.check_marker(), self.markers.led());
         let checked = Some((self.raft.term(), marker));
-        let may_have_step = self.machine.is_ahead() && led.checked_at <= self.applied;
-        if led.checked == checked && !may_have_step
+        if led.checked == checked && !self.machine.is_ahead()
             || !(self.machine.schema().is_rechecked() && self.allows_markers())
         {
             return;
         }
         let step = self.machine.schema().first_step().filter(|_| marker == Marker::Text);
-        if (led.checked != checked || step.is_some())
-            && let Ok(index) = self.append_with_step(marker, &step.unwrap_or_default())
+        let digest = step.as_ref().map_or(led.checked_step, Digest::of);
+        if (led.checked, led.checked_step) != (checked, digest)
+            && self.append_with_step(marker, &step.unwrap_or_default()).is_ok()
         {
             let led = self.markers.led.get_or_insert_default();
-            (led.checked, led.checked_at) = (checked, index);
+            (led.checked, led.checked_step) = (checked, digest);
         }
     }
 
