@@ -332,7 +332,7 @@ changes! {
     remove_a_variant: LostVariant IsReported("`Paid`");
     rename_a_variant: RenamedVariant IsReported("`Paid`");
     rename_a_variant_with_an_alias: AliasedVariant Works(15);
-    retype_a_variant: RetypedVariant IsReported("RetypedVariant");
+    retype_a_variant: RetypedVariant IsReported("expected integer");
 }
 
 macro_rules! table_changes {
