@@ -205,12 +205,30 @@ impl World {
         }
         for now in metrics.shards.iter().filter(|it| !it.is_excluded) {
             if before.get(&now.shard).is_some_and(|it| it.machine_version < now.machine_version)
-                && self.verify(now.shard).is_ok_and(|it| !it.odd.is_empty())
+                && self.differs(node, now)?
             {
                 return Ok(Some((now.shard, DIFFERS.to_owned())));
             }
         }
         Ok(None)
+    }
+
+    /// Returns true if the replicas differ whose programs have the version of `own`, which is on `node`.
+    fn differs(&mut self, node: NodeId, own: &ShardMetrics) -> Result<bool, Error> {
+        let (shard, mut upgraded) = (own.shard, Vec::new());
+        for other in self.running() {
+            let version = self.replicas(other)?.get(&shard).map(|it| it.machine_version);
+            upgraded.extend((version == Some(own.machine_version)).then_some(other));
+        }
+        if upgraded.len() < 2 {
+            return Ok(false);
+        }
+        let Ok(leader) = self.leader(shard) else { return Ok(false) };
+        if !upgraded.contains(&leader) {
+            // A leader compares only the replicas that have its own version.
+            drop(self.wait(self.core(leader)?.transfer_leadership(shard, Some(node)))?);
+        }
+        Ok(self.verify(shard).is_ok_and(|it| !it.odd.is_empty()))
     }
 
     fn name_of(&mut self, shard: ShardId, client: &Client) -> Option<String> {
