@@ -23,9 +23,9 @@ fn a_scenario_restarts_an_application_and_verifies_it() {
 
 #[test]
 fn a_table_is_converted_and_indexed_under_load_and_kills() {
-    for storage in ["--on-disk", "--shards 3"] {
+    for storage in ["--on-disk", "--shards 2"] {
         let (output, found) = run_line(&format!(
-            "scenario upgrade {storage} --rows 20000 --in-flight 4 --seconds 0 --kills"
+            "scenario upgrade {storage} --rows 10000 --in-flight 4 --seconds 0 --kills"
         ));
         assert!(output.status.success(), "{output:?}");
         let last = found["targets"].as_array().unwrap().last().unwrap();

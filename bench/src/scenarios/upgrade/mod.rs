@@ -40,8 +40,8 @@ pub struct UpgradeArgs {
     /// Number of shards to create
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=CREATED_SHARDS_MAX as i64))]
     shards: u32,
-    /// Writes in flight at the same time
-    #[arg(long, default_value_t = 256, value_parser = value_parser!(u16).range(1..))]
+    /// Writes in flight at the same time; 0 upgrades an idle cluster
+    #[arg(long, default_value_t = 256)]
     in_flight: u16,
     /// Seconds to warm up, and to measure the writers before and after the upgrade
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u64).range(0..=3600))]
@@ -122,7 +122,7 @@ impl Run<'_> {
         ] {
             let phase = self.phase(name, |run| run.complete(name, stage))?;
             (peak_mib, seconds) = (peak_mib.max(phase.peak_mib), seconds + phase.seconds);
-            if !self.args.kills && phase.seconds >= JUDGED_SECONDS_MIN {
+            if !self.args.kills && phase.share.is_finite() && phase.seconds >= JUDGED_SECONDS_MIN {
                 let what = format!("the writers' share of their rate: {name}");
                 self.outcome.targets.push(Limit::at_least(what, phase.share, SHARE_MIN, ""));
             }

@@ -69,6 +69,9 @@ impl Tenants {
     pub fn write(&self, in_flight: usize) -> Fallible<Vec<u32>> {
         let rows = self.rows as usize;
         let accounts = self.shards.len() * rows;
+        if in_flight == 0 {
+            return Ok(vec![0; accounts]);
+        }
         let next = || (!self.is_stopped.load(Relaxed)).then(|| fastrand::usize(..accounts));
         let calls = stream::iter(std::iter::from_fn(next)).map(|at| {
             self.shards[at / rows].write(&Command::Deposit((at % rows) as u64)).map_ok(move |_| at)
