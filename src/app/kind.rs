@@ -39,6 +39,8 @@ pub struct Kind {
     sessions: Option<SessionPlan>,
     /// What the shards of a typed machine share.
     pub(super) descriptions: Option<Descriptions>,
+    /// The version of its machine, if that is known without a shard.
+    pub(super) version: Option<u32>,
 }
 
 #[derive(Clone)]
@@ -64,13 +66,19 @@ impl Kind {
             retention: None,
             sessions: None,
             descriptions: None,
+            version: None,
         }
     }
 
     fn typed<M: Machine>(make: impl FnOnce(Descriptions) -> Self) -> Self {
         let (descriptions, signature) =
             (Descriptions::of::<M>(), Signature::typed::<M>(M::IDENTITY));
-        Self { signature, descriptions: Some(descriptions.clone()), ..make(descriptions) }
+        Self {
+            signature,
+            descriptions: Some(descriptions.clone()),
+            version: Some(M::VERSION.max(1)),
+            ..make(descriptions)
+        }
     }
 
     /// Describes a typed machine that runs on its core, and has its fields, tables and feed in

@@ -125,6 +125,11 @@ impl App {
         self.fixed.iter().map(|(.., kind)| kind).chain(self.kinds.values())
     }
 
+    /// Returns the machine version of a shard, if its [kind](Self::kind_of) declares one.
+    pub(crate) fn version_of(&self, shard: ShardId, kind: &str) -> Option<u32> {
+        self.kind_of(shard, kind).ok()?.version
+    }
+
     /// Returns true if a shard may keep its state on disk.
     pub(crate) fn may_use_disk(&self) -> bool {
         self.all_kinds().any(Kind::may_use_disk)

@@ -90,11 +90,16 @@ pub fn rehearse(app: &App, backups: impl Into<Backups>) -> Result<BackupInfo, Re
             .map_err(BackupError::io(&std::env::temp_dir()))?;
         let shards = part.shards.clone();
         let node = start(&app, (&backups, repository.clone(), part), &dir)?;
-        failures.extend(await_upgrade(&node, &shards)?);
+        failures.extend(await_upgrade(&node, &app, &shards)?);
         app = app.without_fixed();
     }
     failures.sort_by_key(|it| it.shard);
     if failures.is_empty() { Ok(info) } else { Err(RehearsalError::Shards(failures)) }
+}
+
+/// Returns the name of a created shard's kind. It is empty for a fixed shard.
+fn kind_of(state: &State) -> &str {
+    state.created.as_ref().map_or("", |it| &it.kind)
 }
 
 fn failure(state: &State, reason: String) -> ShardFailure {
@@ -120,7 +125,11 @@ fn start(
 }
 
 /// Waits until each of the `shards` has passed or failed, and returns the failures.
-fn await_upgrade(node: &Node, shards: &[State]) -> Result<Vec<ShardFailure>, RehearsalError> {
+fn await_upgrade(
+    node: &Node,
+    app: &App,
+    shards: &[State],
+) -> Result<Vec<ShardFailure>, RehearsalError> {
     let core = node.handle().cores()[0].clone();
     let mut unfailed = BTreeMap::from_iter(shards.iter().map(|it| (ShardId(it.head.shard), it)));
     let (mut failures, mut applied) = (Vec::new(), BTreeMap::new());
@@ -144,7 +153,14 @@ fn await_upgrade(node: &Node, shards: &[State]) -> Result<Vec<ShardFailure>, Reh
         for (shard, reason) in halted.chain(failed) {
             let Some(state) = unfailed.remove(&shard) else { continue };
             failures.push(failure(state, reason));
-            let version = replicas.get(&shard).map_or(1, |it| it.machine_version);
+            // A replica that has failed to open does not report its version.
+            let declared = app.version_of(shard, kind_of(state));
+            let alike = shards.iter().filter(|it| kind_of(it) == kind_of(state));
+            let reported = [state]
+                .into_iter()
+                .chain(alike)
+                .find_map(|it| Some(replicas.get(&ShardId(it.head.shard))?.machine_version));
+            let version = declared.or(reported).unwrap_or(1);
             by_version.entry(version).or_default().push(shard);
         }
         for (version, shards) in by_version {

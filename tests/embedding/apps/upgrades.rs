@@ -216,10 +216,13 @@ fn a_rehearsal_on_a_backup_names_each_shard_that_fails() {
     let backups = backups.number(1);
     assert_eq!(rehearse(&app::<Indexed>(), &backups).unwrap(), first);
 
-    // One kind is missing, and the other cannot read its fields.
-    let found =
-        failures(&App::new().kind("disk", Kind::on_disk::<super::tallies::Typed>()), &backups);
-    assert!(found.len() == 3 && found[0].1.contains("kind"), "{found:?}");
+    // Shards that cannot even be opened do not hold up the others.
+    let in_memory = App::new().kind("memory", Kind::of::<Indexed>());
+    let unreadable = in_memory.clone().kind("disk", Kind::on_disk::<super::tallies::Typed>());
+    for (app, cause) in [(in_memory, "does not register"), (unreadable, "cannot be decoded")] {
+        let found = failures(&app, &backups);
+        assert!(found.len() == 2 && found.iter().all(|it| it.1.contains(cause)), "{found:?}");
+    }
     let missing = rehearse(&app::<Indexed>(), cluster.dir.path().join("missing"));
     assert!(matches!(missing, Err(RehearsalError::Backup(_))), "{missing:?}");
 }
