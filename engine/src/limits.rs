@@ -166,6 +166,10 @@ pub(crate) const STEPS_PER_SNAPSHOT: u32 = 4096;
 /// The number of steps that cause a snapshot once no more are left.
 pub(crate) const LAST_STEPS_PER_SNAPSHOT: u32 = 16;
 
+/// How long a core reuses its report for the upgrade barrier, for each replica. A rollout that is
+/// stuck for days then costs about a hundredth of its time.
+pub(crate) const STANDINGS_TIME_PER_REPLICA: Duration = Duration::from_micros(30);
+
 /// Maximum number of polls of the upgrade barrier that a core answers at once.
 pub(crate) const BARRIER_POLLS_MAX: usize = 256;
 

@@ -125,11 +125,10 @@ impl Barrier {
             let mut verdict = self.judge(&poll.replies, poll.repeats_trials);
             verdict.is_rollout |= poll.awaited.contains_key(&config.node);
             self.verdict = Some((verdict, now.min(poll.ends) + config.election_timeout));
-            let pause = config.heartbeat_interval;
             self.next_poll_at = match verdict.wait {
                 None if !poll.repeats_trials && now < self.awaited_until => now,
-                _ if verdict.is_blocked() => now + pause,
-                _ => now + pause / 4,
+                _ if verdict.is_blocked() => now + config.election_timeout / 4,
+                _ => now + config.heartbeat_interval / 4,
             };
         }
         if self.poll.is_none() && (self.next_poll_at..self.wanted_until).contains(&now) {

@@ -13,6 +13,7 @@ use crate::core::lifecycle::created::LifecycleState;
 use crate::core::lifecycle::kinds::CreatedShards;
 use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
+use crate::limits::STANDINGS_TIME_PER_REPLICA;
 use crate::machine::digests::Digest;
 use crate::replica::Replica;
 use crate::transport::wire::{Standing, Standings};
@@ -108,7 +109,8 @@ impl<E: Env> Reporter<E> {
                 facts.entry((kind_id(name), 0, Standing::Unusable)).or_insert(shard);
             }
         }
-        self.cached = (facts.clone(), now + config.heartbeat_interval / 4);
+        let lifetime = STANDINGS_TIME_PER_REPLICA * replicas.len() as u32;
+        self.cached = (facts.clone(), now + lifetime.max(config.heartbeat_interval / 4));
         facts
     }
 }
