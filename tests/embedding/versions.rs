@@ -154,3 +154,37 @@ fn a_refused_command_fails_alone_and_a_producer_reports_it() {
     );
     assert_eq!(balances(&cluster), [3 + producer.acknowledged(); 3]);
 }
+
+#[test]
+fn an_old_program_holds_up_the_switch_even_on_a_node_without_replicas() {
+    let [old, new] = [Kind::of::<v1::Account>(), Kind::of::<v2::Account>()]
+        .map(|it| App::new().kind("account", it));
+    let cluster = MemoryCluster::for_app(&old).unwrap();
+    let spec = coracle::ShardSpec::new("account").replicas(1);
+    let account = cluster.client().create::<v1::Account>("only", spec).wait().unwrap();
+    account.write(&v1::Command::Deposit { euros: 1 }).wait().unwrap();
+    let (host, mut nodes) = (cluster.leader(account.id()).unwrap(), NODES);
+    nodes.sort_by_key(|node| *node != host);
+    let versions = nodes.map(|node| {
+        cluster.upgrade(node, &new).unwrap();
+        cluster.version_in_effect(account.id()).unwrap()
+    });
+    assert_eq!(versions, [1, 1, 2]);
+}
+
+#[test]
+fn more_shards_switch_than_may_rehearse_or_switch_at_once() {
+    let [old, new] = [Kind::of::<v1::Account>(), Kind::of::<v2::Account>()]
+        .map(|it| App::new().fixed("account", it, 80));
+    let cluster = MemoryCluster::builder().nodes(1).start_app(&old).unwrap();
+    let deposit_in_all = || {
+        let accounts =
+            (0..80).map(|it| open::<v1::Account>(&cluster.client(), coracle::ShardId(it)));
+        Vec::from_iter(
+            accounts.map(|it| it.write(&v1::Command::Deposit { euros: 1 }).wait().unwrap()),
+        )
+    };
+    assert_eq!(deposit_in_all(), [1; 80]);
+    cluster.upgrade(NODES[0], &new).unwrap();
+    assert_eq!(deposit_in_all(), [199; 80]);
+}
