@@ -16,7 +16,9 @@ impl App {
         let fixed =
             self.named_fixed().map(|(ids, name, kind)| (ids.clone(), self.report(name, kind, &[])));
         let report = AppReport { fixed: fixed.collect(), commitments: Commitments::of(self).0 };
+        let versions = self.kinds.iter().filter_map(|(name, it)| Some((name.clone(), it.version?)));
         shards
+            .with_versions(versions.collect())
             .with_fixed_kinds(self.fixed_kinds())
             .with_application(Commitments::listed(self), encode(&report))
     }
