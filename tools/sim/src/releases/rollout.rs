@@ -32,7 +32,7 @@ pub(crate) struct Rollout {
 
 struct State {
     rng: Rng,
-    /// The latest release of an operator, and a node that keeps its own.
+    /// The latest release of an operator, and a node that keeps its version.
     offered: Option<(Release, Option<NodeId>)>,
     /// The program of all further starts, once the faults have ended.
     installed: Option<Program>,
@@ -137,7 +137,9 @@ impl Rollout {
         let is_past = |time: &u32| self.election_timeout * *time <= self.world.now();
         let by_time = self.first.max(1 + RELEASE_TIMES.into_iter().filter(is_past).count() as u32);
         let latest = match *offered {
-            Some((_, spared)) if spared == Some(node) => previous.unwrap_or(Release::FIRST),
+            Some((_, spared)) if spared == Some(node) => {
+                previous.map_or(Release::FIRST, |it| it.program.into())
+            }
             Some((release, _)) => release,
             None => Program(by_time).into(),
         };

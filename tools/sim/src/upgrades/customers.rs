@@ -220,8 +220,9 @@ impl Branch {
 
     async fn step(&self, user: &mut User, is_described: bool) -> Result<(), Stop> {
         let rng = &mut user.rng.fork();
-        // Some accounts lie beyond the end of a task.
-        let (first, desk) = (rng.u16(..self.accounts + 8), rng.u8(..));
+        // Steps soon pass the first accounts, and some accounts lie beyond their end.
+        let end = one_of(rng, &[FEW_ACCOUNTS, self.accounts + 8]);
+        let (first, desk) = (rng.u16(..end), rng.u8(..));
         let later = Mode::AfterMs(log_uniform(rng, 20, DELAY_MS_MAX));
         let order = Order {
             accounts: first..first + rng.u16(1..6),

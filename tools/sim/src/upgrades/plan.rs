@@ -18,7 +18,7 @@ const OTHER_FAULTS_MAX: usize = 4;
 pub(super) enum Stage {
     /// Restarts all nodes with this version.
     Release(u32),
-    /// Restarts all nodes but one with this version, so that it cannot take effect.
+    /// Restarts all nodes but one with this version.
     Canary(u32),
     /// Restarts all nodes with the faulty release.
     Faulty,
@@ -38,7 +38,7 @@ pub(super) fn stages(seed: u64) -> &'static [Stage] {
         &[Faulty, Release(1), Release(2)],
         &[Faulty, Release(1), Release(3)],
         &[Faulty, Release(2), Release(3)],
-        &[Faulty, Exclude, Release(2)],
+        &[Faulty, Exclude, Canary(2)],
         &[Faulty, Exclude, Release(3)],
     ];
     one_of(&mut Rng::with_seed(derive(seed, "stages")), &all)
