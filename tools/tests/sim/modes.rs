@@ -80,7 +80,7 @@ const TABLE_STEPS: &[&str] = &[
     "older_after_failure",
     "rehearsal_failed",
     "switch_beside_excluded",
-    "description_borrowed",
+    "created_in_rollout",
     "jump",
     "fill_resumed",
     "cleanup_resumed",
