@@ -142,7 +142,7 @@ fn upgrades_of_machines_in_memory() {
 fn upgrades_of_durable_machines() {
     let draw = |nth| durable::draw(nth * SEEDS_PER_UPGRADE);
     let steps = [RELEASE_STEPS, &["suspended_at_files"]].concat();
-    assert_reaches(&[5, 2, 6, 7, 8, 9], (&draw, &durable::run), "release", &steps);
+    assert_reaches(&[36, 5, 2, 6, 7, 8, 17], (&draw, &durable::run), "release", &steps);
 }
 
 #[test]
