@@ -13,7 +13,6 @@ use coracle::{Member, ShardId};
 pub use super::backup::{ImportArgs, RestoreArgs, TargetArgs};
 use super::balancer::{BalancerArgs, GrowArgs, ShrinkArgs};
 use super::catalog::CatalogArgs;
-use super::exclude::ExcludeArgs;
 use super::health::HealthArgs;
 use super::inspect::InspectArgs;
 use super::recover::{self, RecoverArgs};
@@ -168,6 +167,20 @@ pub(super) enum AnyCommand {
         #[arg(value_name = "ID")]
         node: u64,
     },
+}
+
+/// The arguments of `exclude`.
+#[derive(Debug, clap::Args)]
+pub(super) struct ExcludeArgs {
+    /// The shards, by number or name, such as 0-3,7,orders.
+    #[arg(value_name = "SHARDS")]
+    pub(super) shards: Shards,
+    /// The version to which this applies [default: the newest that a replica's program has].
+    #[arg(long, value_name = "N")]
+    pub(super) machine_version: Option<u32>,
+    /// Make the other shards wait for these again.
+    #[arg(long, conflicts_with = "machine_version")]
+    pub(super) undo: bool,
 }
 
 /// The subcommands of `coraclectl`.

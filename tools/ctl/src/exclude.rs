@@ -7,27 +7,13 @@ use coracle::admin::limits::{REQUEST_BYTES_MAX, WAIT_DEFAULT};
 use coracle::health::text;
 use serde_json::json;
 
-use super::args::Shards;
+use super::args::ExcludeArgs;
 use super::client::{AdminClient, CallError};
 use super::session::Session;
 use super::{CtlError, Done, observe, verify};
 
 /// The number of shards that surely fit into one request.
 const SHARDS_PER_REQUEST: usize = REQUEST_BYTES_MAX / 16;
-
-/// The arguments of `exclude`.
-#[derive(Debug, clap::Args)]
-pub(super) struct ExcludeArgs {
-    /// The shards, by number or name, such as 0-3,7,orders.
-    #[arg(value_name = "SHARDS")]
-    shards: Shards,
-    /// The version to which this applies [default: the newest that a replica's program has].
-    #[arg(long, value_name = "N")]
-    machine_version: Option<u32>,
-    /// Make the other shards wait for these again.
-    #[arg(long, conflicts_with = "machine_version")]
-    undo: bool,
-}
 
 pub(super) fn run(session: &mut Session, args: &ExcludeArgs) -> Result<Done, CtlError> {
     let (_, observation) = observe::now(session)?;
