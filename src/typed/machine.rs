@@ -147,7 +147,8 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     }
 
     /// Lists the tables that each version converts, fills, renames, clears or drops. It needs
-    /// [`TABLES`](Self::TABLES). Keep a version's changes for as long as you keep its other code.
+    /// [`TABLES`](Self::TABLES). Once a version is in effect, its changes must stay as they are, until
+    /// [`oldest_version`](TableChanges::oldest_version) replaces them.
     fn change_tables(changes: &mut TableChanges) {
         let _ = changes;
     }

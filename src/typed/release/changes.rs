@@ -33,6 +33,7 @@ use crate::typed::{Key, Table};
 #[non_exhaustive]
 pub struct TableChanges {
     pub(super) listed: Vec<ListedChange>,
+    pub(super) oldest: u32,
 }
 
 /// The changes of one version. They apply in the order of the calls, before
@@ -69,7 +70,26 @@ pub(super) enum Action {
     Drop,
 }
 
+impl Action {
+    /// Returns the name of its method, which descriptions store.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Convert(_) => "convert",
+            Self::Fill(_) => "fill",
+            Self::Rename => "rename",
+            Self::Clear => "clear",
+            Self::Drop => "drop",
+        }
+    }
+}
+
 impl TableChanges {
+    /// Replaces the changes up to and including `version`, once no shard needs them. The tables of an
+    /// earlier version, as from an old backup, are then refused.
+    pub fn oldest_version(&mut self, version: u32) {
+        self.oldest = version;
+    }
+
     /// Starts the changes of `version`, which is from 2 to [`VERSION`](crate::Machine::VERSION).
     #[must_use]
     pub fn version(&mut self, version: u32) -> VersionChanges<'_> {

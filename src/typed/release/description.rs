@@ -5,7 +5,9 @@
 //! one that was created during a rollout, borrows it from another shard of its kind. A node without
 //! such a shard asks the other nodes.
 
-use std::collections::BTreeMap;
+use std::any::TypeId;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,11 +17,12 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::Action;
 use super::declaration::Fit;
-use super::layout::{TableId, encode_record};
+use super::layout::{ChangeId, TableId, encode_record};
 use super::program::Program;
 use super::steps::Step;
 use crate::Machine;
 use crate::digests::Digest;
+use crate::io::executor;
 use crate::limits::{DESCRIBED_ROWS_BYTES_MAX, SHARED_DESCRIPTIONS_MAX};
 use crate::typed::format::{self, Shape};
 use crate::versions::{self, EventCheck, TypedSchema};
@@ -34,6 +37,9 @@ pub(super) struct Description {
     event: Shape,
     /// `None` if the program does not declare them.
     pub tables: Option<BTreeMap<TableId, Shape>>,
+    /// The changes to tables after the version `oldest`, with the names of their methods.
+    pub changes: BTreeSet<(ChangeId, String)>,
+    pub oldest: u32,
 }
 
 impl Description {
@@ -57,7 +63,15 @@ impl Description {
             query: Shape::of::<M::Query>(),
             event: M::TABLES.events.map(|it| (it.shape)()).unwrap_or_default(),
             tables,
+            ..Self::default()
         }
+    }
+
+    /// Returns true if the stored types differ, as far as both declare them.
+    fn contradicts(&self, other: &Self) -> bool {
+        let tables = self.tables.as_ref().zip(other.tables.as_ref());
+        (&self.fields, &self.command) != (&other.fields, &other.command)
+            || tables.is_some_and(|(one, two)| one != two || self.event != other.event)
     }
 }
 
@@ -97,8 +111,16 @@ type Sample<'a> = &'a dyn Fn() -> Option<Vec<u8>>;
 
 impl Descriptions {
     pub(crate) fn of<M: Machine>() -> Self {
+        thread_local! {
+            /// A kind with parameters is made again for each shard, on its core.
+            static OF_CORE: RefCell<BTreeMap<TypeId, Arc<KindState>>> = RefCell::default();
+        }
         let (seen, has_warned) = Default::default();
-        let kind = Arc::new(KindState { program: Program::of::<M>(), seen, has_warned });
+        let mut kind = Arc::new(KindState { program: Program::of::<M>(), seen, has_warned });
+        if executor::is_core() {
+            kind =
+                OF_CORE.with_borrow_mut(|all| all.entry(TypeId::of::<M>()).or_insert(kind).clone());
+        }
         Self { kind, recorded: Default::default() }
     }
 
@@ -137,6 +159,13 @@ impl Descriptions {
         let (seen, own) = (self.kind.seen.load(), &self.program().description);
         let known = seen.iter().find(|it| ***it == description).cloned();
         let shared = known.unwrap_or_else(|| {
+            if description.version == own.version && description.contradicts(own) {
+                tracing::warn!(
+                    "the types of `{}` have changed without a new `VERSION`, so its replicas may \
+                     differ, and the previous program may not read what this one stores",
+                    self.program().machine
+                );
+            }
             let new = if **own == description { own.clone() } else { Arc::new(description) };
             self.kind.seen.rcu(|seen| {
                 Vec::from_iter(
@@ -153,6 +182,24 @@ impl Descriptions {
         if let Some(ahead) = description.version.checked_sub(versions::in_effect()) {
             self.recorded[ahead.min(1) as usize] = Some(description);
         }
+    }
+
+    /// Fails if the program would change the tables in another way than the shard's switches have. A
+    /// replay would then give other rows than a snapshot has.
+    pub(super) fn check_changes(&self) -> Result<(), String> {
+        let (own, Some(made)) = (&self.program().description, &self.recorded[0]) else {
+            return Ok(());
+        };
+        let is_known = |version| own.oldest.max(made.oldest) < version && version <= made.version;
+        let mut differences = own.changes.symmetric_difference(&made.changes);
+        let Some((id, method)) = differences.find(|it| is_known(it.0.version)) else {
+            return Ok(());
+        };
+        let ChangeId { version, table: TableId { name, .. } } = id;
+        Err(format!(
+            "version {version} has taken effect, but its `{method}` of the table {name:?} was added or \
+             removed since: use a new version, or replace old changes with `oldest_version`"
+        ))
     }
 
     /// Follows a switch to `version`.
@@ -298,7 +345,7 @@ impl TypedSchema for Requests {
         let own = &all.program().description;
         let new = if own.version > *in_effect && all.has_kind_passed(*in_effect) {
             // The old program cannot take over any more, so this one must serve every command.
-            all.binding().map(|_| own.clone())?
+            all.recorded[1].is_none().then(|| own.clone())?
         } else {
             all.exactly(*in_effect).filter(|it| all.recorded[0].as_ref() != Some(it))?
         };

@@ -150,12 +150,15 @@ impl OpenTables {
 
     fn declared_id(&self, declared: &[Declared], table: &AnyTable) -> Result<TableId, String> {
         let version = versions::in_effect();
+        if !self.is_migrating {
+            self.program().check_version(version)?;
+        }
         let dropped = if self.is_migrating { self.dropped_last(version) } else { Vec::new() };
         let find = |tables: &[Declared]| Some(tables[Declared::find(tables, table)?].id.clone());
         find(declared).or_else(|| find(&dropped)).ok_or_else(|| {
             format!(
-                "version {version} has no table {:?} with rows of `{}`: list it in `TABLES`, and use \
-                 a table that changes only while its version is in effect",
+                "version {version} is in effect, and has no table {:?} with rows of `{}`: use a table \
+                 that changes only in its own versions, and list any other in `TABLES`",
                 table.name,
                 (table.row_type)()
             )
@@ -228,6 +231,7 @@ impl OpenTables {
     }
 
     pub(super) fn declared(&self, id: &TableId) -> Result<&Declared, String> {
+        self.program().check_version(versions::in_effect())?;
         let declared = self.program().tables_at(versions::in_effect()).unwrap_or_default();
         declared.iter().find(|it| it.id == *id).ok_or_else(|| {
             let (name, machine) = (&id.name, self.program().machine);

@@ -4,7 +4,6 @@ use std::any::{TypeId, type_name};
 use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::discriminant;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -55,7 +54,7 @@ impl Program {
             static MADE: RefCell<BTreeMap<TypeId, Arc<Program>>> = RefCell::default();
         }
         MADE.with_borrow(|made| made.get(&TypeId::of::<M>()).cloned()).unwrap_or_else(|| {
-            let mut changes = TableChanges { listed: Vec::new() };
+            let mut changes = TableChanges { listed: Vec::new(), oldest: 1 };
             M::change_tables(&mut changes);
             let mut program = Self {
                 machine: type_name::<M>(),
@@ -67,6 +66,10 @@ impl Program {
             };
             let mistake = program.declare(M::TABLES.tables, changes.listed).err();
             program.mistake = mistake.map(|it| format!("`{}` {it}", program.machine));
+            let own = Arc::make_mut(&mut program.description);
+            own.oldest = changes.oldest;
+            own.changes
+                .extend(program.changes.iter().map(|it| (it.id.clone(), it.action.name().into())));
             let program = Arc::new(program);
             MADE.with_borrow_mut(|made| made.insert(TypeId::of::<M>(), program.clone()));
             program
@@ -104,12 +107,8 @@ impl Program {
             }
             self.tables.entry(version).or_insert_with(|| tables.clone());
             let change = undo(change, &mut tables).map_err(explain)?;
-            let action = discriminant(&change.action);
-            if self
-                .changes
-                .iter()
-                .any(|it| it.id == change.id && discriminant(&it.action) == action)
-            {
+            let action = change.action.name();
+            if self.changes.iter().any(|it| it.id == change.id && it.action.name() == action) {
                 return Err(explain("does so twice: combine the two calls".to_owned()));
             }
             self.changes.insert(0, change);
@@ -127,6 +126,18 @@ impl Program {
     /// the earlier versions too.
     pub fn tables_at(&self, version: u32) -> Option<&[Declared]> {
         self.tables.range(..=version).next_back().map(|(_, tables)| &tables[..])
+    }
+
+    /// Fails if the program no longer knows how to change the tables of `version`.
+    pub fn check_version(&self, version: u32) -> Result<(), String> {
+        let oldest = self.description.oldest;
+        if version >= oldest {
+            return Ok(());
+        }
+        Err(format!(
+            "its tables have version {version}, but this program's oldest is {oldest}: upgrade it \
+             with an earlier release first, and take a snapshot"
+        ))
     }
 
     /// Returns the positions of the changes that lead from one version to another.
@@ -223,7 +234,7 @@ fn undo(change: ListedChange, tables: &mut Vec<Declared>) -> Result<Change, Stri
         Declared::find(tables, table).ok_or_else(|| {
             format!(
                 "then has no table {:?} with rows of `{}`: list it in `TABLES` or in a later change, \
-                 and check the order of the changes",
+                 and check the order of the changes and the old names in later ones",
                 table.name,
                 (table.row_type)()
             )

@@ -53,6 +53,7 @@ impl OpenTables {
         self.close_all();
         self.layout = Layout::load(rows)?;
         self.descriptions.mistake().map_or(Ok(()), Err)?;
+        self.descriptions.check_changes()?;
         let (program, layout) = (self.program(), self.layout());
         if let Some(filling) = &layout.filling {
             if filling.target > program.version() {
@@ -308,6 +309,7 @@ fn stored_homes(rows: &dyn Rows) -> impl Iterator<Item = (TableId, Vec<u8>)> {
 
 fn advise(reason: String) -> String {
     format!(
-        "{reason}; keep the old type, or convert the table in `change_tables` with a new version"
+        "{reason}; keep the old type, give old names a `#[serde(alias)]`, or convert the table in \
+         `change_tables` with a new version"
     )
 }

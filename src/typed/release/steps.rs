@@ -310,6 +310,7 @@ impl OpenTables {
     ) -> Result<(), String> {
         self.descriptions.mistake().map_or(Ok(()), Err)?;
         self.descriptions.advance(version);
+        self.descriptions.check_changes()?;
         let (program, last) = (Arc::clone(self.descriptions.program()), self.dropped_last(version));
         for change in &program.changes[program.between(version - 1, version)] {
             if !(matches!(change.action, Action::Drop)

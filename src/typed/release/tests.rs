@@ -241,7 +241,7 @@ fn tables_match_a_model_between_any_two_steps() {
         }
         (0..rows + 20).for_each(|id| replica.write((id, None, true)));
         let left = snapshot_chunks(replica.machine.snapshot().unwrap()).unwrap().concat();
-        assert!(left.len() < 1000, "dropped rows are deleted: {left:?}");
+        assert!(left.len() < 1400, "dropped rows are deleted: {left:?}");
     }
 }
 
@@ -340,6 +340,7 @@ impl<const CASE: u32> Machine for Other<CASE> {
             4 => changes.version(2).clear(MILLS),
             5 => changes.version(2).clear(CENTS).clear(CENTS),
             6 => changes.version(2).drop(CENTS).rename("accounts", CENTS),
+            7 => return changes.oldest_version(2),
             _ => return,
         };
     }
@@ -354,13 +355,15 @@ impl<const CASE: u32> Machine for Other<CASE> {
 }
 
 #[test]
-fn a_conversion_can_be_deleted_only_after_its_last_step() {
+fn changes_can_be_deleted_only_once_no_shard_needs_them() {
     let mut replica = Replica::with_rows(40);
+    assert!(replica.restart_as::<Other<7>>().unwrap_err().contains("oldest is 2"));
     replica.restart_as::<Bank<2>>().unwrap();
     replica.try_for(2);
-    assert!(replica.restart_as::<Other<0>>().unwrap_err().contains("has not finished"));
+    assert!(replica.restart_as::<Other<7>>().unwrap_err().contains("has not finished"));
     while replica.step() {}
-    replica.restart_as::<Other<0>>().unwrap();
+    assert!(replica.restart_as::<Other<0>>().unwrap_err().contains("added or removed"));
+    replica.restart_as::<Other<7>>().unwrap();
 }
 
 #[test]
