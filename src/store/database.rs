@@ -88,7 +88,8 @@ impl Database {
     /// Waits until the thread that prefetches is idle, and passes `keys` to it.
     #[cfg(test)]
     pub fn prefetch_in_background(&self, keys: Vec<Slice>) {
-        self.prefetcher.as_ref().unwrap().send_timeout(keys, Duration::from_secs(60)).unwrap();
+        let prefetcher = self.prefetcher.as_ref().expect("the thread runs");
+        prefetcher.send_timeout(keys, Duration::from_secs(60)).expect("the thread becomes idle");
     }
 
     /// Closes the tree. Its tables stay readable through the result, even if damage keeps them from

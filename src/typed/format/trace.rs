@@ -229,11 +229,12 @@ impl Tracer {
                     return self.tagged(place, tags, name, names);
                 }
                 // `#[serde(other)]` hides the variants.
-                verdict if field.passes(verdict) => {
-                    if is_internal || matches!(place.wanted(), Some(Wanted::Struct(..))) && at == 0
-                    {
-                        return Id::UNKNOWN;
-                    }
+                verdict
+                    if field.passes(verdict)
+                        && (is_internal
+                            || matches!(place.wanted(), Some(Wanted::Struct(..))) && at == 0) =>
+                {
+                    return Id::UNKNOWN;
                 }
                 _ => {}
             }

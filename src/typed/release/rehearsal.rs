@@ -7,7 +7,7 @@ use coracle_engine::core::contain_panic;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::changes::Action;
-use super::description::{Description, Part};
+use super::description::Part;
 use super::layout::{Layout, TableId};
 use super::open::{OpenTable, OpenTables};
 use super::program::Declared;
@@ -260,7 +260,7 @@ impl OpenTables {
         let pieces = trial.measure(rows, &mut trial.layout().fills(), SWITCH_ROWS_MAX);
         trial.work(rows, &pieces)?;
         trial.verdict()?;
-        let description = next.as_deref().map(Description::clone);
+        let description = next.as_deref().cloned();
         let step = Step { description, target: Some(target), pieces, stops: false };
         let answer = match trial.layout().fills().next() {
             None => Answer::Switch(step.encode()),

@@ -95,10 +95,10 @@ impl OpenTables {
     }
 
     /// Returns the parts of `tasks` that fit into a step of at `most` rows.
-    pub(super) fn measure<'a>(
+    pub(super) fn measure(
         &self,
         rows: &dyn Rows,
-        tasks: &mut dyn Iterator<Item = &'a Task>,
+        tasks: &mut dyn Iterator<Item = &Task>,
         most: usize,
     ) -> Vec<Piece> {
         let (mut pieces, mut count, mut bytes) = (Vec::new(), 0, 0);

@@ -336,13 +336,13 @@ impl<const CASE: u32> Machine for Other<CASE> {
 
     fn change_tables(changes: &mut TableChanges) {
         match CASE {
-            2 | 3 => changes.version(3).clear(CENTS),
-            4 => changes.version(2).clear(MILLS),
-            5 => changes.version(2).clear(CENTS).clear(CENTS),
-            6 => changes.version(2).drop(CENTS).rename("accounts", CENTS),
-            7 => return changes.oldest_version(2),
-            _ => return,
-        };
+            2 | 3 => _ = changes.version(3).clear(CENTS),
+            4 => _ = changes.version(2).clear(MILLS),
+            5 => _ = changes.version(2).clear(CENTS).clear(CENTS),
+            6 => _ = changes.version(2).drop(CENTS).rename("accounts", CENTS),
+            7 => changes.oldest_version(2),
+            _ => {}
+        }
     }
 
     fn apply(&mut self, _: &mut Context<Self>, (): ()) -> Result<(), ()> {

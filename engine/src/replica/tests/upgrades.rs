@@ -1,4 +1,5 @@
 //! Tests of a leader's rehearsal, steps and switch, with a machine that records its calls.
+#![allow(clippy::disallowed_types, reason = "the time comes from the log, and no clock is read")]
 
 use std::sync::Arc;
 use std::time::SystemTime;
