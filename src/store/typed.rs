@@ -32,6 +32,12 @@ const _: () = assert!(
 
 const FIELDS: u8 = 0;
 
+/// Returns the key of the empty piece which says that these `fields` are the `Default` state. Coracle 0.3
+/// would leave it in place when it changes them.
+fn default_mark(fields: &[u8]) -> Vec<u8> {
+    [&[FIELDS, u8::MAX][..], &u64::from(Digest::of(fields)).to_le_bytes()].concat()
+}
+
 /// The fields of a typed machine in the store.
 #[derive(Default)]
 pub(super) struct StoredFields<M> {
@@ -72,7 +78,10 @@ impl<M: Machine> Runner<StoredFields<M>> {
     fn load(&mut self, keys: &Transaction) -> Result<(), String> {
         let mut descriptions = Vec::new();
         self.tables.clear();
-        self.fields.state = decode_fields(&self.fields.saved)?;
+        self.fields.state = decode_fields(&self.fields.saved).or_else(|reason| {
+            let is_default = Rows::get(keys, &default_mark(&self.fields.saved), &mut Vec::new());
+            is_default.then(M::default).ok_or(reason)
+        })?;
         if Rows::get(keys, DESCRIPTIONS_KEY, &mut descriptions) {
             self.tables.descriptions.load(&descriptions)?;
         }
@@ -159,6 +168,8 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
         })?;
         let Some(mut bytes) = bytes else { return Ok(()) };
         if M::VERSION > 1 && M::VERSION > versions::in_effect() {
+            let is_default =
+                saved.is_empty() && format::digest(state) == format::digest(&M::default());
             let sample = || Some(saved.clone()).filter(|it| !it.is_empty());
             let fitted = self.tables.descriptions.fit(
                 Part::Fields,
@@ -169,6 +180,10 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
             fitted
                 .inspect_err(|reason| scope::unreadable_state(reason))
                 .map_err(MachineError::failed)?;
+            // A replica's first entries precede the description of the old program's fields.
+            if is_default {
+                keys.write_unchecked(&default_mark(&bytes), Some(&[]));
+            }
         }
         if saved.len() < FIELDS_WARNING_BYTES && bytes.len() >= FIELDS_WARNING_BYTES {
             tracing::warn!(

@@ -14,11 +14,14 @@ use crate::digests::Digest;
 use crate::io::executor;
 use crate::snapshot::{ChunkSink, Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use crate::versions::upgrade::{Answer, Request};
-use crate::versions::{self, Schema};
+use crate::versions::{self, Schema, scope};
 use crate::{Apply, ApplyRun, Gauges, Machine, StateMachine};
 
 /// Starts the chunk of a snapshot that holds the shard's descriptions.
 const MAGIC: &[u8] = b"CTD1";
+
+/// Stands for the `Default` fields of any release, in a shard that has no description yet.
+const DEFAULT_FIELDS: &[u8] = b"\0default";
 
 pub(crate) struct InMemory<M> {
     rows: MemoryRows,
@@ -49,8 +52,15 @@ impl<M: Machine> InMemory<M> {
         (M::VERSION > 1 && M::VERSION > versions::in_effect()).then(|| {
             let (all, old) = (self.runner.tables.descriptions.clone(), self.old_fields.clone());
             let sample = move || old.as_deref().map(<[u8]>::to_vec);
-            Arc::new(move |it: &mut _| all.fit(Part::Fields, it, format::fit_state::<M>, &sample))
-                as _
+            let may_omit = all.is_empty() && scope::allows_text();
+            let default = may_omit.then(|| format::encode_state(&M::default()).ok()).flatten();
+            Arc::new(move |bytes: &mut Vec<u8>| {
+                if default.as_ref() == Some(bytes) {
+                    *bytes = DEFAULT_FIELDS.to_vec();
+                    return Ok(());
+                }
+                all.fit(Part::Fields, bytes, format::fit_state::<M>, &sample)
+            }) as _
         })
     }
 }
@@ -152,10 +162,12 @@ impl<M: Machine> StateMachine for InMemory<M> {
             Restore::Chunk(_) | Restore::End => self.is_restoring_rows = false,
         }
         if let Some(bytes) = self.buffer.take(part)? {
-            *self.runner.fields = decode_fields(&bytes).map_err(SnapshotError::Damaged)?;
+            let is_default = bytes == DEFAULT_FIELDS;
+            let fields = if is_default { Ok(M::default()) } else { decode_fields(&bytes) };
+            *self.runner.fields = fields.map_err(SnapshotError::Damaged)?;
             self.runner.tables.load(&self.rows).map_err(SnapshotError::Damaged)?;
             let is_needed = self.runner.tables.descriptions.needs_sample_of_fields();
-            self.old_fields = is_needed.then(|| bytes[..].into());
+            self.old_fields = (is_needed && !is_default).then(|| bytes[..].into());
         }
         Ok(())
     }

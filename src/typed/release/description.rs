@@ -139,6 +139,10 @@ impl Descriptions {
         !self.kind.has_warned.swap(true, Ordering::Relaxed)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.recorded.iter().all(Option::is_none)
+    }
+
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         let all = Vec::from_iter(self.recorded.iter().flatten().map(|it| Description::clone(it)));
         (!all.is_empty()).then(|| encode_record(&all))

@@ -387,3 +387,39 @@ fn a_new_command_waits_for_its_version_without_version_of() {
     }
     rollout.go_back(1);
 }
+
+/// It had no description of the old fields yet, and stored the new ones.
+#[test]
+fn a_shard_without_commands_can_go_back() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Grown {
+        values: Vec<Old>,
+        fired: u32,
+        fee: Option<u8>,
+    }
+
+    impl Machine for Grown {
+        const VERSION: u32 = 2;
+        type Command = Command<Old>;
+        type Query = ();
+        type Reply = u32;
+        type Error = String;
+
+        fn apply(&mut self, cx: &mut Context<Self>, _: Command<Old>) -> Result<u32, String> {
+            self.query(cx, ())
+        }
+
+        fn query(&self, _: &Tables, (): ()) -> Result<u32, String> {
+            Ok(self.fired)
+        }
+    }
+
+    // Fixed shards get no description from other nodes.
+    fn fixed<M: Machine + Send>() -> App {
+        App::new().fixed("memory", Kind::of::<M>(), 1).fixed("disk", Kind::on_disk::<M>(), 1)
+    }
+    let cluster = MemoryCluster::for_app(&fixed::<Keeper<Old, 1>>()).unwrap();
+    cluster.stop(NodeId(1)).unwrap();
+    cluster.upgrade(NodeId(1), &fixed::<Grown>()).unwrap();
+    cluster.upgrade(NodeId(1), &fixed::<Keeper<Old, 1>>()).unwrap();
+}
