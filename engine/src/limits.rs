@@ -168,7 +168,7 @@ pub(crate) const LAST_STEPS_PER_SNAPSHOT: u32 = 16;
 
 /// How long a core reuses its report for the upgrade barrier, for each replica. A rollout that is
 /// stuck for days then costs about a hundredth of its time.
-pub(crate) const STANDINGS_TIME_PER_REPLICA: Duration = Duration::from_micros(30);
+pub(crate) const STAGES_TIME_PER_REPLICA: Duration = Duration::from_micros(30);
 
 /// Maximum number of polls of the upgrade barrier that a core answers at once.
 pub(crate) const BARRIER_POLLS_MAX: usize = 256;

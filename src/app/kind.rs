@@ -37,7 +37,7 @@ pub struct Kind {
     signature: Signature,
     retention: Option<Retention>,
     sessions: Option<SessionPlan>,
-    /// What the shards of a typed machine share.
+    /// The descriptions that the shards of a typed machine share.
     pub(super) descriptions: Option<Descriptions>,
     /// The version of its machine, if that is known without a shard.
     pub(super) version: Option<u32>,

@@ -226,7 +226,7 @@ pub struct FailedRehearsal {
     pub is_excluded: bool,
 }
 
-/// What a switch waits for. See [`UpgradeWait`](crate::status::UpgradeWait).
+/// The reason why a switch waits. See [`UpgradeWait`](crate::status::UpgradeWait).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "cause", rename_all = "snake_case")]
 #[non_exhaustive]

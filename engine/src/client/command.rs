@@ -27,7 +27,7 @@ use crate::placement::BalancerError;
 use crate::raft::membership::{NodeSet, Reconfiguration};
 use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
-use crate::transport::wire::Standings;
+use crate::transport::wire::Stages;
 use crate::{
     BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError, ReconfigureError,
     SealedBatch, ShardId, SnapshotRequestError, Term, TransferError,
@@ -161,7 +161,7 @@ pub(crate) enum Command {
     /// Returns the leaders and members of those of `shards` that the core hosts.
     Locate { shards: Range<u32>, answer: oneshot::Sender<Vec<ShardLocation>> },
     /// Returns how far the core's replicas are from a switch.
-    Standings { repeats_trials: bool, answer: oneshot::Sender<Standings> },
+    Stages { repeats_trials: bool, answer: oneshot::Sender<Stages> },
     /// Excludes shards from the barrier of this machine version, or of none.
     Exclude {
         shards: Vec<ShardId>,
@@ -247,7 +247,7 @@ impl Command {
             | Self::Members(_)
             | Self::Placement(_)
             | Self::Locate { .. }
-            | Self::Standings { .. }
+            | Self::Stages { .. }
             | Self::Exclude { .. }
             | Self::Subscribe(_)
             | Self::Set { .. }

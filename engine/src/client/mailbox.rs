@@ -39,7 +39,7 @@ use crate::raft::membership::Reconfiguration;
 use crate::snapshot::SnapshotId;
 use crate::task::origin::Origin;
 use crate::transport::view::{MemberStatus, MemberUpdate};
-use crate::transport::wire::Standings;
+use crate::transport::wire::Stages;
 use crate::{
     Batch, BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError,
     ReconfigureError, ShardId, SnapshotRequestError, TransferError,
@@ -373,8 +373,8 @@ impl RemoteCore {
         self.call(SettingError::ShuttingDown, |answer| Command::Exclude { shards, version, answer })
     }
 
-    pub(crate) async fn standings(&self, repeats_trials: bool) -> Option<Standings> {
-        self.ask(|answer| Command::Standings { repeats_trials, answer }).await
+    pub(crate) async fn stages(&self, repeats_trials: bool) -> Option<Stages> {
+        self.ask(|answer| Command::Stages { repeats_trials, answer }).await
     }
 
     /// Subscribes to the events of `cores`. Returns `None` if one of them has stopped or its

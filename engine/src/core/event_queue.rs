@@ -17,7 +17,7 @@ use crate::snapshot::scheduler::Taken;
 use crate::task::report::Report;
 use crate::task::signal::Signal;
 use crate::transport::connection::{Inbound, Messages, PeerEvent};
-use crate::transport::wire::Standings;
+use crate::transport::wire::Stages;
 
 /// An event from one of the core's own tasks. The loop's behavior depends only on these events, the
 /// log's durable position, the requests and the mailbox.
@@ -54,7 +54,7 @@ pub(crate) enum Event {
     /// The durable state machine that replaces a failed one is open, or has failed too.
     MachineReopened(Box<ShardId>),
     /// This node's cores have answered the poll of the upgrade barrier with this number.
-    NodeStandings(Box<(u32, Standings)>),
+    NodeStages(Box<(u32, Stages)>),
     /// The files of dropped replicas are all deleted, or some remain.
     FilesDeleted(Box<bool>),
 }

@@ -43,7 +43,7 @@ use crate::machine::versions::Marker;
 use crate::machine::versions::upgrade::Answer;
 use crate::raft::{EntryKind, EntryRun};
 use crate::task::permits::Permit;
-use crate::transport::wire::Standing;
+use crate::transport::wire::Stage;
 use crate::{LogIndex, NodeId, Term};
 
 /// The state of a replica whose program is ahead, or whose machine has unfinished work.
@@ -126,7 +126,7 @@ struct Switch {
     is_appended: bool,
 }
 
-/// What the core must do after [`Replica::advance_upgrade`].
+/// The work that is left to the core after [`Replica::advance_upgrade`].
 #[derive(Debug, Default)]
 pub(crate) struct Needs {
     pub(crate) visit: bool,
@@ -164,28 +164,28 @@ impl Replica {
     }
 
     /// Returns how far this replica is from a switch, or `None` if it serves at its program's version.
-    pub(crate) fn standing(&self) -> Option<Standing> {
+    pub(crate) fn stage(&self) -> Option<Stage> {
         if self.out_of_service().is_some() || self.refuses || self.machine.check_running().is_err()
         {
-            return Some(Standing::Unusable);
+            return Some(Stage::Unusable);
         } else if !self.machine.is_ahead() {
-            return (!self.has_replayed()).then_some(Standing::Rehearsing);
+            return (!self.has_replayed()).then_some(Stage::Rehearsing);
         }
         Some(match self.upgrade.as_ref().map(|it| &it.rehearsal) {
-            _ if self.rehearsal_failure().is_some() => Standing::Failed,
-            _ if self.is_unused() => Standing::Unused,
-            Some(Rehearsal::Passed { .. }) => Standing::Passed,
-            Some(Rehearsal::Stale) => Standing::Stale,
-            _ => Standing::Rehearsing,
+            _ if self.rehearsal_failure().is_some() => Stage::Failed,
+            _ if self.is_unused() => Stage::Unused,
+            Some(Rehearsal::Passed { .. }) => Stage::Passed,
+            Some(Rehearsal::Stale) => Stage::Stale,
+            _ => Stage::Rehearsing,
         })
     }
 
     pub(crate) fn upgrade_state(&self) -> UpgradeState {
-        match self.machine.is_ahead().then(|| self.standing()).flatten() {
-            Some(Standing::Failed) => UpgradeState::Failed,
+        match self.machine.is_ahead().then(|| self.stage()).flatten() {
+            Some(Stage::Failed) => UpgradeState::Failed,
             _ if self.machine.steps() != Steps::None => UpgradeState::Working,
             None => UpgradeState::None,
-            Some(Standing::Unused | Standing::Passed | Standing::Stale) => UpgradeState::Passed,
+            Some(Stage::Unused | Stage::Passed | Stage::Stale) => UpgradeState::Passed,
             Some(_) => UpgradeState::Rehearsing,
         }
     }

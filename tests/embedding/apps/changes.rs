@@ -85,12 +85,12 @@ enum Command<T> {
 
 /// Keeps numbers as values of `T`, and replies with their sum.
 #[derive(Serialize, Deserialize)]
-struct Keeper<T, const VERSION: u32 = 2> {
+struct Ledger<T, const VERSION: u32 = 2> {
     values: Vec<T>,
     fired: u32,
 }
 
-impl<T, const VERSION: u32> Default for Keeper<T, VERSION> {
+impl<T, const VERSION: u32> Default for Ledger<T, VERSION> {
     fn default() -> Self {
         Self { values: Vec::new(), fired: 0 }
     }
@@ -100,11 +100,11 @@ const fn rows<T>() -> Table<u32, T> {
     Table::new("rows")
 }
 
-impl<T: Value, const VERSION: u32> Emits for Keeper<T, VERSION> {
+impl<T: Value, const VERSION: u32> Emits for Ledger<T, VERSION> {
     type Event = T;
 }
 
-impl<T: Value, const VERSION: u32> Machine for Keeper<T, VERSION> {
+impl<T: Value, const VERSION: u32> Machine for Ledger<T, VERSION> {
     const VERSION: u32 = VERSION;
     const USES_TIME: bool = true;
     const TABLES: TableList = tables![rows::<T>()];
@@ -137,12 +137,12 @@ const NUMBERS: Table<u32, u32> = rows();
 const RENAMED: Table<u32, Old> = Table::new("renamed");
 const BY_TEXT: Table<String, Old> = Table::new("rows");
 
-/// Defines a second release of a [`Keeper`] that uses only its table. It uses `$old` until its
+/// Defines a second release of a [`Ledger`] that uses only its table. It uses `$old` until its
 /// version is in effect, and then `$new`.
 macro_rules! release {
     ($tables:tt, $old:ident => $new:ident $(, $change:ident $arguments:tt)* $(; $migrate:expr)?) => {{
         #[derive(Default, Serialize, Deserialize)]
-        struct Release(Keeper<Old>);
+        struct Release(Ledger<Old>);
 
         impl Machine for Release {
             const VERSION: u32 = 2;
@@ -211,12 +211,12 @@ enum Outcome {
 /// Has a shard in memory and one on disk for each place.
 struct Rollout {
     cluster: MemoryCluster,
-    shards: Vec<(Place, Shard<Keeper<Old, 1>>)>,
+    shards: Vec<(Place, Shard<Ledger<Old, 1>>)>,
 }
 
 impl Rollout {
     fn start(places: &[Place]) -> Self {
-        let cluster = MemoryCluster::for_app(&app::<Keeper<Old, 1>>()).unwrap();
+        let cluster = MemoryCluster::for_app(&app::<Ledger<Old, 1>>()).unwrap();
         cluster.pause_time().unwrap();
         let create = |place, kind| cluster.client().create(format!("{place:?} {kind}"), kind);
         let calls =
@@ -267,7 +267,7 @@ impl Rollout {
         for (place, shard) in &self.shards {
             let mut sum = shard.read(&()).wait().unwrap();
             if *place == Place::Event {
-                let reader = self.cluster.client().shard::<Keeper<T>>(shard.id()).wait().unwrap();
+                let reader = self.cluster.client().shard::<Ledger<T>>(shard.id()).wait().unwrap();
                 let mut events = reader.follow(Start::First).wait().unwrap();
                 let next = |_| block_on(events.next()).unwrap().unwrap().value.number();
                 sum += (0..expected.count_ones()).map(next).sum::<u32>();
@@ -277,7 +277,7 @@ impl Rollout {
     }
 
     fn go_back(&self, sum: u32) {
-        self.run(3, &app::<Keeper<Old, 1>>());
+        self.run(3, &app::<Ledger<Old, 1>>());
         self.write(4);
         self.expect_version(1);
         self.expect_sum::<Old>(sum + 4);
@@ -291,7 +291,7 @@ fn check<T: Value>(places: &[Place], new: &App, outcome: Outcome) {
         Works(sum) => {
             rollout.run(2, new);
             rollout.write(2);
-            rollout.run(2, &app::<Keeper<Old, 1>>());
+            rollout.run(2, &app::<Ledger<Old, 1>>());
             rollout.write(4);
             rollout.expect_version(1);
             rollout.run(3, new);
@@ -314,7 +314,7 @@ macro_rules! changes {
     ($($test:ident: $type:ident $outcome:expr;)*) => {$(
         #[test]
         fn $test() {
-            check::<$type>(PLACES, &app::<Keeper<$type>>(), $outcome);
+            check::<$type>(PLACES, &app::<Ledger<$type>>(), $outcome);
         }
     )*};
 }
@@ -361,7 +361,7 @@ table_changes! {
 #[test]
 fn store_new_data_too_early() {
     for (places, new, cause) in [
-        (PLACES, app::<Keeper<EarlyField>>(), "`fee`"),
+        (PLACES, app::<Ledger<EarlyField>>(), "`fee`"),
         (&[Place::Table], release!([ROWS, RENAMED], RENAMED => RENAMED), "table \"renamed\""),
     ] {
         let rollout = Rollout::start(places);
@@ -377,11 +377,11 @@ fn store_new_data_too_early() {
 fn a_new_command_waits_for_its_version_without_version_of() {
     let rollout = Rollout::start(&[Place::Fields]);
     rollout.write(1);
-    rollout.run(2, &app::<Keeper<NewVariant>>());
+    rollout.run(2, &app::<Ledger<NewVariant>>());
     rollout.cluster.stop(NodeId(3)).unwrap();
     for (_, shard) in &rollout.shards {
         let shard =
-            rollout.cluster.client().shard::<Keeper<NewVariant>>(shard.id()).wait().unwrap();
+            rollout.cluster.client().shard::<Ledger<NewVariant>>(shard.id()).wait().unwrap();
         let error = shard.write(&Command::Fire(NewVariant::Open)).wait().unwrap_err();
         assert!(error.to_string().contains("version 2"), "{error}");
     }
@@ -418,8 +418,8 @@ fn a_shard_without_commands_can_go_back() {
     fn fixed<M: Machine + Send>() -> App {
         App::new().fixed("memory", Kind::of::<M>(), 1).fixed("disk", Kind::on_disk::<M>(), 1)
     }
-    let cluster = MemoryCluster::for_app(&fixed::<Keeper<Old, 1>>()).unwrap();
+    let cluster = MemoryCluster::for_app(&fixed::<Ledger<Old, 1>>()).unwrap();
     cluster.stop(NodeId(1)).unwrap();
     cluster.upgrade(NodeId(1), &fixed::<Grown>()).unwrap();
-    cluster.upgrade(NodeId(1), &fixed::<Keeper<Old, 1>>()).unwrap();
+    cluster.upgrade(NodeId(1), &fixed::<Ledger<Old, 1>>()).unwrap();
 }

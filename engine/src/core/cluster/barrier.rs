@@ -2,7 +2,7 @@
 //!
 //! One switch ends the way back for the whole program. A core that leads a shard whose program is
 //! ahead therefore *polls* all nodes. It asks one core of each, which collects the
-//! [standings](super::standings) of its node. Only the replies of one poll count together, and
+//! [stages](super::stages) of its node. Only the replies of one poll count together, and
 //! nothing is stored, so restarts, moves and nodes that go back need no bookkeeping.
 //!
 //! | a poll finds | a shard with data | an unused shard |
@@ -32,10 +32,10 @@ use crate::task::join::join_all;
 use crate::task::permits::Permits;
 use crate::task::race::within;
 use crate::transport::connection::PeerConnection;
-use crate::transport::wire::{Note, Standing, Standings, Topic};
+use crate::transport::wire::{Note, Stage, Stages, Topic};
 use crate::{NodeId, ShardId};
 
-/// A [kind](super::standings::kind_id), and one of its versions.
+/// A [kind](super::stages::kind_id), and one of its versions.
 pub(crate) type KindVersion = (u64, u32);
 
 #[derive(Default)]
@@ -59,9 +59,9 @@ struct Poll {
     repeats_trials: bool,
     ends: Duration,
     /// The nodes that were asked, with the facts that have arrived so far.
-    awaited: BTreeMap<NodeId, Standings>,
+    awaited: BTreeMap<NodeId, Stages>,
     /// `None` for a node that has not replied.
-    replies: BTreeMap<NodeId, Option<Standings>>,
+    replies: BTreeMap<NodeId, Option<Stages>>,
 }
 
 /// The result of a poll.
@@ -92,8 +92,8 @@ impl Barrier {
     }
 
     /// Adds the final versions to the facts of this core.
-    pub(crate) fn add_finals(&self, facts: &mut Standings) {
-        let fact = |&(kind, version)| ((kind, version, Standing::Final), ShardId(0));
+    pub(crate) fn add_finals(&self, facts: &mut Stages) {
+        let fact = |&(kind, version)| ((kind, version, Stage::Final), ShardId(0));
         facts.extend(self.finals.iter().map(fact));
     }
 
@@ -150,17 +150,17 @@ impl Barrier {
         let has_passed = self.verdict(now).is_some_and(|it| it.wait.is_none());
         let repeats_trials = has_passed && now < self.awaited_until;
         let topic = Topic::BarrierQuery { poll: id, repeats_trials };
-        let mut awaited = BTreeMap::from([(config.node, Standings::new())]);
+        let mut awaited = BTreeMap::from([(config.node, Stages::new())]);
         for connection in peers.connections() {
             if peers.is_responsive(connection.peer)
                 && connection.protocol >= topic.since()
-                && awaited.insert(connection.peer.node, Standings::new()).is_none()
+                && awaited.insert(connection.peer.node, Stages::new()).is_none()
             {
                 connection.send_note(Note { shard: ShardId(0), version: 0, topic });
                 connection.flush_notes();
             }
         }
-        let done = events.report(Event::NodeStandings);
+        let done = events.report(Event::NodeStages);
         self.collect(env, config, repeats_trials, move |facts| done.send((id, facts)));
         let replies = peers.cluster.view.borrow().members.iter().map(|it| (it.id, None)).collect();
         let ends = now + config.election_timeout;
@@ -173,14 +173,14 @@ impl Barrier {
         env: &impl Env,
         config: &CoreConfig,
         repeats_trials: bool,
-        then: impl FnOnce(Standings) + 'static,
+        then: impl FnOnce(Stages) + 'static,
     ) {
         let Some(permit) = self.answers.take() else { return };
         let cores: Vec<_> = config.mailboxes.iter().cloned().map(RemoteCore::new).collect();
         let (clock, timeout) = (env.clone(), config.election_timeout);
         env.spawn(async move {
             let _permit = permit;
-            let all = join_all(cores.iter().map(|core| core.standings(repeats_trials)));
+            let all = join_all(cores.iter().map(|core| core.stages(repeats_trials)));
             let all = within(&clock, timeout, all).await;
             if let Some(all) = all.and_then(Option::<Vec<_>>::from_iter) {
                 then(all.into_iter().flatten().collect());
@@ -202,10 +202,10 @@ impl Barrier {
                 let connection = connection.clone();
                 self.collect(env, config, repeats_trials, move |it| reply(&connection, poll, it));
             }
-            Topic::BarrierFact { poll: id, count, kind, standing } => {
+            Topic::BarrierFact { poll: id, count, kind, stage } => {
                 let poll = self.poll.as_mut().filter(|poll| poll.id == id);
                 if let Some(facts) = poll.and_then(|poll| poll.awaited.get_mut(&from)) {
-                    facts.insert((kind, note.version, standing), note.shard);
+                    facts.insert((kind, note.version, stage), note.shard);
                     if facts.len() >= count.into() {
                         let facts = std::mem::take(facts);
                         self.on_reply(from, (id, facts));
@@ -217,7 +217,7 @@ impl Barrier {
         true
     }
 
-    pub(crate) fn on_reply(&mut self, from: NodeId, (id, facts): (u32, Standings)) {
+    pub(crate) fn on_reply(&mut self, from: NodeId, (id, facts): (u32, Stages)) {
         if let Some(poll) = self.poll.as_mut().filter(|poll| poll.id == id) {
             poll.awaited.remove(&from);
             poll.replies.insert(from, Some(facts));
@@ -226,20 +226,21 @@ impl Barrier {
 
     fn judge(
         &mut self,
-        replies: &BTreeMap<NodeId, Option<Standings>>,
+        replies: &BTreeMap<NodeId, Option<Stages>>,
         repeats_trials: bool,
     ) -> Verdict {
         let facts = replies.iter().flat_map(|(&node, facts)| {
-            facts.iter().flatten().map(move |(&(kind, version, standing), &shard)| {
-                (node, (kind, version), standing, shard)
-            })
+            facts
+                .iter()
+                .flatten()
+                .map(move |(&(kind, version, stage), &shard)| (node, (kind, version), stage, shard))
         });
         // A node's versions of a kind are in ascending order, so its highest one stays.
         let mut declared = BTreeMap::<u64, BTreeMap<NodeId, u32>>::new();
-        for (node, (kind, version), standing, _) in facts.clone() {
-            match standing {
-                Standing::Final => self.note_final((kind, version)),
-                Standing::Declared => _ = declared.entry(kind).or_default().insert(node, version),
+        for (node, (kind, version), stage, _) in facts.clone() {
+            match stage {
+                Stage::Final => self.note_final((kind, version)),
+                Stage::Declared => _ = declared.entry(kind).or_default().insert(node, version),
                 _ => {}
             }
         }
@@ -253,24 +254,24 @@ impl Barrier {
         waits.extend(
             replies.iter().filter(|it| it.1.is_none()).map(|it| UpgradeWait::Silent(*it.0)),
         );
-        for (node, version, standing, shard) in facts.clone() {
-            match standing {
-                Standing::Declared | Standing::Final => continue,
+        for (node, version, stage, shard) in facts.clone() {
+            match stage {
+                Stage::Declared | Stage::Final => continue,
                 // The new program may be the cause, even if this kind's version does not rise.
-                Standing::Unusable => _ = waits.insert(UpgradeWait::Unusable(node, shard)),
+                Stage::Unusable => _ = waits.insert(UpgradeWait::Unusable(node, shard)),
                 _ if self.is_final(version) => {}
-                Standing::Unused | Standing::Passed => {}
-                Standing::Stale => is_stale = true,
-                Standing::Rehearsing => _ = waits.insert(UpgradeWait::Rehearsal(node, shard)),
-                Standing::Failed => _ = waits.insert(UpgradeWait::Failed(node, shard)),
+                Stage::Unused | Stage::Passed => {}
+                Stage::Stale => is_stale = true,
+                Stage::Rehearsing => _ = waits.insert(UpgradeWait::Rehearsal(node, shard)),
+                Stage::Failed => _ = waits.insert(UpgradeWait::Failed(node, shard)),
             }
             if version.1 > 0 && !self.is_final(version) {
                 rising.insert(version);
-                is_rollout |= standing != Standing::Unused;
+                is_rollout |= stage != Stage::Unused;
             }
         }
         // A replica that did not open may have data at an older version.
-        let mut unusable = facts.filter(|(_, _, standing, _)| *standing == Standing::Unusable);
+        let mut unusable = facts.filter(|(_, _, stage, _)| *stage == Stage::Unusable);
         is_rollout |= unusable.any(|(_, (kind, _), ..)| rising.iter().any(|it| it.0 == kind));
         if waits.is_empty() {
             self.passed = rising;
@@ -280,12 +281,12 @@ impl Barrier {
     }
 }
 
-fn reply(connection: &PeerConnection, poll: u32, mut facts: Standings) {
+fn reply(connection: &PeerConnection, poll: u32, mut facts: Stages) {
     // A node without replicas must still send a note.
-    facts.insert((0, 0, Standing::Declared), ShardId(0));
+    facts.insert((0, 0, Stage::Declared), ShardId(0));
     let Ok(count) = facts.len().try_into() else { return };
-    for ((kind, version, standing), shard) in facts {
-        let topic = Topic::BarrierFact { poll, count, kind, standing };
+    for ((kind, version, stage), shard) in facts {
+        let topic = Topic::BarrierFact { poll, count, kind, stage };
         connection.send_note(Note { shard, version, topic });
     }
     connection.flush_notes();
@@ -293,7 +294,7 @@ fn reply(connection: &PeerConnection, poll: u32, mut facts: Standings) {
 
 #[cfg(test)]
 mod tests {
-    use super::Standing::{Declared, Failed, Final, Passed, Rehearsing, Stale, Unusable, Unused};
+    use super::Stage::{Declared, Failed, Final, Passed, Rehearsing, Stale, Unusable, Unused};
     use super::*;
 
     const BANK: u64 = 1;
@@ -302,11 +303,7 @@ mod tests {
     const SHARD: ShardId = ShardId(7);
 
     /// Judges a node with an unused bank at version 2, and another with these facts.
-    fn judge(
-        barrier: &mut Barrier,
-        other: Option<&[(u64, u32, Standing)]>,
-        repeats: bool,
-    ) -> Verdict {
+    fn judge(barrier: &mut Barrier, other: Option<&[(u64, u32, Stage)]>, repeats: bool) -> Verdict {
         let facts = |all: &[_]| all.iter().map(|fact| (*fact, SHARD)).collect();
         let own = facts(&[(BANK, 2, Declared), (BANK, 2, Unused)]);
         barrier.judge(&[(NodeId(1), Some(own)), (OTHER, other.map(facts))].into(), repeats)
@@ -347,9 +344,9 @@ mod tests {
 
     #[test]
     fn a_switch_releases_the_kinds_that_passed_with_it() {
-        for (standing, is_released) in [(Passed, true), (Failed, false)] {
+        for (stage, is_released) in [(Passed, true), (Failed, false)] {
             let barrier = &mut Barrier::default();
-            judge(barrier, Some(&[(SHOP, 5, standing)]), true);
+            judge(barrier, Some(&[(SHOP, 5, stage)]), true);
             barrier.note_final((SHOP, 4));
             assert!(!barrier.is_final((SHOP, 5)));
             judge(barrier, Some(&[(BANK, 2, Final)]), false);

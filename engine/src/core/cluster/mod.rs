@@ -9,5 +9,5 @@ pub(crate) mod membership;
 pub(crate) mod outages;
 pub(crate) mod peers;
 pub(crate) mod publisher;
-pub(crate) mod standings;
+pub(crate) mod stages;
 pub(crate) mod surveys;

@@ -22,7 +22,7 @@ use smallvec::SmallVec;
 use crate::client::metrics::UpgradeWait;
 use crate::core::cluster::barrier::{Barrier, KindVersion, Verdict};
 use crate::core::cluster::peers::Peers;
-use crate::core::cluster::standings::machine_id;
+use crate::core::cluster::stages::machine_id;
 use crate::core::config::CoreConfig;
 use crate::core::lifecycle::kinds::CreatedShards;
 use crate::core::replicas::ReplicaSet;
@@ -30,7 +30,7 @@ use crate::directory::Definition;
 use crate::env::Env;
 use crate::limits::{STARTUP_TIMEOUTS, SURVEYS_PER_TICK_MAX};
 use crate::replica::Replica;
-use crate::transport::wire::{Note, Standing, Topic};
+use crate::transport::wire::{Note, Stage, Topic};
 use crate::{NodeId, ShardId};
 
 /// The reply of a member that has not passed its rehearsal. The leader's own result cannot stand in
@@ -74,7 +74,7 @@ impl SurveyState {
     }
 }
 
-/// What a leader does after a survey.
+/// The result of a survey.
 enum Decision {
     /// Proposals that wait for the first survey go on waiting.
     Hold,
@@ -187,8 +187,8 @@ impl<E: Env> Surveys<'_, E> {
 
     fn decision(&mut self, slot: usize) -> Decision {
         let (replica, now) = (&self.replicas[slot], self.now);
-        let (standing, timeout) = (replica.standing(), self.config.election_timeout);
-        let is_unused = standing == Some(Standing::Unused);
+        let (stage, timeout) = (replica.stage(), self.config.election_timeout);
+        let is_unused = stage == Some(Stage::Unused);
         let (assumed, version @ (_, newest)) = (self.assumed(replica), self.kind_version(replica));
         let SurveyState { rounds, barrier, starting_until, .. } = &mut *self.state;
         let Some(round) = rounds.get_mut(&replica.id) else { return Decision::Hold };
@@ -217,7 +217,7 @@ impl<E: Env> Surveys<'_, E> {
         };
         let is_open = is_final || verdict.is_some_and(|it| it.is_open || is_unused && is_alone(it));
         let is_supported = lowest == newest && (is_unused || replica.allows_all_markers());
-        let has_passed = is_unused || standing == Some(Standing::Passed);
+        let has_passed = is_unused || stage == Some(Stage::Passed);
         if !is_final && harmless < newest {
             barrier.want(is_supported && has_passed, now + 2 * timeout);
         }
@@ -234,7 +234,7 @@ impl<E: Env> Surveys<'_, E> {
         if is_over && members.iter().all(|node| round.reply_of(node).is_some()) {
             // The replies have grown old. The next round renews them.
             return Decision::Hold;
-        } else if replica.has_steps() || standing == Some(Standing::Failed) {
+        } else if replica.has_steps() || stage == Some(Stage::Failed) {
             return Decision::Stay;
         } else if is_supported && is_open && has_passed {
             return if is_unused { Decision::Start(newest) } else { Decision::Switch };

@@ -105,9 +105,9 @@ impl<E: Env> Core<E> {
                 self.add_upgrade_metrics(&mut metrics);
                 let _ = answer.send(metrics);
             }
-            Command::Standings { .. } if self.log.failed => {}
-            Command::Standings { repeats_trials, answer } => {
-                drop(answer.send(self.report_standings(repeats_trials)));
+            Command::Stages { .. } if self.log.failed => {}
+            Command::Stages { repeats_trials, answer } => {
+                drop(answer.send(self.report_stages(repeats_trials)));
             }
             Command::Exclude { shards, version, answer } => self.exclude(shards, version, answer),
             Command::Trace { shortest, answer } => {
@@ -243,7 +243,7 @@ impl<E: Env> Core<E> {
             Event::Checked(check) => self.advance_checks(Some(*check)),
             Event::MachineOpened(opened) => self.lifecycle().on_opened(*opened),
             Event::MachineReopened(shard) => self.healing().on_reopened(*shard),
-            Event::NodeStandings(reply) => self.surveys.barrier.on_reply(config.node, *reply),
+            Event::NodeStages(reply) => self.surveys.barrier.on_reply(config.node, *reply),
             Event::FilesDeleted(is_done) => {
                 self.lifecycle().on_files_deleted(*is_done);
                 self.healing().state.note_deletion(*is_done);

@@ -22,7 +22,7 @@ use crate::core::cluster::comparisons::Comparisons;
 use crate::core::cluster::membership::Membership;
 use crate::core::cluster::peers::Peers;
 use crate::core::cluster::publisher::Publisher;
-use crate::core::cluster::standings::Reporter;
+use crate::core::cluster::stages::Reporter;
 use crate::core::cluster::surveys::SurveyState;
 use crate::core::commit_announcer::CommitAnnouncer;
 use crate::core::config::CoreConfig;
@@ -84,7 +84,7 @@ pub struct Core<E: Env> {
     scrub: Option<Scrub>,
     lifecycle: LifecycleState,
     surveys: SurveyState,
-    standings: Reporter<E>,
+    stages: Reporter<E>,
     comparisons: Comparisons,
     drain: Drain,
     stall: StallDetector,

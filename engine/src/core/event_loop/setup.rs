@@ -19,7 +19,7 @@ use crate::core::cluster::exclusions::Exclusions;
 use crate::core::cluster::membership::Membership;
 use crate::core::cluster::peers::Peers;
 use crate::core::cluster::publisher::Publisher;
-use crate::core::cluster::standings::Reporter;
+use crate::core::cluster::stages::Reporter;
 use crate::core::cluster::surveys::SurveyState;
 use crate::core::commit_announcer::CommitAnnouncer;
 use crate::core::config::{CoreConfig, OpenError};
@@ -180,7 +180,7 @@ impl<E: Env> Core<E> {
             healing: HealingState::default(),
             scrub: None,
             surveys: SurveyState::new(env.now(), &config),
-            standings: Reporter::new(exclusions),
+            stages: Reporter::new(exclusions),
             comparisons: Comparisons::new(differences),
             drain: Drain::default(),
             stall: StallDetector::default(),

@@ -13,12 +13,12 @@ use super::Core;
 use crate::ShardId;
 use crate::client::metrics::{CoreMetrics, MachineIssue};
 use crate::client::settings::SettingError;
-use crate::core::cluster::standings::machine_id;
+use crate::core::cluster::stages::machine_id;
 use crate::core::cluster::surveys::{Surveys, UNREHEARSED};
 use crate::env::Env;
 use crate::limits::{MACHINE_ISSUES_MAX, REHEARSALS_MAX};
 use crate::machine::versions::Marker;
-use crate::transport::wire::{Standing, Standings, Topic};
+use crate::transport::wire::{Stage, Stages, Topic};
 
 impl<E: Env> Core<E> {
     pub(super) fn surveys(&mut self) -> Surveys<'_, E> {
@@ -41,14 +41,14 @@ impl<E: Env> Core<E> {
         let is_past_barrier = || {
             let kind = machine_id(&self.lifecycle.shards, replica);
             self.surveys.barrier.is_final((kind, version))
-                || self.standings.exclusions.contains(replica.id, Some(version))
+                || self.stages.exclusions.contains(replica.id, Some(version))
         };
-        match replica.standing() {
+        match replica.stage() {
             _ if replica.is_unused() => version,
             // A leader with Coracle 0.3 would switch without a rehearsal.
             _ if protocol < Marker::ALL_SINCE => replica.machine().version_in_effect(),
-            Some(Standing::Failed) => UNREHEARSED,
-            Some(Standing::Rehearsing) if is_past_barrier() => UNREHEARSED,
+            Some(Stage::Failed) => UNREHEARSED,
+            Some(Stage::Rehearsing) if is_past_barrier() => UNREHEARSED,
             _ => version,
         }
     }
@@ -119,12 +119,12 @@ impl<E: Env> Core<E> {
         }
     }
 
-    pub(super) fn report_standings(&mut self, repeats_trials: bool) -> Standings {
-        let Self { env, config, standings, replicas, lifecycle, leader_hints, .. } = self;
+    pub(super) fn report_stages(&mut self, repeats_trials: bool) -> Stages {
+        let Self { env, config, stages, replicas, lifecycle, leader_hints, .. } = self;
         if repeats_trials {
-            standings.repeat_trials(config, replicas, env.now());
+            stages.repeat_trials(config, replicas, env.now());
         }
-        let mut facts = standings.report(config, replicas, (lifecycle, leader_hints), env.now());
+        let mut facts = stages.report(config, replicas, (lifecycle, leader_hints), env.now());
         self.surveys.barrier.add_finals(&mut facts);
         facts
     }
@@ -137,7 +137,7 @@ impl<E: Env> Core<E> {
     ) {
         let directory = &self.lifecycle.shards.directory;
         let exists = |shard| self.replicas.hosts(shard) || directory.get(shard).is_some();
-        let stored = self.standings.exclusions.set(shards, version, exists);
+        let stored = self.stages.exclusions.set(shards, version, exists);
         self.env.spawn(async move { drop(answer.send(stored.await)) });
     }
 
@@ -145,7 +145,7 @@ impl<E: Env> Core<E> {
         metrics.upgrade_wait = self.surveys.wait(&self.replicas);
         let mut failures = Vec::new();
         for it in metrics.shards.iter_mut().filter(|it| it.machine_version > it.version_in_effect) {
-            it.is_excluded = self.standings.exclusions.contains(it.shard, Some(it.machine_version));
+            it.is_excluded = self.stages.exclusions.contains(it.shard, Some(it.machine_version));
             let slot = self.replicas.slot_of(it.shard);
             let reason = slot.and_then(|slot| self.replicas[slot].rehearsal_failure());
             failures.extend(reason.map(|why| (it.is_excluded, it.shard, it.machine_version, why)));

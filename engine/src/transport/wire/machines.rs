@@ -59,13 +59,13 @@ pub(crate) enum Topic {
         poll: u32,
         count: u16,
         kind: u64,
-        standing: Standing,
+        stage: Stage,
     },
 }
 
-/// What a node reports about one version of one kind.
+/// A node's report on one version of one kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Standing {
+pub(crate) enum Stage {
     /// Every node with the same program has this version.
     Declared = 0,
     /// The way back from this version has ended.
@@ -82,11 +82,11 @@ pub(crate) enum Standing {
     Unusable = 7,
 }
 
-/// The facts of a core or a node: the hash of a kind's name, a version and its standing, each with a
+/// The facts of a core or a node: the hash of a kind's name, a version and its stage, each with a
 /// shard as an example. Version 0 stands for a replica that holds up the switches of all kinds.
-pub(crate) type Standings = BTreeMap<(u64, u32, Standing), ShardId>;
+pub(crate) type Stages = BTreeMap<(u64, u32, Stage), ShardId>;
 
-impl Standing {
+impl Stage {
     const ALL: [Self; 8] = [
         Self::Declared,
         Self::Final,
@@ -138,8 +138,8 @@ pub(super) fn encode(notes: &[Note], out: &mut BytesMut) {
             Topic::BarrierQuery { poll, repeats_trials } => {
                 (11, poll.into(), repeats_trials.into())
             }
-            Topic::BarrierFact { poll, count, kind, standing } => {
-                (12, u64::from(poll) | u64::from(count) << 32 | (standing as u64) << 48, kind)
+            Topic::BarrierFact { poll, count, kind, stage } => {
+                (12, u64::from(poll) | u64::from(count) << 32 | (stage as u64) << 48, kind)
             }
         };
         out.put_u16_le(kind);
@@ -168,10 +168,10 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<MachineNotes, Problem> {
             (11, poll @ ..=0xFFFF_FFFF, repeats @ (0 | 1)) => {
                 Topic::BarrierQuery { poll: poll as u32, repeats_trials: repeats == 1 }
             }
-            (12, number, kind) if number >> 48 < Standing::ALL.len() as u64 => {
+            (12, number, kind) if number >> 48 < Stage::ALL.len() as u64 => {
                 let (poll, count) = (number as u32, (number >> 32) as u16);
-                let standing = Standing::ALL[(number >> 48) as usize];
-                Topic::BarrierFact { poll, count, kind, standing }
+                let stage = Stage::ALL[(number >> 48) as usize];
+                Topic::BarrierFact { poll, count, kind, stage }
             }
             _ => return Err(Problem("an invalid note about a state machine")),
         };
@@ -215,10 +215,10 @@ mod tests {
         let topics = [
             Topic::StepApplied(LogIndex(0x0304)),
             Topic::BarrierQuery { poll: 9, repeats_trials: true },
-            Topic::BarrierFact { poll: 9, count: 3, kind: 0x0506, standing: Standing::Failed },
+            Topic::BarrierFact { poll: 9, count: 3, kind: 0x0506, stage: Stage::Failed },
         ];
         assert_encoding(topics, include_str!("../../../testdata/wire/v9-upgrades.txt"));
-        assert_eq!(Standing::ALL.map(|it| it as u8), [0, 1, 2, 3, 4, 5, 6, 7]);
+        assert_eq!(Stage::ALL.map(|it| it as u8), [0, 1, 2, 3, 4, 5, 6, 7]);
     }
 
     fn assert_encoding<const N: usize>(topics: [Topic; N], golden: &str) {

@@ -58,7 +58,7 @@ pub(crate) use leaders::LEADERS_SINCE;
 pub use leaders::LeaderReport;
 #[doc(hidden)]
 pub use machines::MachineNotes;
-pub(crate) use machines::{Note, Standing, Standings, Topic};
+pub(crate) use machines::{Note, Stage, Stages, Topic};
 pub use out::OutBuf;
 
 #[allow(deprecated)]

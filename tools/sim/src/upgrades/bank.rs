@@ -63,19 +63,19 @@ pub(super) trait Note:
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct FirstNote {
-    pub(super) desk: u8,
+    pub(super) till: u8,
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct SecondNote {
-    desk: u8,
+    till: u8,
     #[serde(default)]
     fee: u8,
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ThirdNote {
-    pub(super) desk: u8,
+    pub(super) till: u8,
     #[serde(default)]
     pub(super) fee: u8,
     pub(super) tip: Option<u8>,
@@ -85,7 +85,7 @@ impl Note for FirstNote {
     const VERSION: u32 = 1;
 
     fn marks(self) -> Marks {
-        [self.desk, 0, 0]
+        [self.till, 0, 0]
     }
 }
 
@@ -93,7 +93,7 @@ impl Note for SecondNote {
     const VERSION: u32 = 2;
 
     fn marks(self) -> Marks {
-        [self.desk, self.fee, 0]
+        [self.till, self.fee, 0]
     }
 }
 
@@ -101,7 +101,7 @@ impl Note for ThirdNote {
     const VERSION: u32 = 3;
 
     fn marks(self) -> Marks {
-        [self.desk, self.fee, self.tip.unwrap_or(0)]
+        [self.till, self.fee, self.tip.unwrap_or(0)]
     }
 }
 

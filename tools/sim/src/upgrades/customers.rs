@@ -212,7 +212,7 @@ impl Branch {
     async fn load(&self, user: &User) -> Result<(), Stop> {
         let next = || self.first_orders.borrow().last().cloned();
         while let Some(order) = next() {
-            self.write(user, order, FirstNote { desk: 1 }).await?;
+            self.write(user, order, FirstNote { till: 1 }).await?;
             self.first_orders.borrow_mut().pop();
         }
         Ok(())
@@ -222,14 +222,14 @@ impl Branch {
         let rng = &mut user.rng.fork();
         // Steps soon pass the first accounts, and some accounts lie beyond their end.
         let end = one_of(rng, &[FEW_ACCOUNTS, self.accounts + 8]);
-        let (first, desk) = (rng.u16(..end), rng.u8(..));
+        let (first, till) = (rng.u16(..end), rng.u8(..));
         let later = Mode::AfterMs(log_uniform(rng, 20, DELAY_MS_MAX));
         let order = Order {
             accounts: first..first + rng.u16(1..6),
             euros: rng.u32(..6),
             mode: one_of(rng, &[Mode::Now, Mode::Now, Mode::Now, later, Mode::Refused]),
         };
-        let note = ThirdNote { desk, fee: 0, tip: None };
+        let note = ThirdNote { till, fee: 0, tip: None };
         let consistency = one_of(rng, &[Consistency::Linearizable, Consistency::Stale]);
         match rng.u8(..12) {
             0 => self.read(user, None, consistency).await,
@@ -237,7 +237,7 @@ impl Branch {
             2 if is_described => self.write(user, order, ThirdNote { fee: 1, ..note }).await,
             3 if is_described => self.write(user, order, ThirdNote { tip: Some(1), ..note }).await,
             4..8 if is_described => self.write(user, order, note).await,
-            _ => self.write(user, order, FirstNote { desk }).await,
+            _ => self.write(user, order, FirstNote { till }).await,
         }
     }
 

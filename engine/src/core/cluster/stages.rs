@@ -13,10 +13,10 @@ use crate::core::lifecycle::created::LifecycleState;
 use crate::core::lifecycle::kinds::CreatedShards;
 use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
-use crate::limits::STANDINGS_TIME_PER_REPLICA;
+use crate::limits::STAGES_TIME_PER_REPLICA;
 use crate::machine::digests::Digest;
 use crate::replica::Replica;
-use crate::transport::wire::{Standing, Standings};
+use crate::transport::wire::{Stage, Stages};
 
 /// Returns the number that stands for a kind in a report.
 pub(crate) fn kind_id(name: &str) -> u64 {
@@ -38,7 +38,7 @@ pub(crate) fn machine_id(shards: &CreatedShards, replica: &Replica) -> u64 {
 pub(crate) struct Reporter<E: Env> {
     pub(crate) exclusions: Rc<Exclusions<E::Disk>>,
     /// The last report, and its end. All cores of the cluster may ask at about the same time.
-    cached: (Standings, Duration),
+    cached: (Stages, Duration),
     /// Until then, a poll that asks for new trials belongs to the attempt that has caused the last ones.
     attempt_until: Duration,
 }
@@ -67,13 +67,13 @@ impl<E: Env> Reporter<E> {
         replicas: &ReplicaSet<E>,
         (lifecycle, hints): (&LifecycleState, &LeaderHints),
         now: Duration,
-    ) -> Standings {
+    ) -> Stages {
         if now < self.cached.1 {
             return self.cached.0.clone();
         }
-        let (shards, mut facts) = (&lifecycle.shards, Standings::new());
+        let (shards, mut facts) = (&lifecycle.shards, Stages::new());
         for (kind, version) in &shards.declared_versions {
-            facts.insert((kind_id(kind), *version, Standing::Declared), ShardId(0));
+            facts.insert((kind_id(kind), *version, Stage::Declared), ShardId(0));
         }
         let stays = |shard| shard != ShardId::CATALOG && !lifecycle.ending.contains(&shard);
         for replica in replicas.iter().filter(|it| stays(it.id)) {
@@ -85,7 +85,7 @@ impl<E: Env> Reporter<E> {
             let is_known = version > 1 || machine.check_running().is_ok();
             // Parameters may select another machine, which not all nodes have a replica of.
             if is_known && shards.definition(shard).is_none_or(|it| it.parameters.is_empty()) {
-                add(version, Standing::Declared);
+                add(version, Stage::Declared);
             }
             if !replica.raft.configuration().is_member(config.node)
                 || replica.raft.is_freed()
@@ -95,21 +95,19 @@ impl<E: Env> Reporter<E> {
             }
             let known = is_known.then_some(version).or(shards.declared_versions.get(name).copied());
             let rises_to = if machine.is_ahead() { version } else { 0 };
-            match replica.standing() {
+            match replica.stage() {
                 None => {}
-                Some(_) if self.exclusions.contains(shard, known) => {
-                    add(rises_to, Standing::Passed)
-                }
-                Some(standing) => add(rises_to, standing),
+                Some(_) if self.exclusions.contains(shard, known) => add(rises_to, Stage::Passed),
+                Some(stage) => add(rises_to, stage),
             }
         }
         for &shard in replicas.failed.reasons.keys().filter(|shard| stays(**shard)) {
             let name = shards.kind_of(shard);
             if !self.exclusions.contains(shard, shards.declared_versions.get(name).copied()) {
-                facts.entry((kind_id(name), 0, Standing::Unusable)).or_insert(shard);
+                facts.entry((kind_id(name), 0, Stage::Unusable)).or_insert(shard);
             }
         }
-        let lifetime = STANDINGS_TIME_PER_REPLICA * replicas.len() as u32;
+        let lifetime = STAGES_TIME_PER_REPLICA * replicas.len() as u32;
         self.cached = (facts.clone(), now + lifetime.max(config.heartbeat_interval / 4));
         facts
     }
