@@ -251,7 +251,7 @@ pub enum UpgradeState {
     Working,
 }
 
-/// What the switch to a new [machine version](crate::versions) waits for. The causes that need an
+/// The reason why a new [machine version](crate::versions) has to wait. The causes that need an
 /// operator sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
