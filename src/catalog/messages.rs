@@ -161,7 +161,8 @@ pub(crate) enum Question {
     /// Like `Inspect`, once the node has learned that the shard is deleted.
     AwaitDeletion(u32),
     /// Returns the description of the types that a kind has in `version`, or nothing. The kind is
-    /// given by the digest of its name. It needs peer protocol 9.
+    /// given by the digest of its name. A node that may yet find one gives no answer. It needs peer
+    /// protocol 9.
     Types { kind: u64, version: u32 },
 }
 

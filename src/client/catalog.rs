@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use coracle_engine::core::Consistency;
 use coracle_engine::directory::Founder;
 use coracle_engine::{NodeId, ShardId, join_all};
@@ -90,15 +91,24 @@ impl<E: ClientEnv> CatalogClient<E> {
         join_all(members.into_iter().map(ask)).await.into_iter().collect()
     }
 
-    /// Asks all members, and returns the first answer that is not empty.
-    pub(crate) async fn ask_any(&self, question: Question, deadline: Instant) -> Option<Vec<u8>> {
+    /// Asks `members`, and returns the first answer that is not empty. Returns an empty one only if
+    /// all have answered.
+    pub(crate) async fn ask_any(
+        &self,
+        members: Vec<NodeId>,
+        question: Question,
+        deadline: Instant,
+    ) -> Option<Bytes> {
         let ask = |node| self.router.ask(node, question, deadline);
-        let mut answers: FuturesUnordered<_> = self.members().into_iter().map(ask).collect();
-        loop {
-            if let Some(answer) = answers.next().await?.filter(|it| !it.is_empty()) {
-                return Some(answer.into());
+        let mut answers: FuturesUnordered<_> = members.into_iter().map(ask).collect();
+        let mut have_all_answered = true;
+        while let Some(answer) = answers.next().await {
+            have_all_answered &= answer.is_some();
+            if answer.as_ref().is_some_and(|it| !it.is_empty()) {
+                return answer;
             }
         }
+        have_all_answered.then(Bytes::new)
     }
 
     async fn describe(&self, node: NodeId, deadline: Instant) -> Option<NodeReport> {

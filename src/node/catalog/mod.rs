@@ -13,12 +13,13 @@
 //! | the node has lost its disk | it copies the catalog, and then the leaders rebuild its replicas |
 
 mod admission;
+mod descriptions;
 mod host;
 mod release;
 mod upkeep;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ use coracle_engine::layers::LayerMap;
 use coracle_engine::placement::{NodeRole, Zone};
 use coracle_engine::{CoreId, NodeId, ShardId, join_all};
 use futures_channel::oneshot;
-use futures_util::future::{LocalBoxFuture, select};
+use futures_util::future::{LocalBoxFuture, join, select};
 use futures_util::lock::Mutex;
 
 pub(super) use self::admission::Admission;
@@ -43,7 +44,6 @@ use crate::app::App;
 use crate::catalog::messages::{NodeReport, Query, Question, ReplicaReport, decode, encode};
 use crate::catalog::page::Recent;
 use crate::client::{CatalogClient, ClientEnv, Scoped};
-use crate::digests::Digest;
 use crate::limits::{
     CATALOG_INSPECTIONS_RESERVED, CATALOG_QUESTIONS_MAX, CLIENT_PAUSE_MIN, FOUNDING_PAUSES,
     FOUNDING_TIMEOUTS,
@@ -131,21 +131,16 @@ pub fn run_catalog<E: ClientEnv>(
     });
 }
 
-/// Returns the kinds of `shards`, with the versions at which those began.
-fn first_versions<'a>(shards: impl Iterator<Item = &'a Definition>) -> BTreeSet<(String, u32)> {
-    let mut distinct = BTreeSet::new();
-    distinct.extend(shards.map(|it| (&it.kind, it.version.unwrap_or(1))));
-    distinct.into_iter().map(|(kind, version)| (kind.clone(), version)).collect()
-}
-
 impl<E: ClientEnv> Service<E> {
     async fn run(&self) {
         let is_upgraded = || self.first.view().all_support(CATALOG_SINCE);
         while !is_upgraded() || self.client.connect(self.deadline(1)).await.is_err() {
             self.env.sleep(self.election_timeout / 10).await;
         }
-        let known = first_versions(self.directory.borrow().iter().map(|(_, it)| &**it));
-        self.fetch_descriptions(known).await;
+        join(self.maintain(), descriptions::borrow(self)).await;
+    }
+
+    async fn maintain(&self) {
         let (mut upkeep, mut release) = (Upkeep::default(), Release::default());
         loop {
             let shards = self.directory.borrow().iter().len();
@@ -208,30 +203,12 @@ impl<E: ClientEnv> Service<E> {
             self.update_cores(Arc::new(deletions)).await;
             return None;
         }
-        self.fetch_descriptions(first_versions(update.created.iter().map(|(_, it)| &**it))).await;
         self.update_cores(update.clone()).await;
         let mut directory = self.directory.borrow_mut();
         let before = directory.iter().len();
         directory.apply(&update);
         self.changes.update(|changes| changes + before.abs_diff(directory.iter().len()));
         Some(has_more)
-    }
-
-    /// Gets the types of older versions from other nodes, unless a replica here has shown them. A shard
-    /// that is created during a rollout needs them before its first command.
-    async fn fetch_descriptions(&self, versions: BTreeSet<(String, u32)>) {
-        let deadline = self.env.instant() + self.election_timeout / 2;
-        for (kind, version) in versions.into_iter().rev() {
-            let question = Question::Types { kind: Digest::of(&kind).into(), version };
-            if let Some(mut known) = self.host.app().and_then(|app| app.descriptions(&kind))
-                && known.lacks(version)
-                && self.first.view().all_support(VERSIONS_SINCE)
-                && let Some(answer) = self.client.ask_any(question, deadline).await
-                && let Err(reason) = known.load(&answer)
-            {
-                tracing::warn!("ignored another node's answer about the kind {kind:?}: {reason}");
-            }
-        }
     }
 
     async fn update_cores(&self, update: Arc<Update>) {
@@ -269,9 +246,7 @@ impl<E: ClientEnv> Service<E> {
         let shard = match question {
             Question::Describe => return Some(encode(&self.describe().await?)),
             Question::Types { kind, version } => {
-                let name = self.host.kinds().into_iter().find(|it| Digest::of(it) == kind.into());
-                let lent = name.and_then(|it| self.host.app()?.descriptions(&it)?.lend(version));
-                return Some(lent.unwrap_or_default().into());
+                return descriptions::lend(self, kind.into(), version).await;
             }
             Question::Inspect(id) => ShardId(id),
             Question::AwaitLeader(id) => {

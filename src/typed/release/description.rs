@@ -3,13 +3,13 @@
 //! A leader whose program has the version in effect writes its description into the log, and so does
 //! a switch. A newer program fits all that it stores to that description. A shard without one, such as
 //! one that was created during a rollout, borrows it from another shard of its kind. A node without
-//! such a shard asks the other nodes.
+//! such a shard asks the other nodes, and the shard's first command waits for their answers.
 
 use std::any::TypeId;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
@@ -94,6 +94,10 @@ struct KindState {
     /// The last descriptions that its shards have recorded, so that they can share them.
     seen: ArcSwap<Vec<Arc<Description>>>,
     has_warned: AtomicBool,
+    /// The version whose description a new shard waits for, or 0.
+    awaited: AtomicU32,
+    /// The version of which no node has just had one, or 0.
+    absent: AtomicU32,
 }
 
 /// A stored value other than a row.
@@ -115,8 +119,9 @@ impl Descriptions {
             /// A kind with parameters is made again for each shard, on its core.
             static OF_CORE: RefCell<BTreeMap<TypeId, Arc<KindState>>> = RefCell::default();
         }
-        let (seen, has_warned) = Default::default();
-        let mut kind = Arc::new(KindState { program: Program::of::<M>(), seen, has_warned });
+        let (program, (seen, has_warned, awaited, absent)) =
+            (Program::of::<M>(), Default::default());
+        let mut kind = Arc::new(KindState { program, seen, has_warned, awaited, absent });
         if executor::is_core() {
             kind =
                 OF_CORE.with_borrow_mut(|all| all.entry(TypeId::of::<M>()).or_insert(kind).clone());
@@ -232,15 +237,33 @@ impl Descriptions {
         own.or_else(|| self.oldest_for(version).filter(|it| it.version == version))
     }
 
+    /// Returns true if the machine has had an earlier version.
+    pub(crate) fn is_versioned(&self) -> bool {
+        self.program().version() > 1
+    }
+
     /// Returns true if a new shard that stays at `version` would find no description to borrow.
     pub(crate) fn lacks(&self, version: u32) -> bool {
         version < self.program().version()
             && self.kind.seen.load().iter().all(|it| it.version < version)
     }
 
-    /// Encodes the description of `version`, for another node to [load](Self::load).
+    /// Encodes the description that another node [lacks](Self::lacks), for it to [load](Self::load).
     pub(crate) fn lend(&self, version: u32) -> Option<Vec<u8>> {
-        self.exactly(version).map(|it| encode_record(&vec![Description::clone(&it)]))
+        let seen = self.kind.seen.load();
+        let later = seen.iter().filter(|it| it.version > version).min_by_key(|it| it.version);
+        let found = self.exactly(version).or(later.cloned())?;
+        Some(encode_record(&vec![Description::clone(&found)]))
+    }
+
+    /// Returns the version whose description a new shard has waited for since the last call.
+    pub(crate) fn take_awaited(&self) -> Option<u32> {
+        Some(self.kind.awaited.swap(0, Ordering::Relaxed)).filter(|version| *version > 0)
+    }
+
+    /// Lets new shards go without the description of `version`, until this is called again.
+    pub(crate) fn set_absent(&self, version: Option<u32>) {
+        self.kind.absent.store(version.unwrap_or(0), Ordering::Relaxed);
     }
 
     fn has_kind_passed(&self, version: u32) -> bool {
@@ -354,6 +377,15 @@ impl TypedSchema for Requests {
             all.exactly(*in_effect).filter(|it| all.recorded[0].as_ref() != Some(it))?
         };
         Some(Step { description: Some(Description::clone(&new)), ..Step::default() }.encode())
+    }
+
+    fn awaits_types(&self, version: u32) -> bool {
+        let KindState { awaited, absent, .. } = &*self.descriptions.kind;
+        let waits = self.descriptions.lacks(version) && absent.load(Ordering::Relaxed) != version;
+        if waits {
+            awaited.store(version, Ordering::Relaxed);
+        }
+        waits
     }
 
     fn machine(&self) -> &str {

@@ -1,7 +1,10 @@
-//! Tests of a new program's clients while the old version is still in effect.
+//! Tests of a new program's clients and shards while the old version is still in effect.
 
+use std::time::Duration;
+
+use coracle::effects::EffectError;
 use coracle::testing::MemoryCluster;
-use coracle::{App, Context, Error, Kind, Machine, NodeId, Tables};
+use coracle::{App, Context, Error, Kind, Machine, NodeId, Shard, ShardSpec, Tables};
 use serde::{Deserialize, Serialize};
 
 #[derive(Default, Serialize, Deserialize)]
@@ -91,4 +94,79 @@ fn a_new_client_works_at_every_stage_of_a_rollout() {
     old_shard.write(&12).wait().unwrap();
     assert_eq!(shard.read(&List { limit: Some(2) }).wait(), Ok(vec![0, 1]));
     assert_eq!(old_shard.read(&()).wait(), Ok((0..=12).collect()));
+}
+
+/// A release of [`Old`] whose rehearsal fails, which keeps all shards at their versions.
+#[derive(Default, Serialize, Deserialize)]
+struct Faulty(Vec<u32>);
+
+impl Machine for Faulty {
+    const VERSION: u32 = 2;
+    const IDENTITY: Option<&'static str> = Old::IDENTITY;
+    type Command = u32;
+    type Query = ();
+    type Reply = Vec<u32>;
+    type Error = ();
+
+    fn migrate(&mut self, _: &mut Context<Self>, _: u32) -> Result<(), EffectError> {
+        Err(EffectError::NoTime)
+    }
+
+    fn apply(&mut self, _: &mut Context<Self>, amount: u32) -> Result<Vec<u32>, ()> {
+        self.0.push(amount);
+        Ok(Vec::new())
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<Vec<u32>, ()> {
+        Ok(self.0.clone())
+    }
+}
+
+/// Returns an application for one process, which knows no types that another has seen.
+fn process<M: Machine>() -> App {
+    App::new().kind("pay", Kind::of::<M>())
+}
+
+/// Takes all nodes back to the `old` program, which must read the shard's one payment from snapshots.
+#[track_caller]
+fn assert_goes_back(cluster: &MemoryCluster, shard: &Shard<Old>, old: &App) {
+    cluster.snapshot(shard.id()).unwrap();
+    for node in cluster.nodes() {
+        cluster.upgrade(node, old).unwrap();
+    }
+    assert_eq!(shard.read(&()).wait(), Ok(vec![7]));
+}
+
+#[test]
+fn a_new_shard_waits_for_the_only_node_that_knows_the_old_types() {
+    let cluster = MemoryCluster::for_app(&process::<Old>()).unwrap();
+    let spec = ShardSpec::new("pay").replicas(1);
+    let first = cluster.client().create::<Old>("first", spec).wait().unwrap();
+    first.write(&1).wait().unwrap();
+    let lender = cluster.leader(first.id()).unwrap();
+    cluster.nodes().into_iter().for_each(|node| cluster.stop(node).unwrap());
+    for node in cluster.nodes().into_iter().filter(|node| *node != lender) {
+        cluster.upgrade(node, &process::<New>()).unwrap();
+    }
+    let second = cluster.client().create::<Old>("second", "pay").wait().unwrap();
+    let write = second.write(&7);
+    cluster.advance(Duration::from_secs(3)).unwrap();
+    cluster.restart(lender).unwrap();
+    write.wait().unwrap();
+    assert_goes_back(&cluster, &second, &process::<Old>());
+}
+
+#[test]
+fn the_first_shard_of_a_kind_can_go_back_although_no_node_runs_the_old_program() {
+    let fixed = |app: App, kind| app.fixed("blocker", kind, 1);
+    let cluster = MemoryCluster::for_app(&fixed(process::<Old>(), Kind::of::<Old>())).unwrap();
+    cluster.client().shard::<Old>(0).wait().unwrap().write(&1).wait().unwrap();
+    for node in cluster.nodes() {
+        let new = fixed(process::<New>(), Kind::of::<Faulty>());
+        assert!(cluster.upgrade(node, &new).is_err());
+        cluster.advance(Duration::from_secs(2)).unwrap();
+    }
+    let shard = cluster.client().create::<Old>("first", "pay").wait().unwrap();
+    shard.write(&7).wait().unwrap();
+    assert_goes_back(&cluster, &shard, &fixed(process::<Old>(), Kind::of::<Old>()));
 }

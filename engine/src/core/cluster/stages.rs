@@ -25,14 +25,16 @@ pub(crate) fn kind_id(name: &str) -> u64 {
 
 /// Like [`kind_id`], but tells apart the typed machines that the parameters of one kind select.
 pub(crate) fn machine_id(shards: &CreatedShards, replica: &Replica) -> u64 {
-    let (name, schema) = (shards.kind_of(replica.id), replica.machine().schema());
+    let name = shards.kind_of(replica.id);
     let is_selected = !shards.declared_versions.contains_key(name)
         && shards.definition(replica.id).is_some_and(|it| !it.parameters.is_empty());
-    if is_selected && schema.is_typed() {
-        Digest::of(name).and(schema.machine()).0
-    } else {
-        kind_id(name)
-    }
+    is_selected.then(|| typed_id(name, replica)).flatten().unwrap_or_else(|| kind_id(name))
+}
+
+/// Returns the number that stands for a typed machine within the kind of this `name`.
+fn typed_id(name: &str, replica: &Replica) -> Option<u64> {
+    let schema = replica.machine().schema();
+    schema.is_typed().then(|| Digest::of(name).and(schema.machine()).0)
 }
 
 pub(crate) struct Reporter<E: Env> {
@@ -80,13 +82,18 @@ impl<E: Env> Reporter<E> {
             let (shard, machine) = (replica.id, replica.machine());
             let (name, version) = (shards.kind_of(shard), machine.supported_version());
             let kind = machine_id(shards, replica);
-            let mut add = |version, it| _ = facts.entry((kind, version, it)).or_insert(shard);
             // A machine that has failed to open has not told its version.
             let is_known = version > 1 || machine.check_running().is_ok();
-            // Parameters may select another machine, which not all nodes have a replica of.
-            if is_known && shards.definition(shard).is_none_or(|it| it.parameters.is_empty()) {
-                add(version, Stage::Declared);
+            if is_known {
+                // Parameters may select another machine, which not all nodes have a replica of.
+                let is_plain = shards.definition(shard).is_none_or(|it| it.parameters.is_empty());
+                // A kind's name does not tell its machines apart, and that of a type may change.
+                let ids = [is_plain.then_some(kind), typed_id(name, replica)];
+                for id in ids.into_iter().flatten() {
+                    facts.entry((id, version, Stage::Declared)).or_insert(shard);
+                }
             }
+            let mut add = |version, it| _ = facts.entry((kind, version, it)).or_insert(shard);
             if !replica.raft.configuration().is_member(config.node)
                 || replica.raft.is_freed()
                 || hints.is_excluded_from(shard)

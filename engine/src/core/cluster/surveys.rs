@@ -247,7 +247,14 @@ impl<E: Env> Surveys<'_, E> {
             None => is_patient || is_unused,
             Some(verdict) => is_patient && !verdict.is_blocked(),
         };
-        if is_supported && may_open && harmless < newest {
+        // Without the old program's types, the first command could store what that cannot read.
+        let awaits_types = || {
+            is_unused
+                && replica.allows_all_markers()
+                && self.shards.borrows_types(replica.id)
+                && replica.machine().schema().awaits_types(harmless)
+        };
+        if is_supported && may_open && harmless < newest || awaits_types() {
             Decision::Hold
         } else if harmless > replica.machine().version_in_effect() {
             Decision::Start(harmless)

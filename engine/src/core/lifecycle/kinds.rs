@@ -134,6 +134,11 @@ impl CreatedShards {
         }
     }
 
+    /// Returns true if the node asks others for the older types of this shard's machine.
+    pub(crate) fn borrows_types(&self, shard: ShardId) -> bool {
+        self.directory.get(shard).is_some_and(|it| self.declared_versions.contains_key(&it.kind))
+    }
+
     /// Returns the number of this core's shards, with or without a replica on this node.
     pub(crate) fn count(&self, core: CoreId) -> u32 {
         let has_catalog = core == CoreId(0) && self.directory.is_open();

@@ -24,6 +24,12 @@ pub trait TypedSchema: Send + Sync {
         None
     }
 
+    /// Returns true if a new shard must not run commands at `version` yet, because this node is still
+    /// asking the others for the types of that version.
+    fn awaits_types(&self, _version: u32) -> bool {
+        false
+    }
+
     /// Returns a name that no other machine of this program has.
     fn machine(&self) -> &str {
         ""
@@ -165,6 +171,10 @@ impl Schema {
 
     pub(crate) fn first_step(&self) -> Option<Bytes> {
         self.typed.as_ref()?.first_step()
+    }
+
+    pub(crate) fn awaits_types(&self, version: u32) -> bool {
+        self.typed.as_ref().is_some_and(|typed| typed.awaits_types(version))
     }
 
     pub(crate) fn event_check(&self) -> Option<EventCheck> {

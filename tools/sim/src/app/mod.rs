@@ -17,7 +17,7 @@ mod users;
 
 use std::fmt::Debug;
 
-use coracle::{App, Error, ShardId};
+use coracle::{App, Error};
 
 pub use self::plan::draw;
 pub use self::users::User;
@@ -39,12 +39,6 @@ pub trait AppWorkload: 'static {
     /// Checks the final state, after all steps have ended and all nodes have recovered from a power
     /// cut. After [`Stop::Unfinished`] it is called again, until the run's time limit.
     async fn check(&self, user: &mut User) -> Result<(), Stop>;
-
-    /// Returns false if the replicas of a shard may differ, in a built-in workload.
-    #[doc(hidden)]
-    fn compares(&self, _shard: ShardId) -> bool {
-        true
-    }
 }
 
 /// The reason that a step or a check ends early. With `?`, a call that faults can interrupt becomes

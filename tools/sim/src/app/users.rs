@@ -126,7 +126,7 @@ impl<W: AppWorkload> Users<W> {
         if self.tenants.has_catalog {
             shards.extend(client.list_shards().await?.iter().map(|info| info.id));
         }
-        for shard in shards.into_iter().filter(|it| self.workload.compares(*it)) {
+        for shard in shards {
             let found = match client.verify(shard).await {
                 Err(ClientError::Rejected(_)) => continue, // the machine has no digest
                 found => found?,

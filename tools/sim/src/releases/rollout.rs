@@ -197,11 +197,6 @@ impl Rollout {
             .is_some_and(|it| it.in_effect == Program::NEWEST.0)
     }
 
-    /// Returns true if the replicas of `shard` may not know which fields to leave out.
-    pub(crate) fn is_undescribed(&self, shard: ShardId) -> bool {
-        self.switches.borrow().is_undescribed(shard)
-    }
-
     /// Keeps a violation if it is the first.
     pub(crate) fn fail(
         &self,

@@ -72,9 +72,6 @@ struct Shard {
     term: Term,
     /// Whether a command is known to be committed.
     is_used: bool,
-    /// Whether its first commands may lack a description of their version, because their leader had
-    /// a newer program and appended none. Its replicas may then store new fields too early.
-    is_undescribed: bool,
     /// The last command that a leader has appended.
     command: Option<(LogIndex, Term)>,
 }
@@ -103,10 +100,6 @@ impl Switches {
     /// Returns the version of the oldest program that can still run all shards.
     pub(super) fn closed(&self) -> u32 {
         self.shards.values().map(|shard| shard.closed).fold(1, u32::max)
-    }
-
-    pub(super) fn is_undescribed(&self, shard: ShardId) -> bool {
-        self.shards.get(&shard).is_some_and(|it| it.is_undescribed)
     }
 
     /// Checks a replica after a turn.
@@ -157,7 +150,7 @@ impl Switches {
             let cause = CAUSES.iter().find(|(text, _)| reason.contains(text));
             cause.inspect(|(_, counter)| self.world.count(counter));
             let own = release.program.0;
-            if self.keeps_way_back && own >= self.closed() && !self.is_undescribed(shard) {
+            if self.keeps_way_back && own >= self.closed() {
                 return Err(("way_back", format!("program {own} is suspended: {reason}")));
             }
         }
@@ -188,23 +181,11 @@ impl Switches {
     ) -> Result<(), Wrong> {
         let stays_suspended = before.suspended_since.and(replica.suspended()).is_some();
         let is_working = replica.upgrade_state() == UpgradeState::Working;
-        let own = self.release_on(node).map(|it| it.program.0);
         let (world, shard) = (self.world.clone(), self.shard(replica.id()));
         let is_filling = shard.closed > replica.version_in_effect();
         let count = |filling, cleaning| world.count(if is_filling { filling } else { cleaning });
-        let (mut target, marker) = (None, run.payloads().next().and_then(Marker::split));
-        match (run.kind(), marker.map(|it| it.0)) {
-            (EntryKind::Noop, Some(Marker::Text))
-                if !shard.is_used && own > Some(replica.version_in_effect()) =>
-            {
-                let is_missing = marker.is_some_and(|(_, step)| step.is_empty());
-                shard.is_undescribed |= is_missing;
-                world.count(if is_missing {
-                    "release.undescribed"
-                } else {
-                    "release.description_borrowed"
-                });
-            }
+        let mut target = None;
+        match (run.kind(), run.payloads().next().and_then(Marker::decode)) {
             (
                 EntryKind::Noop,
                 Some(Marker::Switch(version) | Marker::SwitchAfter { version, .. }),
@@ -215,7 +196,7 @@ impl Switches {
                 let is_new_leader = std::mem::replace(&mut shard.term, run.term()) != run.term();
                 self.last_step = Some(((node, replica.id()), world.now()));
                 match (is_working, is_new_leader) {
-                    (false, _) => target = own,
+                    (false, _) => target = self.release_on(node).map(|it| it.program.0),
                     (_, true) => count("release.fill_resumed", "release.cleanup_resumed"),
                     (_, false) => count("release.fill_step", "release.cleanup_step"),
                 }

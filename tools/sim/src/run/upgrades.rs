@@ -31,9 +31,7 @@ impl<W: Workload> Driver<W> {
                     let (own_world, rollout) = (world.clone(), rollout.clone());
                     world.spawn(CLIENTS, async move {
                         match verified.await {
-                            Ok(found)
-                                if !found.odd.is_empty() && !rollout.is_undescribed(place.1) =>
-                            {
+                            Ok(found) if !found.odd.is_empty() => {
                                 rollout.fail(place, "false_alarm", &format!("{found:?}"));
                             }
                             Ok(found) if found.equal.len() > 1 => {
@@ -140,9 +138,7 @@ async fn inspect(world: World, rollout: Rc<Rollout>, core: RemoteCore, place: (N
         }
     }
     for issue in core.metrics(false).await.into_iter().flat_map(|it| it.machine_issues) {
-        if let MachineIssue::Diverged { shard, .. } | MachineIssue::Skipped { shard, .. } = issue
-            && !rollout.is_undescribed(shard)
-        {
+        if matches!(issue, MachineIssue::Diverged { .. } | MachineIssue::Skipped { .. }) {
             rollout.fail(place, "false_alarm", &format!("{issue:?}"));
         }
     }

@@ -173,8 +173,7 @@ impl AppWorkload for Rc<Customers> {
         let any = Some(&all[user.rng.usize(..all.len())]).filter(|_| user.rng.u8(..5) == 0);
         for idle in [any, None] {
             if let Some(branch) = self.busy().or(idle).filter(|it| it.is_loaded()) {
-                let is_described = branch.id.get().is_some_and(|it| self.compares(it));
-                self.judge(branch, branch.step(user, is_described).await)?;
+                self.judge(branch, branch.step(user).await)?;
             }
         }
         Ok(())
@@ -187,10 +186,6 @@ impl AppWorkload for Rc<Customers> {
         }
         user.world.count("upgrades.finished");
         Ok(())
-    }
-
-    fn compares(&self, shard: ShardId) -> bool {
-        !self.rollout.is_undescribed(shard)
     }
 }
 
@@ -218,7 +213,7 @@ impl Branch {
         Ok(())
     }
 
-    async fn step(&self, user: &mut User, is_described: bool) -> Result<(), Stop> {
+    async fn step(&self, user: &mut User) -> Result<(), Stop> {
         let rng = &mut user.rng.fork();
         // Steps soon pass the first accounts, and some accounts lie beyond their end.
         let end = one_of(rng, &[FEW_ACCOUNTS, self.accounts + 8]);
@@ -234,9 +229,9 @@ impl Branch {
         match rng.u8(..12) {
             0 => self.read(user, None, consistency).await,
             1 => self.read(user, Some(first), consistency).await,
-            2 if is_described => self.write(user, order, ThirdNote { fee: 1, ..note }).await,
-            3 if is_described => self.write(user, order, ThirdNote { tip: Some(1), ..note }).await,
-            4..8 if is_described => self.write(user, order, note).await,
+            2 => self.write(user, order, ThirdNote { fee: 1, ..note }).await,
+            3 => self.write(user, order, ThirdNote { tip: Some(1), ..note }).await,
+            4..8 => self.write(user, order, note).await,
             _ => self.write(user, order, FirstNote { till }).await,
         }
     }

@@ -15,7 +15,6 @@
 //! - `../releases/mod.rs` lists the checks of the barrier, of switches and of the way back.
 //!
 //! Not covered: the store's own files, machines that declare no tables, and fills that fail.
-//! A new shard whose leader finds no description of the old version is only checked against the model.
 
 mod bank;
 mod customers;

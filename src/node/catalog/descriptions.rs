@@ -1,0 +1,81 @@
+//! Passes the descriptions of older types between nodes.
+//!
+//! A shard that is created during a rollout must store its values as the old program would. Its leader
+//! holds the first command until it has the description of that program's types.
+//!
+//! | the members | result |
+//! |---|---|
+//! | one runs the old program, or has a replica of the kind with data | it lends the description |
+//! | none of those that answer has it, and one is silent or still reads its data | the shard waits |
+//! | all answer that they have none | the shard goes on without |
+
+use bytes::Bytes;
+use coracle_engine::join_all;
+
+use super::{Service, VERSIONS_SINCE};
+use crate::catalog::messages::Question;
+use crate::client::ClientEnv;
+use crate::digests::Digest;
+use crate::typed::Descriptions;
+
+/// Gets the descriptions that this node's new shards wait for, until the node stops.
+pub(super) async fn borrow<E: ClientEnv>(service: &Service<E>) {
+    let versioned = service.host.kinds().into_iter().filter_map(|kind| {
+        let known = service.host.app()?.descriptions(&kind).filter(Descriptions::is_versioned)?;
+        Some(borrow_for(service, kind, known))
+    });
+    join_all(versioned).await;
+}
+
+async fn borrow_for<E: ClientEnv>(service: &Service<E>, kind: String, mut known: Descriptions) {
+    // Only the old program knows the types of a kind without shards. Asking at each start hands them
+    // on through a rolling restart.
+    let mut unasked = Some(1);
+    loop {
+        if service.first.view().all_support(VERSIONS_SINCE)
+            && let Some(version) = known.take_awaited().or_else(|| unasked.take())
+            && known.lacks(version)
+            && let Some(answer) = ask(service, &kind, version).await
+        {
+            if !answer.is_empty()
+                && let Err(reason) = known.load(&answer)
+            {
+                tracing::warn!("ignored another node's answer about the kind {kind:?}: {reason}");
+            }
+            if known.lacks(version) {
+                // This does not last, because the old program may return.
+                known.set_absent(Some(version));
+                service.env.sleep(service.election_timeout).await;
+                known.set_absent(None);
+            }
+        }
+        service.env.sleep(service.election_timeout / 10).await;
+    }
+}
+
+async fn ask<E: ClientEnv>(service: &Service<E>, kind: &str, version: u32) -> Option<Bytes> {
+    let question = Question::Types { kind: Digest::of(kind).into(), version };
+    service.client.ask_any(service.members().await?, question, service.deadline(1)).await
+}
+
+/// Returns a description, or an empty answer if this node has none. Returns `None` while a replica may
+/// still come across one.
+pub(super) async fn lend<E: ClientEnv>(
+    service: &Service<E>,
+    kind: Digest,
+    version: u32,
+) -> Option<Bytes> {
+    let name = service.host.kinds().into_iter().find(|it| Digest::of(it) == kind);
+    let known = name.as_ref().and_then(|it| service.host.app()?.descriptions(it));
+    let Some((name, known)) = name.zip(known) else { return Some(Bytes::new()) };
+    let mut is_reading = false;
+    if known.lend(version).is_none() {
+        for core in &service.cores {
+            let (replicas, directory) =
+                (core.metrics(false).await?.shards, service.directory.borrow());
+            let is_of_kind = |shard| directory.get(shard).is_some_and(|it| it.kind == name);
+            is_reading |= replicas.iter().any(|it| !it.is_caught_up && is_of_kind(it.shard));
+        }
+    }
+    known.lend(version).map(Bytes::from).or((!is_reading).then(Bytes::new))
+}
