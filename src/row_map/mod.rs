@@ -254,12 +254,12 @@ impl RowMap {
     }
 
     fn replace_at(&mut self, place: Place, key: &[u8], value: Value<'_>) {
-        if let (Some(id), Some(value)) = (self.large_value_at(place), value)
-            && self.large_values[id].len() == value.len()
-        {
-            return self.large_values[id].copy_from_slice(value);
+        match (self.large_value_at(place), value) {
+            (Some(id), Some(value)) if self.large_values[id].len() == value.len() => {
+                return self.large_values[id].copy_from_slice(value);
+            }
+            (large, _) => self.free_value(large),
         }
-        self.free_value(place);
         let body = self.body_for(value);
         self.change(place.leaf, |leaf| leaf.replace(place.slot, key, body));
     }
@@ -295,7 +295,7 @@ impl RowMap {
     }
 
     fn remove_at(&mut self, root: u32, place: Place, key: &[u8]) {
-        self.free_value(place);
+        self.free_value(self.large_value_at(place));
         let mut id = place.leaf;
         self.change(id, |leaf| leaf.remove(place.slot));
         while self.node(id).len() < SLOTS / 4
@@ -377,13 +377,17 @@ impl RowMap {
 
     #[inline]
     fn large_value_at(&self, Place { leaf, slot }: Place) -> Option<usize> {
+        // Most maps have none, and need not look at the record.
+        if self.large_values.is_empty() {
+            return None;
+        }
         let Body::Large(id) = self.node(leaf).body(slot) else { return None };
         Some(u32::from_le_bytes(id) as usize)
     }
 
     #[inline]
-    fn free_value(&mut self, place: Place) {
-        if let Some(id) = self.large_value_at(place) {
+    fn free_value(&mut self, large: Option<usize>) {
+        if let Some(id) = large {
             self.bytes -= self.large_values.remove(id).len() + LARGE_VALUE_OVERHEAD_BYTES;
         }
     }
