@@ -126,11 +126,15 @@ pub(crate) const SURVEYS_PER_TICK_MAX: usize = 256;
 /// up to one such timeout.
 pub(crate) const STARTUP_TIMEOUTS: u32 = 5;
 
-/// Maximum number of replicas of a core that rehearse at once. Each may hold about 10 MiB.
-pub(crate) const REHEARSALS_MAX: usize = 4;
+/// Maximum number of replicas of a core that rehearse at once. Small ones spend most of that time
+/// waiting for a thread, which they can do together.
+pub(crate) const REHEARSALS_MAX: usize = 32;
+
+/// How many of those may go on after their first piece. Each may then hold about 10 MiB.
+pub(crate) const LONG_REHEARSALS_MAX: usize = 4;
 
 /// Maximum number of shards of a core whose writes wait for a switch, apart from unused ones.
-pub(crate) const SWITCHES_MAX: usize = 32;
+pub(crate) const SWITCHES_MAX: usize = 64;
 
 /// How often one job of a rehearsal asks its machine to read. Under load, a job waits for its turn
 /// longer than one read takes.
@@ -147,6 +151,13 @@ pub(crate) const REHEARSAL_PAUSE_TIMEOUTS_MAX: u32 = 64;
 
 /// While a core has other work, rehearsals and steps get one of this many parts of its time.
 pub(crate) const UPGRADE_TIME_PARTS: u32 = 3;
+
+/// The same for a long series of steps on disk. It causes flushes and compactions that take about as
+/// long as the steps themselves.
+pub(crate) const DISK_STEPS_TIME_PARTS: u32 = 2 * UPGRADE_TIME_PARTS;
+
+/// The number of steps from which a series is that long.
+pub(crate) const LONG_SERIES_STEPS: u32 = 16;
 
 /// How long a core counts as busy after other work. It covers a slow commit.
 pub(crate) const UPGRADE_BUSY_TIME: Duration = Duration::from_millis(50);

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use crate::ShardId;
 use crate::limits::{
-    REHEARSALS_MAX, SWITCHES_MAX, UPGRADE_BUSY_TIME, UPGRADE_CREDIT_MAX, UPGRADE_PAUSE_MAX,
-    UPGRADE_TIME_PARTS,
+    LONG_REHEARSALS_MAX, REHEARSALS_MAX, SWITCHES_MAX, UPGRADE_BUSY_TIME, UPGRADE_CREDIT_MAX,
+    UPGRADE_PAUSE_MAX,
 };
 use crate::task::permits::{Permit, Permits};
 
@@ -25,6 +25,7 @@ pub(crate) struct Pacer {
     steps: u64,
     other_work: u64,
     rehearsals: Permits<REHEARSALS_MAX>,
+    pub(super) long_rehearsals: Permits<LONG_REHEARSALS_MAX>,
     pub(crate) switches: Permits<SWITCHES_MAX>,
     /// The number of switches of used shards that this core has appended.
     pub(super) switched: u64,
@@ -52,12 +53,12 @@ impl Pacer {
         self.steps += 1;
     }
 
-    /// Records the time that a piece has taken.
-    pub(super) fn charge(&mut self, began: Duration, now: Duration) {
+    /// Records the time that a piece has taken, whose kind gets one of this many `parts` of a busy core.
+    pub(super) fn charge(&mut self, began: Duration, now: Duration, parts: u32) {
         let began = began.max(std::mem::replace(&mut self.charged_until, now));
         if began < self.busy_until {
             let from = self.ready_at.max(began.saturating_sub(UPGRADE_CREDIT_MAX));
-            let ready_at = from + now.saturating_sub(began) * UPGRADE_TIME_PARTS;
+            let ready_at = from + now.saturating_sub(began) * parts;
             self.ready_at = ready_at.min(now + UPGRADE_PAUSE_MAX);
         }
     }
@@ -132,7 +133,7 @@ mod tests {
             pacer.note_work(pacer.steps + (now + 1) * commands_per_ms, ms(now));
             if pacer.admit(ShardId(0), ms(now)) {
                 pacer.note_step();
-                pacer.charge(ms(now), ms(now + 1));
+                pacer.charge(ms(now), ms(now + 1), 3);
             }
         }
         pacer.steps

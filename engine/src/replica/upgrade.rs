@@ -36,8 +36,9 @@ use super::pacer::Pacer;
 use crate::apply::upgrade::{Cursor, Found, Steps, Task, Trial};
 use crate::client::metrics::UpgradeState;
 use crate::limits::{
-    LAST_STEPS_PER_SNAPSHOT, REHEARSAL_PAUSE_TIMEOUTS_MAX, REHEARSAL_REASON_BYTES_MAX, STEPS_AHEAD,
-    STEPS_PER_SNAPSHOT,
+    DISK_STEPS_TIME_PARTS, LAST_STEPS_PER_SNAPSHOT, LONG_SERIES_STEPS,
+    REHEARSAL_PAUSE_TIMEOUTS_MAX, REHEARSAL_REASON_BYTES_MAX, STEPS_AHEAD, STEPS_PER_SNAPSHOT,
+    UPGRADE_TIME_PARTS,
 };
 use crate::machine::versions::Marker;
 use crate::machine::versions::upgrade::Answer;
@@ -59,7 +60,8 @@ pub(super) struct Upgrade {
     failed_attempts: u32,
     call: Call,
     lead: Lead,
-    /// The steps that were applied since the last request for a snapshot.
+    /// The steps that were applied, in all and since the last request for a snapshot.
+    steps: u32,
     unsaved_steps: u32,
     last_step_at: Duration,
     /// The last alarm that was set.
@@ -75,11 +77,14 @@ enum Rehearsal {
         cursor: Cursor,
         began: Duration,
         _permit: Permit,
+        /// Is needed after the first piece.
+        long_permit: Option<Permit>,
     },
     Passed {
         at: LogIndex,
     },
-    Stale,
+    /// It has the permit once its trial is due.
+    Stale(Option<Permit>),
     Failed {
         at: LogIndex,
         retry_at: Duration,
@@ -175,7 +180,7 @@ impl Replica {
             _ if self.rehearsal_failure().is_some() => Stage::Failed,
             _ if self.is_unused() => Stage::Unused,
             Some(Rehearsal::Passed { .. }) => Stage::Passed,
-            Some(Rehearsal::Stale) => Stage::Stale,
+            Some(Rehearsal::Stale(_)) => Stage::Stale,
             _ => Stage::Rehearsing,
         })
     }
@@ -199,7 +204,7 @@ impl Replica {
         if let Some(upgrade) = &mut self.upgrade
             && matches!(upgrade.rehearsal, Rehearsal::Passed { at } if at != self.applied)
         {
-            upgrade.rehearsal = Rehearsal::Stale;
+            upgrade.rehearsal = Rehearsal::Stale(None);
             self.pacer().set_alarm(self.id, Duration::ZERO);
         }
     }
@@ -259,7 +264,7 @@ impl Replica {
             if self.durable.is_some() {
                 upgrade.call = Call::Queued { task, has_yielded: false };
             } else if let Ok(found) = self.machine.run_task(task) {
-                self.pacer().charge(now, self.now());
+                self.pacer().charge(now, self.now(), UPGRADE_TIME_PARTS);
                 (upgrade.call, upgrade.needs.visit) = (Call::Done(found), true);
                 self.take_result(&mut upgrade, room);
             }
@@ -333,8 +338,24 @@ impl Replica {
     fn next_cursor(&self, upgrade: &mut Upgrade, now: Duration) -> Option<Cursor> {
         match upgrade.rehearsal {
             _ if !self.machine.is_ahead() => None,
-            Rehearsal::Reading { ref cursor, .. } => Some(cursor.clone()),
-            Rehearsal::Stale => Some(Cursor::Trial),
+            Rehearsal::Reading { ref cursor, ref mut long_permit, .. } => {
+                if *cursor != Cursor::START && long_permit.is_none() {
+                    *long_permit = self.pacer().long_rehearsals.take();
+                    if long_permit.is_none() {
+                        self.set_alarm(
+                            upgrade,
+                            now + self.raft.config().heartbeat_interval / 4,
+                            now,
+                        );
+                        return None;
+                    }
+                }
+                Some(cursor.clone())
+            }
+            Rehearsal::Stale(ref mut permit) => {
+                *permit = permit.take().or_else(|| self.pacer().admit_rehearsal(self.id));
+                permit.is_some().then_some(Cursor::Trial)
+            }
             Rehearsal::Passed { .. } => None,
             Rehearsal::Waiting if self.is_unused() => None,
             Rehearsal::Failed { at, .. } if at == self.applied => None,
@@ -344,10 +365,9 @@ impl Replica {
             }
             Rehearsal::Waiting | Rehearsal::Failed { .. } => {
                 let _permit = self.pacer().admit_rehearsal(self.id)?;
-                let cursor = Cursor::Data { from_start: true };
-                upgrade.rehearsal =
-                    Rehearsal::Reading { cursor: cursor.clone(), began: now, _permit };
-                Some(cursor)
+                let (cursor, long_permit) = (Cursor::START, None);
+                upgrade.rehearsal = Rehearsal::Reading { cursor, began: now, _permit, long_permit };
+                Some(Cursor::START)
             }
         }
     }
@@ -526,11 +546,14 @@ impl Replica {
     /// Records a step whose application `began` at that time, and has just ended.
     pub(super) fn note_step(&mut self, began: Duration) {
         let now = self.now();
-        self.pacer().note_step();
-        self.pacer().charge(began, now);
         let upgrade = self.upgrade.get_or_insert_default();
+        upgrade.steps = upgrade.steps.saturating_add(1);
         upgrade.unsaved_steps += 1;
         (upgrade.last_step_at, upgrade.needs.report) = (now, true);
+        let causes_compactions = self.durable.is_some() && upgrade.steps >= LONG_SERIES_STEPS;
+        let parts = if causes_compactions { DISK_STEPS_TIME_PARTS } else { UPGRADE_TIME_PARTS };
+        self.pacer().note_step();
+        self.pacer().charge(began, now, parts);
     }
 }
 
@@ -572,7 +595,7 @@ impl Replica {
     ) {
         match had_step {
             true => self.note_step(began),
-            false => self.pacer().charge(began, self.now()),
+            false => self.pacer().charge(began, self.now(), UPGRADE_TIME_PARTS),
         }
         if let Some((upgrade, found)) = self.upgrade.as_mut().zip(found)
             && matches!(upgrade.call, Call::Running)

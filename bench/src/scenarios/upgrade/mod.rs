@@ -44,7 +44,7 @@ pub struct UpgradeArgs {
     #[arg(long, default_value_t = 256)]
     in_flight: u16,
     /// Seconds to warm up, and to measure the writers before and after the upgrade
-    #[arg(long, default_value_t = 5, value_parser = value_parser!(u64).range(0..=3600))]
+    #[arg(long, default_value_t = 20, value_parser = value_parser!(u64).range(0..=3600))]
     seconds: u64,
     /// Kill and restart the first shard's leader, and then a follower, in each phase of the upgrade
     #[arg(long)]
