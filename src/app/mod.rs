@@ -130,6 +130,13 @@ impl App {
         self.kind_of(shard, kind).ok()?.version
     }
 
+    /// Returns true if the types of a shard's [kind](Self::kind_of) differ from those in `old`, but its
+    /// version does not.
+    pub(crate) fn contradicts(&self, old: &Self, shard: ShardId, kind: &str) -> bool {
+        let [new, old] = [self, old].map(|it| it.kind_of(shard, kind).ok()?.descriptions.as_ref());
+        new.zip(old).is_some_and(|(new, old)| new.contradicts(old))
+    }
+
     /// Returns true if a shard may keep its state on disk.
     pub(crate) fn may_use_disk(&self) -> bool {
         self.all_kinds().any(Kind::may_use_disk)

@@ -247,6 +247,10 @@ pub enum Wait {
     OldProgram {
         node: u64,
     },
+    OtherBuild {
+        node: u64,
+        other: u64,
+    },
     Rehearsal {
         node: u64,
         shard: u32,

@@ -70,6 +70,9 @@ fn describe(wait: Wait, names: &Names) -> Option<String> {
         Wait::OldCoracle => "all nodes to run Coracle 0.4".to_owned(),
         Wait::Silent { node } => format!("node {node}, which does not answer"),
         Wait::OldProgram { node } => format!("node {node}, which runs an older program"),
+        Wait::OtherBuild { node, other } => {
+            format!("nodes {node} and {other}, which run different builds of the new version")
+        }
         Wait::Rehearsal { node, shard } => {
             format!("the rehearsal of {} on node {node}", name(shard))
         }

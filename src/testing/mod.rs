@@ -225,7 +225,8 @@ impl MemoryCluster {
     ///
     /// # Errors
     /// [`Error::Upgrade`] if the rehearsal of a shard fails, or if replicas with the new version
-    /// differ, unless the shard is [excluded](Self::exclude_from_upgrade). Otherwise the same as
+    /// differ, unless the shard is [excluded](Self::exclude_from_upgrade). Also if a machine that
+    /// declares its tables has other types at the same version. Otherwise the same as
     /// [`restart`](Self::restart). [`Error::Start`] also reports wrongly declared tables, and a kind
     /// that has changed in a way that its shards cannot follow.
     pub fn upgrade(&self, node: NodeId, app: &App) -> Result<(), Error> {

@@ -35,7 +35,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use self::decode::{Decoder, Dialect};
 use self::encode::{Found, encode};
 pub(crate) use self::fit::{
-    SHAPES_QUERY, decode_shapes, fit, fit_message, fit_request, fit_state, put_shapes,
+    SHAPES_QUERY, check_growth, decode_shapes, fit, fit_message, fit_request, fit_state, put_shapes,
 };
 pub(crate) use self::grow::fits;
 use self::grow::{ADD_DEFAULT, Surplus, grow};

@@ -170,7 +170,8 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     pub(crate) fn schema(&self) -> Schema {
         self.is_known.set(true);
         let (descriptions, in_effect) = (self.tables.descriptions.clone(), versions::in_effect());
-        let requests = Arc::new(Requests { descriptions, in_effect });
+        let check_growth = format::check_growth::<M::Command>;
+        let requests = Arc::new(Requests { descriptions, in_effect, check_growth });
         let schema = Schema::new(M::VERSION).typed(requests.clone());
         let schema = schema.check(move |it| Self::check(&requests, it)).rechecked_by_apply();
         if M::USES_TIME { schema.with_time() } else { schema }

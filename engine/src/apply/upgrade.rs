@@ -49,6 +49,10 @@ pub(crate) enum Cursor {
     Trial,
 }
 
+impl Cursor {
+    pub(crate) const START: Self = Self::Data { from_start: true };
+}
+
 /// The switch that a trial stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Trial {
@@ -193,6 +197,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             if let Err(reason) = scope::as_timer(|| schema.version_of(&timer.payload)) {
                 let reason = format!("the command of timer {id} cannot be read: {reason}");
                 return Some(Found::Failed(reason));
+            } else if let Err(reason) = schema.check_timer(&timer.payload) {
+                return Some(Found::Failed(format!("in the command of timer {id}, {reason}")));
             }
             bytes += timer.cost();
             if bytes >= REHEARSAL_PIECE_BYTES as u64 {

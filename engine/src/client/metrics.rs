@@ -266,6 +266,8 @@ pub enum UpgradeWait {
     Silent(NodeId),
     /// This node's program has an older version.
     OldProgram(NodeId),
+    /// The programs of these nodes have the same version, but other types or changes to tables.
+    OtherBuild(NodeId, NodeId),
     /// This replica has not finished its rehearsal.
     Rehearsal(NodeId, ShardId),
 }

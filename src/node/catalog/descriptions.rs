@@ -9,6 +9,8 @@
 //! | none of those that answer has it, and one is silent or still reads its data | the shard waits |
 //! | all answer that they have none | the shard goes on without |
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use coracle_engine::join_all;
 
@@ -71,10 +73,14 @@ pub(super) async fn lend<E: ClientEnv>(
     let mut is_reading = false;
     if known.lend(version).is_none() {
         for core in &service.cores {
-            let (replicas, directory) =
-                (core.metrics(false).await?.shards, service.directory.borrow());
+            let behind =
+                core.metrics(false).await?.shards.into_iter().filter(|it| !it.is_caught_up);
+            let (behind, all) =
+                (BTreeSet::from_iter(behind.map(|it| it.shard)), core.status().await?);
+            let directory = service.directory.borrow();
             let is_of_kind = |shard| directory.get(shard).is_some_and(|it| it.kind == name);
-            is_reading |= replicas.iter().any(|it| !it.is_caught_up && is_of_kind(it.shard));
+            let mut running = all.shards.iter().filter(|it| it.halted.is_none());
+            is_reading |= running.any(|it| behind.contains(&it.shard) && is_of_kind(it.shard));
         }
     }
     known.lend(version).map(Bytes::from).or((!is_reading).then(Bytes::new))

@@ -143,6 +143,9 @@ fn upgrade(sample: &Sample) -> Upgrade {
             UpgradeWait::OldCoracle => Wait::OldCoracle,
             UpgradeWait::Silent(node) => Wait::Silent { node: node.0 },
             UpgradeWait::OldProgram(node) => Wait::OldProgram { node: node.0 },
+            UpgradeWait::OtherBuild(node, other) => {
+                Wait::OtherBuild { node: node.0, other: other.0 }
+            }
             UpgradeWait::Rehearsal(node, shard) => Wait::Rehearsal { node: node.0, shard: shard.0 },
             _ => Wait::Unknown,
         }),

@@ -30,6 +30,9 @@ type Replicas = BTreeMap<ShardId, ShardMetrics>;
 const DIFFERS: &str = "replaying the old commands does not give the state that the old program \
     stored; keep the old behaviour and the old tables until the new version is in effect";
 
+const UNVERSIONED: &str = "its types or tables have changed, but its `VERSION` has not; raise it, so \
+    that the release is rehearsed and the old program can return";
+
 impl World {
     pub(in crate::testing) fn upgrade(
         &mut self,
@@ -48,11 +51,13 @@ impl World {
             before = self.replicas(node)?;
             self.store_states(node, &before, &app)?;
         }
-        self.node(node)?.app = app;
+        let old = std::mem::replace(&mut self.node(node)?.app, app);
         self.restart(node)?;
         self.await_rehearsals(node)?;
         self.check_replicas(node)?;
-        let Some((shard, reason)) = self.find_failure(node, &before)? else { return Ok(()) };
+        let failure = self.find_failure(node, &before)?;
+        let failure = failure.or_else(|| self.find_unversioned_change(node, &old, &before));
+        let Some((shard, reason)) = failure else { return Ok(()) };
         let name = self.name_of(shard, client);
         Err(Error::Upgrade { node, failure: ShardFailure { shard, name, reason } })
     }
@@ -211,6 +216,22 @@ impl World {
             }
         }
         Ok(None)
+    }
+
+    /// Returns a shard that `old` served at its own version, and whose types have changed within that.
+    fn find_unversioned_change(
+        &self,
+        node: NodeId,
+        old: &App,
+        before: &Replicas,
+    ) -> Option<(ShardId, String)> {
+        let Node { app, stored, .. } = &self.nodes[&node];
+        let stored = stored.borrow();
+        let kind = |shard| stored.directory.get(shard).map_or("", |it| &it.kind);
+        let is_serving =
+            |it: &&ShardMetrics| it.is_caught_up && it.version_in_effect == it.machine_version;
+        let mut serving = before.values().filter(is_serving).map(|it| it.shard);
+        Some((serving.find(|it| app.contradicts(old, *it, kind(*it)))?, UNVERSIONED.to_owned()))
     }
 
     /// Returns true if the replicas differ whose programs have the version of `own`, which is on `node`.

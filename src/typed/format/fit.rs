@@ -4,6 +4,8 @@
 //! [accepts](fits) it, and the new type reads it back as the same value. Where the old shape is
 //! unknown, a stored sample suggests changes, and those that fail this test are not made.
 
+use std::any::type_name;
+
 use bytes::BytesMut;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -83,6 +85,34 @@ where
     let is_small = bytes.len().max(size_of::<T>()) <= SMALL_STATE_BYTES_MAX;
     let fit = || Fitter::new::<T>(Usage::State).fit(bytes, shape, sample);
     if is_small { catch_no_stack(fit) } else { on_state_stack(SHALLOW_DEPTH, fit) }?
+}
+
+/// Fails if a `stored` value shows that `T` has grown in a part whose `old` shape is unknown. Only a
+/// value with a sample like itself could then be fitted.
+pub(crate) fn check_growth<T>(stored: &[u8], old: &Shape) -> Result
+where
+    T: Serialize + DeserializeOwned,
+{
+    if old.is_complete() {
+        return Ok(());
+    }
+    let fitter = Fitter::new::<T>(Usage::Row);
+    let bytes = (fitter.reencode)(stored, fitter.depth_max, form_of(stored))?;
+    if bytes[1..] == stored[1..] {
+        return Ok(());
+    }
+    let fit = |sample: Stored<'_>| {
+        let mut bytes = bytes.clone();
+        fitter.fit(&mut bytes, old, sample).ok().map(|()| bytes.split_off(1))
+    };
+    if fit(&|| None) == fit(&|| Some(stored.to_vec())) {
+        return Ok(());
+    }
+    Err(format!(
+        "`{}` has gained a field in a place where the old fields cannot be traced, such as an \
+         untagged enum: give it `skip_serializing_if`, so that the old program can read the value",
+        type_name::<T>()
+    ))
 }
 
 #[derive(Clone, Copy, PartialEq)]

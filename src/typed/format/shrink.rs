@@ -1,5 +1,5 @@
 //! Rewrites a value in the form of an earlier type. This reverses [growing](super::grow), restores
-//! old names, and leaves out new fields.
+//! old names and skipped fields, and leaves out new fields.
 //!
 //! It looks only at shapes, and copies what it cannot convert. [`fit`](super::fit) then checks that
 //! the old type can read the result, and that nothing was lost.
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::iter::successors;
 use std::ops::Range;
 
-use ciborium_ll::Header;
+use ciborium_ll::{Header, simple};
 
 use super::decode::{Decoder, Dialect};
 use super::encode::{Found, Sink};
@@ -353,9 +353,10 @@ impl<'a, 's> Shrinker<'a, 's> {
             read += 1;
             let is_new = index.is_none()
                 && match old {
+                    // If one of its further fields must stay, the sample is of another variant.
+                    Node::Struct(..) if is_guess && *new == Node::Unknown => self.guess(at, b""),
                     Node::Struct(..) if is_guess => {
-                        field.map_or(*new == Node::Unknown, |it| !it.is_required)
-                            && self.guess(at, &name)
+                        field.is_some_and(|it| !it.is_required) && self.guess(at, &name)
                     }
                     Node::Struct(..) => is_closed(old) || field.is_some(),
                     _ => false,
@@ -375,12 +376,15 @@ impl<'a, 's> Shrinker<'a, 's> {
             }
             self.entries.push((index.unwrap_or(usize::MAX), start..self.io.out.len()));
         }
+        let lacks_required = required < old_fields.iter().filter(|it| it.is_required).count();
+        if lacks_required && !is_guess {
+            let may_skip =
+                |old: &Member| !is_closed(new) || new_fields.iter().any(|it| it.shares_name(old));
+            self.restore_skipped(old_fields, outer, &may_skip);
+        }
         let knows_order = !is_guess && self.entries[outer..].iter().all(|it| it.0 != usize::MAX);
         let count = self.finish_entries(outer, knows_order);
-        if is_guess
-            && *new == Node::Unknown
-            && (count == 0 || required < old_fields.iter().filter(|it| it.is_required).count())
-        {
+        if is_guess && *new == Node::Unknown && (count == 0 || lacks_required) {
             // The sample is of another variant, or this is not a struct.
             self.io.rewind(mark);
             return self.copy();
@@ -389,6 +393,29 @@ impl<'a, 's> Shrinker<'a, 's> {
         self.io.replace_header(header, Header::Map(len));
         self.io.close(len);
         Ok(())
+    }
+
+    /// Adds the required `fields` that the entries from `outer` on lack. A type usually skips a field
+    /// because it is empty, and reading the result back tests that.
+    fn restore_skipped(
+        &mut self,
+        fields: &[Member],
+        outer: usize,
+        may_skip: &dyn Fn(&Member) -> bool,
+    ) {
+        for (index, field) in fields.iter().enumerate() {
+            let is_written = self.entries[outer..].iter().any(|it| it.0 == index);
+            if field.is_required
+                && !is_written
+                && may_skip(field)
+                && let Some(empty) = empty_value(self.node(self.plan.old, field.node))
+            {
+                let start = self.io.out.len();
+                put_name(&mut self.io.out, field.name());
+                self.io.out.header(empty);
+                self.entries.push((index, start..self.io.out.len()));
+            }
+        }
     }
 
     fn variant(
@@ -494,6 +521,20 @@ impl<'a, 's> Shrinker<'a, 's> {
         self.io.close(len);
         Ok(())
     }
+}
+
+fn empty_value(node: &Node) -> Option<Header> {
+    Some(match node {
+        Node::Unit | Node::Option(_) => NULL,
+        Node::Bool => Header::Simple(simple::FALSE),
+        Node::F32 | Node::F64 => Header::Float(0.0),
+        Node::Integer(_) => Header::Positive(0),
+        Node::Text => Header::Text(Some(0)),
+        Node::Bytes => Header::Bytes(Some(0)),
+        Node::Sequence(_) => Header::Array(Some(0)),
+        Node::Map(..) => Header::Map(Some(0)),
+        _ => return None,
+    })
 }
 
 fn note_array(found: &mut Found, len: Option<usize>, is_tuple: bool) {

@@ -184,9 +184,8 @@ impl Tracer {
         for variant in &mut variants {
             variant.is_required = place.variant(variant.name()).wanted() != Some(Wanted::Nothing);
             if variant.names.len() > 1 {
-                let name = |it: Item<'_>| string(it.children().next().unwrap_or(it));
                 let example = place.variant_example(variant.name());
-                put_first(variant, example.and_then(|it| place.written(it, name)));
+                put_first(variant, example.and_then(|it| place.written(it, variant_name)));
             }
         }
         self.add(Node::Enum(variants.clone()), |tracer, at| {
@@ -194,23 +193,53 @@ impl Tracer {
         })
     }
 
-    /// Describes a type that asks for any value, if it turns out to be a struct, a tagged enum or a
-    /// sequence of those. An untagged enum gives no reasons for its errors.
+    /// Describes a type that asks for any value, if it turns out to be a struct, an enum, or a sequence
+    /// or a map of those. An untagged enum gives no reasons for its errors.
     fn buffered(&mut self, place: &Place<'_>) -> Id {
         let offer = |value| place.offer(&value, true);
         if place.buffered >= TRACE_BUFFERED_DEPTH_MAX || offer(Value::Bool) != Err(Refusal::Type) {
             return Id::UNKNOWN;
         }
-        let element = place.buffered_part(Container::Array, &[]);
-        let is_sequence = offer(Container::Struct.of(&[])) == Err(Refusal::Type)
-            && [Value::Integer(1), text("")].into_iter().all(|it| offer(it) == Err(Refusal::Type))
-            && offer(Container::Array.of(&[])).is_ok()
-            && matches!(element.offer(&Container::Struct.of(&[]), true), Err(Refusal::Missing(_)));
-        match is_sequence {
-            false => self.buffered_map(place, &[], Fields::Buffered),
-            true if offer(Value::Null).is_err() => self.wrap(Node::Sequence, &element),
-            true => self.add(Node::Option(Id::UNKNOWN), |it, _| it.wrap(Node::Sequence, &element)),
+        let mut or_none = |describe: &dyn Fn(&mut Self) -> Id| match offer(Value::Null) {
+            Ok(()) => self.add(Node::Option(Id::UNKNOWN), |tracer, _| describe(tracer)),
+            Err(_) => describe(self),
+        };
+        if let Some(names) = buffered_variants(place) {
+            or_none(&|tracer| tracer.buffered_enum(place, names))
+        } else if let Some(element) = buffered_element(place) {
+            or_none(&|tracer| tracer.wrap(Node::Sequence, &element))
+        } else if let Some(value) = buffered_value(place) {
+            or_none(&|tracer| {
+                tracer.add(Node::Map(Id::UNKNOWN, Id::UNKNOWN), |tracer, at| match at {
+                    0 => Id::UNKNOWN,
+                    _ => tracer.describe(&value),
+                })
+            })
+        } else {
+            self.buffered_map(place, &[], Fields::Buffered)
         }
+    }
+
+    fn buffered_enum(&mut self, place: &Place<'_>, names: &[Name]) -> Id {
+        let content = |name: &str| place.buffered_part(Container::Variant, &[text(name)]);
+        let is_unit = |name: &str| place.passes(place.offer(&text(name), true));
+        let own_name = |name: &str| {
+            let example = match is_unit(name) {
+                true => text(name),
+                false => Container::Variant.of(&[text(name), content(name).example()?]),
+            };
+            place.written(example, variant_name)
+        };
+        let mut variants = members(names, own_name);
+        for variant in &mut variants {
+            variant.is_required = !is_unit(variant.name());
+            if variant.names.len() > 1 {
+                put_first(variant, own_name(variant.name()));
+            }
+        }
+        self.add_buffered(&variants, Node::Enum(variants.clone()), |tracer, name| {
+            if is_unit(name) { Id::UNKNOWN } else { tracer.describe(&content(name)) }
+        })
     }
 
     /// Describes a buffered map that has these `tags` and their values.
@@ -284,6 +313,37 @@ impl Tracer {
     }
 }
 
+/// Returns the variants of the buffered type in `place`, if it is an ordinary enum.
+fn buffered_variants(place: &Place<'_>) -> Option<&'static [Name]> {
+    match place.offer(&Container::Variant.of(&[text(ODD_NAME), Value::Null]), true) {
+        Err(Refusal::Variant(names)) => Some(names),
+        _ => None,
+    }
+}
+
+/// Returns the place of the elements, if the buffered type in `place` is a sequence of named parts.
+fn buffered_element<'a>(place: &'a Place<'_>) -> Option<Place<'a>> {
+    let others = [Container::Struct.of(&[]), Value::Integer(1), text("")];
+    let is_sequence = others.iter().all(|it| place.offer(it, true) == Err(Refusal::Type))
+        && place.offer(&Container::Array.of(&[]), true).is_ok();
+    Some(place.buffered_part(Container::Array, &[])).filter(|it| is_sequence && has_names(it))
+}
+
+/// Like [`buffered_element`], for the values of a map.
+fn buffered_value<'a>(place: &'a Place<'_>) -> Option<Place<'a>> {
+    // A struct with a flattened map would write its other fields.
+    place.written(Container::Map.of(&[]), keys).filter(Vec::is_empty)?;
+    let values =
+        [text("a"), Value::Integer(1)].map(|it| place.buffered_part(Container::Map, &[it]));
+    values.into_iter().find(has_names)
+}
+
+/// Returns whether the buffered type in `place` is an enum, or a struct with a required field.
+fn has_names(place: &Place<'_>) -> bool {
+    matches!(place.offer(&Container::Struct.of(&[]), true), Err(Refusal::Missing(_)))
+        || buffered_variants(place).is_some()
+}
+
 /// Corrects the range that a type has asked for by the numbers that it takes.
 fn range(place: &Place<'_>, mut integer: Integer) -> Integer {
     let offer = |number| place.offer(&Value::Integer(number), false);
@@ -321,6 +381,10 @@ fn own_field_name(place: &Place<'_>, alias: &str) -> Option<String> {
 
 fn string(item: Item<'_>) -> Option<String> {
     String::from_utf8(item.text()?.into()).ok()
+}
+
+fn variant_name(item: Item<'_>) -> Option<String> {
+    string(item.children().next().unwrap_or(item))
 }
 
 fn keys(item: Item<'_>) -> Option<Vec<String>> {

@@ -77,6 +77,7 @@ pub struct AnyTable {
     pub(super) row_type: fn() -> &'static str,
     pub(super) shape: fn() -> Shape,
     pub(super) check_value: fn(&'static str, &[u8]) -> Result<(), String>,
+    pub(super) check_growth: fn(&[u8], &Shape) -> Result<(), String>,
     pub(super) fit: Fit,
 }
 
@@ -91,6 +92,7 @@ impl AnyTable {
             row_type: type_name::<(K, V)>,
             shape: Shape::of::<V>,
             check_value: |name, bytes| Table::<K, V>::new(name).decode(bytes).map(drop),
+            check_growth: format::check_growth::<V>,
             fit: format::fit::<V>,
         }
     }

@@ -139,6 +139,15 @@ impl Descriptions {
         self.program().mistake.clone()
     }
 
+    /// Returns true if both programs declare their tables, and have one version but other stored types.
+    pub(crate) fn contradicts(&self, other: &Self) -> bool {
+        let [one, two] = [self, other].map(|it| &it.program().description);
+        one.version == two.version
+            && one.tables.is_some()
+            && two.tables.is_some()
+            && one.contradicts(two)
+    }
+
     /// Returns true for the first shard of the kind that asks.
     pub(super) fn should_warn(&self) -> bool {
         !self.kind.has_warned.swap(true, Ordering::Relaxed)
@@ -352,6 +361,8 @@ impl Descriptions {
 pub(crate) struct Requests {
     pub descriptions: Descriptions,
     pub in_effect: u32,
+    /// [`format::check_growth`] for the commands.
+    pub check_growth: fn(&[u8], &Shape) -> Result<(), String>,
 }
 
 impl Requests {
@@ -368,7 +379,7 @@ impl TypedSchema for Requests {
     }
 
     fn first_step(&self) -> Option<Bytes> {
-        let Self { descriptions: all, in_effect } = self;
+        let Self { descriptions: all, in_effect, .. } = self;
         let own = &all.program().description;
         let new = if own.version > *in_effect && all.has_kind_passed(*in_effect) {
             // The old program cannot take over any more, so this one must serve every command.
@@ -386,6 +397,16 @@ impl TypedSchema for Requests {
             awaited.store(version, Ordering::Relaxed);
         }
         waits
+    }
+
+    fn fingerprint(&self) -> u32 {
+        self.descriptions.program().fingerprint
+    }
+
+    fn check_timer(&self, command: &[u8]) -> Result<(), String> {
+        // Without declared tables, the old program may not have traced its types.
+        let old = self.descriptions.binding().filter(|it| it.tables.is_some());
+        old.map_or(Ok(()), |old| (self.check_growth)(command, &old.command))
     }
 
     fn machine(&self) -> &str {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::changes::{Action, ListedChange, TableChanges};
 use super::declaration::{AnyEvent, AnyTable, Fit};
 use super::description::Description;
-use super::layout::{ChangeId, TableId};
+use super::layout::{ChangeId, TableId, encode_record};
 use crate::Machine;
 use crate::limits::TABLE_CHANGES_MAX;
 
@@ -18,6 +18,8 @@ use crate::limits::TABLE_CHANGES_MAX;
 pub(super) struct Program {
     pub machine: &'static str,
     pub description: Arc<Description>,
+    /// A hash of the description.
+    pub fingerprint: u32,
     pub events: Option<AnyEvent>,
     /// In the order in which they apply.
     pub changes: Vec<Change>,
@@ -59,6 +61,7 @@ impl Program {
             let mut program = Self {
                 machine: type_name::<M>(),
                 description: Arc::new(Description::of::<M>()),
+                fingerprint: 0,
                 events: M::TABLES.events,
                 changes: Vec::new(),
                 tables: BTreeMap::new(),
@@ -70,6 +73,7 @@ impl Program {
             own.oldest = changes.oldest;
             own.changes
                 .extend(program.changes.iter().map(|it| (it.id.clone(), it.action.name().into())));
+            program.fingerprint = crc32fast::hash(&encode_record(own));
             let program = Arc::new(program);
             MADE.with_borrow_mut(|made| made.insert(TypeId::of::<M>(), program.clone()));
             program

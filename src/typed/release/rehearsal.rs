@@ -152,6 +152,7 @@ impl OpenTables {
         while let Some(unread) = rehearsal.unread.pop() {
             let Some(Declared { id, table }) = self.kept_in(&unread.home)? else { continue };
             let open = self.resolve(id.clone(), table)?;
+            let old = self.descriptions.binding().and_then(|it| it.tables.as_ref()?.get(id));
             let mut scan = rows.scan(&unread.start, &unread.end, Order::Ascending);
             while let Some((key, stored)) = scan.next() {
                 if count >= STEP_ROWS_MAX || bytes >= STEP_BYTES {
@@ -161,6 +162,8 @@ impl OpenTables {
                 (count, bytes) = (count + 1, bytes + key.len() + stored.len());
                 let (key, value) = (&key[open.prefix.len()..], self.current(&open, stored)?);
                 (table.check_value)(table.name, &value).map_err(advise)?;
+                old.map_or(Ok(()), |old| (table.check_growth)(&value, old))
+                    .map_err(|it| format!("in the table {:?}, {it}", table.name))?;
                 program.follow_row(id, later.clone(), (key, &value), &mut |at, key, value| {
                     bytes += key.len() + value.len();
                     let (keys, hash) = (rehearsal.keys.get_mut(), hash_key(at, key));

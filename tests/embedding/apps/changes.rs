@@ -216,7 +216,11 @@ struct Rollout {
 
 impl Rollout {
     fn start(places: &[Place]) -> Self {
-        let cluster = MemoryCluster::for_app(&app::<Ledger<Old, 1>>()).unwrap();
+        Self::with(places, &app::<Ledger<Old, 1>>())
+    }
+
+    fn with(places: &[Place], first: &App) -> Self {
+        let cluster = MemoryCluster::for_app(first).unwrap();
         cluster.pause_time().unwrap();
         let create = |place, kind| cluster.client().create(format!("{place:?} {kind}"), kind);
         let calls =
@@ -356,6 +360,55 @@ table_changes! {
         Works(15);
     retype_keys_silently: ([BY_TEXT], BY_TEXT => BY_TEXT) IsReported("other keys");
     panic_in_a_migration: ([ROWS], ROWS => ROWS; |cx| keep(cx, ROWS, 64).map(|()| panic!("oops"))) IsReported("oops");
+}
+
+#[test]
+fn forget_to_raise_the_version() {
+    let rollout = Rollout::start(&[Place::Table]);
+    rollout.write(1);
+    let error = rollout.cluster.upgrade(NodeId(1), &app::<Ledger<NewField, 1>>()).unwrap_err();
+    assert!(error.to_string().contains("its `VERSION` has not"), "{error}");
+}
+
+#[test]
+fn correct_a_release_during_its_rollout() {
+    let first = release!([ROWS], ROWS => ROWS, clear(ROWS));
+    let corrected = release!([NUMBERS], ROWS => NUMBERS, convert(ROWS, NUMBERS, |it| it.number()));
+    let rollout = Rollout::start(&[Place::Table]);
+    rollout.write(1);
+    rollout.run(2, &first);
+    rollout.cluster.upgrade(NodeId(3), &corrected).unwrap();
+    rollout.expect_version(1);
+    rollout.run(2, &corrected);
+    rollout.expect_version(2);
+    rollout.expect_sum::<Old>(1);
+}
+
+#[test]
+fn add_a_field_that_no_trace_shows() {
+    /// It reads what `Old` writes, but an untagged enum hides all that it holds.
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Hidden<T> {
+        Only(T),
+    }
+
+    impl<T: Value> Value for Hidden<T> {
+        fn of(number: u32) -> Self {
+            Self::Only(T::of(number))
+        }
+
+        fn number(&self) -> u32 {
+            let Self::Only(value) = self;
+            value.number()
+        }
+    }
+
+    let rollout = Rollout::with(&[Place::Table, Place::Timer], &app::<Ledger<Hidden<Old>, 1>>());
+    rollout.write(1);
+    rollout.snapshot();
+    rollout.cluster.upgrade(NodeId(1), &app::<Ledger<Hidden<NewField>>>()).unwrap_err();
+    rollout.expect_reports("`skip_serializing_if`");
 }
 
 #[test]

@@ -9,7 +9,7 @@
 //! |---|---|---|
 //! | that its kind's version is *final* | switches | switches |
 //! | no old program, and no data that has yet to switch | | switches, even if a node is silent |
-//! | a silent node, an old program, or a replica that has not passed | waits | waits |
+//! | a silent node, an old program, two builds of a version, or a replica that has not passed | waits | waits |
 //! | that all have passed | waits, while the next polls have changed shards repeat their trial | waits |
 //! | that those trials have passed | switches | switches |
 //!
@@ -237,8 +237,15 @@ impl Barrier {
         });
         // A node's versions of a kind are in ascending order, so its highest one stays.
         let mut declared = BTreeMap::<u64, BTreeMap<NodeId, u32>>::new();
+        let (mut builds, mut odd_build) = (BTreeMap::new(), None);
         for (node, (kind, version), stage, _) in facts.clone() {
             match stage {
+                Stage::Built => {
+                    let (first, fingerprint) = *builds.entry(kind).or_insert((node, version));
+                    if first != node && fingerprint != version {
+                        odd_build.get_or_insert(UpgradeWait::OtherBuild(first, node));
+                    }
+                }
                 Stage::Final => self.note_final((kind, version)),
                 Stage::Declared => _ = declared.entry(kind).or_default().insert(node, version),
                 _ => {}
@@ -249,6 +256,7 @@ impl Barrier {
             versions.iter().find(|(_, version)| *version < newest)
         });
         let mut waits = BTreeSet::from_iter(oldest.map(|(node, _)| UpgradeWait::OldProgram(*node)));
+        waits.extend(odd_build);
         let (mut is_rollout, mut is_stale, mut rising) =
             (!waits.is_empty(), false, BTreeSet::new());
         waits.extend(
@@ -256,7 +264,7 @@ impl Barrier {
         );
         for (node, version, stage, shard) in facts.clone() {
             match stage {
-                Stage::Declared | Stage::Final => continue,
+                Stage::Declared | Stage::Final | Stage::Built => continue,
                 // The new program may be the cause, even if this kind's version does not rise.
                 Stage::Unusable => _ = waits.insert(UpgradeWait::Unusable(node, shard)),
                 _ if self.is_final(version) => {}
@@ -294,24 +302,29 @@ fn reply(connection: &PeerConnection, poll: u32, mut facts: Stages) {
 
 #[cfg(test)]
 mod tests {
-    use super::Stage::{Declared, Failed, Final, Passed, Rehearsing, Stale, Unusable, Unused};
+    use super::Stage::{
+        Built, Declared, Failed, Final, Passed, Rehearsing, Stale, Unusable, Unused,
+    };
     use super::*;
 
     const BANK: u64 = 1;
     const SHOP: u64 = 2;
+    const BUILD: u64 = 3;
     const OTHER: NodeId = NodeId(2);
     const SHARD: ShardId = ShardId(7);
 
     /// Judges a node with an unused bank at version 2, and another with these facts.
     fn judge(barrier: &mut Barrier, other: Option<&[(u64, u32, Stage)]>, repeats: bool) -> Verdict {
         let facts = |all: &[_]| all.iter().map(|fact| (*fact, SHARD)).collect();
-        let own = facts(&[(BANK, 2, Declared), (BANK, 2, Unused)]);
+        let own = facts(&[(BANK, 2, Declared), (BANK, 2, Unused), (BUILD, 7, Built)]);
         barrier.judge(&[(NodeId(1), Some(own)), (OTHER, other.map(facts))].into(), repeats)
     }
 
     #[test]
     fn every_node_and_every_kind_can_hold_up_the_first_switch() {
-        let cases: [(Option<&[_]>, _, _); 10] = [
+        let cases: [(Option<&[_]>, _, _); 12] = [
+            (Some(&[(BUILD, 7, Built)]), None, false),
+            (Some(&[(BUILD, 8, Built)]), Some(UpgradeWait::OtherBuild(NodeId(1), OTHER)), true),
             (Some(&[]), None, false),
             (None, Some(UpgradeWait::Silent(OTHER)), false),
             (Some(&[(BANK, 1, Declared)]), Some(UpgradeWait::OldProgram(OTHER)), true),

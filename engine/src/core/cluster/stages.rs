@@ -93,6 +93,12 @@ impl<E: Env> Reporter<E> {
                     facts.entry((id, version, Stage::Declared)).or_insert(shard);
                 }
             }
+            if let Some(fingerprint) = machine.schema().fingerprint().filter(|_| machine.is_ahead())
+            {
+                let one = typed_id(name, replica).filter(|_| name.is_empty()).unwrap_or(kind);
+                let release = Digest(one).and(version.to_le_bytes()).0;
+                facts.entry((release, fingerprint, Stage::Built)).or_insert(shard);
+            }
             let mut add = |version, it| _ = facts.entry((kind, version, it)).or_insert(shard);
             if !replica.raft.configuration().is_member(config.node)
                 || replica.raft.is_freed()

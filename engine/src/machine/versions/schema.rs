@@ -30,6 +30,16 @@ pub trait TypedSchema: Send + Sync {
         false
     }
 
+    /// Returns a number that differs between programs with other types or other changes to tables.
+    fn fingerprint(&self) -> u32 {
+        0
+    }
+
+    /// Returns the reason why the command of a stored timer fails a rehearsal, although it can be read.
+    fn check_timer(&self, _command: &[u8]) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Returns a name that no other machine of this program has.
     fn machine(&self) -> &str {
         ""
@@ -175,6 +185,14 @@ impl Schema {
 
     pub(crate) fn awaits_types(&self, version: u32) -> bool {
         self.typed.as_ref().is_some_and(|typed| typed.awaits_types(version))
+    }
+
+    pub(crate) fn fingerprint(&self) -> Option<u32> {
+        self.typed.as_ref().map(|typed| typed.fingerprint())
+    }
+
+    pub(crate) fn check_timer(&self, command: &[u8]) -> Result<(), String> {
+        self.typed.as_ref().map_or(Ok(()), |typed| typed.check_timer(command))
     }
 
     pub(crate) fn event_check(&self) -> Option<EventCheck> {

@@ -80,6 +80,8 @@ pub(crate) enum Stage {
     Failed = 6,
     /// A replica is suspended or stopped, or did not start.
     Unusable = 7,
+    /// The program is ahead, and has this fingerprint in place of a version.
+    Built = 8,
 }
 
 /// The facts of a core or a node: the hash of a kind's name, a version and its stage, each with a
@@ -87,7 +89,7 @@ pub(crate) enum Stage {
 pub(crate) type Stages = BTreeMap<(u64, u32, Stage), ShardId>;
 
 impl Stage {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Declared,
         Self::Final,
         Self::Unused,
@@ -96,6 +98,7 @@ impl Stage {
         Self::Rehearsing,
         Self::Failed,
         Self::Unusable,
+        Self::Built,
     ];
 }
 
@@ -218,7 +221,7 @@ mod tests {
             Topic::BarrierFact { poll: 9, count: 3, kind: 0x0506, stage: Stage::Failed },
         ];
         assert_encoding(topics, include_str!("../../../testdata/wire/v9-upgrades.txt"));
-        assert_eq!(Stage::ALL.map(|it| it as u8), [0, 1, 2, 3, 4, 5, 6, 7]);
+        assert_eq!(Stage::ALL.map(|it| it as u8), [0, 1, 2, 3, 4, 5, 6, 7, 8]);
     }
 
     fn assert_encoding<const N: usize>(topics: [Topic; N], golden: &str) {

@@ -313,14 +313,69 @@ fn tagged_and_flattened_types_grow() {
 }
 
 #[test]
+fn enums_and_maps_within_a_tagged_enum_grow() {
+    types! {
+        enum OldState { Open, Paid { id: u8 }, Held(old::Plain) }
+        enum NewState {
+            #[serde(alias = "Open")] Pending,
+            Paid { id: u8, fee: Option<u8> },
+            Held(new::Plain),
+            Void,
+        }
+        #[serde(tag = "t")]
+        enum Order<S, P> {
+            One { state: S },
+            Many { last: Option<S>, all: Vec<S> },
+            Maps { by_name: BTreeMap<String, P>, by_id: BTreeMap<u32, S> },
+        }
+    }
+    fn orders<S: Clone, P: Clone>(state: S, plain: P) -> Vec<Order<S, P>> {
+        vec![
+            Order::One { state: state.clone() },
+            Order::Many { last: Some(state.clone()), all: vec![state.clone()] },
+            Order::Many { last: None, all: Vec::new() },
+            Order::Maps { by_name: [("a".into(), plain)].into(), by_id: [(1, state)].into() },
+        ]
+    }
+    let (old, new) = (old::Plain { id: 1 }, new::Plain { id: 1, fee: None });
+    for states in [
+        (OldState::Open, NewState::Pending),
+        (OldState::Paid { id: 1 }, NewState::Paid { id: 1, fee: None }),
+        (OldState::Held(old.clone()), NewState::Held(new.clone())),
+    ] {
+        assert_grows(orders(states.0, old.clone()), orders(states.1, new.clone()));
+    }
+    assert_too_new::<Vec<Order<OldState, old::Plain>>>(orders(NewState::Void, new), "`Void`");
+}
+
+#[test]
+fn a_field_that_is_skipped_when_empty_is_still_stored_for_the_old_program() {
+    fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+        *value == T::default()
+    }
+    types! {
+        #[derive(Default)]
+        struct Old { notes: Vec<u8>, id: u8, name: String, count: u32 }
+        #[derive(Default)] #[serde(default)]
+        struct New {
+            #[serde(skip_serializing_if = "is_default")] notes: Vec<u8>,
+            id: u8,
+            #[serde(skip_serializing_if = "is_default")] name: String,
+            #[serde(skip_serializing_if = "is_default")] count: u32,
+        }
+    }
+    assert_grows(Old::default(), New::default());
+    assert_grows(Old { count: 1, ..Old::default() }, New { count: 1, ..New::default() });
+}
+
+#[test]
 fn only_a_sample_of_the_same_variant_is_evidence() {
     let (shape, sample) = (Shape::of::<old::Untagged>(), row(&old::Untagged::A { a: 1 }));
     let fit = |value| fitted(&value, &shape, Some(sample.clone())).unwrap();
     assert_eq!(fit(new::Untagged::A { a: 1, fee: None, tax: None }), sample);
-    assert_eq!(
-        fit(new::Untagged::A { a: 1, fee: Some(2), tax: None }),
-        row(&json!({ "a": 1, "fee": 2 }))
-    );
+    // The sample could be of a variant that has fewer fields.
+    let larger = new::Untagged::A { a: 1, fee: Some(2), tax: None };
+    assert_eq!(fit(larger.clone()), row(&larger));
     assert_eq!(
         fit(new::Untagged::B { b: 1, note: None }),
         row(&old::Untagged::B { b: 1, note: None })
