@@ -57,6 +57,10 @@ impl Workers for Spawner {
     fn run(&self, job: Box<dyn FnOnce() + Send>) {
         self.spawn(async move { job() });
     }
+
+    fn is_awaited_by_clock(&self) -> bool {
+        true
+    }
 }
 
 impl Kinds for NodeHost {

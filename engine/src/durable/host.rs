@@ -23,6 +23,12 @@ pub trait Workers: 'static {
     /// Marks the start and the end of a turn. The jobs in between may be handed over together.
     #[doc(hidden)]
     fn hold(&self, _is_held: bool) {}
+
+    /// Returns true if the core's clock waits only for jobs. A flush must then end within its job.
+    #[doc(hidden)]
+    fn is_awaited_by_clock(&self) -> bool {
+        false
+    }
 }
 
 /// The files of a node's durable state machines. The methods are called from [`Workers`].

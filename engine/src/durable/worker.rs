@@ -312,8 +312,9 @@ impl Worker {
     /// Starts a job at once. No other job may be running.
     pub(crate) fn start(
         self: &Rc<Self>,
-        job: Job,
+        mut job: Job,
     ) -> impl Future<Output = Result<Outcome, Stopped>> + use<> {
+        job.flush_goal.take_if(|_| self.host.workers.is_awaited_by_clock());
         let rewrites = self.wants_rewrite.take();
         let turn = self
             .applier

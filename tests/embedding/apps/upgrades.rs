@@ -116,6 +116,14 @@ fn roll<M: Machine + Send>(cluster: &MemoryCluster) -> Result<(), Error> {
     cluster.nodes().into_iter().try_for_each(|node| cluster.upgrade(node, &app::<M>()))
 }
 
+/// The cluster skipped its whole timeout while the store flushed on another thread.
+#[test]
+fn a_snapshot_waits_for_a_large_flush() {
+    let (cluster, shard) = start(1, "disk");
+    shard.write(&(0..40_000, 0)).wait().unwrap();
+    assert_eq!(cluster.snapshot(shard.id()), Ok(()));
+}
+
 /// The new program used to replay the whole log, and so never met an old row.
 #[test]
 fn a_lost_table_shows() {
