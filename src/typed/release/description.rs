@@ -275,8 +275,12 @@ impl Descriptions {
         self.kind.absent.store(version.unwrap_or(0), Ordering::Relaxed);
     }
 
-    fn has_kind_passed(&self, version: u32) -> bool {
-        self.kind.seen.load().iter().any(|it| it.version > version)
+    /// Returns the description of the newest version after `version` that a shard of the kind has reached.
+    fn passed(&self, version: u32) -> Option<Arc<Description>> {
+        let (seen, own) = (self.kind.seen.load(), &self.program().description);
+        let newest = seen.iter().max_by_key(|it| it.version)?;
+        Some(if newest.version < own.version { newest } else { own }.clone())
+            .filter(|it| it.version > version)
     }
 
     /// Fits a value that is about to be stored. Fails if it would keep the old program from returning.
@@ -380,23 +384,23 @@ impl TypedSchema for Requests {
 
     fn first_step(&self) -> Option<Bytes> {
         let Self { descriptions: all, in_effect, .. } = self;
-        let own = &all.program().description;
-        let new = if own.version > *in_effect && all.has_kind_passed(*in_effect) {
+        let (exact, passed) = (all.exactly(*in_effect), all.passed(*in_effect));
+        let new = match passed.filter(|_| all.recorded[0].is_some() || exact.is_none()) {
             // The old program cannot take over any more, so this one must serve every command.
-            all.recorded[1].is_none().then(|| own.clone())?
-        } else {
-            all.exactly(*in_effect).filter(|it| all.recorded[0].as_ref() != Some(it))?
+            Some(passed) => all.recorded[1].is_none().then_some(passed)?,
+            None => exact.filter(|it| all.recorded[0].as_ref() != Some(it))?,
         };
         Some(Step { description: Some(Description::clone(&new)), ..Step::default() }.encode())
     }
 
-    fn awaits_types(&self, version: u32) -> bool {
-        let KindState { awaited, absent, .. } = &*self.descriptions.kind;
-        let waits = self.descriptions.lacks(version) && absent.load(Ordering::Relaxed) != version;
-        if waits {
-            awaited.store(version, Ordering::Relaxed);
+    fn first_version(&self, lowest: u32) -> Option<u32> {
+        let (all, KindState { awaited, absent, .. }) =
+            (&self.descriptions, &*self.descriptions.kind);
+        if all.lacks(lowest) && absent.load(Ordering::Relaxed) != lowest {
+            awaited.store(lowest, Ordering::Relaxed);
+            return None;
         }
-        waits
+        Some(all.passed(lowest).map_or(lowest, |it| it.version))
     }
 
     fn fingerprint(&self) -> u32 {

@@ -147,7 +147,7 @@ fn upgrades_of_durable_machines() {
 
 #[test]
 fn upgrades_that_change_tables() {
-    assert_reaches(&[37, 2], (&upgrades::draw, &upgrades::run), "release", TABLE_STEPS);
+    assert_reaches(&[37, 28, 29, 2], (&upgrades::draw, &upgrades::run), "release", TABLE_STEPS);
 }
 
 #[test]

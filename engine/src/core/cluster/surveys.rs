@@ -247,19 +247,17 @@ impl<E: Env> Surveys<'_, E> {
             None => is_patient || is_unused,
             Some(verdict) => is_patient && !verdict.is_blocked(),
         };
+        if is_supported && may_open && harmless < newest {
+            return Decision::Hold;
+        }
         // Without the old program's types, the first command could store what that cannot read.
-        let awaits_types = || {
-            is_unused
-                && replica.allows_all_markers()
-                && self.shards.borrows_types(replica.id)
-                && replica.machine().schema().awaits_types(harmless)
-        };
-        if is_supported && may_open && harmless < newest || awaits_types() {
-            Decision::Hold
-        } else if harmless > replica.machine().version_in_effect() {
-            Decision::Start(harmless)
-        } else {
-            Decision::Stay
+        let needs_types =
+            is_unused && replica.allows_all_markers() && self.shards.borrows_types(replica.id);
+        let schema = replica.machine().schema();
+        match if needs_types { schema.first_version(harmless) } else { Some(harmless) } {
+            None => Decision::Hold,
+            Some(first) if first > replica.machine().version_in_effect() => Decision::Start(first),
+            Some(_) => Decision::Stay,
         }
     }
 

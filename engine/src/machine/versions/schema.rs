@@ -24,10 +24,10 @@ pub trait TypedSchema: Send + Sync {
         None
     }
 
-    /// Returns true if a new shard must not run commands at `version` yet, because this node is still
-    /// asking the others for the types of that version.
-    fn awaits_types(&self, _version: u32) -> bool {
-        false
+    /// Returns the version for the first command of a new shard: `lowest`, or a later one that its kind
+    /// has reached. Returns `None` while this node asks the others for the types of that version.
+    fn first_version(&self, lowest: u32) -> Option<u32> {
+        Some(lowest)
     }
 
     /// Returns a number that differs between programs with other types or other changes to tables.
@@ -183,8 +183,8 @@ impl Schema {
         self.typed.as_ref()?.first_step()
     }
 
-    pub(crate) fn awaits_types(&self, version: u32) -> bool {
-        self.typed.as_ref().is_some_and(|typed| typed.awaits_types(version))
+    pub(crate) fn first_version(&self, lowest: u32) -> Option<u32> {
+        self.typed.as_ref().map_or(Some(lowest), |typed| typed.first_version(lowest))
     }
 
     pub(crate) fn fingerprint(&self) -> Option<u32> {
