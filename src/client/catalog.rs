@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use coracle_engine::core::Consistency;
 use coracle_engine::directory::Founder;
 use coracle_engine::{NodeId, ShardId, join_all};
@@ -91,24 +90,24 @@ impl<E: ClientEnv> CatalogClient<E> {
         join_all(members.into_iter().map(ask)).await.into_iter().collect()
     }
 
-    /// Asks `members`, and returns the first answer that is not empty. Returns an empty one only if
-    /// all have answered.
-    pub(crate) async fn ask_any(
+    /// Asks `members`, and passes their answers to `is_enough` until it returns true. Returns whether all
+    /// have answered without that.
+    pub(crate) async fn ask_until(
         &self,
         members: Vec<NodeId>,
-        question: Question,
-        deadline: Instant,
-    ) -> Option<Bytes> {
+        (question, deadline): (Question, Instant),
+        mut is_enough: impl FnMut(&[u8]) -> bool,
+    ) -> bool {
         let ask = |node| self.router.ask(node, question, deadline);
         let mut answers: FuturesUnordered<_> = members.into_iter().map(ask).collect();
         let mut have_all_answered = true;
         while let Some(answer) = answers.next().await {
             have_all_answered &= answer.is_some();
-            if answer.as_ref().is_some_and(|it| !it.is_empty()) {
-                return answer;
+            if answer.is_some_and(|it| is_enough(&it)) {
+                return false;
             }
         }
-        have_all_answered.then(Bytes::new)
+        have_all_answered
     }
 
     async fn describe(&self, node: NodeId, deadline: Instant) -> Option<NodeReport> {

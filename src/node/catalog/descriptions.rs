@@ -37,14 +37,18 @@ async fn borrow_for<E: ClientEnv>(service: &Service<E>, kind: String, mut known:
         if service.first.view().all_support(VERSIONS_SINCE)
             && let Some(version) = known.take_awaited().or_else(|| unasked.take())
             && known.lacks(version)
-            && let Some(answer) = ask(service, &kind, version).await
+            && let Some(members) = service.members().await
         {
-            if !answer.is_empty()
-                && let Err(reason) = known.load(&answer)
-            {
-                tracing::warn!("ignored another node's answer about the kind {kind:?}: {reason}");
-            }
-            if known.lacks(version) {
+            let question = Question::Types { kind: Digest::of(&kind).into(), version };
+            let load = |answer: &[u8]| {
+                if !answer.is_empty()
+                    && let Err(reason) = known.load(answer)
+                {
+                    tracing::warn!("ignored a node's answer about the kind {kind:?}: {reason}");
+                }
+                !known.lacks(version)
+            };
+            if service.client.ask_until(members, (question, service.deadline(1)), load).await {
                 // This does not last, because the old program may return.
                 known.set_absent(Some(version));
                 service.env.sleep(service.election_timeout).await;
@@ -53,11 +57,6 @@ async fn borrow_for<E: ClientEnv>(service: &Service<E>, kind: String, mut known:
         }
         service.env.sleep(service.election_timeout / 10).await;
     }
-}
-
-async fn ask<E: ClientEnv>(service: &Service<E>, kind: &str, version: u32) -> Option<Bytes> {
-    let question = Question::Types { kind: Digest::of(kind).into(), version };
-    service.client.ask_any(service.members().await?, question, service.deadline(1)).await
 }
 
 /// Returns a description, or an empty answer if this node has none. Returns `None` while a replica may

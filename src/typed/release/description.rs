@@ -254,10 +254,10 @@ impl Descriptions {
     /// Returns true if a new shard that stays at `version` would find no description to borrow.
     pub(crate) fn lacks(&self, version: u32) -> bool {
         version < self.program().version()
-            && self.kind.seen.load().iter().all(|it| it.version < version)
+            && self.kind.seen.load().iter().all(|it| it.version != version)
     }
 
-    /// Encodes the description that another node [lacks](Self::lacks), for it to [load](Self::load).
+    /// Encodes the description of `version`, or else a later one, for another node to [load](Self::load).
     pub(crate) fn lend(&self, version: u32) -> Option<Vec<u8>> {
         let seen = self.kind.seen.load();
         let later = seen.iter().filter(|it| it.version > version).min_by_key(|it| it.version);
@@ -393,14 +393,15 @@ impl TypedSchema for Requests {
         Some(Step { description: Some(Description::clone(&new)), ..Step::default() }.encode())
     }
 
-    fn first_version(&self, lowest: u32) -> Option<u32> {
+    fn first_version(&self, lowest: u32, highest: u32) -> Option<u32> {
         let (all, KindState { awaited, absent, .. }) =
             (&self.descriptions, &*self.descriptions.kind);
-        if all.lacks(lowest) && absent.load(Ordering::Relaxed) != lowest {
-            awaited.store(lowest, Ordering::Relaxed);
+        let first = all.passed(lowest).map_or(lowest, |it| it.version.min(highest).max(lowest));
+        if all.lacks(first) && absent.load(Ordering::Relaxed) != first {
+            awaited.store(first, Ordering::Relaxed);
             return None;
         }
-        Some(all.passed(lowest).map_or(lowest, |it| it.version))
+        Some(first)
     }
 
     fn fingerprint(&self) -> u32 {

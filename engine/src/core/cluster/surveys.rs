@@ -253,8 +253,9 @@ impl<E: Env> Surveys<'_, E> {
         // Without the old program's types, the first command could store what that cannot read.
         let needs_types =
             is_unused && replica.allows_all_markers() && self.shards.borrows_types(replica.id);
+        let offered = members.iter().filter_map(|node| round.reply_of(node)).min().unwrap_or(1);
         let schema = replica.machine().schema();
-        match if needs_types { schema.first_version(harmless) } else { Some(harmless) } {
+        match if needs_types { schema.first_version(harmless, offered) } else { Some(harmless) } {
             None => Decision::Hold,
             Some(first) if first > replica.machine().version_in_effect() => Decision::Start(first),
             Some(_) => Decision::Stay,

@@ -24,9 +24,9 @@ pub trait TypedSchema: Send + Sync {
         None
     }
 
-    /// Returns the version for the first command of a new shard: `lowest`, or a later one that its kind
-    /// has reached. Returns `None` while this node asks the others for the types of that version.
-    fn first_version(&self, lowest: u32) -> Option<u32> {
+    /// Returns the version for the first command of a new shard: `lowest`, or one up to `highest` that its
+    /// kind has reached. Returns `None` while this node asks the others for the types of that version.
+    fn first_version(&self, lowest: u32, _highest: u32) -> Option<u32> {
         Some(lowest)
     }
 
@@ -183,8 +183,8 @@ impl Schema {
         self.typed.as_ref()?.first_step()
     }
 
-    pub(crate) fn first_version(&self, lowest: u32) -> Option<u32> {
-        self.typed.as_ref().map_or(Some(lowest), |typed| typed.first_version(lowest))
+    pub(crate) fn first_version(&self, lowest: u32, highest: u32) -> Option<u32> {
+        self.typed.as_ref().map_or(Some(lowest), |typed| typed.first_version(lowest, highest))
     }
 
     pub(crate) fn fingerprint(&self) -> Option<u32> {
