@@ -25,6 +25,7 @@ mod tests;
 mod trace;
 
 use std::cell::Cell;
+use std::convert::identity;
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -46,7 +47,7 @@ use self::limits::{
 use self::probe::Subject;
 pub(crate) use self::shape::Shape;
 pub(super) use self::stack::NoStack;
-use self::stack::{catch_no_stack, on_state_stack, resume_no_stack, with_stack};
+use self::stack::{catch_no_stack, has_stack, on_state_stack, resume_no_stack, with_stack};
 pub(super) use self::steps::Encoding;
 pub(crate) use self::stored::digest_stored;
 use crate::client::ClientError;
@@ -178,7 +179,7 @@ where
             bytes[0] |= ORDERED;
         }
     }
-    if is_settled { Ok(()) } else { decode_request::<T>(bytes).map(drop) }
+    if is_settled { Ok(()) } else { read_exact_with(bytes, REQUEST_DEPTH_MAX, drop::<T>) }
 }
 
 /// Encodes `request` and passes it to `send`, without an allocation. No code of the application
@@ -209,7 +210,7 @@ fn with_scratch<T>(run: impl FnOnce(&mut Vec<u8>) -> T) -> T {
 
 /// Decodes a command or query. Fails if `T` would lose a part of it.
 pub(crate) fn decode_request<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    read_exact(bytes, REQUEST_DEPTH_MAX)
+    read_exact_with(bytes, REQUEST_DEPTH_MAX, identity)
 }
 
 /// Decodes a command as Coracle 0.2 does, ignoring unknown fields.
@@ -457,29 +458,46 @@ fn split_version(bytes: &[u8]) -> Result<(Dialect, &[u8]), String> {
     }
 }
 
-#[inline]
 fn read_exact<T: Serialize + DeserializeOwned>(
     bytes: &[u8],
     depth_max: usize,
 ) -> Result<T, String> {
-    let (dialect, bytes) = split_version(bytes)?;
-    match read(bytes, dialect, depth_max, loss::check) {
-        Err(reason) => read_grown(bytes, dialect, depth_max, reason),
-        value => value,
-    }
+    read_exact_with(bytes, depth_max, identity)
 }
 
-/// Decodes a value that `T` has refused for this `reason`, if an earlier form of `T` wrote it.
+/// Passes the value to `take`. Most values need one attempt, on the caller's stack. It is apart from
+/// the further ones, because the value would be copied wherever their paths join.
+#[cfg_attr(not(debug_assertions), inline(always))]
+fn read_exact_with<T: Serialize + DeserializeOwned, R>(
+    bytes: &[u8],
+    depth_max: usize,
+    take: impl Fn(T) -> R,
+) -> Result<R, String> {
+    let (dialect, bytes) = split_version(bytes)?;
+    let (mut decoder, mut failure) = (Decoder::new(bytes, dialect, SHALLOW_DEPTH), None);
+    if has_stack(SHALLOW_DEPTH) {
+        match catch_panic(|| attempt(&mut decoder, loss::check).map(&take)) {
+            Ok(result) => return Ok(result),
+            Err(reason) => failure = Some(reason),
+        }
+    }
+    read_exact_again(&mut decoder, depth_max, failure).map(take)
+}
+
+/// Continues after a `failure` of the decoder. Also reads what an earlier form of `T` wrote.
 #[cold]
 #[inline(never)]
-fn read_grown<T: Serialize + DeserializeOwned>(
-    bytes: &[u8],
-    dialect: Dialect,
+fn read_exact_again<T: Serialize + DeserializeOwned>(
+    decoder: &mut Decoder<'_>,
     depth_max: usize,
-    reason: String,
+    failure: Option<Reason>,
 ) -> Result<T, String> {
-    let grown = grow(bytes, dialect, depth_max, &Shape::of::<T>(), Surplus::Refused)?;
-    read(&grown.ok_or(reason)?, dialect, depth_max, loss::check)
+    let (bytes, dialect) = (decoder.input, decoder.dialect);
+    let prepared = failure.map_or(Ok(()), |reason| prepare_retry(decoder, depth_max, reason));
+    prepared.and_then(|()| read_from(decoder, depth_max, loss::check)).or_else(|reason| {
+        let grown = grow(bytes, dialect, depth_max, &Shape::of::<T>(), Surplus::Refused)?;
+        read(&grown.ok_or(reason)?, dialect, depth_max, loss::check)
+    })
 }
 
 fn read_lenient<T: DeserializeOwned>(bytes: &[u8], dialect: Dialect) -> Result<T, String> {
@@ -515,7 +533,7 @@ fn grow_leniently(
     grow(bytes, dialect, STATE_DEPTH_MAX, &shape, Surplus::Ignored)
 }
 
-/// Decodes a value that passes `check`. Most values take one attempt, on the caller's stack.
+/// Decodes a value that passes `check`.
 #[inline]
 fn read<T: DeserializeOwned>(
     bytes: &[u8],
@@ -523,15 +541,34 @@ fn read<T: DeserializeOwned>(
     depth_max: usize,
     check: impl Fn(&T, &Decoder<'_>) -> Result<(), Reason>,
 ) -> Result<T, String> {
-    let mut decoder = Decoder::new(bytes, dialect, SHALLOW_DEPTH);
+    read_from(&mut Decoder::new(bytes, dialect, SHALLOW_DEPTH), depth_max, check)
+}
+
+#[inline]
+fn read_from<T: DeserializeOwned>(
+    decoder: &mut Decoder<'_>,
+    depth_max: usize,
+    check: impl Fn(&T, &Decoder<'_>) -> Result<(), Reason>,
+) -> Result<T, String> {
     loop {
-        let depth = decoder.depth.max;
-        let attempt = || decoder.read().and_then(|value| check(&value, &decoder).map(|()| value));
-        match with_stack(depth, || catch_panic(attempt)) {
+        match with_stack(decoder.depth.max, || catch_panic(|| attempt(decoder, &check))) {
             Ok(value) => return Ok(value),
-            Err(reason) => prepare_retry(&mut decoder, depth_max, reason)?,
+            Err(reason) => prepare_retry(decoder, depth_max, reason)?,
         }
     }
+}
+
+#[cfg_attr(not(debug_assertions), inline(always))]
+fn attempt<T: DeserializeOwned>(
+    decoder: &mut Decoder<'_>,
+    check: impl Fn(&T, &Decoder<'_>) -> Result<(), Reason>,
+) -> Result<T, Reason> {
+    let result = T::deserialize(&mut *decoder);
+    if let Ok(value) = &result {
+        decoder.finish()?;
+        check(value, decoder)?;
+    }
+    result
 }
 
 /// Resets a decoder that has failed, or returns the error if no other attempt can succeed.
@@ -556,7 +593,7 @@ fn prepare_retry(
 }
 
 /// Keeps a panic in an application's `Deserialize` from stopping every replica of the shard.
-#[inline]
+#[cfg_attr(not(debug_assertions), inline(always))]
 fn catch_panic<T>(run: impl FnOnce() -> Result<T, Reason>) -> Result<T, Reason> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         resume_no_stack(panic);

@@ -27,7 +27,7 @@ impl Scratch {
 impl Drop for Scratch {
     #[inline]
     fn drop(&mut self) {
-        let [first, second] = self.buffers();
+        let Some([first, second]) = self.0.as_deref_mut() else { return };
         if first.capacity() + second.capacity() <= ROW_SCRATCH_BYTES_MAX {
             first.clear();
             second.clear();

@@ -238,7 +238,7 @@ impl<'a> Tables<'a> {
     }
 
     /// Writes the key of a row into the empty `out`.
-    #[inline]
+    #[cfg_attr(not(debug_assertions), inline(always))]
     pub(super) fn put_key<K: Key, V: Serialize + DeserializeOwned>(
         &self,
         table: Table<K, V>,
@@ -248,16 +248,24 @@ impl<'a> Tables<'a> {
         self.put_prefix(table, out).inspect(|_| key.encode(out))
     }
 
-    #[inline]
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn put_prefix<K: Key, V: Serialize + DeserializeOwned>(
         &self,
         table: Table<K, V>,
         out: &mut Vec<u8>,
     ) -> Option<&'a OpenTable> {
-        let open =
-            self.open.find(table).or_else(|| self.or_fail(self.open.open(self.rows(), table)))?;
+        let open = self.open.find(table).or_else(|| self.first_use(table))?;
         out.extend_from_slice(&open.prefix);
         Some(open)
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn first_use<K: Key, V: Serialize + DeserializeOwned>(
+        &self,
+        table: Table<K, V>,
+    ) -> Option<&'a OpenTable> {
+        self.or_fail(self.open.open(self.rows(), table))
     }
 
     /// After an error, the result of the command or query is discarded.

@@ -7,21 +7,19 @@
 
 use std::borrow::Cow;
 use std::mem::{replace, take};
-use std::slice;
 
 use ciborium_ll::{Header, simple, tag};
 use serde::de::value::{SeqDeserializer, StrDeserializer};
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, Unexpected, Visitor};
 
-use super::ascii::to_text;
-use super::limits::{COMPARED_VARIANTS_MAX, Depth, Level, UNCHECKED_TYPE_BYTES_MAX};
+use super::ascii::{to_ascii, to_text};
+use super::limits::{Depth, Level, UNCHECKED_TYPE_BYTES_MAX};
 use super::shape::CONTENT;
 use super::stack::descend;
 use super::{PLAIN, Reason, SOME_TAG, TAG_ENUM, TAGGED, TEXT, UNTAGGED};
 
 type Result<T> = std::result::Result<T, Reason>;
 type Name = &'static str;
-type Names = slice::Iter<'static, Name>;
 
 // The major types of CBOR, as the first byte of a header has them.
 const POSITIVE: u8 = 0;
@@ -74,8 +72,6 @@ pub(super) struct Decoder<'de> {
     /// How many more elements the input can hold. Collections reserve memory for the lengths that
     /// the input claims, so their sum must not exceed its size.
     elements_left: usize,
-    /// The fields and aliases of the current struct, after the last one that was read.
-    fields: Names,
     is_skipping: bool,
     /// Whether the type asked for the number of the next tag.
     wants_tag: bool,
@@ -91,7 +87,6 @@ impl<'de> Decoder<'de> {
             seen: Seen::default(),
             rest: input,
             elements_left: input.len(),
-            fields: [].iter(),
             is_skipping: false,
             wants_tag: false,
         }
@@ -101,10 +96,16 @@ impl<'de> Decoder<'de> {
     #[inline]
     pub fn read<T: Deserialize<'de>>(&mut self) -> Result<T> {
         let value = T::deserialize(&mut *self)?;
+        self.finish().map(|()| value)
+    }
+
+    /// Checks that the type has read the whole input, and has not ignored an error.
+    #[inline]
+    pub fn finish(&mut self) -> Result<()> {
         if self.depth.was_exceeded {
             return Err(self.depth.exceeded());
         }
-        if self.rest.is_empty() { Ok(value) } else { Err(Reason::new(SURPLUS)) }
+        if self.rest.is_empty() { Ok(()) } else { Err(Reason::new(SURPLUS)) }
     }
 
     #[inline]
@@ -163,22 +164,13 @@ impl<'de> Decoder<'de> {
         Some(number)
     }
 
-    /// Reads the next item if it is a short string among `names`, which saves checking its UTF-8.
-    /// Also returns the names after it.
-    ///
-    /// The position of a name does not identify a field or variant, since aliases are listed too.
+    /// Reads the next item if it is a short string in ASCII, as most names are.
     #[cfg_attr(not(debug_assertions), inline(always))]
-    fn known_name(&mut self, mut names: Names) -> Option<(Name, Names)> {
+    fn short_name(&mut self) -> Option<&'de str> {
         let (first, rest) = self.rest.split_first()?;
         let len = Some(usize::from(*first).wrapping_sub(STRING.into())).filter(|len| *len < 24)?;
         let (text, rest) = rest.split_at_checked(len)?;
-        loop {
-            let name = *names.next()?;
-            if name.len() == len && is_same_name(name.as_bytes(), text) {
-                self.rest = rest;
-                return Some((name, names));
-            }
-        }
+        to_ascii(text).inspect(|_| self.rest = rest)
     }
 
     fn any_header(&mut self) -> Result<Header> {
@@ -328,12 +320,14 @@ impl<'de> Decoder<'de> {
         Ok(true)
     }
 
-    /// Reads the start of a variant if it is one of `variants`.
+    /// Reads the start of a variant if it has a short name, which the type cannot lose.
     #[cfg_attr(not(debug_assertions), inline(always))]
-    fn known_variant(&mut self, variants: &'static [Name]) -> Option<(Name, Content)> {
+    fn known_variant(&mut self, variants: &'static [Name]) -> Option<(&'de str, Content)> {
         let start = self.rest;
         let content = if self.skip(MAP | 1) { Content::Value } else { Content::Absent };
-        let Some((name, _)) = self.known_name(variants.iter()) else {
+        // Only a unit variant can be `#[serde(other)]`, which accepts any name.
+        let is_known = |name: &&str| content == Content::Value || variants.contains(name);
+        let Some(name) = self.short_name().filter(is_known) else {
             self.rest = start;
             return None;
         };
@@ -360,15 +354,6 @@ impl<'de> Decoder<'de> {
         // `#[serde(other)]` accepts any name for a variant without content.
         self.seen.possible_loss |= content == Content::Absent && !variants.contains(&&*variant);
         Ok((variant, content))
-    }
-
-    /// Calls `read` for a struct that has these fields.
-    #[cfg_attr(not(debug_assertions), inline(always))]
-    fn with_fields<T>(&mut self, fields: &'static [Name], read: impl FnOnce(&mut Self) -> T) -> T {
-        let outer = replace(&mut self.fields, fields.iter());
-        let result = read(self);
-        self.fields = outer;
-        result
     }
 
     fn tagged_item(&mut self) -> Result<Header> {
@@ -486,22 +471,6 @@ fn split_number(size: u8, rest: &[u8]) -> Option<(u64, &[u8])> {
     }
 }
 
-/// Compares two names of the same length, which is at most 32, without a call.
-#[cfg_attr(not(debug_assertions), inline(always))]
-fn is_same_name(a: &[u8], b: &[u8]) -> bool {
-    #[cfg_attr(not(debug_assertions), inline(always))]
-    fn have_same_ends<const N: usize>(a: &[u8], b: &[u8]) -> bool {
-        a.first_chunk::<N>() == b.first_chunk() && a.last_chunk::<N>() == b.last_chunk()
-    }
-    if a.len() > 8 {
-        if a.len() > 16 { have_same_ends::<16>(a, b) } else { have_same_ends::<8>(a, b) }
-    } else if a.len() >= 4 {
-        have_same_ends::<4>(a, b)
-    } else {
-        have_same_ends::<1>(a, b) && a.get(1) == b.get(1)
-    }
-}
-
 fn invalid(offset: usize) -> Reason {
     Reason::new(format_args!("its CBOR is invalid at byte {offset}"))
 }
@@ -583,11 +552,10 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 
     #[cfg_attr(not(debug_assertions), inline(always))]
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let Some((name, later)) = self.known_name(self.fields.clone()) else {
-            return self.any_identifier(visitor);
-        };
-        self.fields = later;
-        visitor.visit_str(name)
+        match self.short_name() {
+            Some(name) => visitor.visit_str(name),
+            None => self.any_identifier(visitor),
+        }
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -691,10 +659,10 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         _: Name,
-        fields: &'static [Name],
+        _: &'static [Name],
         visitor: V,
     ) -> Result<V::Value> {
-        self.with_fields(fields, |decoder| decoder.deserialize_map(visitor))
+        self.deserialize_map(visitor)
     }
 
     #[inline]
@@ -705,7 +673,6 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         visitor: V,
     ) -> Result<V::Value> {
         if name != TAG_ENUM
-            && variants.len() <= COMPARED_VARIANTS_MAX
             && let Some((variant, content)) = self.known_variant(variants)
         {
             return self.variant(variant, content, visitor);
@@ -846,8 +813,7 @@ impl<'de> de::VariantAccess<'de> for Variant<'_, 'de> {
     ) -> Result<V::Value> {
         let decoder = self.value()?;
         if let Some(len) = decoder.number(MAP) {
-            return decoder
-                .with_fields(fields, |it| it.items(Some(len), |items| visitor.visit_map(items)));
+            return decoder.items(Some(len), |items| visitor.visit_map(items));
         }
         match decoder.header()? {
             // The aliases say where the elements belong, whatever the order of the fields.

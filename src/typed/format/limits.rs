@@ -28,9 +28,6 @@ pub(super) const PROBES_MAX: usize = 64;
 /// Maximum number of fields that are considered as the new name of a renamed field.
 pub(super) const RENAMES_MAX: usize = 32;
 
-/// Maximum number of variants that a name is compared with in order to skip its check for UTF-8.
-pub(super) const COMPARED_VARIANTS_MAX: usize = 32;
-
 /// How many options and newtypes may be nested for each level of a depth limit.
 const WRAPPERS_PER_LEVEL: usize = 4;
 
