@@ -16,7 +16,7 @@ mod undo;
 
 use slab::Slab;
 
-use self::node::{Body, NO_NODE, SLOTS, TreeNode};
+use self::node::{Body, NO_NODE, SLOTS, TreeNode, compare};
 use self::nodes::Nodes;
 use self::shortcuts::Shortcuts;
 pub(crate) use self::undo::{Undo, UndoMark};
@@ -168,12 +168,12 @@ impl RowMap {
         Some(self.next_back(&mut self.cursor(&[], None))?.0)
     }
 
-    #[inline]
+    #[inline(always)]
     fn node(&self, id: u32) -> &TreeNode {
         &self.nodes[id]
     }
 
-    #[inline]
+    #[inline(always)]
     fn value(&self, Place { leaf, slot }: Place) -> Value<'_> {
         match self.node(leaf).body(slot) {
             Body::Value(value) => Some(value),
@@ -186,8 +186,8 @@ impl RowMap {
     fn find(&self, root: u32, key: &[u8]) -> Result<Place, Place> {
         if let Some(&GrowingLeaf { leaf, ref end }) = self.growing.as_ref()
             && let slot = self.node(leaf).len()
-            && self.node(leaf).key(slot - 1) < key
-            && end.as_deref().is_none_or(|end| key < end)
+            && compare(self.node(leaf).key(slot - 1), key).is_lt()
+            && end.as_deref().is_none_or(|end| compare(key, end).is_lt())
         {
             return Err(Place { leaf, slot });
         }
@@ -195,7 +195,7 @@ impl RowMap {
         if let Some(place) = shortcut.get()
             && let Some(leaf) = self.nodes.get(place.leaf).filter(|node| node.is_leaf)
         {
-            if place.slot < leaf.len() && leaf.key(place.slot) == key {
+            if leaf.has_at(place.slot, key) {
                 return Ok(place);
             }
             match leaf.search(key) {
@@ -253,6 +253,7 @@ impl RowMap {
         parent
     }
 
+    #[inline]
     fn replace_at(&mut self, place: Place, key: &[u8], value: Value<'_>) {
         match (self.large_value_at(place), value) {
             (Some(id), Some(value)) if self.large_values[id].len() == value.len() => {
@@ -375,7 +376,7 @@ impl RowMap {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn large_value_at(&self, Place { leaf, slot }: Place) -> Option<usize> {
         // Most maps have none, and need not look at the record.
         if self.large_values.is_empty() {

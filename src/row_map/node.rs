@@ -20,11 +20,17 @@ pub(super) const NO_NODE: u32 = u32::MAX;
 
 const HEADER_BYTES: usize = 4;
 
+/// The size of a line of the processor's cache.
+const LINE_BYTES: usize = 64;
+
 /// The smallest buffer, which has room for a few short rows.
 const BUFFER_BYTES_MIN: usize = 256;
 
 /// Most records that a search loads at once, instead of one after another.
 const LOADED_RECORDS_MAX: usize = 16;
+
+/// Longest key for which a loop over words is faster than the C library.
+const INLINE_COMPARISON_BYTES_MAX: usize = 32;
 
 // Any other tag is the length of the body.
 const DELETED: u16 = u16::MAX;
@@ -138,6 +144,16 @@ impl TreeNode {
     #[inline]
     pub fn key(&self, slot: usize) -> &[u8] {
         &self.records[self.layout(slot).0]
+    }
+
+    /// Returns true if `slot` has `key`. Starts to load the second line of its record too.
+    #[inline]
+    pub fn has_at(&self, slot: usize, key: &[u8]) -> bool {
+        slot < self.len() && {
+            let rest = self.records.get(self.offset(slot) + LINE_BYTES..).unwrap_or_default();
+            prefetch::all(&rest[..rest.len().min(1)]);
+            compare(self.key(slot), key).is_eq()
+        }
     }
 
     #[inline]
@@ -366,8 +382,22 @@ fn head(rest: &[u8]) -> u32 {
     })
 }
 
+/// Like `cmp`, without a call for short keys.
 #[inline]
-fn compare(first: &[u8], second: &[u8]) -> Ordering {
-    // The C library is slow for an empty slice that points to no memory.
-    if second.is_empty() { first.len().cmp(&0) } else { first.cmp(second) }
+pub(super) fn compare(first: &[u8], second: &[u8]) -> Ordering {
+    let shared = first.len().min(second.len());
+    if shared > INLINE_COMPARISON_BYTES_MAX {
+        return first.cmp(second);
+    }
+    let (left, right) = (&first[..shared], &second[..shared]);
+    if let Some((left_end, right_end)) = left.last_chunk().zip(right.last_chunk()) {
+        for (left, right) in left.as_chunks().0.iter().zip(right.as_chunks().0) {
+            if left != right {
+                return u64::from_be_bytes(*left).cmp(&u64::from_be_bytes(*right));
+            }
+        }
+        let end = |bytes: &[u8; 8], key: &[u8]| (u64::from_be_bytes(*bytes), key.len());
+        return end(left_end, first).cmp(&end(right_end, second));
+    }
+    first.iter().cmp(second)
 }
