@@ -21,6 +21,7 @@ use std::{iter, mem, thread};
 
 use lsm_tree::Slice;
 
+use super::flushed::Flushed;
 use super::keys::Order;
 use super::limits::{SCAN_POLL_INTERVAL, SCAN_WAIT_MAX, WRITE_OVERHEAD_BYTES};
 use super::values::Owner;
@@ -43,7 +44,7 @@ pub(super) struct Generations {
     sealed: Option<WriteBuffer>,
     /// The same writes after the flush, if they were read. They keep the rows that change often in
     /// memory, until the next sealed generation needs their room.
-    pub flushed: Option<Arc<Writes>>,
+    pub flushed: Option<Flushed>,
 }
 
 impl Generations {
@@ -51,8 +52,9 @@ impl Generations {
     #[inline]
     pub fn get(&mut self, key: &[u8]) -> Option<Value<'_>> {
         let newest = self.active.as_mut().and_then(|buffer| buffer.sorted().get(key));
-        newest.or_else(|| {
-            self.sealed.as_mut().map(WriteBuffer::sorted).or(self.flushed.as_ref())?.get(key)
+        newest.or_else(|| match &mut self.sealed {
+            Some(sealed) => sealed.sorted().get(key),
+            None => self.flushed.as_ref()?.get(key),
         })
     }
 
@@ -152,10 +154,14 @@ impl Buffers {
 
     /// Records that the tree has the sealed writes. Returns the memory that they still take.
     pub fn release(&self) -> usize {
+        let flushed = self.sealed().into_sorted().map(Flushed::new);
+        let mut locked = self.lock();
+        let sealed = locked.sealed.take();
+        locked.flushed = flushed;
+        let bytes = locked.flushed.as_ref().map_or(0, Flushed::memory_bytes);
         // Any other memory is freed after the lock.
-        let (_writes, mut locked) = (self.sealed(), self.lock());
-        locked.flushed = locked.sealed.take().and_then(WriteBuffer::into_sorted);
-        locked.flushed.as_ref().map_or(0, |writes| writes.memory_bytes())
+        drop((locked, sealed));
+        bytes
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Generations> {

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use lsm_tree::config::{
     BlockSizePolicy, BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry,
-    PinningPolicy,
+    PinningPolicy, RestartIntervalPolicy,
 };
 use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER};
 use lsm_tree::{
@@ -22,7 +22,7 @@ use super::error::StorageError;
 use super::gate::{Gate, Merge};
 use super::limits::{
     BLOCK_BYTES, DESCRIPTORS, FILTER_BITS, POLL_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_ONE_IN,
-    TREE_DESCRIPTORS_MIN, WAIT_MAX,
+    RESTART_ITEMS, TREE_DESCRIPTORS_MIN, WAIT_MAX,
 };
 use super::options::Options;
 use super::write_back::WriteBack;
@@ -105,6 +105,7 @@ pub(super) fn open(
     let tree = Config::new(path, seqno.clone(), SequenceNumberCounter::default())
         .use_cache(Arc::new(Cache::with_capacity_bytes(options.block_cache_bytes())))
         .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
+        .data_block_restart_interval_policy(RestartIntervalPolicy::all(RESTART_ITEMS))
         // The default depends on the features of `lsm-tree`.
         .data_block_compression_policy(CompressionPolicy::all(CompressionType::None))
         .filter_policy(FilterPolicy::new(filters))

@@ -44,6 +44,9 @@ pub(super) const CACHED_PAIR_OVERHEAD_BYTES: usize = 160;
 /// cache.
 pub(super) const BLOCK_BYTES: u32 = 8 << 10;
 
+/// Number of items in a block that share the prefix of their keys. A get steps over half of them.
+pub(super) const RESTART_ITEMS: u8 = 8;
+
 /// Size of the keys that share an allocation during a flush. The index keeps one for each block.
 pub(super) const SHARED_KEY_BYTES: usize = 512;
 
@@ -58,8 +61,11 @@ pub(super) const HITS_WITHOUT_FILTER: u32 = 64;
 /// Largest top level of an index that gets read through the cache. With long keys, it may not fit there.
 pub(super) const TOP_INDEX_BYTES_MAX: u32 = 16 << 10;
 
-/// Most blocks of which a tree remembers that they were read once. Each takes four bytes.
-pub(super) const SEEN_BLOCKS_MAX: u64 = 1 << 20;
+/// Most items of which a cache remembers that they were read once. Each takes four bytes.
+pub(super) const SEEN_ITEMS_MAX: u64 = 1 << 20;
+
+/// Size of the filter of a flushed buffer, as a part of its memory. A short row gets about seven bits.
+pub(super) const FLUSHED_FILTER_ONE_IN: usize = 128;
 
 /// While all rows are cached, those of one in this many commands are prefetched, to notice a change.
 pub(super) const PREFETCH_SAMPLE_ONE_IN: u32 = 128;

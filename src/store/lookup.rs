@@ -19,8 +19,9 @@ use lsm_tree::{
     SeqNo, Slice, Table, TreeId,
 };
 
-use super::limits::{BLOCK_BYTES, HITS_WITHOUT_FILTER, SEEN_BLOCKS_MAX, TOP_INDEX_BYTES_MAX};
+use super::limits::{BLOCK_BYTES, HITS_WITHOUT_FILTER, TOP_INDEX_BYTES_MAX};
 use super::reads::Recent;
+use super::seen::Seen;
 use super::tables::{LAST_LEVEL, Tables};
 
 /// Shares the cache and the open files of its tree. Threads may lose each other's updates, which
@@ -28,8 +29,8 @@ use super::tables::{LAST_LEVEL, Tables};
 pub(super) struct Lookup {
     tree: TreeId,
     files: Option<Arc<DescriptorTable>>,
-    /// The hashes of the latest blocks of items that were read, about as many as the cache holds.
-    seen: Box<[AtomicU32]>,
+    /// The blocks of items.
+    seen: Seen,
     /// The number of consecutive keys that the last level has had, up to [`HITS_WITHOUT_FILTER`].
     hits: AtomicU32,
     device_read: Recent,
@@ -42,7 +43,7 @@ impl Lookup {
         Self {
             tree: tree.id(),
             files: config.descriptor_table.clone(),
-            seen: (0..=blocks.min(SEEN_BLOCKS_MAX)).map(|_| AtomicU32::new(0)).collect(),
+            seen: Seen::new(blocks),
             hits: AtomicU32::new(0),
             device_read: Recent::new(),
         }
@@ -123,17 +124,12 @@ impl Lookup {
         if block.header.block_type != kind {
             return Err(lsm_tree::Error::InvalidTag(("BlockType", block.header.block_type.into())));
         }
-        if kind != BlockType::Data || self.is_repeated(&block) {
+        if kind != BlockType::Data
+            || self.seen.is_repeated(block.header.checksum.into_u128() as u64)
+        {
             table.cache.insert_block(id, at.offset(), block.clone());
         }
         Ok(block)
-    }
-
-    /// Notes that `block` was read, and returns true if it has been before.
-    fn is_repeated(&self, block: &Block) -> bool {
-        let checksum = block.header.checksum.into_u128();
-        let (slot, hash) = ((checksum >> 64) as usize % self.seen.len(), checksum as u32);
-        self.seen[slot].swap(hash, Relaxed) == hash
     }
 
     /// `lsm-tree` closes the file when it removes the table.

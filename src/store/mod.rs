@@ -78,6 +78,7 @@ mod error;
 mod expiry;
 mod features;
 mod files;
+mod flushed;
 #[cfg(test)]
 mod format_tests;
 #[cfg(feature = "internals")]
@@ -107,6 +108,7 @@ mod rules;
 #[cfg(feature = "internals")]
 pub(crate) mod salvage;
 mod scan;
+mod seen;
 mod shard;
 #[cfg(feature = "internals")]
 mod stand_in;

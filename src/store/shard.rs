@@ -43,7 +43,9 @@ impl ShardKeys {
         // The end of a generation must not wait for the disk.
         drop(buffers);
         let stored = with_in_tree(self.id, key, |key| self.database.get(key))?;
-        stored.as_ref().inspect(|value| values.add(&mut self.buffers.lock().cached, key, value));
+        if let Some(value) = stored.as_ref().filter(|value| values.admits(key, value)) {
+            values.add(&mut self.buffers.lock().cached, key, value);
+        }
         Ok(stored.as_deref().map(take))
     }
 

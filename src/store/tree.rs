@@ -16,7 +16,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 use std::{io, mem, thread};
 
-use arc_swap::{ArcSwap, Guard};
+use arc_swap::ArcSwap;
 use coracle_engine::durable::FeedSync;
 use lsm_tree::{
     AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, Slice, Table, ValueType,
@@ -292,13 +292,6 @@ impl Tree {
         self.tables.load_full()
     }
 
-    /// Returns the tables for a read that has this `cost` for each run.
-    fn read(&self, cost: u64) -> Guard<Arc<Tables>> {
-        let tables = self.tables.load();
-        self.reads.note(cost, tables.level_0_runs());
-        tables
-    }
-
     pub fn plan(&self, state: &State) -> Plan {
         let tables = self.tables.load();
         Plan {
@@ -320,11 +313,13 @@ impl Tree {
 
     /// Returns the value of a key as of the last flush.
     pub fn get(&self, key: &[u8]) -> Result<Option<Slice>, StorageError> {
+        let tables = self.tables.load();
         // No compaction would speed up the read of a key that is beyond all tables.
-        if self.tables.load().around(key).next().is_none() {
+        if tables.around(key).next().is_none() {
             return Ok(None);
         }
-        self.lookup.get(&self.read(LOOKUP_COST_BYTES), key).map_err(|error| self.read_error(error))
+        self.reads.note(LOOKUP_COST_BYTES, tables.level_0_runs());
+        self.lookup.get(&tables, key).map_err(|error| self.read_error(error))
     }
 
     /// Returns the items in `range` as of the last flush.
@@ -332,7 +327,9 @@ impl Tree {
         &self,
         range: Range<Slice>,
     ) -> impl DoubleEndedIterator<Item = Result<Item, StorageError>> {
-        self.read(SEEK_COST_BYTES).items(&range).map(|item| {
+        let tables = self.tables.load();
+        self.reads.note(SEEK_COST_BYTES, tables.level_0_runs());
+        tables.items(&range).map(|item| {
             let InternalValue { key, value } = item.map_err(|error| self.read_error(error))?;
             let value = (!key.is_tombstone()).then_some(value);
             Ok((key.user_key, value))

@@ -8,12 +8,14 @@ fn get(shard: &ShardKeys, number: u32) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn a_cached_value_outlives_a_compaction() {
+fn a_value_that_is_read_twice_outlives_a_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let shard = shard_without_threads(dir.path());
     set(&shard, 0..2, Some(b"value"));
     store(&shard);
-    get(&shard, 0);
+    for number in [0, 0, 1] {
+        get(&shard, number);
+    }
     shard.database.lsm.major_compact(u64::MAX, u64::MAX).unwrap();
     shard.database.note_tables();
     shard.database.tables().iter().for_each(|table| fs::write(&*table.path, "").unwrap());
@@ -34,7 +36,7 @@ fn a_cached_value_is_never_stale_or_from_another_shard() {
         // Only the second flush takes the value out of the buffers.
         for _ in 0..2 {
             store(&first);
-            assert_eq!(get(&first, 0).as_deref(), value);
+            assert_eq!([get(&first, 0).as_deref(), get(&first, 0).as_deref()], [value; 2]);
         }
         assert_eq!(get(&second, 0).unwrap(), b"other");
     }
