@@ -484,6 +484,9 @@ pub(crate) const STEP_BYTES: usize = 1 << 20;
 /// Most rows from which a switch fills tables itself, which saves a small shard several entries.
 pub(crate) const SWITCH_ROWS_MAX: usize = 256;
 
+/// Largest size of the rows that a switch reads to repeat a fill that has failed only on this replica.
+pub(crate) const REFILL_BYTES_MAX: usize = 32 << 20;
+
 /// Number of new keys among which a rehearsal looks for duplicates, in 9 MiB. Filling finds the others.
 pub(crate) const REHEARSED_KEYS_MAX: usize = 900_000;
 

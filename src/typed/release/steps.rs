@@ -16,7 +16,9 @@ use super::layout::{
 };
 use super::open::{Copied, OpenTable, OpenTables};
 use super::program::Change;
-use crate::limits::{ROW_OVERHEAD_BYTES, STEP_BYTES, STEP_ROWS_MAX, STEP_ROWS_MIN};
+use crate::limits::{
+    REFILL_BYTES_MAX, ROW_OVERHEAD_BYTES, STEP_BYTES, STEP_ROWS_MAX, STEP_ROWS_MIN,
+};
 use crate::typed::format;
 use crate::typed::rows::{Order, Rows};
 use crate::versions;
@@ -256,13 +258,19 @@ impl OpenTables {
         }
         self.stop_filling(rows);
         let changes = program.between(version, target);
-        let fills = program.changes[changes.clone()].iter().filter(|it| it.is_fill());
+        let fills = program.changes[changes].iter().filter(|it| it.is_fill());
         let homes = Vec::from_iter(fills.map(|it| (it.id.clone(), self.layout_mut().new_home())));
         if homes.is_empty() {
             return;
         }
-        let layout = self.layout_mut();
-        layout.filling = Some(Filling { target, homes: homes.into_iter().collect() });
+        self.layout_mut().filling = Some(Filling { target, homes: homes.into_iter().collect() });
+        self.add_fills(rows, target);
+    }
+
+    /// Starts a task for each table from which the versions up to `target` fill others.
+    fn add_fills(&mut self, rows: &dyn Rows, target: u32) {
+        let (program, version) = (Arc::clone(self.descriptions.program()), versions::in_effect());
+        let (changes, layout) = (program.between(version, target), self.layout_mut());
         let mut sources =
             Vec::from_iter(program.tables_at(version).into_iter().flatten().map(|it| &it.id));
         sources.retain(|id| program.path(id, changes.clone()).any(|(_, it)| it.is_fill()));
@@ -285,7 +293,7 @@ impl OpenTables {
 /// The switch.
 impl OpenTables {
     /// Completes the tables that `version` fills. That is left to do only behind a wrapper that keeps
-    /// the engine's steps from the machine.
+    /// the engine's steps from the machine, or if a fill has failed here but not on the leader.
     pub(crate) fn finish_filling(
         &mut self,
         rows: &mut dyn Rows,
@@ -294,11 +302,39 @@ impl OpenTables {
         versions::with_version(version.saturating_sub(1), || {
             if self.layout().filling.is_none() {
                 self.start_filling(rows, version);
+            } else if self.has_failed_fill(rows) {
+                self.restart_filling(rows)?;
             }
             let whole = |it: &Task| Piece { kind: it.kind, home: it.home.clone(), until: None };
             let pieces = Vec::from_iter(self.layout().fills().map(whole));
             self.work(rows, &pieces)
         })
+    }
+
+    /// Empties the hidden tables, and starts their fills again. The build that has failed them may have
+    /// been corrected since.
+    fn restart_filling(&mut self, rows: &mut dyn Rows) -> Result<(), String> {
+        let Some(Filling { target, homes }) = self.layout().filling.clone() else { return Ok(()) };
+        homes.values().for_each(|home| self.layout_mut().discard(rows, home));
+        self.add_fills(rows, target);
+        let is_hidden = |home: &TableId| homes.values().any(|it| it == home);
+        let mut bytes = 0;
+        for task in &self.layout().tasks {
+            let mut scan = rows.scan(&task.start, &task.end, Order::Ascending);
+            let counts = task.kind == TaskKind::Fill || is_hidden(&task.home);
+            while counts && let Some((key, value)) = scan.next() {
+                bytes += key.len() + value.len() + ROW_OVERHEAD_BYTES;
+                if bytes > REFILL_BYTES_MAX {
+                    return Err(format!(
+                        "{FILL_HAS_FAILED}, which is too large to fill again at once: correct the \
+                         program, and then replace this replica"
+                    ));
+                }
+            }
+        }
+        rows.set(FAILED_FILL_KEY, None);
+        let whole = |home| Piece { kind: TaskKind::Delete, home, until: None };
+        self.work(rows, &Vec::from_iter(homes.into_values().map(whole)))
     }
 
     /// Makes the changes of `version`, which has just taken effect, and calls `migrate`.

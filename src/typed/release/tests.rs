@@ -35,9 +35,9 @@ type Balances = BTreeMap<u16, u32>;
 
 /// Version 2 converts the balances and adds an index. Version 3 changes both again.
 #[derive(Default, Serialize, Deserialize)]
-struct Bank<const V: u32> {}
+struct Bank<const V: u32, const BAD: u32 = POISON> {}
 
-impl<const V: u32> Machine for Bank<V> {
+impl<const V: u32, const BAD: u32> Machine for Bank<V, BAD> {
     const VERSION: u32 = V;
     const TABLES: TableList = match V {
         1 => tables![EUROS],
@@ -54,7 +54,9 @@ impl<const V: u32> Machine for Bank<V> {
         if V >= 2 {
             changes
                 .version(2)
-                .convert(EUROS, CENTS, |it| u64::from(it.checked_add(1).expect("poison") - 1) * 100)
+                .convert(EUROS, CENTS, |it| {
+                    if it == BAD { panic!("poison") } else { u64::from(it) * 100 }
+                })
                 .fill(BY_EUROS, CENTS, |id, cents| [((cents / 100) as u32, id)]);
         }
         if V >= 3 {
@@ -279,6 +281,26 @@ fn a_duplicate_key_while_filling_keeps_the_version_until_it_is_gone() {
         assert_eq!(replica.version, 2);
         replica.check();
     }
+}
+
+#[test]
+fn a_follower_whose_build_has_failed_a_fill_makes_the_switch_once_it_is_corrected() {
+    let [mut leader, mut follower] = [400; 2].map(Replica::with_rows);
+    leader.restart_as::<Bank<2>>().unwrap();
+    follower.restart_as::<Bank<2, 2000>>().unwrap();
+    let mut step = leader.try_for(2);
+    while follower.take(&step) {
+        step = leader.ask(Request::NextStep);
+        leader.take(&step);
+    }
+    // The follower keeps the old row of the index, and lacks the new one.
+    leader.write((5, Some(2000), true));
+    follower.write((5, Some(2000), true));
+    follower.restart_as::<Bank<2>>().unwrap();
+    assert_ne!(follower.machine.digest(), leader.machine.digest());
+    assert!(follower.take(&leader.try_for(2)));
+    follower.machine.migrate(2);
+    assert_eq!(follower.machine.digest(), leader.machine.digest());
 }
 
 #[test]
