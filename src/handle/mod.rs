@@ -36,6 +36,8 @@ use crate::{Consistency, ShardId};
 ///
 /// While an earlier [version](crate::versions) of a machine is in effect, commands and queries are
 /// sent in the form of that version if nothing is lost, as when their new fields have default values.
+/// A new handle asks the shard for that form. If the shard is down then, it may reject such a request
+/// until it has answered.
 pub struct Shard<K> {
     pub(crate) client: Client,
     id: ShardId,
@@ -133,6 +135,13 @@ impl<K: Protocol> Shard<K> {
         let rollout = (K::REQUEST_VERSION > 1 && client.check(id).is_ok())
             .then(|| client.kinds.shared::<K, _>(id, || Rollout::new(id, K::REQUEST_VERSION)));
         Self { client, id, consistency: Consistency::Linearizable, rollout, kind: PhantomData }
+    }
+
+    /// Returns false if the shard has yet to say which form its requests must have.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn knows_form(&self) -> bool {
+        self.rollout.as_ref().is_none_or(|it| it.is_known())
     }
 
     /// Returns a handle unless `K` does not fit the shard, which might take its writes for others.

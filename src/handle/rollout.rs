@@ -25,7 +25,7 @@ pub(super) struct Rollout {
     shard: ShardId,
     /// The version of the client's program.
     version: u32,
-    /// Is 0 until a node has answered.
+    /// Is 0 until the leader has answered, or a replica has shown that the rollout is over.
     in_effect: AtomicU32,
     state: Mutex<State>,
 }
@@ -53,9 +53,13 @@ impl Rollout {
         self.in_effect.load(Ordering::Acquire) >= version
     }
 
+    pub(super) fn is_known(&self) -> bool {
+        self.has_reached(1)
+    }
+
     /// Waits briefly for the shapes, unless a node has answered before.
     pub(super) async fn learn(&self, client: &Client) {
-        if self.has_reached(1) {
+        if self.is_known() || self.state().shapes != <[Shape; 2]>::default() {
             return;
         }
         // Any replica can tell that the rollout is over, but one that lags may lack the shapes.
@@ -63,7 +67,7 @@ impl Rollout {
             if !self.has_reached(self.version)
                 && let Ok(reply) = self.ask(client, consistency).await
             {
-                self.note(&mut self.state(), &reply);
+                self.note(&mut self.state(), &reply, consistency);
             }
         }
     }
@@ -89,7 +93,7 @@ impl Rollout {
         if let Some(answer) = state.answer.as_mut().and_then(|it| it.now_or_never()) {
             state.answer = None;
             if let Ok(reply) = answer {
-                self.note(&mut state, &reply);
+                self.note(&mut state, &reply, Consistency::Linearizable);
             }
         }
         let is_due = state.asked_at.is_none_or(|it| now >= it + CLIENT_SHAPES_INTERVAL);
@@ -105,13 +109,15 @@ impl Rollout {
         client.query(self.shard, format::SHAPES_QUERY, consistency)
     }
 
-    fn note(&self, state: &mut State, reply: &[u8]) {
+    fn note(&self, state: &mut State, reply: &[u8], consistency: Consistency) {
         // Coracle 0.3 cannot decode the query.
         let (version, command, query) = format::decode_shapes(reply).unwrap_or_default();
         if version >= self.in_effect.load(Ordering::Acquire) {
             state.shapes =
                 if version < self.version { [command, query] } else { Default::default() };
-            self.in_effect.store(version.max(1), Ordering::Release);
+            if consistency == Consistency::Linearizable || version >= self.version {
+                self.in_effect.store(version.max(1), Ordering::Release);
+            }
         }
     }
 

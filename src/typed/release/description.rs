@@ -353,11 +353,10 @@ impl Descriptions {
 
     /// Answers a client that wants to fit its requests.
     pub(crate) fn put_shapes(&self, reply: &mut BytesMut) {
-        let (version, unknown) = (versions::in_effect(), Shape::default());
-        match self.exactly(version) {
-            Some(it) => format::put_shapes(version, &it.command, &it.query, reply),
-            None => format::put_shapes(version, &unknown, &unknown, reply),
-        }
+        let (version, own) = (versions::in_effect(), &self.program().description);
+        // The client's program may be newer still.
+        let known = self.exactly(version).unwrap_or_else(|| own.clone());
+        format::put_shapes(version, &known.command, &known.query, reply);
     }
 }
 

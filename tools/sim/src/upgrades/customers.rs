@@ -242,13 +242,13 @@ impl Branch {
             self.sent.borrow_mut().insert(id, (order.clone(), note.marks()));
             shard.write(&Command { id, order, note })
         };
-        let has_new_field = note.marks()[1..] != [0, 0];
+        let (has_new_field, knows_form) = (note.marks()[1..] != [0, 0], shard.knows_form());
         match self.writes.make(write).await {
             Err(Error::Refused(_)) if mode == Mode::Refused => user.world.count("upgrades.undone"),
             Err(Error::NotApplied(ClientError::Rejected(_))) if has_new_field => {
                 user.world.count("upgrades.new_field_refused");
             }
-            Err(Error::NotApplied(ClientError::Rejected(reason))) => {
+            Err(Error::NotApplied(ClientError::Rejected(reason))) if knows_form => {
                 return Err(Stop::Violation(format!(
                     "an order of version 1 is rejected: {reason}"
                 )));
