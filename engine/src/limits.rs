@@ -178,8 +178,8 @@ pub(crate) const STEPS_PER_SNAPSHOT: u32 = 4096;
 pub(crate) const LAST_STEPS_PER_SNAPSHOT: u32 = 16;
 
 /// How long a core reuses its report for the upgrade barrier, for each replica. A rollout that is
-/// stuck for days then costs about a hundredth of its time.
-pub(crate) const STAGES_TIME_PER_REPLICA: Duration = Duration::from_micros(30);
+/// stuck for days then costs a few hundredths of its time.
+pub(crate) const STAGES_TIME_PER_REPLICA: Duration = Duration::from_micros(100);
 
 /// Maximum number of polls of the upgrade barrier that a core answers at once.
 pub(crate) const BARRIER_POLLS_MAX: usize = 256;

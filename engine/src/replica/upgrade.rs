@@ -199,7 +199,8 @@ impl Replica {
         self.upgrade.as_ref()?.failure.as_ref().map(|(reason, _)| &**reason)
     }
 
-    /// Asks for another trial, if the shard has changed since it passed.
+    /// Asks for another trial, if the shard has changed since it passed. A follower repeats it too,
+    /// because its build may differ from the leader's.
     pub(crate) fn repeat_trial(&mut self) {
         if let Some(upgrade) = &mut self.upgrade
             && matches!(upgrade.rehearsal, Rehearsal::Passed { at } if at != self.applied)

@@ -94,6 +94,8 @@ struct Round {
     /// When to ask again.
     due: Duration,
     replies: SmallVec<[(NodeId, u32); 3]>,
+    /// A member that was still rehearsing when it replied.
+    rehearsing: Option<NodeId>,
 }
 
 impl Round {
@@ -124,6 +126,7 @@ impl<E: Env> Surveys<'_, E> {
             wait: old.and_then(|it| it.wait),
             patient_until: old.and_then(|it| it.patient_until),
             awaits_barrier: false,
+            rehearsing: None,
             ends: self.now + config.election_timeout,
             due: self.now,
             replies: [(config.id, replica.machine().supported_version())].into_iter().collect(),
@@ -156,6 +159,9 @@ impl<E: Env> Surveys<'_, E> {
             && round.reply_of(from).is_none()
         {
             round.replies.push((from, note.version));
+            if matches!(note.topic, Topic::RehearsingReply { .. }) {
+                round.rehearsing = Some(from);
+            }
             self.decide(slot);
         }
     }
@@ -216,7 +222,10 @@ impl<E: Env> Surveys<'_, E> {
             !it.is_rollout && (replica.is_new() || !matches!(it.wait, Some(UpgradeWait::Silent(_))))
         };
         let is_open = is_final || verdict.is_some_and(|it| it.is_open || is_unused && is_alone(it));
-        let is_supported = lowest == newest && (is_unused || replica.allows_all_markers());
+        // The barrier vouches for the members' rehearsals only until the version is final.
+        let rehearsing = round.rehearsing.filter(|_| is_final && !is_unused);
+        let is_supported =
+            lowest == newest && rehearsing.is_none() && (is_unused || replica.allows_all_markers());
         let has_passed = is_unused || stage == Some(Stage::Passed);
         if !is_final && harmless < newest {
             barrier.want(is_supported && has_passed, now + 2 * timeout);
@@ -225,6 +234,9 @@ impl<E: Env> Surveys<'_, E> {
         let missing = members.iter().filter_map(|node| match round.reply_of(node) {
             None => Some(UpgradeWait::Silent(node)),
             Some(UNREHEARSED) => has_passed.then_some(UpgradeWait::Rehearsal(node, replica.id)),
+            Some(_) if has_passed && rehearsing == Some(node) => {
+                Some(UpgradeWait::Rehearsal(node, replica.id))
+            }
             Some(version) => (version < newest).then_some(UpgradeWait::OldProgram(node)),
         });
         let old = (!replica.allows_all_markers()).then_some(UpgradeWait::OldCoracle);

@@ -27,7 +27,7 @@ use crate::replica::Replica;
 use crate::replica::durable::JobDone;
 use crate::transport::connection::{PeerConnection, PeerEvent};
 use crate::transport::view::MemberUpdate;
-use crate::transport::wire::{Note, Topic};
+use crate::transport::wire::Topic;
 
 use super::Core;
 
@@ -285,15 +285,12 @@ impl<E: Env> Core<E> {
                     self.peers.send_note(from, replica, Topic::State(index, None));
                 }
                 Topic::VersionQuery { round } => {
-                    let version = self.offered_version(slot, connection.protocol);
-                    connection.send_note(Note {
-                        version,
-                        topic: Topic::VersionReply { round },
-                        ..note
-                    });
+                    connection.send_note(self.survey_reply(slot, round, connection.protocol));
                     has_replies = true;
                 }
-                Topic::VersionReply { round } => self.surveys().on_reply(slot, from, note, round),
+                Topic::VersionReply { round } | Topic::RehearsingReply { round } => {
+                    self.surveys().on_reply(slot, from, note, round);
+                }
                 Topic::StepApplied(index) => {
                     if self.replicas[slot].on_step_report(from, index) {
                         self.replicas.touch(slot);

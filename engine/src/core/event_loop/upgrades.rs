@@ -18,7 +18,7 @@ use crate::core::cluster::surveys::{Surveys, UNREHEARSED};
 use crate::env::Env;
 use crate::limits::{MACHINE_ISSUES_MAX, REHEARSALS_MAX};
 use crate::machine::versions::Marker;
-use crate::transport::wire::{Stage, Stages, Topic};
+use crate::transport::wire::{Note, Stage, Stages, Topic};
 
 impl<E: Env> Core<E> {
     pub(super) fn surveys(&mut self) -> Surveys<'_, E> {
@@ -34,23 +34,26 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Returns a replica's reply to the survey of a leader that has this `protocol`.
-    pub(super) fn offered_version(&self, slot: usize, protocol: u8) -> u32 {
-        let replica = &self.replicas[slot];
-        let version = replica.machine().supported_version();
-        let is_past_barrier = || {
-            let kind = machine_id(&self.lifecycle.shards, replica);
-            self.surveys.barrier.is_final((kind, version))
-                || self.stages.exclusions.contains(replica.id, Some(version))
-        };
-        match replica.stage() {
+    /// Returns a replica's reply in this `round` of a survey, for a leader that has this `protocol`.
+    pub(super) fn survey_reply(&self, slot: usize, round: u64, protocol: u8) -> Note {
+        let (replica, mut topic) = (&self.replicas[slot], Topic::VersionReply { round });
+        let (shard, version) = (replica.id, replica.machine().supported_version());
+        let version = match replica.stage() {
             _ if replica.is_unused() => version,
             // A leader with Coracle 0.3 would switch without a rehearsal.
             _ if protocol < Marker::ALL_SINCE => replica.machine().version_in_effect(),
             Some(Stage::Failed) => UNREHEARSED,
-            Some(Stage::Rehearsing) if is_past_barrier() => UNREHEARSED,
+            // The barrier does not wait for it.
+            Some(Stage::Rehearsing) if self.stages.exclusions.contains(shard, Some(version)) => {
+                UNREHEARSED
+            }
+            Some(Stage::Rehearsing) => {
+                topic = Topic::RehearsingReply { round };
+                version
+            }
             _ => version,
-        }
+        };
+        Note { shard, version, topic }
     }
 
     fn has_stopped_upgrades(&self) -> bool {

@@ -61,6 +61,10 @@ pub(crate) enum Topic {
         kind: u64,
         stage: Stage,
     },
+    /// Like `VersionReply`, from a replica whose rehearsal has not ended.
+    RehearsingReply {
+        round: u64,
+    },
 }
 
 /// A node's report on one version of one kind.
@@ -106,9 +110,10 @@ impl Topic {
     /// Returns the first peer protocol version with this topic.
     pub(crate) fn since(self) -> u8 {
         match self {
-            Self::StepApplied(_) | Self::BarrierQuery { .. } | Self::BarrierFact { .. } => {
-                Marker::ALL_SINCE
-            }
+            Self::StepApplied(_)
+            | Self::BarrierQuery { .. }
+            | Self::BarrierFact { .. }
+            | Self::RehearsingReply { .. } => Marker::ALL_SINCE,
             _ => Marker::SINCE,
         }
     }
@@ -138,6 +143,7 @@ pub(super) fn encode(notes: &[Note], out: &mut BytesMut) {
             Topic::RebuildRequest => (8, 0, 0),
             Topic::RebuildPermit => (9, 0, 0),
             Topic::StepApplied(index) => (10, index.0, 0),
+            Topic::RehearsingReply { round } => (13, round, 0),
             Topic::BarrierQuery { poll, repeats_trials } => {
                 (11, poll.into(), repeats_trials.into())
             }
@@ -168,6 +174,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<MachineNotes, Problem> {
             (8, 0, 0) => Topic::RebuildRequest,
             (9, 0, 0) => Topic::RebuildPermit,
             (10, index, 0) => Topic::StepApplied(LogIndex(index)),
+            (13, round, 0) => Topic::RehearsingReply { round },
             (11, poll @ ..=0xFFFF_FFFF, repeats @ (0 | 1)) => {
                 Topic::BarrierQuery { poll: poll as u32, repeats_trials: repeats == 1 }
             }
@@ -219,6 +226,7 @@ mod tests {
             Topic::StepApplied(LogIndex(0x0304)),
             Topic::BarrierQuery { poll: 9, repeats_trials: true },
             Topic::BarrierFact { poll: 9, count: 3, kind: 0x0506, stage: Stage::Failed },
+            Topic::RehearsingReply { round: 9 },
         ];
         assert_encoding(topics, include_str!("../../../testdata/wire/v9-upgrades.txt"));
         assert_eq!(Stage::ALL.map(|it| it as u8), [0, 1, 2, 3, 4, 5, 6, 7, 8]);

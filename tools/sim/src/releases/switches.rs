@@ -150,7 +150,10 @@ impl Switches {
             let cause = CAUSES.iter().find(|(text, _)| reason.contains(text));
             cause.inspect(|(_, counter)| self.world.count(counter));
             let own = release.program.0;
-            if self.keeps_way_back && own >= self.closed() {
+            // No leader asks a replica that has left the shard.
+            let was_overlooked =
+                release.fails_for == Some(shard) && !replica.raft().configuration().is_member(node);
+            if self.keeps_way_back && own >= self.closed() && !was_overlooked {
                 return Err(("way_back", format!("program {own} is suspended: {reason}")));
             }
         }
