@@ -59,9 +59,11 @@ const UNEXPECTED: u64 = 1 << 40;
 
 /// Version 2, with an index that needs distinct values. A query counts the rows of the index.
 #[derive(Default, Serialize, Deserialize)]
-struct Indexed<const IS_DECLARED_TWICE: bool = false> {}
+struct Indexed<const IS_DECLARED_TWICE: bool = false, const IS_CORRECTED: bool = false> {}
 
-impl<const IS_DECLARED_TWICE: bool> Machine for Indexed<IS_DECLARED_TWICE> {
+impl<const IS_DECLARED_TWICE: bool, const IS_CORRECTED: bool> Machine
+    for Indexed<IS_DECLARED_TWICE, IS_CORRECTED>
+{
     const VERSION: u32 = 2;
     const TABLES: TableList = match IS_DECLARED_TWICE {
         true => tables![ROWS, BY_VALUE, Table::<u64, bool>::new("rows")],
@@ -77,7 +79,7 @@ impl<const IS_DECLARED_TWICE: bool> Machine for Indexed<IS_DECLARED_TWICE> {
     }
 
     fn migrate(&mut self, cx: &mut Context<Self>, _: u32) -> Result<(), EffectError> {
-        assert!(cx.get(ROWS, &UNEXPECTED).is_none(), "an unexpected row");
+        assert!(IS_CORRECTED || cx.get(ROWS, &UNEXPECTED).is_none(), "an unexpected row");
         Ok(())
     }
 
@@ -184,6 +186,22 @@ fn a_failed_rehearsal_holds_up_all_shards_until_its_shard_is_excluded() {
         assert_eq!(good.read(&()).wait(), Ok(10_000));
         cluster.upgrade(NodeId(1), &app::<Indexed>()).unwrap();
     }
+}
+
+#[test]
+fn a_follower_whose_build_fails_on_a_later_row_holds_up_the_switch() {
+    let (cluster, shard) = start(3, "memory");
+    let (corrected, leader) = (app::<Indexed<false, true>>(), cluster.leader(shard.id()).unwrap());
+    let followers = Vec::from_iter(cluster.nodes().into_iter().filter(|node| *node != leader));
+    cluster.upgrade(leader, &corrected).unwrap();
+    cluster.upgrade(followers[0], &app::<Indexed>()).unwrap();
+    shard.write(&(UNEXPECTED..UNEXPECTED + 1, 0)).wait().unwrap();
+    // This reports the failure if it comes in time.
+    let _ = cluster.upgrade(followers[1], &corrected);
+    cluster.advance(std::time::Duration::from_secs(10)).unwrap();
+    assert_eq!(cluster.version_in_effect(shard.id()), Ok(1));
+    cluster.upgrade(followers[0], &corrected).unwrap();
+    assert_eq!(cluster.version_in_effect(shard.id()), Ok(2));
 }
 
 #[test]
