@@ -66,3 +66,15 @@ fn rows_stay_in_order_if_the_end_of_a_growing_table_is_filled_in() {
     numbers.for_each(|number| map.insert(&[number], None));
     assert!(map.iter().map(|(key, _)| key[0]).eq(0..=255));
 }
+
+#[test]
+fn keys_compare_as_slices_do() {
+    let with_byte = |len: usize, at: usize| Vec::from_iter((0..len).map(|it| u8::from(it == at)));
+    let keys = (0..36).flat_map(|len| (0..=len).map(move |at| with_byte(len, at)));
+    let keys = Vec::from_iter(keys);
+    for first in &keys {
+        for second in &keys {
+            assert_eq!(compare(first, second), first.cmp(second), "{first:?} and {second:?}");
+        }
+    }
+}
