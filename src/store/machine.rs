@@ -16,7 +16,7 @@ use super::keys::{KeyRange, Space, contents, from_tree, join, range_in_tree};
 use super::limits::{CLEAR_KEYS_AT_ONCE, LOAD_BATCH_BYTES, PREFETCH_SAMPLE_ONE_IN};
 use super::loader::Loader;
 use super::logic::{Logic, Reader, Transaction};
-use super::rules::Rules;
+use super::rules::{Compared, Rules};
 use super::shard::ShardKeys;
 use super::tables::Tables;
 use super::trees::{Found, Home};
@@ -195,7 +195,6 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
             tables: self.shard.database.freeze(&data),
             shard: self.shard.clone(),
             compared: self.rules.compared(),
-            add_to_digest: R::add_to_digest,
             has_metadata: self.transaction.has_metadata(),
         }))
     }
@@ -278,9 +277,7 @@ struct View {
     tables: Arc<Tables>,
     /// Keeps the directory locked until `tables` has released its files.
     shard: ShardKeys,
-    /// See [`Rules::compared`].
-    compared: (Digest, Range<Slice>),
-    add_to_digest: fn(Digest, &[u8], &[u8]) -> Digest,
+    compared: Compared,
     has_metadata: bool,
 }
 
@@ -293,11 +290,11 @@ impl Drop for View {
 
 impl StateView for View {
     fn digest(&self) -> Result<Option<Digest>, MachineError> {
-        let (mut digest, ref keys) = self.compared;
+        let Compared { fields: mut digest, ref keys, ref add } = self.compared;
         let range = range_in_tree(self.shard.id, keys);
         for pair in self.tables.range(&range) {
             let (key, value) = pair.map_err(|error| self.shard.database.read_error(error))?;
-            digest = (self.add_to_digest)(digest, Space::strip(from_tree(&key)), &value);
+            digest = add(digest, Space::strip(from_tree(&key)), &value);
         }
         Ok(Some(digest))
     }

@@ -17,6 +17,16 @@ use crate::versions::upgrade::{Answer, Request};
 use crate::versions::{self, Schema, scope};
 use crate::{Apply, Gauges};
 
+/// Adds a key and its value to a digest.
+type AddPair = dyn Fn(Digest, &[u8], &[u8]) -> Digest + Send + Sync;
+
+/// The parts of a state that replicas compare.
+pub(super) struct Compared {
+    pub fields: Digest,
+    pub keys: Range<Slice>,
+    pub add: Box<AddPair>,
+}
+
 /// The *fields* are any state that the rules keep in memory.
 pub(super) trait Rules: Send + 'static {
     const HAS_PREFETCH: bool = false;
@@ -60,14 +70,9 @@ pub(super) trait Rules: Send + 'static {
 
     fn clear_fields(&mut self) {}
 
-    /// Returns the digest of the fields, and the keys that replicas compare besides.
-    fn compared(&self) -> (Digest, Range<Slice>) {
-        (Digest::default(), contents())
-    }
-
-    /// Adds one of the compared keys to `digest`.
-    fn add_to_digest(digest: Digest, key: &[u8], value: &[u8]) -> Digest {
-        digest.and(key).and(value)
+    fn compared(&self) -> Compared {
+        let add = Box::new(|digest: Digest, key: &[u8], value: &[u8]| digest.and(key).and(value));
+        Compared { fields: Digest::default(), keys: contents(), add }
     }
 
     fn gauges(&self, _gauges: &mut Gauges) {}

@@ -8,7 +8,7 @@ use super::codec;
 use super::expiry;
 use super::keys::{Order, Space, contents};
 use super::logic::{Reader, Transaction};
-use super::rules::Rules;
+use super::rules::{Compared, Rules};
 use crate::Apply;
 use crate::durable::{Chunks, Commit, DiskUse, DurableMachine, MachineError, StandIn, StateView};
 use crate::versions::upgrade::{Answer, Request};
@@ -89,11 +89,11 @@ impl<R: Rules> DurableMachine for StandInMachine<R> {
             );
         }
         chunks.push(chunk.to_vec());
-        let (fields, compared) = self.rules.compared();
-        let pairs = self.keys.stored_pairs(&compared, Order::Ascending).flatten();
-        let digest = Some(pairs.fold(fields, |digest, (key, value)| {
-            R::add_to_digest(digest, Space::strip(&key), &value)
-        }));
+        let Compared { fields, keys, add } = self.rules.compared();
+        let pairs = self.keys.stored_pairs(&keys, Order::Ascending).flatten();
+        let digest = Some(
+            pairs.fold(fields, |digest, (key, value)| add(digest, Space::strip(&key), &value)),
+        );
         Ok(Box::new(Chunks { chunks, digest }))
     }
 

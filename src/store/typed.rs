@@ -4,20 +4,20 @@
 //! commands, and stored in pieces under keys that start with a zero byte, as no row does.
 
 use std::any::type_name;
-use std::ops::{Deref, DerefMut, Range};
+use std::ops::{Deref, DerefMut};
 
 use bytes::{Bytes, BytesMut};
-use lsm_tree::{KvPair, Slice};
+use lsm_tree::KvPair;
 
 use super::keys::{KeyRange, Order, Space};
 use super::limits::{self, FIELD_PIECE_BYTES, FIELDS_WARNING_BYTES};
 use super::logic::Transaction;
-use super::rules::Rules;
+use super::rules::{Compared, Rules};
 use crate::digests::Digest;
 use crate::durable::MachineError;
 use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
 use crate::typed::{
-    BorrowedEntry, DESCRIPTIONS_KEY, Part, Rows, Runner, Scan, add_row, decode_fields, format,
+    BorrowedEntry, DESCRIPTIONS_KEY, Part, Rows, Runner, Scan, decode_fields, format,
 };
 use crate::versions::upgrade::{Answer, Request};
 use crate::versions::{self, Schema, scope};
@@ -209,13 +209,13 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
     }
 
     /// Equal fields may have different encodings, so their keys are left out.
-    fn compared(&self) -> (Digest, Range<Slice>) {
-        let fields = format::digest(&self.fields.state).unwrap_or_default();
-        (fields.into(), Space::Data.range(&KeyRange::all().at_or_after([FIELDS + 1])))
-    }
-
-    fn add_to_digest(digest: Digest, key: &[u8], value: &[u8]) -> Digest {
-        add_row(digest, key, value)
+    fn compared(&self) -> Compared {
+        let rows = self.tables.row_digests();
+        Compared {
+            fields: format::digest(&self.fields.state).unwrap_or_default().into(),
+            keys: Space::Data.range(&KeyRange::all().at_or_after([FIELDS + 1])),
+            add: Box::new(move |digest, key, value| rows.add(digest, key, value)),
+        }
     }
 
     fn gauges(&self, gauges: &mut Gauges) {

@@ -49,7 +49,7 @@ pub(crate) use self::shape::Shape;
 pub(super) use self::stack::NoStack;
 use self::stack::{catch_no_stack, has_stack, on_state_stack, resume_no_stack, with_stack};
 pub(super) use self::steps::Encoding;
-pub(crate) use self::stored::digest_stored;
+pub(crate) use self::stored::{digest_stored, digest_stored_as};
 use crate::client::ClientError;
 use crate::versions::scope;
 

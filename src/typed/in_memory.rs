@@ -111,7 +111,7 @@ impl<M: Machine> StateMachine for InMemory<M> {
 
     fn digest(&self) -> Option<Digest> {
         let fields = Digest::from(format::digest(&*self.runner.fields)?);
-        Some(self.rows.add_to(fields))
+        Some(self.rows.add_to(fields, &self.runner.tables.row_digests()))
     }
 
     fn gauges(&self, gauges: &mut Gauges) {

@@ -8,7 +8,8 @@ use std::rc::{Rc, Weak};
 
 use bytes::Buf;
 
-use super::rows::{Order, Rows, Scan, add_row};
+use super::release::RowDigests;
+use super::rows::{Order, Rows, Scan};
 use crate::digests::Digest;
 use crate::limits::{
     OLD_ROWS_BYTES_MIN, OLD_ROWS_ONE_IN, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES,
@@ -157,9 +158,9 @@ impl MemoryRows {
         Ok(true)
     }
 
-    pub(super) fn add_to(&self, digest: Digest) -> Digest {
+    pub(super) fn add_to(&self, digest: Digest, rows: &RowDigests) -> Digest {
         let Some(live) = self.live() else { return digest };
-        live.map.iter().fold(digest, |sum, (key, value)| add_row(sum, key, value.unwrap_or(&[])))
+        live.map.iter().fold(digest, |sum, (key, value)| rows.add(sum, key, value.unwrap_or(&[])))
     }
 }
 

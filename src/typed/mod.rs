@@ -60,7 +60,7 @@ pub use self::tables::{Table, Tables};
 #[cfg(feature = "store")]
 pub(crate) use self::{
     release::{DESCRIPTIONS_KEY, Part},
-    rows::{Rows, Scan, add_row},
+    rows::{Rows, Scan},
     runner::{BorrowedEntry, Runner, decode_fields},
 };
 #[allow(clippy::disallowed_types)]

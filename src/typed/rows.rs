@@ -1,8 +1,5 @@
 //! [`Rows`]: the ordered bytes under a machine's tables, in memory or in the store.
 
-use super::format;
-use super::release::without_generation;
-use crate::digests::Digest;
 pub(super) use crate::row_map::Order;
 
 /// The rows of one shard. If they cannot be read, they seem absent, and the replica stops before
@@ -48,10 +45,4 @@ pub(super) fn past(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     move_past(&mut end);
     end
-}
-
-/// Adds a row to the digest of a state. Equal values may have different encodings.
-pub(crate) fn add_row(digest: Digest, key: &[u8], value: &[u8]) -> Digest {
-    let value = &*without_generation(value);
-    digest.and(key).and(u64::from(format::digest_stored(value)).to_le_bytes())
 }

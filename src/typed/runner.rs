@@ -171,7 +171,8 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         self.is_known.set(true);
         let (descriptions, in_effect) = (self.tables.descriptions.clone(), versions::in_effect());
         let check_growth = format::check_growth::<M::Command>;
-        let requests = Arc::new(Requests { descriptions, in_effect, check_growth });
+        let digest = format::digest_stored_as::<M::Command>;
+        let requests = Arc::new(Requests { descriptions, in_effect, check_growth, digest });
         let schema = Schema::new(M::VERSION).typed(requests.clone());
         let schema = schema.check(move |it| Self::check(&requests, it)).rechecked_by_apply();
         if M::USES_TIME { schema.with_time() } else { schema }

@@ -274,6 +274,6 @@ impl Fitter {
     }
 }
 
-fn form_of(bytes: &[u8]) -> Form {
+pub(super) fn form_of(bytes: &[u8]) -> Form {
     if bytes[0] & !ORDERED == TEXT { Form::Text } else { Form::Compact }
 }

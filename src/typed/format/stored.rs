@@ -1,13 +1,16 @@
-//! The digest of a row's value or a timer's command, whose type is not known.
+//! The digest of a row's value or a timer's command.
 
 use ciborium_ll::Header;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::decode::Decoder;
-use super::encode::Sink;
+use super::encode::{Sink, encode};
+use super::fit::form_of;
 use super::hash::Hasher;
 use super::limits::{Level, REQUEST_DEPTH_MAX};
 use super::stack::descend;
-use super::{ORDERED, Reason, split_version};
+use super::{ORDERED, Reason, read_exact, split_version};
 use crate::digests::Digest;
 
 /// Hashes an encoded value. It ignores the order within maps, and within arrays that may be sets.
@@ -18,6 +21,20 @@ pub(crate) fn digest_stored(bytes: &[u8]) -> Digest {
         hash.filter(|_| decoder.offset() == value.len())
     });
     hash.map_or_else(|| Digest::of(bytes), Digest::from)
+}
+
+/// Like [`digest_stored`], for the encoding that `T` gives the value, if it can read it.
+pub(crate) fn digest_stored_as<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Digest {
+    let own = read_exact::<T>(bytes, REQUEST_DEPTH_MAX).and_then(|value| {
+        let mut own = Vec::with_capacity(2 * bytes.len());
+        own.push(bytes[0] & !ORDERED);
+        let found = encode(&value, &mut own, form_of(bytes), REQUEST_DEPTH_MAX)?;
+        if found.tuple && !found.sequence {
+            own[0] |= ORDERED;
+        }
+        Ok(own)
+    });
+    digest_stored(own.as_deref().unwrap_or(bytes))
 }
 
 pub(super) fn hash_item(decoder: &mut Decoder<'_>, orders_arrays: bool) -> Result<u64, Reason> {

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::layout::TableId;
+use crate::digests::Digest;
 use crate::limits::DECLARED_TABLES_MAX;
 use crate::typed::format::{self, Shape};
 use crate::typed::machine::Emits;
@@ -79,6 +80,7 @@ pub struct AnyTable {
     pub(super) check_value: fn(&'static str, &[u8]) -> Result<(), String>,
     pub(super) check_growth: fn(&[u8], &Shape) -> Result<(), String>,
     pub(super) fit: Fit,
+    pub(super) digest: fn(&[u8]) -> Digest,
 }
 
 impl AnyTable {
@@ -94,6 +96,7 @@ impl AnyTable {
             check_value: |name, bytes| Table::<K, V>::new(name).decode(bytes).map(drop),
             check_growth: format::check_growth::<V>,
             fit: format::fit::<V>,
+            digest: format::digest_stored_as::<V>,
         }
     }
 

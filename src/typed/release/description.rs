@@ -366,6 +366,8 @@ pub(crate) struct Requests {
     pub in_effect: u32,
     /// [`format::check_growth`] for the commands.
     pub check_growth: fn(&[u8], &Shape) -> Result<(), String>,
+    /// [`format::digest_stored_as`] for the commands.
+    pub digest: fn(&[u8]) -> Digest,
 }
 
 impl Requests {
@@ -378,7 +380,10 @@ impl Requests {
 
 impl TypedSchema for Requests {
     fn digest(&self, command: &[u8]) -> Digest {
-        format::digest_stored(command)
+        match self.descriptions.is_versioned() {
+            true => (self.digest)(command),
+            false => format::digest_stored(command),
+        }
     }
 
     fn first_step(&self) -> Option<Bytes> {

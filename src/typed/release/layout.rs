@@ -235,7 +235,7 @@ pub(super) fn set_generation(value: &mut [u8], generation: u8) {
 }
 
 /// Returns a stored value as it was encoded.
-pub(crate) fn without_generation(value: &[u8]) -> Cow<'_, [u8]> {
+pub(super) fn without_generation(value: &[u8]) -> Cow<'_, [u8]> {
     let mut value = Cow::Borrowed(value);
     if generation_of(&value) != 0 {
         set_generation(value.to_mut(), 0);

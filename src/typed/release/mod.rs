@@ -9,6 +9,7 @@
 //! | `open.rs` | the tables that commands and queries use | a replica |
 //! | `steps.rs` | the replicated steps, and the switch | a replica |
 //! | `rehearsal.rs` | the checks that change nothing | a replica |
+//! | `digests.rs` | the hashes of rows, which replicas compare | a replica |
 //!
 //! | stage | version in effect | tables | the old program |
 //! |---|---|---|---|
@@ -30,6 +31,7 @@
 mod changes;
 mod declaration;
 mod description;
+mod digests;
 mod layout;
 mod open;
 mod program;
@@ -42,7 +44,8 @@ pub use self::changes::{TableChanges, VersionChanges};
 pub use self::declaration::{AnyTable, EventsOf, NoEvents, TableList};
 pub(crate) use self::description::{Descriptions, Part};
 pub(super) use self::description::{FitFields, Requests};
+pub(super) use self::digests::RowDigests;
 #[cfg(feature = "store")]
 pub(crate) use self::layout::DESCRIPTIONS_KEY;
-pub(super) use self::layout::{Layout, without_generation};
+pub(super) use self::layout::Layout;
 pub(super) use self::open::{OpenTable, OpenTables};

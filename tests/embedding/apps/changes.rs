@@ -65,6 +65,9 @@ values! {
     RenamedVariant { Done { sum: u32, tip: u8 }, Void } sum => [Done { sum, tip: 1 }];
     AliasedVariant { #[serde(alias = "Paid")] Done { sum: u32, tip: u8 }, Void } sum => [Done { sum, tip: 1 }];
     RetypedVariant { Paid(u32), Void } sum => [Paid(sum)];
+    WrittenNone { Paid { sum: u32, tax: Option<u8> } } sum => [Paid { sum, tax: None }];
+    SkippedNone { Paid { sum: u32, #[serde(skip_serializing_if = "Option::is_none")] tax: Option<u8> } }
+        sum => [Paid { sum, tax: None }];
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -409,6 +412,25 @@ fn add_a_field_that_no_trace_shows() {
     rollout.snapshot();
     rollout.cluster.upgrade(NodeId(1), &app::<Ledger<Hidden<NewField>>>()).unwrap_err();
     rollout.expect_reports("`skip_serializing_if`");
+}
+
+/// The replicas keep other bytes for the same values.
+#[test]
+fn start_or_stop_skipping_a_field() {
+    fn change<A: Value, B: Value>() {
+        let places = [Place::Fields, Place::Table, Place::Timer];
+        let rollout = Rollout::with(&places, &app::<Ledger<A, 1>>());
+        rollout.write(1);
+        rollout.snapshot();
+        rollout.run(2, &app::<Ledger<B>>());
+        rollout.write(2);
+        rollout.snapshot();
+        rollout.run(3, &app::<Ledger<B>>());
+        rollout.expect_version(2);
+        rollout.expect_sum::<B>(3);
+    }
+    change::<WrittenNone, SkippedNone>();
+    change::<SkippedNone, WrittenNone>();
 }
 
 #[test]
