@@ -124,6 +124,11 @@ impl HostedMachine {
         self.applier().in_effect.version
     }
 
+    /// Returns true if it has applied the marker that precedes a leader's checked commands.
+    pub(crate) fn was_checked(&self) -> bool {
+        self.applier().in_effect.checked_term > crate::Term(0)
+    }
+
     /// Returns true if the program has a version that is not in effect.
     #[inline]
     pub(crate) fn is_ahead(&self) -> bool {

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | one runs the old program, or has a replica of the kind with data | it lends the description |
 //! | none of those that answer has it, and one is silent or still reads its data | the shard waits |
-//! | all answer that they have none | the shard goes on without |
+//! | all answer that they have none | the shard goes on with the description of the oldest program that they know |
 
 use std::collections::BTreeSet;
 
@@ -59,8 +59,8 @@ async fn borrow_for<E: ClientEnv>(service: &Service<E>, kind: String, mut known:
     }
 }
 
-/// Returns a description, or an empty answer if this node has none. Returns `None` while a replica may
-/// still come across one.
+/// Returns a description or a stand-in, or an empty answer if this node lacks the kind. Returns `None`
+/// while a replica may still come across a description.
 pub(super) async fn lend<E: ClientEnv>(
     service: &Service<E>,
     kind: Digest,
@@ -82,5 +82,8 @@ pub(super) async fn lend<E: ClientEnv>(
             is_reading |= running.any(|it| behind.contains(&it.shard) && is_of_kind(it.shard));
         }
     }
-    known.lend(version).map(Bytes::from).or((!is_reading).then(Bytes::new))
+    known
+        .lend(version)
+        .or_else(|| (!is_reading).then(|| known.lend_stand_in(version)))
+        .map(Bytes::from)
 }

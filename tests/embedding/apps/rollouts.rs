@@ -5,6 +5,7 @@ use std::time::Duration;
 use coracle::effects::EffectError;
 use coracle::testing::MemoryCluster;
 use coracle::{App, Context, Error, Kind, Machine, NodeId, Shard, ShardSpec, Tables};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 #[derive(Default, Serialize, Deserialize)]
@@ -169,4 +170,56 @@ fn the_first_shard_of_a_kind_can_go_back_although_no_node_runs_the_old_program()
     let shard = cluster.client().create::<Old>("first", "pay").wait().unwrap();
     shard.write(&7).wait().unwrap();
     assert_goes_back(&cluster, &shard, &fixed(process::<Old>(), Kind::of::<Old>()));
+}
+
+/// The second or third release of [`Old`], with the further field `F`.
+#[derive(Default, Serialize, Deserialize)]
+struct Later<F, const VERSION: u32> {
+    payments: Vec<u32>,
+    settings: F,
+}
+
+impl<F, const VERSION: u32> Machine for Later<F, VERSION>
+where
+    F: Default + Serialize + DeserializeOwned + 'static,
+{
+    const VERSION: u32 = VERSION;
+    const IDENTITY: Option<&'static str> = Old::IDENTITY;
+    type Command = u32;
+    type Query = ();
+    type Reply = Vec<u32>;
+    type Error = ();
+
+    fn apply(&mut self, _: &mut Context<Self>, amount: u32) -> Result<Vec<u32>, ()> {
+        self.payments.push(amount);
+        Ok(Vec::new())
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<Vec<u32>, ()> {
+        Ok(self.payments.clone())
+    }
+}
+
+/// The shard starts at version 1, whose types no node knows.
+#[test]
+fn the_first_shard_of_a_kind_can_go_back_from_the_third_release() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Settings {
+        limit: u32,
+    }
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Grown {
+        limit: u32,
+        fee: Option<u32>,
+    }
+
+    let old = process::<Later<Settings, 2>>;
+    let cluster = MemoryCluster::for_app(&old()).unwrap();
+    for node in [NodeId(1), NodeId(2)] {
+        cluster.upgrade(node, &process::<Later<Grown, 3>>()).unwrap();
+    }
+    let shard = cluster.client().create::<Old>("first", "pay").wait().unwrap();
+    shard.write(&7).wait().unwrap();
+    assert_goes_back(&cluster, &shard, &old());
 }

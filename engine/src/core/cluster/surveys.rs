@@ -183,8 +183,9 @@ impl<E: Env> Surveys<'_, E> {
             }
         };
         if switch.is_some() || !replica.has_surveyed() {
+            let is_blank = self.is_blank(replica);
             self.replicas.touch(slot);
-            self.replicas[slot].end_survey();
+            self.replicas[slot].end_survey(is_blank);
         }
         if let Some((version, permit)) = switch.filter(|_| self.replicas[slot].wants_switch()) {
             self.replicas[slot].begin_switch(version, permit);
@@ -196,6 +197,7 @@ impl<E: Env> Surveys<'_, E> {
         let (stage, timeout) = (replica.stage(), self.config.election_timeout);
         let is_unused = stage == Some(Stage::Unused);
         let (assumed, version @ (_, newest)) = (self.assumed(replica), self.kind_version(replica));
+        let is_blank = self.is_blank(replica);
         let SurveyState { rounds, barrier, starting_until, .. } = &mut *self.state;
         let Some(round) = rounds.get_mut(&replica.id) else { return Decision::Hold };
         let (members, is_over) = (replica.raft.configuration().members(), now >= round.ends);
@@ -263,11 +265,14 @@ impl<E: Env> Surveys<'_, E> {
             return Decision::Hold;
         }
         // Without the old program's types, the first command could store what that cannot read.
-        let needs_types =
-            is_unused && replica.allows_all_markers() && self.shards.borrows_types(replica.id);
+        let needs_types = (is_unused || is_blank)
+            && replica.allows_all_markers()
+            && self.shards.borrows_types(replica.id);
         let offered = members.iter().filter_map(|node| round.reply_of(node)).min().unwrap_or(1);
         let schema = replica.machine().schema();
-        match if needs_types { schema.first_version(harmless, offered) } else { Some(harmless) } {
+        let first =
+            if needs_types { schema.first_version(harmless, offered) } else { Some(harmless) };
+        match first.map(|first| if is_unused { first } else { harmless }) {
             None => Decision::Hold,
             Some(first) if first > replica.machine().version_in_effect() => Decision::Start(first),
             Some(_) => Decision::Stay,
@@ -288,6 +293,15 @@ impl<E: Env> Surveys<'_, E> {
         } else {
             1
         }
+    }
+
+    /// Returns true if a typed shard has had no command, although a snapshot may hide that from its log.
+    /// Only the shards of earlier releases of Coracle can have commands that no marker precedes.
+    fn is_blank(&self, replica: &Replica) -> bool {
+        let definition = self.shards.directory.get(replica.id);
+        definition.is_some_and(|it| it.version.is_some() && !it.is_restored())
+            && replica.machine().version_in_effect() == 1
+            && !replica.machine().was_checked()
     }
 
     fn kind_version(&self, replica: &Replica) -> KindVersion {

@@ -19,8 +19,9 @@ pub trait TypedSchema: Send + Sync {
     /// Hashes a command. Equal commands may have different bytes.
     fn digest(&self, command: &[u8]) -> Digest;
 
-    /// Returns the [step](super::upgrade) that must precede a leader's next command, if any.
-    fn first_step(&self) -> Option<Bytes> {
+    /// Returns the [step](super::upgrade) that must precede a leader's next command, if any. A shard
+    /// that `is_unused` has had none.
+    fn first_step(&self, _is_unused: bool) -> Option<Bytes> {
         None
     }
 
@@ -179,8 +180,8 @@ impl Schema {
         self.typed.is_some()
     }
 
-    pub(crate) fn first_step(&self) -> Option<Bytes> {
-        self.typed.as_ref()?.first_step()
+    pub(crate) fn first_step(&self, is_unused: bool) -> Option<Bytes> {
+        self.typed.as_ref()?.first_step(is_unused)
     }
 
     pub(crate) fn first_version(&self, lowest: u32, highest: u32) -> Option<u32> {

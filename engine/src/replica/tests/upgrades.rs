@@ -36,7 +36,7 @@ impl TypedSchema for Types {
         Digest::of(command)
     }
 
-    fn first_step(&self) -> Option<Bytes> {
+    fn first_step(&self, _: bool) -> Option<Bytes> {
         Some("description".into())
     }
 
@@ -110,7 +110,7 @@ impl Leader {
         shard.scratch.wall_clock.get_or_init(|| Box::new(read));
         shard.scratch.allows_markers.set(true);
         shard.scratch.allows_all_markers.set(true);
-        shard.end_survey();
+        shard.end_survey(false);
         let mut leader = Self { shard, script, now, snapshots: 0 };
         assert_eq!(leader.command()[..2], ["description", "command 1"]);
         leader
