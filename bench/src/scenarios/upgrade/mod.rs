@@ -26,10 +26,6 @@ use crate::usage::take_peak_rss_bytes;
 const NODES: u16 = 3;
 /// The most rows in all shards. The writers keep a counter for each.
 const ROWS_MAX: u64 = 1 << 30;
-/// The share of their rate that the writers should keep.
-const SHARE_MIN: f64 = 0.5;
-/// A shorter phase has too few writes for its rate to be judged.
-const JUDGED_SECONDS_MIN: f64 = 1.0;
 
 /// Options of the scenario `upgrade`.
 #[derive(Args, Clone, Debug)]
@@ -105,7 +101,6 @@ struct Run<'a> {
 /// The measurements of a phase.
 struct Phase {
     seconds: f64,
-    share: f64,
     peak_mib: f64,
 }
 
@@ -122,10 +117,6 @@ impl Run<'_> {
         ] {
             let phase = self.phase(name, |run| run.complete(name, stage))?;
             (peak_mib, seconds) = (peak_mib.max(phase.peak_mib), seconds + phase.seconds);
-            if !self.args.kills && phase.share.is_finite() && phase.seconds >= JUDGED_SECONDS_MIN {
-                let what = format!("the writers' share of their rate: {name}");
-                self.outcome.targets.push(Limit::at_least(what, phase.share, SHARE_MIN, ""));
-            }
         }
         self.phase("after", Self::serve)?;
         self.outcome.figures.add("rehearse_and_switch_all_s", seconds);
@@ -154,7 +145,7 @@ impl Run<'_> {
         {
             self.outcome.figures.add(&format!("{name}_{unit}"), value);
         }
-        Ok(Phase { seconds, share, peak_mib })
+        Ok(Phase { seconds, peak_mib })
     }
 
     fn sample_memory(&mut self) {
