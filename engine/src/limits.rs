@@ -250,6 +250,10 @@ pub(crate) const QUICK_APPLY_MAX: Duration = Duration::from_micros(100);
 /// How often in a heartbeat interval a core may announce commit indexes.
 pub(crate) const ANNOUNCEMENTS_PER_HEARTBEAT: u32 = 32;
 
+/// Time that a turn spends on queries that it can answer as they arrive. Further ones wait for the
+/// share of their shard.
+pub(crate) const ARRIVING_QUERIES_TIME: Duration = Duration::from_millis(1);
+
 /// Total time that a core's state machines may spend applying entries in one turn. Each shard with
 /// committed entries applies at least one.
 pub const APPLY_TURN_MAX: Duration = Duration::from_millis(5);

@@ -31,6 +31,17 @@ impl<T> Answer<T> {
         Self::Callback(Box::new(Callback(Box::new(receive))))
     }
 
+    /// Returns false if the receiver was dropped.
+    pub(crate) fn is_wanted(&self) -> bool {
+        match self {
+            Self::Channel(channel) => !channel.is_canceled(),
+            Self::Pooled(Sender { pool, at, .. }) => {
+                !matches!(pool.0.borrow().places[*at as usize], Place::Unwanted)
+            }
+            Self::Callback(_) => true,
+        }
+    }
+
     /// Sends the outcome, or returns it if the receiver was dropped.
     pub(crate) fn send(self, outcome: T) -> Result<(), T> {
         match self {

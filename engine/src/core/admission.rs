@@ -147,11 +147,11 @@ impl<E: Env> Admission<'_, E> {
             return drop(answer.send(Err(error)));
         }
         match consistency {
-            Consistency::Stale if self.replicas[slot].durable.is_some() => {
-                self.replicas.touch(slot);
-                self.replicas[slot].query_stale(&payload, answer);
+            Consistency::Stale => {
+                if self.replicas[slot].query_stale(payload, answer) {
+                    self.replicas.touch(slot);
+                }
             }
-            Consistency::Stale => self.replicas[slot].query_stale(&payload, answer),
             Consistency::Linearizable | Consistency::Bounded { .. } if self.log.failed => {
                 let _ = answer.send(Err(QueryError::NotLeader { shard, leader: None }));
             }

@@ -195,6 +195,11 @@ impl<E: Env> ReplicaSet<E> {
         self.scratch.allows_all_markers.set(view.all_support(Marker::ALL_SINCE));
     }
 
+    /// Gives a new turn its time for the queries that arrive in it.
+    pub(crate) fn begin_turn(&self) {
+        self.scratch.arrivals_time.take();
+    }
+
     #[inline]
     pub(crate) fn pacer(&self) -> RefMut<'_, Pacer> {
         self.scratch.pacer.borrow_mut()

@@ -33,8 +33,8 @@ impl Empty for VecDeque<EntryRun> {
 
 impl Replica {
     /// Applies committed entries and answers the requests and reads that waited for them. Returns
-    /// true if entries are left for the next turn, because there were too many or they took longer
-    /// than `share` from the time `began`, by the clock `now`.
+    /// true if entries or queries are left for the next turn, because there were too many or they took
+    /// longer than `share` from the time `began`, by the clock `now`.
     pub(crate) fn apply(
         &mut self,
         counters: &mut CoreCounters,
@@ -43,6 +43,7 @@ impl Replica {
     ) -> bool {
         let commit = self.raft.commit();
         if self.restoring || self.halted().is_some() {
+            self.redirect_due_queries();
             return false;
         }
         if self.suspended().is_some() {
@@ -58,17 +59,19 @@ impl Replica {
             sometimes!(apply_paused, pace.is_over());
         }
         self.confirm_reads();
-        if self.has_other_requests() {
+        let has_queries = self.has_other_requests() && {
             self.answer_reads(counters);
             self.answer_fresh(counters);
-        }
+            self.answer_due(&now, share)
+        };
         sometimes!(entries_left_over, self.applied < commit);
         if !is_in_memory {
             return false;
         }
         // If a snapshot in progress is blocking entries, its progress event schedules the next
         // turn.
-        self.applied < commit && !self.lacks_next() && !self.machine.is_snapshot_behind()
+        has_queries
+            || self.applied < commit && !self.lacks_next() && !self.machine.is_snapshot_behind()
     }
 
     /// Applies entries up to `last`, until one is missing, the time is up, or the state machine

@@ -63,6 +63,8 @@ pub(crate) struct Buffers {
     pub(crate) wall_clock: OnceCell<Box<dyn Fn() -> u64>>,
     /// Reads the monotonic time.
     pub(crate) clock: OnceCell<Box<dyn Fn() -> Duration>>,
+    /// The time that this turn has spent on queries as they arrived.
+    pub(crate) arrivals_time: Cell<Duration>,
     pub(crate) random: OnceCell<Box<dyn Fn() -> u64>>,
     pub(crate) grace: RefCell<Grace>,
     pub(crate) pacer: RefCell<pacer::Pacer>,

@@ -3,6 +3,9 @@
 //! Linearizable reads collect until the end of the turn and share one ReadIndex round. They are
 //! answered once the commit index from the start of that round is applied. Bounded-staleness reads
 //! work on any replica.
+//!
+//! A machine in memory answers on the core, so its queries get a share of each turn, as its entries
+//! do. The others stay *due* until its next visit.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,7 +18,11 @@ use crate::client::command::Position;
 use crate::client::status::CoreCounters;
 use crate::feed::is_reserved;
 use crate::host::{Unanswered, take_reply};
-use crate::limits::{BOUNDED_READ_TIMEOUTS, PREFETCHED, QUESTIONS_PER_TIMEOUT};
+use crate::limits::{
+    ARRIVING_QUERIES_TIME, BOUNDED_READ_TIMEOUTS, PREFETCHED, QUESTIONS_PER_TIMEOUT,
+    QUICK_APPLY_MAX,
+};
+use crate::machine::run::Pace;
 use crate::machine::versions::Marker;
 use crate::raft::{Event, Role};
 use crate::{LogIndex, NodeId, QueryError, ShardId};
@@ -71,11 +78,13 @@ pub(super) struct Reads {
     new: Vec<Query>,
     needs: Needs,
     batches: VecDeque<ReadBatch>,
+    /// The queries of a machine in memory that may be answered from the applied state, or a later one.
+    due: VecDeque<(Bytes, QueryAnswer)>,
 }
 
 impl Reads {
     pub(super) fn is_empty(&self) -> bool {
-        self.new.is_empty() && self.batches.is_empty()
+        self.new.is_empty() && self.batches.is_empty() && self.due.is_empty()
     }
 
     /// Queues a read again, because its answer has data whose deadline has passed.
@@ -91,7 +100,8 @@ impl Reads {
 
     /// Returns all reads, oldest first.
     pub(super) fn into_queries(self) -> impl Iterator<Item = Query> {
-        self.batches.into_iter().flat_map(|batch| batch.queries).chain(self.new)
+        let due = self.due.into_iter().map(|(payload, answer)| Query::State(payload, answer));
+        due.chain(self.batches.into_iter().flat_map(|batch| batch.queries)).chain(self.new)
     }
 }
 
@@ -156,12 +166,13 @@ impl Replica {
         full.then_some(QueryError::Overloaded("too many queries are waiting on this shard"))
     }
 
-    /// Answers a query from the currently applied state.
-    pub(crate) fn query_stale(&mut self, payload: &Bytes, answer: QueryAnswer) {
+    /// Answers a query from the applied state. Returns true if the query has to wait for a visit.
+    pub(crate) fn query_stale(&mut self, payload: Bytes, answer: QueryAnswer) -> bool {
         if self.restoring || self.raft.is_damaged() || self.is_refilling() {
-            return drop(answer.send(Err(self.redirect())));
+            drop(answer.send(Err(self.redirect())));
+            return false;
         }
-        self.answer_now(payload, answer);
+        self.answer_now(payload, answer)
     }
 
     /// Starts a ReadIndex round for the new reads.
@@ -241,15 +252,9 @@ impl Replica {
             }
             let may_repeat = !batch.needs.expiry && self.scratch.allows_all_markers.get();
             counters.queries += batch.queries.len() as u64;
-            let mut queries = batch.queries.into_iter();
-            for count in 0_usize.. {
-                if count.is_multiple_of(PREFETCHED) && queries.len() > 1 {
-                    let next = queries.as_slice().iter().take(PREFETCHED);
-                    self.machine.prefetch(&mut next.filter_map(Query::payload));
-                }
-                let Some(query) = queries.next() else { break };
+            for query in batch.queries {
                 match query {
-                    Query::State(payload, answer) => self.answer(&payload, answer, may_repeat),
+                    Query::State(payload, answer) => self.push_due(payload, answer, may_repeat),
                     Query::Status(answer)
                         if self.raft.role() == Role::Leader && self.has_state() =>
                     {
@@ -262,21 +267,66 @@ impl Replica {
         }
     }
 
-    /// Like [`Replica::answer`], for a query that has not been counted against the limit yet.
-    pub(super) fn answer_now(&mut self, payload: &Bytes, answer: QueryAnswer) {
-        match self.durable.as_ref().and_then(|_| self.too_many_reads()) {
-            Some(error) => drop(answer.send(Err(error))),
-            None => self.answer(payload, answer, false),
+    /// Answers a query that has just arrived, while the turn has time for that. Returns true if the
+    /// query has to wait for a visit.
+    fn answer_now(&mut self, payload: Bytes, answer: QueryAnswer) -> bool {
+        let spent = self.scratch.arrivals_time.get();
+        if self.durable.is_none() && spent < ARRIVING_QUERIES_TIME && !self.has_due_queries() {
+            let began = self.now();
+            self.answer(&payload, answer);
+            self.scratch.arrivals_time.set(spent + self.now().saturating_sub(began));
+            return false;
+        } else if let Some(error) = self.too_many_reads() {
+            drop(answer.send(Err(error)));
+            return false;
+        }
+        self.push_due(payload, answer, false);
+        true
+    }
+
+    /// Queues a query for the state machine. A durable machine gets it with its next job, after which it
+    /// `may_repeat`.
+    fn push_due(&mut self, payload: Bytes, answer: QueryAnswer, may_repeat: bool) {
+        self.reads_count += 1;
+        match &mut self.durable {
+            Some(durable) => durable.push_query(payload, answer, may_repeat),
+            None => self.reads.get_or_insert_default().due.push_back((payload, answer)),
         }
     }
 
-    /// Runs a query on the state machine. A durable machine gets it with its next job, after which it
-    /// `may_repeat`.
-    fn answer(&mut self, payload: &Bytes, answer: QueryAnswer, may_repeat: bool) {
-        if let Some(durable) = &mut self.durable {
-            self.reads_count += 1;
-            return durable.push_query(payload.clone(), answer, may_repeat);
+    fn has_due_queries(&self) -> bool {
+        self.reads.as_ref().is_some_and(|reads| !reads.due.is_empty())
+    }
+
+    /// Answers due queries for about `share`, by the clock `now`. Returns true if some are left.
+    pub(super) fn answer_due(&mut self, now: &dyn Fn() -> Duration, share: Duration) -> bool {
+        let Some(mut reads) = self.reads.take_if(|it| !it.due.is_empty()) else { return false };
+        let (due, mut pace) = (&mut reads.due, Pace::new(now, share.max(QUICK_APPLY_MAX)));
+        for count in 0_usize.. {
+            if count.is_multiple_of(PREFETCHED) && due.len() > 1 {
+                self.machine.prefetch(&mut due.iter().take(PREFETCHED).map(|it| &it.0));
+            }
+            let has_turn = |(_, answer): &(_, QueryAnswer)| !answer.is_wanted() || pace.admit();
+            let next = due.front().is_some_and(has_turn).then(|| due.pop_front()).flatten();
+            let Some((payload, answer)) = next else { break };
+            self.reads_count -= 1;
+            if answer.is_wanted() {
+                self.answer(&payload, answer);
+            }
         }
+        self.reads = Some(reads);
+        self.has_due_queries()
+    }
+
+    /// Redirects the due queries of a machine in memory, because a restore can take long.
+    pub(super) fn redirect_due_queries(&mut self) {
+        let due = self.reads.as_mut().map(|it| std::mem::take(&mut it.due)).unwrap_or_default();
+        self.reads_count -= due.len();
+        due.into_iter().for_each(|(_, answer)| drop(answer.send(Err(self.redirect()))));
+    }
+
+    /// Runs a query on a machine in memory.
+    fn answer(&self, payload: &Bytes, answer: QueryAnswer) {
         if self.machine.holds_queries() {
             return self.hold_query(payload.clone(), answer);
         }
@@ -349,8 +399,7 @@ impl Replica {
         }
         let fresh = |freshness: &BoundedReads<_>| freshness.is_fresh(now, staleness);
         if !self.restoring && self.freshness.as_deref().is_some_and(fresh) {
-            self.answer_now(&payload, answer);
-            return self.durable.is_some();
+            return self.answer_now(payload, answer);
         }
         if let Some(error) = self.too_many_reads() {
             let _ = answer.send(Err(error));
@@ -392,7 +441,7 @@ impl Replica {
                 sometimes!(bounded_read_on_follower, self.raft.role() == Role::Follower);
                 self.reads_count -= 1;
                 counters.queries += 1;
-                self.answer(&payload, answer, false);
+                self.push_due(payload, answer, false);
             }
         }
     }

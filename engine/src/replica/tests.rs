@@ -19,6 +19,7 @@ use crate::{Apply, StateMachine};
 mod changes;
 mod jobs;
 mod overload;
+mod queries;
 mod upgrades;
 
 /// A state machine whose memory use grows with every entry.
@@ -571,7 +572,7 @@ fn a_slow_state_machine_leaves_the_rest_to_the_next_turn() {
 fn a_freed_replica_that_returns_serves_no_stale_reads_from_its_empty_state() {
     let serves = |shard: &mut Replica| {
         let (answer, reply) = oneshot::channel();
-        shard.query_stale(&Bytes::new(), answer.into());
+        shard.query_stale(Bytes::new(), answer.into());
         reply.now_or_never().unwrap().unwrap().is_ok()
     };
     let mut shard = shard(&[OWN, FRIEND, RIVAL], vec![entry(1)]);

@@ -185,6 +185,7 @@ impl<E: Env> Core<E> {
         self.release_synced();
         self.log.storage.retry();
         if intake.commands {
+            self.replicas.begin_turn();
             self.take_commands();
         }
         let is_short = self.take_events(may_be_short);
@@ -544,7 +545,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Applies a shard's committed entries for at most about `share`, and answers its reads.
+    /// Applies a shard's committed entries, and answers its reads, each for at most about `share`.
     fn apply(&mut self, slot: usize, share: Duration, clock: &mut ApplyClock) {
         let shard = &mut self.replicas[slot];
         let has_entries = shard.applied() < shard.raft.commit();

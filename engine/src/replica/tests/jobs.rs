@@ -59,7 +59,7 @@ fn a_follower_stops_collecting_once_its_entries_are_needed_or_large() {
     let causes: [fn(&mut Replica); 5] = [
         |shard| commit_entry(shard, EntryKind::Noop, Marker::Verify.encode()),
         |shard| commit(shard, POSTPONED_BYTES_MAX),
-        |shard| shard.query_stale(&Bytes::new(), oneshot::channel().0.into()),
+        |shard| _ = shard.query_stale(Bytes::new(), oneshot::channel().0.into()),
         |shard| shard.request_flush(),
         |shard| _ = elect(shard, secs(2)),
     ];
