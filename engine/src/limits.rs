@@ -1231,6 +1231,13 @@ pub(crate) const MEMORY_SLACK_BYTES_MIN: u64 = 2 << 20;
 /// is smaller. The largest payload of a long (multi-part) entry fits.
 pub(crate) const MEMORY_GROWTH_BYTES_MIN: u64 = 32 << 20;
 
+/// Memory growth that a proposal counts as until its replica has applied some entries. A burst of
+/// commands that add this much each is slowed down before it can overrun the limit.
+pub(crate) const FIRST_GROWTH_BYTES: u64 = 64 << 10;
+
+/// Number of small entries in one turn that halve the estimate of an entry's growth.
+pub(crate) const GROWTH_MEMORY_ENTRIES: u64 = 16;
+
 /// Election timeouts for which a silent node still counts as being over its memory limit: enough
 /// for a quick restart.
 pub(crate) const MEMORY_FULL_TIMEOUTS: u32 = 20;

@@ -8,13 +8,17 @@
 //!
 //! The headroom lags behind the proposals in flight, and all cores of the cluster consume it
 //! concurrently. Each core may therefore have only its share of the headroom outstanding. Further
-//! proposals wait until the effect of the earlier ones is known.
+//! proposals wait until the effect of the earlier ones is known. A short command may add much, so a
+//! proposal counts as at least what the shard's recent entries have added.
 
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::limits::{MEMORY_GROWTH_BYTES_MIN, MEMORY_SLACK_BYTES_MIN, MEMORY_SLACK_PARTS};
+use crate::limits::{
+    FIRST_GROWTH_BYTES, GROWTH_MEMORY_ENTRIES, MEMORY_GROWTH_BYTES_MIN, MEMORY_SLACK_BYTES_MIN,
+    MEMORY_SLACK_PARTS,
+};
 
 thread_local! {
     /// Set by a state machine that does not report its size. A special return value would not get
@@ -114,6 +118,57 @@ impl MemoryLimit {
     }
 }
 
+/// The memory of a state machine, and how much its recent entries have added.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Size {
+    pub(crate) bytes: u64,
+    applied: u64,
+    /// The growth that a proposal counts as, unless it has more or none.
+    pub(crate) per_entry: u64,
+}
+
+impl Size {
+    pub(crate) const NEW: Self = Self { bytes: 0, applied: 0, per_entry: FIRST_GROWTH_BYTES };
+
+    /// Records the size after the entry `applied`. The estimate rises at once, and falls gradually.
+    pub(crate) fn update(&mut self, bytes: u64, applied: u64) {
+        let entries = applied.saturating_sub(self.applied);
+        if let Some(growth) = bytes.saturating_sub(self.bytes).checked_div(entries) {
+            let earlier = self.per_entry.saturating_mul(GROWTH_MEMORY_ENTRIES);
+            self.per_entry = growth.max(earlier / entries.saturating_add(GROWTH_MEMORY_ENTRIES));
+        }
+        (self.bytes, self.applied) = (bytes, applied);
+    }
+}
+
+/// The memory that proposals will add.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Growth {
+    /// As the state machine states it. Only this can cause a refusal, since an estimate would not
+    /// change while all proposals are refused.
+    pub(crate) stated: u64,
+    /// The further growth that recent entries suggest.
+    pub(crate) surplus: u64,
+}
+
+impl Growth {
+    /// Returns that of a proposal to a machine whose recent entries have added `per_entry`.
+    pub(crate) fn new(stated: u64, per_entry: u64) -> Self {
+        Self { stated, surplus: if stated == 0 { 0 } else { per_entry.saturating_sub(stated) } }
+    }
+
+    pub(crate) fn plus(self, other: Self) -> Self {
+        Self {
+            stated: self.stated.saturating_add(other.stated),
+            surplus: self.surplus.saturating_add(other.surplus),
+        }
+    }
+
+    pub(crate) fn expected(self) -> u64 {
+        self.stated.saturating_add(self.surplus)
+    }
+}
+
 /// The admission decision for a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
@@ -143,6 +198,11 @@ impl Budget {
     /// Returns the growth up to which a batch of proposals is certain to be admitted as a whole.
     pub(crate) fn available(&self) -> u64 {
         self.share.saturating_sub(self.outstanding)
+    }
+
+    /// Counts the [surplus](Growth::surplus) of a proposal that was admitted.
+    pub(crate) fn expect_more(&mut self, surplus: u64) {
+        self.outstanding = self.outstanding.saturating_add(surplus);
     }
 
     /// Makes all proposals that add data wait.
@@ -181,6 +241,17 @@ mod tests {
         limit.record(0, 900);
         limit.record(900, 100);
         assert_eq!([limit.take_peak_bytes(), limit.take_peak_bytes()], [900, 100]);
+    }
+
+    #[test]
+    fn the_estimate_follows_large_entries_at_once_and_small_ones_gradually() {
+        let mut size = Size::NEW;
+        let estimates =
+            [(2 * MIB, 2), (3 * MIB, 2), (3 * MIB, 18), (4 * MIB, 18 + MIB)].map(|it| {
+                size.update(it.0, it.1);
+                size.per_entry
+            });
+        assert_eq!(estimates, [MIB, MIB, MIB / 2, 7]);
     }
 
     #[test]

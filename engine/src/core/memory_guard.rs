@@ -11,7 +11,7 @@ use crate::core::replicas::{Renumbering, ReplicaSet};
 use crate::env::Env;
 use crate::limits::{MEMORY_FULL_TIMEOUTS, MEMORY_RETRY_PAUSE, MEMORY_WARNING_PAUSE};
 use crate::log::Index;
-use crate::memory::{Budget, MemoryLimit, SIZE_IS_UNKNOWN};
+use crate::memory::{Budget, Growth, MemoryLimit, SIZE_IS_UNKNOWN, Size};
 use crate::raft::Role;
 use crate::replica::Replica;
 use crate::transport::cluster::Cluster;
@@ -23,7 +23,7 @@ pub(crate) struct MemoryGuard {
     /// The limit of this node. Peers may have one even if this node has none.
     limit: Option<MemoryLimit>,
     /// The size that each state machine reported last, by slot. Empty without a limit.
-    sizes: Vec<u64>,
+    sizes: Vec<Size>,
     /// The sum of `sizes`.
     used: u64,
     /// The part of `used` that `limit` has counted.
@@ -110,9 +110,12 @@ impl MemoryGuard {
         }
     }
 
-    fn reserve(&mut self, slot: usize, last: LogIndex, growth: u64) {
-        if growth > 0 {
-            self.admitted = self.admitted.wrapping_add(growth);
+    /// An estimate counts only until its entries are applied. If it were too high, no report of a peer
+    /// would end it before the next heartbeat.
+    fn reserve(&mut self, slot: usize, last: LogIndex, growth: Growth) {
+        if growth.stated > 0 {
+            self.admitted = self.admitted.wrapping_add(growth.stated);
+            let growth = growth.expected();
             self.reserved = self.reserved.saturating_add(growth);
             self.reservations.push_back(Reservation { slot, last, growth });
         }
@@ -175,14 +178,14 @@ impl MemoryGuard {
         if let Some(old) = self.limit.replace(limit) {
             old.record(std::mem::take(&mut self.published), 0);
         }
-        self.sizes.resize(replicas.len(), 0);
+        self.sizes.resize(replicas.len(), Size::NEW);
         replicas.iter().enumerate().for_each(|(slot, shard)| self.measure(slot, shard));
         self.publish();
     }
 
     /// Records that a replica was added after the last slot.
     pub(crate) fn add_slot(&mut self) {
-        self.sizes.extend(self.limit.as_ref().map(|_| 0));
+        self.sizes.extend(self.limit.as_ref().map(|_| Size::NEW));
     }
 
     /// Releases the memory of the replicas that were removed, after which there are `count`.
@@ -191,7 +194,7 @@ impl MemoryGuard {
         for (&old, &new) in slots.changes.range(..self.sizes.len()) {
             match new {
                 Some(new) => self.sizes[new] = self.sizes[old],
-                None => self.used = self.used.wrapping_sub(self.sizes[old]),
+                None => self.used = self.used.wrapping_sub(self.sizes[old].bytes),
             }
         }
         self.sizes.truncate(count);
@@ -212,8 +215,8 @@ impl MemoryGuard {
         let Some(size) = self.sizes.get_mut(slot) else { return };
         SIZE_IS_UNKNOWN.set(false);
         let Some(after) = shard.memory_bytes() else { return };
-        let before = std::mem::replace(size, after);
-        self.used = self.used.wrapping_sub(before).wrapping_add(after);
+        self.used = self.used.wrapping_sub(size.bytes).wrapping_add(after);
+        size.update(after, shard.applied().0);
         if SIZE_IS_UNKNOWN.get() && !self.warned_of_unknown_size {
             self.warn_of_unknown_size(shard);
         }
@@ -280,8 +283,9 @@ impl MemoryGuard {
         };
         let is_behind = shard.has_uncounted_entries();
         let available = if is_behind { 0 } else { self.budget(tightest).available() };
-        let (mut growth, mut deferred) = (0, None);
-        if let Some(all) = shard.growth_within(available) {
+        let (mut growth, mut deferred) = (Growth::default(), None);
+        let per_entry = self.sizes.get(slot).map_or(0, |size| size.per_entry);
+        if let Some(all) = shard.growth_within(available, per_entry) {
             growth = all;
         } else if let Some(room) =
             self.tightest_of(|node| shard.raft.configuration().is_member(node))
@@ -290,7 +294,7 @@ impl MemoryGuard {
             if is_behind {
                 budget.exhaust();
             }
-            let admission = shard.admit(budget, counters);
+            let admission = shard.admit(budget, per_entry, counters);
             (growth, deferred) = (admission.growth, admission.deferred);
             if admission.refused_any && self.may_warn(now) {
                 let nodes = self.rooms.iter().filter(|(_, other)| other.bytes == room.bytes);

@@ -17,7 +17,7 @@ use crate::limits::{
     COLLECTED_BYTES_MAX, ENTRY_COST_BYTES, GATHER_BYTES_MIN, MERGE_BUFFER_BYTES,
     PIGGYBACKED_READ_BYTES_MAX,
 };
-use crate::memory::{Budget, Verdict};
+use crate::memory::{Budget, Growth, Verdict};
 use crate::raft::{Refusal, Role};
 use crate::{BatchError, LogIndex, ProposeError, SealedBatch};
 
@@ -63,16 +63,16 @@ impl Incoming {
         }
     }
 
-    /// Returns an upper bound on the memory that the request's entries add to the state.
-    pub(super) fn growth(&self, machine: &HostedMachine) -> u64 {
+    /// Returns the memory that the request adds to a state whose recent entries have added `per_entry`.
+    pub(super) fn growth(&self, machine: &HostedMachine, per_entry: u64) -> Growth {
+        let of = |payload: &Bytes| Growth::new(machine.memory_growth(payload), per_entry);
         match self {
-            Self::Proposal { payload, .. } => machine.memory_growth(payload),
+            Self::Proposal { payload, .. } => of(payload),
             Self::Batch { batch: SealedBatch { commands, .. }, .. }
             | Self::Round(Round { commands, .. }) => {
-                let each = commands.iter_shared().map(|it| machine.memory_growth(&it));
-                each.fold(0, u64::saturating_add)
+                commands.iter_shared().map(|it| of(&it)).fold(Growth::default(), Growth::plus)
             }
-            Self::Read { .. } => 0,
+            Self::Read { .. } => Growth::default(),
         }
     }
 
@@ -354,7 +354,7 @@ pub(crate) struct Deferred(Vec<Incoming>);
 /// The result of [`Replica::admit`].
 pub(crate) struct Admission {
     /// Total estimated memory growth of the admitted proposals.
-    pub(crate) growth: u64,
+    pub(crate) growth: Growth,
     pub(crate) refused_any: bool,
     pub(crate) deferred: Option<Deferred>,
 }
@@ -379,31 +379,40 @@ impl Replica {
     }
 
     /// Returns the estimated memory growth of this turn's proposals, or `None` if it exceeds `max`.
-    pub(crate) fn growth_within(&self, max: u64) -> Option<u64> {
+    pub(crate) fn growth_within(&self, max: u64, per_entry: u64) -> Option<Growth> {
         if self.restoring {
             return None;
         }
-        self.incoming.iter().try_fold(0_u64, |sum, incoming| {
-            sum.checked_add(incoming.growth(&self.machine)).filter(|sum| *sum <= max)
+        self.incoming.iter().try_fold(Growth::default(), |sum, incoming| {
+            Some(sum.plus(incoming.growth(&self.machine, per_entry)))
+                .filter(|it| it.expected() <= max)
         })
     }
 
     /// Admits, refuses or defers each proposal of this turn, in order. The first deferred proposal
     /// defers all later ones, so that none overtakes it.
-    pub(crate) fn admit(&mut self, mut budget: Budget, counters: &mut CoreCounters) -> Admission {
+    pub(crate) fn admit(
+        &mut self,
+        mut budget: Budget,
+        per_entry: u64,
+        counters: &mut CoreCounters,
+    ) -> Admission {
         self.split_rounds();
         let mut incoming = std::mem::take(&mut self.incoming).into_iter();
-        let mut admission = Admission { growth: 0, refused_any: false, deferred: None };
+        let mut admission =
+            Admission { growth: Growth::default(), refused_any: false, deferred: None };
         while let Some(one) = incoming.next() {
             if one.is_read() {
                 self.incoming.push(if self.incoming.is_empty() { one.alone() } else { one });
                 continue;
             }
             // A state machine must not be called while it is being restored.
-            let growth = (!self.restoring).then(|| one.growth(&self.machine));
-            match growth.map_or(Verdict::Wait, |growth| budget.decide(growth)) {
+            let growth = (!self.restoring).then(|| one.growth(&self.machine, per_entry));
+            match growth.map_or(Verdict::Wait, |growth| budget.decide(growth.stated)) {
                 Verdict::Admit => {
-                    admission.growth = admission.growth.saturating_add(growth.unwrap_or(0));
+                    let growth = growth.unwrap_or_default();
+                    budget.expect_more(growth.surplus);
+                    admission.growth = admission.growth.plus(growth);
                     self.incoming.push(one);
                 }
                 Verdict::Refuse => {

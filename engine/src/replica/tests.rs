@@ -350,10 +350,21 @@ fn proposals_refused_for_memory_do_not_count_as_waiting() {
     let (answer, pending) = oneshot::channel();
     shard.propose(Bytes::from_static(b"x"), None, answer.into());
     let counters = &mut CoreCounters::default();
-    assert!(shard.admit(crate::memory::Budget::new(0, 1, 0), counters).refused_any);
+    assert!(shard.admit(crate::memory::Budget::new(0, 1, 0), 0, counters).refused_any);
     shard.submit(Duration::ZERO, counters);
     assert_eq!(pending.now_or_never(), Some(Ok(Err(ProposeError::OUT_OF_MEMORY))));
     assert_eq!(shard.incoming_bytes, 0);
+}
+
+#[test]
+fn an_estimate_of_growth_defers_proposals_but_refuses_none() {
+    for (per_entry, admitted) in [(0, 10), (30, 4), (1000, 1)] {
+        let mut shard = sole_leader(Growing);
+        (0..10).for_each(|_| shard.propose("x".into(), None, oneshot::channel().0.into()));
+        let budget = crate::memory::Budget::new(100, 1, 0);
+        assert!(!shard.admit(budget, per_entry, &mut CoreCounters::default()).refused_any);
+        assert_eq!(shard.incoming.len(), admitted);
+    }
 }
 
 #[test]
