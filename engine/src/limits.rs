@@ -56,6 +56,9 @@ pub const REMOTE_REQUESTS_MAX: usize = 1024;
 /// small queries often have large replies.
 pub const REMOTE_QUERIES_MAX: usize = 64;
 
+/// Maximum questions about created shards, and comparisons of replicas, of one remote client on a core.
+pub(crate) const REMOTE_SLOW_REQUESTS_MAX: usize = 4096;
+
 /// Maximum number of proposals in the rounds that a remote client has in flight on a connection.
 pub(crate) const REMOTE_CALLS_MAX: usize = 16 << 10;
 

@@ -372,7 +372,7 @@ fn dropped_followers_free_their_slots() {
     let client = cluster.start_app(&App::new().fixed("log", Log::new(), 1));
     let log = open::<Log>(&client, SHARD);
     log.write("event").wait().unwrap();
-    let followers = (0..READS_PER_CONNECTION_MAX).map(|_| log.follow(Start::End));
+    let followers = (0..=READS_PER_CONNECTION_MAX).map(|_| log.follow(Start::End));
     let mut followers = block_on(try_join_all(followers)).unwrap();
     // A follower's first read soon ends by itself. The node holds the next for `READ_WAIT_MAX`.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();

@@ -202,6 +202,7 @@ impl<E: Env> Admission<'_, E> {
                 }
                 Err(error) => Err(error),
             };
+            lanes.note_sent();
             // A follower has no timer with which to pause before it tries again.
             if matches!(reply, Err(QueryError::NotLeader { .. })) {
                 env.sleep(read.wait.min(READ_RETRY_PAUSE)).await;

@@ -6,16 +6,18 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{Either, select};
 
 use super::feed_io::core_files;
 use super::host::ReadThreads;
 use super::worker::Worker;
 use crate::feed::limits::{DISK_READS_PER_CONNECTION_MAX, READ_BYTES, SEQUELS_PER_CONNECTION_MAX};
-use crate::feed::{Feed, Next, Read, ReadCache, Reply, Verify};
+use crate::feed::{Feed, Lease, Next, Read, ReadBudget, ReadCache, Reply, Retained, Verify};
 use crate::host::HostedMachine;
 use crate::task::fifo_lock::{FifoLock, Turn};
 use crate::{LogIndex, QueryError, ShardId};
@@ -36,7 +38,8 @@ impl FeedSource {
         }
     }
 
-    /// Returns the encoded [`Reply`]. The wait for new commands ends when `timeout` resolves.
+    /// Returns the encoded [`Reply`], which counts towards the core's budget until [`Lanes::note_sent`].
+    /// The wait for new commands or for room ends when `timeout` resolves.
     pub(crate) async fn read(
         &self,
         read: &Read,
@@ -44,8 +47,7 @@ impl FeedSource {
         lanes: &Lanes,
         verify: Verify,
     ) -> Result<Bytes, QueryError> {
-        let (mut read, max_bytes) = (*read, read.max_bytes);
-        let mut _turn = None;
+        let (mut read, mut timeout, mut _turn) = (*read, pin!(timeout), None);
         if read.skipped_reads > 0 {
             let found = match self {
                 Self::InMemory(_) => None,
@@ -56,32 +58,53 @@ impl FeedSource {
             let Some((from, turn)) = found else { return Ok(Reply::none(read.from)) };
             (read.from, read.wait, _turn) = (from, Duration::ZERO, Some(turn));
         }
-        let (retained, from) = match self.feed().next(&read, timeout).await {
+        let (retained, from) = match self.feed().next(&read, &mut timeout).await {
             Next::Reply(reply) => return Ok(reply),
             Next::Fetch(retained, from) => (retained, from),
         };
-        let Self::OnDisk(worker) = self else {
-            let records = retained.read(from, max_bytes).ok().flatten();
-            return Ok(records.unwrap_or_else(|| Reply::none(read.from)));
+        let _lane = match self {
+            Self::InMemory(_) => None,
+            Self::OnDisk(worker) => Some(lanes.lane((worker.shard(), from)).enter().await),
         };
-        let start = (worker.shard(), from);
-        let _lane = lanes.lane(start).enter().await;
+        let wanted = read.max_bytes.min(retained.bytes() as usize);
+        let lease = pin!(lanes.budget.lease(wanted, retained.mean_record_bytes()));
+        let Either::Left((mut lease, _)) = select(lease, timeout).await else {
+            return Ok(Reply::none(read.from));
+        };
+        let max_bytes = if lease.bytes() < wanted { lease.bytes() } else { read.max_bytes };
+        // Most reads only wait, and should not take the memory of this future.
+        let records = Box::pin(self.fetch((retained, from), max_bytes, lanes, verify)).await?;
+        // If the records were dropped meanwhile, the next read says so.
+        let Some(records) = records else { return Ok(Reply::none(read.from)) };
+        lease.resize(records.len());
+        lanes.unsent.borrow_mut().push(lease);
+        Ok(records)
+    }
+
+    async fn fetch(
+        &self,
+        (retained, from): (Retained, LogIndex),
+        max_bytes: usize,
+        lanes: &Lanes,
+        verify: Verify,
+    ) -> Result<Option<Bytes>, QueryError> {
+        let Self::OnDisk(worker) = self else {
+            return Ok(retained.read(from, max_bytes).ok().flatten());
+        };
         let host = worker.host();
         let files = core_files(host, &retained);
-        // Most reads only wait, and should not take the memory of this future.
-        let cached = Box::pin(lanes.cache.read(&*files, &retained, from, max_bytes, verify));
+        let cached = lanes.cache.read(&*files, &retained, from, max_bytes, verify);
         if let Some((records, end)) = cached.await {
             if records.len() > READ_BYTES / 2 {
-                lanes.note_end(start, end);
+                lanes.note_end((worker.shard(), from), end);
             }
-            return Ok(records);
+            return Ok(Some(records));
         }
         let threads = ReadThreads { queue: &host.reads, workers: &*host.workers };
         let fetch =
             worker.run_with(&|job| threads.run(job), move || retained.read(from, max_bytes));
         match fetch.await {
-            // If the records were dropped meanwhile, the next read says so.
-            Ok(records) => Ok(records.unwrap_or_else(|| Reply::none(read.from))),
+            Ok(records) => Ok(records),
             Err(error) if error.is_damage() => {
                 let reason = worker.stop(&error).to_string();
                 Err(QueryError::Stopped { shard: worker.shard(), reason })
@@ -111,14 +134,21 @@ pub(crate) struct Lanes {
     sequels: [FifoLock; DISK_READS_PER_CONNECTION_MAX],
     /// The index after each of the latest large reads, newest first.
     ends: RefCell<VecDeque<(ReadStart, LogIndex)>>,
-    /// All clients of a core share it.
+    unsent: RefCell<Vec<Lease>>,
+    /// All clients of a core share these two.
     pub(crate) cache: Rc<ReadCache>,
+    budget: Rc<ReadBudget>,
 }
 
 impl Lanes {
     /// Returns the lanes for another client of the same core.
     pub(crate) fn for_another_client(&self) -> Rc<Self> {
-        Rc::new(Self { cache: self.cache.clone(), ..Self::default() })
+        Rc::new(Self { cache: self.cache.clone(), budget: self.budget.clone(), ..Self::default() })
+    }
+
+    /// Records that the client has been given all replies so far.
+    pub(crate) fn note_sent(&self) {
+        self.unsent.borrow_mut().clear();
     }
 
     fn lane(&self, start: ReadStart) -> &FifoLock {

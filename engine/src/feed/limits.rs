@@ -23,8 +23,24 @@ pub(crate) const READ_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// While it catches up, that one may have five sequels.
 pub const READS_AHEAD_MAX: usize = 2;
 
-/// Maximum reads of one connection, most of which only wait. Further ones are refused.
+/// Maximum reads of one connection besides one for each shard. Most of them only wait. Further ones
+/// are refused.
 pub const READS_PER_CONNECTION_MAX: usize = 4096;
+
+/// Maximum reads of all connections of a core.
+pub(crate) const READS_PER_CORE_MAX: usize = 512 << 10;
+
+/// Maximum bytes in the reads that a core is preparing or sending, for all its clients.
+pub(super) const READS_BYTES_MAX: usize = 80 << 20;
+
+/// The part of those in which reads may be large. One reader that catches up can use 28 MiB.
+pub(super) const LARGE_READS_BYTES_MAX: usize = 48 << 20;
+
+/// A read gets at most one of this many parts of what is left of that.
+pub(super) const LARGE_READ_PARTS: usize = 4;
+
+/// The size that a read gets in any case.
+pub(super) const SMALL_READ_BYTES: usize = 64 << 10;
 
 /// Maximum reads of one connection that hold data from the disk. With the replies that are being
 /// sent, it bounds the memory of a client that does not take its responses.

@@ -33,6 +33,7 @@
 //!
 //! A segment is removed only after a flush has made durable that it is no longer needed.
 
+mod budget;
 #[doc(hidden)]
 pub mod buffers;
 mod cache;
@@ -56,6 +57,7 @@ mod unsynced;
 mod waiting;
 mod writer;
 
+pub(crate) use budget::{Lease, ReadBudget};
 pub(crate) use cache::ReadCache;
 pub use files::{CoreFiles, HistoryFiles, Started};
 pub(crate) use format::intact_bytes;

@@ -103,8 +103,14 @@ fn skim(mut records: &[u8], mut place: Place) -> Option<Place> {
 }
 
 impl Retained {
+    /// Returns the stored bytes for each index, rounded down.
+    pub(crate) fn mean_record_bytes(&self) -> usize {
+        let indexes = self.end.last.0.saturating_sub(self.first.last.0);
+        self.end.offset.saturating_sub(self.first.offset).checked_div(indexes).unwrap_or(0) as usize
+    }
+
     /// Returns the size of the records that are kept.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.end.offset - self.first.offset
     }
 

@@ -31,12 +31,13 @@ use crate::client::command::Consistency;
 use crate::client::handle::CoreHandle;
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::feed::Read;
-use crate::feed::limits::{READ_BYTES_MAX, READS_PER_CONNECTION_MAX};
+use crate::feed::limits::{READ_BYTES_MAX, READS_PER_CORE_MAX};
 use crate::limits::{
     LAYER_QUERY_TIMEOUT, RECEIVE_CHUNK_BYTES, REMOTE_CLIENTS_MAX, REMOTE_KEEP_ALIVE,
-    REMOTE_STUCK_AFTER, REMOTE_WRITE_TIMEOUT,
+    REMOTE_SLOW_REQUESTS_MAX, REMOTE_STUCK_AFTER, REMOTE_WRITE_TIMEOUT,
 };
 use crate::machine::layers::LayerMap;
+use crate::task::permits::Permits;
 use crate::task::race::within;
 use crate::transport::manager::ServeClients;
 use crate::transport::members::MemberList;
@@ -78,6 +79,7 @@ pub(crate) struct ClientService {
     /// The response to [`AnyRequest::Application`].
     application: AnyResponse,
     connections: Cell<usize>,
+    reads: Permits<READS_PER_CORE_MAX>,
 }
 
 impl<E: Env> ServeClients<E> for ClientService {
@@ -121,6 +123,7 @@ impl ClientService {
             layers,
             application,
             connections: Cell::new(0),
+            reads: Permits::default(),
         })
     }
 
@@ -198,6 +201,7 @@ impl ClientService {
                     Some(()) => env.yield_now().await,
                     None => sending.await?,
                 }
+                window.lanes.note_sent();
                 if !requests.is_empty() {
                     continue;
                 }
@@ -272,33 +276,37 @@ impl ClientService {
                     return Response::Answer(Bytes::new()).encode(id, out);
                 };
                 let busy = QueryError::Overloaded("too many requests about created shards");
-                if window.reads.len() >= READS_PER_CONNECTION_MAX {
+                if window.slow.len() >= REMOTE_SLOW_REQUESTS_MAX {
                     return of_query(Err(busy), window.node).encode(id, out);
                 }
                 let reply = catalog.0(message).map(move |reply| reply.ok_or(busy));
-                return window.push_read(id, reply);
+                return window.push_slow(id, reply);
             }
             AnyRequest::Application => return self.application.encode(id, out),
             AnyRequest::CanVerify => return AnyResponse::CAN_VERIFY.encode(id, out),
             AnyRequest::Verify(shard, wait) => {
-                if window.reads.len() >= READS_PER_CONNECTION_MAX {
+                if window.slow.len() >= REMOTE_SLOW_REQUESTS_MAX {
                     let text = "this connection has too many slow requests";
                     return failed(Cause::Overloaded, None, &text).encode(id, out);
                 }
                 let (outcome, node) = (self.core.verify(shard, wait), window.node);
                 let response = outcome.map(move |outcome| (id, of_verification(outcome, node)));
-                return window.reads.push(response.boxed_local());
+                return window.slow.push(response.boxed_local());
             }
             AnyRequest::ReadLog(shard, read) => {
                 let refusal = match Read::decode(&read) {
                     None => failed(Cause::Overloaded, Some(window.node), &"the read is malformed"),
                     // Waiting for room would hold up the other requests for as long as reads wait.
-                    Some(_) if window.reads.len() >= READS_PER_CONNECTION_MAX => {
+                    Some(_) if !window.has_room_to_read(shard) => {
                         failed(Cause::Overloaded, None, &"this connection has too many readers")
                     }
-                    Some(read) => {
-                        return window.read(env, id, self.core.feed(shard, read), read);
-                    }
+                    Some(read) => match self.reads.take() {
+                        None => failed(Cause::Overloaded, None, &"this core has too many readers"),
+                        Some(permit) => {
+                            let source = self.core.feed(shard, read);
+                            return window.read(env, (id, shard, permit), source, read);
+                        }
+                    },
                 };
                 return refusal.encode(id, out);
             }

@@ -22,12 +22,14 @@ use crate::call::pending::{CorePending, Pending};
 use crate::client::command::Committed;
 use crate::durable::{FeedSource, Lanes};
 use crate::env::Env;
+use crate::feed::limits::READS_PER_CONNECTION_MAX;
 use crate::feed::{Read, Reply, Verify};
 use crate::limits::{
     RECEIVE_CHUNK_BYTES, REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX, REMOTE_CALLS_MAX,
     REMOTE_QUERIES_MAX, REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_SHARD_REQUESTS,
     REMOTE_STUCK_AFTER,
 };
+use crate::task::permits::Permit;
 use crate::transport::wire::client::{AnyRequest, AnyResponse, Cause, Request, Response};
 use crate::{NodeId, ProposeError, QueryError, ShardId};
 
@@ -85,6 +87,8 @@ struct Busy {
 
 type Calls<T, E> = FuturesUnordered<Tagged<(u64, ShardId), CorePending<T, E>>>;
 
+type Slow = LocalBoxFuture<'static, (u64, AnyResponse)>;
+
 pub(super) struct Window {
     pub(super) node: NodeId,
     pub(super) now: Duration,
@@ -97,14 +101,17 @@ pub(super) struct Window {
     queries: Calls<Bytes, QueryError>,
     /// Batches and rounds.
     groups: FuturesUnordered<Tagged<(Load, ShardId), StreamFuture<Responses>>>,
-    /// Requests that may wait for a long time: reads of logs, questions about created shards, and
-    /// comparisons of replicas.
-    pub(super) reads: FuturesUnordered<LocalBoxFuture<'static, (u64, AnyResponse)>>,
+    /// Requests that may wait for a long time: questions about created shards, and comparisons of
+    /// replicas.
+    pub(super) slow: FuturesUnordered<Slow>,
+    /// The reads of logs, and their number for each shard.
+    reads: FuturesUnordered<Tagged<ShardId, Slow>>,
+    reads_by_shard: BTreeMap<ShardId, usize>,
     /// A read of a log waits for new commands only while its sender is here.
     wanted_reads: BTreeMap<u64, oneshot::Sender<()>>,
     /// The same for rounds of queries.
     wanted_queries: Vec<(u64, oneshot::Sender<()>)>,
-    lanes: Rc<Lanes>,
+    pub(super) lanes: Rc<Lanes>,
     /// Replies that were too large to copy, each after the bytes that precede it. They must be sent
     /// before the responses in the buffer.
     pub(super) unsent: Vec<[Bytes; 2]>,
@@ -124,7 +131,9 @@ impl Window {
             proposals: FuturesUnordered::new(),
             queries: FuturesUnordered::new(),
             groups: FuturesUnordered::new(),
+            slow: FuturesUnordered::new(),
             reads: FuturesUnordered::new(),
+            reads_by_shard: BTreeMap::new(),
             wanted_reads: BTreeMap::new(),
             wanted_queries: Vec::new(),
             lanes,
@@ -192,10 +201,16 @@ impl Window {
         }
     }
 
+    /// The first read of each shard always has room, so that one client can follow all of them.
+    pub(super) fn has_room_to_read(&self, shard: ShardId) -> bool {
+        !self.reads_by_shard.contains_key(&shard)
+            || self.reads.len() - self.reads_by_shard.len() < READS_PER_CONNECTION_MAX
+    }
+
     pub(super) fn read(
         &mut self,
         env: &impl Env,
-        id: u64,
+        (id, shard, permit): (u64, ShardId, Permit),
         source: Pending<FeedSource, QueryError>,
         read: Read,
     ) {
@@ -206,15 +221,19 @@ impl Window {
             async move { _ = select(std::pin::pin!(env.sleep(read.wait)), cancelled).await };
         // After damage in a sequel, the client goes on with a plain read, so the node finds it too.
         let verify = if read.skipped_reads > 0 { Verify::Ends } else { Verify::All };
-        let (node, reply) =
-            (self.node, async move { source.await?.read(&read, timeout, &lanes, verify).await });
+        let node = self.node;
+        let reply = async move {
+            let _permit = permit;
+            source.await?.read(&read, timeout, &lanes, verify).await
+        };
         let response = reply.map(move |reply| match reply {
             Ok(reply) if verify == Verify::Ends && Reply::has_records(&reply) => {
                 (id, AnyResponse::Records(reply))
             }
             reply => (id, AnyResponse::Basic(of_query(reply, node))),
         });
-        self.reads.push(response.boxed_local());
+        *self.reads_by_shard.entry(shard).or_default() += 1;
+        self.reads.push(Tagged(shard, response.boxed_local()));
     }
 
     /// Adds a round of queries.
@@ -231,14 +250,14 @@ impl Window {
         self.wanted_reads.remove(&id);
     }
 
-    pub(super) fn push_read(
+    pub(super) fn push_slow(
         &self,
         id: u64,
         reply: impl Future<Output = Result<Bytes, QueryError>> + 'static,
     ) {
         let node = self.node;
         let response = reply.map(move |reply| (id, AnyResponse::Basic(of_query(reply, node))));
-        self.reads.push(response.boxed_local());
+        self.slow.push(response.boxed_local());
     }
 
     /// Waits until a request has a response, which it appends to `out`, or has ended. Cancel safe.
@@ -288,7 +307,13 @@ impl Window {
             let busy = || failed(Cause::Overloaded, None, &"it cannot answer now");
             return basic(id, reports.map_or_else(busy, Response::Answer));
         }
-        let (id, response) = ready!(poll_any(&mut self.reads, cx));
+        if let Poll::Ready(response) = poll_any(&mut self.slow, cx) {
+            return Poll::Ready(Some(response));
+        }
+        let (shard, (id, response)) = ready!(poll_any(&mut self.reads, cx));
+        if let Some(count @ 2..) = self.reads_by_shard.remove(&shard) {
+            self.reads_by_shard.insert(shard, count - 1);
+        }
         self.wanted_reads.remove(&id);
         Poll::Ready(Some((id, response)))
     }
