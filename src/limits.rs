@@ -209,6 +209,15 @@ pub(crate) const CLIENT_TURN_BYTES: usize = 256 << 10;
 /// Longest time for which a client still receives responses after a write has failed.
 pub(crate) const CLIENT_DRAIN_TIME: Duration = Duration::from_millis(100);
 
+/// The bytes in a client's streams from which another one reads only one batch ahead.
+pub(crate) const CATCHING_UP_BYTES_MAX: usize = 64 << 20;
+
+/// The bytes in a client's streams from which another one makes only small reads.
+pub(crate) const STREAMS_BYTES_MAX: usize = 128 << 20;
+
+/// Size of such a read.
+pub(crate) const SMALL_STREAM_READ_BYTES: usize = 16 << 10;
+
 /// Batches that a follower asks for at once while its consumer waits for a backlog.
 pub(crate) const CATCH_UP_BATCHES: usize = 4;
 

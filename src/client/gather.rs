@@ -30,6 +30,7 @@ const STRIPES: usize = 32;
 pub(super) struct Shards {
     stripes: [Mutex<Stripe>; STRIPES],
     used_bytes: Arc<AtomicUsize>,
+    pub(super) stream_bytes: Arc<AtomicUsize>,
 }
 
 #[derive(Default)]

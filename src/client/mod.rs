@@ -40,6 +40,7 @@ mod unordered;
 mod writer;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -284,6 +285,11 @@ impl Client {
             Err(error) => return Pending::ready(Err(error)),
         };
         self.submit(shard, |answer| RequestKind::Log(Box::new((request, self.clone())), answer))
+    }
+
+    /// Returns the count of the bytes that this client's streams read ahead.
+    pub(crate) fn stream_bytes(&self) -> &Arc<AtomicUsize> {
+        &self.gathered.stream_bytes
     }
 
     #[inline]

@@ -7,25 +7,28 @@
 use std::collections::VecDeque;
 use std::mem;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use coracle_engine::durable::history::{Located, Read};
 use futures_util::{FutureExt, Stream, StreamExt};
 
+use super::budget::{Room, StreamBudget};
 use super::feed::{Feed, Pending, Source};
 use super::limits::{READ_BYTES, READ_BYTES_MAX, READ_WAIT_MAX, READ_WAIT_MIN};
 use super::{Entries, Error, HistoryId, Start};
 use crate::LogIndex;
 use crate::limits::{
     BACKLOG_REPLY_BYTES, CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX, FIRST_SEQUELS, LOG_NAME_CHECK_READS,
-    SEQUEL_PAUSE_READS,
+    SEQUEL_PAUSE_READS, SMALL_STREAM_READ_BYTES,
 };
 
 /// A stream of the commands of one shard, in batches that are never empty.
 ///
 /// It continues across failures of nodes without a gap or a duplicate. It reads one batch ahead, so
-/// a slow consumer holds up nothing else. While it catches up on a backlog, it reads up to 28 MiB ahead.
+/// a slow consumer holds up nothing else. While it catches up on a backlog, it reads up to 28 MiB ahead,
+/// or less if the other streams of its client hold much.
 ///
 /// After a [retryable](Error::is_retryable) error, such as a cluster that is down for longer than the
 /// client's timeout, poll it again to continue. After any other error, the stream ends.
@@ -54,6 +57,11 @@ pub struct Follower {
     is_catching_up: bool,
     /// The size of the last reply.
     last_bytes: usize,
+    /// The largest size that `reading` and the `sequels` have asked for.
+    asked_bytes: usize,
+    /// Whether those are likely to return that much, rather than wait.
+    expects_backlog: bool,
+    budget: StreamBudget,
     max_bytes: usize,
     /// How long the next read waits for new commands.
     wait: Duration,
@@ -62,6 +70,10 @@ pub struct Follower {
 impl Follower {
     pub(super) fn new(log: Feed, from: LogIndex, history: HistoryId) -> Self {
         let (received, max_bytes) = (Some(Entries::none(from)), READ_BYTES);
+        let total = match &log.source {
+            Source::Cluster(client) => client.stream_bytes().clone(),
+            Source::Node(_) => Arc::default(),
+        };
         Self {
             log,
             history,
@@ -75,6 +87,9 @@ impl Follower {
             sequel_pause: 0,
             is_catching_up: false,
             last_bytes: 0,
+            asked_bytes: 0,
+            expects_backlog: true,
+            budget: StreamBudget::new(total),
             max_bytes,
             wait: READ_WAIT_MIN,
         }
@@ -96,15 +111,31 @@ impl Follower {
         futures_executor::block_on(self.next())
     }
 
-    fn read_bytes(&self) -> usize {
-        let batches = if self.is_catching_up { CATCH_UP_BATCHES } else { 1 };
-        (batches * self.max_bytes).min(CATCH_UP_BYTES_MAX).max(self.max_bytes)
+    /// Returns the size for another read, and records it.
+    fn read_bytes(&mut self) -> usize {
+        let bytes = match self.budget.room() {
+            Room::CatchingUp if self.is_catching_up => {
+                (CATCH_UP_BATCHES * self.max_bytes).min(CATCH_UP_BYTES_MAX).max(self.max_bytes)
+            }
+            Room::CatchingUp | Room::OneBatch => self.max_bytes,
+            Room::Small => self.max_bytes.min(SMALL_STREAM_READ_BYTES),
+        };
+        self.asked_bytes = self.asked_bytes.max(bytes);
+        bytes
+    }
+
+    fn update_budget(&mut self) {
+        let reads = usize::from(self.reading.is_some()) + self.sequels.len();
+        let is_expected = self.expects_backlog || !self.sequels.is_empty();
+        let has_received = self.received.as_ref().is_some_and(|it| !it.is_empty());
+        let received = if has_received { self.last_bytes } else { 0 };
+        self.budget.hold(received + if is_expected { reads * self.asked_bytes } else { 0 });
     }
 
     fn read(&mut self, from: LogIndex) -> Pending<Entries> {
-        (self.reads_sequel, self.sequels) = (false, VecDeque::new());
-        let wait = mem::replace(&mut self.wait, READ_WAIT_MAX);
-        self.log.fetch(Read::new(from, self.read_bytes(), wait))
+        (self.reads_sequel, self.sequels, self.asked_bytes) = (false, VecDeque::new(), 0);
+        let read = Read::new(from, self.read_bytes(), mem::replace(&mut self.wait, READ_WAIT_MAX));
+        self.log.fetch(read)
     }
 
     /// Takes the result of a read, and starts the next one.
@@ -116,6 +147,7 @@ impl Follower {
         // A single short read may only be the end of a segment.
         let previous = mem::replace(&mut self.last_bytes, entries.bytes());
         self.is_catching_up &= self.is_full(previous.max(self.last_bytes));
+        self.expects_backlog = self.last_bytes > SMALL_STREAM_READ_BYTES / 2;
         let next = entries.next_index();
         self.sequels_max = Read::SEQUELS_MAX.min(self.sequels_max + u8::from(self.reads_sequel));
         self.reads_sequel = !self.sequels.is_empty();
@@ -123,6 +155,7 @@ impl Follower {
         self.sequel_pause = self.sequel_pause.saturating_sub(1);
         self.request_sequels(next);
         self.received = Some(entries);
+        self.update_budget();
     }
 
     /// Adopts the name that the history gets at the end of an upgrade. It never delays the stream.
@@ -147,6 +180,7 @@ impl Follower {
             && self.is_catching_up
             && self.last_bytes > BACKLOG_REPLY_BYTES
             && self.sequel_pause == 0
+            && self.budget.room() == Room::CatchingUp
         {
             let mut sequel = Read::new(next, self.read_bytes(), Duration::ZERO);
             sequel.skipped_reads = self.sequels.len() as u8 + 1;
@@ -177,6 +211,7 @@ impl Stream for Follower {
                 Poll::Ready(Ok(entries)) => this.receive(entries),
                 Poll::Ready(Err(error)) => {
                     this.received.take_if(|_| !error.is_retryable());
+                    this.update_budget();
                     return Poll::Ready(Some(Err(error)));
                 }
                 Poll::Pending => {
@@ -185,6 +220,7 @@ impl Stream for Follower {
                         this.request_sequels(next);
                     }
                     this.reading = Some(reading);
+                    this.update_budget();
                     return Poll::Pending;
                 }
             }

@@ -25,6 +25,7 @@
 //! Each shard keeps its commands in `DATA_DIR/state/log-N`. They are replicated state, so a new or
 //! rebuilt replica gets them too. For a log without Raft, see [`wal`](crate::wal).
 
+mod budget;
 mod error;
 mod feed;
 mod follower;
