@@ -57,7 +57,9 @@ impl ShardApplier {
         request: &[u8],
         kept: std::ops::Range<crate::LogIndex>,
     ) -> Result<Option<Bytes>, MachineError> {
-        match self.retained().zip(Read::decode(request).filter(|read| kept.contains(&read.from))) {
+        match self.retained().zip(
+            Read::decode_filtered(request).map(|it| it.0).filter(|read| kept.contains(&read.from)),
+        ) {
             Some((feed, read)) => feed.read(read.from, read.max_bytes),
             None => Ok(None),
         }

@@ -33,7 +33,8 @@ pub(crate) enum LogRequest {
     Change(Change),
     /// Asks an encoded question.
     Ask(Bytes, Consistency),
-    Read(Read),
+    /// Has an encoded filter, which is empty for all events.
+    Read(Read, Bytes),
 }
 
 /// The state that the requests to one shard share.
@@ -57,7 +58,7 @@ pub(super) async fn serve(
         .then(|| last_stamp.get().unwrap_or_else(|| Stamp::new(route.env().random())).after(0));
     last_stamp.update(|last| stamp.or(last));
     let caller = Caller { route, stamp, client, deadline };
-    let is_read = matches!(request, LogRequest::Read(_));
+    let is_read = matches!(request, LogRequest::Read(..));
     let call = pin!(async {
         // Without a log, the state machine would get the request as one of its own.
         if !has_log.get() {
@@ -68,7 +69,7 @@ pub(super) async fn serve(
             _ if !has_log.get() => Err(ClientError::NoLog(route.shard())),
             LogRequest::Change(change) => caller.change(change).await,
             LogRequest::Ask(question, consistency) => caller.query(&question, consistency).await,
-            LogRequest::Read(read) => route.read_log(read, deadline).await,
+            LogRequest::Read(read, filter) => route.read_log(read, &filter, deadline).await,
         }
     });
     let result = match select(call, answer.cancellation()).await {
@@ -84,7 +85,7 @@ pub(super) async fn serve(
 async fn has_events(route: &Route<impl ClientEnv>, deadline: Instant) -> Result<bool, ClientError> {
     let probe = async {
         route.wait_for_batches(deadline).await?;
-        route.read_log(Read::new(LogIndex(u64::MAX), 0, Duration::ZERO), deadline).await
+        route.read_log(Read::new(LogIndex(u64::MAX), 0, Duration::ZERO), &[], deadline).await
     };
     match probe.await {
         Err(ClientError::Rejected(_) | ClientError::UpgradeUnfinished) if !route.is_replaced() => {

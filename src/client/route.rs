@@ -286,16 +286,20 @@ impl<E: ClientEnv> Route<E> {
     }
 
     /// Reads the shard's log. The time that a node holds the request does not count towards the
-    /// deadline.
+    /// deadline. The reply may also have events that the `filter` does not select.
     pub(super) async fn read_log(
         &self,
         read: Read,
+        filter: &[u8],
         mut deadline: Instant,
     ) -> Result<Bytes, ClientError> {
         let latest = deadline + read.wait;
         let target = if read.prefers_leader { &self.leader } else { &self.replica };
-        let (request, mut backoff) =
-            (AnyRequest::ReadLog(self.shard, read.encode()), self.backoff());
+        let with = |filter: &[u8]| {
+            AnyRequest::ReadLog(self.shard, [&read.encode()[..], filter].concat().into())
+        };
+        let (mut request, mut has_filter) = (with(filter), !filter.is_empty());
+        let mut backoff = self.backoff();
         loop {
             let node = target.node.get();
             let connection = self.connection(target, node, deadline).await;
@@ -310,6 +314,8 @@ impl<E: ClientEnv> Route<E> {
                 Some(_) => return Err(ClientError::Unavailable(MISMATCH.into())),
                 // An older node refuses every sequel, and another one lacks the reads before it.
                 None if read.skipped_reads > 0 => return Err(self.unavailable()),
+                // An older node refuses every filter.
+                None if std::mem::take(&mut has_filter) => request = with(&[]),
                 None => backoff.pause(self.env(), deadline).await,
             }
         }

@@ -65,7 +65,7 @@ impl LogClient {
             Target::Cluster(client) => Source::Cluster(client),
             Target::Node(node) => Source::Node(Arc::new(node)),
         };
-        Feed { source, shard, consistency: self.consistency }
+        Feed { source, shard, consistency: self.consistency, filter: Bytes::new() }
     }
 
     /// See [`Shard::read_batch`](crate::Shard::read_batch).
@@ -163,7 +163,7 @@ impl LocalLogs for NodeHandle {
 
     fn call_log(&self, shard: ShardId, request: LogRequest) -> Pending<Bytes> {
         let reply = match request {
-            LogRequest::Read(read) => self.read_history(shard, read),
+            LogRequest::Read(read, _) => self.read_history(shard, read),
             LogRequest::Ask(question, consistency) => self.query(shard, question, consistency),
             LogRequest::Change(change) => {
                 let committed = self.propose(shard, change.encode());

@@ -6,6 +6,7 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryFutureExt};
 
 use super::{Error, HasEvents, Protocol, Shard};
@@ -105,7 +106,7 @@ impl<K: HasEvents> Shard<K> {
 
     fn feed(&self) -> Feed {
         let source = Source::Cluster(self.client.clone());
-        Feed { source, shard: self.id, consistency: self.consistency }
+        Feed { source, shard: self.id, consistency: self.consistency, filter: Bytes::new() }
     }
 }
 
@@ -212,6 +213,12 @@ impl<K: HasEvents> Events<K> {
     /// the maximum 4 MiB.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { follower: self.follower.map(|it| it.max_bytes(max_bytes)), batch: self.batch }
+    }
+
+    /// See [`Follower::filtered`].
+    #[cfg(feature = "store")]
+    pub(crate) fn filtered(self, filter: Bytes) -> Self {
+        Self { follower: self.follower.map(|it| it.filtered(filter)), batch: self.batch }
     }
 
     /// Waits for the next events, and returns at least one. It is cancel safe, and can be mixed

@@ -21,6 +21,8 @@ pub(crate) struct Feed {
     pub(crate) source: Source,
     pub(crate) shard: ShardId,
     pub(crate) consistency: Consistency,
+    /// Lets a node skip events. It is empty for all of them.
+    pub(crate) filter: Bytes,
 }
 
 #[derive(Clone, Debug)]
@@ -165,7 +167,7 @@ impl Feed {
     /// Sends a read at once.
     pub(super) fn fetch(&self, mut read: Read) -> Pending<Entries> {
         read.prefers_leader = self.consistency == Consistency::Linearizable;
-        let (shard, reply) = (self.shard, self.send(LogRequest::Read(read)));
+        let (shard, reply) = (self.shard, self.send(LogRequest::Read(read, self.filter.clone())));
         Call::new(async move {
             match Reply::decode(reply.await?, read.from) {
                 Some(Reply::Entries(entries)) => Ok(entries),

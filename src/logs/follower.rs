@@ -101,6 +101,13 @@ impl Follower {
         Self { max_bytes: max_bytes.min(READ_BYTES_MAX), ..self }
     }
 
+    /// Lets the nodes skip the events that an encoded filter does not select.
+    #[cfg(feature = "store")]
+    pub(crate) fn filtered(mut self, filter: bytes::Bytes) -> Self {
+        self.log.filter = filter;
+        self
+    }
+
     /// Waits for the next commands. It is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Entries, Error>> {
         StreamExt::next(self).await
@@ -174,8 +181,9 @@ impl Follower {
 
     /// Tops up the sequels of the read from `next`.
     fn request_sequels(&mut self, next: LogIndex) {
-        let is_remote = matches!(self.log.source, Source::Cluster(_));
-        while is_remote
+        let has_sequels =
+            matches!(self.log.source, Source::Cluster(_)) && self.log.filter.is_empty();
+        while has_sequels
             && self.sequels.len() < self.sequels_max.into()
             && self.is_catching_up
             && self.last_bytes > BACKLOG_REPLY_BYTES

@@ -1,6 +1,7 @@
 //! [`Change`]: the events that a shard puts in its feed for the keys that are watched.
 
 use bytes::Bytes;
+use coracle_engine::durable::history::KeyFilter;
 
 use super::codec::{EXTENDED, take_field, take_number};
 use super::error::Refusal;
@@ -33,7 +34,7 @@ pub(super) enum Event {
     Change(Change),
     /// The shard has stopped recording changes.
     Stop,
-    /// The start of a watch, or an event of the application's logic.
+    /// The start of a watch, an event of the application's logic, or the end of skipped events.
     Other,
 }
 
@@ -50,6 +51,15 @@ impl Event {
             })),
             Some(_) => Err(Refusal::Malformed),
         }
+    }
+}
+
+/// Returns the encoded filter that selects the changes of `range`, and each start and stop.
+pub(super) fn filter(range: &KeyRange) -> Bytes {
+    let offset = EXTENDED.len() + size_of_val(&PUT) + size_of::<u64>();
+    match *range == KeyRange::all() {
+        true => Bytes::new(),
+        false => KeyFilter::encode(EXTENDED, offset as u8, &range.start, range.end.as_deref()),
     }
 }
 

@@ -10,7 +10,7 @@ use futures_util::stream::{BoxStream, SelectAll};
 use futures_util::{Stream, StreamExt};
 
 use super::calls::{CallError, Target, call, control, in_turns, query};
-use super::changes::{Change, Event};
+use super::changes::{self, Change, Event};
 use super::codec::{self, Control, Query, VERSION};
 use super::error::{Error, Refusal};
 use super::keys::KeyRange;
@@ -90,8 +90,11 @@ async fn follow<E>(
             events.await.map(|events| (shard, events)).map_err(|error| of_feed(shard, error))
         })
     });
-    let feeds =
-        feeds.await?.into_iter().map(|(shard, it)| it.map(move |event| (shard, event)).boxed());
+    let filter = changes::filter(&position.range);
+    let feeds = feeds
+        .await?
+        .into_iter()
+        .map(|(shard, it)| it.filtered(filter.clone()).map(move |event| (shard, event)).boxed());
     Ok(Watch { feeds: feeds.collect(), position, error: PhantomData })
 }
 

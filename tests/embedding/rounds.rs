@@ -1,7 +1,9 @@
 //! Tests that concurrent calls, which travel together, keep their own results and timeouts.
 
 use std::io::{Read as _, Write as _};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
@@ -14,10 +16,11 @@ use coracle::logs::{Log, Start};
 use coracle::memory::MemoryLimit;
 use coracle::sessions::Entry;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use coracle::store::KeyRange;
 use coracle::versions::Schema;
 use coracle::{
     App, Apply, Batch, Client, Config, Consistency, Error, Kind, LogIndex, Node, NodeBuilder,
-    NodeHandle, Shard, ShardId, StateMachine,
+    NodeHandle, Shard, ShardId, StateMachine, Store,
 };
 use coracle_engine::durable::history::limits::{
     READ_WAIT_MAX, READ_WAIT_MIN, READS_PER_CONNECTION_MAX,
@@ -405,18 +408,40 @@ fn trickle(from: &TcpStream, to: &TcpStream) {
     });
 }
 
-#[test]
-fn calls_outlast_their_timeout_while_their_bytes_keep_moving() {
-    // The proxy has the address that the node announces, so that no client can bypass it.
-    const HIDDEN: &str = "127.0.0.2";
-    let mut cluster = Cluster::new(1, 2).with(|config| config.listen = Some(HIDDEN.to_owned()));
-    cluster.start(0, |config| plain(config, Echo::default()));
+/// The address at which a node behind a proxy listens. The proxy has the one that the node announces, so
+/// that no client can bypass it.
+const HIDDEN: &str = "127.0.0.2";
+
+/// Runs `calls` with the address of a proxy, which passes the client's and the node's socket to `forward`.
+fn behind_proxy(
+    cluster: &Cluster,
+    forward: impl Fn(TcpStream, TcpStream),
+    calls: impl FnOnce(SocketAddr) + Send,
+) {
     let port = cluster.configs[0].members[0].peer_port;
     let proxy = TcpListener::bind(("127.0.0.1", port)).unwrap();
     proxy.set_nonblocking(true).unwrap();
     let address = proxy.local_addr().unwrap();
+    thread::scope(|scope| {
+        let calls = scope.spawn(move || calls(address));
+        while !calls.is_finished() {
+            if let Ok((near, _)) = proxy.accept() {
+                forward(near, TcpStream::connect((HIDDEN, port)).unwrap());
+            }
+            thread::sleep(Duration::from_millis(10));
+        }
+    });
+}
 
-    let calls = thread::spawn(move || {
+#[test]
+fn calls_outlast_their_timeout_while_their_bytes_keep_moving() {
+    let mut cluster = Cluster::new(1, 2).with(|config| config.listen = Some(HIDDEN.to_owned()));
+    cluster.start(0, |config| plain(config, Echo::default()));
+    let forward = |near, far| {
+        trickle(&near, &far);
+        trickle(&far, &near);
+    };
+    behind_proxy(&cluster, forward, |address| {
         let connect = || {
             let client = Client::builder([address]).timeout(SOON).connect().wait().unwrap();
             client.propose(SHARD, "ready").wait().unwrap();
@@ -429,13 +454,33 @@ fn calls_outlast_their_timeout_while_their_bytes_keep_moving() {
         assert_eq!(download.wait().unwrap().len(), LONG_BYTES + "long".len());
         upload.wait().unwrap();
     });
-    while !calls.is_finished() {
-        if let Ok((near, _)) = proxy.accept() {
-            let far = TcpStream::connect((HIDDEN, port)).unwrap();
-            trickle(&near, &far);
-            trickle(&far, &near);
-        }
-        thread::sleep(Duration::from_millis(10));
-    }
-    calls.join().unwrap();
+}
+
+#[test]
+fn a_watcher_does_not_download_the_changes_of_others() {
+    const VALUE_BYTES: usize = 100 << 10;
+    let mut cluster = Cluster::new(1, 1).with(|config| config.listen = Some(HIDDEN.to_owned()));
+    cluster.start(0, |config| Node::for_app(config, &App::new().fixed("store", Store::new(), 1)));
+    let downloaded = Arc::new(AtomicUsize::new(0));
+    let forward = |near: TcpStream, far: TcpStream| {
+        let (mut from, mut to) = (near.try_clone().unwrap(), far.try_clone().unwrap());
+        thread::spawn(move || std::io::copy(&mut from, &mut to));
+        let (downloaded, mut piece) = (downloaded.clone(), [0; 4096]);
+        thread::spawn(move || {
+            while let Ok(bytes @ 1..) = (&far).read(&mut piece) {
+                downloaded.fetch_add(bytes, SeqCst);
+                drop((&near).write_all(&piece[..bytes]));
+            }
+        });
+    };
+    behind_proxy(&cluster, forward, |address| {
+        let client = Client::builder([address]).timeout(SOON).connect().wait().unwrap();
+        let store = open::<Store>(&client, SHARD);
+        let [mut own, _other] =
+            ["a", "b"].map(|it| store.watch(KeyRange::prefix(it)).wait().unwrap());
+        (0..30).for_each(|_| store.put("b", vec![7; VALUE_BYTES]).wait().unwrap());
+        store.put("a", "own").wait().unwrap();
+        assert_eq!(own.blocking().next().unwrap().unwrap().value.unwrap(), "own");
+    });
+    assert!(downloaded.load(SeqCst) < VALUE_BYTES, "{downloaded:?}");
 }

@@ -198,7 +198,7 @@ impl<E: Env> Admission<'_, E> {
                     let timeout = async {
                         _ = select(pin!(env.sleep(read.wait)), answer.cancellation()).await;
                     };
-                    source.read(&read, timeout, &lanes, Verify::All).await
+                    source.read((read, None), timeout, &lanes, Verify::All).await
                 }
                 Err(error) => Err(error),
             };

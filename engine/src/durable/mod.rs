@@ -81,5 +81,5 @@ pub mod history {
         Read, Reply, Retention, Start, WhenFull, limits,
     };
     #[doc(hidden)]
-    pub use crate::feed::{CoreFiles, Lineage, Stamp, Started};
+    pub use crate::feed::{CoreFiles, KeyFilter, Lineage, Stamp, Started};
 }

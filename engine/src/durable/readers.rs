@@ -16,8 +16,12 @@ use futures_util::future::{Either, select};
 use super::feed_io::core_files;
 use super::host::ReadThreads;
 use super::worker::Worker;
-use crate::feed::limits::{DISK_READS_PER_CONNECTION_MAX, READ_BYTES, SEQUELS_PER_CONNECTION_MAX};
-use crate::feed::{Feed, Lease, Next, Read, ReadBudget, ReadCache, Reply, Retained, Verify};
+use crate::feed::limits::{
+    DISK_READS_PER_CONNECTION_MAX, READ_BYTES, SEQUELS_PER_CONNECTION_MAX, SKIPPED_BYTES_MAX,
+};
+use crate::feed::{
+    Feed, KeyFilter, Lease, Next, Read, ReadBudget, ReadCache, Reply, Retained, Verify,
+};
 use crate::host::HostedMachine;
 use crate::task::fifo_lock::{FifoLock, Turn};
 use crate::{LogIndex, QueryError, ShardId};
@@ -42,12 +46,43 @@ impl FeedSource {
     /// The wait for new commands or for room ends when `timeout` resolves.
     pub(crate) async fn read(
         &self,
-        read: &Read,
+        (mut read, filter): (Read, Option<&KeyFilter>),
         timeout: impl Future,
         lanes: &Lanes,
         verify: Verify,
     ) -> Result<Bytes, QueryError> {
-        let (mut read, mut timeout, mut _turn) = (*read, pin!(timeout), None);
+        let (mut timeout, mut skipped, mut skipped_bytes) = (pin!(timeout), None, 0);
+        loop {
+            let (mut reply, lease) = self.read_all(read, &mut timeout, lanes, verify).await?;
+            match filter.map(|it| it.apply(&reply)) {
+                Some((selected, Some(last))) if selected.is_empty() => {
+                    (read.from, skipped) = (last.next(), Some(last));
+                    skipped_bytes += reply.len();
+                    if skipped_bytes < SKIPPED_BYTES_MAX {
+                        continue;
+                    }
+                    reply = KeyFilter::skipped(last);
+                }
+                Some((selected, Some(_))) => reply = selected.into(),
+                _ => reply = skipped.map_or(reply, KeyFilter::skipped),
+            }
+            if let Some(mut lease) = lease {
+                lease.resize(reply.len());
+                lanes.unsent.borrow_mut().push(lease);
+            }
+            return Ok(reply);
+        }
+    }
+
+    /// Like [`Self::read`] without a filter. A reply without records may have used up `timeout`.
+    async fn read_all(
+        &self,
+        mut read: Read,
+        mut timeout: impl Future + Unpin,
+        lanes: &Lanes,
+        verify: Verify,
+    ) -> Result<(Bytes, Option<Lease>), QueryError> {
+        let mut _turn = None;
         if read.skipped_reads > 0 {
             let found = match self {
                 Self::InMemory(_) => None,
@@ -55,11 +90,11 @@ impl FeedSource {
                     lanes.skip((worker.shard(), read.from), read.skipped_reads).await
                 }
             };
-            let Some((from, turn)) = found else { return Ok(Reply::none(read.from)) };
+            let Some((from, turn)) = found else { return Ok((Reply::none(read.from), None)) };
             (read.from, read.wait, _turn) = (from, Duration::ZERO, Some(turn));
         }
         let (retained, from) = match self.feed().next(&read, &mut timeout).await {
-            Next::Reply(reply) => return Ok(reply),
+            Next::Reply(reply) => return Ok((reply, None)),
             Next::Fetch(retained, from) => (retained, from),
         };
         let _lane = match self {
@@ -68,17 +103,14 @@ impl FeedSource {
         };
         let wanted = read.max_bytes.min(retained.bytes() as usize);
         let lease = pin!(lanes.budget.lease(wanted, retained.mean_record_bytes()));
-        let Either::Left((mut lease, _)) = select(lease, timeout).await else {
-            return Ok(Reply::none(read.from));
+        let Either::Left((lease, _)) = select(lease, timeout).await else {
+            return Ok((Reply::none(read.from), None));
         };
         let max_bytes = if lease.bytes() < wanted { lease.bytes() } else { read.max_bytes };
         // Most reads only wait, and should not take the memory of this future.
         let records = Box::pin(self.fetch((retained, from), max_bytes, lanes, verify)).await?;
         // If the records were dropped meanwhile, the next read says so.
-        let Some(records) = records else { return Ok(Reply::none(read.from)) };
-        lease.resize(records.len());
-        lanes.unsent.borrow_mut().push(lease);
-        Ok(records)
+        Ok((records.unwrap_or_else(|| Reply::none(read.from)), Some(lease)))
     }
 
     async fn fetch(

@@ -27,6 +27,13 @@ pub const READS_AHEAD_MAX: usize = 2;
 /// are refused.
 pub const READS_PER_CONNECTION_MAX: usize = 4096;
 
+/// Maximum size of the filter of a read. With longer keys, the reader gets all events.
+pub(super) const FILTER_BYTES_MAX: usize = 1 << 10;
+
+/// Size of the skipped events after which a read returns, so that its reader's position keeps up with
+/// the retention.
+pub(crate) const SKIPPED_BYTES_MAX: usize = 256 << 10;
+
 /// Maximum reads of all connections of a core.
 pub(crate) const READS_PER_CORE_MAX: usize = 512 << 10;
 

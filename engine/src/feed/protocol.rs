@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{Buf, BufMut, Bytes};
 
+use super::filter::KeyFilter;
 use super::format::{Entries, HEADER_BYTES};
 use super::limits::{READ_BYTES_MAX, READ_WAIT_MAX};
 use super::lineage::{FeedPosition, Lineage};
@@ -278,6 +279,8 @@ impl Read {
     #[doc(hidden)]
     pub const SEQUELS_MAX: u8 = 5;
 
+    const ENCODED_BYTES: usize = 17;
+
     /// Stands for the oldest command that is kept.
     pub const FIRST: LogIndex = LogIndex(0);
 
@@ -296,6 +299,17 @@ impl Read {
         out.put_u32_le(self.wait.as_millis() as u32);
         out.put_u8(u8::from(self.prefers_leader) | self.skipped_reads << 1);
         out.into()
+    }
+
+    /// Decodes a request that may be followed by a filter. A sequel has none.
+    pub(crate) fn decode_filtered(body: &[u8]) -> Option<(Self, Option<Box<KeyFilter>>)> {
+        let (read, filter) = body.split_at_checked(Self::ENCODED_BYTES)?;
+        let read = Self::decode(read)?;
+        match filter {
+            [] => Some((read, None)),
+            _ if read.skipped_reads > 0 => None,
+            _ => Some((read, Some(Box::new(KeyFilter::decode(filter)?)))),
+        }
     }
 
     pub(crate) fn decode(mut body: &[u8]) -> Option<Self> {

@@ -294,17 +294,17 @@ impl ClientService {
                 return window.slow.push(response.boxed_local());
             }
             AnyRequest::ReadLog(shard, read) => {
-                let refusal = match Read::decode(&read) {
+                let refusal = match Read::decode_filtered(&read) {
                     None => failed(Cause::Overloaded, Some(window.node), &"the read is malformed"),
                     // Waiting for room would hold up the other requests for as long as reads wait.
                     Some(_) if !window.has_room_to_read(shard) => {
                         failed(Cause::Overloaded, None, &"this connection has too many readers")
                     }
-                    Some(read) => match self.reads.take() {
+                    Some((read, filter)) => match self.reads.take() {
                         None => failed(Cause::Overloaded, None, &"this core has too many readers"),
                         Some(permit) => {
                             let source = self.core.feed(shard, read);
-                            return window.read(env, (id, shard, permit), source, read);
+                            return window.read(env, (id, shard, permit), source, (read, filter));
                         }
                     },
                 };

@@ -23,7 +23,7 @@ use crate::client::command::Committed;
 use crate::durable::{FeedSource, Lanes};
 use crate::env::Env;
 use crate::feed::limits::READS_PER_CONNECTION_MAX;
-use crate::feed::{Read, Reply, Verify};
+use crate::feed::{KeyFilter, Read, Reply, Verify};
 use crate::limits::{
     RECEIVE_CHUNK_BYTES, REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX, REMOTE_CALLS_MAX,
     REMOTE_QUERIES_MAX, REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_SHARD_REQUESTS,
@@ -212,7 +212,7 @@ impl Window {
         env: &impl Env,
         (id, shard, permit): (u64, ShardId, Permit),
         source: Pending<FeedSource, QueryError>,
-        read: Read,
+        (read, filter): (Read, Option<Box<KeyFilter>>),
     ) {
         let (env, lanes, (wanted, cancelled)) =
             (env.clone(), self.lanes.clone(), oneshot::channel());
@@ -224,7 +224,7 @@ impl Window {
         let node = self.node;
         let reply = async move {
             let _permit = permit;
-            source.await?.read(&read, timeout, &lanes, verify).await
+            source.await?.read((read, filter.as_deref()), timeout, &lanes, verify).await
         };
         let response = reply.map(move |reply| match reply {
             Ok(reply) if verify == Verify::Ends && Reply::has_records(&reply) => {
