@@ -496,8 +496,9 @@ struct Unsettled<'a, D: Disk> {
 impl<D: Disk> Drop for Unsettled<'_, D> {
     fn drop(&mut self) {
         if !self.settled {
-            self.shared
-                .latch(format!("the rename of {} was dropped before it completed", self.file));
+            // This happens when a node stops, so it is reported only if another write follows.
+            let message = format!("the rename of {} was dropped before it completed", self.file);
+            self.shared.latch_silently(message);
         }
     }
 }
@@ -562,8 +563,12 @@ impl<D: Disk> Shared<D> {
     }
 
     pub(super) fn latch(&self, message: String) -> WriteError {
-        sometimes!(snapshot_store_latched);
         tracing::error!("the snapshot store has failed: {message}");
+        self.latch_silently(message)
+    }
+
+    fn latch_silently(&self, message: String) -> WriteError {
+        sometimes!(snapshot_store_latched);
         let error = WriteError::Latched { message: message.into() };
         self.state.borrow_mut().latched.get_or_insert(error).clone()
     }
