@@ -137,6 +137,12 @@ impl App {
         new.zip(old).is_some_and(|(new, old)| new.contradicts(old))
     }
 
+    /// Returns true if a shard of that kind has recorded such other types since the last call.
+    pub(crate) fn take_contradiction(&self, shard: ShardId, kind: &str) -> bool {
+        let descriptions = self.kind_of(shard, kind).ok().and_then(|it| it.descriptions.as_ref());
+        descriptions.is_some_and(Descriptions::take_contradiction)
+    }
+
     /// Returns true if a shard may keep its state on disk.
     pub(crate) fn may_use_disk(&self) -> bool {
         self.all_kinds().any(Kind::may_use_disk)

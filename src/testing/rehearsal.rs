@@ -7,6 +7,7 @@
 //! | reaches the program's version, and has no steps left | it has passed |
 //! | halts, is suspended, or fails its rehearsal | it has failed, and is excluded so that the rest go on |
 //! | has a kind that the program lacks | it has failed, and is not restored |
+//! | is the first of a kind whose types have changed without its version | it has failed |
 //! | makes no progress, like all others that are left | it has failed |
 
 use std::collections::BTreeMap;
@@ -89,11 +90,18 @@ pub fn rehearse(app: &App, backups: impl Into<Backups>) -> Result<BackupInfo, Re
         let dir = TempDir::with_prefix("coracle-rehearsal-")
             .map_err(BackupError::io(&std::env::temp_dir()))?;
         let shards = part.shards.clone();
+        let contradicted = || {
+            shards.iter().filter(|it| app.take_contradiction(ShardId(it.head.shard), kind_of(it)))
+        };
+        contradicted().for_each(drop);
         let node = start(&app, (&backups, repository.clone(), part), &dir)?;
         failures.extend(await_upgrade(&node, &app, &shards)?);
+        let reason = "the types of its kind have changed, but its `VERSION` has not";
+        failures.extend(contradicted().map(|it| failure(it, reason.to_owned())));
         app = app.without_fixed();
     }
     failures.sort_by_key(|it| it.shard);
+    failures.dedup_by_key(|it| it.shard);
     if failures.is_empty() { Ok(info) } else { Err(RehearsalError::Shards(failures)) }
 }
 

@@ -335,6 +335,9 @@ pub struct ShardMetrics {
     pub upgrade: UpgradeState,
     /// Whether other shards may switch although this replica has not passed its rehearsal.
     pub is_excluded: bool,
+    /// Whether it has applied commands that a leader has checked.
+    #[doc(hidden)]
+    pub was_checked: bool,
 }
 
 #[cfg(test)]

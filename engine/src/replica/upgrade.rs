@@ -5,7 +5,7 @@
 //! Every replica whose program is ahead rehearses by itself, once it has replayed its log.
 //!
 //! ```text
-//! waiting -> reading -> passed <-> stale: the barrier asks for another trial
+//! waiting -> reading -> passed <-> stale: steps have ended, or the barrier asks for another trial
 //!    ^          |                    |
 //!    +------ failed <----------------+   repeated after a pause, once the shard has changed
 //! ```
@@ -64,6 +64,7 @@ pub(super) struct Upgrade {
     steps: u32,
     unsaved_steps: u32,
     last_step_at: Duration,
+    has_untried_steps: bool,
     /// The last alarm that was set.
     alarm: Duration,
     needs: Needs,
@@ -161,6 +162,12 @@ impl Replica {
         self.machine.version_in_effect() == 1
             && (1..log.first_in_memory().0).map(LogIndex).all(starts_term)
             && !self.has_command_in_memory()
+    }
+
+    /// Returns true if a typed shard has had no command, although a snapshot may hide that from its log.
+    /// Only the commands that Coracle 0.2 has logged follow no marker.
+    pub(crate) fn seems_blank(&self) -> bool {
+        self.is_new() && self.machine.version_in_effect() == 1 && !self.machine.was_checked()
     }
 
     pub(crate) fn has_command_in_memory(&self) -> bool {
@@ -271,6 +278,13 @@ impl Replica {
             }
         }
         let has_steps = self.machine.steps() != Steps::None;
+        // The steps may have failed, and this replica's build may be the only one that fails them again.
+        if !has_steps
+            && std::mem::take(&mut upgrade.has_untried_steps)
+            && matches!(upgrade.rehearsal, Rehearsal::Passed { .. })
+        {
+            (upgrade.rehearsal, upgrade.needs.visit) = (Rehearsal::Stale(None), true);
+        }
         let unsaved_max = if has_steps { STEPS_PER_SNAPSHOT } else { LAST_STEPS_PER_SNAPSHOT };
         if upgrade.unsaved_steps >= unsaved_max {
             (upgrade.unsaved_steps, upgrade.needs.snapshot) = (0, true);
@@ -549,7 +563,7 @@ impl Replica {
         let now = self.now();
         let upgrade = self.upgrade.get_or_insert_default();
         upgrade.steps = upgrade.steps.saturating_add(1);
-        upgrade.unsaved_steps += 1;
+        (upgrade.unsaved_steps, upgrade.has_untried_steps) = (upgrade.unsaved_steps + 1, true);
         (upgrade.last_step_at, upgrade.needs.report) = (now, true);
         let causes_compactions = self.durable.is_some() && upgrade.steps >= LONG_SERIES_STEPS;
         let parts = if causes_compactions { DISK_STEPS_TIME_PARTS } else { UPGRADE_TIME_PARTS };

@@ -27,8 +27,6 @@ struct Led {
     checked_step: Digest,
     /// The last term in which it surveyed the members' versions.
     surveyed_term: Term,
-    /// Whether a survey has found that the shard had no command before its first marker.
-    was_blank: bool,
     /// The term and the value of its last [`Marker::Time`].
     time: (Term, u64),
     marks: Marks,
@@ -123,10 +121,8 @@ impl Replica {
     }
 
     /// Stops holding proposals for a survey.
-    pub(crate) fn end_survey(&mut self, is_blank: bool) {
-        let led = self.markers.led.get_or_insert_default();
-        led.surveyed_term = self.raft.term();
-        led.was_blank |= is_blank;
+    pub(crate) fn end_survey(&mut self) {
+        self.markers.led.get_or_insert_default().surveyed_term = self.raft.term();
     }
 
     /// Appends a marker, and returns its index. All nodes must support markers.
@@ -194,8 +190,7 @@ impl Replica {
         {
             return;
         }
-        let is_unused = !self.machine.was_checked() && (led.was_blank || self.is_unused());
-        let step = self.machine.schema().first_step(is_unused).filter(|_| marker == Marker::Text);
+        let step = self.machine.schema().first_step().filter(|_| marker == Marker::Text);
         let digest = step.as_ref().map_or(led.checked_step, Digest::of);
         if (led.checked, led.checked_step) != (checked, digest)
             && self.append_with_step(marker, &step.unwrap_or_default()).is_ok()

@@ -7,9 +7,10 @@
 //! |---|---|
 //! | one runs the old program, or has a replica of the kind with data | it lends the description |
 //! | none of those that answer has it, and one is silent or still reads its data | the shard waits |
-//! | all answer that they have none | the shard goes on with the description of the oldest program that they know |
+//! | all answer that the kind has no data | the shard starts as under the oldest of their programs |
+//! | all answer, and one has data from Coracle 0.3 | the shard goes on without |
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_engine::join_all;
@@ -19,6 +20,11 @@ use crate::catalog::messages::Question;
 use crate::client::ClientEnv;
 use crate::digests::Digest;
 use crate::typed::Descriptions;
+
+/// Starts the answer of a node without data of the kind. The description of its own program follows.
+const OFFER: &[u8] = b"offer";
+/// The answer of a node that has data of the kind, but no description.
+const UNDESCRIBED: &[u8] = b"undescribed";
 
 /// Gets the descriptions that this node's new shards wait for, until the node stops.
 pub(super) async fn borrow<E: ClientEnv>(service: &Service<E>) {
@@ -32,23 +38,33 @@ pub(super) async fn borrow<E: ClientEnv>(service: &Service<E>) {
 async fn borrow_for<E: ClientEnv>(service: &Service<E>, kind: String, mut known: Descriptions) {
     // Only the old program knows the types of a kind without shards. Asking at each start hands them
     // on through a rolling restart.
-    let mut unasked = Some(1);
+    let mut unasked = Some(known.oldest_version());
     loop {
         if service.first.view().all_support(VERSIONS_SINCE)
-            && let Some(version) = known.take_awaited().or_else(|| unasked.take())
+            && let awaited = known.take_awaited()
+            && let Some(version) = awaited.or_else(|| unasked.take())
             && known.lacks(version)
             && let Some(members) = service.members().await
         {
             let question = Question::Types { kind: Digest::of(&kind).into(), version };
+            let (mut offers, mut has_data) = (Vec::new(), false);
             let load = |answer: &[u8]| {
-                if !answer.is_empty()
-                    && let Err(reason) = known.load(answer)
-                {
-                    tracing::warn!("ignored a node's answer about the kind {kind:?}: {reason}");
+                if let Some(offer) = answer.strip_prefix(OFFER) {
+                    offers.push(offer.to_vec());
+                } else if !answer.is_empty() {
+                    has_data = true;
+                    if answer != UNDESCRIBED
+                        && let Err(reason) = known.load(answer)
+                    {
+                        tracing::warn!("ignored a node's answer about the kind {kind:?}: {reason}");
+                    }
                 }
                 !known.lacks(version)
             };
             if service.client.ask_until(members, (question, service.deadline(1)), load).await {
+                if !has_data {
+                    known.adopt_oldest(&offers, awaited.is_some());
+                }
                 // This does not last, because the old program may return.
                 known.set_absent(Some(version));
                 service.env.sleep(service.election_timeout).await;
@@ -59,8 +75,8 @@ async fn borrow_for<E: ClientEnv>(service: &Service<E>, kind: String, mut known:
     }
 }
 
-/// Returns a description or a stand-in, or an empty answer if this node lacks the kind. Returns `None`
-/// while a replica may still come across a description.
+/// Returns a description, [`OFFER`] or [`UNDESCRIBED`], or an empty answer if this program lacks the kind.
+/// Returns `None` while a replica may still come across a description.
 pub(super) async fn lend<E: ClientEnv>(
     service: &Service<E>,
     kind: Digest,
@@ -69,21 +85,25 @@ pub(super) async fn lend<E: ClientEnv>(
     let name = service.host.kinds().into_iter().find(|it| Digest::of(it) == kind);
     let known = name.as_ref().and_then(|it| service.host.app()?.descriptions(it));
     let Some((name, known)) = name.zip(known) else { return Some(Bytes::new()) };
-    let mut is_reading = false;
+    let (mut is_reading, mut has_data) = (false, false);
     if known.lend(version).is_none() {
         for core in &service.cores {
-            let behind =
-                core.metrics(false).await?.shards.into_iter().filter(|it| !it.is_caught_up);
-            let (behind, all) =
-                (BTreeSet::from_iter(behind.map(|it| it.shard)), core.status().await?);
+            let (metrics, all) = (core.metrics(false).await?.shards, core.status().await?.shards);
+            let metrics = BTreeMap::from_iter(metrics.iter().map(|it| (it.shard, it)));
             let directory = service.directory.borrow();
             let is_of_kind = |shard| directory.get(shard).is_some_and(|it| it.kind == name);
-            let mut running = all.shards.iter().filter(|it| it.halted.is_none());
-            is_reading |= running.any(|it| behind.contains(&it.shard) && is_of_kind(it.shard));
+            for replica in all.iter().filter(|it| is_of_kind(it.shard)) {
+                let running = metrics.get(&replica.shard).filter(|_| replica.halted.is_none());
+                is_reading |= running.is_some_and(|it| !it.is_caught_up);
+                has_data |= running.is_none_or(|it| it.was_checked);
+            }
         }
     }
-    known
-        .lend(version)
-        .or_else(|| (!is_reading).then(|| known.lend_stand_in(version)))
-        .map(Bytes::from)
+    let answer = match known.lend(version) {
+        Some(description) => description,
+        None if is_reading => return None,
+        None if has_data => UNDESCRIBED.to_vec(),
+        None => [OFFER, &known.offer()].concat(),
+    };
+    Some(answer.into())
 }

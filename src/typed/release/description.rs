@@ -4,9 +4,6 @@
 //! a switch. A newer program fits all that it stores to that description. A shard without one, such as
 //! one that was created during a rollout, borrows it from another shard of its kind. A node without
 //! such a shard asks the other nodes, and the shard's first command waits for their answers.
-//!
-//! If none has it, the description of the oldest program that they know *stands in*. All replicas then
-//! still store the same bytes, whichever of the later programs they run.
 
 use std::any::TypeId;
 use std::cell::RefCell;
@@ -14,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
@@ -43,9 +40,6 @@ pub(super) struct Description {
     /// The changes to tables after the version `oldest`, with the names of their methods.
     pub changes: BTreeSet<(ChangeId, String)>,
     pub oldest: u32,
-    /// Whether it stands in for an earlier version, and so does not show that a shard has reached its own.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    is_stand_in: bool,
 }
 
 impl Description {
@@ -93,16 +87,15 @@ pub(crate) struct Descriptions {
     kind: Arc<KindState>,
     /// That of the version in effect, and that of the next one once the way back is closed.
     recorded: [Option<Arc<Description>>; 2],
-    stand_in: Option<Arc<Description>>,
 }
 
 struct KindState {
     program: Arc<Program>,
     /// The last descriptions that its shards have recorded, so that they can share them.
     seen: ArcSwap<Vec<Arc<Description>>>,
-    /// The oldest stand-in that other nodes have offered.
-    offered: ArcSwapOption<Description>,
     has_warned: AtomicBool,
+    /// Whether a shard has recorded other types for this program's version.
+    lacks_new_version: AtomicBool,
     /// The version whose description a new shard waits for, or 0.
     awaited: AtomicU32,
     /// The version of which no node has just had one, or 0.
@@ -128,14 +121,15 @@ impl Descriptions {
             /// A kind with parameters is made again for each shard, on its core.
             static OF_CORE: RefCell<BTreeMap<TypeId, Arc<KindState>>> = RefCell::default();
         }
-        let (program, (seen, offered, has_warned, awaited, absent)) =
+        let (program, (seen, has_warned, lacks_new_version, awaited, absent)) =
             (Program::of::<M>(), Default::default());
-        let mut kind = Arc::new(KindState { program, seen, offered, has_warned, awaited, absent });
+        let mut kind =
+            Arc::new(KindState { program, seen, has_warned, lacks_new_version, awaited, absent });
         if executor::is_core() {
             kind =
                 OF_CORE.with_borrow_mut(|all| all.entry(TypeId::of::<M>()).or_insert(kind).clone());
         }
-        Self { kind, recorded: Default::default(), stand_in: None }
+        Self { kind, recorded: Default::default() }
     }
 
     #[inline]
@@ -157,6 +151,11 @@ impl Descriptions {
             && one.contradicts(two)
     }
 
+    /// Returns true if a shard has met a program like that since the last call.
+    pub(crate) fn take_contradiction(&self) -> bool {
+        self.kind.lacks_new_version.swap(false, Ordering::Relaxed)
+    }
+
     /// Returns true for the first shard of the kind that asks.
     pub(super) fn should_warn(&self) -> bool {
         !self.kind.has_warned.swap(true, Ordering::Relaxed)
@@ -166,13 +165,8 @@ impl Descriptions {
         self.recorded.iter().all(Option::is_none)
     }
 
-    /// Returns those from the shard's own log.
-    fn own(&self) -> impl Iterator<Item = &Arc<Description>> {
-        self.recorded.iter().flatten().chain(&self.stand_in)
-    }
-
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
-        let all = Vec::from_iter(self.own().map(|it| Description::clone(it)));
+        let all = Vec::from_iter(self.recorded.iter().flatten().map(|it| Description::clone(it)));
         (!all.is_empty()).then(|| encode_record(&all))
     }
 
@@ -184,23 +178,18 @@ impl Descriptions {
     }
 
     pub(super) fn clear(&mut self) {
-        (self.recorded, self.stand_in) = Default::default();
+        self.recorded = Default::default();
     }
 
     pub(super) fn record(&mut self, description: Description) {
-        if description.is_stand_in {
-            let new = Arc::new(description);
-            let oldest = |old: &Option<Arc<Description>>| {
-                old.clone().filter(|it| it.version <= new.version).unwrap_or_else(|| new.clone())
-            };
-            let shared = self.kind.offered.rcu(|old| Some(oldest(old))).filter(|it| *it == new);
-            self.stand_in = shared.or(Some(new));
-            return;
-        }
         let (seen, own) = (self.kind.seen.load(), &self.program().description);
         let known = seen.iter().find(|it| ***it == description).cloned();
+        let is_contradicted = description.version == own.version && description.contradicts(own);
+        if is_contradicted && description.tables.is_some() && own.tables.is_some() {
+            self.kind.lacks_new_version.store(true, Ordering::Relaxed);
+        }
         let shared = known.unwrap_or_else(|| {
-            if description.version == own.version && description.contradicts(own) {
+            if is_contradicted {
                 tracing::warn!(
                     "the types of `{}` have changed without a new `VERSION`, so its replicas may \
                      differ, and the previous program may not read what this one stores",
@@ -246,7 +235,6 @@ impl Descriptions {
     /// Follows a switch to `version`.
     pub(super) fn advance(&mut self, version: u32) {
         self.recorded[0] = self.recorded[1].take_if(|next| next.version == version);
-        self.stand_in.take_if(|it| it.version < version);
     }
 
     /// Returns the shard's own description of the version in effect, while that program may return.
@@ -256,19 +244,18 @@ impl Descriptions {
 
     /// Returns the description of the oldest known program that supports `version`.
     fn oldest_for(&self, version: u32) -> Option<Arc<Description>> {
-        self.own().find(|it| it.version >= version).cloned().or_else(|| self.oldest_seen(version))
-    }
-
-    /// Like [`oldest_for`](Self::oldest_for), among those of the kind's other shards.
-    fn oldest_seen(&self, version: u32) -> Option<Arc<Description>> {
-        let (seen, older) = (self.kind.seen.load(), version..self.program().version());
-        seen.iter().filter(|it| older.contains(&it.version)).min_by_key(|it| it.version).cloned()
+        self.recorded.iter().flatten().find(|it| it.version >= version).cloned().or_else(|| {
+            let (seen, older) = (self.kind.seen.load(), version..self.program().version());
+            seen.iter()
+                .filter(|it| older.contains(&it.version))
+                .min_by_key(|it| it.version)
+                .cloned()
+        })
     }
 
     pub(super) fn exactly(&self, version: u32) -> Option<Arc<Description>> {
-        let own = Some(&self.program().description).filter(|it| it.version == version);
-        let known = own.or_else(|| self.recorded.iter().flatten().find(|it| it.version >= version));
-        known.cloned().or_else(|| self.oldest_seen(version)).filter(|it| it.version == version)
+        let own = Some(&self.program().description).filter(|it| it.version == version).cloned();
+        own.or_else(|| self.oldest_for(version).filter(|it| it.version == version))
     }
 
     /// Returns true if the machine has had an earlier version.
@@ -290,16 +277,23 @@ impl Descriptions {
         Some(encode_record(&vec![Description::clone(&found)]))
     }
 
-    /// Returns the description of the oldest program that this node knows, unless it is older than `version`.
-    fn stand_in_for(&self, version: u32) -> Description {
-        let (offered, own) = (self.kind.offered.load_full(), &self.program().description);
-        let older = offered.filter(|it| (version..own.version).contains(&it.version));
-        Description { is_stand_in: true, ..Description::clone(older.as_ref().unwrap_or(own)) }
+    /// Encodes the description of this program, for a node that [adopts](Self::adopt_oldest) one.
+    pub(crate) fn offer(&self) -> Vec<u8> {
+        encode_record(&*self.program().description)
     }
 
-    /// Like [`lend`](Self::lend), for a node that has nothing better than a stand-in.
-    pub(crate) fn lend_stand_in(&self, version: u32) -> Vec<u8> {
-        encode_record(&vec![self.stand_in_for(version)])
+    /// Treats the version of the oldest offer as one that the kind has reached, if this program can run
+    /// it. That of this program itself counts only if a shard `is_waiting`.
+    pub(crate) fn adopt_oldest(&mut self, offers: &[Vec<u8>], is_waiting: bool) {
+        let offers = offers.iter().filter_map(|it| format::decode_request::<Description>(it).ok());
+        let usable = self.oldest_version()..=self.program().version() - u32::from(!is_waiting);
+        let oldest = offers.min_by_key(|it| it.version).filter(|it| usable.contains(&it.version));
+        oldest.into_iter().for_each(|it| self.record(it));
+    }
+
+    /// Returns the lowest version at which the program can run a shard.
+    pub(crate) fn oldest_version(&self) -> u32 {
+        self.program().description.oldest.max(1)
     }
 
     /// Returns the version whose description a new shard has waited for since the last call.
@@ -423,15 +417,12 @@ impl TypedSchema for Requests {
         }
     }
 
-    fn first_step(&self, is_unused: bool) -> Option<Bytes> {
+    fn first_step(&self) -> Option<Bytes> {
         let Self { descriptions: all, in_effect, .. } = self;
         let (exact, passed) = (all.exactly(*in_effect), all.passed(*in_effect));
         let new = match passed.filter(|_| all.recorded[0].is_some() || exact.is_none()) {
             // The old program cannot take over any more, so this one must serve every command.
             Some(passed) => all.recorded[1].is_none().then_some(passed)?,
-            None if is_unused && exact.is_none() && all.own().next().is_none() => {
-                Arc::new(all.stand_in_for(*in_effect))
-            }
             None => exact.filter(|it| all.recorded[0].as_ref() != Some(it))?,
         };
         Some(Step { description: Some(Description::clone(&new)), ..Step::default() }.encode())
@@ -446,6 +437,15 @@ impl TypedSchema for Requests {
             return None;
         }
         Some(first)
+    }
+
+    fn oldest_version(&self) -> u32 {
+        self.descriptions.oldest_version()
+    }
+
+    fn follows_older_program(&self) -> bool {
+        let newest = self.descriptions.kind.seen.load().iter().map(|it| it.version).max();
+        newest.is_some_and(|it| it < self.descriptions.program().version())
     }
 
     fn fingerprint(&self) -> u32 {

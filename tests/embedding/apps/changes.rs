@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle::effects::EffectError;
 use coracle::status::MachineIssue;
-use coracle::testing::MemoryCluster;
+use coracle::testing::{MemoryCluster, rehearse};
 use coracle::versions::in_effect;
 use coracle::{
     App, Context, Emits, Kind, Machine, NodeId, Shard, Start, Table, TableChanges, TableList,
@@ -16,6 +16,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use Outcome::{IsReported, Works};
+
+use crate::embedding::cluster::Cluster;
 
 const DELAY: Duration = Duration::from_secs(60);
 
@@ -371,6 +373,22 @@ fn forget_to_raise_the_version() {
     rollout.write(1);
     let error = rollout.cluster.upgrade(NodeId(1), &app::<Ledger<NewField, 1>>()).unwrap_err();
     assert!(error.to_string().contains("its `VERSION` has not"), "{error}");
+}
+
+#[test]
+fn forget_to_raise_the_version_and_rehearse_on_a_backup() {
+    let mut cluster = Cluster::new(1, 0);
+    let (old, backups) = (app::<Ledger<Old, 1>>(), cluster.dir.path().join("backups"));
+    let client = cluster.start_app(&old);
+    for kind in ["memory", "disk"] {
+        let shard = client.create::<Ledger<Old, 1>>(kind, kind).wait().unwrap();
+        shard.write(&Command::Keep(Place::Table, 1)).wait().unwrap();
+    }
+    client.backup(&backups).wait().unwrap();
+    cluster.stop_all();
+    let error = rehearse(&app::<Ledger<NewField, 1>>(), &backups).unwrap_err().to_string();
+    assert_eq!(error.matches("its `VERSION` has not").count(), 2, "{error}");
+    rehearse(&old, &backups).unwrap();
 }
 
 #[test]

@@ -91,7 +91,8 @@ fn a_shard_that_is_in_use_waits_for_all_members_although_its_kind_has_switched()
         let spec = coracle::ShardSpec::new("tenant").replicas(replicas);
         cluster.client().create::<Release<2>>(name, spec).wait().unwrap()
     };
-    cluster.stop(NodeId(3)).unwrap();
+    // No node is left to tell the others of the old program.
+    cluster.nodes().into_iter().for_each(|node| cluster.stop(node).unwrap());
     [1, 2].into_iter().for_each(|node| cluster.upgrade(NodeId(node), &new).unwrap());
     assert_eq!(create("canary", 1).write(&()).wait(), Ok(2));
     cluster.restart(NodeId(3)).unwrap();

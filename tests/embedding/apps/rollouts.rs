@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use coracle::effects::EffectError;
 use coracle::testing::MemoryCluster;
-use coracle::{App, Context, Error, Kind, Machine, NodeId, Shard, ShardSpec, Tables};
+use coracle::{
+    App, Context, Error, Kind, Machine, NodeId, Shard, ShardSpec, TableChanges, TableList, Tables,
+    tables,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -185,10 +188,15 @@ where
 {
     const VERSION: u32 = VERSION;
     const IDENTITY: Option<&'static str> = Old::IDENTITY;
+    const TABLES: TableList = tables![];
     type Command = u32;
     type Query = ();
     type Reply = Vec<u32>;
     type Error = ();
+
+    fn change_tables(changes: &mut TableChanges) {
+        changes.oldest_version(VERSION - 1);
+    }
 
     fn apply(&mut self, _: &mut Context<Self>, amount: u32) -> Result<Vec<u32>, ()> {
         self.payments.push(amount);
@@ -200,26 +208,38 @@ where
     }
 }
 
-/// The shard starts at version 1, whose types no node knows.
+#[derive(Default, Serialize, Deserialize)]
+struct Settings {
+    limit: u32,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Grown {
+    limit: u32,
+    fee: Option<u32>,
+}
+
 #[test]
-fn the_first_shard_of_a_kind_can_go_back_from_the_third_release() {
-    #[derive(Default, Serialize, Deserialize)]
-    struct Settings {
-        limit: u32,
+fn the_first_shard_of_a_kind_starts_as_under_the_old_program() {
+    type Release = fn() -> App;
+    let second: Release = process::<Later<Settings, 2>>;
+    let third: Release = process::<Later<Grown, 3>>;
+    for (old, new, version) in
+        [(process::<Old> as Release, process::<New> as Release, 1), (second, third, 2)]
+    {
+        for is_old_node_down in [false, true] {
+            let cluster = MemoryCluster::for_app(&old()).unwrap();
+            for node in [NodeId(1), NodeId(2)] {
+                cluster.upgrade(node, &new()).unwrap();
+                cluster.advance(Duration::from_secs(2)).unwrap();
+            }
+            if is_old_node_down {
+                cluster.stop(NodeId(3)).unwrap();
+            }
+            let shard = cluster.client().create::<Old>("first", "pay").wait().unwrap();
+            shard.write(&7).wait().unwrap();
+            assert_eq!(cluster.version_in_effect(shard.id()), Ok(version));
+            assert_goes_back(&cluster, &shard, &old());
+        }
     }
-
-    #[derive(Default, Serialize, Deserialize)]
-    struct Grown {
-        limit: u32,
-        fee: Option<u32>,
-    }
-
-    let old = process::<Later<Settings, 2>>;
-    let cluster = MemoryCluster::for_app(&old()).unwrap();
-    for node in [NodeId(1), NodeId(2)] {
-        cluster.upgrade(node, &process::<Later<Grown, 3>>()).unwrap();
-    }
-    let shard = cluster.client().create::<Old>("first", "pay").wait().unwrap();
-    shard.write(&7).wait().unwrap();
-    assert_goes_back(&cluster, &shard, &old());
 }

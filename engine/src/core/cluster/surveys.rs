@@ -183,9 +183,8 @@ impl<E: Env> Surveys<'_, E> {
             }
         };
         if switch.is_some() || !replica.has_surveyed() {
-            let is_blank = self.is_blank(replica);
             self.replicas.touch(slot);
-            self.replicas[slot].end_survey(is_blank);
+            self.replicas[slot].end_survey();
         }
         if let Some((version, permit)) = switch.filter(|_| self.replicas[slot].wants_switch()) {
             self.replicas[slot].begin_switch(version, permit);
@@ -197,7 +196,6 @@ impl<E: Env> Surveys<'_, E> {
         let (stage, timeout) = (replica.stage(), self.config.election_timeout);
         let is_unused = stage == Some(Stage::Unused);
         let (assumed, version @ (_, newest)) = (self.assumed(replica), self.kind_version(replica));
-        let is_blank = self.is_blank(replica);
         let SurveyState { rounds, barrier, starting_until, .. } = &mut *self.state;
         let Some(round) = rounds.get_mut(&replica.id) else { return Decision::Hold };
         let (members, is_over) = (replica.raft.configuration().members(), now >= round.ends);
@@ -219,9 +217,12 @@ impl<E: Env> Surveys<'_, E> {
             assumed => assumed.min(lowest),
         };
         let (is_final, verdict) = (barrier.is_final(version), barrier.verdict(now));
-        // A silent node may hold all the data of the kind. Only a new shard cannot wait for it.
+        // A silent node may hold all the data of the kind, or run the old program. Only a new shard cannot
+        // wait for it, unless its node knows that program.
+        let schema = replica.machine().schema();
         let is_alone = |it: Verdict| {
-            !it.is_rollout && (replica.is_new() || !matches!(it.wait, Some(UpgradeWait::Silent(_))))
+            let is_silent = matches!(it.wait, Some(UpgradeWait::Silent(_)));
+            !it.is_rollout && (!is_silent || replica.is_new() && !schema.follows_older_program())
         };
         let is_open = is_final || verdict.is_some_and(|it| it.is_open || is_unused && is_alone(it));
         // The barrier vouches for the members' rehearsals only until the version is final.
@@ -265,13 +266,12 @@ impl<E: Env> Surveys<'_, E> {
             return Decision::Hold;
         }
         // Without the old program's types, the first command could store what that cannot read.
-        let needs_types = (is_unused || is_blank)
+        let needs_types = (is_unused || replica.seems_blank())
             && replica.allows_all_markers()
             && self.shards.borrows_types(replica.id);
         let offered = members.iter().filter_map(|node| round.reply_of(node)).min().unwrap_or(1);
-        let schema = replica.machine().schema();
-        let first =
-            if needs_types { schema.first_version(harmless, offered) } else { Some(harmless) };
+        let least = harmless.max(schema.oldest_version().min(offered));
+        let first = if needs_types { schema.first_version(least, offered) } else { Some(least) };
         match first.map(|first| if is_unused { first } else { harmless }) {
             None => Decision::Hold,
             Some(first) if first > replica.machine().version_in_effect() => Decision::Start(first),
@@ -293,15 +293,6 @@ impl<E: Env> Surveys<'_, E> {
         } else {
             1
         }
-    }
-
-    /// Returns true if a typed shard has had no command, although a snapshot may hide that from its log.
-    /// Only the shards of earlier releases of Coracle can have commands that no marker precedes.
-    fn is_blank(&self, replica: &Replica) -> bool {
-        let definition = self.shards.directory.get(replica.id);
-        definition.is_some_and(|it| it.version.is_some() && !it.is_restored())
-            && replica.machine().version_in_effect() == 1
-            && !replica.machine().was_checked()
     }
 
     fn kind_version(&self, replica: &Replica) -> KindVersion {

@@ -169,6 +169,7 @@ impl<'a, E: Env> Inspector<'a, E> {
                 version_in_effect: replica.machine().version_in_effect(),
                 upgrade: replica.upgrade_state(),
                 is_excluded: false,
+                was_checked: replica.machine().was_checked(),
             }
         };
         let mut kinds = BTreeMap::<&str, KindMetrics>::new();

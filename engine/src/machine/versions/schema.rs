@@ -19,9 +19,8 @@ pub trait TypedSchema: Send + Sync {
     /// Hashes a command. Equal commands may have different bytes.
     fn digest(&self, command: &[u8]) -> Digest;
 
-    /// Returns the [step](super::upgrade) that must precede a leader's next command, if any. A shard
-    /// that `is_unused` has had none.
-    fn first_step(&self, _is_unused: bool) -> Option<Bytes> {
+    /// Returns the [step](super::upgrade) that must precede a leader's next command, if any.
+    fn first_step(&self) -> Option<Bytes> {
         None
     }
 
@@ -29,6 +28,16 @@ pub trait TypedSchema: Send + Sync {
     /// kind has reached. Returns `None` while this node asks the others for the types of that version.
     fn first_version(&self, lowest: u32, _highest: u32) -> Option<u32> {
         Some(lowest)
+    }
+
+    /// Returns the lowest version at which the program can run a shard.
+    fn oldest_version(&self) -> u32 {
+        1
+    }
+
+    /// Returns true if this node has met an older program, and no shard that has reached this one's version.
+    fn follows_older_program(&self) -> bool {
+        false
     }
 
     /// Returns a number that differs between programs with other types or other changes to tables.
@@ -180,8 +189,16 @@ impl Schema {
         self.typed.is_some()
     }
 
-    pub(crate) fn first_step(&self, is_unused: bool) -> Option<Bytes> {
-        self.typed.as_ref()?.first_step(is_unused)
+    pub(crate) fn first_step(&self) -> Option<Bytes> {
+        self.typed.as_ref()?.first_step()
+    }
+
+    pub(crate) fn oldest_version(&self) -> u32 {
+        self.typed.as_ref().map_or(1, |typed| typed.oldest_version())
+    }
+
+    pub(crate) fn follows_older_program(&self) -> bool {
+        self.typed.as_ref().is_some_and(|typed| typed.follows_older_program())
     }
 
     pub(crate) fn first_version(&self, lowest: u32, highest: u32) -> Option<u32> {

@@ -36,7 +36,7 @@ impl TypedSchema for Types {
         Digest::of(command)
     }
 
-    fn first_step(&self, _: bool) -> Option<Bytes> {
+    fn first_step(&self) -> Option<Bytes> {
         Some("description".into())
     }
 
@@ -110,7 +110,7 @@ impl Leader {
         shard.scratch.wall_clock.get_or_init(|| Box::new(read));
         shard.scratch.allows_markers.set(true);
         shard.scratch.allows_all_markers.set(true);
-        shard.end_survey(false);
+        shard.end_survey();
         let mut leader = Self { shard, script, now, snapshots: 0 };
         assert_eq!(leader.command()[..2], ["description", "command 1"]);
         leader
@@ -280,4 +280,15 @@ fn a_new_leader_of_an_old_shard_takes_writes_before_it_can_append_the_time() {
     store(&mut shard);
     elect(&mut shard, secs(9));
     assert_eq!((propose(&mut shard).try_recv(), shard.proposals()), (Ok(None), 1));
+}
+
+/// A follower would otherwise agree to the next fill, although its build has failed the last one.
+#[test]
+fn a_replica_repeats_its_trial_after_the_last_step() {
+    let mut leader = Leader::with_timer();
+    leader.script.borrow_mut().fills = 3;
+    leader.script.borrow_mut().flaw = Some(|| Answer::Failed("the fill has failed".to_owned()));
+    leader.begin_switch();
+    leader.settle(Room::Enough);
+    assert_eq!(leader.shard.rehearsal_failure(), Some("the fill has failed"));
 }
