@@ -6,8 +6,8 @@
 //! | the members | result |
 //! |---|---|
 //! | one runs the old program, or has a replica of the kind with data | it lends the description |
-//! | none of those that answer has it, and one is silent or still reads its data | the shard waits |
-//! | all answer that the kind has no data | the shard starts as under the oldest of their programs |
+//! | none of those that answer has or remembers it, and one is silent or still reads its data | the shard waits |
+//! | the kind has no data | the shard starts as under the oldest of their programs. If all run one, it starts as under the one before |
 //! | all answer, and one has data from Coracle 0.3 | the shard goes on without |
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use crate::client::ClientEnv;
 use crate::digests::Digest;
 use crate::typed::Descriptions;
 
-/// Starts the answer of a node without data of the kind. The description of its own program follows.
+/// Starts the answer of a node without data of the kind. Its offer follows.
 const OFFER: &[u8] = b"offer";
 /// The answer of a node that has data of the kind, but no description.
 const UNDESCRIBED: &[u8] = b"undescribed";
@@ -61,10 +61,14 @@ async fn borrow_for<E: ClientEnv>(service: &Service<E>, kind: String, mut known:
                 }
                 !known.lacks(version)
             };
-            if service.client.ask_until(members, (question, service.deadline(1)), load).await {
-                if !has_data {
-                    known.adopt_oldest(&offers, awaited.is_some());
-                }
+            let deadline = service.deadline(1);
+            let is_complete = service.client.ask_until(members, (question, deadline), load).await;
+            match (has_data, awaited) {
+                (true, _) => {}
+                (false, None) => known.note_offers(&offers),
+                (false, Some(_)) => known.adopt_offer(&offers, is_complete),
+            }
+            if is_complete && awaited.is_some() {
                 // This does not last, because the old program may return.
                 known.set_absent(Some(version));
                 service.env.sleep(service.election_timeout).await;

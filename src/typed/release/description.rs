@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
@@ -93,6 +93,8 @@ struct KindState {
     program: Arc<Program>,
     /// The last descriptions that its shards have recorded, so that they can share them.
     seen: ArcSwap<Vec<Arc<Description>>>,
+    /// That of the program that this one has replaced, while the kind has no shard.
+    previous: ArcSwapOption<Description>,
     has_warned: AtomicBool,
     /// Whether a shard has recorded other types for this program's version.
     lacks_new_version: AtomicBool,
@@ -121,10 +123,17 @@ impl Descriptions {
             /// A kind with parameters is made again for each shard, on its core.
             static OF_CORE: RefCell<BTreeMap<TypeId, Arc<KindState>>> = RefCell::default();
         }
-        let (program, (seen, has_warned, lacks_new_version, awaited, absent)) =
+        let (program, (seen, previous, has_warned, lacks_new_version, awaited, absent)) =
             (Program::of::<M>(), Default::default());
-        let mut kind =
-            Arc::new(KindState { program, seen, has_warned, lacks_new_version, awaited, absent });
+        let mut kind = Arc::new(KindState {
+            program,
+            seen,
+            previous,
+            has_warned,
+            lacks_new_version,
+            awaited,
+            absent,
+        });
         if executor::is_core() {
             kind =
                 OF_CORE.with_borrow_mut(|all| all.entry(TypeId::of::<M>()).or_insert(kind).clone());
@@ -277,18 +286,37 @@ impl Descriptions {
         Some(encode_record(&vec![Description::clone(&found)]))
     }
 
-    /// Encodes the description of this program, for a node that [adopts](Self::adopt_oldest) one.
+    /// Encodes the descriptions of this program and the previous one, for a kind without data.
     pub(crate) fn offer(&self) -> Vec<u8> {
-        encode_record(&*self.program().description)
+        let previous = self.kind.previous.load().as_deref().cloned();
+        encode_record(&(Description::clone(&self.program().description), previous))
     }
 
-    /// Treats the version of the oldest offer as one that the kind has reached, if this program can run
-    /// it. That of this program itself counts only if a shard `is_waiting`.
-    pub(crate) fn adopt_oldest(&mut self, offers: &[Vec<u8>], is_waiting: bool) {
-        let offers = offers.iter().filter_map(|it| format::decode_request::<Description>(it).ok());
-        let usable = self.oldest_version()..=self.program().version() - u32::from(!is_waiting);
-        let oldest = offers.min_by_key(|it| it.version).filter(|it| usable.contains(&it.version));
-        oldest.into_iter().for_each(|it| self.record(it));
+    /// Chooses the program that the kind's first shard must suit, if this one can run its version.
+    fn choose(&self, offers: &[Vec<u8>]) -> Option<Description> {
+        let decode = |it: &Vec<u8>| format::decode_request(it).ok();
+        let (running, previous): (Vec<Description>, Vec<Option<Description>>) =
+            offers.iter().filter_map(decode).unzip();
+        // Once the next rollout has begun, the program before the last one does not return.
+        let is_uniform = running.iter().all(|it| it.version == self.program().version());
+        let all = running.into_iter().chain(previous.into_iter().flatten().filter(|_| is_uniform));
+        all.min_by_key(|it| it.version).filter(|it| it.version >= self.oldest_version())
+    }
+
+    /// Remembers an older program among the [offers](Self::offer).
+    pub(crate) fn note_offers(&self, offers: &[Vec<u8>]) {
+        let older = self.choose(offers).filter(|it| it.version < self.program().version());
+        self.kind.previous.store(older.map(Arc::new));
+    }
+
+    /// Treats an offered version as one that the kind has reached. Unless the offers `are_complete`,
+    /// that must be an older one, because a silent member may run it.
+    pub(crate) fn adopt_offer(&mut self, offers: &[Vec<u8>], are_complete: bool) {
+        let newest = self.program().version() - u32::from(!are_complete);
+        self.choose(offers)
+            .into_iter()
+            .filter(|it| it.version <= newest)
+            .for_each(|it| self.record(it));
     }
 
     /// Returns the lowest version at which the program can run a shard.

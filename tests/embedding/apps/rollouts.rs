@@ -243,3 +243,42 @@ fn the_first_shard_of_a_kind_starts_as_under_the_old_program() {
         }
     }
 }
+
+/// Supports all versions up to its own.
+#[derive(Default, Serialize, Deserialize)]
+struct Release<const VERSION: u32>;
+
+impl<const VERSION: u32> Machine for Release<VERSION> {
+    const VERSION: u32 = VERSION;
+    const IDENTITY: Option<&'static str> = Old::IDENTITY;
+    const TABLES: TableList = tables![];
+    type Command = u32;
+    type Query = ();
+    type Reply = Vec<u32>;
+    type Error = ();
+
+    fn apply(&mut self, _: &mut Context<Self>, _: u32) -> Result<Vec<u32>, ()> {
+        Ok(vec![coracle::versions::in_effect()])
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<Vec<u32>, ()> {
+        Ok(Vec::new())
+    }
+}
+
+#[test]
+fn the_first_shard_of_a_kind_does_not_start_two_releases_back() {
+    for upgraded in [1, 2] {
+        let cluster = MemoryCluster::for_app(&process::<Release<1>>()).unwrap();
+        for (app, nodes) in [(process::<Release<2>>(), 3), (process::<Release<3>>(), upgraded)] {
+            for node in 1..=nodes {
+                cluster.upgrade(NodeId(node), &app).unwrap();
+                cluster.advance(Duration::from_secs(2)).unwrap();
+            }
+        }
+        for name in ["a", "b", "c"] {
+            let shard = cluster.client().create::<Old>(name, "pay").wait().unwrap();
+            assert_eq!(shard.write(&7).wait().unwrap(), [2], "{name} with {upgraded} upgraded");
+        }
+    }
+}
