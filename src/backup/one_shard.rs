@@ -61,14 +61,13 @@ pub fn restore_shard(
         other => return Err(failed(contact, other.into_setback())),
     };
     meter.expect(1);
-    if let Err(error) = restore.found(id, &founders, (&repository, state)) {
+    let founded = restore.found(id, &founders, (&repository, state));
+    if let Err(error) = founded.and_then(|()| restore.activate(id, contact)) {
+        // This frees its memory and disk, unless it is active after all.
         drop(restore.call(contact, &Request::Abandon(id))); // or else the next attempt does
         return Err(error);
     }
-    match restore.call(contact, &Request::Activate(id))? {
-        Reply::Done => meter.add_shard(),
-        other => return Err(failed(contact, other.into_setback())),
-    }
+    meter.add_shard();
     Ok(ShardId(id))
 }
 
@@ -85,6 +84,13 @@ impl Restore<'_> {
 
     fn call(&mut self, node: u64, request: &Request) -> Result<Reply, BackupError> {
         self.connect(node)?.call(request).map_err(|error| failed(node, error))
+    }
+
+    fn activate(&mut self, id: u32, contact: u64) -> Result<(), BackupError> {
+        match self.call(contact, &Request::Activate(id))? {
+            Reply::Done => Ok(()),
+            other => Err(failed(contact, other.into_setback())),
+        }
     }
 
     /// Starts the replicas of the reserved shard `id`, and waits until they have committed an entry.
