@@ -463,6 +463,9 @@ pub(crate) const OLD_ROWS_BYTES_MIN: usize = 8 << 20;
 /// Maximum number of rows in one step of a snapshot, which take about a millisecond.
 pub(crate) const SNAPSHOT_STEP_ROWS_MAX: usize = 16 << 10;
 
+/// Size of the rows, with their overhead, that a digest in memory covers between two turns of its core.
+pub(crate) const DIGEST_STEP_BYTES: usize = 512 << 10;
+
 /// Maximum size of the effects of one command, which stay in memory until it ends.
 pub(crate) const EFFECT_BYTES_MAX: usize = 8 << 20;
 

@@ -261,6 +261,28 @@ pub(crate) const ARRIVING_QUERIES_TIME: Duration = Duration::from_millis(1);
 /// committed entries applies at least one.
 pub const APPLY_TURN_MAX: Duration = Duration::from_millis(5);
 
+/// Size of the entries that a shard may add while the log is behind, if it has no others waiting.
+pub(crate) const SPARED_BYTES_MAX: usize = 4 << 10;
+
+/// A shard that exceeds its share of a turn by more than this pauses for the others.
+pub(crate) const OVERRUN_MAX: Duration = Duration::from_millis(2);
+
+/// Such a pause ends once the others have had no work for this long, which covers a commit.
+pub(crate) const OTHERS_IDLE_TIME: Duration = Duration::from_millis(5);
+
+/// The longest such pause.
+pub(crate) const OVERRUN_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// A state machine that holds its core for this long is reported, but only once in each interval.
+pub(crate) const LONG_CALL: Duration = Duration::from_millis(100);
+pub(crate) const LONG_CALL_WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Time that a turn spends on the metrics of replicas.
+pub(crate) const METRICS_STEP_TIME: Duration = Duration::from_millis(1);
+
+/// Maximum requests for metrics that wait for an earlier one. Further ones get no answer.
+pub(crate) const METRICS_REQUESTS_MAX: usize = 1024;
+
 /// Largest [in-order read](crate::core::CoreHandle::read_in_order_here) that is piggybacked on a
 /// proposal without being logged. It counts towards the shard's query limit. Larger reads become
 /// entries, and count as uncommitted bytes.
@@ -388,6 +410,12 @@ pub const COMPACTION_SEGMENTS_AHEAD: usize = 4;
 /// part of one segment, with batch overhead, before it is deleted; and writing votes, new log start
 /// positions and proposals that were just accepted.
 pub const COMPACTION_RESERVE_SEGMENTS: u64 = 2;
+
+/// The suspended replicas of a core may fill one in this many parts of its disk budget.
+pub(crate) const SUSPENDED_DISK_PARTS: u64 = 8;
+
+/// They get at most this multiple of [`UNCOMMITTED_BYTES_MAX`], because compaction keeps copying it.
+pub(crate) const SUSPENDED_LOG_FACTOR: u64 = 16;
 
 /// Divisor of the segment size that gives the margin by which the log and snapshots stay below the
 /// disk budget. The margin covers uncounted files, and snapshot manifests, which are counted but
@@ -937,6 +965,13 @@ pub const SESSION_IDLE_TIMEOUT_MS: u64 = 60 * 60 * 1000;
 /// Maximum idle sessions freed per entry: tens of microseconds of work.
 pub const SESSIONS_SWEPT_MAX: usize = 64;
 
+/// While half of a shard's room for replies is in use, its leader closes the sessions that have kept
+/// theirs for this long without an entry. A live client acknowledges replies much sooner.
+pub(crate) const SESSION_ABANDONED_MS: u64 = 30_000;
+
+/// Fewer bytes of replies than this are not worth closing a session for.
+pub(crate) const SESSIONS_CROWDED_BYTES_MIN: u64 = 4096;
+
 /// Maximum entries that the session layer validates in advance and passes to the inner state
 /// machine in one call. The validation is wasted for entries that the replica then has no time to
 /// apply.
@@ -990,6 +1025,10 @@ pub const HOOK_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Largest event that a state machine emits. It fits a chunk of a transfer, like a command.
 pub(crate) const EVENT_BYTES_MAX: usize = 1 << 20;
+
+/// Maximum size of the events and timers of one command on bytes. It decides what commands do, so a
+/// change would alter the result of replaying a log.
+pub(crate) const COMMAND_EFFECT_BYTES_MAX: usize = 64 << 20;
 
 /// Largest step back that a shard's time ignores. Healthy clocks differ by far less, and a larger step
 /// corrects a clock that was wrong. It decides what entries do, so it must never change.
@@ -1241,6 +1280,9 @@ pub(crate) const FIRST_GROWTH_BYTES: u64 = 64 << 10;
 /// Number of small entries in one turn that halve the estimate of an entry's growth.
 pub(crate) const GROWTH_MEMORY_ENTRIES: u64 = 16;
 
+/// The growth up to which a shard's first proposal of a turn may use all of its core's share of memory.
+pub(crate) const SMALL_GROWTH_BYTES: u64 = 16 << 10;
+
 /// Election timeouts for which a silent node still counts as being over its memory limit: enough
 /// for a quick restart.
 pub(crate) const MEMORY_FULL_TIMEOUTS: u32 = 20;
@@ -1304,6 +1346,11 @@ pub(crate) const JOB_PREFETCH_COMMANDS: usize = 64;
 /// Maximum queries in one job of a durable state machine, so that reads from disk cannot hold back
 /// the shard's writes for long.
 pub const JOB_QUERIES_MAX: usize = 256;
+
+/// Time after which a job takes no further entry, and no further query. Slow calls would otherwise
+/// add up to a job that seems to hang.
+pub(crate) const JOB_ENTRIES_TIME: Duration = Duration::from_millis(100);
+pub(crate) const JOB_QUERIES_TIME: Duration = Duration::from_millis(20);
 
 /// Bytes of replies after which a job leaves its remaining entries, or queries, to the next one.
 pub const JOB_REPLY_BYTES: usize = 4 << 20;

@@ -10,6 +10,9 @@
 //! concurrently. Each core may therefore have only its share of the headroom outstanding. Further
 //! proposals wait until the effect of the earlier ones is known. A short command may add much, so a
 //! proposal counts as at least what the shard's recent entries have added.
+//!
+//! The second half of a core's share is for shards with a single small proposal, so that they do not
+//! wait for one that floods the core.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -17,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::limits::{
     FIRST_GROWTH_BYTES, GROWTH_MEMORY_ENTRIES, MEMORY_GROWTH_BYTES_MIN, MEMORY_SLACK_BYTES_MIN,
-    MEMORY_SLACK_PARTS,
+    MEMORY_SLACK_PARTS, SMALL_GROWTH_BYTES,
 };
 
 thread_local! {
@@ -187,17 +190,19 @@ pub(crate) struct Budget {
     share: u64,
     /// Growth that this core has admitted and that the headroom may not reflect yet.
     outstanding: u64,
+    /// Whether it has admitted growth of the shard whose turn it is.
+    has_admitted: bool,
 }
 
 impl Budget {
     /// Creates the budget of one of the `cores` cores of a cluster.
     pub(crate) fn new(room: u64, cores: u64, outstanding: u64) -> Self {
-        Self { room, share: room.div_ceil(cores.max(1)), outstanding }
+        Self { room, share: room.div_ceil(cores.max(1)), outstanding, has_admitted: false }
     }
 
     /// Returns the growth up to which a batch of proposals is certain to be admitted as a whole.
     pub(crate) fn available(&self) -> u64 {
-        self.share.saturating_sub(self.outstanding)
+        self.share.div_ceil(2).saturating_sub(self.outstanding)
     }
 
     /// Counts the [surplus](Growth::surplus) of a proposal that was admitted.
@@ -212,6 +217,7 @@ impl Budget {
 
     /// Decides about a proposal that adds at most `growth` bytes, and counts it if it is admitted.
     pub(crate) fn decide(&mut self, growth: u64) -> Verdict {
+        let is_modest = growth <= SMALL_GROWTH_BYTES && !self.has_admitted;
         if growth == 0 {
             Verdict::Admit
         } else if self.outstanding == u64::MAX {
@@ -220,9 +226,10 @@ impl Budget {
             Verdict::Wait
         } else if growth > self.room.min(self.share.max(MEMORY_GROWTH_BYTES_MIN)) {
             Verdict::Refuse
-        } else if self.outstanding >= self.share {
+        } else if self.outstanding >= if is_modest { self.share } else { self.share.div_ceil(2) } {
             Verdict::Wait
         } else {
+            self.has_admitted = true;
             self.outstanding = self.outstanding.saturating_add(growth);
             Verdict::Admit
         }
@@ -275,12 +282,20 @@ mod tests {
     }
 
     #[test]
-    fn proposals_beyond_the_share_of_a_core_wait() {
-        let mut budget = Budget::new(30, 3, 2);
+    fn proposals_beyond_half_the_share_of_a_core_wait() {
+        let mut budget = Budget::new(60, 3, 2);
         assert_eq!(budget.available(), 8);
-        let verdicts = [7, 31, 20, 1, 0].map(|growth| budget.decide(growth));
+        let verdicts = [7, 61, 20, 1, 0].map(|growth| budget.decide(growth));
         use Verdict::{Admit, Refuse, Wait};
         assert_eq!(verdicts, [Admit, Refuse, Admit, Wait, Admit]);
+    }
+
+    #[test]
+    fn the_other_half_is_for_one_small_proposal_of_each_shard() {
+        use Verdict::{Admit, Wait};
+        let mut budget = Budget::new(8 * MIB, 1, 4 * MIB);
+        assert_eq!([MIB, 100, 100].map(|growth| budget.decide(growth)), [Wait, Admit, Wait]);
+        assert_eq!(Budget::new(8 * MIB, 1, 8 * MIB).decide(100), Wait);
     }
 
     #[test]

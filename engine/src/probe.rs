@@ -302,6 +302,8 @@ declare_probes! {
     healed_from_peers,
     /// A leader could not spare a replica that asked to be rebuilt.
     rebuild_denied,
+    /// A leader stopped sending entries to a suspended follower whose log had its share of the disk.
+    full_follower_paused,
     /// A damaged replica ignored its leader until its applied state was in a snapshot.
     damaged_without_snapshot,
     /// Recovery found data of a later term than the stored hard state.
@@ -415,6 +417,10 @@ declare_probes! {
     /// A state machine took so long that its remaining entries waited for the next turn of the
     /// event loop.
     apply_paused,
+    /// A log that was behind took a small write of a shard that had no other waiting.
+    small_write_spared,
+    /// A replica paused for the other shards of its core, after a slow call of its state machine.
+    overrun_paused,
     /// A group of records overtook older groups of other shards that did not fit in the log.
     group_overtakes,
     /// A peer message was dropped because the log could not accept its entries.

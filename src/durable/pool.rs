@@ -5,9 +5,10 @@
 //! threads, and a job that blocks delays no other until [`WORKERS_MAX`] of them do.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use coracle_engine::durable::Workers;
@@ -77,6 +78,11 @@ impl Workers for Queue {
         if !self.0.is_held.load(SeqCst) {
             self.wake();
         }
+    }
+
+    fn clock(&self) -> Option<fn() -> Duration> {
+        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        Some(|| ORIGIN.elapsed())
     }
 
     fn hold(&self, is_held: bool) {

@@ -134,6 +134,18 @@ impl<'a> Group<'a> {
         able.peek().is_some() && able.all(|node| self.is_suspended(node))
     }
 
+    /// Returns whether the shard cannot serve, and a stopped or suspended replica is part of the cause.
+    pub(super) fn has_stopped_everywhere(&self) -> bool {
+        let has_stopped = |it: &&Replicas| matches!(it.state, State::Stopped | State::Suspended);
+        self.replicas.values().any(has_stopped)
+            && (self.shortfall().is_some() || self.is_all_suspended())
+    }
+
+    /// Returns whether even the leader is behind, which makes the state machine the likely cause.
+    pub(super) fn is_slow(&self) -> bool {
+        self.leader.is_some_and(|it| self.state_of(it) == Some(State::Behind))
+    }
+
     fn declines_to_lead(&self, node: u64) -> bool {
         self.is_drained(node) || self.is_suspended(node)
     }

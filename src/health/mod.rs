@@ -150,9 +150,16 @@ pub struct Assessment {
     pub groups: Vec<ShardGroup>,
     /// The shards whose state machines have a problem.
     faulty: BTreeSet<u32>,
+    /// The problems of shards that have stopped everywhere, while others run.
+    contained: Vec<Problem>,
 }
 
 impl Assessment {
+    /// Returns the problems for which `node` fails the health check with the severity `least`.
+    pub fn failures_of(&self, node: u64, least: Severity) -> impl Iterator<Item = &Problem> {
+        self.health.problems_of(node, least).filter(|problem| !self.contained.contains(problem))
+    }
+
     /// Returns the number of shards in the groups that are `wanted`.
     pub fn count(&self, wanted: impl Fn(&ShardGroup) -> bool) -> usize {
         self.groups.iter().filter(|group| wanted(group)).map(|group| group.shards.len()).sum()
@@ -191,12 +198,14 @@ pub fn examine(observation: &Observation, look_up: impl FnOnce(&[u32]) -> NameMa
     let shards = Shards::new(&network);
     let diverged_shards = machines::diverged(network.witnesses());
     let reports = Vec::from_iter(network.witnesses());
-    let (mut problems, upgrade) = Names::render(look_up, |names| {
-        let mut problems = shards.problems(names);
+    let (mut problems, contained, upgrade) = Names::render(look_up, |names| {
+        let found = shards.problems(names);
+        let contained = Vec::from_iter(found.iter().filter(|it| it.1).map(|it| it.0.clone()));
+        let mut problems = Vec::from_iter(found.into_iter().map(|it| it.0));
         problems.extend(machines::divergence_problems(&diverged_shards, names));
         problems.extend(network.witnesses().flat_map(|report| machines::problems(report, names)));
         problems.extend(upgrades::problems(&reports, names));
-        (problems, upgrades::progress(&reports, names))
+        (problems, contained, upgrades::progress(&reports, names))
     });
     problems.extend(network.problems(shards.have_quorum()));
     for report in observation.reports.values().flatten() {
@@ -231,7 +240,7 @@ pub fn examine(observation: &Observation, look_up: impl FnOnce(&[u32]) -> NameMa
     });
     let faulty =
         reported.copied().chain(health.diverged_shards.iter().map(|it| it.shard)).collect();
-    Assessment { health, groups: shards.into_groups(), faulty }
+    Assessment { health, groups: shards.into_groups(), faulty, contained }
 }
 
 /// Checks whether stopping `nodes` leaves every shard that they vote in with a quorum of voters

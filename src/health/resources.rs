@@ -77,7 +77,9 @@ fn of_memory(node: u64, memory: Usage) -> Option<Finding> {
         return None;
     };
     let text = format!("Node {node} {text}: {}.", in_use(memory));
-    Some((kind, text, "Delete data, or raise the limit with CONFIG SET maxmemory on each node."))
+    let advice = "Delete data, or raise the limit on each node: its MemoryLimit, or on the Redis \
+        server with CONFIG SET maxmemory.";
+    Some((kind, text, advice))
 }
 
 fn of_certificate(node: u64, certificate: &Certificate, unix_s: u64) -> Option<Finding> {

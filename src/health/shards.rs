@@ -200,12 +200,27 @@ impl<'a> Shards<'a> {
         groups.flat_map(|group| &group.shards).copied().collect()
     }
 
-    pub(super) fn problems(&self, names: &Names) -> Vec<Problem> {
+    /// Returns the problems, each with whether it leaves the nodes ready. It does if its shards have
+    /// stopped or are slow everywhere while others run, because no other node would serve them better.
+    pub(super) fn problems(&self, names: &Names) -> Vec<(Problem, bool)> {
+        let has_others = self.groups.iter().any(|group| {
+            group.shards != [ShardId::CATALOG.0]
+                && !(group.has_stopped_everywhere() || group.is_slow())
+        });
         let mut found = BTreeMap::<_, Vec<_>>::new();
         for group in &self.groups {
-            group.findings().into_iter().for_each(|it| found.entry(it).or_default().push(group));
+            let is_dispensable = has_others && !group.shards.contains(&ShardId::CATALOG.0);
+            let has_stopped = group.has_stopped_everywhere();
+            for finding in group.findings() {
+                let is_slow = matches!(finding, Finding::Behind(_)) && group.is_slow();
+                let is_contained = is_dispensable && (has_stopped || is_slow);
+                found.entry((finding, is_contained)).or_default().push(group);
+            }
         }
-        found.iter().map(|(finding, groups)| self.describe(finding, groups, names)).collect()
+        let problems = found.iter().map(|((finding, is_contained), groups)| {
+            (self.describe(finding, groups, names), *is_contained)
+        });
+        problems.collect()
     }
 
     fn describe(&self, finding: &Finding<'_>, groups: &[&Group<'_>], names: &Names) -> Problem {
@@ -252,8 +267,8 @@ impl<'a> Shards<'a> {
             }
             Finding::Suspended(node, reason) => {
                 let text = format!("Node {node} is suspended in {shards}{}.", cause(reason));
-                let advice = "It stores entries and votes there, but serves nothing, and its log \
-                    grows. If its program is the cause, do not start that on other nodes.";
+                let advice = "It serves nothing there. It votes, and stores entries up to its \
+                    share of the disk. If its program is the cause, do not start that on other nodes.";
                 Problem::new(Kind::ReplicasSuspended, [node], text, advice)
             }
             Finding::NoContact(node) => {
@@ -265,6 +280,12 @@ impl<'a> Shards<'a> {
                 let text = format!("Node {node} is new or has lost data in {shards}.");
                 let advice = format!("It does not vote there until it has caught up. {wait}");
                 Problem::new(Kind::ReplicasRecovering, [node], text, advice)
+            }
+            Finding::Behind(node) if groups.iter().all(|group| group.is_slow()) => {
+                let text = format!("Node {node} is behind in {shards}.");
+                let advice = "So is the leader. If that lasts, the state machine is slow, \
+                    overloaded, or hangs in a call.";
+                Problem::new(Kind::ReplicasBehind, [node], text, advice)
             }
             Finding::Behind(node) => {
                 let text = format!("Node {node} is behind in {shards}.");

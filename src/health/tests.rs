@@ -122,8 +122,8 @@ impl World {
     }
 
     fn failing(&self, least: Severity) -> Vec<u64> {
-        let health = assess(&self.0);
-        let fails = |id: &u64| health.problems_of(*id, least).next().is_some();
+        let assessment = examine(&self.0, |_| NameMap::new());
+        let fails = |id: &u64| assessment.failures_of(*id, least).next().is_some();
         self.0.reports.keys().copied().filter(fails).collect()
     }
 
@@ -434,4 +434,42 @@ fn a_node_is_scrubbed_when_all_its_cores_are() {
     let world = World::of(3).node(1, |it| it.cores = cores([Some(9), Some(7)]));
     let nodes = assess(&world.node(2, |it| it.cores = cores([Some(9), None])).0).nodes;
     assert_eq!(Vec::from_iter(nodes.iter().map(|it| it.scrubbed_unix_s)), [Some(7), None, None]);
+}
+
+#[test]
+fn a_shard_that_has_stopped_everywhere_leaves_the_nodes_ready() {
+    use State::{Behind, CaughtUp, Stopped, Suspended};
+    let rows: [(_, &[u64]); 4] = [
+        ([Stopped, Stopped, Behind], &[]),
+        ([Suspended; 3], &[]),
+        ([CaughtUp, CaughtUp, Suspended], &[3]),
+        ([CaughtUp, CaughtUp, Stopped], &[3]),
+    ];
+    for (states, unready) in rows {
+        let world = (1..).zip(states).fold(World::of(3).led_by_first(), |world, (id, state)| {
+            let leader = (state == CaughtUp).then_some(1);
+            world.node(id, |it| (it.replicas[2].state, it.replicas[2].leader) = (state, leader))
+        });
+        assert_eq!(world.failing(Severity::NotReady), unready, "{}", world.text());
+        if unready.is_empty() {
+            assert_eq!(assess(&world.0).unavailable_shards, [2]);
+            let restarting = world.node(1, |it| _ = it.links.insert(2, Link::Down));
+            let restarting = restarting.node(3, |it| _ = it.links.insert(2, Link::Down));
+            let mut others = restarting.0;
+            others.reports.remove(&2);
+            assert_eq!(World(others).failing(Severity::NotReady), [0; 0]);
+        }
+    }
+}
+
+#[test]
+fn a_shard_whose_leader_is_behind_leaves_the_nodes_ready() {
+    let rows: [(&[u64], &[u64]); 3] = [(&[1, 2, 3], &[]), (&[1], &[]), (&[2, 3], &[2, 3])];
+    for (behind, unready) in rows {
+        let world = behind.iter().fold(World::of(3).led_by_first(), |world, id| {
+            world.node(*id, |it| it.replicas[2].state = State::Behind)
+        });
+        assert_eq!(world.failing(Severity::NotReady), unready, "{}", world.text());
+        assert_eq!(world.text().contains("state machine is slow"), unready.is_empty());
+    }
 }

@@ -11,6 +11,7 @@ mod legacy;
 mod limits;
 mod loss;
 mod outline;
+mod pauses;
 mod place;
 mod probe;
 mod rewrite;
@@ -44,6 +45,7 @@ use self::hash::Hasher;
 use self::limits::{
     REASON_CHARS_MAX, REQUEST_DEPTH_MAX, SCRATCH_BYTES_MAX, SHALLOW_DEPTH, STATE_DEPTH_MAX, deeper,
 };
+pub(super) use self::pauses::Stepped;
 use self::probe::Subject;
 pub(crate) use self::shape::Shape;
 pub(super) use self::stack::NoStack;
@@ -327,7 +329,15 @@ pub(super) fn try_decode_state<M: Serialize + DeserializeOwned>(
 ) -> Result<Result<M, String>, NoStack> {
     // Most states need no stack of their own, so a lack of memory must not keep them from loading.
     let read = || read_exact(bytes, STATE_DEPTH_MAX);
+    if pauses::remaining_stack().is_some() {
+        return catch_no_stack(read);
+    }
     on_state_stack(SHALLOW_DEPTH, read).or_else(|_| catch_no_stack(read))
+}
+
+/// Returns whether decoding a state takes more than one step.
+pub(super) fn is_large_state(bytes: &[u8]) -> bool {
+    bytes.len() > limits::STEP_WORK
 }
 
 /// Returns whether an encoded request or state has a version that Coracle 0.2 does not read.

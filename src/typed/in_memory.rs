@@ -1,18 +1,21 @@
 //! [`InMemory`]: runs a typed machine on its core, with its tables in memory.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Poll;
 
 use bytes::{Bytes, BytesMut};
 
-use super::format;
+use super::format::{self, Stepped};
 use super::memory_rows::MemoryRows;
 use super::release::{Descriptions, FitFields, Part};
 use super::runner::{BorrowedEntry, Runner, decode_fields};
 use super::snapshot::Shared;
 use crate::digests::Digest;
 use crate::io::executor;
-use crate::snapshot::{ChunkSink, Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use crate::snapshot::{ChunkSink, Restore, SnapshotError, SnapshotStream};
+use crate::versions::scope::LongCall;
 use crate::versions::upgrade::{Answer, Request};
 use crate::versions::{self, Schema, scope};
 use crate::{Apply, ApplyRun, Gauges, Machine, StateMachine};
@@ -23,10 +26,18 @@ const MAGIC: &[u8] = b"CTD1";
 /// Stands for the `Default` fields of any release, in a shard that has no description yet.
 const DEFAULT_FIELDS: &[u8] = b"\0default";
 
-pub(crate) struct InMemory<M> {
+/// The progress of a call that takes several steps.
+enum Progress<M: 'static> {
+    /// A restore has these bytes of the fields, and may have begun to decode them.
+    Fields(Rc<Vec<u8>>, Option<Stepped<Result<M, String>>>),
+    /// A digest covers the fields, and the rows before this key. Without a key, it is complete.
+    Digest(Option<Digest>, Option<Vec<u8>>),
+}
+
+pub(crate) struct InMemory<M: 'static> {
     rows: MemoryRows,
     runner: Runner<Shared<M>>,
-    buffer: SnapshotBuffer,
+    progress: Cell<Option<Box<Progress<M>>>>,
     /// Whether a restore has not reached the machine's fields yet.
     is_restoring_rows: bool,
     /// The last gauges, which are repeated while a snapshot encodes the state.
@@ -37,15 +48,43 @@ pub(crate) struct InMemory<M> {
 
 impl<M: Machine> InMemory<M> {
     pub(crate) fn new(descriptions: Descriptions) -> Self {
-        let (rows, buffer, is_restoring_rows, gauges, old_fields) = Default::default();
+        let (rows, progress, is_restoring_rows, gauges, old_fields) = Default::default();
         Self {
             rows,
             runner: Runner::new(descriptions),
-            buffer,
+            progress,
             is_restoring_rows,
             gauges,
             old_fields,
         }
+    }
+
+    /// Adds the next rows to a digest, and returns the key after them.
+    fn add_rows(&self, digest: &mut Option<Digest>, start: &[u8]) -> Option<Vec<u8>> {
+        self.rows.add_to(digest.as_mut()?, start, &self.runner.tables.row_digests())
+    }
+
+    /// Collects the fields of a snapshot, and decodes them at its end.
+    fn restore_fields(&mut self, part: Restore<'_>) -> Result<(), String> {
+        let Some(Progress::Fields(mut bytes, decoding)) = self.progress.take().map(|it| *it) else {
+            return Err("received snapshot chunks before the restore began".into());
+        };
+        if let Restore::Chunk(chunk) = part {
+            drop(decoding);
+            Rc::make_mut(&mut bytes).extend_from_slice(chunk);
+            self.progress.set(Some(Box::new(Progress::Fields(bytes, None))));
+            return Ok(());
+        }
+        let is_default = *bytes == DEFAULT_FIELDS;
+        *self.runner.fields = match decoding.and_then(|mut it| it.finish()) {
+            Some(decoded) => decoded?,
+            None if is_default => M::default(),
+            None => decode_fields(&bytes)?,
+        };
+        self.runner.tables.load(&self.rows)?;
+        let is_needed = self.runner.tables.descriptions.needs_sample_of_fields();
+        self.old_fields = (is_needed && !is_default).then(|| bytes[..].into());
+        Ok(())
     }
 
     fn fit_fields(&self) -> Option<FitFields> {
@@ -109,9 +148,41 @@ impl<M: Machine> StateMachine for InMemory<M> {
         self.runner.serve_upgrade(&mut self.rows, request)
     }
 
+    fn prepare(&mut self, call: LongCall) -> bool {
+        match (call, self.progress.get_mut().as_deref_mut()) {
+            (LongCall::EndOfRestore, Some(Progress::Fields(bytes, decoding))) => {
+                if M::SNAPSHOT_IN_STEPS && decoding.is_none() && format::is_large_state(bytes) {
+                    let bytes = bytes.clone();
+                    *decoding = Stepped::new(move || decode_fields(&bytes));
+                }
+                decoding.as_mut().is_some_and(Stepped::step)
+            }
+            (LongCall::Digest, _) => {
+                let (mut digest, start) = match self.progress.take().map(|it| *it) {
+                    Some(Progress::Digest(digest, start)) => (digest, start),
+                    _ => match self.runner.fields.step_digest() {
+                        Poll::Ready(fields) => (fields.map(Digest::from), Some(Vec::new())),
+                        Poll::Pending => return true,
+                    },
+                };
+                let next = start.and_then(|start| self.add_rows(&mut digest, &start));
+                let has_more = next.is_some();
+                self.progress.set(Some(Box::new(Progress::Digest(digest, next))));
+                has_more
+            }
+            _ => false,
+        }
+    }
+
     fn digest(&self) -> Option<Digest> {
-        let fields = Digest::from(format::digest(&*self.runner.fields)?);
-        Some(self.rows.add_to(fields, &self.runner.tables.row_digests()))
+        let (mut digest, mut next) = match self.progress.take().map(|it| *it) {
+            Some(Progress::Digest(digest, next)) => (digest, next),
+            _ => (format::digest(&*self.runner.fields).map(Digest::from), Some(Vec::new())),
+        };
+        while let Some(start) = next {
+            next = self.add_rows(&mut digest, &start);
+        }
+        digest
     }
 
     fn gauges(&self, gauges: &mut Gauges) {
@@ -153,6 +224,8 @@ impl<M: Machine> StateMachine for InMemory<M> {
             Restore::Begin => {
                 (self.rows, self.is_restoring_rows) = (MemoryRows::default(), true);
                 self.runner.tables.clear();
+                self.progress.set(Some(Box::new(Progress::Fields(Rc::default(), None))));
+                return Ok(());
             }
             Restore::Chunk(it) if self.is_restoring_rows && it.starts_with(MAGIC) => {
                 let loaded = self.runner.tables.descriptions.load(&it[MAGIC.len()..]);
@@ -161,15 +234,7 @@ impl<M: Machine> StateMachine for InMemory<M> {
             Restore::Chunk(it) if self.is_restoring_rows && self.rows.restore(it)? => return Ok(()),
             Restore::Chunk(_) | Restore::End => self.is_restoring_rows = false,
         }
-        if let Some(bytes) = self.buffer.take(part)? {
-            let is_default = bytes == DEFAULT_FIELDS;
-            let fields = if is_default { Ok(M::default()) } else { decode_fields(&bytes) };
-            *self.runner.fields = fields.map_err(SnapshotError::Damaged)?;
-            self.runner.tables.load(&self.rows).map_err(SnapshotError::Damaged)?;
-            let is_needed = self.runner.tables.descriptions.needs_sample_of_fields();
-            self.old_fields = (is_needed && !is_default).then(|| bytes[..].into());
-        }
-        Ok(())
+        self.restore_fields(part).map_err(SnapshotError::Damaged)
     }
 }
 
@@ -192,5 +257,79 @@ impl SnapshotStream for DescribedStream {
         to self.rest;
         fn is_behind(&self) -> bool;
         fn holds_queries(&self) -> bool;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::collections::HashMap;
+
+    use serde::{Deserialize, Serialize};
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::snapshot::snapshot_chunks;
+    use crate::typed::rows::Rows;
+    use crate::{Context, Tables};
+
+    /// A value of JSON makes a restore encode the state again.
+    #[derive(Default, Serialize, Deserialize)]
+    struct Large {
+        map: HashMap<u32, Value>,
+    }
+
+    impl Machine for Large {
+        type Command = ();
+        type Query = ();
+        type Reply = ();
+        type Error = ();
+
+        fn apply(&mut self, _: &mut Context<Self>, (): ()) -> Result<(), ()> {
+            Ok(())
+        }
+
+        fn query(&self, _: &Tables, (): ()) -> Result<(), ()> {
+            Ok(())
+        }
+    }
+
+    fn large() -> InMemory<Large> {
+        let mut machine = InMemory::<Large>::default();
+        let deep = (0..600).fold(json!([]), |inner, _| Value::Array(vec![inner]));
+        let values = std::iter::once(deep).chain((1..50_000).map(|it| json!([it, it, it])));
+        machine.runner.fields.map = (0..).zip(values).collect();
+        (0..20_000_u32).for_each(|key| machine.rows.set(&(!key).to_be_bytes(), Some(b"\x01\x00")));
+        machine
+    }
+
+    fn steps(machine: &mut InMemory<Large>, call: LongCall, max: usize) -> usize {
+        (0..max).take_while(|_| machine.prepare(call)).count()
+    }
+
+    #[test]
+    fn a_digest_in_steps_equals_one_without_even_if_a_call_comes_between_them() {
+        let mut machine = large();
+        let expected = machine.digest();
+        assert!(steps(&mut machine, LongCall::Digest, usize::MAX) > 10 && expected.is_some());
+        assert_eq!(machine.digest(), expected);
+        assert_eq!(steps(&mut machine, LongCall::Digest, 2), 2);
+        assert_eq!(machine.runner.fields.map.len(), 50_000);
+        steps(&mut machine, LongCall::Digest, usize::MAX);
+        assert_eq!(machine.digest(), expected);
+    }
+
+    #[test]
+    fn fields_are_restored_in_steps_and_the_next_restore_may_interrupt_them() {
+        let (mut original, mut copy) = (large(), InMemory::<Large>::default());
+        let chunks = snapshot_chunks(original.snapshot().unwrap()).unwrap();
+        for max in [2, usize::MAX] {
+            copy.restore(Restore::Begin).unwrap();
+            chunks.iter().for_each(|chunk| copy.restore(Restore::Chunk(chunk)).unwrap());
+            assert!(steps(&mut copy, LongCall::EndOfRestore, max) >= max.min(10));
+        }
+        copy.restore(Restore::End).unwrap();
+        assert_eq!(copy.digest(), original.digest());
     }
 }

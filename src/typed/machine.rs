@@ -90,9 +90,9 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// millisecond.
     const USES_TIME: bool = false;
 
-    /// Whether a large state is saved in steps, between which the core's other shards run. Set it to
-    /// false if `Serialize` holds a lock or a thread-local borrow that other shards take, while it
-    /// writes a collection, a struct or a string of 256 KiB. That would deadlock the core.
+    /// Whether a large state is saved, restored and verified in steps, between which the core's other
+    /// shards run. Set it to false if `Serialize` or `Deserialize` holds a lock or thread-local data that
+    /// other shards use, while it handles a collection, a struct or a string of 256 KiB.
     const SNAPSHOT_IN_STEPS: bool = true;
 
     /// A request that changes the state.

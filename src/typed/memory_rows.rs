@@ -12,7 +12,7 @@ use super::release::RowDigests;
 use super::rows::{Order, Rows, Scan};
 use crate::digests::Digest;
 use crate::limits::{
-    OLD_ROWS_BYTES_MIN, OLD_ROWS_ONE_IN, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES,
+    DIGEST_STEP_BYTES, OLD_ROWS_BYTES_MIN, OLD_ROWS_ONE_IN, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES,
     SNAPSHOT_STEP_ROWS_MAX,
 };
 use crate::row_map::{Cursor, RowMap, Undo, UndoMark, Value};
@@ -158,9 +158,24 @@ impl MemoryRows {
         Ok(true)
     }
 
-    pub(super) fn add_to(&self, digest: Digest, rows: &RowDigests) -> Digest {
-        let Some(live) = self.live() else { return digest };
-        live.map.iter().fold(digest, |sum, (key, value)| rows.add(sum, key, value.unwrap_or(&[])))
+    /// Adds some rows from the key `start` on to `digest`. Returns the key of the next one.
+    pub(super) fn add_to(
+        &self,
+        digest: &mut Digest,
+        start: &[u8],
+        rows: &RowDigests,
+    ) -> Option<Vec<u8>> {
+        let live = self.live()?;
+        let (mut cursor, mut bytes) = (live.map.cursor(start, None), 0);
+        loop {
+            let (key, value) = live.map.next(&mut cursor)?;
+            if bytes >= DIGEST_STEP_BYTES {
+                return Some(key.to_vec());
+            }
+            let value = value.unwrap_or(&[]);
+            *digest = rows.add(*digest, key, value);
+            bytes += key.len() + value.len() + ROW_OVERHEAD_BYTES;
+        }
     }
 }
 

@@ -20,12 +20,13 @@ use std::marker::PhantomData;
 use std::mem::replace;
 use std::ops::{Deref, DerefMut};
 use std::rc::{Rc, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use coracle_engine::core::contain_panic;
 use futures_channel::oneshot;
 
-use super::format::{self, Checked, Encoding, NoStack, Unchecked};
+use super::format::{self, Checked, Encoding, NoStack, Stepped, Unchecked};
 use super::machine::Machine;
 use super::release::FitFields;
 use super::runner::{NEEDS_TEXT, NEEDS_UPGRADE};
@@ -37,12 +38,13 @@ const CHECK_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A state that a snapshot may be encoding.
+/// A state that a snapshot or a digest may be encoding.
 #[derive(Default)]
 pub(super) struct Shared<M> {
     /// Only an unfinished encoding has a second reference.
     state: Rc<M>,
     snapshot: Weak<RefCell<Stage>>,
+    digest: RefCell<Option<Box<Stepped<Option<u64>>>>>,
     /// The last size that the state reported.
     memory_bytes: Cell<u64>,
     /// Set if a check has failed on another thread, where `Deserialize` may lack thread-local data.
@@ -72,8 +74,9 @@ impl<M: Machine> DerefMut for Shared<M> {
 }
 
 impl<M: Machine> Shared<M> {
-    /// Abandons the snapshot in progress, if it still needs the state.
+    /// Abandons the digest in progress, and the snapshot if it still needs the state.
     pub fn cancel_encoding(&self) {
+        self.digest.take();
         if let Some(stage) = self.snapshot.upgrade().filter(|_| self.is_encoding()) {
             *stage.borrow_mut() = Stage::Interrupted;
         }
@@ -84,6 +87,22 @@ impl<M: Machine> Shared<M> {
             self.memory_bytes.set(self.state.memory_bytes());
         }
         self.memory_bytes.get()
+    }
+
+    /// Does a step of the state's digest, and returns that after the last.
+    pub fn step_digest(&mut self) -> Poll<Option<u64>> {
+        let begin = || {
+            self.complete_encoding();
+            let state = self.state.clone();
+            Stepped::new(move || format::digest(&*state)).map(Box::new)
+        };
+        let current = self.digest.take().or_else(|| M::SNAPSHOT_IN_STEPS.then(begin)?);
+        let Some(mut digest) = current else { return Poll::Ready(format::digest(&**self)) };
+        if digest.step() {
+            self.digest.replace(Some(digest));
+            return Poll::Pending;
+        }
+        Poll::Ready(digest.finish().flatten())
     }
 
     /// Encodes and checks a snapshot before it returns.
@@ -131,6 +150,7 @@ impl<M: Machine> Shared<M> {
 
     #[cold]
     fn complete_encoding(&self) {
+        self.digest.borrow_mut().iter_mut().for_each(|digest| digest.complete());
         let Some(stage) = self.snapshot.upgrade() else { return };
         let mut stage = stage.borrow_mut();
         while matches!(*stage, Stage::Encoding(_)) {

@@ -5,6 +5,7 @@ pub mod bytes;
 #[cfg(feature = "server")]
 mod processes;
 pub mod releases;
+mod suspended;
 
 use std::time::Duration;
 

@@ -6,11 +6,13 @@
 use bytes::BytesMut;
 
 use super::{Applier, Journal, MachineState};
+use crate::limits::COMMAND_EFFECT_BYTES_MAX;
 use crate::machine::durable::MachineError;
 use crate::machine::layers::framing::{Delivery, prepend};
 use crate::machine::layers::session::{APPLIED_BYTE, CommandGroup, EntryGroup};
 use crate::machine::layers::timers::FIRED_BYTE;
 use crate::machine::replies::RunReplies;
+use crate::services::effects;
 use crate::{Apply, ApplyRun, LogIndex};
 
 impl<S: MachineState, J: Journal> Applier<S, J> {
@@ -84,6 +86,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         while goes_on && let Some(head) = run.peek_in_time() {
             let first = run.next_index();
             let group = match &mut self.sessions {
+                // A machine that gets a whole run does not show where each command ends.
+                _ if effects::begin_limited_command() => EntryGroup::Single,
                 _ if self.client_timers.is_some() => EntryGroup::Single,
                 Some(sessions) => sessions.group(head, run, replies.is_some()),
                 None => EntryGroup::Commands(CommandGroup::UNCHANGED),
@@ -121,7 +125,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                         true,
                         scratch,
                     )?;
-                    goes_on = pass_on(&mut replies, None, scratch);
+                    goes_on = pass_on(&mut replies, None, scratch)
+                        && effects::bytes() < COMMAND_EFFECT_BYTES_MAX;
                 }
             }
             goes_on &= !(self.state.is_full() || self.disk.is_full());

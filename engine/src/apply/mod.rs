@@ -247,7 +247,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         &mut self,
         call: impl FnOnce(&mut Self) -> Result<(), MachineError>,
     ) -> Result<(), MachineError> {
-        let context = self.services.as_mut().map(|services| services.lend()).unwrap_or_default();
+        let mut context = self.services.as_mut().map(|it| it.lend()).unwrap_or_default();
+        context.is_limited &= !self.schema.is_typed();
         match effects::collect(context, || call(self)) {
             (Ok(()), Some(lent)) if !scope::has_unreadable() => self.services_mut().take_back(lent),
             (result, _) => result,

@@ -284,6 +284,9 @@ pub struct ReplicaGroup {
     pub reason: Option<String>,
     /// Their leader, if they know one.
     pub leader: Option<NodeId>,
+    /// Whether they are suspended, and have used up their share of the disk. Their shards cannot
+    /// rely on them for writes.
+    pub is_full: bool,
     /// The voters. In a joint configuration, the incoming voters.
     pub voters: NodeSet,
     /// In a joint configuration, the outgoing voters.

@@ -21,9 +21,9 @@
 //! # When the log is full
 //! The log can refuse a group that Raft has already accepted, because its backlog or the disk is
 //! full. Refused groups are kept in order and retried each turn. Until they are in the log, the
-//! core appends nothing newer and accepts neither proposals nor entries from peers, so it keeps at
-//! most one turn's worth. Votes and acknowledgements queue after them, up to a limit at which the
-//! core stops reading from its peers.
+//! core appends nothing newer and refuses proposals and entries from peers, except one small write
+//! of each shard that has none waiting. Those, votes and acknowledgements queue after them, up to a
+//! limit at which the core stops reading from its peers.
 //!
 //! If the log has *failed*, the core reports the failure to all clients, closes its connections,
 //! steps down as leader of its shards and does nothing more.

@@ -200,6 +200,30 @@ impl<E: Env> ReplicaSet<E> {
         self.scratch.arrivals_time.take();
     }
 
+    /// Records which replicas a turn visits, if any has to [pause for them](Self::resume_after_overruns).
+    #[inline]
+    pub(crate) fn note_turn(&self, now: Duration) {
+        let mut overruns = self.scratch.overruns.borrow_mut();
+        if !overruns.is_empty() {
+            overruns.note_turn(self.touched.iter().map(|slot| self.shards[*slot].id), now);
+        }
+    }
+
+    /// Schedules the replicas that have paused long enough after a slow call. Returns the time after
+    /// which it must be called again.
+    #[inline]
+    pub(crate) fn resume_after_overruns(&mut self) -> Option<Duration> {
+        if self.scratch.overruns.borrow().is_empty() {
+            return None;
+        }
+        let now = self.env.now();
+        let due = self.scratch.overruns.borrow_mut().take_due(now);
+        for shard in due {
+            self.running(shard).into_iter().for_each(|slot| self.touch(slot));
+        }
+        self.scratch.overruns.borrow_mut().take_wakeup(now)
+    }
+
     #[inline]
     pub(crate) fn pacer(&self) -> RefMut<'_, Pacer> {
         self.scratch.pacer.borrow_mut()

@@ -4,6 +4,7 @@ use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use crossbeam_queue::SegQueue;
 
@@ -23,6 +24,12 @@ pub trait Workers: 'static {
     /// Marks the start and the end of a turn. The jobs in between may be handed over together.
     #[doc(hidden)]
     fn hold(&self, _is_held: bool) {}
+
+    /// Returns a monotonic clock for the jobs, with which they limit their time.
+    #[doc(hidden)]
+    fn clock(&self) -> Option<fn() -> Duration> {
+        None
+    }
 
     /// Returns true if the core's clock waits only for jobs. A flush must then end within its job.
     #[doc(hidden)]

@@ -2,6 +2,7 @@
 
 use std::iter::once_with;
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
@@ -10,7 +11,7 @@ use super::stored::{DiskApplier, ensure_readable};
 use crate::apply::Journal;
 use crate::apply::upgrade::{Found, Task};
 use crate::host::{Unanswered, take_reply};
-use crate::limits::{JOB_PREFETCH_COMMANDS, JOB_REPLY_BYTES};
+use crate::limits::{JOB_ENTRIES_TIME, JOB_PREFETCH_COMMANDS, JOB_QUERIES_TIME, JOB_REPLY_BYTES};
 use crate::machine::digests::Digest;
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::panics::contain_request;
@@ -45,9 +46,14 @@ pub(crate) struct Job {
     pub(crate) unix_ms: Option<u64>,
     /// Whether the job has no work, and must leave the files of an empty machine as they are.
     pub(crate) keeps_files: bool,
+    pub(crate) clock: Option<fn() -> Duration>,
 }
 
 impl Job {
+    fn pace(&self, time: Duration) -> Pace<'_> {
+        self.clock.as_ref().map_or_else(Pace::unlimited, |clock| Pace::new(clock, time))
+    }
+
     /// Returns whether the entry at `index` needs a reply, and how many from there on are like it.
     fn span_at(&self, index: LogIndex) -> (bool, usize) {
         match self.unanswered.get(self.unanswered.partition_point(|it| it.end <= index)) {
@@ -59,7 +65,7 @@ impl Job {
     }
 }
 
-/// The results of a job. A job whose replies or writes grow too large leaves some entries and queries undone.
+/// The results of a job. A job whose time, replies or writes grow too large leaves some entries and queries undone.
 #[derive(Default)]
 pub(crate) struct Outcome {
     pub(crate) runs: Vec<EntryRun>,
@@ -100,7 +106,9 @@ impl DiskApplier {
             self.apply_entries(&job, &mut outcome.replies)?;
             self.commit(self.disk.records.wants_base())?;
         }
-        self.answer(&job.queries, &mut outcome)?;
+        if !job.queries.is_empty() {
+            self.answer(&job.queries, job.pace(JOB_QUERIES_TIME), &mut outcome)?;
+        }
         outcome.found = job.task.take().map(|task| self.run_task(task)).transpose()?;
         outcome.is_flushing = job.flush_goal.is_some_and(|goal| self.state.start_flush(goal));
         if job.flushes && !outcome.is_flushing || self.wants_flush() {
@@ -121,7 +129,7 @@ impl DiskApplier {
         self.feed_mut().map_or(Ok(()), |feed| feed.tidy(flushed))
     }
 
-    /// Applies the entries of `job`, until the batch is full.
+    /// Applies the entries of `job`, until the batch is full or the time is up.
     fn apply_entries(
         &mut self,
         job: &Job,
@@ -130,12 +138,15 @@ impl DiskApplier {
         let (shard, mut reply, mut reply_bytes) = (self.disk.shard, BytesMut::new(), 0);
         let mut ahead = job.runs.iter().flat_map(EntryRun::payloads);
         let mut prefetched = self.state.wants_prefetch().then(|| self.progress().index.0);
+        let mut pace = job.pace(JOB_ENTRIES_TIME);
         for run in &job.runs {
             let start @ (term, first) = (run.term(), run.first());
             assert_eq!(first, self.progress().index.next(), "entries are applied in order");
-            let mut rest =
-                ApplyRun::paced(shard, start, run.buffer(), run.payloads(), Pace::unlimited());
+            let mut rest = ApplyRun::paced(shard, start, run.buffer(), run.payloads(), pace);
             while rest.next_index() <= run.last() {
+                if rest.peek_in_time().is_none() {
+                    return Ok(());
+                }
                 let (first, mut packed) = (rest.next_index(), RunReplies::default());
                 let (is_answered, mut count) = job.span_at(first);
                 if let Some(last) = &mut prefetched {
@@ -184,6 +195,7 @@ impl DiskApplier {
                     return Ok(());
                 }
             }
+            pace.follow(&rest.pace);
         }
         Ok(())
     }
@@ -197,12 +209,17 @@ impl DiskApplier {
         commands.for_each(drop);
     }
 
-    fn answer(&self, queries: &[Bytes], outcome: &mut Outcome) -> Result<(), MachineError> {
+    fn answer(
+        &self,
+        queries: &[Bytes],
+        mut pace: Pace<'_>,
+        outcome: &mut Outcome,
+    ) -> Result<(), MachineError> {
         let (Outcome { answers, deadlines, .. }, mut reply_bytes) = (outcome, 0);
         let mut reply = BytesMut::new();
         answers.reserve(queries.len());
         scope::DEADLINE_MS.set(None);
-        for request in queries {
+        for request in queries.iter().take_while(|_| pace.admit()) {
             let answered = contain_request("query", || self.query(request, &mut reply))
                 .map_err(Unanswered::Panicked);
             reply_bytes += reply.len();

@@ -102,7 +102,7 @@ impl FeedSource {
             Self::OnDisk(worker) => Some(lanes.lane((worker.shard(), from)).enter().await),
         };
         let wanted = read.max_bytes.min(retained.bytes() as usize);
-        let lease = pin!(lanes.budget.lease(wanted, retained.mean_record_bytes()));
+        let lease = pin!(lanes.budget.lease(&lanes.client, wanted, retained.mean_record_bytes()));
         let Either::Left((lease, _)) = select(lease, timeout).await else {
             return Ok((Reply::none(read.from), None));
         };
@@ -167,6 +167,8 @@ pub(crate) struct Lanes {
     /// The index after each of the latest large reads, newest first.
     ends: RefCell<VecDeque<(ReadStart, LogIndex)>>,
     unsent: RefCell<Vec<Lease>>,
+    /// Identifies the client to the budget.
+    client: Rc<()>,
     /// All clients of a core share these two.
     pub(crate) cache: Rc<ReadCache>,
     budget: Rc<ReadBudget>,

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
@@ -416,4 +417,17 @@ fn a_failed_machine_is_closed_only_when_nothing_uses_its_files() {
     assert!(!worker.is_closed());
     drop(read);
     assert!(worker.is_closed());
+}
+
+#[test]
+fn a_job_leaves_entries_and_queries_once_its_time_is_up() {
+    thread_local!(static NOW: std::cell::Cell<Duration> = Default::default());
+    let clock = || NOW.replace(NOW.get() + Duration::from_secs(1));
+    let (payload, kind) = (session::Entry::Plain(Bytes::new()).encode(), EntryKind::Normal);
+    let entry = |at| Entry { term: Term(at), index: LogIndex(at), kind, payload: payload.clone() };
+    let runs = (1..=3).map(|at| entry(at).into()).collect();
+    let job = Job { runs, queries: vec![Bytes::new(); 3], clock: Some(clock), ..Job::default() };
+    let mut applier = open_with(None, Counter::default());
+    assert_eq!(applier.run(job).unwrap().answers.len(), 1);
+    assert_eq!((applier.progress().index, applier.progress().term), (LogIndex(1), Term(1)));
 }

@@ -149,7 +149,8 @@ impl Worker {
         let (keeps_commands, offers_empty_feed) = (self.keeps_commands(), self.host.offers_feed);
         let log = self.host.log.as_ref().or(self.host.events.as_ref()).cloned();
         let (log_id, before) = (self.unopened.take(), self.status());
-        let format = self.machine.applier().format();
+        // The store has shared files, and a limit for each transaction.
+        let (format, has_own_limit) = (self.machine.applier().format(), self.host.shares_files);
         let open = move || {
             let log_id = log_id.ok_or_else(has_stopped)?;
             let machine = files.open(shard)?;
@@ -158,6 +159,7 @@ impl Worker {
                 open: Box::new(move || (log.open)(shard)),
                 durability: Durability::of(&*machine),
                 keeps_commands,
+                has_own_limit,
             });
             let services = Some(Box::new(Services::new(plan)?));
             let marked_in = files.is_marked(shard).then_some(files);
@@ -315,6 +317,7 @@ impl Worker {
         mut job: Job,
     ) -> impl Future<Output = Result<Outcome, Stopped>> + use<> {
         job.flush_goal.take_if(|_| self.host.workers.is_awaited_by_clock());
+        job.clock = self.host.workers.clock();
         let rewrites = self.wants_rewrite.take();
         let turn = self
             .applier

@@ -2,17 +2,23 @@
 //!
 //! Reads get smaller as they near [`LARGE_READS_BYTES_MAX`], so that a few slow or stalled clients cannot
 //! stop the others. They wait only at [`READS_BYTES_MAX`].
+//!
+//! They also get smaller with the number of other clients' reads. Each client sends its replies between
+//! two turns of the core, and writes would otherwise wait for all that copying several times.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use futures_channel::oneshot;
 
-use super::limits::{LARGE_READ_PARTS, LARGE_READS_BYTES_MAX, READS_BYTES_MAX, SMALL_READ_BYTES};
+use super::limits::{
+    LARGE_READ_PARTS, LARGE_READS_BYTES_MAX, READS_BYTES_MAX, SHARED_READS_BYTES, SMALL_READ_BYTES,
+};
 
 #[derive(Debug, Default)]
 pub(crate) struct ReadBudget {
     held: Cell<usize>,
+    leases: Rc<()>,
     waiting: RefCell<Vec<oneshot::Sender<()>>>,
 }
 
@@ -21,16 +27,27 @@ pub(crate) struct ReadBudget {
 pub(crate) struct Lease {
     budget: Rc<ReadBudget>,
     bytes: usize,
+    /// These count the leases of all clients, and those of its own.
+    _counts: [Rc<()>; 2],
 }
 
 impl ReadBudget {
     /// Waits for room to read up to `wanted` bytes, but at least one record of about `record_bytes`.
-    pub(crate) async fn lease(self: &Rc<Self>, wanted: usize, record_bytes: usize) -> Lease {
+    /// Each `client` has one such token, and does not clone it.
+    pub(crate) async fn lease(
+        self: &Rc<Self>,
+        client: &Rc<()>,
+        wanted: usize,
+        record_bytes: usize,
+    ) -> Lease {
         while self.held.get() >= READS_BYTES_MAX {
             _ = self.enqueue().await;
         }
-        let share = LARGE_READS_BYTES_MAX.saturating_sub(self.held.get()) / LARGE_READ_PARTS;
-        let mut lease = Lease { budget: self.clone(), bytes: 0 };
+        let others = Rc::strong_count(&self.leases) - Rc::strong_count(client);
+        let share = (LARGE_READS_BYTES_MAX.saturating_sub(self.held.get()) / LARGE_READ_PARTS)
+            .min(SHARED_READS_BYTES.checked_div(others).unwrap_or(usize::MAX));
+        let _counts = [self.leases.clone(), client.clone()];
+        let mut lease = Lease { budget: self.clone(), bytes: 0, _counts };
         lease.resize(wanted.min(share.max(SMALL_READ_BYTES)).max(record_bytes));
         lease
     }
@@ -76,7 +93,17 @@ mod tests {
     use crate::feed::limits::READ_BYTES_MAX;
 
     fn fill(budget: &Rc<ReadBudget>, record_bytes: usize) -> Vec<Lease> {
-        std::iter::from_fn(|| budget.lease(READ_BYTES_MAX, record_bytes).now_or_never()).collect()
+        let client = Rc::default();
+        std::iter::from_fn(|| budget.lease(&client, READ_BYTES_MAX, record_bytes).now_or_never())
+            .collect()
+    }
+
+    #[test]
+    fn reads_shrink_with_the_number_of_other_clients() {
+        let budget = Rc::<ReadBudget>::default();
+        let lease = |_| budget.lease(&Rc::default(), READ_BYTES_MAX, 1).now_or_never().unwrap();
+        let leases = Vec::from_iter((0..=10).map(lease));
+        assert_eq!([0, 10].map(|at| leases[at].bytes), [READ_BYTES_MAX, SHARED_READS_BYTES / 10]);
     }
 
     #[test]
@@ -92,7 +119,9 @@ mod tests {
     fn a_stalled_read_does_not_take_the_room_of_those_behind_it() {
         let budget = Rc::default();
         let mut leases = fill(&budget, 0);
-        let (mut stalled, mut next) = (pin!(budget.lease(1, 0)), pin!(budget.lease(1, 0)));
+        let client = Rc::default();
+        let (mut stalled, mut next) =
+            (pin!(budget.lease(&client, 1, 0)), pin!(budget.lease(&client, 1, 0)));
         assert!((&mut stalled).now_or_never().is_none() && (&mut next).now_or_never().is_none());
         leases.pop();
         assert!(next.now_or_never().is_some());

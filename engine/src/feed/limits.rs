@@ -46,6 +46,9 @@ pub(super) const LARGE_READS_BYTES_MAX: usize = 48 << 20;
 /// A read gets at most one of this many parts of what is left of that.
 pub(super) const LARGE_READ_PARTS: usize = 4;
 
+/// While other clients have reads, a read gets at most this size divided by their number.
+pub(super) const SHARED_READS_BYTES: usize = 2 << 20;
+
 /// The size that a read gets in any case.
 pub(super) const SMALL_READ_BYTES: usize = 64 << 10;
 

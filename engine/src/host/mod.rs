@@ -389,7 +389,8 @@ mod tests {
     use super::*;
     use crate::limits::PANIC_TEXT_BYTES_MAX;
     use crate::machine::panics::{is_panic_contained, is_request_panic};
-    use crate::{LogIndex, Restore, ShardId, Term};
+    use crate::services::effects;
+    use crate::{HistoryId, LogIndex, Payloads, Restore, ShardId, Term};
 
     /// A state machine that panics on request, and counts its calls.
     #[derive(Default)]
@@ -443,6 +444,36 @@ mod tests {
             machine.call("", |_| scope::allows_text()).unwrap()
         });
         assert_eq!(allowed, [false, true, true]);
+    }
+
+    /// Emits events of a mebibyte until one is refused, and records how many each command got in.
+    struct Emitter(Rc<RefCell<Vec<usize>>>);
+
+    impl StateMachine for Emitter {
+        fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {
+            let count = (0..65).take_while(|_| effects::emit(vec![0; 1 << 20]).is_ok()).count();
+            self.0.borrow_mut().push(count);
+        }
+
+        fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+    }
+
+    #[test]
+    fn each_command_has_a_limit_for_its_events_once_no_earlier_release_applies_it() {
+        let (counts, shard, term) = (Rc::default(), ShardId(0), Term(1));
+        let machine = HostedMachine::new(Box::new(Emitter(Rc::clone(&counts))));
+        let apply = |first, count| {
+            let payloads = Payloads::from_iter(vec![b"x"; count]);
+            let run = &mut ApplyRun::new(shard, term, LogIndex(first), &payloads);
+            while run.peek().next().is_some() {
+                machine.apply_run(run, u64::MAX, None, &mut BytesMut::new()).unwrap();
+            }
+        };
+        apply(1, 1);
+        let payload = &Marker::Name(HistoryId::new(1, 1), shard).encode();
+        machine.apply_noop(Apply { shard, index: LogIndex(2), term, payload }).unwrap();
+        apply(3, 2);
+        assert_eq!(counts.take(), [65, 63, 63]);
     }
 
     #[test]

@@ -6,8 +6,9 @@ use std::rc::Rc;
 use bytes::BytesMut;
 
 use super::{HostedMachine, Stopped};
+use crate::machine::panics::contain_request;
 use crate::machine::sink::ChunkSink;
-use crate::machine::versions::scope::Scope;
+use crate::machine::versions::scope::{LongCall, Scope};
 use crate::{BufferedSnapshot, Restore, SnapshotError, SnapshotStream};
 
 /// Runs a query and sends its answer.
@@ -30,6 +31,14 @@ impl OpenSnapshot {
 }
 
 impl HostedMachine {
+    /// Does a step of the work for `call`, and returns true if more is left. That call meets any panic
+    /// again, and handles it.
+    pub(crate) fn prepare(&self, call: LongCall) -> bool {
+        let scope = Scope { takes_findings: false, ..Scope::new(self.applier().in_effect) };
+        let prepare = || self.0.applier.borrow_mut().state.prepare(call);
+        self.stopped().is_none() && scope.run(|| contain_request("prepare", prepare)) == Ok(true)
+    }
+
     /// Runs one step of a restore. Its successful end also ends a suspension.
     pub(crate) fn restore(&self, part: Restore<'_>) -> Result<Result<(), SnapshotError>, Stopped> {
         self.answer_held();

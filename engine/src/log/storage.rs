@@ -157,6 +157,11 @@ impl<D: Disk> Storage<D> {
         self.refused.is_empty()
     }
 
+    /// Returns whether few enough groups of records are waiting for the log that small ones may join them.
+    pub(crate) fn has_short_queue(&self) -> bool {
+        self.refused.len() < self.limits.groups_refused_max / 2
+    }
+
     /// Returns whether so many groups of records are waiting for the log that the caller must stop
     /// all input that could add more.
     pub fn is_overdue(&self) -> bool {

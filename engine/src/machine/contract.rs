@@ -26,7 +26,7 @@ use crate::machine::panics::contain_hint;
 use crate::machine::replies::RunReplies;
 use crate::machine::run::ApplyRun;
 use crate::machine::sink::{ChunkFull, ChunkSink};
-use crate::machine::versions::{Schema, upgrade};
+use crate::machine::versions::{Schema, scope, upgrade};
 use crate::{LogIndex, ShardId, Term};
 
 /// One committed entry, as it is given to [`StateMachine::apply`].
@@ -392,6 +392,13 @@ pub trait StateMachine: 'static {
         upgrade::Answer::Done
     }
 
+    /// Does a step of the work for `call`, and returns true if more is left. The state does not change
+    /// until that call, except by the start of a restore. The call must also work without this.
+    #[doc(hidden)]
+    fn prepare(&mut self, _call: scope::LongCall) -> bool {
+        false
+    }
+
     /// Returns a [digest](crate::digests) of the whole state, when the replicas are compared on
     /// request. It blocks all shards of the core. With the default, `None`, they cannot be compared.
     fn digest(&self) -> Option<Digest> {
@@ -456,6 +463,7 @@ impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
         fn schema(&self) -> Schema;
         fn migrate(&mut self, version: u32);
         fn serve_upgrade(&mut self, request: upgrade::Request<'_>) -> upgrade::Answer;
+        fn prepare(&mut self, call: scope::LongCall) -> bool;
         fn digest(&self) -> Option<Digest>;
         fn gauges(&self, gauges: &mut Gauges);
         fn is_self_contained(&self) -> bool;

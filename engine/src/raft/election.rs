@@ -22,7 +22,7 @@ use crate::limits::PRIORITY_PAUSE_TIMEOUTS;
 use crate::raft::message::{
     CommitMark, EntryKind, Message, PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply,
 };
-use crate::raft::priority::DECLINED;
+use crate::raft::priority::declines;
 use crate::raft::progress::{Progress, State};
 use crate::raft::quiescence::Quiescence;
 use crate::raft::quorum::VoteResult;
@@ -487,6 +487,7 @@ impl Raft {
     /// that its peers learn of the change.
     pub(crate) fn set_suspended(&mut self, is_suspended: bool, ready: &mut Ready) {
         self.priority.is_suspended = is_suspended;
+        self.priority.is_full &= is_suspended;
         self.wake_for_heartbeats(ready);
     }
 
@@ -577,6 +578,7 @@ impl Raft {
     /// prefers a peer that keeps failing, because it cannot be rebuilt while it leads.
     pub(super) fn is_preferred(&self, peer: &Peer) -> bool {
         peer.progress.priority > self.priority()
+            && !declines(peer.progress.priority)
             && (!peer.is_backed_off || self.priority.has_bad_files)
             && self.configuration().incoming().contains(peer.id)
     }
@@ -679,6 +681,16 @@ impl Raft {
         ready.send(to, Message::TimeoutNow(TimeoutNow { term: self.term }));
     }
 
+    /// Asks the best follower to campaign now, because this leader is about to halt.
+    pub(crate) fn abdicate(&mut self, ready: &mut Ready) {
+        self.wake_for_heartbeats(ready);
+        if self.role == Role::Leader
+            && let Ok(slot) = self.best_successor()
+        {
+            self.send_timeout_now(self.peers[slot].id, ready);
+        }
+    }
+
     /// Handles the leader's request to take over.
     pub(super) fn on_timeout_now(&mut self, from: NodeId, ready: &mut Ready) {
         let able = self.may_campaign() && !self.declines();
@@ -737,7 +749,7 @@ impl Raft {
     fn successor(&self, id: NodeId) -> Result<usize, TransferRefusal> {
         let slot = self.counting_voter(id)?;
         let progress = &self.peers[slot].progress;
-        if progress.priority == DECLINED {
+        if declines(progress.priority) {
             Err(TransferRefusal::Declines { node: id })
         } else if self.now >= progress.member_contact + self.config.election_timeout {
             Err(TransferRefusal::Silent { node: id })

@@ -45,6 +45,7 @@ use crate::raft::message::{
     Append, AppendOutcome, AppendReply, Entry, EntryKind, Heartbeat, HeartbeatReply, Message,
     Quiesce, Quiesced, ReadIndex, ReadIndexReply, SnapshotOffer, VotingStatus,
 };
+use crate::raft::priority::FULL;
 use crate::raft::progress::{Fetching, FollowerStatus, Progress, State};
 use crate::raft::reads::{NO_REQUEST, Reader};
 use crate::raft::ready::{Fault, Fetch, Proposed, Ready, Refusal, Role};
@@ -79,13 +80,19 @@ impl Raft {
         peer.is_some_and(|peer| peer.progress.quiescent || self.is_responsive(peer))
     }
 
+    /// Returns true if the follower on `node` takes new entries, and its acknowledgements count.
+    pub(super) fn stores_for_quorum(&self, node: NodeId) -> bool {
+        self.follower(node).is_some_and(|slot| self.peers[slot].progress.priority != FULL)
+            && self.is_following(node)
+            && self.followers().any(|it| it.id == node && it.returning.is_none())
+    }
+
     /// Returns true if this replica leads, and has a quorum without `node`.
     pub(crate) fn can_spare(&self, node: NodeId) -> bool {
         let counts = |id| {
             // A new leader assumes contact with all its peers, so that alone proves nothing.
             self.led_peers().iter().any(|it| it.id == id && it.progress.counted > LogIndex(0))
-                && self.is_following(id)
-                && self.followers().any(|it| it.id == id && it.returning.is_none())
+                && self.stores_for_quorum(id)
         };
         self.role == Role::Leader
             && self.is_configuration_committed()
@@ -207,6 +214,9 @@ impl Raft {
     }
 
     fn send_missing(&mut self, slot: usize, ready: &mut Ready) {
+        if self.peers[slot].progress.priority == FULL && self.withholds_entries(slot, ready) {
+            return;
+        }
         loop {
             let progress = &self.peers[slot].progress;
             let (next, state) = (progress.next, progress.state);
@@ -214,7 +224,7 @@ impl Raft {
                 return;
             }
             match state {
-                State::Probe { waiting: true } => return,
+                State::Probe { waiting: true } | State::Paused => return,
                 State::Snapshot { .. } => return self.renew_offer(slot, ready),
                 _ if next <= self.log.base_index() => return self.begin_offering(slot, ready),
                 _ => {}
@@ -519,6 +529,10 @@ impl Raft {
             progress.round = progress.round.max(m.round);
             self.confirm_reads(ready);
         }
+        if self.peers[slot].progress.state == State::Paused && !self.withholds_entries(slot, ready)
+        {
+            self.replicate_to(slot, ready);
+        }
         self.resend_lost_appends(slot, ready);
     }
 
@@ -550,7 +564,7 @@ impl Raft {
                 self.send_empty_append(slot, ready);
                 self.replicate_to(slot, ready);
             }
-            State::Snapshot { .. } => {}
+            State::Snapshot { .. } | State::Paused => {}
         }
     }
 }
@@ -866,7 +880,7 @@ impl Raft {
     }
 
     /// Offers a snapshot to a follower that needs compacted entries.
-    fn begin_offering(&mut self, slot: usize, ready: &mut Ready) {
+    pub(super) fn begin_offering(&mut self, slot: usize, ready: &mut Ready) {
         let offer = self.offerable();
         self.peers[slot].progress.needs_snapshot(offer);
         self.send_offer(slot, ready);

@@ -125,6 +125,7 @@ mod config;
 mod configurations;
 mod election;
 mod follower;
+mod full_followers;
 mod leader;
 mod lease;
 mod log;

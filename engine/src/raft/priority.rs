@@ -30,25 +30,34 @@ use std::time::Duration;
 use crate::limits::PRIORITY_MAX;
 
 /// The priority reported by a replica that declines leadership.
-pub(super) const DECLINED: i8 = i8::MIN;
+const DECLINED: i8 = i8::MIN;
+
+/// Like [`DECLINED`], for a replica that also [wants no entries](super::full_followers).
+pub(super) const FULL: i8 = DECLINED + 1;
+
+/// Returns true if a replica that reports `priority` declines leadership.
+pub(super) fn declines(priority: i8) -> bool {
+    priority <= FULL
+}
 
 /// The priority reported by a replica that works although its files have damage.
 pub(super) const BAD_FILES: i8 = -PRIORITY_MAX - 1;
 
 /// A replica's own priority.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Priority {
     configured: i8,
     /// Whether the replica declines leadership.
     pub(super) declines: bool,
     /// Whether the replica applies no entries, which also makes it decline.
     pub(super) is_suspended: bool,
+    pub(super) is_full: bool,
     pub(super) has_bad_files: bool,
 }
 
 impl Priority {
     pub(super) fn new(configured: i8) -> Self {
-        Self { configured, declines: false, is_suspended: false, has_bad_files: false }
+        Self { configured, ..Self::default() }
     }
 
     /// Sets the priority that applies unless the replica declines leadership.
@@ -58,7 +67,9 @@ impl Priority {
 
     /// Returns the priority to report to peers.
     pub(super) fn reported(self) -> i8 {
-        if self.declines || self.is_suspended {
+        if self.is_full {
+            FULL
+        } else if self.declines || self.is_suspended {
             DECLINED
         } else if self.has_bad_files {
             BAD_FILES

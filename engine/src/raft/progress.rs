@@ -1,6 +1,6 @@
 //! A leader's replication progress and flow control for one follower.
 //!
-//! A follower is in one of three states:
+//! A follower is in one of four states:
 //!
 //! * **probe**: the point at which the logs agree is unknown. One message at a time tests one
 //!   position.
@@ -12,6 +12,7 @@
 //!   that is slower than the leader's snapshot interval would otherwise restart forever. Only an
 //!   acknowledgement that reaches the base ends this state. Rejections, late acknowledgements and
 //!   lost connections say nothing about the snapshot.
+//! * **paused**: the follower gets only heartbeats. See `full_followers.rs`.
 //!
 //! Two indexes track a follower. `matched` determines where sending continues. `counted` is the
 //! index that it acknowledged *as a member*, and is the only input to the commit index. See
@@ -42,6 +43,7 @@ pub(super) enum State {
     Snapshot {
         offer: Option<(LogIndex, Term)>,
     },
+    Paused,
 }
 
 /// The state of the disk read for a follower.
@@ -202,7 +204,7 @@ impl Progress {
             matched: self.matched,
             next: self.next,
             replicating: self.state == State::Replicate,
-            snapshot: matches!(self.state, State::Snapshot { .. }),
+            snapshot: matches!(self.state, State::Snapshot { .. } | State::Paused),
             returning: self.recovering,
             inflight_messages: self.inflight.messages.len(),
             inflight_bytes: self.inflight.bytes,
@@ -216,7 +218,7 @@ impl Progress {
     #[inline]
     pub(super) fn budget(&self, config: &Config) -> Option<usize> {
         match self.state {
-            State::Probe { waiting: true } | State::Snapshot { .. } => None,
+            State::Probe { waiting: true } | State::Snapshot { .. } | State::Paused => None,
             State::Probe { waiting: false } => {
                 Some(self.batch_bytes.min(config.inflight_bytes_max))
             }
@@ -251,7 +253,7 @@ impl Progress {
                     self.inflight.bytes += bytes;
                 }
             }
-            State::Snapshot { .. } => {}
+            State::Snapshot { .. } | State::Paused => {}
         }
     }
 
@@ -268,6 +270,19 @@ impl Progress {
         self.fetching = Fetching::Idle;
         self.follows_snapshot = false;
         self.state = State::Snapshot { offer };
+    }
+
+    /// Stops sending entries and offers.
+    pub(super) fn pause(&mut self) {
+        self.needs_snapshot(None);
+        self.state = State::Paused;
+    }
+
+    /// Lets a probe find out what a paused follower has.
+    pub(super) fn end_pause(&mut self) {
+        if self.state == State::Paused {
+            self.probe_again();
+        }
     }
 
     /// Resets the progress of a follower that has lost all acknowledged entries.
@@ -314,6 +329,7 @@ impl Progress {
             State::Snapshot { .. } => {
                 sometimes!(snapshot_ack_below_base);
             }
+            State::Paused => self.next = self.next.max(self.matched.next()),
         }
     }
 
@@ -327,7 +343,7 @@ impl Progress {
             && match self.state {
                 State::Probe { .. } => prev == self.next.prev(),
                 State::Replicate => true,
-                State::Snapshot { .. } => false,
+                State::Snapshot { .. } | State::Paused => false,
             };
         sometimes!(reject_of_acknowledged, prev <= self.matched);
         if !current {
@@ -344,8 +360,8 @@ impl Progress {
     /// An unanswered probe is repeated at the same index. `matched` is 0 before the first reply, so
     /// going back to it would send the whole log.
     pub(super) fn unreachable(&mut self) {
-        if let State::Snapshot { .. } = self.state {
-            return; // the partially pulled snapshot is kept
+        if let State::Snapshot { .. } | State::Paused = self.state {
+            return; // a partially pulled snapshot is kept
         }
         if self.state == State::Replicate {
             self.next = self.matched.next();

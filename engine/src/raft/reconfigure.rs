@@ -90,7 +90,7 @@ use crate::limits::{
 };
 use crate::raft::membership::{Configuration, Reconfiguration};
 use crate::raft::message::{EntryKind, Readmission, VotingStatus};
-use crate::raft::priority::{BAD_FILES, DECLINED};
+use crate::raft::priority::{BAD_FILES, declines};
 use crate::raft::progress::{Membership, Progress, Readiness, Readmitting, State};
 use crate::raft::ready::{Ready, ReconfigureRefusal, Reconfigured, Role};
 use crate::raft::replica::{Leaving, Peer, Raft};
@@ -243,7 +243,7 @@ impl Raft {
         // This leader may have taken over because an incoming voter was suspended.
         let is_inherited = self.log.configuration_index() < self.term_start;
         let serves = |node| match self.peer(node).map(|slot| &self.peers[slot].progress) {
-            Some(peer) => peer.priority != DECLINED && (peer.has_priority || !is_inherited),
+            Some(peer) => !declines(peer.priority) && (peer.has_priority || !is_inherited),
             None => !self.priority.is_suspended,
         };
         outgoing.iter().any(|node| !incoming.contains(node)) && !incoming.iter().any(serves)

@@ -21,6 +21,7 @@ use crate::client::status::CoreCounters;
 use crate::collections::on_demand::Empty;
 use crate::limits::PREFETCHED;
 use crate::machine::run::Pace;
+use crate::machine::versions::scope::LongCall;
 use crate::raft::{EntryKind, EntryRun, Runs};
 use crate::{Apply, ApplyRun, LogIndex};
 
@@ -53,6 +54,12 @@ impl Replica {
         assert!(self.applied <= commit, "applied {} > commit {commit}", self.applied);
         let last = commit.min(LogIndex(self.applied.0 + self.limits.entries_per_turn_max));
         let is_in_memory = self.durable.is_none(); // a durable machine gets its entries in jobs
+        let has_calls = self.applied < last || self.reads_count > 0;
+        if has_calls && !self.has_turn(began) {
+            self.confirm_reads();
+            return false;
+        }
+        let was_digesting = self.is_digesting;
         if self.applied < last && is_in_memory && self.machine.suspended().is_none() {
             let mut pace = Pace::since(&now, began, share, self.applies_quickly);
             self.apply_until(last, &mut pace, counters);
@@ -62,7 +69,7 @@ impl Replica {
         let has_queries = self.has_other_requests() && {
             self.answer_reads(counters);
             self.answer_fresh(counters);
-            self.answer_due(&now, share)
+            !self.is_digesting && self.answer_due(&now, share)
         };
         sometimes!(entries_left_over, self.applied < commit);
         if !is_in_memory {
@@ -71,6 +78,7 @@ impl Replica {
         // If a snapshot in progress is blocking entries, its progress event schedules the next
         // turn.
         has_queries
+            || was_digesting && !self.is_digesting
             || self.applied < commit && !self.lacks_next() && !self.machine.is_snapshot_behind()
     }
 
@@ -183,6 +191,12 @@ impl Replica {
                 return false;
             }
         } else if run.kind() == EntryKind::Noop && !payload.is_empty() {
+            let wants_digest = self.markers.wants_digest(run);
+            // The marker does not change the state.
+            self.is_digesting = wants_digest && self.machine.prepare(LongCall::Digest);
+            if self.is_digesting {
+                return false;
+            }
             let step_began = is_step(run).then(|| self.now());
             if self.machine.apply_noop(Apply { shard: self.id, index, term, payload }).is_err() {
                 return false;
@@ -190,7 +204,7 @@ impl Replica {
             if let Some(began) = step_began {
                 self.note_step(began);
             }
-            if self.markers.wants_digest(run) {
+            if wants_digest {
                 self.machine.note_state(index, self.machine.digest());
             }
         }

@@ -104,6 +104,19 @@ impl Durable {
         self.queries.drain(..).map(|(payload, answer, _)| (payload, answer)).collect()
     }
 
+    /// Drops the next queries whose callers have given up, and returns their number.
+    fn drop_unwanted_queries(&mut self) -> usize {
+        let (before, mut at) = (self.queries.len(), 0);
+        while let Some((_, answer, _)) = self.queries.get(at).filter(|_| at < JOB_QUERIES_MAX) {
+            if answer.is_wanted() {
+                at += 1;
+            } else {
+                self.queries.remove(at);
+            }
+        }
+        before - self.queries.len()
+    }
+
     pub(super) fn push_query(&mut self, payload: Bytes, answer: QueryAnswer, may_repeat: bool) {
         self.queries.push_back((payload, answer, may_repeat));
     }
@@ -312,6 +325,7 @@ impl Replica {
         let upgrade_began = is_upgrade.then(|| self.now());
         let unanswered = runs.last().map(|run| self.unanswered(run.last())).unwrap_or_default();
         let durable = self.durable.as_mut()?;
+        self.reads_count -= durable.drop_unwanted_queries();
         let is_new = self.applied == LogIndex(0);
         let has_work = !runs.is_empty() || is_upgrade || durable.has_other_work();
         let flush_goal = durable.open_flush_goal();
@@ -333,6 +347,7 @@ impl Replica {
             unix_ms: self.machine.offers_feed().then(unix_ms),
             // A damaged replica's first job would clear files that may be the last copy.
             keeps_files: is_new && !has_work,
+            clock: None,
         };
         let running = Running {
             has_entries: !job.runs.is_empty(),

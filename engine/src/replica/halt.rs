@@ -203,6 +203,7 @@ impl Replica {
         self.raft.free(incarnation, &mut self.ready);
         (self.applied, self.unhinted, self.lag) = (LogIndex(0), 0, Lag::default());
         (self.restoring, self.refuses, self.refilling) = (false, false, true);
+        self.is_digesting = false;
         (self.snapshot_seen, self.freshness, self.upgrade) = (None, None, None);
         self.fetched.free();
         if let Some(worker) = self.durable.take().map(|durable| durable.worker) {

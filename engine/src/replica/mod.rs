@@ -68,6 +68,7 @@ pub(crate) struct Buffers {
     pub(crate) random: OnceCell<Box<dyn Fn() -> u64>>,
     pub(crate) grace: RefCell<Grace>,
     pub(crate) pacer: RefCell<pacer::Pacer>,
+    pub(crate) overruns: RefCell<overruns::Overruns>,
 }
 
 pub(crate) type Scratch = Rc<Buffers>;
@@ -124,6 +125,8 @@ pub(crate) struct Replica {
     reading_log: bool,
     /// Whether the state is being restored from a snapshot.
     restoring: bool,
+    /// Whether the state machine is computing a digest in steps. No other call may disturb that.
+    is_digesting: bool,
     /// Whether the replica was freed, and may not have regained the state that it served before.
     refilling: bool,
     /// Whether the snapshot being restored could not be read. The restore is retried later.
@@ -190,6 +193,7 @@ impl Replica {
             fetched: OnDemand::new(),
             reading_log: false,
             restoring: false,
+            is_digesting: false,
             refuses: false,
             incoming_bytes: 0,
             incoming: Vec::new(),
@@ -313,7 +317,7 @@ impl Replica {
     pub(crate) fn begin_restore(&mut self) -> Option<HostedMachine> {
         self.redirect_queued_queries();
         self.interrupt_readers();
-        self.upgrade = None;
+        (self.upgrade, self.is_digesting) = (None, false);
         let again = std::mem::take(&mut self.refuses);
         (!std::mem::replace(&mut self.restoring, true) || again).then(|| self.machine.clone())
     }
@@ -490,6 +494,7 @@ mod halt;
 pub(crate) mod hook;
 mod lag;
 mod marks;
+mod overruns;
 pub(crate) mod pacer;
 mod proposals;
 mod reads;

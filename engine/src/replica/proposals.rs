@@ -186,6 +186,11 @@ impl Replica {
         !self.incoming.is_empty()
     }
 
+    /// Returns their size, including the overhead of each entry.
+    pub(crate) fn incoming_bytes(&self) -> usize {
+        self.incoming_bytes
+    }
+
     /// Returns true if the queued proposals are few enough to be held for batching until earlier
     /// ones are committed.
     pub(crate) fn may_collect(&self) -> bool {
@@ -201,10 +206,10 @@ impl Replica {
             && self.incoming_bytes + bytes < COLLECTED_BYTES_MAX
     }
 
-    /// Returns true if admitting a proposal would use a state that a snapshot is encoding.
+    /// Returns true if admitting a proposal would use a state that a snapshot or a digest is encoding.
     #[inline]
     pub(super) fn waits_for_snapshot(&self) -> bool {
-        self.machine.holds_queries() && self.raft.role() == Role::Leader
+        (self.is_digesting || self.machine.holds_queries()) && self.raft.role() == Role::Leader
     }
 
     /// Refuses the queued proposals. With `keep_freeing`, space-freeing proposals are kept.

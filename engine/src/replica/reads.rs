@@ -22,7 +22,6 @@ use crate::limits::{
     ARRIVING_QUERIES_TIME, BOUNDED_READ_TIMEOUTS, PREFETCHED, QUESTIONS_PER_TIMEOUT,
     QUICK_APPLY_MAX,
 };
-use crate::machine::run::Pace;
 use crate::machine::versions::Marker;
 use crate::raft::{Event, Role};
 use crate::{LogIndex, NodeId, QueryError, ShardId};
@@ -271,10 +270,13 @@ impl Replica {
     /// query has to wait for a visit.
     fn answer_now(&mut self, payload: Bytes, answer: QueryAnswer) -> bool {
         let spent = self.scratch.arrivals_time.get();
-        if self.durable.is_none() && spent < ARRIVING_QUERIES_TIME && !self.has_due_queries() {
+        let must_wait = self.has_due_queries() || self.is_digesting || self.has_overrun();
+        if self.durable.is_none() && spent < ARRIVING_QUERIES_TIME && !must_wait {
             let began = self.now();
             self.answer(&payload, answer);
-            self.scratch.arrivals_time.set(spent + self.now().saturating_sub(began));
+            let now = self.now();
+            self.scratch.arrivals_time.set(spent + now.saturating_sub(began));
+            self.charge(began, now, ARRIVING_QUERIES_TIME);
             return false;
         } else if let Some(error) = self.too_many_reads() {
             drop(answer.send(Err(error)));
@@ -301,17 +303,19 @@ impl Replica {
     /// Answers due queries for about `share`, by the clock `now`. Returns true if some are left.
     pub(super) fn answer_due(&mut self, now: &dyn Fn() -> Duration, share: Duration) -> bool {
         let Some(mut reads) = self.reads.take_if(|it| !it.due.is_empty()) else { return false };
-        let (due, mut pace) = (&mut reads.due, Pace::new(now, share.max(QUICK_APPLY_MAX)));
+        // Queries vary much more than commands do, so the clock is read after each.
+        let (due, end, mut has_time) = (&mut reads.due, now() + share.max(QUICK_APPLY_MAX), true);
         for count in 0_usize.. {
             if count.is_multiple_of(PREFETCHED) && due.len() > 1 {
                 self.machine.prefetch(&mut due.iter().take(PREFETCHED).map(|it| &it.0));
             }
-            let has_turn = |(_, answer): &(_, QueryAnswer)| !answer.is_wanted() || pace.admit();
+            let has_turn = |(_, answer): &(_, QueryAnswer)| has_time || !answer.is_wanted();
             let next = due.front().is_some_and(has_turn).then(|| due.pop_front()).flatten();
             let Some((payload, answer)) = next else { break };
             self.reads_count -= 1;
             if answer.is_wanted() {
                 self.answer(&payload, answer);
+                has_time = due.is_empty() || now() <= end;
             }
         }
         self.reads = Some(reads);

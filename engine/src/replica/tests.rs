@@ -17,6 +17,7 @@ use crate::raft::{
 use crate::{Apply, StateMachine};
 
 mod changes;
+mod full;
 mod jobs;
 mod overload;
 mod queries;
@@ -361,7 +362,7 @@ fn an_estimate_of_growth_defers_proposals_but_refuses_none() {
     for (per_entry, admitted) in [(0, 10), (30, 4), (1000, 1)] {
         let mut shard = sole_leader(Growing);
         (0..10).for_each(|_| shard.propose("x".into(), None, oneshot::channel().0.into()));
-        let budget = crate::memory::Budget::new(100, 1, 0);
+        let budget = crate::memory::Budget::new(200, 1, 0);
         assert!(!shard.admit(budget, per_entry, &mut CoreCounters::default()).refused_any);
         assert_eq!(shard.incoming.len(), admitted);
     }

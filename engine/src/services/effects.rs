@@ -15,7 +15,8 @@ use thiserror::Error;
 use super::clock::Clock;
 use crate::HistoryId;
 use crate::limits::{
-    EVENT_BYTES_MAX, PAYLOAD_BYTES_MAX, TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX,
+    COMMAND_EFFECT_BYTES_MAX, EVENT_BYTES_MAX, PAYLOAD_BYTES_MAX, TIMER_PAYLOAD_BYTES_MAX,
+    TIMERS_BYTES, TIMERS_MAX,
 };
 pub use crate::machine::layers::timers::TimerId;
 
@@ -27,16 +28,25 @@ thread_local! {
 #[derive(Clone, Copy)]
 struct EffectState {
     takes_events: bool,
+    is_limited: bool,
     /// Whether `LENT` holds anything. This is cheaper to read, because it has no destructor.
     is_lent: bool,
     history: HistoryId,
     /// The size of the events and timers so far.
     bytes: u32,
+    /// Their size before the current command, if that is limited.
+    command_start: u32,
 }
 
 impl EffectState {
-    const OUTSIDE: Self =
-        Self { takes_events: false, is_lent: false, history: HistoryId(0), bytes: 0 };
+    const OUTSIDE: Self = Self {
+        takes_events: false,
+        is_limited: false,
+        is_lent: false,
+        history: HistoryId(0),
+        bytes: 0,
+        command_start: 0,
+    };
 }
 
 /// The context of a call of the machine.
@@ -45,6 +55,8 @@ pub(crate) struct EffectContext {
     pub(super) clock: Option<Box<Clock>>,
     pub(super) history: HistoryId,
     pub(super) refuses_events: bool,
+    /// Whether [`COMMAND_EFFECT_BYTES_MAX`] applies.
+    pub(crate) is_limited: bool,
 }
 
 /// The part of a shard's services that its machine can change.
@@ -57,7 +69,7 @@ pub(crate) struct Lent {
 /// Runs `code`, which may have effects. Returns `clock` and the events, unless there are neither.
 #[inline]
 pub(crate) fn collect<T>(
-    EffectContext { clock, history, refuses_events }: EffectContext,
+    EffectContext { clock, history, refuses_events, is_limited }: EffectContext,
     code: impl FnOnce() -> T,
 ) -> (T, Option<Lent>) {
     /// Keeps the effects of a call that panics from reaching the thread's next shard.
@@ -70,9 +82,11 @@ pub(crate) fn collect<T>(
     }
     STATE.set(EffectState {
         takes_events: !refuses_events,
+        is_limited,
         is_lent: clock.is_some(),
         history,
         bytes: 0,
+        command_start: 0,
     });
     if clock.is_some() {
         LENT.with_borrow_mut(|lent| lent.clock = clock);
@@ -87,6 +101,16 @@ pub(crate) fn collect<T>(
 #[inline]
 pub(crate) fn bytes() -> usize {
     STATE.get().bytes as usize
+}
+
+/// Returns true if the effects of each command are limited. The next one then starts here.
+#[inline]
+pub(crate) fn begin_limited_command() -> bool {
+    let state = STATE.get();
+    if state.is_limited {
+        STATE.set(EffectState { command_start: state.bytes, ..state });
+    }
+    state.is_limited
 }
 
 fn count_effect(bytes: usize) {
@@ -185,10 +209,15 @@ pub fn cancel(timer: TimerId) -> bool {
 /// Appends an event to the shard's feed. Events are numbered from 1, without gaps.
 ///
 /// # Errors
-/// The event exceeds 1 MiB, or the shard is a log, whose feed holds its commands.
+/// The event exceeds 1 MiB, or the shard is a log, whose feed holds its commands. Once a shard has a
+/// feed, the events and timers of one command must also stay within 64 MiB.
 pub fn emit(event: impl Into<Vec<u8>>) -> Result<(), EffectError> {
     let event = event.into();
     EffectError::check_size("an event", event.len(), EVENT_BYTES_MAX)?;
+    if let EffectState { is_limited: true, bytes, command_start, .. } = STATE.get() {
+        let bytes = (bytes - command_start) as usize + event.len();
+        EffectError::check_size("the sum of a command's effects", bytes, COMMAND_EFFECT_BYTES_MAX)?;
+    }
     emit_large(event)
 }
 

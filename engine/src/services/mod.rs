@@ -55,6 +55,8 @@ pub(crate) struct FeedPlan {
     pub(crate) durability: Durability,
     /// Whether the feed holds all commands, from the shard's first entry on, instead of events.
     pub(crate) keeps_commands: bool,
+    /// Whether the machine limits the events of a command itself.
+    pub(crate) has_own_limit: bool,
 }
 
 /// The state of a shard's services, for metrics and admission.
@@ -121,8 +123,13 @@ impl Services {
     /// Creates unused services that need no files.
     pub(crate) fn in_memory(retention: Retention) -> Self {
         let open = Box::new(|| Ok(Arc::new(MemoryFiles::default()) as _));
-        let plan =
-            FeedPlan { open, retention, durability: Durability::AtFlush, keeps_commands: false };
+        let plan = FeedPlan {
+            open,
+            retention,
+            durability: Durability::AtFlush,
+            keeps_commands: false,
+            has_own_limit: false,
+        };
         Self { plan: Some(plan), ..Self::default() }
     }
 
@@ -186,7 +193,11 @@ impl Services {
     #[inline]
     pub(crate) fn lend(&mut self) -> EffectContext {
         let refuses_events = self.plan.is_none() || self.keeps_commands();
-        EffectContext { clock: self.clock.take(), history: self.lineage.restored(), refuses_events }
+        // Earlier releases have no limit. A name shows that none of them applies the later entries.
+        let is_limited = self.is_named
+            && self.plan.as_ref().is_some_and(|it| !(it.has_own_limit || it.keeps_commands));
+        let (clock, history) = (self.clock.take(), self.lineage.restored());
+        EffectContext { clock, history, refuses_events, is_limited }
     }
 
     /// Takes the result of [`effects::collect`].

@@ -29,6 +29,7 @@ use thiserror::Error;
 use crate::env::Env;
 use crate::host::{HostedMachine, Stopped};
 use crate::limits::{PULL_RETRY_PAUSE, PULLS_MAX, REFUSED_RETRY_PAUSE};
+use crate::machine::versions::scope::LongCall;
 use crate::snapshot::transfer::pull::{PullError, PullProgress};
 use crate::snapshot::{Manifest, ReadError, SnapshotId, SnapshotStore};
 use crate::{NodeId, Restore, ShardId, SnapshotError};
@@ -196,6 +197,9 @@ pub(crate) async fn restore<E: Env>(
     while let Some(piece) = chunks.next().await {
         let piece = piece?;
         machine.restore(Restore::Chunk(piece.bytes()))??;
+        env.yield_now().await;
+    }
+    while machine.prepare(LongCall::EndOfRestore) {
         env.yield_now().await;
     }
     Ok(machine.restore(Restore::End)??)

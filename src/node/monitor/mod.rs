@@ -117,20 +117,18 @@ impl Pages {
 /// Runs a health check that fails if this node has a problem of at least severity `least`, and lists
 /// those problems.
 fn check(node: &NodeHandle, sample: &Sample, least: Severity) -> Response {
-    let failures = |observation| -> String {
-        let health = health::assess(&observation);
-        let problems = health.problems_of(node.id().0, least);
-        problems.map(|problem| format!("{}\n", problem.text)).collect()
-    };
-    let mut lines = failures(report::observe_locally(node, sample));
+    let examine = |observation| health::examine(&observation, |_| health::NameMap::new());
+    let mut assessment = examine(report::observe_locally(node, sample));
     // A node that is well does not wait for the others. Otherwise they may know better: only they
     // can tell that a replica without a leader is not part of its shard.
-    if !lines.is_empty()
+    if assessment.health.problems_of(node.id().0, least).next().is_some()
         && least == Severity::NotReady
         && sample.cores().count() == node.cores().len()
     {
-        lines = failures(exchange::observe_cluster(node, sample));
+        assessment = examine(exchange::observe_cluster(node, sample));
     }
+    let failures = assessment.failures_of(node.id().0, least);
+    let lines: String = failures.map(|problem| format!("{}\n", problem.text)).collect();
     if lines.is_empty() {
         Response::ok("text/plain", "ok\n")
     } else {

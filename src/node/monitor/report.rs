@@ -206,7 +206,7 @@ fn replicas(core: &CoreMetrics, group: &ReplicaGroup) -> Replicas {
             ReplicaState::CaughtUp => State::CaughtUp,
             _ => State::Unknown,
         },
-        is_blocked: !core_report(Some(core)).can_store(),
+        is_blocked: group.is_full || !core_report(Some(core)).can_store(),
         reason: group.reason.clone(),
         leader: group.leader.map(|leader| leader.0),
         voters: ids(&group.voters),

@@ -13,7 +13,8 @@ use serde::de::value::{SeqDeserializer, StrDeserializer};
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, Unexpected, Visitor};
 
 use super::ascii::{to_ascii, to_text};
-use super::limits::{Depth, Level, UNCHECKED_TYPE_BYTES_MAX};
+use super::limits::{Depth, Level, STEP_WORK, UNCHECKED_TYPE_BYTES_MAX};
+use super::pauses;
 use super::shape::CONTENT;
 use super::stack::descend;
 use super::{PLAIN, Reason, SOME_TAG, TAG_ENUM, TAGGED, TEXT, UNTAGGED};
@@ -184,6 +185,9 @@ impl<'de> Decoder<'de> {
     /// Counts off an element of a collection. `left` is `None` if a break ends the collection.
     #[inline]
     pub fn has_next(&mut self, left: &mut Option<usize>) -> bool {
+        if self.rest.len() > STEP_WORK {
+            pauses::count_item();
+        }
         match (*left, self.rest) {
             (Some(0), _) => return false,
             (Some(count), _) => *left = Some(count - 1),

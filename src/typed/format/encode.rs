@@ -12,9 +12,11 @@ use bytes::BytesMut;
 use ciborium_ll::{Header, simple, tag};
 use serde::ser::{self, Serialize, Serializer};
 
-use super::limits::{BUFFER_LEVELS, Depth, Level, SHALLOW_DEPTH, STATE_LEVELS_MIN, deeper};
+use super::limits::{
+    BUFFER_LEVELS, Depth, Level, SHALLOW_DEPTH, STATE_LEVELS_MIN, STEP_WORK, deeper,
+};
 use super::stack::{descend, has_stack, with_stack};
-use super::{Form, Reason, SOME_TAG, TAG_ENUM, TAGGED, UNTAGGED, legacy};
+use super::{Form, Reason, SOME_TAG, TAG_ENUM, TAGGED, UNTAGGED, legacy, pauses};
 
 type Done = Result<(), Reason>;
 type Name = &'static str;
@@ -112,6 +114,14 @@ impl Sink for Vec<u8> {
     #[cfg_attr(not(debug_assertions), inline(always))]
     fn bytes(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);
+    }
+
+    #[inline]
+    fn proceed(&mut self) -> Done {
+        if self.len() > STEP_WORK {
+            pauses::count_item();
+        }
+        Ok(())
     }
 }
 

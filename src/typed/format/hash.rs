@@ -3,6 +3,7 @@
 use ciborium_ll::Header;
 
 use super::encode::Sink;
+use super::{Reason, pauses};
 
 /// A hash that detects accidental differences. It is not collision resistant.
 #[derive(Default)]
@@ -59,6 +60,12 @@ impl Sink for Hasher {
         let (words, rest) = bytes.as_chunks();
         self.words(words);
         self.mix(rest.iter().fold(0, |word, byte| (word << 8) | u64::from(*byte)));
+    }
+
+    #[inline]
+    fn proceed(&mut self) -> Result<(), Reason> {
+        pauses::count_item();
+        Ok(())
     }
 
     #[inline]

@@ -10,6 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use corosensei::stack::DefaultStack;
 
 use super::limits::{LEVEL_STACK_BYTES, SPARE_LEVELS, STACK_GROWTH, STATE_LEVELS_MIN};
+use super::pauses;
 
 pub(super) const NO_STACK: &str =
     "there is no memory for a stack; free some, or raise the memory limit of the process";
@@ -26,7 +27,9 @@ impl From<NoStack> for String {
 /// Returns whether the current stack has space for `depth` levels.
 #[inline]
 pub(super) fn has_stack(depth: usize) -> bool {
-    stacker::remaining_stack().is_some_and(|bytes| bytes >= depth * LEVEL_STACK_BYTES)
+    // Stacker does not know the stack of a coroutine.
+    let remaining = pauses::remaining_stack().or_else(stacker::remaining_stack);
+    remaining.is_some_and(|bytes| bytes >= depth * LEVEL_STACK_BYTES)
 }
 
 /// Calls `run` with stack space for `depth` levels, on a temporary stack if necessary.

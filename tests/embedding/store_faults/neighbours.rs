@@ -198,3 +198,31 @@ fn a_removed_replica_is_freed_only_if_the_last_one_has_no_damage() {
     until("the spare copy to be freed", || stored(1, intact).is_none().then_some(()));
     assert!(stored(1, damaged).is_some());
 }
+
+#[test]
+fn a_node_starts_although_a_tree_with_an_only_copy_cannot_be_opened() {
+    let app = App::new().fixed("store", Store::new(), 1).kind("log", coracle::Log::new());
+    let mut cluster = Cluster::new(3, 1).with(quick_elections).with(short_log);
+    let client = cluster.start_app(&app);
+    let store = client.shard::<Store>(ShardId(0)).wait().unwrap();
+    let log = client.create::<coracle::Log>("log", "log").wait().unwrap();
+    for other in [1, 2] {
+        cluster.reconfigure(store.id(), Change::Remove(cluster.configs[other].id));
+    }
+    let tables = cluster.configs[0].data_dir.join("state/store/tables");
+    let (file, _) = until("a table", || {
+        store.put("key", VALUE).wait().ok()?;
+        cluster.node(0).snapshot(store.id()).wait().ok()?;
+        with_value(&tables).pop()
+    });
+    cluster.stop(0);
+    for table in fs::read_dir(&tables).unwrap() {
+        fs::write(table.unwrap().path(), "not a table").unwrap();
+    }
+    cluster.start(0, |config| Node::for_app(config, &app));
+    let mut replicas = block_on(cluster.node(0).status()).remove(0).shards.into_iter();
+    let reason = replicas.find(|it| it.shard == store.id()).unwrap().halted.unwrap();
+    assert!(reason.contains("the only replica of shard 0") && file.exists(), "{reason}");
+    cluster.stop(1);
+    until("a write with that node", || log.write("record").wait().ok());
+}

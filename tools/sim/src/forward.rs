@@ -46,6 +46,11 @@ macro_rules! forward {
             self.$field.serve_upgrade(request)
         }
     };
+    (@prepare $field:tt) => {
+        fn prepare(&mut self, call: coracle_engine::versions::scope::LongCall) -> bool {
+            self.$field.prepare(call)
+        }
+    };
     (@digest $field:tt) => {
         fn digest(&self) -> Option<coracle_engine::digests::Digest> {
             self.$field.digest()

@@ -68,6 +68,7 @@ pub mod services;
 pub mod sessions;
 pub mod settings;
 pub mod shrink;
+mod slow;
 mod story;
 #[cfg(feature = "server")]
 mod tenants;

@@ -66,6 +66,7 @@ use super::wal_only::{self, Finding};
 use super::watch::{Checks, host_of};
 use super::workload::Workload;
 use super::world::{Step, World};
+use crate::slow::Slow;
 use churn::Operators;
 
 #[cfg(feature = "server")]
@@ -275,9 +276,14 @@ impl<W: Workload> Driver<W> {
         let machines: Rc<dyn Fn(NodeId, ShardId) -> _> = {
             let (workload, checks) = (workload.clone(), checks.clone());
             let programs = programs.clone();
-            let seals = settings.seals_snapshots;
+            let (seals, slow) =
+                (settings.seals_snapshots, settings.slow_calls.then(|| world.clone()));
             Rc::new(move |node, shard| {
                 let machine = programs.machine(node, workload.borrow().machine_on(node, shard));
+                let machine = match slow.clone() {
+                    Some(world) => Box::new(Slow::new(machine, world)),
+                    None => machine,
+                };
                 let machine = checks.machine(node, shard, machine);
                 if seals { Box::new(Sealed(machine)) } else { machine }
             })

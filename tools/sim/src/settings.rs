@@ -76,6 +76,9 @@ pub struct Settings {
     pub net_weather: bool,
     /// Whether disks are slow and uneven, and make short transfers.
     pub disk_weather: bool,
+    /// Whether machines in memory sometimes take longer than a turn, and restore and verify in steps.
+    #[serde(default)]
+    pub slow_calls: bool,
     /// Upper bound from which each node draws its flush latency. 0 keeps the usual latency.
     #[serde(default)]
     pub flush_ms_max: u64,
@@ -265,6 +268,7 @@ impl Settings {
             frame_faults: rng.f64() < 0.6,
             net_weather: rng.f64() < 0.7,
             disk_weather: rng.f64() < 0.7,
+            slow_calls: rng.get_seed().is_multiple_of(8),
             flush_ms_max: match rng.u8(..10) {
                 0..5 => 0,
                 5..9 => log_uniform(rng, 1, election_timeout_ms / 4),

@@ -94,6 +94,7 @@ impl Shrinker<'_> {
         self.attempt(|plan| plan.settings.frame_faults = false);
         self.attempt(|plan| plan.settings.net_weather = false);
         self.attempt(|plan| plan.settings.disk_weather = false);
+        self.attempt(|plan| plan.settings.slow_calls = false);
         self.attempt(|plan| plan.settings.shuffle_tasks = false);
         self.attempt(|plan| plan.settings.tight_limits = false);
         self.attempt(|plan| plan.settings.cores.fill(1));

@@ -200,6 +200,11 @@ impl World {
         self.0.now.get()
     }
 
+    /// Lets time pass within the running task. All other tasks wait meanwhile.
+    pub fn spend(&self, time: Duration) {
+        self.0.now.set(self.now() + time);
+    }
+
     /// Returns an independent stream of random numbers for the part named `label`.
     #[must_use]
     pub fn rng_for(&self, label: &str) -> Rng {

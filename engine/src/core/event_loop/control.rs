@@ -20,7 +20,6 @@ use crate::core::replicas::Halt;
 use crate::core::storage::checks::{Check, Checker, Purpose};
 use crate::core::storage::old_entries::OldEntries;
 use crate::env::Env;
-use crate::limits::MACHINE_ISSUES_MAX;
 use crate::placement::BalancerError;
 use crate::raft::{self, Message};
 use crate::replica::Replica;
@@ -84,27 +83,7 @@ impl<E: Env> Core<E> {
                 let _ =
                     answer.send(self.inspect().status(only.as_deref(), self.drain.is_requested()));
             }
-            Command::Metrics { with_sizes, answer } => {
-                let Self { env, meter, stall, leader_hints, lifecycle, .. } = &*self;
-                let mut metrics = self.inspect().metrics(
-                    meter,
-                    (stall, leader_hints, lifecycle),
-                    env.now(),
-                    self.drain.is_requested(),
-                    with_sizes,
-                );
-                metrics
-                    .machine_issues
-                    .extend(self.comparisons.issues(&self.replicas).take(MACHINE_ISSUES_MAX));
-                metrics.needed_nodes = self.removals.last_copies.needed(&self.replicas);
-                metrics.unreleased_replicas =
-                    self.removals.unreleased(&self.replicas, &self.peers, |shard| {
-                        self.leader_hints.is_excluded_from(shard)
-                    });
-                self.scrub.iter().for_each(|scrub| scrub.add_metrics(&mut metrics));
-                self.add_upgrade_metrics(&mut metrics);
-                let _ = answer.send(metrics);
-            }
+            Command::Metrics { with_sizes, answer } => self.metrics.push(with_sizes, answer),
             Command::Stages { .. } if self.log.failed => {}
             Command::Stages { repeats_trials, answer } => {
                 drop(answer.send(self.report_stages(repeats_trials)));
@@ -509,6 +488,10 @@ impl<E: Env> Core<E> {
             self.peers.flush_notes();
         }
         if let Some(reason) = machine.stopped().map(str::to_owned) {
+            // Its node still responds, so the followers of a crowded core would wait for long.
+            let replica = &mut self.replicas[slot];
+            replica.raft.abdicate(&mut replica.ready);
+            self.peers.send_messages(replica, &mut self.counters);
             return self.halt(slot, &reason);
         }
         if let Some(failure) = replica.failure() {

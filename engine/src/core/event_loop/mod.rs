@@ -2,6 +2,7 @@
 //! [module documentation](super) describes. This file has the path of a command.
 
 mod control;
+mod metrics;
 mod setup;
 mod upgrades;
 
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use coracle_wal::Recovery;
 
+use self::metrics::MetricsRequests;
 use crate::call::answer::Answer;
 use crate::client::command::Command;
 use crate::client::command_queue::{CommandQueue, Request};
@@ -95,6 +97,7 @@ pub struct Core<E: Env> {
     publisher: Publisher,
     counters: CoreCounters,
     meter: Meter,
+    metrics: MetricsRequests,
     recovery: Recovery,
     /// Inspects the core after each turn. `None` outside of tests.
     observer: Option<Box<dyn Observer>>,
@@ -142,6 +145,7 @@ impl<E: Env> Core<E> {
         let asked = !(self.commands.is_empty() && self.mailbox.0.is_empty());
         asked
             || self.gate.next().is_some()
+            || !self.metrics.is_empty()
             || !(self.events.is_empty() && self.replicas.touched().is_empty())
     }
 
@@ -165,6 +169,9 @@ impl<E: Env> Core<E> {
         while self.turn(intake) {
             let few_shards = self.env.now().saturating_sub(began) < APPLY_TURN_MAX;
             intake = Intake { commands: false, few_shards };
+        }
+        if !self.metrics.is_empty() {
+            self.advance_metrics();
         }
         let (now, replicas) = (self.env.now(), &self.replicas);
         self.gate.settle(now, |shard| {
@@ -194,6 +201,9 @@ impl<E: Env> Core<E> {
         if self.surveys.is_active() || self.replicas.pacer().has_waiting() {
             self.resume_upgrades();
         }
+        if let Some(pause) = self.replicas.resume_after_overruns() {
+            self.wake_after(pause);
+        }
         let log_failed = self.log.failed;
         self.peers.report_disk_space(self.log.lacks_space(), log_failed);
         if self.drain.check(&self.env, self.config.core, &self.replicas, log_failed) {
@@ -204,6 +214,15 @@ impl<E: Env> Core<E> {
             self.replicas.check_local_reads(log_failed);
         }
         is_short
+    }
+
+    /// Makes sure that a turn follows `pause`.
+    fn wake_after(&self, pause: Duration) {
+        let (env, arrived) = (self.env.clone(), self.events.arrived.clone());
+        self.env.spawn(async move {
+            env.sleep(pause).await;
+            arrived.set();
+        });
     }
 
     /// Reports to Raft which writes are durable, and sends the messages that waited for them.
@@ -380,7 +399,7 @@ impl<E: Env> Core<E> {
             self.peers.send(slot, from, request, &mut self.replicas, &mut self.counters);
         }
         let is_behind = !envelope.runs.is_empty() && self.replicas[slot].refuses_entries();
-        if is_behind || !self.log.accepts_message(&envelope.runs) {
+        if is_behind || !self.log.accepts_message(&self.replicas[slot], &envelope.runs) {
             self.counters.messages_dropped += 1;
             return;
         }
@@ -415,6 +434,7 @@ impl<E: Env> Core<E> {
         // Split the time budget so that slow state machines delay neither heartbeats nor other
         // shards.
         let share = APPLY_TURN_MAX / u32::try_from(done).unwrap_or(u32::MAX).max(1);
+        self.replicas.note_turn(now);
         let is_busy = self.meter.is_collecting();
         let applied = self.counters.applied;
         let mut clock = ApplyClock { now, spent: Duration::ZERO };
@@ -427,13 +447,19 @@ impl<E: Env> Core<E> {
             }
             let (shard, counters) = (&mut self.replicas[slot], &mut self.counters);
             if shard.has_requests() {
-                if let Some(error) = &refusal {
+                if let Some(error) = &refusal
+                    && (is_stopping || !self.log.spares(shard, shard.incoming_bytes()))
+                {
                     shard.refuse_incoming(error, accepts_space_freeing, counters);
                 } else if any_peer_full
                     && shard.has_incoming()
                     && self.peers.is_majority_full(shard)
                 {
                     shard.refuse_incoming(&ProposeError::NoSpace, true, counters);
+                } else if shard.raft.needs_full_follower() {
+                    let what = "a suspended replica of this shard has used up its share of the \
+                        disk, and too few others are available";
+                    shard.refuse_incoming(&ProposeError::Overloaded(what), false, counters);
                 }
                 if shard.reads_want_marker()
                     && refusal.is_none()
@@ -492,6 +518,7 @@ impl<E: Env> Core<E> {
         let (shard, is_stopping) = (&self.replicas[slot], self.commands.stop.is_cancelled());
         let is_full = self.memory.is_full(shard) || self.peers.is_majority_full(shard);
         match self.log.write_refusal(is_stopping) {
+            _ if shard.raft.needs_full_follower() => Room::None,
             Some(error) if !self.log.accepts_space_freeing(&error, is_stopping) => Room::None,
             None if !is_full => Room::Enough,
             _ => Room::Short,
@@ -549,13 +576,17 @@ impl<E: Env> Core<E> {
     fn apply(&mut self, slot: usize, share: Duration, clock: &mut ApplyClock) {
         let shard = &mut self.replicas[slot];
         let has_entries = shard.applied() < shard.raft.commit();
-        let began = if has_entries { self.env.now() } else { clock.now };
+        let has_calls = has_entries || shard.queries() > 0;
+        let began = if has_calls { self.env.now() } else { clock.now };
         let has_more = shard.apply(&mut self.counters, || self.env.now(), (began, share));
-        if has_entries {
+        if has_calls {
             clock.now = self.env.now();
+            shard.charge(began, clock.now, share);
+        }
+        if has_entries {
             let spent = clock.now.saturating_sub(began);
             clock.spent += spent;
-            shard.applies_quickly = spent <= QUICK_APPLY_MAX;
+            shard.applies_quickly = spent <= QUICK_APPLY_MAX && !shard.has_overrun();
         }
         if shard.is_upgrading() {
             self.advance_upgrade(slot);

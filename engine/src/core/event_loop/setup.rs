@@ -59,6 +59,7 @@ use crate::transport::detector::DetectorFactory;
 use crate::{CoreId, MemoryLimit, ShardId, StateMachine};
 
 use super::Core;
+use super::metrics::MetricsRequests;
 
 impl<E: Env> Core<E> {
     /// Recovers the log in `disk`, starts the replicas of this core's `fixed` and `created` shards,
@@ -186,6 +187,7 @@ impl<E: Env> Core<E> {
             stall: StallDetector::default(),
             hangs: HangDetector::default(),
             jobs: JobPacer::default(),
+            metrics: MetricsRequests::default(),
             last_tick: None,
             balancer: LeaderBalancer::default(),
             counters: CoreCounters::default(),

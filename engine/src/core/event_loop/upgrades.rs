@@ -114,11 +114,7 @@ impl<E: Env> Core<E> {
             self.replicas.touch(slot);
         }
         if let Some(pause) = self.replicas.pacer().take_wakeup(now) {
-            let (env, arrived) = (self.env.clone(), self.events.arrived.clone());
-            self.env.spawn(async move {
-                env.sleep(pause).await;
-                arrived.set();
-            });
+            self.wake_after(pause);
         }
     }
 

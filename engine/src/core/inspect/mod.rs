@@ -3,5 +3,5 @@
 pub(crate) mod metrics;
 pub(crate) mod observe;
 pub(crate) mod placement;
-pub(crate) mod replica_groups;
+pub(crate) mod replica_metrics;
 pub(crate) mod status;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::ShardId;
 use crate::client::command_queue::CommandQueue;
 use crate::client::mailbox::Mailbox;
-use crate::client::metrics::{CoreMetrics, KindMetrics, MachineIssue, ShardMetrics};
+use crate::client::metrics::{CoreMetrics, MachineIssue};
 use crate::client::settings::{Setting, SettingError, Settings};
 use crate::client::status::{CoreCounters, CoreStatus, PartialStatus};
 use crate::core::cluster::peers::Peers;
@@ -14,7 +14,6 @@ use crate::core::config::CoreConfig;
 use crate::core::event_queue::EventQueue;
 use crate::core::inspect::metrics::Meter;
 use crate::core::inspect::observe::{CoreView, Queues};
-use crate::core::inspect::replica_groups;
 use crate::core::leadership::hints::LeaderHints;
 use crate::core::leadership::stall_detector::StallDetector;
 use crate::core::lifecycle::created::LifecycleState;
@@ -115,69 +114,21 @@ impl<'a, E: Env> Inspector<'a, E> {
         }
     }
 
-    /// Returns the failing snapshots and the skipped commands.
-    fn machine_issues(&self) -> Vec<MachineIssue> {
-        let failures = self.snapshots.scheduler.failures();
-        let failures = failures
-            .map(|(shard, it)| MachineIssue::SnapshotFails { shard, reason: it.to_owned() });
-        let skips = self.replicas.iter().filter_map(|replica| {
-            let (shard, skips) = (replica.id, replica.machine().skips()?);
-            let (count, first, last, reason) = (skips.count, skips.first, skips.last, skips.reason);
-            Some(MachineIssue::Skipped { shard, count, first, last, reason })
-        });
-        let damage =
-            self.replicas.iter().filter(|it| it.known_damage().is_some()).filter_map(|it| {
-                Some(MachineIssue::Unreadable {
-                    shard: it.id,
-                    reason: it.worker()?.damage_reason()?,
-                })
-            });
-        let issues = failures.take(MACHINE_ISSUES_MAX).chain(skips.take(MACHINE_ISSUES_MAX));
-        issues.chain(damage.take(MACHINE_ISSUES_MAX)).collect()
-    }
-
-    /// Returns the metrics of the core, and of the running replicas whose shards include this node.
+    /// Returns the metrics of the core, without those of its replicas.
     pub(crate) fn metrics(
         &self,
         meter: &Meter,
         (stall, hints, lifecycle): (&StallDetector, &LeaderHints, &LifecycleState),
         now: Duration,
         is_drained: bool,
-        with_sizes: bool,
     ) -> CoreMetrics {
         let Self { config, log, replicas, .. } = *self;
         let queues = self.queues();
-        let (index, store) = (log.storage.index(), &self.snapshots.store);
-        let runs_here = |replica: &&Replica| {
-            replica.halted().is_none()
-                && replica.raft.configuration().is_member(config.node)
-                && !hints.is_excluded_from(replica.id)
-        };
-        let of_shard = |replica: &Replica| {
-            let (shard, (term, leader)) = (replica.id, replica.leadership());
-            let runs = || index.shard(shard).into_iter().flat_map(|index| index.runs.iter());
-            let snapshot = || store.newest(shard).map_or(0, |newest| newest.bytes);
-            ShardMetrics {
-                shard,
-                term,
-                leader,
-                unapplied: replica.raft.last_index().0.saturating_sub(replica.applied().0),
-                is_caught_up: replica.is_caught_up(now) && replica.suspended().is_none(),
-                log_bytes: with_sizes.then(|| runs().map(|run| run.live_bytes()).sum()),
-                snapshot_bytes: with_sizes.then(snapshot),
-                machine_version: replica.machine().supported_version(),
-                version_in_effect: replica.machine().version_in_effect(),
-                upgrade: replica.upgrade_state(),
-                is_excluded: false,
-                was_checked: replica.machine().was_checked(),
-            }
-        };
-        let mut kinds = BTreeMap::<&str, KindMetrics>::new();
-        for replica in replicas.iter().filter(runs_here).filter(|it| it.id != ShardId::CATALOG) {
-            replica.add_metrics(kinds.entry(lifecycle.shards.kind_of(replica.id)).or_default());
-        }
+        let failures = self.snapshots.scheduler.failures();
+        let failures = failures
+            .map(|(shard, it)| MachineIssue::SnapshotFails { shard, reason: it.to_owned() });
         CoreMetrics {
-            kinds: kinds.into_iter().map(|(kind, sum)| (kind.to_owned(), sum)).collect(),
+            kinds: BTreeMap::new(),
             core: config.core,
             cluster_uuid: self.commands.cluster.identity.get().map(|identity| identity.uuid),
             counters: *self.counters,
@@ -196,18 +147,12 @@ impl<'a, E: Env> Inspector<'a, E> {
             disk_is_stalled: stall.is_stalled(),
             log_has_failed: log.failed,
             failed_links: hints.failed_links(),
-            shards: replicas.iter().filter(runs_here).map(of_shard).collect(),
-            replica_groups: replica_groups::groups(
-                config.node,
-                replicas,
-                self.snapshots,
-                hints,
-                now,
-            ),
+            shards: Vec::with_capacity(replicas.len()),
+            replica_groups: Vec::new(),
             absent_shards: lifecycle.absent(config.core, replicas),
-            follower_lag: replica_groups::follower_lag(replicas),
+            follower_lag: BTreeMap::new(),
             flapping: self.peers.flapping(now),
-            machine_issues: self.machine_issues(),
+            machine_issues: failures.take(MACHINE_ISSUES_MAX).collect(),
             upgrade_wait: None,
             scrubbed_bytes: 0,
             scrub_finished_unix_ms: None,

@@ -8,7 +8,7 @@ use thiserror::Error;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::lifecycle::blueprint::{Blueprint, Made};
 use crate::core::lifecycle::kind_check::{self, KindCheck};
-use crate::durable::{DurableShards, ReadQueue};
+use crate::durable::{DurableShards, Failure, ReadQueue};
 use crate::host::HostedMachine;
 use crate::machine::layers::{Layer, stack};
 use crate::task::join::join_all;
@@ -101,6 +101,8 @@ pub(crate) struct Machines<'a> {
     fixed: FixedMachines<'a>,
     /// The machines that no replica has taken yet.
     made: BTreeMap<ShardId, Made>,
+    /// Why the files of some could not be opened, although the core can start.
+    pub(super) unopened: BTreeMap<ShardId, String>,
     reads: Arc<ReadQueue>,
 }
 
@@ -111,7 +113,8 @@ impl<'a> Machines<'a> {
         fixed: FixedMachines<'a>,
         check: &mut KindCheck,
     ) -> Result<Self, CheckedOpenError> {
-        let mut all = Self { fixed, made: BTreeMap::new(), reads: Arc::default() };
+        let mut all =
+            Self { fixed, made: BTreeMap::new(), unopened: BTreeMap::new(), reads: Arc::default() };
         if all.is_opaque() {
             return Ok(all);
         }
@@ -123,7 +126,14 @@ impl<'a> Machines<'a> {
         let workers = all.made.values().filter_map(|made| made.worker.as_ref());
         let opened = join_all(workers.clone().map(|worker| worker.open())).await;
         for (worker, result) in workers.zip(opened) {
-            result.map_err(|reason| CheckedOpenError::Factory { shard: worker.shard(), reason })?;
+            let (shard, Err(reason)) = (worker.shard(), result) else { continue };
+            // Shared files stay in place for the sake of an only copy. The node's other shards do not
+            // depend on them, and these have replicas on its peers.
+            let is_damaged = worker.failure() == Some(Failure::Damage);
+            if !(is_damaged && worker.host().shares_files && config.members.len() > 1) {
+                return Err(CheckedOpenError::Factory { shard, reason });
+            }
+            all.unopened.insert(shard, reason);
         }
         Ok(all)
     }

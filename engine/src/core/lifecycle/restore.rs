@@ -25,7 +25,7 @@ pub(super) enum Restored {
     Refused { snapshot: Rc<Manifest>, reason: String },
     /// The snapshot is damaged.
     Unreadable { snapshot: Rc<Manifest>, reason: String },
-    /// The state machine of a shard that is not fixed could not be made, for this reason.
+    /// The state machine could not be made or opened, for this reason.
     Unstartable(String),
 }
 

@@ -3,7 +3,8 @@
 //! Every replica takes the same steps:
 //!
 //! 1. Its state machine is made, compared with the recorded layers, and opened (`blueprint.rs`).
-//!    For a fixed shard this precedes the opening of the log, and a failure stops the core.
+//!    For a fixed shard this precedes the opening of the log, and a failure stops the core, unless it
+//!    is damage in shared files.
 //! 2. The machine is restored from its newest snapshot (`restore.rs`).
 //! 3. The log is reconciled with the machine, which shows whether the replica has lost data.
 //! 4. The replica and its Raft core are built (`builder.rs`).
@@ -105,7 +106,8 @@ impl<E: Env> Startup<'_, '_, E> {
         }
         for shard in self.config.hosted_shards() {
             let made = self.fixed.take(self.config, shard)?;
-            candidates.insert(shard, self.restore_one(shard, Ok(made), replay).await?);
+            let made = self.fixed.unopened.remove(&shard).map_or(Ok(made), Err);
+            candidates.insert(shard, self.restore_one(shard, made, replay).await?);
         }
         Ok(candidates)
     }

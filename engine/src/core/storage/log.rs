@@ -10,8 +10,11 @@ use crate::client::status::CoreCounters;
 use crate::core::config::CoreConfig;
 use crate::core::replicas::ReplicaSet;
 use crate::core::storage::snapshots::Snapshots;
+use crate::core::storage::suspended;
 use crate::env::Env;
-use crate::limits::{COMPACTION_SNAPSHOT_BYTES_MAX, REWRITE_READ_BYTES, SPACE_FREEING_BYTES};
+use crate::limits::{
+    COMPACTION_SNAPSHOT_BYTES_MAX, REWRITE_READ_BYTES, SPACE_FREEING_BYTES, SPARED_BYTES_MAX,
+};
 use crate::log::disk_share::DiskShare;
 use crate::log::fetcher::{LogFetcher, ReadRequest, Reader};
 use crate::log::maintenance::LogMaintenance;
@@ -74,6 +77,17 @@ impl<E: Env> CoreLog<E> {
         is_stopping.then_some(ProposeError::ShuttingDown)
     }
 
+    /// Returns true if a log that is only behind takes `bytes` of entries from `replica` all the same.
+    /// A shard that adds little, and has nothing waiting, is not what overloads it.
+    pub(crate) fn spares(&self, replica: &Replica, bytes: usize) -> bool {
+        let spares = bytes <= SPARED_BYTES_MAX
+            && replica.raft.log().durable() == replica.raft.last_index()
+            && !(self.failed || self.is_full())
+            && self.storage.has_short_queue();
+        sometimes!(small_write_spared, spares);
+        spares
+    }
+
     /// Returns true if space-freeing proposals are accepted while others are refused with `error`.
     pub(crate) fn accepts_space_freeing(&self, error: &ProposeError, is_stopping: bool) -> bool {
         let can =
@@ -87,12 +101,13 @@ impl<E: Env> CoreLog<E> {
     /// them. On a full disk, entries may use the reserve: the leader refuses proposals that consume
     /// space, and space-freeing ones must not be blocked by followers that are equally full. The
     /// remaining room is for votes and for the writes that compaction needs.
-    pub(crate) fn accepts_message(&self, runs: &[EntryRun]) -> bool {
+    pub(crate) fn accepts_message(&self, replica: &Replica, runs: &[EntryRun]) -> bool {
         if self.failed {
             false
         } else if !runs.is_empty() {
             let has_room = !self.is_full() || self.has_reserve(cost_of(runs));
-            let can = self.storage.is_accepting() && has_room;
+            let can =
+                has_room && (self.storage.is_accepting() || self.spares(replica, cost_of(runs)));
             sometimes!(message_dropped_log_full, !can);
             can
         } else {
@@ -210,6 +225,7 @@ impl<E: Env> CoreLog<E> {
         let spares = config.wal.spares;
         self.maintenance.bound(share.disk_bytes_max(), share.is_short(), spares);
         let budget = self.maintenance.budget();
+        suspended::limit_logs(replicas, self.storage.index(), budget.bytes, config);
         let queue_room = shards.queued_snapshots_max().saturating_sub(snapshots.scheduler.count());
         let situation = Situation {
             now,

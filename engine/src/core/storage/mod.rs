@@ -9,3 +9,4 @@ pub(crate) mod log;
 pub(crate) mod old_entries;
 pub(crate) mod scrub;
 pub(crate) mod snapshots;
+mod suspended;

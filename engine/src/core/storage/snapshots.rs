@@ -19,6 +19,7 @@ use crate::core::event_queue::{Event, EventQueue};
 use crate::core::replicas::{Halt, ReplicaSet};
 use crate::core::storage::catch_up::CatchUps;
 use crate::core::storage::exports::Exports;
+use crate::core::storage::suspended::unapplied_bytes;
 use crate::env::Env;
 use crate::host::Stopped;
 use crate::limits::{
@@ -812,6 +813,10 @@ impl<E: Env> Snapshots<E> {
             let reserve = durable.worker.status().disk.reserve_bytes;
             state.next_snapshot_bytes = if never { 0 } else { least + grown + reserve };
             state.pins.extend(self.exports.first_needed(id).map(log::Pin::catching_up));
+        }
+        if shard.suspended().is_some() {
+            // This raises the log's target, so that other shards do not have to make up for it.
+            state.snapshot_bytes = snapshot_bytes.max(unapplied_bytes(shard, index));
         }
         // Do not offer an outdated snapshot: a new one is cheaper to fetch than this one plus the
         // log that follows it.

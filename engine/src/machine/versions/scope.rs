@@ -186,3 +186,13 @@ pub fn skipped(index: LogIndex, reason: String) {
 pub fn unreadable_state(reason: &str) {
     report(Finding::Unreadable(format!("its program cannot read its state: {reason}")));
 }
+
+/// A call whose work a state machine may do in advance, in steps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LongCall {
+    /// `digest`.
+    Digest,
+    /// `restore`, with the end of the snapshot.
+    EndOfRestore,
+}

@@ -97,3 +97,10 @@ fn a_request_that_moves_the_goal_of_a_flush_makes_it_block() {
         assert_eq!(shard.failure().is_some(), is_blocking);
     }
 }
+
+#[test]
+fn a_query_whose_caller_has_given_up_gets_no_job() {
+    let (mut shard, _jobs) = durable_follower();
+    shard.query_stale(Bytes::new(), oneshot::channel().0.into());
+    assert!(shard.start_job(&|| 0).is_none() && !shard.is_busy());
+}

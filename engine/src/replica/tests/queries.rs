@@ -1,6 +1,8 @@
 //! Tests of the time that queries get on a core.
 
 use super::*;
+use crate::machine::versions::Marker;
+use crate::machine::versions::scope::LongCall;
 
 type Outcome = oneshot::Receiver<Result<Bytes, QueryError>>;
 
@@ -76,4 +78,44 @@ fn due_queries_end_when_the_state_is_lost() {
         assert!(!visit(&mut shard) && !shard.is_busy());
         assert!(outcomes.drain(1..).all(|it| matches!(it.now_or_never(), Some(Ok(Err(_))))));
     }
+}
+
+#[test]
+fn a_shard_that_has_overrun_waits_while_others_have_work() {
+    let (mut shard, _outcomes) = with_queries(stale);
+    shard.scratch.overruns.borrow_mut().note_turn([ShardId(1)].into_iter(), shard.now());
+    assert!(!visit(&mut shard) && shard.now() == QUERY_TIME);
+    assert_eq!(shard.scratch.overruns.borrow_mut().take_due(2 * QUERY_TIME), [shard.id]);
+    assert!(visit(&mut shard) && shard.now() == 2 * QUERY_TIME);
+}
+
+/// Needs three steps for a digest, and must get no other call between them.
+struct Stepwise(u8);
+
+impl StateMachine for Stepwise {
+    fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
+
+    fn query(&self, _: &Bytes, reply: &mut BytesMut) {
+        reply.extend_from_slice(&[self.0]);
+    }
+
+    fn prepare(&mut self, _: LongCall) -> bool {
+        self.0 += 1;
+        self.0 < 3
+    }
+}
+
+#[test]
+fn calls_wait_for_a_digest_that_takes_several_turns() {
+    let (mut shard, counters) = (sole_leader(Stepwise(0)), &mut CoreCounters::default());
+    let index = shard.append_marker(Marker::Verify).unwrap();
+    shard.take_unstored();
+    store(&mut shard);
+    assert!(apply(&mut shard, counters));
+    let (answer, outcome) = oneshot::channel();
+    shard.query_stale(Bytes::new(), answer.into());
+    let _pending = propose(&mut shard);
+    assert_eq!([(); 2].map(|()| apply(&mut shard, counters)), [true; 2]);
+    assert_eq!((shard.applied(), shard.raft.last_index()), (index, index));
+    assert_eq!(outcome.now_or_never(), Some(Ok(Ok(vec![3].into()))));
 }

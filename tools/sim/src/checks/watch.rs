@@ -233,6 +233,8 @@ impl StateMachine for Watched {
         self.inner.serve_upgrade(request)
     }
 
+    forward!(inner: prepare);
+
     fn is_self_contained(&self) -> bool {
         true
     }

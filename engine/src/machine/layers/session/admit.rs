@@ -4,6 +4,7 @@ use std::cell::Cell;
 
 use bytes::{Bytes, BytesMut};
 
+use super::abandoned::Watch;
 use super::codec::{APPLIED_BYTE, Entry, MALFORMED_BYTE, SessionReply, VERSION};
 use super::ordered::{CommandHeader, Header, OrderedEntry, RequestHeader};
 use super::table::{Admission, InUse, SessionTable};
@@ -24,6 +25,7 @@ pub(crate) struct ShardSessions {
     /// The machine version that starts the sessions.
     pub(crate) since: u32,
     lag: ClockLag,
+    watch: Watch,
 }
 
 /// Where a session keeps the reply to a request that it has admitted.
@@ -49,7 +51,8 @@ impl ShardSessions {
     pub(crate) fn new(layer: Layer, since: u32) -> Self {
         let (framing, snapshots) = (Framing { layer }, Snapshots::new(!layer.is_strict()));
         let since = if layer.is_strict() { 1 } else { since };
-        Self { table: SessionTable::default(), framing, snapshots, since, lag: ClockLag::default() }
+        let (table, lag, watch) = Default::default();
+        Self { table, framing, snapshots, since, lag, watch }
     }
 
     /// Returns true if all entries still go to the machine unchanged.
@@ -255,7 +258,9 @@ impl ShardSessions {
     #[inline]
     pub(crate) fn times(&self, machine: HookTimes) -> HookTimes {
         let every = machine.every.or_else(|| self.table.tick_period());
-        HookTimes { every, ..machine }.or_at(self.table.tick_due_ms())
+        HookTimes { every, ..machine }
+            .or_at(self.table.tick_due_ms())
+            .or_at(self.watch.due_ms(&self.table))
     }
 
     /// Turns the machine's proposals into entries, and adds a tick if one is due.
@@ -264,6 +269,7 @@ impl ShardSessions {
         let is_due = self.table.tick_due_ms().is_some_and(|due| due <= call.unix_ms);
         let tick = self.lag.tick(call, &self.table).or(is_due.then_some(call.unix_ms));
         payloads.extend(tick.map(|now_ms| Entry::Tick { now_ms }.encode()));
+        payloads.extend(self.watch.closings(call, &self.table));
     }
 }
 

@@ -88,6 +88,7 @@
 //!
 //! The formats are described in `docs/log-records.md`.
 
+mod abandoned;
 mod admit;
 mod bounds;
 mod cancel;

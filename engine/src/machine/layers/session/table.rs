@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::LogIndex;
 use crate::limits::{
     SESSION_CALLS_MAX, SESSION_REPLY_COST_BYTES, SESSION_TICKS_PER_TIMEOUT, SESSION_WINDOW_MAX,
-    SESSIONS_SWEPT_MAX,
+    SESSIONS_CROWDED_BYTES_MIN, SESSIONS_SWEPT_MAX,
 };
 use crate::machine::layers::session::bounds::SessionLimits;
 use crate::machine::layers::session::ordered::{CommandHeader, RequestHeader};
@@ -195,6 +195,32 @@ impl SessionTable {
     /// Returns the size of all cached replies in bytes, including overhead.
     pub(crate) fn kept_bytes(&self) -> u64 {
         self.kept_bytes
+    }
+
+    /// Returns true if the cached replies take more than half of their room.
+    #[inline]
+    pub(super) fn is_crowded(&self) -> bool {
+        self.kept_bytes > SESSIONS_CROWDED_BYTES_MIN.max(self.limits.shard_bytes / 2)
+    }
+
+    /// Returns the index of the last entry that has used a session.
+    pub(super) fn last_use(&self) -> LogIndex {
+        let last = self.by_use.values().next_back().and_then(|id| self.sessions.get(id));
+        last.map_or(LogIndex(0), |session| session.used)
+    }
+
+    /// Returns the sessions with large cached replies that no entry after `used` has used.
+    pub(super) fn holders_of_replies(
+        &self,
+        used: LogIndex,
+    ) -> impl Iterator<Item = (SessionId, Option<Owner>)> {
+        // A live client leaves this much behind, and an ordered session the number of its last request.
+        let idle_max = self.limits.shard_bytes / 2 / self.limits.sessions.max(1);
+        let idle_max = idle_max.max(SESSION_REPLY_COST_BYTES);
+        self.by_use.range(..=used).filter_map(move |(_, id)| {
+            let session = self.sessions.get(id).filter(|it| it.used <= used)?;
+            (session.replies.cost() > idle_max).then_some((*id, session.owner))
+        })
     }
 
     /// Returns whether a request was applied and is not acknowledged yet.

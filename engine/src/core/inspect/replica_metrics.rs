@@ -1,0 +1,193 @@
+//! [`ReplicaMetrics`]: adds a core's replicas to its metrics, in steps.
+//!
+//! Most replicas are in the same state, so their groups stay few even with thousands of shards.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::status::Inspector;
+use crate::client::created::DELETED;
+use crate::client::metrics::{CoreMetrics, MachineIssue, ReplicaGroup, ReplicaState, ShardMetrics};
+use crate::core::leadership::hints::LeaderHints;
+use crate::core::lifecycle::created::LifecycleState;
+use crate::core::replicas::ReplicaSet;
+use crate::env::Env;
+use crate::limits::{MACHINE_ISSUES_MAX, STOP_REASONS_MAX};
+use crate::machine::run::Pace;
+use crate::raft::VotingStatus;
+use crate::raft::membership::Configuration;
+use crate::replica::Replica;
+use crate::{NodeId, ShardId};
+
+/// What the replicas of a group have in common, besides their members.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Likeness {
+    state: ReplicaState,
+    reason: Option<String>,
+    leader: Option<NodeId>,
+    is_full: bool,
+}
+
+pub(crate) struct ReplicaMetrics {
+    metrics: CoreMetrics,
+    with_sizes: bool,
+    /// The replicas that are left. Their slots may change between two steps.
+    rest: std::vec::IntoIter<ShardId>,
+    /// By a hash of the members, which saves copying them for each replica.
+    groups: BTreeMap<(Likeness, u64), Vec<ReplicaGroup>>,
+    reasons: usize,
+    skips: Vec<MachineIssue>,
+    damage: Vec<MachineIssue>,
+}
+
+impl ReplicaMetrics {
+    pub(crate) fn new(metrics: CoreMetrics, replicas: &[Replica], with_sizes: bool) -> Self {
+        let rest = Vec::from_iter(replicas.iter().map(|it| it.id)).into_iter();
+        let (groups, reasons, skips, damage) = Default::default();
+        Self { metrics, with_sizes, rest, groups, reasons, skips, damage }
+    }
+
+    /// Adds replicas while `pace` allows it. Returns true if some are left.
+    pub(crate) fn step<E: Env>(
+        &mut self,
+        core: &Inspector<'_, E>,
+        (hints, lifecycle): (&LeaderHints, &LifecycleState),
+        now: Duration,
+        mut pace: Pace<'_>,
+    ) -> bool {
+        for _ in 0..core.config.limits.events_per_turn_max {
+            let Some(shard) = pace.admit().then(|| self.rest.next()).flatten() else { break };
+            let Some(slot) = core.replicas.slot_of(shard) else { continue };
+            let replica = &core.replicas[slot];
+            let is_member = replica.raft.configuration().is_member(core.config.node);
+            let is_excluded = hints.is_excluded_from(shard);
+            let reason =
+                replica.out_of_service().or_else(|| core.snapshots.installer.refusal(shard));
+            if let Some(state) = state_of(replica, reason, (is_member, is_excluded), now) {
+                let leader = replica.raft.leader().filter(|_| reason.is_none());
+                let (reason, is_full) = (self.quote(reason), replica.raft.is_full());
+                let likeness = Likeness { state, reason, leader, is_full };
+                self.add_to_group(shard, likeness, replica.raft.configuration());
+            }
+            self.add_issues(replica);
+            if replica.halted().is_none() {
+                self.add_follower_lag(replica);
+                if is_member && !is_excluded {
+                    self.add_running(core, replica, lifecycle.shards.kind_of(shard), now);
+                }
+            }
+        }
+        self.rest.len() > 0
+    }
+
+    pub(crate) fn finish<E: Env>(mut self, replicas: &ReplicaSet<E>) -> CoreMetrics {
+        for status in &replicas.failed.statuses {
+            let (state, reason) = (ReplicaState::Stopped, self.quote(status.halted.as_deref()));
+            let likeness = Likeness { state, reason, leader: None, is_full: false };
+            self.add_to_group(status.shard, likeness, &status.configuration);
+        }
+        self.metrics.replica_groups.extend(self.groups.into_values().flatten());
+        self.metrics.machine_issues.extend(self.skips.into_iter().chain(self.damage));
+        self.metrics
+    }
+
+    fn quote(&mut self, reason: Option<&str>) -> Option<String> {
+        self.reasons += usize::from(reason.is_some());
+        reason.filter(|_| self.reasons <= STOP_REASONS_MAX).map(str::to_owned)
+    }
+
+    fn add_to_group(&mut self, shard: ShardId, likeness: Likeness, members: &Configuration) {
+        let sets @ [voters, outgoing, learners] =
+            [members.incoming(), members.outgoing(), members.learners()];
+        let nodes = sets.iter().flat_map(|set| set.iter());
+        let hash = nodes.fold(0, |hash: u64, node| hash.rotate_left(8) ^ node.0);
+        let groups = self.groups.entry((likeness.clone(), hash)).or_default();
+        match groups.iter_mut().find(|it| [&it.voters, &it.outgoing, &it.learners] == sets) {
+            Some(group) => group.shards.push(shard),
+            None => groups.push(ReplicaGroup {
+                shards: vec![shard],
+                state: likeness.state,
+                reason: likeness.reason,
+                leader: likeness.leader,
+                is_full: likeness.is_full,
+                voters: voters.clone(),
+                outgoing: outgoing.clone(),
+                learners: learners.clone(),
+            }),
+        }
+    }
+
+    fn add_issues(&mut self, replica: &Replica) {
+        let shard = replica.id;
+        if let Some(it) = replica.machine().skips()
+            && self.skips.len() < MACHINE_ISSUES_MAX
+        {
+            let (count, first, last, reason) = (it.count, it.first, it.last, it.reason);
+            self.skips.push(MachineIssue::Skipped { shard, count, first, last, reason });
+        }
+        if replica.known_damage().is_some() && self.damage.len() < MACHINE_ISSUES_MAX {
+            let reason = replica.worker().and_then(|it| it.damage_reason());
+            self.damage.extend(reason.map(|reason| MachineIssue::Unreadable { shard, reason }));
+        }
+    }
+
+    fn add_follower_lag(&mut self, Replica { raft, .. }: &Replica) {
+        for follower in raft.followers() {
+            let sum = self.metrics.follower_lag.entry(follower.id).or_default();
+            *sum = sum.saturating_add(raft.commit().0.saturating_sub(follower.matched.0));
+        }
+    }
+
+    fn add_running<E: Env>(
+        &mut self,
+        core: &Inspector<'_, E>,
+        replica: &Replica,
+        kind: &str,
+        now: Duration,
+    ) {
+        let (shard, (term, leader)) = (replica.id, replica.leadership());
+        let runs =
+            || core.log.storage.index().shard(shard).into_iter().flat_map(|it| it.runs.iter());
+        let snapshot = || core.snapshots.store.newest(shard).map_or(0, |newest| newest.bytes);
+        self.metrics.shards.push(ShardMetrics {
+            shard,
+            term,
+            leader,
+            unapplied: replica.raft.last_index().0.saturating_sub(replica.applied().0),
+            is_caught_up: replica.is_caught_up(now) && replica.suspended().is_none(),
+            log_bytes: self.with_sizes.then(|| runs().map(|run| run.live_bytes()).sum()),
+            snapshot_bytes: self.with_sizes.then(snapshot),
+            machine_version: replica.machine().supported_version(),
+            version_in_effect: replica.machine().version_in_effect(),
+            upgrade: replica.upgrade_state(),
+            is_excluded: false,
+            was_checked: replica.machine().was_checked(),
+        });
+        match self.metrics.kinds.get_mut(kind) {
+            _ if shard == ShardId::CATALOG => {}
+            Some(sum) => replica.add_metrics(sum),
+            None => replica.add_metrics(self.metrics.kinds.entry(kind.to_owned()).or_default()),
+        }
+    }
+}
+
+/// Returns `None` for a deleted shard, and for a working replica whose shard does not include this node.
+fn state_of(
+    replica: &Replica,
+    reason: Option<&str>,
+    (is_member, is_excluded): (bool, bool),
+    now: Duration,
+) -> Option<ReplicaState> {
+    let votes = replica.raft.voting_status() == Some(VotingStatus::Member);
+    Some(match reason {
+        // It may wait for a call that hangs.
+        Some(DELETED) => return None,
+        Some(_) if replica.suspended().is_some() && votes => ReplicaState::Suspended,
+        Some(_) => ReplicaState::Stopped,
+        None if replica.raft.is_freed() || is_excluded => return None,
+        None if !votes => ReplicaState::Recovering,
+        None if !is_member => return None,
+        None if replica.is_caught_up(now) => ReplicaState::CaughtUp,
+        None => ReplicaState::Behind,
+    })
+}
