@@ -35,6 +35,16 @@ fn a_table_is_converted_and_indexed_under_load_and_kills() {
 }
 
 #[test]
+fn quiet_tenants_are_measured_beside_each_kind_of_noise() {
+    let (output, found) =
+        run_line("scenario tenants --tenants 4 --seconds 1 --readers 2 --rate 20");
+    // A slow machine may cause elections, which decide the exit code.
+    for phase in ["alone", "flood", "queries", "large", "readers", "projector", "panic"] {
+        assert!(found[format!("{phase}_p99_ms")].as_f64() > Some(0.0), "{output:?}");
+    }
+}
+
+#[test]
 fn options_that_would_have_no_effect_are_refused() {
     for (line, cause) in [
         ("app bank --batch 2", "omit --batch"),

@@ -84,6 +84,10 @@ fn answer(
             let shards = finish(node.status())?.into_iter().flat_map(|core| core.shards);
             shards.map(|status| (status.shard.0.to_string(), status.applied.0)).collect()
         }
+        Request::Terms => {
+            let shards = finish(node.status())?.into_iter().flat_map(|core| core.shards);
+            shards.map(|status| (status.shard.0.to_string(), status.term.0)).collect()
+        }
         Request::Samples => {
             let samples = profile.take().ok_or("the node is not profiled")?.finish()?;
             *profile = Some(Profile::begin()?);

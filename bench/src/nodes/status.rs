@@ -26,6 +26,8 @@ pub enum Request {
     Leader(u32),
     /// Returns the applied index of each shard.
     Applied,
+    /// Returns the term of each shard.
+    Terms,
     /// Takes a snapshot of every shard.
     Snapshots,
     /// Ends the profile, and returns its samples.

@@ -12,6 +12,7 @@ mod ring;
 mod server;
 mod shards;
 mod store;
+mod tenants;
 mod transfer;
 mod upgrade;
 pub mod wal;
@@ -48,6 +49,8 @@ pub enum Scenario {
     Backup(backup::BackupArgs),
     /// Library: a release that converts a table and fills an index, under load
     Upgrade(upgrade::UpgradeArgs),
+    /// Library: quiet tenants beside one that misbehaves, and a reader of all their feeds
+    Tenants(tenants::TenantsArgs),
     /// Server: the cost of idle shards, and their failover
     Idle(idle::IdleArgs),
     /// Server: memory while large entries are written and a node catches up
@@ -79,6 +82,7 @@ impl Scenario {
             Self::Shards(args) => shards::run(args),
             Self::Backup(args) => backup::run(args),
             Self::Upgrade(args) => upgrade::run(args),
+            Self::Tenants(args) => tenants::run(args),
             Self::Idle(args) => idle::run(args),
             Self::Memory(args) => memory::run(args),
             Self::Endurance(args) => endurance::run(args),
@@ -98,6 +102,7 @@ pub enum Child {
     Shards(ChildArgs),
     Backup(ChildArgs),
     Upgrade(upgrade::node::NodeArgs),
+    Tenants(tenants::node::NodeArgs),
     Server(server::node::NodeArgs),
 }
 
@@ -110,6 +115,7 @@ impl Child {
             Self::Shards(args) => args.run(&shards::node::build),
             Self::Backup(args) => args.run(&backup::node::build),
             Self::Upgrade(args) => upgrade::node::run(args),
+            Self::Tenants(args) => tenants::node::run(args),
             Self::Server(args) => server::node::run(args),
         }
     }
