@@ -261,6 +261,13 @@ pub(crate) const ARRIVING_QUERIES_TIME: Duration = Duration::from_millis(1);
 /// committed entries applies at least one.
 pub const APPLY_TURN_MAX: Duration = Duration::from_millis(5);
 
+/// The most that one shard gets of that while others on its core are in use, because each of their
+/// writes waits for several turns.
+pub(crate) const SHARED_TURN_MAX: Duration = Duration::from_millis(1);
+
+/// A core counts as shared for this long after two of its shards have had calls.
+pub(crate) const SHARED_CORE_TIME: Duration = Duration::from_secs(1);
+
 /// Size of the entries that a shard may add while the log is behind, if it has no others waiting.
 pub(crate) const SPARED_BYTES_MAX: usize = 4 << 10;
 
@@ -294,6 +301,9 @@ pub(crate) const PREFETCHED: usize = 16;
 
 /// Maximum entries that a replica applies between two clock readings.
 pub const ENTRIES_PER_LOOK: u64 = 16;
+
+/// Entries before the first reading, if the last ones were quick. The next ones may all be slow.
+pub(crate) const QUICK_FIRST_LOOK: u64 = 4;
 
 /// Maximum entries that one shard applies in one turn: about 1 ms of work. This keeps a replica
 /// responsive while it catches up.

@@ -11,8 +11,8 @@
 //! proposals wait until the effect of the earlier ones is known. A short command may add much, so a
 //! proposal counts as at least what the shard's recent entries have added.
 //!
-//! The second half of a core's share is for shards with a single small proposal, so that they do not
-//! wait for one that floods the core.
+//! The second half of a core's share is for shards with a single small proposal and nothing in flight,
+//! so that they do not wait for one that floods the core.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -190,8 +190,8 @@ pub(crate) struct Budget {
     share: u64,
     /// Growth that this core has admitted and that the headroom may not reflect yet.
     outstanding: u64,
-    /// Whether it has admitted growth of the shard whose turn it is.
-    has_admitted: bool,
+    /// Whether some of that belongs to the shard whose turn it is.
+    pub(crate) has_admitted: bool,
 }
 
 impl Budget {

@@ -200,13 +200,15 @@ impl<E: Env> ReplicaSet<E> {
         self.scratch.arrivals_time.take();
     }
 
-    /// Records which replicas a turn visits, if any has to [pause for them](Self::resume_after_overruns).
+    /// Returns the time that each replica gets in this turn. Also records which ones it visits, if any
+    /// has to [pause for them](Self::resume_after_overruns).
     #[inline]
-    pub(crate) fn note_turn(&self, now: Duration) {
+    pub(crate) fn share_turn(&self, now: Duration) -> Duration {
         let mut overruns = self.scratch.overruns.borrow_mut();
         if !overruns.is_empty() {
             overruns.note_turn(self.touched.iter().map(|slot| self.shards[*slot].id), now);
         }
+        overruns.share(self.touched.len(), now)
     }
 
     /// Schedules the replicas that have paused long enough after a slow call. Returns the time after

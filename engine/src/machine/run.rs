@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::collections::payloads::{PayloadIter, Payloads};
-use crate::limits::ENTRIES_PER_LOOK;
+use crate::limits::{ENTRIES_PER_LOOK, QUICK_FIRST_LOOK};
 use crate::{LogIndex, ShardId, Term};
 
 /// Consecutive committed entries of one term, as they are given to
@@ -190,7 +190,7 @@ impl<'a> Pace<'a> {
     }
 
     /// Like [`Pace::new`], from the time `began`. For a machine that `is_quick`, the clock is first
-    /// read after [`ENTRIES_PER_LOOK`] entries.
+    /// read after [`QUICK_FIRST_LOOK`] entries.
     #[inline]
     pub(crate) fn since(
         clock: &'a dyn Fn() -> Duration,
@@ -201,7 +201,7 @@ impl<'a> Pace<'a> {
         let allows_prefetch = share >= crate::limits::PREFETCH_SHARE_MIN;
         let (limit, check_at) = (
             Some((clock, began.saturating_add(share))),
-            if is_quick { ENTRIES_PER_LOOK } else { 1 },
+            if is_quick { QUICK_FIRST_LOOK } else { 1 },
         );
         Self { limit, check_at, allows_prefetch, ..Self::unlimited() }
     }

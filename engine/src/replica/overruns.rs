@@ -1,4 +1,4 @@
-//! [`Overruns`]: makes up for calls of a state machine that take longer than its share of a turn.
+//! [`Overruns`]: gives each shard its share of a turn, and makes up for calls that take longer.
 //!
 //! A call cannot be interrupted, and a write needs several turns. With a slow call in each, every write
 //! on the core would be several times as slow. A shard that has overrun therefore gets no calls for a
@@ -11,7 +11,8 @@ use std::time::Duration;
 use super::Replica;
 use crate::ShardId;
 use crate::limits::{
-    LONG_CALL, LONG_CALL_WARNING_INTERVAL, OTHERS_IDLE_TIME, OVERRUN_MAX, OVERRUN_PAUSE_MAX,
+    APPLY_TURN_MAX, LONG_CALL, LONG_CALL_WARNING_INTERVAL, OTHERS_IDLE_TIME, OVERRUN_MAX,
+    OVERRUN_PAUSE_MAX, SHARED_CORE_TIME, SHARED_TURN_MAX,
 };
 
 #[derive(Default)]
@@ -26,12 +27,29 @@ pub(crate) struct Overruns {
     wakeup: Duration,
     /// When the next long call may be reported.
     warns_at: Duration,
+    /// The shard that has had the last call.
+    last_called: Option<ShardId>,
+    shared_until: Duration,
 }
 
 impl Overruns {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.pauses.is_empty()
+    }
+
+    /// Returns the time for the calls of each shard, in a turn that visits `shards`.
+    #[inline]
+    pub(crate) fn share(&self, shards: usize, now: Duration) -> Duration {
+        let share = APPLY_TURN_MAX / u32::try_from(shards).unwrap_or(u32::MAX).max(1);
+        if now < self.shared_until { share.min(SHARED_TURN_MAX) } else { share }
+    }
+
+    #[inline]
+    fn note_call(&mut self, shard: ShardId, now: Duration) {
+        if self.last_called.replace(shard).is_some_and(|last| last != shard) {
+            self.shared_until = now + SHARED_CORE_TIME;
+        }
     }
 
     /// Records the shards that a turn visits.
@@ -84,6 +102,7 @@ impl Replica {
     #[inline]
     pub(crate) fn charge(&self, began: Duration, now: Duration, share: Duration) {
         let spent = now.saturating_sub(began);
+        self.scratch.overruns.borrow_mut().note_call(self.id, now);
         if spent > share + OVERRUN_MAX && self.durable.is_none() {
             self.note_overrun(spent, now);
         }
@@ -143,6 +162,17 @@ mod tests {
         assert_eq!([false, true].map(|is_busy| time_of([10], is_busy)), [[6000], [3000]]);
         let times = time_of([10, 50], true);
         assert!(times.iter().all(|time| (1200..1700).contains(time)), "{times:?}");
+    }
+
+    #[test]
+    fn turns_are_shorter_while_several_shards_are_in_use() {
+        let (mut overruns, now) = (Overruns::default(), Duration::from_secs(1));
+        let shares = [1, 1, 2].map(|shard| {
+            overruns.note_call(ShardId(shard), now);
+            overruns.share(1, now)
+        });
+        assert_eq!(shares, [APPLY_TURN_MAX, APPLY_TURN_MAX, SHARED_TURN_MAX]);
+        assert_eq!(overruns.share(1, now + SHARED_CORE_TIME), APPLY_TURN_MAX);
     }
 
     #[test]

@@ -403,6 +403,7 @@ impl Replica {
         counters: &mut CoreCounters,
     ) -> Admission {
         self.split_rounds();
+        budget.has_admitted = self.applied < self.raft.last_index();
         let mut incoming = std::mem::take(&mut self.incoming).into_iter();
         let mut admission =
             Admission { growth: Growth::default(), refused_any: false, deferred: None };

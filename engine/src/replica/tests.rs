@@ -369,6 +369,17 @@ fn an_estimate_of_growth_defers_proposals_but_refuses_none() {
 }
 
 #[test]
+fn a_shard_with_entries_in_flight_leaves_half_of_the_memory_to_others() {
+    let (mut shard, counters) = (sole_leader(Growing), &mut CoreCounters::default());
+    for is_deferred in [false, true] {
+        shard.propose("x".into(), None, oneshot::channel().0.into());
+        let admission = shard.admit(crate::memory::Budget::new(200, 1, 100), 0, counters);
+        assert_eq!(admission.deferred.is_some(), is_deferred);
+        shard.submit(Duration::from_secs(2), counters);
+    }
+}
+
+#[test]
 fn only_the_acknowledgement_that_commits_needs_a_visit() {
     let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
     let term = elect(&mut shard, Duration::from_secs(2));

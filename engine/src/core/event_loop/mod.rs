@@ -433,8 +433,7 @@ impl<E: Env> Core<E> {
         let done = self.replicas.touched().len();
         // Split the time budget so that slow state machines delay neither heartbeats nor other
         // shards.
-        let share = APPLY_TURN_MAX / u32::try_from(done).unwrap_or(u32::MAX).max(1);
-        self.replicas.note_turn(now);
+        let share = self.replicas.share_turn(now);
         let is_busy = self.meter.is_collecting();
         let applied = self.counters.applied;
         let mut clock = ApplyClock { now, spent: Duration::ZERO };
@@ -575,15 +574,15 @@ impl<E: Env> Core<E> {
     /// Applies a shard's committed entries, and answers its reads, each for at most about `share`.
     fn apply(&mut self, slot: usize, share: Duration, clock: &mut ApplyClock) {
         let shard = &mut self.replicas[slot];
-        let has_entries = shard.applied() < shard.raft.commit();
-        let has_calls = has_entries || shard.queries() > 0;
+        let before = shard.applied();
+        let has_calls = before < shard.raft.commit() || shard.queries() > 0;
         let began = if has_calls { self.env.now() } else { clock.now };
         let has_more = shard.apply(&mut self.counters, || self.env.now(), (began, share));
         if has_calls {
             clock.now = self.env.now();
             shard.charge(began, clock.now, share);
         }
-        if has_entries {
+        if shard.applied() > before {
             let spent = clock.now.saturating_sub(began);
             clock.spent += spent;
             shard.applies_quickly = spent <= QUICK_APPLY_MAX && !shard.has_overrun();
