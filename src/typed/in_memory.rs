@@ -295,9 +295,9 @@ mod tests {
         }
     }
 
-    fn large() -> InMemory<Large> {
+    fn large(depth: usize) -> InMemory<Large> {
         let mut machine = InMemory::<Large>::default();
-        let deep = (0..600).fold(json!([]), |inner, _| Value::Array(vec![inner]));
+        let deep = (0..depth).fold(json!([]), |inner, _| Value::Array(vec![inner]));
         let values = std::iter::once(deep).chain((1..50_000).map(|it| json!([it, it, it])));
         machine.runner.fields.map = (0..).zip(values).collect();
         (0..20_000_u32).for_each(|key| machine.rows.set(&(!key).to_be_bytes(), Some(b"\x01\x00")));
@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     fn a_digest_in_steps_equals_one_without_even_if_a_call_comes_between_them() {
-        let mut machine = large();
+        let mut machine = large(600);
         let expected = machine.digest();
         assert!(steps(&mut machine, LongCall::Digest, usize::MAX) > 10 && expected.is_some());
         assert_eq!(machine.digest(), expected);
@@ -322,14 +322,18 @@ mod tests {
 
     #[test]
     fn fields_are_restored_in_steps_and_the_next_restore_may_interrupt_them() {
-        let (mut original, mut copy) = (large(), InMemory::<Large>::default());
-        let chunks = snapshot_chunks(original.snapshot().unwrap()).unwrap();
-        for max in [2, usize::MAX] {
-            copy.restore(Restore::Begin).unwrap();
-            chunks.iter().for_each(|chunk| copy.restore(Restore::Chunk(chunk)).unwrap());
-            assert!(steps(&mut copy, LongCall::EndOfRestore, max) >= max.min(10));
+        // A very deep state needs a stack of its own, and is decoded in one step.
+        for (depth, steps_min) in [(100, 10), (600, 0)] {
+            let (mut original, mut copy) = (large(depth), InMemory::<Large>::default());
+            let chunks = snapshot_chunks(original.snapshot().unwrap()).unwrap();
+            for max in [2, usize::MAX] {
+                copy.restore(Restore::Begin).unwrap();
+                chunks.iter().for_each(|chunk| copy.restore(Restore::Chunk(chunk)).unwrap());
+                let steps = steps(&mut copy, LongCall::EndOfRestore, max);
+                assert!(steps >= max.min(steps_min), "{steps} steps at depth {depth}");
+            }
+            copy.restore(Restore::End).unwrap();
+            assert_eq!(copy.digest(), original.digest());
         }
-        copy.restore(Restore::End).unwrap();
-        assert_eq!(copy.digest(), original.digest());
     }
 }

@@ -371,6 +371,7 @@ fn an_estimate_of_growth_defers_proposals_but_refuses_none() {
 #[test]
 fn a_shard_with_entries_in_flight_leaves_half_of_the_memory_to_others() {
     let (mut shard, counters) = (sole_leader(Growing), &mut CoreCounters::default());
+    apply(&mut shard, counters);
     for is_deferred in [false, true] {
         shard.propose("x".into(), None, oneshot::channel().0.into());
         let admission = shard.admit(crate::memory::Budget::new(200, 1, 100), 0, counters);

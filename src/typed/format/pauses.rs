@@ -1,8 +1,8 @@
 //! [`Stepped`]: decodes or hashes a large state in steps.
 //!
 //! Serde cannot return in the middle of a value, so the work runs in a coroutine. The decoder and the
-//! sinks call [`count_item`], which suspends it now and then. On a temporary stack for a deep part of
-//! the value, they go on without a pause.
+//! sinks call [`count_item`], which suspends it now and then. A value that is nested more than
+//! [`STATE_LEVELS_MIN`] levels deep needs a temporary stack, on which they go on without a pause.
 #![allow(unsafe_code, reason = "a coroutine lends its yielder only to its outermost function")]
 
 use std::cell::Cell;
