@@ -32,7 +32,7 @@ use crate::wait::answer;
 
 const NODES: u16 = 3;
 
-/// What happens beside the quiet tenants.
+/// The load beside the quiet tenants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Phase {
     /// A tenant writes as fast as it can

@@ -19,7 +19,7 @@ use crate::raft::membership::Configuration;
 use crate::replica::Replica;
 use crate::{NodeId, ShardId};
 
-/// What the replicas of a group have in common, besides their members.
+/// The common properties of the replicas of a group, besides their members.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Likeness {
     state: ReplicaState,
