@@ -19,7 +19,7 @@ use crate::limits::{
 pub(crate) struct Overruns {
     /// The end of each shard's pause.
     pauses: BTreeMap<ShardId, Duration>,
-    /// Those that have work, and need a visit then.
+    /// The paused shards that have work, and need a visit then.
     waiting: BTreeSet<ShardId>,
     /// When all pauses end, unless other shards get more work.
     others_until: Duration,

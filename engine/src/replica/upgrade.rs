@@ -167,7 +167,10 @@ impl Replica {
     /// Returns true if a typed shard has had no command, although a snapshot may hide that from its log.
     /// Only the commands that Coracle 0.2 has logged follow no marker.
     pub(crate) fn seems_blank(&self) -> bool {
-        self.is_new() && self.machine.version_in_effect() == 1 && !self.machine.was_checked()
+        self.machine.version_in_effect() == 1
+            && !self.machine.was_checked()
+            && self.raft.log().first_in_memory() <= self.applied.next()
+            && !self.has_command_in_memory()
     }
 
     pub(crate) fn has_command_in_memory(&self) -> bool {

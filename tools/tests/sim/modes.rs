@@ -151,6 +151,12 @@ fn upgrades_that_change_tables() {
 }
 
 #[test]
+fn a_shard_without_commands_starts_at_the_version_of_its_kind_after_a_restart() {
+    let (report, _) = run_seed(&upgrades::draw(1_799_063_954), &upgrades::run);
+    assert!(report.failure.is_none(), "{:?}", report.failure);
+}
+
+#[test]
 fn a_full_log_goes_on_by_itself_and_loses_nothing() {
     for seed in seeds(0..3) {
         let world = World::new(seed);

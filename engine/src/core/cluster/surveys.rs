@@ -266,13 +266,17 @@ impl<E: Env> Surveys<'_, E> {
             return Decision::Hold;
         }
         // Without the old program's types, the first command could store what that cannot read.
-        let needs_types = (is_unused || replica.seems_blank())
-            && replica.allows_all_markers()
-            && self.shards.borrows_types(replica.id);
+        let is_typed = replica.allows_all_markers() && self.shards.borrows_types(replica.id);
+        let seems_blank = is_typed && replica.seems_blank();
+        // A shard whose definition has a version is younger than Coracle 0.2.
+        let definition = self.shards.directory.get(replica.id).filter(|it| !it.is_restored());
+        let is_blank =
+            is_unused || seems_blank && definition.is_some_and(|it| it.version.is_some());
+        let needs_types = is_typed && is_blank || seems_blank && replica.is_new();
         let offered = members.iter().filter_map(|node| round.reply_of(node)).min().unwrap_or(1);
         let least = harmless.max(schema.oldest_version().min(offered));
         let first = if needs_types { schema.first_version(least, offered) } else { Some(least) };
-        match first.map(|first| if is_unused { first } else { harmless }) {
+        match first.map(|first| if is_blank { first } else { harmless }) {
             None => Decision::Hold,
             Some(first) if first > replica.machine().version_in_effect() => Decision::Start(first),
             Some(_) => Decision::Stay,
