@@ -5,7 +5,7 @@
 //!
 //! | the members | result |
 //! |---|---|
-//! | one runs the old program, or has a replica of the kind with data | it lends the description |
+//! | one has a replica of the kind with data | it lends the description |
 //! | none of those that answer has or remembers it, and one is silent or still reads its data | the shard waits |
 //! | the kind has no data | the shard starts as under the oldest of their programs. If all run one, it starts as under the one before |
 //! | all answer, and one has data from Coracle 0.3 | the shard goes on without |
@@ -90,7 +90,7 @@ pub(super) async fn lend<E: ClientEnv>(
     let known = name.as_ref().and_then(|it| service.host.app()?.descriptions(it));
     let Some((name, known)) = name.zip(known) else { return Some(Bytes::new()) };
     let (mut is_reading, mut has_data) = (false, false);
-    if known.lend(version).is_none() {
+    if known.lend(version).is_none() || !known.has_met_any() {
         for core in &service.cores {
             let (metrics, all) = (core.metrics(false).await?.shards, core.status().await?.shards);
             let metrics = BTreeMap::from_iter(metrics.iter().map(|it| (it.shard, it)));
@@ -104,10 +104,10 @@ pub(super) async fn lend<E: ClientEnv>(
         }
     }
     let answer = match known.lend(version) {
-        Some(description) => description,
+        Some(description) if known.has_met_any() || is_reading || has_data => description,
         None if is_reading => return None,
         None if has_data => UNDESCRIBED.to_vec(),
-        None => [OFFER, &known.offer()].concat(),
+        _ => [OFFER, &known.offer()].concat(),
     };
     Some(answer.into())
 }

@@ -278,6 +278,11 @@ impl Descriptions {
             && self.kind.seen.load().iter().all(|it| it.version != version)
     }
 
+    /// Returns true if a shard of the kind has recorded or borrowed a description.
+    pub(crate) fn has_met_any(&self) -> bool {
+        !self.kind.seen.load().is_empty()
+    }
+
     /// Encodes the description of `version`, or else a later one, for another node to [load](Self::load).
     pub(crate) fn lend(&self, version: u32) -> Option<Vec<u8>> {
         let seen = self.kind.seen.load();
