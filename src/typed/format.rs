@@ -211,6 +211,7 @@ fn with_scratch<T>(run: impl FnOnce(&mut Vec<u8>) -> T) -> T {
 }
 
 /// Decodes a command or query. Fails if `T` would lose a part of it.
+#[cfg_attr(not(debug_assertions), inline(always))]
 pub(crate) fn decode_request<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     read_exact_with(bytes, REQUEST_DEPTH_MAX, identity)
 }

@@ -27,9 +27,14 @@ impl From<NoStack> for String {
 /// Returns whether the current stack has space for `depth` levels.
 #[inline]
 pub(super) fn has_stack(depth: usize) -> bool {
+    remaining_stack() >= depth * LEVEL_STACK_BYTES
+}
+
+/// Stays a call, so that the functions that decode and encode are small enough to be inlined.
+#[inline(never)]
+fn remaining_stack() -> usize {
     // Stacker does not know the stack of a coroutine.
-    let remaining = pauses::remaining_stack().or_else(stacker::remaining_stack);
-    remaining.is_some_and(|bytes| bytes >= depth * LEVEL_STACK_BYTES)
+    pauses::remaining_stack().or_else(stacker::remaining_stack).unwrap_or(0)
 }
 
 /// Calls `run` with stack space for `depth` levels, on a temporary stack if necessary.
