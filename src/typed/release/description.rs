@@ -477,8 +477,9 @@ impl TypedSchema for Requests {
     }
 
     fn follows_older_program(&self) -> bool {
-        let newest = self.descriptions.kind.seen.load().iter().map(|it| it.version).max();
-        newest.is_some_and(|it| it < self.descriptions.program().version())
+        let KindState { seen, previous, program, .. } = &*self.descriptions.kind;
+        let newest = seen.load().iter().map(|it| it.version).max();
+        newest.map_or_else(|| previous.load().is_some(), |it| it < program.version())
     }
 
     fn fingerprint(&self) -> u32 {
