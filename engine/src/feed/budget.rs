@@ -101,7 +101,8 @@ mod tests {
     #[test]
     fn reads_shrink_with_the_number_of_other_clients() {
         let budget = Rc::<ReadBudget>::default();
-        let lease = |_| budget.lease(&Rc::default(), READ_BYTES_MAX, 1).now_or_never().unwrap();
+        let lease =
+            |_| budget.lease(&Rc::default(), READ_BYTES_MAX, 1).now_or_never().expect("has room");
         let leases = Vec::from_iter((0..=10).map(lease));
         assert_eq!([0, 10].map(|at| leases[at].bytes), [READ_BYTES_MAX, SHARED_READS_BYTES / 10]);
     }
