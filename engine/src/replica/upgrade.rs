@@ -74,6 +74,9 @@ pub(super) struct Upgrade {
 enum Rehearsal {
     #[default]
     Waiting,
+    /// None is needed, because the shard was unused when its log ended here. The log stops showing
+    /// that once it leaves memory, which causes no visit that could start a rehearsal.
+    Needless(LogIndex, Term),
     Reading {
         cursor: Cursor,
         began: Duration,
@@ -159,9 +162,14 @@ impl Replica {
             index.0 == 1
                 || index > log.base_index() && log.term_at(index.prev()) != log.term_at(index)
         };
+        let was_unused = |it: &Upgrade| {
+            matches!(it.rehearsal, Rehearsal::Needless(index, term)
+                if (index, term) == (log.last_index(), log.last_term()))
+        };
         self.machine.version_in_effect() == 1
-            && (1..log.first_in_memory().0).map(LogIndex).all(starts_term)
-            && !self.has_command_in_memory()
+            && (self.upgrade.as_deref().is_some_and(was_unused)
+                || (1..log.first_in_memory().0).map(LogIndex).all(starts_term)
+                    && !self.has_command_in_memory())
     }
 
     /// Returns true if a typed shard has had no command, although a snapshot may hide that from its log.
@@ -375,13 +383,17 @@ impl Replica {
                 permit.is_some().then_some(Cursor::Trial)
             }
             Rehearsal::Passed { .. } => None,
-            Rehearsal::Waiting if self.is_unused() => None,
+            Rehearsal::Waiting | Rehearsal::Needless(..) if self.is_unused() => {
+                let log = self.raft.log();
+                upgrade.rehearsal = Rehearsal::Needless(log.last_index(), log.last_term());
+                None
+            }
             Rehearsal::Failed { at, .. } if at == self.applied => None,
             Rehearsal::Failed { retry_at, .. } if now < retry_at => {
                 self.set_alarm(upgrade, retry_at, now);
                 None
             }
-            Rehearsal::Waiting | Rehearsal::Failed { .. } => {
+            Rehearsal::Waiting | Rehearsal::Needless(..) | Rehearsal::Failed { .. } => {
                 let _permit = self.pacer().admit_rehearsal(self.id)?;
                 let (cursor, long_permit) = (Cursor::START, None);
                 upgrade.rehearsal = Rehearsal::Reading { cursor, began: now, _permit, long_permit };

@@ -157,6 +157,12 @@ fn a_shard_without_commands_starts_at_the_version_of_its_kind_after_a_restart() 
 }
 
 #[test]
+fn an_unused_shard_whose_log_leaves_memory_does_not_hold_up_the_switch() {
+    let (report, _) = run_seed(&upgrades::draw(1_799_065_314), &upgrades::run);
+    assert!(report.failure.is_none(), "{:?}", report.failure);
+}
+
+#[test]
 fn a_full_log_goes_on_by_itself_and_loses_nothing() {
     for seed in seeds(0..3) {
         let world = World::new(seed);
