@@ -309,14 +309,17 @@ impl<E: ClientEnv> Route<E> {
                 Err(text) => failed(Cause::Elsewhere, &text),
             };
             deadline = latest.min(deadline + (self.env().instant() - sent));
-            match self.review(target, node, response, false)? {
-                Some(AnyResponse::Basic(Response::Answer(reply))) => return Ok(reply),
-                Some(_) => return Err(ClientError::Unavailable(MISMATCH.into())),
+            match self.review(target, node, response, false) {
+                Ok(Some(AnyResponse::Basic(Response::Answer(reply)))) => return Ok(reply),
+                Ok(Some(_)) => return Err(ClientError::Unavailable(MISMATCH.into())),
+                // An older node rejects every filter.
+                Err(ClientError::Rejected(_)) if std::mem::take(&mut has_filter) => {
+                    request = with(&[]);
+                }
+                Err(error) => return Err(error),
                 // An older node refuses every sequel, and another one lacks the reads before it.
-                None if read.skipped_reads > 0 => return Err(self.unavailable()),
-                // An older node refuses every filter.
-                None if std::mem::take(&mut has_filter) => request = with(&[]),
-                None => backoff.pause(self.env(), deadline).await,
+                Ok(None) if read.skipped_reads > 0 => return Err(self.unavailable()),
+                Ok(None) => backoff.pause(self.env(), deadline).await,
             }
         }
     }
