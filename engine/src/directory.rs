@@ -26,6 +26,13 @@ use crate::{NodeId, ShardId};
 /// The id of the first shard that a cluster creates.
 pub const FIRST_CREATED: ShardId = ShardId(ShardId::CATALOG.0 + 1);
 
+/// The number of ids that a restore or a recovery skips, because lost entries may have given them out.
+#[doc(hidden)]
+pub const SKIPPED_IDS: u32 = 1_000_000;
+
+/// The lowest id of a shard that is created after a restore or a recovery.
+pub(crate) const FIRST_AFTER_RESTORE: ShardId = ShardId(FIRST_CREATED.0 + SKIPPED_IDS);
+
 /// An initial voter of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]

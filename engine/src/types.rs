@@ -80,6 +80,11 @@ impl HistoryId {
         Self((unix_ms.clamp(1, (1 << 43) - 1) << 20) | (random % (1 << 20)))
     }
 
+    /// Returns the time at which the history began.
+    pub(crate) fn unix_ms(self) -> u64 {
+        self.0 >> 20
+    }
+
     /// Returns true for 0 and for the id of a shard, which first histories have in every cluster.
     #[doc(hidden)]
     #[must_use]

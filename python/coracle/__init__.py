@@ -1,12 +1,13 @@
 """Replicated shards: define an `App`, run a `Node` in each process, and get a `Shard` from a `Client`."""
 
 from .app import App, Kind, Log, Store
-from .backups import BackupInfo, Backups
+from .backups import BackupInfo, Backups, MissingShard
 from .client import AsyncClient, Client
 from .compat import StateMachine
 from .entries import Committed, CommittedBatch, Entry, current_entry
 from .errors import (
     BackupDamaged,
+    BackupIncomplete,
     CoracleError,
     EffectError,
     Gone,
@@ -49,6 +50,7 @@ __all__ = [
     "AsyncStoreClient",
     "AsyncWatch",
     "BackupDamaged",
+    "BackupIncomplete",
     "BackupInfo",
     "Backups",
     "Change",
@@ -75,6 +77,7 @@ __all__ = [
     "LogInfo",
     "Machine",
     "Member",
+    "MissingShard",
     "NeedsVersion",
     "NoLog",
     "Node",

@@ -21,6 +21,15 @@ class BackupInfo(NamedTuple):
     added_bytes: int
 
 
+class MissingShard(NamedTuple):
+    """A shard that a backup could not copy. `copied` is the Unix time of the older copy that it has instead."""
+
+    id: int
+    name: str | None
+    reason: str
+    copied: float | None
+
+
 class Backups:
     """The backups of one cluster. The methods need no cluster, and block. `number` defaults to the newest backup."""
 
@@ -31,12 +40,14 @@ class Backups:
         rate_limit: int | None = None,
         token: str | None = None,
         progress: Callable[[int, int, int], object] | None = None,
+        allow_incomplete: bool = False,
     ) -> None:
         """`rate_limit` is in bytes per second, and `token` is the admin token of the nodes.
 
         `progress` is called on any thread with the shards that are done, all shards, and the bytes copied.
+        `allow_incomplete` lets a restore accept a backup with `missing` shards.
         """
-        self._native = _native.Backups(os.fspath(path), rate_limit or 0, token, progress)
+        self._native = _native.Backups(os.fspath(path), rate_limit or 0, token, progress, allow_incomplete)
 
     def list(self) -> list[BackupInfo]:
         """Return the finished backups, oldest first."""
@@ -45,6 +56,10 @@ class Backups:
     def verify(self, *, number: int | None = None) -> BackupInfo:
         """Read a whole backup, and raise `BackupDamaged` if a file is damaged or missing."""
         return BackupInfo(*self._native.verify(number))
+
+    def missing(self, *, number: int | None = None) -> tuple[MissingShard, ...]:
+        """Return the shards that a backup could not copy."""
+        return tuple(MissingShard(*fields) for fields in self._native.missing(number))
 
     def prune(self, keep: int) -> int:
         """Verify the newest backup, remove all but the newest `keep`, and return how many were removed."""

@@ -45,6 +45,10 @@ class ShardDeleted(NotApplied):
     """The shard was deleted. One that is created with the same name has another number."""
 
 
+class BackupIncomplete(CoracleError):
+    """A backup could not copy some shards, but has the others. `Backups.missing` lists them."""
+
+
 class BackupDamaged(NotApplied):
     """A file of a backup is damaged or missing. The message names it."""
 

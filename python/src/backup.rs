@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use coracle::NodeId;
-use coracle::backup::{self, BackupError, BackupInfo, NewCluster};
+use coracle::backup::{self, BackupError, BackupInfo, MissingShard, NewCluster};
 use pyo3::prelude::*;
 
 use crate::call::{BackupFields, Call, Value};
@@ -11,6 +11,9 @@ use crate::catalog::Catalog;
 use crate::error::{raise_by_outcome, raise_invalid};
 
 pyo3::import_exception!(coracle.errors, BackupDamaged);
+pyo3::import_exception!(coracle.errors, BackupIncomplete);
+
+type MissingFields = (u32, Option<String>, String, Option<f64>);
 
 /// A directory of backups with its options.
 #[pyclass(frozen)]
@@ -24,8 +27,10 @@ impl Backups {
         rate_limit: u64,
         token: Option<String>,
         report: Option<Py<PyAny>>,
+        allows_incomplete: bool,
     ) -> Self {
-        let mut backups = backup::Backups::new(dir).rate_limit(rate_limit);
+        let mut backups =
+            backup::Backups::new(dir).rate_limit(rate_limit).allow_incomplete(allows_incomplete);
         if let Some(token) = token {
             backups = backups.token(token);
         }
@@ -63,6 +68,15 @@ impl Backups {
         py.detach(|| self.0.clone().number(number).verify()).map(fields).map_err(raise)
     }
 
+    fn missing(&self, py: Python<'_>, number: Option<u32>) -> PyResult<Vec<MissingFields>> {
+        let mut all = py.detach(|| self.0.list()).map_err(raise)?.into_iter();
+        let info = all.rfind(|it| number.is_none_or(|number| number == it.number));
+        let missing = info.ok_or_else(|| raise_invalid("there is no such backup"))?.missing;
+        let seconds = |ms| ms as f64 / 1000.0;
+        let fields = |it: MissingShard| (it.id, it.name, it.reason, it.copied_unix_ms.map(seconds));
+        Ok(missing.into_iter().map(fields).collect())
+    }
+
     fn prune(&self, py: Python<'_>, keep: usize) -> PyResult<usize> {
         Ok(py.detach(|| self.0.prune(keep)).map_err(raise)?.backups)
     }
@@ -94,6 +108,7 @@ fn raise(error: BackupError) -> PyErr {
     let text = error.to_string();
     match error {
         BackupError::Damaged { .. } => BackupDamaged::new_err(text),
+        BackupError::Incomplete(_) => BackupIncomplete::new_err(text),
         BackupError::Io { source, .. } => std::io::Error::new(source.kind(), text).into(),
         BackupError::Unavailable(_) | BackupError::InUse(_) => raise_by_outcome(text, false, true),
         _ => raise_by_outcome(text, false, false),

@@ -20,7 +20,8 @@ impl Client {
     ///
     /// # Errors
     /// [`BackupError`]. It waits a minute for a shard without a leader, or for the client's
-    /// [timeout](crate::ClientBuilder::timeout) if that is longer.
+    /// [timeout](crate::ClientBuilder::timeout) if that is longer. It then finishes the backup without
+    /// that shard, and reports [`BackupError::Incomplete`].
     pub fn backup(&self, backups: impl Into<Backups>) -> Pending<BackupInfo, BackupError> {
         self.run_with_backups(backups.into(), take::take)
     }

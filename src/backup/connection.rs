@@ -168,6 +168,9 @@ impl Connection {
             return match AnyResponse::decode(&mut buffer).map_err(io::Error::other)? {
                 None => continue,
                 Some((_, response)) if response == AnyResponse::SERVES_BACKUPS => Ok(()),
+                Some((_, AnyResponse::Basic(it))) if it.rejection().is_some() => {
+                    Err(BackupError::Denied(it.rejection().unwrap_or_default().to_owned()).into())
+                }
                 Some((0, _)) => Err(Setback::Passing("it has too many clients".to_owned())),
                 Some(_) => Err(Setback::OldRelease),
             };
@@ -184,11 +187,8 @@ impl Connection {
         self.write(&[&frame(request, data.len(), crc32fast::hash(data)), data])
     }
 
-    /// Reads a reply into `buffer`, and returns it with its data and the checksum of the data.
-    pub(super) fn receive<'a>(
-        &mut self,
-        buffer: &'a mut Vec<u8>,
-    ) -> io::Result<(Reply, &'a [u8], u32)> {
+    /// Reads a reply into `buffer`, and returns it with its data.
+    pub(super) fn receive<'a>(&mut self, buffer: &'a mut Vec<u8>) -> io::Result<(Reply, &'a [u8])> {
         let mut header = [0; HEADER_BYTES];
         self.stream.read_exact(&mut header)?;
         let header = Header::decode(&header, FRAME_BYTES_MAX)?;
@@ -196,8 +196,7 @@ impl Connection {
             *buffer = vec![0; header.bytes];
         }
         self.stream.read_exact(&mut buffer[..header.bytes])?;
-        let (reply, data) = header.open(&buffer[..header.bytes])?;
-        Ok((reply, data, header.data_crc))
+        header.open(&buffer[..header.bytes])
     }
 
     /// Exchanges a request and a reply without data.

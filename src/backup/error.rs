@@ -5,13 +5,16 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
+use super::limits::NAMED_SHARDS_MAX;
+use super::{BackupInfo, MissingShard};
+
 /// An error from a backup, or from verifying, pruning or restoring one. Finished backups and existing
 /// shards are unharmed, and the call is safe to repeat.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum BackupError {
     /// A file of a backup is damaged or missing.
-    #[error("{}: {reason}; replace this file from a copy, use another backup, or take a full one", path.display())]
+    #[error("{}: {reason}; replace this file from a copy, use another backup, or take a new one", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -38,6 +41,17 @@ pub enum BackupError {
     /// A node or a shard did not respond in time.
     #[error("{0}; try again")]
     Unavailable(String),
+    /// A backup could not copy its [`missing`](BackupInfo::missing) shards. It is finished all the same,
+    /// and has the others. To restore it as a whole, set [`allow_incomplete`](super::Backups::allow_incomplete).
+    #[error("backup {} is incomplete, and has only its other shards up to date: {}", .0.number, list(&.0.missing))]
+    Incomplete(Box<BackupInfo>),
+}
+
+/// Describes the first few of `shards`.
+fn list(shards: &[MissingShard]) -> String {
+    let (named, rest) = shards.split_at(shards.len().min(NAMED_SHARDS_MAX));
+    let more = (!rest.is_empty()).then(|| format!("and {} more", rest.len()));
+    Vec::from_iter(named.iter().map(MissingShard::to_string).chain(more)).join("; ")
 }
 
 impl BackupError {

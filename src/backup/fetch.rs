@@ -4,12 +4,12 @@
 //! needs no knowledge of the placement, so it follows elections and moves.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::BackupError;
 use super::connection::{Connection, Nodes, Setback};
 use super::format::{Chunk, Head};
-use super::limits::{KNOWN_CHUNKS_MAX, RETRY_PAUSE};
+use super::limits::{BATCH_SHARDS_MAX, KNOWN_CHUNKS_MAX, RETRY_PAUSE};
 use super::progress::Meter;
 use super::protocol::{Description, Known, Reply, Request, Wanted, malformed};
 
@@ -17,8 +17,8 @@ use super::protocol::{Description, Known, Reply, Request, Wanted, malformed};
 pub enum Event<'a> {
     /// A copy begins, and replaces any unfinished one.
     Begin(Head),
-    /// The next chunk, of which the sink has the listed pieces. The rest follows, with its checksum.
-    Chunk(Chunk, &'a [u8], u32),
+    /// The next chunk, of which the sink has the listed pieces. The rest follows.
+    Chunk(Chunk, &'a [u8]),
     /// The copy is complete.
     End,
     /// The sink already has the state.
@@ -56,14 +56,21 @@ pub struct Fetcher<'a> {
     deadline: Option<Instant>,
     /// The failures of the current round.
     reasons: BTreeMap<u64, String>,
+    /// What the leaders of shards have answered in the current round.
+    delays: BTreeMap<u32, String>,
+    /// The shards that cannot be copied.
+    failures: Failures,
 }
+
+/// The shards that could not be copied, with the causes.
+pub(super) type Failures = BTreeMap<u32, BackupError>;
 
 impl<'a> Fetcher<'a> {
     /// Creates a fetcher that connects on demand.
     #[must_use]
     pub fn new(nodes: Nodes, meter: &'a Meter) -> Self {
-        let (connections, failed, buffer, deadline, reasons) = Default::default();
-        Self { nodes, meter, connections, failed, buffer, deadline, reasons }
+        let (connections, failed, buffer, deadline, reasons, delays, failures) = Default::default();
+        Self { nodes, meter, connections, failed, buffer, deadline, reasons, delays, failures }
     }
 
     /// Returns whether the cluster is a Redis server, or `None` if its release is too old to say.
@@ -99,29 +106,68 @@ impl<'a> Fetcher<'a> {
                 return Ok(found);
             }
             denial.map_or(Ok(()), Err)?;
-            self.pause("no node responded")?;
+            if !self.pause()? {
+                return Err(self.timed_out("no node responded", None));
+            }
         }
     }
 
     /// Passes each of `shards` to `sink`, with every write that was acknowledged before the call.
     pub fn fetch(&mut self, shards: &[u32], sink: &mut impl Sink) -> Result<(), BackupError> {
-        let mut left = shards.to_vec();
+        let failures = self.fetch_all(shards.iter().copied().collect(), sink)?;
+        failures.into_values().next().map_or(Ok(()), Err)
+    }
+
+    /// Like [`Self::fetch`], but goes on after the failure of a shard. All share one timeout.
+    pub(super) fn fetch_all(
+        &mut self,
+        mut left: BTreeSet<u32>,
+        sink: &mut impl Sink,
+    ) -> Result<Failures, BackupError> {
         self.deadline = None;
         loop {
-            for node in self.order() {
-                match self.ask(node, &mut left, sink) {
-                    Ok(()) => drop(self.failed.remove(&node)),
-                    Err(setback) => self.note(node, setback)?,
-                }
-                if left.is_empty() {
-                    self.reasons.clear();
-                    return Ok(());
-                }
+            self.ask_each(self.order(), &mut left, sink)?;
+            if left.is_empty() || !self.pause()? {
+                break;
             }
-            self.pause(&format!("shard {} could not be copied from a leader", left[0]))?;
             // The leader may be a new member, of which only a new connection reports.
             self.connections.clear();
         }
+        for shard in left {
+            let problem = format!("shard {shard} could not be copied from a leader");
+            self.failures.insert(shard, self.timed_out(&problem, self.delays.get(&shard)));
+        }
+        Ok(std::mem::take(&mut self.failures))
+    }
+
+    /// Removes the shards from `left` that need no waiting. [`Self::fetch_all`] must follow.
+    pub(super) fn fetch_ready(
+        &mut self,
+        left: &mut BTreeSet<u32>,
+        sink: &mut impl Sink,
+    ) -> Result<(), BackupError> {
+        let mut nodes = self.order();
+        nodes.retain(|node| !self.failed.contains(node));
+        self.ask_each(nodes, left, sink)
+    }
+
+    fn ask_each(
+        &mut self,
+        nodes: Vec<u64>,
+        left: &mut BTreeSet<u32>,
+        sink: &mut impl Sink,
+    ) -> Result<(), BackupError> {
+        (self.reasons, self.delays) = Default::default();
+        for node in nodes {
+            if left.is_empty() {
+                break;
+            }
+            match self.ask(node, left, sink) {
+                Ok(()) => drop(self.failed.remove(&node)),
+                Err(setback) => self.note(node, setback)?,
+            }
+        }
+        Ok(())
     }
 
     fn order(&self) -> Vec<u64> {
@@ -141,44 +187,50 @@ impl<'a> Fetcher<'a> {
         Ok(())
     }
 
-    /// Waits for the next round, or fails with `problem` if the time is up.
-    fn pause(&mut self, problem: &str) -> Result<(), BackupError> {
-        let (reasons, timeout) = (std::mem::take(&mut self.reasons), self.nodes.timeout);
-        if Instant::now() < *self.deadline.get_or_insert(Instant::now() + timeout) {
-            return self.meter.pause(RETRY_PAUSE);
-        }
-        let problem = format!("{problem} within {timeout:?}");
-        let text = reasons.values().fold(problem, |text, reason| text + "; " + reason);
-        Err(BackupError::Unavailable(text))
+    /// Waits for the next round. Returns false if the time is up.
+    fn pause(&mut self) -> Result<bool, BackupError> {
+        let timeout = self.nodes.timeout;
+        let has_time = Instant::now() < *self.deadline.get_or_insert(Instant::now() + timeout);
+        self.meter.pause(if has_time { RETRY_PAUSE } else { Duration::ZERO }).map(|()| has_time)
     }
 
-    /// Removes the shards that `node` sends from `left`.
-    fn ask(&mut self, node: u64, left: &mut Vec<u32>, sink: &mut impl Sink) -> Result<(), Setback> {
+    fn timed_out(&self, problem: &str, own: Option<&String>) -> BackupError {
+        let problem = format!("{problem} within {:?}", self.nodes.timeout);
+        let reasons = own.into_iter().chain(self.reasons.values());
+        BackupError::Unavailable(reasons.fold(problem, |text, reason| text + "; " + reason))
+    }
+
+    /// Removes the shards from `left` that `node` sends or refuses.
+    fn ask(
+        &mut self,
+        node: u64,
+        left: &mut BTreeSet<u32>,
+        sink: &mut impl Sink,
+    ) -> Result<(), Setback> {
         let open = self.connections.remove(&node);
         let mut connection = match open.map_or_else(|| Ok(self.nodes.connect(node)?.0), Ok) {
             Err(Setback::OldRelease) => {
                 while let Some(&shard) = left.last() {
                     sink.copy_from_old_release((node, &self.nodes.addresses[&node]), shard)?;
-                    left.pop();
+                    left.remove(&shard);
                 }
                 return Ok(());
             }
             connected => connected?,
         };
-        let (mut list, mut room) = (Vec::new(), KNOWN_CHUNKS_MAX);
-        let wanted = left.iter().map(|&shard| {
-            let (unless, chunks) = sink.known(shard);
-            let known = chunks.len().min(room);
-            chunks[..known].iter().for_each(|chunk| Known::put(&mut list, chunk));
-            room -= known;
-            Wanted { shard, unless, known }
-        });
-        connection.send(&Request::Copy(wanted.collect()), &list)?;
-        for shard in left.clone() {
-            if let Some(last) = self.receive((node, &mut connection), shard, sink)? {
-                sink.accept(shard, last)?;
-                left.retain(|other| *other != shard);
-                self.deadline = None;
+        let mut unasked = left.clone();
+        while !unasked.is_empty() {
+            let (wanted, known) = next_request(&mut unasked, sink);
+            let shards = Vec::from_iter(wanted.iter().map(|it| it.shard));
+            connection.send(&Request::Copy(wanted), &known)?;
+            for shard in shards {
+                if let Some(last) = self.receive((node, &mut connection), shard, sink)? {
+                    sink.accept(shard, last)?;
+                    self.deadline = None;
+                } else if !self.failures.contains_key(&shard) {
+                    continue;
+                }
+                left.remove(&shard);
             }
         }
         self.connections.insert(node, connection);
@@ -195,8 +247,8 @@ impl<'a> Fetcher<'a> {
         let mut has_begun = false;
         loop {
             let since = Instant::now();
-            let (reply, data, crc) = connection.receive(&mut self.buffer)?;
-            self.meter.pause(std::time::Duration::ZERO)?;
+            let (reply, data) = connection.receive(&mut self.buffer)?;
+            self.meter.pause(Duration::ZERO)?;
             match reply {
                 Reply::Waiting => {}
                 Reply::Skipped(bytes) => {
@@ -210,7 +262,7 @@ impl<'a> Fetcher<'a> {
                 Reply::Chunk(print, start) if has_begun => {
                     let start = start.map(|at| sink.known(shard).1.get(at).ok_or_else(malformed));
                     let pieces = start.transpose()?.map_or(Vec::new(), |known| known.1.clone());
-                    sink.accept(shard, Event::Chunk(Chunk(print, pieces), data, crc))?;
+                    sink.accept(shard, Event::Chunk(Chunk(print, pieces), data))?;
                     if !data.is_empty() {
                         self.meter.add_bytes(data.len())?;
                         self.deadline.iter_mut().for_each(|it| *it += since.elapsed());
@@ -225,11 +277,32 @@ impl<'a> Fetcher<'a> {
                 }
                 Reply::Elsewhere => return Ok(None),
                 Reply::NotYet(reason) => {
-                    self.reasons.entry(node).or_insert(format!("node {node}: {reason}"));
+                    self.delays.entry(shard).or_insert(format!("node {node}: {reason}"));
+                    return Ok(None);
+                }
+                Reply::Refused(reason) => {
+                    self.failures.insert(shard, BackupError::Refused(reason));
                     return Ok(None);
                 }
                 other => return Err(other.into_setback()),
             }
         }
     }
+}
+
+/// Takes the shards of one request from `shards`, and returns them with their known chunks.
+fn next_request(shards: &mut BTreeSet<u32>, sink: &impl Sink) -> (Vec<Wanted>, Vec<u8>) {
+    let (mut wanted, mut list, mut room) = (Vec::new(), Vec::new(), KNOWN_CHUNKS_MAX);
+    while let Some(&shard) = shards.first().filter(|_| wanted.len() < BATCH_SHARDS_MAX) {
+        let (unless, chunks) = sink.known(shard);
+        if chunks.len() > room && !wanted.is_empty() {
+            break;
+        }
+        let known = chunks.len().min(room);
+        chunks[..known].iter().for_each(|chunk| Known::put(&mut list, chunk));
+        room -= known;
+        wanted.push(Wanted { shard, unless, known });
+        shards.remove(&shard);
+    }
+    (wanted, list)
 }

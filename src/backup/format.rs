@@ -13,8 +13,8 @@ use coracle_engine::{LogIndex, ShardId, Term};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::BackupInfo;
 use super::limits::{INDEX_BYTES_MAX, PIECES_MAX};
+use super::{BackupInfo, MissingShard};
 use crate::app::Commitments;
 use crate::catalog::messages::{decode, encode};
 use crate::limits::SHARDS_MAX;
@@ -22,8 +22,8 @@ use crate::shards::{ShardSpec, check_name};
 
 /// The format version of packs, and of manifests that Coracle 0.3 can restore.
 pub(super) const VERSION: u32 = 1;
-/// The format version of manifests with a [`Cluster::protocol`].
-const VERSION_WITH_PROTOCOL: u32 = 2;
+/// The format version of manifests with a [`Cluster::protocol`] or [missing](Manifest::missing) shards.
+const VERSION_EXTENDED: u32 = 2;
 const MAGIC: &[u8; 8] = b"CRCLBKUP";
 
 /// The size of the version, the length, the checksum and the magic at the end of each file.
@@ -40,6 +40,18 @@ pub(crate) struct Manifest {
     pub(crate) shards: usize,
     pub(crate) bytes: u64,
     pub(crate) packs: BTreeMap<PackId, PackUse>,
+    /// The shards that could not be copied.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) missing: BTreeMap<u32, Missing>,
+}
+
+/// A shard that a backup could not copy.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Missing {
+    pub(crate) created: Option<Created>,
+    pub(crate) reason: String,
+    /// The start of the earlier backup whose copy this one has instead, if there is one.
+    pub(crate) copied_unix_ms: Option<u64>,
 }
 
 /// The properties of a cluster that a backup keeps.
@@ -57,11 +69,6 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// The lowest value of [`Self::protocol`].
     pub(crate) const PROTOCOL_MIN: u8 = 9;
-
-    /// Returns the format version of its manifests.
-    pub(super) fn format(&self) -> u32 {
-        self.protocol.map_or(VERSION, |_| VERSION_WITH_PROTOCOL)
-    }
 }
 
 /// A pack that a backup needs.
@@ -114,7 +121,7 @@ pub(crate) struct Created {
     pub(crate) replicas: Option<usize>,
 }
 
-/// A chunk of a state. It has several pieces if it has grown from one backup to the next.
+/// A chunk of a state. It has several pieces if it has changed from one backup to the next.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Chunk(pub(crate) Fingerprint, pub(crate) Vec<Piece>);
 
@@ -134,6 +141,12 @@ pub(crate) struct Piece {
 impl Manifest {
     pub(crate) fn info(&self) -> BackupInfo {
         let own = self.packs.iter().filter(|(id, _)| id.0 == self.number);
+        let missing = self.missing.iter().map(|(id, it)| MissingShard {
+            id: *id,
+            name: it.created.as_ref().map(|it| it.name.clone()),
+            reason: it.reason.clone(),
+            copied_unix_ms: it.copied_unix_ms,
+        });
         BackupInfo {
             number: self.number,
             cluster: self.cluster.name.clone(),
@@ -142,18 +155,32 @@ impl Manifest {
             shards: self.shards,
             bytes: self.bytes,
             added_bytes: own.fold(0, |sum, (_, pack)| pack.bytes.saturating_add(sum)),
+            missing: missing.collect(),
         }
+    }
+
+    pub(super) fn format(&self) -> u32 {
+        let is_plain = self.cluster.protocol.is_none() && self.missing.is_empty();
+        if is_plain { VERSION } else { VERSION_EXTENDED }
+    }
+
+    /// Returns the fixed shards of which it has no copy at all.
+    pub(crate) fn lost_fixed_shards(&self) -> impl Iterator<Item = u32> {
+        let fixed = self.missing.range(..self.cluster.fixed_shards);
+        fixed.filter(|(_, it)| it.copied_unix_ms.is_none()).map(|(id, _)| *id)
     }
 
     /// Returns true if `states`, ordered by id, are all the shards of one cluster.
     pub(super) fn is_complete_with(&self, states: &[State]) -> bool {
         let fixed = self.cluster.fixed_shards;
         let mut names = std::collections::BTreeSet::new();
+        let lost = std::collections::BTreeSet::from_iter(self.lost_fixed_shards());
+        let copied = (0..fixed).filter(|id| !lost.contains(id));
         states.len() == self.shards
             && fixed <= SHARDS_MAX
             && (self.next_shard == 0 || self.next_shard >= FIRST_CREATED.0)
             && states.is_sorted_by(|a, b| a.head.shard < b.head.shard)
-            && states.iter().filter(|it| it.created.is_none()).map(|it| it.head.shard).eq(0..fixed)
+            && states.iter().filter(|it| it.created.is_none()).map(|it| it.head.shard).eq(copied)
             && states.iter().flat_map(State::pieces).all(|it| self.packs.contains_key(&it.pack))
             && states.iter().all(|State { head, created, .. }| {
                 let is_assigned = (FIRST_CREATED.0..self.next_shard).contains(&head.shard);
@@ -285,7 +312,7 @@ pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Flaw> {
         return Err(Flaw::Damaged("its checksum is wrong"));
     }
     match field(trailer, 0) {
-        VERSION | VERSION_WITH_PROTOCOL => decode(body).ok_or(Flaw::Damaged("it is malformed")),
+        VERSION | VERSION_EXTENDED => decode(body).ok_or(Flaw::Damaged("it is malformed")),
         other => Err(Flaw::Version(other)),
     }
 }

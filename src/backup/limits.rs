@@ -29,7 +29,22 @@ pub(crate) const FRAME_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of known chunks that a node tries as the start of one chunk. Each costs a hash.
 pub(crate) const PREFIX_TRIES_MAX: usize = 2;
 
-/// Maximum number of pieces of a chunk. One that has grown this often is copied again.
+/// Size from which a changed chunk is compared with the previous backup. Smaller ones are not worth
+/// the reads.
+pub(crate) const DELTA_BYTES_MIN: usize = 64 << 10;
+
+/// Smallest block that such a comparison finds. A change costs about one block besides its own size.
+pub(crate) const DELTA_BLOCK_BYTES_MIN: usize = 2 << 10;
+
+/// Maximum number of blocks of a shard, whose index then takes about 30 MiB. Larger shards have
+/// larger blocks.
+pub(crate) const DELTA_BLOCKS_MAX: usize = 1 << 18;
+
+/// Old bytes to index for each changed one. After a large deletion, the copy stores one part in this
+/// many of the deleted size again, until the index has caught up.
+pub(crate) const DELTA_READ_AHEAD: usize = 8;
+
+/// Maximum number of pieces of a chunk. Parts of one that has changed this often are copied again.
 pub(crate) const PIECES_MAX: usize = 16;
 
 /// A pack is finished at this size or age. An interruption loses only the unfinished packs.
@@ -69,9 +84,6 @@ pub(crate) const SKIPPED_BYTES_MAX: usize = 2 << 20;
 /// Age at which a prune removes the packs of an unfinished backup, so that failures cannot fill the disk.
 pub(crate) const UNFINISHED_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Number of shard ids that a restored cluster skips. The old one may have used them after the backup.
-pub(crate) const SKIPPED_IDS: u32 = 1_000_000;
-
 /// Maximum number and size of the shards that a rehearsal restores at a time. One host can thus check
 /// the data of many. A single shard, or all fixed shards together, may exceed these limits.
 pub(crate) const PART_SHARDS_MAX: usize = 512;
@@ -79,3 +91,6 @@ pub(crate) const PART_BYTES_MAX: usize = 256 << 20;
 
 /// Time after which a rehearsal gives up on shards that neither load, read nor apply anything.
 pub(crate) const REHEARSAL_STALL_MAX: Duration = Duration::from_secs(120);
+
+/// Maximum number of missing shards that the text of an error names.
+pub(crate) const NAMED_SHARDS_MAX: usize = 20;

@@ -25,8 +25,10 @@
 mod base;
 mod calls;
 mod connection;
+mod delta;
 mod error;
 mod fetch;
+pub(crate) mod files;
 pub(crate) mod format;
 pub(crate) mod limits;
 mod new_cluster;
@@ -39,6 +41,7 @@ mod take;
 #[cfg(test)]
 mod tests;
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -55,10 +58,10 @@ use crate::io::credentials::Secret;
 pub mod internals {
     pub use super::connection::{Nodes, Port, Setback};
     pub use super::fetch::{Event, Fetcher, Sink};
+    pub use super::files::create_dir;
     pub use super::one_shard::restore_shard;
     pub use super::progress::Meter;
     pub use super::protocol::decode_any;
-    pub use super::repository::create_dir;
     pub use super::take::take;
 }
 
@@ -73,6 +76,7 @@ pub struct Backups {
     number: Option<u32>,
     bytes_per_s: u64,
     is_full: bool,
+    allows_incomplete: bool,
     token: Option<Secret>,
     observer: Option<Observer>,
 }
@@ -80,8 +84,8 @@ pub struct Backups {
 impl Backups {
     /// Refers to the directory `dir`. The first backup creates it.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
-        let (number, token, observer) = (None, None, None);
-        Self { dir: dir.into(), number, bytes_per_s: 0, is_full: false, token, observer }
+        let (number, bytes_per_s, is_full, allows_incomplete, token, observer) = Default::default();
+        Self { dir: dir.into(), number, bytes_per_s, is_full, allows_incomplete, token, observer }
     }
 
     /// Selects the backup to verify or restore. The default is the newest.
@@ -99,6 +103,13 @@ impl Backups {
     /// Sets whether a new backup copies everything, so that it shares no file with earlier backups.
     pub fn full(mut self, is_full: bool) -> Self {
         self.is_full = is_full;
+        self
+    }
+
+    /// Sets whether a restore accepts a backup that has [missing](BackupInfo::missing) shards. Each
+    /// gets its last good copy. Without one, a created shard is left out, and a fixed one starts empty.
+    pub fn allow_incomplete(mut self, is_allowed: bool) -> Self {
+        self.allows_incomplete = is_allowed;
         self
     }
 
@@ -140,7 +151,8 @@ impl Backups {
     /// Reads all data of a backup, and compares it with its checksums.
     ///
     /// # Errors
-    /// [`BackupError::Damaged`] names the first file that is damaged or missing.
+    /// [`BackupError::Damaged`] names the first file that is damaged or missing. Later backups do not
+    /// use such files, unless the directory was read-only for this call.
     pub fn verify(&self) -> Result<BackupInfo, BackupError> {
         let (repository, backup) = self.open()?;
         repository.verify(&backup.shards, &Meter::new(self))?;
@@ -161,6 +173,20 @@ impl Backups {
         let repository = Repository::read(&self.dir)?;
         let backup = repository.load(repository.select(self.number)?)?;
         Ok((repository, backup))
+    }
+
+    /// Fails if a backup could not copy a shard that `is_needed`, unless the caller accepts that.
+    pub(crate) fn check_complete(
+        &self,
+        manifest: &format::Manifest,
+        is_needed: impl Fn(&MissingShard) -> bool,
+    ) -> Result<(), BackupError> {
+        let mut info = manifest.info();
+        info.missing.retain(is_needed);
+        match self.allows_incomplete || info.missing.is_empty() {
+            true => Ok(()),
+            false => Err(BackupError::Incomplete(info.into())),
+        }
     }
 }
 
@@ -196,6 +222,34 @@ pub struct BackupInfo {
     pub bytes: u64,
     /// The size of its data files that no earlier backup has.
     pub added_bytes: u64,
+    /// The shards that it could not copy.
+    pub missing: Vec<MissingShard>,
+}
+
+/// A shard that a backup could not copy.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+#[non_exhaustive]
+pub struct MissingShard {
+    /// Its id. For that of the catalog, the backup has the shards that the previous one had.
+    pub id: u32,
+    /// The name of a created shard.
+    pub name: Option<String>,
+    /// Why it could not be copied.
+    pub reason: String,
+    /// If the backup has an older copy instead: when that was taken, in milliseconds since the Unix epoch.
+    pub copied_unix_ms: Option<u64>,
+}
+
+impl fmt::Display for MissingShard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.name {
+            Some(name) => write!(f, "shard {name:?}")?,
+            None if self.id == crate::ShardId::CATALOG.0 => write!(f, "the list of shards")?,
+            None => write!(f, "shard {}", self.id)?,
+        }
+        let copy = if self.copied_unix_ms.is_some() { "is an older copy" } else { "is missing" };
+        write!(f, " {copy} ({})", self.reason)
+    }
 }
 
 /// The result of [`Backups::prune`].

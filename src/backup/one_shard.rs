@@ -30,6 +30,7 @@ pub fn restore_shard(
     meter: &Meter,
 ) -> Result<ShardId, BackupError> {
     let (repository, backup) = backups.open()?;
+    backups.check_complete(&backup.manifest, |it| it.name.as_deref() == Some(name))?;
     let mut named = backup.shards.iter().filter_map(|it| Some((it, it.created.as_ref()?)));
     let (state, created) = named.find(|(_, created)| created.name == name).ok_or_else(|| {
         let number = backup.manifest.number;

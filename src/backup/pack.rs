@@ -6,9 +6,10 @@ use std::time::Instant;
 use tempfile::NamedTempFile;
 
 use super::BackupError;
+use super::files::publish;
 use super::format::{Chunk, Index, PackId, Piece, State, VERSION, seal};
 use super::limits::{PACK_AGE, PACK_BYTES};
-use super::repository::{Place, Repository, publish};
+use super::repository::{Place, Repository};
 
 /// One thread's writer of packs. After an error, its open pack is gone.
 pub(super) struct Packer<'a> {
@@ -16,6 +17,19 @@ pub(super) struct Packer<'a> {
     cluster_uuid: &'a str,
     next: PackId,
     open: Option<Open>,
+}
+
+/// Consecutive bytes of a chunk, and the place at which a pack already has them.
+#[derive(Clone, Copy)]
+pub(super) struct Part<'a> {
+    pub(super) bytes: &'a [u8],
+    pub(super) stored: Option<(PackId, u32)>,
+}
+
+impl<'a> Part<'a> {
+    pub(super) fn new(bytes: &'a [u8]) -> Self {
+        Self { bytes, stored: None }
+    }
 }
 
 struct Open {
@@ -30,18 +44,23 @@ impl<'a> Packer<'a> {
         Self { repository, cluster_uuid, next: first, open: None }
     }
 
-    /// Stores `data`, which has the checksum `crc`, as the last piece of `chunk`.
-    pub(super) fn add_piece(
+    /// Completes `chunk` with `parts`, and stores those that are new.
+    pub(super) fn add_parts(
         &mut self,
         shard: u32,
         chunk: &mut Chunk,
-        (data, crc): (&[u8], u32),
+        parts: &[Part<'_>],
     ) -> Result<(), BackupError> {
         let mut open = self.take()?;
-        let pack = open.index.id;
-        open.file.write_all(data).map_err(BackupError::io(&self.repository.pack_path(pack)))?;
-        chunk.1.push(Piece { pack, at: open.bytes as u32, len: data.len() as u32, crc });
-        open.bytes += data.len() as u64;
+        let (pack, path) = (open.index.id, self.repository.pack_path(open.index.id));
+        for &Part { bytes, stored } in parts {
+            let (pack, at) = stored.unwrap_or((pack, open.bytes as u32));
+            if stored.is_none() {
+                open.file.write_all(bytes).map_err(BackupError::io(&path))?;
+                open.bytes += bytes.len() as u64;
+            }
+            chunk.1.push(Piece { pack, at, len: bytes.len() as u32, crc: crc32fast::hash(bytes) });
+        }
         open.index.loose.entry(shard).or_default().push(chunk.clone());
         self.open = Some(open);
         Ok(())
@@ -74,6 +93,6 @@ impl<'a> Packer<'a> {
         let Some(Open { mut file, index, .. }) = self.open.take() else { return Ok(()) };
         let path = self.repository.pack_path(index.id);
         let written = file.write_all(&seal(&index, VERSION)).and_then(|()| Ok(file.into_inner()?));
-        publish(written.map_err(BackupError::io(&path))?, &path)
+        written.and_then(|file| publish(file, &path)).map_err(BackupError::io(&path))
     }
 }

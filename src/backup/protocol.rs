@@ -106,7 +106,7 @@ pub(crate) struct Header {
     /// The size of the message and the data.
     pub(crate) bytes: usize,
     message_crc: u32,
-    pub(crate) data_crc: u32,
+    data_crc: u32,
 }
 
 impl Header {

@@ -1,7 +1,8 @@
 //! [`Repository`]: the files in a directory of backups.
 //!
 //! A file gets its name only when it is durable, and never changes afterwards. A manifest is written
-//! after its packs and removed before them, so every manifest describes a whole backup.
+//! after its packs and removed before them, so every manifest describes a whole backup. A read
+//! that finds a pack damaged leaves a marker beside it, so that later backups do not build on it.
 //!
 //! | operation | lock on the directory | lock on `packs/` |
 //! |---|---|---|
@@ -10,7 +11,7 @@
 //! | prune | exclusive | exclusive |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -19,15 +20,16 @@ use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use serde::de::DeserializeOwned;
 use tempfile::NamedTempFile;
 
-use super::format::{self, Chunk, Flaw, Index, Manifest, PackId, State, TRAILER_BYTES};
+use super::files::{create_dir, lock, names, publish, remove, sync_names};
+use super::format::{self, Chunk, Flaw, Index, Manifest, PackId, Piece, State, TRAILER_BYTES};
 use super::limits::{PART_BYTES_MAX, PART_SHARDS_MAX, UNFINISHED_AGE_MAX};
 use super::progress::Meter;
 use super::{BackupError, Pruned};
-use crate::io::directory::sync_parents;
 use crate::io::fork::LockedFile;
 
 const PACKS: &str = "packs";
 const UNFINISHED: &str = "unfinished-";
+const DAMAGED: &str = ".damaged";
 
 /// A locked directory of backups.
 pub(crate) struct Repository {
@@ -62,7 +64,7 @@ impl Backup {
         let mut next = self.manifest;
         parts.into_iter().chain([last]).map(move |shards| {
             let manifest = next.clone();
-            next.cluster.fixed_shards = 0;
+            (next.cluster.fixed_shards, next.missing) = Default::default();
             Self { manifest, shards, places: BTreeMap::new() }
         })
     }
@@ -76,7 +78,7 @@ impl Repository {
         let packs = dir.join(PACKS);
         // Tools that copy files may leave out an empty directory.
         let lock = packs.exists().then(|| lock(&packs, File::try_lock_shared)).transpose()?;
-        Ok(Self { dir: dir.to_owned(), packs, _lock: lock })
+        Ok(Self { dir: dir.to_owned(), packs, _lock: lock.flatten() })
     }
 
     /// Opens or creates the directory for changes, and removes the unfinished files in it.
@@ -87,7 +89,7 @@ impl Repository {
         for name in names(&packs)?.iter().filter(|name| name.starts_with(UNFINISHED)) {
             remove(&packs.join(name))?;
         }
-        Ok(Self { dir: dir.to_owned(), packs, _lock: Some(lock) })
+        Ok(Self { dir: dir.to_owned(), packs, _lock: lock })
     }
 
     /// Returns the numbers of the finished backups, in order.
@@ -115,6 +117,33 @@ impl Repository {
 
     pub(super) fn pack_ids(&self) -> Result<BTreeSet<PackId>, BackupError> {
         Ok(names(&self.packs)?.iter().filter_map(|name| PackId::parse(name)).collect())
+    }
+
+    /// Returns the packs in which damage was found.
+    pub(super) fn damaged_packs(&self) -> Result<BTreeSet<PackId>, BackupError> {
+        let pack = |name: &String| PackId::parse(name.strip_suffix(DAMAGED)?);
+        Ok(names(&self.packs)?.iter().filter_map(pack).collect())
+    }
+
+    fn marker_path(&self, id: PackId) -> PathBuf {
+        self.packs.join(id.file_name() + DAMAGED)
+    }
+
+    /// Leaves a marker for a pack that could not be read, and returns the error to report.
+    fn mark(&self, id: PackId, error: BackupError) -> BackupError {
+        let marker = self.marker_path(id);
+        let is_damage = match &error {
+            BackupError::Io { source, .. } => source.raw_os_error() == Some(libc::EIO),
+            other => matches!(other, BackupError::Damaged { .. }),
+        };
+        if is_damage
+            && !marker.exists()
+            && let Err(cause) = File::create_new(&marker).and_then(|it| it.sync_all())
+        {
+            let advice = "the next backup must be a full one";
+            tracing::warn!("cannot create {} ({cause}): {advice}", marker.display());
+        }
+        error
     }
 
     fn manifest_path(&self, number: u32) -> PathBuf {
@@ -180,29 +209,38 @@ impl Repository {
         mut buffer: &mut [u8],
     ) -> Result<(), BackupError> {
         for piece in &chunk.1 {
-            let path = self.pack_path(piece.pack);
             let bytes = buffer.split_off_mut(..piece.len as usize).expect("the chunk fits");
-            let read = File::open(&path).and_then(|it| it.read_exact_at(bytes, piece.at.into()));
-            read.map_err(BackupError::reading(&path))?;
-            if crc32fast::hash(bytes) != piece.crc {
-                let reason = format!("the checksum of the data at byte {} is wrong", piece.at);
-                return Err(BackupError::damaged(&path, reason));
-            }
+            self.read_piece(piece, bytes)?;
         }
         Ok(())
     }
 
+    fn read_piece(&self, piece: &Piece, bytes: &mut [u8]) -> Result<(), BackupError> {
+        let path = self.pack_path(piece.pack);
+        let error = match File::open(&path).and_then(|it| it.read_exact_at(bytes, piece.at.into()))
+        {
+            Ok(()) if crc32fast::hash(bytes) == piece.crc => return Ok(()),
+            Ok(()) => {
+                let reason = format!("the checksum of the data at byte {} is wrong", piece.at);
+                BackupError::damaged(&path, reason)
+            }
+            Err(error) => BackupError::reading(&path)(error),
+        };
+        Err(self.mark(piece.pack, error))
+    }
+
+    /// Reports the first damage, after it has marked all damaged packs.
     pub(crate) fn verify(&self, shards: &[State], meter: &Meter) -> Result<(), BackupError> {
         meter.expect(shards.len());
-        let mut buffer = vec![0; SNAPSHOT_CHUNK_BYTES_MAX];
+        let (mut buffer, mut first) = (vec![0; SNAPSHOT_CHUNK_BYTES_MAX], Ok(()));
         for shard in shards {
-            for chunk in &shard.chunks {
-                self.read_chunk(chunk, &mut buffer)?;
-                meter.add_bytes(chunk.len())?;
+            for piece in shard.pieces() {
+                first = first.and(self.read_piece(piece, &mut buffer[..piece.len as usize]));
+                meter.add_bytes(piece.len as usize)?;
             }
             meter.add_shard();
         }
-        Ok(())
+        first
     }
 
     /// Creates a file that only its owner can read, and that is removed unless it is [published](publish).
@@ -212,13 +250,13 @@ impl Repository {
 
     /// Finishes a backup whose packs are published.
     pub(super) fn commit(&self, manifest: &Manifest) -> Result<(), BackupError> {
-        sync_dir(&self.packs)?;
+        sync_names(&self.packs)?;
         let (mut file, path) = (self.begin_file()?, self.manifest_path(manifest.number));
         file.as_file_mut()
-            .write_all(&format::seal(manifest, manifest.cluster.format()))
+            .write_all(&format::seal(manifest, manifest.format()))
             .map_err(BackupError::io(&path))?;
-        publish(file, &path)?;
-        sync_dir(&self.dir)
+        publish(file, &path).map_err(BackupError::io(&path))?;
+        sync_names(&self.dir)
     }
 
     pub(super) fn prune(dir: &Path, keep: usize, meter: &Meter) -> Result<Pruned, BackupError> {
@@ -242,23 +280,19 @@ impl Repository {
             }
         }
         // A backup that was killed may have left the name of its manifest only in a cache.
-        sync_dir(dir)?;
+        sync_names(dir)?;
         old.iter().try_for_each(|number| remove(&repository.manifest_path(*number)))?;
-        sync_dir(dir)?;
+        sync_names(dir)?;
         let mut bytes = 0;
         for id in unused {
             bytes += repository.pack_bytes(id)?;
             remove(&repository.pack_path(id))?;
         }
+        for id in repository.damaged_packs()?.difference(&repository.pack_ids()?) {
+            remove(&repository.marker_path(*id))?;
+        }
         Ok(Pruned { backups: old.len(), bytes })
     }
-}
-
-/// Makes the contents of `file` durable, and then names it.
-pub(super) fn publish(file: NamedTempFile, path: &Path) -> Result<(), BackupError> {
-    let failed = BackupError::io(path);
-    file.as_file().sync_all().map_err(failed)?;
-    file.persist_noclobber(path).map(drop).map_err(|error| failed(error.error))
 }
 
 /// Decodes the value at the end of a file, and returns it with its offset.
@@ -282,36 +316,4 @@ fn read_sealed<T: DeserializeOwned>(path: &Path) -> Result<(T, u64), BackupError
     let mut bytes = vec![0; (size - start) as usize];
     file.read_exact_at(&mut bytes, start).map_err(failed)?;
     Ok((format::unseal(&bytes).map_err(flawed)?, start))
-}
-
-pub(crate) fn lock(
-    dir: &Path,
-    try_lock: fn(&File) -> Result<(), TryLockError>,
-) -> Result<LockedFile, BackupError> {
-    let file = File::open(dir).map_err(BackupError::io(dir))?;
-    match try_lock(&file) {
-        Ok(()) => Ok(LockedFile::new(file)),
-        Err(TryLockError::WouldBlock) => Err(BackupError::InUse(dir.to_owned())),
-        Err(TryLockError::Error(error)) => Err(BackupError::io(dir)(error)),
-    }
-}
-
-pub(crate) fn names(dir: &Path) -> Result<Vec<String>, BackupError> {
-    let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into());
-    fs::read_dir(dir).and_then(|entries| entries.map(name).collect()).map_err(BackupError::io(dir))
-}
-
-fn remove(path: &Path) -> Result<(), BackupError> {
-    fs::remove_file(path).map_err(BackupError::io(path))
-}
-
-pub(crate) fn sync_dir(dir: &Path) -> Result<(), BackupError> {
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(BackupError::io(dir))
-}
-
-/// Creates a directory and its parents, durably.
-pub fn create_dir(dir: &Path) -> io::Result<()> {
-    let dir = std::path::absolute(dir)?;
-    fs::create_dir_all(&dir)?;
-    sync_parents(&dir)
 }

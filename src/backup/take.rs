@@ -4,27 +4,35 @@
 //! |---|---|
 //! | a leader fails, or its replica moves | the next leader sends the chunks that are missing or differ |
 //! | a shard is created after the catalog was copied, or deleted before its turn | it is left out |
-//! | the backup fails or is killed | the next one has the same number, and reuses the finished packs |
+//! | a shard cannot be copied | the manifest lists it as missing, and keeps its last good copy |
+//! | the catalog cannot be copied | likewise, and the shards are those of the previous backup |
+//! | no shard can be copied, or the backup fails or is killed | the next one has the same number, and reuses the finished packs |
+//! | a read finds old data damaged | the shards that refer to its pack are copied again |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
 use coracle_engine::ShardId;
+use coracle_engine::directory::FIRST_CREATED;
 
-use super::base::{self, Stored, unless_damaged};
+use super::base::{self, Base, Stored, unless_damaged};
 use super::connection::{Nodes, Setback};
-use super::fetch::{Event, Fetcher, Sink};
-use super::format::{Chunk, Cluster, Created, Manifest, PackId, PackUse, State};
+use super::delta::Delta;
+use super::fetch::{Event, Failures, Fetcher, Sink};
+use super::format::{Chunk, Cluster, Created, Manifest, Missing, PackId, PackUse, State};
 use super::limits::{BATCH_SHARDS_MAX, KNOWN_CHUNKS_MAX, WORKERS};
-use super::pack::Packer;
+use super::pack::{Packer, Part};
 use super::progress::Meter;
 use super::protocol::malformed;
-use super::repository::{Place, Repository};
+use super::repository::{Backup, Place, Repository};
 use super::{BackupError, BackupInfo, Backups};
 use crate::catalog::Listing;
 use crate::catalog::messages::{Plan, Record};
+
+/// The shards of a cluster, each with its entry in the catalog.
+type Listed = BTreeMap<u32, Option<Created>>;
 
 /// Shards to copy, each with its entry in the catalog and its data in the directory.
 type Shards = BTreeMap<u32, (Option<Created>, Stored)>;
@@ -39,20 +47,37 @@ pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo
         return Err(BackupError::Refused(advice.to_owned()));
     }
     let (mut cluster, repository) = (description.cluster, Repository::write(&backups.dir)?);
-    let (number, had_catalog, mut stored) = prepare(&repository, backups, &cluster)?;
-    let mut catalog = Listing::default();
-    if description.has_catalog || had_catalog {
-        fetcher.fetch(&[ShardId::CATALOG.0], &mut catalog)?;
+    let (number, last) = prepare(&repository, backups, &cluster)?;
+    let load = || last.as_ref().map_or(Ok(None), |it| unless_damaged(repository.load(it.number)));
+
+    let mut listed: Listed = (0..cluster.fixed_shards).map(|id| (id, None)).collect();
+    let (mut catalog, mut failures) = (Listing::default(), Failures::new());
+    if description.has_catalog || last.as_ref().is_some_and(|it| it.next_shard != 0) {
+        failures = fetcher.fetch_all([ShardId::CATALOG.0].into(), &mut catalog)?;
     }
-    let created = catalog.records.into_iter().filter(|it| it.is_ready).map(|record| {
-        let Record { id, name, plan: Plan { kind, parameters, replicas, .. }, .. } = record;
-        (id, Some(Created { name, kind, parameters, replicas }))
-    });
-    let shards = (0..cluster.fixed_shards).map(|id| (id, None)).chain(created);
-    let shards = shards.map(|(id, it)| (id, (it, stored.remove(&id).unwrap_or_default())));
-    let packer = || Packer::new(&repository, &cluster.uuid, PackId(number, fastrand::u64(..)));
+    let (next_shard, listed_unix_ms) = match failures.is_empty() {
+        true => (list_current(catalog, &mut listed), None),
+        false => load()?.map_or((FIRST_CREATED.0, None), |it| list_previous(it, &mut listed)),
+    };
+
     let nodes = { fetcher }.nodes;
-    let copied = copy_all(shards.collect(), &nodes, meter, packer)?;
+    let target = Target { repository: &repository, number, cluster_uuid: &cluster.uuid, meter };
+    let (mut copied, failed) =
+        target.copy(&listed, &nodes, || if backups.is_full { Ok(None) } else { load() })?;
+    failures.extend(failed);
+    if let Some((_, error)) = copied.is_empty().then(|| failures.pop_first()).flatten() {
+        return Err(error);
+    }
+    let mut missing = BTreeMap::from_iter(failures.into_iter().map(|(id, error)| {
+        let reason = match error {
+            BackupError::Unavailable(reason) => reason,
+            other => other.to_string(),
+        };
+        let copied_unix_ms = listed_unix_ms.filter(|_| id == ShardId::CATALOG.0);
+        (id, Missing { created: listed.remove(&id).flatten(), reason, copied_unix_ms })
+    }));
+    copied.extend(base::last_good_copies(&repository, &mut missing, meter)?);
+
     if cluster.protocol.is_none() {
         // An upgrade may have finished meanwhile.
         cluster.protocol = Fetcher::new(nodes, meter).require_service()?.1.cluster.protocol;
@@ -62,72 +87,131 @@ pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo
         number,
         began_unix_ms,
         cluster,
-        next_shard: catalog.next,
+        next_shard,
         shards: copied.len(),
         bytes: pieces.map(|piece| u64::from(piece.len)).sum(),
         packs: packs_of(&repository, copied)?,
+        missing,
     };
     repository.commit(&manifest)?;
-    Ok(manifest.info())
+    match manifest.missing.is_empty() {
+        true => Ok(manifest.info()),
+        false => Err(BackupError::Incomplete(manifest.info().into())),
+    }
 }
 
-/// Returns the number of the new backup, whether the last had a catalog, and the reusable data.
+/// Returns the number of the new backup, and the newest manifest that is intact.
 fn prepare(
     repository: &Repository,
     backups: &Backups,
     cluster: &Cluster,
-) -> Result<(u32, bool, BTreeMap<u32, Stored>), BackupError> {
+) -> Result<(u32, Option<Manifest>), BackupError> {
     let refused = |why: &str| {
         BackupError::Refused(format!("{} {why}: use a new directory", backups.dir.display()))
     };
     let numbers = repository.numbers()?;
     let number = numbers.last().unwrap_or(&0).checked_add(1).ok_or_else(|| refused("is full"))?;
     let mut manifests = numbers.iter().rev().map(|it| unless_damaged(repository.manifest(*it)));
-    let last = manifests.find_map(Result::transpose).transpose()?;
-    let had_catalog = last.as_ref().is_some_and(|last| last.next_shard != 0);
-    let previous = match last {
+    match manifests.find_map(Result::transpose).transpose()? {
         // A prune would otherwise replace the backups of a lost cluster with those of an empty one.
         Some(Manifest { cluster: Cluster { uuid, .. }, .. }) if uuid != cluster.uuid => {
-            return Err(refused(&format!("has the backups of another cluster, {uuid}")));
+            Err(refused(&format!("has the backups of another cluster, {uuid}")))
         }
-        Some(newest) if !backups.is_full => unless_damaged(repository.load(newest.number))?,
-        _ => None,
-    };
-    Ok((number, had_catalog, base::find(repository, previous, (number, &cluster.uuid))?))
+        last => Ok((number, last)),
+    }
 }
 
-/// Copies `shards` on several threads. The first error stops them all.
-fn copy_all<'a>(
-    shards: Shards,
-    nodes: &Nodes,
+/// Adds the finished shards of `catalog` to `listed`, and returns the catalog's next id.
+fn list_current(catalog: Listing, listed: &mut Listed) -> u32 {
+    listed.extend(catalog.records.into_iter().filter(|it| it.is_ready).map(|record| {
+        let Record { id, name, plan: Plan { kind, parameters, replicas, .. }, .. } = record;
+        (id, Some(Created { name, kind, parameters, replicas }))
+    }));
+    catalog.next
+}
+
+/// Adds the created shards of `backup` to `listed`, and returns the next id and the time of its list.
+fn list_previous(
+    Backup { manifest, shards, .. }: Backup,
+    listed: &mut Listed,
+) -> (u32, Option<u64>) {
+    let catalog = manifest.missing.get(&ShardId::CATALOG.0);
+    let time = catalog.map_or(Some(manifest.began_unix_ms), |it| it.copied_unix_ms);
+    let copied = shards.into_iter().map(|it| (it.head.shard, it.created));
+    let missing = manifest.missing.into_iter().map(|(id, it)| (id, it.created));
+    listed.extend(copied.chain(missing).filter(|(_, created)| created.is_some()));
+    (manifest.next_shard.max(FIRST_CREATED.0), time)
+}
+
+/// The backup that is being written.
+#[derive(Clone, Copy)]
+struct Target<'a> {
+    repository: &'a Repository,
+    number: u32,
+    cluster_uuid: &'a str,
     meter: &'a Meter,
-    packer: impl Fn() -> Packer<'a>,
-) -> Result<Vec<(State, Place)>, BackupError> {
-    meter.expect(shards.len());
-    let queue = &Mutex::new(shards);
-    let work = |mut worker: Worker<'_>| {
-        let result = worker.run(queue, Fetcher::new(nodes.clone(), meter));
-        // The pack is worth keeping even after an error, for the next attempt.
-        match result.and(worker.packer.finish()) {
-            Err(error) if meter.stop() => Err(error),
-            _ => Ok(worker.done),
+}
+
+impl Target<'_> {
+    /// Copies the `listed` shards. `previous` loads the backup to build on.
+    fn copy(
+        self,
+        listed: &Listed,
+        nodes: &Nodes,
+        previous: impl Fn() -> Result<Option<Backup>, BackupError>,
+    ) -> Result<(Vec<(State, Place)>, Failures), BackupError> {
+        let (mut left, mut copied, mut failures) = (listed.clone(), Vec::new(), Failures::new());
+        while !left.is_empty() {
+            let Base { shards: mut stored, usable } =
+                base::find(self.repository, previous()?, (self.number, self.cluster_uuid))?;
+            let shards = left.into_iter();
+            let shards = shards.map(|(id, it)| (id, (it, stored.remove(&id).unwrap_or_default())));
+            for (done, failed) in self.run_workers(shards.collect(), &usable, nodes)? {
+                copied.extend(done);
+                failures.extend(failed);
+            }
+            let damaged = self.repository.damaged_packs()?;
+            let spoilt = copied.extract_if(.., |(state, (pack, _))| {
+                damaged.contains(pack) || state.pieces().any(|it| damaged.contains(&it.pack))
+            });
+            left = spoilt.map(|(state, _)| (state.head.shard, state.created)).collect();
         }
-    };
-    let copied = thread::scope(|scope| {
-        let workers = [(); WORKERS].map(|()| {
-            let (batch, current, done) = Default::default();
-            let worker = Worker { packer: packer(), meter, batch, current, done };
-            thread::Builder::new().spawn_scoped(scope, move || work(worker))
-        });
-        let mut copied = Vec::new();
-        for worker in workers {
-            let worker = worker.map_err(|error| BackupError::no_thread(&error))?;
-            copied.extend(worker.join().unwrap_or_else(|it| std::panic::resume_unwind(it))?);
-        }
-        Ok(copied)
-    })?;
-    // The workers report no error if the caller has stopped them.
-    meter.pause(Duration::ZERO).map(|()| copied)
+        Ok((copied, failures))
+    }
+
+    /// Copies `shards` on several threads. An error that is not that of one shard stops them all.
+    fn run_workers(
+        self,
+        shards: Shards,
+        usable: &BTreeSet<PackId>,
+        nodes: &Nodes,
+    ) -> Result<Vec<Outcome>, BackupError> {
+        self.meter.expect(shards.len());
+        let queue = &Mutex::new(shards);
+        let work = move || {
+            let first = PackId(self.number, fastrand::u64(..));
+            let packer = Packer::new(self.repository, self.cluster_uuid, first);
+            let (shards, current, done) = Default::default();
+            let mut worker = Worker { target: self, usable, packer, shards, current, done };
+            let failures = worker.run(queue, Fetcher::new(nodes.clone(), self.meter));
+            // The pack is worth keeping even after an error, for the next attempt.
+            let finished = worker.packer.finish();
+            match failures.and_then(|failures| finished.map(|()| failures)) {
+                Err(error) if self.meter.stop() => Err(error),
+                failures => Ok((worker.done, failures.unwrap_or_default())),
+            }
+        };
+        let outcomes = thread::scope(|scope| {
+            let workers = [(); WORKERS].map(|()| thread::Builder::new().spawn_scoped(scope, work));
+            let join = |worker: std::io::Result<thread::ScopedJoinHandle<'_, _>>| {
+                let worker = worker.map_err(|error| BackupError::no_thread(&error))?;
+                worker.join().unwrap_or_else(|it| std::panic::resume_unwind(it))
+            };
+            workers.into_iter().map(join).collect::<Result<_, BackupError>>()
+        })?;
+        // The workers report no error if the caller has stopped them.
+        self.meter.pause(Duration::ZERO).map(|()| outcomes)
+    }
 }
 
 /// Takes the shards for one request. Batches shrink towards the end, so that all workers stay busy.
@@ -145,63 +229,92 @@ fn next_batch(queue: &Mutex<Shards>) -> Shards {
     batch
 }
 
+/// The shards that a worker has copied, and those that it could not.
+type Outcome = (Vec<(State, Place)>, Failures);
+
 struct Worker<'a> {
+    target: Target<'a>,
+    usable: &'a BTreeSet<PackId>,
     packer: Packer<'a>,
-    meter: &'a Meter,
-    batch: Shards,
-    /// The state that is being received.
-    current: Option<State>,
+    /// The shards that it has taken and not copied yet.
+    shards: Shards,
+    /// The state that is being received, and the search in its previous copy.
+    current: Option<(State, Delta)>,
     done: Vec<(State, Place)>,
 }
 
 impl Worker<'_> {
-    fn run(&mut self, queue: &Mutex<Shards>, mut fetcher: Fetcher<'_>) -> Result<(), BackupError> {
+    /// Waits for shards only once the queue is empty, so that many failures take one timeout.
+    fn run(
+        &mut self,
+        queue: &Mutex<Shards>,
+        mut fetcher: Fetcher<'_>,
+    ) -> Result<Failures, BackupError> {
+        let mut late = BTreeSet::new();
         loop {
-            self.batch = next_batch(queue);
-            if self.batch.is_empty() {
-                return Ok(());
+            let batch = next_batch(queue);
+            if batch.is_empty() {
+                return fetcher.fetch_all(late, self);
             }
-            fetcher.fetch(&Vec::from_iter(self.batch.keys().copied()), self)?;
+            let mut left = batch.keys().copied().collect();
+            self.shards.extend(batch);
+            fetcher.fetch_ready(&mut left, self)?;
+            late.extend(left);
         }
+    }
+
+    /// Adds a chunk to the current state. The directory has its listed pieces, and `data` is the rest.
+    fn add_chunk(&mut self, shard: u32, mut chunk: Chunk, data: &[u8]) -> Result<(), Setback> {
+        let (state, delta) = self.current.as_mut().ok_or_else(malformed)?;
+        let Target { repository, meter, .. } = self.target;
+        if data.is_empty() {
+            delta.pass(chunk.0);
+        } else {
+            let read =
+                |old: &Chunk, buffer: &mut [u8]| base::is_intact(repository, old, buffer, meter);
+            let parts = match chunk.1.is_empty() {
+                true => delta.split(data, self.usable, read)?,
+                false => vec![Part::new(data)],
+            };
+            self.packer.add_parts(shard, &mut chunk, &parts)?;
+            self.shards.entry(shard).and_modify(|it| it.1.chunks.push(chunk.clone()));
+        }
+        if !chunk.is_valid() {
+            return Err(
+                BackupError::Refused(format!("shard {shard} sent a malformed chunk")).into()
+            );
+        }
+        state.chunks.push(chunk);
+        Ok(())
     }
 }
 
 impl Sink for Worker<'_> {
     fn known(&self, shard: u32) -> (Option<(u64, u64)>, &[Chunk]) {
-        let (created, Stored { newest, chunks }) = &self.batch[&shard];
+        let (created, Stored { newest, chunks, .. }) = &self.shards[&shard];
         let newest = newest.as_ref().filter(|(state, _)| state.created == *created);
         (newest.map(|(state, _)| (state.head.index, state.head.term)), chunks)
     }
 
     fn accept(&mut self, shard: u32, event: Event<'_>) -> Result<(), Setback> {
-        let (created, stored) = self.batch.get_mut(&shard).expect("the fetcher got this batch");
+        let (created, stored) = self.shards.get_mut(&shard).expect("the fetcher got this shard");
         match event {
             Event::Begin(head) => {
-                self.current = Some(State { head, created: created.clone(), chunks: Vec::new() });
+                let state = State { head, created: created.clone(), chunks: Vec::new() };
+                self.current = Some((state, Delta::new(stored.previous.clone())));
                 return Ok(());
             }
-            Event::Chunk(mut chunk, data, crc) => {
-                if !data.is_empty() {
-                    self.packer.add_piece(shard, &mut chunk, (data, crc))?;
-                    stored.chunks.push(chunk.clone());
-                }
-                if !chunk.is_valid() {
-                    return Err(BackupError::Refused(format!(
-                        "shard {shard} sent a malformed chunk"
-                    ))
-                    .into());
-                }
-                self.current.as_mut().ok_or_else(malformed)?.chunks.push(chunk);
-                return Ok(());
-            }
+            Event::Chunk(chunk, data) => return self.add_chunk(shard, chunk, data),
             Event::End => {
-                let state = self.current.take().filter(State::is_valid).ok_or_else(malformed)?;
+                let state = self.current.take().map(|it| it.0);
+                let state = state.filter(State::is_valid).ok_or_else(malformed)?;
                 self.done.push((state.clone(), self.packer.add_state(state)?));
             }
             Event::Unchanged => self.done.extend(stored.newest.take()),
             Event::Deleted => {}
         }
-        self.meter.add_shard();
+        self.shards.remove(&shard);
+        self.target.meter.add_shard();
         Ok(())
     }
 }
@@ -210,7 +323,7 @@ impl Sink for Listing {
     fn accept(&mut self, _: u32, event: Event<'_>) -> Result<(), Setback> {
         match event {
             Event::Begin(_) => *self = Self::default(),
-            Event::Chunk(_, data, _) => self.read_chunk(data).ok_or_else(|| {
+            Event::Chunk(_, data) => self.read_chunk(data).ok_or_else(|| {
                 let advice =
                     "the catalog has an unknown format: use the release that the nodes run";
                 BackupError::Refused(advice.to_owned())

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::format::{Chunk, Cluster, Created, Fingerprint, Head, Manifest, PackId, State};
-use super::pack::Packer;
+use super::pack::{Packer, Part};
 use super::protocol::Known;
 use super::repository::Repository;
 use super::{BackupError, Backups, NewCluster, base, take};
@@ -23,7 +23,7 @@ fn write(dir: &Path, number: u32, loose: usize) {
     let states = [(0, None), (1_000_001, Some(created))].map(|(shard, created)| {
         let mut chunk = Chunk(Fingerprint::of(b"old and new"), Vec::new());
         for data in [&b"old"[..], b" and new"] {
-            packer.add_piece(shard, &mut chunk, (data, crc32fast::hash(data))).unwrap();
+            packer.add_parts(shard, &mut chunk, &[Part::new(data)]).unwrap();
         }
         let head = Head { shard, index: 70, term: 3, layers: vec!["sessions".to_owned()] };
         let state = State { head, created, chunks: vec![chunk] };
@@ -31,7 +31,7 @@ fn write(dir: &Path, number: u32, loose: usize) {
     });
     if let data @ [_, ..] = &vec![0; loose][..] {
         let mut chunk = Chunk(Fingerprint::of(data), Vec::new());
-        packer.add_piece(1_000_002, &mut chunk, (data, crc32fast::hash(data))).unwrap();
+        packer.add_parts(1_000_002, &mut chunk, &[Part::new(data)]).unwrap();
     }
     packer.finish().unwrap();
     let kinds = serde_json::from_str(r#"{"the fixed shards": "0 to 0 of \"visits\""}"#).unwrap();
@@ -49,6 +49,7 @@ fn write(dir: &Path, number: u32, loose: usize) {
         shards: 2,
         bytes: 22,
         packs: take::packs_of(&repository, states.into()).unwrap(),
+        missing: Default::default(),
     };
     repository.commit(&manifest).unwrap();
 }
@@ -140,7 +141,7 @@ fn a_large_pack_that_is_mostly_obsolete_is_not_reused() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 1, loose);
         let (repository, backup) = Backups::new(dir.path()).open().unwrap();
-        let stored = &base::find(&repository, Some(backup), (2, UUID)).unwrap()[&0];
+        let stored = &base::find(&repository, Some(backup), (2, UUID)).unwrap().shards[&0];
         assert_eq!([stored.newest.is_some(), !stored.chunks.is_empty()], [is_reused; 2]);
     }
 }

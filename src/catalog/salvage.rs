@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_engine::directory::SKIPPED_IDS;
 use coracle_engine::directory::{Directory, FIRST_CREATED, Update};
 use coracle_engine::{NodeId, Restore, ShardId, SnapshotError, StateMachine};
 use serde::{Deserialize, Serialize};
@@ -23,9 +24,6 @@ use serde::{Deserialize, Serialize};
 use super::messages::{Command, Plan, decode, encode};
 use super::snapshot::CatalogMachine;
 use crate::shards::check_name;
-
-/// The number of ids that a catalog is assumed to have given out at most in the entries that it lost.
-const LOST_IDS_MAX: u32 = 1_000_000;
 
 /// A state of the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,7 +150,7 @@ impl Listing {
 
     /// Skips the ids that lost entries may have given out, and all up to `highest`.
     pub fn skip_lost_ids(&mut self, highest: ShardId) {
-        self.next = self.next.max(highest.0).saturating_add(LOST_IDS_MAX);
+        self.next = self.next.max(highest.0).saturating_add(SKIPPED_IDS);
     }
 
     /// Gives each shard without a name the one in `names`, or else `recovered-ID`. Returns the latter.

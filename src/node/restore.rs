@@ -12,15 +12,17 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use coracle_engine::backup::Seed;
-use coracle_engine::directory::{Directory, Update};
+use coracle_engine::directory::{Directory, SKIPPED_IDS, Update};
 use coracle_engine::env::Env;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::layers::LayerMap;
 use coracle_engine::limits::VOTERS_MAX;
+use coracle_engine::raft::EntryKind;
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::snapshot::SnapshotId;
-use coracle_engine::stored::Rebuild;
+use coracle_engine::stored::{Rebuild, Start};
 use coracle_engine::transport::members::{Floor, Knowledge, MemberTable};
+use coracle_engine::versions::Marker;
 use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, Term, unless};
 use coracle_wal::AlignedBuf;
 use futures_util::{TryStreamExt, stream};
@@ -35,10 +37,11 @@ use super::data_dir::{
     FORMAT, core_dir, kind_record, layer_record, log_id, random_u128, write_identity,
 };
 use super::members::stored as members;
+use crate::backup::files::{create_dir, lock, names};
 use crate::backup::format::{Chunk, State};
-use crate::backup::limits::{LARGE_SEEDS_MAX, SKIPPED_IDS, SMALL_SEEDS_MAX};
+use crate::backup::limits::{LARGE_SEEDS_MAX, SMALL_SEEDS_MAX};
 use crate::backup::progress::Meter;
-use crate::backup::repository::{Backup, Repository, create_dir, lock, names, sync_dir};
+use crate::backup::repository::{Backup, Repository};
 use crate::backup::{BackupError, Backups, NewCluster};
 use crate::catalog::Listing;
 use crate::catalog::messages::{Plan, Record};
@@ -64,6 +67,7 @@ impl Backups {
     /// [`BackupError`]. An error or a crash never leaves an incomplete data directory.
     pub fn restore(&self, cluster: &NewCluster) -> Result<ClusterUuid, BackupError> {
         let (repository, backup) = self.open()?;
+        self.check_complete(&backup.manifest, |_| true)?;
         self.restore_opened(Arc::new(repository), backup, cluster)
     }
 
@@ -117,6 +121,10 @@ fn places(dir: &Path) -> Result<(PathBuf, PathBuf), BackupError> {
         _ => "is a mount point",
     };
     Err(BackupError::Refused(format!("{} {flaw}: restore into a new directory", dir.display())))
+}
+
+fn sync_dir(dir: &Path) -> Result<(), BackupError> {
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(BackupError::io(dir))
 }
 
 /// Removes the remains of an interrupted restore.
@@ -245,6 +253,9 @@ impl Restore {
             if is_here(ShardId::CATALOG.0) && self.catalog.next != 0 {
                 self.write_catalog(&new, config.id).await?;
             }
+            for shard in self.backup.manifest.lost_fixed_shards().filter(|it| is_here(*it)) {
+                self.write_empty(&new, ShardId(shard), config.id).await?;
+            }
             let own = self.shards_on(config.id).filter(|(_, state)| is_here(state.head.shard));
             let (small, large): (Vec<_>, _) =
                 own.partition(|(_, state)| Rebuild::<AnyDisk>::is_small(&sizes(state)));
@@ -274,6 +285,25 @@ impl Restore {
             Ok(buf)
         };
         new.seed(start, &sizes, read).await
+    }
+
+    /// Writes a fixed shard of which the backup has no copy.
+    async fn write_empty(
+        &self,
+        new: &Rebuild<AnyDisk>,
+        shard: ShardId,
+        node: NodeId,
+    ) -> Result<(), Failure> {
+        let voters = self.cluster.ring(0, VOTERS_MAX);
+        if !voters.contains(&node) {
+            return Ok(());
+        }
+        let id = SnapshotId { shard, index: LogIndex(0), term: Term(0) };
+        let configuration = Configuration::of_voters(voters)?;
+        new.start_after(id, &Start { term: Term(1), commit: id.index, configuration }).await?;
+        let history =
+            (EntryKind::Noop, Marker::History(NewCluster::history(self.uuid), shard).encode());
+        Ok(new.extend(shard, (LogIndex(1), Term(1)), vec![history]).await?)
     }
 
     async fn write_shard(

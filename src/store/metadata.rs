@@ -4,7 +4,7 @@
 //! and chunks are then exactly those of Coracle 0.2, and a put costs nothing extra.
 //!
 //! From the first command that needs revisions on, each new value ends with a [`Stamp`]. Earlier
-//! values stay as they are, and have revision 1. A stamp ends with a 64-bit *tag* that the shard
+//! values stay as they are, and share the [first revision](Head::first). A stamp ends with a 64-bit *tag* that the shard
 //! derives from that command's time and place in the log, which tells the two apart.
 
 use std::time::UNIX_EPOCH;
@@ -24,6 +24,7 @@ const ALL_PREFIXES: [u64; 2] = [0, u64::MAX];
 pub(super) static UNUSED: Metadata = Metadata {
     head: Head {
         revision: 0,
+        first_revision: 1,
         tag: 0,
         timer: None,
         due_ms: 0,
@@ -49,6 +50,8 @@ pub(super) struct Metadata {
 pub(super) struct Head {
     /// The revision of the last write, or 0 if the shard has no revisions.
     pub revision: u64,
+    /// The revision of the values without a stamp.
+    first_revision: u64,
     tag: u64,
     /// Set while the shard has deadlines.
     pub timer: Option<TimerId>,
@@ -114,7 +117,8 @@ impl Metadata {
         if !self.has_revisions() {
             return (stored, Stamp::default());
         }
-        self.split_stamped(stored).unwrap_or((stored, Stamp { revision: 1, deadline_ms: None }))
+        let first = Stamp { revision: self.head.first_revision, deadline_ms: None };
+        self.split_stamped(stored).unwrap_or((stored, first))
     }
 
     /// Like [`split`](Self::split), but returns `None` if the value has expired. Otherwise it reports
@@ -175,11 +179,13 @@ impl Head {
         Space::Metadata.key(&[0])
     }
 
-    /// Returns the head of a shard whose revisions start at `entry`.
+    /// Returns the head of a shard whose revisions start at `entry`. The first revision is 1, except
+    /// after a restore, because a lost history may have given that to other values.
     pub fn first(entry: Apply<'_>, now_ms: u64) -> Self {
         let place = [entry.index.0, entry.term.0, now_ms].map(u64::to_le_bytes);
         let tag = Digest::of(place.as_flattened()).and(entry.payload).into();
-        Self { revision: 1, tag, ..UNUSED.head }
+        let revision = effects::named_history().0.max(1);
+        Self { revision, first_revision: revision, tag, ..UNUSED.head }
     }
 
     /// Returns false if `key` has no deadline, so that a write need not read its old value.
@@ -204,8 +210,13 @@ impl Head {
 
     pub fn encode(self) -> Slice {
         let (timer, [low, high]) = (self.timer.map_or(0, |id| id.0), self.expiring);
-        let numbers = [self.revision, self.tag, timer, self.due_ms, low, high, self.expired_ms];
-        let count = numbers.len() - usize::from(self.expired_ms == 0);
+        let Self { revision, tag, due_ms, expired_ms, first_revision, .. } = self;
+        let numbers = [revision, tag, timer, due_ms, low, high, expired_ms, first_revision];
+        let count = match (expired_ms, first_revision) {
+            (0, 1) => 6,
+            (_, 1) => 7,
+            _ => 8,
+        };
         Slice::new(numbers.map(u64::to_le_bytes)[..count].as_flattened())
     }
 
@@ -218,7 +229,18 @@ impl Head {
             _ => [take_number(&mut bytes)?, take_number(&mut bytes)?],
         };
         let expired_ms = if bytes.is_empty() { 0 } else { take_number(&mut bytes)? };
-        let head = Self { revision, tag, timer, due_ms, expired_ms, expiring, new_deadlines: 0 };
+        let first_revision = if bytes.is_empty() { 1 } else { take_number(&mut bytes)? };
+        let new_deadlines = 0;
+        let head = Self {
+            revision,
+            first_revision,
+            tag,
+            timer,
+            due_ms,
+            expired_ms,
+            expiring,
+            new_deadlines,
+        };
         if bytes.is_empty() { Ok(head) } else { Err(Refusal::Malformed) }
     }
 }

@@ -54,13 +54,27 @@ pub(super) fn start<E: CallError>(target: &Target<'_>, range: KeyRange) -> Call<
 
 pub(super) fn resume<E: CallError>(
     target: &Target<'_>,
-    position: WatchPosition,
+    mut position: WatchPosition,
 ) -> Call<Watch<E>, E> {
-    let shards = target.placement.shards_to_watch(target.client, &position.range);
-    if !shards.eq(position.next.keys().copied()) {
-        return call(async { Err(Refusal::InvalidPosition.into()) });
+    let shards = Vec::from_iter(target.placement.shards_to_watch(target.client, &position.range));
+    let (client, consistency) = (target.client.clone(), target.consistency);
+    if shards.iter().eq(position.next.keys()) {
+        return call(follow(client, consistency, position));
     }
-    call(follow(target.client.clone(), target.consistency, position))
+    // A shard that is restored on its own has a new id, but knows the history of its original.
+    let is_created = |shard| !ShardId(shard).is_fixed();
+    match (&shards[..], &Vec::from_iter(position.next)[..]) {
+        (&[new], &[(old, next)]) if is_created(new) && is_created(old) && next.next > 1 => {
+            position.next = [(new, next)].into();
+        }
+        _ => return call(async { Err(Refusal::InvalidPosition.into()) }),
+    }
+    call(async move {
+        follow(client, consistency, position).await.map_err(|error| match error {
+            Error::RolledBack { from: 1, .. } => Refusal::InvalidPosition.into(),
+            other => other,
+        })
+    })
 }
 
 /// Makes `shard` record the changes of `range`, and returns where to read them.

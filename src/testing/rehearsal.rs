@@ -77,6 +77,7 @@ pub fn rehearse(app: &App, backups: impl Into<Backups>) -> Result<BackupInfo, Re
     app.check().map_err(node_error)?;
     let backups = backups.into();
     let (repository, mut backup) = backups.open()?;
+    backups.check_complete(&backup.manifest, |_| true)?;
     let (repository, info, kinds) = (Arc::new(repository), backup.manifest.info(), app.kinds());
     let mut failures = Vec::new();
     backup.shards.retain(|state| {

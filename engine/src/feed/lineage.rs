@@ -19,6 +19,7 @@ use std::str::FromStr;
 use bytes::{Buf, BufMut};
 
 use super::limits::HISTORIES_MAX;
+use crate::directory::FIRST_AFTER_RESTORE;
 use crate::{HistoryId, LogIndex, ShardId};
 
 /// The end of an id that still stands for the current history.
@@ -93,12 +94,15 @@ impl Lineage {
         self.ends.contains(&FeedPosition::new(history, OPEN))
     }
 
-    /// Returns the history that the last restore or recovery began, or else 0.
+    /// Returns the history that the last restore or recovery began, or else 0. A shard that was created
+    /// after one may replace a lost shard, so its name counts as such a history.
+    #[inline]
     pub(crate) fn restored(&self) -> HistoryId {
-        if self.ends.first().is_some_and(|it| it.next == OPEN) {
-            HistoryId(0)
-        } else {
-            self.current
+        match self.ends.last() {
+            Some(it) if it.next == OPEN && it.history.0 < FIRST_AFTER_RESTORE.0.into() => {
+                HistoryId(0)
+            }
+            _ => self.current,
         }
     }
 
@@ -172,6 +176,13 @@ mod tests {
         lineage.begin(HistoryId(9), shard, LogIndex(50));
         assert_eq!(saved.map(|it| lineage.rollback(shard, it)), [50, 50, 50, 1].map(Some));
         assert_eq!(lineage.restored(), HistoryId(9));
+    }
+
+    #[test]
+    fn the_name_of_a_shard_that_is_created_after_a_restore_counts_as_a_restored_history() {
+        let mut lineage = Lineage::default();
+        lineage.name(HistoryId(7 << 40), FIRST_AFTER_RESTORE);
+        assert_eq!(lineage.restored(), HistoryId(7 << 40));
     }
 
     #[test]

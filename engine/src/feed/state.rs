@@ -217,10 +217,11 @@ impl StoredFeed {
         self.retained().end.last.next()
     }
 
-    /// Applies an entry with the reserved prefix.
+    /// Applies an entry with the reserved prefix. `restored_ms` is the time of the last restore, or 0.
     pub(crate) fn change(
         &mut self,
         entry: &[u8],
+        restored_ms: u64,
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
         let Some((change, stamp)) = Change::decode(entry) else { return Ok(()) };
@@ -237,7 +238,7 @@ impl StoredFeed {
         match change {
             Change::Tick(now_ms, retention) => {
                 (self.settings.ticked_ms, self.settings.ticked) = (now_ms, retention);
-                self.mark_and_expire(now_ms)?;
+                self.mark_and_expire(now_ms, restored_ms)?;
             }
             Change::Trim(before) => {
                 let place = self.segments.readable()?.place_of(before)?;
@@ -259,13 +260,15 @@ impl StoredFeed {
         self.keep_size()
     }
 
-    fn mark_and_expire(&mut self, now_ms: u64) -> Result<(), MachineError> {
+    fn mark_and_expire(&mut self, now_ms: u64, restored_ms: u64) -> Result<(), MachineError> {
         let end = self.retained().end;
         if end.is_unmarked {
             self.segments.append(&Record::Mark(now_ms.max(end.time_ms.saturating_add(1))));
             self.clock.note_mark(now_ms);
         }
         if let Some(age_ms) = self.retention().max_age_ms()
+            // Readers get a whole period for the events of a backup, however old that is.
+            && (restored_ms == 0 || now_ms.abs_diff(restored_ms) >= age_ms)
             && let Some(place) =
                 self.segments.readable()?.place_at(now_ms.saturating_sub(age_ms))?
         {

@@ -141,7 +141,7 @@ impl Shard {
 
     fn change(&mut self, change: &Change) -> bool {
         let mut reply = BytesMut::new();
-        self.feed.change(&change.encode(), &mut reply).unwrap();
+        self.feed.change(&change.encode(), 0, &mut reply).unwrap();
         reply == Change::DONE
     }
 
@@ -158,7 +158,7 @@ impl Shard {
             if self.feed.tick_times().at_unix_ms.is_some_and(|due_ms| due_ms <= now_ms) {
                 let tick = self.feed.tick(now_ms).unwrap();
                 self.feed.note_clock(now_ms);
-                self.feed.change(&tick, &mut BytesMut::new()).unwrap();
+                self.feed.change(&tick, 0, &mut BytesMut::new()).unwrap();
                 self.commit();
                 ticks += 1;
             }
@@ -367,7 +367,7 @@ proptest! {
         let request = [&prefix[..prefix.len() - 1], &[tag], &bytes].concat();
         let mut shard = Shard::new();
         shard.append(10);
-        shard.feed.change(&request, &mut BytesMut::new()).unwrap();
+        shard.feed.change(&request, 0, &mut BytesMut::new()).unwrap();
         shard.commit();
         shard.feed.answer(&request, &Default::default(), &mut BytesMut::new()).unwrap();
         shard.check(100).unwrap();
@@ -730,7 +730,7 @@ fn a_stamped_change_takes_effect_once_across_restarts_and_transfers() {
 
     let send = |shard: &mut Shard, stamp: Stamp, change: &Change| {
         let mut reply = BytesMut::new();
-        shard.feed.change(&stamp.encode(change), &mut reply).unwrap();
+        shard.feed.change(&stamp.encode(change), 0, &mut reply).unwrap();
         shard.commit();
         shard.cut_power().unwrap();
         reply

@@ -2,13 +2,14 @@
 //!
 //! | marker | before proposals | before a linearizable read |
 //! |---|---|---|
-//! | `Name`, once | if the shard has a feed | if it is a question about the feed, or for the status of a shard with one |
+//! | `Name`, once | if the shard has a feed, or its cluster or itself was restored | if it is a question about the feed, or for the status of a shard with one |
 //! | `Expire` | if a deadline may have passed | if its first answer had data that is due |
 //!
 //! Such a read waits until the marker is applied. It therefore reports only replicated state, which a
 //! leader with another clock cannot take back. While disks are full, reads go without a marker.
 
 use super::Replica;
+use crate::directory::FIRST_AFTER_RESTORE;
 use crate::machine::versions::{Marker, scope};
 use crate::{HistoryId, LogIndex, Term};
 
@@ -37,6 +38,14 @@ impl Replica {
     /// Returns true if a question about the feed should wait for a name.
     pub(super) fn lacks_name(&self) -> bool {
         self.scratch.allows_all_markers.get() && self.machine.offers_feed() && !self.feed_state().1
+    }
+
+    fn follows_restore(&self) -> bool {
+        self.id >= FIRST_AFTER_RESTORE
+            || match self.worker() {
+                Some(worker) => worker.status().usage.is_restored,
+                None => self.machine.services().is_some_and(|it| it.is_restored()),
+            }
     }
 
     /// Appends a name, unless this leader already has.
@@ -72,7 +81,7 @@ impl Replica {
     /// Appends the markers that precede the queued proposals.
     #[inline]
     pub(super) fn mark_for_proposals(&mut self) {
-        if self.lacks_name() && self.feed_state().0 {
+        if self.lacks_name() && (self.feed_state().0 || self.follows_restore()) {
             self.append_name();
         }
         self.append_expiry();

@@ -32,6 +32,7 @@ struct EffectState {
     /// Whether `LENT` holds anything. This is cheaper to read, because it has no destructor.
     is_lent: bool,
     history: HistoryId,
+    is_named: bool,
     /// The size of the events and timers so far.
     bytes: u32,
     /// Their size before the current command, if that is limited.
@@ -44,6 +45,7 @@ impl EffectState {
         is_limited: false,
         is_lent: false,
         history: HistoryId(0),
+        is_named: false,
         bytes: 0,
         command_start: 0,
     };
@@ -54,6 +56,7 @@ impl EffectState {
 pub(crate) struct EffectContext {
     pub(super) clock: Option<Box<Clock>>,
     pub(super) history: HistoryId,
+    pub(super) is_named: bool,
     pub(super) refuses_events: bool,
     /// Whether [`COMMAND_EFFECT_BYTES_MAX`] applies.
     pub(crate) is_limited: bool,
@@ -69,7 +72,7 @@ pub(crate) struct Lent {
 /// Runs `code`, which may have effects. Returns `clock` and the events, unless there are neither.
 #[inline]
 pub(crate) fn collect<T>(
-    EffectContext { clock, history, refuses_events, is_limited }: EffectContext,
+    EffectContext { clock, history, is_named, refuses_events, is_limited }: EffectContext,
     code: impl FnOnce() -> T,
 ) -> (T, Option<Lent>) {
     /// Keeps the effects of a call that panics from reaching the thread's next shard.
@@ -85,6 +88,7 @@ pub(crate) fn collect<T>(
         is_limited,
         is_lent: clock.is_some(),
         history,
+        is_named,
         bytes: 0,
         command_start: 0,
     });
@@ -177,7 +181,8 @@ pub fn now() -> Option<SystemTime> {
     with_clock(|clock| SystemTime::UNIX_EPOCH + Duration::from_millis(clock.now_ms))
 }
 
-/// Returns the shard's history, which is 0 at first, and changes with each restore or recovery.
+/// Returns the shard's history, which is 0 at first, and changes with each restore or recovery. A
+/// shard that is created in a restored or recovered cluster starts with a new history.
 ///
 /// A counter that advances by `(counter + 1).max(history().0)` never repeats a value that a rollback
 /// has undone, so it can serve as a fencing token. This relies on the wall clock of each restore or
@@ -185,6 +190,14 @@ pub fn now() -> Option<SystemTime> {
 #[must_use]
 pub fn history() -> HistoryId {
     STATE.get().history
+}
+
+/// Like [`history`], but 0 as long as a replica with Coracle 0.3 may apply the entry.
+#[doc(hidden)]
+#[must_use]
+pub fn named_history() -> HistoryId {
+    let state = STATE.get();
+    if state.is_named { state.history } else { HistoryId(0) }
 }
 
 /// Sets a timer. Once `delay` has passed, the machine applies `command` exactly once, at a log

@@ -71,6 +71,7 @@ pub(crate) struct Usage {
     pub(crate) room: Option<u64>,
     pub(crate) has_feed: bool,
     pub(crate) is_named: bool,
+    pub(crate) is_restored: bool,
 }
 
 /// The next timers that a leader should fire.
@@ -145,6 +146,10 @@ impl Services {
         self.is_named
     }
 
+    pub(crate) fn is_restored(&self) -> bool {
+        self.lineage.restored() != HistoryId(0)
+    }
+
     pub(crate) fn feed(&self) -> Option<&StoredFeed> {
         self.feed.as_deref().filter(|_| self.has_feed())
     }
@@ -197,7 +202,7 @@ impl Services {
         let is_limited = self.is_named
             && self.plan.as_ref().is_some_and(|it| !(it.has_own_limit || it.keeps_commands));
         let (clock, history) = (self.clock.take(), self.lineage.restored());
-        EffectContext { clock, history, refuses_events, is_limited }
+        EffectContext { clock, history, is_named: self.is_named, refuses_events, is_limited }
     }
 
     /// Takes the result of [`effects::collect`].
@@ -268,7 +273,9 @@ impl Services {
     ) -> Result<(), MachineError> {
         // A replica with Coracle 0.3 refuses a stamped change as malformed.
         let is_known = self.is_named || !Stamp::is_in(entry);
-        self.feed_mut().filter(|_| is_known).map_or(Ok(()), |feed| feed.change(entry, reply))
+        let restored_ms = if self.is_named { self.lineage.restored().unix_ms() } else { 0 };
+        let feed = self.feed_mut().filter(|_| is_known);
+        feed.map_or(Ok(()), |feed| feed.change(entry, restored_ms, reply))
     }
 
     /// Answers a question about the feed. One that has not started is empty.
@@ -329,6 +336,7 @@ impl Services {
             room: feed.and_then(StoredFeed::room),
             has_feed: self.has_feed(),
             is_named: self.is_named,
+            is_restored: self.is_restored(),
         }
     }
 

@@ -182,6 +182,27 @@ fn a_history_is_stored_and_sent_even_if_the_feed_has_not_started() {
 }
 
 #[test]
+fn a_restored_feed_keeps_its_events_for_another_period_unless_an_earlier_release_applies_it() {
+    let retention = Retention::new().max_age(Duration::from_secs(100));
+    for (is_named, kept) in [(true, [true, true, false]), (false, [false; 3])] {
+        let services = &mut at(0);
+        let is_kept_at = |services: &mut Services, now_s: u64| {
+            let tick = feed::Change::Tick(now_s * 1000, retention).encode();
+            services.change(&tick, &mut BytesMut::new()).unwrap();
+            services.commit_in_memory().unwrap();
+            services.usage().dropped_bytes == 0
+        };
+        run(services, || effects::emit(b"paid".to_vec())).unwrap();
+        assert!(is_kept_at(services, 1000));
+        services.begin_history(HistoryId::new(5_000_000, 1), crate::ShardId(0));
+        if is_named {
+            services.name_history(HistoryId(7), crate::ShardId(0));
+        }
+        assert_eq!([4999, 5099, 5100].map(|now_s| is_kept_at(services, now_s)), kept);
+    }
+}
+
+#[test]
 fn a_name_allows_stamps_and_both_keep_their_encoding() {
     let numbers = |all: &[u64]| Vec::from_iter(all.iter().flat_map(|it| it.to_le_bytes()));
     let change = feed::Change::SetRetention(None);

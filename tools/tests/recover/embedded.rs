@@ -235,6 +235,9 @@ fn survivors_recover_together_and_then_as_one_node() {
     let ([first, second], to) = ([&one, &two].map(describe), format!("{one}.copy"));
     let plan = tool::json(&["recover", &one, "--with", &first, &second, "--to", &to, "--yes"]);
     assert!(by_shard(&plan).values().all(|shard| shard["left_alone"] == false));
+    let again = ["recover", &one, "--with", &first, &second, "--yes", "--to"];
+    assert_eq!(tool::json(&[&again[..], &[&to]].concat())["cluster_uuid"], plan["cluster_uuid"]);
+    tool::fails(&[&again[..], &[&format!("{one}.twin")]].concat(), "cloned with it");
 
     // This feed has to come from the other node.
     fs::remove_dir_all(format!("{one}/state/log-{orders}")).unwrap();

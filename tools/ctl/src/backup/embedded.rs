@@ -11,13 +11,13 @@ use serde_json::json;
 
 use crate::date::utc;
 use crate::session::Session;
-use crate::show::count_of;
+use crate::show::{count_of, printable};
 use crate::stdio::directory;
 use crate::{CtlError, Done};
 
 impl From<BackupError> for CtlError {
     fn from(error: BackupError) -> Self {
-        Self::Unfit(error.to_string())
+        Self::Unfit(printable(&error.to_string()))
     }
 }
 
@@ -39,7 +39,11 @@ pub(super) fn is_in(dir: &Path) -> bool {
 }
 
 fn describe(info: &BackupInfo) -> String {
-    format!(
+    let missing = info.missing.iter().map(|shard| {
+        let time = shard.copied_unix_ms.map(|ms| format!(", from {} UTC", utc(ms)));
+        format!("\n  incomplete: {}{}", printable(&shard.to_string()), time.unwrap_or_default())
+    });
+    let summary = format!(
         "backup {}: {}, {}, {} added, taken at {} UTC from cluster {:?} (uuid {})",
         info.number,
         count_of(info.shards, "shard"),
@@ -48,7 +52,8 @@ fn describe(info: &BackupInfo) -> String {
         utc(info.began_unix_ms),
         info.cluster,
         info.cluster_uuid.escape_debug()
-    )
+    );
+    summary + &String::from_iter(missing)
 }
 
 pub(super) fn backup(nodes: Nodes, backups: &Backups) -> Result<Done, CtlError> {
@@ -103,6 +108,10 @@ pub(super) struct EmbeddedArgs {
     #[arg(long = "as", value_name = "NAME", requires = "old_name")]
     #[arg(conflicts_with_all = ["check", "into"])]
     new_name: Option<String>,
+    /// Accept a backup that could not copy some shards. Each gets its last good copy; without one, a
+    /// created shard is left out, and a fixed one starts empty.
+    #[arg(long, conflicts_with = "check")]
+    incomplete: bool,
     /// Copy at most this many MiB per second.
     #[arg(long, value_name = "MIB")]
     rate_mib: Option<u32>,
@@ -114,14 +123,22 @@ pub(super) fn restore(
     only_checks: bool,
     args: &EmbeddedArgs,
 ) -> Result<Done, CtlError> {
-    let backups = open(dir, args.rate_mib).number(args.number);
+    let backups = open(dir, args.rate_mib).number(args.number).allow_incomplete(args.incomplete);
+    let advise = |error| match error {
+        BackupError::Incomplete(_) => CtlError::Unfit(format!(
+            "{}. Choose an earlier backup with --number, or accept this one with --incomplete",
+            printable(&error.to_string())
+        )),
+        other => other.into(),
+    };
     if only_checks {
         let info = backups.verify()?;
         return Ok(Done::new(format!("intact: {}", describe(&info)), json!(info)));
     }
     if let Some(old) = &args.old_name {
         let (new, nodes) = (args.new_name.as_ref().unwrap_or(old), session.backup_nodes()?.1);
-        let id = internals::restore_shard(nodes, &backups, (old, new), &Meter::new(&backups))?;
+        let id = internals::restore_shard(nodes, &backups, (old, new), &Meter::new(&backups));
+        let id = id.map_err(advise)?;
         let text = format!("restored {old:?} as {new:?}, which is shard {id}");
         return Ok(Done::new(text, json!({"id": id.0, "name": new})));
     }
@@ -134,7 +151,7 @@ pub(super) fn restore(
     if let Some(node) = args.only {
         cluster = cluster.only(NodeId(node), args.cluster_uuid);
     }
-    let uuid = backups.restore(&cluster)?;
+    let uuid = backups.restore(&cluster).map_err(advise)?;
     let text = format!(
         "restored into {} with the cluster uuid {uuid}; start each node on its directory",
         into.display()

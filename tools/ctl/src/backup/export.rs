@@ -105,7 +105,7 @@ impl Sink for Export<'_, '_> {
     fn accept(&mut self, _: u32, event: Event<'_>) -> Result<(), Setback> {
         match event {
             Event::Begin(head) => self.begin(head.index),
-            Event::Chunk(_, data, _) => self.add(&Bytes::copy_from_slice(data)),
+            Event::Chunk(_, data) => self.add(&Bytes::copy_from_slice(data)),
             Event::End => self.end(),
             Event::Unchanged | Event::Deleted => unreachable!("the shard is fixed and not known"),
         }

@@ -23,7 +23,7 @@ mod report;
 mod survey;
 mod write;
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _, Write};
 use std::path::{Path, PathBuf};
 
@@ -36,7 +36,7 @@ use super::show::shard_list;
 use super::stdio::directory;
 use place::Places;
 use plan::{Plan, ShardPlan};
-use survey::{Cluster, Survey, Survivor};
+use survey::{Cluster, Contents, Survey, Survivor};
 
 /// Maximum size of a survey. A shard takes less than 1 KiB, besides its parameters.
 const SURVEY_BYTES_MAX: u64 = 1 << 30;
@@ -180,6 +180,11 @@ pub(crate) fn run_with(
             (if done.is_ok() { finished } else { planned }, done)
         }
     };
+    if done.is_ok() && args.to.is_some() && !more.with.is_empty() {
+        // This changes the directory's status time, so that the same surveys cannot give a second
+        // cluster the identity of this one. A read-only copy has to do without.
+        drop(args.dir.metadata().and_then(|it| fs::set_permissions(&args.dir, it.permissions())));
+    }
     document["done"] = json!(done.is_ok());
     if let Err(error) = &done {
         document["error"] = json!(error.to_string());
@@ -216,7 +221,9 @@ fn prepare(args: &RecoverArgs, more: &MoreArgs) -> Result<Found, CtlError> {
     let (survivors, read): (Vec<_>, Vec<_>) =
         nodes.iter().map(Survivor::read).collect::<Result<_, _>>()?;
     // With `--to`, the sources stay in place, and may have run since an earlier command.
-    let sources = read.iter().filter(|_| args.to.is_some()).map(|it| format!("{:?}", it.contents));
+    let source =
+        |it: &Survey| format!("{:?}", Contents { changed_at: (0, 0), ..it.contents.clone() });
+    let sources = read.iter().filter(|_| args.to.is_some()).map(source);
     let command = command + &String::from_iter(sources);
     if let Some(to) = &args.to
         && let Some(document) = place::finished(to, &command)?
@@ -307,7 +314,7 @@ fn check_surveys(own: &Survey, given: &[Survey], plan: &Plan) -> Result<(), CtlE
         }
         (None, _) => format!("--with also needs the survey of {dir} itself"),
         (Some(then), _) if *then != own.contents => format!(
-            "{dir} was changed or moved since its survey. Put back the old directories of any nodes that \
+            "{dir} was changed or moved since its survey, or was cloned with it. Put back the old directories of any nodes that \
              were recovered already, and start again with new surveys"
         ),
         (_, Some(outsider)) => format!(
