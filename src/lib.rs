@@ -75,6 +75,12 @@ mod handle;
 #[doc(hidden)]
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod health;
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub mod inspection;
+#[cfg(not(feature = "internals"))]
+#[allow(unreachable_pub, reason = "for coraclectl")]
+mod inspection;
 mod io;
 pub mod limits;
 pub mod logs;

@@ -508,3 +508,13 @@ pub(crate) const RETRIED_FIELDS_BYTES_MAX: usize = 4 << 20;
 
 /// The feeds of a process keep at most one in this many of its file descriptors open.
 pub(crate) const FEED_DESCRIPTORS_ONE_IN: u64 = 4;
+
+/// Time in which a core tries to learn the name of a shard for a certificate with prefixes. The
+/// connection that asks gives up sooner.
+pub(crate) const GUARD_LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum number of tables that an inspection lists. Finding each costs a seek.
+pub(crate) const INSPECTED_TABLES_MAX: usize = 1000;
+
+/// Number of shards in each of the live page's lists of the busiest and the largest.
+pub(crate) const MONITOR_TOP_SHARDS: usize = 5;

@@ -117,6 +117,13 @@ pub trait StreamReader: 'static {
     fn peer_may_be(&self, _host: &str) -> bool {
         true
     }
+
+    /// Returns the rights of the peer, unless it has all. Only the node's
+    /// [`Guard`](crate::core::Guard) understands them.
+    #[doc(hidden)]
+    fn rights(&self) -> Option<Bytes> {
+        None
+    }
 }
 
 /// Returns `buf[at..at + len]` if it is in bounds. A helper for [`StreamReader::read_aligned`].

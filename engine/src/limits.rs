@@ -198,6 +198,17 @@ const _: () = assert!(MACHINE_NOTES_RESERVE_BYTES < LINK_RESERVE_BYTES);
 /// Maximum number of notes from one connection that wait for the event loop. More are dropped.
 pub(crate) const MACHINE_NOTES_QUEUED_MAX: usize = 16 * MACHINE_NOTES_PER_FRAME_MAX;
 
+/// The load of a shard is its average over one to two such periods.
+pub(crate) const LOAD_WINDOW: Duration = Duration::from_secs(10);
+
+/// Number of shards in each list of the busiest or largest.
+#[doc(hidden)]
+pub const TOP_SHARDS_MAX: usize = 20;
+
+/// Size at which a page of an operator's inspection ends. It takes about a millisecond to collect.
+#[doc(hidden)]
+pub const INSPECTED_BYTES_MAX: usize = 128 << 10;
+
 /// Maximum number of [issues](crate::core::MachineIssue) of each kind in a core's metrics.
 pub(crate) const MACHINE_ISSUES_MAX: usize = 64;
 

@@ -118,6 +118,11 @@ pub(crate) enum Query {
     Unfinished,
     /// Returns the changes that a directory lacks, given its next id and its number of shards.
     Changes { next: u32, count: usize },
+    /// Like `ListAfter`, for the names that start with one of the prefixes. Only a node's own guard
+    /// sends this and the next query, so they never reach an older release.
+    ListWithin { after: String, prefixes: Vec<String> },
+    /// Like `Changes` for a directory that is up to date, except that it tells nothing about shards.
+    HasReached(u32),
 }
 
 /// The reply to a [`Command`] or a [`Query`].
@@ -193,6 +198,9 @@ pub(crate) enum ReplicaReport {
     Absent,
     Deleted,
     Failed(String),
+    /// The node has rejected the question. A client makes this from the response.
+    #[serde(skip)]
+    Rejected(String),
     Running {
         /// An encoded [`LayerMap`](coracle_engine::layers::LayerMap).
         layers: Vec<u8>,

@@ -104,15 +104,34 @@ impl Catalog {
             Query::Find(name) => {
                 Reply::Shard(self.names.get(name.as_str()).and_then(|id| self.record(*id)))
             }
-            Query::ListAfter(name) => {
-                let later = self.names.range::<str, _>((Bound::Excluded(&*name), Bound::Unbounded));
-                self.records(later.map(|(_, id)| id).filter(|id| !self.unfinished.contains(id)))
-            }
+            Query::ListAfter(after) => self.list(&after, vec![String::new()]),
+            Query::ListWithin { after, prefixes } => self.list(&after, prefixes),
             Query::Identify(ids) => self.records(ids.iter().take(CATALOG_PAGE_SHARDS)),
             Query::Unfinished => self.records(self.unfinished.iter()),
-            Query::Changes { next, .. } if self.next == 0 || next > self.next => Reply::Closed,
+            Query::Changes { next, .. } | Query::HasReached(next)
+                if self.next == 0 || next > self.next =>
+            {
+                Reply::Closed
+            }
+            Query::HasReached(_) => {
+                Reply::Changes { page: Page::default(), remaining: None, has_more: false }
+            }
             Query::Changes { next, count } => self.changes(next, count),
         }
+    }
+
+    fn list(&self, after: &str, mut prefixes: Vec<String>) -> Reply {
+        prefixes.sort_unstable();
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(&**shorter));
+        let ids = prefixes.iter().flat_map(|prefix| {
+            let start = match after < prefix.as_str() {
+                true => Bound::Included(prefix.as_str()),
+                false => Bound::Excluded(after),
+            };
+            let later = self.names.range::<str, _>((start, Bound::Unbounded));
+            later.take_while(move |(name, _)| name.starts_with(prefix)).map(|(_, id)| id)
+        });
+        self.records(ids.filter(|id| !self.unfinished.contains(id)))
     }
 
     /// Returns the changes for a directory that has `count` shards below `next`.

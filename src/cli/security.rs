@@ -32,6 +32,9 @@ pub struct SecurityArgs {
     /// Require clients to present a certificate issued by one of these CAs.
     #[arg(long, value_name = "FILE")]
     tls_client_ca: Option<PathBuf>,
+    /// Let certificates from these CAs call and follow shards through the peer ports, and nothing else.
+    #[arg(long, value_name = "FILE")]
+    tls_app_ca: Option<PathBuf>,
     /// TLS between nodes [default: require].
     #[arg(long, value_name = "MODE")]
     tls_peers: Option<TlsMode>,
@@ -56,7 +59,8 @@ impl SecurityArgs {
         config.acl_file = self.acl_file.or(config.acl_file.take());
         config.admin_token_file = self.admin_token_file.or(config.admin_token_file.take());
 
-        let files = [&self.tls_cert, &self.tls_key, &self.tls_ca, &self.tls_client_ca];
+        let files =
+            [&self.tls_cert, &self.tls_key, &self.tls_ca, &self.tls_client_ca, &self.tls_app_ca];
         let modes = [self.tls_clients, self.tls_peers, self.tls_admin];
         if files.into_iter().any(Option::is_some)
             || modes.into_iter().any(|mode| mode > Some(TlsMode::Off))
@@ -68,6 +72,7 @@ impl SecurityArgs {
         set(&mut tls.key, self.tls_key);
         set(&mut tls.ca, self.tls_ca.map(Some));
         set(&mut tls.client_ca, self.tls_client_ca.map(Some));
+        set(&mut tls.app_ca, self.tls_app_ca.map(Some));
         set(&mut tls.clients, self.tls_clients);
         set(&mut tls.peers, self.tls_peers);
         set(&mut tls.admin, self.tls_admin);

@@ -49,6 +49,13 @@ pub(crate) struct CatalogClient<E: ClientEnv> {
     silent: RefCell<BTreeMap<NodeId, Instant>>,
 }
 
+/// What has become of a shard's id.
+pub(crate) enum Fate {
+    Unassigned,
+    Named(String),
+    Deleted,
+}
+
 /// How the first election of a shard has ended.
 enum Founding {
     Established,
@@ -267,6 +274,29 @@ impl<E: ClientEnv> CatalogClient<E> {
         }
     }
 
+    /// Looks up one id. It needs a quorum only for a shard that is new, deleted or unknown.
+    pub(crate) async fn fate_of(
+        &self,
+        shard: ShardId,
+        deadline: Instant,
+    ) -> Result<Fate, ClientError> {
+        self.connect(deadline).await?;
+        if let Some(found) = self.identify(vec![shard.0], deadline).await?.pop() {
+            return Ok(Fate::Named(found.name));
+        }
+        // In the other order, a shard that is created in between would count as deleted.
+        let later = Query::Changes { next: shard.0.saturating_add(1), count: 0 };
+        if !matches!(self.query(&later, deadline).await?, Reply::Changes { .. }) {
+            return Ok(Fate::Unassigned);
+        }
+        match self.query(&Query::Identify(vec![shard.0]), deadline).await? {
+            Reply::Shards(mut found) => {
+                Ok(found.pop().map_or(Fate::Deleted, |it| Fate::Named(it.name)))
+            }
+            _ => Err(mismatch()),
+        }
+    }
+
     pub(super) async fn list(
         &self,
         after: &str,
@@ -394,7 +424,17 @@ impl<E: ClientEnv> CatalogClient<E> {
                     .for_each(|it| *it = ticket.unwrap_or(*it));
                 let version = founders::first_version(survey, &spec.kind);
                 let (name, plan) = (name.to_owned(), Plan { version, ..Plan::new(spec, founders) });
-                return self.change(&Command::Create { name, plan }, deadline).await;
+                return match self
+                    .change(&Command::Create { name: name.clone(), plan }, deadline)
+                    .await
+                {
+                    // A client that may not create shards can still open one that exists.
+                    Err(denial @ ClientError::Rejected(_)) if ticket.is_none() => {
+                        let existing = self.record(&name, deadline).await?;
+                        existing.filter(|it| it.is_ready).map(Some).ok_or(denial)
+                    }
+                    created => created,
+                };
             }
             Err(shortage) => shortage,
         };

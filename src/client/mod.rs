@@ -51,7 +51,7 @@ use coracle_engine::{Batch, BatchError, CommittedBatch, ShardId};
 use futures_channel::{mpsc, oneshot};
 
 pub use self::builder::ClientBuilder;
-pub(crate) use self::catalog::CatalogClient;
+pub(crate) use self::catalog::{CatalogClient, Fate};
 pub use self::env::ClientEnv;
 pub use self::error::ClientError;
 use self::gather::Call;

@@ -188,6 +188,7 @@ impl<E: ClientEnv> Route<E> {
                     return Ok((LayerMap::decode(&layers), kind));
                 }
                 Some(ReplicaReport::Deleted) => return Err(self.deleted()),
+                Some(ReplicaReport::Rejected(text)) => return Err(ClientError::Rejected(text)),
                 Some(ReplicaReport::Failed(reason)) => {
                     failure = Some(format!("; on node {node}, {reason}"))
                 }

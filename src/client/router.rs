@@ -483,7 +483,11 @@ impl<E: ClientEnv> Router<E> {
         question: Question,
         deadline: Instant,
     ) -> Option<Bytes> {
-        ask(&*self.reach_node(node, deadline).await?, &question, deadline).await
+        let connection = self.reach_node(node, deadline).await?;
+        match connection.call(&AnyRequest::Catalog(encode(&question)), deadline).await {
+            AnyResponse::Basic(Response::Answer(answer)) => Some(answer),
+            _ => None,
+        }
     }
 
     /// Asks `node` about its replica of a created shard. The node has an election timeout to
@@ -500,7 +504,12 @@ impl<E: ClientEnv> Router<E> {
         // Leave half of the time for the other members.
         let halfway = deadline - deadline.saturating_duration_since(self.env.instant()) / 2;
         let _turn = before(&self.env, soon().max(halfway), place.lock()).await?;
-        decode(&ask(&connection, &Question::Inspect(shard.0), soon()).await?)
+        let question = AnyRequest::Catalog(encode(&Question::Inspect(shard.0)));
+        match connection.call(&question, soon()).await {
+            AnyResponse::Basic(Response::Answer(answer)) => decode(&answer),
+            AnyResponse::Basic(other) => Some(ReplicaReport::Rejected(other.rejection()?.into())),
+            _ => None,
+        }
     }
 
     /// Returns the connection on which `node` answers questions about created shards.
@@ -523,15 +532,4 @@ impl<E: ClientEnv> Router<E> {
 fn hosting(node: &Description, shard: ShardId) -> Option<CoreId> {
     (shard.0 < node.shards || !shard.is_fixed())
         .then(|| CoreId::hosting(shard, node.shards, node.cores))
-}
-
-async fn ask<E: ClientEnv>(
-    connection: &Connection<E>,
-    question: &Question,
-    deadline: Instant,
-) -> Option<Bytes> {
-    match connection.call(&AnyRequest::Catalog(encode(question)), deadline).await {
-        AnyResponse::Basic(Response::Answer(answer)) => Some(answer),
-        _ => None,
-    }
 }

@@ -213,7 +213,7 @@ impl<'a> Group<'a> {
         self.leader.is_some_and(is_blocked)
             || self.voters().any(is_blocked)
                 && !self.is_quorum(|it| self.can_vote(it) && !is_blocked(it))
-            || self.replicas.keys().any(is_full)
+            || self.replicas.iter().any(|(node, it)| !it.is_on_disk && is_full(node))
     }
 
     pub(super) fn is_under_replicated(&self) -> bool {

@@ -1,5 +1,5 @@
 //! Problems with state machines that keep serving: replicas that differ, failing snapshots,
-//! unreadable files and skipped commands. A problem covers many shards, and describes the first.
+//! unreadable files, full feeds and skipped commands. A problem covers many shards, and describes the first.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +61,16 @@ pub(super) fn problems(report: &Report, names: &Names) -> impl Iterator<Item = P
             without this node.";
         Problem::new(Kind::FilesUnreadable, [*node], text, advice)
     });
-    snapshots.into_iter().chain(skips).chain(unreadable)
+    let feeds = (!report.full_feeds.is_empty()).then(|| {
+        let text = format!(
+            "Writes fail in {}, because the feed has reached its limit.",
+            names.shards(report.full_feeds.clone())
+        );
+        let advice = "A consumer may have stopped: see coraclectl consumers. Restart it, drop old \
+            events with coraclectl trim, or raise the retention.";
+        Problem::new(Kind::FeedFull, [*node], text, advice)
+    });
+    snapshots.into_iter().chain(skips).chain(unreadable).chain(feeds)
 }
 
 /// Names ascending shards, and leads up to the details of the first.

@@ -19,6 +19,7 @@ mod report;
 mod resources;
 mod shards;
 pub mod text;
+mod top;
 mod upgrades;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,10 +33,11 @@ use self::network::Network;
 pub use self::problem::{Kind, Problem, Severity, Status};
 pub use self::report::{
     Certificate, CoreReport, Divergence, FailedRehearsal, Link, MachineVersion, Replicas, Report,
-    Skips, State, Upgrade, Usage, Wait,
+    ShardLoad, Skips, State, Upgrade, Usage, Wait,
 };
 use self::shards::Shards;
 pub use self::shards::{ShardGroup, ShardHealth, Unsafe};
+pub use self::top::Top;
 
 /// Everything that is known about a cluster at one moment.
 #[derive(Clone, Debug, Default)]
@@ -236,6 +238,7 @@ pub fn examine(observation: &Observation, look_up: impl FnOnce(&[u32]) -> NameMa
             .keys()
             .chain(it.skipped.keys())
             .chain(it.unreadable.keys())
+            .chain(&it.full_feeds)
             .chain(it.upgrade.failed.keys())
     });
     let faulty =

@@ -131,6 +131,8 @@ kinds! {
     ReplicasBehind = "replicas_behind", Degraded, NotReady;
     /// A voter of some shards is not a member of the cluster.
     FormerMember = "former_member", Degraded, Warning;
+    /// Shards refuse writes until their feeds are trimmed.
+    FeedFull = "feed_full", Warning, Warning;
     /// Replicas have skipped commands that they could not read.
     CommandsSkipped = "commands_skipped", Warning, Warning;
     /// The program cannot take some shards to its machine version. They keep serving.

@@ -59,9 +59,40 @@ pub struct Report {
     pub skipped: BTreeMap<u32, Skips>,
     /// Its progress towards the machine versions of its program.
     pub upgrade: Upgrade,
+    /// The first shards that it leads, and that refuse writes because their feeds are full.
+    pub full_feeds: Vec<u32>,
+    /// Its replicas with the most calls, time and bytes.
+    pub top_shards: Vec<ShardLoad>,
+}
+
+/// The recent load and the size of a shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ShardLoad {
+    /// The shard.
+    pub shard: u32,
+    /// The name of its kind, which is empty if it has none.
+    pub kind: String,
+    /// The commands and queries of clients.
+    pub calls_per_minute: u64,
+    /// The time for which its state machine has run.
+    pub busy_us_per_minute: u64,
+    /// An estimate of the size of its state.
+    pub bytes: u64,
 }
 
 impl Report {
+    /// Replaces each text that may quote data or a panic, for a reader without credentials.
+    pub fn redact(&mut self) {
+        let reasons = (self.replicas.iter_mut().flat_map(|it| &mut it.reason))
+            .chain(self.failing_snapshots.values_mut())
+            .chain(self.unreadable.values_mut())
+            .chain(self.skipped.values_mut().map(|it| &mut it.reason))
+            .chain(self.upgrade.failed.values_mut().map(|it| &mut it.reason));
+        reasons.for_each(|reason| "coraclectl health shows the cause".clone_into(reason));
+    }
+
     /// Returns whether the node may have closed its own connections, as it does when a log fails or
     /// when it is fenced off. A link that is down then says nothing about the other end.
     #[must_use]
@@ -144,6 +175,8 @@ pub struct Replicas {
     pub state: State,
     /// Whether their core cannot store entries.
     pub is_blocked: bool,
+    /// Whether their states are on disk, so that the memory limit does not apply to them.
+    pub is_on_disk: bool,
     /// Why they have stopped or are suspended, if that is known.
     pub reason: Option<String>,
     /// Their leader, if they know one.
@@ -289,7 +322,7 @@ pub struct Skips {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Certificate {
-    /// `node`, `ca` or `client_ca`.
+    /// `node`, `ca`, `client_ca` or `app_ca`.
     pub role: String,
     /// The file that it was loaded from.
     pub file: String,

@@ -24,6 +24,7 @@ use super::catalog::{Admission, CatalogHost, NodeKinds, run_catalog};
 use super::config::{Config, Pin};
 use super::data_dir::created_layers::Stacks;
 use super::data_dir::{DataDir, kind_record, layer_record, random_u128, scrub_record};
+use super::guard::CoreGuard;
 use super::handle::HandleInner;
 use super::members::MembershipHandle;
 use super::monitor::{self, Vitals};
@@ -406,6 +407,7 @@ async fn open_core(
     if let Some(limit) = &shared.memory_limit {
         opened.limit_memory(limit.clone());
     }
+    opened.guard_with(CoreGuard::new(peers.clone(), shared.kinds.address()));
     if core == CoreId(0) {
         let host = NodeHost { zone: shared.zone.clone(), data_dir: shared.data_dir.clone() };
         opened.run_balancer(host, shared.directives.clone());

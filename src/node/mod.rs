@@ -21,6 +21,7 @@ mod error;
 #[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod guard;
 mod handle;
 pub(crate) mod local_cluster;
 pub(crate) mod members;

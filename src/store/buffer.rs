@@ -58,6 +58,11 @@ impl Generations {
         })
     }
 
+    /// Returns the size of the writes that the tree does not have yet.
+    pub fn unflushed_bytes(&self) -> usize {
+        self.active.iter().chain(&self.sealed).map(WriteBuffer::bytes).sum()
+    }
+
     /// Turns the active buffer into a map, as its first read would.
     #[inline]
     pub fn start_map(&mut self) {

@@ -29,6 +29,19 @@ pub struct Change {
     pub is_expired: bool,
 }
 
+#[cfg(feature = "internals")]
+impl Change {
+    /// Decodes an event of a store's feed, unless it is not a change.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_event(event: &Bytes) -> Option<Self> {
+        match Event::decode(event) {
+            Ok(Event::Change(change)) => Some(change),
+            _ => None,
+        }
+    }
+}
+
 /// The meaning of an event for a watch.
 pub(super) enum Event {
     Change(Change),

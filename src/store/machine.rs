@@ -1,5 +1,6 @@
 //! One shard of the store, as a durable state machine.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
@@ -43,6 +44,8 @@ pub(super) struct StoreMachine<R = Arc<dyn Logic>> {
     /// The last commit of each generation, from the newest one that is known to be flushed. At
     /// most two generations are in memory, so this has at most three items.
     commits: VecDeque<(u64, LogIndex)>,
+    /// A version of the tree, and the size of this shard in its tables.
+    stored_bytes: Cell<Option<(u64, u64)>>,
 }
 
 impl<R> StoreMachine<R> {
@@ -60,6 +63,7 @@ impl<R> StoreMachine<R> {
             transaction,
             written,
             commits: VecDeque::new(),
+            stored_bytes: Cell::new(None),
         }
     }
 
@@ -258,7 +262,13 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
     }
 
     fn disk_use(&self) -> DiskUse {
-        self.shard.database.disk_use()
+        let (tree, tables) = (&self.shard.database, self.shard.database.tables());
+        let known = self.stored_bytes.get().filter(|(version, _)| *version == tables.version);
+        let stored = known.map_or_else(|| tree.sizes.of(self.shard.id, &tables), |it| it.1);
+        self.stored_bytes.set(Some((tables.version, stored)));
+        let mut disk = tree.disk_use();
+        disk.part_bytes = stored + self.shard.unflushed_bytes();
+        disk
     }
 
     fn is_batch_full(&self) -> bool {

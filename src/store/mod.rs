@@ -110,6 +110,7 @@ pub(crate) mod salvage;
 mod scan;
 mod seen;
 mod shard;
+mod sizes;
 #[cfg(feature = "internals")]
 mod stand_in;
 mod survey;

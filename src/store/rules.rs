@@ -7,7 +7,8 @@ use bytes::{Bytes, BytesMut};
 use coracle_engine::core::contain_panic;
 use lsm_tree::Slice;
 
-use super::keys::contents;
+use super::error::LogicError;
+use super::keys::{KeyRange, contents};
 use super::logic::{Logic, Transaction};
 use super::{codec, expiry};
 use crate::digests::{self, Digest};
@@ -15,7 +16,7 @@ use crate::durable::MachineError;
 use crate::effects::Savepoint;
 use crate::versions::upgrade::{Answer, Request};
 use crate::versions::{self, Schema, scope};
-use crate::{Apply, Gauges};
+use crate::{Apply, Gauges, inspection};
 
 /// Adds a key and its value to a digest.
 type AddPair = dyn Fn(Digest, &[u8], &[u8]) -> Digest + Send + Sync;
@@ -88,6 +89,24 @@ pub(super) trait Rules: Send + 'static {
     }
 }
 
+/// Shows the keys of a store to an operator, as one table.
+#[cold]
+fn inspect(
+    keys: &Transaction,
+    request: inspection::Request,
+    reply: &mut BytesMut,
+) -> Result<(), LogicError> {
+    let inspection::Request::Rows { start, limit, .. } = request else {
+        inspection::put_page([Ok(("keys", ""))].into_iter(), 1, reply);
+        return Ok(());
+    };
+    let mut failure = Ok(());
+    let pairs = keys.scan(&KeyRange::all().at_or_after(start));
+    let pairs = pairs.map_while(|pair| pair.map_err(|error| failure = Err(error)).ok());
+    inspection::put_page(pairs.map(Ok), limit, reply);
+    failure
+}
+
 impl Rules for Arc<dyn Logic> {
     fn apply(
         &mut self,
@@ -121,7 +140,11 @@ impl Rules for Arc<dyn Logic> {
         keys: &Transaction,
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
-        if let Some(refusal) = keys.settle((**self).query(request, keys, reply))? {
+        let outcome = match inspection::Request::decode(request) {
+            Some(request) => inspect(keys, request, reply),
+            None => (**self).query(request, keys, reply),
+        };
+        if let Some(refusal) = keys.settle(outcome)? {
             reply.clear();
             self.refuse(refusal, reply);
         }
@@ -129,7 +152,7 @@ impl Rules for Arc<dyn Logic> {
     }
 
     fn schema(&self) -> Schema {
-        (**self).schema().with_time_for(announce)
+        (**self).schema().with_time_for(announce).of_store()
     }
 
     fn has_expiry(&self) -> bool {

@@ -54,6 +54,10 @@ impl ShardKeys {
         self.read(key, Slice::new)
     }
 
+    pub fn unflushed_bytes(&self) -> u64 {
+        self.buffers.lock().unflushed_bytes() as u64
+    }
+
     /// Returns true if reading `key` needs no table.
     pub fn is_in_memory(&self, key: &[u8]) -> bool {
         let mut buffers = self.buffers.lock();

@@ -38,6 +38,7 @@ use super::obsolete::Obsolete;
 use super::options::Options;
 use super::plan::Plan;
 use super::reads::Reads;
+use super::sizes::Sizes;
 use super::tables::{self, Tables};
 use super::values::ValueCache;
 use super::write_back::WriteBack;
@@ -71,6 +72,7 @@ pub(super) struct Tree {
     /// The tables that reads use.
     tables: ArcSwap<Tables>,
     pub lookup: Lookup,
+    pub sizes: Sizes,
     reads: Reads,
     totals: Arc<Totals>,
     /// Shared by compactions.
@@ -257,6 +259,7 @@ impl Tree {
             gate,
             seqno,
             tables: ArcSwap::default(),
+            sizes: Sizes::default(),
             reads: Reads::new(),
             totals,
             compactions: RwLock::new(()),
@@ -642,6 +645,7 @@ impl Tree {
         let merge =
             current.level_bytes(0) + current.level_bytes(current.top_level()).min(level_1_max);
         let listed: HashSet<_> = current.iter().map(Table::id).collect();
+        self.sizes.retain(&current);
         let previous = self.tables.swap(current);
         if self.state().has_ample_room {
             let is_unused = |id| !listed.contains(&id) && !sizes.contains_key(&id);

@@ -54,6 +54,10 @@ impl WriteBuffer {
         (bytes - mem::replace(&mut self.bytes, bytes)).max(BUFFERED_WRITE_OVERHEAD_BYTES)
     }
 
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Returns true if nothing has been [added](Self::add).
     pub fn is_new(&self) -> bool {
         self.bytes == 0

@@ -15,7 +15,7 @@ use super::tables::{Access, Tables};
 use super::{Context, format};
 use crate::versions::upgrade::{Answer, Request};
 use crate::versions::{self, Schema, scope};
-use crate::{Apply, ApplyRun, LogIndex, Machine, ShardId, Term, digests};
+use crate::{Apply, ApplyRun, LogIndex, Machine, ShardId, Term, digests, inspection};
 
 pub(super) const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
 pub(super) const NEEDS_TEXT: &str = "its encoding needs Coracle 0.4 on all nodes";
@@ -155,6 +155,8 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     pub(crate) fn query(&self, rows: &dyn Rows, request: &[u8], reply: &mut BytesMut) {
         if request == format::SHAPES_QUERY {
             return self.tables.descriptions.put_shapes(reply);
+        } else if let Some(request) = inspection::Request::decode(request) {
+            return self.tables.inspect(rows, request, reply);
         }
         let failure = OnceCell::new();
         let tables = Tables { access: Access::Query(rows, &failure), open: &self.tables };

@@ -131,6 +131,22 @@ groups:
           summary: "{{ $labels.instance }} has stored data that it can neither read nor repair"
           description: Take a backup before you restart the node. coraclectl health names the shards and the cause.
 
+      - alert: CoracleFeedFull
+        expr: coracle_problems{kind="feed_full"} > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Shards on {{ $labels.instance }} refuse writes, because their feeds are full"
+          description: coraclectl health names them. Restart their consumers, or use coraclectl trim.
+
+      - alert: CoracleCallsRefused
+        expr: sum without (core) (rate(coracle_refused_total[2m])) > 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} keeps refusing calls"
+          description: If coraclectl health shows no cause, a shard is overloaded. coraclectl shards --top lists the busiest.
+
       - alert: CoracleDiskFull
         expr: coracle_problems{kind="disk_full"} > 0
         for: 1m

@@ -6,6 +6,7 @@
 //! | `commands.rs` | the loop: ask the sessions, call the state, record the reply |
 //! | `state.rs` | the state behind an applier, with an adapter for each public trait |
 //! | `requests.rs` | the calls that change nothing, and the leader's hook |
+//! | `inspection.rs` | an operator's questions about timers and rows |
 //! | `upgrade.rs` | steps and switches, and the rehearsal that precedes them |
 //! | `snapshot.rs` | the snapshots of a state in memory |
 //!
@@ -14,6 +15,7 @@
 //! [unreadable data](scope::has_unreadable), they use the state no more until it is replaced.
 
 mod commands;
+pub(crate) mod inspection;
 mod requests;
 mod snapshot;
 mod state;

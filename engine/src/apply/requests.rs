@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::{Applier, Journal, MachineState};
 use crate::StateMachine;
-use crate::feed::is_reserved;
+use crate::feed::{INSPECTION, is_reserved};
 use crate::machine::digests::Digest;
 use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
@@ -28,6 +28,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     pub(crate) fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError> {
         match &self.services {
             _ if !(is_reserved(request) && self.offers_feed()) => self.state.query(request, reply),
+            _ if request.starts_with(INSPECTION) => self.inspect(request, reply),
             Some(services) => services.answer(request, reply),
             None => Self::unused_services(self.retention.as_deref()).answer(request, reply),
         }

@@ -13,12 +13,13 @@ use crate::call::answer::{Answer, ReplyPool, Sender};
 use crate::call::round::Responder;
 use crate::client::backup::BackupPort;
 use crate::client::balancer::BalancerPort;
+use crate::client::calls::CallMeter;
 use crate::client::command::{Command, Committed, Consistency, Refused};
 use crate::client::created::CatalogPort;
 use crate::client::local_reads::LocalReads;
 use crate::client::metrics::Histogram;
+use crate::client::remote::guard::Guard;
 use crate::client::status::CoreCounters;
-use crate::client::trace::Tracer;
 use crate::collections::on_demand::give_back;
 use crate::durable::{FeedSource, Lanes};
 use crate::feed::Read;
@@ -87,6 +88,14 @@ impl Request {
         }
     }
 
+    fn calls(&self) -> u64 {
+        match self {
+            Self::Round { commands, .. } => commands.len() as u64,
+            Self::Command(Command::ProposeBatch { batch, .. }) => batch.commands.len() as u64,
+            _ => 1,
+        }
+    }
+
     pub(crate) fn payload_bytes(&self) -> usize {
         match self {
             Self::Command(command) => command.payload_bytes(),
@@ -142,7 +151,7 @@ pub(crate) struct CommandQueue {
     arrived: Rc<Signal>,
     pub(crate) cluster: Rc<Cluster>,
     pub(crate) request_latency: RefCell<Histogram>,
-    pub(crate) tracer: Tracer,
+    pub(crate) calls: Rc<CallMeter>,
     /// Counters as of the last event loop turn.
     pub(crate) counters: Cell<CoreCounters>,
     /// The configured staleness bound. See
@@ -152,6 +161,7 @@ pub(crate) struct CommandQueue {
     pub(crate) memory_limit: RefCell<Option<crate::MemoryLimit>>,
     pub(crate) health_reporter: RefCell<Option<HealthReporter>>,
     pub(crate) backups: RefCell<Option<Rc<dyn BackupPort>>>,
+    pub(crate) guard: RefCell<Option<Rc<dyn Guard>>>,
     /// The node's balancer, if it runs on this core.
     pub(crate) balancer: RefCell<Option<Weak<dyn BalancerPort>>>,
     /// The node's side of the catalog, if it runs on this core.
@@ -180,12 +190,13 @@ impl CommandQueue {
             arrived,
             cluster,
             request_latency: RefCell::default(),
-            tracer: Tracer::default(),
+            calls: Rc::default(),
             counters: Cell::default(),
             replica_read_staleness: Cell::new(None),
             memory_limit: RefCell::default(),
             health_reporter: RefCell::default(),
             backups: RefCell::default(),
+            guard: RefCell::default(),
             balancer: RefCell::default(),
             catalog: RefCell::default(),
             created_shards: Cell::default(),
@@ -204,6 +215,7 @@ impl CommandQueue {
             || bytes > self.limits.request_bytes_per_core_max
         {
             sometimes!(requests_full);
+            self.calls.count_refusals(request.calls());
             return Err(Refused::Overloaded("too many requests are waiting on this core"));
         }
         self.bytes.set(bytes);

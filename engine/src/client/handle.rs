@@ -305,7 +305,7 @@ impl CoreHandle {
     /// Adds a service request to this core's trace, if one is being recorded.
     #[inline]
     pub fn trace_request(&self, name: &'static str, began: Duration, ended: Duration) {
-        self.0.tracer.record(name, None, began, ended);
+        self.0.calls.tracer.record(name, None, began, ended);
     }
 
     /// Returns the memory limit of the node, if it was started with one.

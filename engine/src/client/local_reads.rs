@@ -41,13 +41,9 @@ impl LocalReads {
             scratch.clear();
             return None;
         }
-        self.count(1);
+        self.answered.update(|answered| answered + 1);
+        open.machine.load().add(1, Duration::ZERO, now);
         Some(take_reply(scratch))
-    }
-
-    /// Counts reads that no replica has counted.
-    pub(crate) fn count(&self, reads: u64) {
-        self.answered.update(|answered| answered + reads);
     }
 
     /// Allows a replica to serve reads before `until`, as long as it is not closed.

@@ -93,9 +93,12 @@ pub struct CoreMetrics {
     pub commit: Histogram,
     /// Time until a turn's log appends are durable, for each turn that appended.
     pub flush: Histogram,
-    /// Time spent applying entries, for each turn that applied any.
+    /// Time from the arrival of a query until its answer.
+    pub query: Histogram,
+    /// Time spent applying entries, for each turn or job on disk that applied any.
     pub apply: Histogram,
-    /// Latency of requests to the core's service, if the service records it.
+    /// Latency of requests to the core's service if it records that, and otherwise the sum of `commit`
+    /// and `query`.
     pub request: Histogram,
     /// Elections won by the core's replicas.
     pub elections_won: u64,
@@ -147,6 +150,9 @@ pub struct CoreMetrics {
     /// When the scrub last finished a pass, in milliseconds since the Unix epoch. `None` if it never
     /// has, or is off.
     pub scrub_finished_unix_ms: Option<u64>,
+    /// The shards with the most calls, time and bytes, each with its kind. They may be listed repeatedly.
+    #[doc(hidden)]
+    pub top_shards: Vec<(ShardMetrics, String)>,
     /// The nodes that have left a shard whose only voter is here and has not read its data yet. The
     /// value is true if that has failed.
     #[doc(hidden)]
@@ -156,13 +162,17 @@ pub struct CoreMetrics {
     pub unreleased_replicas: usize,
 }
 
-/// The metrics of the shards of one kind. All but `replicas` cover only the shards that are led here,
+/// The metrics of the shards of one kind. All but the first three cover only the shards that are led here,
 /// so a sum over the cluster counts each shard once.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct KindMetrics {
     /// Running replicas.
     pub replicas: u64,
+    /// The memory that the states of those in memory take.
+    pub memory_bytes: u64,
+    /// An estimate of the space that the states of those on disk take.
+    pub disk_bytes: u64,
     /// Timers that have not fired.
     pub timers: u64,
     /// The size of the feeds.
@@ -220,6 +230,12 @@ pub enum MachineIssue {
         shard: ShardId,
         /// The cause.
         reason: String,
+    },
+    /// The shard is led here and refuses writes, because its feed has reached its limit.
+    #[non_exhaustive]
+    FeedFull {
+        /// The shard.
+        shard: ShardId,
     },
     /// The program cannot take the replica to its machine version. The old version stays in effect.
     #[non_exhaustive]
@@ -287,6 +303,8 @@ pub struct ReplicaGroup {
     /// Whether they are suspended, and have used up their share of the disk. Their shards cannot
     /// rely on them for writes.
     pub is_full: bool,
+    /// Whether their states are on disk.
+    pub is_on_disk: bool,
     /// The voters. In a joint configuration, the incoming voters.
     pub voters: NodeSet,
     /// In a joint configuration, the outgoing voters.
@@ -338,6 +356,16 @@ pub struct ShardMetrics {
     pub upgrade: UpgradeState,
     /// Whether other shards may switch although this replica has not passed its rehearsal.
     pub is_excluded: bool,
+    /// The commands that it has appended as the leader, and the queries that it has answered.
+    pub calls: u64,
+    /// The time for which its state machine has run. On disk, that includes waiting for reads.
+    pub busy: Duration,
+    /// The rate of `calls` in the last 10 to 20 seconds.
+    pub calls_per_minute: u64,
+    /// The rate of `busy` in the same time.
+    pub busy_per_minute: Duration,
+    /// An estimate of the size of its state, including its feed.
+    pub state_bytes: u64,
     /// Whether it has applied commands that a leader has checked.
     #[doc(hidden)]
     pub was_checked: bool,

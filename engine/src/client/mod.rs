@@ -3,6 +3,7 @@
 
 pub mod backup;
 pub(crate) mod balancer;
+pub(crate) mod calls;
 pub(crate) mod command;
 pub(crate) mod command_queue;
 pub(crate) mod created;

@@ -9,9 +9,9 @@ use crate::limits::TRACE_SPANS_MAX;
 /// One unit of work, timed by its core's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// `commit`, `flush`, `apply`, or the name that a service gives to a request.
+    /// `commit`, `query`, `flush`, `apply`, or the name that a service gives to a request.
     pub name: &'static str,
-    /// The shard of a `commit` span. `None` for other spans.
+    /// The shard of a `commit`, of a `query`, and of an `apply` on disk. `None` for other spans.
     pub shard: Option<ShardId>,
     /// The start time.
     pub began: Duration,

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::select;
 
+use crate::call::answer::Answer;
+use crate::client::calls::CallMeter;
 use crate::client::command::Consistency;
 use crate::client::command_queue::Sequel;
 use crate::client::created::DELETED;
@@ -40,6 +42,7 @@ pub(crate) struct Admission<'a, E: Env> {
     pub(crate) created: &'a CreatedShards,
     pub(crate) config: &'a CoreConfig,
     pub(crate) meter: &'a Meter,
+    pub(crate) calls: &'a CallMeter,
     pub(crate) env: &'a E,
 }
 
@@ -137,14 +140,15 @@ impl<E: Env> Admission<'_, E> {
         shard: ShardId,
         payload: Bytes,
         consistency: Consistency,
-        answer: QueryAnswer,
+        answer: Answer<Result<Bytes, QueryError>>,
     ) {
+        let answer = QueryAnswer { to: answer, arrived: self.calls.turn_began.get() };
         let Some(slot) = self.replicas.in_service(shard) else {
-            return drop(answer.send(Err(self.no_replica(shard))));
+            return answer.send(Err(self.no_replica(shard)));
         };
         let may_be_old = consistency != Consistency::Linearizable;
         if let Some(error) = self.membership.has_left(&self.replicas[slot]).filter(|_| may_be_old) {
-            return drop(answer.send(Err(error)));
+            return answer.send(Err(error));
         }
         match consistency {
             Consistency::Stale => {
@@ -153,10 +157,10 @@ impl<E: Env> Admission<'_, E> {
                 }
             }
             Consistency::Linearizable | Consistency::Bounded { .. } if self.log.failed => {
-                let _ = answer.send(Err(QueryError::NotLeader { shard, leader: None }));
+                answer.send(Err(QueryError::NotLeader { shard, leader: None }));
             }
             Consistency::Linearizable if !self.takes_requests(slot) => {
-                let _ = answer.send(Err(self.no_replica(shard)));
+                answer.send(Err(self.no_replica(shard)));
             }
             Consistency::Linearizable => {
                 self.replicas.activate(slot, true);
@@ -180,7 +184,7 @@ impl<E: Env> Admission<'_, E> {
     ) {
         let replica = self.replicas.in_service(shard).map(|slot| &self.replicas[slot]);
         let machine = replica.filter(|it| it.durable.is_none()).map(|it| it.machine().clone());
-        self.query(shard, payload, consistency, QueryAnswer::with(|it| then.0(it, machine)));
+        self.query(shard, payload, consistency, Answer::with(|it| then.0(it, machine)));
     }
 
     /// Serves a reader in this process, in a task of its own.

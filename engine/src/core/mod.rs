@@ -58,6 +58,8 @@ pub use crate::client::metrics::{
     CoreMetrics, Histogram, KindMetrics, MachineIssue, ReplicaGroup, ReplicaState, ShardMetrics,
     UpgradeState, UpgradeWait,
 };
+#[doc(hidden)]
+pub use crate::client::remote::guard::{Decision, Guard};
 pub use crate::client::settings::{Setting, SettingError, Settings};
 pub use crate::client::status::{
     CoreCounters, CoreStatus, DrainReport, PartialStatus, ShardLocation, ShardStatus,

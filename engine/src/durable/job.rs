@@ -82,6 +82,10 @@ pub(crate) struct Outcome {
     pub(crate) frozen: Option<Frozen>,
     /// The state at [`Job::digests_at`].
     pub(crate) compared: Option<Compared>,
+    /// The time for the entries, if there were any.
+    pub(crate) apply_time: Option<Duration>,
+    /// The time for the entries, the queries and the task.
+    pub(crate) time: Duration,
 }
 
 impl DiskApplier {
@@ -100,16 +104,20 @@ impl DiskApplier {
         if let Some(configuration) = job.configuration.take() {
             self.disk.records.progress.configuration = configuration;
         }
+        let now = job.clock.unwrap_or(|| Duration::ZERO);
+        let began = now();
         if !job.runs.is_empty() {
             // The files that a failed machine has left may be what fills the disk.
             self.tidy()?;
             self.apply_entries(&job, &mut outcome.replies)?;
             self.commit(self.disk.records.wants_base())?;
+            outcome.apply_time = Some(now().saturating_sub(began));
         }
         if !job.queries.is_empty() {
             self.answer(&job.queries, job.pace(JOB_QUERIES_TIME), &mut outcome)?;
         }
         outcome.found = job.task.take().map(|task| self.run_task(task)).transpose()?;
+        outcome.time = now().saturating_sub(began);
         outcome.is_flushing = job.flush_goal.is_some_and(|goal| self.state.start_flush(goal));
         if job.flushes && !outcome.is_flushing || self.wants_flush() {
             self.flush()?;

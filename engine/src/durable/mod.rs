@@ -73,6 +73,8 @@ pub(crate) use worker::{Failure, Worker};
 /// A feed depends only on the applied entries, so all replicas have the same one. After a crash
 /// it ends exactly where the machine does, and the replay of the Raft log writes the rest again.
 pub mod history {
+    #[doc(hidden)]
+    pub use crate::apply::inspection::{Inspection, Timers};
     pub use crate::compat::read_ahead::ReadAhead;
     #[doc(hidden)]
     pub use crate::feed::buffers;
@@ -82,4 +84,6 @@ pub mod history {
     };
     #[doc(hidden)]
     pub use crate::feed::{CoreFiles, KeyFilter, Lineage, Stamp, Started};
+    #[doc(hidden)]
+    pub use crate::machine::versions::schema::Encoding;
 }

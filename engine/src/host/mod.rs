@@ -14,6 +14,7 @@
 //! For a machine on disk, this holds a stand-in, and a copy of what the core needs between two jobs.
 
 mod findings;
+mod load;
 mod requests;
 mod snapshots;
 
@@ -26,6 +27,7 @@ use smallvec::SmallVec;
 use thiserror::Error;
 
 use self::findings::Findings;
+use self::load::Load;
 pub(crate) use self::requests::Unanswered;
 pub(crate) use self::snapshots::MachineStream;
 use self::snapshots::OpenSnapshot;
@@ -61,6 +63,7 @@ struct Hosted {
     findings: RefCell<Option<Box<Findings>>>,
     snapshot: RefCell<Weak<OpenSnapshot>>,
     feed: OnceCell<Box<Feed>>,
+    load: Load,
 }
 
 #[derive(Default)]
@@ -93,6 +96,7 @@ impl HostedMachine {
             findings: RefCell::default(),
             snapshot: RefCell::default(),
             feed: OnceCell::new(),
+            load: Load::default(),
         }));
         // A failure stops the machine.
         let _ = host.call("described its schema", |applier| applier.schema = applier.describe());
@@ -102,6 +106,11 @@ impl HostedMachine {
     #[inline]
     pub(crate) fn applier(&self) -> Ref<'_, MemoryApplier> {
         self.0.applier.borrow()
+    }
+
+    #[inline]
+    pub(crate) fn load(&self) -> &Load {
+        &self.0.load
     }
 
     /// Returns the state machine's layers, outermost first.

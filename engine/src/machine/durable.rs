@@ -282,6 +282,8 @@ pub struct DiskUse {
     /// Further bytes to keep free, such as the room for a compaction. A core keeps the largest
     /// reserve of its shards.
     pub reserve_bytes: u64,
+    /// An estimate of this shard's part of the shared files, for metrics and for the balancer.
+    pub part_bytes: u64,
 }
 
 impl DiskUse {
@@ -289,13 +291,13 @@ impl DiskUse {
     /// more from time to time.
     #[must_use]
     pub fn new(bytes: u64, reserve_bytes: u64) -> Self {
-        Self { bytes, shared_bytes: 0, reserve_bytes }
+        Self { bytes, shared_bytes: 0, reserve_bytes, part_bytes: 0 }
     }
 
     /// Like [`DiskUse::new`], for a machine whose files all shards of the node share.
     #[must_use]
     pub fn shared(shared_bytes: u64, reserve_bytes: u64) -> Self {
-        Self { bytes: 0, shared_bytes, reserve_bytes }
+        Self { bytes: 0, shared_bytes, reserve_bytes, part_bytes: 0 }
     }
 }
 

@@ -67,8 +67,8 @@ impl Replica {
         }
         self.confirm_reads();
         let has_queries = self.has_other_requests() && {
-            self.answer_reads(counters);
-            self.answer_fresh(counters);
+            self.answer_reads();
+            self.answer_fresh();
             !self.is_digesting && self.answer_due(&now, share)
         };
         sometimes!(entries_left_over, self.applied < commit);

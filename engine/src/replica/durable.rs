@@ -37,6 +37,13 @@ pub(crate) struct JobDone {
 
 opaque_debug!(JobDone, shard);
 
+impl JobDone {
+    /// Returns the time that it took to apply the job's entries, if it had any.
+    pub(crate) fn apply_time(&self) -> Option<Duration> {
+        self.result.as_ref().ok()?.apply_time
+    }
+}
+
 /// The state that only replicas with a durable machine have.
 pub(crate) struct Durable {
     pub(crate) worker: Rc<Worker>,
@@ -468,6 +475,7 @@ impl Replica {
             frozen,
             is_flushing,
             found,
+            time,
             ..
         } = done.result.ok()?;
         durable.is_flushing = is_flushing;
@@ -480,12 +488,19 @@ impl Replica {
             let now_ms = clock();
             deadlines.retain(|(_, deadline_ms)| *deadline_ms <= now_ms);
         }
+        let now = self.scratch.clock.get().map_or(Duration::ZERO, |clock| clock());
+        self.machine.load().add(0, time, now);
         let answered = durable.queries.drain(..count).zip(answers).enumerate();
         for (at, ((payload, answer, may_repeat), result)) in answered {
             if may_repeat && deadlines.binary_search_by_key(&at, |it| it.0).is_ok() {
                 self.reads.get_or_insert_default().repeat(Query::State(payload, answer));
             } else {
-                let _ = answer.send(result.map_err(|error| query_error(self.id, error)));
+                self.machine.load().add(1, Duration::ZERO, now);
+                self.scratch
+                    .calls
+                    .get()
+                    .inspect(|it| it.count_queries(self.id, 1, answer.arrived, now));
+                answer.send(result.map_err(|error| query_error(self.id, error)));
                 self.reads_count -= 1;
             }
         }
@@ -527,7 +542,7 @@ impl Replica {
     pub(super) fn redirect_queued_queries(&mut self) {
         let queries = self.durable.as_mut().map(|it| it.take_queries()).unwrap_or_default();
         self.reads_count -= queries.len();
-        queries.into_iter().for_each(|(_, answer)| drop(answer.send(Err(self.redirect()))));
+        queries.into_iter().for_each(|(_, answer)| answer.send(Err(self.redirect())));
     }
 
     /// Stops counting the entries that a restored snapshot at `index` covers.

@@ -17,6 +17,7 @@ use futures_channel::oneshot;
 use smallvec::SmallVec;
 
 use crate::call::answer;
+use crate::client::calls::CallMeter;
 use crate::client::command::{Committed, Position};
 use crate::client::status::{CoreCounters, ShardStatus};
 use crate::collections::on_demand::OnDemand;
@@ -42,7 +43,7 @@ use crate::{LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardI
 pub(crate) type ProposeAnswer = answer::Answer<Result<Committed, ProposeError>>;
 pub(crate) type AcceptedAnswer = Option<oneshot::Sender<Result<Position, ProposeError>>>;
 pub(crate) type ChangeAnswer = oneshot::Sender<Result<Position, ReconfigureError>>;
-pub(crate) type QueryAnswer = answer::Answer<Result<Bytes, QueryError>>;
+pub(crate) use self::reads::QueryAnswer;
 
 pub(crate) type StatusAnswer = oneshot::Sender<Result<ShardStatus, QueryError>>;
 
@@ -66,6 +67,7 @@ pub(crate) struct Buffers {
     /// The time that this turn has spent on queries as they arrived.
     pub(crate) arrivals_time: Cell<Duration>,
     pub(crate) random: OnceCell<Box<dyn Fn() -> u64>>,
+    pub(crate) calls: OnceCell<Rc<CallMeter>>,
     pub(crate) grace: RefCell<Grace>,
     pub(crate) pacer: RefCell<pacer::Pacer>,
     pub(crate) overruns: RefCell<overruns::Overruns>,

@@ -102,6 +102,7 @@ impl Replica {
     #[inline]
     pub(crate) fn charge(&self, began: Duration, now: Duration, share: Duration) {
         let spent = now.saturating_sub(began);
+        self.machine.load().add(0, spent, now);
         self.scratch.overruns.borrow_mut().note_call(self.id, now);
         if spent > share + OVERRUN_MAX && self.durable.is_none() {
             self.note_overrun(spent, now);

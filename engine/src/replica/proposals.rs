@@ -45,6 +45,16 @@ impl Incoming {
         matches!(self, Self::Read { .. })
     }
 
+    /// Returns the number of commands that would enter the log.
+    pub(super) fn commands(&self) -> u64 {
+        match self {
+            Self::Proposal { .. } => 1,
+            Self::Batch { batch: SealedBatch { commands, .. }, .. }
+            | Self::Round(Round { commands, .. }) => commands.len() as u64,
+            Self::Read { .. } => 0,
+        }
+    }
+
     /// Gives a read an entry of its own, because the proposal that was to carry it was refused.
     pub(super) fn alone(self) -> Self {
         match self {
@@ -148,22 +158,28 @@ impl Replica {
                 sometimes!(held_full);
                 let what =
                     "too many proposals are waiting for a new leader or a snapshot of this shard";
-                return incoming.refuse(ProposeError::Overloaded(what));
+                return self.refuse_at_limit(incoming, ProposeError::Overloaded(what));
             }
             if let Some(error) = self.feed_refusal(&incoming) {
-                return incoming.refuse(error);
+                return self.refuse_at_limit(incoming, error);
             }
             sometimes!(proposal_held);
         } else if self.raft.role() != Role::Leader {
             return incoming.refuse(self.not_leader());
         } else if self.refuses_proposals() {
             let what = "the state machine of this shard is behind";
-            return incoming.refuse(ProposeError::Overloaded(what));
+            return self.refuse_at_limit(incoming, ProposeError::Overloaded(what));
         } else if let Some(error) = self.feed_refusal(&incoming) {
-            return incoming.refuse(error);
+            return self.refuse_at_limit(incoming, error);
         }
         self.incoming_bytes = bytes;
         self.incoming.push(incoming);
+    }
+
+    #[cold]
+    fn refuse_at_limit(&self, incoming: Incoming, error: ProposeError) {
+        self.count_refusals(incoming.commands());
+        incoming.refuse(error);
     }
 
     /// Queues a read-only command.
@@ -231,7 +247,7 @@ impl Replica {
                 self.incoming_bytes += incoming.cost();
                 self.incoming.push(incoming);
             } else {
-                counters.refused += u64::from(!incoming.is_read());
+                counters.refused += incoming.commands();
                 incoming.refuse(error.clone());
             }
         }
@@ -251,10 +267,7 @@ impl Replica {
                 Refusal::NotLeader { .. } => self.not_leader(),
             };
             for refused in self.incoming.drain(admitted.accepted..) {
-                counters.refused += match &refused {
-                    Incoming::Round(round) => round.commands.len() as u64,
-                    _ => 1,
-                };
+                counters.refused += refused.commands();
                 refused.refuse(error.clone());
             }
         }
@@ -423,7 +436,7 @@ impl Replica {
                 }
                 Verdict::Refuse => {
                     admission.refused_any = true;
-                    counters.refused += 1;
+                    counters.refused += one.commands();
                     one.refuse(ProposeError::OUT_OF_MEMORY);
                 }
                 Verdict::Wait => {
@@ -446,7 +459,7 @@ impl Replica {
             && let Some(last) = deferred.pop()
         {
             bytes -= last.cost();
-            counters.refused += 1;
+            counters.refused += last.commands();
             last.refuse(ProposeError::Overloaded("too many proposals are waiting for memory"));
         }
     }

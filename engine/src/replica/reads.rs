@@ -13,9 +13,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::bounded_reads::BoundedReads;
-use super::{QueryAnswer, Replica, StatusAnswer};
+use super::{Replica, StatusAnswer};
+use crate::call::answer::Answer;
 use crate::client::command::Position;
-use crate::client::status::CoreCounters;
 use crate::feed::is_reserved;
 use crate::host::{Unanswered, take_reply};
 use crate::limits::{
@@ -25,6 +25,22 @@ use crate::limits::{
 use crate::machine::versions::Marker;
 use crate::raft::{Event, Role};
 use crate::{LogIndex, NodeId, QueryError, ShardId};
+
+/// The receiver of a query's outcome.
+pub(crate) struct QueryAnswer {
+    pub(crate) to: Answer<Result<Bytes, QueryError>>,
+    pub(crate) arrived: Duration,
+}
+
+impl QueryAnswer {
+    pub(crate) fn send(self, outcome: Result<Bytes, QueryError>) {
+        drop(self.to.send(outcome));
+    }
+
+    pub(super) fn is_wanted(&self) -> bool {
+        self.to.is_wanted()
+    }
+}
 
 /// A read that waits for leadership to be confirmed.
 pub(super) enum Query {
@@ -45,7 +61,7 @@ impl Query {
 
     pub(super) fn refuse(self, error: QueryError) {
         match self {
-            Self::State(_, answer) => drop(answer.send(Err(error))),
+            Self::State(_, answer) => answer.send(Err(error)),
             Self::Status(answer) => drop(answer.send(Err(error))),
         }
     }
@@ -162,13 +178,14 @@ impl Replica {
     pub(super) fn too_many_reads(&self) -> Option<QueryError> {
         let full = self.reads_count >= self.limits.queries_per_shard_max;
         sometimes!(queries_full, full);
+        self.count_refusals(full.into());
         full.then_some(QueryError::Overloaded("too many queries are waiting on this shard"))
     }
 
     /// Answers a query from the applied state. Returns true if the query has to wait for a visit.
     pub(crate) fn query_stale(&mut self, payload: Bytes, answer: QueryAnswer) -> bool {
         if self.restoring || self.raft.is_damaged() || self.is_refilling() {
-            drop(answer.send(Err(self.redirect())));
+            answer.send(Err(self.redirect()));
             return false;
         }
         self.answer_now(payload, answer)
@@ -232,7 +249,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn answer_reads(&mut self, counters: &mut CoreCounters) {
+    pub(super) fn answer_reads(&mut self) {
         let applied = self.applied;
         let led_term = (self.raft.role() == Role::Leader).then(|| self.raft.term());
         let may_be_lost = |marker: Position| Some(marker.term) != led_term;
@@ -250,7 +267,6 @@ impl Replica {
                 continue;
             }
             let may_repeat = !batch.needs.expiry && self.scratch.allows_all_markers.get();
-            counters.queries += batch.queries.len() as u64;
             for query in batch.queries {
                 match query {
                     Query::State(payload, answer) => self.push_due(payload, answer, may_repeat),
@@ -272,14 +288,15 @@ impl Replica {
         let spent = self.scratch.arrivals_time.get();
         let must_wait = self.has_due_queries() || self.is_digesting || self.has_overrun();
         if self.durable.is_none() && spent < ARRIVING_QUERIES_TIME && !must_wait {
-            let began = self.now();
+            let (began, arrived) = (self.now(), answer.arrived);
             self.answer(&payload, answer);
             let now = self.now();
+            self.count_query(arrived, now);
             self.scratch.arrivals_time.set(spent + now.saturating_sub(began));
             self.charge(began, now, ARRIVING_QUERIES_TIME);
             return false;
         } else if let Some(error) = self.too_many_reads() {
-            drop(answer.send(Err(error)));
+            answer.send(Err(error));
             return false;
         }
         self.push_due(payload, answer, false);
@@ -314,8 +331,11 @@ impl Replica {
             let Some((payload, answer)) = next else { break };
             self.reads_count -= 1;
             if answer.is_wanted() {
+                let arrived = answer.arrived;
                 self.answer(&payload, answer);
-                has_time = due.is_empty() || now() <= end;
+                let now = now();
+                self.count_query(arrived, now);
+                has_time = due.is_empty() || now <= end;
             }
         }
         self.reads = Some(reads);
@@ -326,7 +346,19 @@ impl Replica {
     pub(super) fn redirect_due_queries(&mut self) {
         let due = self.reads.as_mut().map(|it| std::mem::take(&mut it.due)).unwrap_or_default();
         self.reads_count -= due.len();
-        due.into_iter().for_each(|(_, answer)| drop(answer.send(Err(self.redirect()))));
+        due.into_iter().for_each(|(_, answer)| answer.send(Err(self.redirect())));
+    }
+
+    /// Counts a query that was answered at `now`.
+    #[inline]
+    pub(super) fn count_query(&self, arrived: Duration, now: Duration) {
+        self.machine.load().add(1, Duration::ZERO, now);
+        self.scratch.calls.get().inspect(|calls| calls.count_queries(self.id, 1, arrived, now));
+    }
+
+    #[inline]
+    pub(super) fn count_refusals(&self, count: u64) {
+        self.scratch.calls.get().filter(|_| count > 0).inspect(|it| it.count_refusals(count));
     }
 
     /// Runs a query on a machine in memory.
@@ -337,7 +369,7 @@ impl Replica {
         let scratch = &mut *self.scratch.replies.borrow_mut();
         let result = self.machine.query(payload, scratch).map(|()| take_reply(scratch));
         scratch.clear();
-        let _ = answer.send(result.map_err(|error| query_error(self.id, error)));
+        answer.send(result.map_err(|error| query_error(self.id, error)));
     }
 
     /// Lets a query wait for the snapshot in progress.
@@ -345,12 +377,13 @@ impl Replica {
     fn hold_query(&self, payload: Bytes, answer: QueryAnswer) {
         if self.machine.held_count() >= self.limits.queries_per_shard_max {
             let error = QueryError::Overloaded("too many queries are waiting on this shard");
-            return drop(answer.send(Err(error)));
+            self.count_refusals(1);
+            return answer.send(Err(error));
         }
         let shard = self.id;
         self.machine.hold(move |machine, scratch| {
             let result = machine.query(&payload, scratch).map(|()| take_reply(scratch));
-            let _ = answer.send(result.map_err(|error| query_error(shard, error)));
+            answer.send(result.map_err(|error| query_error(shard, error)));
         });
     }
 
@@ -398,7 +431,7 @@ impl Replica {
         answer: QueryAnswer,
     ) -> bool {
         if self.raft.is_damaged() {
-            let _ = answer.send(Err(self.too_stale()));
+            answer.send(Err(self.too_stale()));
             return false;
         }
         let fresh = |freshness: &BoundedReads<_>| freshness.is_fresh(now, staleness);
@@ -406,7 +439,7 @@ impl Replica {
             return self.answer_now(payload, answer);
         }
         if let Some(error) = self.too_many_reads() {
-            let _ = answer.send(Err(error));
+            answer.send(Err(error));
             return false;
         }
         self.reads_count += 1;
@@ -437,14 +470,13 @@ impl Replica {
     }
 
     /// Answers the reads whose index is now applied.
-    pub(crate) fn answer_fresh(&mut self, counters: &mut CoreCounters) {
+    pub(crate) fn answer_fresh(&mut self) {
         while let Some(freshness) = &mut self.freshness
             && let Some(reads) = freshness.hold(self.applied)
         {
             for (payload, answer) in reads {
                 sometimes!(bounded_read_on_follower, self.raft.role() == Role::Follower);
                 self.reads_count -= 1;
-                counters.queries += 1;
                 self.push_due(payload, answer, false);
             }
         }
@@ -456,7 +488,7 @@ impl Replica {
         for (_, answer) in freshness.expire(now) {
             sometimes!(bounded_read_given_up);
             self.reads_count -= 1;
-            let _ = answer.send(Err(self.too_stale()));
+            answer.send(Err(self.too_stale()));
         }
     }
 

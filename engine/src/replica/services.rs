@@ -58,9 +58,24 @@ impl Replica {
         is_current
     }
 
-    /// Adds this replica to the metrics of its kind.
-    pub(crate) fn add_metrics(&self, sum: &mut KindMetrics) {
+    /// Returns the size of the state as its machine reports it, in memory or on disk.
+    pub(crate) fn own_bytes(&self) -> u64 {
+        match self.worker().map(|worker| worker.status().disk) {
+            Some(disk) => disk.bytes + disk.part_bytes,
+            None => self.memory_bytes().unwrap_or(0),
+        }
+    }
+
+    /// Returns true if this replica leads, and refuses commands until its feed is trimmed.
+    pub(crate) fn refuses_for_feed(&self) -> bool {
+        self.raft.role() == Role::Leader && self.has_state() && self.is_feed_full()
+    }
+
+    /// Adds this replica, which has `own_bytes`, to the metrics of its kind.
+    pub(crate) fn add_metrics(&self, own_bytes: u64, sum: &mut KindMetrics) {
         sum.replicas += 1;
+        *(if self.durable.is_some() { &mut sum.disk_bytes } else { &mut sum.memory_bytes }) +=
+            own_bytes;
         if self.raft.role() != Role::Leader || !self.has_state() {
             return;
         }

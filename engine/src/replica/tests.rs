@@ -423,6 +423,12 @@ fn shared_buffers_carry_nothing_from_one_replica_to_the_next() {
     assert_eq!(first.ready.messages, heartbeats, "unsent messages stay with their replica");
 }
 
+impl From<oneshot::Sender<Result<Bytes, crate::QueryError>>> for QueryAnswer {
+    fn from(sender: oneshot::Sender<Result<Bytes, crate::QueryError>>) -> Self {
+        Self { to: sender.into(), arrived: Duration::ZERO }
+    }
+}
+
 /// A replica's size matters because each CPU core hosts thousands of them, mostly quiescent.
 #[test]
 fn a_replica_is_small() {

@@ -56,6 +56,10 @@ impl StreamReader for AnyReader {
     fn peer_may_be(&self, host: &str) -> bool {
         either!(self, reader => reader.peer_may_be(host))
     }
+
+    fn rights(&self) -> Option<Bytes> {
+        either!(self, reader => reader.rights())
+    }
 }
 
 impl StreamWriter for AnyWriter {

@@ -154,8 +154,11 @@ impl Env for GlommioEnv {
         let (mut reader, writer) = net::connect(&self.0.poller, address, timeout).await?;
         let (mut incoming, mut tls) = (BytesMut::new(), None);
         if let Some(connector) = &self.0.connector {
-            let handshake =
-                Session::establish(connector.begin(host)?, (&mut reader, &writer), &mut incoming);
+            let handshake = Session::establish(
+                (connector.begin(host)?, None),
+                (&mut reader, &writer),
+                &mut incoming,
+            );
             let session = unless(pin!(handshake), pin!(executor::sleep(timeout))).await;
             let late =
                 || io::Error::new(io::ErrorKind::TimedOut, "TLS: no response to the handshake");

@@ -123,7 +123,8 @@ impl Handshakes {
             Some(Ok(false) | Err(_)) => return,
             _ if incoming.first() == Some(&HANDSHAKE) => {
                 let handshake = async {
-                    Session::establish(self.port.begin()?, (&mut reader, &writer), &mut incoming)
+                    let connection = (self.port.begin()?, Some(&self.port));
+                    Session::establish(connection, (&mut reader, &writer), &mut incoming)
                         .await
                         .map(Some)
                 };

@@ -89,6 +89,10 @@ impl StreamReader for TcpReader {
     fn peer_may_be(&self, host: &str) -> bool {
         self.tls.as_ref().is_none_or(|tls| tls.peer_is(host))
     }
+
+    fn rights(&self) -> Option<Bytes> {
+        self.tls.as_ref()?.rights.clone()
+    }
 }
 
 impl StreamWriter for TcpWriter {

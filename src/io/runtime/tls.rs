@@ -12,7 +12,7 @@ use coracle_engine::env::{StreamReader as _, StreamWriter as _};
 use rustls::Connection;
 
 use super::net::{SocketReader, SocketWriter};
-use crate::io::tls::{closed_in_handshake, is_valid_for, process};
+use crate::io::tls::{Port, closed_in_handshake, is_valid_for, process};
 use crate::limits::{TLS_BATCH_BYTES, TLS_RECEIVE_BYTES_MIN};
 
 /// The state that the two halves of a stream share.
@@ -22,21 +22,24 @@ pub(super) struct Session {
     /// Stays set if a write is cancelled, because the stream may then have stopped in the middle of
     /// a record.
     is_writing: Cell<bool>,
+    /// The rights of the other side, unless it has all.
+    pub(super) rights: Option<Bytes>,
 }
 
 impl Session {
     /// Performs the handshake. On entry and on return, `incoming` holds the bytes received but not
-    /// yet consumed.
+    /// yet consumed. `port` is the one that has accepted the connection.
     pub(super) async fn establish(
-        mut connection: Connection,
+        (mut connection, port): (Connection, Option<&Port>),
         (reader, writer): (&mut SocketReader, &SocketWriter),
         incoming: &mut BytesMut,
     ) -> io::Result<Rc<Self>> {
         connection.set_buffer_limit(Some(TLS_BATCH_BYTES));
-        let session = Self {
+        let mut session = Self {
             connection: connection.into(),
             socket: writer.clone(),
             is_writing: Cell::new(false),
+            rights: None,
         };
         session.flush(0).await?;
         while session.connection.borrow().is_handshaking() {
@@ -47,6 +50,7 @@ impl Session {
             let processed = session.decrypt(incoming);
             processed.and(session.flush(0).await)?;
         }
+        session.rights = port.and_then(|port| port.rights(&session.connection.borrow()));
         Ok(Rc::new(session))
     }
 

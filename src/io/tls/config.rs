@@ -36,6 +36,11 @@ pub struct TlsConfig {
     pub ca: Option<PathBuf>,
     /// If set, the client ports require a certificate issued by one of these CAs or by `ca`.
     pub client_ca: Option<PathBuf>,
+    /// The CA certificates for applications. With a certificate from one of them, a
+    /// [`Client`](crate::Client) can call and follow shards, and nothing else. The certificate can narrow
+    /// or widen that: see `docs/security.md`. These CAs must be independent of `ca`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app_ca: Option<PathBuf>,
     /// The mode of the client ports.
     pub clients: TlsMode,
     /// The mode of the peer ports.
@@ -60,6 +65,10 @@ impl TlsConfig {
     pub(crate) fn flaw(&self, has_admin_token: bool) -> Option<&'static str> {
         if self.cert.as_os_str().is_empty() || self.key.as_os_str().is_empty() {
             Some("TLS needs a certificate and its key: give --tls-cert and --tls-key")
+        } else if self.app_ca.is_some() && self.peers != TlsMode::Require {
+            Some(
+                "--tls-app-ca limits nobody while plain text is accepted: give --tls-peers require",
+            )
         } else if self.ca.is_some() {
             None
         } else if self.peers != TlsMode::Off {

@@ -10,7 +10,7 @@ const DAY_S: i64 = 24 * 60 * 60;
 /// The time at which the certificates in use from one file expire.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Expiry {
-    /// `"node"`, `"ca"` or `"client_ca"`.
+    /// `"node"`, `"ca"`, `"client_ca"` or `"app_ca"`.
     pub(crate) role: &'static str,
     pub(crate) file: PathBuf,
     /// The last second of validity.

@@ -61,7 +61,7 @@ impl Findings {
         hosts: &Hosts,
         chain: &[CertificateDer<'_>],
         ca: Option<&Authorities>,
-        client_ca: Option<&Authorities>,
+        [client_ca, app_ca]: [Option<&Authorities>; 2],
     ) -> Self {
         // Ignore certificates at the end of the file that the path to the authority does not need.
         let trusted = ca.and_then(|ca| {
@@ -97,6 +97,7 @@ impl Findings {
             vec![Expiry { role: "node", file: tls.cert.clone(), unix_s: validity.until }];
         expiries.extend(ca.filter(|_| tls.needs_ca()).and_then(|ca| expiry_of("ca", ca, trusted)));
         expiries.extend(client_ca.and_then(|ca| expiry_of("client_ca", ca, None)));
+        expiries.extend(app_ca.and_then(|ca| expiry_of("app_ca", ca, None)));
         Self { expiries, tls: tls.clone(), validity, lasting }
     }
 

@@ -12,6 +12,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
+use webpki::EndEntityCert;
 
 use super::explain::flaw_of;
 use crate::io::credentials::{CredentialsError, read_text};
@@ -31,6 +32,23 @@ impl Authorities {
             store.add(certificate.clone()).map_err(|error| CredentialsError::new(file, error))?;
         }
         Ok(Self { file: file.to_owned(), certificates, store })
+    }
+
+    /// Fails if one of these authorities is among `others`, or was issued by one of them.
+    pub(super) fn check_independent_of(&self, others: &Self) -> Result<(), CredentialsError> {
+        let is_other = |name: &[u8]| others.store.roots.iter().any(|it| *it.subject == *name);
+        let is_issued = |it| EndEntityCert::try_from(it).is_ok_and(|it| is_other(it.issuer()));
+        if self.store.roots.iter().any(|it| is_other(&it.subject))
+            || self.certificates.iter().any(is_issued)
+        {
+            let reason = format!(
+                "its certificates could pass for those of {}, which have all rights: use a \
+                 separate authority with another name",
+                others.file.display()
+            );
+            return Err(CredentialsError::new(&self.file, reason));
+        }
+        Ok(())
     }
 }
 

@@ -17,6 +17,7 @@ mod inspect;
 mod load;
 mod node;
 mod records;
+mod rights;
 mod stream;
 mod validity;
 
@@ -30,6 +31,7 @@ pub(crate) use inspect::Hosts;
 pub(crate) use load::is_valid_for;
 pub(crate) use node::{NodeTls, Port};
 pub(crate) use records::process;
+pub(crate) use rights::Rights;
 pub use stream::Stream;
 
 /// The first byte of a TLS connection. None of our protocols begins with it.

@@ -4,7 +4,7 @@
 //! Like the admin port, it runs on its own threads and queries the cores through their mailboxes,
 //! so it responds even if a core hangs. Every request takes a new `sample` and makes a `report` of
 //! it. For the metrics (`prometheus`) and the page (`overview`), `exchange` adds the reports of the
-//! other nodes. The port is read-only.
+//! other nodes. The port is read-only, and has no authentication, so it quotes no data and no panics.
 
 mod exchange;
 pub(super) mod http;
@@ -27,7 +27,7 @@ use self::overview::RecentSamples;
 pub(crate) use self::overview::{Detail, measure};
 pub(crate) use self::report::Vitals;
 use self::sample::Sample;
-use crate::health::{self, Severity};
+use crate::health::{self, Observation, Report, Severity};
 use crate::io::acceptor::Acceptor;
 use crate::limits::MONITOR_INTERVAL;
 use crate::node::NodeHandle;
@@ -90,7 +90,7 @@ impl Pages {
             "/page.js" => Response::ok("text/javascript", include_str!("page.js")),
             "/overview.json" => {
                 let sample = sample();
-                let observation = exchange::observe_cluster(&self.node, &sample);
+                let observation = redact(exchange::observe_cluster(&self.node, &sample));
                 let look_up = |ids: &[u32]| overview::look_up(&self.node, ids);
                 let mut overview =
                     overview::render(&self.node, &sample, &observation, Detail::Summary, &look_up);
@@ -114,10 +114,15 @@ impl Pages {
     }
 }
 
+fn redact(mut observation: Observation) -> Observation {
+    observation.reports.values_mut().flatten().for_each(Report::redact);
+    observation
+}
+
 /// Runs a health check that fails if this node has a problem of at least severity `least`, and lists
 /// those problems.
 fn check(node: &NodeHandle, sample: &Sample, least: Severity) -> Response {
-    let examine = |observation| health::examine(&observation, |_| health::NameMap::new());
+    let examine = |observation| health::examine(&redact(observation), |_| health::NameMap::new());
     let mut assessment = examine(report::observe_locally(node, sample));
     // A node that is well does not wait for the others. Otherwise they may know better: only they
     // can tell that a replica without a leader is not part of its shard.

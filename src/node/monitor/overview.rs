@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 use super::exchange::observe_within;
 use super::sample::{LATENCIES, Sample, led_by};
 use crate::health::{
-    self, Assessment, NameMap, Names, NodeHealth, Observation, Problem, Report, Usage,
+    self, Assessment, NameMap, Names, NodeHealth, Observation, Problem, Report, Top, Usage,
 };
 use crate::io::wait::wait_until;
 use crate::limits::{
     HEALTH_REPORT_TIMEOUT, MONITOR_CREATED_SHARDS_MAX, MONITOR_HISTORY, MONITOR_INTERVAL,
-    MONITOR_NAMES_TIMEOUT,
+    MONITOR_NAMES_TIMEOUT, MONITOR_TOP_SHARDS,
 };
 use crate::node::NodeHandle;
 
@@ -60,6 +60,7 @@ fn between(before: &Sample, after: &Sample) -> Value {
     };
     let mut point = json!({
         "operations": [rate(|core| core.counters.proposals), rate(|core| core.counters.queries)],
+        "refused": [rate(|core| core.counters.refused)],
         "written": [rate(|core| core.counters.wal_bytes)],
     });
     for (name, _, read) in LATENCIES {
@@ -201,6 +202,7 @@ fn cluster(
     };
     let shards =
         health.shards.iter().map(|it| json!([it.leader.map(|id| id.to_string()), it.state]));
+    let top = Top::of(observation, MONITOR_TOP_SHARDS);
     let worst = assessment.worst_created(MONITOR_CREATED_SHARDS_MAX);
     let created = Names::render(look_up, |names| {
         Value::from_iter(worst.iter().map(|(shard, it)| {
@@ -215,6 +217,7 @@ fn cluster(
         "failures_tolerated": health.failures_tolerated,
         "nodes": Value::from_iter(health.nodes.iter().map(node)),
         "created_shards": created,
+        "top": Names::render(look_up, |names| top.to_json(names)),
         "omitted_shards": assessment.count(|_| true) - health.shards.len() - worst.len(),
         "shards": Value::from_iter(shards),
     })

@@ -20,9 +20,17 @@ const CHARTS = [
   ["operations", "Operations", ["writes", "reads"], rate],
   ["request", "Request latency", ["p50", "p99"], time],
   ["commit", "Commit latency", ["p50", "p99"], time],
+  ["query", "Query latency", ["p50", "p99"], time],
+  ["refused", "Refused calls", [""], rate],
   ["written", "Written to the log", [""], (value) => `${bytes(value)}/s`],
   ["flush", "Flush latency", ["p50", "p99"], time],
-  ["apply", "Apply time per turn", ["p50", "p99"], time],
+  ["apply", "Apply time per batch", ["p50", "p99"], time],
+];
+
+const RANKINGS = [
+  ["calls", "Shards with the most calls", (it) => rate(it.calls_per_s)],
+  ["busy", "Shards with the most processor time", (it) => `${Number((100 * it.busy).toPrecision(2))}% of a core`],
+  ["size", "Largest shards", (it) => bytes(it.bytes)],
 ];
 
 function element(tag, className, ...children) {
@@ -114,11 +122,16 @@ function shardRow({ shard, name, leader, state }) {
   );
 }
 
+function ranking(top, [key, title, format]) {
+  const rows = top[key].map((it) => row(element("bdi", "", it.name ?? `shard ${it.shard}`), element("bdi", "", it.kind), format(it)));
+  return element("section", "", element("h3", "", title), rows.length ? element("table", "", ...rows) : axis("none"));
+}
+
 function show({ cluster, node, version, problems, health, balancer, members, cores, history }) {
   document.title = `${problems.length ? "⚠ " : ""}${cluster}, node ${node}`;
   fill("cluster", [cluster], String);
   fill("identity", [`seen from node ${node}, Coracle ${version}`], String);
-  const { status, summary, nodes, shards, created_shards, omitted_shards } = health;
+  const { status, summary, nodes, shards, created_shards, omitted_shards, top } = health;
   const headline = `The cluster ${status === "warning" ? "needs attention" : `is ${status}`}.`;
   showProblems([{ impact: `${status} headline`, text: headline, advice: summary }, ...problems]);
 
@@ -132,6 +145,7 @@ function show({ cluster, node, version, problems, health, balancer, members, cor
   fill("shards", shards, ([leader, state], shard) =>
     chip(leader, `shard ${shard}: ${leader ? `node ${leader}` : "no known leader"}, ${state.replace("_", "-")}`, state));
   document.getElementById("fixed").hidden = !shards.length;
+  fill("top", RANKINGS.map(([key]) => top[key]), (_, at) => ranking(top, RANKINGS[at]));
   document.getElementById("created").hidden = !created_shards.length;
   fill("named", created_shards, shardRow);
   fill("omitted", omitted_shards ? [omitted_shards] : [], (count) =>

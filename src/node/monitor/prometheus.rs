@@ -85,9 +85,9 @@ pub(super) fn node(node: &NodeHandle, sample: &Sample, sources: &Sources) -> Str
     out.line(format_args!(
         r#"coracle_node_info{{cluster_name="{cluster}",node_id="{id}",version="{version}"}} 1"#
     ));
-    let members = sample.members.iter().map(|member| (member.record.id, member.up.into()));
+    let members = sample.members.iter().map(|member| (member.record.id, u8::from(member.up)));
     out.family("member_up", "1 if this node is connected to the member.", "member", members);
-    let answered = sample.answers.iter().map(|core| core.is_some().into()).enumerate();
+    let answered = sample.answers.iter().map(|core| u8::from(core.is_some())).enumerate();
     out.family("core_up", "1 if the core has answered in time.", "core", answered);
     let led = sample.cores().map(|core| (core.core, led_by(core, Some(id))));
     out.family("leaders", "Shards led.", "core", led);
@@ -140,6 +140,8 @@ type KindReading = (&'static str, &'static str, fn(&KindMetrics) -> u64);
 #[rustfmt::skip]
 const BY_KIND: &[KindReading] = &[
     ("coracle_kind_replicas", "Running replicas of the kind.", |it| it.replicas),
+    ("coracle_kind_memory_bytes", "Bytes of their states in memory.", |it| it.memory_bytes),
+    ("coracle_kind_disk_bytes", "Estimated bytes of their states on disk.", |it| it.disk_bytes),
     ("coracle_timers", "Timers that have not fired, in the shards led.", |it| it.timers),
     ("coracle_feed_bytes", "Bytes in the feeds of the shards led.", |it| it.feed_bytes),
     ("coracle_feed_dropped_bytes", "Bytes that retention and trims have dropped from those feeds.", |it| it.feed_dropped_bytes),
@@ -285,6 +287,12 @@ pub(super) fn shards(sample: &Sample) -> String {
     family("shard_version_in_effect", "The machine version in effect.", |shard| {
         Some(shard.version_in_effect.into())
     });
+    family("shard_state_bytes", "Estimated bytes of the state.", |shard| Some(shard.state_bytes));
+    family("shard_calls_total", "Commands appended as leader, and queries answered.", |shard| {
+        Some(shard.calls)
+    });
+    let busy = sample.shards().map(|shard| (shard.shard, shard.busy.as_secs_f64()));
+    out.family("shard_busy_seconds_total", "Time in the state machine.", "shard", busy);
     out.0
 }
 
@@ -319,7 +327,7 @@ impl Exposition {
         name: &str,
         help: &str,
         label: &str,
-        series: impl Iterator<Item = (impl Display, u64)>,
+        series: impl Iterator<Item = (impl Display, impl Display)>,
     ) {
         let name = format!("coracle_{name}");
         self.head(&name, help);

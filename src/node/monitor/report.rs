@@ -7,13 +7,14 @@ use coracle_engine::core::{
     CoreMetrics, MachineIssue, MemberStatus, ReplicaGroup, ReplicaState, ShardMetrics,
     UpgradeState, UpgradeWait,
 };
+use coracle_engine::limits::TOP_SHARDS_MAX;
 use coracle_engine::raft::membership::NodeSet;
 use coracle_engine::{MemoryLimit, ShardId};
 
 use super::sample::Sample;
 use crate::health::{
     Certificate, CoreReport, Divergence, FailedRehearsal, Link, MachineVersion, Observation,
-    Replicas, Report, Skips, State, Upgrade, Usage, Wait, text,
+    Replicas, Report, ShardLoad, Skips, State, Top, Upgrade, Usage, Wait, text,
 };
 use crate::limits::{HEALTH_MACHINE_ITEMS_MAX, HEALTH_REASON_BYTES_MAX};
 use crate::node::NodeHandle;
@@ -69,6 +70,8 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
         expires_unix_s: expiry.unix_s,
     });
     let usage = |it: &MemoryLimit| Usage { used_bytes: it.used_bytes(), limit_bytes: it.bytes() };
+    let kinds = sample.cores().flat_map(|core| core.kinds.values());
+    let unlimited = || Usage { used_bytes: kinds.map(|it| it.memory_bytes).sum(), limit_bytes: 0 };
     Report {
         node: sample.node.0,
         cluster_uuid: sample.cores().find_map(|core| core.cluster_uuid).map(|it| it.to_string()),
@@ -86,7 +89,12 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
         ),
         unfinished_shards: sample.unfinished.clone(),
         lag,
-        memory: memory.as_ref().map(usage).unwrap_or_default(),
+        memory: memory.as_ref().map_or_else(unlimited, usage),
+        full_feeds: issues(sample, |issue| match issue {
+            MachineIssue::FeedFull { shard, .. } => Some(shard.0),
+            _ => None,
+        }),
+        top_shards: top_shards(sample),
         certificates: certificates.collect(),
         certificate_flaw: security.tls.objection_of_peers().map(|error| error.to_string()),
         rejected_files: security.rejected_files().iter().map(ToString::to_string).collect(),
@@ -113,6 +121,17 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
             Some((shard.0, Skips { count: *count, first: first.0, last: last.0, reason }))
         }),
     }
+}
+
+fn top_shards(sample: &Sample) -> Vec<ShardLoad> {
+    let loads = sample.cores().flat_map(|core| &core.top_shards).map(|(it, kind)| ShardLoad {
+        shard: it.shard.0,
+        kind: kind.clone(),
+        calls_per_minute: it.calls_per_minute,
+        busy_us_per_minute: it.busy_per_minute.as_micros() as u64,
+        bytes: it.state_bytes,
+    });
+    Top::among(&Vec::from_iter(loads), TOP_SHARDS_MAX).shards()
 }
 
 fn upgrade(sample: &Sample) -> Upgrade {
@@ -207,6 +226,7 @@ fn replicas(core: &CoreMetrics, group: &ReplicaGroup) -> Replicas {
             _ => State::Unknown,
         },
         is_blocked: group.is_full || !core_report(Some(core)).can_store(),
+        is_on_disk: group.is_on_disk,
         reason: group.reason.clone(),
         leader: group.leader.map(|leader| leader.0),
         voters: ids(&group.voters),

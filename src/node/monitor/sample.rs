@@ -110,16 +110,19 @@ pub(super) fn suspended(core: &CoreMetrics) -> u64 {
 /// A metric's name, help text and accessor.
 pub(super) type Reading<T> = (&'static str, &'static str, fn(&CoreMetrics) -> T);
 
-pub(super) const LATENCIES: [Reading<Histogram>; 5] = [
-    ("request", "Time from reading a client's request until its reply is ready.", |core| {
+pub(super) const LATENCIES: [Reading<Histogram>; 6] = [
+    ("request", "Time from taking a client's write or read until its reply is ready.", |core| {
         core.request
     }),
     ("commit", "Time from appending a proposal until the leader has applied it.", |core| {
         core.commit
     }),
+    ("query", "Time from the arrival of a query until its answer.", |core| core.query),
     ("flush", "Time from appending to the log until the write is durable.", |core| core.flush),
-    ("apply", "Time to apply the committed entries of one event loop iteration.", |core| {
-        core.apply
-    }),
+    (
+        "apply",
+        "Time to apply the committed entries of one event loop iteration, or of one job on disk.",
+        |core| core.apply,
+    ),
     ("turn", "Time for which the event loop ran without a pause.", |core| core.turn),
 ];

@@ -32,6 +32,7 @@ mod changes;
 mod declaration;
 mod description;
 mod digests;
+mod inspect;
 mod layout;
 mod open;
 mod program;

@@ -13,6 +13,7 @@ use coracle::{Member, ShardId};
 pub use super::backup::{ImportArgs, RestoreArgs, TargetArgs};
 use super::balancer::{BalancerArgs, GrowArgs, ShrinkArgs};
 use super::catalog::CatalogArgs;
+use super::contents::ContentsCommand;
 use super::health::HealthArgs;
 use super::inspect::InspectArgs;
 use super::recover::{self, RecoverArgs};
@@ -77,10 +78,17 @@ pub(super) fn command() -> clap::Command {
     })
 }
 
-/// Returns the flag `shards --all`, for which [`Command`] cannot gain a field.
-fn all_shards() -> Arg {
-    let help = "List all created shards, and not only 100, of which those with problems come first";
-    Arg::new("all").long("all").action(ArgAction::SetTrue).help(help)
+/// Returns the flags of `shards`, for which [`Command`] cannot gain fields.
+fn shards_flags() -> [Arg; 2] {
+    let [all, top] =
+        ["all", "top"].map(|name| Arg::new(name).long(name).action(ArgAction::SetTrue));
+    [
+        all.help(
+            "List all created shards, and not only 100, of which those with problems come first",
+        ),
+        top.conflicts_with_all(["all", "shards"])
+            .help("List only the 20 shards with the most calls, processor time and data"),
+    ]
 }
 
 /// Returns the flags of `backup`, for which [`Command`] cannot gain fields.
@@ -97,6 +105,7 @@ fn backup_flags() -> [Arg; 2] {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Extras {
     pub(super) lists_all: bool,
+    pub(super) lists_top: bool,
     pub(super) rate_mib: Option<u32>,
     pub(super) is_full: bool,
 }
@@ -106,6 +115,7 @@ impl Extras {
         let backup = matches.subcommand_matches("backup");
         Self {
             lists_all: matches.subcommand_matches("shards").is_some_and(|it| it.get_flag("all")),
+            lists_top: matches.subcommand_matches("shards").is_some_and(|it| it.get_flag("top")),
             rate_mib: backup.and_then(|it| it.get_one("rate_mib").copied()),
             is_full: backup.is_some_and(|it| it.get_flag("full")),
         }
@@ -131,11 +141,13 @@ pub(super) enum AnyCommand {
     /// After that switch, the previous program cannot return. An excluded shard keeps serving at its
     /// old version, and switches once it passes its rehearsal. All nodes must be up.
     Exclude(ExcludeArgs),
-    /// Print the commands in the log of a shard, and optionally follow new ones.
+    /// Print the events of a shard, or the commands in its log, and optionally follow new ones.
     ///
-    /// The shard must keep a log for readers, and the peer ports of the nodes must be reachable.
-    /// With --json, each line is a JSON document.
+    /// The peer ports of the nodes must be reachable. Typed events and the changes of a store are
+    /// shown as JSON. With --json, each whole line is a JSON document.
     Tail(TailArgs),
+    #[command(flatten)]
+    Contents(ContentsCommand),
     /// Show or control the balancer, which places replicas and leaders automatically.
     Balancer(BalancerArgs),
     /// Add members, and wait until the balancer has given them their share of the replicas.
@@ -195,7 +207,7 @@ pub enum Command {
     /// Show the members and their addresses.
     Members,
     /// Show the shards: leader, members, replication lag.
-    #[command(arg(all_shards()))]
+    #[command(args(shards_flags()))]
     Shards {
         /// Only these shards, by number or name, such as 0-3,7,orders.
         #[arg(value_name = "SHARDS")]

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::drive::Progress;
 use super::session::{Listing, Session};
+use super::show::escape;
 use super::{CtlError, Done, show};
 
 /// How long one attempt may take.
@@ -119,15 +120,6 @@ fn table(shards: &[NamedShard]) -> String {
     };
     let rows: Vec<_> = shards.iter().map(row).collect();
     show::table(&["shard", "name", "kind", "replicas", "parameters"], &[0], &rows)
-}
-
-/// Escapes unprintable characters, such as those that reverse the direction of a line.
-fn escape(name: &str) -> String {
-    let part = |part: &str| {
-        let text = part.trim_end_matches(['\\', '\'', '"']);
-        format!("{}{}", text.escape_debug(), &part[text.len()..])
-    };
-    name.split_inclusive(['\\', '\'', '"']).map(part).collect()
 }
 
 /// Sends a request, and repeats it until it succeeds, is refused or runs out of time. A change that

@@ -23,8 +23,8 @@ use super::session::{Listing, Session};
 use super::shards::check_shards;
 use super::show::{self, count_of, shard_list};
 use super::{
-    CtlError, Done, backup, balancer, catalog, exclude, health, inspect, observe, recover, shards,
-    tail, top, trace, verify,
+    CtlError, Done, backup, balancer, catalog, contents, exclude, health, inspect, observe,
+    recover, shards, tail, top, trace, verify,
 };
 
 /// Pause before a retry.
@@ -38,7 +38,14 @@ pub fn main() -> ExitCode {
         let matches = resolver.extend(super::args::command()).get_matches();
         (CommandLine::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()), matches)
     };
-    let session = open(&parse().0).and_then(|mut it| resolver.resolve(&mut it).map(|()| it));
+    let first = parse().0;
+    let session = match &first.command {
+        AnyCommand::Basic(Command::Inspect(what)) => match resolver.resolve_stored(&what.dir) {
+            Ok(()) => open(&first),
+            Err(error) => return report(Err(error), first.json, say),
+        },
+        _ => open(&first).and_then(|mut it| resolver.resolve(&mut it).map(|()| it)),
+    };
     let (args, matches) = parse();
     if let (AnyCommand::Basic(Command::Recover(what)), Some((_, flags))) =
         (&args.command, matches.subcommand())
@@ -75,6 +82,13 @@ fn run_any(
             session.and_then(|session| top::run(session, what, args.json))
         }
         AnyCommand::Tail(what) => tail::run(session, what, args.json, &mut stdout()),
+        AnyCommand::Contents(what) => {
+            match session.and_then(|mut it| contents::run(&mut it, what, &mut stdout())).transpose()
+            {
+                Some(outcome) => return report(outcome.map(|done| (done, 0)), args.json, say),
+                None => Ok(()),
+            }
+        }
         _ => return run_and_print(args, session, extras),
     };
     done.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
@@ -97,7 +111,12 @@ fn run_and_print(
         AnyCommand::Shrink(what) => Ok((balancer::shrink(&mut session, what)?, 0)),
         AnyCommand::Catalog(what) => Ok((catalog::run(&mut session, what, args.json)?, 0)),
         AnyCommand::Undrain { node } => Ok((undrain(&mut session, NodeId(node))?, 0)),
-        AnyCommand::Tail(_) => unreachable!("this command prints its own output"),
+        AnyCommand::Tail(_) | AnyCommand::Contents(_) => {
+            unreachable!("these commands print their own output")
+        }
+        AnyCommand::Basic(Command::Shards { .. }) if extras.lists_top => {
+            Ok((shards::top(&mut session)?, 0))
+        }
         AnyCommand::Basic(Command::Shards { shards }) => {
             Ok((shards::run(&mut session, shards.as_ref(), extras.lists_all, args.json)?, 0))
         }
@@ -108,13 +127,18 @@ fn run_and_print(
         AnyCommand::Prune { dir, keep } => Ok((backup::prune(&dir, keep)?, 0)),
         AnyCommand::Basic(command) => Ok((carry_out_command(&mut session, command)?, 0)),
     });
+    report(outcome, args.json, say)
+}
+
+/// Prints the result of a command, which has an exit code if it has succeeded.
+fn report(outcome: Result<(Done, u8), CtlError>, as_json: bool, say: fn(&str)) -> ExitCode {
     match outcome {
         Ok((done, code)) => {
-            say(&if args.json { format!("{:#}\n", done.json) } else { done.text });
+            say(&if as_json { format!("{:#}\n", done.json) } else { done.text });
             ExitCode::from(code)
         }
         Err(error) => {
-            if args.json {
+            if as_json {
                 say(&error.json());
             }
             fail(&error)

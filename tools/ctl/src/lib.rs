@@ -14,8 +14,8 @@
 //! again. It keeps no state between polls, so it tolerates leader changes and node failures, and an
 //! interrupted command continues when it is run again.
 //!
-//! [`inspect`] and [`recover`] read data directories and do not contact any node. `tail` finds
-//! the nodes through an admin port, and then reads from their peer ports.
+//! [`inspect`] and [`recover`] read data directories and do not contact any node. `tail` and the
+//! commands in `contents` find the nodes through an admin port, and then read from their peer ports.
 //!
 //! # Exit codes
 //! | exit code | meaning |
@@ -34,6 +34,7 @@ pub mod client;
 pub mod cluster;
 mod commands;
 mod compat;
+mod contents;
 mod date;
 mod disk;
 mod drive;

@@ -144,6 +144,7 @@ fn report(heard: &Heard, cluster: &Cluster, earlier: Option<&Cluster>) -> Report
             shards: vec![replica.shard],
             state: state(node, replica, has_recovering, cluster, earlier)?,
             is_blocked: cores.get(core).is_some_and(|core| !core.can_store()),
+            is_on_disk: false,
             reason: replica.halted.clone(),
             leader: replica.leader,
             voters: replica.voters.clone(),

@@ -4,17 +4,20 @@
 //! find the names and the cluster, and again once the catalog has resolved the names.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clap::{Arg, Command};
 use coracle::ShardId;
 use coracle::admin::catalog::CatalogRequest;
+use coracle_engine::stored::Depth;
 
 use super::CtlError;
 use super::args::Shards;
 use super::names::ask;
 use super::session::{Listing, Session};
+use super::stored::Stored;
 
 /// Time to wait for the id of a name. It covers several elections.
 const FIND_WAIT: Duration = Duration::from_secs(10);
@@ -37,9 +40,27 @@ impl Resolver {
                 _ => arg,
             }
         };
-        // `inspect` contacts no node.
-        command
-            .mut_subcommands(|it| if it.get_name() == "inspect" { it } else { it.mut_args(extend) })
+        command.mut_subcommands(|it| it.mut_args(extend))
+    }
+
+    /// Looks up the names that were parsed in the replica of the catalog that a data directory has.
+    pub(super) fn resolve_stored(&self, dir: &Path) -> Result<(), CtlError> {
+        for (name, id) in self.names().iter_mut() {
+            let stored =
+                Stored::read(dir, Depth::Quick).map_err(|it| CtlError::Unfit(it.to_string()))?;
+            let catalog = stored.catalog().map_err(|error| {
+                CtlError::Unfit(format!("cannot look up shard {name:?}: {error}; use its number"))
+            })?;
+            let found = catalog.iter().find(|(_, it)| it.name.as_ref() == Some(name));
+            *id = found.map(|it| it.0).ok_or_else(|| {
+                let reason = match catalog.is_open() {
+                    true => format!("there is no shard named {name:?}"),
+                    false => "it has no replica of the catalog: use the shard's number".to_owned(),
+                };
+                CtlError::file(dir, reason)
+            })?;
+        }
+        Ok(())
     }
 
     /// Looks up the names that were parsed. This needs a quorum of the catalog, because a name may
@@ -113,7 +134,9 @@ mod tests {
             ("shards 3-1", None),
             ("shards a,", None),
             ("transfer 1,2", None),
-            ("inspect dir --shard a", None),
+            ("inspect dir --shard a", Some("a")),
+            ("rows a b c", Some("a")),
+            ("trim a", Some("a")),
         ] {
             assert_eq!(names(line).as_deref(), expected, "{line}");
         }

@@ -333,6 +333,23 @@ impl Session {
         AdminClient::connect_until(address, self.recipient(node), end)
     }
 
+    /// Connects to the peer ports of the nodes.
+    pub(super) fn client(&mut self) -> Result<coracle::Client, CtlError> {
+        let cluster = self.poll_in_time(Listing::Nothing)?;
+        // A node that did not answer may belong to another cluster.
+        let nodes =
+            cluster.nodes.iter().filter(|(id, node)| node.heard.is_ok() || **id == cluster.contact);
+        let builder = coracle::Client::builder(nodes.map(|(_, node)| &node.member.peer))
+            .tls(self.credentials.tls.clone())
+            .timeout(self.timeout());
+        builder.connect().wait().map_err(|error| {
+            CtlError::Unfit(format!(
+                "{error}; this command must be able to reach the peer ports, and with TLS it needs \
+                 --tls-cert"
+            ))
+        })
+    }
+
     /// Polls the nodes once, and returns the way for a backup to reach them.
     pub(super) fn backup_nodes(&mut self) -> Result<(Cluster, Nodes), CtlError> {
         let cluster = self.poll(Listing::Nothing, None)?;

@@ -2,14 +2,19 @@
 
 use coracle::ShardId;
 use coracle::admin::limits::LOOKUP_SHARDS_MAX;
-use coracle::health::{NameMap, Names, examine};
-use serde_json::Value;
+use coracle::health::{NameMap, Names, ShardLoad, Top, examine};
+use coracle_engine::limits::TOP_SHARDS_MAX;
+use indicatif::HumanBytes;
+use serde_json::{Value, json};
 
 use super::args::Shards;
 use super::cluster::Cluster;
 use super::session::{Listing, Session};
-use super::show::{self, CREATED_ROWS_MAX, count_of, thousands};
+use super::show::{self, CREATED_ROWS_MAX, count_of, escape, thousands};
 use super::{CtlError, Done, names, observe};
+
+/// Number of shards in each ranking below the list of shards.
+const TOP_ROWS: usize = 5;
 
 /// Runs the command. Only the requested form of the output is built, because it can be large.
 pub(super) fn run(
@@ -50,7 +55,8 @@ fn summarize(session: &mut Session) -> Result<(Cluster, Vec<ShardId>, String), C
     if !has_created {
         return Ok((cluster, ids, String::new()));
     }
-    let assessment = examine(&observe::of(session, &cluster)?, |_| NameMap::new());
+    let observation = observe::of(session, &cluster)?;
+    let assessment = examine(&observation, |_| NameMap::new());
     let worst = Vec::from_iter(assessment.worst_created(CREATED_ROWS_MAX).iter().map(|it| it.0));
     ids.extend(worst.iter().copied().map(ShardId));
     let footer = match assessment.count(|_| true).saturating_sub(ids.len()) {
@@ -61,7 +67,40 @@ fn summarize(session: &mut Session) -> Result<(Cluster, Vec<ShardId>, String), C
             show::headline(&assessment.health)
         ),
     };
+    let (top, look_up) =
+        (Top::of(&observation, TOP_ROWS), names::look_up(session, cluster.contact));
+    let footer = footer + "\n" + &Names::render(look_up, |names| rankings(&top, names));
     Ok((session.poll_in_time(Listing::FixedAnd(&worst))?, ids, footer))
+}
+
+/// Runs `shards --top`.
+pub(super) fn top(session: &mut Session) -> Result<Done, CtlError> {
+    let (cluster, observation) = observe::now(session)?;
+    let top = Top::of(&observation, TOP_SHARDS_MAX);
+    let shown = top.shards().into_iter().map(|it| it.shard);
+    let names = Names::of(shown, names::look_up(session, cluster.contact));
+    Ok(Done { text: rankings(&top, &names), json: json!({"top": top.to_json(&names)}) })
+}
+
+fn rankings(top: &Top, names: &Names) -> String {
+    let row = |it: &ShardLoad| {
+        vec![
+            it.shard.to_string(),
+            show::or_dash(escape(names.get(it.shard).unwrap_or_default())),
+            show::or_dash(escape(&it.kind)),
+            format!("{:.1}", it.calls_per_s()),
+            format!("{:.1}%", 100.0 * it.busy_share()),
+            HumanBytes(it.bytes).to_string(),
+        ]
+    };
+    let heads = ["shard", "name", "kind", "calls/s", "of a core", "size"];
+    let lists =
+        [("most calls", &top.calls), ("most processor time", &top.busy), ("largest", &top.size)];
+    let lists = lists.map(|(title, shards)| match Vec::from_iter(shards.iter().map(row)) {
+        rows if rows.is_empty() => format!("{title}: none\n"),
+        rows => format!("{title}:\n{}", show::table(&heads, &[0, 3, 4, 5], &rows)),
+    });
+    lists.join("\n")
 }
 
 pub(super) fn check_shards(cluster: &Cluster, shards: Option<&Shards>) -> Result<(), CtlError> {

@@ -42,6 +42,15 @@ pub fn table(heads: &[&str], right: &[usize], rows: &[Vec<String>]) -> String {
     text
 }
 
+/// Escapes unprintable characters, such as those that reverse the direction of a line.
+pub(super) fn escape(name: &str) -> String {
+    let part = |part: &str| {
+        let text = part.trim_end_matches(['\\', '\'', '"']);
+        format!("{}{}", text.escape_debug(), &part[text.len()..])
+    };
+    name.split_inclusive(['\\', '\'', '"']).map(part).collect()
+}
+
 pub(super) fn mib(bytes: u64) -> String {
     format!("{} MiB", bytes >> 20)
 }

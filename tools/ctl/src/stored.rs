@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use coracle::stored_node::{StoredNode, StoredNodeError};
-use coracle::{CoreId, ShardId};
+use coracle::stored_node::{CatalogReplay, Listing, StoredNode, StoredNodeError};
+use coracle::{CoreId, LogIndex, ShardId};
+use coracle_engine::raft::EntryKind;
 use coracle_engine::stored::{Depth, StoredCore, StoredError, StoredShard};
 use coracle_wal::mem::run_to_end;
 use coracle_wal::recovery::Label;
@@ -55,6 +56,29 @@ impl Stored {
             let shards = logs.found.iter().flat_map(|found| &found.shards);
             shards.map(|(shard, stored)| (*shard, logs.core, stored))
         })
+    }
+
+    /// Replays the replica of the catalog, including the entries that may not be committed.
+    pub(super) fn catalog(&self) -> Result<Listing, Box<dyn std::error::Error>> {
+        let (shard, mut replay, mut restored) =
+            (ShardId::CATALOG, CatalogReplay::default(), Ok(()));
+        if let Some(core) = self.core_of(shard).and_then(|logs| logs.found.as_ref().ok())
+            && let Some(stored) = core.shards.get(&shard)
+        {
+            run_to_end(core.chunks(shard, &mut |chunk| {
+                if restored.is_ok() {
+                    restored = replay.restore(chunk);
+                }
+            }))?;
+            let first = stored.snapshot.as_ref().map_or(LogIndex(1), |it| it.id.index.next());
+            run_to_end(core.entries(shard, (first, stored.last().0), &mut |entry| {
+                if entry.kind == EntryKind::Normal {
+                    replay.apply(entry.payload);
+                }
+                true
+            }))?;
+        }
+        Ok(restored.map(|()| replay.finish())?)
     }
 
     /// Returns the core that hosts `shard`, or `None` if the cluster has no such shard.

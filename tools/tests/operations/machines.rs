@@ -121,7 +121,8 @@ fn versions_suspensions_and_differences_are_shown() {
     // The third node goes back to version 1.
     let _third = start::<Cell<1, 1>>(&site, 3);
     until_has("Node 3 is suspended in shard", || ctl("health"));
-    until_has("it needs machine version 2", || get("/readyz"));
+    until_has("it needs machine version 2", || ctl("health"));
+    until_has("503 Node 3 is suspended", || get("/readyz"));
     until_has("200 ok", || get("/healthz"));
     until_has(r#"coracle_replicas_suspended{core="0"} 3"#, || get("/metrics"));
     assert_has(ctl("transfer 0 --to 3"), "node 3 cannot lead shard 0");

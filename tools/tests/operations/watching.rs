@@ -19,7 +19,7 @@ fn top_and_trace_show_the_load_and_a_node_that_is_down() {
         let writes = |node: &Value| node["history"][0][1]["operations"][0].as_f64() > Some(0.0);
         top["nodes"].as_array().unwrap().iter().any(writes).then_some(()).ok_or(top.to_string())
     });
-    until_has(r#"{"apply", "commit", "flush", "get", "process_name", "set"}"#, || {
+    until_has(r#"{"apply", "commit", "flush", "get", "process_name", "query", "set"}"#, || {
         site.ctl("trace all.json").unwrap();
         let trace: Value = serde_json::from_slice(&site.read("all.json")).unwrap();
         std::fs::remove_file(site.path("all.json")).unwrap();

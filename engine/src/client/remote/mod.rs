@@ -6,6 +6,7 @@
 //! responses, so TCP applies backpressure.
 
 mod backup;
+pub(crate) mod guard;
 mod relay;
 mod responses;
 mod rounds;
@@ -24,6 +25,7 @@ use futures_util::future::{Either, poll_immediate, select};
 use futures_util::stream::{self, Stream};
 use futures_util::{FutureExt, StreamExt};
 
+use self::guard::Checks;
 use self::responses::{failed, of_batch, of_query, of_verification};
 use self::rounds::Queries;
 use self::window::{Load, Verdict, Window};
@@ -134,15 +136,21 @@ impl ClientService {
         writer: &mut E::Writer,
         mut received: BytesMut,
     ) -> io::Result<()> {
+        let rights = reader.rights();
         while received.len() < HEADER_BYTES {
-            reserve_for_read(&mut received);
-            if reader.read(&mut received).await? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
+            read_more(&mut reader, &mut received).await?;
+        }
+        while rights.is_none() && AnyRequest::is_restriction(&received) {
+            match AnyRequest::decode(&mut received).map_err(io::Error::other)? {
+                Some((_, AnyRequest::Restrict(relayed))) => {
+                    return self.exchange(env, (reader, Some(relayed)), writer, received).await;
+                }
+                _ => read_more(&mut reader, &mut received).await?,
             }
         }
         let is_alone = received.len() == HEADER_BYTES;
         match AnyRequest::decode(&mut received[..HEADER_BYTES].into()) {
-            Ok(Some((_, AnyRequest::Backup))) => {
+            Ok(Some((_, AnyRequest::Backup))) if rights.is_none() => {
                 let port = self.core.commands().backups.borrow().clone().filter(|_| is_alone);
                 backup::run(env, &*port.ok_or(io::ErrorKind::InvalidInput)?, reader, writer).await
             }
@@ -151,17 +159,25 @@ impl ClientService {
                 let address = address.filter(|_| core.0 < self.cores && is_alone);
                 relay::run(env, &address.ok_or(io::ErrorKind::InvalidInput)?, reader, writer).await
             }
-            _ => self.exchange(env, reader, writer, received).await,
+            _ => self.exchange(env, (reader, rights), writer, received).await,
         }
+    }
+
+    fn checks(&self, rights: Bytes) -> io::Result<Box<Checks>> {
+        let guard = self.core.commands().guard.borrow().clone();
+        let guard = guard.ok_or(io::ErrorKind::PermissionDenied)?;
+        let (node, patience) = (self.core.view().node, self.election_timeout / 2);
+        Ok(Box::new(Checks { guard, rights, node, patience, impatient_until: Duration::ZERO }))
     }
 
     async fn exchange<E: Env>(
         &self,
         env: &E,
-        reader: E::Reader,
+        (reader, rights): (E::Reader, Option<Bytes>),
         writer: &mut E::Writer,
         received: BytesMut,
     ) -> io::Result<()> {
+        let mut checks = rights.map(|rights| self.checks(rights)).transpose()?;
         let (mut arrivals, mut requests) = (pin!(receive(reader, received)), VecDeque::new());
         let clock = env.clone();
         let clock = Rc::new(move || clock.now());
@@ -185,7 +201,11 @@ impl ClientService {
             {
                 match window.decide(&request) {
                     Verdict::Admit => self.submit(env, id, request, &mut window, &mut out),
-                    Verdict::Refuse => refuse(id, &request, &mut out),
+                    Verdict::Refuse => {
+                        let text = "the shard has not answered earlier requests";
+                        refuse(id, &request, &failed(Cause::Overloaded, None, &text), &mut out);
+                        self.core.commands().calls.count_refusals(calls_in(&request));
+                    }
                     Verdict::Wait => {
                         requests.push_front((id, request));
                         receiving_since = None;
@@ -218,6 +238,9 @@ impl ClientService {
                     Either::Left((None, _)) => return Ok(()),
                     Either::Left((Some(arrived), _)) => arrived?,
                 };
+            if let Some(checks) = &mut checks {
+                Box::pin(checks.filter(env, &mut requests, &mut out)).await;
+            }
             if !(is_partial && window.wants_progress) {
                 receiving_since = None;
             } else if env.now() >= *receiving_since.get_or_insert(env.now()) + RECEIVING_INTERVAL {
@@ -242,7 +265,7 @@ impl ClientService {
                 return self.propose_round(id, shard, calls, true, window);
             }
             AnyRequest::Cancel => return window.cancel(id),
-            AnyRequest::Relay(_) | AnyRequest::Backup => {
+            AnyRequest::Relay(_) | AnyRequest::Backup | AnyRequest::Restrict(_) => {
                 return failed(Cause::Elsewhere, None, &"this request must begin its connection")
                     .encode(id, out);
             }
@@ -394,14 +417,24 @@ pub(crate) async fn ask_once<E: Env>(
     within(env, LAYER_QUERY_TIMEOUT, pin!(ask)).await?
 }
 
-/// Answers a request, or each request of a round, that a full connection has no room for.
-fn refuse(id: u64, request: &AnyRequest, out: &mut BytesMut) {
-    let count = match request {
+fn calls_in(request: &AnyRequest) -> u64 {
+    match request {
         AnyRequest::Round(_, all) | AnyRequest::Calls(_, all) => all.len() as u64,
         _ => 1,
-    };
-    let refusal = failed(Cause::Overloaded, None, &"the shard has not answered earlier requests");
-    (0..count).for_each(|at| refusal.encode(id.wrapping_add(at), out));
+    }
+}
+
+/// Answers a request, or each request of a round, with `refusal`.
+fn refuse(id: u64, request: &AnyRequest, refusal: &Response, out: &mut BytesMut) {
+    (0..calls_in(request)).for_each(|at| refusal.encode(id.wrapping_add(at), out));
+}
+
+async fn read_more(reader: &mut impl StreamReader, received: &mut BytesMut) -> io::Result<()> {
+    reserve_for_read(received);
+    match reader.read(received).await? {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(()),
+    }
 }
 
 /// The requests that one read has completed, and whether the next one has begun to arrive.

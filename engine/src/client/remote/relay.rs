@@ -9,7 +9,7 @@ use futures_util::future::select;
 use super::send;
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::limits::{CONNECT_TIMEOUT, RECEIVE_CHUNK_BYTES};
-use crate::transport::wire::client::Request;
+use crate::transport::wire::client::{AnyRequest, Request};
 
 /// Copies bytes between the client and the core at `address`, until either side closes.
 pub(super) async fn run<E: Env>(
@@ -20,8 +20,11 @@ pub(super) async fn run<E: Env>(
 ) -> io::Result<()> {
     let (from_core, mut to_core) = env.connect(address, CONNECT_TIMEOUT).await?;
     // This connection has the node's certificate. Its first message keeps the client from acting as
-    // a peer, and from asking for another relay.
+    // a peer, from asking for another relay, and from using more than its own rights.
     let mut greeting = BytesMut::new();
+    if let Some(rights) = from_client.rights() {
+        AnyRequest::Restrict(rights).encode(0, &mut greeting);
+    }
     Request::Describe.encode(0, &mut greeting);
     send(env, &mut to_core, &mut greeting).await?;
     let (requests, responses) =

@@ -94,10 +94,15 @@ impl Queries {
         let (node, (sender, receiver)) = (self.core.view().node, oneshot::channel());
         let mut later = Answers::new(node, id.wrapping_add(calls.len() as u64 + 1));
         let (rest, clock) = (self.rest.clone(), Rc::downgrade(&self.clock));
+        let (meter, began) = (self.core.commands().calls.clone(), (self.clock)());
         let then = Sequel(Box::new(move |outcome, machine| {
             let count = match (&outcome, machine, clock.upgrade()) {
                 (Ok(_), Some(machine), Some(clock)) if !sender.is_canceled() => {
-                    later.evaluate(&machine, &rest, Pace::new(&*clock, time))
+                    let count = later.evaluate(&machine, &rest, Pace::new(&*clock, time));
+                    let now = clock();
+                    machine.load().add(count as u64, Duration::ZERO, now);
+                    meter.count_queries(shard, count as u64, began, now);
+                    count
                 }
                 _ => 0,
             };
@@ -119,7 +124,6 @@ impl Queries {
         answers.push(outcome);
         self.id = answers.id.wrapping_add(count as u64);
         drop(self.rest.split_to(count));
-        self.core.commands().local_reads.count(count as u64);
         Some(answers.finish().into_iter().chain(later).collect())
     }
 }

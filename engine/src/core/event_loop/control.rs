@@ -90,7 +90,7 @@ impl<E: Env> Core<E> {
             }
             Command::Exclude { shards, version, answer } => self.exclude(shards, version, answer),
             Command::Trace { shortest, answer } => {
-                drop(answer.send(self.commands.tracer.restart(shortest, self.env.now())));
+                drop(answer.send(self.commands.calls.tracer.restart(shortest, self.env.now())));
             }
             Command::Members(answer) => drop(answer.send(self.membership.member_statuses())),
             Command::Placement(answer) => {
@@ -295,6 +295,16 @@ impl<E: Env> Core<E> {
         self.jobs.note_end();
         let Some(slot) = self.replicas.slot_of(done.shard) else { return };
         self.replicas.touch(slot);
+        if let Some(time) = done.apply_time() {
+            let now = self.env.now();
+            self.meter.apply.record(time, 1);
+            self.commands.calls.tracer.record(
+                "apply",
+                Some(done.shard),
+                now.saturating_sub(time),
+                now,
+            );
+        }
         let shard = &mut self.replicas[slot];
         if let Some(digest) = shard.start_digest(&mut done) {
             let (id, read) = (shard.id, self.events.report(Event::StateRead));

@@ -165,6 +165,7 @@ impl<E: Env> Core<E> {
     /// the connections.
     fn take_turns(&mut self) {
         let began = self.env.now();
+        self.commands.calls.turn_began.set(began);
         let mut intake = Intake { commands: true, few_shards: true };
         while self.turn(intake) {
             let few_shards = self.env.now().saturating_sub(began) < APPLY_TURN_MAX;
@@ -325,7 +326,8 @@ impl<E: Env> Core<E> {
     #[inline]
     fn admission(&mut self) -> Admission<'_, E> {
         let Self { env, replicas, log, membership, meter, config, lifecycle, .. } = self;
-        Admission { env, replicas, log, membership, meter, config, created: &lifecycle.shards }
+        let (calls, created) = (&*self.commands.calls, &lifecycle.shards);
+        Admission { env, replicas, log, membership, meter, calls, config, created }
     }
 
     /// Handles the queued events. With `may_be_short`, stops early once enough shards are scheduled
@@ -491,7 +493,7 @@ impl<E: Env> Core<E> {
             self.apply(slot, share, &mut clock);
             self.memory.measure(slot, &self.replicas[slot]);
             self.check_machine(slot, now);
-            self.meter.applied(&mut self.replicas[slot], clock.now, &self.commands.tracer);
+            self.meter.applied(&mut self.replicas[slot], clock.now, &self.commands.calls.tracer);
             self.read_evicted(slot);
             self.announcer.note(&mut self.replicas[slot]);
             self.replicas[slot].return_outputs();
@@ -503,9 +505,9 @@ impl<E: Env> Core<E> {
         self.announcer.announce(env, is_busy, (replicas, peers), counters);
         self.peers.flush();
         let (appended, durable) = (self.log.storage.appended(), self.log.storage.wal().durable());
-        self.meter.logged(appended, durable, now, &self.commands.tracer);
+        self.meter.logged(appended, durable, now, &self.commands.calls.tracer);
         if self.counters.applied > applied {
-            self.commands.tracer.record("apply", None, clock.now - clock.spent, clock.now);
+            self.commands.calls.tracer.record("apply", None, clock.now - clock.spent, clock.now);
             self.meter.apply.record(clock.spent, 1);
         }
         self.maintain_after_turn();

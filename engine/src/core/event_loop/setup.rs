@@ -160,6 +160,7 @@ impl<E: Env> Core<E> {
             storage.take(shard, &mut raft::Ready { hard_state, ..raft::Ready::default() });
         }
         let mut log = CoreLog::new(env.clone(), &config, storage, fetcher, disk_share);
+        started.scratch.calls.get_or_init(|| commands.calls.clone());
         let parts = (started.replicas, started.failed, started.scratch);
         let replicas = ReplicaSet::new(env.clone(), commands.clone(), parts, &config.limits);
         for shard in replicas.iter().filter(|shard| snapshots.store.newest(shard.id).is_some()) {
@@ -315,6 +316,12 @@ impl<E: Env> Core<E> {
     #[doc(hidden)]
     pub fn serve_backups_with(&mut self, port: impl BackupPort + 'static) {
         self.commands.backups.replace(Some(Rc::new(port)));
+    }
+
+    /// Sets the policy for clients with limited rights. Without one, their connections are closed.
+    #[doc(hidden)]
+    pub fn guard_with(&mut self, guard: impl crate::core::Guard + 'static) {
+        self.commands.guard.replace(Some(Rc::new(guard)));
     }
 
     /// Runs the node's [balancer](crate::balancer) on this core, which must be the node's first.

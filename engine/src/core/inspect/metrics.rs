@@ -31,6 +31,7 @@ impl Meter {
     /// Records that `count` proposals were appended to a replica's log.
     #[inline]
     pub(crate) fn proposed(&mut self, replica: &mut Replica, count: u64, now: Duration) {
+        replica.machine().load().add(count, Duration::ZERO, now);
         if count > 0 && self.timed < TIMED_BATCHES_MAX {
             let (last, began_ns) = (replica.raft.last_index(), now.as_nanos() as u64);
             replica.timings.push(Timing { last, began_ns, count });

@@ -87,18 +87,16 @@ impl<E: Env> Inspector<'_, E> {
             caught_up: caught_up.chain([leader]).collect(),
             is_changing: configuration.is_joint() || !raft.is_configuration_committed(),
             replicas: created.directory.get(replica.id).and_then(|definition| definition.replicas),
-            bytes: self.state_bytes(replica),
+            bytes: self.state_bytes(replica, replica.own_bytes()),
         };
         (raft.term(), shard)
     }
 
-    /// Estimates the size of a replica's state. The log is left out, because its size follows the
-    /// schedule of snapshots.
-    fn state_bytes(&self, replica: &Replica) -> u64 {
-        if let Some(durable) = &replica.durable {
-            return durable.worker.status().disk.bytes;
-        }
-        let snapshot = self.snapshots.store.newest(replica.id).map_or(0, |newest| newest.bytes);
-        replica.machine().memory_bytes().unwrap_or(0).max(snapshot)
+    /// Estimates the size of a replica's state, whose machine may report nothing as its `own_bytes`.
+    /// The log is left out, because its size follows the schedule of snapshots.
+    pub(super) fn state_bytes(&self, replica: &Replica, own_bytes: u64) -> u64 {
+        let snapshot =
+            self.snapshots.store.newest(replica.id).filter(|_| replica.durable.is_none());
+        own_bytes.max(snapshot.map_or(0, |newest| newest.bytes))
     }
 }

@@ -12,7 +12,7 @@ use crate::core::leadership::hints::LeaderHints;
 use crate::core::lifecycle::created::LifecycleState;
 use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
-use crate::limits::{MACHINE_ISSUES_MAX, STOP_REASONS_MAX};
+use crate::limits::{MACHINE_ISSUES_MAX, STOP_REASONS_MAX, TOP_SHARDS_MAX};
 use crate::machine::run::Pace;
 use crate::raft::VotingStatus;
 use crate::raft::membership::Configuration;
@@ -26,6 +26,7 @@ struct Likeness {
     reason: Option<String>,
     leader: Option<NodeId>,
     is_full: bool,
+    is_on_disk: bool,
 }
 
 pub(crate) struct ReplicaMetrics {
@@ -38,13 +39,19 @@ pub(crate) struct ReplicaMetrics {
     reasons: usize,
     skips: Vec<MachineIssue>,
     damage: Vec<MachineIssue>,
+    full_feeds: Vec<MachineIssue>,
+    /// For each of the [`RANKINGS`], the highest first.
+    top: [Vec<(ShardMetrics, String)>; 3],
 }
+
+const RANKINGS: [fn(&ShardMetrics) -> u64; 3] =
+    [|it| it.calls_per_minute, |it| it.busy_per_minute.as_nanos() as u64, |it| it.state_bytes];
 
 impl ReplicaMetrics {
     pub(crate) fn new(metrics: CoreMetrics, replicas: &[Replica], with_sizes: bool) -> Self {
         let rest = Vec::from_iter(replicas.iter().map(|it| it.id)).into_iter();
-        let (groups, reasons, skips, damage) = Default::default();
-        Self { metrics, with_sizes, rest, groups, reasons, skips, damage }
+        let (groups, reasons, skips, damage, full_feeds, top) = Default::default();
+        Self { metrics, with_sizes, rest, groups, reasons, skips, damage, full_feeds, top }
     }
 
     /// Adds replicas while `pace` allows it. Returns true if some are left.
@@ -66,7 +73,13 @@ impl ReplicaMetrics {
             if let Some(state) = state_of(replica, reason, (is_member, is_excluded), now) {
                 let leader = replica.raft.leader().filter(|_| reason.is_none());
                 let (reason, is_full) = (self.quote(reason), replica.raft.is_full());
-                let likeness = Likeness { state, reason, leader, is_full };
+                let likeness = Likeness {
+                    state,
+                    reason,
+                    leader,
+                    is_full,
+                    is_on_disk: replica.durable.is_some(),
+                };
                 self.add_to_group(shard, likeness, replica.raft.configuration());
             }
             self.add_issues(replica);
@@ -83,11 +96,15 @@ impl ReplicaMetrics {
     pub(crate) fn finish<E: Env>(mut self, replicas: &ReplicaSet<E>) -> CoreMetrics {
         for status in &replicas.failed.statuses {
             let (state, reason) = (ReplicaState::Stopped, self.quote(status.halted.as_deref()));
-            let likeness = Likeness { state, reason, leader: None, is_full: false };
+            let likeness =
+                Likeness { state, reason, leader: None, is_full: false, is_on_disk: false };
             self.add_to_group(status.shard, likeness, &status.configuration);
         }
         self.metrics.replica_groups.extend(self.groups.into_values().flatten());
-        self.metrics.machine_issues.extend(self.skips.into_iter().chain(self.damage));
+        self.metrics
+            .machine_issues
+            .extend(self.skips.into_iter().chain(self.damage).chain(self.full_feeds));
+        self.metrics.top_shards = self.top.concat();
         self.metrics
     }
 
@@ -110,6 +127,7 @@ impl ReplicaMetrics {
                 reason: likeness.reason,
                 leader: likeness.leader,
                 is_full: likeness.is_full,
+                is_on_disk: likeness.is_on_disk,
                 voters: voters.clone(),
                 outgoing: outgoing.clone(),
                 learners: learners.clone(),
@@ -124,6 +142,9 @@ impl ReplicaMetrics {
         {
             let (count, first, last, reason) = (it.count, it.first, it.last, it.reason);
             self.skips.push(MachineIssue::Skipped { shard, count, first, last, reason });
+        }
+        if replica.refuses_for_feed() && self.full_feeds.len() < MACHINE_ISSUES_MAX {
+            self.full_feeds.push(MachineIssue::FeedFull { shard });
         }
         if replica.known_damage().is_some() && self.damage.len() < MACHINE_ISSUES_MAX {
             let reason = replica.worker().and_then(|it| it.damage_reason());
@@ -149,7 +170,14 @@ impl ReplicaMetrics {
         let runs =
             || core.log.storage.index().shard(shard).into_iter().flat_map(|it| it.runs.iter());
         let snapshot = || core.snapshots.store.newest(shard).map_or(0, |newest| newest.bytes);
-        self.metrics.shards.push(ShardMetrics {
+        let load = replica.machine().load();
+        let (total, recent, own_bytes) = (load.total(), load.per_minute(now), replica.own_bytes());
+        let metrics = ShardMetrics {
+            calls: total.calls,
+            busy: Duration::from_nanos(total.busy_ns),
+            calls_per_minute: recent.calls,
+            busy_per_minute: Duration::from_nanos(recent.busy_ns),
+            state_bytes: core.state_bytes(replica, own_bytes),
             shard,
             term,
             leader,
@@ -162,12 +190,23 @@ impl ReplicaMetrics {
             upgrade: replica.upgrade_state(),
             is_excluded: false,
             was_checked: replica.machine().was_checked(),
-        });
-        match self.metrics.kinds.get_mut(kind) {
-            _ if shard == ShardId::CATALOG => {}
-            Some(sum) => replica.add_metrics(sum),
-            None => replica.add_metrics(self.metrics.kinds.entry(kind.to_owned()).or_default()),
+        };
+        self.metrics.shards.push(metrics);
+        if shard == ShardId::CATALOG {
+            return;
         }
+        for (top, rank) in self.top.iter_mut().zip(RANKINGS) {
+            let is_above = |(other, _): &(ShardMetrics, _)| rank(other) >= rank(&metrics);
+            if rank(&metrics) > 0 && !top.get(TOP_SHARDS_MAX - 1).is_some_and(is_above) {
+                top.truncate(TOP_SHARDS_MAX - 1);
+                top.insert(top.partition_point(is_above), (metrics, kind.to_owned()));
+            }
+        }
+        let sum = match self.metrics.kinds.get_mut(kind) {
+            Some(sum) => sum,
+            None => self.metrics.kinds.entry(kind.to_owned()).or_default(),
+        };
+        replica.add_metrics(own_bytes, sum);
     }
 }
 

@@ -127,7 +127,11 @@ impl<'a, E: Env> Inspector<'a, E> {
         let failures = self.snapshots.scheduler.failures();
         let failures = failures
             .map(|(shard, it)| MachineIssue::SnapshotFails { shard, reason: it.to_owned() });
+        let (query, service) =
+            (*self.commands.calls.query_latency.borrow(), *self.commands.request_latency.borrow());
         CoreMetrics {
+            query,
+            top_shards: Vec::new(),
             kinds: BTreeMap::new(),
             core: config.core,
             cluster_uuid: self.commands.cluster.identity.get().map(|identity| identity.uuid),
@@ -136,7 +140,11 @@ impl<'a, E: Env> Inspector<'a, E> {
             flush: meter.flush,
             apply: meter.apply,
             turn: meter.turn,
-            request: *self.commands.request_latency.borrow(),
+            request: if service.count() > 0 {
+                service
+            } else {
+                [meter.commit, query].into_iter().sum()
+            },
             elections_won: meter.elections_won,
             proposals_in_flight: meter.proposals_in_flight(),
             requests_queued: (queues.requests + queues.letters) as u64,
@@ -177,7 +185,8 @@ pub(crate) fn publish_counters<E: Env>(
     counters.wal_durable_writes = stats.durable_writes;
     counters.wal_bytes = stats.written_bytes;
     counters.log_memory_bytes = log.storage.memory_bytes();
-    counters.queries += commands.local_reads.take_answered();
+    counters.queries += commands.local_reads.take_answered() + commands.calls.answered.take();
+    counters.refused += commands.calls.refused.take();
     counters.shards_awake = replicas.active_count() as u64;
     commands.counters.set(*counters);
 }

@@ -11,7 +11,7 @@
 //! leadership on. It deletes nothing, and continues when it is started with a suitable program.
 
 mod marker;
-mod schema;
+pub(crate) mod schema;
 #[doc(hidden)]
 pub mod scope;
 #[doc(hidden)]

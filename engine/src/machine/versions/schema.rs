@@ -89,6 +89,7 @@ pub struct Schema {
     check: Option<Arc<Check>>,
     recheck: Recheck,
     uses_time: bool,
+    is_store: bool,
     typed: Option<Arc<dyn TypedSchema>>,
 }
 
@@ -100,6 +101,17 @@ enum Recheck {
     InApply,
 }
 
+/// How a machine encodes its rows, events and timers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    /// In a way of its own. It shows no rows.
+    Unknown,
+    /// As a typed machine.
+    Typed,
+    /// As the store.
+    Store,
+}
+
 impl Schema {
     /// Describes a machine that supports the versions from 1 up to `version`. 0 counts as 1.
     pub fn new(version: u32) -> Self {
@@ -108,6 +120,7 @@ impl Schema {
             check: None,
             recheck: Recheck::Never,
             uses_time: false,
+            is_store: false,
             typed: None,
         }
     }
@@ -183,6 +196,20 @@ impl Schema {
 
     pub(crate) fn machine(&self) -> &str {
         self.typed.as_ref().map_or("", |typed| typed.machine())
+    }
+
+    /// Marks the schema of a store, which answers inspections of its keys.
+    #[doc(hidden)]
+    pub fn of_store(self) -> Self {
+        Self { is_store: true, ..self }
+    }
+
+    pub(crate) fn encoding(&self) -> Encoding {
+        match self {
+            Self { typed: Some(_), .. } => Encoding::Typed,
+            Self { is_store: true, .. } => Encoding::Store,
+            _ => Encoding::Unknown,
+        }
     }
 
     pub(crate) fn is_typed(&self) -> bool {

@@ -117,6 +117,10 @@ async fn greet<E: Env>(
     let (floor, fingerprint) =
         first.as_ref().map(|(.., it)| (it.floor(), it.fingerprint().clone())).unwrap_or_default();
     let (hello, purpose, received) = match first {
+        Ok(_) if reader.rights().is_some() => {
+            let why = "an application's certificate cannot be used by a node";
+            return manager.warnings.closed(Cause::Garbage, env.now(), &from, why);
+        }
         Ok((Frame::Hello(hello), received, _)) => (hello, Purpose::PeerConnection, received),
         Ok((Frame::Introduction(hello), received, _)) => (hello, Purpose::Introduction, received),
         Ok((Frame::SnapshotHello(hello), received, _)) => (hello, Purpose::Snapshots, received),

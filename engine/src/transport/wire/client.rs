@@ -49,6 +49,7 @@ mod kind {
     pub(super) const ROUND: u8 = 10;
     pub(super) const CANCEL: u8 = 11;
     pub(super) const CALLS: u8 = 12;
+    pub(super) const RESTRICT: u8 = 13;
     pub(super) const DESCRIPTION: u8 = 129;
     pub(super) const COMMITTED: u8 = 130;
     pub(super) const ANSWER: u8 = 131;

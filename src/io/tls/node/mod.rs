@@ -5,14 +5,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use bytes::Bytes;
 use rustls::pki_types::UnixTime;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::{ClientConfig, Connection, ServerConfig, ServerConnection};
 
 use super::expiry::{Expiry, Reminders};
 use super::explain::explain;
 use super::inspect::{Findings, Hosts};
 use super::load::{Authorities, certified_key, client_config, server_config, verifier};
-use super::{Connector, TlsConfig, TlsMode};
+use super::{Connector, Rights, TlsConfig, TlsMode};
 use crate::io::credentials::{CredentialsError, Watcher};
 
 /// All TLS settings of a node. `None` means plain text.
@@ -31,6 +33,7 @@ pub(crate) struct Port {
     pub(crate) takes_plain_text: bool,
     state: Arc<State>,
     config: fn(&Loaded) -> &Arc<ServerConfig>,
+    serves_apps: bool,
 }
 
 /// The state that the ports share. The files are watched until it is dropped.
@@ -47,6 +50,8 @@ struct Loaded {
     peers: Arc<ServerConfig>,
     admin: Arc<ServerConfig>,
     outgoing: Option<Arc<ClientConfig>>,
+    /// Recognizes the certificates from `ca`, if the peer port accepts others too.
+    operators: Option<Arc<dyn ClientCertVerifier>>,
     findings: Findings,
 }
 
@@ -99,6 +104,13 @@ impl Port {
         let config = (self.config)(&self.state.in_use.load()).clone();
         ServerConnection::new(config).map(Into::into).map_err(|error| explain(&error))
     }
+
+    /// Returns the [`Rights`] of a client after its handshake, unless it has all.
+    pub(crate) fn rights(&self, connection: &Connection) -> Option<Bytes> {
+        let operators = self.state.in_use.load().operators.clone().filter(|_| self.serves_apps)?;
+        let (own, others) = connection.peer_certificates()?.split_first()?;
+        operators.verify_client_cert(own, others, UnixTime::now()).err().map(|_| Rights::of(own))
+    }
 }
 
 impl Loader {
@@ -112,9 +124,9 @@ impl Loader {
     }
 
     fn watcher(&self) -> Watcher {
-        let TlsConfig { cert, key, ca, client_ca, .. } = &self.tls;
+        let TlsConfig { cert, key, ca, client_ca, app_ca, .. } = &self.tls;
         let files: Vec<PathBuf> =
-            [cert, key].into_iter().chain(ca).chain(client_ca).cloned().collect();
+            [cert, key].into_iter().chain(ca).chain(client_ca).chain(app_ca).cloned().collect();
         Watcher::new(files).with_retries()
     }
 
@@ -129,14 +141,15 @@ impl Loader {
         self.connector = loaded.outgoing.clone().map(|new| Connector(ArcSwap::new(new).into()));
         let state =
             Arc::new(State { in_use: ArcSwap::from_pointee(loaded), rejected: None.into() });
-        let port = |mode, config| {
+        let port = |mode, serves_apps, config| {
             let takes_plain_text = mode != TlsMode::Require;
-            (mode != TlsMode::Off).then(|| Port { takes_plain_text, state: state.clone(), config })
+            let state = state.clone();
+            (mode != TlsMode::Off).then_some(Port { takes_plain_text, state, config, serves_apps })
         };
         Ok(NodeTls {
-            clients: port(clients, |loaded| &loaded.clients),
-            peers: port(peers, |loaded| &loaded.peers),
-            admin: port(admin, |loaded| &loaded.admin),
+            clients: port(clients, false, |loaded| &loaded.clients),
+            peers: port(peers, true, |loaded| &loaded.peers),
+            admin: port(admin, false, |loaded| &loaded.admin),
             connector: self.connector.clone(),
             state: Some(state),
         })
@@ -163,7 +176,11 @@ impl Loader {
         let ca = tls.ca.as_deref().map(Authorities::read);
         let ca = ca.filter(|read| read.is_ok() || tls.needs_ca()).transpose()?;
         let client_ca = tls.client_ca.as_deref().map(Authorities::read).transpose()?;
-        let (ca, client_ca) = (ca.as_ref(), client_ca.as_ref());
+        let app_ca = tls.app_ca.as_deref().map(Authorities::read).transpose()?;
+        let (ca, client_ca, app_ca) = (ca.as_ref(), client_ca.as_ref(), app_ca.as_ref());
+        let operators = ca
+            .zip(app_ca)
+            .map(|(ca, apps)| apps.check_independent_of(ca).and_then(|()| verifier(&[ca], false)));
         let port = |trusted: &[&Authorities], is_optional| {
             verifier(trusted, is_optional).map(|verifier| server_config(own.clone(), verifier))
         };
@@ -171,12 +188,13 @@ impl Loader {
             Vec::from_iter(client_ca.into_iter().flat_map(|apps| ca.into_iter().chain([apps])));
         Ok(Loaded {
             clients: port(&of_clients, false)?,
-            peers: port(ca.as_slice(), false)?,
+            peers: port(&[ca.as_slice(), app_ca.as_slice()].concat(), false)?,
             admin: port(ca.as_slice(), self.has_admin_token)?,
             outgoing: ca
                 .filter(|_| tls.peers >= TlsMode::Prefer)
                 .map(|ca| client_config(ca, Some(own.clone()))),
-            findings: Findings::of(tls, &self.hosts, &own.cert, ca, client_ca),
+            operators: operators.transpose()?,
+            findings: Findings::of(tls, &self.hosts, &own.cert, ca, [client_ca, app_ca]),
         })
     }
 }

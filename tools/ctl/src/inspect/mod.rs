@@ -23,7 +23,7 @@ pub struct InspectArgs {
     /// Data directory of a node.
     #[arg(value_name = "DIR", value_parser = directory())]
     pub dir: PathBuf,
-    /// List the log entries of this shard.
+    /// List the log entries of this shard, given by number or name.
     #[arg(long, value_name = "SHARD")]
     pub shard: Option<u32>,
     /// First index to list.

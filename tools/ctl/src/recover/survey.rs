@@ -10,13 +10,12 @@ use coracle::logs::HistoryId;
 use coracle::membership::{Configuration, NodeSet};
 use coracle::status::Layer;
 use coracle::stored_node::{
-    CatalogReplay, Listing, StateFiles, StoredNode, StoredNodeLock, StoredState,
-    random_cluster_uuid,
+    Listing, StateFiles, StoredNode, StoredNodeLock, StoredState, random_cluster_uuid,
 };
 use coracle::{CoreId, LogIndex, ShardId};
 use coracle_engine::durable::Applied;
 use coracle_engine::log::ShardError;
-use coracle_engine::raft::{EntryKind, VotingStatus};
+use coracle_engine::raft::VotingStatus;
 use coracle_engine::snapshot::{Manifest, SnapshotId};
 use coracle_engine::stored::{Depth, StoredCore, StoredEntry, StoredShard};
 use coracle_wal::mem::run_to_end;
@@ -327,36 +326,13 @@ impl Survivor {
             first_voters: node.first_voters().iter().map(|node| node.0).collect(),
             has_histories,
             replicas,
-            catalog: self.catalog()?,
+            catalog: self.stored.catalog()?,
             created: node.directory().into(),
         };
         let random = random_cluster_uuid()?.to_bits();
         let history = HistoryId::new(UNIX_EPOCH.elapsed()?.as_millis() as u64, random as u64).0;
         let (version, directory) = (env!("CARGO_PKG_VERSION").to_owned(), node.path().to_owned());
         Ok(Survey { version, directory, random, history, problems, contents })
-    }
-
-    /// Replays the replica of the catalog, including the entries that may not be committed.
-    fn catalog(&self) -> Result<Listing, Box<dyn std::error::Error>> {
-        let (shard, mut replay, mut restored) =
-            (ShardId::CATALOG, CatalogReplay::default(), Ok(()));
-        if let Some(core) = self.core_of(shard)
-            && let Some(stored) = core.shards.get(&shard)
-        {
-            run_to_end(core.chunks(shard, &mut |chunk| {
-                if restored.is_ok() {
-                    restored = replay.restore(chunk);
-                }
-            }))?;
-            let first = stored.snapshot.as_ref().map_or(LogIndex(1), |it| it.id.index.next());
-            run_to_end(core.entries(shard, (first, stored.last().0), &mut |entry| {
-                if entry.kind == EntryKind::Normal {
-                    replay.apply(entry.payload);
-                }
-                true
-            }))?;
-        }
-        Ok(restored.map(|()| replay.finish())?)
     }
 
     /// Returns the time of a shard's last surviving write, according to the server that proposed it.

@@ -1,10 +1,10 @@
 //! Formats a command as one line, for people or as JSON.
 
-use std::fmt::Write as _;
-
 use coracle::ShardId;
 use coracle::logs::HistoryId;
 use serde_json::{Value, json};
+
+use crate::contents::json::hex;
 
 /// Returns `payload` as text that cannot affect a terminal. Backslashes, characters that are not
 /// printable, and bytes that are not UTF-8 are escaped.
@@ -34,11 +34,4 @@ pub(super) fn json(shard: ShardId, history: HistoryId, index: u64, payload: &[u8
         Err(_) => line["hex"] = hex(payload).into(),
     }
     line
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }

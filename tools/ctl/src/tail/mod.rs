@@ -1,4 +1,4 @@
-//! `coraclectl tail`: prints the commands in the log of a shard.
+//! `coraclectl tail`: prints the events in the feed of a shard, or the commands in its log.
 
 mod line;
 
@@ -10,11 +10,13 @@ use coracle::error::ClientError;
 use coracle::logs::limits::READ_BYTES;
 use coracle::logs::{FeedPosition, Start};
 use coracle::{Client, Error, EventBatch, LogIndex, Shard, ShardId};
+use coracle_engine::durable::history::Encoding;
 use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::json;
 
 use super::CtlError;
-use super::session::{Listing, Session};
+use super::contents::{self, json};
+use super::session::Session;
 
 /// The arguments of `tail`.
 #[derive(Debug, clap::Args)]
@@ -57,10 +59,10 @@ pub(super) fn run(
     as_json: bool,
     out: &mut dyn Write,
 ) -> Result<(), CtlError> {
-    let mut tail =
-        Tail { shard: ShardId(args.shard), as_json, out: BufWriter::new(out), next: None };
+    let (shard, encoding) = (ShardId(args.shard), Encoding::Unknown);
+    let mut tail = Tail { shard, encoding, as_json, out: BufWriter::new(out), next: None };
     let start = args.stored.clone().map_or_else(|| args.from.clone(), Start::Stored);
-    let result = session.and_then(connect).and_then(|client| {
+    let result = session.and_then(|mut it| it.client()).and_then(|client| {
         tail.show(&client, start, args.follow).or_else(|stop| tail.explain(stop))
     });
     if let (Err(error), true) = (&result, as_json) {
@@ -68,22 +70,6 @@ pub(super) fn run(
         let _ = writeln!(tail.out, "{}", json!({"error": error.to_string()}));
     }
     result
-}
-
-/// Connects to the peer ports of the nodes that the session finds.
-fn connect(mut session: Session) -> Result<Client, CtlError> {
-    let cluster = session.poll_in_time(Listing::Nothing)?;
-    // A node that did not answer may belong to another cluster.
-    let nodes =
-        cluster.nodes.iter().filter(|(id, node)| node.heard.is_ok() || **id == cluster.contact);
-    let builder = Client::builder(nodes.map(|(_, node)| &node.member.peer))
-        .tls(session.credentials.tls.clone())
-        .timeout(session.timeout());
-    builder.connect().wait().map_err(|error| {
-        CtlError::Unfit(format!(
-            "{error}; tail must be able to reach the peer ports, and with TLS it needs --tls-cert"
-        ))
-    })
 }
 
 /// The reason for stopping early.
@@ -97,6 +83,7 @@ enum Stop {
 
 struct Tail<'a> {
     shard: ShardId,
+    encoding: Encoding,
     as_json: bool,
     out: BufWriter<&'a mut dyn Write>,
     /// The position after the commands that were printed.
@@ -106,6 +93,7 @@ struct Tail<'a> {
 impl Tail<'_> {
     fn show(&mut self, client: &Client, start: Start, follows: bool) -> Result<(), Stop> {
         let log = client.shard::<Bytes>(self.shard).wait()?;
+        self.encoding = contents::encoding_of(client, self.shard);
         if follows { self.follow(&log, start) } else { self.read(&log, start) }
     }
 
@@ -135,11 +123,14 @@ impl Tail<'_> {
     fn print(&mut self, batch: &EventBatch<Bytes>) -> io::Result<()> {
         let end = batch.end();
         for (index, payload) in batch.slices() {
-            match self.as_json {
-                true => {
-                    writeln!(self.out, "{}", line::json(self.shard, end.history, index, payload))?
+            match (self.as_json, json::of_event(self.encoding, payload)) {
+                (true, value) => {
+                    let mut line = line::json(self.shard, end.history, index, payload);
+                    value.into_iter().for_each(|value| line["value"] = value);
+                    writeln!(self.out, "{}", json::line(&line))?;
                 }
-                false => writeln!(self.out, "{index}  {}", line::escape(payload))?,
+                (false, Some(value)) => writeln!(self.out, "{index}  {}", json::line(&value))?,
+                (false, None) => writeln!(self.out, "{index}  {}", line::escape(payload))?,
             }
         }
         self.next = Some(end);

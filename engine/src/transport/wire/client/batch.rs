@@ -115,6 +115,9 @@ pub enum AnyRequest {
     /// Asks for the description of the node's application. It is safe to send to any node.
     #[doc(hidden)]
     Application,
+    /// Limits the rest of the connection to these rights, and has no response. A relay sends it first.
+    #[doc(hidden)]
+    Restrict(Bytes),
 }
 
 /// A response from a node of any version.
@@ -160,8 +163,14 @@ impl AnyRequest {
             | Self::Round(..)
             | Self::Calls(..)
             | Self::Cancel
+            | Self::Restrict(_)
             | Self::Verify(..) => number,
         }
+    }
+
+    /// Returns true if `received` starts with the header of an [`AnyRequest::Restrict`].
+    pub(crate) fn is_restriction(received: &[u8]) -> bool {
+        received.get(3) == Some(&kind::RESTRICT)
     }
 
     /// Returns true if the request may change the state of a shard.
@@ -237,6 +246,10 @@ impl AnyRequest {
                 out.put_slice(message);
                 kind::CATALOG
             }),
+            Self::Restrict(rights) => put_message(id, out, |out| {
+                out.put_slice(rights);
+                kind::RESTRICT
+            }),
             Self::Verify(shard, wait) => put_message(id, out, |out| {
                 out.put_u32_le(shard.0);
                 out.put_u64_le(micros(*wait));
@@ -277,6 +290,8 @@ impl AnyRequest {
             Self::Balancer(body)
         } else if kind == kind::CATALOG {
             Self::Catalog(body)
+        } else if kind == kind::RESTRICT {
+            Self::Restrict(body)
         } else if kind == kind::VERIFY {
             let (shard, wait) = (get_u32(&mut body)?, get_u64(&mut body)?);
             finish(&body)?;

@@ -1,0 +1,182 @@
+//! Decides what an application's certificate may do on the peer port.
+//!
+//! [`needs`] lists the requests that an application can make at all, so a new kind is denied until it
+//! is added there. Requests name shards by id, so each core caches the names that it has had to check.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use coracle_engine::ShardId;
+use coracle_engine::core::{Decision, Guard};
+use coracle_engine::durable::history::Inspection;
+use coracle_engine::limits::CREATED_SHARDS_MAX;
+use coracle_engine::transport::wire::client::{AnyRequest, Request};
+use futures_util::future::LocalBoxFuture;
+
+use crate::catalog::messages::{Command, Query, Question, decode, encode};
+use crate::client::{CatalogClient, ClientEnv, Fate, Scoped};
+use crate::io::tls::Rights;
+use crate::limits::GUARD_LOOKUP_TIMEOUT;
+
+#[derive(Clone, Copy)]
+enum Action {
+    Read,
+    Write,
+    Manage,
+}
+
+/// What a request acts on.
+enum Target {
+    /// Nothing that belongs to a shard.
+    Cluster,
+    Shard(ShardId),
+    Name(String),
+}
+
+/// Returns what `request` needs, or `None` if it is for operators and nodes only. Narrows a query of
+/// the catalog to the names that `rights` cover.
+fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target)> {
+    const CATALOG: ShardId = ShardId::CATALOG;
+    let of_shard = |action, shard| (shard != CATALOG).then_some((action, Target::Shard(shard)));
+    let managed = |id| (Action::Manage, Target::Shard(ShardId(id)));
+    match request {
+        AnyRequest::Basic(Request::Describe)
+        | AnyRequest::IsUpgraded
+        | AnyRequest::HasRounds
+        | AnyRequest::CanVerify
+        | AnyRequest::Application
+        | AnyRequest::Cancel => Some((Action::Read, Target::Cluster)),
+        AnyRequest::Catalog(question) => match decode(question)? {
+            Question::Describe => Some((Action::Read, Target::Cluster)),
+            Question::Inspect(id) => of_shard(Action::Read, ShardId(id)),
+            Question::AwaitLeader(id) | Question::AwaitDeletion(id) => Some(managed(id)),
+            Question::Types { .. } => None,
+        },
+        AnyRequest::Basic(Request::Propose(CATALOG, command)) => match decode(command)? {
+            Command::Create { name, plan } => {
+                (!plan.is_restored()).then_some((Action::Manage, Target::Name(name)))
+            }
+            Command::Activate(id) | Command::Abandon(id) | Command::Delete(id) => Some(managed(id)),
+            Command::Open | Command::Adopt { .. } => None,
+        },
+        AnyRequest::Basic(
+            Request::Query(CATALOG, query) | Request::QueryReplica(CATALOG, query, _),
+        ) => Some((Action::Read, narrow(rights, query)?)),
+        AnyRequest::Basic(Request::Propose(shard, _))
+        | AnyRequest::Round(Request::Propose(shard, _), _)
+        | AnyRequest::Calls(shard, _)
+        | AnyRequest::Batch(shard, _) => of_shard(Action::Write, *shard),
+        AnyRequest::Basic(
+            Request::Query(shard, query) | Request::QueryReplica(shard, query, _),
+        ) => of_shard(Action::Read, *shard).filter(|_| Inspection::decode(query).is_none()),
+        AnyRequest::Round(Request::Query(shard, _) | Request::QueryReplica(shard, ..), queries) => {
+            of_shard(Action::Read, *shard)
+                .filter(|_| queries.iter().all(|it| Inspection::decode(it).is_none()))
+        }
+        AnyRequest::ReadLog(shard, _) => of_shard(Action::Read, *shard),
+        _ => None,
+    }
+}
+
+fn narrow(rights: Rights<'_>, query: &mut Bytes) -> Option<Target> {
+    match decode(query)? {
+        Query::Find(name) => return Some(Target::Name(name)),
+        Query::ListAfter(after) if rights.has_prefixes() => {
+            let prefixes = rights.prefixes().map(str::to_owned).collect();
+            *query = encode(&Query::ListWithin { after, prefixes });
+        }
+        Query::ListAfter(_) => {}
+        Query::Changes { next, .. } => *query = encode(&Query::HasReached(next)),
+        _ => return None,
+    }
+    Some(Target::Cluster)
+}
+
+/// The names of created shards. That of a deleted one is `None`.
+type Names = HashMap<ShardId, Option<String>>;
+
+fn decide(rights: Rights<'_>, request: &mut AnyRequest, names: &Names) -> Decision {
+    let deny = |why: &str| Decision::Deny(format!("permission denied: this certificate {why}"));
+    let Some((action, target)) = needs(rights, request) else {
+        return deny("is an application's, and can only call and follow shards");
+    };
+    let is_covered = match &target {
+        // A client needs these answers to connect, and thus to learn of a flaw.
+        Target::Cluster
+            if !matches!(
+                request,
+                AnyRequest::Basic(Request::Query(..) | Request::QueryReplica(..))
+            ) =>
+        {
+            return Decision::Allow;
+        }
+        _ if rights.flaw().is_some() => return deny(rights.flaw().unwrap_or_default()),
+        _ if matches!(action, Action::Write) && !rights.may_write() => {
+            return deny("may only read");
+        }
+        _ if matches!(action, Action::Manage) && !rights.may_manage_shards() => {
+            return deny("may not create or delete shards");
+        }
+        Target::Cluster => true,
+        Target::Name(name) => rights.covers(name),
+        Target::Shard(_) if !rights.has_prefixes() => true,
+        Target::Shard(shard) if *shard <= ShardId::CATALOG => false,
+        Target::Shard(shard) => match names.get(shard) {
+            // The request then fails, and tells the client of the deletion.
+            Some(name) => name.as_ref().is_none_or(|name| rights.covers(name)),
+            None => return Decision::LookUp(*shard),
+        },
+    };
+    match is_covered {
+        true => Decision::Allow,
+        false => deny(&format!(
+            "is limited to the shards whose names start with one of {:?}",
+            Vec::from_iter(rights.prefixes())
+        )),
+    }
+}
+
+/// The guard of one core.
+pub(super) struct CoreGuard<E: ClientEnv> {
+    env: E,
+    catalog: CatalogClient<Scoped<E>>,
+    names: RefCell<Names>,
+}
+
+impl<E: ClientEnv> CoreGuard<E> {
+    /// `address` is that of the node's first peer port.
+    pub(super) fn new(env: E, address: (String, u16)) -> Self {
+        let catalog = CatalogClient::with_seed(env.clone(), address);
+        Self { env, catalog, names: RefCell::default() }
+    }
+}
+
+impl<E: ClientEnv> Guard for CoreGuard<E> {
+    fn check(&self, rights: &[u8], request: &mut AnyRequest) -> Decision {
+        decide(Rights(rights), request, &self.names.borrow())
+    }
+
+    fn look_up(&self, shard: ShardId) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            let deadline = self.env.instant() + GUARD_LOOKUP_TIMEOUT;
+            let name = match self.catalog.fate_of(shard, deadline).await {
+                Ok(Fate::Named(name)) => Some(name),
+                Ok(Fate::Deleted) => None,
+                Ok(Fate::Unassigned) | Err(_) => return,
+            };
+            let mut names = self.names.borrow_mut();
+            // Only the names of deleted shards can take it past this size.
+            if names.len() > CREATED_SHARDS_MAX {
+                names.clear();
+            }
+            names.insert(shard, name);
+        })
+    }
+}
+
+impl<E: ClientEnv> std::fmt::Debug for CoreGuard<E> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CoreGuard").finish_non_exhaustive()
+    }
+}

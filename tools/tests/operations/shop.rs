@@ -1,0 +1,105 @@
+//! An application with tables, timers and events, on one node.
+
+use std::path::Path;
+use std::time::Duration;
+
+use coracle::config::ConfigFile;
+use coracle::error::StartError;
+use coracle::{
+    App, Client, Context, Emits, Kind, Log, Machine, Node, Shard, Store, Table, TableList, Tables,
+    tables,
+};
+use serde::{Deserialize, Serialize};
+
+use super::site::Site;
+
+const ORDERS: Table<(String, i32), Order> = Table::new("orders");
+const UNUSED: Table<u64, ()> = Table::new("unused");
+
+/// The least time that [`Command::Work`] and a slow query take.
+pub const WORK: Duration = Duration::from_millis(5);
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Order {
+    item: String,
+    note: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum Command {
+    Order { customer: String, number: i32, item: String },
+    RemindLater,
+    Work,
+    Panic(String),
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub struct Shop {
+    orders: u64,
+}
+
+impl Emits for Shop {
+    type Event = Order;
+}
+
+impl Machine for Shop {
+    const TABLES: TableList = tables![ORDERS, UNUSED];
+    const USES_TIME: bool = true;
+    type Command = Command;
+    /// Whether the query is slow.
+    type Query = bool;
+    type Reply = u64;
+    type Error = String;
+
+    fn apply(&mut self, cx: &mut Context<Self>, command: Command) -> Result<u64, String> {
+        match command {
+            Command::Order { customer, number, item } => {
+                let order = Order { item, note: None };
+                cx.insert(ORDERS, &(customer, number), &order)?;
+                cx.emit(&order)?;
+                self.orders += 1;
+            }
+            Command::RemindLater => _ = cx.after(Duration::from_secs(3600), &Command::Work)?,
+            Command::Work => std::thread::sleep(WORK),
+            Command::Panic(message) => panic!("{message}"),
+        }
+        Ok(self.orders)
+    }
+
+    fn query(&self, _: &Tables, is_slow: bool) -> Result<u64, String> {
+        std::thread::sleep(WORK * u32::from(is_slow));
+        Ok(self.orders)
+    }
+}
+
+pub fn order(customer: &str, number: i32, item: &str) -> Command {
+    Command::Order { customer: customer.to_owned(), number, item: item.to_owned() }
+}
+
+/// Creates a shop of the kind `memory` or `disk`, with one order.
+pub fn open(client: &Client, name: &str, kind: &str) -> Shard<Shop> {
+    let shop = client.create::<Shop>(name, kind).wait().unwrap();
+    shop.write(&order("ada", 1, "tea")).wait().unwrap();
+    shop
+}
+
+pub fn start(site: &Site) -> Node {
+    try_start(site, &site.data_dir(1), "").unwrap()
+}
+
+/// Starts node 1 with two fixed shards. Its monitoring port follows its admin port.
+pub fn try_start(site: &Site, dir: &Path, settings: &str) -> Result<Node, StartError> {
+    let (member, metrics) = (site.app_member(1), site.ports.admin(1) + 1);
+    let config = format!(
+        "id = 1\npin = 'never'\nsegment_mib = 16\ndata_dir = {dir:?}\nmembers = [{member:?}]\n\
+         metrics = '127.0.0.1:{metrics}'\n{settings}"
+    );
+    let app = App::new()
+        .fixed("fixed", Kind::of::<Shop>(), 2)
+        .kind("memory", Kind::of::<Shop>())
+        .kind("disk", Kind::on_disk::<Shop>())
+        .kind("store", Store::new())
+        .kind("log", Log::new());
+    let config = ConfigFile::parse(&config).unwrap().config;
+    Node::for_app(config, &app).admin(site.admin_address(1).to_string()).start()
+}
