@@ -1,10 +1,9 @@
 //! Finds the data that a new backup need not copy: that of the newest backup, and that of the
 //! interrupted attempts since. Also finds older copies of the shards that it cannot copy.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-
-use coracle_engine::ShardId;
 
 use super::BackupError;
 use super::format::{Chunk, Missing, PackId, State};
@@ -89,40 +88,49 @@ pub(super) fn find(
 }
 
 /// Returns the newest intact copy of each `missing` shard that has one, and notes its time there.
+///
+/// It searches the packs instead of the backups, because damage elsewhere in a backup must not hide a copy.
 pub(super) fn last_good_copies(
     repository: &Repository,
     missing: &mut BTreeMap<u32, Missing>,
+    cluster_uuid: &str,
     meter: &Meter,
 ) -> Result<Vec<(State, Place)>, BackupError> {
-    let mut wanted = BTreeSet::from_iter(missing.keys().copied());
-    wanted.remove(&ShardId::CATALOG.0);
-    let (mut copies, mut numbers) = (Vec::new(), repository.numbers()?);
-    while let Some(number) = numbers.pop().filter(|_| !wanted.is_empty()) {
-        let Some(Backup { manifest, shards, places }) = unless_damaged(repository.load(number))?
-        else {
+    if missing.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (mut candidates, mut readable) = (Vec::new(), BTreeSet::new());
+    for pack in repository.pack_ids()? {
+        let found = unless_damaged(repository.index(pack))?;
+        let Some((index, _)) = found.filter(|it| it.0.cluster_uuid == cluster_uuid) else {
             continue;
         };
-        wanted.retain(|id| ShardId(*id).is_fixed() || *id < manifest.next_shard);
-        for state in shards {
-            let id = state.head.shard;
-            let Some(entry) = missing.get_mut(&id).filter(|_| wanted.contains(&id)) else {
-                continue;
-            };
-            let intact =
-                |chunk: &Chunk| is_intact(repository, chunk, &mut vec![0; chunk.len()], meter);
-            if state
-                .chunks
-                .iter()
-                .map(intact)
-                .find(|it| !matches!(it, Ok(true)))
-                .unwrap_or(Ok(true))?
-            {
-                let older = manifest.missing.get(&id).and_then(|it| it.copied_unix_ms);
-                entry.copied_unix_ms = older.or(Some(manifest.began_unix_ms));
-                wanted.remove(&id);
-                copies.push((state, places[&id]));
+        readable.insert(pack);
+        let states = index.states.into_iter().zip((0..).map(|at| (pack, at)));
+        candidates.extend(states.filter(|(state, _)| {
+            missing.get(&state.head.shard).is_some_and(|it| it.created == state.created)
+        }));
+    }
+    candidates.sort_by_key(|(state, place)| Reverse((state.head.index, *place)));
+    let manifests =
+        repository.numbers()?.into_iter().map(|it| unless_damaged(repository.manifest(it)));
+    let manifests: Vec<_> = manifests.filter_map(Result::transpose).collect::<Result<_, _>>()?;
+
+    let mut copies = Vec::new();
+    'candidates: for (state, place) in candidates {
+        let shard = state.head.shard;
+        let entry = missing.get_mut(&shard).expect("only missing shards have candidates");
+        if entry.copied_unix_ms.is_some() || !state.pieces().all(|it| readable.contains(&it.pack)) {
+            continue;
+        }
+        for chunk in &state.chunks {
+            if !is_intact(repository, chunk, &mut vec![0; chunk.len()], meter)? {
+                continue 'candidates;
             }
         }
+        let listed = manifests.iter().rev().find_map(|it| it.time_of(shard, place));
+        entry.copied_unix_ms = Some(listed.unwrap_or_else(|| repository.written_unix_ms(place.0)));
+        copies.push((state, place));
     }
     Ok(copies)
 }

@@ -217,7 +217,7 @@ mod tests {
             });
             let pieces = parts.unwrap().into_iter().map(|Part { bytes, stored }| {
                 let (id, at) = stored.unwrap_or((own, pack.len() as u32));
-                pack.extend(stored.is_none().then_some(bytes).unwrap_or_default());
+                pack.extend(bytes.iter().filter(|_| stored.is_none()));
                 Piece { pack: id, at, len: bytes.len() as u32, crc: 0 }
             });
             chunks.push(Chunk(Fingerprint::of(data), pieces.collect()));

@@ -56,7 +56,7 @@ pub struct Fetcher<'a> {
     deadline: Option<Instant>,
     /// The failures of the current round.
     reasons: BTreeMap<u64, String>,
-    /// What the leaders of shards have answered in the current round.
+    /// The reasons that leaders have given in the current round, by shard.
     delays: BTreeMap<u32, String>,
     /// The shards that cannot be copied.
     failures: Failures,
@@ -113,12 +113,13 @@ impl<'a> Fetcher<'a> {
     }
 
     /// Passes each of `shards` to `sink`, with every write that was acknowledged before the call.
+    #[cfg(feature = "internals")]
     pub fn fetch(&mut self, shards: &[u32], sink: &mut impl Sink) -> Result<(), BackupError> {
         let failures = self.fetch_all(shards.iter().copied().collect(), sink)?;
         failures.into_values().next().map_or(Ok(()), Err)
     }
 
-    /// Like [`Self::fetch`], but goes on after the failure of a shard. All share one timeout.
+    /// Passes each of `left` to `sink`, and returns those that have failed. All share one timeout.
     pub(super) fn fetch_all(
         &mut self,
         mut left: BTreeSet<u32>,

@@ -164,6 +164,12 @@ impl Manifest {
         if is_plain { VERSION } else { VERSION_EXTENDED }
     }
 
+    /// Returns when the state of `shard` at this place was taken, if the backup has that state.
+    pub(super) fn time_of(&self, shard: u32, (pack, at): (PackId, usize)) -> Option<u64> {
+        self.packs.get(&pack)?.states.iter().find(|(start, end)| (*start..*end).contains(&at))?;
+        self.missing.get(&shard).map_or(Some(self.began_unix_ms), |it| it.copied_unix_ms)
+    }
+
     /// Returns the fixed shards of which it has no copy at all.
     pub(crate) fn lost_fixed_shards(&self) -> impl Iterator<Item = u32> {
         let fixed = self.missing.range(..self.cluster.fixed_shards);

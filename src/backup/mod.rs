@@ -63,6 +63,12 @@ pub mod internals {
     pub use super::progress::Meter;
     pub use super::protocol::decode_any;
     pub use super::take::take;
+
+    /// Describes the selected backup.
+    pub fn describe(backups: &super::Backups) -> Result<super::BackupInfo, super::BackupError> {
+        let repository = super::Repository::read(&backups.dir)?;
+        Ok(repository.manifest(repository.select(backups.number)?)?.info())
+    }
 }
 
 /// A directory of backups, and the options for working with it.

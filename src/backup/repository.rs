@@ -15,6 +15,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use serde::de::DeserializeOwned;
@@ -177,6 +178,12 @@ impl Repository {
     pub(super) fn pack_bytes(&self, id: PackId) -> Result<u64, BackupError> {
         let path = self.pack_path(id);
         Ok(fs::metadata(&path).map_err(BackupError::reading(&path))?.len())
+    }
+
+    /// Returns the time of a pack's file, or 0 if it has none.
+    pub(super) fn written_unix_ms(&self, id: PackId) -> u64 {
+        let time = self.pack_path(id).metadata().and_then(|it| it.modified()).ok();
+        time.and_then(|it| it.duration_since(UNIX_EPOCH).ok()).map_or(0, |it| it.as_millis() as u64)
     }
 
     /// Reads and checks everything of a backup except its chunks.

@@ -37,6 +37,8 @@ type Listed = BTreeMap<u32, Option<Created>>;
 /// Shards to copy, each with its entry in the catalog and its data in the directory.
 type Shards = BTreeMap<u32, (Option<Created>, Stored)>;
 
+type States = Vec<(State, Place)>;
+
 /// Adds a backup of the cluster of `nodes` to `backups`.
 pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo, BackupError> {
     let began_unix_ms = unix_ms();
@@ -57,26 +59,16 @@ pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo
     }
     let (next_shard, listed_unix_ms) = match failures.is_empty() {
         true => (list_current(catalog, &mut listed), None),
-        false => load()?.map_or((FIRST_CREATED.0, None), |it| list_previous(it, &mut listed)),
+        false if number == 1 => (FIRST_CREATED.0, None),
+        // With a shorter list, a prune would remove the last copies of the other shards.
+        false => list_previous(repository.load(number - 1)?, &mut listed),
     };
 
     let nodes = { fetcher }.nodes;
     let target = Target { repository: &repository, number, cluster_uuid: &cluster.uuid, meter };
-    let (mut copied, failed) =
-        target.copy(&listed, &nodes, || if backups.is_full { Ok(None) } else { load() })?;
-    failures.extend(failed);
-    if let Some((_, error)) = copied.is_empty().then(|| failures.pop_first()).flatten() {
-        return Err(error);
-    }
-    let mut missing = BTreeMap::from_iter(failures.into_iter().map(|(id, error)| {
-        let reason = match error {
-            BackupError::Unavailable(reason) => reason,
-            other => other.to_string(),
-        };
-        let copied_unix_ms = listed_unix_ms.filter(|_| id == ShardId::CATALOG.0);
-        (id, Missing { created: listed.remove(&id).flatten(), reason, copied_unix_ms })
-    }));
-    copied.extend(base::last_good_copies(&repository, &mut missing, meter)?);
+    let previous = || if backups.is_full { Ok(None) } else { load() };
+    let (copied, mut missing) = target.copy(listed, failures, &nodes, previous)?;
+    missing.entry(ShardId::CATALOG.0).and_modify(|it| it.copied_unix_ms = listed_unix_ms);
 
     if cluster.protocol.is_none() {
         // An upgrade may have finished meanwhile.
@@ -153,15 +145,18 @@ struct Target<'a> {
 }
 
 impl Target<'_> {
-    /// Copies the `listed` shards. `previous` loads the backup to build on.
+    /// Copies the `listed` shards, and returns the states of the backup and its missing shards. `previous`
+    /// loads the backup to build on.
     fn copy(
         self,
-        listed: &Listed,
+        listed: Listed,
+        mut failures: Failures,
         nodes: &Nodes,
         previous: impl Fn() -> Result<Option<Backup>, BackupError>,
-    ) -> Result<(Vec<(State, Place)>, Failures), BackupError> {
-        let (mut left, mut copied, mut failures) = (listed.clone(), Vec::new(), Failures::new());
-        while !left.is_empty() {
+    ) -> Result<(States, BTreeMap<u32, Missing>), BackupError> {
+        let (mut left, mut copied, mut older, mut missing) =
+            (listed.clone(), Vec::new(), Vec::new(), BTreeMap::new());
+        loop {
             let Base { shards: mut stored, usable } =
                 base::find(self.repository, previous()?, (self.number, self.cluster_uuid))?;
             let shards = left.into_iter();
@@ -170,13 +165,42 @@ impl Target<'_> {
                 copied.extend(done);
                 failures.extend(failed);
             }
+            if let Some((_, error)) = copied.is_empty().then(|| failures.pop_first()).flatten() {
+                return Err(error);
+            }
+            let failed = std::mem::take(&mut failures).into_iter().map(|(id, error)| {
+                let reason = match error {
+                    BackupError::Unavailable(reason) => reason,
+                    other => other.to_string(),
+                };
+                (
+                    id,
+                    Missing {
+                        created: listed.get(&id).cloned().flatten(),
+                        reason,
+                        copied_unix_ms: None,
+                    },
+                )
+            });
+            let mut failed = failed.collect();
+            older.extend(base::last_good_copies(
+                self.repository,
+                &mut failed,
+                self.cluster_uuid,
+                self.meter,
+            )?);
+            missing.extend(failed);
+
             let damaged = self.repository.damaged_packs()?;
             let spoilt = copied.extract_if(.., |(state, (pack, _))| {
                 damaged.contains(pack) || state.pieces().any(|it| damaged.contains(&it.pack))
             });
             left = spoilt.map(|(state, _)| (state.head.shard, state.created)).collect();
+            if left.is_empty() {
+                copied.extend(older);
+                return Ok((copied, missing));
+            }
         }
-        Ok((copied, failures))
     }
 
     /// Copies `shards` on several threads. An error that is not that of one shard stops them all.
@@ -230,7 +254,7 @@ fn next_batch(queue: &Mutex<Shards>) -> Shards {
 }
 
 /// The shards that a worker has copied, and those that it could not.
-type Outcome = (Vec<(State, Place)>, Failures);
+type Outcome = (States, Failures);
 
 struct Worker<'a> {
     target: Target<'a>,

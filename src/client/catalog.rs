@@ -49,7 +49,7 @@ pub(crate) struct CatalogClient<E: ClientEnv> {
     silent: RefCell<BTreeMap<NodeId, Instant>>,
 }
 
-/// What has become of a shard's id.
+/// The state of a shard's id in the catalog.
 pub(crate) enum Fate {
     Unassigned,
     Named(String),

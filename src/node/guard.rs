@@ -26,7 +26,7 @@ enum Action {
     Manage,
 }
 
-/// What a request acts on.
+/// The object of a request.
 enum Target {
     /// Nothing that belongs to a shard.
     Cluster,
@@ -99,7 +99,7 @@ type Names = HashMap<ShardId, Option<String>>;
 fn decide(rights: Rights<'_>, request: &mut AnyRequest, names: &Names) -> Decision {
     let deny = |why: &str| Decision::Deny(format!("permission denied: this certificate {why}"));
     let Some((action, target)) = needs(rights, request) else {
-        return deny("is an application's, and can only call and follow shards");
+        return deny("is an application's, and this request is for operators and nodes");
     };
     let is_covered = match &target {
         // A client needs these answers to connect, and thus to learn of a flaw.

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, Bytes};
+use coracle_engine::durable::history::{Located, Question, Start};
 use futures_util::stream::{BoxStream, SelectAll};
 use futures_util::{Stream, StreamExt};
 
@@ -15,6 +16,7 @@ use super::codec::{self, Control, Query, VERSION};
 use super::error::{Error, Refusal};
 use super::keys::KeyRange;
 use crate::call::Call;
+use crate::client::LogRequest;
 use crate::logs::HistoryId;
 use crate::status::Layer;
 use crate::{Client, Consistency, FeedPosition, Retention, ShardId, handle};
@@ -61,19 +63,19 @@ pub(super) fn resume<E: CallError>(
     if shards.iter().eq(position.next.keys()) {
         return call(follow(client, consistency, position));
     }
-    // A shard that is restored on its own has a new id, but knows the history of its original.
-    let is_created = |shard| !ShardId(shard).is_fixed();
-    match (&shards[..], &Vec::from_iter(position.next)[..]) {
-        (&[new], &[(old, next)]) if is_created(new) && is_created(old) && next.next > 1 => {
-            position.next = [(new, next)].into();
-        }
-        _ => return call(async { Err(Refusal::InvalidPosition.into()) }),
-    }
     call(async move {
-        follow(client, consistency, position).await.map_err(|error| match error {
-            Error::RolledBack { from: 1, .. } => Refusal::InvalidPosition.into(),
-            other => other,
-        })
+        // A shard that is restored on its own has a new id, but knows its original.
+        let (&[new], &[(old, next)]) = (&shards[..], &Vec::from_iter(position.next)[..]) else {
+            return Err(Refusal::InvalidPosition.into());
+        };
+        let question =
+            LogRequest::Ask(Question::Locate(Start::End).encode(), Consistency::Linearizable);
+        let located = Located::with_lineage(&client.call_log(ShardId(new), question).await?);
+        if !located.is_some_and(|(_, lineage)| lineage.descends_from(ShardId(old))) {
+            return Err(Refusal::InvalidPosition.into());
+        }
+        position.next = [(new, next)].into();
+        follow(client, consistency, position).await
     })
 }
 

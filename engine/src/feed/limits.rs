@@ -96,6 +96,10 @@ pub(super) const COUNTED_STEP_MAX: Duration = CLOCK_CHECK_INTERVAL.saturating_mu
 /// A recorded time that is ahead runs slow by one part in this many, so that the clocks catch up.
 pub(super) const CATCH_UP_PARTS: u64 = 16;
 
+/// A restored feed that refuses commands at its limit keeps one part in this many free, as far as it has
+/// expired events to drop. Otherwise keeping those would stop its shard.
+pub(crate) const HELD_ROOM_PARTS: u64 = 8;
+
 /// Number of times that an idle shard is woken during its maximum age, to drop old commands.
 pub(super) const AGE_STEPS: u64 = 16;
 

@@ -94,6 +94,17 @@ impl Lineage {
         self.ends.contains(&FeedPosition::new(history, OPEN))
     }
 
+    /// Returns true if this is the lineage of a copy of the created shard `original`.
+    #[must_use]
+    pub fn descends_from(&self, original: ShardId) -> bool {
+        !original.is_fixed() && self.ends.iter().any(|it| it.history.0 == u64::from(original.0))
+    }
+
+    /// Returns the time of the last restore or recovery of this shard, or 0.
+    pub(crate) fn restored_unix_ms(&self) -> u64 {
+        self.ends.last().filter(|it| it.next != OPEN).map_or(0, |_| self.current.unix_ms())
+    }
+
     /// Returns the history that the last restore or recovery began, or else 0. A shard that was created
     /// after one may replace a lost shard, so its name counts as such a history.
     #[inline]

@@ -1,5 +1,6 @@
 //! [`StoredFeed`]: decides which commands a shard keeps, and answers questions about them.
 
+use std::cmp::min_by_key;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -9,8 +10,9 @@ use super::clock::Clock;
 use super::files::HistoryFiles;
 use super::format::{Entries, HEADER_BYTES, Place, Record};
 use super::limits::{
-    AGE_STEPS, BATCH_BYTES_MAX, CHEAP_FLUSH_BYTES, CLOCK_CHECK_INTERVAL, POSITIONS_MAX, READ_BYTES,
-    SEGMENTS_PER_LIMIT, SHARED_FLUSH_BYTES, TIME_STEP, TRIMMED_BYTES_MAX,
+    AGE_STEPS, BATCH_BYTES_MAX, CHEAP_FLUSH_BYTES, CLOCK_CHECK_INTERVAL, HELD_ROOM_PARTS,
+    POSITIONS_MAX, READ_BYTES, SEGMENTS_PER_LIMIT, SHARED_FLUSH_BYTES, TIME_STEP,
+    TRIMMED_BYTES_MAX,
 };
 use super::lineage::Lineage;
 use super::protocol::{
@@ -266,17 +268,30 @@ impl StoredFeed {
             self.segments.append(&Record::Mark(now_ms.max(end.time_ms.saturating_add(1))));
             self.clock.note_mark(now_ms);
         }
-        if let Some(age_ms) = self.retention().max_age_ms()
+        if let Some(age_ms) = self.retention().max_age_ms() {
             // Readers get a whole period for the events of a backup, however old that is.
-            && (restored_ms == 0 || now_ms.abs_diff(restored_ms) >= age_ms)
-            && let Some(place) =
-                self.segments.readable()?.place_at(now_ms.saturating_sub(age_ms))?
-        {
+            let is_held = restored_ms != 0 && now_ms.abs_diff(restored_ms) < age_ms;
+            let mut place = self.segments.readable()?.place_at(now_ms.saturating_sub(age_ms))?;
+            if is_held {
+                let needed = self.place_for_room()?;
+                place = place.zip(needed).map(|(a, b)| min_by_key(a, b, |it| it.offset));
+            }
             // End the segment at once, so that expired commands also leave the disk.
-            self.trim(place, 1)?;
+            place.map_or(Ok(()), |place| self.trim(place, 1))?;
         }
         self.clock.may_count = self.is_all_ahead()?;
         Ok(())
+    }
+
+    /// Returns the place up to which a feed that is about to refuse commands would have to be trimmed.
+    fn place_for_room(&mut self) -> Result<Option<Place>, MachineError> {
+        let limit = self.retention().limit(WhenFull::Refuse).unwrap_or(u64::MAX);
+        let Retained { first, end, .. } = *self.retained();
+        let offset = end.offset.saturating_sub(limit - limit / HELD_ROOM_PARTS);
+        if offset <= first.offset {
+            return Ok(None);
+        }
+        Ok(Some(self.segments.readable()?.find(|place: &Place| place.offset >= offset, 0)?.after))
     }
 
     /// Returns true if all retained commands have times that are ahead of this replica's clock.

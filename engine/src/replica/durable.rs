@@ -23,7 +23,7 @@ use crate::durable::{Extent, Failure, Frozen, Job, Outcome, Worker};
 use crate::host::Stopped;
 use crate::limits::{
     FOLLOWER_BACKLOG_FACTOR, HUNG_JOB_TIMEOUTS, HUNG_LEADER_TIMEOUTS, JOB_ENTRY_BYTES,
-    JOB_QUERIES_MAX, MACHINE_BACKLOG_BYTES, POSTPONED_BYTES_MAX, POSTPONED_TIME_MAX,
+    JOB_QUERIES_MAX, LONG_CALL, MACHINE_BACKLOG_BYTES, POSTPONED_BYTES_MAX, POSTPONED_TIME_MAX,
 };
 use crate::machine::hook::HookTimes;
 use crate::raft::{EntryRun, Role};
@@ -81,6 +81,8 @@ struct Running {
     queries: usize,
     /// How long the job has run, without the time in which the core was paused.
     age: Duration,
+    /// The part of that which the shard's load already has.
+    counted: Duration,
     /// Whether the replica declines leadership because of this job.
     is_hung: bool,
 }
@@ -399,6 +401,10 @@ impl Replica {
             return false;
         };
         job.age += elapsed;
+        if let Some(clock) = self.scratch.clock.get().filter(|_| job.age >= LONG_CALL) {
+            job.counted += elapsed;
+            self.machine.load().add(0, elapsed, clock());
+        }
         let leads = self.raft.role() == Role::Leader;
         if job.is_hung {
             return leads || self.reads_count > 0;
@@ -460,7 +466,8 @@ impl Replica {
     /// Answers the requests of a job that has ended. Returns the view that it took, if any.
     pub(crate) fn end_job(&mut self, done: JobDone, counters: &mut CoreCounters) -> Option<Frozen> {
         let durable = self.durable.as_mut()?;
-        let Running { queries: asked, age, is_hung, upgrade_began, .. } = durable.running.take()?;
+        let Running { queries: asked, age, counted, is_hung, upgrade_began, .. } =
+            durable.running.take()?;
         if is_hung && self.outage.is_none() {
             tracing::info!(shard = %self.id, "the state machine responds again after {age:.1?}");
             self.raft.set_hung(false, &mut self.ready);
@@ -489,7 +496,7 @@ impl Replica {
             deadlines.retain(|(_, deadline_ms)| *deadline_ms <= now_ms);
         }
         let now = self.scratch.clock.get().map_or(Duration::ZERO, |clock| clock());
-        self.machine.load().add(0, time, now);
+        self.machine.load().add(0, time.saturating_sub(counted), now);
         let answered = durable.queries.drain(..count).zip(answers).enumerate();
         for (at, ((payload, answer, may_repeat), result)) in answered {
             if may_repeat && deadlines.binary_search_by_key(&at, |it| it.0).is_ok() {

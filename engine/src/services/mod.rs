@@ -273,7 +273,7 @@ impl Services {
     ) -> Result<(), MachineError> {
         // A replica with Coracle 0.3 refuses a stamped change as malformed.
         let is_known = self.is_named || !Stamp::is_in(entry);
-        let restored_ms = if self.is_named { self.lineage.restored().unix_ms() } else { 0 };
+        let restored_ms = if self.is_named { self.lineage.restored_unix_ms() } else { 0 };
         let feed = self.feed_mut().filter(|_| is_known);
         feed.map_or(Ok(()), |feed| feed.change(entry, restored_ms, reply))
     }

@@ -203,6 +203,24 @@ fn a_restored_feed_keeps_its_events_for_another_period_unless_an_earlier_release
 }
 
 #[test]
+fn a_restored_feed_drops_expired_events_only_as_far_as_new_ones_need_the_room() {
+    let retention = Retention::new().max_age(Duration::from_secs(100)).max_bytes(100_000);
+    let retention = retention.when_full(feed::WhenFull::Refuse);
+    let services = &mut Services::in_memory(retention);
+    let room_at = |services: &mut Services, now_s: u64| {
+        let tick = feed::Change::Tick(now_s * 1000, retention).encode();
+        services.change(&tick, &mut BytesMut::new()).unwrap();
+        services.commit_in_memory().unwrap();
+        services.usage().room.unwrap() / 10_000
+    };
+    (0..100).for_each(|_| run(services, || effects::emit(vec![0; 1000])).unwrap());
+    assert_eq!(room_at(services, 1000), 0);
+    services.begin_history(HistoryId::new(5_000_000, 1), crate::ShardId(0));
+    services.name_history(HistoryId(7), crate::ShardId(0));
+    assert_eq!([5000, 5050, 5100].map(|now_s| room_at(services, now_s)), [1, 1, 10]);
+}
+
+#[test]
 fn a_name_allows_stamps_and_both_keep_their_encoding() {
     let numbers = |all: &[u64]| Vec::from_iter(all.iter().flat_map(|it| it.to_le_bytes()));
     let change = feed::Change::SetRetention(None);

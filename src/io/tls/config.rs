@@ -67,7 +67,7 @@ impl TlsConfig {
             Some("TLS needs a certificate and its key: give --tls-cert and --tls-key")
         } else if self.app_ca.is_some() && self.peers != TlsMode::Require {
             Some(
-                "--tls-app-ca limits nobody while plain text is accepted: give --tls-peers require",
+                "--tls-app-ca has no effect while plain text is accepted: give --tls-peers require",
             )
         } else if self.ca.is_some() {
             None

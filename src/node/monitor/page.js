@@ -45,6 +45,8 @@ function graphic(tag, attributes) {
   return made;
 }
 
+// Shows the characters that would hide or reorder a name, as coraclectl does.
+const label = (name) => element("bdi", "", name.replace(/\p{Cf}/gu, (it) => `\\u{${it.codePointAt(0).toString(16)}}`));
 const row = (...cells) => element("tr", "", ...cells.map((cell) => element("td", "", cell)));
 const axis = (...labels) => element("div", "axis", ...labels.map((label) => element("span", "", label)));
 
@@ -71,7 +73,7 @@ function chart(history, [key, title, names, format]) {
     const value = points.at(-1)?.[1][key][series];
     return element("b", `series-${series}`, `${name} ${value == null ? "–" : format(value)}`);
   });
-  const [above, below] = [axis(top ? format(top) : "idle"), axis(`${minutes} min ago`, "now")];
+  const [above, below] = [axis(top ? format(top) : key === "refused" ? "none" : "idle"), axis(`${minutes} min ago`, "now")];
   return element("section", "", element("h3", "", title), ...latest, above, plot, below);
 }
 
@@ -116,14 +118,14 @@ function nodeRow({ id, state, is_drained, caught_up, replicas, lag_entries, lead
 function shardRow({ shard, name, leader, state }) {
   return row(
     shard,
-    shard === CATALOG ? element("i", "", "the catalog") : element("bdi", "", name ?? "–"),
+    shard === CATALOG ? element("i", "", "the catalog") : label(name ?? "–"),
     chip(leader, leader ? `node ${leader}` : "no known leader", state),
     element("b", STATE_STYLES[state] ?? "degraded", state.replace("_", "-")),
   );
 }
 
 function ranking(top, [key, title, format]) {
-  const rows = top[key].map((it) => row(element("bdi", "", it.name ?? `shard ${it.shard}`), element("bdi", "", it.kind), format(it)));
+  const rows = top[key].map((it) => row(label(it.name ?? `shard ${it.shard}`), label(it.kind), format(it)));
   return element("section", "", element("h3", "", title), rows.length ? element("table", "", ...rows) : axis("none"));
 }
 

@@ -4,10 +4,10 @@ use std::fs;
 
 use coracle::backup::{BackupError, Backups, NewCluster};
 use coracle::store::{KeyRange, WriteBatch};
-use coracle::{Client, Node, ShardId, Store};
+use coracle::{Client, Node, ShardId, ShardSpec, Store};
 
 use super::assert_has;
-use super::no_fixed_shards::connect;
+use super::no_fixed_shards::{self, Cell, connect};
 use super::shop::{self, Command, Shop, order};
 use super::site::{Site, run, until_has};
 
@@ -55,6 +55,10 @@ fn a_stopped_shard_is_named_and_keeps_its_last_good_copy() {
             assert_has(&error, &part);
         }
     }
+    assert_has(site.ctl("prune copy --keep 1").unwrap(), "no complete backup is left");
+    // Damage elsewhere in the only backup must not hide those copies.
+    fs::write(site.path("copy/00000003.backup"), "damaged").unwrap();
+    site.ctl("backup copy --timeout-s 2").unwrap_err();
     site.ctl("prune copy --keep 1").unwrap();
     let missing = Backups::new(site.path("copy")).verify().unwrap().missing;
     let names = Vec::from_iter(missing.iter().map(|it| it.name.as_deref()));
@@ -67,11 +71,36 @@ fn a_stopped_shard_is_named_and_keeps_its_last_good_copy() {
 
     drop((client, node));
     assert_has(site.ctl("restore other --into new --nodes 1").unwrap_err(), "--incomplete");
-    site.ctl("restore other --into new --nodes 1 --incomplete").unwrap();
+    assert_has(
+        site.ctl("restore other --into new --nodes 1 --incomplete").unwrap(),
+        "\"old\" is missing",
+    );
     let (_node, client) = start_restored(&site);
     assert_eq!((orders(&client, "healthy"), client.list_shards().wait().unwrap().len()), (2, 1));
     let empty = client.shard::<Shop>(ShardId(1)).wait().unwrap();
     assert_eq!(empty.write(&order("ada", 1, "tea")).wait(), Ok(1));
+}
+
+#[test]
+fn without_a_quorum_of_the_catalog_a_backup_has_the_shards_of_the_previous_one() {
+    let site = Site::new(3);
+    let mut nodes = Vec::from_iter((1..=3).map(|id| no_fixed_shards::start(&site, id, 1)));
+    let client = connect(&nodes[0]);
+    // The client places them in turn, so each node gets one.
+    let create = |name| client.create::<Cell>(name, ShardSpec::new("cell").replicas(1)).wait();
+    until_has("All voters are caught up", || site.ctl("health").unwrap_or_else(|output| output));
+    let cells = ["a", "b", "c"].map(|name| create(name).unwrap());
+    site.ctl("backup copy").unwrap();
+    cells.iter().for_each(|cell| _ = cell.write(&7).wait().unwrap());
+    until_has("1 2 3", || site.ctl("shards 1000000").unwrap());
+    nodes.truncate(1);
+
+    assert_has(
+        site.ctl("backup copy --timeout-s 3").unwrap_err(),
+        "the list of shards is an older copy",
+    );
+    let backup = Backups::new(site.path("copy")).verify().unwrap();
+    assert_eq!((backup.number, backup.shards, backup.missing.len()), (2, 3, 3));
 }
 
 #[test]
@@ -172,8 +201,16 @@ fn a_watch_resumes_on_a_shard_that_was_restored_alone() {
     let site = Site::new(1);
     let node = shop::start(&site);
     let client = connect(&node);
-    let [store, other] =
-        ["a", "b"].map(|name| client.create::<Store>(name, "store").wait().unwrap());
+    ["a", "b"]
+        .into_iter()
+        .for_each(|name| _ = client.create::<Store>(name, "store").wait().unwrap());
+    client.backup(site.path("copy")).wait().unwrap();
+    // All shards of a restored cluster have the same history.
+    let (_node, client) = restore(&site, node);
+    fs::remove_dir_all(site.path("copy")).unwrap();
+    let [store, other] = ["a", "b"].map(|name| client.shard::<Store>(name).wait().unwrap());
+    drop(other.watch(KeyRange::all()).wait().unwrap());
+    (0..5).for_each(|nth| other.put([nth], "").wait().unwrap());
     let mut watch = store.watch(KeyRange::all()).wait().unwrap();
     ["seen", "unseen"].into_iter().for_each(|key| store.put(key, "").wait().unwrap());
     watch.blocking().next().unwrap().unwrap();

@@ -1,4 +1,4 @@
-//! What each kind of certificate may do on the peer and admin ports.
+//! The rights of each kind of certificate on the peer and admin ports.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -280,7 +280,7 @@ fn a_client_works_within_its_rights_and_is_told_of_their_limits() {
 }
 
 #[test]
-fn settings_that_would_limit_nobody_are_refused() {
+fn settings_that_would_give_applications_all_rights_are_refused() {
     let (site, node) = start();
     drop(node);
     let error =

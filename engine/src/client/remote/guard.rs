@@ -45,8 +45,8 @@ pub(super) struct Checks {
     pub(super) rights: Bytes,
     pub(super) node: NodeId,
     /// The time for a lookup, during which the connection does nothing else.
-    pub(super) patience: Duration,
-    pub(super) impatient_until: Duration,
+    pub(super) lookup_timeout: Duration,
+    pub(super) no_lookups_until: Duration,
 }
 
 impl Checks {
@@ -60,10 +60,10 @@ impl Checks {
         for (id, mut request) in std::mem::take(requests) {
             let mut decision = self.guard.check(&self.rights, &mut request);
             if let Decision::LookUp(shard) = decision
-                && env.now() >= self.impatient_until
+                && env.now() >= self.no_lookups_until
             {
-                if within(env, self.patience, self.guard.look_up(shard)).await.is_none() {
-                    self.impatient_until = env.now() + LOOKUP_PAUSES * self.patience;
+                if within(env, self.lookup_timeout, self.guard.look_up(shard)).await.is_none() {
+                    self.no_lookups_until = env.now() + LOOKUP_PAUSES * self.lookup_timeout;
                 }
                 decision = self.guard.check(&self.rights, &mut request);
             }

@@ -166,8 +166,14 @@ impl ClientService {
     fn checks(&self, rights: Bytes) -> io::Result<Box<Checks>> {
         let guard = self.core.commands().guard.borrow().clone();
         let guard = guard.ok_or(io::ErrorKind::PermissionDenied)?;
-        let (node, patience) = (self.core.view().node, self.election_timeout / 2);
-        Ok(Box::new(Checks { guard, rights, node, patience, impatient_until: Duration::ZERO }))
+        let (node, lookup_timeout) = (self.core.view().node, self.election_timeout / 2);
+        Ok(Box::new(Checks {
+            guard,
+            rights,
+            node,
+            lookup_timeout,
+            no_lookups_until: Duration::ZERO,
+        }))
     }
 
     async fn exchange<E: Env>(

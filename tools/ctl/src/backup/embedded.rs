@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use coracle::NodeId;
 use coracle::backup::internals::{self, Meter, Nodes};
-use coracle::backup::{BackupError, BackupInfo, Backups, NewCluster};
+use coracle::backup::{BackupError, BackupInfo, Backups, MissingShard, NewCluster};
 use coracle::status::ClusterUuid;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use serde_json::json;
@@ -38,11 +38,16 @@ pub(super) fn is_in(dir: &Path) -> bool {
     paths.any(|path| path.ends_with("packs") || path.extension().is_some_and(|it| it == "backup"))
 }
 
-fn describe(info: &BackupInfo) -> String {
-    let missing = info.missing.iter().map(|shard| {
+/// Returns a further line for each missing shard that `is_shown`.
+fn gaps(info: &BackupInfo, is_shown: impl Fn(&MissingShard) -> bool) -> String {
+    let line = |shard: &MissingShard| {
         let time = shard.copied_unix_ms.map(|ms| format!(", from {} UTC", utc(ms)));
         format!("\n  incomplete: {}{}", printable(&shard.to_string()), time.unwrap_or_default())
-    });
+    };
+    info.missing.iter().filter(|it| is_shown(it)).map(line).collect()
+}
+
+fn describe(info: &BackupInfo) -> String {
     let summary = format!(
         "backup {}: {}, {}, {} added, taken at {} UTC from cluster {:?} (uuid {})",
         info.number,
@@ -53,7 +58,7 @@ fn describe(info: &BackupInfo) -> String {
         info.cluster,
         info.cluster_uuid.escape_debug()
     );
-    summary + &String::from_iter(missing)
+    summary + &gaps(info, |_| true)
 }
 
 pub(super) fn backup(nodes: Nodes, backups: &Backups) -> Result<Done, CtlError> {
@@ -73,7 +78,13 @@ pub(crate) fn list(dir: &Path) -> Result<Done, CtlError> {
 pub(crate) fn prune(dir: &Path, keep: usize) -> Result<Done, CtlError> {
     let pruned = open(dir, None).prune(keep)?;
     let (backups, bytes) = (count_of(pruned.backups, "backup"), HumanBytes(pruned.bytes));
-    Ok(Done::new(format!("removed {backups} and {bytes}"), json!(pruned)))
+    let is_complete = Backups::new(dir).list()?.iter().any(|it| it.missing.is_empty());
+    let warning = if is_complete {
+        ""
+    } else {
+        "; no complete backup is left, but last good copies are kept"
+    };
+    Ok(Done::new(format!("removed {backups} and {bytes}{warning}"), json!(pruned)))
 }
 
 /// The arguments of `restore` for embedded state machines.
@@ -135,11 +146,16 @@ pub(super) fn restore(
         let info = backups.verify()?;
         return Ok(Done::new(format!("intact: {}", describe(&info)), json!(info)));
     }
+    let accepted = args.incomplete.then(|| internals::describe(&backups)).transpose()?;
+    let gaps = |name: Option<&String>| {
+        let is_shown = |it: &MissingShard| name.is_none() || it.name.as_ref() == name;
+        accepted.as_ref().map(|info| gaps(info, is_shown)).unwrap_or_default()
+    };
     if let Some(old) = &args.old_name {
         let (new, nodes) = (args.new_name.as_ref().unwrap_or(old), session.backup_nodes()?.1);
         let id = internals::restore_shard(nodes, &backups, (old, new), &Meter::new(&backups));
         let id = id.map_err(advise)?;
-        let text = format!("restored {old:?} as {new:?}, which is shard {id}");
+        let text = format!("restored {old:?} as {new:?}, which is shard {id}{}", gaps(Some(old)));
         return Ok(Done::new(text, json!({"id": id.0, "name": new})));
     }
     let Some((into, nodes)) = args.into.as_ref().zip(args.nodes) else {
@@ -153,8 +169,9 @@ pub(super) fn restore(
     }
     let uuid = backups.restore(&cluster).map_err(advise)?;
     let text = format!(
-        "restored into {} with the cluster uuid {uuid}; start each node on its directory",
-        into.display()
+        "restored into {} with the cluster uuid {uuid}; start each node on its directory{}",
+        into.display(),
+        gaps(None)
     );
     Ok(Done::new(text, json!({"cluster_uuid": uuid.to_string()})))
 }

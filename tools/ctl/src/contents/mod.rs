@@ -193,7 +193,11 @@ impl Contents<'_> {
             }
             match page.pairs.last().filter(|_| page.is_partial && !wanted.is_exact) {
                 Some((last, _)) if is_wanted(last) => start = [last, &[0][..]].concat(),
-                _ if count == 0 && wanted.is_exact => return Err(self.fail("there is no such row")),
+                _ if count == 0 && wanted.is_exact => {
+                    return Err(self.fail(
+                        "there is no such row; --prefix finds the keys that start with a text",
+                    ));
+                }
                 _ => return out.flush().or_else(|error| unless_closed(&error)),
             }
         }

@@ -60,7 +60,8 @@ pub(super) fn run(
     out: &mut dyn Write,
 ) -> Result<(), CtlError> {
     let (shard, encoding) = (ShardId(args.shard), Encoding::Unknown);
-    let mut tail = Tail { shard, encoding, as_json, out: BufWriter::new(out), next: None };
+    let mut tail =
+        Tail { shard, encoding, client: None, as_json, out: BufWriter::new(out), next: None };
     let start = args.stored.clone().map_or_else(|| args.from.clone(), Start::Stored);
     let result = session.and_then(|mut it| it.client()).and_then(|client| {
         tail.show(&client, start, args.follow).or_else(|stop| tail.explain(stop))
@@ -84,6 +85,8 @@ enum Stop {
 struct Tail<'a> {
     shard: ShardId,
     encoding: Encoding,
+    /// Present until the encoding is known. It is asked for only once the shard has responded.
+    client: Option<Client>,
     as_json: bool,
     out: BufWriter<&'a mut dyn Write>,
     /// The position after the commands that were printed.
@@ -93,7 +96,14 @@ struct Tail<'a> {
 impl Tail<'_> {
     fn show(&mut self, client: &Client, start: Start, follows: bool) -> Result<(), Stop> {
         let log = client.shard::<Bytes>(self.shard).wait()?;
-        self.encoding = contents::encoding_of(client, self.shard);
+        if let Start::Stored(name) = &start
+            && !log.feed_info().wait()?.positions.contains_key(name)
+        {
+            eprintln!(
+                "no consumer has stored a position as {name:?}; starting at the oldest event"
+            );
+        }
+        self.client = Some(client.clone());
         if follows { self.follow(&log, start) } else { self.read(&log, start) }
     }
 
@@ -121,6 +131,9 @@ impl Tail<'_> {
     }
 
     fn print(&mut self, batch: &EventBatch<Bytes>) -> io::Result<()> {
+        if let Some(client) = self.client.take_if(|_| !batch.is_empty()) {
+            self.encoding = contents::encoding_of(&client, self.shard);
+        }
         let end = batch.end();
         for (index, payload) in batch.slices() {
             match (self.as_json, json::of_event(self.encoding, payload)) {
