@@ -10,15 +10,15 @@
 //! curl localhost:7002/docs             prints the count
 //! ```
 //!
-//! Every process accepts every request, and its [`Client`] forwards it to the leader.
+//! Every process accepts every request, and its client forwards it to the leader.
 
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use coracle::{
-    App, Client, Config, Context, Error, Kind, Machine, Node, NodeId, Shard, Table, TableList,
-    Tables, tables,
+    App, Config, Context, Error, Kind, Machine, Node, NodeId, ShardGroup, Table, TableList, Tables,
+    tables,
 };
 
 const COUNTS: Table<String, u64> = Table::new("counts");
@@ -44,16 +44,14 @@ impl Machine for Visits {
     }
 }
 
-async fn visit(State(client): State<Client>, Path(page): Path<String>) -> (StatusCode, String) {
-    respond(async { shard_of(&client, &page).await?.write(&page).await }.await)
+type Shards = State<ShardGroup<Visits>>;
+
+async fn visit(State(shards): Shards, Path(page): Path<String>) -> (StatusCode, String) {
+    respond(shards.by_key(&page).write(&page).await)
 }
 
-async fn count(State(client): State<Client>, Path(page): Path<String>) -> (StatusCode, String) {
-    respond(async { shard_of(&client, &page).await?.read(&page).await }.await)
-}
-
-async fn shard_of(client: &Client, page: &str) -> Result<Shard<Visits>, Error<String>> {
-    client.shard::<Visits>(client.shard_of(page.as_bytes())).await
+async fn count(State(shards): Shards, Path(page): Path<String>) -> (StatusCode, String) {
+    respond(shards.by_key(&page).read(&page).await)
 }
 
 fn respond(outcome: Result<u64, Error<String>>) -> (StatusCode, String) {
@@ -83,7 +81,8 @@ pub fn run(arguments: &[&str]) -> Result<(), Box<dyn std::error::Error>> {
                 connected => break connected?,
             }
         };
-        let routes = Router::new().route("/{page}", get(count).post(visit)).with_state(client);
+        let shards = client.group::<Visits>("visits").await?;
+        let routes = Router::new().route("/{page}", get(count).post(visit)).with_state(shards);
         Ok(axum::serve(tokio::net::TcpListener::bind(*address).await?, routes).await?)
     })
 }

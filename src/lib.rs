@@ -102,7 +102,7 @@ pub use call::Call;
 pub use client::{Client, Producer};
 pub use coracle_engine::core::Consistency;
 pub use coracle_engine::{NodeId, ShardId};
-pub use handle::{Error, Event, EventBatch, Events, Shard, ShardRef};
+pub use handle::{Error, Event, EventBatch, Events, Shard, ShardGroup, ShardRef};
 #[doc(no_inline)]
 pub use logs::Log;
 #[doc(inline)]

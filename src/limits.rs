@@ -355,6 +355,12 @@ pub const WORKERS_MAX: usize = 16;
 /// first. With a larger amount, a busy host runs the core for every few results, which costs throughput.
 pub(crate) const WORKER_NICENESS: i32 = 2;
 
+/// Maximum shards in a [group](crate::App::group).
+pub const GROUP_SHARDS_MAX: u32 = 4096;
+
+/// Maximum shards of a group that one call looks up or creates at a time.
+pub(crate) const GROUP_OPENINGS_MAX: usize = 64;
+
 /// Maximum handles whose check a client remembers: one for each shard that a cluster can have.
 pub(crate) const CLIENT_CHECKED_HANDLES_MAX: usize =
     SHARDS_MAX as usize + coracle_engine::limits::CREATED_SHARDS_MAX;

@@ -35,6 +35,9 @@ impl Commitments {
             all.push((format!("the use of {owner} as"), machine.calls.name().map(Into::into)));
             all.extend(common(&owner, kind, &machine));
         }
+        for (name, size) in &app.groups {
+            all.push((format!("the group \"{name}\" of size"), Some(size.to_string())));
+        }
         for (name, kind) in &app.kinds {
             all.extend(common(&format!("\"{name}\""), kind, &kind.signature(None)));
         }

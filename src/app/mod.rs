@@ -15,7 +15,7 @@ pub(crate) use self::host::AppHost;
 pub use self::kind::Kind;
 use crate::ShardId;
 use crate::client::slots::{key_hash_slot, shard_of_slot};
-use crate::shards::check_name;
+use crate::shards::{GroupName, check_name};
 use crate::typed::Descriptions;
 
 /// The definition of an application: its [kinds](Kind) of shards.
@@ -36,6 +36,8 @@ use crate::typed::Descriptions;
 pub struct App {
     kinds: BTreeMap<String, Kind>,
     fixed: Vec<(Range<u32>, String, Kind)>,
+    /// The sizes of those `kinds` that have a group.
+    groups: BTreeMap<String, u32>,
     store_memory_mib: Option<u64>,
 }
 
@@ -48,8 +50,21 @@ impl App {
     /// Adds a kind whose shards clients [create](crate::Client::create) and delete by name, in place
     /// of any with the same name. Keep a kind for as long as it has shards.
     pub fn kind(mut self, name: impl Into<String>, kind: impl Into<Kind>) -> Self {
-        self.kinds.insert(name.into(), kind.into());
+        let name = name.into();
+        self.groups.remove(&name);
+        self.kinds.insert(name, kind.into());
         self
+    }
+
+    /// Adds a [kind](Self::kind) with a group of 1 to 4,096 `shards`, among which a key chooses. Unlike
+    /// [fixed](Self::fixed) shards, a group can be added by any release, but its size cannot change
+    /// either. [`Client::create_group`](crate::Client::create_group) creates its shards, which have
+    /// names such as `orders/0-of-16`.
+    pub fn group(self, name: impl Into<String>, kind: impl Into<Kind>, shards: u32) -> Self {
+        let name = name.into();
+        let mut app = self.kind(name.clone(), kind);
+        app.groups.insert(name, shards);
+        app
     }
 
     /// Adds `shards` shards of a kind that are created with the cluster. They have numbers instead of
@@ -159,11 +174,17 @@ impl App {
             return Err("the application has no shards: add `App::kind` or `App::fixed`".to_owned());
         }
         self.fixed_kinds().iter().try_for_each(|(_, name)| check_name("kind", name))?;
-        self.check_tables()
+        self.check_declarations()
     }
 
-    /// Returns a message if a machine's declaration of its tables cannot work.
-    pub(crate) fn check_tables(&self) -> Result<(), String> {
+    /// Returns a message if a group, or a machine's declaration of its tables, cannot work.
+    pub(crate) fn check_declarations(&self) -> Result<(), String> {
+        for (name, &size) in &self.groups {
+            GroupName { name, size }.check()?;
+            if !self.fixed_shards_of(name).is_empty() {
+                return Err(format!("{name:?} is both a fixed kind and a group: rename the group"));
+            }
+        }
         self.all_kinds().find_map(Kind::mistake).map_or(Ok(()), Err)
     }
 }

@@ -15,7 +15,14 @@ impl App {
     pub fn describe_in(&self, shards: CreatedShards) -> CreatedShards {
         let fixed =
             self.named_fixed().map(|(ids, name, kind)| (ids.clone(), self.report(name, kind, &[])));
-        let report = AppReport { fixed: fixed.collect(), commitments: Commitments::of(self).0 };
+        let groups = self.groups.iter().filter_map(|(name, size)| {
+            Some((name.clone(), (*size, self.report(name, self.kinds.get(name)?, &[]))))
+        });
+        let report = AppReport {
+            fixed: fixed.collect(),
+            commitments: Commitments::of(self).0,
+            groups: groups.collect(),
+        };
         let versions = self.kinds.iter().filter_map(|(name, it)| Some((name.clone(), it.version?)));
         shards
             .with_versions(versions.collect())

@@ -23,6 +23,7 @@ use futures_util::stream::FuturesUnordered;
 
 use super::ClientError;
 use super::env::ClientEnv;
+use super::kinds::KnownKinds;
 use super::route::{Backoff, MISMATCH, Route};
 use super::router::Router;
 use super::scope::Scoped;
@@ -31,7 +32,7 @@ use crate::catalog::messages::{
     Command, NodeReport, Plan, Query, Question, Record, ReplicaReport, Reply, decode, encode,
 };
 use crate::limits::{CATALOG_PAGE_SHARDS, FOUNDING_TIMEOUTS, SILENT_MEMBER_TIMEOUTS};
-use crate::shards::{ShardInfo, ShardSpec};
+use crate::shards::{AppReport, ShardInfo, ShardSpec};
 
 const TOO_FEW: &str = "too few of the nodes that could hold the shard respond";
 
@@ -79,6 +80,10 @@ impl<E: ClientEnv> CatalogClient<E> {
 
     pub(crate) async fn connect(&self, deadline: Instant) -> Result<(), ClientError> {
         self.router.bootstrap(deadline).await.map(drop)
+    }
+
+    pub(super) async fn application(&self, deadline: Instant) -> Result<AppReport, ClientError> {
+        Ok(KnownKinds::fetch(&self.router, deadline).await?.app)
     }
 
     fn now(&self) -> Instant {

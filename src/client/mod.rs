@@ -70,7 +70,7 @@ use self::router::Router;
 pub(crate) use self::scope::Scoped;
 use crate::catalog::messages::{Command, Record};
 use crate::limits::{CLIENT_LOG_CALL_BYTES, CLIENT_TIMEOUT_MAX};
-use crate::shards::{KindReport, ShardInfo, ShardSpec};
+use crate::shards::{AppReport, KindReport, ShardInfo, ShardSpec};
 
 /// A cluster client that works from any process, thread or async runtime. Clones share their
 /// connections.
@@ -171,7 +171,7 @@ impl Client {
 
     /// Returns the shard that owns `key`, like
     /// [`NodeHandle::shard_of`](crate::NodeHandle::shard_of). With several fixed kinds, use
-    /// [`App::shard_of`](crate::App::shard_of) instead.
+    /// [`group`](Self::group) instead.
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
         slots::shard_of_slot(slots::key_hash_slot(key), self.shards)
@@ -359,6 +359,7 @@ enum CatalogCall {
     /// Lists the shards after a name, until it has at least a number of them.
     List(String, usize, Reply<Vec<ShardInfo>>),
     Identify(Vec<u32>, Reply<Vec<ShardInfo>>),
+    Application(Reply<AppReport>),
     Delete(String, Reply<bool>),
     Reserve(String, ShardSpec, u64, Reply<Record>),
     Change(Command, Reply<Option<Record>>),

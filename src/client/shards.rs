@@ -5,7 +5,7 @@ use coracle_engine::core::Pending;
 
 use super::{CatalogCall, Client, ClientError, Reply, RequestKind};
 use crate::catalog::messages::{Command, Record};
-use crate::shards::{ShardInfo, ShardSpec, check_name};
+use crate::shards::{AppReport, ShardInfo, ShardSpec, check_name};
 
 impl Client {
     /// Creates a [shard](crate::shards), and resolves to its id once it accepts writes. If it exists
@@ -50,6 +50,11 @@ impl Client {
     /// Looks up a page of shards by id. It needs no quorum, and may miss the newest shards.
     pub(crate) fn identify_shards(&self, ids: Vec<u32>) -> Pending<Vec<ShardInfo>, ClientError> {
         self.call_catalog(Ok(()), |answer| CatalogCall::Identify(ids, answer))
+    }
+
+    /// Asks a node about the application that it runs now.
+    pub(crate) fn application(&self) -> Pending<AppReport, ClientError> {
+        self.call_catalog(Ok(()), CatalogCall::Application)
     }
 
     /// Deletes a created shard and **all its data**. Resolves to `false` if there is no such shard.

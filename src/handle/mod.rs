@@ -2,6 +2,7 @@
 
 mod error;
 mod feed;
+mod group;
 mod kinds;
 mod rollout;
 
@@ -11,12 +12,13 @@ use std::time::Duration;
 
 pub use self::error::Error;
 pub use self::feed::{Event, EventBatch, Events};
+pub use self::group::ShardGroup;
 pub use self::kinds::{HasEvents, Protocol};
 use self::rollout::Rollout;
 use crate::call::{Call, Request};
 use crate::client::{Client, ClientError};
 use crate::digests::Verification;
-use crate::shards::ShardSpec;
+use crate::shards::{KindReport, ShardSpec, Signature};
 use crate::{Consistency, ShardId};
 
 /// A handle to one shard, from [`Client::shard`] or [`Client::create`]. It works from any process,
@@ -156,22 +158,34 @@ impl<K: Protocol> Shard<K> {
         });
         Call::new(async move {
             if let Some((wanted, kind)) = check? {
-                let kind = kind.await?.unwrap_or_default();
-                let fits = match kind.admits(&wanted) {
-                    Some(fits) => fits,
-                    None => K::fits(&client, id).await?,
-                };
-                if !fits {
-                    return Err(ClientError::Rejected(kind.refusal(id, &wanted)).into());
-                }
+                Self::check(&client, id, &kind.await?.unwrap_or_default(), &wanted).await?;
                 client.kinds.note_checked::<K>(id);
             }
-            let shard = Self::unchecked(client, id);
-            if let Some(rollout) = &shard.rollout {
-                rollout.learn(&shard.client).await;
-            }
-            Ok(shard)
+            Ok(Self::opened(client, id).await)
         })
+    }
+
+    /// Fails unless `K`, which expects the machine `wanted`, fits a shard of this `kind`.
+    async fn check(
+        client: &Client,
+        id: ShardId,
+        kind: &KindReport,
+        wanted: &Signature,
+    ) -> Result<(), ClientError> {
+        let fits = match kind.admits(wanted) {
+            Some(fits) => fits,
+            None => K::fits(client, id).await?,
+        };
+        if fits { Ok(()) } else { Err(ClientError::Rejected(kind.refusal(id, wanted))) }
+    }
+
+    /// Returns a handle to a shard that `K` fits, once that has had a chance to name its form.
+    async fn opened(client: Client, id: ShardId) -> Self {
+        let shard = Self::unchecked(client, id);
+        if let Some(rollout) = &shard.rollout {
+            rollout.learn(&shard.client).await;
+        }
+        shard
     }
 
     /// Returns the shard's number, which no other shard of the cluster will ever have.

@@ -15,6 +15,7 @@
 //! # }
 //! ```
 
+mod group;
 mod signature;
 mod spec;
 
@@ -22,6 +23,7 @@ pub use coracle_engine::limits::{
     CREATED_SHARDS_MAX, SHARD_NAME_BYTES_MAX, SHARD_PARAMETER_BYTES_MAX,
 };
 
+pub(crate) use self::group::GroupName;
 pub(crate) use self::signature::{AppReport, Calls, KindReport, Signature};
 pub(crate) use self::spec::check_name;
 pub use self::spec::{ShardInfo, ShardSpec};

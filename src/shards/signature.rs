@@ -101,7 +101,7 @@ impl KindReport {
     pub(crate) fn refusal(&self, shard: ShardId, handle: &Signature) -> String {
         let Self { name, machine, .. } = self;
         let advice = match shard.is_fixed() {
-            true => "to choose among the shards of one kind, use `App::shard_of`",
+            true => "to choose among the shards of one kind, use `Client::group`",
             false => "open it with the type of its machine",
         };
         match machine.calls {
@@ -123,11 +123,28 @@ pub(crate) struct AppReport {
     pub(crate) fixed: Vec<(Range<u32>, KindReport)>,
     /// The properties that all nodes must agree on.
     pub(crate) commitments: BTreeMap<String, String>,
+    /// The groups of created shards, with their sizes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) groups: BTreeMap<String, (u32, KindReport)>,
 }
 
 impl AppReport {
     pub(crate) fn fixed_kind(&self, shard: ShardId) -> Option<&KindReport> {
         let (ids, kind) = self.fixed.get(self.fixed.partition_point(|it| it.0.end <= shard.0))?;
         ids.contains(&shard.0).then_some(kind)
+    }
+
+    pub(crate) fn fixed_named(&self, name: &str) -> Option<&(Range<u32>, KindReport)> {
+        self.fixed.iter().find(|(ids, kind)| kind.name == name && !ids.is_empty())
+    }
+
+    /// Explains that the application has neither a fixed kind nor a group with this name.
+    pub(crate) fn lacks_group(&self, name: &str) -> String {
+        let known = self.fixed.iter().map(|(_, kind)| &kind.name).chain(self.groups.keys());
+        format!(
+            "the application has no group or fixed kind {name:?}, only {:?}: add it with \
+             `App::group`, and upgrade all nodes",
+            Vec::from_iter(known)
+        )
     }
 }

@@ -293,7 +293,7 @@ impl World {
         let (env, config) = (self.env(Host::Node(id), &tasks), self.config(id, mailbox.clone()));
         let node = self.node(id)?;
         let failed = |reason| Error::Start { node: id, reason };
-        node.app.check_tables().map_err(failed)?;
+        node.app.check_declarations().map_err(failed)?;
         if node.files.is_none() && (node.app.may_use_disk() || !node.app.kinds().is_empty()) {
             let cannot = |error| failed(format!("cannot create a temporary directory: {error}"));
             node.files = Some(TempDir::new().map_err(cannot)?);

@@ -3,10 +3,10 @@
 use memchr::memchr2;
 
 /// A type that can be the key of a [`Table`](super::Table): an integer of a fixed size, `bool`,
-/// `String`, `Vec<u8>`, an array of bytes, or a tuple of up to four keys. Tables order keys as
-/// [`Ord`] does.
+/// `String`, `Vec<u8>`, an array of bytes, a tuple of up to four keys, or a
+/// [newtype](crate::newtype_key) of a key. Tables order keys as [`Ord`] does.
 #[diagnostic::on_unimplemented(
-    note = "a key is an integer of a fixed size, `bool`, `String`, `Vec<u8>`, `[u8; N]`, or a tuple of them"
+    note = "a key is an integer of a fixed size, `bool`, `String`, `Vec<u8>`, `[u8; N]`, a tuple of them, or a type in `newtype_key!`"
 )]
 pub trait Key: Encode + Sized {
     /// Appends a description of the encoding, without any zero byte.
@@ -185,6 +185,67 @@ tuple!(A 0, B 1);
 tuple!(A 0, B 1, C 2);
 tuple!(A 0, B 1, C 2, D 3);
 
+/// Makes a newtype a [`Key`]. It is stored and ordered as the key that it wraps, so a table can
+/// change from one to the other without a migration.
+///
+/// ```
+/// struct AccountId(u64);
+/// coracle::newtype_key!(AccountId(u64));
+///
+/// const BALANCES: coracle::Table<AccountId, i64> = coracle::Table::new("balances");
+/// ```
+#[macro_export]
+macro_rules! newtype_key {
+    ($name:ident($inner:ty)) => {
+        impl $crate::typed::Newtype for $name {
+            type Inner = $inner;
+
+            #[inline]
+            fn wrap(inner: $inner) -> Self {
+                Self(inner)
+            }
+
+            #[inline]
+            fn inner(&self) -> &$inner {
+                &self.0
+            }
+        }
+    };
+}
+
+/// What [`newtype_key!`] implements.
+pub trait Newtype {
+    /// The key that it wraps.
+    type Inner: Key;
+
+    /// Wraps a key.
+    fn wrap(inner: Self::Inner) -> Self;
+
+    /// Returns the key that it wraps.
+    fn inner(&self) -> &Self::Inner;
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: Newtype> Encode for T {
+    #[inline]
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.inner().encode(out);
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: Newtype> Key for T {
+    #[inline]
+    fn describe(out: &mut Vec<u8>) {
+        T::Inner::describe(out);
+    }
+
+    #[inline]
+    fn decode(rest: &mut &[u8]) -> Option<Self> {
+        T::Inner::decode(rest).map(T::wrap)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -207,6 +268,20 @@ mod tests {
             prop_assert_eq!(encoded(&one).cmp(&encoded(&other)), one.cmp(&other));
             prop_assert_eq!(Key::decode(&mut &encoded(&one)[..]), Some(one));
         }
+    }
+
+    #[test]
+    fn a_newtype_is_stored_as_the_key_that_it_wraps() {
+        #[derive(Debug, PartialEq)]
+        struct Name(String);
+        crate::newtype_key!(Name(String));
+
+        let key = (Name("a".to_owned()), 7_u8);
+        assert_eq!(encoded(&key), encoded(&("a".to_owned(), 7_u8)));
+        assert_eq!(Key::decode(&mut &encoded(&key)[..]), Some(key));
+        let mut description = Vec::new();
+        <(Name, u8)>::describe(&mut description);
+        assert_eq!(description, b"sB");
     }
 
     #[test]

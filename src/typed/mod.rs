@@ -51,6 +51,8 @@ mod tables;
 pub use self::context::{Context, Timer};
 pub(crate) use self::in_memory::InMemory;
 pub use self::key::Key;
+#[doc(hidden)]
+pub use self::key::Newtype;
 pub use self::prefetch::Prefetch;
 pub(crate) use self::release::Descriptions;
 #[doc(hidden)]

@@ -77,6 +77,7 @@ fn reaches(node: &Node, wanted: u64) {
 fn app() -> App {
     App::new()
         .fixed("visits", Kind::of::<Counter>(), 16)
+        .group("downloads", Kind::of::<Counter>(), 16)
         .kind("counter", Kind::of::<Counter>())
         .kind("topic", Log::new().retention(Retention::new().max_bytes(1 << 30)))
 }
@@ -86,10 +87,16 @@ fn fixed_and_created_shards() -> Outcome {
     let cluster = MemoryCluster::for_app(&app())?;
     let client = cluster.client();
     block_on(async {
-        let visits = client.shard::<Counter>(client.shard_of(b"/docs")).await?;
+        let first = client.shard::<Counter>(0).await?;
         let tenant = client.create::<Counter>("tenant-42", "counter").await?;
         let orders = client.create::<Log>("orders", ShardSpec::new("topic").replicas(3)).await?;
-        assert_eq!((visits.write(&1).await?, tenant.write(&2).await?), (1, 2));
+        assert_eq!((first.write(&1).await?, tenant.write(&2).await?), (1, 2));
+
+        let visits = client.group::<Counter>("visits").await?;
+        let downloads = client.create_group::<Counter>("downloads").await?;
+        let shard = visits.by_key("/docs");
+        assert_eq!(shard.id(), client.shard_of(b"/docs"));
+        assert_eq!(downloads.by_key("/docs").write(&3).await?, 3);
 
         let number = orders.write("order 17 is paid").await?;
         let stored = async {

@@ -263,7 +263,7 @@ impl World {
 
 /// Fails if a node that has run `old` would refuse to start with `new`.
 fn check_successor(old: &App, new: &App) -> Result<(), String> {
-    new.check_tables()?;
+    new.check_declarations()?;
     let count = (old.fixed_shards() != new.fixed_shards())
         .then(|| (format!("{} fixed shards", old.fixed_shards()), new.fixed_shards().to_string()));
     match Commitments::of(old).conflict(&Commitments::of(new)).or(count) {

@@ -14,6 +14,7 @@ mod every_kind;
 mod examples;
 mod expiry;
 mod feeds;
+mod groups;
 mod ledger;
 mod mix_ups;
 mod releases;

@@ -1,0 +1,146 @@
+//! [`ShardGroup`]: the handles of the shards among which a key chooses.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::{Error, Protocol, Shard};
+use crate::call::Call;
+use crate::client::slots::{key_hash_slot, shard_of_slot};
+use crate::client::{Client, ClientError};
+use crate::limits::GROUP_OPENINGS_MAX;
+use crate::shards::{GroupName, ShardSpec};
+use crate::{Consistency, ShardId};
+
+/// Handles to the [fixed](crate::App::fixed) shards of one kind, or to a [group](crate::App::group) of
+/// created ones, from [`Client::group`]. It is cheap to clone.
+///
+/// ```
+/// use coracle::{App, Log, testing::MemoryCluster};
+///
+/// let cluster = MemoryCluster::for_app(&App::new().group("orders", Log::new(), 4))?;
+/// let orders = cluster.client().create_group::<Log>("orders").wait()?;
+/// orders.by_key("customer-7").write("two oars").wait()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct ShardGroup<K> {
+    /// Never empty.
+    shards: Arc<[Shard<K>]>,
+}
+
+impl Client {
+    /// Returns handles to all shards of the fixed kind or the group with this name. They are looked
+    /// up once, so keep the result. The shards need not be available.
+    ///
+    /// # Errors
+    /// [`Error::NotApplied`], with [`ClientError::NoSuchShard`] if the group is not
+    /// [created](Self::create_group) completely, or with [`ClientError::Rejected`] if the node that
+    /// answers has no such group, or `K` does not [fit](crate::guide::shards#handles).
+    pub fn group<K: Protocol>(
+        &self,
+        name: impl Into<String>,
+    ) -> Call<ShardGroup<K>, Error<K::Refusal>> {
+        ShardGroup::open(self.clone(), name.into(), false)
+    }
+
+    /// Like [`group`](Self::group), but first creates the shards that do not exist, **as empty ones**.
+    /// The call is always safe to repeat.
+    ///
+    /// # Errors
+    /// Those of [`group`](Self::group) and of [`create`](Self::create).
+    pub fn create_group<K: Protocol>(
+        &self,
+        name: impl Into<String>,
+    ) -> Call<ShardGroup<K>, Error<K::Refusal>> {
+        ShardGroup::open(self.clone(), name.into(), true)
+    }
+}
+
+impl<K: Protocol> ShardGroup<K> {
+    fn open(client: Client, name: String, creates: bool) -> Call<Self, Error<K::Refusal>> {
+        // The group may be newer than the client's connection.
+        let app = client.application();
+        Call::new(async move {
+            let app = app.await?;
+            let (ids, kind) = if let Some((ids, kind)) = app.fixed_named(&name) {
+                (ids.clone().map(ShardId).collect(), kind)
+            } else if let Some((size, kind)) = app.groups.get(&name).filter(|it| it.0 > 0) {
+                (members(&client, GroupName { name: &name, size: *size }, creates).await?, kind)
+            } else {
+                return Err(ClientError::Rejected(app.lacks_group(&name)).into());
+            };
+            if let Some(wanted) = K::signature() {
+                Shard::<K>::check(&client, ids[0], kind, &wanted).await?;
+            }
+            let shards = stream::iter(ids).map(|id| Shard::opened(client.clone(), id));
+            let shards: Vec<_> = shards.buffered(GROUP_OPENINGS_MAX).collect().await;
+            Ok(Self { shards: shards.into() })
+        })
+    }
+
+    /// Returns the shard that owns `key`. The choice depends only on the key and on the number of
+    /// shards, and is that of [`App::shard_of`](crate::App::shard_of). If a key has a tag in braces, as
+    /// `{user-7}:cart` does, only the tag counts.
+    #[must_use]
+    pub fn by_key(&self, key: impl AsRef<[u8]>) -> &Shard<K> {
+        let position = shard_of_slot(key_hash_slot(key.as_ref()), self.shards.len() as u32);
+        &self.shards[position.0 as usize]
+    }
+
+    /// Returns all its shards, always in the same order.
+    #[must_use]
+    pub fn shards(&self) -> &[Shard<K>] {
+        &self.shards
+    }
+
+    /// Applies [`Shard::with_consistency`] to all its shards.
+    #[must_use]
+    pub fn with_consistency(&self, consistency: Consistency) -> Self {
+        Self { shards: self.shards.iter().map(|it| it.with_consistency(consistency)).collect() }
+    }
+
+    /// Applies [`Shard::with_timeout`] to all its shards.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { shards: self.shards.iter().map(|it| it.with_timeout(timeout)).collect() }
+    }
+}
+
+/// Finds or creates the shards of a group.
+async fn members(
+    client: &Client,
+    group: GroupName<'_>,
+    creates: bool,
+) -> Result<Vec<ShardId>, ClientError> {
+    // Nodes forget the size once a release leaves the group out, but its shards still show it.
+    for first in client.list_shards_after(group.before_first(), 2).await? {
+        group.check_size(&first.name).map_err(ClientError::Rejected)?;
+    }
+    let names: Vec<String> = (0..group.size).map(|position| group.member(position)).collect();
+    let ids =
+        stream::iter(names).map(|name| member(client.clone(), name, group.name.into(), creates));
+    ids.buffered(GROUP_OPENINGS_MAX).try_collect().await
+}
+
+async fn member(
+    client: Client,
+    name: String,
+    spec: ShardSpec,
+    creates: bool,
+) -> Result<ShardId, ClientError> {
+    match client.find_shard(&name).await? {
+        Some(shard) if shard.spec.kind == spec.kind => Ok(shard.id),
+        Some(shard) => Err(ClientError::NameInUse { name, existing: Box::new(shard.spec) }),
+        None if creates => client.ensure_shard(name, spec).await,
+        None => Err(ClientError::NoSuchShard(name)),
+    }
+}
+
+impl<K> Clone for ShardGroup<K> {
+    fn clone(&self) -> Self {
+        Self { shards: self.shards.clone() }
+    }
+}
+
+coracle_engine::opaque_debug!(ShardGroup<K>, shards);

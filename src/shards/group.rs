@@ -1,0 +1,48 @@
+//! [`GroupName`]: the names and the limits of the created shards of a group.
+
+use super::check_name;
+use crate::limits::GROUP_SHARDS_MAX;
+
+/// The name and the size of a [group](crate::App::group). The names of its shards are stored, so they
+/// must not change.
+#[derive(Clone, Copy)]
+pub(crate) struct GroupName<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) size: u32,
+}
+
+impl GroupName<'_> {
+    /// Returns the name of the shard at `position`.
+    pub(crate) fn member(self, position: u32) -> String {
+        format!("{}/{position}-of-{}", self.name, self.size)
+    }
+
+    /// Returns the name of its first shard without the size.
+    pub(crate) fn before_first(self) -> String {
+        format!("{}/0-of-", self.name)
+    }
+
+    /// Returns a message if `shard` is the first one of this group with another size.
+    pub(crate) fn check_size(self, shard: &str) -> Result<(), String> {
+        let Self { name, size } = self;
+        match shard.strip_prefix(&self.before_first()).map(str::parse::<u32>) {
+            Some(Ok(other)) if other != size => Err(format!(
+                "the group {name:?} was created with {other} shards, but the nodes declare {size}: \
+                 restore the size, or give the new group another name"
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns a message if a limit is exceeded.
+    pub(crate) fn check(self) -> Result<(), String> {
+        let Self { name, size } = self;
+        if !(1..=GROUP_SHARDS_MAX).contains(&size) {
+            return Err(format!(
+                "the group {name:?} must have 1 to {GROUP_SHARDS_MAX} shards, not {size}"
+            ));
+        }
+        check_name("kind", name)?;
+        check_name("shard of a group", &self.member(size - 1))
+    }
+}
