@@ -213,7 +213,7 @@ macro_rules! newtype_key {
     };
 }
 
-/// What [`newtype_key!`] implements.
+/// The trait that [`newtype_key!`] implements.
 pub trait Newtype {
     /// The key that it wraps.
     type Inner: Key;
