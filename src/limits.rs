@@ -355,6 +355,9 @@ pub const WORKERS_MAX: usize = 16;
 /// first. With a larger amount, a busy host runs the core for every few results, which costs throughput.
 pub(crate) const WORKER_NICENESS: i32 = 2;
 
+/// Maximum bytes of a machine's error that a warning quotes.
+pub(crate) const LOGGED_ERROR_BYTES_MAX: usize = 512;
+
 /// Maximum shards in a [group](crate::App::group).
 pub const GROUP_SHARDS_MAX: u32 = 4096;
 

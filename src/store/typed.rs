@@ -219,7 +219,7 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
     }
 
     fn gauges(&self, gauges: &mut Gauges) {
-        self.fields.state.gauges(gauges);
+        Runner::gauges(self, gauges);
     }
 }
 

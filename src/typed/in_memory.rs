@@ -188,7 +188,7 @@ impl<M: Machine> StateMachine for InMemory<M> {
     fn gauges(&self, gauges: &mut Gauges) {
         if !self.runner.fields.is_encoding() {
             let mut current = Gauges::default();
-            self.runner.fields.gauges(&mut current);
+            self.runner.gauges(&mut current);
             self.gauges.replace(current);
         }
         self.gauges.borrow().iter().for_each(|(name, value)| gauges.add(name, value));

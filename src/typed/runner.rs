@@ -13,9 +13,10 @@ use super::release::{Descriptions, OpenTables, Requests};
 use super::rows::Rows;
 use super::tables::{Access, Tables};
 use super::{Context, format};
+use crate::limits::LOGGED_ERROR_BYTES_MAX;
 use crate::versions::upgrade::{Answer, Request};
 use crate::versions::{self, Schema, scope};
-use crate::{Apply, ApplyRun, LogIndex, Machine, ShardId, Term, digests, inspection};
+use crate::{Apply, ApplyRun, Gauges, LogIndex, Machine, ShardId, Term, digests, inspection};
 
 pub(super) const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
 pub(super) const NEEDS_TEXT: &str = "its encoding needs Coracle 0.4 on all nodes";
@@ -25,6 +26,8 @@ pub(crate) struct Runner<F> {
     pub(crate) fields: F,
     /// Number of undecodable commands since the node started.
     skipped: u64,
+    /// Number of timers whose commands have returned an error since the node started.
+    failed_timers: u64,
     /// Set once the engine has asked for the schema, or a warning was logged.
     is_known: Cell<bool>,
     pub(crate) tables: OpenTables,
@@ -62,8 +65,8 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     where
         F: Default,
     {
-        let (fields, skipped, is_known) = Default::default();
-        Self { fields, skipped, is_known, tables: OpenTables::new(descriptions) }
+        let (fields, skipped, failed_timers, is_known) = Default::default();
+        Self { fields, skipped, failed_timers, is_known, tables: OpenTables::new(descriptions) }
     }
 
     /// Applies the entry's command. Returns `None` if it cannot be decoded.
@@ -90,7 +93,37 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         digests::sample(entry.index, || {
             format::digest_in(&result, Form::in_effect()).unwrap_or(0).into()
         });
+        if let Err(error) = &result
+            && scope::is_timer()
+        {
+            self.report_timer(entry, error);
+        }
         Some(result)
+    }
+
+    /// Reports the error of a timer's command, which no caller receives.
+    #[cold]
+    fn report_timer(
+        &mut self,
+        BorrowedEntry { shard, index, .. }: BorrowedEntry<'_>,
+        error: &M::Error,
+    ) {
+        self.failed_timers += 1;
+        if self.failed_timers.is_power_of_two() {
+            let mut error = serde_json::to_string(error).unwrap_or_else(|_| "(not JSON)".into());
+            error.truncate(error.floor_char_boundary(LOGGED_ERROR_BYTES_MAX));
+            tracing::warn!(
+                %shard, %index, failed = self.failed_timers, %error,
+                "the command of a timer failed; its effects are undone, and it is not repeated"
+            );
+        }
+    }
+
+    pub(crate) fn gauges(&self, gauges: &mut Gauges) {
+        if self.failed_timers > 0 {
+            gauges.add("coracle_failed_timers", self.failed_timers as f64);
+        }
+        self.fields.gauges(gauges);
     }
 
     #[cold]

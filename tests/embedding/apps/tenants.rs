@@ -1,6 +1,7 @@
 //! Tests of a node with many shards on disk: its memory, its files and its metrics.
 
 use std::fs;
+use std::time::Duration;
 
 use coracle::error::ClientError;
 use coracle::{App, Context, Emits, Error, Kind, Machine, Node, Shard, Table, Tables};
@@ -128,5 +129,42 @@ fn metrics_cover_timers_feeds_readers_and_the_gauges_of_machines() {
         ] {
             until(&line, || metrics().contains(&line).then_some(()));
         }
+    }
+}
+
+/// A client's command sets a timer if it is true. All other commands fail.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Billing;
+
+impl Machine for Billing {
+    const USES_TIME: bool = true;
+    type Command = bool;
+    type Query = ();
+    type Reply = ();
+    type Error = String;
+
+    fn apply(&mut self, cx: &mut Context<Self>, sets_timer: bool) -> Result<(), String> {
+        if !sets_timer {
+            return Err("no exchange rate".into());
+        }
+        Ok(cx.after(Duration::ZERO, &false).map(drop)?)
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+#[test]
+fn metrics_count_the_errors_of_timers_but_not_those_of_callers() {
+    let app = App::new().fixed("memory", Kind::of::<Billing>(), 1);
+    let (cluster, metrics) = start_with_metrics(&app.fixed("disk", Kind::on_disk::<Billing>(), 1));
+    for (number, kind) in [(0, "memory"), (1, "disk")] {
+        let shard = cluster.client().shard::<Billing>(number).wait().unwrap();
+        for sets_timer in [false, false, false, true, true] {
+            assert_eq!(shard.write(&sets_timer).wait().is_ok(), sets_timer);
+        }
+        let line = format!("kind=\"{kind}\",name=\"coracle_failed_timers\"}} 2\n");
+        until(&line, || metrics().contains(&line).then_some(()));
     }
 }
