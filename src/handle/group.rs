@@ -64,8 +64,9 @@ impl<K: Protocol> ShardGroup<K> {
         Call::new(async move {
             let app = app.await?;
             let (ids, kind) = if let Some((ids, kind)) = app.fixed_named(&name) {
-                (ids.clone().map(ShardId).collect(), kind)
-            } else if let Some((size, kind)) = app.groups.get(&name).filter(|it| it.0 > 0) {
+                let checked = ids.clone().map(ShardId).map(|id| client.check(id).map(|()| id));
+                (checked.collect::<Result<Vec<_>, _>>()?, kind)
+            } else if let Some((size, kind)) = app.groups.get(&name) {
                 (members(&client, GroupName { name: &name, size: *size }, creates).await?, kind)
             } else {
                 return Err(ClientError::Rejected(app.lacks_group(&name)).into());
@@ -113,6 +114,7 @@ async fn members(
     group: GroupName<'_>,
     creates: bool,
 ) -> Result<Vec<ShardId>, ClientError> {
+    group.check().map_err(ClientError::InvalidShard)?;
     // Nodes forget the size once a release leaves the group out, but its shards still show it.
     for first in client.list_shards_after(group.before_first(), 2).await? {
         group.check_size(&first.name).map_err(ClientError::Rejected)?;

@@ -105,7 +105,8 @@ impl<M: Machine> Context<'_, M> {
     }
 
     /// Sets a timer. Once `delay` has passed, the machine applies `command` exactly once, even after
-    /// crashes. Its reply is dropped, and an error is [logged](crate::guide::timers). It needs [`Machine::USES_TIME`].
+    /// crashes. Its reply is dropped, and an error is [logged](crate::guide::timers). It needs
+    /// [`Machine::USES_TIME`].
     ///
     /// # Errors
     /// The command exceeds 64 KiB, or the shard already has 65,536 timers or 16 MiB of them.
