@@ -44,10 +44,11 @@
 //! | task | use |
 //! |---|---|
 //! | write the rules | [`Machine`], [`Context`], [`Table`], [`Timer`], [`Emits`] |
+//! | send messages between shards | [`Context::send`], [`Address`], [`Group`], [`Returned`] |
 //! | define the shards | [`App`], [`Kind`], [`Log`], `Store` |
 //! | run a node | [`Node`], [`Config`], [`Member`] |
 //! | write and read | [`Client`], [`Shard`], [`Call`], [`Error`], [`Consistency`], [`Producer`] |
-//! | follow events | [`Events`], [`Event`], [`Start`] |
+//! | follow events | [`Events`], [`Event`], [`Start`], [`KindEvents`] |
 //! | test | [`testing::MemoryCluster`], [`LocalCluster`] |
 //!
 //! Most applications need no more than that. The rest is in two groups:
@@ -102,7 +103,10 @@ pub use call::Call;
 pub use client::{Client, Producer};
 pub use coracle_engine::core::Consistency;
 pub use coracle_engine::{NodeId, ShardId};
-pub use handle::{Error, Event, EventBatch, Events, Shard, ShardGroup, ShardRef};
+pub use handle::{
+    Error, Event, EventBatch, Events, KindError, KindEvent, KindEvents, KindPosition, Refusals,
+    Shard, ShardGroup, ShardRef,
+};
 #[doc(no_inline)]
 pub use logs::Log;
 #[doc(inline)]
@@ -118,7 +122,8 @@ pub use store::Store;
 pub use typed::machine::{Emits, Machine};
 #[doc(inline)]
 pub use typed::{
-    Context, Key, Prefetch, Table, TableChanges, TableList, Tables, Timer, VersionChanges,
+    Address, Context, Group, Key, Prefetch, ReturnCause, Returned, Table, TableChanges, TableList,
+    Tables, Timer, VersionChanges,
 };
 
 // These short paths are supported too. They are hidden only to keep the front page short.

@@ -527,3 +527,42 @@ pub(crate) const INSPECTED_TABLES_MAX: usize = 1000;
 
 /// Number of shards in each of the live page's lists of the busiest and the largest.
 pub(crate) const MONITOR_TOP_SHARDS: usize = 5;
+
+/// How long a shard remembers a request id, unless the caller chooses another time.
+pub const ID_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+
+/// The election timeouts for which a deletion waits to learn whether the shard has messages.
+pub(crate) const OUTBOX_CHECK_TIMEOUTS: u32 = 4;
+
+/// The election timeouts after which a courier gives up on a request, and starts again.
+pub(crate) const CARRIER_TIMEOUTS: u32 = 3;
+
+/// The least time for that, because a batch of messages may be slow to apply.
+pub(crate) const CARRIER_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+
+/// Maximum targets whose leaders the couriers of a core remember.
+pub(crate) const CARRIER_ROUTES_MAX: usize = 1 << 16;
+
+/// Maximum couriers of a core that ask a target for its position. Each may wait for a timeout.
+pub(crate) const COURIER_QUESTIONS_MAX: usize = 1024;
+
+/// Maximum couriers of a core that hold a batch of messages.
+pub(crate) const COURIER_BATCHES_MAX: usize = 256;
+
+/// The election timeouts after which health reports a target that cannot be reached.
+pub(crate) const COURIER_PATIENCE_TIMEOUTS: u32 = 5;
+
+/// The longest pause between two offers of the messages that a machine has not taken back, in election timeouts.
+pub(crate) const HELD_PAUSE_TIMEOUTS_MAX: u32 = 60;
+
+/// The number of refusals that ends such an offer.
+pub(crate) const HELD_REFUSALS_MAX: usize = 16;
+
+/// The least pause between two searches for the deleted senders of a core's shards, in election timeouts.
+pub(crate) const SENDERS_PAUSE_TIMEOUTS: u32 = 5;
+
+/// Messages go on after this time, even if a backup that has paused them has not finished its cut.
+pub(crate) const MAIL_PAUSE_MAX: Duration = Duration::from_secs(120);
+
+/// Maximum shards that a stream of a kind begins to follow at a time.
+pub(crate) const KIND_OPENINGS_MAX: usize = 256;

@@ -42,7 +42,7 @@ pub use call::batch::{Batch, BatchError, CommittedBatch, Replies, SealedBatch};
 #[doc(hidden)]
 pub use call::round;
 #[doc(hidden)]
-pub use client::backup;
+pub use client::{backup, courier};
 pub use collections::payloads::{PayloadIter, Payloads};
 #[allow(deprecated)]
 pub use compat::{ImageBuffer, WholeImage};
@@ -63,6 +63,8 @@ pub use services::effects;
 #[doc(hidden)]
 pub use task::{join::join_all, origin, race::unless};
 pub use types::{CoreId, HistoryId, LogIndex, NodeId, ShardId, Term};
+#[doc(hidden)]
+pub use {machine::identified, services::mail};
 
 #[doc(hidden)]
 pub use crate::compat::root::*;

@@ -1036,6 +1036,93 @@ pub const TIMERS_FIRED_PER_CALL: usize = 256;
 /// Maximum payloads proposed from one hook call, in total over all nested state machines.
 pub const HOOK_PROPOSALS_MAX: usize = 512;
 
+/// Maximum timers of a shard that keeps them in reserved rows.
+pub(crate) const ROW_TIMERS_MAX: u64 = 1 << 32;
+
+/// The cost of the next timers that such a shard keeps in memory.
+pub(crate) const NEXT_TIMERS_KEPT: u64 = 2 << 10;
+
+/// The same if they are due within [`NEXT_TIMERS_AHEAD_MS`]. It limits what a leader fires at a time.
+pub(crate) const NEXT_TIMERS_BYTES: u64 = 512 << 10;
+
+/// See [`NEXT_TIMERS_BYTES`].
+pub(crate) const NEXT_TIMERS_AHEAD_MS: u64 = 100;
+
+/// A leader fires more timers at a time while they take less than this, and fewer otherwise. Clients wait
+/// for them.
+pub(crate) const FIRING_TIME: Duration = Duration::from_millis(20);
+
+/// The number of timers that it fires at a time.
+pub(crate) const FIRED_TIMERS: std::ops::RangeInclusive<usize> = 64..=4096;
+
+/// The number of next timers whose commands replicas compare.
+pub(crate) const COMPARED_TIMERS_MAX: usize = 4096;
+
+/// Maximum reserved rows in a page, which a change copies while a snapshot shares it.
+pub(crate) const PAGE_ROWS_MAX: usize = 512;
+
+/// The memory of a reserved row, besides its key and its value.
+pub(crate) const ROW_COST_BYTES: u64 = 160;
+
+/// Maximum memory for the reserved rows of a machine with files of its own.
+pub(crate) const RECORDED_ROWS_BYTES_MAX: u64 = 256 << 20;
+
+/// Maximum length of a request id.
+#[doc(hidden)]
+pub const ID_BYTES_MAX: usize = 255;
+
+/// The longest time for which a shard remembers a request id.
+#[doc(hidden)]
+pub const ID_LIFETIME_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
+
+/// The largest reply that is kept with a request id.
+pub(crate) const ID_REPLY_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum request ids of a shard that keeps them in memory.
+pub(crate) const IDS_IN_MEMORY_MAX: u64 = 4 << 20;
+
+/// Maximum request ids of a shard in the store.
+pub(crate) const IDS_IN_STORE_MAX: u64 = 1 << 32;
+
+/// The request ids that one entry sweeps.
+pub(crate) const SWEEP_ROWS: usize = 4096;
+
+/// The same, in bytes.
+pub(crate) const SWEEP_BYTES: usize = 4 << 20;
+
+/// The pause between two sweeps.
+pub(crate) const SWEEP_PAUSE_MS: std::ops::RangeInclusive<u64> = 1000..=3_600_000;
+
+/// Maximum size of a message's command.
+#[doc(hidden)]
+pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
+
+/// A message counts once towards the limits of an outbox, and once more for each this many bytes.
+pub(crate) const MESSAGE_UNIT_BYTES: usize = 1024;
+
+/// The limit of a shard's messages to one target.
+pub(crate) const LINK_UNITS_MAX: u64 = 1 << 16;
+
+/// The limit of all its messages.
+pub(crate) const OUTBOX_UNITS_MAX: u64 = 1 << 20;
+
+/// Maximum messages that are delivered together.
+#[doc(hidden)]
+pub const MAIL_BATCH_MESSAGES: usize = 2048;
+
+/// The size at which such a batch ends, and so does a list of refusals.
+pub(crate) const MAIL_BATCH_BYTES: usize = 128 << 10;
+
+/// Maximum links in a reply, or in the work of one entry.
+#[doc(hidden)]
+pub const MAIL_PAGE: usize = 256;
+
+/// The largest reply that is kept for a refused message, or for a producer's refused command.
+pub(crate) const REFUSAL_REPLY_BYTES_MAX: usize = 16 << 10;
+
+/// Maximum producers whose refusals a shard remembers.
+pub(crate) const REFUSED_PRODUCERS_MAX: u64 = 1024;
+
 /// Maximum hooks that a core calls per tick. Each takes a few microseconds. The rest wait for the
 /// next tick.
 pub const HOOKS_PER_TICK_MAX: usize = 256;
@@ -1414,8 +1501,8 @@ pub const EXPORT_STALL_MAX: Duration = Duration::from_secs(64);
 /// loads the chunks. Starting over would read the whole state again.
 pub(crate) const EXPORT_WAIT_MAX: Duration = Duration::from_secs(900);
 
-/// Maximum number of states that a core holds for backups, enough for two backups at a time.
-pub(crate) const COPIES_MAX: usize = 256;
+/// Maximum number of states of one shard that a core holds for backups.
+pub(crate) const COPIES_MAX: usize = 4;
 
 /// Interval at which a copy reports that its snapshot is still being taken. It is below the shortest
 /// timeout of `coraclectl`.

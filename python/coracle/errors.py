@@ -30,6 +30,10 @@ class Rejected(NotApplied):
     """`query` or `Schema.check` raised an exception, or the call does not suit the shard. Do not repeat the call."""
 
 
+class IdInUse(NotApplied):
+    """The request id belongs to another command."""
+
+
 class NeedsVersion(NotApplied):
     """The command was not applied. It needs a version that takes effect once all members of the shard support it."""
 

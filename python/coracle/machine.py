@@ -32,7 +32,7 @@ class Context:
     def after(self, delay: float, command: Buffer) -> int:
         """Apply `command` exactly once after `delay` seconds, even across crashes, and return the id of the timer.
 
-        It needs `Schema(with_time=True)`. A command may have 64 KiB, and a shard 65,536 timers or 16 MiB of them.
+        It needs `Schema(with_time=True)`. A command may have 64 KiB. The manual has the limit on their number.
         """
         return _native.after(delay, command)
 

@@ -53,11 +53,21 @@ class _BaseShard(_BaseKeys):
             raise TypeError(f"shard {self.id} is not a Store, so it has no keys")
         return _native.Store(self._connection._client, self.id, self._staleness)
 
-    def _write(self, command: Any, expected: Values | None = None) -> _native.Call[Any]:
+    def _write(
+        self,
+        command: Any,
+        expected: Values | None = None,
+        id: str | Buffer | None = None,
+        id_lifetime: float | None = None,
+    ) -> _native.Call[Any]:
+        if id is None and id_lifetime is not None:
+            raise TypeError("id_lifetime needs an id")
+        request = None if id is None else (id.encode() if isinstance(id, str) else id, id_lifetime)
         if self._protocol == "store" or expected is not None:
-            return self._store.write(_batch(command, expected))
+            store, batch = self._store, _batch(command, expected)
+            return store.write(batch) if request is None else store.write_with_id(request, batch)
         client = self._connection._client
-        return client.append(self.id, command) if self._protocol == "log" else client.write(self.id, command)
+        return (client.append if self._protocol == "log" else client.write)(self.id, command, request)
 
     def _query(self, query: Buffer) -> _native.Call[bytes]:
         if self._protocol == "log":
@@ -88,13 +98,23 @@ class Shard(_BaseShard, _Keys):
         """
         return Shard(self._connection, self.id, self._protocol, staleness)
 
-    def write(self, command: Buffer | Values, *, expected: Values | None = None) -> Any:
+    def write(
+        self,
+        command: Buffer | Values,
+        *,
+        expected: Values | None = None,
+        id: str | Buffer | None = None,
+        id_lifetime: float | None = None,
+    ) -> Any:
         """Apply a command exactly once. A client's writes to one shard are applied in the order of the calls.
 
         A machine returns its reply as `bytes`, and a log returns the number of the record. A store applies a mapping of
         keys to values atomically if all keys in `expected` have those values, and returns whether they had.
+
+        If any process repeats a call with the same `id`, of 1 to 255 bytes, it gets the first result. The id is
+        remembered for `id_lifetime` seconds, by default a day. With another command, it raises `IdInUse`.
         """
-        return self._write(command, expected).wait()
+        return self._write(command, expected, id, id_lifetime).wait()
 
     def read(self, query: Buffer = b"") -> Any:
         """Return a machine's answer to `query` as `bytes`. A store returns the value of this key, or `None`."""
@@ -151,9 +171,16 @@ class AsyncShard(_BaseShard, _AsyncKeys):
         """As `Shard.with_staleness`."""
         return AsyncShard(self._connection, self.id, self._protocol, staleness)
 
-    async def write(self, command: Buffer | Values, *, expected: Values | None = None) -> Any:
+    async def write(
+        self,
+        command: Buffer | Values,
+        *,
+        expected: Values | None = None,
+        id: str | Buffer | None = None,
+        id_lifetime: float | None = None,
+    ) -> Any:
         """As `Shard.write`."""
-        return await result(self._write(command, expected))
+        return await result(self._write(command, expected, id, id_lifetime))
 
     async def read(self, query: Buffer = b"") -> Any:
         """As `Shard.read`."""

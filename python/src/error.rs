@@ -11,6 +11,7 @@ use pyo3::prelude::*;
 pyo3::import_exception!(coracle.errors, CoracleError);
 pyo3::import_exception!(coracle.errors, EffectError);
 pyo3::import_exception!(coracle.errors, Gone);
+pyo3::import_exception!(coracle.errors, IdInUse);
 pyo3::import_exception!(coracle.errors, LogFull);
 pyo3::import_exception!(coracle.errors, NeedsVersion);
 pyo3::import_exception!(coracle.errors, NoLog);
@@ -30,6 +31,7 @@ pub(crate) fn raise(error: ClientError) -> PyErr {
         ClientError::Address(_)
         | ClientError::TooLarge { .. }
         | ClientError::InvalidShard(_)
+        | ClientError::InvalidId(_)
         | ClientError::UnknownKind { .. }
         | ClientError::UnknownShard { .. } => PyValueError::new_err(text),
         ClientError::Deleted(_) => ShardDeleted::new_err(text),
@@ -40,6 +42,7 @@ pub(crate) fn raise(error: ClientError) -> PyErr {
         )),
         ClientError::ReplyTooLarge | ClientError::UnreadableReply(_) => ReplyLost::new_err(text),
         ClientError::OutOfMemory => OutOfMemory::new_err(text),
+        ClientError::IdInUse => IdInUse::new_err(text),
         ClientError::LogFull => LogFull::new_err(text),
         _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),
     }

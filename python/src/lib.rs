@@ -89,6 +89,19 @@ impl Client {
     }
 }
 
+/// A request id, and the seconds for which it is remembered.
+#[derive(FromPyObject)]
+struct RequestId<'py>(Bound<'py, PyAny>, Option<f64>);
+
+impl RequestId<'_> {
+    /// Returns a handle with its lifetime, and its bytes.
+    fn on<K: Protocol>(&self, shard: &Shard<K>) -> PyResult<(Shard<K>, Vec<u8>)> {
+        let lifetime = self.1.map(duration).transpose()?;
+        let shard = lifetime.map_or_else(|| shard.clone(), |it| shard.with_id_lifetime(it));
+        Ok((shard, bytes_of(&self.0, "a request id")?.to_vec()))
+    }
+}
+
 #[pymethods]
 impl Client {
     #[staticmethod]
@@ -156,13 +169,33 @@ impl Client {
         })
     }
 
-    fn write(&self, shard: u32, command: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let pending = self.handle::<Bytes>(shard).write(bytes_of(command, "a payload")?);
+    #[pyo3(signature = (shard, command, id = None))]
+    fn write(
+        &self,
+        shard: u32,
+        command: &Bound<'_, PyAny>,
+        id: Option<RequestId<'_>>,
+    ) -> PyResult<Call> {
+        let (shard, command) = (self.handle::<Bytes>(shard), bytes_of(command, "a payload")?);
+        let pending = match id.map(|it| it.on(&shard)).transpose()? {
+            Some((shard, id)) => shard.write_with_id(id, command),
+            None => shard.write(command),
+        };
         Ok(Call::new(async { reply::result(&pending.await.map_err(raise_for_shard)?) }))
     }
 
-    fn append(&self, shard: u32, record: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let pending = self.handle::<Log>(shard).write(bytes_of(record, "a payload")?);
+    #[pyo3(signature = (shard, record, id = None))]
+    fn append(
+        &self,
+        shard: u32,
+        record: &Bound<'_, PyAny>,
+        id: Option<RequestId<'_>>,
+    ) -> PyResult<Call> {
+        let (shard, record) = (self.handle::<Log>(shard), bytes_of(record, "a payload")?);
+        let pending = match id.map(|it| it.on(&shard)).transpose()? {
+            Some((shard, id)) => shard.write_with_id(id, record),
+            None => shard.write(record),
+        };
         Ok(Call::new(async { Ok(Value::Number(Some(pending.await.map_err(raise_for_shard)?))) }))
     }
 

@@ -12,7 +12,7 @@ use crate::call::{Call, Limits, Value};
 use crate::error::{StoreError, raise_invalid};
 use crate::feed::retention;
 use crate::items::Items;
-use crate::{Client, consistency, duration};
+use crate::{Client, RequestId, consistency, duration};
 
 type Key<'py> = Bound<'py, PyAny>;
 
@@ -140,6 +140,14 @@ impl Store {
 
     fn write(&self, batch: Parts<'_>) -> PyResult<Call> {
         Ok(on!(self, |store| call(store.write(batch_of(batch)?), Value::Flag)))
+    }
+
+    fn write_with_id(&self, id: RequestId<'_>, batch: Parts<'_>) -> PyResult<Call> {
+        let Target::One(store) = &self.0 else {
+            return Err(raise_invalid("a request id needs the handle of one shard"));
+        };
+        let (store, id) = id.on(store)?;
+        Ok(call(store.write_with_id(id, batch_of(batch)?), Value::Flag))
     }
 
     /// The result is 0 if a condition is not met.

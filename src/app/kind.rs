@@ -4,6 +4,8 @@ use std::any::Any;
 use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use coracle_engine::core::{Blueprint, contain_panic};
 use coracle_engine::durable::DurableShards;
@@ -41,6 +43,8 @@ pub struct Kind {
     pub(super) descriptions: Option<Descriptions>,
     /// The version of its machine, if that is known without a shard.
     pub(super) version: Option<u32>,
+    /// Whether its machine sends messages. For a kind with parameters, that shows only in its shards.
+    sends: Arc<AtomicBool>,
 }
 
 #[derive(Clone)]
@@ -67,6 +71,7 @@ impl Kind {
             sessions: None,
             descriptions: None,
             version: None,
+            sends: Arc::default(),
         }
     }
 
@@ -77,6 +82,7 @@ impl Kind {
             signature,
             descriptions: Some(descriptions.clone()),
             version: Some(M::VERSION.max(1)),
+            sends: Arc::new(M::SENDS.into()),
             ..make(descriptions)
         }
     }
@@ -87,11 +93,11 @@ impl Kind {
         Self::typed::<M>(|shared| Self::bytes(move |_| InMemory::<M>::new(shared.clone())))
     }
 
-    /// Describes a typed machine whose tables and feed are on disk. It runs on threads beside its
+    /// Describes a typed machine whose tables, timers and feed are on disk. It runs on threads beside its
     /// core. All such shards of a node share [one memory budget](crate::App::store_memory_mib).
     ///
-    /// Its timers and its own fields are also in memory. The fields are encoded after each batch of
-    /// commands, so keep them small.
+    /// Its own fields are also in memory. They are encoded after each batch of commands, so keep them
+    /// small.
     #[cfg(feature = "store")]
     pub fn on_disk<M: Machine + Send>() -> Self {
         Self::typed::<M>(|shared| crate::store::typed::<M>(shared).into())
@@ -169,6 +175,20 @@ impl Kind {
         self.descriptions.as_ref()?.mistake()
     }
 
+    pub(super) fn sends(&self) -> bool {
+        self.sends.load(Relaxed)
+    }
+
+    /// Returns the kind that a shard with these `parameters` has, if it can have any.
+    pub(super) fn resolve(&self, parameters: &[u8]) -> Option<Self> {
+        match &self.state {
+            Recipe::ByParameters { choose, .. } => {
+                contain_panic(|| choose(parameters)).ok()?.ok()?.resolve(parameters)
+            }
+            _ => Some(self.clone()),
+        }
+    }
+
     pub(super) fn may_use_disk(&self) -> bool {
         !matches!(self.state, Recipe::InMemory(_))
     }
@@ -192,12 +212,8 @@ impl Kind {
 
     /// Returns the signature of a shard with these `parameters`, or that of all shards of the kind.
     pub(super) fn signature(&self, parameters: Option<&[u8]>) -> Signature {
-        if let (Recipe::ByParameters { choose, .. }, Some(given)) = (&self.state, parameters)
-            && let Ok(Ok(chosen)) = contain_panic(|| choose(given))
-        {
-            return chosen.signature(parameters);
-        }
-        self.signature.clone()
+        let chosen = parameters.and_then(|given| self.resolve(given));
+        chosen.as_ref().unwrap_or(self).signature.clone()
     }
 
     pub(super) fn first_version_with_sessions(&self) -> Option<u32> {
@@ -246,6 +262,7 @@ impl Kind {
             }
             Recipe::ByParameters { choose, .. } => {
                 let chosen = choose(parameters)?;
+                self.sends.fetch_or(chosen.sends(), Relaxed);
                 let (retention, sessions) =
                     (chosen.retention.or(self.retention), chosen.sessions.or(self.sessions));
                 Self { retention, sessions, ..chosen }.make(shard, parameters, place)

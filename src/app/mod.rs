@@ -158,6 +158,11 @@ impl App {
         descriptions.is_some_and(Descriptions::take_contradiction)
     }
 
+    /// Returns true if a kind is known to send messages.
+    pub(crate) fn sends(&self) -> bool {
+        self.all_kinds().any(Kind::sends)
+    }
+
     /// Returns true if a shard may keep its state on disk.
     pub(crate) fn may_use_disk(&self) -> bool {
         self.all_kinds().any(Kind::may_use_disk)

@@ -13,15 +13,21 @@ impl App {
     #[doc(hidden)]
     #[must_use]
     pub fn describe_in(&self, shards: CreatedShards) -> CreatedShards {
-        let fixed =
-            self.named_fixed().map(|(ids, name, kind)| (ids.clone(), self.report(name, kind, &[])));
+        let fixed = self
+            .named_fixed()
+            .map(|(ids, name, kind)| (ids.clone(), self.report(name, kind, Some(&[]))));
         let groups = self.groups.iter().filter_map(|(name, size)| {
-            Some((name.clone(), (*size, self.report(name, self.kinds.get(name)?, &[]))))
+            Some((name.clone(), (*size, self.report(name, self.kinds.get(name)?, Some(&[])))))
         });
         let report = AppReport {
             fixed: fixed.collect(),
             commitments: Commitments::of(self).0,
             groups: groups.collect(),
+            kinds: self
+                .kinds
+                .iter()
+                .map(|(name, it)| (name.clone(), self.report(name, it, None)))
+                .collect(),
         };
         let versions = self.kinds.iter().filter_map(|(name, it)| Some((name.clone(), it.version?)));
         shards
@@ -32,14 +38,18 @@ impl App {
 
     /// Describes the kind of a created shard.
     pub(crate) fn report_on(&self, shard: &Definition) -> Option<KindReport> {
-        Some(self.report(&shard.kind, self.kinds.get(&shard.kind)?, &shard.parameters))
+        Some(self.report(&shard.kind, self.kinds.get(&shard.kind)?, Some(&shard.parameters)))
     }
 
-    fn report(&self, name: &str, kind: &Kind, parameters: &[u8]) -> KindReport {
-        let machine = kind.signature(Some(parameters));
+    fn report(&self, name: &str, kind: &Kind, parameters: Option<&[u8]>) -> KindReport {
+        let machine = kind.signature(parameters);
+        let sends = match parameters {
+            Some(given) => Some(kind.resolve(given).is_some_and(|it| it.sends())),
+            None => kind.place().map(|_| kind.sends()),
+        };
         let all = self.all_kinds().map(|kind| kind.signature(None));
         let others = all.filter(|it| it.calls == Calls::Typed && *it != machine).collect();
-        KindReport { name: name.to_owned(), machine, others }
+        KindReport { name: name.to_owned(), machine, others, sends }
     }
 
     /// Fails if each of the `members`, given by address and description, contradicts this application.

@@ -60,6 +60,8 @@ pub struct Fetcher<'a> {
     delays: BTreeMap<u32, String>,
     /// The shards that cannot be copied.
     failures: Failures,
+    /// Whether a node has said that shards may send messages.
+    pub(super) has_met_senders: bool,
 }
 
 /// The shards that could not be copied, with the causes.
@@ -70,7 +72,18 @@ impl<'a> Fetcher<'a> {
     #[must_use]
     pub fn new(nodes: Nodes, meter: &'a Meter) -> Self {
         let (connections, failed, buffer, deadline, reasons, delays, failures) = Default::default();
-        Self { nodes, meter, connections, failed, buffer, deadline, reasons, delays, failures }
+        Self {
+            nodes,
+            meter,
+            connections,
+            failed,
+            buffer,
+            deadline,
+            reasons,
+            delays,
+            failures,
+            has_met_senders: false,
+        }
     }
 
     /// Returns whether the cluster is a Redis server, or `None` if its release is too old to say.
@@ -85,13 +98,17 @@ impl<'a> Fetcher<'a> {
         self.describe()?.ok_or_else(|| BackupError::Refused(old.to_owned()))
     }
 
+    fn connect(&mut self, node: u64) -> Result<(Connection, Description), Setback> {
+        self.nodes.connect(node).inspect(|(_, it)| self.has_met_senders |= it.has_senders)
+    }
+
     /// Returns a node and its description. Returns `None` if only older releases respond.
     fn describe(&mut self) -> Result<Option<(u64, Description)>, BackupError> {
         self.deadline = None;
         loop {
             let (mut found, mut has_old, mut denial) = (None, false, None);
             for node in self.order() {
-                match self.nodes.connect(node) {
+                match self.connect(node) {
                     Ok((_, it)) if it.has_catalog || it.is_redis_server => {
                         return Ok(Some((node, it)));
                     }
@@ -137,6 +154,23 @@ impl<'a> Fetcher<'a> {
         for shard in left {
             let problem = format!("shard {shard} could not be copied from a leader");
             self.failures.insert(shard, self.timed_out(&problem, self.delays.get(&shard)));
+        }
+        Ok(std::mem::take(&mut self.failures))
+    }
+
+    /// Passes the states that `node` holds on this `connection` to `sink`. Returns those that it has lost.
+    pub(super) fn fetch_held(
+        &mut self,
+        (node, connection, mut left): (u64, Connection, BTreeSet<u32>),
+        sink: &mut impl Sink,
+    ) -> Result<Failures, BackupError> {
+        self.connections.insert(node, connection);
+        self.ask_each(vec![node], &mut left, sink)?;
+        for shard in left {
+            let reason = self.delays.get(&shard).or(self.reasons.get(&node));
+            let reason = reason.map_or("it has a new leader", String::as_str);
+            let text = format!("the copy of shard {shard} was interrupted: {reason}");
+            self.failures.insert(shard, BackupError::Unavailable(text));
         }
         Ok(std::mem::take(&mut self.failures))
     }
@@ -209,7 +243,7 @@ impl<'a> Fetcher<'a> {
         sink: &mut impl Sink,
     ) -> Result<(), Setback> {
         let open = self.connections.remove(&node);
-        let mut connection = match open.map_or_else(|| Ok(self.nodes.connect(node)?.0), Ok) {
+        let mut connection = match open.map_or_else(|| Ok(self.connect(node)?.0), Ok) {
             Err(Setback::OldRelease) => {
                 while let Some(&shard) = left.last() {
                     sink.copy_from_old_release((node, &self.nodes.addresses[&node]), shard)?;

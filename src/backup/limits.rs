@@ -94,3 +94,15 @@ pub(crate) const REHEARSAL_STALL_MAX: Duration = Duration::from_secs(120);
 
 /// Maximum number of missing shards that the text of an error names.
 pub(crate) const NAMED_SHARDS_MAX: usize = 20;
+
+/// How long a backup waits for the messages that are on their way when it pauses them.
+pub(crate) const CUT_QUIET_WAIT: Duration = Duration::from_secs(2);
+
+/// How long it keeps them paused for shards without a leader. An election takes less.
+pub(crate) const CUT_LEADER_WAIT: Duration = Duration::from_secs(5);
+
+/// How often it starts again, because a message has moved or a node has lost a state that it held.
+pub(crate) const CUT_ATTEMPTS: usize = 8;
+
+/// A shard whose state was lost this often is left out.
+pub(crate) const CUT_LOSSES_MAX: usize = 3;

@@ -2,7 +2,8 @@
 //!
 //! A directory holds any number of backups of one cluster, which share their unchanged data. Each
 //! shard is copied at one point in time, with every write that was acknowledged before the backup
-//! began. Different shards are copied at different times.
+//! began. Different shards are copied at different times, but no [message](crate::Context::send) between
+//! them is lost or repeated.
 //!
 //! ```no_run
 //! use coracle::backup::{BackupError, Backups, NewCluster};
@@ -25,6 +26,7 @@
 mod base;
 mod calls;
 mod connection;
+mod cut;
 mod delta;
 mod error;
 mod fetch;
@@ -50,6 +52,7 @@ pub use self::new_cluster::NewCluster;
 pub use self::progress::Progress;
 use self::progress::{Meter, Observer};
 use self::repository::Repository;
+pub(crate) use self::take::unix_ms;
 use crate::io::credentials::Secret;
 
 /// The parts that `coraclectl` and the fuzz targets use.

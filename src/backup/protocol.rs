@@ -47,6 +47,14 @@ pub(crate) enum Request {
     Inspect(u32),
     Activate(u32),
     Abandon(u32),
+    /// Pauses the node's messages until `Resume`, or the end of the connection. The reply is `Waiting` while
+    /// some are still on their way.
+    Pause,
+    Resume,
+    /// Asks for the `Traffic` of each shard, and then holds its state for a later `Copy` on this connection.
+    Hold(Vec<Wanted>),
+    /// Asks only for the `Traffic` of each shard.
+    Count(Vec<u32>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -81,6 +89,8 @@ pub(crate) enum Reply {
     NotYet(String),
     Refused(String),
     Denied(String),
+    /// The number of a shard's entries that have delivered or settled messages.
+    Traffic(u64),
 }
 
 /// A node's description of its cluster.
@@ -89,6 +99,9 @@ pub(crate) struct Description {
     pub(crate) cluster: Cluster,
     pub(crate) has_catalog: bool,
     pub(crate) is_redis_server: bool,
+    /// Whether shards may send messages.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_senders: bool,
     /// The id, the peer address and the admin address of each member.
     pub(crate) members: Vec<(u64, String, Option<String>)>,
 }

@@ -8,6 +8,9 @@
 //! | the catalog cannot be copied | likewise, and the shards are those of the previous backup |
 //! | no shard can be copied, or the backup fails or is killed | the next one has the same number, and reuses the finished packs |
 //! | a read finds old data damaged | the shards that refer to its pack are copied again |
+//!
+//! If shards may send messages, all their states come from one [`Cut`]. A single shard then cannot be copied
+//! again, so the whole backup starts again instead, and reuses what it has written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -18,11 +21,12 @@ use coracle_engine::ShardId;
 use coracle_engine::directory::FIRST_CREATED;
 
 use super::base::{self, Base, Stored, unless_damaged};
-use super::connection::{Nodes, Setback};
+use super::connection::{Connection, Nodes, Setback};
+use super::cut::{Cut, Held};
 use super::delta::Delta;
 use super::fetch::{Event, Failures, Fetcher, Sink};
 use super::format::{Chunk, Cluster, Created, Manifest, Missing, PackId, PackUse, State};
-use super::limits::{BATCH_SHARDS_MAX, KNOWN_CHUNKS_MAX, WORKERS};
+use super::limits::{BATCH_SHARDS_MAX, CUT_ATTEMPTS, CUT_LOSSES_MAX, KNOWN_CHUNKS_MAX, WORKERS};
 use super::pack::{Packer, Part};
 use super::progress::Meter;
 use super::protocol::malformed;
@@ -41,6 +45,33 @@ type States = Vec<(State, Place)>;
 
 /// Adds a backup of the cluster of `nodes` to `backups`.
 pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo, BackupError> {
+    let mut history = History::default();
+    for _ in 0..CUT_ATTEMPTS {
+        if let Some(info) = attempt(nodes.clone(), backups, meter, &mut history)? {
+            return Ok(info);
+        }
+    }
+    Err(BackupError::Unavailable(format!(
+        "in {CUT_ATTEMPTS} attempts, the shards could not be copied without a message between them being lost \
+         or repeated, because nodes or leaders kept failing: check the cluster's health"
+    )))
+}
+
+/// What the earlier attempts of a backup have found.
+#[derive(Default)]
+struct History {
+    has_senders: bool,
+    /// The errors with which the held states of each shard were lost.
+    losses: BTreeMap<u32, Vec<String>>,
+}
+
+/// Returns `None` if the backup must start again.
+fn attempt(
+    nodes: Nodes,
+    backups: &Backups,
+    meter: &Meter,
+    history: &mut History,
+) -> Result<Option<BackupInfo>, BackupError> {
     let began_unix_ms = unix_ms();
     let mut fetcher = Fetcher::new(nodes, meter);
     let (_, description) = fetcher.require_service()?;
@@ -52,6 +83,9 @@ pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo
     let (number, last) = prepare(&repository, backups, &cluster)?;
     let load = || last.as_ref().map_or(Ok(None), |it| unless_damaged(repository.load(it.number)));
 
+    // The pause comes first, so that a shard that the catalog's copy lacks has had no messages.
+    history.has_senders |= fetcher.has_met_senders;
+    let cut = history.has_senders.then(|| Cut::begin(&mut fetcher.nodes, meter)).transpose()?;
     let mut listed: Listed = (0..cluster.fixed_shards).map(|id| (id, None)).collect();
     let (mut catalog, mut failures) = (Listing::default(), Failures::new());
     if description.has_catalog || last.as_ref().is_some_and(|it| it.next_shard != 0) {
@@ -64,15 +98,25 @@ pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo
         false => list_previous(repository.load(number - 1)?, &mut listed),
     };
 
-    let nodes = { fetcher }.nodes;
+    let (nodes, is_cut) = ({ fetcher }.nodes, cut.is_some());
     let target = Target { repository: &repository, number, cluster_uuid: &cluster.uuid, meter };
     let previous = || if backups.is_full { Ok(None) } else { load() };
-    let (copied, mut missing) = target.copy(listed, failures, &nodes, previous)?;
+    let cut = cut.map(|cut| (cut, next_shard));
+    let Some((copied, mut missing)) =
+        target.copy((listed, failures), (&nodes, cut), previous, history)?
+    else {
+        return Ok(None);
+    };
     missing.entry(ShardId::CATALOG.0).and_modify(|it| it.copied_unix_ms = listed_unix_ms);
 
-    if cluster.protocol.is_none() {
-        // An upgrade may have finished meanwhile.
-        cluster.protocol = Fetcher::new(nodes, meter).require_service()?.1.cluster.protocol;
+    // An upgrade may have finished meanwhile.
+    if cluster.protocol.is_none() || !is_cut {
+        let described = Fetcher::new(nodes, meter).require_service()?.1;
+        cluster.protocol = cluster.protocol.or(described.cluster.protocol);
+        history.has_senders |= described.has_senders;
+    }
+    if history.has_senders && !is_cut {
+        return Ok(None);
     }
     let pieces = copied.iter().flat_map(|(state, _)| state.pieces());
     let manifest = Manifest {
@@ -87,7 +131,7 @@ pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo
     };
     repository.commit(&manifest)?;
     match manifest.missing.is_empty() {
-        true => Ok(manifest.info()),
+        true => Ok(Some(manifest.info())),
         false => Err(BackupError::Incomplete(manifest.info().into())),
     }
 }
@@ -146,14 +190,15 @@ struct Target<'a> {
 
 impl Target<'_> {
     /// Copies the `listed` shards, and returns the states of the backup and its missing shards. `previous`
-    /// loads the backup to build on.
+    /// loads the backup to build on. A `cut` comes with the catalog's next id. Returns `None` if it is void.
     fn copy(
         self,
-        listed: Listed,
-        mut failures: Failures,
-        nodes: &Nodes,
+        (listed, mut failures): (Listed, Failures),
+        (nodes, mut cut): (&Nodes, Option<(Cut<'_>, u32)>),
         previous: impl Fn() -> Result<Option<Backup>, BackupError>,
-    ) -> Result<(States, BTreeMap<u32, Missing>), BackupError> {
+        history: &mut History,
+    ) -> Result<Option<(States, BTreeMap<u32, Missing>)>, BackupError> {
+        let is_cut = cut.is_some();
         let (mut left, mut copied, mut older, mut missing) =
             (listed.clone(), Vec::new(), Vec::new(), BTreeMap::new());
         loop {
@@ -161,9 +206,16 @@ impl Target<'_> {
                 base::find(self.repository, previous()?, (self.number, self.cluster_uuid))?;
             let shards = left.into_iter();
             let shards = shards.map(|(id, it)| (id, (it, stored.remove(&id).unwrap_or_default())));
-            for (done, failed) in self.run_workers(shards.collect(), &usable, nodes)? {
-                copied.extend(done);
-                failures.extend(failed);
+            let (shards, source) = (shards.collect(), (nodes, &usable));
+            let outcomes = match cut.take() {
+                Some(cut) => self.copy_at_cut(cut, shards, source, history)?,
+                None => Some(self.copy_in_turn(shards, source)?),
+            };
+            let Some(outcomes) = outcomes else { return Ok(None) };
+            for outcome in outcomes {
+                copied.extend(outcome.done);
+                failures.extend(outcome.failures);
+                history.has_senders |= outcome.has_met_senders;
             }
             if let Some((_, error)) = copied.is_empty().then(|| failures.pop_first()).flatten() {
                 return Err(error);
@@ -198,35 +250,85 @@ impl Target<'_> {
             left = spoilt.map(|(state, _)| (state.head.shard, state.created)).collect();
             if left.is_empty() {
                 copied.extend(older);
-                return Ok((copied, missing));
+                return Ok(Some((copied, missing)));
+            } else if is_cut {
+                return Ok(None);
             }
         }
     }
 
-    /// Copies `shards` on several threads. An error that is not that of one shard stops them all.
-    fn run_workers(
-        self,
-        shards: Shards,
-        usable: &BTreeSet<PackId>,
-        nodes: &Nodes,
-    ) -> Result<Vec<Outcome>, BackupError> {
+    /// Copies each shard from whichever node leads it when its turn comes.
+    fn copy_in_turn(self, shards: Shards, source: Source<'_>) -> Result<Vec<Outcome>, BackupError> {
         self.meter.expect(shards.len());
         let queue = &Mutex::new(shards);
-        let work = move || {
+        self.run_workers(source, (0..WORKERS).map(|_| Work::Queue(queue)).collect())
+    }
+
+    /// Copies the states of one cut. Returns `None` if that is void.
+    fn copy_at_cut(
+        self,
+        (cut, next_shard): (Cut<'_>, u32),
+        mut shards: Shards,
+        source: Source<'_>,
+        history: &mut History,
+    ) -> Result<Option<Vec<Outcome>>, BackupError> {
+        let hopeless = history.losses.iter().filter(|(_, errors)| errors.len() >= CUT_LOSSES_MAX);
+        let hopeless = hopeless.filter_map(|(id, errors)| {
+            shards.remove(id).and(Some((*id, BackupError::Unavailable(errors.last()?.clone()))))
+        });
+        let mut left_out: Failures = hopeless.collect();
+        self.meter.expect(shards.len());
+        let known = shards.iter().map(|(id, shard)| (*id, newest_of(shard))).collect();
+        let Some(Held { nodes, failures }) = cut.hold(&known, next_shard)? else { return Ok(None) };
+        let work = nodes.into_iter().map(|held| {
+            Work::Held(held.2.iter().filter_map(|id| shards.remove_entry(id)).collect(), held)
+        });
+        let mut outcomes = self.run_workers(source, work.collect())?;
+        let mut is_void = false;
+        for (shard, error) in outcomes.iter().flat_map(|it| &it.failures) {
+            if let BackupError::Unavailable(reason) = error {
+                history.losses.entry(*shard).or_default().push(reason.clone());
+                is_void = true;
+            }
+        }
+        left_out.extend(failures);
+        outcomes.push(Outcome { failures: left_out, ..Outcome::default() });
+        Ok((!is_void).then_some(outcomes))
+    }
+
+    /// Does each piece of `work` on a thread. An error that is not that of one shard stops them all.
+    fn run_workers(
+        self,
+        (nodes, usable): Source<'_>,
+        work: Vec<Work<'_>>,
+    ) -> Result<Vec<Outcome>, BackupError> {
+        let run = move |work| {
             let first = PackId(self.number, fastrand::u64(..));
             let packer = Packer::new(self.repository, self.cluster_uuid, first);
             let (shards, current, done) = Default::default();
             let mut worker = Worker { target: self, usable, packer, shards, current, done };
-            let failures = worker.run(queue, Fetcher::new(nodes.clone(), self.meter));
+            let mut fetcher = Fetcher::new(nodes.clone(), self.meter);
+            let failures = match work {
+                Work::Queue(queue) => worker.run(queue, &mut fetcher),
+                Work::Held(shards, held) => {
+                    worker.shards = shards;
+                    fetcher.fetch_held(held, &mut worker)
+                }
+            };
             // The pack is worth keeping even after an error, for the next attempt.
             let finished = worker.packer.finish();
             match failures.and_then(|failures| finished.map(|()| failures)) {
                 Err(error) if self.meter.stop() => Err(error),
-                failures => Ok((worker.done, failures.unwrap_or_default())),
+                failures => Ok(Outcome {
+                    done: worker.done,
+                    failures: failures.unwrap_or_default(),
+                    has_met_senders: fetcher.has_met_senders,
+                }),
             }
         };
         let outcomes = thread::scope(|scope| {
-            let workers = [(); WORKERS].map(|()| thread::Builder::new().spawn_scoped(scope, work));
+            let start = |work| thread::Builder::new().spawn_scoped(scope, move || run(work));
+            let workers = Vec::from_iter(work.into_iter().map(start));
             let join = |worker: std::io::Result<thread::ScopedJoinHandle<'_, _>>| {
                 let worker = worker.map_err(|error| BackupError::no_thread(&error))?;
                 worker.join().unwrap_or_else(|it| std::panic::resume_unwind(it))
@@ -253,8 +355,29 @@ fn next_batch(queue: &Mutex<Shards>) -> Shards {
     batch
 }
 
+/// The nodes to copy from, and the packs that the new states may refer to.
+type Source<'a> = (&'a Nodes, &'a BTreeSet<PackId>);
+
+/// The shards of one worker.
+enum Work<'a> {
+    Queue(&'a Mutex<Shards>),
+    /// Those that a node holds on a connection.
+    Held(Shards, (u64, Connection, BTreeSet<u32>)),
+}
+
 /// The shards that a worker has copied, and those that it could not.
-type Outcome = (States, Failures);
+#[derive(Default)]
+struct Outcome {
+    done: States,
+    failures: Failures,
+    has_met_senders: bool,
+}
+
+/// Returns the index and the term of the newest state that the directory has of a shard.
+fn newest_of((created, stored): &(Option<Created>, Stored)) -> Option<(u64, u64)> {
+    let newest = stored.newest.as_ref().filter(|(state, _)| state.created == *created);
+    newest.map(|(state, _)| (state.head.index, state.head.term))
+}
 
 struct Worker<'a> {
     target: Target<'a>,
@@ -272,7 +395,7 @@ impl Worker<'_> {
     fn run(
         &mut self,
         queue: &Mutex<Shards>,
-        mut fetcher: Fetcher<'_>,
+        fetcher: &mut Fetcher<'_>,
     ) -> Result<Failures, BackupError> {
         let mut late = BTreeSet::new();
         loop {
@@ -315,9 +438,8 @@ impl Worker<'_> {
 
 impl Sink for Worker<'_> {
     fn known(&self, shard: u32) -> (Option<(u64, u64)>, &[Chunk]) {
-        let (created, Stored { newest, chunks, .. }) = &self.shards[&shard];
-        let newest = newest.as_ref().filter(|(state, _)| state.created == *created);
-        (newest.map(|(state, _)| (state.head.index, state.head.term)), chunks)
+        let shard = &self.shards[&shard];
+        (newest_of(shard), &shard.1.chunks)
     }
 
     fn accept(&mut self, shard: u32, event: Event<'_>) -> Result<(), Setback> {
@@ -381,6 +503,6 @@ pub(super) fn packs_of(
     Ok(packs)
 }
 
-pub(super) fn unix_ms() -> u64 {
+pub(crate) fn unix_ms() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
 }

@@ -123,6 +123,9 @@ pub(crate) enum Query {
     ListWithin { after: String, prefixes: Vec<String> },
     /// Like `Changes` for a directory that is up to date, except that it tells nothing about shards.
     HasReached(u32),
+    /// Returns the next shards from this id on, even unfinished ones. With prefixes, it leaves out the names
+    /// that start with none. Older releases reply `Invalid`.
+    ListSince { from: u32, prefixes: Vec<String> },
 }
 
 /// The reply to a [`Command`] or a [`Query`].
@@ -130,6 +133,8 @@ pub(crate) enum Query {
 pub(crate) enum Reply {
     Shard(Option<Record>),
     Shards(Vec<Record>),
+    /// Some shards, the id at which to go on, and whether there are more already.
+    Since(Vec<Record>, u32, bool),
     Changes {
         page: Page,
         /// If present, the directory's other shards are deleted too.

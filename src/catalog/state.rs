@@ -107,6 +107,16 @@ impl Catalog {
             Query::ListAfter(after) => self.list(&after, vec![String::new()]),
             Query::ListWithin { after, prefixes } => self.list(&after, prefixes),
             Query::Identify(ids) => self.records(ids.iter().take(CATALOG_PAGE_SHARDS)),
+            Query::ListSince { from, prefixes } => {
+                let mut rest = self.shards.range(from..);
+                let is_wanted = |name: &str| {
+                    prefixes.is_empty() || prefixes.iter().any(|it| name.starts_with(it))
+                };
+                let page = rest.by_ref().take(CATALOG_PAGE_SHARDS).filter(|it| is_wanted(&it.1.0));
+                let records = page.filter_map(|(id, _)| self.record(*id)).collect();
+                let next = rest.next().map(|(id, _)| *id);
+                Reply::Since(records, next.unwrap_or(self.next), next.is_some())
+            }
             Query::Unfinished => self.records(self.unfinished.iter()),
             Query::Changes { next, .. } | Query::HasReached(next)
                 if self.next == 0 || next > self.next =>

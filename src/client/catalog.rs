@@ -14,7 +14,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use coracle_engine::core::Consistency;
-use coracle_engine::directory::Founder;
+use coracle_engine::directory::{Founder, SKIPPED_IDS};
+use coracle_engine::mail::{self, Wire};
 use coracle_engine::{NodeId, ShardId, join_all};
 use futures_util::StreamExt;
 use futures_util::future::join;
@@ -31,8 +32,10 @@ use crate::catalog::founders::{self, Shortage, Survey};
 use crate::catalog::messages::{
     Command, NodeReport, Plan, Query, Question, Record, ReplicaReport, Reply, decode, encode,
 };
-use crate::limits::{CATALOG_PAGE_SHARDS, FOUNDING_TIMEOUTS, SILENT_MEMBER_TIMEOUTS};
-use crate::shards::{AppReport, ShardInfo, ShardSpec};
+use crate::limits::{
+    CATALOG_PAGE_SHARDS, FOUNDING_TIMEOUTS, OUTBOX_CHECK_TIMEOUTS, SILENT_MEMBER_TIMEOUTS,
+};
+use crate::shards::{AppReport, KindReport, ShardInfo, ShardSpec};
 
 const TOO_FEW: &str = "too few of the nodes that could hold the shard respond";
 
@@ -55,6 +58,14 @@ pub(crate) enum Fate {
     Unassigned,
     Named(String),
     Deleted,
+}
+
+/// Some shards of the catalog, in the order of their ids.
+#[derive(Debug)]
+pub(crate) struct NewShards {
+    pub(crate) shards: Vec<ShardInfo>,
+    /// The id from which further ones may appear.
+    pub(crate) next: u32,
 }
 
 /// How the first election of a shard has ended.
@@ -249,7 +260,11 @@ impl<E: ClientEnv> CatalogClient<E> {
         self.router.note_shard(ShardId(record.id));
     }
 
-    async fn record(&self, name: &str, deadline: Instant) -> Result<Option<Record>, ClientError> {
+    pub(super) async fn record(
+        &self,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<Option<Record>, ClientError> {
         self.wait_until_open(deadline).await?;
         match self.query(&Query::Find(name.to_owned()), deadline).await? {
             Reply::Shard(record) => Ok(record.inspect(|it| self.note(it))),
@@ -324,14 +339,94 @@ impl<E: ClientEnv> CatalogClient<E> {
         }
     }
 
+    /// Returns the shards from the id `from` on.
+    pub(super) async fn list_since(
+        &self,
+        mut from: u32,
+        deadline: Instant,
+    ) -> Result<NewShards, ClientError> {
+        self.wait_until_open(deadline).await?;
+        let (mut shards, mut unfinished) = (Vec::new(), None);
+        loop {
+            let query = Query::ListSince { from, prefixes: Vec::new() };
+            let Reply::Since(page, next, has_more) = self.query(&query, deadline).await? else {
+                // The catalog's leader runs an older release.
+                return Ok(NewShards {
+                    shards: self.list("", usize::MAX, deadline).await?,
+                    next: 0,
+                });
+            };
+            unfinished = unfinished.or(page.iter().find(|it| !it.is_ready).map(|it| it.id));
+            let ready = page.into_iter().filter(|it| it.is_ready).inspect(|it| self.note(it));
+            shards.extend(ready.map(ShardInfo::from));
+            from = next;
+            if !has_more {
+                return Ok(NewShards { shards, next: unfinished.unwrap_or(next) });
+            }
+        }
+    }
+
+    /// Returns true if the cluster has been restored or recovered since `shard` was created, because only that
+    /// skips so many ids.
+    pub(super) async fn is_restored_since(
+        &self,
+        shard: ShardId,
+        deadline: Instant,
+    ) -> Result<bool, ClientError> {
+        let later = Query::Changes { next: shard.0.saturating_add(SKIPPED_IDS), count: 0 };
+        Ok(matches!(self.query(&later, deadline).await?, Reply::Changes { .. }))
+    }
+
+    /// Returns those of a page of created `shards` that are deleted.
+    pub(super) async fn deleted_among(
+        &self,
+        shards: &[ShardId],
+        deadline: Instant,
+    ) -> Result<Vec<ShardId>, ClientError> {
+        let query = Query::Identify(shards.iter().map(|it| it.0).collect());
+        let Reply::Shards(found) = self.query(&query, deadline).await? else {
+            return Err(mismatch());
+        };
+        Ok(shards.iter().copied().filter(|id| found.iter().all(|it| it.id != id.0)).collect())
+    }
+
+    /// Fails if deleting a shard may lose messages that it has sent.
+    async fn check_outbox(&self, record: &Record, deadline: Instant) -> Result<(), ClientError> {
+        let route = Route::new(self.router.clone(), ShardId(record.id));
+        let soon = self.soon(OUTBOX_CHECK_TIMEOUTS, deadline);
+        let sends = match self.application(deadline).await?.kinds.get(&record.plan.kind) {
+            Some(KindReport { sends: Some(sends), .. }) => Some(*sends),
+            Some(_) => route.inspect(soon).await.ok().and_then(|(_, kind)| kind?.sends),
+            None => None,
+        };
+        if sends != Some(true) {
+            return Ok(());
+        }
+        let query = mail::Question::Summary.to_payload();
+        let reason = match route.query(query, Consistency::Linearizable, soon).await {
+            Err(ClientError::Deleted(_)) => return Ok(()),
+            Err(error) => format!("it cannot say whether it has messages to send ({error})"),
+            // A leader with an older release has none.
+            Ok(reply) => match mail::Summary::decode(&reply).map_or(0, |it| it.messages) {
+                0 => return Ok(()),
+                count => format!("its outbox has {count} messages"),
+            },
+        };
+        Err(ClientError::HasMessages { name: record.name.clone(), reason })
+    }
+
     /// Deletes a shard, and returns its id if it existed.
     pub(super) async fn delete(
         &self,
         name: &str,
+        is_forced: bool,
         deadline: Instant,
     ) -> Result<Option<ShardId>, ClientError> {
         // Delete by id, so that a repetition cannot hit a later shard of the same name.
         let Some(record) = self.record(name, deadline).await? else { return Ok(None) };
+        if record.is_ready && !is_forced {
+            self.check_outbox(&record, deadline).await?;
+        }
         // An unfinished shard survives `Abandon` only if its creator has just finished it.
         let existed =
             record.is_ready || self.change(&Command::Abandon(record.id), deadline).await?.is_some();

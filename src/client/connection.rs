@@ -39,6 +39,8 @@ pub(super) struct Connection<E: ClientEnv> {
     unanswered: Cell<u32>,
     /// A question about a created shard holds one of these. Only tasks of one thread wait here.
     pub(super) inspections: Vec<Mutex<()>>,
+    /// Whether the node is known to understand request ids.
+    pub(super) takes_ids: Cell<bool>,
 }
 
 impl<E: ClientEnv> Connection<E> {
@@ -87,6 +89,7 @@ impl<E: ClientEnv> Connection<E> {
             address,
             stream: Cell::new(None),
             requests: Requests::new(),
+            takes_ids: Cell::new(false),
             unanswered: Cell::new(0),
             inspections: (0..CLIENT_INSPECTIONS_MAX).map(|_| Mutex::default()).collect(),
         }

@@ -87,10 +87,17 @@ pub(super) async fn run<E: ClientEnv>(
                 }
             }
             RequestKind::Contacts(answer) => drop(answer.send(Ok(router.contacts()))),
-            RequestKind::Produce(rounds, timeout) => {
+            RequestKind::Pause(answer) => {
+                let (env, pause) = (router.env().clone(), router.election_timeout() / 2);
+                router.env().spawn(async move {
+                    env.sleep(pause).await;
+                    drop((answer.send(Ok(())), permit));
+                });
+            }
+            RequestKind::Produce(rounds, timeout, sessions) => {
                 let (shard, working) = (shard.clone(), working.clone());
                 router.env().spawn(async move {
-                    writer::run(&shard.route, rounds, Some(timeout)).await;
+                    writer::run(&shard.route, rounds, Some((timeout, sessions))).await;
                     drop((working, permit));
                 });
             }
@@ -158,8 +165,14 @@ async fn work_on_names<E: ClientEnv>(names: Rc<Names<E>>, _working: mpsc::Sender
             CatalogCall::Change(command, answer) => {
                 drop(answer.send(catalog.change(&command, deadline).await));
             }
-            CatalogCall::Delete(name, answer) => {
-                let result = catalog.delete(&name, deadline).await;
+            CatalogCall::ListSince(from, answer) => {
+                drop(answer.send(catalog.list_since(from, deadline).await));
+            }
+            CatalogCall::IsRestoredSince(shard, answer) => {
+                drop(answer.send(catalog.is_restored_since(shard, deadline).await));
+            }
+            CatalogCall::Delete(name, is_forced, answer) => {
+                let result = catalog.delete(&name, is_forced, deadline).await;
                 drop(answer.send(result.map(|shard| shard.is_some())));
             }
         }

@@ -153,6 +153,26 @@ pub enum ClientError {
     /// The request **was** executed, but its reply cannot be decoded, or the session could not keep it.
     #[error("the request was carried out, but its reply cannot be read: {0}")]
     UnreadableReply(String),
+    /// A request id is empty or too long, or its lifetime is out of range.
+    #[error("{0}")]
+    InvalidId(String),
+    /// The shard has applied another command with this request id.
+    #[error("the request id was used for another command: give each request an id of its own")]
+    IdInUse,
+    /// The shard remembers as many request ids as it can.
+    #[error(
+        "the shard has reached its limit of request ids: wait until some expire, or give them a shorter lifetime"
+    )]
+    TooManyIds,
+    /// A shard was not deleted, because that might lose its messages to other shards.
+    #[error("shard {name:?} was not deleted, because {reason}: wait, or force the deletion")]
+    #[non_exhaustive]
+    HasMessages {
+        /// The name.
+        name: String,
+        /// What is known about its outbox.
+        reason: String,
+    },
 }
 
 impl ClientError {
@@ -166,6 +186,7 @@ impl ClientError {
                 | Self::NoSpace
                 | Self::OutOfMemory
                 | Self::LogFull
+                | Self::TooManyIds
         )
     }
 

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency, Pending};
+use coracle_engine::identified::Identified;
 use coracle_engine::layers::session::{Answer, RoundHeader, SessionReply};
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::round::{CALLS_MAX, Completion};
@@ -15,7 +16,7 @@ use coracle_engine::{Batch, ShardId};
 
 use super::room::{Permit, Room};
 use super::round::{self, Buffer, Capacity, Grouping, Method, Round, Times};
-use super::session::SESSION_PAYLOAD_BYTES_MAX;
+use super::session::{SESSION_PAYLOAD_BYTES_MAX, reserved_start};
 use super::{Client, ClientError, Job, THREAD_ENDED};
 use crate::limits::{
     CLIENT_BUSY_ROUNDS, CLIENT_GROUP_BYTES_MAX, CLIENT_GROUP_CALLS_MAX, CLIENT_REQUEST_BYTES,
@@ -57,7 +58,7 @@ struct Tail<T> {
     buffer: Arc<Buffer>,
     completion: Weak<Completion<T, ClientError>>,
     /// The [class](Call::class) and the deadlines of the calls that may join.
-    class: (Method, Option<bool>),
+    class: Class,
     deadlines: RangeInclusive<Instant>,
 }
 
@@ -68,7 +69,11 @@ pub(crate) struct Call<'a> {
     pub payload: &'a [u8],
     pub grouping: Option<Grouping>,
     pub now: Instant,
+    /// Whether the payload has a request id. A leader looks for that only at the start of a round.
+    pub has_id: bool,
 }
+
+type Class = (Method, Option<bool>, bool);
 
 impl Call<'_> {
     #[cfg(feature = "store")]
@@ -76,8 +81,8 @@ impl Call<'_> {
         Self { grouping: Some(grouping), ..self }
     }
 
-    fn class(&self, method: Method) -> (Method, Option<bool>) {
-        (method, self.grouping.map(|grouping| grouping.frees_space))
+    fn class(&self, method: Method) -> Class {
+        (method, self.grouping.map(|grouping| grouping.frees_space), self.has_id)
     }
 }
 
@@ -115,7 +120,7 @@ impl Client {
     /// Describes a call that starts now.
     #[inline]
     pub(crate) fn call<'a>(&self, shard: ShardId, payload: &'a [u8]) -> Call<'a> {
-        Call { shard, payload, grouping: None, now: self.now() }
+        Call { shard, payload, grouping: None, now: self.now(), has_id: false }
     }
 
     /// Proposes a command in a session.
@@ -178,6 +183,8 @@ impl Client {
         let bytes = call.payload.len();
         if bytes > max {
             return Pending::ready(Err(ClientError::TooLarge { bytes, max }));
+        } else if is_once && !call.has_id && Identified::is_in(call.payload) {
+            return Pending::ready(Err(reserved_start()));
         } else if let Err(error) = self.check(call.shard) {
             return Pending::ready(Err(error));
         }

@@ -1,19 +1,21 @@
 //! [`Link`]: the session and the connection through which ordered proposals reach a shard's leader.
 
 use std::rc::Rc;
+use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::layers::session::{Cancellation, Entry, OrderedEntry, RequestId, RoundHeader};
 use coracle_engine::layers::timers;
 use coracle_engine::limits::{SESSION_CALLS_MAX, SESSION_WINDOW_MAX};
-use coracle_engine::transport::wire::client::{AnyRequest, Request};
+use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Request, Response};
 use coracle_engine::{Replies, SealedBatch};
 
 use super::ClientError;
 use super::connection::Connection;
 use super::env::ClientEnv;
 use super::piece::Piece;
+use super::producer::Sessions;
 use super::requests::Call;
 use super::route::{Backoff, Route};
 use super::session::Session;
@@ -24,6 +26,8 @@ const CROWDED_PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct Link<'a, E: ClientEnv> {
     route: &'a Route<E>,
     is_producer: bool,
+    /// The sessions that a producer has had.
+    sessions: Option<Sessions>,
     pub(super) session: Option<Session>,
     /// Whether the shard has reported the session as unknown.
     pub(super) is_expired: bool,
@@ -39,12 +43,13 @@ pub(super) struct Link<'a, E: ClientEnv> {
 }
 
 impl<'a, E: ClientEnv> Link<'a, E> {
-    pub(super) fn new(route: &'a Route<E>, is_producer: bool) -> Self {
+    pub(super) fn new(route: &'a Route<E>, sessions: Option<Sessions>) -> Self {
         let (session, is_expired, connection, backoff, unordered_until, crowded_at) =
             Default::default();
         Self {
             route,
-            is_producer,
+            is_producer: sessions.is_some(),
+            sessions,
             session,
             is_expired,
             connection,
@@ -62,13 +67,17 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         &mut self,
         deadline: Instant,
         is_clean: bool,
+        needs_ids: bool,
     ) -> Result<bool, ClientError> {
         let route = self.route;
         if self.session.is_none() {
             if self.is_producer {
                 route.wait_for_batches(deadline).await?;
             }
-            self.session = Some(Session::open(route, deadline).await?);
+            let session = self.session.insert(Session::open(route, deadline).await?);
+            if let Some(all) = &self.sessions {
+                all.lock().unwrap_or_else(PoisonError::into_inner).push(session.id);
+            }
             self.unordered_until = (!self.is_producer).then(|| route.env().instant());
         }
         if self.unordered_until.is_some() {
@@ -81,9 +90,32 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         self.backoff.pause(route.env(), deadline).await;
         self.connection = Some(route.connect_to_leader(deadline).await?);
         self.start_indexes(deadline).await?;
+        if needs_ids {
+            self.ask_for_ids(deadline).await?;
+        }
         let is_expired = std::mem::take(&mut self.is_expired);
         self.session.take_if(|session| is_expired || !session.is_valid(route));
         Ok(self.session.is_some())
+    }
+
+    /// Returns true if the node is known to understand request ids. It refuses them until all others do.
+    pub(super) fn takes_ids(&self) -> bool {
+        self.resumed().1.takes_ids.get()
+    }
+
+    /// Fails if the node would take a request id for a part of its command.
+    async fn ask_for_ids(&self, deadline: Instant) -> Result<(), ClientError> {
+        let connection = self.resumed().1;
+        // The same release has introduced both.
+        match connection.call(&AnyRequest::Application, deadline).await {
+            AnyResponse::Basic(Response::Failed { .. }) => {}
+            response if response.application().is_some() => connection.takes_ids.set(true),
+            _ => {
+                let text = "request ids need Coracle 0.4 on all nodes: finish the upgrade";
+                return Err(ClientError::Unavailable(text.to_owned()));
+            }
+        }
+        Ok(())
     }
 
     /// Makes the session record the indexes of its entries, if the callers need them.

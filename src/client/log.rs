@@ -171,7 +171,7 @@ impl<E: ClientEnv> Caller<'_, E> {
         loop {
             let now = env.instant();
             let client = self.client.with_timeout(self.deadline.saturating_duration_since(now));
-            match make(&client, Call { shard, payload, grouping: None, now }).await {
+            match make(&client, Call { shard, payload, grouping: None, has_id: false, now }).await {
                 Err(ClientError::Overloaded) if env.instant() < self.deadline => {
                     backoff.pause(env, self.deadline).await;
                 }

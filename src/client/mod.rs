@@ -13,6 +13,7 @@
 mod backlog;
 mod batch;
 mod builder;
+mod carrier;
 mod catalog;
 mod connection;
 mod dispatch;
@@ -51,7 +52,8 @@ use coracle_engine::{Batch, BatchError, CommittedBatch, ShardId};
 use futures_channel::{mpsc, oneshot};
 
 pub use self::builder::ClientBuilder;
-pub(crate) use self::catalog::{CatalogClient, Fate};
+pub(crate) use self::carrier::Carrier;
+pub(crate) use self::catalog::{CatalogClient, Fate, NewShards};
 pub use self::env::ClientEnv;
 pub use self::error::ClientError;
 use self::gather::Call;
@@ -59,7 +61,7 @@ use self::kinds::KnownKinds;
 #[cfg(feature = "internals")]
 pub use self::local::LocalClient;
 pub(crate) use self::log::LogRequest;
-pub(crate) use self::producer::Rewrite;
+pub(crate) use self::producer::TypedShard;
 pub use self::producer::{Producer, ProducerError};
 use self::room::Permit;
 #[cfg(feature = "store")]
@@ -211,11 +213,12 @@ impl Client {
     }
 
     pub(crate) fn open_producer<K>(&self, shard: ShardId) -> Producer<K> {
-        let (rounds, receiver) = mpsc::unbounded();
+        let ((rounds, receiver), sessions) = (mpsc::unbounded(), producer::Sessions::default());
         let admitted = self.admit(shard, 0).map(|permit| {
-            self.enqueue(self.now(), shard, RequestKind::Produce(receiver, self.timeout), permit);
+            let kind = RequestKind::Produce(receiver, self.timeout, sessions.clone());
+            self.enqueue(self.now(), shard, kind, permit);
         });
-        Producer::new(rounds, admitted.err())
+        Producer::new(rounds, sessions, admitted.err())
     }
 
     /// Queries the state machine of `shard`. Linearizable queries go to the leader. Other queries
@@ -287,6 +290,12 @@ impl Client {
         self.submit(shard, |answer| RequestKind::Log(Box::new((request, self.clone())), answer))
     }
 
+    /// Resolves after a short time on the client's clock.
+    pub(crate) fn pause(&self) -> Pending<(), ClientError> {
+        let shard = ShardId::CATALOG;
+        self.submit_admitted(shard, self.reserve(shard, 0), RequestKind::Pause)
+    }
+
     /// Returns the count of the bytes that this client's streams read ahead.
     pub(crate) fn stream_bytes(&self) -> &Arc<AtomicUsize> {
         &self.gathered.stream_bytes
@@ -343,7 +352,9 @@ enum Job {
 enum RequestKind {
     Unordered(Request),
     /// Starts a producer with this timeout.
-    Produce(mpsc::UnboundedReceiver<Round>, Duration),
+    Produce(mpsc::UnboundedReceiver<Round>, Duration, producer::Sessions),
+    /// Waits for half an election timeout.
+    Pause(Reply<()>),
     /// A request with the client that makes its calls. The timeout does not count the time that a
     /// read waits for commands.
     Log(Box<(LogRequest, Client)>, Reply<Bytes>),
@@ -360,7 +371,12 @@ enum CatalogCall {
     List(String, usize, Reply<Vec<ShardInfo>>),
     Identify(Vec<u32>, Reply<Vec<ShardInfo>>),
     Application(Reply<AppReport>),
-    Delete(String, Reply<bool>),
+    /// Lists the shards from an id on.
+    ListSince(u32, Reply<NewShards>),
+    /// Finds out whether the catalog has been restored or recovered since it gave out an id.
+    IsRestoredSince(ShardId, Reply<bool>),
+    /// Deletes a shard, and perhaps its messages.
+    Delete(String, bool, Reply<bool>),
     Reserve(String, ShardSpec, u64, Reply<Record>),
     Change(Command, Reply<Option<Record>>),
 }

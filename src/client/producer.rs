@@ -14,7 +14,8 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use coracle_engine::Batch;
-use coracle_engine::layers::session::RoundHeader;
+use coracle_engine::core::Pending;
+use coracle_engine::layers::session::{RoundHeader, SessionId};
 use coracle_engine::origin::Origin;
 use coracle_engine::round::{Part, Responder};
 use futures_channel::mpsc;
@@ -22,7 +23,7 @@ use futures_util::task::AtomicWaker;
 use thiserror::Error;
 
 use super::round::{Buffer, Capacity, Method, Round};
-use super::session::check_size;
+use super::session::check_command;
 use super::{ClientError, THREAD_ENDED};
 use crate::limits::{
     PRODUCER_BATCH_BYTES, PRODUCER_BATCH_COMMANDS, PRODUCER_BATCHES_PER_WINDOW, PRODUCER_BYTES_MAX,
@@ -72,12 +73,20 @@ pub struct Producer<K = Bytes> {
     sent: Total,
     /// The totals before each round, from the oldest one that may be unfinished.
     starts: VecDeque<Total>,
-    pub(crate) rewrite: Option<Box<dyn Rewrite>>,
+    /// The sessions that its writer has opened.
+    sessions: Sessions,
+    pub(crate) typed: Option<Box<dyn TypedShard>>,
 }
 
-/// Changes a typed command after it has been encoded.
-pub(crate) trait Rewrite: std::fmt::Debug + Send + Sync {
+pub(super) type Sessions = Arc<Mutex<Vec<SessionId>>>;
+
+/// The shard of a typed producer.
+pub(crate) trait TypedShard: std::fmt::Debug + Send + Sync {
+    /// Changes a command after it has been encoded.
     fn rewrite(&self, command: &mut Vec<u8>);
+
+    /// Sends a linearizable query.
+    fn ask(&self, query: Bytes) -> Pending<Bytes, ClientError>;
 }
 
 impl<K> UnwindSafe for Producer<K> {}
@@ -125,7 +134,7 @@ impl Progress {
 /// [unknown](ClientError::outcome_is_unknown), that prefix has exactly `acknowledged` commands, and
 /// a new producer can continue after them. There are two exceptions:
 ///
-/// - [`ClientError::TooLarge`] rejects a single command, and the producer stays usable.
+/// - [`ClientError::TooLarge`] and [`ClientError::Unencodable`] reject a single command, and the producer stays usable.
 /// - [`ClientError::Rejected`] means that a wrapper inside the sessions dropped a command. Later
 ///   commands may be applied. Only the last command of each batch is checked, so a dropped command
 ///   can also go unnoticed and count as applied.
@@ -170,11 +179,15 @@ impl Producer {
 }
 
 impl<K> Producer<K> {
-    pub(super) fn new(rounds: mpsc::UnboundedSender<Round>, failure: Option<ClientError>) -> Self {
+    pub(super) fn new(
+        rounds: mpsc::UnboundedSender<Round>,
+        sessions: Sessions,
+        failure: Option<ClientError>,
+    ) -> Self {
         let failure = failure.map_or_else(OnceLock::new, OnceLock::from);
         let progress = Arc::new(Progress { failure, ..Progress::default() });
         let (origin, window) = (Origin::current(), PRODUCER_IN_FLIGHT);
-        let (open, sent, starts, rewrite) = Default::default();
+        let (open, sent, starts, typed) = Default::default();
         Self {
             commands: PhantomData,
             origin,
@@ -184,8 +197,13 @@ impl<K> Producer<K> {
             window,
             sent,
             starts,
-            rewrite,
+            sessions,
+            typed,
         }
+    }
+
+    pub(crate) fn sessions(&self) -> Vec<SessionId> {
+        self.sessions.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Sets the maximum number of unacknowledged commands. The default is 65,536 and the minimum
@@ -224,7 +242,7 @@ impl<K> Producer<K> {
         command: &[u8],
     ) -> Poll<Result<(), ProducerError>> {
         self.check()?;
-        check_size(command.len()).map_err(|cause| self.error(cause))?;
+        check_command(command).map_err(|cause| self.error(cause))?;
         if !self.has_room(self.window) {
             ready!(self.poll_room(cx, self.window))?;
         }

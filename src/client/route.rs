@@ -24,7 +24,7 @@ use coracle_engine::layers::LayerMap;
 use coracle_engine::transport::wire::client::{
     AnyRequest, AnyResponse, Cause, Detail, Request, Response,
 };
-use coracle_engine::{NodeId, ShardId};
+use coracle_engine::{NodeId, Payloads, Replies, SealedBatch, ShardId};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use futures_util::lock::Mutex;
@@ -235,6 +235,23 @@ impl<E: ClientEnv> Route<E> {
         let request = Request::Propose(self.shard, payload);
         match self.call(cluster, &self.leader, request, deadline).await? {
             Response::Committed(term, index, reply) => Ok(Committed { term, index, reply }),
+            _ => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
+        }
+    }
+
+    /// Proposes a batch, and returns the reply to its last command.
+    pub(super) async fn propose_batch(
+        &self,
+        commands: Payloads,
+        deadline: Instant,
+    ) -> Result<Bytes, ClientError> {
+        let request =
+            AnyRequest::Batch(self.shard, SealedBatch::from_sealed(commands, Replies::Last));
+        match self.call_any(None, &self.leader, &request, deadline).await? {
+            AnyResponse::Committed(batch) => {
+                Ok(batch.replies.iter_shared().last().unwrap_or_default())
+            }
+            AnyResponse::Interrupted(_, _, text) => Err(ClientError::OutcomeUnknown(text.into())),
             _ => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
         }
     }

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use coracle_engine::identified::Identified;
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::Layer;
 use coracle_engine::layers::session::{
@@ -20,13 +21,20 @@ use crate::limits::{
 /// numbers.
 pub(super) const SESSION_PAYLOAD_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 32;
 
-/// Checks that a payload of this length fits in a session entry.
+/// Checks that a payload can be a command in a session.
 #[inline]
-pub(super) fn check_size(bytes: usize) -> Result<(), ClientError> {
-    match bytes {
+pub(super) fn check_command(command: &[u8]) -> Result<(), ClientError> {
+    match command.len() {
+        ..=SESSION_PAYLOAD_BYTES_MAX if Identified::is_in(command) => Err(reserved_start()),
         ..=SESSION_PAYLOAD_BYTES_MAX => Ok(()),
-        _ => Err(ClientError::TooLarge { bytes, max: SESSION_PAYLOAD_BYTES_MAX }),
+        bytes => Err(ClientError::TooLarge { bytes, max: SESSION_PAYLOAD_BYTES_MAX }),
     }
+}
+
+#[cold]
+pub(super) fn reserved_start() -> ClientError {
+    let text = "the command starts with the 13 bytes that mark a request id: write it with an id";
+    ClientError::Unencodable(text.to_owned())
 }
 
 /// Converts `error` to an unknown outcome, for a proposal whose earlier attempt may be applied.

@@ -3,7 +3,7 @@
 use coracle_engine::ShardId;
 use coracle_engine::core::Pending;
 
-use super::{CatalogCall, Client, ClientError, Reply, RequestKind};
+use super::{CatalogCall, Client, ClientError, NewShards, Reply, RequestKind};
 use crate::catalog::messages::{Command, Record};
 use crate::shards::{AppReport, ShardInfo, ShardSpec, check_name};
 
@@ -64,12 +64,34 @@ impl Client {
     /// the catalog, and may serve the shard until then.
     ///
     /// # Errors
-    /// [`ClientError`]. After a timeout the shard may be deleted. Calling again deletes the shard
-    /// that has the name by then, which may be a new one.
+    /// [`ClientError::HasMessages`] if the shard has yet to deliver [messages](crate::Context::send), or
+    /// is of a kind that sends them and does not respond. After a timeout the shard may be deleted. Calling
+    /// again deletes the shard that has the name by then, which may be a new one.
     pub fn delete_shard(&self, name: impl Into<String>) -> Pending<bool, ClientError> {
-        let name = name.into();
+        self.delete(name.into(), false)
+    }
+
+    /// Like [`delete_shard`](Self::delete_shard), but also deletes the messages that the shard has yet to
+    /// deliver.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn force_delete_shard(&self, name: impl Into<String>) -> Pending<bool, ClientError> {
+        self.delete(name.into(), true)
+    }
+
+    fn delete(&self, name: String, is_forced: bool) -> Pending<bool, ClientError> {
         let check = check_name("shard", &name);
-        self.call_catalog(check, |answer| CatalogCall::Delete(name, answer))
+        self.call_catalog(check, |answer| CatalogCall::Delete(name, is_forced, answer))
+    }
+
+    /// Lists the created shards from the id `from` on.
+    pub(crate) fn list_shards_since(&self, from: u32) -> Pending<NewShards, ClientError> {
+        self.call_catalog(Ok(()), |answer| CatalogCall::ListSince(from, answer))
+    }
+
+    pub(crate) fn is_restored_since(&self, shard: ShardId) -> Pending<bool, ClientError> {
+        self.call_catalog(Ok(()), |answer| CatalogCall::IsRestoredSince(shard, answer))
     }
 
     /// Adds an unfinished shard for a restore. Its name and settings must be valid.

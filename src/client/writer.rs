@@ -37,6 +37,7 @@ use super::backlog::Backlog;
 use super::env::{Alarm, ClientEnv};
 use super::link::Link;
 use super::piece::{Cancel, Load, Piece, replies_to};
+use super::producer::Sessions;
 use super::requests::Call;
 use super::round::Round;
 use super::route::{Backoff, MISMATCH, Route};
@@ -51,16 +52,18 @@ use crate::limits::{
 pub(super) async fn run(
     route: &Route<impl ClientEnv>,
     rounds: mpsc::UnboundedReceiver<Round>,
-    producer: Option<Duration>,
+    producer: Option<(Duration, Sessions)>,
 ) {
+    let (producer, sessions) = producer.unzip();
     let now = route.env().instant();
     let mut writer = Writer {
         route,
-        link: Link::new(route, producer.is_some()),
+        link: Link::new(route, sessions),
         backlog: Backlog::new(route, rounds),
         in_flight: VecDeque::new(),
         load: Load::default(),
         is_halted: true,
+        needs_ids: false,
         expires_at: None,
         alarm: Alarm::new(route.env().clone()),
         producer,
@@ -90,6 +93,8 @@ struct Writer<'a, E: ClientEnv> {
     in_flight: VecDeque<Attempt>,
     load: Load,
     is_halted: bool,
+    /// Whether it has halted to find out if the node knows request ids.
+    needs_ids: bool,
     /// No attempt in flight expires earlier.
     expires_at: Option<Instant>,
     alarm: Alarm<E>,
@@ -188,8 +193,9 @@ impl<E: ClientEnv> Writer<'_, E> {
         let oldest = self.backlog.front().and_then(|piece| piece.deadline);
         let deadline = oldest.unwrap_or(self.producer_deadline);
         let is_clean = self.applied_end <= self.backlog.first();
+        let needs_ids = std::mem::take(&mut self.needs_ids);
         let resumed = {
-            let mut resume = pin!(self.link.resume(deadline, is_clean));
+            let mut resume = pin!(self.link.resume(deadline, is_clean, needs_ids));
             poll_fn(|cx| {
                 self.backlog.poll(cx, Some(deadline));
                 resume.poll_unpin(cx)
@@ -279,6 +285,10 @@ impl<E: ClientEnv> Writer<'_, E> {
             && self.link.connection.as_ref().is_some_and(|it| it.requests.is_busy());
         let enough = if is_busy { CLIENT_BUSY_CALLS } else { enough };
         let piece = match self.backlog.poll_front(cx, enough, is_busy)? {
+            front if front.has_ids() && !self.link.takes_ids() => {
+                (self.is_halted, self.needs_ids) = (true, true);
+                return None;
+            }
             front if front.payloads.len() as u64 > room => front.split_to(room as usize),
             _ => self.backlog.pieces.pop_front()?,
         };

@@ -18,7 +18,7 @@ pub enum Error<E = Infallible> {
     NotApplied(ClientError),
     /// The write **may or may not** be applied. This happens only after the client's timeout, if
     /// the shard has evicted the client's session between two attempts, or if a change to a feed cannot
-    /// be repeated safely.
+    /// be repeated safely. A write with a [request id](crate::Shard::write_with_id) can simply be repeated.
     #[error(transparent)]
     Unknown(ClientError),
     /// The machine **did** run the request, but its result is not available.

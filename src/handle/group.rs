@@ -11,7 +11,7 @@ use crate::client::slots::{key_hash_slot, shard_of_slot};
 use crate::client::{Client, ClientError};
 use crate::limits::GROUP_OPENINGS_MAX;
 use crate::shards::{GroupName, ShardSpec};
-use crate::{Consistency, ShardId};
+use crate::{Consistency, Pending, ShardId};
 
 /// Handles to the [fixed](crate::App::fixed) shards of one kind, or to a [group](crate::App::group) of
 /// created ones, from [`Client::group`]. It is cheap to clone.
@@ -44,11 +44,12 @@ impl Client {
         ShardGroup::open(self.clone(), name.into(), false)
     }
 
-    /// Like [`group`](Self::group), but first creates the shards that do not exist, **as empty ones**.
-    /// The call is always safe to repeat.
+    /// Like [`group`](Self::group), but first creates the shards that do not exist. The call is always safe
+    /// to repeat.
     ///
     /// # Errors
-    /// Those of [`group`](Self::group) and of [`create`](Self::create).
+    /// Those of [`group`](Self::group) and of [`create`](Self::create). [`ClientError::Rejected`] if a restore
+    /// or a recovery has left out a shard of the group, because an empty one would hide the loss.
     pub fn create_group<K: Protocol>(
         &self,
         name: impl Into<String>,
@@ -101,6 +102,12 @@ impl<K: Protocol> ShardGroup<K> {
         Self { shards: self.shards.iter().map(|it| it.with_consistency(consistency)).collect() }
     }
 
+    /// Applies [`Shard::with_id_lifetime`] to all its shards.
+    #[must_use]
+    pub fn with_id_lifetime(&self, lifetime: Duration) -> Self {
+        Self { shards: self.shards.iter().map(|it| it.with_id_lifetime(lifetime)).collect() }
+    }
+
     /// Applies [`Shard::with_timeout`] to all its shards.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
@@ -120,22 +127,40 @@ async fn members(
         group.check_size(&first.name).map_err(ClientError::Rejected)?;
     }
     let names: Vec<String> = (0..group.size).map(|position| group.member(position)).collect();
-    let ids =
-        stream::iter(names).map(|name| member(client.clone(), name, group.name.into(), creates));
+    let found =
+        stream::iter(names.clone()).map(|name| find(client.clone(), name, group.name.into()));
+    let found: Vec<_> = found.buffered(GROUP_OPENINGS_MAX).try_collect().await?;
+    let Some((_, missing)) = found.iter().zip(&names).find(|(id, _)| id.is_none()) else {
+        return Ok(found.into_iter().flatten().collect());
+    };
+    if !creates {
+        return Err(ClientError::NoSuchShard(missing.clone()));
+    } else if let Some(oldest) = found.iter().flatten().min()
+        && client.is_restored_since(*oldest).await?
+    {
+        return Err(ClientError::Rejected(format!(
+            "the cluster was restored or recovered without the shard {missing:?} of its group: restore that \
+             shard from another backup, or create it by name to start it empty"
+        )));
+    }
+    let spec = ShardSpec::from(group.name);
+    let ids = stream::iter(found.into_iter().zip(names)).map(move |(id, name)| match id {
+        Some(id) => Pending::ready(Ok(id)),
+        None => client.ensure_shard(name, spec.clone()),
+    });
     ids.buffered(GROUP_OPENINGS_MAX).try_collect().await
 }
 
-async fn member(
+async fn find(
     client: Client,
     name: String,
     spec: ShardSpec,
-    creates: bool,
-) -> Result<ShardId, ClientError> {
+) -> Result<Option<ShardId>, ClientError> {
     match client.find_shard(&name).await? {
-        Some(shard) if shard.spec.kind == spec.kind => Ok(shard.id),
-        Some(shard) => Err(ClientError::NameInUse { name, existing: Box::new(shard.spec) }),
-        None if creates => client.ensure_shard(name, spec).await,
-        None => Err(ClientError::NoSuchShard(name)),
+        Some(shard) if shard.spec.kind != spec.kind => {
+            Err(ClientError::NameInUse { name, existing: Box::new(shard.spec) })
+        }
+        found => Ok(found.map(|shard| shard.id)),
     }
 }
 

@@ -1,8 +1,6 @@
 //! The writes and reads of typed machines, machines on bytes, and logs.
 
 use std::convert::Infallible;
-use std::future::poll_fn;
-use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -11,7 +9,7 @@ use serde::de::DeserializeOwned;
 use super::rollout::Sent;
 use super::{Error, Shard};
 use crate::call::{Call, Request};
-use crate::client::{Client, ClientError, Producer, ProducerError, Rewrite};
+use crate::client::{Client, ClientError, Producer};
 use crate::logs::{Log, Pure};
 use crate::shards::{Calls, Signature};
 use crate::status::Layer;
@@ -91,19 +89,8 @@ impl<M: Machine> Shard<M> {
         Call::request(request.unwrap_or_else(Request::failed), decode_typed::<M>)
     }
 
-    /// Creates a [`Producer`], which writes faster because it drops the results, **including the
-    /// machine's errors**.
-    #[must_use]
-    pub fn producer(&self) -> Producer<M> {
-        let mut producer = self.client.open_producer(self.id);
-        if M::VERSION > 1 {
-            producer.rewrite = Some(Box::new(self.clone()));
-        }
-        producer
-    }
-
     #[inline]
-    fn fit<T: Serialize + DeserializeOwned>(&self, sent: Sent, bytes: &mut Vec<u8>) {
+    pub(super) fn fit<T: Serialize + DeserializeOwned>(&self, sent: Sent, bytes: &mut Vec<u8>) {
         if M::VERSION > 1
             && let Some(rollout) = &self.rollout
         {
@@ -112,53 +99,10 @@ impl<M: Machine> Shard<M> {
     }
 }
 
-impl<M: Machine> Rewrite for Shard<M> {
-    fn rewrite(&self, command: &mut Vec<u8>) {
-        self.fit::<M::Command>(Sent::Command, command);
-    }
-}
-
-fn decode_typed<M: Machine>(
+pub(super) fn decode_typed<M: Machine>(
     reply: Result<&[u8], ClientError>,
 ) -> Result<M::Reply, Error<M::Error>> {
     format::decode_reply(reply?)?.map_err(Error::Refused)
-}
-
-impl<M: Machine> Producer<M> {
-    /// Like [`send`](Producer::send), for a typed command.
-    ///
-    /// # Errors
-    /// [`ProducerError`]; the command is not sent.
-    pub async fn write(&mut self, command: &M::Command) -> Result<(), ProducerError> {
-        poll_fn(|cx| self.poll_write(cx, command)).await
-    }
-
-    /// Like [`write`](Self::write), but blocks the calling thread.
-    ///
-    /// # Errors
-    /// [`ProducerError`]; the command is not sent.
-    pub fn blocking_write(&mut self, command: &M::Command) -> Result<(), ProducerError> {
-        match self.poll_write(&mut Context::from_waker(Waker::noop()), command) {
-            Poll::Ready(result) => result,
-            Poll::Pending => futures_executor::block_on(self.write(command)),
-        }
-    }
-
-    fn poll_write(
-        &mut self,
-        cx: &mut Context<'_>,
-        command: &M::Command,
-    ) -> Poll<Result<(), ProducerError>> {
-        let send = |bytes: &mut Vec<u8>| {
-            if M::VERSION > 1
-                && let Some(shard) = &self.rewrite
-            {
-                shard.rewrite(bytes);
-            }
-            self.poll_send(cx, bytes)
-        };
-        format::with_request(command, send).map_err(|it| self.error(it))?
-    }
 }
 
 impl Protocol for Bytes {

@@ -3,7 +3,11 @@
 mod error;
 mod feed;
 mod group;
+mod ids;
+mod kind_feed;
+mod kind_position;
 mod kinds;
+mod producer;
 mod rollout;
 
 use std::marker::PhantomData;
@@ -13,11 +17,17 @@ use std::time::Duration;
 pub use self::error::Error;
 pub use self::feed::{Event, EventBatch, Events};
 pub use self::group::ShardGroup;
+#[cfg(feature = "store")]
+pub(crate) use self::ids::first_result;
+pub use self::kind_feed::{KindError, KindEvent, KindEvents};
+pub use self::kind_position::KindPosition;
 pub use self::kinds::{HasEvents, Protocol};
+pub use self::producer::Refusals;
 use self::rollout::Rollout;
 use crate::call::{Call, Request};
 use crate::client::{Client, ClientError};
 use crate::digests::Verification;
+use crate::limits::ID_LIFETIME;
 use crate::shards::{KindReport, ShardSpec, Signature};
 use crate::{Consistency, ShardId};
 
@@ -30,6 +40,7 @@ use crate::{Consistency, ShardId};
 /// - `write` applies a command **exactly once**, and retries across failures until the timeout. The
 ///   writes of a client and its clones to one shard are applied in the order of the calls. A failed
 ///   write does not block later ones, and is never applied after them.
+/// - `write_with_id` does so even if it is repeated, by any process.
 /// - `read` sees every write that was acknowledged before it.
 /// - [`follow`](Self::follow) returns the shard's events, in order, without gaps or duplicates.
 ///
@@ -44,6 +55,7 @@ pub struct Shard<K> {
     pub(crate) client: Client,
     id: ShardId,
     pub(crate) consistency: Consistency,
+    id_lifetime: Duration,
     /// Is present for a machine that has earlier versions.
     rollout: Option<Arc<Rollout>>,
     kind: PhantomData<fn() -> K>,
@@ -136,7 +148,8 @@ impl<K: Protocol> Shard<K> {
     pub fn unchecked(client: Client, id: ShardId) -> Self {
         let rollout = (K::REQUEST_VERSION > 1 && client.check(id).is_ok())
             .then(|| client.kinds.shared::<K, _>(id, || Rollout::new(id, K::REQUEST_VERSION)));
-        Self { client, id, consistency: Consistency::Linearizable, rollout, kind: PhantomData }
+        let (consistency, id_lifetime) = (Consistency::Linearizable, ID_LIFETIME);
+        Self { client, id, consistency, id_lifetime, rollout, kind: PhantomData }
     }
 
     /// Returns false if the shard has yet to say which form its requests must have.

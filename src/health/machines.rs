@@ -1,5 +1,5 @@
 //! Problems with state machines that keep serving: replicas that differ, failing snapshots,
-//! unreadable files, full feeds and skipped commands. A problem covers many shards, and describes the first.
+//! unreadable files, full feeds, stuck messages and skipped commands. A problem covers many shards, and describes the first.
 
 use std::collections::BTreeMap;
 
@@ -70,7 +70,14 @@ pub(super) fn problems(report: &Report, names: &Names) -> impl Iterator<Item = P
             events with coraclectl trim, or raise the retention.";
         Problem::new(Kind::FeedFull, [*node], text, advice)
     });
-    snapshots.into_iter().chain(skips).chain(unreadable).chain(feeds)
+    let messages = report.stuck_messages.values().next().map(|reason| {
+        let (place, reason) =
+            (place(report.stuck_messages.keys().copied(), names), reason.trim_end_matches('.'));
+        let advice = "They are kept, and go on by themselves once the target is available or upgraded. \
+            Otherwise see coraclectl messages, which also lets you decide on them.";
+        Problem::new(Kind::MessagesStuck, [*node], format!("Messages are stuck in {place}: {reason}."), advice)
+    });
+    snapshots.into_iter().chain(skips).chain(unreadable).chain(feeds).chain(messages)
 }
 
 /// Names ascending shards, and leads up to the details of the first.

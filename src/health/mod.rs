@@ -239,6 +239,7 @@ pub fn examine(observation: &Observation, look_up: impl FnOnce(&[u32]) -> NameMa
             .chain(it.skipped.keys())
             .chain(it.unreadable.keys())
             .chain(&it.full_feeds)
+            .chain(it.stuck_messages.keys())
             .chain(it.upgrade.failed.keys())
     });
     let faulty =

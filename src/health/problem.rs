@@ -133,6 +133,8 @@ kinds! {
     FormerMember = "former_member", Degraded, Warning;
     /// Shards refuse writes until their feeds are trimmed.
     FeedFull = "feed_full", Warning, Warning;
+    /// Messages between shards do not get through.
+    MessagesStuck = "messages_stuck", Warning, Warning;
     /// Replicas have skipped commands that they could not read.
     CommandsSkipped = "commands_skipped", Warning, Warning;
     /// The program cannot take some shards to its machine version. They keep serving.

@@ -61,6 +61,8 @@ pub struct Report {
     pub upgrade: Upgrade,
     /// The first shards that it leads, and that refuse writes because their feeds are full.
     pub full_feeds: Vec<u32>,
+    /// The first shards that it leads, and whose messages do not get through, each with the cause.
+    pub stuck_messages: BTreeMap<u32, String>,
     /// Its replicas with the most calls, time and bytes.
     pub top_shards: Vec<ShardLoad>,
 }
@@ -88,6 +90,7 @@ impl Report {
         let reasons = (self.replicas.iter_mut().flat_map(|it| &mut it.reason))
             .chain(self.failing_snapshots.values_mut())
             .chain(self.unreadable.values_mut())
+            .chain(self.stuck_messages.values_mut())
             .chain(self.skipped.values_mut().map(|it| &mut it.reason))
             .chain(self.upgrade.failed.values_mut().map(|it| &mut it.reason));
         reasons.for_each(|reason| "coraclectl health shows the cause".clone_into(reason));

@@ -199,6 +199,7 @@ fn situations() -> Vec<Row> {
         (diverged(diverged(diverged(three(), 1, 2, 30, &[1, 3]), 2, 2, 64, &[3]), 3, 2, 98, &[3]), Degraded, &[ReplicasDiverged], Some(1), &[], &[1, 2, 3], "Replicas differ in shard 2: at index 64, node 3 differs from the majority."),
         (diverged(diverged(three(), 1, 1, 30, &[1, 2, 3]), 2, 0, 64, &[1, 2, 3]), Degraded, &[ReplicasDiverged], Some(1), &[], &[1, 2, 3], "shards 0-1. Shard 0: at index 64, nodes 1, 2 and 3 agree with no majority."),
         (three().node(2, |it| it.unreadable = [(1, "corrupt".to_owned())].into()), Warning, &[FilesUnreadable], Some(1), &[], &[1, 2, 3], "Node 2 cannot read stored data in shard 1: corrupt."),
+        (three().node(2, |it| it.stuck_messages = [(1, "the link to \"b\" is stopped".into())].into()), Warning, &[MessagesStuck], Some(1), &[], &[1, 2, 3], "Messages are stuck in shard 1: the link to \"b\" is stopped."),
         (three().node(2, |it| it.full_feeds = vec![1]), Warning, &[FeedFull], Some(1), &[], &[1, 2, 3], "Writes fail in shard 1, because the feed has reached its limit."),
         (three().node(2, |it| it.failing_snapshots = [(1, "too deep".to_owned())].into()), Warning, &[SnapshotsFailing], Some(1), &[], &[1, 2, 3], "Snapshots fail on node 2 in shard 1: too deep."),
         (three().node(2, |it| it.upgrade.failed = [(1, FailedRehearsal { version: 2, reason: "too large".to_owned(), is_excluded: false })].into()), Warning, &[RehearsalFailed], Some(1), &[], &[1, 2, 3], "The rehearsal of machine version 2 fails in shard 1: too large."),

@@ -4,19 +4,23 @@
 //! A connection is served by a thread of the admin port, or by a task of the core whose peer port it
 //! has reached. Nothing here blocks.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::backup::{BackupPort, Channel, Import, Part, Seed};
-use coracle_engine::core::Presence;
+use coracle_engine::core::{Consistency, Presence, RemoteCore};
+use coracle_engine::mail::{Question, Summary, Wire};
 use coracle_engine::{HistoryId, QueryError, ShardId, join_all};
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 use futures_util::future::{LocalBoxFuture, poll_fn};
+use futures_util::stream::{self, LocalBoxStream};
 
 use super::NodeHandle;
+use super::courier::{Pause, Switchboard};
 use super::data_dir::catalog_copy;
 use crate::app::{App, Commitments};
 use crate::backup::format::{Cluster, Fingerprint, Head};
@@ -26,9 +30,13 @@ use crate::backup::limits::{
 use crate::backup::protocol::{
     Description, HEADER_BYTES, Header, KNOWN_BYTES, Known, Reply, Request, Wanted, frame, malformed,
 };
+use crate::backup::unix_ms;
 use crate::catalog::messages::Command;
 use crate::client::ClientError;
 use crate::io::credentials::Secret;
+
+/// The first version of the peer protocol with messages between shards.
+const MESSAGES_SINCE: u8 = 9;
 
 /// The state that all backup connections of a node share.
 #[derive(Debug)]
@@ -38,15 +46,29 @@ pub(super) struct BackupService {
     pub(super) is_redis_server: bool,
     /// Each connection on a peer port holds a clone.
     connections: Arc<()>,
+    app: App,
+    switchboard: Arc<Switchboard>,
 }
 
 impl BackupService {
     /// Blocking.
-    pub(super) fn new(app: &App, dir: &Path, is_redis_server: bool) -> Self {
+    pub(super) fn new(
+        app: &App,
+        dir: &Path,
+        is_redis_server: bool,
+        switchboard: Arc<Switchboard>,
+    ) -> Self {
         // A program that has dropped its kinds must not hide the created shards.
         let has_catalog = !app.kinds().is_empty() || catalog_copy::exists(dir);
         let kinds = Commitments::of(app);
-        Self { kinds, has_catalog, is_redis_server, connections: Arc::default() }
+        Self {
+            kinds,
+            has_catalog,
+            is_redis_server,
+            connections: Arc::default(),
+            app: app.clone(),
+            switchboard,
+        }
     }
 }
 
@@ -75,7 +97,8 @@ pub(super) async fn serve<T>(
     channel: &mut dyn Channel,
     admit: impl FnOnce(Option<&Secret>) -> Result<T, Reply>,
 ) -> io::Result<()> {
-    let mut session = Session { node, channel, received: BytesMut::new(), skipped: 0 };
+    let (received, skipped, pause, held) = Default::default();
+    let mut session = Session { node, channel, received, skipped, pause, held };
     let (hello, _) = session.receive(HELLO_BYTES_MAX).await?;
     let Request::Hello { node, cluster_uuid, token } = hello else { return Err(malformed()) };
     let admitted =
@@ -89,6 +112,22 @@ pub(super) async fn serve<T>(
         let reply = match session.receive(FRAME_BYTES_MAX).await? {
             (Request::Copy(shards), known) if shards.len() <= BATCH_SHARDS_MAX => {
                 session.copy(&shards, &known).await?;
+                continue;
+            }
+            (Request::Pause, _) => session.pause(),
+            (Request::Resume, _) => {
+                session.pause = None;
+                Reply::Done
+            }
+            (Request::Hold(shards), _) if shards.len() <= BATCH_SHARDS_MAX => {
+                session.hold(&shards).await?;
+                continue;
+            }
+            (Request::Count(shards), _) if shards.len() <= BATCH_SHARDS_MAX => {
+                let counts = join_all(shards.iter().map(|it| session.traffic(ShardId(*it)))).await;
+                for count in counts {
+                    session.send(&count.map_or_else(|reply| reply, Reply::Traffic)).await?;
+                }
                 continue;
             }
             (Request::Import { head, ticket, history, origin }, _) if head.is_valid() => {
@@ -115,7 +154,13 @@ struct Session<'a> {
     received: BytesMut,
     /// The bytes that were read but not sent, and that the client has not counted yet.
     skipped: usize,
+    pause: Option<Pause>,
+    /// The copies that have begun, but have not been asked for yet.
+    held: BTreeMap<u32, Result<Parts, Reply>>,
 }
+
+/// The parts of a state.
+type Parts = LocalBoxStream<'static, Part>;
 
 impl Session<'_> {
     async fn take(&mut self, bytes: usize) -> io::Result<Bytes> {
@@ -155,13 +200,20 @@ impl Session<'_> {
             cluster: Cluster { name, uuid, fixed_shards: node.shards(), kinds, protocol },
             has_catalog: service.has_catalog,
             is_redis_server: service.is_redis_server,
+            has_senders: core.protocol >= Some(MESSAGES_SINCE)
+                && (service.app.sends() || service.switchboard.has_moved()),
             members: members.collect(),
         })
     }
 
     /// Begins all copies at once, so that their snapshots share flushes, and sends them in order.
     async fn copy(&mut self, shards: &[Wanted], mut known: &[u8]) -> io::Result<()> {
-        let copies = join_all(shards.iter().map(|wanted| self.begin_copy(wanted))).await;
+        let held = Vec::from_iter(shards.iter().map(|wanted| self.held.remove(&wanted.shard)));
+        let begin = async |(wanted, held)| match held {
+            Some(held) => held,
+            None => self.begin_copy(wanted).await,
+        };
+        let copies = join_all(shards.iter().zip(held).map(begin)).await;
         for (wanted, copy) in shards.iter().zip(copies) {
             let own = known.split_off(..wanted.known.saturating_mul(KNOWN_BYTES));
             let own = own.ok_or_else(malformed)?;
@@ -174,19 +226,73 @@ impl Session<'_> {
         Ok(())
     }
 
+    fn pause(&mut self) -> Reply {
+        let switchboard = &self.node.0.backups.switchboard;
+        self.pause = Some(switchboard.pause(unix_ms()));
+        if switchboard.is_moving() { Reply::Waiting } else { Reply::Done }
+    }
+
+    /// Counts the traffic of `shards`, and then takes their states.
+    async fn hold(&mut self, shards: &[Wanted]) -> io::Result<()> {
+        let begin = async |wanted: &Wanted| {
+            let traffic = self.traffic(ShardId(wanted.shard)).await?;
+            match self.begin_copy(wanted).await {
+                copy @ (Ok(_) | Err(Reply::Unchanged)) => Ok((traffic, copy)),
+                Err(reply) => Err(reply),
+            }
+        };
+        let copies = join_all(shards.iter().map(begin)).await;
+        for (wanted, copy) in shards.iter().zip(copies) {
+            let held = match copy {
+                Ok((traffic, Ok(parts))) => {
+                    self.await_state(wanted.shard, parts).await?.map(|parts| (traffic, Ok(parts)))
+                }
+                other => other,
+            };
+            let keep = |(traffic, copy)| {
+                self.held.insert(wanted.shard, copy);
+                Reply::Traffic(traffic)
+            };
+            let reply = held.map_or_else(|reply| reply, keep);
+            self.send(&reply).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until a copy has its state, and returns all its parts.
+    async fn await_state(
+        &mut self,
+        shard: u32,
+        mut parts: Parts,
+    ) -> io::Result<Result<Parts, Reply>> {
+        loop {
+            match parts.next().await {
+                Some(Part::Waiting) => self.send(&Reply::Waiting).await?,
+                Some(begin @ Part::Begin(..)) => {
+                    return Ok(Ok(stream::iter([begin]).chain(parts).boxed_local()));
+                }
+                last => return Ok(Err(end_of(shard, last))),
+            }
+        }
+    }
+
+    async fn traffic(&self, shard: ShardId) -> Result<u64, Reply> {
+        let core = self.node.core_of(shard).ok_or(Reply::Elsewhere)?;
+        match core.query(shard, Question::Summary.to_payload(), Consistency::Linearizable).await {
+            Ok(reply) => Ok(Summary::decode(&reply).ok_or_else(|| not_yet(malformed()))?.traffic),
+            Err(error) => Err(explain(core, shard, error).await),
+        }
+    }
+
     /// Begins to copy a state with every acknowledged write, or returns why there is none to send.
-    async fn begin_copy(&self, wanted: &Wanted) -> Result<mpsc::Receiver<Part>, Reply> {
+    async fn begin_copy(&self, wanted: &Wanted) -> Result<Parts, Reply> {
         let shard = ShardId(wanted.shard);
         let core = self.node.core_of(shard).ok_or(Reply::Elsewhere)?;
         // A leader that a quorum has confirmed has applied an entry of its own term.
         match core.shard_status(shard).await {
             Ok(now) if wanted.unless == Some((now.applied.0, now.term.0)) => Err(Reply::Unchanged),
-            Ok(_) => Ok(core.copy(shard)),
-            Err(_) if core.presence(shard).await == Some(Presence::Deleted) => Err(Reply::Deleted),
-            Err(QueryError::NotLeader { .. } | QueryError::UnknownShard(_)) => {
-                Err(Reply::Elsewhere)
-            }
-            Err(error) => Err(not_yet(error)),
+            Ok(_) => Ok(core.copy(shard).boxed_local()),
+            Err(error) => Err(explain(core, shard, error).await),
         }
     }
 
@@ -194,7 +300,7 @@ impl Session<'_> {
     async fn send_state(
         &mut self,
         shard: u32,
-        mut parts: mpsc::Receiver<Part>,
+        mut parts: Parts,
         known: &Known,
     ) -> io::Result<Reply> {
         while let Some(part) = parts.next().await {
@@ -211,17 +317,10 @@ impl Session<'_> {
                     self.channel.write(parts).await?;
                     self.pace(skipped.unwrap_or(0)).await?;
                 }
-                Part::End => return Ok(Reply::Done),
-                Part::Failed(reason) => return Ok(Reply::NotYet(reason)),
-                Part::Unsupported => {
-                    return Ok(Reply::Refused(format!(
-                        "shard {shard} cannot be copied: its state machine must implement \
-                         `snapshot` and `restore`"
-                    )));
-                }
+                last => return Ok(end_of(shard, Some(last))),
             }
         }
-        Ok(not_yet(format!("its replica of shard {shard} has stopped, or is busy")))
+        Ok(end_of(shard, None))
     }
 
     /// Applies the client's rate limit to bytes that do not pass through the connection.
@@ -299,6 +398,27 @@ impl Session<'_> {
             }
             _ => Reply::Refused(malformed().to_string()),
         })
+    }
+}
+
+/// Returns the reply for the part that ends a copy.
+fn end_of(shard: u32, last: Option<Part>) -> Reply {
+    match last {
+        Some(Part::End) => Reply::Done,
+        Some(Part::Failed(reason)) => Reply::NotYet(reason),
+        Some(Part::Unsupported) => Reply::Refused(format!(
+            "shard {shard} cannot be copied: its state machine must implement `snapshot` and `restore`"
+        )),
+        _ => not_yet(format!("its replica of shard {shard} has stopped, or is busy")),
+    }
+}
+
+/// Returns the reply for a shard whose leader could not be asked.
+async fn explain(core: &RemoteCore, shard: ShardId, error: QueryError) -> Reply {
+    match error {
+        _ if core.presence(shard).await == Some(Presence::Deleted) => Reply::Deleted,
+        QueryError::NotLeader { .. } | QueryError::UnknownShard(_) => Reply::Elsewhere,
+        error => not_yet(error),
     }
 }
 

@@ -22,6 +22,7 @@ use super::backup::{BackupService, PeerPort};
 use super::balancer::NodeHost;
 use super::catalog::{Admission, CatalogHost, NodeKinds, run_catalog};
 use super::config::{Config, Pin};
+use super::courier::run_couriers;
 use super::data_dir::created_layers::Stacks;
 use super::data_dir::{DataDir, kind_record, layer_record, random_u128, scrub_record};
 use super::guard::CoreGuard;
@@ -170,6 +171,7 @@ pub(super) fn start_cores(
             &shared.kinds.host().app,
             shared.data_dir.path(),
             shared.is_redis_server,
+            shared.kinds.switchboard(),
         ),
         layers: OnceLock::new(),
         id: shared.config.id,
@@ -408,6 +410,8 @@ async fn open_core(
         opened.limit_memory(limit.clone());
     }
     opened.guard_with(CoreGuard::new(peers.clone(), shared.kinds.address()));
+    let route = (peers.clone(), shared.kinds.address());
+    run_couriers(&opened, &shared.core_config, route, shared.kinds.switchboard());
     if core == CoreId(0) {
         let host = NodeHost { zone: shared.zone.clone(), data_dir: shared.data_dir.clone() };
         opened.run_balancer(host, shared.directives.clone());

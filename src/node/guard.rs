@@ -11,6 +11,7 @@ use coracle_engine::ShardId;
 use coracle_engine::core::{Decision, Guard};
 use coracle_engine::durable::history::Inspection;
 use coracle_engine::limits::CREATED_SHARDS_MAX;
+use coracle_engine::mail::{self, is_mail};
 use coracle_engine::transport::wire::client::{AnyRequest, Request};
 use futures_util::future::LocalBoxFuture;
 
@@ -63,20 +64,32 @@ fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target
         AnyRequest::Basic(
             Request::Query(CATALOG, query) | Request::QueryReplica(CATALOG, query, _),
         ) => Some((Action::Read, narrow(rights, query)?)),
-        AnyRequest::Basic(Request::Propose(shard, _))
-        | AnyRequest::Round(Request::Propose(shard, _), _)
-        | AnyRequest::Calls(shard, _)
-        | AnyRequest::Batch(shard, _) => of_shard(Action::Write, *shard),
+        // Only couriers and operators may speak for a shard's messages.
+        AnyRequest::Basic(Request::Propose(shard, entry)) => {
+            of_shard(Action::Write, *shard).filter(|_| !is_mail(entry))
+        }
+        AnyRequest::Round(Request::Propose(shard, _), entries)
+        | AnyRequest::Calls(shard, entries) => {
+            of_shard(Action::Write, *shard).filter(|_| !entries.iter().any(is_mail))
+        }
+        AnyRequest::Batch(shard, batch) => {
+            of_shard(Action::Write, *shard).filter(|_| !batch.commands().iter().any(is_mail))
+        }
         AnyRequest::Basic(
             Request::Query(shard, query) | Request::QueryReplica(shard, query, _),
-        ) => of_shard(Action::Read, *shard).filter(|_| Inspection::decode(query).is_none()),
+        ) => of_shard(Action::Read, *shard).filter(|_| is_for_applications(query)),
         AnyRequest::Round(Request::Query(shard, _) | Request::QueryReplica(shard, ..), queries) => {
-            of_shard(Action::Read, *shard)
-                .filter(|_| queries.iter().all(|it| Inspection::decode(it).is_none()))
+            of_shard(Action::Read, *shard).filter(|_| queries.iter().all(is_for_applications))
         }
         AnyRequest::ReadLog(shard, _) => of_shard(Action::Read, *shard),
         _ => None,
     }
+}
+
+fn is_for_applications(query: &[u8]) -> bool {
+    use mail::Question::{Refusals, Summary};
+    Inspection::decode(query).is_none()
+        && matches!(mail::Question::from_payload(query), None | Some(Summary | Refusals(_)))
 }
 
 fn narrow(rights: Rights<'_>, query: &mut Bytes) -> Option<Target> {
@@ -87,6 +100,10 @@ fn narrow(rights: Rights<'_>, query: &mut Bytes) -> Option<Target> {
             *query = encode(&Query::ListWithin { after, prefixes });
         }
         Query::ListAfter(_) => {}
+        Query::ListSince { from, .. } => {
+            let prefixes = rights.prefixes().map(str::to_owned).collect();
+            *query = encode(&Query::ListSince { from, prefixes });
+        }
         Query::Changes { next, .. } => *query = encode(&Query::HasReached(next)),
         _ => return None,
     }

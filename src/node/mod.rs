@@ -15,6 +15,8 @@ pub(crate) mod catalog;
 pub mod config;
 mod core_count;
 mod cores;
+#[cfg_attr(not(feature = "internals"), allow(unreachable_pub, reason = "for the simulator"))]
+pub(crate) mod courier;
 pub mod data_dir;
 mod dry_run;
 mod error;
@@ -40,6 +42,8 @@ pub use balancer::Balancer;
 pub use builder::NodeBuilder;
 #[cfg(feature = "internals")]
 pub use catalog::{CatalogHost, run_catalog};
+#[cfg(feature = "internals")]
+pub use courier::{Switchboard, run_couriers};
 pub use error::StartError;
 pub use handle::{NodeHandle, Subscription};
 pub use running::Node;

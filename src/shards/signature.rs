@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use super::GroupName;
 use crate::ShardId;
 
 /// The requests that a machine understands.
@@ -38,7 +39,7 @@ impl Calls {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Signature {
     pub(crate) calls: Calls,
-    /// The Rust type of a typed machine. It may change between releases, so it is never stored.
+    /// The Rust type of a typed machine. It may change between releases, so an unknown one proves nothing.
     rust_type: Option<Cow<'static, str>>,
     pub(crate) identity: Option<Cow<'static, str>>,
 }
@@ -82,6 +83,9 @@ pub(crate) struct KindReport {
     pub(crate) machine: Signature,
     /// The typed machines that the application registers only for other kinds.
     pub(crate) others: BTreeSet<Signature>,
+    /// Whether the machine sends messages, unless that depends on a shard's parameters.
+    #[serde(default)]
+    pub(crate) sends: Option<bool>,
 }
 
 impl KindReport {
@@ -126,6 +130,9 @@ pub(crate) struct AppReport {
     /// The groups of created shards, with their sizes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) groups: BTreeMap<String, (u32, KindReport)>,
+    /// The kinds whose shards can be created.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) kinds: BTreeMap<String, KindReport>,
 }
 
 impl AppReport {
@@ -136,6 +143,25 @@ impl AppReport {
 
     pub(crate) fn fixed_named(&self, name: &str) -> Option<&(Range<u32>, KindReport)> {
         self.fixed.iter().find(|(ids, kind)| kind.name == name && !ids.is_empty())
+    }
+
+    /// Returns the name of a fixed shard. It is like that of a group's shard.
+    pub(crate) fn fixed_name(&self, shard: ShardId) -> Option<String> {
+        let name = &self.fixed_kind(shard)?.name;
+        let size = self.fixed_named(name)?.0.len() as u32;
+        let position = self.fixed_ids(name).position(|it| it == shard.0)?;
+        Some(GroupName { name, size }.member(position as u32))
+    }
+
+    /// Reverses [`Self::fixed_name`].
+    pub(crate) fn find_fixed(&self, name: &str) -> Option<ShardId> {
+        let (kind, rest) = name.rsplit_once('/')?;
+        let shard = ShardId(self.fixed_ids(kind).nth(rest.split_once('-')?.0.parse().ok()?)?);
+        (self.fixed_name(shard)? == name).then_some(shard)
+    }
+
+    pub(crate) fn fixed_ids(&self, kind: &str) -> impl Iterator<Item = u32> {
+        self.fixed.iter().filter(move |it| it.1.name == kind).flat_map(|it| it.0.clone())
     }
 
     /// Explains that the application has neither a fixed kind nor a group with this name.

@@ -271,7 +271,7 @@ fn item_of(reply: Bytes) -> Result<Option<Item>, Error> {
 }
 
 /// Returns the revision of a batch that was applied. It is 0 unless the batch was extended.
-fn revision_of(reply: Result<&[u8], ClientError>) -> Result<Option<u64>, Error> {
+pub(super) fn revision_of(reply: Result<&[u8], ClientError>) -> Result<Option<u64>, Error> {
     let reply = match reply? {
         [codec::YES] => return Ok(Some(0)),
         other => codec::without_timers(&Bytes::copy_from_slice(other)),

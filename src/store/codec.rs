@@ -135,6 +135,16 @@ pub(super) fn operations(
     }))
 }
 
+/// Hashes a valid command for its request id. The order of its keys, which may be that of a hash map, does
+/// not count.
+pub(super) fn fingerprint(command: &[u8]) -> u64 {
+    let mut all = Vec::from_iter(operations(command).into_iter().flatten().map_while(Result::ok));
+    all.sort_by_key(|it| it.key);
+    let mut sorted = BytesMut::with_capacity(command.len());
+    all.into_iter().for_each(|it| it.encode(&mut sorted));
+    xxhash_rust::xxh3::xxh3_64(&sorted)
+}
+
 /// Returns true if `payload` has an [extended](EXTENDED) command.
 pub(super) fn has_extended(payload: &[u8]) -> bool {
     commands(payload).map_while(Result::ok).any(|command| command.starts_with(EXTENDED))
@@ -361,18 +371,18 @@ pub(super) fn decode_pairs(mut input: &[u8]) -> Result<Vec<Pair<'_>>, Refusal> {
     Ok(pairs)
 }
 
-/// Encodes a key in a shard, and its stored value. A shard without metadata has only data, and keeps
+/// Encodes a key in a shard, and its stored value. A shard that has only data keeps
 /// the format that Coracle 0.2 reads.
 pub(super) fn encode_chunk_pair(
     output: &mut BytesMut,
     is_first: bool,
-    has_metadata: bool,
+    has_spaces: bool,
     (key, value): Pair<'_>,
 ) {
     if is_first {
-        output.put_u8(if has_metadata { CHUNK_WITH_SPACES } else { VERSION });
+        output.put_u8(if has_spaces { CHUNK_WITH_SPACES } else { VERSION });
     }
-    encode_pair(output, if has_metadata { key } else { Space::strip(key) }, value);
+    encode_pair(output, if has_spaces { key } else { Space::strip(key) }, value);
 }
 
 /// Returns the writes that add `chunk` to a shard.

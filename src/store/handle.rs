@@ -4,14 +4,14 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-use super::calls::{Target, common_calls};
-use super::codec::{NO, Query};
+use super::calls::{Target, call, common_calls, revision_of};
+use super::codec::{NO, Query, fingerprint};
 use super::error::{self, Refusal};
 use super::placement::Placement;
 use super::{KeyRange, Store, WriteBatch};
 use crate::call::Call;
 use crate::error::ClientError;
-use crate::handle::{Error, Protocol, Shard};
+use crate::handle::{Error, Protocol, Shard, first_result};
 use crate::shards::{Calls, Signature};
 use crate::{Client, Consistency, ShardId};
 
@@ -36,6 +36,23 @@ impl Shard<Store> {
     }
 
     common_calls!(Error<Refusal>);
+
+    /// Like [`write`](Self::write), but a [repetition](Shard::write_with_id) with this `id` returns the first
+    /// result.
+    pub fn write_with_id(
+        &self,
+        id: impl AsRef<[u8]>,
+        batch: WriteBatch,
+    ) -> Call<bool, Error<Refusal>> {
+        let command = match batch.into_command() {
+            Ok(command) => command,
+            Err(refusal) => return call(async move { Err(refusal.into()) }),
+        };
+        let request = self.start_identified(id.as_ref(), fingerprint(&command), &command);
+        Call::request(request, |reply| {
+            Ok(revision_of(first_result(reply).map(|(_, reply)| reply))?.is_some())
+        })
+    }
 
     fn target(&self) -> Target<'_> {
         let placement = Cow::Owned(Placement::One(self.id()));

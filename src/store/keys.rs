@@ -121,6 +121,8 @@ pub(super) enum Space {
     Metadata = 2,
     /// The keys that [expire](super::expiry), by their deadline.
     Deadlines = 3,
+    /// The [reserved rows](super::reserved) of the engine.
+    Reserved = 4,
 }
 
 impl Space {
@@ -156,7 +158,7 @@ impl Space {
 
 /// Returns the range of all keys in a shard except for its records.
 pub(super) fn contents() -> Range<Slice> {
-    Slice::from([Space::Data as u8])..Slice::from([Space::Deadlines as u8 + 1])
+    Slice::from([Space::Data as u8])..Slice::from([Space::Reserved as u8 + 1])
 }
 
 /// Returns the key in the tree for a key in a shard, by prefixing the shard in big-endian order.

@@ -6,17 +6,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::durable::{FeedSync, StoredFiles, applied_in, version_in};
+use coracle_engine::durable::{FeedSync, StoredFiles, StoredRows, applied_in, version_in};
 use lsm_tree::Slice;
 
 use super::buffer::Writes;
 use super::check::ShardTables;
 use super::database::Database;
 use super::error::StorageError;
-use super::keys::{KeyRange, Space, contents, from_tree, join, range_in_tree};
+use super::keys::{KeyRange, Order, Space, contents, from_tree, join, range_in_tree};
 use super::limits::{CLEAR_KEYS_AT_ONCE, LOAD_BATCH_BYTES, PREFETCH_SAMPLE_ONE_IN};
 use super::loader::Loader;
 use super::logic::{Logic, Reader, Transaction};
+use super::reserved::ReservedRows;
 use super::rules::{Compared, Rules};
 use super::shard::ShardKeys;
 use super::tables::Tables;
@@ -169,6 +170,10 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         for (number, value) in &commit.records {
             self.transaction.store(&Space::Records.key(&number.to_be_bytes()), value.as_deref());
         }
+        for row in &commit.rows {
+            Space::Reserved
+                .with_key(row.key(), |it| self.transaction.store(it, row.value.as_deref()));
+        }
         self.written = self.transaction.commit(|writes| self.shard.write(writes))?;
         self.commits.retain(|(generation, _)| *generation != self.written);
         self.commits.push_back((self.written, commit.applied));
@@ -195,11 +200,13 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
         self.flush()?;
         let data = range_in_tree(self.shard.id, &contents());
+        let reserved = Space::Reserved.range(&KeyRange::all());
+        let has_reserved = self.shard.items(&reserved, Order::Ascending).next().is_some();
         Ok(Box::new(View {
             tables: self.shard.database.freeze(&data),
             shard: self.shard.clone(),
             compared: self.rules.compared(),
-            has_metadata: self.transaction.has_metadata(),
+            has_spaces: self.transaction.has_metadata() || has_reserved,
         }))
     }
 
@@ -257,6 +264,10 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         Some(Arc::new(ShardTables(self.shard.clone())))
     }
 
+    fn reserved_rows(&self) -> Option<Box<dyn StoredRows>> {
+        Some(Box::new(ReservedRows::new(self.shard.clone())))
+    }
+
     fn feed_sync(&self) -> Option<FeedSync> {
         Some(self.shard.database.feeds.clone())
     }
@@ -288,7 +299,8 @@ struct View {
     /// Keeps the directory locked until `tables` has released its files.
     shard: ShardKeys,
     compared: Compared,
-    has_metadata: bool,
+    /// Whether it may have other keys than the application's.
+    has_spaces: bool,
 }
 
 impl Drop for View {
@@ -324,7 +336,7 @@ impl StateView for View {
             codec::encode_chunk_pair(
                 &mut encoded,
                 chunk.is_empty(),
-                self.has_metadata,
+                self.has_spaces,
                 (key, &value),
             );
             if !chunk.is_empty() && (chunk.is_full() || encoded.len() > chunk.remaining()) {

@@ -104,6 +104,7 @@ mod placement;
 mod plan;
 mod reads;
 mod rescue;
+mod reserved;
 mod rules;
 #[cfg(feature = "internals")]
 pub(crate) mod salvage;

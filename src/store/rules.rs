@@ -8,7 +8,7 @@ use coracle_engine::core::contain_panic;
 use lsm_tree::Slice;
 
 use super::error::LogicError;
-use super::keys::{KeyRange, contents};
+use super::keys::{KeyRange, Space, contents};
 use super::logic::{Logic, Transaction};
 use super::{codec, expiry};
 use crate::digests::{self, Digest};
@@ -73,7 +73,11 @@ pub(super) trait Rules: Send + 'static {
 
     fn compared(&self) -> Compared {
         let add = Box::new(|digest: Digest, key: &[u8], value: &[u8]| digest.and(key).and(value));
-        Compared { fields: Digest::default(), keys: contents(), add }
+        Compared {
+            fields: Digest::default(),
+            keys: contents().start..Space::Reserved.key(&[]),
+            add,
+        }
     }
 
     fn gauges(&self, _gauges: &mut Gauges) {}

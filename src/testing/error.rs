@@ -42,6 +42,15 @@ pub enum Error {
     /// The shard did not elect a leader.
     #[error("shard {0} has no leader: restart nodes or heal partitions to connect a majority")]
     NoLeader(ShardId),
+    /// Messages between shards do not get through.
+    #[error("{waiting} messages are still waiting: {reason}")]
+    #[non_exhaustive]
+    Undelivered {
+        /// The number of messages in all outboxes.
+        waiting: u64,
+        /// The first cause.
+        reason: String,
+    },
     /// A replica has halted, because its state machine panicked, or is [suspended](crate::versions).
     #[error("the replica of shard {shard} on node {node} has halted: {reason}")]
     Halted {

@@ -17,6 +17,7 @@ use crate::ShardId;
 use crate::app::{App, AppHost};
 use crate::io::memory::executor::Spawner;
 use crate::node::catalog::CatalogHost;
+use crate::node::courier::Switchboard;
 
 /// The records that survive a restart.
 #[derive(Clone, Default)]
@@ -31,6 +32,7 @@ pub(super) struct NodeHost {
     pub(super) stored: Rc<RefCell<Stored>>,
     pub(super) spawner: Spawner,
     pub(super) address: (String, u16),
+    pub(super) switchboard: Arc<Switchboard>,
 }
 
 impl NodeHost {
@@ -107,6 +109,10 @@ impl CatalogHost for NodeHost {
 
     fn stored(&self) -> Directory {
         self.stored.borrow().directory.clone()
+    }
+
+    fn note_deletions(&self) {
+        self.switchboard.note_deletions();
     }
 
     fn store(&self, update: Arc<Update>) -> LocalBoxFuture<'_, Result<(), String>> {

@@ -264,6 +264,15 @@ impl MemoryCluster {
         self.thread.call(move |world| world.advance(duration))
     }
 
+    /// Waits until all [messages](crate::Context::send) between shards have been applied or have returned,
+    /// including those that they cause. They also travel without this call.
+    ///
+    /// # Errors
+    /// [`Error::Undelivered`] if some are stuck. It is returned quickly.
+    pub fn deliver(&self) -> Result<(), Error> {
+        self.thread.call(World::deliver)
+    }
+
     /// Returns the [machine version](crate::versions) of `shard`, after any switch that is due. It
     /// waits until all shards have finished their rehearsals and the changes to their tables.
     ///

@@ -1,6 +1,7 @@
 //! [`World`]: the nodes of a cluster in memory, and the operations on them. It never leaves the
 //! cluster's thread.
 
+mod pending;
 mod upgrade;
 
 use std::cell::RefCell;
@@ -38,6 +39,7 @@ use crate::io::memory::executor::{Executor, Idle, Tasks};
 use crate::io::memory::network::{Host, Network};
 use crate::limits::CLIENT_TIMEOUT;
 use crate::node::catalog::run_catalog;
+use crate::node::courier::run_couriers;
 use crate::node::members::view_of;
 use crate::status::ShardStatus;
 use crate::{Client, CoreId, NodeId, ShardId, client};
@@ -183,24 +185,6 @@ impl World {
         start.update(|start| start.or_else(|| SystemTime::UNIX_EPOCH.elapsed().ok()));
     }
 
-    pub(super) fn advance(&mut self, duration: Duration) -> Result<(), Error> {
-        self.executor.clock.wall_offset.update(|offset| offset.saturating_add(duration));
-        // A leader fires a limited number of timers at a time.
-        let mut before = self.timers()?;
-        loop {
-            self.skip(SETTLE_TIME);
-            let left = self.timers()?;
-            if left >= std::mem::replace(&mut before, left) {
-                return Ok(());
-            }
-        }
-    }
-
-    fn timers(&mut self) -> Result<u64, Error> {
-        let of_node = |it: CoreMetrics| it.kinds.values().map(|kind| kind.timers).sum::<u64>();
-        self.running().into_iter().map(|node| self.metrics(node).map(of_node)).sum()
-    }
-
     pub(super) fn verify(&mut self, shard: ShardId) -> Result<Verification, Error> {
         let leader = self.leader(shard)?;
         Ok(self.wait(self.core(leader)?.verify(shard, WAIT_MAX / 2))??)
@@ -314,6 +298,7 @@ impl World {
             stored: node.stored.clone(),
             spawner: tasks.spawner(),
             address: (HOST.to_owned(), port(id)),
+            switchboard: Arc::default(),
         };
         let (report, opened) = oneshot::channel();
         let core = open_core(env, AnyDisk::Memory(node.disk.clone()), config, host);
@@ -422,6 +407,7 @@ async fn open_core(
     let (mut core, layers) = opened.await.map_err(|error| error.to_string())?;
     let layers = layers.record.iter().chain(layers.created.iter());
     host.stored.borrow_mut().layers.extend(layers.map(|(shard, it)| (shard, it.to_vec())));
+    run_couriers(&core, &config, (env.clone(), host.address.clone()), host.switchboard.clone());
     if !host.machines.app.kinds().is_empty() {
         run_catalog(&mut core, &config, env, host);
     }

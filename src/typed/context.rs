@@ -1,5 +1,6 @@
 //! [`Context`]: what a typed machine can do while it applies a command.
 
+use std::any::TypeId;
 use std::borrow::Borrow;
 use std::marker::PhantomData;
 use std::ops::Deref;
@@ -11,19 +12,22 @@ use serde::{Deserialize, Serialize};
 use super::format::{self, Form, Readers};
 use super::key::{Encode, Key};
 use super::machine::{Emits, Machine};
+use super::messages::Address;
 use super::release::{OpenTable, OpenTables, Part};
 use super::rows::Rows;
 use super::scratch::Scratch;
 use super::tables::{Access, Table, Tables};
 use crate::effects::{self, EffectError, Savepoint, TimerId};
 use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
-use crate::{LogIndex, versions};
+use crate::shards::check_name;
+use crate::versions::scope::Source;
+use crate::{LogIndex, ShardId, versions};
 
 /// Identifies a timer within its shard. Keep it in the state to [cancel](Context::cancel) the timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Timer(u64);
 
-/// The tables, the time, the timers and the feed of a shard, for one command of the machine `M`.
+/// The tables, the time, the timers, the feed and the outbox of a shard, for one command of the machine `M`.
 ///
 /// If the command returns an error, **all its effects through the context are undone**. Changes to
 /// the machine's own fields are not, so make those last.
@@ -93,13 +97,58 @@ impl<M: Machine> Context<'_, M> {
         versions::scope::is_timer()
     }
 
+    /// Returns the shard that has [sent](Self::send) the command, unless it comes from a client or a timer.
+    #[must_use]
+    pub fn sender(&self) -> Option<ShardId> {
+        if let Source::Message(sender) = versions::scope::source() { Some(sender) } else { None }
+    }
+
+    /// Returns the shard's name, which is also its [`Address`]. A fixed shard has a name like that of a
+    /// group's, such as `banks/3-of-16`. It needs [`Machine::USES_NAME`].
+    #[must_use]
+    pub fn name(&self) -> String {
+        const { assert!(M::USES_NAME, "`name` needs `const USES_NAME: bool = true;` in the machine") }
+        effects::name().unwrap_or_else(|| {
+            self.lacks("the shard's name");
+            String::new()
+        })
+    }
+
+    /// Sends `command` to another shard, or to this one, if the current command succeeds. The target applies it
+    /// exactly once, after this shard's earlier messages. If the target refuses it or does not exist, it
+    /// [returns](Machine::returned). It needs [`Machine::SENDS`].
+    ///
+    /// # Errors
+    /// The command exceeds 256 KiB, the name is invalid, or too many messages are
+    /// [waiting](crate::guide::messages#limits).
+    pub fn send<T: Machine>(
+        &mut self,
+        target: Address<T>,
+        command: &T::Command,
+    ) -> Result<(), EffectError> {
+        const { assert!(M::SENDS, "`send` needs `const SENDS: bool = true;` in the machine") }
+        check_name("shard", target.name()).map_err(EffectError::InvalidTarget)?;
+        let mut scratch = Scratch::take();
+        let [bytes, _] = scratch.buffers();
+        encode(command, Readers::Clients, bytes)?;
+        if TypeId::of::<T>() == TypeId::of::<M>() {
+            self.fit::<M::Command>(Part::Message, bytes);
+        }
+        self.spend(bytes.len())?;
+        let sent = effects::send(target.name(), &Address::<T>::machine, bytes);
+        if sent == Err(EffectError::NoMessages) {
+            self.lacks("messages");
+        }
+        sent
+    }
+
     /// Returns the leader's [time](effects::now) when it accepted the command, which is the same on
     /// all replicas. It needs [`Machine::USES_TIME`].
     #[must_use]
     pub fn now(&self) -> SystemTime {
         const { assert!(M::USES_TIME, "`now` needs `const USES_TIME: bool = true;` in the machine") }
         effects::now().unwrap_or_else(|| {
-            self.lacks_time();
+            self.lacks("the time and timers");
             SystemTime::UNIX_EPOCH
         })
     }
@@ -109,7 +158,7 @@ impl<M: Machine> Context<'_, M> {
     /// [`Machine::USES_TIME`].
     ///
     /// # Errors
-    /// The command exceeds 64 KiB, or the shard already has 65,536 timers or 16 MiB of them.
+    /// The command exceeds 64 KiB, or the shard has reached its [limit](crate::guide::timers#limits).
     pub fn after(&mut self, delay: Duration, command: &M::Command) -> Result<Timer, EffectError> {
         const { assert!(M::USES_TIME, "`after` needs `const USES_TIME: bool = true;` in the machine") }
         let mut scratch = Scratch::take();
@@ -119,17 +168,18 @@ impl<M: Machine> Context<'_, M> {
         self.spend(bytes.len())?;
         let timer = effects::after(delay, bytes);
         if timer == Err(EffectError::NoTime) {
-            self.lacks_time();
+            self.lacks("the time and timers");
         }
         timer.map(|id| Timer(id.0))
     }
 
     /// A replay must not turn a command that once succeeded into one that fails.
     #[cold]
-    fn lacks_time(&self) {
-        let reason = "it was written without the time: raise `VERSION`, and use the time and timers \
-                      only once that version is in effect";
-        self.fail(reason.to_owned());
+    fn lacks(&self, what: &str) {
+        self.fail(format!(
+            "it was written without {what}: raise `VERSION`, and use {what} only once that version is in \
+             effect"
+        ));
     }
 
     /// Cancels a timer. Returns false if it has fired or was cancelled before.

@@ -3,6 +3,7 @@
 mod ascii;
 mod decode;
 mod encode;
+mod fingerprint;
 mod fit;
 mod forms;
 mod grow;
@@ -36,6 +37,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 
 use self::decode::{Decoder, Dialect};
 use self::encode::{Found, encode};
+pub(crate) use self::fingerprint::fingerprint;
 pub(crate) use self::fit::{
     SHAPES_QUERY, check_growth, decode_shapes, fit, fit_message, fit_request, fit_state, put_shapes,
 };

@@ -4,7 +4,7 @@ use coracle_engine::MemoryLimit;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Context, Prefetch, TableChanges, TableList, Tables};
+use super::{Context, Prefetch, Returned, TableChanges, TableList, Tables};
 use crate::Gauges;
 use crate::effects::EffectError;
 
@@ -56,8 +56,8 @@ use crate::effects::EffectError;
 /// Tables are written while the shard serves. Only the rows that change meanwhile are copied, and
 /// commands wait if those exceed both 8 MiB and a quarter of the tables.
 ///
-/// Restoring the fields and computing the state's digest each block the core for one pass. To avoid
-/// all these pauses, keep large data in tables on disk.
+/// Large fields are also restored and verified in steps. To avoid all these pauses, keep large data in
+/// tables on disk.
 ///
 /// Commands, queries, events and the values of tables may be nested 64 levels deep, and replies and
 /// fields 2,048 levels. Each struct, collection and enum is a level. `Some` and newtype structs are
@@ -89,6 +89,14 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// it. While the shard gets commands, its leader then adds the time to the log, at most once per
     /// millisecond.
     const USES_TIME: bool = false;
+
+    /// Whether the machine uses [`Context::name`], which does not compile without it. Its commands then wait
+    /// until the shard has learned its name, which happens once.
+    const USES_NAME: bool = false;
+
+    /// Whether the machine uses [`Context::send`], which does not compile without it. Backups then copy all
+    /// shards at one point of the exchange, and a shard with messages is not deleted by accident.
+    const SENDS: bool = false;
 
     /// Whether a large state is saved, restored and verified in steps, between which the core's other
     /// shards run. Set it to false if `Serialize` or `Deserialize` holds a lock or thread-local data that
@@ -126,6 +134,19 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// # Errors
     /// An error goes to the caller.
     fn query(&self, tables: &Tables<'_>, query: Self::Query) -> Result<Self::Reply, Self::Error>;
+
+    /// Handles a message of this shard that its target has refused, or that could not be delivered. It is
+    /// applied like a command, once.
+    ///
+    /// # Errors
+    /// An error undoes the effects through `cx`. The message then stays in the outbox, is reported by health,
+    /// and is offered again from time to time. The default does that with every message.
+    fn returned(&mut self, cx: &mut Context<'_, Self>, message: Returned) -> Result<(), String> {
+        let (_, target, cause) = (cx, message.target(), message.cause());
+        Err(format!(
+            "a message to {target:?} has returned ({cause:?}): implement `Machine::returned`"
+        ))
+    }
 
     /// Names the rows that `command` will read. When tables on disk have outgrown the memory, the
     /// rows of many commands are then read from the device together, instead of one after another.

@@ -39,6 +39,7 @@ mod in_memory;
 mod key;
 pub(crate) mod machine;
 mod memory_rows;
+mod messages;
 mod overlay;
 mod prefetch;
 mod release;
@@ -53,6 +54,7 @@ pub(crate) use self::in_memory::InMemory;
 pub use self::key::Key;
 #[doc(hidden)]
 pub use self::key::Newtype;
+pub use self::messages::{Address, Group, ReturnCause, Returned};
 pub use self::prefetch::Prefetch;
 pub(crate) use self::release::Descriptions;
 #[doc(hidden)]

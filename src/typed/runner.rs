@@ -6,17 +6,21 @@ use std::hint::black_box;
 use std::ops::DerefMut;
 use std::sync::Arc;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
+use coracle_engine::mail::{self, Wire};
 
 use super::format::Form;
 use super::release::{Descriptions, OpenTables, Requests};
 use super::rows::Rows;
 use super::tables::{Access, Tables};
-use super::{Context, format};
+use super::{Context, Returned, format};
 use crate::limits::LOGGED_ERROR_BYTES_MAX;
+use crate::versions::scope::Source;
 use crate::versions::upgrade::{Answer, Request};
 use crate::versions::{self, Schema, scope};
-use crate::{Apply, ApplyRun, Gauges, LogIndex, Machine, ShardId, Term, digests, inspection};
+use crate::{
+    Apply, ApplyRun, Gauges, LogIndex, Machine, ShardId, Term, digests, effects, inspection,
+};
 
 pub(super) const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
 pub(super) const NEEDS_TEXT: &str = "its encoding needs Coracle 0.4 on all nodes";
@@ -26,8 +30,9 @@ pub(crate) struct Runner<F> {
     pub(crate) fields: F,
     /// Number of undecodable commands since the node started.
     skipped: u64,
-    /// Number of timers whose commands have returned an error since the node started.
-    failed_timers: u64,
+    /// Numbers of commands of timers and of producers that have returned an error since the node started.
+    failed_timers: u32,
+    refused_commands: u32,
     /// Set once the engine has asked for the schema, or a warning was logged.
     is_known: Cell<bool>,
     pub(crate) tables: OpenTables,
@@ -65,8 +70,9 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     where
         F: Default,
     {
-        let (fields, skipped, failed_timers, is_known) = Default::default();
-        Self { fields, skipped, failed_timers, is_known, tables: OpenTables::new(descriptions) }
+        let (fields, skipped, failed_timers, refused_commands, is_known) = Default::default();
+        let tables = OpenTables::new(descriptions);
+        Self { fields, skipped, failed_timers, refused_commands, is_known, tables }
     }
 
     /// Applies the entry's command. Returns `None` if it cannot be decoded.
@@ -93,35 +99,59 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         digests::sample(entry.index, || {
             format::digest_in(&result, Form::in_effect()).unwrap_or(0).into()
         });
-        if let Err(error) = &result
-            && scope::is_timer()
-        {
-            self.report_timer(entry, error);
+        if result.is_err() && scope::source() != Source::Client {
+            self.report_refusal(entry, &result);
         }
         Some(result)
     }
 
-    /// Reports the error of a timer's command, which no caller receives.
+    /// Reports the error of a command whose reply no caller receives.
     #[cold]
-    fn report_timer(
-        &mut self,
-        BorrowedEntry { shard, index, .. }: BorrowedEntry<'_>,
-        error: &M::Error,
-    ) {
-        self.failed_timers += 1;
-        if self.failed_timers.is_power_of_two() {
+    fn report_refusal(&mut self, entry: BorrowedEntry<'_>, result: &Result<M::Reply, M::Error>) {
+        let BorrowedEntry { shard, index, .. } = entry;
+        effects::note_refusal(index, &|| {
+            let mut reply = BytesMut::new();
+            format::put_result(result, Form::in_effect(), &mut reply);
+            reply.freeze()
+        });
+        let (count, what) = match scope::source() {
+            Source::Timer => (&mut self.failed_timers, "timer"),
+            Source::Producer(_) => (&mut self.refused_commands, "producer"),
+            _ => return,
+        };
+        *count = count.saturating_add(1);
+        if let (true, Err(error)) = (count.is_power_of_two(), result) {
             let mut error = serde_json::to_string(error).unwrap_or_else(|_| "(not JSON)".into());
             error.truncate(error.floor_char_boundary(LOGGED_ERROR_BYTES_MAX));
             tracing::warn!(
-                %shard, %index, failed = self.failed_timers, %error,
-                "the command of a timer failed; its effects are undone, and it is not repeated"
+                %shard, %index, failed = *count, %error,
+                "the command of a {what} failed; its effects are undone, and it is not repeated"
+            );
+        }
+    }
+
+    /// Offers the machine a message that has returned. The reply is its reason for a refusal.
+    #[cold]
+    fn take_back(&mut self, rows: &mut dyn Rows, entry: BorrowedEntry<'_>, reply: &mut BytesMut) {
+        let Some(message) = mail::Returned::decode(entry.payload).map(Returned) else { return };
+        let state = &mut *self.fields;
+        let result =
+            Context::run(rows, &self.tables, entry.index, |cx| state.returned(cx, message));
+        digests::sample(entry.index, || u64::from(result.is_ok()).into());
+        if let Err(reason) = result {
+            effects::note_refusal(entry.index, &Bytes::new);
+            reply.extend_from_slice(
+                &reason.as_bytes()[..reason.floor_char_boundary(LOGGED_ERROR_BYTES_MAX)],
             );
         }
     }
 
     pub(crate) fn gauges(&self, gauges: &mut Gauges) {
         if self.failed_timers > 0 {
-            gauges.add("coracle_failed_timers", self.failed_timers as f64);
+            gauges.add("coracle_failed_timers", self.failed_timers.into());
+        }
+        if self.refused_commands > 0 {
+            gauges.add("coracle_refused_producer_commands", self.refused_commands.into());
         }
         self.fields.gauges(gauges);
     }
@@ -176,6 +206,9 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         entry: BorrowedEntry<'_>,
         reply: &mut BytesMut,
     ) {
+        if scope::source() == Source::Returned {
+            return self.take_back(rows, entry, reply);
+        }
         match self.run(rows, entry) {
             Some(result) if !scope::is_upgraded() => format::put_plain_result(&result, reply),
             Some(result) => format::put_result(&result, Form::in_effect(), reply),
@@ -210,7 +243,12 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         let requests = Arc::new(Requests { descriptions, in_effect, check_growth, digest });
         let schema = Schema::new(M::VERSION).typed(requests.clone());
         let schema = schema.check(move |it| Self::check(&requests, it)).rechecked_by_apply();
-        if M::USES_TIME { schema.with_time() } else { schema }
+        match M::USES_TIME || M::SENDS {
+            _ if M::USES_NAME => schema.with_name(),
+            // The marker with the time also starts the rows that hold the outbox.
+            true => schema.with_time(),
+            false => schema,
+        }
     }
 
     pub(crate) fn migrate(&mut self, rows: &mut dyn Rows, version: u32) {

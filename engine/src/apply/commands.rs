@@ -6,13 +6,15 @@
 use bytes::BytesMut;
 
 use super::{Applier, Journal, MachineState};
-use crate::limits::COMMAND_EFFECT_BYTES_MAX;
+use crate::limits::{COMMAND_EFFECT_BYTES_MAX, SESSION_RUN_ENTRIES_MAX};
 use crate::machine::durable::MachineError;
+use crate::machine::identified::Identified;
 use crate::machine::layers::framing::{Delivery, prepend};
-use crate::machine::layers::session::{APPLIED_BYTE, CommandGroup, EntryGroup};
+use crate::machine::layers::session::{APPLIED_BYTE, CommandGroup, EntryGroup, ReplySlot};
 use crate::machine::layers::timers::FIRED_BYTE;
 use crate::machine::replies::RunReplies;
-use crate::services::effects;
+use crate::machine::versions::scope::{self, Source};
+use crate::services::{Services, effects, ids};
 use crate::{Apply, ApplyRun, LogIndex};
 
 impl<S: MachineState, J: Journal> Applier<S, J> {
@@ -34,6 +36,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             self.state.apply(entry, is_answered, reply)?;
             return J::keep(&mut self.services, entry.index, entry.payload);
         }
+        let takes_ids = self.takes_ids();
         let (outer, slot) = match &mut self.sessions {
             Some(sessions) => sessions.admit(entry, reply),
             None => (Delivery::Unchanged, None),
@@ -47,13 +50,19 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         };
         let (mut header, mut kept) = (&entry.payload[..], &[][..]);
         if let Some(payload) = command.and_then(|it| inner.command(it)) {
-            self.state.apply(Apply { payload, ..entry }, true, reply)?;
-            J::keep(&mut self.services, entry.index, payload)?;
+            let source = match slot {
+                Some(ReplySlot::Dropped(session)) => Source::Producer(session.0),
+                _ => scope::source(),
+            };
+            scope::from_source(source, || {
+                let (state, services) = (&mut self.state, &mut self.services);
+                Self::deliver((state, services), takes_ids, Apply { payload, ..entry }, reply)
+            })?;
             // The command is the end of the entry, unless a timer has stored it.
             if !matches!(inner, Delivery::Command(FIRED_BYTE, _)) {
                 header = &header[..header.len() - payload.len()];
             }
-            kept = if slot.is_some() { reply } else { kept };
+            kept = if matches!(slot, None | Some(ReplySlot::Dropped(_))) { kept } else { reply };
         }
         self.disk.note(entry.index, 1, header, kept);
         inner.frame(reply);
@@ -61,6 +70,35 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         outer.frame(reply);
         self.sessions.iter_mut().for_each(|sessions| sessions.table.sweep());
         Ok(())
+    }
+
+    /// Returns true if commands may have request ids.
+    #[inline]
+    fn takes_ids(&self) -> bool {
+        effects::has_rows() && self.sessions.is_some()
+    }
+
+    /// Gives the state a command that the sessions have admitted, unless its id shows a repetition.
+    #[inline]
+    fn deliver(
+        (state, services): (&mut S, &mut Option<Box<Services>>),
+        takes_ids: bool,
+        entry: Apply<'_>,
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        let Some(request) = takes_ids.then(|| Identified::decode(entry.payload)).flatten() else {
+            state.apply(entry, true, reply)?;
+            return J::keep(services, entry.index, entry.payload);
+        };
+        let admitted = effects::with_rows(|rows, now_ms| ids::admit(rows, now_ms, request, reply));
+        let Some(is_new) = admitted.flatten() else { return Ok(()) };
+        let payload = &entry.payload.slice_ref(request.command);
+        state.apply(Apply { payload, ..entry }, true, reply)?;
+        effects::with_rows(|rows, now_ms| {
+            ids::record(rows, now_ms, (request, is_new), entry.index, reply);
+        });
+        effects::count_effect(reply.len());
+        J::keep(services, entry.index, payload)
     }
 
     /// Applies the command of a timer, which has no header.
@@ -82,7 +120,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         mut replies: Option<&mut RunReplies>,
         scratch: &mut BytesMut,
     ) -> Result<(), MachineError> {
-        let mut goes_on = true;
+        let (mut goes_on, takes_ids) = (true, self.takes_ids());
         while goes_on && let Some(head) = run.peek_in_time() {
             let first = run.next_index();
             let group = match &mut self.sessions {
@@ -92,15 +130,27 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 Some(sessions) => sessions.group(head, run, replies.is_some()),
                 None => EntryGroup::Commands(CommandGroup::UNCHANGED),
             };
-            match group {
+            match if takes_ids { before_ids(group, run) } else { group } {
                 EntryGroup::Calls(mut calls) => {
                     let (members, mut next) = (calls.members, run.next());
                     while let Some((index, entry)) = next {
                         let status = if let Some(bytes) = calls.admit(index, scratch) {
                             let (header, command) = entry.split_at(bytes);
-                            self.state.apply_borrowed(run, command, scratch)?;
+                            if takes_ids && Identified::is_in(command) {
+                                let (shard, term, payload) =
+                                    (run.shard(), run.term(), &run.share(command));
+                                let entry = Apply { shard, index, term, payload };
+                                Self::deliver(
+                                    (&mut self.state, &mut self.services),
+                                    true,
+                                    entry,
+                                    scratch,
+                                )?;
+                            } else {
+                                self.state.apply_borrowed(run, command, scratch)?;
+                                J::keep(&mut self.services, index, command)?;
+                            }
                             calls.record(scratch);
-                            J::keep(&mut self.services, index, command)?;
                             self.disk.note(index, 1, header, scratch);
                             Some(APPLIED_BYTE)
                         } else {
@@ -145,7 +195,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         let (first, entries, bytes) = (run.next_index(), run.peek(), group.header_bytes);
         let before = replies.as_deref().map_or(0, RunReplies::len);
         let (taken, result) = run.narrow(group.count, bytes, |run| {
-            self.state.apply_run(run, replies.as_deref_mut(), scratch)
+            let apply = || self.state.apply_run(run, replies.as_deref_mut(), scratch);
+            scope::from_source(group.source(), apply)
         });
         result?;
         self.sessions.iter_mut().for_each(|it| it.record_commands(group, first, taken));
@@ -161,6 +212,15 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         }
         Ok(taken == group.count && replies.is_none_or(|it| it.len() - before == taken))
     }
+}
+
+/// Ends a group of commands before one with an id, which the state must not get as it is.
+fn before_ids<'a>(group: EntryGroup<'a>, run: &ApplyRun<'_>) -> EntryGroup<'a> {
+    let EntryGroup::Commands(mut commands) = group else { return group };
+    let entries = run.peek().take(commands.count.min(SESSION_RUN_ENTRIES_MAX));
+    commands.count =
+        entries.take_while(|it| !Identified::is_in(&it[commands.header_bytes..])).count();
+    if commands.count == 0 { EntryGroup::Single } else { EntryGroup::Commands(commands) }
 }
 
 /// Moves `reply` to the `replies`, if there are any. Returns false if they refuse it.

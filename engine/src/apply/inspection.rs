@@ -7,6 +7,7 @@ use super::{Applier, Journal, MachineState};
 use crate::feed::INSPECTION;
 use crate::limits::INSPECTED_BYTES_MAX;
 use crate::machine::durable::MachineError;
+use crate::machine::layers::timers::TimerId;
 use crate::machine::versions::schema::Encoding;
 
 const TIMERS: u8 = 0;
@@ -78,7 +79,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     pub(super) fn inspect(&self, query: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError> {
         let encoding = self.schema.encoding();
         match Inspection::decode(query) {
-            Some(Inspection::Timers(skipped)) => self.put_timers(encoding, skipped as usize, reply),
+            Some(Inspection::Timers(skipped)) => self.put_timers(encoding, skipped, reply)?,
             Some(Inspection::Rows(_)) if encoding != Encoding::Unknown => {
                 self.state.query(query, reply)?;
             }
@@ -87,19 +88,34 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         Ok(())
     }
 
-    fn put_timers(&self, encoding: Encoding, skipped: usize, reply: &mut BytesMut) {
-        let own = self.services.as_ref().and_then(|it| it.timers());
-        let tables = own.into_iter().chain(self.client_timers.as_ref().map(|it| &it.table));
+    fn put_timers(
+        &self,
+        encoding: Encoding,
+        mut skipped: u64,
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        let (services, of_clients) = (self.services.as_deref(), self.client_timers.as_deref());
+        let count = services.map_or(0, |it| it.timer_counts().0)
+            + of_clients.map_or(0, |it| it.table.len() as u64);
         reply.put_u8(encoding as u8);
-        reply.put_u64_le(tables.clone().map(|table| table.len() as u64).sum());
-        let ids = tables.flat_map(|table| table.due(u64::MAX).map(move |id| (table, id)));
-        for (id, timer) in ids.skip(skipped).filter_map(|(table, id)| Some((id, table.get(id)?))) {
-            [id.0, timer.at_ms].into_iter().for_each(|number| reply.put_u64_le(number));
-            reply.put_u32_le(timer.payload.len() as u32);
-            reply.put_slice(&timer.payload);
-            if reply.len() >= INSPECTED_BYTES_MAX {
-                break;
+        reply.put_u64_le(count);
+        let has_any = skipped < count;
+        let mut put = |id: TimerId, at_ms, command: &[u8]| {
+            let has_room = reply.len() < INSPECTED_BYTES_MAX;
+            if skipped == 0 && has_room {
+                [id.0, at_ms].into_iter().for_each(|number| reply.put_u64_le(number));
+                reply.put_u32_le(command.len() as u32);
+                reply.put_slice(command);
             }
+            skipped = skipped.saturating_sub(1);
+            has_room
+        };
+        if has_any {
+            services
+                .and_then(|it| it.clock())
+                .inspect(|it| it.visit_timers((0, TimerId(0)), &mut put));
+            of_clients.inspect(|it| it.table.visit((0, TimerId(0)), &mut put));
         }
+        services.map_or(Ok(()), |it| it.check())
     }
 }

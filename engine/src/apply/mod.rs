@@ -4,6 +4,7 @@
 //! |---|---|
 //! | this one | what the engine's own entries do: markers, timers and changes to the feed |
 //! | `commands.rs` | the loop: ask the sessions, call the state, record the reply |
+//! | `mail.rs` | the entries and questions of messages between shards |
 //! | `state.rs` | the state behind an applier, with an adapter for each public trait |
 //! | `requests.rs` | the calls that change nothing, and the leader's hook |
 //! | `inspection.rs` | an operator's questions about timers and rows |
@@ -16,6 +17,7 @@
 
 mod commands;
 pub(crate) mod inspection;
+mod mail;
 mod requests;
 mod snapshot;
 mod state;
@@ -35,8 +37,9 @@ use crate::machine::layers::timers::ClientTimers;
 use crate::machine::replies::RunReplies;
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::{InEffect, Marker, Schema};
+use crate::services::mail::is_mail;
 use crate::services::{Services, effects};
-use crate::{Apply, ApplyRun, LogIndex, Term};
+use crate::{Apply, ApplyRun, LogIndex, ShardId, Term};
 
 /// The headers that precede the commands in a shard's entries. The default is none.
 #[derive(Clone, Copy, Debug, Default)]
@@ -128,6 +131,11 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         self.services.as_ref().is_some_and(|services| services.has_feed())
     }
 
+    #[inline]
+    fn has_rows(&self) -> bool {
+        self.services.as_ref().is_some_and(|services| services.rows().is_some())
+    }
+
     pub(crate) fn feed_mut(&mut self) -> Option<&mut StoredFeed> {
         self.services.as_mut()?.feed_mut()
     }
@@ -151,13 +159,16 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         is_answered: bool,
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
-        if self.has_feed() && is_reserved(entry.payload) {
+        if self.has_rows() && is_mail(entry.payload) {
+            return self
+                .with_effects(entry.shard, |this| this.apply_mail(entry, is_answered, reply));
+        } else if self.has_feed() && is_reserved(entry.payload) {
             return self.services_mut().change(entry.payload, reply);
         }
         if self.rechecks(entry.term) && !self.schema.recheck(entry.index, entry.payload) {
             return Ok(());
         }
-        self.with_effects(|this| this.apply_command(entry, is_answered, reply))
+        self.with_effects(entry.shard, |this| this.apply_command(entry, is_answered, reply))
     }
 
     /// Applies up to `count` proposed entries of `run`. It stops when the time of the run is up, the
@@ -172,7 +183,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         scratch: &mut BytesMut,
     ) -> Result<(), MachineError> {
         // On disk, even the entry right after the first event can be a change to the feed.
-        if J::IS_ON_DISK || self.has_feed() {
+        if J::IS_ON_DISK || self.has_feed() || self.has_rows() {
             let next = run.peek().take(count.min(SESSION_RUN_ENTRIES_MAX));
             count = next.take_while(|entry| !is_reserved(entry)).count();
         }
@@ -183,7 +194,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 return Ok(());
             }
         }
-        self.with_effects(|this| {
+        self.with_effects(run.shard(), |this| {
             run.narrow(count, 0, |it| this.apply_commands(it, replies, scratch)).1
         })
     }
@@ -211,27 +222,33 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 self.apply_step(entry.index, step)?;
                 (self.schema, self.steps) = (self.describe(), Steps::Unknown);
             }
-            Marker::Switch(version) => self.switch(entry.index, version, &[])?,
+            Marker::Switch(version) => self.switch(entry, version, &[])?,
             Marker::SwitchAfter { version, tried, unix_ms } => {
                 if tried == entry.index.prev() && version > self.in_effect.version {
                     self.set_in_effect(InEffect { allows_text: true, ..self.in_effect });
-                    unix_ms.into_iter().for_each(|now_ms| self.services_mut().set_time(now_ms));
-                    self.switch(entry.index, version, step)?;
+                    unix_ms.into_iter().for_each(|now_ms| self.start_rows(entry.shard, now_ms));
+                    self.switch(entry, version, step)?;
                 }
             }
             Marker::Verify => {} // the replica decides whether to ask for a digest
             Marker::Time(now_ms) => self.services_mut().set_time(now_ms),
+            Marker::Rows(now_ms) => self.start_rows(entry.shard, now_ms),
+            Marker::Label(now_ms) => {
+                self.services_mut().set_time(now_ms);
+                self.services_mut().label(entry.shard, step)?;
+            }
+            Marker::Sweep(now_ms) => self.services_mut().sweep(now_ms)?,
             Marker::Fire(now_ms) => {
                 if let Some(payload) = &self.services_mut().fire(now_ms) {
                     let timer = Apply { payload, ..entry };
                     let fire = |this: &mut Self| this.apply_timer(timer, &mut BytesMut::new());
-                    scope::as_timer(|| self.with_effects(fire))?;
+                    scope::as_timer(|| self.with_effects(entry.shard, fire))?;
                 }
             }
             Marker::Expire(_) if !S::CAN_EXPIRE => {}
             Marker::Expire(now_ms) => {
                 self.services_mut().advance_time(now_ms);
-                self.with_effects(|this| this.state.expire())?;
+                self.with_effects(entry.shard, |this| this.state.expire())?;
             }
             Marker::Feed => {
                 self.services_mut().sample(entry.index);
@@ -243,16 +260,24 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         Ok(())
     }
 
+    fn start_rows(&mut self, shard: ShardId, now_ms: u64) {
+        self.services_mut().set_time(now_ms);
+        self.services_mut().start_rows(shard);
+    }
+
     /// Runs `call` with the shard's time, timers and feed, and carries out its effects unless it fails.
     #[inline]
     fn with_effects(
         &mut self,
+        shard: ShardId,
         call: impl FnOnce(&mut Self) -> Result<(), MachineError>,
     ) -> Result<(), MachineError> {
         let mut context = self.services.as_mut().map(|it| it.lend()).unwrap_or_default();
         context.is_limited &= !self.schema.is_typed();
         match effects::collect(context, || call(self)) {
-            (Ok(()), Some(lent)) if !scope::has_unreadable() => self.services_mut().take_back(lent),
+            (Ok(()), Some(lent)) if !scope::has_unreadable() => {
+                self.services_mut().take_back(shard, lent)
+            }
             (result, _) => result,
         }
     }

@@ -8,8 +8,10 @@ use crate::feed::{INSPECTION, is_reserved};
 use crate::machine::digests::Digest;
 use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
+use crate::machine::identified::Identified;
 use crate::machine::versions::{Schema, scope};
 use crate::services::DueTimers;
+use crate::services::mail::{self, is_mail};
 
 impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Returns the state's schema, with a check that takes whole entries.
@@ -27,7 +29,9 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     #[inline]
     pub(crate) fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError> {
         match &self.services {
-            _ if !(is_reserved(request) && self.offers_feed()) => self.state.query(request, reply),
+            _ if !is_reserved(request) => self.state.query(request, reply),
+            _ if is_mail(request) => self.answer_mail(request, reply),
+            _ if !self.offers_feed() => self.state.query(request, reply),
             _ if request.starts_with(INSPECTION) => self.inspect(request, reply),
             Some(services) => services.answer(request, reply),
             None => Self::unused_services(self.retention.as_deref()).answer(request, reply),
@@ -35,13 +39,13 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     }
 
     /// Returns what the replicas compare besides the state.
-    pub(crate) fn digest(&self) -> Digest {
-        self.services.iter().map(|services| services.digest(&self.schema)).sum()
+    pub(crate) fn digest(&self) -> Result<Digest, MachineError> {
+        self.services.as_ref().map_or(Ok(Digest::default()), |it| it.digest(&self.schema))
     }
 
     /// Returns true if a leader may have work even while the services are unused.
     pub(crate) fn has_hook(&self) -> bool {
-        self.has_headers() || self.state.hook().is_some()
+        self.has_headers() || self.state.hook().is_some() || self.schema.uses_name()
     }
 
     /// Returns the schedule of [`Applier::call_hook`].
@@ -53,15 +57,16 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Returns the payloads to propose, and the timers to fire. It does not block.
     pub(crate) fn call_hook(
         &mut self,
-        call: HookCall,
+        (call, timers_max): (HookCall, usize),
         has_expired_data: bool,
     ) -> (Vec<Bytes>, Option<DueTimers>) {
         // The interval may be that of the feed.
         let interval = call.interval && self.times().every.is_some();
         let mut payloads = HookCall { interval, ..call }.pass(Some(self));
         let services = self.services.as_mut();
-        let due =
-            services.and_then(|it| it.call_hook(call.unix_ms, has_expired_data, &mut payloads));
+        let due = services.and_then(|it| {
+            it.call_hook((call.unix_ms, timers_max), has_expired_data, &mut payloads)
+        });
         (payloads, due)
     }
 }
@@ -102,10 +107,12 @@ impl<M: StateMachine> Applier<M> {
     pub(crate) fn frees_space(&self, entry: &Bytes) -> bool {
         if scope::is_timer() {
             return self.state.frees_space(entry);
+        } else if let Some(command) = mail::Entry::command_in(entry) {
+            return self.state.frees_space(&entry.slice_ref(command));
         }
         let inner = |payload: &Bytes| match &self.client_timers {
             Some(timers) => timers.frees_space(payload, &self.state),
-            None => self.state.frees_space(payload),
+            None => without_id(payload, |it| self.state.frees_space(it)),
         };
         self.sessions.as_ref().map_or_else(|| inner(entry), |it| it.frees_space(entry, &inner))
     }
@@ -113,7 +120,7 @@ impl<M: StateMachine> Applier<M> {
     pub(crate) fn memory_growth(&self, entry: &Bytes) -> u64 {
         let inner = |payload: &Bytes| match &self.client_timers {
             Some(timers) => timers.memory_growth(payload, &self.state),
-            None => self.state.memory_growth(payload),
+            None => without_id(payload, |it| self.state.memory_growth(it)),
         };
         self.sessions.as_ref().map_or_else(|| inner(entry), |it| it.memory_growth(entry, &inner))
     }
@@ -123,5 +130,14 @@ impl<M: StateMachine> Applier<M> {
         let replies = self.sessions.as_ref().map_or(0, |it| it.table.kept_bytes());
         let services = self.services.as_ref().map_or(0, |it| it.bytes());
         self.state.memory_bytes().saturating_add(replies + services)
+    }
+}
+
+/// Passes the machine's part of `command` to `ask`.
+#[inline]
+fn without_id<T>(command: &Bytes, ask: impl FnOnce(&Bytes) -> T) -> T {
+    match Identified::decode(command) {
+        Some(request) => ask(&command.slice_ref(request.command)),
+        None => ask(command),
     }
 }

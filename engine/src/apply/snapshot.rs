@@ -85,7 +85,10 @@ impl<M: StateMachine> Applier<M> {
             (Restore::End, Some(_)) => {
                 return Err(SnapshotError::Damaged("it ends within its timers or feed".to_owned()));
             }
-            (Restore::End, None) => self.has_changed_services = self.services.is_some(),
+            (Restore::End, None) => {
+                self.has_changed_services = self.services.is_some();
+                self.services.iter_mut().try_for_each(|it| it.end_call()).map_err(refused)?;
+            }
         }
         self.restore_sessions(part, M::restore)?;
         if matches!(part, Restore::End) {

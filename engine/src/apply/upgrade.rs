@@ -10,14 +10,14 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::{Applier, Journal, MachineState};
-use crate::LogIndex;
-use crate::limits::{REHEARSAL_PIECE_BYTES, REHEARSAL_READS_PER_JOB};
+use crate::limits::{REHEARSAL_PIECE_BYTES, REHEARSAL_READS_PER_JOB, TIMER_COST_BYTES};
 use crate::machine::durable::MachineError;
-use crate::machine::layers::timers::{TimerId, TimerTable};
+use crate::machine::layers::timers::TimerId;
 use crate::machine::panics::contain_request;
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::upgrade::{Answer, Request};
 use crate::machine::versions::{InEffect, unreadable};
+use crate::{Apply, LogIndex};
 
 /// Whether the machine has unfinished work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,14 +39,26 @@ pub(crate) enum Task {
 /// The place at which a rehearsal continues.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Cursor {
-    Data {
-        from_start: bool,
-    },
-    /// The timers below this id. Descending keeps new timers from prolonging the rehearsal.
-    Timers(TimerId),
-    ClientTimers(TimerId),
+    Data { from_start: bool },
+    Timers(TimersLeft),
+    ClientTimers(TimersLeft),
     Events(Range<LogIndex>),
     Trial,
+}
+
+/// The timers from a deadline and an id on. Those after the `newest` need no check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TimersLeft {
+    start: (u64, TimerId),
+    newest: TimerId,
+    /// At most this many are left, so new timers cannot prolong the rehearsal for ever.
+    count: u64,
+}
+
+impl TimersLeft {
+    fn all((count, newest): (u64, TimerId)) -> Self {
+        Self { start: (0, TimerId(0)), newest, count }
+    }
 }
 
 impl Cursor {
@@ -75,7 +87,7 @@ pub(crate) enum Found {
     FreeingStep(Answer),
 }
 
-const ALL_TIMERS: TimerId = TimerId(u64::MAX);
+type VisitTimer<'a> = &'a mut dyn FnMut(TimerId, u64, &[u8]) -> bool;
 
 /// Changing the state.
 impl<S: MachineState, J: Journal> Applier<S, J> {
@@ -86,7 +98,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Applies `step` unless it is empty, and migrates the state to each version up to `target`.
     pub(super) fn switch(
         &mut self,
-        index: LogIndex,
+        Apply { shard, index, .. }: Apply<'_>,
         target: u32,
         step: &[u8],
     ) -> Result<(), MachineError> {
@@ -97,7 +109,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             self.apply_step(index, step)?;
         }
         scope::SWITCHED_AT.set(index);
-        self.with_effects(|this| {
+        self.with_effects(shard, |this| {
             while this.in_effect.version < target && !scope::has_unreadable() {
                 let next = InEffect { version: this.in_effect.version + 1, ..this.in_effect };
                 Scope::update(next);
@@ -149,17 +161,25 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             let services = self.services.as_deref();
             let (found, next) = match cursor {
                 Cursor::Data { from_start } => {
-                    (self.read_data(from_start)?, Cursor::Timers(ALL_TIMERS))
+                    let all =
+                        TimersLeft::all(services.map_or((0, TimerId(0)), |it| it.timer_counts()));
+                    (self.read_data(from_start)?, Cursor::Timers(all))
                 }
-                Cursor::Timers(below) => {
-                    let timers = services.and_then(|it| it.timers());
-                    let found = self.check_timers(timers, below, Cursor::Timers);
-                    (found, Cursor::ClientTimers(ALL_TIMERS))
+                Cursor::Timers(left) => {
+                    let clock = services.and_then(|it| it.clock());
+                    let visit =
+                        |it: VisitTimer| clock.map_or((), |of| of.visit_timers(left.start, it));
+                    let found = self.check_timers(visit, left, Cursor::Timers);
+                    services.map_or(Ok(()), |it| it.check())?;
+                    let count = self.client_timers.as_ref().map_or(0, |it| it.table.len() as u64);
+                    (found, Cursor::ClientTimers(TimersLeft::all((count, TimerId(u64::MAX)))))
                 }
-                Cursor::ClientTimers(below) => {
-                    let timers = self.client_timers.as_ref().map(|it| &it.table);
+                Cursor::ClientTimers(left) => {
+                    let timers = self.client_timers.as_ref();
+                    let visit =
+                        |it: VisitTimer| timers.map_or((), |of| of.table.visit(left.start, it));
                     let end = services.and_then(|it| it.events()).map(|feed| feed.end());
-                    let found = self.check_timers(timers, below, Cursor::ClientTimers);
+                    let found = self.check_timers(visit, left, Cursor::ClientTimers);
                     (found, Cursor::Events(LogIndex(0)..end.unwrap_or_default()))
                 }
                 Cursor::Events(range) => (self.check_events(range)?, Cursor::Trial),
@@ -186,26 +206,30 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
 
     fn check_timers(
         &self,
-        timers: Option<&TimerTable>,
-        below: TimerId,
-        cursor: fn(TimerId) -> Cursor,
+        visit: impl FnOnce(VisitTimer<'_>),
+        mut left: TimersLeft,
+        cursor: fn(TimersLeft) -> Cursor,
     ) -> Option<Found> {
         // Other machines may have commands for their timers that the check keeps from clients.
-        let timers = timers.filter(|_| self.schema.is_typed())?;
-        let (schema, mut bytes) = (self.state.schema(), 0);
-        for (id, timer) in timers.below(below) {
-            if let Err(reason) = scope::as_timer(|| schema.version_of(&timer.payload)) {
-                let reason = format!("the command of timer {id} cannot be read: {reason}");
-                return Some(Found::Failed(reason));
-            } else if let Err(reason) = schema.check_timer(&timer.payload) {
-                return Some(Found::Failed(format!("in the command of timer {id}, {reason}")));
+        (self.schema.is_typed() && left.count > 0).then_some(())?;
+        let (schema, mut bytes, mut found) = (self.state.schema(), 0, None);
+        visit(&mut |id, at_ms, command| {
+            if bytes >= REHEARSAL_PIECE_BYTES {
+                found = Some(Found::More(cursor(TimersLeft { start: (at_ms, id), ..left })));
+            } else if id <= left.newest {
+                let command = Bytes::copy_from_slice(command);
+                let read = scope::as_timer(|| schema.version_of(&command))
+                    .map_err(|it| format!("the command of timer {id} cannot be read: {it}"));
+                let checked = read.and_then(|_| {
+                    let checked = schema.check_timer(&command);
+                    checked.map_err(|it| format!("in the command of timer {id}, {it}"))
+                });
+                (found, left.count) = (checked.err().map(Found::Failed), left.count - 1);
             }
-            bytes += timer.cost();
-            if bytes >= REHEARSAL_PIECE_BYTES as u64 {
-                return Some(Found::More(cursor(id)));
-            }
-        }
-        None
+            bytes += command.len() + TIMER_COST_BYTES as usize;
+            found.is_none() && left.count > 0
+        });
+        found
     }
 
     fn check_events(&self, range: Range<LogIndex>) -> Result<Option<Found>, MachineError> {
@@ -234,6 +258,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         let scope = Scope::new(InEffect { allows_text: true, ..self.in_effect });
         let ask = || scope.run(|| self.state.serve_upgrade(Request::Try { target, index }));
         let answer = services.without_effects(trial.unix_ms, || contain_request("migrate", ask));
+        services.check()?;
         Ok(match answer.unwrap_or_else(|panic| Ok(Answer::Failed(panic)))? {
             Answer::Failed(reason) => Found::Failed(reason),
             Answer::Step(step) => Found::Unprepared(trial, step),

@@ -146,6 +146,8 @@ pub(crate) enum Command {
     // Commands for the whole core.
     /// Makes all durable state machines check their files, because one on this node has failed.
     CheckMachines,
+    /// Tells a leader the name of its shard.
+    Label { shard: ShardId, name: String },
     /// Returns the core's status, with all replicas or `only` those of these sorted shards.
     CoreStatus { only: Option<Vec<ShardId>>, answer: oneshot::Sender<PartialStatus> },
     /// Returns the core's metrics.
@@ -244,6 +246,7 @@ impl Command {
             | Self::Copy { .. }
             | Self::SnapshotDamaged(_)
             | Self::CheckMachines
+            | Self::Label { .. }
             | Self::Members(_)
             | Self::Placement(_)
             | Self::Locate { .. }

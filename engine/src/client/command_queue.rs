@@ -15,6 +15,7 @@ use crate::client::backup::BackupPort;
 use crate::client::balancer::BalancerPort;
 use crate::client::calls::CallMeter;
 use crate::client::command::{Command, Committed, Consistency, Refused};
+use crate::client::courier::Errands;
 use crate::client::created::CatalogPort;
 use crate::client::local_reads::LocalReads;
 use crate::client::metrics::Histogram;
@@ -162,6 +163,7 @@ pub(crate) struct CommandQueue {
     pub(crate) health_reporter: RefCell<Option<HealthReporter>>,
     pub(crate) backups: RefCell<Option<Rc<dyn BackupPort>>>,
     pub(crate) guard: RefCell<Option<Rc<dyn Guard>>>,
+    pub(crate) errands: Errands,
     /// The node's balancer, if it runs on this core.
     pub(crate) balancer: RefCell<Option<Weak<dyn BalancerPort>>>,
     /// The node's side of the catalog, if it runs on this core.
@@ -197,6 +199,7 @@ impl CommandQueue {
             health_reporter: RefCell::default(),
             backups: RefCell::default(),
             guard: RefCell::default(),
+            errands: Errands::default(),
             balancer: RefCell::default(),
             catalog: RefCell::default(),
             created_shards: Cell::default(),

@@ -175,6 +175,12 @@ pub struct KindMetrics {
     pub disk_bytes: u64,
     /// Timers that have not fired.
     pub timers: u64,
+    /// Request ids that are remembered, or that have expired recently.
+    pub request_ids: u64,
+    /// Messages that wait in outboxes.
+    pub messages: u64,
+    /// Those of them that have returned, and that their sender's machine has refused.
+    pub held_messages: u64,
     /// The size of the feeds.
     pub feed_bytes: u64,
     /// The bytes that retention and trims have dropped from the feeds.
@@ -236,6 +242,14 @@ pub enum MachineIssue {
     FeedFull {
         /// The shard.
         shard: ShardId,
+    },
+    /// The shard is led here, and some of its messages do not get through.
+    #[non_exhaustive]
+    MessagesStuck {
+        /// The shard.
+        shard: ShardId,
+        /// The messages and the cause.
+        reason: String,
     },
     /// The program cannot take the replica to its machine version. The old version stays in effect.
     #[non_exhaustive]
@@ -333,6 +347,9 @@ pub enum ReplicaState {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct ShardMetrics {
+    /// The deadline and the id of its next timer, and the id of its newest one.
+    #[doc(hidden)]
+    pub next_timer: Option<[u64; 3]>,
     /// The shard.
     pub shard: ShardId,
     /// The current term.

@@ -6,6 +6,7 @@ pub(crate) mod balancer;
 pub(crate) mod calls;
 pub(crate) mod command;
 pub(crate) mod command_queue;
+pub mod courier;
 pub(crate) mod created;
 pub(crate) mod events;
 pub(crate) mod gather;

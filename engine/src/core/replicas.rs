@@ -252,6 +252,7 @@ impl<E: Env> ReplicaSet<E> {
     /// take their slots. Must not be called during the visits of a turn.
     pub(crate) fn remove(&mut self, shards: &BTreeSet<ShardId>) -> (Vec<Replica>, Renumbering) {
         self.failed.remove(shards);
+        shards.iter().for_each(|shard| self.commands.errands.update(*shard, None));
         let slots = shards.iter().filter_map(|shard| self.created.remove(shard));
         let slots: BTreeSet<usize> = slots.collect();
         let mut changes: BTreeMap<_, _> = slots.iter().map(|slot| (*slot, None)).collect();
@@ -667,10 +668,15 @@ impl<E: Env> ReplicaSet<E> {
     /// Reschedules the hook of a touched shard.
     pub(crate) fn reschedule_hook(&mut self, slot: usize, now: Duration) {
         let shard = &mut self.shards[slot];
+        self.commands.errands.update(shard.id, shard.errand());
         if let Some((before, due)) = shard.note_hook_due(now) {
             self.hooks.replace(slot, before, due);
+            let goes_on = shard.take_fired_group(now)
+                && due.is_past(self.env.unix_ms())
+                && !self.commands.stop.is_cancelled()
+                && shard.call_hook(now, self.env.unix_ms());
             // If the state machine has panicked, the next visit halts the replica.
-            if shard.halted().is_none() && shard.machine().stopped().is_some() {
+            if goes_on || shard.halted().is_none() && shard.machine().stopped().is_some() {
                 self.touch(slot);
             }
         }

@@ -14,12 +14,14 @@ use crate::host::{Unanswered, take_reply};
 use crate::limits::{JOB_ENTRIES_TIME, JOB_PREFETCH_COMMANDS, JOB_QUERIES_TIME, JOB_REPLY_BYTES};
 use crate::machine::digests::Digest;
 use crate::machine::durable::{MachineError, StateView};
+use crate::machine::identified::Identified;
 use crate::machine::panics::contain_request;
 use crate::machine::replies::RunReplies;
 use crate::machine::run::Pace;
 use crate::machine::versions::{InEffect, scope};
 use crate::raft::membership::Configuration;
 use crate::raft::{Entry, EntryKind, EntryRun};
+use crate::services::mail;
 use crate::{Apply, ApplyRun, LogIndex, Payloads};
 
 /// The application's state, and the digest of the services at the same entry.
@@ -126,7 +128,7 @@ impl DiskApplier {
         outcome.frozen = job.freezes.then(|| self.freeze()).transpose()?;
         outcome.applied = self.progress().index;
         if job.digests_at == Some(outcome.applied) {
-            outcome.compared = Some((self.state.view()?, self.digest()));
+            outcome.compared = Some((self.state.view()?, self.digest()?));
         }
         self.update_status();
         Ok(Outcome { runs: job.runs, ..outcome })
@@ -211,7 +213,10 @@ impl DiskApplier {
     fn prefetch_entries<'a>(&self, entries: impl Iterator<Item = &'a [u8]>) {
         let header_bytes = self.sessions.as_ref().map(|sessions| sessions.header_bytes());
         let start = |entry| header_bytes.as_ref().map_or(Some(0), |of| of(entry));
-        let mut commands = entries.filter_map(|entry| entry.get(start(entry)?..));
+        let mut commands = entries.filter_map(|entry| match start(entry) {
+            Some(start) => entry.get(start..).map(Identified::strip),
+            None => mail::Entry::command_in(entry),
+        });
         let _ = contain_request("prefetch", || self.state.prefetch(&mut commands));
         // A panic may have left some.
         commands.for_each(drop);

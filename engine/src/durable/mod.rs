@@ -49,6 +49,8 @@ pub(crate) mod tests;
 mod worker;
 
 pub use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+#[doc(hidden)]
+pub use crate::machine::durable::{RowChange, StoredRows};
 pub use crate::machine::feed_sync::FeedSync;
 #[doc(hidden)]
 pub use crate::machine::stored_files::{Cursor, StoredFiles};

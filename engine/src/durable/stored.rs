@@ -99,7 +99,8 @@ impl DiskApplier {
         if self.disk.marked_in.is_some() {
             return Err(MachineError::damaged("damage was found while it was in use"));
         }
-        let mut records = self.state.records()?;
+        let (mut records, rows) = (self.state.records()?, self.state.reserved_rows());
+        self.services_mut().keep_rows_in(rows);
         if !records.is_empty() {
             let own = records.extract_if(.., |(number, _)| *number >= services::RECORDS_FROM);
             self.services_mut().open(&unseal_all(own)?)?;
@@ -160,7 +161,8 @@ impl DiskApplier {
         let records = &mut self.disk.records;
         (records.progress.log_id, records.progress.in_effect) = (self.disk.log_id, self.in_effect);
         let mut commit = records.commit(base);
-        let own = self.services_mut().commit(commit.applied)?;
+        let own;
+        (own, commit.rows) = self.services_mut().commit(commit.applied)?;
         commit.records.extend(own.into_iter().map(|(number, it)| (number, it.and_then(seal))));
         // A machine may sync here, so its errors count as those of a flush.
         self.state.commit(&commit).map_err(MachineError::in_flush)
@@ -244,6 +246,8 @@ impl DiskApplier {
         let durability = Durability::of(&*self.state);
         self.services_mut().set_durability(durability);
         self.services_mut().clear()?;
+        let rows = self.state.reserved_rows();
+        self.services_mut().keep_rows_in(rows);
         self.disk.marked_in.take().map_or(Ok(()), |files| files.unmark(self.disk.shard))
     }
 
@@ -272,6 +276,7 @@ impl DiskApplier {
         self.replay_sessions(sessions, Vec::new())?;
         (self.disk.records.progress, self.disk.needs_clear) = (at, false);
         self.commit(true)?;
+        self.services_mut().end_call()?;
         self.review();
         self.flush().map(|()| self.update_status())
     }

@@ -292,8 +292,11 @@ impl Worker {
     }
 
     /// Calls the applier's hook, unless a job is running.
-    pub(crate) fn call_hook(&self, call: HookCall) -> (Vec<bytes::Bytes>, Option<DueTimers>) {
-        let has_expired_data = self.status().deadline_ms.is_some_and(|it| it <= call.unix_ms);
+    pub(crate) fn call_hook(
+        &self,
+        call: (HookCall, usize),
+    ) -> (Vec<bytes::Bytes>, Option<DueTimers>) {
+        let has_expired_data = self.status().deadline_ms.is_some_and(|it| it <= call.0.unix_ms);
         let mut applier = self.applier.borrow_mut();
         applier.as_mut().map(|it| it.call_hook(call, has_expired_data)).unwrap_or_default()
     }

@@ -18,16 +18,11 @@ use super::lineage::{FeedPosition, Lineage};
 use super::retention::Retention;
 use super::stamps::Stamp;
 use crate::LogIndex;
+pub(crate) use crate::machine::reserved::is_reserved;
+use crate::machine::reserved::{PREFIX, reserved};
 
 /// The start of an [inspection](crate::apply::inspection): the reserved prefix, and a kind of question.
-pub(crate) const INSPECTION: &[u8] = b"\xffCLG1\x9d\x3e\x71\xc4\x08\xb2\x5a\x08";
-
-const PREFIX: &[u8] = INSPECTION.split_at(INSPECTION.len() - 1).0;
-
-/// Returns true if a proposal or a query is meant for the feed.
-pub(crate) fn is_reserved(payload: &[u8]) -> bool {
-    payload.starts_with(PREFIX)
-}
+pub(crate) const INSPECTION: &[u8] = &reserved(8);
 
 /// Where a reader starts. In a feed of events, read "event" for "command", and the number of an event
 /// for its index. A number converts into [`Start::Index`].

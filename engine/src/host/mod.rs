@@ -369,7 +369,7 @@ impl HostedMachine {
         self.call("ran its leader hook", |applier| applier.hook_times()).unwrap_or(HookTimes::NEVER)
     }
 
-    pub(crate) fn call_hook(&self, call: HookCall) -> (Vec<Bytes>, Option<DueTimers>) {
+    pub(crate) fn call_hook(&self, call: (HookCall, usize)) -> (Vec<Bytes>, Option<DueTimers>) {
         self.call("ran its leader hook", |applier| applier.call_hook(call, false))
             .unwrap_or_default()
     }

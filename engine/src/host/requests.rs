@@ -7,7 +7,8 @@ use crate::feed::is_reserved;
 use crate::machine::digests::Digest;
 use crate::machine::panics::contain_request;
 use crate::machine::versions::Refusal;
-use crate::machine::versions::scope::Scope;
+use crate::machine::versions::scope::{self, Scope};
+use crate::services::mail::{self, is_mail};
 use crate::{Gauges, Payloads};
 
 /// Why a state machine did not answer a request.
@@ -62,7 +63,9 @@ impl HostedMachine {
     /// Returns the memory growth that `payload` causes, or the payload's length if the state
     /// machine panics.
     pub(crate) fn memory_growth(&self, payload: &Bytes) -> u64 {
-        if is_reserved(payload) && self.offers_feed() {
+        if mail::Entry::is_delivery(payload) {
+            return if self.frees_space(payload) { 0 } else { payload.len() as u64 };
+        } else if is_mail(payload) || is_reserved(payload) && self.offers_feed() {
             return 0;
         }
         let growth = self.serve("memory_growth", |applier| applier.memory_growth(payload));
@@ -82,9 +85,17 @@ impl HostedMachine {
 
     /// Decides whether `command` may enter the log. It may use the formats of `protocol`.
     pub(crate) fn check(&self, command: &Bytes, protocol: u8) -> Result<(), Refusal> {
-        if is_reserved(command) && self.offers_feed() {
+        if is_mail(command) && self.schema().is_typed() {
+            let inner = mail::Entry::command_in(command).map(|it| command.slice_ref(it));
+            return inner
+                .map_or(Ok(()), |it| scope::as_timer(|| self.check_command(&it, protocol)));
+        } else if is_reserved(command) && self.offers_feed() {
             return Ok(());
         }
+        self.check_command(command, protocol)
+    }
+
+    fn check_command(&self, command: &Bytes, protocol: u8) -> Result<(), Refusal> {
         let scope = self.request_scope(protocol);
         let in_effect = self.version_in_effect();
         match scope.run(|| self.schema().version_of(command)).map_err(Refusal::Unreadable)? {
@@ -101,6 +112,7 @@ impl HostedMachine {
     }
 
     pub(crate) fn digest(&self) -> Option<Digest> {
-        self.serve("digest", |it| Some([it.state.digest()?, it.digest()].into_iter().sum())).ok()?
+        self.serve("digest", |it| Some([it.state.digest()?, it.digest().ok()?].into_iter().sum()))
+            .ok()?
     }
 }

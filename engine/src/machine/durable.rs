@@ -1,11 +1,12 @@
 //! The interface of a state machine that keeps its state on disk.
 
 use std::error::Error as StdError;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
+use smallvec::SmallVec;
 
 use crate::machine::digests::Digest;
 use crate::machine::feed_sync::FeedSync;
@@ -216,6 +217,13 @@ pub trait DurableMachine: Send + 'static {
         None
     }
 
+    /// Returns a reader of the reserved rows, if the machine stores [`Commit::rows`] and has them in its
+    /// views. Called when the machine is opened, and after each [`clear`](Self::clear).
+    #[doc(hidden)]
+    fn reserved_rows(&self) -> Option<Box<dyn StoredRows>> {
+        None
+    }
+
     /// Fails if files that this machine shares with others have become unusable. Called before each
     /// batch, and on all machines of a node after one has found damage or a full disk.
     ///
@@ -261,13 +269,56 @@ pub struct Commit {
     /// timers. Store each value under its number, and remove the number if the value is `None`. A
     /// number occurs at most once, and a value has at most about 2 MiB.
     pub records: Vec<(u64, Option<Vec<u8>>)>,
+    /// Changes to the rows that [`DurableMachine::reserved_rows`] reads.
+    #[doc(hidden)]
+    pub rows: Vec<RowChange>,
+}
+
+/// Reads the reserved rows of a shard as of its last commit.
+#[doc(hidden)]
+#[allow(clippy::missing_errors_doc)]
+pub trait StoredRows: Send {
+    /// Returns the value of `key`.
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, MachineError>;
+
+    /// Passes the rows in `range` to `visit`, in order, until that returns false.
+    fn scan(
+        &self,
+        range: Range<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), MachineError>;
+
+    /// Tells it that the next commit gives `key` a value.
+    fn note_set(&mut self, key: &[u8]);
+}
+
+/// A reserved row that is set or removed.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RowChange {
+    key: SmallVec<[u8; 32]>,
+    /// The new value.
+    pub value: Option<Bytes>,
+}
+
+impl RowChange {
+    pub(crate) fn new(key: SmallVec<[u8; 32]>, value: Option<Bytes>) -> Self {
+        Self { key, value }
+    }
+
+    /// Returns the key.
+    #[must_use]
+    pub fn key(&self) -> &[u8] {
+        &self.key
+    }
 }
 
 impl Commit {
     /// Creates a commit, for example to test a state machine.
     #[must_use]
     pub fn new(applied: LogIndex, records: Vec<(u64, Option<Vec<u8>>)>) -> Self {
-        Self { applied, records }
+        Self { applied, records, rows: Vec::new() }
     }
 }
 

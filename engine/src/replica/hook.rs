@@ -11,6 +11,9 @@
 //! and none of the hook's proposals is pending. All of these conditions change only in turns that
 //! touch the shard.
 //!
+//! Timers do not wait for ticks once they fire: the hook is called again as soon as the last ones are
+//! applied. The entries of clients come between two such groups.
+//!
 //! # Results
 //! A hook's payloads are proposed and awaited like client proposals. If one fails, the hook pauses
 //! for a while within that term.
@@ -22,7 +25,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 
 use crate::client::command::Committed;
-use crate::limits::{HOOK_PROPOSALS_MAX, HOOK_RETRY_PAUSE};
+use crate::limits::{FIRED_TIMERS, FIRING_TIME, HOOK_PROPOSALS_MAX, HOOK_RETRY_PAUSE};
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::versions::{Marker, scope};
 use crate::replica::Replica;
@@ -83,6 +86,12 @@ pub(crate) struct Due {
     clock: Option<u64>,
 }
 
+impl Due {
+    pub(crate) fn is_past(self, unix_ms: u64) -> bool {
+        self.clock.is_some_and(|it| it <= unix_ms)
+    }
+}
+
 /// The room that the disks and the memory of a shard's nodes have for new entries.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Room {
@@ -118,6 +127,10 @@ struct TimerState {
     accepted: Option<u64>,
     /// The last entry that this replica has appended to fire a timer.
     fired: LogIndex,
+    /// When it appended the last group of timers, until those are applied.
+    began: Option<Duration>,
+    /// The size of the next group.
+    group: usize,
 }
 
 impl HookState {
@@ -190,7 +203,8 @@ impl Replica {
             self.hook = Some(state);
             return false;
         }
-        let call = HookCall { shard: self.id, term, unix_ms, interval };
+        let group = state.timers.as_ref().map_or(0, |it| it.group).max(*FIRED_TIMERS.start());
+        let call = (HookCall { shard: self.id, term, unix_ms, interval }, group);
         let (payloads, timers) = match &self.durable {
             Some(durable) => durable.worker.call_hook(call),
             None => self.machine().call_hook(call),
@@ -228,6 +242,17 @@ impl Replica {
             timers.accepted = is_short.then(|| timers.accepted.unwrap_or(due.last_id));
             if room != Room::None {
                 timers.fired = self.append_expiry().unwrap_or(timers.fired);
+                // The timers may come from a time when some node lacked the reserved rows.
+                if self.allows_all_markers() {
+                    self.append_time();
+                }
+                timers.began = Some(now);
+            }
+            if due.sweeps && room == Room::None {
+                state.paused = Some(now + HOOK_RETRY_PAUSE);
+            } else if due.sweeps {
+                timers.fired =
+                    self.append_marker(Marker::Sweep(due.unix_ms)).unwrap_or(timers.fired);
             }
             let cleanup = self.worker().and_then(|it| it.host().cleanup_timer);
             for (id, command) in &due.commands {
@@ -267,6 +292,17 @@ impl Replica {
         let before = std::mem::replace(&mut state.noted, due);
         self.hook = Some(state);
         Some((before, due))
+    }
+
+    /// Returns true, once, if the timers that this leader fired last are applied.
+    pub(crate) fn take_fired_group(&mut self, now: Duration) -> bool {
+        let timers = self.hook.as_mut().and_then(|state| state.timers.as_mut());
+        let Some(timers) = timers.filter(|it| it.fired <= self.applied) else { return false };
+        let Some(began) = timers.began.take() else { return false };
+        let is_quick = now.saturating_sub(began) < FIRING_TIME;
+        let group = if is_quick { timers.group * 2 } else { timers.group * 3 / 4 };
+        timers.group = group.clamp(*FIRED_TIMERS.start(), *FIRED_TIMERS.end());
+        true
     }
 
     /// Proposes the hook's payloads, and tracks their outcomes.

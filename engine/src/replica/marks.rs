@@ -18,6 +18,8 @@ use crate::{HistoryId, LogIndex, Term};
 pub(super) struct Marks {
     /// The last term in which it appended a name.
     named: Term,
+    /// The last term in which it appended the name of the shard itself.
+    pub(super) labelled: Term,
     /// The term, the time and the machine's deadline at its last `Expire`.
     expired: (Term, u64, u64),
     /// Its last entry that may add a deadline.

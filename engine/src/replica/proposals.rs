@@ -241,7 +241,8 @@ impl Replica {
         self.incoming_bytes = 0;
         self.split_rounds();
         for incoming in std::mem::take(&mut self.incoming) {
-            if keep_freeing && (self.changes_feed(&incoming) || incoming.frees_space(&self.machine))
+            if keep_freeing
+                && (self.is_housekeeping(&incoming) || incoming.frees_space(&self.machine))
             {
                 sometimes!(space_freeing_admitted);
                 self.incoming_bytes += incoming.cost();
@@ -275,7 +276,7 @@ impl Replica {
             return;
         }
         if !self.prepare_services() {
-            let what = "the time and the events of a shard need Coracle 0.3 on all nodes";
+            let what = "this command needs the time, events or a request id, and a node is not upgraded yet";
             return self.refuse_incoming(&ProposeError::Overloaded(what), false, counters);
         }
         self.mark_for_proposals();

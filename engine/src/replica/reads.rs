@@ -24,6 +24,7 @@ use crate::limits::{
 };
 use crate::machine::versions::Marker;
 use crate::raft::{Event, Role};
+use crate::services::mail::is_mail;
 use crate::{LogIndex, NodeId, QueryError, ShardId};
 
 /// The receiver of a query's outcome.
@@ -140,8 +141,9 @@ impl Replica {
         }
         self.reads_count += 1;
         // A backup asks for the status first. It must have the name that its events will be read under.
-        let concerns_feed =
-            query.payload().map_or_else(|| self.feed_state().0, |it| is_reserved(it));
+        let concerns_feed = query
+            .payload()
+            .map_or_else(|| self.feed_state().0, |it| is_reserved(it) && !is_mail(it));
         let needs_name = concerns_feed && self.lacks_name();
         let reads = self.reads.get_or_insert_default();
         reads.needs.name |= needs_name;

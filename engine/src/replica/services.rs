@@ -1,19 +1,25 @@
 //! A replica's part in the [services](crate::services) of its machine: it appends their markers, and
 //! admits readers and proposals to a shard with a feed.
 
+use std::mem::replace;
+
 use bytes::Bytes;
 
 use super::Replica;
 use super::proposals::Incoming;
 use super::round::Round;
+use crate::client::courier::Errand;
 use crate::client::metrics::KindMetrics;
 use crate::durable::FeedSource;
 use crate::feed::{Read, is_reserved};
+use crate::machine::identified::Identified;
 use crate::machine::layers::Layer;
 use crate::machine::layers::session::{Entry, OrderedEntry, settles_outcome};
 use crate::machine::versions::Marker;
-use crate::machine::versions::scope::{NEEDS_TIME, PAUSES_FEED};
+use crate::machine::versions::scope::{NEEDS_ROWS, NEEDS_TIME, PAUSES_FEED};
 use crate::raft::Role;
+use crate::services::mail::{self, is_mail};
+use crate::services::{MailUsage, Usage};
 use crate::{ProposeError, QueryError, SealedBatch};
 
 impl Replica {
@@ -26,9 +32,20 @@ impl Replica {
     #[inline]
     pub(super) fn prepare_services(&mut self) -> bool {
         // The marker also ends the run, so no replica applies a change together with the first event.
-        let changes_events = self.machine.offers_feed()
-            && self.incoming.iter().any(has_change)
+        let (mut changes_events, mut needs_rows) = (false, NEEDS_ROWS.get());
+        for entry in self.incoming.iter().flat_map(leading_entries) {
+            match OrderedEntry::payload_of(entry) {
+                Some(command) => needs_rows |= Identified::is_in(command),
+                None if is_mail(entry) => needs_rows |= self.machine.schema().is_typed(),
+                None => changes_events |= is_reserved(entry),
+            }
+        }
+        changes_events = changes_events
+            && self.machine.offers_feed()
             && !self.machine.layers().contains(&Layer::Log);
+        if needs_rows && !(self.allows_all_markers() && self.append_new_time()) {
+            return false;
+        }
         if NEEDS_TIME.get() && !(self.allows_markers() && self.append_new_time()) {
             return false;
         }
@@ -49,9 +66,10 @@ impl Replica {
     }
 
     fn append_new_time(&mut self) -> bool {
-        let now = (self.raft.term(), self.unix_ms());
-        let is_current =
-            *self.markers.last_time() == now || self.append_marker(Marker::Time(now.1)).is_ok();
+        let marker = if self.allows_all_markers() { Marker::Rows } else { Marker::Time };
+        let now @ (_, marker) = (self.raft.term(), Some(marker(self.unix_ms())));
+        let is_current = *self.markers.last_time() == now
+            || marker.is_some_and(|marker| self.append_marker(marker).is_ok());
         if is_current {
             *self.markers.last_time() = now;
         }
@@ -71,6 +89,13 @@ impl Replica {
         self.raft.role() == Role::Leader && self.has_state() && self.is_feed_full()
     }
 
+    pub(crate) fn usage(&self) -> Usage {
+        match self.worker() {
+            Some(worker) => worker.status().usage,
+            None => self.machine.services().map(|it| it.usage()).unwrap_or_default(),
+        }
+    }
+
     /// Adds this replica, which has `own_bytes`, to the metrics of its kind.
     pub(crate) fn add_metrics(&self, own_bytes: u64, sum: &mut KindMetrics) {
         sum.replicas += 1;
@@ -80,13 +105,13 @@ impl Replica {
             return;
         }
         let (usage, gauges) = match &self.durable {
-            Some(it) => (it.worker.status().usage, it.worker.gauges.borrow().clone()),
-            None => {
-                let usage = self.machine.services().map(|services| services.usage());
-                (usage.unwrap_or_default(), self.machine.gauges())
-            }
+            Some(it) => (self.usage(), it.worker.gauges.borrow().clone()),
+            None => (self.usage(), self.machine.gauges()),
         };
         sum.timers += usage.timers;
+        sum.request_ids += usage.mail.ids;
+        sum.messages += u64::from(usage.mail.messages);
+        sum.held_messages += u64::from(usage.mail.held);
         sum.feed_bytes += usage.feed_bytes;
         sum.feed_dropped_bytes += usage.dropped_bytes;
         sum.feeds_full += u64::from(usage.room == Some(0));
@@ -95,15 +120,60 @@ impl Replica {
     }
 }
 
-/// Returns true if `incoming` has a change to a feed. Such a change never follows a session's call.
-fn has_change(incoming: &Incoming) -> bool {
-    match incoming {
-        Incoming::Proposal { payload, .. } => is_reserved(payload),
+/// Returns the entries of `incoming` up to the first call or command of a session. An entry for the engine
+/// never follows one, and a client does not mix calls with and without request ids.
+fn leading_entries(incoming: &Incoming) -> impl Iterator<Item = &[u8]> {
+    let (one, many) = match incoming {
+        Incoming::Proposal { payload, .. } => (Some(&payload[..]), None),
         Incoming::Batch { batch: SealedBatch { commands, .. }, .. }
-        | Incoming::Round(Round { commands, .. }) => {
-            commands.iter().take_while(|it| OrderedEntry::payload_of(it).is_none()).any(is_reserved)
+        | Incoming::Round(Round { commands, .. }) => (None, Some(commands.iter())),
+        Incoming::Read { .. } => (None, None),
+    };
+    let mut is_over = false;
+    let is_leading =
+        move |it: &&[u8]| !replace(&mut is_over, OrderedEntry::payload_of(it).is_some());
+    one.into_iter().chain(many.into_iter().flatten().take_while(is_leading))
+}
+
+/// Names and messages.
+impl Replica {
+    #[inline]
+    pub(crate) fn mail_usage(&self) -> MailUsage {
+        match &self.durable {
+            Some(durable) => durable.worker.status().usage.mail,
+            None => self.machine.services().map(|it| it.mail_usage()).unwrap_or_default(),
         }
-        Incoming::Read { .. } => false,
+    }
+
+    /// Returns true if this replica leads, and its machine needs a name that is not in the log yet.
+    #[inline]
+    pub(crate) fn lacks_label(&self) -> bool {
+        self.machine.schema().uses_name()
+            && self.raft.role() == Role::Leader
+            && self.allows_all_markers()
+            && self.mail_usage().named != Some(self.id)
+            && self.markers.labelled_term() != self.raft.term()
+    }
+
+    /// Appends the shard's `name`, if it lacks that.
+    pub(crate) fn label(&mut self, name: &str) {
+        let marker = Marker::Label(self.unix_ms());
+        if self.lacks_label() && self.append_with_step(marker, name.as_bytes()).is_ok() {
+            self.markers.marks().labelled = self.raft.term();
+        }
+    }
+
+    /// Returns what this replica needs from the couriers of its core.
+    #[inline]
+    pub(crate) fn errand(&self) -> Option<Errand> {
+        if !(self.machine.schema().is_typed() && self.allows_all_markers()) {
+            return None;
+        }
+        let (MailUsage { turns, has_senders, .. }, lacks_name) =
+            (self.mail_usage(), self.lacks_label());
+        let is_needed = (turns > 0 || has_senders || lacks_name) && self.out_of_service().is_none();
+        let term = self.hook_term().filter(|_| is_needed)?;
+        Some(Errand { term, turns, has_senders, lacks_name })
     }
 }
 
@@ -139,10 +209,13 @@ impl Replica {
         self.machine.interrupt_readers();
     }
 
-    /// Returns true if `incoming` only changes the feed, for example to trim it.
-    pub(super) fn changes_feed(&self, incoming: &Incoming) -> bool {
-        matches!(incoming, Incoming::Proposal { payload, .. } if is_reserved(payload))
-            && self.machine.offers_feed()
+    /// Returns true if `incoming` only changes the feed, for example to trim it, or settles messages.
+    pub(super) fn is_housekeeping(&self, incoming: &Incoming) -> bool {
+        let Incoming::Proposal { payload, .. } = incoming else { return false };
+        match is_mail(payload) && self.machine.schema().is_typed() {
+            true => !mail::Entry::is_delivery(payload),
+            false => is_reserved(payload) && self.machine.offers_feed(),
+        }
     }
 
     /// Returns true if the feed may have no room for some of the next `bytes` bytes.
@@ -171,7 +244,7 @@ impl Replica {
     /// entries that are not applied yet, the proposer is asked to try again.
     #[inline]
     pub(super) fn feed_refusal(&self, incoming: &Incoming) -> Option<ProposeError> {
-        let (room, coming) = self.feed_room().filter(|_| !self.changes_feed(incoming))?;
+        let (room, coming) = self.feed_room().filter(|_| !self.is_housekeeping(incoming))?;
         if let Incoming::Proposal { payload, .. } = incoming
             && self.machine.layers().first().is_some_and(|layer| layer.is_sessions())
             && settles_outcome(payload)

@@ -27,8 +27,8 @@ struct Led {
     checked_step: Digest,
     /// The last term in which it surveyed the members' versions.
     surveyed_term: Term,
-    /// The term and the value of its last [`Marker::Time`].
-    time: (Term, u64),
+    /// Its last marker that only sets the time, with the term.
+    time: (Term, Option<Marker>),
     marks: Marks,
 }
 
@@ -51,8 +51,12 @@ impl Markers {
         self.replayed > LogIndex(0)
     }
 
-    pub(super) fn last_time(&mut self) -> &mut (Term, u64) {
+    pub(super) fn last_time(&mut self) -> &mut (Term, Option<Marker>) {
         &mut self.led.get_or_insert_default().time
+    }
+
+    pub(super) fn labelled_term(&self) -> Term {
+        self.led.as_ref().map_or(Term(0), |led| led.marks.labelled)
     }
 
     pub(super) fn marks(&mut self) -> &mut Marks {
@@ -83,7 +87,7 @@ impl Replica {
         (std::mem::replace(&mut self.reported_version, version) != version).then_some(version)
     }
 
-    /// Returns true if proposals must wait: for a new leader, for a snapshot, or for a switch that may
+    /// Returns true if proposals must wait: for a new leader, a snapshot, the shard's name, or a switch that may
     /// be due. Each command is thus checked against the version that applies it, and a new shard runs
     /// its first command at the newest version.
     #[inline]
@@ -92,6 +96,7 @@ impl Replica {
             || self.hook_term() == Some(self.markers.led().surveyed_term) && !self.is_switching();
         self.raft.holds_clients()
             || self.waits_for_snapshot()
+            || self.lacks_label()
             || self.wants_switch() && self.allows_markers() && !is_settled()
     }
 
@@ -147,6 +152,7 @@ impl Replica {
     /// Refuses the queued proposals that the machine cannot read or may not apply yet.
     pub(super) fn check_incoming(&mut self, counters: &mut CoreCounters) {
         scope::NEEDS_TIME.set(false);
+        scope::NEEDS_ROWS.set(false);
         scope::DEADLINE_MS.set(None);
         if !self.machine.schema().has_check() || self.raft.role() != Role::Leader {
             return;

@@ -1,32 +1,47 @@
-//! [`Clock`]: a shard's replicated time, and the timers that its machine has set.
+//! [`Clock`]: a shard's replicated time, the timers that its machine has set, and its reserved rows.
+//!
+//! Until the shard has rows, `timers` holds all timers, as in Coracle 0.3. From then on they are rows, and
+//! `timers` holds only the next ones, so that a leader can fire them without reading the disk.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::limits::{CLOCK_SKEW_MAX, TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX};
+use super::rows::{Home, Rows, Table, Totals, number_in};
+use crate::ShardId;
+use crate::limits::{
+    CLOCK_SKEW_MAX, NEXT_TIMERS_AHEAD_MS, NEXT_TIMERS_BYTES, NEXT_TIMERS_KEPT, ROW_TIMERS_MAX,
+    TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX,
+};
+use crate::machine::digests::Digest;
 use crate::machine::layers::timers::{Timer, TimerId, TimerLimits, TimerTable};
 
 pub(crate) struct Clock {
     /// Milliseconds since the Unix epoch.
-    pub(super) now_ms: u64,
+    pub(crate) now_ms: u64,
     /// The id of the newest timer. An undo leaves it, because the machine may have kept that id.
     pub(super) last_id: u64,
     pub(super) timers: TimerTable,
-    /// The timers that the current call has changed, and their previous values.
+    pub(super) rows: Option<Box<Rows>>,
+    /// The timers that the current call has changed, with their previous values unless they are rows.
     undo: Vec<(TimerId, Option<Timer>)>,
-    /// The timers that were added or removed since the last commit.
+    /// The timers whose records must be added or removed at the next commit.
     pub(super) changed: BTreeSet<TimerId>,
 }
 
+/// A number of changes to the timers and to the rows, in the current call.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Steps(usize, usize);
+
 impl Clock {
     pub(super) fn new(now_ms: u64, last_id: u64) -> Box<Self> {
-        let timers = TimerTable::restored(TimerLimits {
-            timers: TIMERS_MAX,
-            payload_bytes: TIMER_PAYLOAD_BYTES_MAX,
-            bytes: TIMERS_BYTES,
-        });
-        Box::new(Self { now_ms, last_id, timers, undo: Vec::new(), changed: BTreeSet::new() })
+        let (timers, undo, changed) = (no_timers(), Vec::new(), BTreeSet::new());
+        Box::new(Self { now_ms, last_id, timers, rows: None, undo, changed })
+    }
+
+    /// Copies a clock that has no rows.
+    pub(super) fn copy(&self) -> Box<Self> {
+        Box::new(Self { timers: self.timers.clone(), ..*Self::new(self.now_ms, self.last_id) })
     }
 
     /// Adopts a leader's time, unless it is slightly behind.
@@ -37,33 +52,84 @@ impl Clock {
         }
     }
 
+    /// Gives the shard its reserved rows, and moves the timers there.
+    pub(super) fn start_rows(&mut self, owner: ShardId, home: Home) {
+        let mut rows = Rows::new(Totals { owner, ..Totals::default() });
+        rows.home = home;
+        for (id, timer) in std::mem::replace(&mut self.timers, no_timers()).share() {
+            self.note_change(id);
+            put_timer(&mut rows, id, timer.at_ms, Some(timer.payload));
+        }
+        self.rows = Some(rows);
+        self.end_call();
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.rows.as_ref().map_or(self.timers.len() as u64, |rows| rows.totals.timers)
+    }
+
     /// Sets a timer, if there is room for it.
     pub(super) fn set(&mut self, delay_ms: u64, command: &[u8]) -> Option<TimerId> {
-        let id = TimerId(self.last_id + 1);
-        self.timers.set(id, self.now_ms.saturating_add(delay_ms), command).ok()?;
+        let (id, at_ms) = (TimerId(self.last_id + 1), self.now_ms.saturating_add(delay_ms));
+        match &mut self.rows {
+            Some(rows) if rows.totals.timers >= ROW_TIMERS_MAX || rows.is_full() => return None,
+            Some(rows) => put_timer(rows, id, at_ms, Some(Bytes::copy_from_slice(command))),
+            None => self.timers.set(id, at_ms, command).ok()?,
+        }
         self.last_id = id.0;
         self.undo.push((id, None));
         Some(id)
     }
 
     pub(super) fn cancel(&mut self, id: TimerId) -> bool {
-        self.timers.remove(id).map(|timer| self.undo.push((id, Some(timer)))).is_some()
+        let undo = match &mut self.rows {
+            Some(rows) => rows.read(&Table::TimersById.at([id.0])).map(|at_ms| {
+                put_timer(rows, id, at_ms, None);
+                Timer { at_ms, payload: Bytes::new() }
+            }),
+            None => self.timers.remove(id),
+        };
+        undo.map(|timer| self.undo.push((id, Some(timer)))).is_some()
     }
 
     /// Removes the earliest timer if it is due, and returns its command.
     pub(super) fn fire(&mut self) -> Option<Bytes> {
         let id = self.timers.due(self.now_ms).next()?;
-        self.note_change(id);
-        self.timers.remove(id).map(|timer| timer.payload)
+        let Timer { at_ms, payload } = self.timers.remove(id)?;
+        match &mut self.rows {
+            Some(rows) => put_timer(rows, id, at_ms, None),
+            None => self.note_change(id),
+        }
+        Some(payload)
     }
 
-    /// Returns the number of changes in the current call.
-    pub(super) fn steps(&self) -> usize {
-        self.undo.len()
+    /// Passes the timers from this deadline and id on to `visit`, in order, until that returns false.
+    pub(crate) fn visit_timers(
+        &self,
+        start: (u64, TimerId),
+        mut visit: impl FnMut(TimerId, u64, &[u8]) -> bool,
+    ) {
+        match &self.rows {
+            Some(rows) if rows.totals.timers == 0 => {}
+            Some(rows) => rows
+                .scan(&Table::TimersByDeadline.at([start.0, start.1.0]), |key, it| {
+                    visit(TimerId(number_in(key, 1)), number_in(key, 0), it)
+                }),
+            None => self.timers.visit(start, visit),
+        }
     }
 
-    pub(super) fn undo_to(&mut self, steps: usize) {
-        for (id, before) in self.undo.drain(steps..).rev() {
+    #[inline]
+    pub(super) fn steps(&self) -> Steps {
+        Steps(self.undo.len(), self.rows.as_ref().map_or(0, |rows| rows.steps()))
+    }
+
+    pub(super) fn undo_to(&mut self, Steps(timers, rows): Steps) {
+        let undone = self.undo.drain(timers..).rev();
+        if let Some(own) = &mut self.rows {
+            return own.undo_to(rows);
+        }
+        for (id, before) in undone {
             match before {
                 Some(timer) => self.timers.insert(id, timer),
                 None => drop(self.timers.remove(id)),
@@ -73,7 +139,44 @@ impl Clock {
 
     /// Makes the changes of the current call final.
     pub(super) fn end_call(&mut self) {
-        std::mem::take(&mut self.undo).into_iter().for_each(|(id, _)| self.note_change(id));
+        let changed = std::mem::take(&mut self.undo);
+        let Some(rows) = &mut self.rows else {
+            return changed.into_iter().for_each(|(id, _)| self.note_change(id));
+        };
+        rows.end_call();
+        for (id, cancelled) in changed {
+            let last = self.timers.last();
+            let set_ms = cancelled.is_none().then(|| rows.read(&Table::TimersById.at([id.0])));
+            // A timer after the last one here may also follow others that are only rows.
+            if let Some(at_ms) = set_ms.flatten().filter(|it| Some((*it, id)) < last)
+                && let Some(payload) = rows.get(&Table::TimersByDeadline.at([at_ms, id.0]))
+            {
+                self.timers.insert(id, Timer { at_ms, payload });
+            } else {
+                self.timers.remove(id);
+            }
+            while let Some((at_ms, last)) = self.timers.last().filter(|_| self.timers.len() > 1)
+                && !is_worth_keeping(&self.timers, at_ms, self.now_ms)
+            {
+                self.timers.remove(last);
+            }
+        }
+        if self.timers.len() == 0 && rows.totals.timers > 0 {
+            self.read_next_timers();
+        }
+    }
+
+    #[cold]
+    fn read_next_timers(&mut self) {
+        let mut next = no_timers();
+        self.visit_timers((0, TimerId(0)), |id, at_ms, command| {
+            let is_kept = next.len() == 0 || is_worth_keeping(&next, at_ms, self.now_ms);
+            if is_kept {
+                next.insert(id, Timer { at_ms, payload: Bytes::copy_from_slice(command) });
+            }
+            is_kept
+        });
+        self.timers = next;
     }
 
     /// A timer that is added and removed between two commits never gets a record.
@@ -82,4 +185,34 @@ impl Clock {
             self.changed.insert(id);
         }
     }
+}
+
+fn no_timers() -> TimerTable {
+    TimerTable::restored(TimerLimits {
+        timers: TIMERS_MAX,
+        payload_bytes: TIMER_PAYLOAD_BYTES_MAX,
+        bytes: TIMERS_BYTES,
+    })
+}
+
+/// Decides whether a timer for `at_ms` belongs among the `next` ones. Only a shard whose timers are
+/// about to fire keeps many.
+fn is_worth_keeping(next: &TimerTable, at_ms: u64, now_ms: u64) -> bool {
+    let is_soon = at_ms <= now_ms.saturating_add(NEXT_TIMERS_AHEAD_MS);
+    next.bytes() < if is_soon { NEXT_TIMERS_BYTES } else { NEXT_TIMERS_KEPT }
+}
+
+/// Adds the rows of a timer, or removes them if there is no `command`.
+fn put_timer(rows: &mut Rows, id: TimerId, at_ms: u64, command: Option<Bytes>) {
+    let (key, by_id) = (Table::TimersByDeadline.at([at_ms, id.0]), Table::TimersById.at([id.0]));
+    let totals = rows.totals_mut();
+    totals.timer_hashes ^= u64::from(Digest::of(&key));
+    if command.is_some() {
+        totals.timers += 1;
+        rows.write(by_id, &at_ms);
+    } else {
+        totals.timers -= 1;
+        rows.set(by_id, None);
+    }
+    rows.set(key, command);
 }

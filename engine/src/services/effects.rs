@@ -10,19 +10,26 @@
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use thiserror::Error;
 
-use super::clock::Clock;
-use crate::HistoryId;
+use super::clock::{Clock, Steps};
+use super::mail::outbox;
+use super::refusals::Refused;
+use super::rows::{Rows, Table};
 use crate::limits::{
-    COMMAND_EFFECT_BYTES_MAX, EVENT_BYTES_MAX, PAYLOAD_BYTES_MAX, TIMER_PAYLOAD_BYTES_MAX,
-    TIMERS_BYTES, TIMERS_MAX,
+    COMMAND_EFFECT_BYTES_MAX, EVENT_BYTES_MAX, MESSAGE_BYTES_MAX, PAYLOAD_BYTES_MAX,
+    REFUSAL_REPLY_BYTES_MAX, TIMER_PAYLOAD_BYTES_MAX,
 };
 pub use crate::machine::layers::timers::TimerId;
+use crate::machine::versions::scope::{self, Source};
+use crate::{HistoryId, LogIndex};
 
 thread_local! {
     static STATE: Cell<EffectState> = const { Cell::new(EffectState::OUTSIDE) };
-    static LENT: RefCell<Lent> = const { RefCell::new(Lent { clock: None, events: Vec::new() }) };
+    static LENT: RefCell<Lent> = const { RefCell::new(Lent::NOTHING) };
+    /// Whether the machine has refused the current message.
+    static IS_REFUSED: Cell<bool> = const { Cell::new(false) };
 }
 
 #[derive(Clone, Copy)]
@@ -31,6 +38,7 @@ struct EffectState {
     is_limited: bool,
     /// Whether `LENT` holds anything. This is cheaper to read, because it has no destructor.
     is_lent: bool,
+    has_rows: bool,
     history: HistoryId,
     is_named: bool,
     /// The size of the events and timers so far.
@@ -44,6 +52,7 @@ impl EffectState {
         takes_events: false,
         is_limited: false,
         is_lent: false,
+        has_rows: false,
         history: HistoryId(0),
         is_named: false,
         bytes: 0,
@@ -67,6 +76,12 @@ pub(crate) struct EffectContext {
 pub(crate) struct Lent {
     pub(super) clock: Option<Box<Clock>>,
     pub(super) events: Vec<Vec<u8>>,
+    /// The refusals of producers' commands, by session.
+    pub(super) refused: Vec<(u64, Refused)>,
+}
+
+impl Lent {
+    const NOTHING: Self = Self { clock: None, events: Vec::new(), refused: Vec::new() };
 }
 
 /// Runs `code`, which may have effects. Returns `clock` and the events, unless there are neither.
@@ -87,6 +102,7 @@ pub(crate) fn collect<T>(
         takes_events: !refuses_events,
         is_limited,
         is_lent: clock.is_some(),
+        has_rows: clock.as_ref().is_some_and(|it| it.rows.is_some()),
         history,
         is_named,
         bytes: 0,
@@ -117,7 +133,7 @@ pub(crate) fn begin_limited_command() -> bool {
     state.is_limited
 }
 
-fn count_effect(bytes: usize) {
+pub(crate) fn count_effect(bytes: usize) {
     let bytes = STATE.get().bytes.saturating_add((bytes + size_of::<Vec<u8>>()) as u32);
     STATE.set(EffectState { is_lent: true, bytes, ..STATE.get() });
 }
@@ -137,9 +153,7 @@ pub enum EffectError {
         max: usize,
     },
     /// The shard has no room for another timer.
-    #[error(
-        "the shard has reached its limit of {TIMERS_MAX} timers or {TIMERS_BYTES} bytes of them"
-    )]
+    #[error("the shard has reached its limit of timers")]
     TooManyTimers,
     /// A typed value cannot be encoded, or cannot be decoded from its encoding.
     #[error("a value cannot be stored: {0}")]
@@ -151,6 +165,17 @@ pub enum EffectError {
     /// `migrate`.
     #[error("events work only in `apply` and `migrate`, and not in a shard that is a log")]
     NoFeed,
+    /// Too many messages wait for this target, or for all targets together.
+    #[error(
+        "too many messages are waiting for {0:?}, or for all targets together: try again later"
+    )]
+    OutboxFull(String),
+    /// No shard can have the name of a message's target.
+    #[error("a message has an invalid target: {0}")]
+    InvalidTarget(String),
+    /// The shard cannot send messages yet.
+    #[error("messages need Coracle 0.4 on all nodes")]
+    NoMessages,
 }
 
 impl EffectError {
@@ -169,6 +194,66 @@ impl From<EffectError> for String {
 
 fn with_clock<T>(work: impl FnOnce(&mut Clock) -> T) -> Option<T> {
     LENT.with_borrow_mut(|lent| lent.clock.as_deref_mut().map(work))
+}
+
+/// Returns true if the shard of the current call has reserved rows.
+#[inline]
+pub(crate) fn has_rows() -> bool {
+    STATE.get().has_rows
+}
+
+/// Passes the reserved rows and the time to `work`, if the shard has rows.
+pub(crate) fn with_rows<T>(work: impl FnOnce(&mut Rows, u64) -> T) -> Option<T> {
+    with_clock(|clock| Some(work(clock.rows.as_mut()?, clock.now_ms)))?
+}
+
+/// Returns the shard's name, once it has been told.
+#[doc(hidden)]
+#[must_use]
+pub fn name() -> Option<String> {
+    with_rows(|rows, _| rows.read(&Table::Name.key(&[])))?
+}
+
+/// Adds a message for the shard named `target` to the outbox. `machine` describes what that should run.
+#[doc(hidden)]
+pub fn send(target: &str, machine: &dyn Fn() -> Bytes, command: &[u8]) -> Result<(), EffectError> {
+    EffectError::check_size("a message", command.len(), MESSAGE_BYTES_MAX)?;
+    let is_sent = with_rows(|rows, _| outbox::send(rows, target, machine, command));
+    if !is_sent.ok_or(EffectError::NoMessages)? {
+        return Err(EffectError::OutboxFull(target.to_owned()));
+    }
+    count_effect(command.len());
+    Ok(())
+}
+
+/// Reports that a typed machine has refused the command at `index`, whose sender gets no reply. `reply`
+/// encodes the error.
+#[doc(hidden)]
+#[cold]
+pub fn note_refusal(index: LogIndex, reply: &dyn Fn() -> Bytes) {
+    let Source::Producer(session) = scope::source() else { return IS_REFUSED.set(true) };
+    // An older replica would not record it.
+    if !scope::allows_text() {
+        return;
+    }
+    let count_again = |lent: &mut Lent| {
+        lent.refused.last_mut().filter(|it| it.0 == session).map(|it| it.1.count += 1)
+    };
+    if LENT.with_borrow_mut(count_again).is_none() {
+        let reply = Some(reply()).filter(|it| it.len() <= REFUSAL_REPLY_BYTES_MAX);
+        let first = Refused { count: 1, index: index.0, reply: reply.unwrap_or_default() };
+        count_effect(first.reply.len());
+        LENT.with_borrow_mut(|lent| lent.refused.push((session, first)));
+    }
+}
+
+/// Runs `apply` for a message from `source`. Returns true if the machine has refused it.
+pub(crate) fn is_refused<E>(
+    source: Source,
+    apply: impl FnOnce() -> Result<(), E>,
+) -> Result<bool, E> {
+    IS_REFUSED.set(false);
+    scope::from_source(source, apply).map(|()| IS_REFUSED.get())
 }
 
 /// Returns the leader's wall clock, to the millisecond, at which the current entry was appended.
@@ -205,7 +290,8 @@ pub fn named_history() -> HistoryId {
 /// dropped. Timers fire in the order of their deadlines.
 ///
 /// # Errors
-/// The command exceeds 64 KiB, or the shard already has 65,536 timers or 16 MiB of them.
+/// The command exceeds 64 KiB, or the shard has no room for another timer. A machine with files of its own
+/// has 256 MiB for them, and any has only 65,536 timers or 16 MiB while a node runs Coracle 0.3.
 pub fn after(delay: Duration, command: &[u8]) -> Result<TimerId, EffectError> {
     EffectError::check_size("a timer's command", command.len(), TIMER_PAYLOAD_BYTES_MAX as usize)?;
     let delay_ms = delay.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX);
@@ -258,22 +344,22 @@ pub fn emit_large(event: Vec<u8>) -> Result<(), EffectError> {
 #[derive(Debug)]
 pub struct Savepoint {
     events: usize,
-    timers: usize,
+    clock: Steps,
 }
 
 impl Savepoint {
     /// Marks the effects so far.
     #[must_use]
     pub fn here() -> Self {
-        LENT.with_borrow(|Lent { clock, events }| Self {
+        LENT.with_borrow(|Lent { clock, events, .. }| Self {
             events: events.len(),
-            timers: clock.as_ref().map_or(0, |clock| clock.steps()),
+            clock: clock.as_ref().map(|clock| clock.steps()).unwrap_or_default(),
         })
     }
 
     /// Undoes the later effects.
     pub fn roll_back(self) {
         LENT.with_borrow_mut(|lent| lent.events.truncate(self.events));
-        with_clock(|clock| clock.undo_to(self.timers));
+        with_clock(|clock| clock.undo_to(self.clock));
     }
 }

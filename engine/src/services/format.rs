@@ -4,31 +4,43 @@
 use bytes::{Buf, BufMut, Bytes};
 
 use super::clock::Clock;
+use super::pages::Pages;
+use super::rows::{Row, Rows, Totals, encode_row};
 use crate::feed::Lineage;
 use crate::limits::{TIMER_PAYLOAD_BYTES_MAX, TIMERS_MAX};
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::layers::timers::{Timer, TimerId};
 use crate::machine::sink::ChunkSink;
+use crate::machine::wire::Wire;
 
 const MAGIC: &[u8] = b"CORACLET";
 const VERSION: u8 = 1;
 /// The version once the shard has applied `Marker::Name`.
 const VERSION_NAMED: u8 = 2;
+/// The version once the shard has reserved rows. A flag then says whether it is named.
+const VERSION_ROWS: u8 = 3;
 const HAS_CLOCK: u8 = 1;
 const HAS_EVENTS: u8 = 2;
 const HAS_LINEAGE: u8 = 4;
+const IS_NAMED: u8 = 8;
 
 /// Says which services are in use.
 pub(super) struct Head {
-    /// The clock, without its timers.
+    /// The clock, without its timers and rows.
     pub(super) clock: Option<Box<Clock>>,
     pub(super) timers: usize,
+    pub(super) rows: u64,
     pub(super) has_events: bool,
     pub(super) lineage: Lineage,
     pub(super) is_named: bool,
 }
 
 impl Head {
+    /// Returns the numbers of timers and of rows that are stored after the head.
+    pub(super) fn counts(clock: &Clock) -> (usize, u64) {
+        clock.rows.as_ref().map_or((clock.timers.len(), 0), |rows| (0, rows.own_count()))
+    }
+
     /// Returns the encoding, or `None` if there is nothing to store.
     pub(super) fn encode(
         clock: Option<&Clock>,
@@ -36,35 +48,45 @@ impl Head {
         lineage: &Lineage,
         is_named: bool,
     ) -> Option<Vec<u8>> {
-        let version = if is_named { VERSION_NAMED } else { VERSION };
+        let rows = clock.and_then(|it| it.rows.as_deref());
+        let version = rows.map_or(if is_named { VERSION_NAMED } else { VERSION }, |_| VERSION_ROWS);
         let flags = clock.map_or(0, |_| HAS_CLOCK)
             | if has_events { HAS_EVENTS } else { 0 }
-            | if lineage.is_first() { 0 } else { HAS_LINEAGE };
-        let numbers = clock.map_or([0; 3], |it| [it.now_ms, it.last_id, it.timers.len() as u64]);
+            | if lineage.is_first() { 0 } else { HAS_LINEAGE }
+            | if is_named && rows.is_some() { IS_NAMED } else { 0 };
+        let count = |(timers, rows)| timers as u64 + rows;
+        let numbers = clock.map_or([0; 3], |it| [it.now_ms, it.last_id, count(Self::counts(it))]);
         (flags != 0).then(|| {
             let mut out =
                 [MAGIC, &[version, flags], numbers.map(u64::to_le_bytes).as_flattened()].concat();
+            rows.inspect(|rows| rows.totals.put(&mut out));
             lineage.put(&mut out);
             out
         })
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (&[version @ (VERSION | VERSION_NAMED), flags], mut rest) =
+        let (&[version @ VERSION..=VERSION_ROWS, flags], mut rest) =
             bytes.strip_prefix(MAGIC)?.split_first_chunk()?
         else {
             return None;
         };
         let mut number = || rest.try_get_u64_le().ok();
-        let (now_ms, last_id, timers) = (number()?, number()?, number()?);
-        let is_in_range = timers <= TIMERS_MAX && last_id < super::RECORDS_FROM;
+        let (now_ms, last_id, count) = (number()?, number()?, number()?);
+        let totals = if version == VERSION_ROWS { Some(Totals::take(&mut rest)?) } else { None };
+        let (timers, rows) = totals.map_or((count, 0), |_| (0, count));
+        let is_in_range =
+            timers <= TIMERS_MAX && last_id < super::rows::RECORDS_FROM - super::RECORDS_FROM;
         let lineage = Lineage::decode(rest)?;
+        let mut clock = Clock::new(now_ms, last_id);
+        clock.rows = totals.map(Rows::new);
         (rest.is_empty() == (flags & HAS_LINEAGE == 0) && is_in_range).then(|| Self {
-            clock: (flags & HAS_CLOCK != 0).then(|| Clock::new(now_ms, last_id)),
+            clock: (flags & HAS_CLOCK != 0).then_some(clock),
             timers: timers as usize,
+            rows,
             has_events: flags & HAS_EVENTS != 0,
             lineage,
-            is_named: version == VERSION_NAMED,
+            is_named: version == VERSION_NAMED || flags & IS_NAMED != 0,
         })
     }
 }
@@ -92,10 +114,11 @@ pub(super) fn decode_timers(mut bytes: &[u8], clock: &mut Clock) -> Option<()> {
     Some(())
 }
 
-/// The head and the timers, followed by the rest of a state.
+/// The head, the timers and the rows, followed by the rest of a state.
 pub(super) struct View {
     pub(super) head: Vec<u8>,
     pub(super) timers: Vec<(TimerId, Timer)>,
+    pub(super) rows: Pages<Row>,
     pub(super) rest: Box<dyn StateView>,
 }
 
@@ -104,6 +127,8 @@ impl View {
     const IN_TIMERS: u8 = 0;
     /// Starts a position of `rest`.
     const IN_REST: u8 = 1;
+    /// Starts a position that is the key of a row.
+    const IN_ROWS: u8 = 2;
 }
 
 impl StateView for View {
@@ -122,6 +147,16 @@ impl StateView for View {
                     next += 1;
                 }
             }
+            Some((&Self::IN_ROWS, start)) => {
+                for (key, row) in self.rows.from(start) {
+                    let row = encode_row(key, row.value.as_deref().unwrap_or_default());
+                    if !chunk.is_empty() && (chunk.is_full() || row.len() > chunk.remaining()) {
+                        return Ok(Some([&[Self::IN_ROWS], &key[..]].concat()));
+                    }
+                    chunk.put(&row).map_err(MachineError::failed)?;
+                }
+                return Ok(Some(vec![Self::IN_REST]));
+            }
             Some((_, from)) => {
                 let next = self.rest.read(from, chunk)?;
                 return Ok(next.map(|it| [&[Self::IN_REST], &it[..]].concat()));
@@ -129,6 +164,7 @@ impl StateView for View {
         }
         Ok(Some(match next < self.timers.len() {
             true => [&[Self::IN_TIMERS], &next.to_le_bytes()[..]].concat(),
+            false if self.rows.from(&[]).next().is_some() => vec![Self::IN_ROWS],
             false => vec![Self::IN_REST],
         }))
     }

@@ -1,4 +1,4 @@
-//! [`Services`]: the time, the timers and the feed that the engine keeps for a state machine.
+//! [`Services`]: the time, the timers, the reserved rows and the feed that the engine keeps for a state machine.
 //!
 //! They are replicated state beside the machine's own, and are stored with it: in front of its
 //! snapshot, or among its records on disk. A shard that has not used them stores nothing, so any
@@ -7,6 +7,9 @@
 //! | entry | effect |
 //! |---|---|
 //! | `Marker::Time` | sets the time; it precedes commands if the schema asks for it |
+//! | `Marker::Rows` | sets the time, and starts the reserved rows; it replaces `Time` once all nodes have it |
+//! | `Marker::Label` | does the same, and stores the shard's name |
+//! | `Marker::Sweep` | sets the time, and removes some expired request ids |
 //! | `Marker::Fire` | sets the time, and applies the earliest timer if it is due |
 //! | `Marker::Feed` | starts the feed; it precedes changes to a feed of events |
 //! | `Marker::History` | begins a new history, and records where the feed ended in the last one |
@@ -21,28 +24,36 @@
 mod clock;
 pub mod effects;
 mod format;
+pub(crate) mod ids;
+pub mod mail;
+mod pages;
+pub(crate) mod refusals;
+pub(crate) mod rows;
+mod storing;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use self::clock::Clock;
+pub(crate) use self::clock::Clock;
+use self::clock::Steps;
 use self::effects::{EffectContext, Lent};
-use self::format::{Head, View, decode_timers, encode_timer};
+use self::format::encode_timer;
+use self::rows::{Home, Rows, Table};
 use crate::feed::{
-    self, Durability, HistoryFiles, Lineage, MemoryFiles, Question, Retention, Stamp, StoredFeed,
+    Durability, HistoryFiles, Lineage, MemoryFiles, Question, Retention, Stamp, StoredFeed,
 };
-use crate::limits::TIMERS_FIRED_PER_CALL;
+use crate::limits::COMPARED_TIMERS_MAX;
 use crate::machine::digests::Digest;
-use crate::machine::durable::{MachineError, StateView};
+use crate::machine::durable::MachineError;
 use crate::machine::hook::HookTimes;
-use crate::machine::layers::timers::TimerTable;
+use crate::machine::layers::timers::{Timer, TimerId};
 use crate::machine::versions::Schema;
 use crate::machine::versions::scope::{self, Finding};
+use crate::machine::wire::Wire;
 use crate::{HistoryId, LogIndex, ShardId};
 
 /// The number of the head's record. That of a timer is higher by its id.
@@ -63,6 +74,8 @@ pub(crate) struct FeedPlan {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage {
     pub(crate) timers: u64,
+    /// The deadline and the id of the next timer, and the id of the newest one.
+    pub(crate) next_timer: Option<[u64; 3]>,
     pub(crate) feed_bytes: u64,
     pub(crate) dropped_bytes: u64,
     /// How far the lowest stored position is from the end of the feed.
@@ -72,6 +85,19 @@ pub(crate) struct Usage {
     pub(crate) has_feed: bool,
     pub(crate) is_named: bool,
     pub(crate) is_restored: bool,
+    pub(crate) mail: MailUsage,
+}
+
+/// The part of a shard's reserved rows that its core needs between two calls.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct MailUsage {
+    pub(crate) ids: u64,
+    pub(crate) messages: u32,
+    pub(crate) held: u32,
+    /// Changes whenever a link or a held message needs a courier.
+    pub(crate) turns: u64,
+    pub(crate) named: Option<ShardId>,
+    pub(crate) has_senders: bool,
 }
 
 /// The next timers that a leader should fire.
@@ -82,11 +108,15 @@ pub(crate) struct DueTimers {
     pub(crate) commands: Vec<(u64, Bytes)>,
     /// The id of the shard's newest timer.
     pub(crate) last_id: u64,
+    /// Whether request ids are to be swept.
+    pub(crate) sweeps: bool,
 }
 
 #[derive(Default)]
 pub(crate) struct Services {
     clock: Option<Box<Clock>>,
+    /// The place for the reserved rows, until they start.
+    home: Home,
     plan: Option<FeedPlan>,
     /// Once opened, it stays open even without a feed, because a view may still need its files.
     feed: Option<Box<StoredFeed>>,
@@ -103,8 +133,9 @@ pub(crate) struct Services {
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Loading {
     Start,
-    /// Timers, until there are this many.
-    Timers(usize),
+    /// Timers and then rows, until there are this many of each.
+    Timers(usize, u64),
+    Rows(u64),
     Feed,
     #[default]
     Machine,
@@ -159,8 +190,27 @@ impl Services {
         self.feed().filter(|_| !self.keeps_commands())
     }
 
-    pub(crate) fn timers(&self) -> Option<&TimerTable> {
-        self.clock.as_ref().map(|clock| &clock.timers)
+    pub(crate) fn clock(&self) -> Option<&Clock> {
+        self.clock.as_deref()
+    }
+
+    #[inline]
+    pub(crate) fn rows(&self) -> Option<&Rows> {
+        self.clock.as_ref()?.rows.as_deref()
+    }
+
+    fn rows_mut(&mut self) -> Option<&mut Rows> {
+        self.clock.as_mut()?.rows.as_deref_mut()
+    }
+
+    /// Returns the number of timers, and the id of the newest one.
+    pub(crate) fn timer_counts(&self) -> (u64, TimerId) {
+        self.clock.as_ref().map_or((0, TimerId(0)), |it| (it.count(), TimerId(it.last_id)))
+    }
+
+    /// Fails if a reserved row could not be read.
+    pub(crate) fn check(&self) -> Result<(), MachineError> {
+        self.rows().map_or(Ok(()), Rows::check)
     }
 
     pub(crate) fn feed_mut(&mut self) -> Option<&mut StoredFeed> {
@@ -206,26 +256,43 @@ impl Services {
     }
 
     /// Takes the result of [`effects::collect`].
-    pub(crate) fn take_back(&mut self, Lent { clock, events }: Lent) -> Result<(), MachineError> {
+    pub(crate) fn take_back(&mut self, shard: ShardId, lent: Lent) -> Result<(), MachineError> {
+        let Lent { clock, events, refused } = lent;
         self.clock = clock;
-        self.clock.iter_mut().for_each(|clock| clock.end_call());
+        for (session, refused) in refused {
+            refusals::record(self.start_rows(shard), session, refused);
+        }
+        self.end_call()?;
         events.iter().try_for_each(|event| self.start_feed()?.append_event(event))
     }
 
-    /// Runs `code`, which must not panic, as if an entry had set the time. Then undoes all effects.
+    /// Makes the changes to the timers and the rows final.
+    pub(crate) fn end_call(&mut self) -> Result<(), MachineError> {
+        self.clock.iter_mut().for_each(|clock| clock.end_call());
+        self.check()
+    }
+
+    /// Runs `code`, which must not panic, as if a switch had set the time. Then undoes all effects.
     pub(crate) fn without_effects<T>(
         &mut self,
         now_ms: Option<u64>,
         code: impl FnOnce() -> T,
     ) -> T {
+        let original = (now_ms.is_some() && self.rows().is_none()).then(|| self.clock.take());
+        if let Some(original) = &original {
+            let mut copy = original.as_deref().map_or_else(|| Clock::new(0, 0), Clock::copy);
+            copy.start_rows(ShardId(0), Home::Memory);
+            self.clock = Some(copy);
+        }
         let before = self.clock.as_ref().map(|clock| (clock.now_ms, clock.last_id));
         now_ms.into_iter().for_each(|now_ms| self.set_time(now_ms));
         let (result, lent) = effects::collect(self.lend(), code);
-        self.clock = lent.and_then(|it| it.clock).zip(before).map(|(mut clock, before)| {
-            clock.undo_to(0);
+        let undone = lent.and_then(|it| it.clock).zip(before).map(|(mut clock, before)| {
+            clock.undo_to(Steps::default());
             (clock.now_ms, clock.last_id) = before;
             clock
         });
+        self.clock = original.unwrap_or(undone);
         result
     }
 
@@ -237,6 +304,32 @@ impl Services {
     /// Starts the clock, or advances it.
     pub(crate) fn set_time(&mut self, now_ms: u64) {
         self.clock.get_or_insert_with(|| Clock::new(now_ms, 0)).advance(now_ms);
+    }
+
+    /// Returns the reserved rows of `shard`, after starting them if necessary.
+    pub(crate) fn start_rows(&mut self, shard: ShardId) -> &mut Rows {
+        let clock = self.clock.get_or_insert_with(|| Clock::new(0, 0));
+        if clock.rows.is_none() {
+            clock.start_rows(shard, std::mem::take(&mut self.home));
+        }
+        clock.rows.get_or_insert_default()
+    }
+
+    /// Stores the name of `shard`.
+    pub(crate) fn label(&mut self, shard: ShardId, name: &[u8]) -> Result<(), MachineError> {
+        let rows = self.start_rows(shard);
+        rows.totals.named = Some(shard);
+        rows.write(Table::Name.key(&[]), &String::from_utf8_lossy(name).into_owned());
+        self.end_call()
+    }
+
+    /// Sets the time, and removes some expired request ids.
+    pub(crate) fn sweep(&mut self, now_ms: u64) -> Result<(), MachineError> {
+        self.advance_time(now_ms);
+        if let Some(Clock { rows: Some(rows), now_ms, .. }) = self.clock.as_deref_mut() {
+            ids::sweep(rows, *now_ms);
+        }
+        self.end_call()
     }
 
     /// Advances the clock if it has started.
@@ -252,6 +345,9 @@ impl Services {
 
     pub(crate) fn begin_history(&mut self, id: HistoryId, origin: ShardId) {
         self.lineage.begin(id, origin, self.feed().map_or(LogIndex(1), StoredFeed::end));
+        if let Some(rows) = self.rows_mut().filter(|rows| rows.totals.turns > 0) {
+            rows.totals.needs_review = true;
+        }
     }
 
     pub(crate) fn name_history(&mut self, id: HistoryId, shard: ShardId) {
@@ -303,13 +399,18 @@ impl Services {
         HookTimes { every: machine.every.or(ticks.every), ..machine }
             .or_at(ticks.at_unix_ms)
             .or_at(self.clock.as_ref().and_then(|clock| clock.timers.next_ms()))
+            .or_at(self.sweep_ms())
     }
 
-    /// Adds the feed's tick to `payloads` if it is due. Returns the timers that are, if there are any
-    /// or the machine `has_expired` data.
+    fn sweep_ms(&self) -> Option<u64> {
+        self.rows().filter(|rows| rows.totals.ids > 0).map(|rows| rows.totals.sweep_ms)
+    }
+
+    /// Adds the feed's tick to `payloads` if it is due. Returns up to `timers_max` timers that are, if
+    /// there are any, ids have expired, or the machine `has_expired` data.
     pub(crate) fn call_hook(
         &mut self,
-        unix_ms: u64,
+        (unix_ms, timers_max): (u64, usize),
         has_expired: bool,
         payloads: &mut Vec<Bytes>,
     ) -> Option<DueTimers> {
@@ -317,11 +418,21 @@ impl Services {
         let Clock { timers, last_id, .. } = self.clock.as_deref()?;
         let due =
             timers.due(unix_ms).filter_map(|id| Some((id.0, timers.get(id)?.payload.clone())));
-        let commands = Vec::from_iter(due.take(TIMERS_FIRED_PER_CALL));
-        (has_expired || !commands.is_empty()).then_some(DueTimers {
-            unix_ms,
-            commands,
-            last_id: *last_id,
+        let commands = Vec::from_iter(due.take(timers_max));
+        let sweeps = self.sweep_ms().is_some_and(|it| it <= unix_ms);
+        let is_needed = has_expired || sweeps || !commands.is_empty();
+        is_needed.then_some(DueTimers { unix_ms, commands, last_id: *last_id, sweeps })
+    }
+
+    #[inline]
+    pub(crate) fn mail_usage(&self) -> MailUsage {
+        self.rows().map_or_else(MailUsage::default, |Rows { totals, .. }| MailUsage {
+            ids: totals.ids,
+            messages: totals.messages as u32,
+            held: totals.held as u32,
+            turns: totals.turns,
+            named: totals.named,
+            has_senders: totals.senders > 0,
         })
     }
 
@@ -329,7 +440,10 @@ impl Services {
         let feed = self.feed();
         let (feed_bytes, dropped_bytes) = feed.map_or((0, 0), StoredFeed::kept_and_dropped_bytes);
         Usage {
-            timers: self.clock.as_ref().map_or(0, |clock| clock.timers.len() as u64),
+            timers: self.timer_counts().0,
+            next_timer: self.clock().and_then(|Clock { timers, last_id, .. }| {
+                Some([timers.next_ms()?, timers.due(u64::MAX).next()?.0, *last_id])
+            }),
             feed_bytes,
             dropped_bytes,
             reader_lag: feed.map_or(0, StoredFeed::reader_lag),
@@ -337,152 +451,35 @@ impl Services {
             has_feed: self.has_feed(),
             is_named: self.is_named,
             is_restored: self.is_restored(),
+            mail: self.mail_usage(),
         }
     }
 
-    /// Returns the size of the timers and of the feed's files.
+    /// Returns the size of the timers, of the rows in memory and of the feed's files.
     pub(crate) fn bytes(&self) -> u64 {
         self.clock.as_ref().map_or(0, |clock| clock.timers.bytes())
+            + self.rows().map_or(0, Rows::memory_bytes)
             + self.feed().map_or(0, StoredFeed::disk_bytes)
     }
 
-    /// Returns a digest of the timers and of the extent of the feed. It is the default without any.
-    pub(crate) fn digest(&self, schema: &Schema) -> Digest {
-        let timers = self.clock.iter().flat_map(|clock| clock.timers.share());
-        let events = self.feed().map(StoredFeed::digest);
-        let timers = timers.map(|(id, it)| match schema.digest_of(&it.payload) {
-            Some(command) => {
-                Digest::of([id.0, it.at_ms, command].map(u64::to_le_bytes).as_flattened())
-            }
-            None => Digest::of(encode_timer(id, &it)),
+    /// Returns a digest of the next timers, the totals of the rows, and the extent of the feed. It is the
+    /// default without any.
+    pub(crate) fn digest(&self, schema: &Schema) -> Result<Digest, MachineError> {
+        let mut parts = Vec::from_iter(self.feed().map(StoredFeed::digest));
+        parts.extend(self.rows().map(|rows| Digest::of(rows.totals.encode())));
+        let max = self.rows().map_or(usize::MAX, |_| COMPARED_TIMERS_MAX);
+        self.clock().inspect(|clock| {
+            clock.visit_timers((0, TimerId(0)), |id, at_ms, command| {
+                parts.push(match schema.digest_of(command) {
+                    Some(it) => Digest::of([id.0, at_ms, it].map(u64::to_le_bytes).as_flattened()),
+                    None => Digest::of(encode_timer(
+                        id,
+                        &Timer { at_ms, payload: command.to_vec().into() },
+                    )),
+                });
+                parts.len() < max
+            });
         });
-        timers.chain(events).sum()
-    }
-}
-
-/// Storing and sending.
-impl Services {
-    /// Restores the services from their records, those of a machine that is not empty.
-    pub(crate) fn open(&mut self, records: &BTreeMap<u64, Vec<u8>>) -> Result<(), MachineError> {
-        if let Some(head) = records.get(&RECORDS_FROM) {
-            let newer = || MachineError::failed("its timers are from a newer version of Coracle");
-            let head = Head::decode(head).ok_or_else(newer)?;
-            (self.clock, self.has_events, self.lineage, self.is_named) =
-                (head.clock, head.has_events, head.lineage, head.is_named);
-            if let Some(clock) = &mut self.clock {
-                let mut timers = records.range(RECORDS_FROM + 1..feed::RECORDS_FROM);
-                let decoded = timers.try_for_each(|(_, timer)| decode_timers(timer, clock));
-                if decoded.is_none() || clock.timers.len() != head.timers {
-                    return Err(MachineError::damaged("its records of timers are incomplete"));
-                }
-                clock.changed.clear();
-            }
-        }
-        let has_commands = !self.has_events && records.range(feed::RECORDS_FROM..).next().is_some();
-        if has_commands != self.keeps_commands() {
-            // This must not count as damage, or every replica would erase its files.
-            let with = if has_commands { "with" } else { "without" };
-            return Err(MachineError::failed(format!(
-                "its files were written {with} a log for readers, which cannot be changed: start \
-                 this node with the previous program"
-            )));
-        }
-        if self.has_feed() { self.open_feed()?.open(records) } else { Ok(()) }
-    }
-
-    /// Ends a batch, and returns the changes to the records.
-    pub(crate) fn commit(
-        &mut self,
-        applied: LogIndex,
-    ) -> Result<BTreeMap<u64, Option<Vec<u8>>>, MachineError> {
-        let feed = self.feed_mut().map(|feed| feed.commit(applied));
-        let mut changes = feed.transpose()?.unwrap_or_default();
-        if let Some(head) = self.head().filter(|head| *head != self.stored_head) {
-            self.stored_head.clone_from(&head);
-            changes.insert(RECORDS_FROM, Some(head));
-        }
-        if let Some(clock) = &mut self.clock {
-            for id in std::mem::take(&mut clock.changed) {
-                let record = clock.timers.get(id).map(|timer| encode_timer(id, timer));
-                changes.insert(RECORDS_FROM + id.0, record);
-            }
-        }
-        Ok(changes)
-    }
-
-    /// Ends a batch of a machine that has no records.
-    pub(crate) fn commit_in_memory(&mut self) -> Result<(), MachineError> {
-        self.clock.iter_mut().for_each(|clock| clock.changed.clear());
-        self.feed_mut().map_or(Ok(()), StoredFeed::commit_in_memory)
-    }
-
-    fn head(&self) -> Option<Vec<u8>> {
-        Head::encode(self.clock.as_deref(), self.has_events, &self.lineage, self.is_named)
-    }
-
-    /// Returns a view of the services that are in use, followed by that of their `machine`.
-    pub(crate) fn view(&mut self, machine: Box<dyn StateView>) -> Box<dyn StateView> {
-        let rest = match self.feed_mut() {
-            Some(feed) => feed.view(machine),
-            None => machine,
-        };
-        let Some(head) = self.head() else { return rest };
-        let timers = self.clock.as_ref().map(|clock| clock.timers.share()).unwrap_or_default();
-        Box::new(View { head, timers, rest })
-    }
-
-    /// Returns true if `chunk` is the first one of a view with services.
-    pub(crate) fn starts_with(chunk: &[u8]) -> bool {
-        Head::decode(chunk).is_some()
-    }
-
-    /// Makes the services unused, and ready to [load](Self::load) others.
-    pub(crate) fn clear(&mut self) -> Result<(), MachineError> {
-        (self.clock, self.has_events, self.loading) = (None, false, Loading::Start);
-        (self.lineage, self.is_named, self.stored_head) = Default::default();
-        self.feed.as_deref_mut().map_or(Ok(()), StoredFeed::clear)
-    }
-
-    /// Adds the next chunk of a view. Returns false if the chunk is the machine's.
-    pub(crate) fn load(&mut self, chunk: &[u8]) -> Result<bool, MachineError> {
-        let invalid = || MachineError::failed("the timers that it received are invalid");
-        match self.loading {
-            Loading::Start => {
-                let Some(head) = Head::decode(chunk) else {
-                    self.expect_timers(0);
-                    return self.load(chunk);
-                };
-                (self.clock, self.lineage, self.is_named) =
-                    (head.clock, head.lineage, head.is_named);
-                if head.has_events {
-                    self.start_feed()?;
-                }
-                self.expect_timers(head.timers);
-            }
-            Loading::Timers(count) => {
-                self.clock.as_mut().and_then(|it| decode_timers(chunk, it)).ok_or_else(invalid)?;
-                self.expect_timers(count);
-            }
-            Loading::Feed => {
-                if self.open_feed()?.load(chunk)? {
-                    self.loading = Loading::Machine;
-                }
-            }
-            Loading::Machine => return Ok(false),
-        }
-        Ok(true)
-    }
-
-    fn expect_timers(&mut self, count: usize) {
-        self.loading = match self.clock.as_ref().map_or(0, |clock| clock.timers.len()) < count {
-            true => Loading::Timers(count),
-            false if self.has_feed() => Loading::Feed,
-            false => Loading::Machine,
-        };
-    }
-
-    /// Returns true if only a part of the services has been loaded.
-    pub(crate) fn is_incomplete(&self) -> bool {
-        matches!(self.loading, Loading::Timers(_) | Loading::Feed)
+        self.check().map(|()| parts.into_iter().sum())
     }
 }

@@ -1,13 +1,16 @@
 //! Tests of the services alone: their effects, their records, and their transfer.
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use coracle_wal::AlignedBuf;
 
 use super::effects::{self, EffectError, Savepoint, TimerId};
 use super::*;
+use crate::feed;
 use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, TIMERS_MAX};
+use crate::machine::durable::StateView;
 use crate::machine::sink::ChunkSink;
 use crate::machine::versions::Marker;
 

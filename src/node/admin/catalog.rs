@@ -32,6 +32,8 @@ pub enum CatalogRequest {
     /// Looks up the first [`LOOKUP_SHARDS_MAX`](super::limits::LOOKUP_SHARDS_MAX) of these ids. It
     /// needs one replica of the catalog, and may miss the latest changes.
     Identify(Vec<u32>),
+    /// Like `Delete`, even if the shard has messages to send.
+    ForceDelete(String),
 }
 
 /// A shard that is created at run time.
@@ -78,6 +80,11 @@ impl Administered {
                     let spec = ShardSpec { kind, parameters: parameters.into(), replicas };
                     let id = client.ensure_shard(name.clone(), spec.clone()).await?;
                     vec![ShardInfo { id, name, spec }]
+                }
+                CatalogRequest::ForceDelete(name) => {
+                    let found = client.find_shard(&name).await?;
+                    client.force_delete_shard(name).await?;
+                    Vec::from_iter(found)
                 }
                 CatalogRequest::Delete(name) => {
                     let found = client.find_shard(&name).await?;

@@ -17,6 +17,7 @@ use crate::durable::{NodeFacts, Queue};
 use crate::io::executor::unblock;
 use crate::io::tuning::release_freed_memory;
 use crate::node::config::Config;
+use crate::node::courier::Switchboard;
 use crate::node::data_dir::catalog_copy::{self, CatalogCopy};
 use crate::node::data_dir::created_layers::{Recorder, Stacks};
 use crate::node::data_dir::{DataDir, DataDirError, io_error, read_identity};
@@ -28,6 +29,7 @@ pub(in crate::node) struct NodeKinds(Arc<Shared>);
 
 struct Shared {
     host: Arc<AppHost>,
+    switchboard: Arc<Switchboard>,
     zone: Option<Zone>,
     address: (String, u16),
     /// The queue of each core, if a kind is durable.
@@ -57,11 +59,25 @@ impl NodeKinds {
         let host = Arc::new(host.map_err(io_error(data_dir.path(), "list its state files"))?);
         let address = config.own_member().map(|own| (own.peer_host.clone(), own.peer_port));
         let (address, copy, layers) = (address.unwrap_or_default(), copy.into(), Mutex::default());
-        Ok(Self(Arc::new(Shared { host, zone, address, workers, copy, layers, data_dir })))
+        let switchboard = Arc::default();
+        Ok(Self(Arc::new(Shared {
+            host,
+            switchboard,
+            zone,
+            address,
+            workers,
+            copy,
+            layers,
+            data_dir,
+        })))
     }
 
     pub(in crate::node) fn host(&self) -> &Arc<AppHost> {
         &self.0.host
+    }
+
+    pub(in crate::node) fn switchboard(&self) -> Arc<Switchboard> {
+        self.0.switchboard.clone()
     }
 
     /// Makes the state machine of a replica. A fixed shard has no `definition`.
@@ -155,6 +171,10 @@ impl CatalogHost for NodeKinds {
             });
             stored.await.map_err(|error| format!("{}: {error}", self.0.data_dir.path().display()))
         })
+    }
+
+    fn note_deletions(&self) {
+        self.0.switchboard.note_deletions();
     }
 
     fn release_memory(&self) -> LocalBoxFuture<'_, ()> {

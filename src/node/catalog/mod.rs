@@ -80,6 +80,9 @@ pub trait CatalogHost: 'static {
     /// Returns a message for the log.
     fn store(&self, update: Arc<Update>) -> LocalBoxFuture<'_, Result<(), String>>;
 
+    /// Called when the node has learned of deleted shards.
+    fn note_deletions(&self) {}
+
     /// Called some time after many shards were created or deleted, which leaves freed memory behind.
     fn release_memory(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
@@ -204,6 +207,9 @@ impl<E: ClientEnv> Service<E> {
             return None;
         }
         self.update_cores(update.clone()).await;
+        if !update.deleted.is_empty() {
+            self.host.note_deletions();
+        }
         let mut directory = self.directory.borrow_mut();
         let before = directory.iter().len();
         directory.apply(&update);

@@ -94,6 +94,10 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
             MachineIssue::FeedFull { shard, .. } => Some(shard.0),
             _ => None,
         }),
+        stuck_messages: issues(sample, |issue| {
+            let MachineIssue::MessagesStuck { shard, reason, .. } = issue else { return None };
+            Some((shard.0, shorten(reason)))
+        }),
         top_shards: top_shards(sample),
         certificates: certificates.collect(),
         certificate_flaw: security.tls.objection_of_peers().map(|error| error.to_string()),

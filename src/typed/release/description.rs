@@ -109,6 +109,7 @@ struct KindState {
 pub(crate) enum Part {
     Fields,
     Timer,
+    Message,
     Event,
 }
 
@@ -363,6 +364,7 @@ impl Descriptions {
             (_, None) => ("a value", &Shape::default()),
             (Part::Fields, Some(it)) => ("the fields", &it.fields),
             (Part::Timer, Some(it)) => ("the command of a timer", &it.command),
+            (Part::Message, Some(it)) => ("a message", &it.command),
             (Part::Event, Some(it)) => ("an event", &it.event),
         };
         fit(bytes, shape, sample).or_else(|reason| self.object_to(what, &reason))

@@ -61,6 +61,9 @@ enum CatalogCommand {
         /// Confirm that the data may be lost.
         #[arg(long, required = true)]
         yes: bool,
+        /// Also delete the messages that it has yet to deliver to other shards.
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -83,6 +86,7 @@ pub(super) fn run(
             (shard.parameters, shard.replicas) = (parameters.into(), replicas);
             CatalogRequest::Create(shard)
         }
+        CatalogCommand::Delete { name, force: true, .. } => CatalogRequest::ForceDelete(name),
         CatalogCommand::Delete { name, .. } => CatalogRequest::Delete(name),
     };
     let node = session.look_at(Listing::Nothing)?.contact;
@@ -101,8 +105,12 @@ pub(super) fn run(
         (CatalogRequest::Find(name), None) => {
             return Err(CtlError::Unfit(format!("there is no shard named {name:?}")));
         }
-        (CatalogRequest::Delete(name), None) => format!("there is no shard named {name:?}\n"),
-        (CatalogRequest::Delete(name), Some(it)) => format!("deleted shard {} ({name:?})\n", it.id),
+        (CatalogRequest::Delete(name) | CatalogRequest::ForceDelete(name), None) => {
+            format!("there is no shard named {name:?}\n")
+        }
+        (CatalogRequest::Delete(name) | CatalogRequest::ForceDelete(name), Some(it)) => {
+            format!("deleted shard {} ({name:?})\n", it.id)
+        }
         (_, None) => "there are no created shards\n".to_owned(),
         _ if shards.len() > max => {
             table(&shards[..max]) + "and more; coraclectl catalog list --all lists all\n"
@@ -140,8 +148,9 @@ fn call(
         if matches!(error.kind(), FailureKind::Refused | FailureKind::Invalid) {
             return Err(CtlError::Refused(error.to_string()));
         }
-        if let CatalogRequest::Delete(name) | CatalogRequest::Create(NamedShard { name, .. }) =
-            request
+        if let CatalogRequest::Delete(name)
+        | CatalogRequest::ForceDelete(name)
+        | CatalogRequest::Create(NamedShard { name, .. }) = request
             && error.kind() == FailureKind::Unknown
         {
             let reason = format!(

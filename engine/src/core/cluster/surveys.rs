@@ -201,7 +201,8 @@ impl<E: Env> Surveys<'_, E> {
         let (members, is_over) = (replica.raft.configuration().members(), now >= round.ends);
         let is_awaited =
             |node| !is_over && round.reply_of(node).is_none() && self.peers.reaches(node);
-        let is_ready = replica.hook_term().is_some() && !replica.is_switching();
+        let is_ready =
+            replica.hook_term().is_some() && !(replica.is_switching() || replica.lacks_label());
         if !replica.allows_markers() {
             round.wait = Some(UpgradeWait::OldCoracle);
             return Decision::Hold;

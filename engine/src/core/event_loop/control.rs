@@ -78,6 +78,12 @@ impl<E: Env> Core<E> {
             Command::Copy { .. } | Command::SnapshotDamaged(_) if self.log.failed => {}
             Command::Copy { shard, parts } => self.snapshots.copy(shard, parts, &mut self.replicas),
             Command::SnapshotDamaged(id) => self.snapshots.on_damaged(id, &mut self.replicas),
+            Command::Label { shard, name } => {
+                if let Ok(slot) = self.admission().admit_own_entry(shard) {
+                    self.replicas.touch(slot);
+                    self.replicas[slot].label(&name);
+                }
+            }
             Command::CheckMachines => self.healing().check_machines(),
             Command::CoreStatus { only, answer } => {
                 let _ =

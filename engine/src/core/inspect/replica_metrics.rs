@@ -40,6 +40,7 @@ pub(crate) struct ReplicaMetrics {
     skips: Vec<MachineIssue>,
     damage: Vec<MachineIssue>,
     full_feeds: Vec<MachineIssue>,
+    stuck: Vec<MachineIssue>,
     /// For each of the [`RANKINGS`], the highest first.
     top: [Vec<(ShardMetrics, String)>; 3],
 }
@@ -50,8 +51,8 @@ const RANKINGS: [fn(&ShardMetrics) -> u64; 3] =
 impl ReplicaMetrics {
     pub(crate) fn new(metrics: CoreMetrics, replicas: &[Replica], with_sizes: bool) -> Self {
         let rest = Vec::from_iter(replicas.iter().map(|it| it.id)).into_iter();
-        let (groups, reasons, skips, damage, full_feeds, top) = Default::default();
-        Self { metrics, with_sizes, rest, groups, reasons, skips, damage, full_feeds, top }
+        let (groups, reasons, skips, damage, full_feeds, stuck, top) = Default::default();
+        Self { metrics, with_sizes, rest, groups, reasons, skips, damage, full_feeds, stuck, top }
     }
 
     /// Adds replicas while `pace` allows it. Returns true if some are left.
@@ -82,7 +83,7 @@ impl ReplicaMetrics {
                 };
                 self.add_to_group(shard, likeness, replica.raft.configuration());
             }
-            self.add_issues(replica);
+            self.add_issues(core, replica);
             if replica.halted().is_none() {
                 self.add_follower_lag(replica);
                 if is_member && !is_excluded {
@@ -103,7 +104,7 @@ impl ReplicaMetrics {
         self.metrics.replica_groups.extend(self.groups.into_values().flatten());
         self.metrics
             .machine_issues
-            .extend(self.skips.into_iter().chain(self.damage).chain(self.full_feeds));
+            .extend([self.skips, self.damage, self.full_feeds, self.stuck].concat());
         self.metrics.top_shards = self.top.concat();
         self.metrics
     }
@@ -135,8 +136,12 @@ impl ReplicaMetrics {
         }
     }
 
-    fn add_issues(&mut self, replica: &Replica) {
+    fn add_issues<E: Env>(&mut self, core: &Inspector<'_, E>, replica: &Replica) {
         let shard = replica.id;
+        if self.stuck.len() < MACHINE_ISSUES_MAX {
+            let reason = core.commands.errands.trouble(shard);
+            self.stuck.extend(reason.map(|reason| MachineIssue::MessagesStuck { shard, reason }));
+        }
         if let Some(it) = replica.machine().skips()
             && self.skips.len() < MACHINE_ISSUES_MAX
         {
@@ -173,6 +178,7 @@ impl ReplicaMetrics {
         let load = replica.machine().load();
         let (total, recent, own_bytes) = (load.total(), load.per_minute(now), replica.own_bytes());
         let metrics = ShardMetrics {
+            next_timer: replica.usage().next_timer,
             calls: total.calls,
             busy: Duration::from_nanos(total.busy_ns),
             calls_per_minute: recent.calls,

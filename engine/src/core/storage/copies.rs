@@ -4,6 +4,7 @@
 //! shard. A task reads one chunk ahead of the reader. It ends when the reader is gone, or when the
 //! replica stops or loses its state.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 
@@ -18,15 +19,14 @@ use crate::limits::{COPIES_MAX, COPY_SIGN_OF_LIFE, EXPORT_WAIT_MAX};
 use crate::machine::layers::Layer;
 use crate::replica::Replica;
 use crate::snapshot::scheduler::SnapshotScheduler;
-use crate::snapshot::{ReadError, SnapshotStore};
+use crate::snapshot::{ReadError, SnapshotId, SnapshotStore};
 use crate::{LogIndex, ShardId, SnapshotRequestError};
 
 /// The copies that a core is making.
 #[derive(Default)]
-pub(crate) struct Copies(Vec<Running>);
+pub(crate) struct Copies(BTreeMap<ShardId, Vec<Running>>);
 
 struct Running {
-    shard: ShardId,
     /// Present until a durable machine has taken its view.
     view: Option<oneshot::Sender<Scan>>,
     /// Dropping it ends the task.
@@ -42,22 +42,23 @@ impl Copies {
         replica: &Replica,
         mut parts: mpsc::Sender<Part>,
     ) {
-        self.0.retain(|copy| !copy.task.is_canceled());
-        if self.0.len() >= COPIES_MAX {
-            return drop(parts.try_send(failed("its core serves too many backups")));
+        let own = self.0.entry(replica.id).or_default();
+        own.retain(|copy| !copy.task.is_canceled());
+        if own.len() >= COPIES_MAX {
+            return drop(parts.try_send(failed("the shard serves too many backups")));
         }
         let (shard, (task, ended)) = (replica.id, oneshot::channel());
         let mut out = Output { parts, layers: replica.machine().layers().to_vec() };
         if replica.durable.is_some() {
             let (view, scan) = oneshot::channel();
-            self.0.push(Running { shard, view: Some(view), task });
+            own.push(Running { view: Some(view), task });
             return env.spawn(async move {
                 select(ended, pin!(out.send_view(scan))).await;
             });
         }
         let (answer, taken) = oneshot::channel();
         scheduler.ask(shard, answer);
-        self.0.push(Running { shard, view: None, task });
+        own.push(Running { view: None, task });
         let (clock, store, applied) = (env.clone(), store.clone(), replica.applied());
         env.spawn(async move {
             let send = async {
@@ -75,13 +76,18 @@ impl Copies {
     /// Returns true if a copy of `shard` waits for a view.
     #[inline]
     pub(crate) fn wants_view(&mut self, shard: ShardId) -> bool {
-        self.0.retain(|copy| !copy.task.is_canceled());
-        self.0.iter().any(|copy| copy.shard == shard && copy.view.is_some())
+        let Some(own) = self.0.get_mut(&shard) else { return false };
+        own.retain(|copy| !copy.task.is_canceled());
+        let wants_view = own.iter().any(|copy| copy.view.is_some());
+        if own.is_empty() {
+            self.end(shard);
+        }
+        wants_view
     }
 
     /// Gives `view` to a copy that waits for one, or else drops it.
     pub(crate) fn on_view(&mut self, worker: Rc<Worker>, view: Frozen) {
-        let mut own = self.0.iter_mut().filter(|copy| copy.shard == worker.shard());
+        let mut own = self.0.get_mut(&worker.shard()).into_iter().flatten();
         match own.find_map(|copy| copy.view.take()) {
             Some(waiting) => drop(waiting.send(Scan::new(worker, view))),
             None => worker.drop_elsewhere(view),
@@ -89,7 +95,7 @@ impl Copies {
     }
 
     pub(crate) fn end(&mut self, shard: ShardId) {
-        self.0.retain(|copy| copy.shard != shard);
+        self.0.remove(&shard);
     }
 }
 
@@ -106,9 +112,15 @@ impl Output {
         poll_fn(|cx| self.parts.poll_ready(cx)).await.ok()
     }
 
+    /// Announces the state. A reader may hold many at this point, so nothing is read ahead yet.
+    async fn begin(&mut self, id: SnapshotId) -> Option<()> {
+        self.send(Part::Begin(id, self.layers.clone())).await?;
+        self.send(Part::Waiting).await
+    }
+
     async fn send_view(&mut self, scan: oneshot::Receiver<Scan>) -> Option<()> {
         let mut scan = scan.await.ok()?;
-        self.send(Part::Begin(scan.id, self.layers.clone())).await?;
+        self.begin(scan.id).await?;
         loop {
             match scan.next().await {
                 Ok(Some((bytes, checksum))) => self.send(Part::Chunk(bytes, checksum)).await?,
@@ -147,7 +159,7 @@ impl Output {
     ) -> Option<()> {
         let manifest = store.newest(shard).filter(|newest| newest.id.index >= applied)?;
         let (id, _pin) = (manifest.id, store.pin(manifest.id)?);
-        self.send(Part::Begin(id, self.layers.clone())).await?;
+        self.begin(id).await?;
         let send_chunks = async {
             let reader = store.reader(id).await?;
             for (number, chunk) in (0..).zip(&manifest.chunks) {

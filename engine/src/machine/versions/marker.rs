@@ -43,6 +43,12 @@ pub enum Marker {
         /// The time of that trial, if the machine uses the time.
         unix_ms: Option<u64>,
     },
+    /// Like `Time`, and the shard has reserved rows from here on. So it does after a `SwitchAfter` with a time.
+    Rows(u64),
+    /// Like `Time`, and the next request ids are removed if they have expired.
+    Sweep(u64),
+    /// Like `Rows`, and the shard's name follows.
+    Label(u64),
 }
 
 /// Encodes the absence of a time.
@@ -74,6 +80,9 @@ impl Marker {
             }
             Self::Expire(now_ms) => [&[9], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Step => Bytes::from_static(&[11]),
+            Self::Rows(now_ms) => [&[13], &now_ms.to_le_bytes()[..]].concat().into(),
+            Self::Sweep(now_ms) => [&[14], &now_ms.to_le_bytes()[..]].concat().into(),
+            Self::Label(now_ms) => [&[15], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::SwitchAfter { version, tried, unix_ms } => {
                 let numbers = [tried.0, unix_ms.unwrap_or(NO_TIME)].map(u64::to_le_bytes);
                 [&[12], &version.to_le_bytes()[..], numbers.as_flattened()].concat().into()
@@ -105,6 +114,7 @@ impl Marker {
                 let unix_ms = Some(rest.try_get_u64_le().ok()?).filter(|it| *it != NO_TIME);
                 Some((Self::SwitchAfter { version, tried, unix_ms }, rest))
             }
+            (15, mut rest) => Some((Self::Label(rest.try_get_u64_le().ok()?), rest)),
             _ => Some((Self::without_step(payload)?, &[])),
         }
     }
@@ -123,6 +133,8 @@ impl Marker {
                 Some(marker(id, ShardId(u32::from_le_bytes([a, b, c, d]))))
             }
             [9, ref time @ ..] => Some(Self::Expire(u64::from_le_bytes(time.try_into().ok()?))),
+            [13, ref time @ ..] => Some(Self::Rows(u64::from_le_bytes(time.try_into().ok()?))),
+            [14, ref time @ ..] => Some(Self::Sweep(u64::from_le_bytes(time.try_into().ok()?))),
             _ => None,
         }
     }
@@ -193,7 +205,8 @@ mod tests {
     #[test]
     fn steps_follow_their_markers() {
         let switch = |unix_ms| Marker::SwitchAfter { version: 2, tried: LogIndex(5), unix_ms };
-        let markers: [(_, &[u8]); 4] = [
+        let markers: [(_, &[u8]); 5] = [
+            (Marker::Label(7), b"\x0f\x07\0\0\0\0\0\0\0step"),
             (Marker::Text, b"\x0astep"),
             (Marker::Step, b"\x0bstep"),
             (switch(Some(7)), b"\x0c\x02\0\0\0\x05\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0step"),
@@ -209,7 +222,9 @@ mod tests {
 
     #[test]
     fn the_formats_are_stable() {
-        let markers: [(_, &[u8]); 7] = [
+        let markers: [(_, &[u8]); 9] = [
+            (Marker::Rows(7), b"\x0d\x07\0\0\0\0\0\0\0"),
+            (Marker::Sweep(7), b"\x0e\x07\0\0\0\0\0\0\0"),
             (Marker::Text, b"\x0a"),
             (Marker::Checked, b"\x01"),
             (Marker::Switch(0x0102), b"\x02\x02\x01\0\0"),

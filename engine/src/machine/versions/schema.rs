@@ -7,6 +7,7 @@ use thiserror::Error;
 
 use crate::limits::PANIC_TEXT_BYTES_MAX;
 use crate::machine::digests::Digest;
+use crate::machine::identified::Identified;
 use crate::machine::panics::contain_request;
 use crate::{LogIndex, Payloads};
 
@@ -89,6 +90,7 @@ pub struct Schema {
     check: Option<Arc<Check>>,
     recheck: Recheck,
     uses_time: bool,
+    uses_name: bool,
     is_store: bool,
     typed: Option<Arc<dyn TypedSchema>>,
 }
@@ -120,6 +122,7 @@ impl Schema {
             check: None,
             recheck: Recheck::Never,
             uses_time: false,
+            uses_name: false,
             is_store: false,
             typed: None,
         }
@@ -157,6 +160,30 @@ impl Schema {
                 super::scope::NEEDS_TIME.set(true);
             }
             inner.as_ref().map_or(Ok(1), |inner| inner(buffer, command))
+        };
+        Self { check: Some(Arc::new(check)), ..self }
+    }
+
+    /// Like [`with_time`](Self::with_time), and commands wait until the shard has been told its name.
+    #[doc(hidden)]
+    pub fn with_name(self) -> Self {
+        Self { uses_name: true, ..self.with_time() }
+    }
+
+    #[inline]
+    pub(crate) fn uses_name(&self) -> bool {
+        self.uses_name
+    }
+
+    /// Makes the check look at the command behind a request id.
+    pub(crate) fn behind_ids(self) -> Self {
+        let Some(inner) = self.check else { return self };
+        let check = move |buffer: &Bytes, command: &[u8]| match Identified::decode(command) {
+            Some(request) if !super::scope::is_timer() => {
+                super::scope::NEEDS_ROWS.set(true);
+                inner(buffer, request.command)
+            }
+            _ => inner(buffer, command),
         };
         Self { check: Some(Arc::new(check)), ..self }
     }

@@ -6,7 +6,7 @@
 use std::cell::{Cell, RefCell};
 
 use super::marker::{InEffect, Marker};
-use crate::{LogIndex, Term};
+use crate::{LogIndex, ShardId, Term};
 
 thread_local! {
     static CURRENT: Cell<Scope> = const {
@@ -22,7 +22,25 @@ thread_local! {
     pub(crate) static DEADLINE_MS: Cell<Option<u64>> = const { Cell::new(None) };
     /// Whether a check has met a command that [pauses the feed](note_feed_pause).
     pub(crate) static PAUSES_FEED: Cell<bool> = const { Cell::new(false) };
-    static IS_TIMER: Cell<bool> = const { Cell::new(false) };
+    /// Whether a check has met a command that needs reserved rows.
+    pub(crate) static NEEDS_ROWS: Cell<bool> = const { Cell::new(false) };
+    static SOURCE: Cell<Source> = const { Cell::new(Source::Client) };
+}
+
+/// Where the command that is being applied comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Source {
+    /// A caller that may get the reply.
+    Client,
+    /// The producer with this session.
+    Producer(u64),
+    /// A timer of the machine.
+    Timer,
+    /// Another shard.
+    Message(ShardId),
+    /// It is not a command, but an encoded [`Returned`](crate::mail::Returned).
+    Returned,
 }
 
 /// The values that a state machine can ask for.
@@ -129,15 +147,28 @@ pub fn switched_at() -> LogIndex {
 
 /// Runs `apply`, which applies the command of a [timer](crate::effects::after).
 pub(crate) fn as_timer<T>(apply: impl FnOnce() -> T) -> T {
-    struct Reset;
+    from_source(Source::Timer, apply)
+}
+
+/// Runs `apply`, which applies commands from `source`.
+#[inline]
+pub(crate) fn from_source<T>(source: Source, apply: impl FnOnce() -> T) -> T {
+    struct Reset(Source);
     impl Drop for Reset {
+        #[inline]
         fn drop(&mut self) {
-            IS_TIMER.set(false);
+            SOURCE.set(self.0);
         }
     }
-    IS_TIMER.set(true);
-    let _reset = Reset;
+    let _reset = Reset(SOURCE.replace(source));
     apply()
+}
+
+/// Returns the source of the command that is being applied.
+#[inline]
+#[must_use]
+pub fn source() -> Source {
+    SOURCE.get()
 }
 
 /// Returns true if the command that is being applied comes from the machine itself, through a timer.
@@ -145,7 +176,7 @@ pub(crate) fn as_timer<T>(apply: impl FnOnce() -> T) -> T {
 #[inline]
 #[must_use]
 pub fn is_timer() -> bool {
-    IS_TIMER.get()
+    matches!(source(), Source::Timer)
 }
 
 /// Reports that a query has read data that expires at this time, or that the command being checked

@@ -1,7 +1,8 @@
-//! The commands that show what is in a shard, and `trim`. They need none of the embedder's code.
+//! The commands that show what is in a shard, and trim its feed or its outbox. They need none of the embedder's code.
 
 pub(super) mod json;
 mod keys;
+mod messages;
 
 use std::io::{self, Write};
 
@@ -16,6 +17,7 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use self::keys::KeyType;
+use self::messages::MessagesArgs;
 use super::date::utc;
 use super::session::Session;
 use super::show::{escape, table};
@@ -50,6 +52,8 @@ pub(super) enum ContentsCommand {
     },
     /// Drop the oldest events of a shard's feed.
     Trim(TrimArgs),
+    /// Show the messages that a shard has yet to deliver to other shards, or decide on stuck ones.
+    Messages(MessagesArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -98,6 +102,7 @@ pub(super) fn run(
         ContentsCommand::Timers { shard, limit } => of(shard).show_timers(*limit),
         ContentsCommand::Consumers { shard } => of(shard).show_consumers(),
         ContentsCommand::Trim(args) => of(&args.shard).trim(args),
+        ContentsCommand::Messages(args) => of(&args.shard).messages(args),
     }
     .map(Some)
 }

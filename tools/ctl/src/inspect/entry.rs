@@ -10,6 +10,7 @@ use coracle::sessions::{Entry as SessionEntry, OrderedEntry};
 use coracle_engine::layers::session::RoundHeader;
 use coracle_engine::layers::session::{Cancellation, KnownIndexes};
 use coracle_engine::layers::{long, register};
+use coracle_engine::mail;
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{EntryKind, Readmission};
 use coracle_engine::stored::StoredEntry;
@@ -46,13 +47,19 @@ pub fn text(shard: ShardId, entry: &StoredEntry<'_>) -> String {
                 format!("machine version {version} takes effect")
             }
             Some(Marker::Verify) => "the replicas compare their states".to_owned(),
-            Some(Marker::Time(now_ms)) => format!("the time is {now_ms} ms since 1970"),
+            Some(Marker::Time(now_ms) | Marker::Rows(now_ms)) => {
+                format!("the time is {now_ms} ms since 1970")
+            }
             Some(Marker::Fire(now_ms)) => {
                 format!("a timer that is due at {now_ms} ms since 1970 fires")
             }
             Some(Marker::History(id, _)) => format!("history {} begins", id.0),
             Some(Marker::Name(id, _)) => format!("a first history gets the id {}", id.0),
             Some(Marker::Expire(now_ms)) => format!("keys expire up to {now_ms} ms since 1970"),
+            Some(Marker::Sweep(now_ms)) => {
+                format!("request ids expire up to {now_ms} ms since 1970")
+            }
+            Some(Marker::Label(_)) => "the shard learns its name".to_owned(),
             Some(Marker::Feed) => "the shard has a feed".to_owned(),
             _ => "a leader began its term".to_owned(),
         },
@@ -64,7 +71,14 @@ pub fn text(shard: ShardId, entry: &StoredEntry<'_>) -> String {
             Some(configuration) => configuration.to_string(),
             None => opaque(entry.payload),
         },
-        EntryKind::Normal => command(shard, entry.payload),
+        EntryKind::Normal => match mail::Entry::from_payload(entry.payload) {
+            Some(mail::Entry::Deliver(it, _)) => {
+                format!("message {} from shard {}", it.number, it.sender)
+            }
+            Some(mail::Entry::Settle(name, ..)) => format!("news about the messages to {name:?}"),
+            Some(_) => "upkeep of the messages".to_owned(),
+            None => command(shard, entry.payload),
+        },
     }
 }
 

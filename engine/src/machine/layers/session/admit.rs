@@ -32,6 +32,8 @@ pub(crate) struct ShardSessions {
 pub(crate) enum ReplySlot<'a> {
     Ordered(InUse<'a>, RequestId),
     Unordered(&'a mut SessionTable, SessionId, RequestId),
+    /// The command is from this producer's session, which keeps no replies.
+    Dropped(SessionId),
 }
 
 impl ReplySlot<'_> {
@@ -40,6 +42,7 @@ impl ReplySlot<'_> {
         match self {
             Self::Ordered(mut session, request) => session.applied(request, reply),
             Self::Unordered(table, session, request) => table.applied(session, request, reply),
+            Self::Dropped(_) => {}
         }
     }
 }
@@ -118,7 +121,7 @@ impl ShardSessions {
             return Err(refusal(admission));
         }
         self.table.applied_commands(at, header, 1);
-        Ok((entry.slice(bytes..), None))
+        Ok((entry.slice(bytes..), Some(ReplySlot::Dropped(session))))
     }
 
     fn admit_other(&mut self, index: LogIndex, entry: &Bytes) -> Admitted<'_> {
@@ -250,7 +253,7 @@ impl ShardSessions {
             Err(_) if !settles_outcome(entry) => Err(why_dropped(framing.layer)),
             _ => Ok(None),
         };
-        let schema = machine.after_header(self.header_bytes(), unwrap);
+        let schema = machine.behind_ids().after_header(self.header_bytes(), unwrap);
         if self.since > 1 { schema.new_in(self.since, Entry::has_prefix) } else { schema }
     }
 

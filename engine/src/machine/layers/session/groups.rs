@@ -7,6 +7,7 @@ use super::admit::{ShardSessions, refusal};
 use super::ordered::{CommandHeader, Header, RequestHeader};
 use super::table::{Admission, InUse};
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
+use crate::machine::versions::scope::{self, Source};
 use crate::{ApplyRun, LogIndex};
 
 /// How the next entries of a run are applied.
@@ -39,6 +40,10 @@ pub(crate) struct CommandGroup {
 impl CommandGroup {
     /// All entries, as they are.
     pub(crate) const UNCHANGED: Self = Self { count: usize::MAX, header_bytes: 0, producer: None };
+
+    pub(crate) fn source(&self) -> Source {
+        self.producer.map_or_else(scope::source, |(header, _)| Source::Producer(header.session.0))
+    }
 }
 
 impl ShardSessions {

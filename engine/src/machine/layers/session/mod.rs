@@ -111,7 +111,7 @@ mod table;
 use std::fmt;
 
 pub use crate::compat::layers::sessions::Sessions;
-pub(crate) use admit::ShardSessions;
+pub(crate) use admit::{ReplySlot, ShardSessions};
 pub use bounds::SessionLimits;
 pub use cancel::Cancellation;
 pub(crate) use cancel::settles_outcome;

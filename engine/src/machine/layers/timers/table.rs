@@ -75,9 +75,18 @@ impl TimerTable {
         self.timers.iter().map(|(id, timer)| (*id, timer.clone())).collect()
     }
 
-    /// Iterates over the timers with a lower id than `end`, highest first.
-    pub(crate) fn below(&self, end: TimerId) -> impl Iterator<Item = (TimerId, &Timer)> {
-        self.timers.range(..end).rev().map(|(id, timer)| (*id, timer))
+    /// Passes the timers from this deadline and id on to `visit`, in order, until that returns false.
+    pub(crate) fn visit(
+        &self,
+        start: (u64, TimerId),
+        mut visit: impl FnMut(TimerId, u64, &[u8]) -> bool,
+    ) {
+        self.by_time.range(start..).all(|(at_ms, id)| visit(*id, *at_ms, &self.timers[id].payload));
+    }
+
+    /// Returns the latest deadline, and the id of its timer.
+    pub(crate) fn last(&self) -> Option<(u64, TimerId)> {
+        self.by_time.last().copied()
     }
 
     /// Adds a timer without checking the limits.

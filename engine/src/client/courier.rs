@@ -1,0 +1,96 @@
+//! The line between a core and its couriers, the tasks that carry [messages](crate::mail) to other shards.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::client::command::Command;
+use crate::client::command_queue::Request;
+use crate::client::handle::CoreHandle;
+use crate::task::signal::Signal;
+use crate::{ShardId, Term};
+
+/// What the leader of a shard needs from a courier.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Errand {
+    /// The leader's term.
+    pub term: Term,
+    /// The number of the outbox's newest turn.
+    pub turns: u64,
+    /// Whether it has positions of senders, which may have been deleted.
+    pub has_senders: bool,
+    /// Whether its machine waits for the shard's name.
+    pub lacks_name: bool,
+}
+
+/// The errands of the shards that a core leads.
+#[derive(Debug, Default)]
+pub(crate) struct Errands {
+    all: RefCell<BTreeMap<ShardId, Errand>>,
+    changed: RefCell<BTreeSet<ShardId>>,
+    signal: Signal,
+    /// Why messages do not get through, by shard and turn.
+    troubles: RefCell<BTreeMap<(ShardId, u64), String>>,
+}
+
+impl Errands {
+    #[inline]
+    pub(crate) fn update(&self, shard: ShardId, errand: Option<Errand>) {
+        let mut all = self.all.borrow_mut();
+        let old = match errand {
+            Some(errand) => all.insert(shard, errand),
+            None if all.is_empty() => return,
+            None => all.remove(&shard),
+        };
+        if old != errand {
+            self.changed.borrow_mut().insert(shard);
+            self.signal.set();
+        }
+    }
+
+    /// Describes the first trouble of `shard`.
+    pub(crate) fn trouble(&self, shard: ShardId) -> Option<String> {
+        let troubles = self.troubles.borrow();
+        let mut own = troubles.range((shard, 0)..=(shard, u64::MAX));
+        let (_, first) = own.next()?;
+        Some(if own.next().is_some() {
+            format!("{first}; others are stuck too")
+        } else {
+            first.clone()
+        })
+    }
+}
+
+#[doc(hidden)]
+impl CoreHandle {
+    /// Waits until the errand of a shard has changed or ended, and returns it. Only one task may call this.
+    pub async fn next_errand(&self) -> (ShardId, Option<Errand>) {
+        let errands = &self.commands().errands;
+        loop {
+            if let Some(shard) = errands.changed.borrow_mut().pop_first() {
+                return (shard, self.errand(shard));
+            }
+            errands.signal.wait().await;
+        }
+    }
+
+    /// Returns the current errand of `shard`.
+    #[must_use]
+    pub fn errand(&self, shard: ShardId) -> Option<Errand> {
+        self.commands().errands.all.borrow().get(&shard).copied()
+    }
+
+    /// Says why the messages of a turn do not get through, or that they do.
+    pub fn report_trouble(&self, shard: ShardId, turn: u64, trouble: Option<String>) {
+        let mut troubles = self.commands().errands.troubles.borrow_mut();
+        match trouble {
+            Some(trouble) => troubles.insert((shard, turn), trouble),
+            None => troubles.remove(&(shard, turn)),
+        };
+    }
+
+    /// Tells the leader of `shard` its name. The errand changes if that has worked.
+    pub fn label(&self, shard: ShardId, name: String) {
+        let _ = self.commands().submit(Request::Command(Command::Label { shard, name }));
+    }
+}

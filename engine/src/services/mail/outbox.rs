@@ -1,0 +1,299 @@
+//! The sender's side: a link for each target, its messages, and the returned messages that are held.
+
+use bytes::Bytes;
+
+use super::{
+    ActiveLink, Breach, Cause, Decision, Link, Outbox, Position, Report, Returned, Stage, Stop,
+    Summary,
+};
+use crate::ShardId;
+use crate::limits::{
+    LINK_UNITS_MAX, MAIL_BATCH_BYTES, MAIL_BATCH_MESSAGES, MAIL_PAGE, MESSAGE_UNIT_BYTES,
+    OUTBOX_UNITS_MAX,
+};
+use crate::services::pages::Key;
+use crate::services::rows::{Rows, Table, Totals, number_in};
+
+fn units_of(command: &[u8]) -> u64 {
+    1 + (command.len() / MESSAGE_UNIT_BYTES) as u64
+}
+
+fn message_key(link: &Link, number: u64) -> Key {
+    Table::Messages.at([link.stage.link, number])
+}
+
+pub(crate) fn link(rows: &Rows, name: &str) -> Option<Link> {
+    rows.read(&Table::Outgoing.key(name.as_bytes()))
+}
+
+fn save(rows: &mut Rows, name: &str, link: &Link) {
+    rows.write(Table::Outgoing.key(name.as_bytes()), link);
+}
+
+/// Makes a new courier look at the link.
+fn begin_turn(rows: &mut Rows, name: &str, link: &mut Link) {
+    end_turn(rows, link);
+    rows.totals_mut().turns += 1;
+    link.turn = rows.totals.turns;
+    rows.set(Table::Turns.at([link.turn]), Some(Bytes::copy_from_slice(name.as_bytes())));
+}
+
+fn end_turn(rows: &mut Rows, link: &mut Link) {
+    if link.turn != 0 {
+        rows.set(Table::Turns.at([std::mem::take(&mut link.turn)]), None);
+    }
+}
+
+/// Adds a message. Returns false if there is no room. `machine` describes the target's machine.
+pub(crate) fn send(
+    rows: &mut Rows,
+    name: &str,
+    machine: &dyn Fn() -> Bytes,
+    command: &[u8],
+) -> bool {
+    let (mut link, units) = (link(rows, name).unwrap_or_default(), units_of(command));
+    if link.units + units > LINK_UNITS_MAX || rows.totals.message_units + units > OUTBOX_UNITS_MAX {
+        return false;
+    }
+    if link.turn == 0 {
+        begin_turn(rows, name, &mut link);
+        if link.stage.link == 0 {
+            link.stage.link = link.turn;
+        }
+        if link.owner != rows.totals.owner {
+            // The target knows these numbers under the id of the original.
+            (link.owner, link.confirmed) = (rows.totals.owner, 0);
+        }
+        rows.set(Table::TargetMachines.at([link.stage.link]), Some(machine()));
+    }
+    (link.last, link.units) = (link.last + 1, link.units + units);
+    rows.set(message_key(&link, link.last), Some(Bytes::copy_from_slice(command)));
+    save(rows, name, &link);
+    let totals = rows.totals_mut();
+    (totals.messages, totals.message_units) = (totals.messages + 1, totals.message_units + units);
+    true
+}
+
+/// Removes the first message, and returns its command.
+fn pop(rows: &mut Rows, link: &mut Link) -> Bytes {
+    link.stage.settled += 1;
+    link.bound = link.bound.max(link.stage.settled);
+    let key = message_key(link, link.stage.settled);
+    let command = rows.get(&key).unwrap_or_default();
+    rows.set(key, None);
+    link.units = link.units.saturating_sub(units_of(&command));
+    uncount(&mut rows.totals, &command);
+    command
+}
+
+fn uncount(totals: &mut Totals, command: &[u8]) {
+    totals.messages = totals.messages.saturating_sub(1);
+    totals.message_units = totals.message_units.saturating_sub(units_of(command));
+}
+
+/// Returns why the messages of `link` cannot be applied exactly once by a target at `position`.
+fn breach(link: &Link, position: Option<Position>) -> Option<Breach> {
+    let Stage { epoch, settled, .. } = link.stage;
+    let at = position.filter(|it| it.epoch >= epoch).unwrap_or_default();
+    if at.epoch > epoch || at.last > link.bound || at.acknowledged > settled {
+        Some(Breach::Undone)
+    } else {
+        (at.last < link.confirmed).then_some(Breach::Gap)
+    }
+}
+
+/// Applies a courier's `report`, unless it is outdated. Returns the message that this returns, if any.
+pub(crate) fn settle(
+    rows: &mut Rows,
+    shard: ShardId,
+    (name, stage): (&str, Stage),
+    report: Report,
+) -> Option<Option<Returned>> {
+    let mut link =
+        link(rows, name).filter(|it| it.stage == stage && it.turn != 0 && it.stop.is_none())?;
+    let returned = match report {
+        Report::Reached(target, position, until, refusal) => {
+            stage.target.is_none_or(|it| it == target).then_some(())?;
+            (stage.settled >= link.abandoned).then_some(())?;
+            if stage.target.is_none() {
+                // A successor that knows this sender was restored from a backup of its predecessor.
+                let is_known = position.is_some_and(|it| it.epoch >= stage.epoch);
+                link.confirmed = if is_known { stage.settled } else { 0 };
+            }
+            let breach = match link.owner == shard {
+                true => breach(&link, position),
+                false => (stage.settled < link.last).then_some(Breach::Copy),
+            };
+            link.stage.target = Some(target);
+            link.stop =
+                breach.map(|breach| Stop { breach, position: position.unwrap_or_default() });
+            let at = position.filter(|it| it.epoch == stage.epoch).unwrap_or_default();
+            let until = until.min(at.last).min(link.bound);
+            let mut command = None;
+            while link.stop.is_none() && link.stage.settled < until {
+                (command, link.confirmed) = (Some(pop(rows, &mut link)), until);
+            }
+            if link.stop.is_none() && refusal.is_none() {
+                link.bound = link.last;
+            }
+            let refusal = refusal.filter(|it| it.number == until);
+            command.zip(refusal).map(|(command, it)| (command, it.cause, it.reply))
+        }
+        Report::Undeliverable(cause) => {
+            give_up(rows, shard, &mut link, cause)?.map(|command| (command, cause, Bytes::new()))
+        }
+    };
+    rows.totals.traffic += 1;
+    if link.stage.settled == link.last && link.stop.is_none() {
+        end_turn(rows, &mut link);
+    }
+    if link.turn == 0 && link.stage.target.is_none() {
+        rows.set(Table::TargetMachines.at([link.stage.link]), None);
+        rows.set(Table::Outgoing.key(name.as_bytes()), None);
+    } else {
+        save(rows, name, &link);
+    }
+    Some(returned.map(|(command, cause, reply)| Returned {
+        target: name.into(),
+        command,
+        cause,
+        reply,
+    }))
+}
+
+/// Takes the next message out of the link, if `cause` can be true of it. Returns its command, unless
+/// there is none to return.
+fn give_up(
+    rows: &mut Rows,
+    shard: ShardId,
+    link: &mut Link,
+    cause: Cause,
+) -> Option<Option<Bytes>> {
+    let Stage { target, settled, .. } = link.stage;
+    Some(match cause {
+        Cause::Stopped if settled >= link.abandoned => return None,
+        Cause::Stopped if link.discards => {
+            let until = link.abandoned.min(settled + MAIL_BATCH_MESSAGES as u64);
+            (settled..until).for_each(|_| drop(pop(rows, link)));
+            None
+        }
+        Cause::Stopped => Some(pop(rows, link)),
+        _ if settled < link.abandoned => return None,
+        // The original may have delivered any of them.
+        _ if link.owner != shard && settled < link.last => {
+            link.stop = Some(Stop { breach: Breach::Copy, position: Position::default() });
+            None
+        }
+        Cause::Deleted if target.is_some() => {
+            let command = (settled < link.bound).then(|| pop(rows, link));
+            link.stage.target = target.filter(|_| link.stage.settled < link.bound);
+            command
+        }
+        Cause::NoSuchShard | Cause::WrongKind if target.is_none() => {
+            (settled < link.last).then(|| pop(rows, link))
+        }
+        _ => return None,
+    })
+}
+
+/// Returns the next commands to deliver.
+pub(crate) fn batch(rows: &Rows, link: &Link) -> Vec<Bytes> {
+    let numbers = (link.stage.settled..link.bound).filter(|_| link.stop.is_none());
+    let commands = numbers.map_while(|number| rows.get(&message_key(link, number + 1)));
+    let mut bytes = 0;
+    let fits = |command: &Bytes| {
+        bytes += command.len();
+        bytes - command.len() < MAIL_BATCH_BYTES
+    };
+    commands.take(MAIL_BATCH_MESSAGES).take_while(fits).collect()
+}
+
+/// Carries out an operator's decision. Returns false if it does not apply to the link.
+pub(crate) fn decide(rows: &mut Rows, shard: ShardId, name: &str, decision: Decision) -> bool {
+    let Some(mut link) = link(rows, name) else { return false };
+    match link.stop.take() {
+        Some(Stop { breach, position }) => {
+            let doubtful = if breach == Breach::Copy { link.last } else { link.bound };
+            link.stage.epoch = link.stage.epoch.max(position.epoch).saturating_add(1);
+            (link.owner, link.confirmed) = (shard, 0);
+            link.abandoned = if decision == Decision::Resend { 0 } else { doubtful };
+            link.discards = decision == Decision::Discard;
+        }
+        None if decision == Decision::Return && link.stage.settled < link.last => {
+            link.withdrawn = link.stage.settled + 1;
+        }
+        None => return false,
+    }
+    begin_turn(rows, name, &mut link);
+    save(rows, name, &link);
+    true
+}
+
+/// Gives some idle links from the name `from` on a turn. Returns the next name.
+pub(crate) fn review(rows: &mut Rows, from: &str) -> Option<String> {
+    let mut links = Vec::<(String, Link)>::new();
+    rows.scan(&Table::Outgoing.key(from.as_bytes()), |key, value| {
+        links.extend(rows.decode(value).map(|it| (String::from_utf8_lossy(&key[1..]).into(), it)));
+        links.len() <= MAIL_PAGE
+    });
+    let next = links.drain(MAIL_PAGE.min(links.len())..).next().map(|(name, _)| name);
+    for (name, mut link) in links.into_iter().filter(|(_, link)| link.turn == 0) {
+        begin_turn(rows, &name, &mut link);
+        save(rows, &name, &link);
+    }
+    rows.totals.needs_review &= next.is_some();
+    next
+}
+
+/// Keeps a returned message that the machine has refused.
+pub(crate) fn hold(rows: &mut Rows, message: &Returned) {
+    let totals = &mut rows.totals;
+    (totals.turns, totals.held, totals.messages) =
+        (totals.turns + 1, totals.held + 1, totals.messages + 1);
+    totals.message_units += units_of(&message.command);
+    rows.write(Table::Held.at([rows.totals.turns]), message);
+}
+
+/// Returns the first held message from this number on, with its number.
+pub(crate) fn held(rows: &Rows, from: u64) -> Option<(u64, Returned)> {
+    let (key, value) = (rows.totals.held > 0).then(|| rows.first(&Table::Held.at([from])))??;
+    Some((number_in(&key, 0), rows.decode(&value)?))
+}
+
+pub(crate) fn release(rows: &mut Rows, number: u64, message: &Returned) {
+    rows.set(Table::Held.at([number]), None);
+    rows.totals.held -= 1;
+    uncount(&mut rows.totals, &message.command);
+}
+
+/// Drops some held messages.
+pub(crate) fn discard_held(rows: &mut Rows) {
+    let mut next = 0;
+    for _ in 0..MAIL_PAGE {
+        let Some((number, message)) = held(rows, next) else { return };
+        release(rows, number, &message);
+        next = number;
+    }
+}
+
+pub(crate) fn summary(totals: &Totals) -> Summary {
+    let Totals { owner, messages, held, turns, needs_review, senders, traffic, .. } = *totals;
+    Summary { messages, held, turns, needs_review, senders, traffic, owner }
+}
+
+pub(crate) fn list(rows: &Rows, after: u64) -> Outbox {
+    let mut names = Vec::<String>::new();
+    if after < rows.totals.turns {
+        rows.scan(&Table::Turns.at([after + 1]), |_, name| {
+            names.push(String::from_utf8_lossy(name).into());
+            names.len() < MAIL_PAGE
+        });
+    }
+    let describe = |name: String| {
+        let link = link(rows, &name)?;
+        let machine = rows.get(&Table::TargetMachines.at([link.stage.link]))?;
+        Some(ActiveLink { name, machine, link })
+    };
+    let links = names.into_iter().filter_map(describe).collect();
+    Outbox { summary: summary(&rows.totals), links }
+}

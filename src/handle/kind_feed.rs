@@ -1,0 +1,314 @@
+//! [`KindEvents`]: one stream of the events of all shards of a kind.
+//!
+//! Each shard has a stream of its own, and the catalog is asked for new shards twice per election timeout.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt::Debug;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, FuturesUnordered};
+use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt};
+
+use super::{Error, Event, EventBatch, Events, HasEvents, KindPosition, Protocol, Shard};
+use crate::ShardId;
+use crate::call::Call;
+use crate::client::{Client, ClientError, NewShards};
+use crate::limits::KIND_OPENINGS_MAX;
+use crate::logs::Start;
+
+/// An event of one of the shards of a kind.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KindEvent<T> {
+    /// The number of the shard.
+    pub shard: ShardId,
+    /// Its [name](crate::Context::name).
+    pub name: Arc<str>,
+    /// The event.
+    pub event: Event<T>,
+}
+
+/// An error of [`KindEvents`]. The stream goes on with the other shards.
+#[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
+#[error("{}: {error}", shard.as_ref().map_or("the list of shards".into(), |it| format!("shard {:?}", it.1)))]
+#[non_exhaustive]
+pub struct KindError<E> {
+    /// The number and the name of the shard, or `None` if the catalog could not be asked for new ones.
+    pub shard: Option<(ShardId, Arc<str>)>,
+    /// The cause. After a [retryable](Error::is_retryable) one, the stream keeps trying. After any other, it
+    /// leaves the shard out until you [resume](KindEvents::resume) it.
+    pub error: Error<E>,
+}
+
+type ErrorOf<K> = Error<<K as Protocol>::Refusal>;
+type Item<K> = Result<KindEvent<<K as HasEvents>::Value>, KindError<<K as Protocol>::Refusal>>;
+type Opened<K> = (ShardId, Start, Result<Events<K>, ErrorOf<K>>);
+type Read<K> = (ShardId, Events<K>, Option<Result<EventBatch<K>, ErrorOf<K>>>);
+
+/// A [`Stream`] of the events of all shards of a kind, from [`Client::follow_kind`]. It never ends.
+///
+/// The events of one shard come in order, without gaps or duplicates. Shards take turns, and there is no order
+/// between them. A shard that is deleted drops out, with any events that were not read yet.
+#[must_use = "a stream does nothing unless it is polled"]
+pub struct KindEvents<K: HasEvents> {
+    client: Client,
+    kind: String,
+    position: KindPosition,
+    names: BTreeMap<ShardId, Arc<str>>,
+    /// The id from which to look for new shards, and that search. There is none for a fixed kind.
+    search: Option<(u32, BoxFuture<'static, Result<NewShards, ClientError>>)>,
+    unopened: VecDeque<(ShardId, Start)>,
+    opening: FuturesUnordered<BoxFuture<'static, Opened<K>>>,
+    reading: FuturesUnordered<BoxFuture<'static, Read<K>>>,
+    current: Option<(ShardId, Events<K>, EventBatch<K>)>,
+    /// The shards that wait for [`KindEvents::resume`].
+    failed: BTreeSet<ShardId>,
+    reports_deletions: bool,
+}
+
+impl Client {
+    /// Returns a stream of the events of all shards of a fixed or created `kind`, including the shards that are
+    /// created later.
+    ///
+    /// # Errors
+    /// [`ClientError::Rejected`] if the node that answers has no such kind, or `K` does not fit it.
+    pub fn follow_kind<K: HasEvents>(
+        &self,
+        kind: impl Into<String>,
+        mut from: KindPosition,
+    ) -> Call<KindEvents<K>, ErrorOf<K>> {
+        let (client, kind) = (self.clone(), kind.into());
+        Call::new(async move {
+            let (names, next) = members::<K>(&client, &kind).await?;
+            from.0.retain(|shard, _| names.contains_key(shard));
+            let start = |shard| from.0.get(&shard).map_or(1.into(), |it| Start::from(*it));
+            Ok(KindEvents {
+                search: next.map(|next| (next, search(client.clone(), next))),
+                unopened: names.keys().map(|shard| (*shard, start(*shard))).collect(),
+                client,
+                kind,
+                position: from,
+                names,
+                opening: FuturesUnordered::new(),
+                reading: FuturesUnordered::new(),
+                current: None,
+                failed: BTreeSet::new(),
+                reports_deletions: false,
+            })
+        })
+    }
+
+    /// Returns the position after the newest event of each shard of `kind`.
+    ///
+    /// # Errors
+    /// Those of [`follow_kind`](Self::follow_kind), and of any shard that is not available.
+    pub fn kind_end<K: HasEvents<Refusal: Send>>(
+        &self,
+        kind: impl Into<String>,
+    ) -> Call<KindPosition, ErrorOf<K>> {
+        let (client, kind) = (self.clone(), kind.into());
+        Call::new(async move {
+            let (names, _) = members::<K>(&client, &kind).await?;
+            let ends = stream::iter(names.into_keys()).map(move |shard| {
+                Shard::<K>::unchecked(client.clone(), shard).feed_end().map(move |end| match end {
+                    Err(Error::NotApplied(ClientError::Deleted(_))) => Ok(None),
+                    end => end.map(|end| Some((shard, end))),
+                })
+            });
+            let ends: Vec<_> = ends.buffer_unordered(KIND_OPENINGS_MAX).try_collect().await?;
+            Ok(ends.into_iter().flatten().collect())
+        })
+    }
+}
+
+/// Returns the names of the shards of `kind`, and the id from which more may be created.
+async fn members<K: Protocol>(
+    client: &Client,
+    kind: &str,
+) -> Result<(BTreeMap<ShardId, Arc<str>>, Option<u32>), ClientError> {
+    let app = client.application().await?;
+    let (fixed, created) = (app.fixed_named(kind).map(|it| &it.1), app.kinds.get(kind));
+    // An older node describes nothing.
+    let is_described = !(app.fixed.is_empty() && app.kinds.is_empty());
+    if is_described && fixed.or(created).is_none() {
+        let known = Vec::from_iter(app.fixed.iter().map(|it| &it.1.name).chain(app.kinds.keys()));
+        return Err(ClientError::Rejected(format!("there is no kind {kind:?}, only {known:?}")));
+    } else if let Some((report, wanted)) = fixed.or(created).zip(K::signature())
+        && report.admits(&wanted) == Some(false)
+    {
+        let machine = &report.machine;
+        return Err(ClientError::Rejected(format!("the kind {kind:?} is {machine}, not {wanted}")));
+    }
+    let named = |shard| Some((ShardId(shard), app.fixed_name(ShardId(shard))?.into()));
+    let mut names = BTreeMap::from_iter(app.fixed_ids(kind).filter_map(named));
+    if is_described && created.is_none() {
+        return Ok((names, None));
+    }
+    let NewShards { shards, next } = client.list_shards_since(0).await?;
+    names.extend(
+        shards.into_iter().filter(|it| it.spec.kind == kind).map(|it| (it.id, it.name.into())),
+    );
+    Ok((names, Some(next)))
+}
+
+fn search(client: Client, from: u32) -> BoxFuture<'static, Result<NewShards, ClientError>> {
+    Box::pin(async move {
+        client.pause().await?;
+        client.list_shards_since(from).await
+    })
+}
+
+impl<K: HasEvents> KindEvents<K> {
+    /// Waits for the next event. It is cancel safe.
+    pub async fn next(&mut self) -> Option<Item<K>> {
+        StreamExt::next(self).await
+    }
+
+    /// Turns the stream into an iterator that blocks the calling thread. Do not use it in async code.
+    pub fn blocking(self) -> impl Iterator<Item = Item<K>> {
+        futures_executor::block_on_stream(self)
+    }
+
+    /// Like [`next`](Self::next), but blocks the calling thread.
+    pub fn blocking_next(&mut self) -> Option<Item<K>> {
+        futures_executor::block_on(self.next())
+    }
+
+    /// Makes the stream return an error with [`ClientError::Deleted`] when a shard that it follows is deleted.
+    pub fn with_deletions(mut self) -> Self {
+        self.reports_deletions = true;
+        self
+    }
+
+    /// Returns the position after the events that the stream has returned.
+    #[must_use]
+    pub fn position(&self) -> &KindPosition {
+        &self.position
+    }
+
+    /// Goes on with a shard that an error has left out, such as [`Error::Gone`] or [`Error::RolledBack`].
+    /// Returns false for any other shard.
+    pub fn resume(&mut self, shard: ShardId, start: impl Into<Start>) -> bool {
+        let has_failed = self.failed.remove(&shard);
+        self.unopened.extend(has_failed.then(|| (shard, start.into())));
+        has_failed
+    }
+
+    fn read(&mut self, shard: ShardId, mut events: Events<K>) {
+        self.reading.push(Box::pin(async move {
+            let batch = events.next_batch().await;
+            (shard, events, batch)
+        }));
+    }
+
+    /// Handles an error of `shard`, and returns it unless it is a deletion that is not wanted.
+    fn fail(&mut self, shard: ShardId, error: ErrorOf<K>) -> Option<Item<K>> {
+        let name = self.names.get(&shard)?.clone();
+        if matches!(error, Error::NotApplied(ClientError::Deleted(_))) {
+            self.names.remove(&shard);
+            self.position.0.remove(&shard);
+            self.reports_deletions.then_some(())?;
+        } else if !error.is_retryable() {
+            self.failed.insert(shard);
+        }
+        Some(Err(KindError { shard: Some((shard, name)), error }))
+    }
+
+    /// Returns the next event of the current batch.
+    fn take_event(&mut self) -> Option<Item<K>> {
+        let (shard, _, batch) = self.current.as_mut()?;
+        let (shard, next) = (*shard, batch.next());
+        if let Some(Ok(event)) = next {
+            self.position.0.insert(shard, event.position());
+            return Some(Ok(KindEvent { shard, name: self.names.get(&shard)?.clone(), event }));
+        }
+        let (_, events, _) = self.current.take()?;
+        let Some(Err(error)) = next else {
+            self.read(shard, events);
+            return None;
+        };
+        self.fail(shard, error)
+    }
+
+    fn poll_search(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item<K>>> {
+        let Some((from, running)) = &mut self.search else { return Poll::Pending };
+        let found = ready!(running.poll_unpin(cx));
+        *from = found.as_ref().map_or(*from, |it| it.next);
+        *running = search(self.client.clone(), *from);
+        let shards = match found {
+            Ok(found) => found.shards.into_iter().filter(|it| it.spec.kind == self.kind),
+            Err(error) => {
+                return Poll::Ready(Some(Err(KindError { shard: None, error: error.into() })));
+            }
+        };
+        for shard in shards {
+            if self.names.insert(shard.id, shard.name.into()).is_none() {
+                self.unopened.push_back((shard.id, 1.into()));
+            }
+        }
+        Poll::Ready(None)
+    }
+
+    fn poll_opening(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item<K>>> {
+        while self.opening.len() < KIND_OPENINGS_MAX
+            && let Some((shard, start)) = self.unopened.pop_front()
+        {
+            let events = Shard::<K>::unchecked(self.client.clone(), shard).follow(start.clone());
+            self.opening.push(Box::pin(events.map(move |events| (shard, start, events))));
+        }
+        let Poll::Ready(Some((shard, start, events))) = self.opening.poll_next_unpin(cx) else {
+            return Poll::Pending;
+        };
+        Poll::Ready(events.map(|events| self.read(shard, events)).err().and_then(|error| {
+            self.unopened.extend(error.is_retryable().then_some((shard, start)));
+            self.fail(shard, error)
+        }))
+    }
+
+    fn poll_reading(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item<K>>> {
+        let Poll::Ready(Some((shard, events, batch))) = self.reading.poll_next_unpin(cx) else {
+            return Poll::Pending;
+        };
+        Poll::Ready(batch.and_then(|batch| match batch {
+            Ok(batch) => self.current.replace((shard, events, batch)).and(None),
+            Err(error) => {
+                if error.is_retryable() {
+                    self.read(shard, events);
+                }
+                self.fail(shard, error)
+            }
+        }))
+    }
+}
+
+impl<K: HasEvents> Stream for KindEvents<K> {
+    type Item = Item<K>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Item<K>>> {
+        loop {
+            if let Some(item) = self.take_event() {
+                return Poll::Ready(Some(item));
+            }
+            // Each of these returns `Ready` after any progress, with or without an item.
+            let mut steps = [Self::poll_search, Self::poll_opening, Self::poll_reading].into_iter();
+            let progress = steps.find_map(|step| match step(&mut self, cx) {
+                Poll::Ready(item) => Some(item),
+                Poll::Pending => None,
+            });
+            match progress {
+                Some(Some(item)) => return Poll::Ready(Some(item)),
+                Some(None) => {}
+                None => return Poll::Pending,
+            }
+        }
+    }
+}
+
+impl<K: HasEvents> Debug for KindEvents<K> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("KindEvents").field("kind", &self.kind).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,231 @@
+//! The courier of one link: finds the target, and then settles and delivers in turn until no message is left.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use coracle_engine::limits::{MAIL_BATCH_MESSAGES, MAIL_PAGE};
+use coracle_engine::mail::{
+    ActiveLink, Cause, Entry, Envelope, Link, Progress, Question, Receipt, Report, Stage,
+};
+use coracle_engine::{ShardId, join_all};
+
+use super::switchboard::Moving;
+use super::{Couriers, Trouble, decode};
+use crate::client::{ClientEnv, ClientError};
+use crate::limits::COURIER_PATIENCE_TIMEOUTS;
+use crate::shards::{Calls, Signature};
+use crate::typed::format;
+
+struct Courier<'a, E: ClientEnv> {
+    couriers: &'a Couriers<E>,
+    shard: ShardId,
+    name: String,
+    machine: Bytes,
+    /// The link as of the last answer of its shard.
+    link: Link,
+    /// The target's last report, if that is newer than `link`.
+    receipt: Option<(ShardId, Receipt)>,
+    /// How many messages to deliver at a time. A batch is rejected as a whole.
+    batch: usize,
+}
+
+/// Why a step has failed.
+enum Setback {
+    /// It is worth a report only if it lasts.
+    Passing(String),
+    /// The target cannot read the next message.
+    Unreadable(String),
+}
+
+impl From<String> for Setback {
+    fn from(text: String) -> Self {
+        Self::Passing(text)
+    }
+}
+
+impl From<ClientError> for Setback {
+    fn from(error: ClientError) -> Self {
+        Self::Passing(error.to_string())
+    }
+}
+
+/// Runs for one turn of a link.
+pub(super) async fn carry(
+    couriers: Rc<Couriers<impl ClientEnv>>,
+    shard: ShardId,
+    active: ActiveLink,
+) {
+    let ActiveLink { name, machine, link } = active;
+    let (couriers, batch) = (&*couriers, MAIL_BATCH_MESSAGES);
+    let trouble = Trouble { core: &couriers.core, shard, turn: link.turn };
+    let mut courier = Courier { couriers, shard, name, machine, link, receipt: None, batch };
+    let (mut failures, mut moved_at) = (0, couriers.env.now());
+    while courier.link.turn == trouble.turn {
+        let Courier { name, link: before, .. } = &courier;
+        if let Some(why) = before.why_stopped() {
+            trouble.set(Some(format!("the link to {name:?} is stopped: {why}")));
+            // An operator's decision begins another turn, which ends this task.
+            return std::future::pending().await;
+        }
+        let settled = before.stage.settled;
+        let result = courier.step().await;
+        if courier.link.stage.settled != settled {
+            (failures, moved_at) = (0, couriers.env.now());
+            trouble.set(None);
+        }
+        let Err(setback) = result else { continue };
+        let patience = COURIER_PATIENCE_TIMEOUTS * couriers.election_timeout;
+        let cause = match setback {
+            Setback::Unreadable(reason) => Some(format!("it cannot read the first one: {reason}")),
+            Setback::Passing(reason) => {
+                (couriers.env.now() >= moved_at + patience).then_some(reason)
+            }
+        };
+        if let Some(cause) = cause {
+            trouble.set(Some(format!("the messages to {:?} are waiting: {cause}", courier.name)));
+        }
+        failures += 1;
+        couriers.back_off(failures).await;
+    }
+}
+
+impl<'a, E: ClientEnv> Courier<'a, E> {
+    async fn step(&mut self) -> Result<(), Setback> {
+        let Link { stage: Stage { settled, .. }, abandoned, discards, .. } = self.link;
+        if settled < abandoned {
+            return self
+                .give_up(Cause::Stopped, if discards { 1 } else { abandoned - settled })
+                .await;
+        }
+        let (target, receipt) = match self.receipt.take() {
+            Some(known) => known,
+            None => match self.ask_target().await? {
+                Ok(found) => found,
+                Err(Cause::Deleted) => {
+                    return self.give_up(Cause::Deleted, self.link.bound - settled).await;
+                }
+                Err(cause) => return self.give_up(cause, self.link.last - settled).await,
+            },
+        };
+        if receipt.position.is_none() && receipt.dropped_senders > 0 {
+            // The target may have dropped this very shard's position.
+            let is_deleted = !self.couriers.carrier.deleted_among(&[self.shard]).await?.is_empty();
+            (!is_deleted).then_some(()).ok_or(ClientError::Deleted(self.shard))?;
+        }
+        let _permit = self.couriers.batches.take().await;
+        let dropped_senders = receipt.dropped_senders;
+        let commands = self.settle(self.reports(target, receipt)).await?;
+        if commands.is_empty() {
+            Ok(())
+        } else {
+            self.deliver(target, dropped_senders, commands).await
+        }
+    }
+
+    /// Returns the target and its report, or why there is no target.
+    async fn ask_target(&self) -> Result<Result<(ShardId, Receipt), Cause>, Setback> {
+        let (Couriers { carrier, questions, .. }, stage) = (self.couriers, self.link.stage);
+        let _permit = questions.take().await;
+        let target = match stage.target {
+            Some(target) => target,
+            None => {
+                let Some((target, kind)) = carrier.find(&self.name).await? else {
+                    return Ok(Err(Cause::NoSuchShard));
+                };
+                let wanted = format::decode_event::<Signature>(&self.machine);
+                let is_other = wanted.is_ok_and(|it| kind.admits(&it) == Some(false));
+                if is_other || kind.machine.calls != Calls::Typed {
+                    return Ok(Err(Cause::WrongKind));
+                }
+                target
+            }
+        };
+        match carrier.query(target, Question::Receipt(self.shard, stage.settled).to_payload()).await
+        {
+            Err(ClientError::Deleted(_)) if stage.target.is_some() => Ok(Err(Cause::Deleted)),
+            reply => Ok(Ok((target, decode(&reply?)?))),
+        }
+    }
+
+    /// Returns a report for each refusal in `receipt`, and one for the rest, with the stages that they expect.
+    fn reports(&self, target: ShardId, receipt: Receipt) -> Vec<(Stage, Report)> {
+        let (Receipt { position, refusals, until, .. }, mut stage) = (receipt, self.link.stage);
+        let is_current = position.is_some_and(|it| it.epoch == stage.epoch);
+        let mut reports = Vec::new();
+        for refusal in refusals.into_iter().filter(|_| is_current) {
+            let settled = refusal.number;
+            reports.push((stage, Report::Reached(target, position, settled, Some(refusal))));
+            stage = Stage { target: Some(target), settled, ..stage };
+        }
+        reports.push((stage, Report::Reached(target, position, until, None)));
+        reports
+    }
+
+    /// Takes up to `count` messages out of the link. Even a link without any takes note of the `cause`.
+    async fn give_up(&mut self, cause: Cause, count: u64) -> Result<(), Setback> {
+        let _permit = self.couriers.batches.take().await;
+        let first = self.link.stage;
+        let stages = (first.settled..).map(|settled| Stage { settled, ..first });
+        let reports = stages.map(|stage| (stage, Report::Undeliverable(cause)));
+        self.settle(reports.take((count as usize).clamp(1, MAIL_PAGE)).collect()).await.map(drop)
+    }
+
+    /// Passes `reports` to the link's shard, and returns the commands to deliver next.
+    async fn settle(&mut self, reports: Vec<(Stage, Report)>) -> Result<Vec<Bytes>, Setback> {
+        let _moving = self.begin_move().await;
+        let entries =
+            reports.into_iter().map(|(stage, it)| Entry::Settle(self.name.clone(), stage, it));
+        let replies =
+            Vec::from_iter(entries.map(|it| self.couriers.propose::<Progress>(self.shard, &it)));
+        let Some(last) = join_all(replies).await.pop() else { return Ok(Vec::new()) };
+        let Progress { is_accepted, link, commands } = last?;
+        let before = std::mem::replace(&mut self.link, link.unwrap_or_default());
+        if !is_accepted && self.link == before {
+            return Err("its report was not accepted".to_owned().into());
+        }
+        Ok(commands)
+    }
+
+    async fn deliver(
+        &mut self,
+        target: ShardId,
+        dropped_senders: u64,
+        commands: Vec<Bytes>,
+    ) -> Result<(), Setback> {
+        let Link { stage: Stage { epoch, settled, .. }, withdrawn, .. } = self.link;
+        let count = commands.len().min(self.batch);
+        let entries = (settled + 1..).zip(commands).take(count).map(|(number, command)| {
+            let envelope = Envelope { sender: self.shard, epoch, number, settled, dropped_senders };
+            Entry::Deliver(envelope, (number != withdrawn).then_some(command)).to_payload()
+        });
+        let entries = entries.collect();
+        let _moving = self.begin_move().await;
+        match self.couriers.carrier.propose(target, entries).await {
+            Err(ClientError::Rejected(reason)) if count == 1 => {
+                return Err(Setback::Unreadable(reason));
+            }
+            Err(ClientError::Rejected(_)) => self.batch = count / 2,
+            // A target that is slow to apply a batch must not get it again and again.
+            Err(error) => {
+                self.batch = count.div_ceil(2);
+                return Err(error.into());
+            }
+            Ok(reply) => {
+                self.receipt = Some((target, decode(&reply)?));
+                self.batch = (2 * self.batch).min(MAIL_BATCH_MESSAGES);
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits while a backup has paused the messages.
+    async fn begin_move(&self) -> Moving<'a> {
+        let Couriers { env, switchboard, election_timeout, .. } = self.couriers;
+        loop {
+            if let Some(moving) = switchboard.begin_move(env.unix_ms()) {
+                return moving;
+            }
+            env.sleep(*election_timeout / 20).await;
+        }
+    }
+}
