@@ -93,7 +93,7 @@ impl<'a> Cut<'a> {
             let late = format!("shard {shard} had no leader within {:?}", self.timeout);
             match before.remove(&shard) {
                 Some((node, Reply::Traffic(_))) => {
-                    drop(by_node.entry(node).or_default().insert(shard))
+                    _ = by_node.entry(node).or_default().insert(shard)
                 }
                 Some((_, Reply::Deleted)) => self.meter.add_shard(),
                 Some((_, Reply::Refused(why))) => {

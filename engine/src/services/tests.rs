@@ -22,7 +22,7 @@ fn at(now_ms: u64) -> Services {
 
 fn run<T>(services: &mut Services, code: impl FnOnce() -> T) -> T {
     let (result, lent) = effects::collect(services.lend(), code);
-    lent.into_iter().for_each(|lent| services.take_back(lent).unwrap());
+    lent.into_iter().for_each(|lent| services.take_back(crate::ShardId(0), lent).unwrap());
     result
 }
 
@@ -104,9 +104,9 @@ fn effects_are_refused_at_their_limits_and_outside_of_a_call() {
 #[test]
 fn unused_services_store_nothing() {
     let services = &mut Services::in_memory(Retention::new());
-    assert!(services.commit(LogIndex(1)).unwrap().is_empty());
+    assert!(services.commit(LogIndex(1)).unwrap().0.is_empty());
     assert_eq!(chunks(services), [b"machine"]);
-    assert_eq!(services.digest(&Schema::default()), Digest::default());
+    assert_eq!(services.digest(&Schema::default()).unwrap(), Digest::default());
 }
 
 #[test]
@@ -114,8 +114,8 @@ fn an_unchanged_head_is_stored_again_only_after_a_clear() {
     let services = &mut Services::default();
     for _ in 0..2 {
         services.set_time(7);
-        assert!(services.commit(LogIndex(1)).unwrap().contains_key(&RECORDS_FROM));
-        assert!(services.commit(LogIndex(2)).unwrap().is_empty());
+        assert!(services.commit(LogIndex(1)).unwrap().0.contains_key(&RECORDS_FROM));
+        assert!(services.commit(LogIndex(2)).unwrap().0.is_empty());
         services.clear().unwrap();
     }
 }
@@ -126,7 +126,7 @@ fn records_bring_the_timers_back_and_a_missing_one_is_damage() {
     for now_ms in [10, 20, 30] {
         run(services, || (after(1, "brief"), after(15, "long"), effects::cancel(after(1, "no"))));
         fire_all(services, now_ms);
-        for (number, record) in services.commit(LogIndex(now_ms)).unwrap() {
+        for (number, record) in services.commit(LogIndex(now_ms)).unwrap().0 {
             match record {
                 Some(record) => drop(records.insert(number, record)),
                 None => assert!(records.remove(&number).is_some()),
@@ -152,8 +152,8 @@ fn a_transfer_replaces_the_timers_and_the_feed() {
     let passed_on = Vec::from_iter(sent.iter().filter(|chunk| !receiver.load(chunk).unwrap()));
     assert_eq!(passed_on, [b"machine"]);
     assert_eq!(
-        (chunks(receiver), receiver.digest(&Schema::default())),
-        (sent, sender.digest(&Schema::default()))
+        (chunks(receiver), receiver.digest(&Schema::default()).unwrap()),
+        (sent, sender.digest(&Schema::default()).unwrap())
     );
 }
 
@@ -174,7 +174,7 @@ fn a_history_is_stored_and_sent_even_if_the_feed_has_not_started() {
     let [mut services, mut opened, mut loaded] =
         [(); 3].map(|()| Services::in_memory(Retention::new()));
     services.begin_history(HistoryId(7), crate::ShardId(0));
-    let records = services.commit(LogIndex(1)).unwrap().into_iter();
+    let records = services.commit(LogIndex(1)).unwrap().0.into_iter();
     opened.open(&records.map(|(number, it)| (number, it.unwrap())).collect()).unwrap();
     loaded.clear().unwrap();
     assert!(loaded.load(&chunks(&mut services)[0]).unwrap());

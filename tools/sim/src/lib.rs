@@ -11,7 +11,7 @@
 //!
 //! The feature `server` adds the workloads of Coracle's key-value server (the modules `kv`,
 //! `connections` and `scope`), the readers of [`durable`] runs, the runs of the balancer and the
-//! catalog (`balancer`), and those of applications (`services` and `upgrades`). Without it, this crate
+//! catalog (`balancer`), and those of applications (`services`, `upgrades` and `messages`). Without it, this crate
 //! depends only on the engine and the log.
 //!
 //! # Probes that runs do not reach
@@ -52,6 +52,8 @@ pub mod full_log;
 #[cfg(feature = "server")]
 pub mod kv;
 mod members;
+#[cfg(feature = "server")]
+pub mod messages;
 pub mod net;
 pub mod plan;
 pub mod program;

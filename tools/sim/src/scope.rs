@@ -3,7 +3,7 @@
 use super::plan::Plan;
 use super::run::{Report, run};
 use super::sessions::WithSessions;
-use super::{balancer, batches, connections, durable, services, upgrades};
+use super::{balancer, batches, connections, durable, messages, services, upgrades};
 
 /// The part of the product that a run tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +23,8 @@ pub enum Scope {
     Services,
     /// Releases of an application that change its tables; see [`upgrades`].
     Upgrades,
+    /// Request ids, and messages between shards; see [`messages`]. No seed has it by default.
+    Messages,
 }
 
 impl Scope {
@@ -49,6 +51,7 @@ impl Scope {
             Self::Balancer => balancer::draw(seed),
             Self::Services => services::draw(seed),
             Self::Upgrades => upgrades::draw(seed),
+            Self::Messages => messages::draw(seed),
         }
     }
 
@@ -63,6 +66,7 @@ impl Scope {
             Self::Balancer => balancer::run(plan, story),
             Self::Services => services::run(plan, story),
             Self::Upgrades => upgrades::run(plan, story),
+            Self::Messages => messages::run(plan, story),
         }
     }
 }

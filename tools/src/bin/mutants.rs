@@ -80,6 +80,8 @@ enum With {
     Services,
     /// The simulator, with releases that change tables.
     Upgrades,
+    /// The simulator, with messages between shards.
+    Messages,
     /// Only the compiler.
     Check,
 }
@@ -93,6 +95,7 @@ impl With {
             (Self::Balancer, _) => "sim --balancer",
             (Self::Services, _) => "sim --services",
             (Self::Upgrades, _) => "sim --upgrades",
+            (Self::Messages, _) => "sim --messages",
             (Self::WalOnly, _) => "test coracle-sim --lib wal_only::tests::the_log",
             (Self::Tests, Part::Wal) => "test coracle-wal",
             (Self::Tests, Part::Engine) => "test coracle-engine",

@@ -56,6 +56,9 @@ struct Args {
     /// default, one seed in sixteen does.
     #[arg(long, conflicts_with_all = ["connections", "batches", "durable", "balancer", "services"])]
     upgrades: bool,
+    /// Run an application with request ids and messages between shards in every seed, or in the plan.
+    #[arg(long, conflicts_with_all = ["connections", "batches", "durable", "balancer", "services", "upgrades"])]
+    messages: bool,
     /// Stop starting new seeds after a failure.
     #[arg(long)]
     until_failure: bool,
@@ -86,6 +89,7 @@ impl Args {
             _ if self.balancer => Scope::Balancer,
             _ if self.services => Scope::Services,
             _ if self.upgrades => Scope::Upgrades,
+            _ if self.messages => Scope::Messages,
             Some(_) => Scope::Engine,
             None => Scope::of(seed),
         }
@@ -270,6 +274,7 @@ fn explain(args: &Args, failed: &Failed) {
         Scope::Balancer => " --balancer",
         Scope::Services => " --services",
         Scope::Upgrades => " --upgrades",
+        Scope::Messages => " --messages",
         _ => "",
     };
     println!("replay: cargo sim{flag} --seed {}", failed.seed);

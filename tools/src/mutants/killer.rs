@@ -10,8 +10,15 @@ use super::patch::{self, DIR, Mutant, MutantError};
 const TITLE: &str = "Killed-by:";
 
 /// The simulator's flags that select a kind of run.
-const MODES: [&str; 6] =
-    ["--connections", "--batches", "--durable", "--balancer", "--services", "--upgrades"];
+const MODES: [&str; 7] = [
+    "--connections",
+    "--batches",
+    "--durable",
+    "--balancer",
+    "--services",
+    "--upgrades",
+    "--messages",
+];
 
 /// The packages that can be built for a check, and their manifests.
 pub(super) const PACKAGES: [(&str, &str); 5] = [

@@ -118,7 +118,7 @@ impl Driver for DiskDriver {
             transcript.add(Part::Rest, answer.unwrap());
         }
         transcript.add_admission(worker.machine(), &last.probes);
-        transcript.add_hook(last, worker.hook_times(), |call| worker.call_hook(call));
+        transcript.add_hook(last, worker.hook_times(), |call| worker.call_hook((call, 64)));
     }
 
     fn restart(&mut self) {

@@ -122,7 +122,7 @@ impl Driver for MemoryDriver {
             transcript.add(Part::Rest, reply.split().freeze());
         }
         transcript.add_admission(machine, &last.probes);
-        transcript.add_hook(last, machine.hook_times(), |call| machine.call_hook(call));
+        transcript.add_hook(last, machine.hook_times(), |call| machine.call_hook((call, 64)));
     }
 
     fn restart(&mut self) {

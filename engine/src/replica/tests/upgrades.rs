@@ -148,7 +148,7 @@ impl Leader {
 
     /// Returns a digest of the timers and the events, and the end of the log.
     fn state(&self) -> (Digest, LogIndex) {
-        (self.shard.machine.applier().digest(), self.shard.raft.last_index())
+        (self.shard.machine.applier().digest().unwrap(), self.shard.raft.last_index())
     }
 }
 

@@ -20,6 +20,7 @@ use std::fmt::Debug;
 use coracle::{App, Error};
 
 pub use self::plan::draw;
+pub(crate) use self::plan::fit;
 pub use self::users::User;
 pub(crate) use self::users::{NoRequests, Users};
 use crate::campaign::{Campaign, Counterexample, Total};
@@ -82,7 +83,7 @@ impl From<coracle::error::ClientError> for Stop {
 /// # Panics
 /// The state machine of a shard cannot be made, for example because it has its own files.
 pub fn run<W: AppWorkload>(plan: &Plan, app: &App, make: &dyn Fn() -> W, story: bool) -> Report {
-    let plan = plan::fit(plan.clone(), app);
+    let plan = fit(plan.clone(), app);
     run_with_clients(
         &plan,
         &|_, world| NoRequests(world.clone()),

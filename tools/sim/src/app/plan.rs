@@ -39,7 +39,7 @@ pub fn draw(seed: u64, app: &App) -> Plan {
 }
 
 /// Gives `plan` the fixed shards of `app`, and removes the settings and faults that are not covered.
-pub(super) fn fit(mut plan: Plan, app: &App) -> Plan {
+pub(crate) fn fit(mut plan: Plan, app: &App) -> Plan {
     let (settings, shards) = (&mut plan.settings, app.fixed_shards());
     (settings.shards, settings.joiners) = (shards, 0);
     // The size of the state is unknown.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle::App;
-use coracle::node::CatalogHost;
+use coracle::node::{CatalogHost, Switchboard};
 use coracle_engine::core::{Blueprint, CoreConfig, CreatedShards, Kinds};
 use coracle_engine::directory::{Definition, Directory, Update};
 use coracle_engine::durable::{DurableShards, Workers};
@@ -31,6 +31,7 @@ pub(super) struct TenantHost {
     node: NodeId,
     process: ProcessId,
     pub(super) app: Option<Rc<App>>,
+    pub(super) switchboard: Arc<Switchboard>,
     /// Cleared when the process ends.
     is_alive: Rc<Cell<bool>>,
 }
@@ -38,7 +39,8 @@ pub(super) struct TenantHost {
 impl TenantHost {
     pub(super) fn start(tenants: &Rc<Tenants>, node: NodeId, process: ProcessId) -> Self {
         let app = tenants.make_app.as_ref().map(|make| Rc::new(make(node)));
-        Self { tenants: tenants.clone(), node, process, app, is_alive: Rc::new(true.into()) }
+        let (switchboard, is_alive) = (Arc::default(), Rc::new(true.into()));
+        Self { tenants: tenants.clone(), node, process, app, switchboard, is_alive }
     }
 
     /// Records that the process is about to be killed.
@@ -139,6 +141,10 @@ impl CatalogHost for TenantHost {
 
     fn address(&self) -> (String, u16) {
         (format!("n{}", self.node), PEER_PORT)
+    }
+
+    fn note_deletions(&self) {
+        self.switchboard.note_deletions();
     }
 
     fn stored(&self) -> Directory {

@@ -12,6 +12,7 @@
 mod clients;
 mod host;
 mod machines;
+mod moves;
 mod nodes;
 mod replicas;
 

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use coracle::node::{CatalogHost, run_catalog, run_couriers};
 use coracle_engine::core::{Core, CoreConfig, CoreView, CreatedShards, Observer};
 use coracle_engine::{CoreId, LogIndex, NodeId, ShardId};
 
@@ -48,9 +49,12 @@ impl CreatedShardsHost for Nodes {
         (core, config, env): (&mut Core<SimEnv>, &CoreConfig, &SimEnv),
         observer: Box<dyn Observer>,
     ) -> Box<dyn Observer> {
+        let host = self.1.borrow()[&config.node].clone();
+        if host.app.is_some() {
+            run_couriers(core, config, (env.clone(), host.address()), host.switchboard.clone());
+        }
         if config.core == CoreId(0) && self.0.has_catalog {
-            let host = self.1.borrow()[&config.node].clone();
-            coracle::node::run_catalog(core, config, env.clone(), host);
+            run_catalog(core, config, env.clone(), host);
         }
         Box::new(Turns(self.0.clone(), observer))
     }

@@ -17,12 +17,8 @@ use super::plan::{STAGE_TIME, Stage, stages};
 use crate::cluster::{CLIENTS, Cluster, Health};
 use crate::plan::{Damage, Fault, Tampering, Who};
 use crate::releases::{Program, Release, Rollout};
-use crate::run::next_step;
 use crate::settings::{log_uniform, one_of};
 use crate::tenants::Tenants;
-
-/// Maximum number of requests for one move.
-const MOVE_REQUESTS_MAX: u32 = 24;
 
 pub(super) struct Operator {
     tenants: Rc<Tenants>,
@@ -151,34 +147,12 @@ impl Operator {
             if let Some(shard) = shard.filter(|it| !it.is_fixed() && *it != ShardId::CATALOG) {
                 let mut voters = self.shuffled_nodes(rng);
                 voters.truncate(if voters.len() == 3 { rng.usize(2..=3) } else { 3 });
-                self.move_to(shard, &voters).await;
-            }
-        }
-    }
-
-    async fn move_to(&self, shard: ShardId, voters: &[NodeId]) {
-        let Tenants { world, replicas, .. } = &*self.tenants;
-        for requests in 0..MOVE_REQUESTS_MAX {
-            // The leader cannot know that a disk is damaged, or that an empty replica would fail.
-            let is_safe = voters.iter().all(|&node| {
-                !self.cluster.borrow().is_damaged(place(node))
-                    && self.rollout.release_on(node).fails_for != Some(shard)
-            });
-            let Some((leader, now)) = replicas.borrow().lead(shard).filter(|_| is_safe) else {
-                return;
-            };
-            let Some(change) = next_step(&now, voters) else {
-                if requests > 0 {
-                    world.count("upgrades.moved");
+                // The leader cannot know that an empty replica would fail.
+                let is_fit = |node| self.rollout.release_on(node).fails_for != Some(shard);
+                if self.tenants.move_to(&self.cluster, (shard, &voters), is_fit).await {
+                    self.tenants.world.count("upgrades.moved");
                 }
-                return;
-            };
-            world.story(|| format!("shard {shard} is asked for {change:?}"));
-            let core = self.cluster.borrow().core_of(place(leader), shard);
-            if let Some(core) = core {
-                select(pin!(core.reconfigure(shard, change)), pin!(self.pause(2.0))).await;
             }
-            self.pause(0.25).await;
         }
     }
 
