@@ -12,6 +12,7 @@ const PAGES: &[&str] = &[
     "shards",
     "tables",
     "timers",
+    "messages",
     "feeds",
     "store",
     "calls",

@@ -45,7 +45,7 @@ fn the_listings_of_the_tutorial_are_a_whole_program() {
 
 #[test]
 fn every_listing_is_code_that_tests_run() {
-    let examples = ["bytes_redb", "counter", "tickets"];
+    let examples = ["bytes_redb", "counter", "payments", "tickets"];
     let mut sources = Vec::from(examples.map(|name| words(format!("examples/{name}.rs"))));
     sources.push(words("tests/embedding/guide.rs"));
     let summary = words("docs/SUMMARY.md");
