@@ -50,6 +50,7 @@ impl Machine for Bank {
                 cx.send(BANKS.by_key(&to), &Command::Credit { from, to, cents })?;
                 Ok(left)
             }
+            Command::Credit { .. } if cx.sender().is_none() => Err("not from a bank".into()),
             Command::Credit { to, cents, .. } => add(cx, &to, cents.into()),
         }
     }
@@ -71,7 +72,8 @@ type Response = Result<String, (StatusCode, String)>;
 
 async fn write(banks: Banks, headers: HeaderMap, name: String, command: Command) -> Response {
     let missing = (StatusCode::BAD_REQUEST, "the header Idempotency-Key is missing".into());
-    let id = headers.get("Idempotency-Key").ok_or(missing)?;
+    let key = headers.get("Idempotency-Key").ok_or(missing)?;
+    let id = [name.as_bytes(), b"\n", key.as_bytes()].concat(); // each account has its own keys
     respond(banks.by_key(name).write_with_id(id, &command).await)
 }
 

@@ -558,10 +558,10 @@ pub(crate) const HELD_PAUSE_TIMEOUTS_MAX: u32 = 60;
 /// The number of refusals that ends such an offer.
 pub(crate) const HELD_REFUSALS_MAX: usize = 16;
 
-/// The least pause between two searches for the deleted senders of a core's shards, in election timeouts.
+/// The least pause between two searches for the deleted senders and targets of a core's shards, in election timeouts.
 pub(crate) const SENDERS_PAUSE_TIMEOUTS: u32 = 5;
 
-/// Messages go on after this time, even if a backup that has paused them has not finished its cut.
+/// Messages go on after this time, unless the backup that has paused them renews the pause.
 pub(crate) const MAIL_PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// Maximum shards that a stream of a kind begins to follow at a time.

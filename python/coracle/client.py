@@ -96,12 +96,13 @@ class Client(compat._ClientMethods):
         """Return all created shards, ordered by name."""
         return [ShardInfo(*shard) for shard in self._client.catalog().all().wait()]
 
-    def delete_shard(self, name: str) -> bool:
+    def delete_shard(self, name: str, *, force: bool = False) -> bool:
         """Delete a created shard and all its data, and return whether it existed.
 
         Calling again after an error deletes the shard that has the name by then, which may be a new one.
+        Without `force`, a shard that may have undelivered messages is not deleted.
         """
-        return self._client.catalog().delete(name).wait()
+        return self._client.catalog().delete(name, force).wait()
 
     def backup(self, backups: BackupsOrPath, *, full: bool = False) -> BackupInfo:
         """Add a backup of the cluster to a directory. Unless it is `full`, it copies only what the directory lacks.
@@ -180,9 +181,9 @@ class AsyncClient(compat._AsyncClientMethods):
         """As `Client.list_shards`."""
         return [ShardInfo(*shard) for shard in await result(self._client.catalog().all())]
 
-    async def delete_shard(self, name: str) -> bool:
+    async def delete_shard(self, name: str, *, force: bool = False) -> bool:
         """As `Client.delete_shard`."""
-        return await result(self._client.catalog().delete(name))
+        return await result(self._client.catalog().delete(name, force))
 
     async def backup(self, backups: BackupsOrPath, *, full: bool = False) -> BackupInfo:
         """As `Client.backup`."""

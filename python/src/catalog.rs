@@ -53,8 +53,9 @@ impl Catalog {
         list(self.0.list_shards())
     }
 
-    fn delete(&self, name: String) -> Call {
-        let pending = self.0.delete_shard(name);
+    fn delete(&self, name: String, force: bool) -> Call {
+        let pending =
+            if force { self.0.force_delete_shard(name) } else { self.0.delete_shard(name) };
         Call::new(async { Ok(Value::Flag(pending.await.map_err(raise)?)) })
     }
 }

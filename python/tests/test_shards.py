@@ -53,3 +53,16 @@ def test_shards_are_created_survive_a_restart_and_are_deleted(alone: dict[str, A
         assert [shard.id for shard in client.list_shards()] == [orders.id]
         with pytest.raises(coracle.ShardDeleted):
             visits.read()
+
+
+def test_a_write_with_an_id_is_applied_once(alone: dict[str, Any]) -> None:
+    with start(alone) as node, node.client(timeout=120) as client, node.client(timeout=120) as other:
+        visits, orders = client.create("visits", "counter", parameters=b"40"), client.create("orders", "topic")
+        assert visits.write(b"2", id="ü", id_lifetime=3600) == b"42"
+        assert other.shard("visits").write(b"2", id="ü".encode()) == b"42"
+        assert orders.write(b"paid", id="1") == orders.write(b"paid", id="1")
+        with pytest.raises(coracle.IdInUse):
+            visits.write(b"3", id="ü")
+        with pytest.raises(ValueError, match="1 to 255 bytes"):
+            visits.write(b"3", id="")
+        assert visits.read() == b"42"

@@ -10,13 +10,15 @@
 //! only makes that likely, so it may expire, or miss a node that has just started.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::BackupError;
 use super::connection::{Connection, Nodes, Setback};
 use super::fetch::Failures;
-use super::limits::{BATCH_SHARDS_MAX, CUT_LEADER_WAIT, CUT_QUIET_WAIT, RETRY_PAUSE};
+use super::limits::{BATCH_SHARDS_MAX, CUT_LEADER_WAIT, CUT_QUIET_WAIT, CUT_RENEWAL, RETRY_PAUSE};
 use super::progress::Meter;
 use super::protocol::{Reply, Request, Wanted};
 
@@ -161,7 +163,7 @@ impl<'a> Cut<'a> {
         request: &(impl Fn(&[u32]) -> Request + Sync),
     ) -> Vec<(u32, u64, Reply)> {
         let meter = self.meter;
-        let ask = |(node, mut connection): (u64, Connection)| -> Result<_, Setback> {
+        let ask = |node: u64, connection: &mut Connection| -> Result<_, Setback> {
             let (mut replies, mut buffer) = (Vec::new(), Vec::new());
             for batch in shards.chunks(BATCH_SHARDS_MAX) {
                 connection.send(&request(batch), &[])?;
@@ -176,10 +178,26 @@ impl<'a> Cut<'a> {
                     unanswered.next();
                 }
             }
-            Ok(((node, connection), replies))
+            Ok(replies)
+        };
+        let busy = &AtomicUsize::new(self.connections.len());
+        let ask = |(node, mut connection)| -> Result<_, Setback> {
+            let (replies, mut renewed) = (ask(node, &mut connection), Instant::now());
+            busy.fetch_sub(1, Relaxed);
+            // The pause must last until the slowest node has its states.
+            while replies.is_ok() && busy.load(Relaxed) > 0 {
+                meter.pause(Duration::from_millis(2))?;
+                if renewed.elapsed() >= CUT_RENEWAL {
+                    (_, renewed) = (connection.call(&Request::Pause)?, Instant::now());
+                }
+            }
+            Ok(((node, connection), replies?))
         };
         let answers: Vec<_> = thread::scope(|scope| {
-            let start = |it| thread::Builder::new().spawn_scoped(scope, move || ask(it)).ok();
+            let start = |it| {
+                let thread = thread::Builder::new().spawn_scoped(scope, move || ask(it));
+                thread.inspect_err(|_| _ = busy.fetch_sub(1, Relaxed)).ok()
+            };
             let threads =
                 Vec::from_iter(std::mem::take(&mut self.connections).into_iter().map(start));
             threads.into_iter().filter_map(|thread| thread?.join().ok()?.ok()).collect()

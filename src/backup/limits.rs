@@ -106,3 +106,6 @@ pub(crate) const CUT_ATTEMPTS: usize = 8;
 
 /// A shard whose state was lost this often is left out.
 pub(crate) const CUT_LOSSES_MAX: usize = 3;
+
+/// How often a cut renews the pause of a node that has nothing else to do.
+pub(super) const CUT_RENEWAL: Duration = Duration::from_secs(10);

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use coracle_engine::core::Consistency;
 use coracle_engine::directory::{Founder, SKIPPED_IDS};
+use coracle_engine::limits::OUTBOX_CLOSED_TIME;
 use coracle_engine::mail::{self, Wire};
 use coracle_engine::{NodeId, ShardId, join_all};
 use futures_util::StreamExt;
@@ -390,27 +391,35 @@ impl<E: ClientEnv> CatalogClient<E> {
         Ok(shards.iter().copied().filter(|id| found.iter().all(|it| it.id != id.0)).collect())
     }
 
-    /// Fails if deleting a shard may lose messages that it has sent.
-    async fn check_outbox(&self, record: &Record, deadline: Instant) -> Result<(), ClientError> {
+    /// Fails if deleting a shard may lose messages that it has sent. Returns the time by which to delete it.
+    async fn close_outbox(
+        &self,
+        record: &Record,
+        deadline: Instant,
+    ) -> Result<Instant, ClientError> {
         let route = Route::new(self.router.clone(), ShardId(record.id));
         let soon = self.soon(OUTBOX_CHECK_TIMEOUTS, deadline);
         let sends = match self.application(deadline).await?.kinds.get(&record.plan.kind) {
-            Some(KindReport { sends: Some(sends), .. }) => Some(*sends),
-            Some(_) => route.inspect(soon).await.ok().and_then(|(_, kind)| kind?.sends),
-            None => None,
+            Some(KindReport { sends: Some(sends), .. }) => Ok(*sends),
+            // The machine depends on the shard's parameters.
+            Some(_) => route
+                .inspect(soon)
+                .await
+                .map(|(_, kind)| kind.and_then(|it| it.sends) == Some(true)),
+            None => Ok(false),
         };
-        if sends != Some(true) {
-            return Ok(());
-        }
-        let query = mail::Question::Summary.to_payload();
-        let reason = match route.query(query, Consistency::Linearizable, soon).await {
-            Err(ClientError::Deleted(_)) => return Ok(()),
+        let began = self.router.env().instant();
+        let reply = match sends {
+            Ok(false) => return Ok(deadline),
+            Ok(true) => route.propose_repeatedly(mail::Entry::Close.to_payload(), soon).await,
+            Err(error) => Err(error),
+        };
+        let reason = match reply.map(|(reply, _)| u64::decode(&reply).unwrap_or(0)) {
+            Ok(0) | Err(ClientError::Deleted(_)) => {
+                return Ok(deadline.min(began + OUTBOX_CLOSED_TIME / 2));
+            }
+            Ok(count) => format!("its outbox has {count} messages"),
             Err(error) => format!("it cannot say whether it has messages to send ({error})"),
-            // A leader with an older release has none.
-            Ok(reply) => match mail::Summary::decode(&reply).map_or(0, |it| it.messages) {
-                0 => return Ok(()),
-                count => format!("its outbox has {count} messages"),
-            },
         };
         Err(ClientError::HasMessages { name: record.name.clone(), reason })
     }
@@ -424,9 +433,10 @@ impl<E: ClientEnv> CatalogClient<E> {
     ) -> Result<Option<ShardId>, ClientError> {
         // Delete by id, so that a repetition cannot hit a later shard of the same name.
         let Some(record) = self.record(name, deadline).await? else { return Ok(None) };
-        if record.is_ready && !is_forced {
-            self.check_outbox(&record, deadline).await?;
-        }
+        let deadline = match record.is_ready && !is_forced {
+            true => self.close_outbox(&record, deadline).await?,
+            false => deadline,
+        };
         // An unfinished shard survives `Abandon` only if its creator has just finished it.
         let existed =
             record.is_ready || self.change(&Command::Abandon(record.id), deadline).await?.is_some();

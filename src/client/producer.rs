@@ -390,8 +390,8 @@ mod tests {
     #[test]
     fn the_thread_is_woken_once_per_batch_that_it_would_take() {
         let ((sender, mut rounds), (waker, wakes)) = (mpsc::unbounded(), counter());
-        let mut producer =
-            Producer::new(sender, None).max_in_flight(10 * PRODUCER_BATCHES_PER_WINDOW);
+        let mut producer = Producer::new(sender, Sessions::default(), None)
+            .max_in_flight(10 * PRODUCER_BATCHES_PER_WINDOW);
         let mut send = |count| (0..count).for_each(|_| producer.blocking_send("x").unwrap());
         send(3);
         let round = rounds.try_recv().unwrap();
@@ -406,8 +406,10 @@ mod tests {
     fn the_caller_waits_at_either_limit_until_a_batch_is_acknowledged() {
         for (window, bytes, fit) in [(5, 1, 5), (100, 1 << 20, PRODUCER_BYTES_MAX >> 20)] {
             let ((sender, mut rounds), (waker, wakes)) = (mpsc::unbounded(), counter());
-            let (mut producer, command) =
-                (<Producer>::new(sender, None).max_in_flight(window), vec![0; bytes]);
+            let (mut producer, command) = (
+                <Producer>::new(sender, Sessions::default(), None).max_in_flight(window),
+                vec![0; bytes],
+            );
             let mut send = || producer.poll_send(&mut Context::from_waker(&waker), &command);
             assert_eq!((0..200).take_while(|_| send().is_ready()).count(), fit);
             let Round { buffer, mut responder, .. } = rounds.try_recv().unwrap();

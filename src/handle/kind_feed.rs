@@ -66,6 +66,8 @@ pub struct KindEvents<K: HasEvents> {
     current: Option<(ShardId, Events<K>, EventBatch<K>)>,
     /// The shards that wait for [`KindEvents::resume`].
     failed: BTreeSet<ShardId>,
+    /// The shards of the first position that no longer exist.
+    vanished: Vec<ShardId>,
     reports_deletions: bool,
 }
 
@@ -83,6 +85,7 @@ impl Client {
         let (client, kind) = (self.clone(), kind.into());
         Call::new(async move {
             let (names, next) = members::<K>(&client, &kind).await?;
+            let vanished = from.0.keys().copied().filter(|it| !names.contains_key(it)).collect();
             from.0.retain(|shard, _| names.contains_key(shard));
             let start = |shard| from.0.get(&shard).map_or(1.into(), |it| Start::from(*it));
             Ok(KindEvents {
@@ -96,6 +99,7 @@ impl Client {
                 reading: FuturesUnordered::new(),
                 current: None,
                 failed: BTreeSet::new(),
+                vanished,
                 reports_deletions: false,
             })
         })
@@ -178,6 +182,7 @@ impl<K: HasEvents> KindEvents<K> {
     }
 
     /// Makes the stream return an error with [`ClientError::Deleted`] when a shard that it follows is deleted.
+    /// A shard of its first position that is already gone is reported first, with an empty name.
     pub fn with_deletions(mut self) -> Self {
         self.reports_deletions = true;
         self
@@ -288,6 +293,10 @@ impl<K: HasEvents> Stream for KindEvents<K> {
     type Item = Item<K>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Item<K>>> {
+        if let Some(shard) = self.vanished.pop().filter(|_| self.reports_deletions) {
+            let error = ClientError::Deleted(shard).into();
+            return Poll::Ready(Some(Err(KindError { shard: Some((shard, "".into())), error })));
+        }
         loop {
             if let Some(item) = self.take_event() {
                 return Poll::Ready(Some(item));

@@ -232,6 +232,12 @@ impl Session<'_> {
         if switchboard.is_moving() { Reply::Waiting } else { Reply::Done }
     }
 
+    fn renew_pause(&mut self) {
+        if self.pause.is_some() {
+            self.pause();
+        }
+    }
+
     /// Counts the traffic of `shards`, and then takes their states.
     async fn hold(&mut self, shards: &[Wanted]) -> io::Result<()> {
         let begin = async |wanted: &Wanted| {
@@ -242,6 +248,7 @@ impl Session<'_> {
             }
         };
         let copies = join_all(shards.iter().map(begin)).await;
+        self.renew_pause();
         for (wanted, copy) in shards.iter().zip(copies) {
             let held = match copy {
                 Ok((traffic, Ok(parts))) => {
@@ -267,7 +274,10 @@ impl Session<'_> {
     ) -> io::Result<Result<Parts, Reply>> {
         loop {
             match parts.next().await {
-                Some(Part::Waiting) => self.send(&Reply::Waiting).await?,
+                Some(Part::Waiting) => {
+                    self.renew_pause();
+                    self.send(&Reply::Waiting).await?;
+                }
                 Some(begin @ Part::Begin(..)) => {
                     return Ok(Ok(stream::iter([begin]).chain(parts).boxed_local()));
                 }

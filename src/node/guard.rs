@@ -64,6 +64,11 @@ fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target
         AnyRequest::Basic(
             Request::Query(CATALOG, query) | Request::QueryReplica(CATALOG, query, _),
         ) => Some((Action::Read, narrow(rights, query)?)),
+        AnyRequest::Basic(Request::Propose(shard, entry))
+            if is_mail(entry) && *entry == mail::Entry::Close.to_payload() =>
+        {
+            of_shard(Action::Manage, *shard)
+        }
         // Only couriers and operators may speak for a shard's messages.
         AnyRequest::Basic(Request::Propose(shard, entry)) => {
             of_shard(Action::Write, *shard).filter(|_| !is_mail(entry))
@@ -87,9 +92,9 @@ fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target
 }
 
 fn is_for_applications(query: &[u8]) -> bool {
-    use mail::Question::{Refusals, Summary};
+    use mail::Question::Refusals;
     Inspection::decode(query).is_none()
-        && matches!(mail::Question::from_payload(query), None | Some(Summary | Refusals(_)))
+        && matches!(mail::Question::from_payload(query), None | Some(Refusals(_)))
 }
 
 fn narrow(rights: Rights<'_>, query: &mut Bytes) -> Option<Target> {

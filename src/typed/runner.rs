@@ -243,9 +243,8 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         let requests = Arc::new(Requests { descriptions, in_effect, check_growth, digest });
         let schema = Schema::new(M::VERSION).typed(requests.clone());
         let schema = schema.check(move |it| Self::check(&requests, it)).rechecked_by_apply();
-        match M::USES_TIME || M::SENDS {
-            _ if M::USES_NAME => schema.with_name(),
-            // The marker with the time also starts the rows that hold the outbox.
+        match M::USES_TIME {
+            _ if M::SENDS || M::USES_NAME => schema.with_rows(M::USES_NAME),
             true => schema.with_time(),
             false => schema,
         }

@@ -139,6 +139,14 @@ groups:
           summary: "Shards on {{ $labels.instance }} refuse writes, because their feeds are full"
           description: coraclectl health names them. Restart their consumers, or use coraclectl trim.
 
+      - alert: CoracleMessagesStuck
+        expr: coracle_problems{kind="messages_stuck"} > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Messages from shards on {{ $labels.instance }} do not get through"
+          description: coraclectl health names the sender and the cause, and coraclectl messages its targets.
+
       - alert: CoracleCallsRefused
         expr: sum without (core) (rate(coracle_refused_total[2m])) > 1
         for: 10m

@@ -62,6 +62,10 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             Some(Entry::Forget(sender)) => {
                 with_rows(|rows, _| inbox::forget(rows, sender)).and(None)
             }
+            Some(Entry::Unlink(name, target)) => {
+                with_rows(|rows, _| outbox::unlink(rows, &name, target)).and(None)
+            }
+            Some(Entry::Close) => with_rows(|rows, now_ms| outbox::close(rows, now_ms).encode()),
             None => None,
         };
         reply.clear();
@@ -139,6 +143,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             Some(Question::Senders(from)) => inbox::senders(rows, from).encode(),
             Some(Question::Summary) => outbox::summary(&rows.totals).encode(),
             Some(Question::Refusals(session)) => refusals::of_session(rows, session).encode(),
+            Some(Question::Targets(from)) => outbox::targets(rows, &from).encode(),
             None => Bytes::new(),
         };
         reply.extend_from_slice(&answer);

@@ -342,10 +342,12 @@ impl Replica {
         settled.then(|| self.raft.term())
     }
 
-    /// Returns true unless a halt, a restore, a switch or a leadership transfer prevents calling the hook.
+    /// Returns true unless a halt, a restore, a switch, a leadership transfer or a missing name prevents
+    /// calling the hook.
     pub(crate) fn may_call_hook(&self) -> bool {
         self.out_of_service().is_none()
             && !(self.restoring || self.is_switching() || self.raft.holds_clients())
+            && !self.lacks_label()
     }
 
     /// Returns the state machine.

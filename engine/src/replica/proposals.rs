@@ -276,7 +276,7 @@ impl Replica {
             return;
         }
         if !self.prepare_services() {
-            let what = "this command needs the time, events or a request id, and a node is not upgraded yet";
+            let what = "this command needs the time, events, messages or a request id, and a node is not upgraded yet";
             return self.refuse_incoming(&ProposeError::Overloaded(what), false, counters);
         }
         self.mark_for_proposals();

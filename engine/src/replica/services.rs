@@ -33,6 +33,7 @@ impl Replica {
     pub(super) fn prepare_services(&mut self) -> bool {
         // The marker also ends the run, so no replica applies a change together with the first event.
         let (mut changes_events, mut needs_rows) = (false, NEEDS_ROWS.get());
+        needs_rows |= self.machine.schema().uses_rows() && !self.wants_switch();
         for entry in self.incoming.iter().flat_map(leading_entries) {
             match OrderedEntry::payload_of(entry) {
                 Some(command) => needs_rows |= Identified::is_in(command),

@@ -170,6 +170,11 @@ pub enum EffectError {
         "too many messages are waiting for {0:?}, or for all targets together: try again later"
     )]
     OutboxFull(String),
+    /// A client has begun to delete the shard, so a message might be lost.
+    #[error(
+        "the shard is being deleted, so it sends no messages; if it remains, try again in a minute"
+    )]
+    BeingDeleted,
     /// No shard can have the name of a message's target.
     #[error("a message has an invalid target: {0}")]
     InvalidTarget(String),
@@ -218,10 +223,12 @@ pub fn name() -> Option<String> {
 #[doc(hidden)]
 pub fn send(target: &str, machine: &dyn Fn() -> Bytes, command: &[u8]) -> Result<(), EffectError> {
     EffectError::check_size("a message", command.len(), MESSAGE_BYTES_MAX)?;
-    let is_sent = with_rows(|rows, _| outbox::send(rows, target, machine, command));
-    if !is_sent.ok_or(EffectError::NoMessages)? {
-        return Err(EffectError::OutboxFull(target.to_owned()));
-    }
+    let send = |rows: &mut Rows, now_ms| match outbox::is_closed(rows, now_ms) {
+        true => Err(EffectError::BeingDeleted),
+        false if outbox::send(rows, target, machine, command) => Ok(()),
+        false => Err(EffectError::OutboxFull(target.to_owned())),
+    };
+    with_rows(send).ok_or(EffectError::NoMessages)??;
     count_effect(command.len());
     Ok(())
 }

@@ -259,10 +259,11 @@ impl Services {
     pub(crate) fn take_back(&mut self, shard: ShardId, lent: Lent) -> Result<(), MachineError> {
         let Lent { clock, events, refused } = lent;
         self.clock = clock;
+        self.end_call()?;
         for (session, refused) in refused {
             refusals::record(self.start_rows(shard), session, refused);
+            self.end_call()?;
         }
-        self.end_call()?;
         events.iter().try_for_each(|event| self.start_feed()?.append_event(event))
     }
 

@@ -90,6 +90,8 @@ wire! {
         pub(crate) dropped_senders: u64,
         /// Counts the entries that have delivered or settled messages.
         pub(crate) traffic: u64,
+        /// The time until which the outbox takes no messages, because the shard is being deleted.
+        pub(crate) closed_until_ms: u64,
         /// The number of producers with recorded refusals, and the newest one that was forgotten.
         pub(crate) producers: u64,
         pub(crate) forgotten_producer: u64,

@@ -6,15 +6,15 @@
 //! | `outbox.rs` | leader with an errand | gives the shard its name, and starts the next two |
 //! | `link.rs` | target with messages | delivers and settles them |
 //! | `held.rs` | shard with held messages | offers them to the machine again |
-//! | `senders.rs` | core | makes its shards forget deleted senders |
+//! | `deleted.rs` | core | makes its shards forget deleted senders and targets |
 //!
 //! They keep no state that matters, so any of them may end at any time. Each repeats what has failed.
 
+mod deleted;
 mod held;
 mod link;
 mod outbox;
 mod permits;
-mod senders;
 mod switchboard;
 
 use std::cell::RefCell;
@@ -47,8 +47,8 @@ struct Couriers<E: ClientEnv> {
     election_timeout: Duration,
     questions: Permits,
     batches: Permits,
-    /// The shards led here that have senders, and those of them that have not been searched for deleted ones.
-    receivers: RefCell<BTreeSet<ShardId>>,
+    /// The shards led here that have senders or targets, and those of them that have not been searched for deleted ones.
+    linked: RefCell<BTreeSet<ShardId>>,
     unsearched: RefCell<BTreeSet<ShardId>>,
 }
 
@@ -67,14 +67,14 @@ pub fn run_couriers<E: ClientEnv>(
         election_timeout: config.election_timeout,
         questions: Permits::new(COURIER_QUESTIONS_MAX),
         batches: Permits::new(COURIER_BATCHES_MAX),
-        receivers: RefCell::default(),
+        linked: RefCell::default(),
         unsearched: RefCell::default(),
     });
     env.spawn(async move {
         // Most cores never have an errand, and then need no timer.
         let work = async {
             let first = couriers.core.next_errand().await;
-            join(couriers.dispatch(first), senders::forget_deleted(&couriers)).await;
+            join(couriers.dispatch(first), deleted::forget_deleted(&couriers)).await;
         };
         select(pin!(couriers.core.stopping()), pin!(work)).await;
     });
@@ -114,11 +114,11 @@ impl<E: ClientEnv> Couriers<E> {
         let mut tasks = BTreeMap::<ShardId, (Term, mpsc::Sender<()>, Task)>::new();
         loop {
             let (shard, errand) = next;
-            if errand.is_some_and(|it| it.has_senders) {
-                let is_new = self.receivers.borrow_mut().insert(shard);
+            if errand.is_some_and(|it| it.has_senders || it.turns > 0) {
+                let is_new = self.linked.borrow_mut().insert(shard);
                 self.unsearched.borrow_mut().extend(is_new.then_some(shard));
             } else {
-                self.receivers.borrow_mut().remove(&shard);
+                self.linked.borrow_mut().remove(&shard);
             }
             match (errand.filter(|it| it.turns > 0 || it.lacks_name), tasks.get_mut(&shard)) {
                 (None, _) => drop(tasks.remove(&shard)),

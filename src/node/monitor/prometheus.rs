@@ -145,7 +145,7 @@ const BY_KIND: &[KindReading] = &[
     ("coracle_timers", "Timers that have not fired, in the shards led.", |it| it.timers),
     ("coracle_request_ids", "Request ids that the shards led remember.", |it| it.request_ids),
     ("coracle_messages", "Messages that wait in the outboxes of the shards led.", |it| it.messages),
-    ("coracle_messages_held", "Those of them that have returned, and that their machine has refused.", |it| it.held_messages),
+    ("coracle_messages_held", "Returned messages that the machines of the shards led have refused.", |it| it.held_messages),
     ("coracle_feed_bytes", "Bytes in the feeds of the shards led.", |it| it.feed_bytes),
     ("coracle_feed_dropped_bytes", "Bytes that retention and trims have dropped from those feeds.", |it| it.feed_dropped_bytes),
     ("coracle_feeds_full", "Shards led that refuse writes at their retention limit.", |it| it.feeds_full),

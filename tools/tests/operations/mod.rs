@@ -11,6 +11,7 @@ mod embedded_backups;
 mod exchanges;
 mod health;
 mod machines;
+mod messages;
 mod metrics;
 mod names;
 mod no_fixed_shards;

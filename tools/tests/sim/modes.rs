@@ -3,8 +3,8 @@
 use coracle_testkit::seeds::{assert_reached_soon, seeds};
 use coracle_tools::sim::campaign::{Runner, run_seed};
 use coracle_tools::sim::{
-    Failed, Plan, SEEDS_PER_UPGRADE, World, balancer, batches, durable, full_log, services,
-    upgrades,
+    Failed, Plan, SEEDS_PER_UPGRADE, World, balancer, batches, durable, full_log, messages,
+    services, upgrades,
 };
 
 const DURABLE_STEPS: &[&str] = &[
@@ -143,6 +143,20 @@ fn upgrades_of_durable_machines() {
     let draw = |nth| durable::draw(nth * SEEDS_PER_UPGRADE);
     let steps = [RELEASE_STEPS, &["suspended_at_files"]].concat();
     assert_reaches(&[36, 5, 2, 6, 7, 8, 17], (&draw, &durable::run), "release", &steps);
+}
+
+#[test]
+fn messages_and_request_ids() {
+    let steps = [
+        "received",
+        "refused",
+        "no_such_shard",
+        "target_deleted",
+        "moved",
+        "id_repeated",
+        "id_in_use",
+    ];
+    assert_reaches(&[1, 2, 3], (&messages::draw, &messages::run), "messages", &steps);
 }
 
 #[test]

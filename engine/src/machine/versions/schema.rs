@@ -90,6 +90,7 @@ pub struct Schema {
     check: Option<Arc<Check>>,
     recheck: Recheck,
     uses_time: bool,
+    uses_rows: bool,
     uses_name: bool,
     is_store: bool,
     typed: Option<Arc<dyn TypedSchema>>,
@@ -122,6 +123,7 @@ impl Schema {
             check: None,
             recheck: Recheck::Never,
             uses_time: false,
+            uses_rows: false,
             uses_name: false,
             is_store: false,
             typed: None,
@@ -164,10 +166,16 @@ impl Schema {
         Self { check: Some(Arc::new(check)), ..self }
     }
 
-    /// Like [`with_time`](Self::with_time), and commands wait until the shard has been told its name.
+    /// Like [`with_time`](Self::with_time), for a machine whose newest version needs reserved rows. If it
+    /// `uses_name`, commands wait until the shard has been told that.
     #[doc(hidden)]
-    pub fn with_name(self) -> Self {
-        Self { uses_name: true, ..self.with_time() }
+    pub fn with_rows(self, uses_name: bool) -> Self {
+        Self { uses_rows: true, uses_name, ..self.with_time() }
+    }
+
+    #[inline]
+    pub(crate) fn uses_rows(&self) -> bool {
+        self.uses_rows
     }
 
     #[inline]

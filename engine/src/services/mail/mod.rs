@@ -28,6 +28,8 @@
 pub(crate) mod inbox;
 pub(crate) mod outbox;
 mod protocol;
+#[cfg(test)]
+mod tests;
 
 pub use self::protocol::*;
 pub use super::refusals::Refused;

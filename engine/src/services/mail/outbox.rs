@@ -4,12 +4,12 @@ use bytes::Bytes;
 
 use super::{
     ActiveLink, Breach, Cause, Decision, Link, Outbox, Position, Report, Returned, Stage, Stop,
-    Summary,
+    Summary, Target,
 };
 use crate::ShardId;
 use crate::limits::{
     LINK_UNITS_MAX, MAIL_BATCH_BYTES, MAIL_BATCH_MESSAGES, MAIL_PAGE, MESSAGE_UNIT_BYTES,
-    OUTBOX_UNITS_MAX,
+    OUTBOX_CLOSED_TIME, OUTBOX_UNITS_MAX,
 };
 use crate::services::pages::Key;
 use crate::services::rows::{Rows, Table, Totals, number_in};
@@ -28,6 +28,11 @@ pub(crate) fn link(rows: &Rows, name: &str) -> Option<Link> {
 
 fn save(rows: &mut Rows, name: &str, link: &Link) {
     rows.write(Table::Outgoing.key(name.as_bytes()), link);
+}
+
+fn remove(rows: &mut Rows, name: &str, link: &Link) {
+    rows.set(Table::TargetMachines.at([link.stage.link]), None);
+    rows.set(Table::Outgoing.key(name.as_bytes()), None);
 }
 
 /// Makes a new courier look at the link.
@@ -148,8 +153,7 @@ pub(crate) fn settle(
         end_turn(rows, &mut link);
     }
     if link.turn == 0 && link.stage.target.is_none() {
-        rows.set(Table::TargetMachines.at([link.stage.link]), None);
-        rows.set(Table::Outgoing.key(name.as_bytes()), None);
+        remove(rows, name, &link);
     } else {
         save(rows, name, &link);
     }
@@ -229,13 +233,49 @@ pub(crate) fn decide(rows: &mut Rows, shard: ShardId, name: &str, decision: Deci
     true
 }
 
-/// Gives some idle links from the name `from` on a turn. Returns the next name.
-pub(crate) fn review(rows: &mut Rows, from: &str) -> Option<String> {
-    let mut links = Vec::<(String, Link)>::new();
+/// Returns up to `count` links, from the name `from` on.
+fn links(rows: &Rows, from: &str, count: usize) -> Vec<(String, Link)> {
+    let mut links = Vec::new();
     rows.scan(&Table::Outgoing.key(from.as_bytes()), |key, value| {
         links.extend(rows.decode(value).map(|it| (String::from_utf8_lossy(&key[1..]).into(), it)));
-        links.len() <= MAIL_PAGE
+        links.len() < count
     });
+    links
+}
+
+pub(crate) fn targets(rows: &Rows, from: &str) -> Vec<Target> {
+    let describe = |(name, link): (_, Link)| Target {
+        name,
+        idle: link.stage.target.filter(|_| link.turn == 0),
+    };
+    links(rows, from, MAIL_PAGE).into_iter().map(describe).collect()
+}
+
+pub(crate) fn unlink(rows: &mut Rows, name: &str, target: ShardId) {
+    if let Some(link) =
+        link(rows, name).filter(|it| it.turn == 0 && it.stage.target == Some(target))
+    {
+        remove(rows, name, &link);
+    }
+}
+
+/// Returns the number of messages. If there are none, refuses new ones for a while.
+pub(crate) fn close(rows: &mut Rows, now_ms: u64) -> u64 {
+    if rows.totals.messages == 0 {
+        rows.totals.closed_until_ms = now_ms.saturating_add(OUTBOX_CLOSED_TIME.as_millis() as u64);
+    }
+    rows.totals.messages
+}
+
+/// Returns true while new messages are refused. A clock that was set back does not prolong that.
+pub(crate) fn is_closed(rows: &Rows, now_ms: u64) -> bool {
+    (1..=2 * OUTBOX_CLOSED_TIME.as_millis() as u64)
+        .contains(&rows.totals.closed_until_ms.saturating_sub(now_ms))
+}
+
+/// Gives some idle links from the name `from` on a turn. Returns the next name.
+pub(crate) fn review(rows: &mut Rows, from: &str) -> Option<String> {
+    let mut links = links(rows, from, MAIL_PAGE + 1);
     let next = links.drain(MAIL_PAGE.min(links.len())..).next().map(|(name, _)| name);
     for (name, mut link) in links.into_iter().filter(|(_, link)| link.turn == 0) {
         begin_turn(rows, &name, &mut link);

@@ -39,6 +39,11 @@ wire! {
         6 => Review(from: String),
         /// Drops the position of a deleted sender.
         7 => Forget(sender: ShardId),
+        /// Drops the link with this name if it is idle, and still has this deleted target.
+        8 => Unlink(name: String, target: ShardId),
+        /// Precedes a deletion: if the outbox is empty, it stays so for a while. The reply is the number of
+        /// its messages.
+        9 => Close,
     }
 }
 
@@ -82,6 +87,8 @@ wire! {
         3 => Summary,
         /// Asks for the refusals of a producer's session, as an `Option<Refused>`.
         4 => Refusals(session: u64),
+        /// Asks for the next [`Target`]s, from this name on.
+        5 => Targets(from: String),
     }
 }
 
@@ -268,6 +275,14 @@ wire! {
         pub machine: Bytes,
         /// The link.
         pub link: Link,
+    }
+
+    /// The target of a link.
+    pub struct Target {
+        /// Its name.
+        pub name: String,
+        /// Its id, if the link is idle.
+        pub idle: Option<ShardId>,
     }
 
     /// The counters of a shard.

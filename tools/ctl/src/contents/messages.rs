@@ -14,7 +14,8 @@ pub(crate) struct MessagesArgs {
     /// The sender, by number or name.
     #[arg(value_name = "SHARD")]
     pub(super) shard: u32,
-    /// Go on with the stopped link to this shard, and send its messages again. Some may be applied twice.
+    /// Go on with the stopped link to this shard, and send the messages in its outbox again. Some may be
+    /// applied twice.
     #[arg(long, value_name = "TARGET", group = "decision", requires = "yes")]
     resend: Option<String>,
     /// Return the doubtful messages of the stopped link to this shard to their machine. If the link is not
@@ -27,7 +28,7 @@ pub(crate) struct MessagesArgs {
     /// Drop the returned messages that the machine has refused.
     #[arg(long, group = "decision", requires = "yes")]
     discard_held: bool,
-    /// Let a shard that was restored under a new name send new messages.
+    /// Let a shard that was restored alone send new messages.
     #[arg(long, group = "decision", requires = "yes")]
     adopt: bool,
     /// Confirm that messages may be lost or applied twice.
@@ -94,7 +95,7 @@ impl Contents<'_> {
     }
 
     fn show(&self, Outbox { summary, links }: &Outbox) -> Done {
-        let Summary { messages, held, owner, turns, .. } = *summary;
+        let Summary { messages, held, owner, .. } = *summary;
         let (mut rows, mut each) = (Vec::new(), Vec::new());
         for ActiveLink { name, link, .. } in links {
             let (first, stop) = (link.stage.settled + 1, link.why_stopped());
@@ -103,7 +104,7 @@ impl Contents<'_> {
             rows.push(vec![escape(name), waiting.to_string(), first.to_string(), state]);
             each.push(json!({"target": name, "waiting": waiting, "first": first, "stopped": stop}));
         }
-        let is_copy = turns > 0 && owner != self.shard;
+        let is_copy = !owner.is_fixed() && owner != self.shard;
         let mut text = format!("messages in the outbox: {messages}\n");
         if held > 0 {
             text += &format!("of those, returned and refused by the machine: {held}\n");

@@ -145,7 +145,8 @@ impl Machine for Office {
             return Err("an order has returned".into());
         };
         count(cx, |it| it.returned += 1)?;
-        let has_error = message.error::<Self>() == Some(place.to_string());
+        let is_own = |it: String| it == place.to_string() || it.contains("being deleted");
+        let has_error = message.error::<Self>().is_some_and(is_own);
         let fact = Fact::Returned { id, cause: message.cause(), has_error };
         witness::with(|it| it.record(cx.name(), cx.index(), vec![fact]));
         Ok(())

@@ -58,7 +58,8 @@ impl Life {
             (_, Some(false)) => false,
             (None, _) => true,
             (Some(ReturnCause::Deleted), _) => to == MORTAL,
-            (Some(ReturnCause::Refused), None) => *is_refused,
+            // A shard that is being deleted cannot answer.
+            (Some(ReturnCause::Refused), None) => *is_refused || to == MORTAL,
             (Some(ReturnCause::NoSuchShard), None) => [MORTAL, NOBODY].contains(&&**to),
             (Some(ReturnCause::WrongKind), None) => to == LOG,
             _ => false,

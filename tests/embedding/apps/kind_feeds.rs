@@ -1,0 +1,73 @@
+//! Tests of the stream of a whole kind.
+
+use coracle::error::ClientError;
+use coracle::testing::MemoryCluster;
+use coracle::{App, Client, Error, KindEvents, KindPosition, Log, Start};
+
+fn start() -> (MemoryCluster, Client) {
+    let app = App::new()
+        .fixed("audit", Log::new(), 2)
+        .kind("topic", Log::new())
+        .kind("other", Log::new());
+    let cluster = MemoryCluster::builder().nodes(1).start_app(&app).unwrap();
+    let client = cluster.client();
+    (cluster, client)
+}
+
+fn append(client: &Client, name: &str, kind: &str, record: &str) -> u64 {
+    client.create::<Log>(name, kind).wait().unwrap().write(record).wait().unwrap()
+}
+
+/// Returns the next events as `NAME RECORD`, sorted.
+fn take(events: &mut KindEvents<Log>, count: usize) -> Vec<String> {
+    let mut lines = Vec::from_iter((0..count).map(|_| {
+        let it = events.blocking_next().unwrap().unwrap();
+        format!("{} {}", it.name, it.event.value.escape_ascii())
+    }));
+    lines.sort();
+    lines
+}
+
+#[test]
+fn a_stream_finds_later_shards_and_resumes_at_a_saved_position() {
+    let (_cluster, client) = start();
+    let follow = |from| client.follow_kind::<Log>("topic", from).wait().unwrap();
+    append(&client, "a", "topic", "1");
+    let mut events = follow(KindPosition::default());
+    for (name, kind) in [("x", "other"), ("b", "topic"), ("c", "topic"), ("a", "topic")] {
+        append(&client, name, kind, "2");
+    }
+    assert_eq!(take(&mut events, 4), ["a 1", "a 2", "b 2", "c 2"]);
+    let saved = events.position().to_string();
+    assert_eq!(client.kind_end::<Log>("topic").wait().unwrap().to_string(), saved);
+
+    client.delete_shard("c").wait().unwrap();
+    ["b", "d"].into_iter().for_each(|name| _ = append(&client, name, "topic", "3"));
+    let mut events = follow(saved.parse().unwrap()).with_deletions();
+    for name in ["", "d"] {
+        let error = events.blocking_next().unwrap().unwrap_err();
+        assert!(matches!(error.error, Error::NotApplied(ClientError::Deleted(_))), "{error}");
+        assert_eq!(&*error.shard.unwrap().1, name);
+        if name.is_empty() {
+            assert_eq!(take(&mut events, 2), ["b 3", "d 3"]);
+            client.delete_shard("d").wait().unwrap();
+        }
+    }
+    assert_eq!(events.position().iter().count(), 2);
+}
+
+#[test]
+fn a_shard_that_has_dropped_events_waits_to_be_resumed() {
+    let (_cluster, client) = start();
+    let [first, second] = [0, 1].map(|id| client.shard::<Log>(id).wait().unwrap());
+    let numbers = ["1", "2"].map(|it| first.write(it).wait().unwrap());
+    first.trim(numbers[1]).wait().unwrap();
+    let mut events = client.follow_kind::<Log>("audit", KindPosition::default()).wait().unwrap();
+    assert!(matches!(events.blocking_next().unwrap().unwrap_err().error, Error::Gone { .. }));
+    second.write("3").wait().unwrap();
+    assert_eq!(take(&mut events, 1), ["audit/1-of-2 3"]);
+    assert!(events.resume(first.id(), Start::First) && !events.resume(second.id(), Start::First));
+    assert_eq!(take(&mut events, 1), ["audit/0-of-2 2"]);
+    let unknown = client.follow_kind::<Log>("topics", KindPosition::default()).wait().unwrap_err();
+    assert!(unknown.to_string().contains(r#""topic""#), "{unknown}");
+}

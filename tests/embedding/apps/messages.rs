@@ -1,0 +1,263 @@
+//! Tests of messages between shards whose targets or senders fail. The simulator covers crashes and moves.
+
+use coracle::error::ClientError;
+use coracle::logs::WhenFull;
+use coracle::testing::{self, MemoryCluster};
+use coracle::{
+    Address, App, Consistency, Context, Emits, Error, Kind, Log, Machine, NodeId, Retention,
+    Returned, Shard, ShardSpec, Tables,
+};
+use coracle_engine::limits::MAIL_PAGE;
+use coracle_engine::mail::{Entry, Question, Target, Wire};
+use serde::{Deserialize, Serialize};
+
+use crate::embedding::cluster::until;
+
+/// Keeps a line for each message that it gets, or gets back. Version 1 cannot read `Fax`.
+#[derive(Default, Serialize, Deserialize)]
+struct Post<const VERSION: u32> {
+    lines: Vec<String>,
+    is_picky: bool,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+enum Command {
+    /// Sends each command to the shard with that name.
+    Send(Vec<(String, Command)>),
+    /// Sends this many notes of this length.
+    Flood(String, u32, usize),
+    Note(String),
+    Fax(String),
+    Refuse,
+    Emit,
+    BePicky(bool),
+}
+
+impl<const VERSION: u32> Emits for Post<VERSION> {
+    type Event = String;
+}
+
+impl<const VERSION: u32> Machine for Post<VERSION> {
+    const VERSION: u32 = VERSION;
+    const SENDS: bool = true;
+    const USES_NAME: bool = true;
+    type Command = Command;
+    type Query = ();
+    type Reply = Vec<String>;
+    type Error = String;
+
+    fn version_of(command: &Command) -> u32 {
+        if matches!(command, Command::Fax(_)) { 2 } else { 1 }
+    }
+
+    fn apply(&mut self, cx: &mut Context<Self>, command: Command) -> Result<Vec<String>, String> {
+        match command {
+            Command::Send(all) => {
+                all.iter().try_for_each(|(to, it)| cx.send(Address::<Self>::new(to), it))?;
+            }
+            Command::Flood(to, count, length) => {
+                let note = Command::Note("x".repeat(length));
+                (0..count).try_for_each(|_| cx.send(Address::<Self>::new(&to), &note))?;
+            }
+            Command::Note(text) | Command::Fax(text) => {
+                self.lines.push(text.chars().take(9).collect())
+            }
+            Command::Refuse => return Err(format!("{} refuses", cx.name())),
+            Command::Emit => cx.emit(&"x".repeat(1000))?,
+            Command::BePicky(is_picky) => self.is_picky = is_picky,
+        }
+        Ok(Vec::new())
+    }
+
+    fn returned(&mut self, _: &mut Context<Self>, message: Returned) -> Result<(), String> {
+        let (target, cause, error) = (message.target(), message.cause(), message.error::<Self>());
+        let line = format!("{target}: {cause:?} {}", error.unwrap_or_default());
+        if self.is_picky {
+            Err("too picky".into())
+        } else {
+            Ok(self.lines.push(line.trim().into()))
+        }
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<Vec<String>, String> {
+        Ok(self.lines.clone())
+    }
+}
+
+type Office = Shard<Post<1>>;
+
+fn app<const VERSION: u32>() -> App {
+    let app = App::new().kind("memory", Kind::of::<Post<VERSION>>()).kind("log", Log::new());
+    app.kind("disk", Kind::on_disk::<Post<VERSION>>())
+}
+
+/// Starts one node with a sender on disk, and a target in memory.
+fn start() -> (MemoryCluster, Office, Office) {
+    let cluster = MemoryCluster::builder().nodes(1).start_app(&app::<1>()).unwrap();
+    let [sender, target] =
+        [("sender", "disk"), ("target", "memory")].map(|it| create(&cluster, it.0, it.1));
+    (cluster, sender, target)
+}
+
+fn create(cluster: &MemoryCluster, name: &str, spec: impl Into<ShardSpec>) -> Office {
+    cluster.client().create(name, spec).wait().unwrap()
+}
+
+fn send<const N: usize>(from: &Office, to: &str, commands: [Command; N]) {
+    from.write(&Command::Send(commands.map(|it| (to.to_owned(), it)).into())).wait().unwrap();
+}
+
+fn note(text: &str) -> Command {
+    Command::Note(text.into())
+}
+
+fn lines(shard: &Office) -> Vec<String> {
+    shard.read(&()).wait().unwrap()
+}
+
+#[track_caller]
+fn assert_stuck(cluster: &MemoryCluster, count: u64, cause: &str) {
+    let outcome = cluster.deliver();
+    let Err(testing::Error::Undelivered { waiting, reason, .. }) = &outcome else {
+        panic!("{outcome:?}")
+    };
+    assert!(*waiting == count && reason.contains(cause), "{outcome:?}");
+}
+
+#[test]
+fn a_message_that_is_refused_or_has_no_target_returns() {
+    let (cluster, sender, target) = start();
+    cluster.client().create::<Log>("topic", "log").wait().unwrap();
+    send(&sender, "target", [note("one"), Command::Refuse, note("two")]);
+    for (name, command) in [("nobody", note("")), ("topic", note("")), ("sender", note("own"))] {
+        cluster.deliver().unwrap();
+        send(&sender, name, [command]);
+    }
+    cluster.deliver().unwrap();
+    assert_eq!(lines(&target), ["one", "two"]);
+    assert_eq!(
+        lines(&sender),
+        ["target: Refused target refuses", "nobody: NoSuchShard", "topic: WrongKind", "own"]
+    );
+    for (name, length, cause) in [("", 0, "invalid target"), ("target", 256 << 10, "a message")] {
+        let error = sender.write(&Command::Flood(name.into(), 1, length)).wait().unwrap_err();
+        assert!(error.to_string().contains(cause), "{error}");
+    }
+}
+
+#[test]
+fn a_returned_message_is_held_until_the_machine_takes_it() {
+    let (cluster, sender, target) = start();
+    sender.write(&Command::BePicky(true)).wait().unwrap();
+    send(&sender, "target", [Command::Refuse, note("later")]);
+    assert_stuck(&cluster, 1, "too picky");
+    assert_eq!(lines(&target), ["later"]);
+    sender.write(&Command::BePicky(false)).wait().unwrap();
+    cluster.snapshot(sender.id()).unwrap();
+    cluster.restart(NodeId(1)).unwrap();
+    cluster.deliver().unwrap();
+    assert_eq!(lines(&sender), ["target: Refused target refuses"]);
+}
+
+#[test]
+fn messages_wait_for_a_target_that_is_down_up_to_their_limit() {
+    let cluster = MemoryCluster::for_app(&app::<1>()).unwrap();
+    let [sender, other] = ["sender", "other"].map(|name| create(&cluster, name, "memory"));
+    let target = create(&cluster, "target", ShardSpec::new("memory").replicas(1));
+    let node = cluster.leader(target.id()).unwrap();
+    cluster.stop(node).unwrap();
+    // Each of these counts as 256 messages.
+    let flood = |count| sender.write(&Command::Flood("target".into(), count, 255 << 10)).wait();
+    (0..16).for_each(|_| drop(flood(16).unwrap()));
+    assert!(matches!(flood(1), Err(Error::Refused(why)) if why.contains("too many messages")));
+    send(&sender, "other", [note("passes")]);
+    assert_stuck(&cluster, 256, r#"the messages to "target" are waiting"#);
+    assert_eq!((lines(&other).len(), lines(&sender).len()), (1, 0));
+    assert!(sender.verify().wait().unwrap().odd.is_empty());
+    cluster.restart(node).unwrap();
+    cluster.deliver().unwrap();
+    assert_eq!(lines(&target).len(), 256);
+}
+
+#[test]
+fn a_full_shard_settles_its_messages_and_takes_none() {
+    let (cluster, sender, target) = start();
+    let fill = |shard: &Office| {
+        shard.write(&Command::Emit).wait().unwrap();
+        shard
+            .set_retention(Retention::new().max_bytes(500).when_full(WhenFull::Refuse))
+            .wait()
+            .unwrap();
+        assert_eq!(shard.write(&note("")).wait(), Err(Error::NotApplied(ClientError::LogFull)));
+    };
+    fill(&target);
+    send(&sender, "target", [note("one"), Command::Refuse]);
+    assert_stuck(&cluster, 2, "waiting");
+    fill(&sender);
+    target.set_retention(None).wait().unwrap();
+    cluster.deliver().unwrap();
+    assert_eq!((lines(&target).len(), lines(&sender).len()), (1, 1));
+}
+
+#[test]
+fn a_message_waits_until_its_target_can_read_it() {
+    let (cluster, sender, target) = start();
+    send(&sender, "target", [note("one"), Command::Fax("two".into()), note("three")]);
+    assert_stuck(&cluster, 2, "cannot read the first one");
+    cluster.upgrade(NodeId(1), &app::<2>()).unwrap();
+    cluster.deliver().unwrap();
+    assert_eq!(lines(&target), ["one", "two", "three"]);
+}
+
+#[test]
+fn the_successor_of_a_deleted_target_gets_only_new_messages() {
+    let (cluster, sender, _) = start();
+    send(&sender, "target", [Command::Fax("old".into())]);
+    assert_stuck(&cluster, 1, "cannot read");
+    cluster.client().delete_shard("target").wait().unwrap();
+    let successor = create(&cluster, "target", "disk");
+    send(&sender, "target", [note("new")]);
+    cluster.deliver().unwrap();
+    assert_eq!([lines(&sender), lines(&successor)], [["target: Deleted"], ["new"]]);
+}
+
+#[test]
+fn a_sender_with_messages_is_deleted_only_by_force() {
+    let (cluster, sender, _) = start();
+    send(&sender, "target", [Command::Fax("".into())]);
+    let client = cluster.client();
+    assert!(matches!(client.delete_shard("sender").wait(), Err(ClientError::HasMessages { .. })));
+    assert_eq!(client.force_delete_shard("sender").wait(), Ok(true));
+}
+
+#[test]
+fn an_outbox_stays_empty_while_its_shard_is_being_deleted() {
+    let (cluster, sender, _) = start();
+    cluster.pause_time().unwrap();
+    cluster.client().propose(sender.id(), Entry::Close.to_payload()).wait().unwrap();
+    let send = || sender.write(&Command::Flood("target".into(), 1, 1)).wait();
+    assert!(matches!(send(), Err(Error::Refused(why)) if why.contains("being deleted")));
+    cluster.advance(std::time::Duration::from_secs(60)).unwrap();
+    send().unwrap();
+}
+
+#[test]
+fn a_sender_forgets_deleted_targets_once_it_has_many() {
+    let (cluster, sender, _) = start();
+    let (client, names) =
+        (cluster.client(), Vec::from_iter((0..MAIL_PAGE).map(|it| it.to_string())));
+    let created = Vec::from_iter(names.iter().map(|it| client.create::<Post<1>>(it, "memory")));
+    futures_executor::block_on(futures_util::future::try_join_all(created)).unwrap();
+    sender
+        .write(&Command::Send(names.into_iter().map(|it| (it, note(""))).collect()))
+        .wait()
+        .unwrap();
+    cluster.deliver().unwrap();
+    client.delete_shard("7").wait().unwrap();
+    until("the link to go", || {
+        cluster.deliver().unwrap();
+        let query = Question::Targets(String::new()).to_payload();
+        let reply = client.query(sender.id(), query, Consistency::Linearizable).wait().unwrap();
+        (Vec::<Target>::decode(&reply).unwrap().len() == MAIL_PAGE - 1).then_some(())
+    });
+}
