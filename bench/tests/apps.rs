@@ -35,6 +35,13 @@ fn a_table_is_converted_and_indexed_under_load_and_kills() {
 }
 
 #[test]
+fn messages_ids_and_timers_are_measured_and_counted() {
+    let (output, found) = run_line("scenario payments --nodes 1 --requests 200 --timers 200");
+    assert!(output.status.success() && found["targets"][0]["met"] == true, "{output:?}");
+    assert!(found["between_shards_per_s"].as_f64() > Some(0.0), "{found}");
+}
+
+#[test]
 fn quiet_tenants_are_measured_beside_each_kind_of_noise() {
     let (output, found) =
         run_line("scenario tenants --tenants 4 --seconds 1 --readers 2 --rate 20");

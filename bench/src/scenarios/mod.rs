@@ -6,11 +6,13 @@ mod follow;
 mod handover;
 mod heartbeat;
 mod pauses;
+mod payments;
 mod reads;
 mod recovery;
 mod ring;
 mod server;
 mod shards;
+mod storage;
 mod store;
 mod tenants;
 mod transfer;
@@ -51,6 +53,8 @@ pub enum Scenario {
     Upgrade(upgrade::UpgradeArgs),
     /// Library: quiet tenants beside one that misbehaves, and a reader of all their feeds
     Tenants(tenants::TenantsArgs),
+    /// Library: messages between shards, request ids and timers, each beside plain writes
+    Payments(payments::PaymentsArgs),
     /// Server: the cost of idle shards, and their failover
     Idle(idle::IdleArgs),
     /// Server: memory while large entries are written and a node catches up
@@ -83,6 +87,7 @@ impl Scenario {
             Self::Backup(args) => backup::run(args),
             Self::Upgrade(args) => upgrade::run(args),
             Self::Tenants(args) => tenants::run(args),
+            Self::Payments(args) => payments::run(args),
             Self::Idle(args) => idle::run(args),
             Self::Memory(args) => memory::run(args),
             Self::Endurance(args) => endurance::run(args),
@@ -103,6 +108,7 @@ pub enum Child {
     Backup(ChildArgs),
     Upgrade(upgrade::node::NodeArgs),
     Tenants(tenants::node::NodeArgs),
+    Payments(payments::node::NodeArgs),
     Server(server::node::NodeArgs),
 }
 
@@ -116,6 +122,7 @@ impl Child {
             Self::Backup(args) => args.run(&backup::node::build),
             Self::Upgrade(args) => upgrade::node::run(args),
             Self::Tenants(args) => tenants::node::run(args),
+            Self::Payments(args) => payments::node::run(args),
             Self::Server(args) => server::node::run(args),
         }
     }

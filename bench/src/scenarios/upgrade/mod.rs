@@ -14,9 +14,9 @@ use clap::{Args, value_parser};
 use coracle::shards::CREATED_SHARDS_MAX;
 use serde::Serialize;
 
-use self::node::Storage;
 use self::tenants::Tenants;
 use super::figures::Figures;
+use super::storage::Storage;
 use crate::frame::{self, Fallible, Limit};
 use crate::nodes::{Cluster, Spec, Stage, Status, TIMEOUT, finish};
 use crate::report::{mib, peak};
@@ -69,7 +69,7 @@ pub fn run(args: &UpgradeArgs) -> Fallible {
 
 fn measure(args: &UpgradeArgs, outcome: &mut Outcome) -> Fallible {
     let dir = scratch(&args.files.dir)?;
-    let spec = Spec::own(&args.storage.child_command(1), NODES, 1, 0);
+    let spec = Spec::own(&args.storage.child_command("upgrade --release 1"), NODES, 1, 0);
     let cluster = Cluster::start(&spec, dir.path())?;
     let (client, began) = (finish(cluster.client().connect())??, Instant::now());
     let tenants = &Tenants::load(&client, args.shards, args.rows.div_ceil(args.shards.into()))?;
@@ -160,7 +160,7 @@ impl Run<'_> {
 
     /// Restarts the nodes with the new release, each once the previous one has caught up.
     fn roll(&mut self) -> Fallible {
-        self.cluster.set_command(&self.args.storage.child_command(2));
+        self.cluster.set_command(&self.args.storage.child_command("upgrade --release 2"));
         for id in 1..NODES {
             self.restart(id)?;
             self.wait(id, |it| it.is_caught_up)?;

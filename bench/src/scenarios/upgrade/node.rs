@@ -6,15 +6,15 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 
-use clap::{Args, value_parser};
+use clap::Args;
 use coracle::{
-    App, Context, Kind, Machine, Node, Prefetch, Table, TableChanges, TableList, Tables, tables,
-    versions,
+    App, Context, Machine, Prefetch, Table, TableChanges, TableList, Tables, tables, versions,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::frame::Fallible;
 use crate::nodes::ChildArgs;
+use crate::scenarios::storage::Storage;
 
 /// The name of the kind.
 pub const KIND: &str = "ledger";
@@ -142,41 +142,6 @@ pub fn expected_hashes(id: u64, deposits: u32) -> (u64, u64) {
     (hash((id, Account { owner, cents: euros * 100 })), hash((owner, id)))
 }
 
-/// The options that the scenario passes on to its nodes.
-#[derive(Args, Clone, Copy, Debug)]
-pub struct Storage {
-    /// Keep the tables on disk instead of in memory
-    #[arg(long)]
-    on_disk: bool,
-    /// Memory of each node for the tables on disk
-    #[arg(long, value_name = "MIB", default_value_t = 128, requires = "on_disk")]
-    #[arg(value_parser = value_parser!(u64).range(1..=1 << 20))]
-    store_memory_mib: u64,
-    /// Memory of each node for the log
-    #[arg(long, value_name = "MIB", default_value_t = 256)]
-    #[arg(value_parser = value_parser!(u64).range(1..=1 << 20))]
-    log_memory_mib: u64,
-}
-
-impl Storage {
-    /// Returns the memory that a node is given. Tables in memory have no budget.
-    pub fn budget_mib(self) -> Option<u64> {
-        self.on_disk.then_some(self.store_memory_mib + self.log_memory_mib)
-    }
-
-    /// Returns the subcommand and the options with which a child process runs `release`.
-    pub fn child_command(self, release: u32) -> String {
-        let Self { on_disk, store_memory_mib: store, log_memory_mib: log } = self;
-        let common = format!("node upgrade --release {release} --log-memory-mib {log}");
-        if on_disk { format!("{common} --on-disk --store-memory-mib {store}") } else { common }
-    }
-
-    fn app<M: Machine + Send>(self) -> App {
-        let kind = if self.on_disk { Kind::on_disk::<M>() } else { Kind::of::<M>() };
-        App::new().kind(KIND, kind).store_memory_mib(self.store_memory_mib)
-    }
-}
-
 /// Options of a node's process.
 #[derive(Args, Clone, Debug)]
 pub struct NodeArgs {
@@ -190,9 +155,7 @@ pub struct NodeArgs {
 
 /// Runs the node until the process is killed.
 pub fn run(NodeArgs { child, storage, release }: &NodeArgs) -> Fallible {
-    let app = if *release == 1 { storage.app::<Ledger<1>>() } else { storage.app::<Ledger<2>>() };
-    child.run(&|mut config| {
-        config.log_memory_mib = storage.log_memory_mib;
-        Node::for_app(config, &app)
-    })
+    let kind =
+        if *release == 1 { storage.kind::<Ledger<1>>() } else { storage.kind::<Ledger<2>>() };
+    storage.run(child, App::new().kind(KIND, kind))
 }
