@@ -147,7 +147,8 @@ impl<'a, E: ClientEnv> Courier<'a, E> {
         }
     }
 
-    /// Returns a report for each refusal in `receipt`, and one for the rest, with the stages that they expect.
+    /// Returns the first reports about `receipt`: one for each refusal, and one for the rest. Each comes with
+    /// the stage that it expects.
     fn reports(&self, target: ShardId, receipt: Receipt) -> Vec<(Stage, Report)> {
         let (Receipt { position, refusals, until, .. }, mut stage) = (receipt, self.link.stage);
         let is_current = position.is_some_and(|it| it.epoch == stage.epoch);
@@ -158,6 +159,7 @@ impl<'a, E: ClientEnv> Courier<'a, E> {
             stage = Stage { target: Some(target), settled, ..stage };
         }
         reports.push((stage, Report::Reached(target, position, until, None)));
+        reports.truncate(MAIL_PAGE);
         reports
     }
 
@@ -177,8 +179,11 @@ impl<'a, E: ClientEnv> Courier<'a, E> {
             reports.into_iter().map(|(stage, it)| Entry::Settle(self.name.clone(), stage, it));
         let replies =
             Vec::from_iter(entries.map(|it| self.couriers.propose::<Progress>(self.shard, &it)));
-        let Some(last) = join_all(replies).await.pop() else { return Ok(Vec::new()) };
-        let Progress { is_accepted, link, commands } = last?;
+        // A busy core may refuse some of them.
+        let newest = join_all(replies).await.into_iter().reduce(|older, newer| newer.or(older));
+        let Some(Progress { is_accepted, link, commands }) = newest.transpose()? else {
+            return Ok(Vec::new());
+        };
         let before = std::mem::replace(&mut self.link, link.unwrap_or_default());
         if !is_accepted && self.link == before {
             return Err("its report was not accepted".to_owned().into());

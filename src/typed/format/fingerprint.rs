@@ -269,7 +269,7 @@ mod tests {
         let pay = fingerprint(&Old::Pay { to: "ann", cents: 5 });
         assert_eq!(pay, fingerprint(&New::Pay { note: None, cents: 5, to: "ann" }));
         assert_eq!(fingerprint(&Old::Close), fingerprint(&New::Close { force: false }));
-        assert_eq!(pay, 0, "fingerprints are stored");
+        assert_eq!(pay, 7_642_230_355_417_858_166, "fingerprints are stored");
     }
 
     #[test]

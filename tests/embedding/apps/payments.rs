@@ -6,6 +6,7 @@ mod example;
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
@@ -242,7 +243,7 @@ fn no_money_is_created_or_lost_on_five_processes_or_in_their_backup() {
     };
     thread::scope(|scope| {
         (0..4).for_each(|_| drop(scope.spawn(load)));
-        let disturb = scope.spawn(|| {
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
             let rounds = wait::from_env("CORACLE_ROUNDS", 1);
             for (round, id) in (1..=rounds).flat_map(|round| (1..=5).map(move |id| (round, id))) {
                 await_payments();
@@ -260,8 +261,7 @@ fn no_money_is_created_or_lost_on_five_processes_or_in_their_backup() {
                 client.backup(&dir).wait().map_err(|it| it.to_string())
             });
             await_payments();
-        });
-        let outcome = disturb.join();
+        }));
         ends.store(true, Relaxed);
         outcome.unwrap();
     });

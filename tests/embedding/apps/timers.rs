@@ -61,7 +61,8 @@ fn all_timers_that_are_due_fire_in_order_across_restarts() {
         let cluster = MemoryCluster::builder().nodes(1).start_app(&app).unwrap();
         cluster.pause_time().unwrap();
         let shard = cluster.client().shard::<Alarms>(0).wait().unwrap();
-        let (_, last) = shard.write(&Command::Set(count)).wait().unwrap();
+        let last =
+            [(); 2].map(|()| shard.write(&Command::Set(count / 2)).wait().unwrap().1).concat();
         let rung_after = |minutes: u64| {
             cluster.advance(Duration::from_secs(60 * minutes)).unwrap();
             shard.read(&()).wait().unwrap().0
