@@ -1100,6 +1100,12 @@ pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
 /// A message counts once towards the limits of an outbox, and once more for each this many bytes.
 pub(crate) const MESSAGE_UNIT_BYTES: usize = 1024;
 
+/// The consecutive messages to one target that are stored together. It is part of the format.
+pub(crate) const MESSAGES_PER_ROW: u64 = 16;
+
+/// A larger message is stored on its own. It is part of the format.
+pub(crate) const SHARED_MESSAGE_BYTES_MAX: usize = 128;
+
 /// The limit of a shard's messages to one target.
 pub(crate) const LINK_UNITS_MAX: u64 = 1 << 16;
 

@@ -58,6 +58,13 @@ impl Generations {
         })
     }
 
+    /// Like [`get`](Self::get), but only if the tree does not have that write.
+    pub fn unflushed(&mut self, key: &[u8]) -> Option<Value<'_>> {
+        [&mut self.active, &mut self.sealed]
+            .into_iter()
+            .find_map(|it| it.as_mut()?.sorted().get(key))
+    }
+
     /// Returns the size of the writes that the tree does not have yet.
     pub fn unflushed_bytes(&self) -> usize {
         self.active.iter().chain(&self.sealed).map(WriteBuffer::bytes).sum()

@@ -171,8 +171,7 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
             self.transaction.store(&Space::Records.key(&number.to_be_bytes()), value.as_deref());
         }
         for row in &commit.rows {
-            Space::Reserved
-                .with_key(row.key(), |it| self.transaction.store(it, row.value.as_deref()));
+            Space::Reserved.with_key(row.key(), |it| self.transaction.store(it, row.value()));
         }
         self.written = self.transaction.commit(|writes| self.shard.write(writes))?;
         self.commits.retain(|(generation, _)| *generation != self.written);

@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::ops::Range;
 
-use bytes::Bytes;
 use coracle_engine::durable::StoredRows;
 
 use super::gaps::{Gaps, live_pairs};
@@ -24,8 +23,8 @@ impl ReservedRows {
 }
 
 impl StoredRows for ReservedRows {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, MachineError> {
-        Ok(Space::Reserved.with_key(key, |key| self.shard.read(key, Bytes::copy_from_slice))?)
+    fn get(&self, key: &[u8], take: &mut dyn FnMut(&[u8])) -> Result<(), MachineError> {
+        Ok(Space::Reserved.with_key(key, |key| self.shard.read_once(key, take))?)
     }
 
     fn scan(

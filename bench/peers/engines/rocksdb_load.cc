@@ -1,4 +1,4 @@
-// Loads RocksDB with the records of `coracle-bench store`, in synced batches, and prints the rate.
+// Loads RocksDB with the records of `coracle-bench scenario store`, in synced batches, and prints the rate.
 // Usage: rocksdb_load DIRECTORY RECORDS
 
 #include <rocksdb/cache.h>

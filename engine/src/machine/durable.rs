@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
-use smallvec::SmallVec;
 
 use crate::machine::digests::Digest;
 use crate::machine::feed_sync::FeedSync;
 use crate::machine::gauges::Gauges;
 use crate::machine::sink::ChunkSink;
+use crate::machine::small_bytes::SmallBytes;
 use crate::machine::stored_files::StoredFiles;
 use crate::machine::versions::{Schema, upgrade};
 use crate::{Apply, ApplyRun, LogIndex, ShardId};
@@ -278,8 +278,8 @@ pub struct Commit {
 #[doc(hidden)]
 #[allow(clippy::missing_errors_doc)]
 pub trait StoredRows: Send {
-    /// Returns the value of `key`.
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, MachineError>;
+    /// Passes the value of `key` to `take`, if there is one.
+    fn get(&self, key: &[u8], take: &mut dyn FnMut(&[u8])) -> Result<(), MachineError>;
 
     /// Passes the rows in `range` to `visit`, in order, until that returns false.
     fn scan(
@@ -296,21 +296,19 @@ pub trait StoredRows: Send {
 #[doc(hidden)]
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct RowChange {
-    key: SmallVec<[u8; 32]>,
-    /// The new value.
-    pub value: Option<Bytes>,
-}
+pub struct RowChange(pub(crate) SmallBytes, pub(crate) Option<SmallBytes>);
 
 impl RowChange {
-    pub(crate) fn new(key: SmallVec<[u8; 32]>, value: Option<Bytes>) -> Self {
-        Self { key, value }
-    }
-
     /// Returns the key.
     #[must_use]
     pub fn key(&self) -> &[u8] {
-        &self.key
+        &self.0
+    }
+
+    /// Returns the new value.
+    #[must_use]
+    pub fn value(&self) -> Option<&[u8]> {
+        self.1.as_deref()
     }
 }
 

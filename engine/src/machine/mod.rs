@@ -15,6 +15,7 @@ pub(crate) mod replies;
 pub(crate) mod reserved;
 pub(crate) mod run;
 pub(crate) mod sink;
+pub(crate) mod small_bytes;
 pub(crate) mod stored_files;
 pub mod versions;
 pub(crate) mod wire;

@@ -276,7 +276,8 @@ impl Replica {
             return;
         }
         if !self.prepare_services() {
-            let what = "this command needs the time, events, messages or a request id, and a node is not upgraded yet";
+            let what =
+                "the time, events, messages and request ids need the newer Coracle on all nodes";
             return self.refuse_incoming(&ProposeError::Overloaded(what), false, counters);
         }
         self.mark_for_proposals();

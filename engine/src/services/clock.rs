@@ -58,7 +58,7 @@ impl Clock {
         rows.home = home;
         for (id, timer) in std::mem::replace(&mut self.timers, no_timers()).share() {
             self.note_change(id);
-            put_timer(&mut rows, id, timer.at_ms, Some(timer.payload));
+            put_timer(&mut rows, id, timer.at_ms, Some(&timer.payload));
         }
         self.rows = Some(rows);
         self.end_call();
@@ -73,7 +73,7 @@ impl Clock {
         let (id, at_ms) = (TimerId(self.last_id + 1), self.now_ms.saturating_add(delay_ms));
         match &mut self.rows {
             Some(rows) if rows.totals.timers >= ROW_TIMERS_MAX || rows.is_full() => return None,
-            Some(rows) => put_timer(rows, id, at_ms, Some(Bytes::copy_from_slice(command))),
+            Some(rows) => put_timer(rows, id, at_ms, Some(command)),
             None => self.timers.set(id, at_ms, command).ok()?,
         }
         self.last_id = id.0;
@@ -151,7 +151,7 @@ impl Clock {
             if let Some(at_ms) = set_ms.flatten().filter(|it| Some((*it, id)) < last)
                 && let Some(payload) = rows.get(&Table::TimersByDeadline.at([at_ms, id.0]))
             {
-                self.timers.insert(id, Timer { at_ms, payload });
+                self.timers.insert(id, Timer { at_ms, payload: Bytes::copy_from_slice(&payload) });
             } else {
                 self.timers.remove(id);
             }
@@ -203,10 +203,10 @@ fn is_worth_keeping(next: &TimerTable, at_ms: u64, now_ms: u64) -> bool {
 }
 
 /// Adds the rows of a timer, or removes them if there is no `command`.
-fn put_timer(rows: &mut Rows, id: TimerId, at_ms: u64, command: Option<Bytes>) {
+fn put_timer(rows: &mut Rows, id: TimerId, at_ms: u64, command: Option<&[u8]>) {
     let (key, by_id) = (Table::TimersByDeadline.at([at_ms, id.0]), Table::TimersById.at([id.0]));
     let totals = rows.totals_mut();
-    totals.timer_hashes ^= u64::from(Digest::of(&key));
+    totals.timer_hashes ^= u64::from(Digest::of(&key[..]));
     if command.is_some() {
         totals.timers += 1;
         rows.write(by_id, &at_ms);

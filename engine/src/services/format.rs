@@ -4,7 +4,7 @@
 use bytes::{Buf, BufMut, Bytes};
 
 use super::clock::Clock;
-use super::pages::Pages;
+use super::pages::{Key, Pages};
 use super::rows::{Row, Rows, Totals, encode_row};
 use crate::feed::Lineage;
 use crate::limits::{TIMER_PAYLOAD_BYTES_MAX, TIMERS_MAX};
@@ -148,7 +148,7 @@ impl StateView for View {
                 }
             }
             Some((&Self::IN_ROWS, start)) => {
-                for (key, row) in self.rows.from(start) {
+                for (key, row) in self.rows.from(&start.into()) {
                     let row = encode_row(key, row.value.as_deref().unwrap_or_default());
                     if !chunk.is_empty() && (chunk.is_full() || row.len() > chunk.remaining()) {
                         return Ok(Some([&[Self::IN_ROWS], &key[..]].concat()));
@@ -164,7 +164,7 @@ impl StateView for View {
         }
         Ok(Some(match next < self.timers.len() {
             true => [&[Self::IN_TIMERS], &next.to_le_bytes()[..]].concat(),
-            false if self.rows.from(&[]).next().is_some() => vec![Self::IN_ROWS],
+            false if self.rows.from(&Key::EMPTY).next().is_some() => vec![Self::IN_ROWS],
             false => vec![Self::IN_REST],
         }))
     }

@@ -66,19 +66,19 @@ pub(crate) fn record(
 ) {
     let lifetime_ms = request.lifetime_ms.min(ID_LIFETIME_MAX.as_millis() as u64);
     let deadline_ms = now_ms.saturating_add(lifetime_ms);
-    let mut row = Vec::with_capacity(32 + reply.len());
-    Kept { deadline_ms, fingerprint: request.fingerprint }.put(&mut row);
-    let (start, is_kept) = (row.len(), reply.len() <= ID_REPLY_BYTES_MAX);
-    row.push(APPLIED);
-    row.extend_from_slice(&index.0.to_le_bytes());
-    row.extend_from_slice(reply);
-    reply.clear();
-    reply.extend_from_slice(&row[start..]);
-    if !is_kept {
-        row.truncate(start);
-        row.push(REPLY_GONE);
-    }
-    rows.set(Table::Ids.key(request.id), Some(Bytes::copy_from_slice(&row)));
+    rows.write_with(Table::Ids.key(request.id), |row| {
+        Kept { deadline_ms, fingerprint: request.fingerprint }.put(row);
+        let (start, is_kept) = (row.len(), reply.len() <= ID_REPLY_BYTES_MAX);
+        row.push(APPLIED);
+        row.extend_from_slice(&index.0.to_le_bytes());
+        row.extend_from_slice(reply);
+        reply.clear();
+        reply.extend_from_slice(&row[start..]);
+        if !is_kept {
+            row.truncate(start);
+            row.push(REPLY_GONE);
+        }
+    });
     let totals = &mut rows.totals;
     // The slack keeps ids with a short lifetime from starting one sweep after another.
     let sweep_ms = deadline_ms.saturating_add(lifetime_ms / 8);

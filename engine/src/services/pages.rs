@@ -1,15 +1,11 @@
 //! [`Pages`]: an ordered map whose copies share their unchanged parts, so that a snapshot is cheap.
 
 use std::collections::BTreeMap;
-use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use smallvec::SmallVec;
-
 use crate::limits::PAGE_ROWS_MAX;
-
-/// Most keys need no allocation.
-pub(crate) type Key = SmallVec<[u8; 32]>;
+pub(crate) use crate::machine::small_bytes::SmallBytes as Key;
 
 /// Each page has the keys from its own up to that of the next page. The first one has the empty key.
 #[derive(Clone)]
@@ -22,23 +18,23 @@ impl<V> Default for Pages<V> {
 }
 
 impl<V: Clone> Pages<V> {
-    fn page_of(&self, key: &[u8]) -> Option<(&Key, &Arc<BTreeMap<Key, V>>)> {
-        self.0.range::<[u8], _>((Unbounded, Included(key))).next_back()
+    fn page_of(&self, key: &Key) -> Option<(&Key, &Arc<BTreeMap<Key, V>>)> {
+        self.0.range(..=key).next_back()
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Option<&V> {
+    pub(super) fn get(&self, key: &Key) -> Option<&V> {
         self.page_of(key)?.1.get(key)
     }
 
     /// Sets or removes `key`, and returns its old value.
-    pub(super) fn set(&mut self, key: &[u8], value: Option<V>) -> Option<V> {
+    pub(super) fn set(&mut self, key: &Key, value: Option<V>) -> Option<V> {
         if self.0.is_empty() {
-            self.0.insert(Key::new(), Arc::default());
+            self.0.insert(Key::EMPTY, Arc::default());
         }
-        let (first, page) = self.0.range_mut::<[u8], _>((Unbounded, Included(key))).next_back()?;
+        let (first, page) = self.0.range_mut(..=key).next_back()?;
         let page = Arc::make_mut(page);
         let old = match value {
-            Some(value) => page.insert(key.into(), value),
+            Some(value) => page.insert(key.clone(), value),
             None => page.remove(key),
         };
         if page.len() > PAGE_ROWS_MAX {
@@ -53,10 +49,10 @@ impl<V: Clone> Pages<V> {
     }
 
     /// Iterates over the keys from `start` on.
-    pub(super) fn from<'a>(&'a self, start: &'a [u8]) -> impl Iterator<Item = (&'a Key, &'a V)> {
+    pub(super) fn from<'a>(&'a self, start: &'a Key) -> impl Iterator<Item = (&'a Key, &'a V)> {
         let own = self.page_of(start).into_iter();
-        let own = own.flat_map(move |(_, it)| it.range::<[u8], _>((Included(start), Unbounded)));
-        own.chain(self.0.range::<[u8], _>((Excluded(start), Unbounded)).flat_map(|it| it.1.iter()))
+        let own = own.flat_map(move |(_, it)| it.range(start..));
+        own.chain(self.0.range((Excluded(start), Unbounded)).flat_map(|it| it.1.iter()))
     }
 
     pub(super) fn into_pairs(self) -> impl Iterator<Item = (Key, V)> {
@@ -80,15 +76,17 @@ mod tests {
                 Some(value) => model.insert(key, value),
                 None => model.remove(&key),
             };
-            assert_eq!(pages.set(&key, value), old);
-            assert_eq!(pages.get(&key), value.as_ref());
+            assert_eq!(pages.set(&key[..].into(), value), old);
+            assert_eq!(pages.get(&key[..].into()), value.as_ref());
             if step % 2500 == 0 {
                 copies.push((pages.clone(), model.clone(), key));
             }
         }
         for (pages, model, start) in copies {
             let expected = model.range(start..).map(|(key, value)| (&key[..], value));
-            assert!(pages.from(&start).map(|(key, value)| (&key[..], value)).eq(expected));
+            assert!(
+                pages.from(&start[..].into()).map(|(key, value)| (&key[..], value)).eq(expected)
+            );
             assert_eq!(pages.into_pairs().count(), model.len());
         }
     }

@@ -12,12 +12,11 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-
 use super::pages::{Key, Pages};
 use crate::ShardId;
 use crate::limits::{RECORDED_ROWS_BYTES_MAX, ROW_COST_BYTES};
 use crate::machine::durable::{MachineError, RowChange, StoredRows};
+use crate::machine::small_bytes::SmallBytes;
 use crate::machine::wire::{Wire, put_slice, take_slice, wire};
 
 /// The number of the first record that holds a row.
@@ -39,17 +38,17 @@ pub(crate) enum Table {
     Incoming = 11,
     Refusals = 12,
     ProducerRefusals = 13,
+    LargeMessages = 14,
 }
 
 impl Table {
+    #[inline]
     pub(crate) fn key(self, rest: &[u8]) -> Key {
-        let mut key = Key::with_capacity(1 + rest.len());
-        key.push(self as u8);
-        key.extend_from_slice(rest);
-        key
+        Key::joined(&[self as u8], rest)
     }
 
     /// Returns the key that consists of `numbers`, and sorts like them.
+    #[inline]
     pub(crate) fn at<const N: usize>(self, numbers: [u64; N]) -> Key {
         self.key(numbers.map(u64::to_be_bytes).as_flattened())
     }
@@ -110,14 +109,15 @@ pub(super) enum Home {
 #[derive(Clone)]
 pub(super) struct Row {
     /// `None` hides a row of the store.
-    pub(super) value: Option<Bytes>,
+    pub(super) value: Option<SmallBytes>,
     /// The number of its record, or 0.
     record: u64,
 }
 
 enum Undo {
     Row(Key, Option<Row>),
-    Totals(Box<Totals>),
+    /// The old ones are the last of `Rows::old_totals`.
+    Totals,
 }
 
 #[derive(Default)]
@@ -129,6 +129,9 @@ pub(crate) struct Rows {
     count: u64,
     bytes: u64,
     undo: Vec<Undo>,
+    old_totals: Vec<Totals>,
+    /// The buffer in which values are encoded.
+    scratch: Vec<u8>,
     /// The keys whose records are outdated, and the numbers of those records.
     unrecorded: Vec<(Key, u64)>,
     last_record: u64,
@@ -140,15 +143,19 @@ impl Rows {
         Box::new(Self { totals, ..Self::default() })
     }
 
-    pub(crate) fn get(&self, key: &[u8]) -> Option<Bytes> {
+    pub(crate) fn get(&self, key: &Key) -> Option<SmallBytes> {
         match (self.pages.get(key), &self.home) {
             (Some(row), _) => row.value.clone(),
-            (None, Home::Store(stored)) => self.or_fail(stored.get(key))?,
+            (None, Home::Store(stored)) => {
+                let mut found = None;
+                self.or_fail(stored.get(key, &mut |value| found = Some(value.into())));
+                found
+            }
             (None, _) => None,
         }
     }
 
-    pub(crate) fn read<T: Wire>(&self, key: &[u8]) -> Option<T> {
+    pub(crate) fn read<T: Wire>(&self, key: &Key) -> Option<T> {
         self.decode(&self.get(key)?)
     }
 
@@ -167,13 +174,13 @@ impl Rows {
     }
 
     /// Passes the rows of a table from the key `start` on to `visit`, until that returns false.
-    pub(crate) fn scan(&self, start: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> bool) {
+    pub(crate) fn scan(&self, start: &Key, mut visit: impl FnMut(&[u8], &[u8]) -> bool) {
         let end = [start[0] + 1];
         let mut own = self.pages.from(start).take_while(|(key, _)| key[..] < end[..]).peekable();
         let mut offer = |key: &[u8], value: Option<&[u8]>| value.is_none_or(|it| visit(key, it));
         let mut goes_on = true;
         if let Home::Store(stored) = &self.home {
-            self.or_fail(stored.scan(start..&end, &mut |key, value| {
+            self.or_fail(stored.scan(&start[..]..&end, &mut |key, value| {
                 let mut value = Some(value);
                 while goes_on && let Some((newer, row)) = own.next_if(|(it, _)| it[..] <= *key) {
                     value = value.filter(|_| newer[..] != *key);
@@ -189,28 +196,38 @@ impl Rows {
     }
 
     /// Returns the first row of a table from the key `start` on.
-    pub(crate) fn first(&self, start: &[u8]) -> Option<(Key, Bytes)> {
+    pub(crate) fn first(&self, start: &Key) -> Option<(Key, SmallBytes)> {
         let mut first = None;
         self.scan(start, |key, value| {
-            first = Some((key.into(), Bytes::copy_from_slice(value)));
+            first = Some((key.into(), value.into()));
             false
         });
         first
     }
 
-    pub(crate) fn set(&mut self, key: Key, value: Option<Bytes>) {
+    pub(crate) fn set(&mut self, key: Key, value: Option<&[u8]>) {
         let is_kept = value.is_some() || self.is_in_store();
-        let old = self.replace(&key, is_kept.then_some(Row { value, record: 0 }));
+        let old =
+            self.replace(&key, is_kept.then(|| Row { value: value.map(Into::into), record: 0 }));
         self.undo.push(Undo::Row(key, old));
     }
 
     pub(crate) fn write(&mut self, key: Key, value: &impl Wire) {
-        self.set(key, Some(value.encode()));
+        self.write_with(key, |out| value.put(out));
     }
 
-    fn replace(&mut self, key: &[u8], new: Option<Row>) -> Option<Row> {
+    /// Sets a row to the bytes that `put` appends.
+    pub(crate) fn write_with(&mut self, key: Key, put: impl FnOnce(&mut Vec<u8>)) {
+        let mut value = std::mem::take(&mut self.scratch);
+        put(&mut value);
+        self.set(key, Some(&value));
+        value.clear();
+        self.scratch = value;
+    }
+
+    fn replace(&mut self, key: &Key, new: Option<Row>) -> Option<Row> {
         let size = |row: &Option<Row>| {
-            let bytes = |row: &Row| key.len() + row.value.as_ref().map_or(0, Bytes::len);
+            let bytes = |row: &Row| key.len() + row.value.as_ref().map_or(0, |it| it.len());
             row.as_ref().map_or((0, 0), |row| (1, bytes(row) as u64 + ROW_COST_BYTES))
         };
         let (added, old) = (size(&new), self.pages.set(key, new));
@@ -218,14 +235,15 @@ impl Rows {
         (self.count, self.bytes) =
             (self.count + added.0 - removed.0, self.bytes + added.1 - removed.1);
         if matches!(self.home, Home::Records) {
-            self.unrecorded.push((key.into(), old.as_ref().map_or(0, |it| it.record)));
+            self.unrecorded.push((key.clone(), old.as_ref().map_or(0, |it| it.record)));
         }
         old.map(|row| Row { record: 0, ..row })
     }
 
     /// Returns the totals for a change that a refused command undoes.
     pub(crate) fn totals_mut(&mut self) -> &mut Totals {
-        self.undo.push(Undo::Totals(Box::new(self.totals)));
+        self.undo.push(Undo::Totals);
+        self.old_totals.push(self.totals);
         &mut self.totals
     }
 
@@ -251,7 +269,7 @@ impl Rows {
         while self.undo.len() > steps {
             match self.undo.pop() {
                 Some(Undo::Row(key, old)) => drop(self.replace(&key, old)),
-                Some(Undo::Totals(totals)) => self.totals = *totals,
+                Some(Undo::Totals) => self.totals = self.old_totals.pop().unwrap_or(self.totals),
                 None => {}
             }
         }
@@ -259,7 +277,13 @@ impl Rows {
 
     /// Makes the changes of the current call final.
     pub(super) fn end_call(&mut self) {
-        self.undo = Vec::new();
+        self.undo.clear();
+        self.old_totals.clear();
+    }
+
+    /// Frees the buffers that the calls of a batch have shared.
+    pub(super) fn end_batch(&mut self) {
+        (self.undo, self.old_totals, self.scratch) = Default::default();
     }
 }
 
@@ -270,11 +294,12 @@ impl Rows {
         &mut self,
         records: &mut BTreeMap<u64, Option<Vec<u8>>>,
     ) -> Vec<RowChange> {
+        self.end_batch();
         if let Home::Store(stored) = &mut self.home {
             (self.count, self.bytes) = (0, 0);
             let changes = std::mem::take(&mut self.pages).into_pairs();
-            let changes = Vec::from_iter(changes.map(|(key, row)| RowChange::new(key, row.value)));
-            changes.iter().filter(|it| it.value.is_some()).for_each(|it| stored.note_set(it.key()));
+            let changes = Vec::from_iter(changes.map(|(key, row)| RowChange(key, row.value)));
+            changes.iter().filter(|it| it.1.is_some()).for_each(|it| stored.note_set(it.key()));
             return changes;
         }
         for (key, old) in std::mem::take(&mut self.unrecorded) {
@@ -302,7 +327,10 @@ impl Rows {
     pub(super) fn load(&mut self, mut bytes: &[u8], record: u64) -> Option<()> {
         while !bytes.is_empty() {
             let key = take_slice(&mut bytes).filter(|it| !it.is_empty())?;
-            self.replace(key, Some(Row { value: Some(Bytes::take(&mut bytes)?), record }));
+            self.replace(
+                &key.into(),
+                Some(Row { value: Some(take_slice(&mut bytes)?.into()), record }),
+            );
         }
         if record != 0 {
             (self.last_record, self.unrecorded) = (record, Vec::new());

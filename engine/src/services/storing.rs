@@ -84,6 +84,7 @@ impl Services {
     /// Ends a batch of a machine that has no records.
     pub(crate) fn commit_in_memory(&mut self) -> Result<(), MachineError> {
         self.clock.iter_mut().for_each(|clock| clock.changed.clear());
+        self.rows_mut().into_iter().for_each(Rows::end_batch);
         self.feed_mut().map_or(Ok(()), StoredFeed::commit_in_memory)
     }
 

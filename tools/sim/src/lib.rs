@@ -78,6 +78,7 @@ mod tenants;
 mod transfer_tests;
 #[cfg(feature = "server")]
 pub mod upgrades;
+mod voters;
 mod wal_model;
 pub mod wal_only;
 mod watch;

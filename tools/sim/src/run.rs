@@ -71,8 +71,6 @@ use churn::Operators;
 
 #[cfg(feature = "server")]
 pub(super) use balancing::run_balanced;
-#[cfg(feature = "server")]
-pub(super) use churn::next_step;
 pub(super) use machines::run_on_host;
 
 /// A violation found in a run.

@@ -1,4 +1,4 @@
-//! Runs the YCSB workloads of `coracle-bench store` on another engine, and prints JSON.
+//! Runs the YCSB workloads of `coracle-bench scenario store` on another engine, and prints JSON.
 
 mod embedded;
 mod error;

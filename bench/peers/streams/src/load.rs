@@ -1,4 +1,4 @@
-//! The load: one producer and one consumer on each stream, as in `coracle-bench follow`.
+//! The load: one producer and one consumer on each stream, as in `coracle-bench scenario follow`.
 
 use std::sync::mpsc;
 use std::time::{Duration, Instant};

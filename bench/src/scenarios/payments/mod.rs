@@ -10,7 +10,7 @@ use coracle::{Call, Error, Shard, ShardGroup};
 use futures_util::{StreamExt, TryStreamExt, future, stream};
 use serde::Serialize;
 
-use self::node::{BANKS, Bank, Command};
+use self::node::{BANKS, Bank, Command, Transfer};
 use super::figures::Figures;
 use super::storage::Storage;
 use crate::frame::{self, Fallible, Limit};
@@ -45,6 +45,9 @@ pub struct PaymentsArgs {
     /// Timers that one shard holds, and then fires
     #[arg(long, default_value_t = 1_000_000, value_parser = value_parser!(u64).range(1..=1 << 30))]
     timers: u64,
+    /// Only change the accounts, and store no transfers
+    #[arg(long)]
+    bare: bool,
     #[command(flatten)]
     storage: Storage,
     #[command(flatten)]
@@ -57,7 +60,7 @@ enum Phase {
     Messages,
     /// Transfers within a shard, with random request ids
     Ids,
-    /// Credits by timers, on one shard
+    /// Transfers by timers, on one shard
     Timers,
 }
 
@@ -92,7 +95,7 @@ fn measure(args: &PaymentsArgs, Outcome { figures, targets }: &mut Outcome) -> F
             .position(|it| it.id() == id)
             .inspect(|at| accounts[*at].push(account));
     }
-    let mut run = Run { args, cluster, banks, accounts, debits: 0, credits: 0 };
+    let mut run = Run { args, cluster, banks, accounts, transfers: 0 };
     let mut local = None;
     for &phase in &args.phases {
         if phase == Phase::Timers {
@@ -107,13 +110,13 @@ fn measure(args: &PaymentsArgs, Outcome { figures, targets }: &mut Outcome) -> F
         figures.add_beside(key, run.transfers(Some(phase))?, ("within a shard", base));
         figures.add(&key.replace("per_s", "memory_mib"), run.take_peak_mib());
     }
-    let (Bank { debits, credits }, sum) = run.totals(true)?;
-    let is_exact = (debits, credits, sum) == (run.debits, run.credits, (credits - debits) as i64);
+    let Bank { debits, credits } = run.totals(true)?;
+    let is_exact = [debits, credits] == [run.transfers; 2];
     targets.push(Limit::holds("each debit and credit was applied once", is_exact));
     Ok(run.cluster.check()?)
 }
 
-type Write = Call<Option<(Bank, i64)>, Error<String>>;
+type Write = Call<Option<Bank>, Error<String>>;
 
 struct Run<'a> {
     args: &'a PaymentsArgs,
@@ -121,9 +124,8 @@ struct Run<'a> {
     banks: ShardGroup<Bank>,
     /// The accounts of each shard.
     accounts: Vec<Vec<u32>>,
-    /// What the shards must have applied in the end.
-    debits: u64,
-    credits: u64,
+    /// The number that the shards must have applied in the end.
+    transfers: u64,
 }
 
 impl Run<'_> {
@@ -134,38 +136,38 @@ impl Run<'_> {
             let at = random.usize(..shards.len());
             let other = (at + random.usize(1..shards.len())) % shards.len();
             let mut of = |at: usize| random.choice(&self.accounts[at]).copied().unwrap_or(0);
-            let (from, to) = (of(at), of(if phase == Some(Phase::Messages) { other } else { at }));
+            let accounts = (of(at), of(if phase == Some(Phase::Messages) { other } else { at }));
+            let transfer = Transfer::new(accounts, !self.args.bare, random);
             match phase {
-                Some(Phase::Messages) => shards[at].write(&Command::Send { from, to }),
+                Some(Phase::Messages) => shards[at].write(&Command::Send(transfer)),
                 Some(_) => shards[at]
-                    .write_with_id(random.u128(..).to_le_bytes(), &Command::Move { from, to }),
-                None => shards[at].write(&Command::Move { from, to }),
+                    .write_with_id(random.u128(..).to_le_bytes(), &Command::Move(transfer)),
+                None => shards[at].write(&Command::Move(transfer)),
             }
         });
         let began = Instant::now();
         write_all(calls, self.args.in_flight.into())?;
-        self.debits += self.args.requests;
         self.await_credits(self.args.requests, began)
     }
 
     fn timers(&mut self, figures: &mut Figures, targets: &mut Vec<Limit>) -> Fallible {
-        let PaymentsArgs { requests, in_flight, accounts, timers, storage, .. } = *self.args;
+        let PaymentsArgs { requests, in_flight, accounts, timers, bare, storage, .. } = *self.args;
         let (shard, began): (Shard<Bank>, _) = (self.banks.shards()[0].clone(), Instant::now());
-        let credits =
-            (0..requests).map(|_| shard.write(&Command::Credit(fastrand::u32(..accounts))));
-        write_all(credits, in_flight.into())?;
+        let random = &mut fastrand::Rng::new();
+        let moves = (0..requests).map(|_| Command::Move(Transfer::among(accounts, !bare, random)));
+        write_all(moves.map(|it| shard.write(&it)), in_flight.into())?;
         let base = self.await_credits(requests, began)?;
 
-        // Setting a timer is usually faster than that. Otherwise fewer are held at once.
-        let (began, delay) = (Instant::now(), Duration::from_secs_f64(timers as f64 / base * 1.5));
+        // Setting the timers usually takes less than this. Otherwise fewer are held at once.
+        let (began, delay) = (Instant::now(), Duration::from_secs_f64(timers as f64 / base * 3.0));
         let (due, _) = (SystemTime::now() + delay, self.take_peak_mib());
         let schedules = (0..timers).step_by(TIMERS_PER_COMMAND as usize).map(|first| {
             let numbers = first..timers.min(first + TIMERS_PER_COMMAND);
-            shard.write(&Command::Schedule { numbers, accounts, due })
+            shard.write(&Command::Schedule { numbers, accounts, is_stored: !bare, due })
         });
         write_all(schedules, SCHEDULES_IN_FLIGHT)?;
         figures.add("timers_set_per_s", timers as f64 / began.elapsed().as_secs_f64());
-        figures.add("timers_held", (self.credits + timers - self.totals(false)?.0.credits) as f64);
+        figures.add("timers_held", (self.transfers + timers - self.totals(false)?.credits) as f64);
         self.cluster.pass(delay.saturating_sub(began.elapsed()))?;
         let rate = self.await_credits(timers, began + delay)?;
         figures.add_beside("timers_fired_per_s", rate, ("from a client", base));
@@ -180,16 +182,16 @@ impl Run<'_> {
 
     /// Waits for `count` more credits, and returns their rate.
     fn await_credits(&mut self, count: u64, began: Instant) -> Fallible<f64> {
-        self.credits += count;
+        self.transfers += count;
         let (mut last, mut since) = (0, Instant::now());
         loop {
-            match self.totals(false)?.0.credits {
-                now if now >= self.credits => {
+            match self.totals(false)?.credits {
+                now if now >= self.transfers => {
                     return Ok(count as f64 / began.elapsed().as_secs_f64());
                 }
                 now if now > last => (last, since) = (now, Instant::now()),
                 now if since.elapsed() > TIMEOUT => {
-                    Err(format!("{} credits do not arrive", self.credits - now))?
+                    Err(format!("{} credits do not arrive", self.transfers - now))?
                 }
                 _ => {}
             }
@@ -197,16 +199,10 @@ impl Run<'_> {
         }
     }
 
-    /// Returns the counts of all shards, and if asked the sum of their balances.
-    fn totals(&self, sums: bool) -> Fallible<(Bank, i64)> {
-        let reads = future::try_join_all(self.banks.shards().iter().map(|it| it.read(&sums)));
-        let all = answer("read the totals", reads)?.into_iter().flatten();
-        Ok(all.fold(Default::default(), |(total, sum): (Bank, i64), (it, more)| {
-            (
-                Bank { debits: total.debits + it.debits, credits: total.credits + it.credits },
-                sum + more,
-            )
-        }))
+    /// Returns the counts of all shards.
+    fn totals(&self, reads_rows: bool) -> Fallible<Bank> {
+        let reads = self.banks.shards().iter().map(|it| it.read(&reads_rows));
+        Ok(answer("read the totals", future::try_join_all(reads))?.into_iter().flatten().sum())
     }
 
     /// Returns the most memory that a node has had since the last call.

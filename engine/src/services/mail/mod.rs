@@ -28,6 +28,7 @@
 pub(crate) mod inbox;
 pub(crate) mod outbox;
 mod protocol;
+mod queue;
 #[cfg(test)]
 mod tests;
 

@@ -4,22 +4,17 @@ use bytes::Bytes;
 
 use super::{
     ActiveLink, Breach, Cause, Decision, Link, Outbox, Position, Report, Returned, Stage, Stop,
-    Summary, Target,
+    Summary, Target, queue,
 };
 use crate::ShardId;
 use crate::limits::{
     LINK_UNITS_MAX, MAIL_BATCH_BYTES, MAIL_BATCH_MESSAGES, MAIL_PAGE, MESSAGE_UNIT_BYTES,
     OUTBOX_CLOSED_TIME, OUTBOX_UNITS_MAX,
 };
-use crate::services::pages::Key;
 use crate::services::rows::{Rows, Table, Totals, number_in};
 
-fn units_of(command: &[u8]) -> u64 {
-    1 + (command.len() / MESSAGE_UNIT_BYTES) as u64
-}
-
-fn message_key(link: &Link, number: u64) -> Key {
-    Table::Messages.at([link.stage.link, number])
+fn units_of(bytes: usize) -> u64 {
+    1 + (bytes / MESSAGE_UNIT_BYTES) as u64
 }
 
 pub(crate) fn link(rows: &Rows, name: &str) -> Option<Link> {
@@ -40,7 +35,7 @@ fn begin_turn(rows: &mut Rows, name: &str, link: &mut Link) {
     end_turn(rows, link);
     rows.totals_mut().turns += 1;
     link.turn = rows.totals.turns;
-    rows.set(Table::Turns.at([link.turn]), Some(Bytes::copy_from_slice(name.as_bytes())));
+    rows.set(Table::Turns.at([link.turn]), Some(name.as_bytes()));
 }
 
 fn end_turn(rows: &mut Rows, link: &mut Link) {
@@ -56,7 +51,7 @@ pub(crate) fn send(
     machine: &dyn Fn() -> Bytes,
     command: &[u8],
 ) -> bool {
-    let (mut link, units) = (link(rows, name).unwrap_or_default(), units_of(command));
+    let (mut link, units) = (link(rows, name).unwrap_or_default(), units_of(command.len()));
     if link.units + units > LINK_UNITS_MAX || rows.totals.message_units + units > OUTBOX_UNITS_MAX {
         return false;
     }
@@ -69,31 +64,40 @@ pub(crate) fn send(
             // The target knows these numbers under the id of the original.
             (link.owner, link.confirmed) = (rows.totals.owner, 0);
         }
-        rows.set(Table::TargetMachines.at([link.stage.link]), Some(machine()));
+        rows.set(Table::TargetMachines.at([link.stage.link]), Some(&machine()));
     }
+    queue::push(rows, link.stage.link, link.last, command);
     (link.last, link.units) = (link.last + 1, link.units + units);
-    rows.set(message_key(&link, link.last), Some(Bytes::copy_from_slice(command)));
     save(rows, name, &link);
     let totals = rows.totals_mut();
     (totals.messages, totals.message_units) = (totals.messages + 1, totals.message_units + units);
     true
 }
 
-/// Removes the first message, and returns its command.
-fn pop(rows: &mut Rows, link: &mut Link) -> Bytes {
-    link.stage.settled += 1;
-    link.bound = link.bound.max(link.stage.settled);
-    let key = message_key(link, link.stage.settled);
-    let command = rows.get(&key).unwrap_or_default();
-    rows.set(key, None);
-    link.units = link.units.saturating_sub(units_of(&command));
-    uncount(&mut rows.totals, &command);
-    command
+/// Removes the messages up to the number `until`.
+fn remove_until(rows: &mut Rows, link: &mut Link, until: u64) {
+    let (counts, mut units) = (link.stage.settled..until, 0);
+    let count = until - counts.start;
+    queue::remove(rows, link.stage.link, counts, link.last, |bytes| units += units_of(bytes));
+    (link.stage.settled, link.bound) = (until, link.bound.max(until));
+    link.units = link.units.saturating_sub(units);
+    uncount(&mut rows.totals, count, units);
 }
 
-fn uncount(totals: &mut Totals, command: &[u8]) {
-    totals.messages = totals.messages.saturating_sub(1);
-    totals.message_units = totals.message_units.saturating_sub(units_of(command));
+/// Removes the first message, and returns its command.
+fn pop(rows: &mut Rows, link: &mut Link) -> Bytes {
+    let (Stage { settled, .. }, mut first) = (link.stage, Bytes::new());
+    queue::read(rows, link.stage.link, settled..settled + 1, |command| {
+        first = Bytes::copy_from_slice(command);
+        false
+    });
+    remove_until(rows, link, settled + 1);
+    first
+}
+
+fn uncount(totals: &mut Totals, messages: u64, units: u64) {
+    totals.messages = totals.messages.saturating_sub(messages);
+    totals.message_units = totals.message_units.saturating_sub(units);
 }
 
 /// Returns why the messages of `link` cannot be applied exactly once by a target at `position`.
@@ -135,7 +139,8 @@ pub(crate) fn settle(
             let at = position.filter(|it| it.epoch == stage.epoch).unwrap_or_default();
             let until = until.min(at.last).min(link.bound);
             let mut command = None;
-            while link.stop.is_none() && link.stage.settled < until {
+            if link.stop.is_none() && link.stage.settled < until {
+                remove_until(rows, &mut link, until - 1);
                 (command, link.confirmed) = (Some(pop(rows, &mut link)), until);
             }
             if link.stop.is_none() && refusal.is_none() {
@@ -178,7 +183,7 @@ fn give_up(
         Cause::Stopped if settled >= link.abandoned => return None,
         Cause::Stopped if link.discards => {
             let until = link.abandoned.min(settled + MAIL_BATCH_MESSAGES as u64);
-            (settled..until).for_each(|_| drop(pop(rows, link)));
+            remove_until(rows, link, until);
             None
         }
         Cause::Stopped => Some(pop(rows, link)),
@@ -202,14 +207,15 @@ fn give_up(
 
 /// Returns the next commands to deliver.
 pub(crate) fn batch(rows: &Rows, link: &Link) -> Vec<Bytes> {
-    let numbers = (link.stage.settled..link.bound).filter(|_| link.stop.is_none());
-    let commands = numbers.map_while(|number| rows.get(&message_key(link, number + 1)));
-    let mut bytes = 0;
-    let fits = |command: &Bytes| {
+    let (Stage { settled, .. }, mut commands, mut bytes) = (link.stage, Vec::new(), 0);
+    let end =
+        if link.stop.is_some() { 0 } else { link.bound.min(settled + MAIL_BATCH_MESSAGES as u64) };
+    queue::read(rows, link.stage.link, settled..end, |command| {
+        commands.push(Bytes::copy_from_slice(command));
         bytes += command.len();
-        bytes - command.len() < MAIL_BATCH_BYTES
-    };
-    commands.take(MAIL_BATCH_MESSAGES).take_while(fits).collect()
+        bytes < MAIL_BATCH_BYTES
+    });
+    commands
 }
 
 /// Carries out an operator's decision. Returns false if it does not apply to the link.
@@ -290,7 +296,7 @@ pub(crate) fn hold(rows: &mut Rows, message: &Returned) {
     let totals = &mut rows.totals;
     (totals.turns, totals.held, totals.messages) =
         (totals.turns + 1, totals.held + 1, totals.messages + 1);
-    totals.message_units += units_of(&message.command);
+    totals.message_units += units_of(message.command.len());
     rows.write(Table::Held.at([rows.totals.turns]), message);
 }
 
@@ -303,7 +309,7 @@ pub(crate) fn held(rows: &Rows, from: u64) -> Option<(u64, Returned)> {
 pub(crate) fn release(rows: &mut Rows, number: u64, message: &Returned) {
     rows.set(Table::Held.at([number]), None);
     rows.totals.held -= 1;
-    uncount(&mut rows.totals, &message.command);
+    uncount(&mut rows.totals, 1, units_of(message.command.len()));
 }
 
 /// Drops some held messages.
@@ -331,7 +337,8 @@ pub(crate) fn list(rows: &Rows, after: u64) -> Outbox {
     }
     let describe = |name: String| {
         let link = link(rows, &name)?;
-        let machine = rows.get(&Table::TargetMachines.at([link.stage.link]))?;
+        let machine =
+            Bytes::copy_from_slice(&rows.get(&Table::TargetMachines.at([link.stage.link]))?);
         Some(ActiveLink { name, machine, link })
     };
     let links = names.into_iter().filter_map(describe).collect();

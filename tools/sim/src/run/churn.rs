@@ -19,6 +19,7 @@ use crate::checks::decides;
 use crate::cluster::{CLIENTS, Cluster};
 use crate::plan::{Bits, How};
 use crate::settings::Settings;
+use crate::voters::next_step;
 use crate::watch::Checks;
 use crate::world::World;
 
@@ -236,22 +237,6 @@ impl Operators {
         self.world.story(|| format!("shard {shard} is asked for {change:?}: {answer:?}"));
         answer
     }
-}
-
-/// Returns the next change needed to make `voters` the voters, or `None` if they already are.
-pub(crate) fn next_step(now: &Configuration, voters: &[NodeId]) -> Option<Reconfiguration> {
-    if now.is_joint() {
-        return Some(Reconfiguration::Leave);
-    }
-    let missing = voters.iter().copied().filter(|node| !now.is_member(*node));
-    let mut changes: Vec<Change> = missing.map(Change::AddLearner).collect();
-    if changes.is_empty() {
-        let new = voters.iter().copied().filter(|node| !now.incoming().contains(*node));
-        let old = now.incoming().iter().filter(|node| !voters.contains(node));
-        changes = new.map(Change::AddVoter).chain(old.map(Change::Remove)).collect();
-    }
-    let transition = Transition::Auto;
-    (!changes.is_empty()).then_some(Reconfiguration::Change { changes, transition })
 }
 
 /// Builds the reconfiguration that a plan describes.

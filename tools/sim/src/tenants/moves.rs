@@ -8,7 +8,7 @@ use futures_util::future::select;
 
 use super::Tenants;
 use crate::cluster::Cluster;
-use crate::run::next_step;
+use crate::voters::next_step;
 
 /// Maximum number of requests for one move.
 const MOVE_REQUESTS_MAX: u32 = 24;
