@@ -197,7 +197,7 @@ impl Target<'_> {
         (nodes, mut cut): (&Nodes, Option<(Cut<'_>, u32)>),
         previous: impl Fn() -> Result<Option<Backup>, BackupError>,
         history: &mut History,
-    ) -> Result<Option<(States, BTreeMap<u32, Missing>)>, BackupError> {
+    ) -> Result<Option<Copied>, BackupError> {
         let is_cut = cut.is_some();
         let (mut left, mut copied, mut older, mut missing) =
             (listed.clone(), Vec::new(), Vec::new(), BTreeMap::new());
@@ -354,6 +354,9 @@ fn next_batch(queue: &Mutex<Shards>) -> Shards {
     }
     batch
 }
+
+/// The states of a backup, and its missing shards.
+type Copied = (States, BTreeMap<u32, Missing>);
 
 /// The nodes to copy from, and the packs that the new states may refer to.
 type Source<'a> = (&'a Nodes, &'a BTreeSet<PackId>);

@@ -24,7 +24,7 @@ impl ReservedRows {
 
 impl StoredRows for ReservedRows {
     fn get(&self, key: &[u8], take: &mut dyn FnMut(&[u8])) -> Result<(), MachineError> {
-        Ok(Space::Reserved.with_key(key, |key| self.shard.read_once(key, take))?)
+        Ok(Space::Reserved.with_key(key, |key| self.shard.read_once(key, take)).map(drop)?)
     }
 
     fn scan(

@@ -51,11 +51,15 @@ impl ShardKeys {
 
     /// Like [`read`](Self::read), for a key that is seldom read twice, or that is probably missing. It neither
     /// searches the caches nor takes room in them.
-    pub fn read_once(&self, key: &[u8], take: impl FnOnce(&[u8])) -> Result<(), StorageError> {
+    pub fn read_once<T>(
+        &self,
+        key: &[u8],
+        take: impl FnOnce(&[u8]) -> T,
+    ) -> Result<Option<T>, StorageError> {
         if let Some(written) = self.buffers.lock().unflushed(key) {
-            return Ok(written.map_or((), take));
+            return Ok(written.map(take));
         }
-        Ok(with_in_tree(self.id, key, |key| self.database.get(key))?.as_deref().map_or((), take))
+        Ok(with_in_tree(self.id, key, |key| self.database.get(key))?.as_deref().map(take))
     }
 
     #[cfg(test)]

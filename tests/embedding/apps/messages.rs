@@ -73,10 +73,10 @@ impl<const VERSION: u32> Machine for Post<VERSION> {
         let (target, cause, error) = (message.target(), message.cause(), message.error::<Self>());
         let line = format!("{target}: {cause:?} {}", error.unwrap_or_default());
         if self.is_picky {
-            Err("too picky".into())
-        } else {
-            Ok(self.lines.push(line.trim().into()))
+            return Err("too picky".into());
         }
+        self.lines.push(line.trim().into());
+        Ok(())
     }
 
     fn query(&self, _: &Tables, (): ()) -> Result<Vec<String>, String> {

@@ -87,7 +87,7 @@
 //! }
 //! ```
 //!
-//! `tools/examples/own_state_machine.rs` is a longer example, with two bugs to find.
+//! `tools/examples/own_state_machine.rs` instead runs a whole application, with two bugs to find.
 //!
 //! # Requirements
 //! - **Same seed, same run.** Take all randomness from [`Ask::rng`] and all time from the

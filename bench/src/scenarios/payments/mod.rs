@@ -159,7 +159,7 @@ impl Run<'_> {
         let base = self.await_credits(requests, began)?;
 
         // Setting the timers usually takes less than this. Otherwise fewer are held at once.
-        let (began, delay) = (Instant::now(), Duration::from_secs_f64(timers as f64 / base * 3.0));
+        let (began, delay) = (Instant::now(), Duration::from_secs_f64(timers as f64 / base * 1.5));
         let (due, _) = (SystemTime::now() + delay, self.take_peak_mib());
         let schedules = (0..timers).step_by(TIMERS_PER_COMMAND as usize).map(|first| {
             let numbers = first..timers.min(first + TIMERS_PER_COMMAND);
