@@ -543,6 +543,9 @@ pub(crate) const CARRIER_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// Maximum targets whose leaders the couriers of a core remember.
 pub(crate) const CARRIER_ROUTES_MAX: usize = 1 << 16;
 
+/// Maximum targets whose kinds they remember.
+pub(crate) const CARRIER_KINDS_MAX: usize = 1 << 14;
+
 /// Maximum couriers of a core that ask a target for its position. Each may wait for a timeout.
 pub(crate) const COURIER_QUESTIONS_MAX: usize = 1024;
 
@@ -550,7 +553,7 @@ pub(crate) const COURIER_QUESTIONS_MAX: usize = 1024;
 pub(crate) const COURIER_BATCHES_MAX: usize = 256;
 
 /// The election timeouts after which health reports a target that cannot be reached.
-pub(crate) const COURIER_PATIENCE_TIMEOUTS: u32 = 5;
+pub(crate) const STUCK_MESSAGES_TIMEOUTS: u32 = 5;
 
 /// The longest pause between two offers of the messages that a machine has not taken back, in election timeouts.
 pub(crate) const HELD_PAUSE_TIMEOUTS_MAX: u32 = 60;

@@ -1039,6 +1039,9 @@ pub const HOOK_PROPOSALS_MAX: usize = 512;
 /// Maximum timers of a shard that keeps them in reserved rows.
 pub(crate) const ROW_TIMERS_MAX: u64 = 1 << 32;
 
+/// The ids whose deadlines such a shard stores together. It is part of the format.
+pub(crate) const TIMERS_PER_PAGE: u64 = 64;
+
 /// The cost of the next timers that such a shard keeps in memory.
 pub(crate) const NEXT_TIMERS_KEPT: u64 = 2 << 10;
 

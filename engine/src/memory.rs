@@ -124,14 +124,17 @@ impl MemoryLimit {
 /// The memory of a state machine, and how much its recent entries have added.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Size {
+    /// Without its outbox.
     pub(crate) bytes: u64,
+    pub(crate) outbox: u64,
     applied: u64,
     /// The growth that a proposal counts as, unless it has more or none.
     pub(crate) per_entry: u64,
 }
 
 impl Size {
-    pub(crate) const NEW: Self = Self { bytes: 0, applied: 0, per_entry: FIRST_GROWTH_BYTES };
+    pub(crate) const NEW: Self =
+        Self { bytes: 0, outbox: 0, applied: 0, per_entry: FIRST_GROWTH_BYTES };
 
     /// Records the size after the entry `applied`. The estimate rises at once, and falls gradually.
     pub(crate) fn update(&mut self, bytes: u64, applied: u64) {

@@ -57,13 +57,19 @@ pub fn restore_shard(
     }
     let mut restore = Restore { nodes: fetcher.nodes, meter, ticket: fastrand::u64(..) };
     let reserve = Request::Reserve { shard, ticket: restore.ticket };
-    let (id, founders) = match restore.call(contact, &reserve)? {
-        Reply::Reserved { shard, nodes } if !nodes.is_empty() => (shard, nodes),
-        other => return Err(failed(contact, other.into_setback())),
+    let (id, founders) = loop {
+        match restore.call(contact, &reserve)? {
+            // A copy must not have the id of its original, even in another cluster.
+            Reply::Reserved { shard, .. } if shard == state.head.shard => {
+                restore.order(contact, &Request::Abandon(shard))?;
+            }
+            Reply::Reserved { shard, nodes } if !nodes.is_empty() => break (shard, nodes),
+            other => return Err(failed(contact, other.into_setback())),
+        }
     };
     meter.expect(1);
     let founded = restore.found(id, &founders, (&repository, state));
-    if let Err(error) = founded.and_then(|()| restore.activate(id, contact)) {
+    if let Err(error) = founded.and_then(|()| restore.order(contact, &Request::Activate(id))) {
         // This frees its memory and disk, unless it is active after all.
         drop(restore.call(contact, &Request::Abandon(id))); // or else the next attempt does
         return Err(error);
@@ -87,8 +93,8 @@ impl Restore<'_> {
         self.connect(node)?.call(request).map_err(|error| failed(node, error))
     }
 
-    fn activate(&mut self, id: u32, contact: u64) -> Result<(), BackupError> {
-        match self.call(contact, &Request::Activate(id))? {
+    fn order(&mut self, contact: u64, request: &Request) -> Result<(), BackupError> {
+        match self.call(contact, request)? {
             Reply::Done => Ok(()),
             other => Err(failed(contact, other.into_setback())),
         }

@@ -57,7 +57,7 @@ pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo
     )))
 }
 
-/// What the earlier attempts of a backup have found.
+/// The findings of the earlier attempts of a backup.
 #[derive(Default)]
 struct History {
     has_senders: bool,
@@ -364,7 +364,7 @@ type Source<'a> = (&'a Nodes, &'a BTreeSet<PackId>);
 /// The shards of one worker.
 enum Work<'a> {
     Queue(&'a Mutex<Shards>),
-    /// Those that a node holds on a connection.
+    /// The shards whose states a node holds on a connection.
     Held(Shards, (u64, Connection, BTreeSet<u32>)),
 }
 

@@ -15,7 +15,7 @@ use super::route::Route;
 use super::router::Router;
 use super::scope::Scoped;
 use super::{ClientError, Fate};
-use crate::limits::{CARRIER_ROUTES_MAX, CARRIER_TIMEOUT_MIN, CARRIER_TIMEOUTS};
+use crate::limits::{CARRIER_KINDS_MAX, CARRIER_ROUTES_MAX, CARRIER_TIMEOUT_MIN, CARRIER_TIMEOUTS};
 use crate::shards::{AppReport, KindReport};
 
 /// It runs on the core, and needs no lock. Each call has a timeout of its own.
@@ -23,6 +23,7 @@ pub(crate) struct Carrier<E: ClientEnv> {
     router: Rc<Router<Scoped<E>>>,
     catalog: CatalogClient<Scoped<E>>,
     routes: RefCell<BTreeMap<ShardId, Rc<Route<Scoped<E>>>>>,
+    kinds: RefCell<BTreeMap<ShardId, Rc<KindReport>>>,
     app: RefCell<Option<Rc<AppReport>>>,
 }
 
@@ -30,8 +31,8 @@ impl<E: ClientEnv> Carrier<E> {
     /// Creates a client of the cluster of the node at `seed`. It connects when it is first used.
     pub(crate) fn new(env: E, seed: (String, u16)) -> Self {
         let router = Router::new(Scoped::unbounded(env), vec![seed]);
-        let (routes, app) = Default::default();
-        Self { catalog: CatalogClient::new(router.clone()), router, routes, app }
+        let (routes, kinds, app) = Default::default();
+        Self { catalog: CatalogClient::new(router.clone()), router, routes, kinds, app }
     }
 
     fn deadline(&self) -> Instant {
@@ -95,6 +96,23 @@ impl<E: ClientEnv> Carrier<E> {
         };
         let unfinished = || ClientError::Unavailable("it is being created or restored".to_owned());
         kind.map(|kind| Some((shard, kind))).ok_or_else(unfinished)
+    }
+
+    /// Returns the kind of a shard, if its nodes tell.
+    pub(crate) async fn kind_of(
+        &self,
+        shard: ShardId,
+    ) -> Result<Option<Rc<KindReport>>, ClientError> {
+        if let Some(known) = self.kinds.borrow().get(&shard) {
+            return Ok(Some(known.clone()));
+        }
+        let kind = self.route(shard).await?.kind(self.deadline()).await?.map(Rc::new);
+        let mut kinds = self.kinds.borrow_mut();
+        if kinds.len() > CARRIER_KINDS_MAX {
+            kinds.clear();
+        }
+        kinds.extend(kind.clone().map(|it| (shard, it)));
+        Ok(kind)
     }
 
     /// Returns the name of a shard, unless it is deleted. A fixed shard without a kind has its number.

@@ -170,7 +170,7 @@ pub enum ClientError {
     HasMessages {
         /// The name.
         name: String,
-        /// What is known about its outbox.
+        /// The state of its outbox, as far as it is known.
         reason: String,
     },
 }

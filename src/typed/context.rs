@@ -135,7 +135,11 @@ impl<M: Machine> Context<'_, M> {
             self.fit::<M::Command>(Part::Message, bytes);
         }
         self.spend(bytes.len())?;
-        let sent = effects::send(target.name(), &Address::<T>::machine, bytes);
+        let sent = effects::send(
+            target.name(),
+            (Address::<T>::machine_hash(), &Address::<T>::machine),
+            bytes,
+        );
         if sent == Err(EffectError::NoMessages) {
             self.lacks("messages");
         }

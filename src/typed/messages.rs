@@ -29,6 +29,11 @@ impl<M: Machine> Address<M> {
         &self.name
     }
 
+    /// Tells quickly whether two messages are for the same machine.
+    pub(super) fn machine_hash() -> u64 {
+        xxhash_rust::xxh3::xxh3_64(std::any::type_name::<M>().as_bytes())
+    }
+
     /// Describes the machine, so that a courier can refuse a shard that runs another one.
     pub(super) fn machine() -> Bytes {
         let signature = Signature::typed::<M>(M::IDENTITY);

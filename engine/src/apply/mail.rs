@@ -22,19 +22,22 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         is_answered: bool,
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
-        let shard = entry.shard;
+        let receipt = |Envelope { sender, settled, .. }| {
+            is_answered
+                .then(|| with_rows(|rows, _| inbox::receipt(rows, sender, settled).encode()))?
+        };
         let answer = match Entry::from_payload(entry.payload) {
             Some(Entry::Deliver(envelope, command)) => {
-                self.receive(entry, envelope, command, reply)?;
-                let receipt = |rows: &mut Rows, _| {
-                    inbox::receipt(rows, envelope.sender, envelope.settled).encode()
-                };
-                is_answered.then(|| with_rows(receipt)).flatten()
+                self.receive(entry, envelope, Ok(command), reply)?;
+                receipt(envelope)
+            }
+            Some(Entry::Skip(envelope, cause)) => {
+                self.receive(entry, envelope, Err(cause), reply)?;
+                receipt(envelope)
             }
             Some(Entry::Settle(name, stage, report)) => {
                 let delivers = matches!(report, Report::Reached(.., None));
-                let settle =
-                    |rows: &mut Rows, _| outbox::settle(rows, shard, (&name, stage), report);
+                let settle = |rows: &mut Rows, _| outbox::settle(rows, (&name, stage), report);
                 let outcome = with_rows(settle).flatten();
                 if let Some(Some(message)) = &outcome
                     && self.give_back(entry, message, reply)?.is_some()
@@ -44,20 +47,24 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 let progress = |rows: &mut Rows, _| {
                     let (is_accepted, link) = (outcome.is_some(), outbox::link(rows, &name));
                     let next = link.filter(|_| is_accepted && delivers);
-                    let commands = next.map(|it| outbox::batch(rows, &it)).unwrap_or_default();
-                    Progress { is_accepted, link, commands }.encode()
+                    let contents =
+                        next.map(|it| (outbox::batch(rows, &it), outbox::machines(rows, &it)));
+                    let (messages, machines) = contents.unwrap_or_default();
+                    Progress { is_accepted, link, messages, machines }.encode()
                 };
                 is_answered.then(|| with_rows(progress)).flatten()
             }
             Some(Entry::Retry(from)) => Some(self.retry(entry, from, reply)?.encode()),
             Some(Entry::Decide(name, decision)) => {
-                with_rows(|rows, _| outbox::decide(rows, shard, &name, decision).encode())
+                with_rows(|rows, _| outbox::decide(rows, &name, decision).encode())
             }
             Some(Entry::DiscardHeld) => with_rows(|rows, _| {
                 outbox::discard_held(rows);
                 rows.totals.held.encode()
             }),
-            Some(Entry::Adopt) => with_rows(|rows, _| rows.totals.owner = shard).and(None),
+            Some(Entry::Adopt) => {
+                with_rows(|rows, _| rows.totals.adopted = rows.totals.generation).and(None)
+            }
             Some(Entry::Review(from)) => with_rows(|rows, _| outbox::review(rows, &from).encode()),
             Some(Entry::Forget(sender)) => {
                 with_rows(|rows, _| inbox::forget(rows, sender)).and(None)
@@ -77,19 +84,19 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         &mut self,
         entry: Apply<'_>,
         envelope: Envelope,
-        command: Option<Bytes>,
+        command: Result<Bytes, Cause>,
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
         let Some(position) = with_rows(|rows, _| inbox::admit(rows, envelope)).flatten() else {
             return Ok(());
         };
         let cause = match &command {
-            Some(payload) => {
+            Ok(payload) => {
                 let apply = || self.state.apply(Apply { payload, ..entry }, true, reply);
                 effects::is_refused(Source::Message(envelope.sender), apply)?
                     .then_some(Cause::Refused)
             }
-            None => Some(Cause::Withdrawn),
+            Err(cause) => Some(*cause),
         };
         let refusal = cause.map(|cause| (cause, &reply[..]));
         with_rows(|rows, _| inbox::record(rows, envelope.sender, position, refusal));

@@ -39,7 +39,7 @@ use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::{InEffect, Marker, Schema};
 use crate::services::mail::is_mail;
 use crate::services::{Services, effects};
-use crate::{Apply, ApplyRun, LogIndex, ShardId, Term};
+use crate::{Apply, ApplyRun, LogIndex, Term};
 
 /// The headers that precede the commands in a shard's entries. The default is none.
 #[derive(Clone, Copy, Debug, Default)]
@@ -160,15 +160,14 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
         if self.has_rows() && is_mail(entry.payload) {
-            return self
-                .with_effects(entry.shard, |this| this.apply_mail(entry, is_answered, reply));
+            return self.with_effects(|this| this.apply_mail(entry, is_answered, reply));
         } else if self.has_feed() && is_reserved(entry.payload) {
             return self.services_mut().change(entry.payload, reply);
         }
         if self.rechecks(entry.term) && !self.schema.recheck(entry.index, entry.payload) {
             return Ok(());
         }
-        self.with_effects(entry.shard, |this| this.apply_command(entry, is_answered, reply))
+        self.with_effects(|this| this.apply_command(entry, is_answered, reply))
     }
 
     /// Applies up to `count` proposed entries of `run`. It stops when the time of the run is up, the
@@ -194,7 +193,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 return Ok(());
             }
         }
-        self.with_effects(run.shard(), |this| {
+        self.with_effects(|this| {
             run.narrow(count, 0, |it| this.apply_commands(it, replies, scratch)).1
         })
     }
@@ -226,13 +225,13 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             Marker::SwitchAfter { version, tried, unix_ms } => {
                 if tried == entry.index.prev() && version > self.in_effect.version {
                     self.set_in_effect(InEffect { allows_text: true, ..self.in_effect });
-                    unix_ms.into_iter().for_each(|now_ms| self.start_rows(entry.shard, now_ms));
+                    unix_ms.into_iter().for_each(|now_ms| self.start_rows(now_ms));
                     self.switch(entry, version, step)?;
                 }
             }
             Marker::Verify => {} // the replica decides whether to ask for a digest
             Marker::Time(now_ms) => self.services_mut().set_time(now_ms),
-            Marker::Rows(now_ms) => self.start_rows(entry.shard, now_ms),
+            Marker::Rows(now_ms) => self.start_rows(now_ms),
             Marker::Label(now_ms) => {
                 self.services_mut().set_time(now_ms);
                 self.services_mut().label(entry.shard, step)?;
@@ -242,42 +241,44 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 if let Some(payload) = &self.services_mut().fire(now_ms) {
                     let timer = Apply { payload, ..entry };
                     let fire = |this: &mut Self| this.apply_timer(timer, &mut BytesMut::new());
-                    scope::as_timer(|| self.with_effects(entry.shard, fire))?;
+                    scope::as_timer(|| self.with_effects(fire))?;
                 }
             }
             Marker::Expire(_) if !S::CAN_EXPIRE => {}
             Marker::Expire(now_ms) => {
                 self.services_mut().advance_time(now_ms);
-                self.with_effects(entry.shard, |this| this.state.expire())?;
+                self.with_effects(|this| this.state.expire())?;
             }
             Marker::Feed => {
                 self.services_mut().sample(entry.index);
                 self.services_mut().start_feed()?;
             }
-            Marker::History(id, origin) => self.services_mut().begin_history(id, origin),
+            Marker::History(id, origin) => {
+                self.services_mut().begin_history(id, origin);
+                if origin != entry.shard {
+                    self.services_mut().become_copy();
+                }
+            }
             Marker::Name(id, shard) => self.services_mut().name_history(id, shard),
         }
         Ok(())
     }
 
-    fn start_rows(&mut self, shard: ShardId, now_ms: u64) {
+    fn start_rows(&mut self, now_ms: u64) {
         self.services_mut().set_time(now_ms);
-        self.services_mut().start_rows(shard);
+        self.services_mut().start_rows();
     }
 
     /// Runs `call` with the shard's time, timers and feed, and carries out its effects unless it fails.
     #[inline]
     fn with_effects(
         &mut self,
-        shard: ShardId,
         call: impl FnOnce(&mut Self) -> Result<(), MachineError>,
     ) -> Result<(), MachineError> {
         let mut context = self.services.as_mut().map(|it| it.lend()).unwrap_or_default();
         context.is_limited &= !self.schema.is_typed();
         match effects::collect(context, || call(self)) {
-            (Ok(()), Some(lent)) if !scope::has_unreadable() => {
-                self.services_mut().take_back(shard, lent)
-            }
+            (Ok(()), Some(lent)) if !scope::has_unreadable() => self.services_mut().take_back(lent),
             (result, _) => result,
         }
     }

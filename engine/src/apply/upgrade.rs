@@ -98,7 +98,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Applies `step` unless it is empty, and migrates the state to each version up to `target`.
     pub(super) fn switch(
         &mut self,
-        Apply { shard, index, .. }: Apply<'_>,
+        Apply { index, .. }: Apply<'_>,
         target: u32,
         step: &[u8],
     ) -> Result<(), MachineError> {
@@ -109,7 +109,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             self.apply_step(index, step)?;
         }
         scope::SWITCHED_AT.set(index);
-        self.with_effects(shard, |this| {
+        self.with_effects(|this| {
             while this.in_effect.version < target && !scope::has_unreadable() {
                 let next = InEffect { version: this.in_effect.version + 1, ..this.in_effect };
                 Scope::update(next);

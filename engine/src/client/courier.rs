@@ -9,7 +9,7 @@ use crate::client::handle::CoreHandle;
 use crate::task::signal::Signal;
 use crate::{ShardId, Term};
 
-/// What the leader of a shard needs from a courier.
+/// The work that the leader of a shard has for a courier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Errand {

@@ -1,5 +1,8 @@
 //! Enforces the [memory limit](crate::memory) on one core. Tracks each node's headroom, and the
 //! *growth* of unapplied proposals: the memory that they will add to the state machines.
+//!
+//! A node's headroom leaves out its outboxes, because they must not keep their own messages from being
+//! delivered. Instead, each core subtracts them for all other proposals.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -26,6 +29,10 @@ pub(crate) struct MemoryGuard {
     sizes: Vec<Size>,
     /// The sum of `sizes`.
     used: u64,
+    /// The memory of the outboxes on this core.
+    outboxes: u64,
+    /// The cores of this node, each of which may have as much.
+    own_cores: u64,
     /// The part of `used` that `limit` has counted.
     published: u64,
     /// The headroom of each node that has a limit, including this one.
@@ -94,7 +101,15 @@ impl MemoryGuard {
         self.admitted.wrapping_sub(room.admitted)
     }
 
+    /// Returns the budget for proposals other than messages.
     fn budget(&self, room: Room) -> Budget {
+        self.budget_for_messages(Room {
+            bytes: room.bytes.saturating_sub(self.outboxes * self.own_cores),
+            ..room
+        })
+    }
+
+    fn budget_for_messages(&self, room: Room) -> Budget {
         let unreplayed = self.limit.as_ref().map_or(0, MemoryLimit::unreplayed);
         let outstanding = self.reserved.max(self.admitted_since(room));
         Budget::new(room.bytes, self.cores, outstanding.saturating_add(unreplayed))
@@ -164,6 +179,7 @@ impl MemoryGuard {
         replicas: &[Replica],
     ) {
         self.end_replays(|_| true);
+        self.own_cores = config.mailboxes.len().max(1) as u64;
         for (slot, shard) in replicas.iter().enumerate() {
             let runs = index.shard(shard.id).into_iter().flat_map(|it| it.runs.iter().rev());
             let unapplied = runs.take_while(|run| run.last > shard.applied());
@@ -194,7 +210,10 @@ impl MemoryGuard {
         for (&old, &new) in slots.changes.range(..self.sizes.len()) {
             match new {
                 Some(new) => self.sizes[new] = self.sizes[old],
-                None => self.used = self.used.wrapping_sub(self.sizes[old].bytes),
+                None => {
+                    self.used = self.used.wrapping_sub(self.sizes[old].bytes);
+                    self.outboxes -= self.sizes[old].outbox;
+                }
             }
         }
         self.sizes.truncate(count);
@@ -215,6 +234,9 @@ impl MemoryGuard {
         let Some(size) = self.sizes.get_mut(slot) else { return };
         SIZE_IS_UNKNOWN.set(false);
         let Some(after) = shard.memory_bytes() else { return };
+        let outbox = shard.outbox_bytes();
+        self.outboxes = self.outboxes + outbox - std::mem::replace(&mut size.outbox, outbox);
+        let after = after.saturating_sub(outbox);
         self.used = self.used.wrapping_sub(size.bytes).wrapping_add(after);
         size.update(after, shard.applied().0);
         if SIZE_IS_UNKNOWN.get() && !self.warned_of_unknown_size {
@@ -267,7 +289,7 @@ impl MemoryGuard {
     /// Returns true if a member of the shard has reached its memory limit.
     pub(crate) fn is_full(&self, shard: &Replica) -> bool {
         let room = self.tightest_of(|node| shard.raft.configuration().is_member(node));
-        room.is_some_and(|room| room.bytes == 0)
+        room.is_some_and(|room| room.bytes <= self.outboxes * self.own_cores)
     }
 
     /// Submits the requests of a replica to Raft, as far as the memory of the shard's nodes allows.
@@ -290,11 +312,11 @@ impl MemoryGuard {
         } else if let Some(room) =
             self.tightest_of(|node| shard.raft.configuration().is_member(node))
         {
-            let mut budget = self.budget(room);
+            let mut budgets = [self.budget(room), self.budget_for_messages(room)];
             if is_behind {
-                budget.exhaust();
+                budgets.iter_mut().for_each(Budget::exhaust);
             }
-            let admission = shard.admit(budget, per_entry, counters);
+            let admission = shard.admit(budgets, per_entry, counters);
             (growth, deferred) = (admission.growth, admission.deferred);
             if admission.refused_any && self.may_warn(now) {
                 let nodes = self.rooms.iter().filter(|(_, other)| other.bytes == room.bytes);

@@ -19,6 +19,7 @@ use crate::limits::{
 };
 use crate::memory::{Budget, Growth, Verdict};
 use crate::raft::{Refusal, Role};
+use crate::services::mail::is_mail;
 use crate::{BatchError, LogIndex, ProposeError, SealedBatch};
 
 /// A request that has not entered the log yet.
@@ -83,6 +84,15 @@ impl Incoming {
                 commands.iter_shared().map(|it| of(&it)).fold(Growth::default(), Growth::plus)
             }
             Self::Read { .. } => Growth::default(),
+        }
+    }
+
+    /// Returns true for the batch of a courier.
+    fn has_mail(&self) -> bool {
+        match self {
+            Self::Proposal { payload, .. } => is_mail(payload),
+            Self::Batch { batch, .. } => batch.commands.iter().next().is_some_and(is_mail),
+            _ => false,
         }
     }
 
@@ -410,15 +420,15 @@ impl Replica {
     }
 
     /// Admits, refuses or defers each proposal of this turn, in order. The first deferred proposal
-    /// defers all later ones, so that none overtakes it.
+    /// defers all later ones, so that none overtakes it. The second budget is for messages.
     pub(crate) fn admit(
         &mut self,
-        mut budget: Budget,
+        mut budgets: [Budget; 2],
         per_entry: u64,
         counters: &mut CoreCounters,
     ) -> Admission {
         self.split_rounds();
-        budget.has_admitted = self.applied < self.raft.last_index();
+        budgets.iter_mut().for_each(|it| it.has_admitted = self.applied < self.raft.last_index());
         let mut incoming = std::mem::take(&mut self.incoming).into_iter();
         let mut admission =
             Admission { growth: Growth::default(), refused_any: false, deferred: None };
@@ -427,6 +437,7 @@ impl Replica {
                 self.incoming.push(if self.incoming.is_empty() { one.alone() } else { one });
                 continue;
             }
+            let budget = &mut budgets[usize::from(one.has_mail())];
             // A state machine must not be called while it is being restored.
             let growth = (!self.restoring).then(|| one.growth(&self.machine, per_entry));
             match growth.map_or(Verdict::Wait, |growth| budget.decide(growth.stated)) {

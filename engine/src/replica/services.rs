@@ -146,6 +146,11 @@ impl Replica {
         }
     }
 
+    /// Returns the part of its [memory](Self::memory_bytes) that messages take.
+    pub(crate) fn outbox_bytes(&self) -> u64 {
+        self.machine.services().filter(|_| self.durable.is_none()).map_or(0, |it| it.outbox_bytes())
+    }
+
     /// Returns true if this replica leads, and its machine needs a name that is not in the log yet.
     #[inline]
     pub(crate) fn lacks_label(&self) -> bool {

@@ -351,7 +351,7 @@ fn proposals_refused_for_memory_do_not_count_as_waiting() {
     let (answer, pending) = oneshot::channel();
     shard.propose(Bytes::from_static(b"x"), None, answer.into());
     let counters = &mut CoreCounters::default();
-    assert!(shard.admit(crate::memory::Budget::new(0, 1, 0), 0, counters).refused_any);
+    assert!(shard.admit([crate::memory::Budget::new(0, 1, 0); 2], 0, counters).refused_any);
     shard.submit(Duration::ZERO, counters);
     assert_eq!(pending.now_or_never(), Some(Ok(Err(ProposeError::OUT_OF_MEMORY))));
     assert_eq!(shard.incoming_bytes, 0);
@@ -363,7 +363,7 @@ fn an_estimate_of_growth_defers_proposals_but_refuses_none() {
         let mut shard = sole_leader(Growing);
         (0..10).for_each(|_| shard.propose("x".into(), None, oneshot::channel().0.into()));
         let budget = crate::memory::Budget::new(200, 1, 0);
-        assert!(!shard.admit(budget, per_entry, &mut CoreCounters::default()).refused_any);
+        assert!(!shard.admit([budget; 2], per_entry, &mut CoreCounters::default()).refused_any);
         assert_eq!(shard.incoming.len(), admitted);
     }
 }
@@ -374,7 +374,7 @@ fn a_shard_with_entries_in_flight_leaves_half_of_the_memory_to_others() {
     apply(&mut shard, counters);
     for is_deferred in [false, true] {
         shard.propose("x".into(), None, oneshot::channel().0.into());
-        let admission = shard.admit(crate::memory::Budget::new(200, 1, 100), 0, counters);
+        let admission = shard.admit([crate::memory::Budget::new(200, 1, 100); 2], 0, counters);
         assert_eq!(admission.deferred.is_some(), is_deferred);
         shard.submit(Duration::from_secs(2), counters);
     }

@@ -8,12 +8,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::rows::{Home, Rows, Table, Totals, number_in};
-use crate::ShardId;
+use super::timer_rows;
 use crate::limits::{
     CLOCK_SKEW_MAX, NEXT_TIMERS_AHEAD_MS, NEXT_TIMERS_BYTES, NEXT_TIMERS_KEPT, ROW_TIMERS_MAX,
     TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX,
 };
-use crate::machine::digests::Digest;
 use crate::machine::layers::timers::{Timer, TimerId, TimerLimits, TimerTable};
 
 pub(crate) struct Clock {
@@ -23,10 +22,17 @@ pub(crate) struct Clock {
     pub(super) last_id: u64,
     pub(super) timers: TimerTable,
     pub(super) rows: Option<Box<Rows>>,
-    /// The timers that the current call has changed, with their previous values unless they are rows.
-    undo: Vec<(TimerId, Option<Timer>)>,
+    /// The timers that the current call has changed.
+    undo: Vec<(TimerId, Change)>,
     /// The timers whose records must be added or removed at the next commit.
     pub(super) changed: BTreeSet<TimerId>,
+}
+
+enum Change {
+    /// With its deadline.
+    Set(u64),
+    /// With the timer, unless it was a row.
+    Cancelled(Option<Timer>),
 }
 
 /// A number of changes to the timers and to the rows, in the current call.
@@ -53,12 +59,12 @@ impl Clock {
     }
 
     /// Gives the shard its reserved rows, and moves the timers there.
-    pub(super) fn start_rows(&mut self, owner: ShardId, home: Home) {
-        let mut rows = Rows::new(Totals { owner, ..Totals::default() });
+    pub(super) fn start_rows(&mut self, home: Home) {
+        let mut rows = Rows::new(Totals::default());
         rows.home = home;
         for (id, timer) in std::mem::replace(&mut self.timers, no_timers()).share() {
             self.note_change(id);
-            put_timer(&mut rows, id, timer.at_ms, Some(&timer.payload));
+            timer_rows::add(&mut rows, [timer.at_ms, id.0], &timer.payload);
         }
         self.rows = Some(rows);
         self.end_call();
@@ -73,23 +79,20 @@ impl Clock {
         let (id, at_ms) = (TimerId(self.last_id + 1), self.now_ms.saturating_add(delay_ms));
         match &mut self.rows {
             Some(rows) if rows.totals.timers >= ROW_TIMERS_MAX || rows.is_full() => return None,
-            Some(rows) => put_timer(rows, id, at_ms, Some(command)),
+            Some(rows) => timer_rows::add(rows, [at_ms, id.0], command),
             None => self.timers.set(id, at_ms, command).ok()?,
         }
         self.last_id = id.0;
-        self.undo.push((id, None));
+        self.undo.push((id, Change::Set(at_ms)));
         Some(id)
     }
 
     pub(super) fn cancel(&mut self, id: TimerId) -> bool {
-        let undo = match &mut self.rows {
-            Some(rows) => rows.read(&Table::TimersById.at([id.0])).map(|at_ms| {
-                put_timer(rows, id, at_ms, None);
-                Timer { at_ms, payload: Bytes::new() }
-            }),
-            None => self.timers.remove(id),
+        let change = match &mut self.rows {
+            Some(rows) => timer_rows::cancel(rows, id.0).then_some(Change::Cancelled(None)),
+            None => self.timers.remove(id).map(|timer| Change::Cancelled(Some(timer))),
         };
-        undo.map(|timer| self.undo.push((id, Some(timer)))).is_some()
+        change.map(|change| self.undo.push((id, change))).is_some()
     }
 
     /// Removes the earliest timer if it is due, and returns its command.
@@ -97,7 +100,7 @@ impl Clock {
         let id = self.timers.due(self.now_ms).next()?;
         let Timer { at_ms, payload } = self.timers.remove(id)?;
         match &mut self.rows {
-            Some(rows) => put_timer(rows, id, at_ms, None),
+            Some(rows) => timer_rows::remove_first(rows, [at_ms, id.0]),
             None => self.note_change(id),
         }
         Some(payload)
@@ -129,10 +132,10 @@ impl Clock {
         if let Some(own) = &mut self.rows {
             return own.undo_to(rows);
         }
-        for (id, before) in undone {
-            match before {
-                Some(timer) => self.timers.insert(id, timer),
-                None => drop(self.timers.remove(id)),
+        for (id, change) in undone {
+            match change {
+                Change::Cancelled(Some(timer)) => self.timers.insert(id, timer),
+                _ => drop(self.timers.remove(id)),
             }
         }
     }
@@ -144,11 +147,10 @@ impl Clock {
             return changed.into_iter().for_each(|(id, _)| self.note_change(id));
         };
         rows.end_call();
-        for (id, cancelled) in changed {
-            let last = self.timers.last();
-            let set_ms = cancelled.is_none().then(|| rows.read(&Table::TimersById.at([id.0])));
+        for (id, change) in changed {
             // A timer after the last one here may also follow others that are only rows.
-            if let Some(at_ms) = set_ms.flatten().filter(|it| Some((*it, id)) < last)
+            if let Change::Set(at_ms) = change
+                && Some((at_ms, id)) < self.timers.last()
                 && let Some(payload) = rows.get(&Table::TimersByDeadline.at([at_ms, id.0]))
             {
                 self.timers.insert(id, Timer { at_ms, payload: Bytes::copy_from_slice(&payload) });
@@ -200,19 +202,4 @@ fn no_timers() -> TimerTable {
 fn is_worth_keeping(next: &TimerTable, at_ms: u64, now_ms: u64) -> bool {
     let is_soon = at_ms <= now_ms.saturating_add(NEXT_TIMERS_AHEAD_MS);
     next.bytes() < if is_soon { NEXT_TIMERS_BYTES } else { NEXT_TIMERS_KEPT }
-}
-
-/// Adds the rows of a timer, or removes them if there is no `command`.
-fn put_timer(rows: &mut Rows, id: TimerId, at_ms: u64, command: Option<&[u8]>) {
-    let (key, by_id) = (Table::TimersByDeadline.at([at_ms, id.0]), Table::TimersById.at([id.0]));
-    let totals = rows.totals_mut();
-    totals.timer_hashes ^= u64::from(Digest::of(&key[..]));
-    if command.is_some() {
-        totals.timers += 1;
-        rows.write(by_id, &at_ms);
-    } else {
-        totals.timers -= 1;
-        rows.set(by_id, None);
-    }
-    rows.set(key, command);
 }

@@ -219,9 +219,14 @@ pub fn name() -> Option<String> {
     with_rows(|rows, _| rows.read(&Table::Name.key(&[])))?
 }
 
-/// Adds a message for the shard named `target` to the outbox. `machine` describes what that should run.
+/// Adds a message for the shard named `target` to the outbox. `machine` is a hash of the machine that it
+/// should run, and a function that describes it.
 #[doc(hidden)]
-pub fn send(target: &str, machine: &dyn Fn() -> Bytes, command: &[u8]) -> Result<(), EffectError> {
+pub fn send(
+    target: &str,
+    machine: (u64, &dyn Fn() -> Bytes),
+    command: &[u8],
+) -> Result<(), EffectError> {
     EffectError::check_size("a message", command.len(), MESSAGE_BYTES_MAX)?;
     let send = |rows: &mut Rows, now_ms| match outbox::is_closed(rows, now_ms) {
         true => Err(EffectError::BeingDeleted),

@@ -32,6 +32,7 @@ pub(crate) mod rows;
 mod storing;
 #[cfg(test)]
 mod tests;
+mod timer_rows;
 
 use std::io;
 use std::sync::Arc;
@@ -256,12 +257,12 @@ impl Services {
     }
 
     /// Takes the result of [`effects::collect`].
-    pub(crate) fn take_back(&mut self, shard: ShardId, lent: Lent) -> Result<(), MachineError> {
+    pub(crate) fn take_back(&mut self, lent: Lent) -> Result<(), MachineError> {
         let Lent { clock, events, refused } = lent;
         self.clock = clock;
         self.end_call()?;
         for (session, refused) in refused {
-            refusals::record(self.start_rows(shard), session, refused);
+            refusals::record(self.start_rows(), session, refused);
             self.end_call()?;
         }
         events.iter().try_for_each(|event| self.start_feed()?.append_event(event))
@@ -282,7 +283,7 @@ impl Services {
         let original = (now_ms.is_some() && self.rows().is_none()).then(|| self.clock.take());
         if let Some(original) = &original {
             let mut copy = original.as_deref().map_or_else(|| Clock::new(0, 0), Clock::copy);
-            copy.start_rows(ShardId(0), Home::Memory);
+            copy.start_rows(Home::Memory);
             self.clock = Some(copy);
         }
         let before = self.clock.as_ref().map(|clock| (clock.now_ms, clock.last_id));
@@ -307,18 +308,18 @@ impl Services {
         self.clock.get_or_insert_with(|| Clock::new(now_ms, 0)).advance(now_ms);
     }
 
-    /// Returns the reserved rows of `shard`, after starting them if necessary.
-    pub(crate) fn start_rows(&mut self, shard: ShardId) -> &mut Rows {
+    /// Returns the reserved rows, after starting them if necessary.
+    pub(crate) fn start_rows(&mut self) -> &mut Rows {
         let clock = self.clock.get_or_insert_with(|| Clock::new(0, 0));
         if clock.rows.is_none() {
-            clock.start_rows(shard, std::mem::take(&mut self.home));
+            clock.start_rows(std::mem::take(&mut self.home));
         }
         clock.rows.get_or_insert_default()
     }
 
     /// Stores the name of `shard`.
     pub(crate) fn label(&mut self, shard: ShardId, name: &[u8]) -> Result<(), MachineError> {
-        let rows = self.start_rows(shard);
+        let rows = self.start_rows();
         rows.totals.named = Some(shard);
         rows.write(Table::Name.key(&[]), &String::from_utf8_lossy(name).into_owned());
         self.end_call()
@@ -348,6 +349,13 @@ impl Services {
         self.lineage.begin(id, origin, self.feed().map_or(LogIndex(1), StoredFeed::end));
         if let Some(rows) = self.rows_mut().filter(|rows| rows.totals.turns > 0) {
             rows.totals.needs_review = true;
+        }
+    }
+
+    /// Records that the shard was restored alone. The ids that it knows may be those of another cluster.
+    pub(crate) fn become_copy(&mut self) {
+        if let Some(Rows { totals, .. }) = self.rows_mut() {
+            (totals.generation, totals.named) = (totals.generation + 1, None);
         }
     }
 
@@ -423,6 +431,11 @@ impl Services {
         let sweeps = self.sweep_ms().is_some_and(|it| it <= unix_ms);
         let is_needed = has_expired || sweeps || !commands.is_empty();
         is_needed.then_some(DueTimers { unix_ms, commands, last_id: *last_id, sweeps })
+    }
+
+    #[inline]
+    pub(crate) fn outbox_bytes(&self) -> u64 {
+        self.rows().map_or(0, |it| it.outbox_bytes)
     }
 
     #[inline]

@@ -27,7 +27,7 @@ pub(super) const RECORDS_FROM: u64 = 3 << 60;
 pub(crate) enum Table {
     Name = 1,
     TimersByDeadline = 2,
-    TimersById = 3,
+    TimerPages = 3,
     Ids = 4,
     IdSweep = 5,
     Outgoing = 6,
@@ -39,6 +39,7 @@ pub(crate) enum Table {
     Refusals = 12,
     ProducerRefusals = 13,
     LargeMessages = 14,
+    LastTimersOfPages = 15,
 }
 
 impl Table {
@@ -65,13 +66,17 @@ wire! {
     /// The counters that describe the rows. They are stored with the head of the services.
     #[derive(Copy, Default)]
     pub(crate) struct Totals {
-        /// The shard that may send the messages. A copy from a backup has another id.
-        pub(crate) owner: ShardId,
+        /// How often the shard has been restored alone. Its links belong to one such generation.
+        pub(crate) generation: u64,
+        /// The generation of new links, which is behind until an operator adopts the shard.
+        pub(crate) adopted: u64,
         /// The shard that has been given its name.
         pub(crate) named: Option<ShardId>,
         pub(crate) timers: u64,
         /// A sum of hashes of the timers' ids and deadlines.
         pub(crate) timer_hashes: u64,
+        /// The page of the newest timer.
+        pub(crate) timer_page: u64,
         pub(crate) ids: u64,
         /// When the ids are swept next, if there are any.
         pub(crate) sweep_ms: u64,
@@ -128,6 +133,10 @@ pub(crate) struct Rows {
     /// The number and the size of the rows in `pages`.
     count: u64,
     bytes: u64,
+    /// The part of that which delivering the messages would free.
+    pub(super) outbox_bytes: u64,
+    /// No key of [`Table::LastTimersOfPages`] is lower. This saves a read for most timers.
+    pub(super) no_last_timer_before: [u64; 2],
     undo: Vec<Undo>,
     old_totals: Vec<Totals>,
     /// The buffer in which values are encoded.
@@ -234,6 +243,9 @@ impl Rows {
         let removed = size(&old);
         (self.count, self.bytes) =
             (self.count + added.0 - removed.0, self.bytes + added.1 - removed.1);
+        if [Table::Messages as u8, Table::LargeMessages as u8].contains(&key[0]) {
+            self.outbox_bytes = self.outbox_bytes + added.1 - removed.1;
+        }
         if matches!(self.home, Home::Records) {
             self.unrecorded.push((key.clone(), old.as_ref().map_or(0, |it| it.record)));
         }
@@ -296,7 +308,7 @@ impl Rows {
     ) -> Vec<RowChange> {
         self.end_batch();
         if let Home::Store(stored) = &mut self.home {
-            (self.count, self.bytes) = (0, 0);
+            (self.count, self.bytes, self.outbox_bytes) = (0, 0, 0);
             let changes = std::mem::take(&mut self.pages).into_pairs();
             let changes = Vec::from_iter(changes.map(|(key, row)| RowChange(key, row.value)));
             changes.iter().filter(|it| it.1.is_some()).for_each(|it| stored.note_set(it.key()));

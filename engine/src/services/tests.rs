@@ -22,7 +22,7 @@ fn at(now_ms: u64) -> Services {
 
 fn run<T>(services: &mut Services, code: impl FnOnce() -> T) -> T {
     let (result, lent) = effects::collect(services.lend(), code);
-    lent.into_iter().for_each(|lent| services.take_back(crate::ShardId(0), lent).unwrap());
+    lent.into_iter().for_each(|lent| services.take_back(lent).unwrap());
     result
 }
 

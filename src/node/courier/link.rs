@@ -12,7 +12,7 @@ use coracle_engine::{ShardId, join_all};
 use super::switchboard::Moving;
 use super::{Couriers, Trouble, decode};
 use crate::client::{ClientEnv, ClientError};
-use crate::limits::COURIER_PATIENCE_TIMEOUTS;
+use crate::limits::STUCK_MESSAGES_TIMEOUTS;
 use crate::shards::{Calls, Signature};
 use crate::typed::format;
 
@@ -20,7 +20,6 @@ struct Courier<'a, E: ClientEnv> {
     couriers: &'a Couriers<E>,
     shard: ShardId,
     name: String,
-    machine: Bytes,
     /// The link as of the last answer of its shard.
     link: Link,
     /// The target's last report, if that is newer than `link`.
@@ -55,10 +54,10 @@ pub(super) async fn carry(
     shard: ShardId,
     active: ActiveLink,
 ) {
-    let ActiveLink { name, machine, link } = active;
+    let ActiveLink { name, link } = active;
     let (couriers, batch) = (&*couriers, MAIL_BATCH_MESSAGES);
     let trouble = Trouble { core: &couriers.core, shard, turn: link.turn };
-    let mut courier = Courier { couriers, shard, name, machine, link, receipt: None, batch };
+    let mut courier = Courier { couriers, shard, name, link, receipt: None, batch };
     let (mut failures, mut moved_at) = (0, couriers.env.now());
     while courier.link.turn == trouble.turn {
         let Courier { name, link: before, .. } = &courier;
@@ -74,12 +73,10 @@ pub(super) async fn carry(
             trouble.set(None);
         }
         let Err(setback) = result else { continue };
-        let patience = COURIER_PATIENCE_TIMEOUTS * couriers.election_timeout;
+        let grace = STUCK_MESSAGES_TIMEOUTS * couriers.election_timeout;
         let cause = match setback {
             Setback::Unreadable(reason) => Some(format!("it cannot read the first one: {reason}")),
-            Setback::Passing(reason) => {
-                (couriers.env.now() >= moved_at + patience).then_some(reason)
-            }
+            Setback::Passing(reason) => (couriers.env.now() >= moved_at + grace).then_some(reason),
         };
         if let Some(cause) = cause {
             trouble.set(Some(format!("the messages to {:?} are waiting: {cause}", courier.name)));
@@ -114,11 +111,11 @@ impl<'a, E: ClientEnv> Courier<'a, E> {
         }
         let _permit = self.couriers.batches.take().await;
         let dropped_senders = receipt.dropped_senders;
-        let commands = self.settle(self.reports(target, receipt)).await?;
-        if commands.is_empty() {
+        let next = self.settle(self.reports(target, receipt)).await?;
+        if next.messages.is_empty() {
             Ok(())
         } else {
-            self.deliver(target, dropped_senders, commands).await
+            self.deliver(target, dropped_senders, next).await
         }
     }
 
@@ -132,9 +129,7 @@ impl<'a, E: ClientEnv> Courier<'a, E> {
                 let Some((target, kind)) = carrier.find(&self.name).await? else {
                     return Ok(Err(Cause::NoSuchShard));
                 };
-                let wanted = format::decode_event::<Signature>(&self.machine);
-                let is_other = wanted.is_ok_and(|it| kind.admits(&it) == Some(false));
-                if is_other || kind.machine.calls != Calls::Typed {
+                if kind.machine.calls != Calls::Typed {
                     return Ok(Err(Cause::WrongKind));
                 }
                 target
@@ -150,7 +145,13 @@ impl<'a, E: ClientEnv> Courier<'a, E> {
     /// Returns the first reports about `receipt`: one for each refusal, and one for the rest. Each comes with
     /// the stage that it expects.
     fn reports(&self, target: ShardId, receipt: Receipt) -> Vec<(Stage, Report)> {
-        let (Receipt { position, refusals, until, .. }, mut stage) = (receipt, self.link.stage);
+        let (Receipt { position, is_inherited, refusals, until, .. }, mut stage) =
+            (receipt, self.link.stage);
+        if let Some(it) =
+            position.filter(|it| is_inherited && self.link.bound == 0 && it.epoch >= stage.epoch)
+        {
+            return vec![(stage, Report::Inherited(it.epoch))];
+        }
         let is_current = position.is_some_and(|it| it.epoch == stage.epoch);
         let mut reports = Vec::new();
         for refusal in refusals.into_iter().filter(|_| is_current) {
@@ -172,8 +173,8 @@ impl<'a, E: ClientEnv> Courier<'a, E> {
         self.settle(reports.take((count as usize).clamp(1, MAIL_PAGE)).collect()).await.map(drop)
     }
 
-    /// Passes `reports` to the link's shard, and returns the commands to deliver next.
-    async fn settle(&mut self, reports: Vec<(Stage, Report)>) -> Result<Vec<Bytes>, Setback> {
+    /// Passes `reports` to the link's shard, and returns its last answer.
+    async fn settle(&mut self, reports: Vec<(Stage, Report)>) -> Result<Progress, Setback> {
         let _moving = self.begin_move().await;
         let entries =
             reports.into_iter().map(|(stage, it)| Entry::Settle(self.name.clone(), stage, it));
@@ -181,27 +182,36 @@ impl<'a, E: ClientEnv> Courier<'a, E> {
             Vec::from_iter(entries.map(|it| self.couriers.propose::<Progress>(self.shard, &it)));
         // A busy core may refuse some of them.
         let newest = join_all(replies).await.into_iter().reduce(|older, newer| newer.or(older));
-        let Some(Progress { is_accepted, link, commands }) = newest.transpose()? else {
-            return Ok(Vec::new());
-        };
-        let before = std::mem::replace(&mut self.link, link.unwrap_or_default());
-        if !is_accepted && self.link == before {
+        let Some(progress) = newest.transpose()? else { return Ok(Progress::default()) };
+        let before = std::mem::replace(&mut self.link, progress.link.unwrap_or_default());
+        if !progress.is_accepted && self.link == before {
             return Err("its report was not accepted".to_owned().into());
         }
-        Ok(commands)
+        Ok(progress)
     }
 
     async fn deliver(
         &mut self,
         target: ShardId,
         dropped_senders: u64,
-        commands: Vec<Bytes>,
+        Progress { messages, machines, .. }: Progress,
     ) -> Result<(), Setback> {
-        let Link { stage: Stage { epoch, settled, .. }, withdrawn, .. } = self.link;
-        let count = commands.len().min(self.batch);
-        let entries = (settled + 1..).zip(commands).take(count).map(|(number, command)| {
-            let envelope = Envelope { sender: self.shard, epoch, number, settled, dropped_senders };
-            Entry::Deliver(envelope, (number != withdrawn).then_some(command)).to_payload()
+        let kind = self.couriers.carrier.kind_of(target).await?;
+        let is_other = |machine: &Bytes| {
+            let wanted = format::decode_event::<Signature>(machine).ok();
+            wanted.zip(kind.as_ref()).is_some_and(|(it, kind)| kind.admits(&it) == Some(false))
+        };
+        let are_others = Vec::from_iter(machines.iter().map(is_other));
+        let Link { stage: Stage { epoch, settled, .. }, confirmed, withdrawn, .. } = self.link;
+        let (sender, count) = (self.shard, messages.len().min(self.batch));
+        let entries = (settled + 1..).zip(messages).take(count).map(|(number, message)| {
+            let envelope = Envelope { sender, epoch, number, settled, confirmed, dropped_senders };
+            let entry = match are_others.get(message.machine as usize) {
+                Some(true) => Entry::Skip(envelope, Cause::WrongKind),
+                _ if number == withdrawn => Entry::Skip(envelope, Cause::Withdrawn),
+                _ => Entry::Deliver(envelope, message.command),
+            };
+            entry.to_payload()
         });
         let entries = entries.collect();
         let _moving = self.begin_move().await;

@@ -122,12 +122,12 @@ impl<E: ClientEnv> Couriers<E> {
             }
             match (errand.filter(|it| it.turns > 0 || it.lacks_name), tasks.get_mut(&shard)) {
                 (None, _) => drop(tasks.remove(&shard)),
-                (Some(errand), Some((term, news, _))) if *term == errand.term => {
-                    drop(news.try_send(()))
+                (Some(errand), Some((term, changes, _))) if *term == errand.term => {
+                    drop(changes.try_send(()))
                 }
                 (Some(errand), _) => {
-                    let (sender, news) = mpsc::channel(0);
-                    let task = self.spawn(outbox::serve(self.clone(), shard, news));
+                    let (sender, changes) = mpsc::channel(0);
+                    let task = self.spawn(outbox::serve(self.clone(), shard, changes));
                     tasks.insert(shard, (errand.term, sender, task));
                 }
             }

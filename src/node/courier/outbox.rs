@@ -23,11 +23,11 @@ struct Courier<E: ClientEnv> {
     held: Option<Task>,
 }
 
-/// Runs for one term of a leader. `news` signals a change of its errand.
+/// Runs for one term of a leader. `changes` signals a change of its errand.
 pub(super) async fn serve(
     couriers: Rc<Couriers<impl ClientEnv>>,
     shard: ShardId,
-    mut news: mpsc::Receiver<()>,
+    mut changes: mpsc::Receiver<()>,
 ) {
     let (seen, links, sweep_at, held) = Default::default();
     let (mut courier, mut failures) = (Courier { couriers, shard, seen, links, sweep_at, held }, 0);
@@ -39,7 +39,7 @@ pub(super) async fn serve(
         } else if errand.is_some_and(|it| courier.seen < it.turns) {
             courier.start_tasks().await.ok()
         } else {
-            let Some(()) = news.next().await else { return };
+            let Some(()) = changes.next().await else { return };
             Some(())
         };
         failures = if is_done.is_some() { 0 } else { failures + 1 };

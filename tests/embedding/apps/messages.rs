@@ -2,16 +2,17 @@
 
 use coracle::error::ClientError;
 use coracle::logs::WhenFull;
+use coracle::memory::MemoryLimit;
 use coracle::testing::{self, MemoryCluster};
 use coracle::{
-    Address, App, Consistency, Context, Emits, Error, Kind, Log, Machine, NodeId, Retention,
+    Address, App, Consistency, Context, Emits, Error, Kind, Log, Machine, Node, NodeId, Retention,
     Returned, Shard, ShardSpec, Tables,
 };
 use coracle_engine::limits::MAIL_PAGE;
 use coracle_engine::mail::{Entry, Question, Target, Wire};
 use serde::{Deserialize, Serialize};
 
-use crate::embedding::cluster::until;
+use crate::embedding::cluster::{Cluster, until};
 
 /// Keeps a line for each message that it gets, or gets back. Version 1 cannot read `Fax`.
 #[derive(Default, Serialize, Deserialize)]
@@ -26,6 +27,8 @@ enum Command {
     Send(Vec<(String, Command)>),
     /// Sends this many notes of this length.
     Flood(String, u32, usize),
+    /// Sends a note that is meant for a `Post<2>`.
+    Mistake(String),
     Note(String),
     Fax(String),
     Refuse,
@@ -62,6 +65,7 @@ impl<const VERSION: u32> Machine for Post<VERSION> {
             Command::Note(text) | Command::Fax(text) => {
                 self.lines.push(text.chars().take(9).collect())
             }
+            Command::Mistake(to) => cx.send(Address::<Post<2>>::new(to), &note("wrong"))?,
             Command::Refuse => return Err(format!("{} refuses", cx.name())),
             Command::Emit => cx.emit(&"x".repeat(1000))?,
             Command::BePicky(is_picky) => self.is_picky = is_picky,
@@ -143,6 +147,36 @@ fn a_message_that_is_refused_or_has_no_target_returns() {
         let error = sender.write(&Command::Flood(name.into(), 1, length)).wait().unwrap_err();
         assert!(error.to_string().contains(cause), "{error}");
     }
+}
+
+#[test]
+fn only_the_messages_for_another_machine_return() {
+    let app = app::<1>().kind("other", Kind::of::<Post<2>>());
+    let cluster = MemoryCluster::builder().nodes(1).start_app(&app).unwrap();
+    let [sender, target] = ["sender", "target"].map(|name| create(&cluster, name, "memory"));
+    let right = Command::Send(vec![("target".into(), note("right"))]);
+    let wrong = Command::Mistake("target".into());
+    send(&sender, "sender", [wrong.clone(), right.clone(), wrong, right]);
+    cluster.deliver().unwrap();
+    assert_eq!([lines(&sender), lines(&target)], [["target: WrongKind"; 2], ["right"; 2]]);
+}
+
+#[test]
+fn an_outbox_that_fills_the_memory_refuses_commands_and_still_drains() {
+    let mut cluster = Cluster::new(1, 0);
+    let start = |cluster: &mut Cluster, app: App| {
+        cluster
+            .start_all(|config| Node::for_app(config, &app).memory_limit(MemoryLimit::new(2 << 20)))
+    };
+    let client = start(&mut cluster, app::<1>());
+    let [sender, _] =
+        ["sender", "target"].map(|it| client.create::<Post<1>>(it, "memory").wait().unwrap());
+    send(&sender, "target", [Command::Fax("blocks".into())]);
+    sender.write(&Command::Flood("target".into(), 30, 100 << 10)).wait().unwrap();
+    assert_eq!(sender.write(&note("")).wait(), Err(Error::NotApplied(ClientError::OutOfMemory)));
+    let target: Office = start(&mut cluster, app::<2>()).shard("target").wait().unwrap();
+    until("the messages", || (lines(&target).len() == 31).then_some(()));
+    until("room", || target.write(&note("")).wait().ok());
 }
 
 #[test]

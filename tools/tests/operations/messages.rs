@@ -1,4 +1,4 @@
-//! What an operator sees and decides when messages between shards are stuck.
+//! Tests of the commands for messages that are stuck between shards.
 
 use coracle::backup::{Backups, NewCluster};
 use coracle::config::ConfigFile;
@@ -146,6 +146,27 @@ fn a_link_stops_when_one_side_is_restored_alone() {
     assert!(!site.ctl("messages d --adopt --yes").unwrap().contains("copy"));
     send(&client, "d", "c", "new");
     await_words(&client, "c", "Stopped new");
+}
+
+#[test]
+fn copies_in_another_cluster_find_each_other_by_name() {
+    let site = Site::new(1);
+    let ((node, client), dir) = (start(&site, "node-1"), site.path("copy"));
+    let ids = ["a", "b"].map(|name| open(&client, name).id());
+    send(&client, "a", "b", "one");
+    await_output(&site, "messages a", "in the outbox: 0");
+    client.backup(&dir).wait().unwrap();
+    client.restore_shard(&dir, "b", "later b").wait().unwrap();
+    send(&client, "a", "later b", "two");
+    await_words(&client, "later b", "one two");
+    drop((client, node));
+
+    let (_node, client) = start(&site, "other");
+    assert_ne!(client.restore_shard(&dir, "a", "a").wait().unwrap(), ids[0]);
+    open(&client, "b");
+    site.ctl("messages a --adopt --yes").unwrap();
+    send(&client, "a", "b", "new");
+    await_words(&client, "b", "new");
 }
 
 #[test]

@@ -27,7 +27,7 @@ const SCHEDULES_IN_FLIGHT: usize = 8;
 /// Options of the scenario `payments`.
 #[derive(Args, Clone, Debug)]
 pub struct PaymentsArgs {
-    /// What to measure
+    /// The phases to run
     #[arg(long, value_enum, value_delimiter = ',', default_value = "messages,ids,timers")]
     phases: Vec<Phase>,
     /// Number of nodes

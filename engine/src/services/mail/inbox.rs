@@ -14,7 +14,7 @@ fn key(sender: ShardId) -> Key {
 
 /// Returns the sender's position after this message, if it is the next one.
 pub(crate) fn admit(rows: &mut Rows, envelope: Envelope) -> Option<Position> {
-    let Envelope { sender, epoch, number, settled, dropped_senders } = envelope;
+    let Envelope { sender, epoch, number, settled, confirmed, dropped_senders } = envelope;
     let old: Option<Position> = rows.read(&key(sender));
     let same = old.filter(|it| it.epoch == epoch);
     let is_current = match old {
@@ -23,8 +23,8 @@ pub(crate) fn admit(rows: &mut Rows, envelope: Envelope) -> Option<Position> {
         None => dropped_senders == rows.totals.dropped_senders,
     };
     // The sender settles messages that it does not deliver only if they cannot arrive any more.
-    let last = same.map_or(0, |it| it.last).max(settled);
-    if !is_current || Some(number) != last.checked_add(1) {
+    let last = same.map_or(0, |it| it.last);
+    if !is_current || last < confirmed || Some(number) != last.max(settled).checked_add(1) {
         return None;
     }
     let mut position = old.unwrap_or_default();
@@ -33,7 +33,13 @@ pub(crate) fn admit(rows: &mut Rows, envelope: Envelope) -> Option<Position> {
         drop_refusals(rows, sender, &mut position, same.map_or(u64::MAX, |_| acknowledged));
     }
     rows.totals.senders += u64::from(old.is_none());
-    Some(Position { epoch, last: number, acknowledged, ..position })
+    Some(Position {
+        epoch,
+        last: number,
+        acknowledged,
+        generation: rows.totals.generation,
+        ..position
+    })
 }
 
 /// Stores the result of an admitted message. A `refusal` has the machine's reply.
@@ -96,7 +102,14 @@ pub(crate) fn receipt(rows: &Rows, sender: ShardId, settled: u64) -> Receipt {
         }
         bytes < MAIL_BATCH_BYTES
     });
-    Receipt { position, refusals, until, dropped_senders: rows.totals.dropped_senders }
+    let is_inherited = position.is_some_and(|it| it.generation != rows.totals.generation);
+    Receipt {
+        position,
+        is_inherited,
+        refusals,
+        until,
+        dropped_senders: rows.totals.dropped_senders,
+    }
 }
 
 pub(crate) fn senders(rows: &Rows, from: ShardId) -> Vec<ShardId> {

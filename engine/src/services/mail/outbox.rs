@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::{
-    ActiveLink, Breach, Cause, Decision, Link, Outbox, Position, Report, Returned, Stage, Stop,
-    Summary, Target, queue,
+    ActiveLink, Breach, Cause, Decision, Link, Message, Outbox, Position, Report, Returned, Stage,
+    Stop, Summary, Target, queue,
 };
 use crate::ShardId;
 use crate::limits::{
@@ -44,11 +44,12 @@ fn end_turn(rows: &mut Rows, link: &mut Link) {
     }
 }
 
-/// Adds a message. Returns false if there is no room. `machine` describes the target's machine.
+/// Adds a message. Returns false if there is no room. `machine` is a hash of the target's machine, and a
+/// function that describes it.
 pub(crate) fn send(
     rows: &mut Rows,
     name: &str,
-    machine: &dyn Fn() -> Bytes,
+    machine: (u64, &dyn Fn() -> Bytes),
     command: &[u8],
 ) -> bool {
     let (mut link, units) = (link(rows, name).unwrap_or_default(), units_of(command.len()));
@@ -56,22 +57,32 @@ pub(crate) fn send(
         return false;
     }
     if link.turn == 0 {
+        if link.stage.link != 0 && link.generation != rows.totals.generation {
+            remove(rows, name, &std::mem::take(&mut link));
+        }
         begin_turn(rows, name, &mut link);
         if link.stage.link == 0 {
-            link.stage.link = link.turn;
+            (link.stage.link, link.generation) = (link.turn, rows.totals.adopted);
         }
-        if link.owner != rows.totals.owner {
-            // The target knows these numbers under the id of the original.
-            (link.owner, link.confirmed) = (rows.totals.owner, 0);
-        }
-        rows.set(Table::TargetMachines.at([link.stage.link]), Some(&machine()));
     }
-    queue::push(rows, link.stage.link, link.last, command);
+    if link.last == 0 || link.machine_hash != machine.0 {
+        let (mut all, described) = (machines(rows, &link), machine.1());
+        let place = all.iter().position(|it| *it == described).unwrap_or(all.len());
+        all.extend((place == all.len()).then_some(described));
+        rows.write(Table::TargetMachines.at([link.stage.link]), &all);
+        (link.machine_hash, link.machine) = (machine.0, place as u64);
+    }
+    queue::push(rows, link.stage.link, link.last, link.machine, command);
     (link.last, link.units) = (link.last + 1, link.units + units);
     save(rows, name, &link);
     let totals = rows.totals_mut();
     (totals.messages, totals.message_units) = (totals.messages + 1, totals.message_units + units);
     true
+}
+
+/// Returns the machines that the messages of `link` have been for.
+pub(crate) fn machines(rows: &Rows, link: &Link) -> Vec<Bytes> {
+    rows.read(&Table::TargetMachines.at([link.stage.link])).unwrap_or_default()
 }
 
 /// Removes the messages up to the number `until`.
@@ -87,7 +98,7 @@ fn remove_until(rows: &mut Rows, link: &mut Link, until: u64) {
 /// Removes the first message, and returns its command.
 fn pop(rows: &mut Rows, link: &mut Link) -> Bytes {
     let (Stage { settled, .. }, mut first) = (link.stage, Bytes::new());
-    queue::read(rows, link.stage.link, settled..settled + 1, |command| {
+    queue::read(rows, link.stage.link, settled..settled + 1, |_, command| {
         first = Bytes::copy_from_slice(command);
         false
     });
@@ -114,13 +125,22 @@ fn breach(link: &Link, position: Option<Position>) -> Option<Breach> {
 /// Applies a courier's `report`, unless it is outdated. Returns the message that this returns, if any.
 pub(crate) fn settle(
     rows: &mut Rows,
-    shard: ShardId,
     (name, stage): (&str, Stage),
     report: Report,
 ) -> Option<Option<Returned>> {
     let mut link =
         link(rows, name).filter(|it| it.stage == stage && it.turn != 0 && it.stop.is_none())?;
     let returned = match report {
+        // The original may have delivered any of them.
+        _ if link.generation != rows.totals.generation => {
+            stop_copy(&mut link);
+            None
+        }
+        Report::Inherited(epoch) => {
+            (link.bound == 0).then_some(())?;
+            link.stage.epoch = stage.epoch.max(epoch).saturating_add(1);
+            None
+        }
         Report::Reached(target, position, until, refusal) => {
             stage.target.is_none_or(|it| it == target).then_some(())?;
             (stage.settled >= link.abandoned).then_some(())?;
@@ -129,13 +149,9 @@ pub(crate) fn settle(
                 let is_known = position.is_some_and(|it| it.epoch >= stage.epoch);
                 link.confirmed = if is_known { stage.settled } else { 0 };
             }
-            let breach = match link.owner == shard {
-                true => breach(&link, position),
-                false => (stage.settled < link.last).then_some(Breach::Copy),
-            };
             link.stage.target = Some(target);
-            link.stop =
-                breach.map(|breach| Stop { breach, position: position.unwrap_or_default() });
+            let stop = |breach| Stop { breach, position: position.unwrap_or_default() };
+            link.stop = breach(&link, position).map(stop);
             let at = position.filter(|it| it.epoch == stage.epoch).unwrap_or_default();
             let until = until.min(at.last).min(link.bound);
             let mut command = None;
@@ -150,7 +166,7 @@ pub(crate) fn settle(
             command.zip(refusal).map(|(command, it)| (command, it.cause, it.reply))
         }
         Report::Undeliverable(cause) => {
-            give_up(rows, shard, &mut link, cause)?.map(|command| (command, cause, Bytes::new()))
+            give_up(rows, &mut link, cause)?.map(|command| (command, cause, Bytes::new()))
         }
     };
     rows.totals.traffic += 1;
@@ -170,14 +186,15 @@ pub(crate) fn settle(
     }))
 }
 
+/// Stops a link of an earlier generation, unless it is empty. Its target may be one of another cluster.
+fn stop_copy(link: &mut Link) {
+    let stop = Stop { breach: Breach::Copy, position: Position::default() };
+    (link.stage.target, link.stop) = (None, (link.stage.settled < link.last).then_some(stop));
+}
+
 /// Takes the next message out of the link, if `cause` can be true of it. Returns its command, unless
 /// there is none to return.
-fn give_up(
-    rows: &mut Rows,
-    shard: ShardId,
-    link: &mut Link,
-    cause: Cause,
-) -> Option<Option<Bytes>> {
+fn give_up(rows: &mut Rows, link: &mut Link, cause: Cause) -> Option<Option<Bytes>> {
     let Stage { target, settled, .. } = link.stage;
     Some(match cause {
         Cause::Stopped if settled >= link.abandoned => return None,
@@ -188,11 +205,6 @@ fn give_up(
         }
         Cause::Stopped => Some(pop(rows, link)),
         _ if settled < link.abandoned => return None,
-        // The original may have delivered any of them.
-        _ if link.owner != shard && settled < link.last => {
-            link.stop = Some(Stop { breach: Breach::Copy, position: Position::default() });
-            None
-        }
         Cause::Deleted if target.is_some() => {
             let command = (settled < link.bound).then(|| pop(rows, link));
             link.stage.target = target.filter(|_| link.stage.settled < link.bound);
@@ -205,27 +217,30 @@ fn give_up(
     })
 }
 
-/// Returns the next commands to deliver.
-pub(crate) fn batch(rows: &Rows, link: &Link) -> Vec<Bytes> {
-    let (Stage { settled, .. }, mut commands, mut bytes) = (link.stage, Vec::new(), 0);
+/// Returns the next messages to deliver.
+pub(crate) fn batch(rows: &Rows, link: &Link) -> Vec<Message> {
+    let (Stage { settled, .. }, mut messages, mut bytes) = (link.stage, Vec::new(), 0);
     let end =
         if link.stop.is_some() { 0 } else { link.bound.min(settled + MAIL_BATCH_MESSAGES as u64) };
-    queue::read(rows, link.stage.link, settled..end, |command| {
-        commands.push(Bytes::copy_from_slice(command));
+    queue::read(rows, link.stage.link, settled..end, |machine, command| {
+        messages.push(Message { machine, command: Bytes::copy_from_slice(command) });
         bytes += command.len();
         bytes < MAIL_BATCH_BYTES
     });
-    commands
+    messages
 }
 
 /// Carries out an operator's decision. Returns false if it does not apply to the link.
-pub(crate) fn decide(rows: &mut Rows, shard: ShardId, name: &str, decision: Decision) -> bool {
+pub(crate) fn decide(rows: &mut Rows, name: &str, decision: Decision) -> bool {
     let Some(mut link) = link(rows, name) else { return false };
     match link.stop.take() {
         Some(Stop { breach, position }) => {
             let doubtful = if breach == Breach::Copy { link.last } else { link.bound };
             link.stage.epoch = link.stage.epoch.max(position.epoch).saturating_add(1);
-            (link.owner, link.confirmed) = (shard, 0);
+            if link.generation != rows.totals.generation {
+                link.stage.target = None;
+            }
+            (link.generation, link.confirmed) = (rows.totals.generation, 0);
             link.abandoned = if decision == Decision::Resend { 0 } else { doubtful };
             link.discards = decision == Decision::Discard;
         }
@@ -279,13 +294,23 @@ pub(crate) fn is_closed(rows: &Rows, now_ms: u64) -> bool {
         .contains(&rows.totals.closed_until_ms.saturating_sub(now_ms))
 }
 
-/// Gives some idle links from the name `from` on a turn. Returns the next name.
+/// Gives some idle links from the name `from` on a turn, and stops or drops those of an earlier
+/// generation. Returns the next name.
 pub(crate) fn review(rows: &mut Rows, from: &str) -> Option<String> {
     let mut links = links(rows, from, MAIL_PAGE + 1);
     let next = links.drain(MAIL_PAGE.min(links.len())..).next().map(|(name, _)| name);
-    for (name, mut link) in links.into_iter().filter(|(_, link)| link.turn == 0) {
-        begin_turn(rows, &name, &mut link);
-        save(rows, &name, &link);
+    for (name, mut link) in links {
+        let is_foreign = link.generation != rows.totals.generation;
+        if is_foreign {
+            stop_copy(&mut link);
+        }
+        if is_foreign && link.stop.is_none() {
+            end_turn(rows, &mut link);
+            remove(rows, &name, &link);
+        } else if is_foreign || link.turn == 0 {
+            begin_turn(rows, &name, &mut link);
+            save(rows, &name, &link);
+        }
     }
     rows.totals.needs_review &= next.is_some();
     next
@@ -323,8 +348,9 @@ pub(crate) fn discard_held(rows: &mut Rows) {
 }
 
 pub(crate) fn summary(totals: &Totals) -> Summary {
-    let Totals { owner, messages, held, turns, needs_review, senders, traffic, .. } = *totals;
-    Summary { messages, held, turns, needs_review, senders, traffic, owner }
+    let is_copy = totals.adopted != totals.generation;
+    let Totals { messages, held, turns, needs_review, senders, traffic, .. } = *totals;
+    Summary { messages, held, turns, needs_review, senders, traffic, is_copy }
 }
 
 pub(crate) fn list(rows: &Rows, after: u64) -> Outbox {
@@ -335,12 +361,7 @@ pub(crate) fn list(rows: &Rows, after: u64) -> Outbox {
             names.len() < MAIL_PAGE
         });
     }
-    let describe = |name: String| {
-        let link = link(rows, &name)?;
-        let machine =
-            Bytes::copy_from_slice(&rows.get(&Table::TargetMachines.at([link.stage.link]))?);
-        Some(ActiveLink { name, machine, link })
-    };
+    let describe = |name: String| Some(ActiveLink { link: link(rows, &name)?, name });
     let links = names.into_iter().filter_map(describe).collect();
     Outbox { summary: summary(&rows.totals), links }
 }

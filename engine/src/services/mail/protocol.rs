@@ -21,9 +21,8 @@ wire! {
     /// A proposal that concerns messages.
     #[non_exhaustive]
     pub enum Entry {
-        /// Gives the receiver a command. Without one, the message is withdrawn. The reply is a
-        /// [`Receipt`].
-        0 => Deliver(envelope: Envelope, command: Option<Bytes>),
+        /// Gives the receiver a command. The reply is a [`Receipt`].
+        0 => Deliver(envelope: Envelope, command: Bytes),
         /// Updates the link with this name, if it is at this stage. The reply is [`Progress`].
         1 => Settle(name: String, stage: Stage, report: Report),
         /// Offers the machine the first held message from this number on. The reply is an
@@ -44,6 +43,8 @@ wire! {
         /// Precedes a deletion: if the outbox is empty, it stays so for a while. The reply is the number of
         /// its messages.
         9 => Close,
+        /// Like `Deliver`, for a message that must return without being applied.
+        10 => Skip(envelope: Envelope, cause: Cause),
     }
 }
 
@@ -69,7 +70,7 @@ impl Entry {
     pub(crate) fn command_in(payload: &[u8]) -> Option<&[u8]> {
         let mut rest = payload.strip_prefix(&PREFIX)?.strip_prefix(&[0])?;
         Envelope::take(&mut rest)?;
-        bool::take(&mut rest)?.then(|| crate::machine::wire::take_slice(&mut rest))?
+        crate::machine::wire::take_slice(&mut rest)
     }
 }
 
@@ -107,7 +108,7 @@ impl Question {
 }
 
 wire! {
-    /// A courier's news about a link.
+    /// A courier's findings about a link.
     #[non_exhaustive]
     pub enum Report {
         /// This target is at this position. It has accepted the messages up to a number, except that it
@@ -115,6 +116,9 @@ wire! {
         0 => Reached(target: ShardId, position: Option<Position>, until: u64, refusal: Option<Refusal>),
         /// The next message cannot be delivered.
         1 => Undeliverable(cause: Cause),
+        /// The target is a copy, and has a position of this epoch from its original. A link that has never
+        /// bound a message starts a later one.
+        2 => Inherited(epoch: u64),
     }
 }
 
@@ -178,6 +182,8 @@ wire! {
         pub number: u64,
         /// The sender has settled the messages up to this one.
         pub settled: u64,
+        /// The receiver must have had the messages up to this one.
+        pub confirmed: u64,
         /// The value of [`Receipt::dropped_senders`] at a time when the sender still existed.
         pub dropped_senders: u64,
     }
@@ -193,6 +199,8 @@ wire! {
         pub acknowledged: u64,
         /// The number of refusals after that.
         pub refusals: u64,
+        /// The receiver's generation at the last message.
+        pub generation: u64,
     }
 
     /// A message that its target has not accepted.
@@ -210,6 +218,8 @@ wire! {
     pub struct Receipt {
         /// `None` if it has had no message.
         pub position: Option<Position>,
+        /// Whether that is from before the receiver was restored alone.
+        pub is_inherited: bool,
         /// The refusals that the sender has not settled, in order.
         pub refusals: Vec<Refusal>,
         /// The list is complete up to this number.
@@ -242,12 +252,17 @@ wire! {
         pub bound: u64,
         /// The number of the newest message.
         pub last: u64,
-        /// What its messages count towards their limit.
+        /// The size of its messages, in the units of their limit.
         pub units: u64,
         /// A number that is new each time that the link needs a courier. It is 0 while it is idle.
         pub turn: u64,
-        /// The shard that may send these messages.
-        pub owner: ShardId,
+        /// The generation of the sender that may deliver these messages.
+        pub generation: u64,
+        /// A hash of the machine that the newest message is for, and its place among the link's machines.
+        /// These depend on the program, so replicas may differ in them.
+        pub machine_hash: u64,
+        /// See `machine_hash`.
+        pub machine: u64,
         /// The message that an operator has asked to withdraw, or 0.
         pub withdrawn: u64,
         /// The messages up to this one are not delivered, by an operator's decision.
@@ -271,8 +286,6 @@ wire! {
     pub struct ActiveLink {
         /// The target's name.
         pub name: String,
-        /// The machine that the target should run, as the sender has described it.
-        pub machine: Bytes,
         /// The link.
         pub link: Link,
     }
@@ -300,9 +313,8 @@ wire! {
         pub senders: u64,
         /// Counts the entries that have delivered or settled messages.
         pub traffic: u64,
-        /// The shard that may send its messages. In a copy from a backup, that is the original until it is
-        /// [adopted](Entry::Adopt).
-        pub owner: ShardId,
+        /// Whether it is a copy from a backup that has not been [adopted](Entry::Adopt).
+        pub is_copy: bool,
     }
 
     /// The reply to [`Question::Outbox`].
@@ -321,8 +333,18 @@ wire! {
         pub is_accepted: bool,
         /// The link afterwards, unless it is gone.
         pub link: Option<Link>,
-        /// The next commands to deliver.
-        pub commands: Vec<Bytes>,
+        /// The next messages to deliver.
+        pub messages: Vec<Message>,
+        /// The machines that they are for, as the sender has described them.
+        pub machines: Vec<Bytes>,
+    }
+
+    /// A message on its way.
+    pub struct Message {
+        /// A place in [`Progress::machines`].
+        pub machine: u64,
+        /// The command.
+        pub command: Bytes,
     }
 
     /// The reply to [`Entry::Retry`].

@@ -1,7 +1,7 @@
 //! The commands of a link's messages, by their numbers, which start at 1.
 //!
-//! A row for each would be the main cost of a message, so consecutive ones share a row. That has the length of
-//! each, followed by the command unless it is large and has a row of its own.
+//! A row for each would be the main cost of a message, so consecutive ones share a row. That has the machine
+//! and the length of each, followed by the command unless it is large and has a row of its own.
 
 use std::ops::Range;
 
@@ -17,7 +17,7 @@ fn row_after(link: u64, count: u64) -> Key {
 }
 
 /// Adds the message after the first `count`.
-pub(super) fn push(rows: &mut Rows, link: u64, count: u64, command: &[u8]) {
+pub(super) fn push(rows: &mut Rows, link: u64, count: u64, machine: u64, command: &[u8]) {
     let (key, place) = (row_after(link, count), (count % MESSAGES_PER_ROW) as usize);
     let earlier = (place > 0).then(|| rows.get(&key)).flatten();
     let is_shared = command.len() <= SHARED_MESSAGE_BYTES_MAX;
@@ -25,9 +25,9 @@ pub(super) fn push(rows: &mut Rows, link: u64, count: u64, command: &[u8]) {
         match earlier {
             Some(earlier) => row.extend_from_slice(&earlier),
             // The row was removed with the link's last message.
-            None => row.resize(place, 0),
+            None => row.resize(2 * place, 0),
         }
-        (command.len() as u64).put(row);
+        [machine, command.len() as u64].iter().for_each(|it| it.put(row));
         row.extend_from_slice(if is_shared { command } else { &[] });
     });
     if !is_shared {
@@ -36,39 +36,40 @@ pub(super) fn push(rows: &mut Rows, link: u64, count: u64, command: &[u8]) {
 }
 
 /// Passes the messages after `counts.start`, up to the number `counts.end`, to `visit` until that returns false.
-/// It gets the number, the length, and the command unless that is large.
+/// It gets the number, the machine, the length, and the command unless that is large.
 fn visit(
     rows: &Rows,
     link: u64,
     Range { mut start, end }: Range<u64>,
-    mut visit: impl FnMut(u64, usize, Option<&[u8]>) -> bool,
+    mut visit: impl FnMut(u64, u64, usize, Option<&[u8]>) -> bool,
 ) -> Option<()> {
     while start < end {
         let (row, first) = (rows.get(&row_after(link, start))?, start - start % MESSAGES_PER_ROW);
         let mut rest = &row[..];
         for count in first..end.min(first + MESSAGES_PER_ROW) {
-            let len = u64::take(&mut rest)? as usize;
+            let (machine, len) = (u64::take(&mut rest)?, u64::take(&mut rest)? as usize);
             let command =
                 if len <= SHARED_MESSAGE_BYTES_MAX { Some(rest.split_off(..len)?) } else { None };
-            (count < start || visit(count + 1, len, command)).then_some(())?;
+            (count < start || visit(count + 1, machine, len, command)).then_some(())?;
         }
         start = first + MESSAGES_PER_ROW;
     }
     Some(())
 }
 
-/// Passes the commands after `counts.start` to `take`, up to the number `counts.end` or until it returns false.
+/// Passes the machines and commands after `counts.start` to `take`, up to the number `counts.end` or until it returns false.
 pub(super) fn read(
     rows: &Rows,
     link: u64,
     counts: Range<u64>,
-    mut take: impl FnMut(&[u8]) -> bool,
+    mut take: impl FnMut(u64, &[u8]) -> bool,
 ) {
-    visit(rows, link, counts, |number, _, command| match command {
-        Some(command) => take(command),
-        None => {
-            take(&rows.get(&Table::LargeMessages.at([link, number])).unwrap_or(SmallBytes::EMPTY))
-        }
+    visit(rows, link, counts, |number, machine, _, command| match command {
+        Some(command) => take(machine, command),
+        None => take(
+            machine,
+            &rows.get(&Table::LargeMessages.at([link, number])).unwrap_or(SmallBytes::EMPTY),
+        ),
     });
 }
 
@@ -81,7 +82,7 @@ pub(super) fn remove(
     mut note: impl FnMut(usize),
 ) {
     let mut keys = Vec::new();
-    visit(rows, link, counts, |number, len, command| {
+    visit(rows, link, counts, |number, _, len, command| {
         note(len);
         keys.extend(command.is_none().then(|| Table::LargeMessages.at([link, number])));
         keys.extend(
@@ -102,10 +103,10 @@ mod tests {
         for step in 0..400_u64 {
             for nth in 0..step % 23 {
                 model.push(vec![nth as u8; ((step + nth) % 5 * 64) as usize]);
-                push(rows, 7, model.len() as u64 - 1, &model[model.len() - 1]);
+                push(rows, 7, model.len() as u64 - 1, 300, &model[model.len() - 1]);
             }
             let (last, mut found, mut lengths) = (model.len() as u64, Vec::new(), Vec::new());
-            read(rows, 7, settled..last, |it| (found.push(it.to_vec()), true).1);
+            read(rows, 7, settled..last, |machine, it| (found.push(it.to_vec()), machine == 300).1);
             assert_eq!(found, model[settled as usize..]);
             let until = if step % 3 == 0 { last } else { last.min(settled + step % 19) };
             remove(rows, 7, settled..until, last, |len| lengths.push(len));

@@ -95,7 +95,7 @@ impl Contents<'_> {
     }
 
     fn show(&self, Outbox { summary, links }: &Outbox) -> Done {
-        let Summary { messages, held, owner, .. } = *summary;
+        let Summary { messages, held, is_copy, .. } = *summary;
         let (mut rows, mut each) = (Vec::new(), Vec::new());
         for ActiveLink { name, link, .. } in links {
             let (first, stop) = (link.stage.settled + 1, link.why_stopped());
@@ -104,7 +104,6 @@ impl Contents<'_> {
             rows.push(vec![escape(name), waiting.to_string(), first.to_string(), state]);
             each.push(json!({"target": name, "waiting": waiting, "first": first, "stopped": stop}));
         }
-        let is_copy = !owner.is_fixed() && owner != self.shard;
         let mut text = format!("messages in the outbox: {messages}\n");
         if held > 0 {
             text += &format!("of those, returned and refused by the machine: {held}\n");

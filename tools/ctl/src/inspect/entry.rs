@@ -75,7 +75,9 @@ pub fn text(shard: ShardId, entry: &StoredEntry<'_>) -> String {
             Some(mail::Entry::Deliver(it, _)) => {
                 format!("message {} from shard {}", it.number, it.sender)
             }
-            Some(mail::Entry::Settle(name, ..)) => format!("news about the messages to {name:?}"),
+            Some(mail::Entry::Settle(name, ..)) => {
+                format!("a report about the messages to {name:?}")
+            }
             Some(_) => "upkeep of the messages".to_owned(),
             None => command(shard, entry.payload),
         },
