@@ -166,7 +166,7 @@ fn an_outbox_that_fills_the_memory_refuses_commands_and_still_drains() {
     let mut cluster = Cluster::new(1, 0);
     let start = |cluster: &mut Cluster, app: App| {
         cluster
-            .start_all(|config| Node::for_app(config, &app).memory_limit(MemoryLimit::new(2 << 20)))
+            .start_all(|config| Node::for_app(config, &app).memory_limit(MemoryLimit::new(1 << 20)))
     };
     let client = start(&mut cluster, app::<1>());
     let [sender, _] =
