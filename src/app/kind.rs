@@ -20,6 +20,8 @@ type Made<T> = Result<T, Box<dyn Error + Send + Sync>>;
 type Make = dyn Fn(ShardId, &[u8]) -> Made<Box<dyn StateMachine>> + Send + Sync;
 type Choose = dyn Fn(&[u8]) -> Made<Kind> + Send + Sync;
 
+pub(crate) type FitCommand = fn(&mut Vec<u8>, &crate::typed::format::Shape);
+
 /// A kind of shard: its state machine, and where that keeps its state.
 ///
 /// | state | kind | handle |
@@ -45,6 +47,8 @@ pub struct Kind {
     pub(super) version: Option<u32>,
     /// Whether its machine sends messages. For a kind with parameters, that shows only in its shards.
     sends: Arc<AtomicBool>,
+    /// Rewrites an encoded command of a typed machine as an earlier version would have sent it.
+    pub(super) fit_command: Option<FitCommand>,
 }
 
 #[derive(Clone)]
@@ -72,6 +76,7 @@ impl Kind {
             descriptions: None,
             version: None,
             sends: Arc::default(),
+            fit_command: None,
         }
     }
 
@@ -83,6 +88,7 @@ impl Kind {
             descriptions: Some(descriptions.clone()),
             version: Some(M::VERSION.max(1)),
             sends: Arc::new(M::SENDS.into()),
+            fit_command: Some(crate::typed::format::fit_request::<M::Command>),
             ..make(descriptions)
         }
     }

@@ -158,6 +158,12 @@ impl App {
         descriptions.is_some_and(Descriptions::take_contradiction)
     }
 
+    /// Returns the function that fits the commands of a fixed or created `kind` to an earlier version.
+    pub(crate) fn fit_command(&self, kind: &str) -> Option<kind::FitCommand> {
+        let fixed = || self.fixed.iter().find(|it| it.1 == kind).map(|it| &it.2);
+        self.kinds.get(kind).or_else(fixed)?.fit_command
+    }
+
     /// Returns true if a kind is known to send messages.
     pub(crate) fn sends(&self) -> bool {
         self.all_kinds().any(Kind::sends)

@@ -19,6 +19,13 @@ use crate::logs::FeedPosition;
 pub struct KindPosition(pub(super) BTreeMap<ShardId, FeedPosition>);
 
 impl KindPosition {
+    /// Returns true if a reader here has read all events before `end`, such as
+    /// [`kind_end`](crate::Client::kind_end) returns, provided that none of its shards is deleted.
+    #[must_use]
+    pub fn has_reached(&self, end: &Self) -> bool {
+        end.iter().all(|(shard, end)| self.0.get(&shard).map_or(1, |it| it.next) >= end.next)
+    }
+
     /// Returns the position in each shard that has one.
     pub fn iter(&self) -> impl Iterator<Item = (ShardId, FeedPosition)> {
         self.0.iter().map(|(shard, position)| (*shard, *position))

@@ -73,8 +73,8 @@ pub(super) fn problems(report: &Report, names: &Names) -> impl Iterator<Item = P
     let messages = report.stuck_messages.values().next().map(|reason| {
         let (place, reason) =
             (place(report.stuck_messages.keys().copied(), names), reason.trim_end_matches('.'));
-        let advice = "They are kept, and go on by themselves once the target is available or upgraded. \
-            Otherwise see coraclectl messages, which also lets you decide on them.";
+        let advice = "They are kept. Those for a target that is unavailable or not upgraded go on by themselves. \
+            For the others, see coraclectl messages, which also lets you decide on them.";
         Problem::new(Kind::MessagesStuck, [*node], format!("Messages are stuck in {place}: {reason}."), advice)
     });
     snapshots.into_iter().chain(skips).chain(unreadable).chain(feeds).chain(messages)

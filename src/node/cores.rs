@@ -411,7 +411,12 @@ async fn open_core(
     }
     opened.guard_with(CoreGuard::new(peers.clone(), shared.kinds.address()));
     let route = (peers.clone(), shared.kinds.address());
-    run_couriers(&opened, &shared.core_config, route, shared.kinds.switchboard());
+    run_couriers(
+        &opened,
+        &shared.core_config,
+        route,
+        (shared.kinds.host().app.clone(), shared.kinds.switchboard()),
+    );
     if core == CoreId(0) {
         let host = NodeHost { zone: shared.zone.clone(), data_dir: shared.data_dir.clone() };
         opened.run_balancer(host, shared.directives.clone());

@@ -407,7 +407,12 @@ async fn open_core(
     let (mut core, layers) = opened.await.map_err(|error| error.to_string())?;
     let layers = layers.record.iter().chain(layers.created.iter());
     host.stored.borrow_mut().layers.extend(layers.map(|(shard, it)| (shard, it.to_vec())));
-    run_couriers(&core, &config, (env.clone(), host.address.clone()), host.switchboard.clone());
+    run_couriers(
+        &core,
+        &config,
+        (env.clone(), host.address.clone()),
+        (host.machines.app.clone(), host.switchboard.clone()),
+    );
     if !host.machines.app.kinds().is_empty() {
         run_catalog(&mut core, &config, env, host);
     }

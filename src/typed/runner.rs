@@ -97,7 +97,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         let state = &mut *self.fields;
         let result = Context::run(rows, &self.tables, entry.index, |cx| apply(state, cx, command));
         digests::sample(entry.index, || {
-            format::digest_in(&result, Form::in_effect()).unwrap_or(0).into()
+            (format::digest_in(&result, Form::in_effect()).unwrap_or(0) ^ effects::sent()).into()
         });
         if result.is_err() && scope::source() != Source::Client {
             self.report_refusal(entry, &result);

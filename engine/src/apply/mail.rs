@@ -62,9 +62,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 outbox::discard_held(rows);
                 rows.totals.held.encode()
             }),
-            Some(Entry::Adopt) => {
-                with_rows(|rows, _| rows.totals.adopted = rows.totals.generation).and(None)
-            }
+            Some(Entry::Adopt) => with_rows(|rows, _| outbox::adopt(rows)).and(None),
             Some(Entry::Review(from)) => with_rows(|rows, _| outbox::review(rows, &from).encode()),
             Some(Entry::Forget(sender)) => {
                 with_rows(|rows, _| inbox::forget(rows, sender)).and(None)

@@ -219,6 +219,13 @@ pub fn name() -> Option<String> {
     with_rows(|rows, _| rows.read(&Table::Name.key(&[])))?
 }
 
+/// Returns the number of messages that the shard has ever sent.
+#[doc(hidden)]
+#[must_use]
+pub fn sent() -> u64 {
+    with_rows(|rows, _| rows.totals.sent).unwrap_or(0)
+}
+
 /// Adds a message for the shard named `target` to the outbox. `machine` is a hash of the machine that it
 /// should run, and a function that describes it.
 #[doc(hidden)]

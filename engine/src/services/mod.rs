@@ -356,6 +356,7 @@ impl Services {
     pub(crate) fn become_copy(&mut self) {
         if let Some(Rows { totals, .. }) = self.rows_mut() {
             (totals.generation, totals.named) = (totals.generation + 1, None);
+            totals.earlier_turns = totals.turns;
         }
     }
 

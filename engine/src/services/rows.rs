@@ -70,6 +70,8 @@ wire! {
         pub(crate) generation: u64,
         /// The generation of new links, which is behind until an operator adopts the shard.
         pub(crate) adopted: u64,
+        /// The last turn of the earlier generations.
+        pub(crate) earlier_turns: u64,
         /// The shard that has been given its name.
         pub(crate) named: Option<ShardId>,
         pub(crate) timers: u64,
@@ -83,6 +85,8 @@ wire! {
         /// The messages in the outbox, and what they count towards its limit. Both include the held ones.
         pub(crate) messages: u64,
         pub(crate) message_units: u64,
+        /// The messages that it has ever sent.
+        pub(crate) sent: u64,
         /// The returned messages that the machine has refused.
         pub(crate) held: u64,
         /// The last number that a link's turn or a held message was given.

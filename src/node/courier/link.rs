@@ -14,7 +14,7 @@ use super::{Couriers, Trouble, decode};
 use crate::client::{ClientEnv, ClientError};
 use crate::limits::STUCK_MESSAGES_TIMEOUTS;
 use crate::shards::{Calls, Signature};
-use crate::typed::format;
+use crate::typed::format::{self, Shape};
 
 struct Courier<'a, E: ClientEnv> {
     couriers: &'a Couriers<E>,
@@ -26,6 +26,8 @@ struct Courier<'a, E: ClientEnv> {
     receipt: Option<(ShardId, Receipt)>,
     /// How many messages to deliver at a time. A batch is rejected as a whole.
     batch: usize,
+    /// The commands of the version in effect on the target, once that has rejected a batch.
+    shape: Option<Shape>,
 }
 
 /// Why a step has failed.
@@ -57,7 +59,7 @@ pub(super) async fn carry(
     let ActiveLink { name, link } = active;
     let (couriers, batch) = (&*couriers, MAIL_BATCH_MESSAGES);
     let trouble = Trouble { core: &couriers.core, shard, turn: link.turn };
-    let mut courier = Courier { couriers, shard, name, link, receipt: None, batch };
+    let mut courier = Courier { couriers, shard, name, link, receipt: None, batch, shape: None };
     let (mut failures, mut moved_at) = (0, couriers.env.now());
     while courier.link.turn == trouble.turn {
         let Courier { name, link: before, .. } = &courier;
@@ -202,6 +204,15 @@ impl<'a, E: ClientEnv> Courier<'a, E> {
             wanted.zip(kind.as_ref()).is_some_and(|(it, kind)| kind.admits(&it) == Some(false))
         };
         let are_others = Vec::from_iter(machines.iter().map(is_other));
+        let fit = kind.and_then(|it| self.couriers.app.fit_command(&it.name));
+        let fitted = |command: Bytes| match fit.zip(self.shape.as_ref()) {
+            Some((fit, shape)) => {
+                let mut command = Vec::from(command);
+                fit(&mut command, shape);
+                command.into()
+            }
+            None => command,
+        };
         let Link { stage: Stage { epoch, settled, .. }, confirmed, withdrawn, .. } = self.link;
         let (sender, count) = (self.shard, messages.len().min(self.batch));
         let entries = (settled + 1..).zip(messages).take(count).map(|(number, message)| {
@@ -209,14 +220,21 @@ impl<'a, E: ClientEnv> Courier<'a, E> {
             let entry = match are_others.get(message.machine as usize) {
                 Some(true) => Entry::Skip(envelope, Cause::WrongKind),
                 _ if number == withdrawn => Entry::Skip(envelope, Cause::Withdrawn),
-                _ => Entry::Deliver(envelope, message.command),
+                _ => Entry::Deliver(envelope, fitted(message.command)),
             };
             entry.to_payload()
         });
         let entries = entries.collect();
         let _moving = self.begin_move().await;
         match self.couriers.carrier.propose(target, entries).await {
+            // During a rollout, this program may write fields that are still empty, and that the target lacks.
+            Err(ClientError::Rejected(_)) if self.shape.is_none() => {
+                let reply =
+                    self.couriers.carrier.query(target, format::SHAPES_QUERY.into()).await?;
+                self.shape = Some(format::decode_shapes(&reply).unwrap_or_default().1);
+            }
             Err(ClientError::Rejected(reason)) if count == 1 => {
+                self.shape = None;
                 return Err(Setback::Unreadable(reason));
             }
             Err(ClientError::Rejected(_)) => self.batch = count / 2,

@@ -35,6 +35,7 @@ use futures_util::future::{join, select};
 use self::permits::Permits;
 pub(super) use self::switchboard::Pause;
 pub use self::switchboard::Switchboard;
+use crate::App;
 use crate::client::{Carrier, ClientEnv};
 use crate::limits::{COURIER_BATCHES_MAX, COURIER_QUESTIONS_MAX};
 
@@ -43,6 +44,7 @@ struct Couriers<E: ClientEnv> {
     env: E,
     core: CoreHandle,
     carrier: Carrier<E>,
+    app: App,
     switchboard: Arc<Switchboard>,
     election_timeout: Duration,
     questions: Permits,
@@ -57,12 +59,13 @@ pub fn run_couriers<E: ClientEnv>(
     core: &Core<impl Env>,
     config: &CoreConfig,
     (env, address): (E, (String, u16)),
-    switchboard: Arc<Switchboard>,
+    (app, switchboard): (App, Arc<Switchboard>),
 ) {
     let couriers = Rc::new(Couriers {
         env: env.clone(),
         core: core.handle(),
         carrier: Carrier::new(env.clone(), address),
+        app,
         switchboard,
         election_timeout: config.election_timeout,
         questions: Permits::new(COURIER_QUESTIONS_MAX),

@@ -39,7 +39,8 @@ fn a_stream_finds_later_shards_and_resumes_at_a_saved_position() {
     }
     assert_eq!(take(&mut events, 4), ["a 1", "a 2", "b 2", "c 2"]);
     let saved = events.position().to_string();
-    assert_eq!(client.kind_end::<Log>("topic").wait().unwrap().to_string(), saved);
+    let end = client.kind_end::<Log>("topic").wait().unwrap();
+    assert!(events.position().has_reached(&end) && !KindPosition::default().has_reached(&end));
 
     client.delete_shard("c").wait().unwrap();
     ["b", "d"].into_iter().for_each(|name| _ = append(&client, name, "topic", "3"));

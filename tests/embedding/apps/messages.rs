@@ -1,5 +1,7 @@
 //! Tests of messages between shards whose targets or senders fail. The simulator covers crashes and moves.
 
+use std::marker::PhantomData;
+
 use coracle::error::ClientError;
 use coracle::logs::WhenFull;
 use coracle::memory::MemoryLimit;
@@ -10,6 +12,7 @@ use coracle::{
 };
 use coracle_engine::limits::MAIL_PAGE;
 use coracle_engine::mail::{Entry, Question, Target, Wire};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::cluster::{Cluster, until};
@@ -294,4 +297,67 @@ fn a_sender_forgets_deleted_targets_once_it_has_many() {
         let reply = client.query(sender.id(), query, Consistency::Linearizable).wait().unwrap();
         (Vec::<Target>::decode(&reply).unwrap().len() == MAIL_PAGE - 1).then_some(())
     });
+}
+
+/// Counts parcels. A van passes them on to the shard `depot`.
+#[derive(Default, Serialize, Deserialize)]
+struct Stop<P, const VERSION: u32, const IS_VAN: bool> {
+    count: u32,
+    #[serde(skip)]
+    parcel: PhantomData<P>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Parcel {
+    grams: u32,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct InsuredParcel {
+    grams: u32,
+    #[serde(default)]
+    cents: u32,
+}
+
+impl<P, const VERSION: u32, const IS_VAN: bool> Machine for Stop<P, VERSION, IS_VAN>
+where
+    P: Default + Serialize + DeserializeOwned + 'static,
+{
+    const VERSION: u32 = VERSION;
+    const SENDS: bool = true;
+    type Command = P;
+    type Query = ();
+    type Reply = u32;
+    type Error = String;
+
+    fn apply(&mut self, cx: &mut Context<Self>, parcel: P) -> Result<u32, String> {
+        if IS_VAN {
+            cx.send(Address::<Stop<P, VERSION, false>>::new("depot"), &parcel)?;
+        }
+        self.count += 1;
+        Ok(self.count)
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<u32, String> {
+        Ok(self.count)
+    }
+}
+
+#[test]
+fn a_message_with_a_new_field_that_is_empty_arrives_during_a_rollout() {
+    fn release<P: Default + Serialize + DeserializeOwned + 'static, const VERSION: u32>() -> App {
+        let app = App::new().fixed("van", Kind::of::<Stop<P, VERSION, true>>(), 1);
+        app.kind("depot", Kind::of::<Stop<P, VERSION, false>>())
+    }
+    let cluster = MemoryCluster::for_app(&release::<Parcel, 1>()).unwrap();
+    let van = cluster.client().shard::<Stop<Parcel, 1, true>>(0).wait().unwrap();
+    let depot = cluster.client().create::<Stop<Parcel, 1, false>>("depot", "depot").wait().unwrap();
+    van.write(&Parcel::default()).wait().unwrap();
+    [1, 2]
+        .into_iter()
+        .for_each(|id| cluster.upgrade(NodeId(id), &release::<InsuredParcel, 2>()).unwrap());
+    cluster.stop(NodeId(3)).unwrap();
+    van.write(&Parcel::default()).wait().unwrap();
+    cluster.deliver().unwrap();
+    assert_eq!((depot.read(&()).wait(), cluster.version_in_effect(depot.id())), (Ok(2), Ok(1)));
 }

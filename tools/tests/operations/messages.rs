@@ -164,8 +164,9 @@ fn copies_in_another_cluster_find_each_other_by_name() {
     let (_node, client) = start(&site, "other");
     assert_ne!(client.restore_shard(&dir, "a", "a").wait().unwrap(), ids[0]);
     open(&client, "b");
-    site.ctl("messages a --adopt --yes").unwrap();
     send(&client, "a", "b", "new");
+    await_output(&site, "messages a", "stopped");
+    site.ctl("messages a --adopt --yes").unwrap();
     await_words(&client, "b", "new");
 }
 

@@ -76,6 +76,7 @@ pub(crate) fn send(
     (link.last, link.units) = (link.last + 1, link.units + units);
     save(rows, name, &link);
     let totals = rows.totals_mut();
+    totals.sent += 1;
     (totals.messages, totals.message_units) = (totals.messages + 1, totals.message_units + units);
     true
 }
@@ -300,7 +301,14 @@ pub(crate) fn review(rows: &mut Rows, from: &str) -> Option<String> {
     let mut links = links(rows, from, MAIL_PAGE + 1);
     let next = links.drain(MAIL_PAGE.min(links.len())..).next().map(|(name, _)| name);
     for (name, mut link) in links {
-        let is_foreign = link.generation != rows.totals.generation;
+        let Totals { generation, adopted, earlier_turns, .. } = rows.totals;
+        // The original knows nothing of a link that its copy has begun.
+        if link.generation != generation && adopted == generation && link.stage.link > earlier_turns
+        {
+            (link.generation, link.stop) = (generation, None);
+            end_turn(rows, &mut link);
+        }
+        let is_foreign = link.generation != generation;
         if is_foreign {
             stop_copy(&mut link);
         }
@@ -314,6 +322,12 @@ pub(crate) fn review(rows: &mut Rows, from: &str) -> Option<String> {
     }
     rows.totals.needs_review &= next.is_some();
     next
+}
+
+/// Lets a copy send messages, including those that it has been given since its restore.
+pub(crate) fn adopt(Rows { totals, .. }: &mut Rows) {
+    (totals.adopted, totals.needs_review, totals.turns) =
+        (totals.generation, true, totals.turns + 1);
 }
 
 /// Keeps a returned message that the machine has refused.

@@ -50,8 +50,13 @@ impl CreatedShardsHost for Nodes {
         observer: Box<dyn Observer>,
     ) -> Box<dyn Observer> {
         let host = self.1.borrow()[&config.node].clone();
-        if host.app.is_some() {
-            run_couriers(core, config, (env.clone(), host.address()), host.switchboard.clone());
+        if let Some(app) = host.app().cloned() {
+            run_couriers(
+                core,
+                config,
+                (env.clone(), host.address()),
+                (app, host.switchboard.clone()),
+            );
         }
         if config.core == CoreId(0) && self.0.has_catalog {
             run_catalog(core, config, env.clone(), host);
