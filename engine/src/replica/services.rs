@@ -34,7 +34,10 @@ impl Replica {
         // The marker also ends the run, so no replica applies a change together with the first event.
         let (mut changes_events, mut needs_rows) = (false, NEEDS_ROWS.get());
         needs_rows |= self.machine.schema().uses_rows() && !self.wants_switch();
-        for entry in self.incoming.iter().flat_map(leading_entries) {
+        let has_services = self.machine.offers_feed()
+            || self.machine.schema().is_typed()
+            || self.machine.layers().first().is_some_and(|it| it.is_sessions());
+        for entry in self.incoming.iter().take_while(|_| has_services).flat_map(leading_entries) {
             match OrderedEntry::payload_of(entry) {
                 Some(command) => needs_rows |= Identified::is_in(command),
                 None if is_mail(entry) => needs_rows |= self.machine.schema().is_typed(),
