@@ -21,14 +21,17 @@ mod witness;
 
 use self::users::Senders;
 use crate::app::{self, NoRequests, Users};
-use crate::plan::Plan;
+use crate::plan::{Fault, Plan};
 use crate::run::{Report, run_with_clients};
 use crate::tenants::Tenants;
 
 /// Draws the plan of a seed.
 #[must_use]
 pub fn draw(seed: u64) -> Plan {
-    app::draw(seed, &office::application())
+    let mut plan = app::draw(seed, &office::application());
+    // All timers must fire within the run.
+    plan.faults.retain(|it| !matches!(it.fault, Fault::WallClock { jump_ms: 50_001.., .. }));
+    plan
 }
 
 /// Runs a plan, usually one from [`draw`]. If `story` is set, records a readable event log.
