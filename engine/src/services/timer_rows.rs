@@ -124,11 +124,9 @@ mod tests {
             (0..fired).filter_map(|_| model.pop_first()).for_each(|it| remove_first(rows, it));
             if model.is_empty() {
                 assert!(rows.first(&Table::LastTimersOfPages.key(&[])).is_none());
-                let (first_page, _) = rows.first(&Table::TimerPages.key(&[])).unwrap();
-                assert_eq!(
-                    (number_in(&first_page, 0), rows.totals.timers),
-                    (id / TIMERS_PER_PAGE, 0)
-                );
+                let first_page =
+                    rows.first(&Table::TimerPages.key(&[])).map(|it| number_in(&it.0, 0));
+                assert_eq!((first_page, rows.totals.timers), (Some(id / TIMERS_PER_PAGE), 0));
             }
         }
     }
