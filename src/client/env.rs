@@ -35,7 +35,8 @@ pub trait ClientEnv: Env {
     }
 }
 
-/// Callers compute deadlines on their own threads, so deadlines are in real time even in memory.
+/// Callers compute deadlines on their own threads, so those are in real time even in memory. The tasks of a
+/// node in memory, such as its couriers, follow the cluster's clock.
 impl ClientEnv for AnyEnv {
     fn real(&self) -> Option<&GlommioEnv> {
         match self {
@@ -45,7 +46,10 @@ impl ClientEnv for AnyEnv {
     }
 
     fn instant(&self) -> Instant {
-        Instant::now()
+        match self {
+            Self::Memory(env) if env.is_node() => env.clock.instant(),
+            _ => Instant::now(),
+        }
     }
 
     async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<String>> {
@@ -62,8 +66,8 @@ impl ClientEnv for AnyEnv {
     }
 
     async fn sleep_to_deadline(&self, left: Duration) {
-        if let Self::Real(env) = self {
-            return env.sleep(left).await;
+        if !matches!(self, Self::Memory(env) if !env.is_node()) {
+            return self.sleep(left).await;
         }
         // The cluster's clock may skip ahead or lag behind, so check the real time often.
         let deadline = Instant::now() + left;

@@ -1,6 +1,6 @@
 //! Tasks that can be killed as a group, and the clock that drives their timers.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::rc::{Rc, Weak};
@@ -63,6 +63,8 @@ impl Spawner {
 #[derive(Default)]
 pub(crate) struct Clock {
     now: Cell<Duration>,
+    /// The instant that stands for its start.
+    origin: OnceCell<Instant>,
     /// The time at which the wall clock stands still, if it does not follow the real one.
     pub(crate) wall_start: Cell<Option<Duration>>,
     /// How far the wall clock was moved forward.
@@ -75,6 +77,10 @@ pub(crate) struct Clock {
 impl Clock {
     pub(crate) fn now(&self) -> Duration {
         self.now.get()
+    }
+
+    pub(crate) fn instant(&self) -> Instant {
+        *self.origin.get_or_init(Instant::now) + self.now()
     }
 
     pub(crate) async fn sleep(&self, duration: Duration) {

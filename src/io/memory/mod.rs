@@ -25,6 +25,12 @@ pub(crate) struct MemoryEnv {
     pub(crate) network: Rc<RefCell<Network>>,
 }
 
+impl MemoryEnv {
+    pub(crate) fn is_node(&self) -> bool {
+        matches!(self.host, Host::Node(_))
+    }
+}
+
 impl Env for MemoryEnv {
     type Disk = MemDisk;
     type Listener = Incoming;
