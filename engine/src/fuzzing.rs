@@ -30,7 +30,7 @@ impl ShardApplier {
     pub fn apply(&mut self, entry: Apply<'_>, is_noop: bool) -> Result<Bytes, MachineError> {
         let mut reply = BytesMut::new();
         Scope::current().run(|| match is_noop {
-            true => self.0.apply_marker(entry),
+            true => self.0.apply_marker(entry, &mut BytesMut::new()),
             false => self.0.apply(entry, true, &mut reply),
         })?;
         self.0.services_mut().commit_in_memory().map(|()| reply.freeze())

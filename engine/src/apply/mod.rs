@@ -204,8 +204,12 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         self.schema.is_rechecked_before_apply() && self.in_effect.checked_term == term
     }
 
-    /// Applies a no-op, which may have a [`Marker`].
-    pub(crate) fn apply_marker(&mut self, entry: Apply<'_>) -> Result<(), MachineError> {
+    /// Applies a no-op, which may have a [`Marker`]. `scratch` must be empty.
+    pub(crate) fn apply_marker(
+        &mut self,
+        entry: Apply<'_>,
+        scratch: &mut BytesMut,
+    ) -> Result<(), MachineError> {
         let checked = InEffect { checked_term: entry.term, ..self.in_effect };
         let Some((marker, step)) = Marker::split(entry.payload) else { return Ok(()) };
         match marker {
@@ -240,8 +244,9 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             Marker::Fire(now_ms) => {
                 if let Some(payload) = &self.services_mut().fire(now_ms) {
                     let timer = Apply { payload, ..entry };
-                    let fire = |this: &mut Self| this.apply_timer(timer, &mut BytesMut::new());
+                    let fire = |this: &mut Self| this.apply_timer(timer, scratch);
                     scope::as_timer(|| self.with_effects(fire))?;
+                    scratch.clear();
                 }
             }
             Marker::Expire(_) if !S::CAN_EXPIRE => {}

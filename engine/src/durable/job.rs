@@ -182,7 +182,7 @@ impl DiskApplier {
                     if run.kind() == EntryKind::Normal {
                         self.apply(entry, is_answered, &mut reply)?;
                     } else if run.kind() == EntryKind::Noop {
-                        self.apply_marker(entry)?;
+                        self.apply_marker(entry, &mut reply)?;
                     } else if let Some(members) = run.as_entry().and_then(Entry::configuration) {
                         self.disk.records.progress.configuration = members;
                     }

@@ -330,7 +330,8 @@ impl HostedMachine {
             Some(Marker::Fire(_)) => format!("applied the timer that entry {index} fired"),
             _ => format!("migrated its state at entry {index}"),
         };
-        self.change(|applier| applier.apply_marker(entry))?.map_err(|it| self.stop(&doing(), &it))
+        self.change(|applier| applier.apply_marker(entry, &mut BytesMut::new()))?
+            .map_err(|it| self.stop(&doing(), &it))
     }
 
     pub(crate) fn run_task(&self, task: Task) -> Result<Found, Stopped> {

@@ -176,12 +176,12 @@ impl Raft {
         self.end_step(before, ready);
     }
 
-    /// Appends and replicates a no-op with `payload`. This replica must lead.
-    pub(crate) fn append_noop(&mut self, payload: Bytes, ready: &mut Ready) {
+    /// Appends and replicates `count` no-ops with `payload`. This replica must lead.
+    pub(crate) fn append_noops(&mut self, payload: &Bytes, count: usize, ready: &mut Ready) {
         assert_eq!(self.role, Role::Leader, "only a leader appends entries");
         let before = self.begin_step();
         self.wake_leader(ready);
-        self.append_own(EntryKind::Noop, payload);
+        (0..count).for_each(|_| self.append_own(EntryKind::Noop, payload.clone()));
         self.replicate_to_all(ready);
         self.end_step(before, ready);
     }

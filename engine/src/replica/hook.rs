@@ -11,14 +11,15 @@
 //! and none of the hook's proposals is pending. All of these conditions change only in turns that
 //! touch the shard.
 //!
-//! Timers do not wait for ticks once they fire: the hook is called again as soon as the last ones are
-//! applied. The entries of clients come between two such groups.
+//! Timers do not wait for ticks once they fire. They go in groups: the next one is appended when the last
+//! one has committed, and so is replicated while that is applied. The entries of clients come in between.
 //!
 //! # Results
 //! A hook's payloads are proposed and awaited like client proposals. If one fails, the hook pauses
 //! for a while within that term.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -121,16 +122,34 @@ pub(crate) struct HookState {
 
 #[derive(Debug, Default)]
 struct TimerState {
-    /// The timers that the next visit fires, as far as there is room.
+    /// The timers that have no entry yet.
     due: Option<DueTimers>,
     /// While the shard is short of room, the id of the newest timer when that was noticed.
     accepted: Option<u64>,
-    /// The last entry that this replica has appended to fire a timer.
-    fired: LogIndex,
-    /// When it appended the last group of timers, until those are applied.
-    began: Option<Duration>,
+    /// The entries that fire the timers of each group, until it is applied. They follow its other markers.
+    groups: VecDeque<Range<u64>>,
+    /// When the first of those groups became the first.
+    began: Duration,
     /// The size of the next group.
     group: usize,
+}
+
+impl TimerState {
+    /// Returns true if no group reaches beyond `index`.
+    fn ends_by(&self, index: LogIndex) -> bool {
+        self.groups.back().is_none_or(|last| last.end <= index.next().0)
+    }
+
+    /// Returns the number of timers that the entries after `applied` are going to fire.
+    fn pending(&self, applied: LogIndex) -> usize {
+        let after =
+            |group: &Range<u64>| group.end.saturating_sub(group.start.max(applied.next().0));
+        self.groups.iter().map(after).sum::<u64>() as usize
+    }
+
+    fn group_size(&self) -> usize {
+        self.group.clamp(*FIRED_TIMERS.start(), *FIRED_TIMERS.end())
+    }
 }
 
 impl HookState {
@@ -145,7 +164,7 @@ impl HookState {
     /// Returns true if all entries of the last call are applied or lost.
     fn is_settled(&self, term: Term, applied: LogIndex) -> bool {
         self.under_way.is_empty()
-            && (self.term != term || self.timers.as_ref().is_none_or(|it| it.fired <= applied))
+            && (self.term != term || self.timers.as_ref().is_none_or(|it| it.ends_by(applied)))
     }
 
     /// Returns the due time, assuming that no proposal is pending.
@@ -195,7 +214,7 @@ impl Replica {
             durable.missed_hook = true;
             return false;
         }
-        let Some(mut state) = self.hook.take() else { return false };
+        let Some(mut state) = self.hook.take_if(|it| it.under_way.is_empty()) else { return false };
         state.lead(term);
         let Due { time, clock } = state.due(self.hook_times(), now);
         let interval = time.is_some_and(|time| time <= now);
@@ -203,8 +222,8 @@ impl Replica {
             self.hook = Some(state);
             return false;
         }
-        let group = state.timers.as_ref().map_or(0, |it| it.group).max(*FIRED_TIMERS.start());
-        let call = (HookCall { shard: self.id, term, unix_ms, interval }, group);
+        let group = state.timers.as_ref().map_or(*FIRED_TIMERS.start(), |it| it.group_size());
+        let call = (HookCall { shard: self.id, term, unix_ms, interval }, 2 * group);
         let (payloads, timers) = match &self.durable {
             Some(durable) => durable.worker.call_hook(call),
             None => self.machine().call_hook(call),
@@ -213,62 +232,86 @@ impl Replica {
             state.called = Some(now);
         }
         sometimes!(hook_retried, state.paused.take().is_some());
-        if timers.is_some() {
-            state.timers.get_or_insert_default().due = timers;
+        if let Some(mut due) = timers {
+            let timers = state.timers.get_or_insert_default();
+            let pending = timers.pending(self.applied);
+            due.commands.drain(..pending.min(due.commands.len()));
+            timers.due = (pending == 0 || !due.commands.is_empty()).then_some(due);
         }
         self.propose_for_hook(state, payloads);
         true
     }
 
-    #[inline]
-    pub(crate) fn has_due_timers(&self) -> bool {
-        self.hook
-            .as_ref()
-            .and_then(|state| state.timers.as_ref())
-            .is_some_and(|it| it.due.is_some())
+    fn timer_state(&self) -> Option<&TimerState> {
+        self.hook.as_ref()?.timers.as_deref()
     }
 
-    /// Fires the timers that the last call of the hook found due.
+    /// Returns true if a group of timers is on its way.
+    pub(crate) fn is_firing(&self) -> bool {
+        self.timer_state().is_some_and(|it| !it.groups.is_empty())
+    }
+
+    /// Returns true if it is time for the next group.
+    #[inline]
+    pub(crate) fn has_due_timers(&self) -> bool {
+        self.timer_state().is_some_and(|it| it.due.is_some() && it.ends_by(self.raft.commit()))
+    }
+
+    /// Fires a group of the timers that the last call of the hook found due.
     ///
     /// While room is short, the timers that were set before still fire, because they often remove
     /// data. A later one waits unless it frees space, or one that sets itself again would grow the
     /// state without a limit.
     pub(crate) fn fire_timers(&mut self, room: Room, now: Duration) {
         let Some(mut state) = self.hook.take() else { return };
+        let may_fire = self.may_call_hook() && self.hook_term() == Some(state.term);
         if let Some(timers) = &mut state.timers
-            && let Some(due) = timers.due.take().filter(|_| self.may_call_hook())
+            && let Some(mut due) = timers.due.take().filter(|_| may_fire)
         {
             let is_short = room != Room::Enough || self.is_feed_full();
             timers.accepted = is_short.then(|| timers.accepted.unwrap_or(due.last_id));
-            if room != Room::None {
-                timers.fired = self.append_expiry().unwrap_or(timers.fired);
-                // The timers may come from a time when some node lacked the reserved rows.
-                if self.allows_all_markers() {
-                    self.append_time();
-                }
-                timers.began = Some(now);
-            }
-            if due.sweeps && room == Room::None {
-                state.paused = Some(now + HOOK_RETRY_PAUSE);
-            } else if due.sweeps {
-                timers.fired =
-                    self.append_marker(Marker::Sweep(due.unix_ms)).unwrap_or(timers.fired);
-            }
             let cleanup = self.worker().and_then(|it| it.host().cleanup_timer);
-            for (id, command) in &due.commands {
-                let fits = timers.accepted.is_none_or(|accepted| *id <= accepted)
+            let fits = |(id, command): &&(u64, Bytes)| {
+                timers.accepted.is_none_or(|accepted| *id <= accepted)
                     || !self.waits_for_snapshot()
                         && (cleanup == Some(&command[..])
-                            || scope::as_timer(|| self.machine.frees_space(command)));
-                if room == Room::None || !fits {
-                    state.paused = Some(now + HOOK_RETRY_PAUSE);
-                    break;
+                            || scope::as_timer(|| self.machine.frees_space(command)))
+            };
+            let wanted = due.commands.len().min(timers.group_size());
+            let mut count = 0;
+            if room != Room::None {
+                count = due.commands[..wanted].iter().take_while(fits).count();
+                if timers.groups.is_empty() {
+                    timers.began = now;
                 }
-                timers.fired =
-                    self.append_marker(Marker::Fire(due.unix_ms)).unwrap_or(timers.fired);
+                timers.groups.extend(self.append_group(count, due.sweeps));
+            }
+            if count < wanted || due.sweeps && room == Room::None {
+                state.paused = Some(now + HOOK_RETRY_PAUSE);
+            } else if count < due.commands.len() {
+                due.commands.drain(..count);
+                timers.due = Some(DueTimers { sweeps: false, ..due });
             }
         }
         self.hook = Some(state);
+    }
+
+    /// Appends the markers of a group, and returns the indexes of those that fire its `count` timers.
+    fn append_group(&mut self, count: usize, sweeps: bool) -> Option<Range<u64>> {
+        let (before, unix_ms) = (self.raft.last_index(), self.unix_ms());
+        self.append_expiry();
+        // The timers may come from a time when some node lacked the reserved rows.
+        if self.allows_all_markers() {
+            self.append_time();
+        }
+        if sweeps {
+            self.append_marker(Marker::Sweep(unix_ms)).ok()?;
+        }
+        if count > 0 {
+            self.append_noops(&Marker::Fire(unix_ms).with_step(&[]), count).ok()?;
+        }
+        let end = self.raft.last_index().next().0;
+        (end > before.next().0).then_some(end - count as u64..end)
     }
 
     fn hook_times(&self) -> HookTimes {
@@ -294,15 +337,19 @@ impl Replica {
         Some((before, due))
     }
 
-    /// Returns true, once, if the timers that this leader fired last are applied.
+    /// Returns true, once, if a group of timers has been applied.
     pub(crate) fn take_fired_group(&mut self, now: Duration) -> bool {
-        let timers = self.hook.as_mut().and_then(|state| state.timers.as_mut());
-        let Some(timers) = timers.filter(|it| it.fired <= self.applied) else { return false };
-        let Some(began) = timers.began.take() else { return false };
-        let is_quick = now.saturating_sub(began) < FIRING_TIME;
-        let group = if is_quick { timers.group * 2 } else { timers.group * 3 / 4 };
-        timers.group = group.clamp(*FIRED_TIMERS.start(), *FIRED_TIMERS.end());
-        true
+        let Some(timers) = self.hook.as_mut().and_then(|it| it.timers.as_mut()) else {
+            return false;
+        };
+        let applied = timers.groups.partition_point(|it| it.end <= self.applied.next().0);
+        if applied > 0 {
+            timers.groups.drain(..applied);
+            let time = now.saturating_sub(std::mem::replace(&mut timers.began, now));
+            let group = timers.group_size();
+            timers.group = if time < FIRING_TIME { group * 2 } else { group * 3 / 4 };
+        }
+        applied > 0
     }
 
     /// Proposes the hook's payloads, and tracks their outcomes.

@@ -140,12 +140,21 @@ impl Replica {
         marker: Marker,
         step: &[u8],
     ) -> Result<LogIndex, ProposeError> {
+        self.append_noops(&marker.with_step(step), 1)
+    }
+
+    /// Appends `count` entries with an encoded marker, and returns the index of the first.
+    pub(super) fn append_noops(
+        &mut self,
+        payload: &bytes::Bytes,
+        count: usize,
+    ) -> Result<LogIndex, ProposeError> {
         if self.raft.role() != Role::Leader || self.raft.holds_clients() {
             return Err(self.not_leader());
         }
         let index = self.raft.last_index().next();
         self.drop_replaced(index);
-        self.raft.append_noop(marker.with_step(step), &mut self.ready);
+        self.raft.append_noops(payload, count, &mut self.ready);
         Ok(index)
     }
 

@@ -168,10 +168,21 @@ impl Clock {
         }
     }
 
+    /// Ends a batch. While timers are overdue, the leader must know more of them than it is firing.
+    pub(super) fn read_ahead(&mut self) {
+        if self.timers.last().is_some_and(|(at_ms, _)| at_ms <= self.now_ms)
+            && self.timers.bytes() < NEXT_TIMERS_BYTES * 3 / 4
+            && (self.timers.len() as u64) < self.count()
+        {
+            self.read_next_timers();
+        }
+    }
+
     #[cold]
     fn read_next_timers(&mut self) {
-        let mut next = no_timers();
-        self.visit_timers((0, TimerId(0)), |id, at_ms, command| {
+        let mut next = std::mem::replace(&mut self.timers, no_timers());
+        let start = next.last().map_or((0, TimerId(0)), |(at_ms, id)| (at_ms, TimerId(id.0 + 1)));
+        self.visit_timers(start, |id, at_ms, command| {
             let is_kept = next.len() == 0 || is_worth_keeping(&next, at_ms, self.now_ms);
             if is_kept {
                 next.insert(id, Timer { at_ms, payload: Bytes::copy_from_slice(command) });

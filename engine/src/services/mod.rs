@@ -104,7 +104,6 @@ pub(crate) struct MailUsage {
 /// The next timers that a leader should fire.
 #[derive(Debug)]
 pub(crate) struct DueTimers {
-    pub(crate) unix_ms: u64,
     /// Their ids and commands, in order.
     pub(crate) commands: Vec<(u64, Bytes)>,
     /// The id of the shard's newest timer.
@@ -431,7 +430,7 @@ impl Services {
         let commands = Vec::from_iter(due.take(timers_max));
         let sweeps = self.sweep_ms().is_some_and(|it| it <= unix_ms);
         let is_needed = has_expired || sweeps || !commands.is_empty();
-        is_needed.then_some(DueTimers { unix_ms, commands, last_id: *last_id, sweeps })
+        is_needed.then_some(DueTimers { commands, last_id: *last_id, sweeps })
     }
 
     #[inline]

@@ -64,6 +64,7 @@ impl Services {
         &mut self,
         applied: LogIndex,
     ) -> Result<(RecordChanges, Vec<RowChange>), MachineError> {
+        self.clock.iter_mut().for_each(|clock| clock.read_ahead());
         self.check()?;
         let feed = self.feed_mut().map(|feed| feed.commit(applied));
         let mut changes = feed.transpose()?.unwrap_or_default();
@@ -83,7 +84,10 @@ impl Services {
 
     /// Ends a batch of a machine that has no records.
     pub(crate) fn commit_in_memory(&mut self) -> Result<(), MachineError> {
-        self.clock.iter_mut().for_each(|clock| clock.changed.clear());
+        if let Some(clock) = &mut self.clock {
+            clock.changed.clear();
+            clock.read_ahead();
+        }
         self.rows_mut().into_iter().for_each(Rows::end_batch);
         self.feed_mut().map_or(Ok(()), StoredFeed::commit_in_memory)
     }

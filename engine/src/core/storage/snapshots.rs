@@ -475,7 +475,7 @@ impl<E: Env> Snapshots<E> {
             if is_alone && raft.role() == Role::Leader && raft.last_index() <= id.index {
                 replicas.touch(slot);
                 let Replica { raft, ready, .. } = &mut replicas[slot];
-                raft.append_noop(bytes::Bytes::new(), ready);
+                raft.append_noops(&bytes::Bytes::new(), 1, ready);
             } else if discards {
                 sometimes!(snapshot_rotten_given_up);
                 self.discard(id);

@@ -101,7 +101,7 @@ impl Transcript {
             let call = HookCall { shard: SHARD, term, unix_ms, interval };
             if call.is_for(times) {
                 let (payloads, timers) = hook(call);
-                self.add_value("due", &timers.map(|it| (it.unix_ms, it.commands, it.last_id)));
+                self.add_value("due", &timers.map(|it| (unix_ms, it.commands, it.last_id)));
                 for payload in payloads {
                     saw("a proposal of the hook");
                     self.add(Part::Rest, payload);
