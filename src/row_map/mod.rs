@@ -37,6 +37,10 @@ const PACKED_VALUE_BYTES_MAX: usize = 256;
 /// Memory that a larger value takes beside its bytes.
 const LARGE_VALUE_OVERHEAD_BYTES: usize = 48;
 
+/// Number of rows whose leaves are loaded together. A processor can wait for little more.
+#[cfg(feature = "store")]
+const ROWS_AT_ONCE: usize = 8;
+
 /// Keys must be shorter than 64 KiB.
 #[derive(Clone, Default)]
 pub(crate) struct RowMap {
@@ -92,8 +96,7 @@ impl RowMap {
     /// Inserts the row of `key`, or removes it if `new` is `None`. First passes the old one to `note`.
     #[inline]
     pub fn set(&mut self, key: &[u8], new: Option<Value>, note: impl FnOnce(Option<Value>)) {
-        let root = self.root.unwrap_or_else(|| self.add_node(TreeNode::new(true)));
-        self.root = Some(root);
+        let root = self.ensure_root();
         let found = self.find(root, key);
         note(found.ok().map(|place| self.value(place)));
         match (found, new) {
@@ -102,6 +105,52 @@ impl RowMap {
             (Ok(place), None) => self.remove_at(root, place, key),
             (Err(_), None) => {}
         }
+    }
+
+    /// Inserts `rows` that are unlikely to be used again soon, and first passes each old one to `note`. It
+    /// takes no shortcuts, and waits for the leaves of several rows at once.
+    #[cfg(feature = "store")]
+    pub fn insert_all<'a>(
+        &mut self,
+        mut rows: impl Iterator<Item = (impl AsRef<[u8]>, Value<'a>)>,
+        mut note: impl FnMut(&[u8], Option<Value>),
+    ) {
+        let mut group = Vec::with_capacity(ROWS_AT_ONCE);
+        while let Some(first) = rows.next() {
+            group.extend([first].into_iter().chain(rows.by_ref().take(ROWS_AT_ONCE - 1)));
+            if self.next_ascending(group[0].0.as_ref()).is_none() {
+                self.prefetch(group.iter().map(|(key, _)| key.as_ref()));
+            }
+            for (key, value) in group.drain(..) {
+                let (key, root) = (key.as_ref(), self.ensure_root());
+                let found = self.next_ascending(key).map_or_else(|| self.search(root, key), Err);
+                note(key, found.ok().map(|place| self.value(place)));
+                match found {
+                    Ok(place) => self.replace_at(place, key, value),
+                    Err(place) => self.insert_at(root, place, key, value),
+                }
+            }
+        }
+    }
+
+    /// Starts to load what the insertion of some `keys` needs, one level at a time.
+    #[cfg(feature = "store")]
+    fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone) {
+        let Some(root) = self.root else { return };
+        let mut nodes = [root; ROWS_AT_ONCE];
+        while !self.node(nodes[0]).is_leaf {
+            for (id, key) in nodes.iter_mut().zip(keys.clone()) {
+                *id = self.node(*id).child(self.node(*id).child_slot(key));
+                self.node(*id).prefetch();
+            }
+        }
+        nodes.iter().zip(keys).for_each(|(id, _)| self.node(*id).prefetch_room());
+    }
+
+    #[inline]
+    fn ensure_root(&mut self) -> u32 {
+        let root = self.root.unwrap_or_else(|| self.add_node(TreeNode::new(true)));
+        *self.root.insert(root)
     }
 
     /// Starts a scan of the rows at or after `start`, and before `end` if there is one.
@@ -182,14 +231,20 @@ impl RowMap {
         }
     }
 
+    /// Returns the place for `key`, if that is at the end of the growing leaf.
+    #[inline(always)]
+    fn next_ascending(&self, key: &[u8]) -> Option<Place> {
+        let &GrowingLeaf { leaf, ref end } = self.growing.as_ref()?;
+        let slot = self.node(leaf).len();
+        let is_next = compare(self.node(leaf).key(slot - 1), key).is_lt()
+            && end.as_deref().is_none_or(|end| compare(key, end).is_lt());
+        is_next.then_some(Place { leaf, slot })
+    }
+
     /// Like [`search`](Self::search), with a shortcut if there is one.
     fn find(&self, root: u32, key: &[u8]) -> Result<Place, Place> {
-        if let Some(&GrowingLeaf { leaf, ref end }) = self.growing.as_ref()
-            && let slot = self.node(leaf).len()
-            && compare(self.node(leaf).key(slot - 1), key).is_lt()
-            && end.as_deref().is_none_or(|end| compare(key, end).is_lt())
-        {
-            return Err(Place { leaf, slot });
+        if let Some(place) = self.next_ascending(key) {
+            return Err(place);
         }
         let Some(shortcut) = self.shortcuts.of(key) else { return self.search(root, key) };
         if let Some(place) = shortcut.get()

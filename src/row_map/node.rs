@@ -116,6 +116,13 @@ impl TreeNode {
         prefetch::all(std::slice::from_ref(self));
     }
 
+    /// Starts to load the place of the next record.
+    #[cfg(feature = "store")]
+    #[inline]
+    pub fn prefetch_room(&self) {
+        prefetch::after(&self.records, 2 * LINE_BYTES);
+    }
+
     #[inline]
     fn offset(&self, slot: usize) -> usize {
         u32::from_ne_bytes(self.offsets[slot]) as usize

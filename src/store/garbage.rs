@@ -217,7 +217,7 @@ fn split(all: &Tables, range: &Range<Slice>) -> [Tables; 2] {
 /// Returns true if all that an [evacuation](evacuate) of `range` needs can be read.
 pub(super) fn is_readable(tree: &Tree, range: &Range<Slice>) -> bool {
     let [inside, others] = split(&tree.tables(), range);
-    inside.items(range).all(|item| item.and_then(|it| survey::is_needed(&it, &others)).is_ok())
+    survey::needed_items(&inside, range, &others).all(|item| item.is_ok())
 }
 
 /// Removes the tables that lie wholly in `range`, after writing their needed items again like a flush.
@@ -234,8 +234,7 @@ pub(super) fn evacuate(tree: &Tree, range: Range<Slice>) -> lsm_tree::Result<Ste
     };
     let dropped = range.start.clone()..range.end.clone().min(key.clone());
     let beyond = all.find(&key)?.unwrap_or_else(|| InternalValue::new_tombstone(key, 0));
-    let if_needed = |item| Ok(survey::is_needed(&item, &others)?.then_some(item));
-    let needed = inside.items(&range).filter_map(|item| item.and_then(if_needed).transpose());
+    let needed = survey::needed_items(&inside, &range, &others);
     let (mut needed, most) = (needed.peekable(), inside.bytes());
     // `lsm-tree` splits a flush at 64 MiB, and only the last part would get that key.
     const _: () = assert!(TABLE_BYTES_MAX <= 32 << 20);

@@ -67,6 +67,15 @@ pub(super) const SEEN_ITEMS_MAX: u64 = 1 << 20;
 /// Size of the filter of a flushed buffer, as a part of its memory. A short row gets about seven bits.
 pub(super) const FLUSHED_FILTER_ONE_IN: usize = 128;
 
+/// Size of the filter of recent request ids, as a part of the memory. It covers a full level 0 of short ids.
+pub(super) const ID_FILTER_ONE_IN: u64 = 32;
+
+/// Bits for each id in that filter. It then mistakes about one new id in 50 for a recent one.
+pub(super) const ID_FILTER_BITS: u64 = 12;
+
+/// Number of flushed tables that it can cover, which is more than level 0 usually has.
+pub(super) const COVERED_TABLES_MAX: usize = 64;
+
 /// While all rows are cached, those of one in this many commands are prefetched, to notice a change.
 pub(super) const PREFETCH_SAMPLE_ONE_IN: u32 = 128;
 
@@ -258,6 +267,9 @@ pub(super) const SURVEY_REST_FACTOR: u32 = 8;
 
 /// Longest such rest.
 pub(super) const SURVEY_REST_MAX: Duration = Duration::from_secs(1);
+
+/// Number of items that can be read in order in the time of one get.
+pub(super) const STEPS_PER_GET: u64 = 8;
 
 /// Most tables that are read to free one range, while flushes wait.
 pub(super) const EVACUATED_TABLES_MAX: u64 = 8;

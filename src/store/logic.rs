@@ -7,6 +7,7 @@ use std::panic::{self, AssertUnwindSafe};
 use std::{fmt, mem};
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::durable::RowChange;
 use lsm_tree::{KvPair, Slice};
 
 use super::buffer::{self, Item, Writes};
@@ -404,6 +405,24 @@ impl Transaction {
         }
         if value.is_some() {
             self.reader.gaps.get_mut().fill(key);
+        }
+    }
+
+    /// Adds the changes to the reserved rows, right before the commit. No cache has those.
+    pub(super) fn store_reserved(&mut self, rows: &[RowChange]) {
+        if rows.is_empty() {
+            return;
+        }
+        let store = |writes: &mut Writes, undo: &mut Undo| {
+            let keys = |row: &RowChange| Space::Reserved.key(row.key());
+            let rows = rows.iter().map(|row| (keys(row), row.value()));
+            writes.insert_all(rows, |key, old| undo.note(key, old));
+        };
+        // Pending writes would hide a later one in the buffer.
+        let shard = self.reader.shard.as_ref().filter(|_| self.reader.pending.is_empty());
+        match shard.and_then(|shard| shard.in_place(store)) {
+            Some(()) => self.has_written_in_place = true,
+            None => store(&mut self.reader.pending, &mut self.undo),
         }
     }
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::durable::{FeedSync, StoredFiles, StoredRows, applied_in, version_in};
+use coracle_engine::durable::{FeedSync, ID_ROWS, StoredFiles, StoredRows, applied_in, version_in};
 use lsm_tree::Slice;
 
 use super::buffer::Writes;
@@ -170,10 +170,11 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         for (number, value) in &commit.records {
             self.transaction.store(&Space::Records.key(&number.to_be_bytes()), value.as_deref());
         }
-        for row in &commit.rows {
-            Space::Reserved.with_key(row.key(), |it| self.transaction.store(it, row.value()));
-        }
+        self.transaction.store_reserved(&commit.rows);
         self.written = self.transaction.commit(|writes| self.shard.write(writes))?;
+        // The tree does not see what was written in place.
+        let ids = commit.rows.iter().filter_map(|row| row.key().strip_prefix(&[ID_ROWS]));
+        self.shard.database.recent_ids.add(self.shard.id, ids);
         self.commits.retain(|(generation, _)| *generation != self.written);
         self.commits.push_back((self.written, commit.applied));
         let flushed = self.shard.database.state().flushed;

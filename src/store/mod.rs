@@ -103,6 +103,7 @@ mod options;
 mod placement;
 mod plan;
 mod reads;
+mod recent_ids;
 mod rescue;
 mod reserved;
 mod rules;

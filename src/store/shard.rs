@@ -10,6 +10,8 @@ use super::buffer::{Buffers, Item, Writes};
 use super::database::Database;
 use super::error::StorageError;
 use super::keys::{Order, range_in_tree, shared_from_tree, with_in_tree};
+use super::recent_ids;
+use super::tables::Tables;
 use super::values::Owner;
 use crate::ShardId;
 use crate::row_map::{Undo, UndoMark, Value};
@@ -56,7 +58,13 @@ impl ShardKeys {
         key: &[u8],
         take: impl FnOnce(&[u8]) -> T,
     ) -> Result<Option<T>, StorageError> {
-        if let Some(written) = self.buffers.lock().unflushed(key) {
+        let tree = &self.database;
+        let search = |tables: &Tables| with_in_tree(self.id, key, |key| tree.get_in(tables, key));
+        if let Some(id) = key.strip_prefix(&recent_ids::PREFIX)
+            && let Some(stored) = tree.recent_ids.narrow(self.id, id, search)
+        {
+            return Ok(stored?.as_deref().map(take));
+        } else if let Some(written) = self.buffers.lock().unflushed(key) {
             return Ok(written.map(take));
         }
         Ok(with_in_tree(self.id, key, |key| self.database.get(key))?.as_deref().map(take))

@@ -57,8 +57,21 @@ impl Tables {
 
     /// Returns those of the tables that overlap `range` and are `wanted`.
     pub fn select(&self, range: &Range<Slice>, wanted: impl Fn(&Table) -> bool) -> Self {
+        self.select_from(|run| &run.tables[run.overlap(range)], wanted)
+    }
+
+    /// Returns those of the tables that are `wanted`.
+    pub fn filter(&self, wanted: impl Fn(&Table) -> bool) -> Self {
+        self.select_from(|run| &run.tables, wanted)
+    }
+
+    fn select_from(
+        &self,
+        part: impl Fn(&Run) -> &[Table],
+        wanted: impl Fn(&Table) -> bool,
+    ) -> Self {
         let runs = self.runs.iter().map(|run| {
-            let tables = run.tables[run.overlap(range)].iter().filter(|it| wanted(it));
+            let tables = part(run).iter().filter(|it| wanted(it));
             Run { level: run.level, tables: tables.cloned().collect() }
         });
         Self { version: self.version, runs: runs.filter(|run| !run.tables.is_empty()).collect() }

@@ -14,12 +14,13 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
-use std::{io, mem, thread};
+use std::{io, iter, mem, thread};
 
 use arc_swap::ArcSwap;
 use coracle_engine::durable::FeedSync;
 use lsm_tree::{
-    AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, Slice, Table, ValueType,
+    AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, Slice, Table, TableId,
+    ValueType,
 };
 
 use super::buffer::{Buffers, Item, Writes};
@@ -28,16 +29,17 @@ use super::files;
 use super::gate::Gate;
 use super::limits::{
     AMPLE_ROOM_FACTOR, COMPACTION_GENERATIONS, GENERATION_AGE_MAX, GENERATION_BYTES_PER_AGE,
-    IDLE_TIME, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX, LEVEL_0_RUNS_WHILE_LOADING,
-    LEVEL_0_RUNS_WITHOUT_ROOM, LEVEL_0_TABLES_WHILE_LOADING, LOOKUP_COST_BYTES, POLL_INTERVAL,
-    ROOM_MARGIN_BYTES, SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS, SLOW_WAIT_MAX,
-    TABLE_BYTES_MAX, TIGHT_DISK_BYTES,
+    ID_FILTER_ONE_IN, IDLE_TIME, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX,
+    LEVEL_0_RUNS_WHILE_LOADING, LEVEL_0_RUNS_WITHOUT_ROOM, LEVEL_0_TABLES_WHILE_LOADING,
+    LOOKUP_COST_BYTES, POLL_INTERVAL, ROOM_MARGIN_BYTES, SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND,
+    SLOW_RUNS, SLOW_WAIT_MAX, TABLE_BYTES_MAX, TIGHT_DISK_BYTES,
 };
 use super::lookup::Lookup;
 use super::obsolete::Obsolete;
 use super::options::Options;
 use super::plan::Plan;
 use super::reads::Reads;
+use super::recent_ids::{self, RecentIds};
 use super::sizes::Sizes;
 use super::tables::{self, Tables};
 use super::values::ValueCache;
@@ -71,6 +73,7 @@ pub(super) struct Tree {
     seqno: SequenceNumberCounter,
     /// The tables that reads use.
     tables: ArcSwap<Tables>,
+    pub recent_ids: RecentIds,
     pub lookup: Lookup,
     pub sizes: Sizes,
     reads: Reads,
@@ -259,6 +262,7 @@ impl Tree {
             gate,
             seqno,
             tables: ArcSwap::default(),
+            recent_ids: RecentIds::new(options.memory_bytes / ID_FILTER_ONE_IN),
             sizes: Sizes::default(),
             reads: Reads::new(),
             totals,
@@ -316,13 +320,17 @@ impl Tree {
 
     /// Returns the value of a key as of the last flush.
     pub fn get(&self, key: &[u8]) -> Result<Option<Slice>, StorageError> {
-        let tables = self.tables.load();
+        self.get_in(&self.tables.load(), key)
+    }
+
+    /// Like [`get`](Self::get), if only these `tables` can have `key`.
+    pub fn get_in(&self, tables: &Tables, key: &[u8]) -> Result<Option<Slice>, StorageError> {
         // No compaction would speed up the read of a key that is beyond all tables.
         if tables.around(key).next().is_none() {
             return Ok(None);
         }
         self.reads.note(LOOKUP_COST_BYTES, tables.level_0_runs());
-        self.lookup.get(&tables, key).map_err(|error| self.read_error(error))
+        self.lookup.get(tables, key).map_err(|error| self.read_error(error))
     }
 
     /// Returns the items in `range` as of the last flush.
@@ -377,6 +385,9 @@ impl Tree {
         let (is_first, growth) = locked.commit(writes, size);
         self.values.remove(&locked.cached, writes.iter().map(|(key, _)| key));
         drop(locked);
+        let mut ids = writes.cursor(&recent_ids::PREFIX, None);
+        let ids = iter::from_fn(|| writes.next(&mut ids)?.0.strip_prefix(&recent_ids::PREFIX));
+        self.recent_ids.add(shard, ids);
         if is_first || growth != bytes {
             let mut state = self.state();
             state.written.extend(is_first.then(|| (shard, Arc::clone(buffers))));
@@ -587,7 +598,9 @@ impl Tree {
             })
         });
         let mut writes = 0;
-        self.add_run(items.inspect(|_| writes += 1))?;
+        let tables = self.add_run(items.inspect(|_| writes += 1))?;
+        self.recent_ids.note_flush(sealed.generation, tables);
+        self.note_tables();
         let (mut kept, mut kept_bytes) = (Vec::new(), 0);
         for buffers in sealed.shards.into_values() {
             let bytes = buffers.release();
@@ -608,11 +621,12 @@ impl Tree {
         self.seqno.next()
     }
 
-    /// Stores sorted `items` as the newest versions of their keys. Flushes must be paused.
+    /// Stores sorted `items` as the newest versions of their keys, and returns their tables. Flushes must be
+    /// paused.
     pub fn add_run(
         &self,
         items: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
-    ) -> lsm_tree::Result<()> {
+    ) -> lsm_tree::Result<Vec<TableId>> {
         let (seqno, mut write_back) = (self.next_seqno(), self.write_back.clone());
         let mut renew = |mut item: InternalValue| {
             write_back.note(item.key.user_key.len() + item.value.len());
@@ -621,10 +635,11 @@ impl Tree {
         };
         let items = items.map(|item| item.and_then(&mut renew));
         let tables = self.gate.write(|| self.lsm.flush_to_tables(items))?;
-        if let Some((tables, _)) = tables.filter(|(tables, _)| !tables.is_empty()) {
+        let tables = tables.map(|(tables, _)| tables).unwrap_or_default();
+        if !tables.is_empty() {
             self.update_list(|lsm| lsm.register_tables(&tables, None, None, &[], SeqNo::MAX))?;
         }
-        Ok(())
+        Ok(tables.iter().map(Table::id).collect())
     }
 
     /// Shows the current tables to readers, after they may have changed.
@@ -646,6 +661,7 @@ impl Tree {
             current.level_bytes(0) + current.level_bytes(current.top_level()).min(level_1_max);
         let listed: HashSet<_> = current.iter().map(Table::id).collect();
         self.sizes.retain(&current);
+        self.recent_ids.publish(&current);
         let previous = self.tables.swap(current);
         if self.state().has_ample_room {
             let is_unused = |id| !listed.contains(&id) && !sizes.contains_key(&id);

@@ -19,6 +19,12 @@ pub fn all<T>(items: &[T]) {
     lines(items.as_ptr().cast(), size_of_val(items));
 }
 
+/// Loads the `bytes` that follow `used`.
+#[inline]
+pub fn after(used: &[u8], bytes: usize) {
+    lines(used.as_ptr_range().end, bytes);
+}
+
 /// Keeps ahead of a pass that reads or writes every byte, and has reached `record`.
 #[inline]
 pub fn ahead_of(record: &[u8]) {

@@ -50,7 +50,7 @@ mod worker;
 
 pub use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 #[doc(hidden)]
-pub use crate::machine::durable::{RowChange, StoredRows};
+pub use crate::machine::durable::{ID_ROWS, RowChange, StoredRows};
 pub use crate::machine::feed_sync::FeedSync;
 #[doc(hidden)]
 pub use crate::machine::stored_files::{Cursor, StoredFiles};

@@ -274,6 +274,10 @@ pub struct Commit {
     pub rows: Vec<RowChange>,
 }
 
+/// The first byte in the keys of the reserved rows that hold request ids.
+#[doc(hidden)]
+pub const ID_ROWS: u8 = 4;
+
 /// Reads the reserved rows of a shard as of its last commit.
 #[doc(hidden)]
 #[allow(clippy::missing_errors_doc)]
@@ -299,6 +303,12 @@ pub trait StoredRows: Send {
 pub struct RowChange(pub(crate) SmallBytes, pub(crate) Option<SmallBytes>);
 
 impl RowChange {
+    /// Creates the change that gives `key` this `value`.
+    #[must_use]
+    pub fn new(key: &[u8], value: Option<&[u8]>) -> Self {
+        Self(key.into(), value.map(Into::into))
+    }
+
     /// Returns the key.
     #[must_use]
     pub fn key(&self) -> &[u8] {

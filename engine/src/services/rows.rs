@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use super::pages::{Key, Pages};
 use crate::ShardId;
 use crate::limits::{RECORDED_ROWS_BYTES_MAX, ROW_COST_BYTES};
-use crate::machine::durable::{MachineError, RowChange, StoredRows};
+use crate::machine::durable::{ID_ROWS, MachineError, RowChange, StoredRows};
 use crate::machine::small_bytes::SmallBytes;
 use crate::machine::wire::{Wire, put_slice, take_slice, wire};
 
@@ -28,7 +28,7 @@ pub(crate) enum Table {
     Name = 1,
     TimersByDeadline = 2,
     TimerPages = 3,
-    Ids = 4,
+    Ids = ID_ROWS as isize,
     IdSweep = 5,
     Outgoing = 6,
     TargetMachines = 7,

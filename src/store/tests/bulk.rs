@@ -91,7 +91,8 @@ fn a_loaded_key_below_an_older_tombstone_stays_deleted() {
     let older =
         shard.database.tables().select(&newest, |it| it.get_highest_seqno() < tombstone.key.seqno);
     assert_eq!(older.level(LAST_LEVEL).count(), 1);
-    assert!(survey::is_needed(&tombstone, &older).unwrap());
+    let own = shard.database.tables().filter(|it| it.get_highest_seqno() == tombstone.key.seqno);
+    assert!(survey::needed_items(&own, &newest, &older).any(|it| it.unwrap().is_tombstone()));
 }
 
 #[test]

@@ -69,6 +69,28 @@ fn evacuating_any_range_changes_no_read() {
 }
 
 #[test]
+fn the_needed_items_are_found_beside_sparse_and_dense_runs() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard_without_threads(dir.path());
+    for (step, value) in [(1, Some(&b"old"[..])), (50, None), (100, Some(b"new"))] {
+        shard
+            .write(
+                (0..2000).step_by(step).map(|it| (numbered(it), value.map(Into::into))).collect(),
+            )
+            .unwrap();
+        store(&shard);
+    }
+    let all = shard.database.tables();
+    let needed = |id| {
+        let [own, others] = [true, false].map(|is| all.filter(|it| (it.id() == id) == is));
+        survey::needed_items(&own, &tables::span(own.iter().next().unwrap()), &others)
+            .map(Result::unwrap)
+            .count()
+    };
+    assert_eq!([0, 1, 2].map(needed), [1960, 20, 20]);
+}
+
+#[test]
 fn a_nearly_full_disk_gets_back_the_space_of_scattered_deletes_and_overwrites() {
     static DISK: AtomicU64 = AtomicU64::new(u64::MAX);
     let free_bytes =

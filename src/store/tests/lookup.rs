@@ -1,6 +1,6 @@
 //! Tests of gets in compacted tables, below the cache of values.
 
-use coracle_engine::durable::{Cursor, StoredFiles};
+use coracle_engine::durable::{Cursor, ID_ROWS, RowChange, StoredFiles};
 use lsm_tree::compaction::PullDown;
 
 use super::*;
@@ -58,6 +58,50 @@ fn a_get_finds_the_newest_version_in_any_level() {
     for number in 0..=KEYS {
         assert_eq!(get(&shard, number).unwrap(), model.remove(&number).flatten(), "{number}");
     }
+}
+
+#[test]
+fn the_filter_of_recent_ids_hides_no_row_and_spares_new_ids_the_latest_runs() {
+    let (dir, mut random) = (tempfile::tempdir().unwrap(), fastrand::Rng::with_seed(1));
+    let database = Arc::new(Database::without_threads(dir.path(), TINY).unwrap());
+    let shard = ShardKeys::new(Arc::clone(&database), ShardId(0));
+    let mut machine = <StoreMachine>::new(Arc::clone(&database), shard.id, Arc::new(Commands));
+    let (rows, mut model) = (machine.reserved_rows().unwrap(), BTreeMap::new());
+    let key = |id: u16| [&[ID_ROWS][..], &id.to_be_bytes()].concat();
+    let mut sealed = None;
+    for round in 0..60_u8 {
+        let mut change = || (key(random.u16(..4000)), (random.u8(..4) > 0).then(|| vec![round]));
+        let changes = BTreeMap::from_iter(std::iter::repeat_with(&mut change).take(60));
+        if round % 3 == 0 {
+            // The state of another replica arrives like this.
+            let item = |(key, value): (&Vec<u8>, &Option<Vec<u8>>)| {
+                (Space::Reserved.key(key), value.as_deref().map(Into::into))
+            };
+            shard.write(changes.iter().map(item).collect()).unwrap();
+        } else {
+            // A read turns the buffer into a map, which the commit changes in place.
+            commit(&mut machine, 1).unwrap();
+            shard.get(b"any").unwrap();
+            let mut batch = Commit::new(LogIndex(1), Vec::new());
+            batch.rows.extend(changes.iter().map(|(key, it)| RowChange::new(key, it.as_deref())));
+            machine.commit(&batch).unwrap();
+        }
+        model.extend(changes);
+        for (key, value) in model.iter().skip(round.into()).step_by(7) {
+            let mut found = None;
+            rows.get(key, &mut |it| found = Some(it.to_vec())).unwrap();
+            assert_eq!(found, *value, "round {round}");
+        }
+        sealed.into_iter().for_each(|it| database.store(it).unwrap());
+        if round % 20 == 5 {
+            database.update_list(|it| it.compact(Arc::new(PullDown(0, 6)), u64::MAX)).unwrap();
+        }
+        sealed = Some(database.seal());
+    }
+    let runs =
+        |id: u16| database.recent_ids.narrow(shard.id, &id.to_be_bytes(), |it| it.level_0_runs());
+    assert_eq!(database.tables().level_0_runs(), 14);
+    assert!((4000..5000).filter_map(runs).filter(|runs| *runs <= 3).count() > 900);
 }
 
 #[test]
