@@ -36,7 +36,7 @@ use crate::catalog::messages::{
 use crate::limits::{
     CATALOG_PAGE_SHARDS, FOUNDING_TIMEOUTS, OUTBOX_CHECK_TIMEOUTS, SILENT_MEMBER_TIMEOUTS,
 };
-use crate::shards::{AppReport, KindReport, ShardInfo, ShardSpec};
+use crate::shards::{AppReport, Calls, KindReport, ShardInfo, ShardSpec};
 
 const TOO_FEW: &str = "too few of the nodes that could hold the shard respond";
 
@@ -399,14 +399,25 @@ impl<E: ClientEnv> CatalogClient<E> {
     ) -> Result<Instant, ClientError> {
         let route = Route::new(self.router.clone(), ShardId(record.id));
         let soon = self.soon(OUTBOX_CHECK_TIMEOUTS, deadline);
-        let sends = match self.application(deadline).await?.kinds.get(&record.plan.kind) {
-            Some(KindReport { sends: Some(sends), .. }) => Ok(*sends),
+        let kind = match self.application(deadline).await?.kinds.get(&record.plan.kind) {
             // The machine depends on the shard's parameters.
-            Some(_) => route
-                .inspect(soon)
-                .await
-                .map(|(_, kind)| kind.and_then(|it| it.sends) == Some(true)),
-            None => Ok(false),
+            Some(KindReport { sends: None, .. }) => route.inspect(soon).await.map(|it| it.1),
+            kind => Ok(kind.cloned()),
+        };
+        let sends = match kind {
+            // An earlier release may have left messages. A shard that does not answer is still deleted.
+            Ok(Some(KindReport { sends: Some(false), machine, .. }))
+                if machine.calls == Calls::Typed =>
+            {
+                let question = mail::Question::Summary.to_payload();
+                let reply =
+                    route.query(question, Consistency::Linearizable, self.soon(1, deadline)).await;
+                Ok(reply
+                    .ok()
+                    .and_then(|it| mail::Summary::decode(&it))
+                    .is_some_and(|it| it.messages > 0))
+            }
+            kind => kind.map(|it| it.and_then(|it| it.sends) == Some(true)),
         };
         let began = self.router.env().instant();
         let reply = match sends {

@@ -69,6 +69,11 @@ fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target
         {
             of_shard(Action::Manage, *shard)
         }
+        AnyRequest::Basic(Request::Query(shard, query))
+            if is_mail(query) && *query == mail::Question::Summary.to_payload() =>
+        {
+            of_shard(Action::Manage, *shard)
+        }
         // Only couriers and operators may speak for a shard's messages.
         AnyRequest::Basic(Request::Propose(shard, entry)) => {
             of_shard(Action::Write, *shard).filter(|_| !is_mail(entry))

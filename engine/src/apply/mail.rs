@@ -9,7 +9,8 @@ use crate::machine::durable::MachineError;
 use crate::machine::versions::scope::Source;
 use crate::services::effects::{self, with_rows};
 use crate::services::mail::{
-    Cause, Entry, Envelope, Progress, Question, Report, Retried, Returned, Wire, inbox, outbox,
+    Cause, Entry, Envelope, Progress, Question, Receipt, Report, Retried, Returned, Wire, inbox,
+    outbox,
 };
 use crate::services::refusals;
 use crate::services::rows::Rows;
@@ -143,7 +144,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         let answer = match Question::from_payload(query) {
             Some(Question::Outbox(after)) => outbox::list(rows, after).encode(),
             Some(Question::Receipt(sender, settled)) => {
-                inbox::receipt(rows, sender, settled).encode()
+                let original = self.services.as_ref().and_then(|it| it.lineage().original());
+                Receipt { original, ..inbox::receipt(rows, sender, settled) }.encode()
             }
             Some(Question::Senders(from)) => inbox::senders(rows, from).encode(),
             Some(Question::Summary) => outbox::summary(&rows.totals).encode(),

@@ -100,6 +100,12 @@ impl Lineage {
         !original.is_fixed() && self.ends.iter().any(|it| it.history.0 == u64::from(original.0))
     }
 
+    /// Returns the created shard with which the lineage began, once it has more than one history.
+    pub(crate) fn original(&self) -> Option<ShardId> {
+        let shards = self.ends.iter().filter_map(|it| it.history.0.try_into().ok());
+        shards.map(ShardId).find(|it| !it.is_fixed())
+    }
+
     /// Returns the time of the last restore or recovery of this shard, or 0.
     pub(crate) fn restored_unix_ms(&self) -> u64 {
         self.ends.last().filter(|it| it.next != OPEN).map_or(0, |_| self.current.unix_ms())

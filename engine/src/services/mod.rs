@@ -181,6 +181,10 @@ impl Services {
         self.lineage.restored() != HistoryId(0)
     }
 
+    pub(crate) fn lineage(&self) -> &Lineage {
+        &self.lineage
+    }
+
     pub(crate) fn feed(&self) -> Option<&StoredFeed> {
         self.feed.as_deref().filter(|_| self.has_feed())
     }

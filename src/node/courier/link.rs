@@ -5,7 +5,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use coracle_engine::limits::{MAIL_BATCH_MESSAGES, MAIL_PAGE};
 use coracle_engine::mail::{
-    ActiveLink, Cause, Entry, Envelope, Link, Progress, Question, Receipt, Report, Stage,
+    ActiveLink, Cause, Entry, Envelope, Link, Position, Progress, Question, Receipt, Report, Stage,
 };
 use coracle_engine::{ShardId, join_all};
 
@@ -147,8 +147,16 @@ impl<'a, E: ClientEnv> Courier<'a, E> {
     /// Returns the first reports about `receipt`: one for each refusal, and one for the rest. Each comes with
     /// the stage that it expects.
     fn reports(&self, target: ShardId, receipt: Receipt) -> Vec<(Stage, Report)> {
-        let (Receipt { position, is_inherited, refusals, until, .. }, mut stage) =
+        let (Receipt { mut position, is_inherited, original, refusals, until, .. }, mut stage) =
             (receipt, self.link.stage);
+        // A copy from before the first message has lost all that its predecessor has had.
+        if stage.target.is_none()
+            && self.link.confirmed > 0
+            && original.is_some_and(|it| it != target)
+        {
+            let start = Position { epoch: stage.epoch, ..Position::default() };
+            position = position.filter(|it| it.epoch >= stage.epoch).or(Some(start));
+        }
         if let Some(it) =
             position.filter(|it| is_inherited && self.link.bound == 0 && it.epoch >= stage.epoch)
         {

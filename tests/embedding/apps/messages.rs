@@ -258,12 +258,42 @@ fn the_successor_of_a_deleted_target_gets_only_new_messages() {
     assert_eq!([lines(&sender), lines(&successor)], [["target: Deleted"], ["new"]]);
 }
 
+/// A later release of `Post`, which no longer sends.
+#[derive(Default, Serialize, Deserialize)]
+struct Retired {
+    lines: Vec<String>,
+    is_picky: bool,
+}
+
+impl Emits for Retired {
+    type Event = String;
+}
+
+impl Machine for Retired {
+    type Command = Command;
+    type Query = ();
+    type Reply = Vec<String>;
+    type Error = String;
+
+    fn apply(&mut self, _: &mut Context<Self>, _: Command) -> Result<Vec<String>, String> {
+        Err("retired".into())
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<Vec<String>, String> {
+        Ok(self.lines.clone())
+    }
+}
+
 #[test]
 fn a_sender_with_messages_is_deleted_only_by_force() {
     let (cluster, sender, _) = start();
     send(&sender, "target", [Command::Fax("".into())]);
     let client = cluster.client();
-    assert!(matches!(client.delete_shard("sender").wait(), Err(ClientError::HasMessages { .. })));
+    let delete = || client.delete_shard("sender").wait();
+    assert!(matches!(delete(), Err(ClientError::HasMessages { .. })));
+    cluster.snapshot(sender.id()).unwrap();
+    cluster.upgrade(NodeId(1), &app::<1>().kind("disk", Kind::on_disk::<Retired>())).unwrap();
+    assert!(matches!(delete(), Err(ClientError::HasMessages { .. })));
     assert_eq!(client.force_delete_shard("sender").wait(), Ok(true));
 }
 

@@ -149,6 +149,24 @@ fn a_link_stops_when_one_side_is_restored_alone() {
 }
 
 #[test]
+fn a_link_stops_when_its_target_returns_from_before_the_first_message() {
+    let site = Site::new(1);
+    let ((_node, client), dir) = (start(&site, "node-1"), site.path("copy"));
+    open(&client, "b");
+    client.backup(&dir).wait().unwrap();
+    send(&client, "a", "b", "lost");
+    await_output(&site, "messages a", "in the outbox: 0");
+    client.delete_shard("b").wait().unwrap();
+    send(&client, "a", "b", "returns");
+    await_words(&client, "a", "NoSuchShard");
+    client.restore_shard(&dir, "b", "b").wait().unwrap();
+    send(&client, "a", "b", "next");
+    await_output(&site, "health", "the target has lost messages");
+    site.ctl("messages a --resend b --yes").unwrap();
+    await_words(&client, "b", "next");
+}
+
+#[test]
 fn copies_in_another_cluster_find_each_other_by_name() {
     let site = Site::new(1);
     let ((node, client), dir) = (start(&site, "node-1"), site.path("copy"));

@@ -106,6 +106,7 @@ pub(crate) fn receipt(rows: &Rows, sender: ShardId, settled: u64) -> Receipt {
     Receipt {
         position,
         is_inherited,
+        original: None,
         refusals,
         until,
         dropped_senders: rows.totals.dropped_senders,

@@ -145,12 +145,11 @@ pub(crate) fn settle(
         Report::Reached(target, position, until, refusal) => {
             stage.target.is_none_or(|it| it == target).then_some(())?;
             (stage.settled >= link.abandoned).then_some(())?;
-            if stage.target.is_none() {
-                // A successor that knows this sender was restored from a backup of its predecessor.
-                let is_known = position.is_some_and(|it| it.epoch >= stage.epoch);
-                link.confirmed = if is_known { stage.settled } else { 0 };
+            // A successor that knows this sender was restored from a backup of its predecessor.
+            if stage.target.is_none() && position.is_none_or(|it| it.epoch < stage.epoch) {
+                link.confirmed = 0;
             }
-            link.stage.target = Some(target);
+            (link.stage.target, link.former) = (Some(target), None);
             let stop = |breach| Stop { breach, position: position.unwrap_or_default() };
             link.stop = breach(&link, position).map(stop);
             let at = position.filter(|it| it.epoch == stage.epoch).unwrap_or_default();
@@ -173,6 +172,8 @@ pub(crate) fn settle(
     rows.totals.traffic += 1;
     if link.stage.settled == link.last && link.stop.is_none() {
         end_turn(rows, &mut link);
+        // The target may yet be restored without some of the messages that it has had.
+        link.stage.target = link.stage.target.or(link.former.take().filter(|_| link.confirmed > 0));
     }
     if link.turn == 0 && link.stage.target.is_none() {
         remove(rows, name, &link);
@@ -190,7 +191,8 @@ pub(crate) fn settle(
 /// Stops a link of an earlier generation, unless it is empty. Its target may be one of another cluster.
 fn stop_copy(link: &mut Link) {
     let stop = Stop { breach: Breach::Copy, position: Position::default() };
-    (link.stage.target, link.stop) = (None, (link.stage.settled < link.last).then_some(stop));
+    (link.stage.target, link.former) = (None, None);
+    link.stop = (link.stage.settled < link.last).then_some(stop);
 }
 
 /// Takes the next message out of the link, if `cause` can be true of it. Returns its command, unless
@@ -209,6 +211,7 @@ fn give_up(rows: &mut Rows, link: &mut Link, cause: Cause) -> Option<Option<Byte
         Cause::Deleted if target.is_some() => {
             let command = (settled < link.bound).then(|| pop(rows, link));
             link.stage.target = target.filter(|_| link.stage.settled < link.bound);
+            link.former = target;
             command
         }
         Cause::NoSuchShard | Cause::WrongKind if target.is_none() => {
@@ -239,7 +242,7 @@ pub(crate) fn decide(rows: &mut Rows, name: &str, decision: Decision) -> bool {
             let doubtful = if breach == Breach::Copy { link.last } else { link.bound };
             link.stage.epoch = link.stage.epoch.max(position.epoch).saturating_add(1);
             if link.generation != rows.totals.generation {
-                link.stage.target = None;
+                (link.stage.target, link.former) = (None, None);
             }
             (link.generation, link.confirmed) = (rows.totals.generation, 0);
             link.abandoned = if decision == Decision::Resend { 0 } else { doubtful };

@@ -220,6 +220,8 @@ wire! {
         pub position: Option<Position>,
         /// Whether that is from before the receiver was restored alone.
         pub is_inherited: bool,
+        /// Another id than its own shows that it was restored alone. Only the answer to a question has this.
+        pub original: Option<ShardId>,
         /// The refusals that the sender has not settled, in order.
         pub refusals: Vec<Refusal>,
         /// The list is complete up to this number.
@@ -271,6 +273,8 @@ wire! {
         pub discards: bool,
         /// Is present while the link waits for an operator.
         pub stop: Option<Stop>,
+        /// The deleted target, until there is a new one.
+        pub former: Option<ShardId>,
     }
 
     /// The state of a stopped link.
