@@ -410,19 +410,23 @@ impl<E: ClientEnv> CatalogClient<E> {
                 if machine.calls == Calls::Typed =>
             {
                 let question = mail::Question::Summary.to_payload();
+                let halfway = self.now() + deadline.saturating_duration_since(self.now()) / 2;
                 let reply =
-                    route.query(question, Consistency::Linearizable, self.soon(1, deadline)).await;
+                    route.query(question, Consistency::Linearizable, soon.min(halfway)).await;
                 Ok(reply
                     .ok()
                     .and_then(|it| mail::Summary::decode(&it))
-                    .is_some_and(|it| it.messages > 0))
+                    .is_some_and(|it| it.turns > 0))
             }
             kind => kind.map(|it| it.and_then(|it| it.sends) == Some(true)),
         };
         let began = self.router.env().instant();
         let reply = match sends {
             Ok(false) => return Ok(deadline),
-            Ok(true) => route.propose_repeatedly(mail::Entry::Close.to_payload(), soon).await,
+            Ok(true) => {
+                let soon = self.soon(OUTBOX_CHECK_TIMEOUTS, deadline);
+                route.propose_repeatedly(mail::Entry::Close.to_payload(), soon).await
+            }
             Err(error) => Err(error),
         };
         let reason = match reply.map(|(reply, _)| u64::decode(&reply).unwrap_or(0)) {

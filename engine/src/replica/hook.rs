@@ -236,7 +236,8 @@ impl Replica {
             let timers = state.timers.get_or_insert_default();
             let pending = timers.pending(self.applied);
             due.commands.drain(..pending.min(due.commands.len()));
-            timers.due = (pending == 0 || !due.commands.is_empty()).then_some(due);
+            let is_wanted = timers.ends_by(self.applied) || !due.commands.is_empty();
+            timers.due = is_wanted.then_some(due);
         }
         self.propose_for_hook(state, payloads);
         true

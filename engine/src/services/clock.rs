@@ -114,10 +114,10 @@ impl Clock {
     ) {
         match &self.rows {
             Some(rows) if rows.totals.timers == 0 => {}
-            Some(rows) => rows
-                .scan(&Table::TimersByDeadline.at([start.0, start.1.0]), |key, it| {
-                    visit(TimerId(number_in(key, 1)), number_in(key, 0), it)
-                }),
+            Some(rows) => rows.scan(
+                &Table::TimersByDeadline.at(rows.no_timer_before.max([start.0, start.1.0])),
+                |key, it| visit(TimerId(number_in(key, 1)), number_in(key, 0), it),
+            ),
             None => self.timers.visit(start, visit),
         }
     }

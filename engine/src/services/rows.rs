@@ -139,6 +139,8 @@ pub(crate) struct Rows {
     bytes: u64,
     /// The part of that which delivering the messages would free.
     pub(super) outbox_bytes: u64,
+    /// No timer is earlier. Scans start here, because the store may still have tombstones of all fired ones.
+    pub(super) no_timer_before: [u64; 2],
     /// No key of [`Table::LastTimersOfPages`] is lower. This saves a read for most timers.
     pub(super) no_last_timer_before: [u64; 2],
     undo: Vec<Undo>,

@@ -43,6 +43,7 @@ fn set_row(rows: &mut Rows, timer: Place, command: Option<&[u8]>) {
 pub(super) fn add(rows: &mut Rows, timer: Place, command: &[u8]) {
     let (number, open) = (timer[1] / TIMERS_PER_PAGE, rows.totals.timer_page);
     set_row(rows, timer, Some(command));
+    rows.no_timer_before = rows.no_timer_before.min(timer);
     let key = Table::TimerPages.at([number]);
     let earlier = (number == open).then(|| rows.get(&key)).flatten();
     if number != open {
@@ -87,6 +88,7 @@ pub(super) fn cancel(rows: &mut Rows, id: u64) -> bool {
 /// Removes the earliest timer. This is never undone.
 pub(super) fn remove_first(rows: &mut Rows, timer: Place) {
     set_row(rows, timer, None);
+    rows.no_timer_before = timer;
     if timer >= rows.no_last_timer_before {
         let mut next = Vec::new();
         rows.scan(&Table::LastTimersOfPages.at(timer), |key, _| {
@@ -122,6 +124,7 @@ mod tests {
             let fired =
                 if id % 997 == 0 || id == 4999 { model.len() } else { usize::from(id % 5 == 0) };
             (0..fired).filter_map(|_| model.pop_first()).for_each(|it| remove_first(rows, it));
+            assert!(model.first().is_none_or(|first| *first >= rows.no_timer_before));
             if model.is_empty() {
                 assert!(rows.first(&Table::LastTimersOfPages.key(&[])).is_none());
                 let first_page =
