@@ -32,8 +32,7 @@ pub(crate) struct LogMaintenance {
     rewriting_shards: BTreeSet<ShardId>,
     /// Whether the next decision is likely to have work, so that it should follow soon.
     is_busy: bool,
-    /// Whether records were rewritten since the last compaction decision, which may make the next
-    /// decision due.
+    /// Whether work has finished since the last compaction decision, which may make the next one due.
     again: bool,
     /// Time at which each shard's newest snapshot became durable or was loaded, in Unix
     /// milliseconds.
@@ -115,7 +114,7 @@ impl LogMaintenance {
     }
 
     /// Returns whether a compaction decision is due before the next tick, because the log has grown
-    /// a lot since the last decision or the rewrites from that decision have finished.
+    /// a lot since the last decision or the work of that decision has finished.
     pub(crate) fn is_due_early(&self, appended: Lsn) -> bool {
         let grown = appended.0 - self.decided.0.0;
         let much = grown >= self.budget.segment_bytes / UPKEEP_SEGMENT_PARTS;
@@ -220,8 +219,8 @@ impl LogMaintenance {
         }
     }
 
-    /// Notes that records were rewritten, which may make the next compaction decision due.
-    pub(crate) fn note_written_again(&mut self) {
+    /// Notes that work of the last decision has finished, which may make the next compaction decision due.
+    pub(crate) fn note_progress(&mut self) {
         self.again = true;
     }
 }

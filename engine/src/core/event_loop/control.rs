@@ -208,6 +208,9 @@ impl<E: Env> Core<E> {
                 snapshots.on_taken(&taken, replicas, log.storage.wal(), publisher, counters);
                 if taken.result.is_ok() {
                     log.note_snapshot(taken.id.shard);
+                    if snapshots.scheduler.count() == 0 {
+                        log.note_last_snapshot();
+                    }
                 }
             }
             Event::SnapshotPulled(pulled) => {

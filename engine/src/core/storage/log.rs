@@ -142,6 +142,14 @@ impl<E: Env> CoreLog<E> {
         self.maintenance.note_snapshot(shard, self.env.unix_ms());
     }
 
+    /// Records that no other snapshot waits. A log that lacks space goes on at once, because deletes can use
+    /// up its reserve within a few ticks.
+    pub(crate) fn note_last_snapshot(&mut self) {
+        if self.lacks_space() {
+            self.maintenance.note_progress();
+        }
+    }
+
     /// Forgets the snapshot and the read positions of a freed replica.
     pub(crate) fn forget(&mut self, shard: ShardId) {
         self.maintenance.forget_snapshot(shard);
@@ -182,7 +190,7 @@ impl<E: Env> CoreLog<E> {
     }
 
     /// Makes maintenance due before the next tick if the log has grown substantially since the last
-    /// round, or the rewrites of that round have finished. Returns true if maintenance is now due.
+    /// round, or the work of that round has finished. Returns true if maintenance is now due.
     pub(crate) fn expedite_maintenance(&mut self) -> bool {
         let is_due = self.maintenance.is_due_early(self.storage.appended());
         if is_due {
@@ -344,7 +352,7 @@ impl<E: Env> CoreLog<E> {
         if hard_state.is_some() || base.is_some() {
             let again = Again { base, hard_state, entries: Vec::new() };
             if self.storage.write_again(shard, again) {
-                self.maintenance.note_written_again();
+                self.maintenance.note_progress();
             }
         }
         if let Some((first, last)) = entries
@@ -371,7 +379,7 @@ impl<E: Env> CoreLog<E> {
             // The range is fully rewritten or no longer in the log. If any part remains, the
             // compactor requests it again.
             self.maintenance.end_rewrite();
-            self.maintenance.note_written_again();
+            self.maintenance.note_progress();
         }
     }
 
