@@ -1480,6 +1480,9 @@ pub const JOB_REPLY_BYTES: usize = 4 << 20;
 /// its leader refuses proposals.
 pub const MACHINE_BACKLOG_BYTES: usize = 16 << 20;
 
+/// What a marker adds to that beside its cost. Each is a run of its own, and timers fire by the million.
+pub(crate) const MARKER_BACKLOG_BYTES: usize = 256;
+
 /// Multiple of [`MACHINE_BACKLOG_BYTES`] at which a follower drops entries. It is above 1, so that
 /// a follower that is as fast as its leader drops none.
 pub const FOLLOWER_BACKLOG_FACTOR: usize = 4;

@@ -23,10 +23,11 @@ use crate::durable::{Extent, Failure, Frozen, Job, Outcome, Worker};
 use crate::host::Stopped;
 use crate::limits::{
     FOLLOWER_BACKLOG_FACTOR, HUNG_JOB_TIMEOUTS, HUNG_LEADER_TIMEOUTS, JOB_ENTRY_BYTES,
-    JOB_QUERIES_MAX, LONG_CALL, MACHINE_BACKLOG_BYTES, POSTPONED_BYTES_MAX, POSTPONED_TIME_MAX,
+    JOB_QUERIES_MAX, LONG_CALL, MACHINE_BACKLOG_BYTES, MARKER_BACKLOG_BYTES, POSTPONED_BYTES_MAX,
+    POSTPONED_TIME_MAX,
 };
 use crate::machine::hook::HookTimes;
-use crate::raft::{EntryRun, Role};
+use crate::raft::{EntryKind, EntryRun, Role};
 use crate::{LogIndex, ShardId};
 
 /// The result of a shard's job.
@@ -159,7 +160,8 @@ impl Backlog {
     fn append(&mut self, run: &EntryRun) {
         self.runs.truncate(self.runs.partition_point(|(last, _)| *last < run.first()));
         let before = self.runs.back().map_or(self.applied, |(_, total)| *total);
-        self.runs.push_back((run.last(), before + run.cost()));
+        let overhead = if run.kind() == EntryKind::Noop { MARKER_BACKLOG_BYTES } else { 0 };
+        self.runs.push_back((run.last(), before + run.cost() + overhead));
     }
 
     fn remove_to(&mut self, index: LogIndex) {
