@@ -1480,7 +1480,7 @@ pub const JOB_REPLY_BYTES: usize = 4 << 20;
 /// its leader refuses proposals.
 pub const MACHINE_BACKLOG_BYTES: usize = 16 << 20;
 
-/// What a marker adds to that beside its cost. Each is a run of its own, and timers fire by the million.
+/// Extra bytes that a marker counts for in that backlog. Unlike commands, markers are not packed together.
 pub(crate) const MARKER_BACKLOG_BYTES: usize = 256;
 
 /// Multiple of [`MACHINE_BACKLOG_BYTES`] at which a follower drops entries. It is above 1, so that
