@@ -490,12 +490,11 @@ impl Mirror {
         // their total size must not grow.
         let (before, now) = (self.uncommitted, replica.uncommitted_bytes());
         let grew = self.role == Role::Leader && now > before;
-        // The leader's own readmissions, configurations and markers are exempt from the limit on
+        // The leader's own readmission and configuration entries are exempt from the limit on
         // uncommitted bytes.
         let readmissions = (ENTRY_COST_BYTES + Readmission::BYTES) * replica.followers().count();
         let new = (self.log.last().0 + 1..=last.0).filter_map(|at| replica.entry(LogIndex(at)));
-        let changes =
-            new.filter(|it| matches!(it.kind, EntryKind::Reconfiguration | EntryKind::Noop));
+        let changes = new.filter(|entry| entry.kind == EntryKind::Reconfiguration);
         let own = readmissions + changes.map(Entry::cost).sum::<usize>();
         // A leader without uncommitted entries accepts one batch of any size.
         let was_idle = replica.hard_state().commit >= self.log.last();
