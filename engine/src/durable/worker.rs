@@ -105,7 +105,7 @@ impl Worker {
         let format = EntryFormat { sessions, sessions_since: host.sessions_since, client_timers };
         let stand_in = Box::new(StandIn { frees_space: host.frees_space, reply: Vec::new() });
         let marks = &[Layer::Durable, Layer::Log][..=usize::from(host.log.is_some())];
-        let machine = HostedMachine::with_format(stand_in, format, marks);
+        let machine = HostedMachine::with_format(stand_in, format, marks).into_stand_in();
         if host.offers_feed || host.log.is_some() {
             machine.offer_feed(None);
         }

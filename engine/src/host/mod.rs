@@ -18,7 +18,7 @@ mod load;
 mod requests;
 mod snapshots;
 
-use std::cell::{OnceCell, Ref, RefCell};
+use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
@@ -64,6 +64,8 @@ struct Hosted {
     snapshot: RefCell<Weak<OpenSnapshot>>,
     feed: OnceCell<Box<Feed>>,
     load: Load,
+    /// Whether the schema is the machine's own. One that has failed to open has not described itself.
+    is_described: Cell<bool>,
 }
 
 #[derive(Default)]
@@ -97,10 +99,24 @@ impl HostedMachine {
             snapshot: RefCell::default(),
             feed: OnceCell::new(),
             load: Load::default(),
+            is_described: Cell::new(false),
         }));
         // A failure stops the machine.
-        let _ = host.call("described its schema", |applier| applier.schema = applier.describe());
+        let result = host.call("described its schema", |it| it.schema = it.describe());
+        host.0.is_described.set(result.is_ok());
         host
+    }
+
+    /// Makes this the stand-in for a durable machine, whose schema is unknown until it is
+    /// [mirrored](Self::mirror).
+    pub(crate) fn into_stand_in(self) -> Self {
+        self.0.is_described.set(false);
+        self
+    }
+
+    /// Returns true if the machine is out of service, and has never told its version.
+    pub(crate) fn has_failed_to_open(&self) -> bool {
+        !self.0.is_described.get() && self.check_running().is_err()
     }
 
     #[inline]
@@ -159,6 +175,7 @@ impl HostedMachine {
     pub(crate) fn mirror(&self, schema: &Schema, in_effect: InEffect, steps: Steps) {
         let mut applier = self.0.applier.borrow_mut();
         (applier.schema, applier.in_effect, applier.steps) = (schema.clone(), in_effect, steps);
+        self.0.is_described.set(true);
     }
 
     /// Lets clients read and change the shard's feed, even before it has an event.
@@ -426,6 +443,16 @@ mod tests {
         fn prefetch(&self, _: &mut dyn Iterator<Item = &Bytes>) {
             panic!("no prefetching")
         }
+    }
+
+    #[test]
+    fn a_suspended_machine_has_told_its_version_unless_it_never_opened() {
+        let new = || HostedMachine::new(Box::<Fragile>::default());
+        let machines = [new(), new().into_stand_in(), new().into_stand_in()];
+        machines[1].mirror(&Schema::new(1), InEffect::INITIAL, Steps::None);
+        assert!(!machines.iter().any(HostedMachine::has_failed_to_open));
+        machines.iter().for_each(|machine| drop(machine.suspend("it cannot read a command")));
+        assert_eq!(machines.map(|machine| machine.has_failed_to_open()), [false, false, true]);
     }
 
     #[test]

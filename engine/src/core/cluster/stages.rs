@@ -82,8 +82,7 @@ impl<E: Env> Reporter<E> {
             let (shard, machine) = (replica.id, replica.machine());
             let (name, version) = (shards.kind_of(shard), machine.supported_version());
             let kind = machine_id(shards, replica);
-            // A machine that has failed to open has not told its version.
-            let is_known = version > 1 || machine.check_running().is_ok();
+            let is_known = !machine.has_failed_to_open();
             if is_known {
                 // Parameters may select another machine, which not all nodes have a replica of.
                 let is_plain = shards.definition(shard).is_none_or(|it| it.parameters.is_empty());
