@@ -5,12 +5,13 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::limits::FLUSHED_FILTER_ONE_IN;
+use super::word_filter;
 use super::write_buffer::Writes;
 use crate::row_map::Value;
 
 pub(super) struct Flushed {
     writes: Arc<Writes>,
-    /// A Bloom filter in which each key uses one word. In a large table, most keys are not among the
+    /// A [filter](word_filter) of the keys. In a large table, most keys are not among the
     /// writes, and a search would wait for memory at each level.
     filter: Box<[u64]>,
 }
@@ -40,7 +41,5 @@ impl Flushed {
 /// Returns the word of `key` in a filter of this many `words`, and its bits there.
 #[inline]
 fn place(key: &[u8], words: usize) -> (usize, u64) {
-    let hash = xxh3_64(key);
-    let bits = [0, 6, 12].iter().fold(0, |bits, shift| bits | 1 << (hash >> shift & 63));
-    ((((hash >> 32) * words as u64) >> 32) as usize, bits)
+    word_filter::place::<3>(xxh3_64(key), words)
 }

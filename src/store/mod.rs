@@ -125,6 +125,7 @@ mod trees;
 mod typed;
 mod values;
 mod watch;
+mod word_filter;
 mod write_back;
 mod write_buffer;
 

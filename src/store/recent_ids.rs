@@ -21,6 +21,7 @@ use super::keys::Space;
 use super::limits::{COVERED_TABLES_MAX, ID_FILTER_BITS};
 use super::tables::Tables;
 use super::tree::lock;
+use super::word_filter;
 use crate::ShardId;
 
 /// The start of the keys of ids in a shard.
@@ -51,7 +52,7 @@ struct Published {
 struct Epoch {
     /// The ids of this and all later generations are in this epoch or in a later one.
     first_generation: u64,
-    /// A Bloom filter in which each id uses one word. It is allocated for the first id.
+    /// A [filter](word_filter) of the ids. It is allocated for the first id.
     filter: OnceLock<Box<[AtomicU64]>>,
     ids: AtomicU64,
 }
@@ -115,9 +116,6 @@ impl RecentIds {
 
     /// Returns the word of an id, and its bits there.
     fn place(&self, shard: ShardId, id: &[u8]) -> (usize, u64) {
-        let hash = xxh3_64_with_seed(id, shard.0.into());
-        let bits =
-            [0, 6, 12, 18, 24].iter().fold(0, |bits, shift| bits | 1 << (hash >> shift & 63));
-        ((((hash >> 32) * self.words as u64) >> 32) as usize, bits)
+        word_filter::place::<5>(xxh3_64_with_seed(id, shard.0.into()), self.words)
     }
 }
