@@ -823,6 +823,9 @@ pub const INFLIGHT_BYTES_MAX: usize = 8 << 20;
 /// replication windows, so that a stalled majority causes refusals rather than memory growth.
 pub const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
 
+/// The part of that limit which proposals leave to the markers that may precede them.
+pub(crate) const MARKER_RESERVE_BYTES: usize = 8 * ENTRY_COST_BYTES;
+
 /// Maximum bytes of entries read from disk at once for one follower. Two large append messages, so
 /// that reading overlaps with the follower's writes while a dozen followers still cost little
 /// memory.

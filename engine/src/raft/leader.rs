@@ -120,7 +120,8 @@ impl Raft {
 /// Proposals.
 impl Raft {
     pub(super) fn on_propose(&mut self, payloads: Vec<Bytes>, ready: &mut Ready) {
-        let proposed = self.admit(payloads.iter().map(|payload| payload.len() + ENTRY_COST_BYTES));
+        let costs = payloads.iter().map(|payload| payload.len() + ENTRY_COST_BYTES);
+        let proposed = self.admit(costs, 0);
         ready.proposed = Some(proposed);
         if matches!(proposed.refusal, None | Some(Refusal::UncommittedLimit)) {
             for payload in payloads.into_iter().take(proposed.accepted) {
@@ -132,8 +133,8 @@ impl Raft {
 
     /// Decides how many requests, counted from the first, fit within the limit on uncommitted
     /// bytes. `costs` has the size of each request. A request is accepted whole or not at all, and
-    /// one without entries costs 0.
-    pub(crate) fn admit(&self, costs: impl Iterator<Item = usize>) -> Proposed {
+    /// one without entries costs 0. `reserved` bytes of the limit are not available to the requests.
+    pub(crate) fn admit(&self, costs: impl Iterator<Item = usize>, reserved: usize) -> Proposed {
         let (term, first) = (self.term, self.log.last_index().next());
         let outcome = |accepted, refusal| Proposed { term, first, accepted, refusal };
         if self.role != Role::Leader {
@@ -144,11 +145,11 @@ impl Raft {
             return outcome(0, Some(Refusal::Transferring { to }));
         }
         let (mut accepted, mut uncommitted) = (0, self.uncommitted);
+        let max = self.config.uncommitted_bytes_max.saturating_sub(reserved);
         for cost in costs {
             // With nothing uncommitted, accept any size. Otherwise a payload above the limit could
             // never be accepted.
-            if uncommitted > 0 && cost > 0 && uncommitted + cost > self.config.uncommitted_bytes_max
-            {
+            if uncommitted > 0 && cost > 0 && uncommitted + cost > max {
                 return outcome(accepted, Some(Refusal::UncommittedLimit));
             }
             (accepted, uncommitted) = (accepted + 1, uncommitted + cost);
@@ -176,14 +177,25 @@ impl Raft {
         self.end_step(before, ready);
     }
 
-    /// Appends and replicates `count` no-ops with `payload`. This replica must lead.
+    /// Appends `count` no-ops with `payload`. This replica must lead. They share a message with the next
+    /// proposals, unless [`Raft::send_noops`] is called first.
     pub(crate) fn append_noops(&mut self, payload: &Bytes, count: usize, ready: &mut Ready) {
         assert_eq!(self.role, Role::Leader, "only a leader appends entries");
         let before = self.begin_step();
         self.wake_leader(ready);
         (0..count).for_each(|_| self.append_own(EntryKind::Noop, payload.clone()));
-        self.replicate_to_all(ready);
+        self.has_new_noops = true;
         self.end_step(before, ready);
+    }
+
+    /// Replicates the no-ops that have not been sent yet.
+    #[inline]
+    pub(crate) fn send_noops(&mut self, ready: &mut Ready) {
+        if std::mem::take(&mut self.has_new_noops) && self.role == Role::Leader {
+            let before = self.begin_step();
+            self.replicate_to_all(ready);
+            self.end_step(before, ready);
+        }
     }
 
     /// Appends one entry to the leader's log. As on followers, it counts towards the commit index

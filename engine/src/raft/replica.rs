@@ -74,6 +74,8 @@ pub struct Raft {
     pub(super) read_requests: ReadRequests,
     /// [`Entry::cost`] of all entries beyond the commit index. Kept by a leader only.
     pub(super) uncommitted: usize,
+    /// Whether no-ops were appended since the last call of [`Raft::send_noops`].
+    pub(super) has_new_noops: bool,
     /// Index of the leader's first entry of its term.
     pub(super) term_start: LogIndex,
     /// The newest durable snapshot of this replica: index and term.
@@ -217,6 +219,7 @@ impl Raft {
             reads: Reads::default(),
             read_requests: ReadRequests::new(random),
             uncommitted: 0,
+            has_new_noops: false,
             term_start: LogIndex(0),
             snapshot: None,
             offers_held: false,

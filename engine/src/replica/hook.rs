@@ -256,6 +256,7 @@ impl Replica {
     #[inline]
     pub(crate) fn has_due_timers(&self) -> bool {
         self.timer_state().is_some_and(|it| it.due.is_some() && it.ends_by(self.raft.commit()))
+            && self.spare_bytes().is_some()
     }
 
     /// Fires a group of the timers that the last call of the hook found due.
@@ -278,7 +279,9 @@ impl Replica {
                         && (cleanup == Some(&command[..])
                             || scope::as_timer(|| self.machine.frees_space(command)))
             };
-            let wanted = due.commands.len().min(timers.group_size());
+            // The reserve is enough for one timer, and for the markers before it.
+            let fitting = 1 + self.spare_bytes().unwrap_or(0) / Marker::TIMED_COST_BYTES;
+            let wanted = due.commands.len().min(timers.group_size()).min(fitting);
             let mut count = 0;
             if room != Room::None {
                 count = due.commands[..wanted].iter().take_while(fits).count();

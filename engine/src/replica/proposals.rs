@@ -14,13 +14,16 @@ use crate::client::status::CoreCounters;
 use crate::collections::payloads::{self, LENGTH_BYTES, Payloads};
 use crate::host::HostedMachine;
 use crate::limits::{
-    COLLECTED_BYTES_MAX, ENTRY_COST_BYTES, GATHER_BYTES_MIN, MERGE_BUFFER_BYTES,
-    PIGGYBACKED_READ_BYTES_MAX,
+    COLLECTED_BYTES_MAX, ENTRY_COST_BYTES, GATHER_BYTES_MIN, MARKER_RESERVE_BYTES,
+    MERGE_BUFFER_BYTES, PIGGYBACKED_READ_BYTES_MAX,
 };
 use crate::memory::{Budget, Growth, Verdict};
 use crate::raft::{Refusal, Role};
 use crate::services::mail::is_mail;
 use crate::{BatchError, LogIndex, ProposeError, SealedBatch};
+
+pub(super) const TOO_MUCH_UNCOMMITTED: ProposeError =
+    ProposeError::Overloaded("too many uncommitted bytes in this shard");
 
 /// A request that has not entered the log yet.
 pub(super) enum Incoming {
@@ -266,12 +269,12 @@ impl Replica {
 
     /// Appends the proposals of this turn to the log, and refuses those that do not fit.
     pub(super) fn submit_proposals(&mut self, counters: &mut CoreCounters) {
-        let mut admitted = self.raft.admit(self.incoming.iter().map(Incoming::cost));
+        let costs = self.incoming.iter().map(Incoming::cost);
+        let reserved = if self.may_need_markers() { MARKER_RESERVE_BYTES } else { 0 };
+        let mut admitted = self.raft.admit(costs, reserved);
         if let Some(refusal) = admitted.refusal {
             let error = match refusal {
-                Refusal::UncommittedLimit => {
-                    ProposeError::Overloaded("too many uncommitted bytes in this shard")
-                }
+                Refusal::UncommittedLimit => TOO_MUCH_UNCOMMITTED,
                 Refusal::Transferring { .. } => {
                     ProposeError::Overloaded("leadership of this shard is being transferred")
                 }

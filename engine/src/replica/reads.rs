@@ -155,16 +155,23 @@ impl Replica {
         self.reads.as_ref().is_some_and(|it| it.needs.name || it.needs.expiry)
     }
 
-    /// A leader appends no markers during a transfer, and one would overtake the trial of a switch.
+    /// A leader appends no markers during a transfer, and one would overtake the trial of a switch. Markers
+    /// that are still to be appended also wait for room.
     #[inline]
     fn holds_markers(&self) -> bool {
-        self.raft.holds_clients() || self.is_switching() && self.raft.role() == Role::Leader
+        let lacks_room = || {
+            let is_marked = self.reads.as_ref().is_some_and(|it| it.needs.until.is_some());
+            self.reads_want_marker() && !is_marked && self.spare_bytes().is_none()
+        };
+        self.raft.holds_clients()
+            || self.raft.role() == Role::Leader && (self.is_switching() || lacks_room())
     }
 
     /// Appends the markers that the new reads want, and makes the reads wait for them.
     pub(crate) fn mark_for_reads(&mut self) {
+        let may_mark = self.raft.role() == Role::Leader && !self.holds_markers();
         let Some(mut reads) = self.reads.take() else { return };
-        if self.raft.role() == Role::Leader && !self.holds_markers() {
+        if may_mark {
             if reads.needs.name {
                 self.append_name();
             }

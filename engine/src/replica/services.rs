@@ -27,6 +27,22 @@ impl Replica {
         self.scratch.wall_clock.get().map_or(0, |read| read())
     }
 
+    /// Returns true if markers may precede the queued proposals.
+    #[inline]
+    pub(super) fn may_need_markers(&self) -> bool {
+        self.has_services()
+            || self.durable.is_some()
+            || self.machine.schema().uses_time()
+            || self.machine.schema().has_check()
+    }
+
+    #[inline]
+    fn has_services(&self) -> bool {
+        self.machine.offers_feed()
+            || self.machine.schema().is_typed()
+            || self.machine.layers().first().is_some_and(|it| it.is_sessions())
+    }
+
     /// Appends the markers that must precede the queued proposals, right after their check. Returns
     /// false if that is not possible yet.
     #[inline]
@@ -34,9 +50,7 @@ impl Replica {
         // The marker also ends the run, so no replica applies a change together with the first event.
         let (mut changes_events, mut needs_rows) = (false, NEEDS_ROWS.get());
         needs_rows |= self.machine.schema().uses_rows() && !self.wants_switch();
-        let has_services = self.machine.offers_feed()
-            || self.machine.schema().is_typed()
-            || self.machine.layers().first().is_some_and(|it| it.is_sessions());
+        let has_services = self.has_services();
         for entry in self.incoming.iter().take_while(|_| has_services).flat_map(leading_entries) {
             match OrderedEntry::payload_of(entry) {
                 Some(command) => needs_rows |= Identified::is_in(command),

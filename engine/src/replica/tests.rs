@@ -19,6 +19,7 @@ use crate::{Apply, StateMachine};
 mod changes;
 mod full;
 mod jobs;
+mod markers;
 mod overload;
 mod queries;
 mod upgrades;
@@ -39,13 +40,20 @@ const FRIEND: NodeId = NodeId(2);
 const RIVAL: NodeId = NodeId(3);
 
 fn shard(voters: &[NodeId], entries: Vec<Entry>) -> Replica {
+    shard_with(Config::new(OWN, voters.to_vec(), 1), entries, Nothing)
+}
+
+fn shard_with(
+    config: Config,
+    entries: Vec<Entry>,
+    machine: impl StateMachine + 'static,
+) -> Replica {
     let term = entries.last().map_or(Term(0), |entry| entry.term);
     let commit = LogIndex(entries.len() as u64);
     let log = RaftLog::in_memory(LogIndex(0), Term(0), entries).unwrap();
-    let config = Config::new(OWN, voters.to_vec(), 1);
     let state = HardState { term, commit, ..HardState::default() };
     let raft = Raft::new(config, state, log, Duration::ZERO).unwrap();
-    let machine = HostedMachine::new(Box::new(Nothing));
+    let machine = HostedMachine::new(Box::new(machine));
     Replica::new(ShardId(0), raft, machine, LogIndex(0), Scratch::default(), Default::default())
 }
 

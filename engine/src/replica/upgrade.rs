@@ -548,8 +548,8 @@ impl Replica {
     /// Returns true if `step` was appended.
     fn push_step(&mut self, lead: &mut Lead, step: &[u8]) -> bool {
         // The step may store values in the text form.
-        self.mark_checked();
-        let Ok(index) = self.append_with_step(Marker::Step, step) else { return false };
+        let appended = self.mark_checked().and_then(|()| self.append_with_step(Marker::Step, step));
+        let Ok(index) = appended else { return false };
         (lead.appended, lead.steps) = (index, lead.steps.wrapping_add(1));
         if lead.steps % STEPS_AHEAD == 1 {
             lead.milestones = [lead.milestones[1], index];

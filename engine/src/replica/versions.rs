@@ -3,8 +3,10 @@
 use super::Replica;
 use super::marks::Marks;
 use super::proposals::Incoming;
+use super::proposals::TOO_MUCH_UNCOMMITTED;
 use super::round::Round;
 use crate::client::status::CoreCounters;
+use crate::limits::{ENTRY_COST_BYTES, MARKER_RESERVE_BYTES};
 use crate::machine::digests::Digest;
 use crate::machine::layers::{session, stack};
 use crate::machine::versions::{Marker, Refusal, scope};
@@ -130,6 +132,17 @@ impl Replica {
         self.markers.led.get_or_insert_default().surveyed_term = self.raft.term();
     }
 
+    /// Returns the room that the limit on uncommitted bytes leaves beyond the reserve for markers, or `None`
+    /// if it does not leave the whole reserve.
+    pub(super) fn spare_bytes(&self) -> Option<usize> {
+        self.marker_room().checked_sub(MARKER_RESERVE_BYTES)
+    }
+
+    fn marker_room(&self) -> usize {
+        let max = self.raft.config().uncommitted_bytes_max.max(MARKER_RESERVE_BYTES);
+        max.saturating_sub(self.raft.status().uncommitted_bytes)
+    }
+
     /// Appends a marker, and returns its index. All nodes must support markers.
     pub(crate) fn append_marker(&mut self, marker: Marker) -> Result<LogIndex, ProposeError> {
         self.append_with_step(marker, &[])
@@ -143,7 +156,8 @@ impl Replica {
         self.append_noops(&marker.with_step(step), 1)
     }
 
-    /// Appends `count` entries with an encoded marker, and returns the index of the first.
+    /// Appends `count` entries with an encoded marker, and returns the index of the first. Like proposals,
+    /// they must fit within the limit on uncommitted bytes, unless all entries are committed.
     pub(super) fn append_noops(
         &mut self,
         payload: &bytes::Bytes,
@@ -151,6 +165,10 @@ impl Replica {
     ) -> Result<LogIndex, ProposeError> {
         if self.raft.role() != Role::Leader || self.raft.holds_clients() {
             return Err(self.not_leader());
+        }
+        let cost = count * (ENTRY_COST_BYTES + payload.len());
+        if cost > self.marker_room() && self.raft.commit() < self.raft.last_index() {
+            return Err(TOO_MUCH_UNCOMMITTED);
         }
         let index = self.raft.last_index().next();
         self.drop_replaced(index);
@@ -178,7 +196,9 @@ impl Replica {
                 }
             }
         }
-        self.mark_checked();
+        if let Err(error) = self.mark_checked() {
+            self.refuse_incoming(&error, false, counters);
+        }
     }
 
     /// Returns the newest peer protocol version that all nodes support, of those that gave machines
@@ -197,22 +217,22 @@ impl Replica {
     }
 
     /// Records in the log that this leader checks its commands, with any step that must precede them.
-    pub(super) fn mark_checked(&mut self) {
+    pub(super) fn mark_checked(&mut self) -> Result<(), ProposeError> {
         let (marker, led) = (self.check_marker(), self.markers.led());
         let checked = Some((self.raft.term(), marker));
         if led.checked == checked && !self.machine.is_ahead()
             || !(self.machine.schema().is_rechecked() && self.allows_markers())
         {
-            return;
+            return Ok(());
         }
         let step = self.machine.schema().first_step().filter(|_| marker == Marker::Text);
         let digest = step.as_ref().map_or(led.checked_step, Digest::of);
-        if (led.checked, led.checked_step) != (checked, digest)
-            && self.append_with_step(marker, &step.unwrap_or_default()).is_ok()
-        {
+        if (led.checked, led.checked_step) != (checked, digest) {
+            self.append_with_step(marker, &step.unwrap_or_default())?;
             let led = self.markers.led.get_or_insert_default();
             (led.checked, led.checked_step) = (checked, digest);
         }
+        Ok(())
     }
 
     fn refusal_of(&self, incoming: &Incoming) -> Option<String> {

@@ -483,6 +483,7 @@ impl<E: Env> Core<E> {
                 }
                 self.snapshots.exports.visit(shard);
             }
+            shard.raft.send_noops(&mut shard.ready);
             self.peers.send_messages(shard, counters);
             if i == 0 {
                 // Wake the connection tasks before the log task: the followers' writes are on the

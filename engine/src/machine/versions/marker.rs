@@ -61,6 +61,10 @@ impl Marker {
     /// The first peer protocol version with all of them: [`Marker::Name`] and those after it.
     pub(crate) const ALL_SINCE: u8 = 9;
 
+    /// What a marker with a time counts towards limits.
+    pub(crate) const TIMED_COST_BYTES: usize =
+        crate::limits::ENTRY_COST_BYTES + 1 + size_of::<u64>();
+
     /// Returns the payload of the no-op.
     #[must_use]
     pub fn encode(self) -> Bytes {

@@ -23,9 +23,6 @@ const KEPT: [&str; 4] = ["first/0-of-1", "second/0-of-1", KINDS[0], KINDS[1]];
 /// The number of letters after which the orders of a run are small.
 const LETTERS_MAX: u32 = 1500;
 
-/// The same under tight limits, with which returning one letter can take two heartbeats.
-const TIGHT_LETTERS_MAX: u32 = 400;
-
 pub(super) struct Senders {
     tenants: Rc<Tenants>,
     cluster: Rc<RefCell<Cluster>>,
@@ -58,11 +55,10 @@ impl Senders {
     fn draw(&self, rng: &mut Rng) -> Request {
         let requests = self.requests.borrow();
         let letters: u32 = requests.iter().map(|it| it.order.letters << it.order.rounds).sum();
-        let max = if self.tenants.settings.tight_limits { TIGHT_LETTERS_MAX } else { LETTERS_MAX };
         let (letters, rounds) = match rng.u8(..24) {
-            _ if letters > max => (1, 0),
+            _ if letters > LETTERS_MAX => (1, 0),
             0 => (rng.u32(1..4), rng.u8(3..8)),
-            1 => (log_uniform(rng, 10, u64::from(max) * 4 / 5) as u32, 0),
+            1 => (log_uniform(rng, 10, 1200) as u32, 0),
             _ => (rng.u32(1..5), rng.u8(..2)),
         };
         let to = match rng.u8(..12) {
