@@ -155,6 +155,9 @@ fn messages_and_request_ids() {
         "moved",
         "id_repeated",
         "id_in_use",
+        "received_after_switch",
+        "received_with_stamp",
+        "cut_with_letters",
     ];
     assert_reaches(&[1, 2, 3], (&messages::draw, &messages::run), "messages", &steps);
 }

@@ -1,13 +1,16 @@
-//! [`Office`]: a machine that sends, receives and counts letters.
+//! [`Office`]: a machine that sends, receives and counts letters. Its second version stamps them.
 
+use std::marker::PhantomData;
 use std::time::Duration;
 
+use coracle::versions::in_effect;
 use coracle::{
     Address, App, Context, Kind, Log, Machine, Returned, Table, TableList, Tables, tables,
 };
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::witness::{self, Fact};
+use super::witness::{self, Fact, Versions};
 
 /// The kinds of created shards that run an [`Office`].
 pub(super) const KINDS: [&str; 2] = ["memory", "disk"];
@@ -16,14 +19,60 @@ const COUNTS: Table<u8, Counts> = Table::new("counts");
 /// The place of the last letter from each shard.
 const LAST: Table<u32, u64> = Table::new("last");
 
-pub(super) fn application() -> App {
-    let app = App::new().fixed("first", Kind::of::<Office>(), 1);
-    let app = app.fixed("second", Kind::on_disk::<Office>(), 1).kind("log", Log::new());
-    app.kind(KINDS[0], Kind::of::<Office>()).kind(KINDS[1], Kind::on_disk::<Office>())
+pub(super) fn application<S: Stamp>() -> App {
+    let [memory, disk] = [Kind::of::<Office<S>>, Kind::on_disk::<Office<S>>];
+    let app = App::new().fixed("first", memory(), 1).fixed("second", disk(), 1);
+    app.kind("log", Log::new()).kind(KINDS[0], memory()).kind(KINDS[1], disk())
 }
 
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Office {}
+pub(super) struct Office<S = Blank> {
+    #[serde(skip)]
+    stamp: PhantomData<S>,
+}
+
+/// The part of a letter that differs between the versions.
+pub(super) trait Stamp: Default + Send + Serialize + DeserializeOwned + 'static {
+    const VERSION: u32;
+
+    /// Returns the stamp of the version that is in effect.
+    fn current() -> Self;
+
+    fn version(&self) -> u32;
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Blank {}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Franked {
+    #[serde(default)]
+    is_paid: bool,
+}
+
+impl Stamp for Blank {
+    const VERSION: u32 = 1;
+
+    fn current() -> Self {
+        Self {}
+    }
+
+    fn version(&self) -> u32 {
+        1
+    }
+}
+
+impl Stamp for Franked {
+    const VERSION: u32 = 2;
+
+    fn current() -> Self {
+        Self { is_paid: in_effect() >= 2 }
+    }
+
+    fn version(&self) -> u32 {
+        1 + u32::from(self.is_paid)
+    }
+}
 
 /// A client's request for letters to one shard.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -43,19 +92,20 @@ pub(super) struct Order {
 pub(super) type LetterId = (u64, u32, u32);
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Letter {
+pub(super) struct Letter<S> {
     id: LetterId,
     from: String,
     /// The number of letters that its sender had sent before.
     place: u64,
     rounds: u8,
     refuses_one_in: u64,
+    stamp: S,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum Command {
+pub(super) enum Command<S> {
     Order(Order),
-    Letter(Letter),
+    Letter(Letter<S>),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +116,10 @@ pub(super) struct Counts {
     pub(super) timers: u64,
 }
 
-fn count(cx: &mut Context<Office>, change: impl FnOnce(&mut Counts)) -> Result<Counts, String> {
+fn count<S: Stamp>(
+    cx: &mut Context<Office<S>>,
+    change: impl FnOnce(&mut Counts),
+) -> Result<Counts, String> {
     let mut counts = cx.get(COUNTS, &0).unwrap_or_default();
     change(&mut counts);
     Ok(cx.insert(COUNTS, &0, &counts).map(|()| counts)?)
@@ -76,19 +129,24 @@ fn is_refused(place: u64, one_in: u64) -> bool {
     place % one_in == one_in - 1
 }
 
-fn send(
-    cx: &mut Context<Office>,
+fn send<S: Stamp>(
+    cx: &mut Context<Office<S>>,
     to: &str,
     id: LetterId,
     terms: (u8, u64),
 ) -> Result<Fact, String> {
     let (place, (rounds, refuses_one_in)) = (count(cx, |it| it.sent += 1)?.sent, terms);
-    let letter = Letter { id, from: cx.name(), place, rounds, refuses_one_in };
-    cx.send(Address::<Office>::new(to), &Command::Letter(letter))?;
-    Ok(Fact::Sent { id, to: to.into(), is_refused: is_refused(place, refuses_one_in) })
+    let letter = Letter { id, from: cx.name(), place, rounds, refuses_one_in, stamp: S::current() };
+    cx.send(Address::<Office<S>>::new(to), &Command::Letter(letter))?;
+    Ok(Fact::Sent {
+        id,
+        to: to.into(),
+        is_refused: is_refused(place, refuses_one_in),
+        version: in_effect(),
+    })
 }
 
-fn order(cx: &mut Context<Office>, order: Order) -> Result<Vec<Fact>, String> {
+fn order<S: Stamp>(cx: &mut Context<Office<S>>, order: Order) -> Result<Vec<Fact>, String> {
     let Order { request, rounds, refuses_one_in, .. } = order;
     let mut facts = Vec::new();
     if cx.is_timer() {
@@ -107,31 +165,37 @@ fn order(cx: &mut Context<Office>, order: Order) -> Result<Vec<Fact>, String> {
     if order.is_refused { Err(cx.index().to_string()) } else { Ok(facts) }
 }
 
-fn receive(cx: &mut Context<Office>, letter: &Letter) -> Result<Vec<Fact>, String> {
+fn receive<S: Stamp>(cx: &mut Context<Office<S>>, letter: &Letter<S>) -> Result<Vec<Fact>, String> {
     let &Letter { id: (request, nth, path), place, rounds, refuses_one_in, .. } = letter;
     let sender = cx.sender().ok_or("a letter has no sender")?.0;
     let is_in_order = cx.get(LAST, &sender).is_none_or(|last| last < place);
     cx.insert(LAST, &sender, &place)?;
     count(cx, |it| it.received += 1)?;
-    let mut facts = vec![Fact::Received { id: letter.id, is_in_order }];
+    let versions = Versions { stamped: letter.stamp.version(), read: in_effect() };
+    let mut facts = vec![Fact::Received { id: letter.id, is_in_order, versions }];
     for path in [2 * path, 2 * path + 1].into_iter().filter(|_| rounds > 0) {
         facts.push(send(cx, &letter.from, (request, nth, path), (rounds - 1, refuses_one_in))?);
     }
     if is_refused(place, refuses_one_in) { Err(place.to_string()) } else { Ok(facts) }
 }
 
-impl Machine for Office {
+impl<S: Stamp> Machine for Office<S> {
+    const VERSION: u32 = S::VERSION;
     const TABLES: TableList = tables![COUNTS, LAST];
     const SENDS: bool = true;
     const USES_NAME: bool = true;
     const USES_TIME: bool = true;
-    type Command = Command;
+    type Command = Command<S>;
     type Query = ();
     /// The index of a command, or the counts.
     type Reply = (u64, Counts);
     type Error = String;
 
-    fn apply(&mut self, cx: &mut Context<Self>, command: Command) -> Result<Self::Reply, String> {
+    fn apply(
+        &mut self,
+        cx: &mut Context<Self>,
+        command: Command<S>,
+    ) -> Result<Self::Reply, String> {
         let facts = match command {
             Command::Order(it) => order(cx, it)?,
             Command::Letter(it) => receive(cx, &it)?,

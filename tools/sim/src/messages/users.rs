@@ -1,6 +1,7 @@
 //! [`Senders`]: the clients that order letters, delete a shard and move replicas, and the final check.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -133,6 +134,7 @@ impl Senders {
                     world.count("messages.moved");
                 }
             }
+            12 => self.cut(user).await?,
             6..12 if count > 0 => {
                 let number = rng.usize(count.saturating_sub(8)..count);
                 if self.requests.borrow()[number].short_lifetime.is_none() {
@@ -148,6 +150,31 @@ impl Senders {
         Ok(())
     }
 
+    /// Reads the kept shards as a backup does, though without a pause of the couriers. If no shard has had
+    /// traffic meanwhile, the states must neither lose nor repeat a letter.
+    async fn cut(&self, user: &mut User) -> Result<(), Stop> {
+        let (mut names, mut shards, mut cut) = (KEPT, Vec::new(), BTreeMap::new());
+        user.rng.shuffle(&mut names);
+        for name in names {
+            let shard = self.open(user, name).await?;
+            let before = summary(user, shard.id()).await?;
+            let (_, counts) = shard.read(&()).await?;
+            shards.push((name, shard.id(), before.traffic, counts));
+        }
+        for (name, shard, traffic, counts) in shards {
+            let after = summary(user, shard).await?;
+            if after.traffic != traffic {
+                user.world.count("messages.cut_voided");
+                return Ok(());
+            }
+            cut.insert(name, (counts, after.messages));
+        }
+        if witness::with(|it| it.check_cut(&cut)).map_err(Stop::Violation)? > 0 {
+            user.world.count("messages.cut_with_letters");
+        }
+        Ok(())
+    }
+
     /// Returns the counts of the kept shards, or ends unfinished if a shard has work left.
     async fn settled(&self, user: &User) -> Result<Vec<Counts>, Stop> {
         let mut shards = Vec::new();
@@ -159,14 +186,12 @@ impl Senders {
         }
         let mut all = Vec::new();
         for shard in &shards {
-            let ask = |it: Question| {
-                user.client.query(shard.id(), it.to_payload(), Consistency::Linearizable)
-            };
             let (_, counts) = shard.read(&()).await?;
-            let summary = Summary::decode(&ask(Question::Summary).await?).unwrap_or_default();
-            let senders = Vec::<ShardId>::decode(&ask(Question::Senders(ShardId(0))).await?);
+            let summary = summary(user, shard.id()).await?;
+            let senders: Vec<ShardId> =
+                ask(user, shard.id(), Question::Senders(ShardId(0))).await?;
             let exists = |id: &ShardId| shards.iter().any(|it| it.id() == *id);
-            if counts.timers + summary.messages > 0 || !senders.iter().flatten().all(exists) {
+            if counts.timers + summary.messages > 0 || !senders.iter().all(exists) {
                 let shard = shard.id();
                 return Err(Stop::Unfinished(format!(
                     "shard {shard} has {counts:?}, {summary:?}, {senders:?}"
@@ -202,6 +227,15 @@ impl Senders {
             result => result,
         }
     }
+}
+
+async fn ask<T: Wire + Default>(user: &User, shard: ShardId, it: Question) -> Result<T, Stop> {
+    let reply = user.client.query(shard, it.to_payload(), Consistency::Linearizable).await?;
+    Ok(T::decode(&reply).unwrap_or_default())
+}
+
+async fn summary(user: &User, shard: ShardId) -> Result<Summary, Stop> {
+    ask(user, shard, Question::Summary).await
 }
 
 impl AppWorkload for Senders {

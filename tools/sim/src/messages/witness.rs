@@ -2,7 +2,7 @@
 //! are applied, so all replicas must report each fact at the same place.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle::{LogIndex, ReturnCause};
 
@@ -16,9 +16,16 @@ pub(super) const LOG: &str = "log";
 
 pub(super) enum Fact {
     Ordered(u64),
-    Sent { id: LetterId, to: String, is_refused: bool },
-    Received { id: LetterId, is_in_order: bool },
+    Sent { id: LetterId, to: String, is_refused: bool, version: u32 },
+    Received { id: LetterId, is_in_order: bool, versions: Versions },
     Returned { id: LetterId, cause: ReturnCause, has_error: bool },
+}
+
+/// The version on a letter's stamp, and the one that is in effect where it is received.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Versions {
+    pub(super) stamped: u32,
+    pub(super) read: u32,
 }
 
 /// The name of a shard, and an index in its log.
@@ -26,9 +33,9 @@ type Place = (String, LogIndex);
 
 #[derive(Debug, Default)]
 struct Life {
-    /// With the target, and whether that refuses the letter.
-    sent: Option<(Place, (String, bool))>,
-    received: Option<(Place, ())>,
+    /// With the target, whether that refuses the letter, and the sender's version.
+    sent: Option<(Place, (String, bool, u32))>,
+    received: Option<(Place, Versions)>,
     returned: Option<(Place, ReturnCause)>,
 }
 
@@ -51,9 +58,23 @@ fn once<T: PartialEq + Clone>(slot: &mut Option<(Place, T)>, place: &Place, valu
 }
 
 impl Life {
+    fn sent_at(&self) -> Option<&Place> {
+        Some(&self.sent.as_ref()?.0)
+    }
+
+    fn received_at(&self) -> Option<&Place> {
+        Some(&self.received.as_ref()?.0)
+    }
+
+    fn returned_at(&self) -> Option<&Place> {
+        Some(&self.returned.as_ref()?.0)
+    }
+
     fn is_possible(&self) -> bool {
-        let Some((_, (to, is_refused))) = &self.sent else { return false };
-        let is_received = self.received.as_ref().map(|((name, _), ())| name == to && !is_refused);
+        let Some((_, (to, is_refused, version))) = &self.sent else { return false };
+        let is_received = self.received.as_ref().map(|((name, _), Versions { stamped, read })| {
+            name == to && !is_refused && stamped == version && read >= version
+        });
         match (self.returned.as_ref().map(|it| it.1), is_received) {
             (_, Some(false)) => false,
             (None, _) => true,
@@ -79,13 +100,13 @@ impl Witness {
                     }
                     continue;
                 }
-                Fact::Sent { id, to, is_refused } => (
+                Fact::Sent { id, to, is_refused, version } => (
                     id,
-                    (!once(&mut self.life(id).sent, place, (to, is_refused)))
+                    (!once(&mut self.life(id).sent, place, (to, is_refused, version)))
                         .then_some("is sent twice"),
                 ),
-                Fact::Received { id, is_in_order } => {
-                    let is_first = once(&mut self.life(id).received, place, ());
+                Fact::Received { id, is_in_order, versions } => {
+                    let is_first = once(&mut self.life(id).received, place, versions);
                     (id, (!(is_first && is_in_order)).then_some("is repeated or out of order"))
                 }
                 Fact::Returned { id, cause, has_error } => {
@@ -126,10 +147,45 @@ impl Witness {
             self.letters.values().filter_map(place).filter(|it| it.0 == name).count() as u64
         };
         Counts {
-            sent: count(|it| Some(&it.sent.as_ref()?.0)),
-            received: count(|it| Some(&it.received.as_ref()?.0)),
-            returned: count(|it| Some(&it.returned.as_ref()?.0)),
+            sent: count(Life::sent_at),
+            received: count(Life::received_at),
+            returned: count(Life::returned_at),
             timers: 0,
+        }
+    }
+
+    /// Checks states that a backup would accept, given the counts of each shard and the size of its outbox.
+    /// Returns the number of letters that are on their way between those shards.
+    pub(super) fn check_cut(&self, cut: &BTreeMap<&str, (Counts, u64)>) -> Result<u64, String> {
+        // A shard's counts tell which of its facts its state includes.
+        let included = |place: fn(&Life) -> Option<&Place>, count: fn(&Counts) -> u64| {
+            let mut ids = BTreeSet::new();
+            for (name, (counts, _)) in cut {
+                let places = self.letters.iter().filter_map(|(id, life)| Some((place(life)?, id)));
+                let mut own = Vec::from_iter(places.filter(|(place, _)| place.0 == *name));
+                own.sort_unstable();
+                ids.extend(own.iter().take(count(counts) as usize).map(|it| it.1));
+            }
+            ids
+        };
+        let sent = included(Life::sent_at, |it| it.sent);
+        let received = included(Life::received_at, |it| it.received);
+        let returned = included(Life::returned_at, |it| it.returned);
+        let mut on_their_way = BTreeMap::<&str, u64>::new();
+        for (id, life) in &self.letters {
+            let Some(((from, _), (to, ..))) = &life.sent else { continue };
+            if !(cut.contains_key(&**from) && cut.contains_key(&**to)) {
+                continue;
+            }
+            match (sent.contains(id), received.contains(id) || returned.contains(id)) {
+                (false, true) => return Err(format!("a cut has letter {id:?} before it is sent")),
+                (true, false) => *on_their_way.entry(from).or_default() += 1,
+                _ => {}
+            }
+        }
+        match on_their_way.iter().find(|(from, count)| **count > cut[*from].1) {
+            Some((from, count)) => Err(format!("{from} lacks some of {count} letters in {cut:?}")),
+            None => Ok(on_their_way.values().sum()),
         }
     }
 
@@ -137,6 +193,8 @@ impl Witness {
     pub(super) fn fates(&self) -> impl Iterator<Item = &'static str> {
         self.letters.values().map(|life| {
             match (life.returned.as_ref().map(|it| it.1), &life.received) {
+                (None, Some((_, it))) if it.stamped < it.read => "messages.received_after_switch",
+                (None, Some((_, it))) if it.stamped > 1 => "messages.received_with_stamp",
                 (None, Some(_)) => "messages.received",
                 (None, None) => "messages.deleted_with_sender",
                 (Some(ReturnCause::Refused), _) => "messages.refused",
