@@ -279,8 +279,8 @@ impl Replica {
                         && (cleanup == Some(&command[..])
                             || scope::as_timer(|| self.machine.frees_space(command)))
             };
-            // The reserve is enough for one timer, and for the markers before it.
-            let fitting = 1 + self.spare_bytes().unwrap_or(0) / Marker::TIMED_COST_BYTES;
+            // The reserve is enough for one timer and the markers before it. Clients get half of the rest.
+            let fitting = 1 + self.spare_bytes().unwrap_or(0) / 2 / Marker::TIMED_COST_BYTES;
             let wanted = due.commands.len().min(timers.group_size()).min(fitting);
             let mut count = 0;
             if room != Room::None {

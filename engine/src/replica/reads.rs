@@ -83,6 +83,8 @@ struct Needs {
     name: bool,
     /// If this is set, no read of the batch is repeated again.
     expiry: bool,
+    /// Whether the limit on uncommitted bytes has kept the markers out of the log in this turn.
+    lacks_room: bool,
     /// The end of the log after the markers were appended.
     until: Option<Position>,
 }
@@ -155,23 +157,18 @@ impl Replica {
         self.reads.as_ref().is_some_and(|it| it.needs.name || it.needs.expiry)
     }
 
-    /// A leader appends no markers during a transfer, and one would overtake the trial of a switch. Markers
-    /// that are still to be appended also wait for room.
+    /// A leader appends no markers during a transfer, and one would overtake the trial of a switch.
     #[inline]
     fn holds_markers(&self) -> bool {
-        let lacks_room = || {
-            let is_marked = self.reads.as_ref().is_some_and(|it| it.needs.until.is_some());
-            self.reads_want_marker() && !is_marked && self.spare_bytes().is_none()
-        };
-        self.raft.holds_clients()
-            || self.raft.role() == Role::Leader && (self.is_switching() || lacks_room())
+        self.raft.holds_clients() || self.is_switching() && self.raft.role() == Role::Leader
     }
 
     /// Appends the markers that the new reads want, and makes the reads wait for them.
     pub(crate) fn mark_for_reads(&mut self) {
-        let may_mark = self.raft.role() == Role::Leader && !self.holds_markers();
         let Some(mut reads) = self.reads.take() else { return };
-        if may_mark {
+        let is_leader = self.raft.role() == Role::Leader;
+        reads.needs.lacks_room = is_leader && self.spare_bytes().is_none();
+        if is_leader && !reads.needs.lacks_room && !self.holds_markers() {
             if reads.needs.name {
                 self.append_name();
             }
@@ -204,6 +201,7 @@ impl Replica {
     pub(super) fn submit_reads(&mut self, now: Duration) {
         let (holds, wants_marker) = (self.holds_markers(), self.reads_want_marker());
         if let Some(reads) = &mut self.reads
+            && !std::mem::take(&mut reads.needs.lacks_room)
             && !reads.new.is_empty()
             && (!holds || self.raft.role() == Role::Leader && !wants_marker)
         {

@@ -7,7 +7,7 @@ use crate::replica::hook::Room;
 use crate::replica::reads::Query;
 use crate::versions::{Marker, Schema};
 
-const LIMIT: usize = 2000;
+const LIMIT: usize = 4000;
 const TIMERS: usize = 200;
 
 /// Sets timers for the command `set`, and counts those that fire.
@@ -64,6 +64,23 @@ fn fill(leader: &mut Replica) {
     assert_eq!(error, Some(TOO_MUCH_UNCOMMITTED));
 }
 
+/// Queues a read that wants a marker.
+fn read(leader: &mut Replica) -> oneshot::Receiver<Result<Bytes, QueryError>> {
+    let (answer, outcome) = oneshot::channel();
+    leader.reads.get_or_insert_default().repeat(Query::State(Bytes::new(), answer.into()));
+    leader.reads_count += 1;
+    outcome
+}
+
+/// Submits the reads, and returns the end of the log and whether they still wait for their marker.
+fn submit_reads(leader: &mut Replica, has_full_disk: bool) -> (LogIndex, bool) {
+    if !has_full_disk {
+        leader.mark_for_reads();
+    }
+    leader.submit(Duration::ZERO, &mut CoreCounters::default());
+    (leader.raft.last_index(), leader.reads_want_marker())
+}
+
 #[test]
 fn proposals_leave_room_for_their_markers() {
     let (mut leader, _) = leader();
@@ -76,7 +93,7 @@ fn proposals_leave_room_for_their_markers() {
 }
 
 #[test]
-fn timers_wait_for_room_and_fire_in_groups_that_fit() {
+fn timers_wait_for_room_and_leave_some_to_clients() {
     let (mut leader, fired) = leader();
     leader.propose(Bytes::from_static(b"set"), None, oneshot::channel().0.into());
     leader.submit(Duration::ZERO, &mut CoreCounters::default());
@@ -87,7 +104,11 @@ fn timers_wait_for_room_and_fire_in_groups_that_fit() {
     while fired.get() < TIMERS {
         assert!(leader.call_hook(secs(2), u64::MAX) && leader.has_due_timers());
         leader.fire_timers(Room::Enough, secs(2));
+        let _read = read(&mut leader);
+        assert!(!submit_reads(&mut leader, false).1);
+        let pending = propose(&mut leader);
         commit(&mut leader);
+        assert!(matches!(pending.now_or_never(), Some(Ok(Ok(_)))));
     }
     assert_eq!(fired.get(), TIMERS);
 }
@@ -96,17 +117,19 @@ fn timers_wait_for_room_and_fire_in_groups_that_fit() {
 fn a_read_waits_for_room_for_its_marker() {
     let (mut leader, _) = leader();
     fill(&mut leader);
-    let (full_at, read) = (leader.raft.last_index(), oneshot::channel());
-    leader.reads.get_or_insert_default().repeat(Query::State(Bytes::new(), read.0.into()));
-    leader.reads_count += 1;
-    let visit = |leader: &mut Replica| {
-        leader.mark_for_reads();
-        leader.submit(Duration::ZERO, &mut CoreCounters::default());
-        (leader.raft.last_index(), leader.reads_want_marker())
-    };
-    assert_eq!(visit(&mut leader), (full_at, true));
+    let (full_at, _read) = (leader.raft.last_index(), read(&mut leader));
+    assert_eq!(submit_reads(&mut leader, false), (full_at, true));
     commit(&mut leader);
-    assert_eq!(visit(&mut leader), (full_at.next(), false));
+    assert_eq!(submit_reads(&mut leader, false), (full_at.next(), false));
+}
+
+#[test]
+fn a_read_that_goes_without_its_marker_does_not_wait_for_room() {
+    let (mut leader, _) = leader();
+    fill(&mut leader);
+    let (full_at, _read) = (leader.raft.last_index(), read(&mut leader));
+    assert_eq!(submit_reads(&mut leader, false), (full_at, true));
+    assert_eq!(submit_reads(&mut leader, true), (full_at, false));
 }
 
 #[test]
