@@ -182,13 +182,18 @@ impl Clock {
     fn read_next_timers(&mut self) {
         let mut next = std::mem::replace(&mut self.timers, no_timers());
         let start = next.last().map_or((0, TimerId(0)), |(at_ms, id)| (at_ms, TimerId(id.0 + 1)));
+        let count = self.count();
         self.visit_timers(start, |id, at_ms, command| {
             let is_kept = next.len() == 0 || is_worth_keeping(&next, at_ms, self.now_ms);
             if is_kept {
                 next.insert(id, Timer { at_ms, payload: Bytes::copy_from_slice(command) });
             }
-            is_kept
+            is_kept && (next.len() as u64) < count
         });
+        // Cancelled timers leave tombstones, which later scans need not pass again.
+        if let Some((rows, (at_ms, id))) = self.rows.as_mut().zip(next.first()) {
+            rows.no_timer_before = [at_ms, id.0];
+        }
         self.timers = next;
     }
 
@@ -213,4 +218,23 @@ fn no_timers() -> TimerTable {
 fn is_worth_keeping(next: &TimerTable, at_ms: u64, now_ms: u64) -> bool {
     let is_soon = at_ms <= now_ms.saturating_add(NEXT_TIMERS_AHEAD_MS);
     next.bytes() < if is_soon { NEXT_TIMERS_BYTES } else { NEXT_TIMERS_KEPT }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scan_for_the_next_timers_starts_after_the_cancelled_ones() {
+        let mut clock = Clock::new(0, 0);
+        clock.start_rows(Home::Memory);
+        for delay_ms in 1000..1010 {
+            clock.cancel(TimerId(clock.last_id));
+            clock.set(delay_ms, b"remind");
+            clock.end_call();
+            let floor = clock.rows.as_ref().map(|rows| rows.no_timer_before);
+            assert_eq!(floor, Some([delay_ms, clock.last_id]));
+            assert_eq!(clock.timers.next_ms(), Some(delay_ms));
+        }
+    }
 }

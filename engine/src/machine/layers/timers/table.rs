@@ -89,6 +89,11 @@ impl TimerTable {
         self.by_time.last().copied()
     }
 
+    /// Like [`last`](Self::last), for the earliest timer.
+    pub(crate) fn first(&self) -> Option<(u64, TimerId)> {
+        self.by_time.first().copied()
+    }
+
     /// Adds a timer without checking the limits.
     pub(crate) fn insert(&mut self, id: TimerId, timer: Timer) {
         self.bytes += timer.cost();
