@@ -534,6 +534,9 @@ pub const ID_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// The election timeouts for which a deletion waits to learn whether the shard has messages.
 pub(crate) const OUTBOX_CHECK_TIMEOUTS: u32 = 4;
 
+/// The election timeouts after which a deletion that has closed an outbox is called off.
+pub(crate) const OUTBOX_CLOSED_TIMEOUTS: u32 = 10;
+
 /// The election timeouts after which a courier gives up on a request, and starts again.
 pub(crate) const CARRIER_TIMEOUTS: u32 = 3;
 

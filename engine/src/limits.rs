@@ -1118,10 +1118,6 @@ pub(crate) const LINK_UNITS_MAX: u64 = 1 << 16;
 /// The limit of all its messages.
 pub(crate) const OUTBOX_UNITS_MAX: u64 = 1 << 20;
 
-/// How long an empty outbox refuses messages when its shard is about to be deleted.
-#[doc(hidden)]
-pub const OUTBOX_CLOSED_TIME: Duration = Duration::from_secs(60);
-
 /// Maximum messages that are delivered together.
 #[doc(hidden)]
 pub const MAIL_BATCH_MESSAGES: usize = 2048;

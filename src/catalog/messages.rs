@@ -103,6 +103,11 @@ pub(crate) enum Command {
     Delete(u32),
     /// Adds a shard of an earlier cluster, or skips the ids below this one. The id must be unused.
     Adopt { id: u32, shard: Option<(String, Plan)> },
+    /// Removes a shard whose outbox was closed after this many `Cancel`s, unless there have been more. This
+    /// and the next command need peer protocol 9, as a closed outbox does.
+    DeleteClosed { id: u32, cancellations: u64 },
+    /// Voids each `DeleteClosed` that is on its way, for any shard. Returns this shard if it exists.
+    Cancel(u32),
 }
 
 /// A query of the catalog.
@@ -141,6 +146,8 @@ pub(crate) enum Reply {
         remaining: Option<Vec<u32>>,
         has_more: bool,
     },
+    /// A `DeleteClosed` is void, because there have been this many `Cancel`s.
+    Cancelled(u64),
     /// The catalog is not open, or knows less than the directory that asks.
     Closed,
     /// The catalog has reached its limit.

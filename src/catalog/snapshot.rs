@@ -1,6 +1,7 @@
 //! [`CatalogMachine`]: the catalog as a state machine, and its snapshots. A snapshot is a sequence of
 //! [`Part`]s, none of which spans two chunks.
 
+use std::num::NonZero;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -22,12 +23,15 @@ struct Part {
     plans: Vec<Plan>,
     /// The id and name of each shard, whether it is ready, and the position of its plan.
     shards: Vec<(u32, String, bool, usize)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cancellations: Option<NonZero<u64>>,
 }
 
 /// The contents of a snapshot, or of some of its chunks.
 #[derive(Default)]
 pub(crate) struct Listing {
     pub(crate) next: u32,
+    pub(crate) cancellations: u64,
     pub(crate) records: Vec<Record>,
 }
 
@@ -35,8 +39,9 @@ impl Listing {
     /// Adds the shards in `chunk`. Returns `None` if it is malformed.
     pub(crate) fn read_chunk(&mut self, mut chunk: &[u8]) -> Option<()> {
         while !chunk.is_empty() {
-            let Part { next, plans, shards } = ciborium::from_reader(&mut chunk).ok()?;
-            self.next = next;
+            let Part { next, plans, shards, cancellations } =
+                ciborium::from_reader(&mut chunk).ok()?;
+            (self.next, self.cancellations) = (next, cancellations.map_or(0, NonZero::get));
             for (id, name, is_ready, at) in shards {
                 self.records.push(Record { id, name, is_ready, plan: plans.get(at)?.clone() });
             }
@@ -49,7 +54,7 @@ impl Listing {
         let entry = |it: &Record| (it.id, it.name[..].into(), it.is_ready, it.plan.clone().into());
         let shards = Vec::from_iter(self.records.iter().map(entry)).into_iter();
         let count = shards.len().div_ceil(CATALOG_PART_SHARDS).max(1);
-        let mut stream = Stream { next: self.next, shards };
+        let mut stream = Stream { next: self.next, cancellations: self.cancellations, shards };
         (0..count).map(|_| stream.next_part()).collect()
     }
 }
@@ -66,16 +71,18 @@ impl StateMachine for CatalogMachine {
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {
-        matches!(decode(payload), Some(Command::Abandon(_) | Command::Delete(_)))
+        use Command::{Abandon, Cancel, Delete, DeleteClosed};
+        // A shard whose deletion has failed may need to send messages in order to free space.
+        matches!(decode(payload), Some(Abandon(_) | Delete(_) | DeleteClosed { .. } | Cancel(_)))
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        let Catalog { next, shards, unfinished, .. } = &self.0;
+        let Catalog { next, shards, unfinished, cancellations, .. } = &self.0;
         let entry = |(id, (name, plan)): (&u32, &(Arc<str>, Arc<Plan>))| {
             (*id, name.clone(), !unfinished.contains(id), plan.clone())
         };
         let shards = Vec::from_iter(shards.iter().map(entry)).into_iter();
-        Ok(Box::new(Stream { next: *next, shards }))
+        Ok(Box::new(Stream { next: *next, cancellations: *cancellations, shards }))
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
@@ -86,7 +93,7 @@ impl StateMachine for CatalogMachine {
                 let damaged = || SnapshotError::Damaged("it is not that of a catalog".into());
                 let mut listing = Listing::default();
                 listing.read_chunk(chunk).ok_or_else(damaged)?;
-                self.0.next = listing.next;
+                (self.0.next, self.0.cancellations) = (listing.next, listing.cancellations);
                 listing.records.into_iter().for_each(|record| self.0.insert(record));
             }
             Restore::End => {}
@@ -97,12 +104,14 @@ impl StateMachine for CatalogMachine {
 
 struct Stream {
     next: u32,
+    cancellations: u64,
     shards: std::vec::IntoIter<(u32, Arc<str>, bool, Arc<Plan>)>,
 }
 
 impl Stream {
     fn next_part(&mut self) -> Bytes {
-        let mut part = Part { next: self.next, ..Part::default() };
+        let cancellations = NonZero::new(self.cancellations);
+        let mut part = Part { next: self.next, cancellations, ..Part::default() };
         for (id, name, is_ready, plan) in self.shards.by_ref().take(CATALOG_PART_SHARDS) {
             let at = position_in(&mut part.plans, &plan);
             part.shards.push((id, name.to_string(), is_ready, at));

@@ -18,6 +18,8 @@ pub(super) struct Catalog {
     pub(super) next: u32,
     pub(super) shards: BTreeMap<u32, (Arc<str>, Arc<Plan>)>,
     pub(super) unfinished: BTreeSet<u32>,
+    /// The number of [`Command::Cancel`]s.
+    pub(super) cancellations: u64,
     names: BTreeMap<Arc<str>, u32>,
     /// The shards that were removed last, newest first. They are not part of a snapshot.
     deletions: VecDeque<u32>,
@@ -46,7 +48,14 @@ impl Catalog {
                 Some(id)
             }
             Command::Abandon(id) if !self.unfinished.contains(&id) => Some(id),
-            Command::Abandon(id) | Command::Delete(id) => {
+            Command::Cancel(id) => {
+                self.cancellations += 1;
+                Some(id)
+            }
+            Command::DeleteClosed { cancellations, .. } if cancellations != self.cancellations => {
+                return Reply::Cancelled(self.cancellations);
+            }
+            Command::Abandon(id) | Command::Delete(id) | Command::DeleteClosed { id, .. } => {
                 self.remove(id);
                 None
             }

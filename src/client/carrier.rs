@@ -15,6 +15,7 @@ use super::route::Route;
 use super::router::Router;
 use super::scope::Scoped;
 use super::{ClientError, Fate};
+use crate::catalog::messages::Command;
 use crate::limits::{CARRIER_KINDS_MAX, CARRIER_ROUTES_MAX, CARRIER_TIMEOUT_MIN, CARRIER_TIMEOUTS};
 use crate::shards::{AppReport, KindReport};
 
@@ -123,6 +124,15 @@ impl<E: ClientEnv> Carrier<E> {
         }
         let fate = self.catalog.fate_of(shard, self.deadline()).await?;
         Ok(if let Fate::Named(name) = fate { Some(name) } else { None })
+    }
+
+    /// Voids the deletions that are on their way to the catalog. Returns false if `shard` is already deleted.
+    pub(crate) async fn cancel_deletion(&self, shard: ShardId) -> Result<bool, ClientError> {
+        if shard.is_fixed() {
+            return Ok(true);
+        }
+        self.app().await?;
+        Ok(self.catalog.change(&Command::Cancel(shard.0), self.deadline()).await?.is_some())
     }
 
     /// Returns those of a page of `shards` whose deletion the catalog confirms.

@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 
 use coracle_engine::core::Consistency;
 use coracle_engine::directory::{Founder, SKIPPED_IDS};
-use coracle_engine::limits::OUTBOX_CLOSED_TIME;
 use coracle_engine::mail::{self, Wire};
 use coracle_engine::{NodeId, ShardId, join_all};
 use futures_util::StreamExt;
@@ -391,12 +390,8 @@ impl<E: ClientEnv> CatalogClient<E> {
         Ok(shards.iter().copied().filter(|id| found.iter().all(|it| it.id != id.0)).collect())
     }
 
-    /// Fails if deleting a shard may lose messages that it has sent. Returns the time by which to delete it.
-    async fn close_outbox(
-        &self,
-        record: &Record,
-        deadline: Instant,
-    ) -> Result<Instant, ClientError> {
+    /// Fails if deleting a shard may lose messages that it has sent. Returns true if it has closed an outbox.
+    async fn close_outbox(&self, record: &Record, deadline: Instant) -> Result<bool, ClientError> {
         let route = Route::new(self.router.clone(), ShardId(record.id));
         let soon = self.soon(OUTBOX_CHECK_TIMEOUTS, deadline);
         let kind = match self.application(deadline).await?.kinds.get(&record.plan.kind) {
@@ -420,23 +415,42 @@ impl<E: ClientEnv> CatalogClient<E> {
             }
             kind => kind.map(|it| it.and_then(|it| it.sends) == Some(true)),
         };
-        let began = self.router.env().instant();
         let reply = match sends {
-            Ok(false) => return Ok(deadline),
+            Ok(false) => return Ok(false),
             Ok(true) => {
                 let soon = self.soon(OUTBOX_CHECK_TIMEOUTS, deadline);
                 route.propose_repeatedly(mail::Entry::Close.to_payload(), soon).await
             }
             Err(error) => Err(error),
         };
-        let reason = match reply.map(|(reply, _)| u64::decode(&reply).unwrap_or(0)) {
-            Ok(0) | Err(ClientError::Deleted(_)) => {
-                return Ok(deadline.min(began + OUTBOX_CLOSED_TIME / 2));
-            }
-            Ok(count) => format!("its outbox has {count} messages"),
+        let reason = match reply.map(|(reply, _)| u64::decode(&reply)) {
+            Ok(Some(0)) => return Ok(true),
+            Ok(None) | Err(ClientError::Deleted(_)) => return Ok(false),
+            Ok(Some(count)) => format!("its outbox has {count} messages"),
             Err(error) => format!("it cannot say whether it has messages to send ({error})"),
         };
         Err(ClientError::HasMessages { name: record.name.clone(), reason })
+    }
+
+    /// Removes a ready shard from the catalog, unless it has messages.
+    ///
+    /// A request may take effect long after its client has given up. The shard's courier therefore cancels it
+    /// in the catalog before it reopens the outbox.
+    async fn delete_unless_sending(
+        &self,
+        record: &Record,
+        deadline: Instant,
+    ) -> Result<(), ClientError> {
+        let mut cancellations = 0;
+        while self.close_outbox(record, deadline).await? {
+            let command = encode(&Command::DeleteClosed { id: record.id, cancellations });
+            match decode(&self.route.propose_repeatedly(command, deadline).await?.0) {
+                Some(Reply::Cancelled(count)) => cancellations = count,
+                Some(Reply::Shard(None)) => return Ok(()),
+                _ => return Err(mismatch()),
+            }
+        }
+        self.change(&Command::Delete(record.id), deadline).await.map(drop)
     }
 
     /// Deletes a shard, and returns its id if it existed.
@@ -448,14 +462,12 @@ impl<E: ClientEnv> CatalogClient<E> {
     ) -> Result<Option<ShardId>, ClientError> {
         // Delete by id, so that a repetition cannot hit a later shard of the same name.
         let Some(record) = self.record(name, deadline).await? else { return Ok(None) };
-        let deadline = match record.is_ready && !is_forced {
-            true => self.close_outbox(&record, deadline).await?,
-            false => deadline,
-        };
         // An unfinished shard survives `Abandon` only if its creator has just finished it.
         let existed =
             record.is_ready || self.change(&Command::Abandon(record.id), deadline).await?.is_some();
-        if existed {
+        if record.is_ready && !is_forced {
+            self.delete_unless_sending(&record, deadline).await?;
+        } else if existed {
             self.change(&Command::Delete(record.id), deadline).await?;
         }
         self.router.deleted.borrow_mut().push(ShardId(record.id));

@@ -58,8 +58,11 @@ fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target
             Command::Create { name, plan } => {
                 (!plan.is_restored()).then_some((Action::Manage, Target::Name(name)))
             }
-            Command::Activate(id) | Command::Abandon(id) | Command::Delete(id) => Some(managed(id)),
-            Command::Open | Command::Adopt { .. } => None,
+            Command::Activate(id)
+            | Command::Abandon(id)
+            | Command::Delete(id)
+            | Command::DeleteClosed { id, .. } => Some(managed(id)),
+            Command::Open | Command::Adopt { .. } | Command::Cancel(_) => None,
         },
         AnyRequest::Basic(
             Request::Query(CATALOG, query) | Request::QueryReplica(CATALOG, query, _),

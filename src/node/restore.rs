@@ -151,7 +151,7 @@ fn catalog_of(backup: &Backup, cluster: &NewCluster) -> Listing {
         next @ 1..=0x7fff_ffff => next + SKIPPED_IDS,
         none_or_scarce => none_or_scarce,
     };
-    Listing { next, records }
+    Listing { next, records, ..Listing::default() }
 }
 
 struct Restore {

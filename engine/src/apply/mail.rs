@@ -71,7 +71,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             Some(Entry::Unlink(name, target)) => {
                 with_rows(|rows, _| outbox::unlink(rows, &name, target)).and(None)
             }
-            Some(Entry::Close) => with_rows(|rows, now_ms| outbox::close(rows, now_ms).encode()),
+            Some(Entry::Close) => with_rows(|rows, _| outbox::close(rows).encode()),
+            Some(Entry::Reopen(turn)) => with_rows(|rows, _| outbox::reopen(rows, turn)).and(None),
             None => None,
         };
         reply.clear();

@@ -171,9 +171,7 @@ pub enum EffectError {
     )]
     OutboxFull(String),
     /// A client has begun to delete the shard, so a message might be lost.
-    #[error(
-        "the shard is being deleted, so it sends no messages; if it remains, try again in a minute"
-    )]
+    #[error("the shard is being deleted, so it sends no messages; if it remains, try again later")]
     BeingDeleted,
     /// No shard can have the name of a message's target.
     #[error("a message has an invalid target: {0}")]
@@ -235,7 +233,7 @@ pub fn send(
     command: &[u8],
 ) -> Result<(), EffectError> {
     EffectError::check_size("a message", command.len(), MESSAGE_BYTES_MAX)?;
-    let send = |rows: &mut Rows, now_ms| match outbox::is_closed(rows, now_ms) {
+    let send = |rows: &mut Rows, _| match rows.totals.closed > 0 {
         true => Err(EffectError::BeingDeleted),
         false if outbox::send(rows, target, machine, command) => Ok(()),
         false => Err(EffectError::OutboxFull(target.to_owned())),

@@ -89,7 +89,7 @@ wire! {
         pub(crate) sent: u64,
         /// The returned messages that the machine has refused.
         pub(crate) held: u64,
-        /// The last number that a link's turn or a held message was given.
+        /// The last number that a link's turn, a held message or a deletion was given.
         pub(crate) turns: u64,
         /// Whether the idle links have yet to be compared with their targets, after a restore.
         pub(crate) needs_review: bool,
@@ -98,8 +98,8 @@ wire! {
         pub(crate) dropped_senders: u64,
         /// Counts the entries that have delivered or settled messages.
         pub(crate) traffic: u64,
-        /// The time until which the outbox takes no messages, because the shard is being deleted.
-        pub(crate) closed_until_ms: u64,
+        /// The turn at which a deletion has closed the outbox, or 0 if it is open.
+        pub(crate) closed: u64,
         /// The number of producers with recorded refusals, and the newest one that was forgotten.
         pub(crate) producers: u64,
         pub(crate) forgotten_producer: u64,

@@ -85,6 +85,17 @@ fn only_an_unfinished_shard_can_be_abandoned_and_only_a_ready_one_is_listed() {
 }
 
 #[test]
+fn a_cancelled_deletion_stays_void_after_a_snapshot() {
+    let (mut machine, mut restored) = (open(), CatalogMachine::default());
+    let id = create(&mut machine, "sender");
+    machine.0.apply(Command::Cancel(id));
+    restore_chunks(&mut restored, snapshot_chunks(machine.snapshot().unwrap()).unwrap()).unwrap();
+    let mut delete = |cancellations| restored.0.apply(Command::DeleteClosed { id, cancellations });
+    assert_eq!([delete(0), delete(1)], [Reply::Cancelled(1), Reply::Shard(None)]);
+    assert_eq!(restored.0.apply(Command::Cancel(id)), Reply::Shard(None));
+}
+
+#[test]
 fn a_directory_that_is_ahead_of_the_catalog_is_told_of_no_deletions() {
     let query = Query::Changes { next: FIRST_CREATED.0 + 1, count: 1 };
     assert_eq!(open().0.query(query), Reply::Closed);

@@ -3,7 +3,7 @@
 //! | task | one for each | work |
 //! |---|---|---|
 //! | `dispatch`, here | core | starts and ends the next one |
-//! | `outbox.rs` | leader with an errand | gives the shard its name, and starts the next two |
+//! | `outbox.rs` | leader with an errand | gives the shard its name, reopens its outbox, and starts the next two |
 //! | `link.rs` | target with messages | delivers and settles them |
 //! | `held.rs` | shard with held messages | offers them to the machine again |
 //! | `deleted.rs` | core | makes its shards forget deleted senders and targets |

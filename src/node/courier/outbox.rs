@@ -1,4 +1,5 @@
-//! The courier of a shard: gives it its name, and starts a task for each link that has a new turn.
+//! The courier of a shard: gives it its name, starts a task for each link that has a new turn, and reopens
+//! its outbox after a deletion that has not finished.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -11,6 +12,7 @@ use futures_util::StreamExt;
 
 use super::{Couriers, Task, held, link};
 use crate::client::ClientEnv;
+use crate::limits::OUTBOX_CLOSED_TIMEOUTS;
 
 struct Courier<E: ClientEnv> {
     couriers: Rc<Couriers<E>>,
@@ -21,6 +23,8 @@ struct Courier<E: ClientEnv> {
     /// The size of `links` at which the finished ones are removed.
     sweep_at: usize,
     held: Option<Task>,
+    /// The turn at which the outbox was closed, and the task that reopens it.
+    closed: Option<(u64, Task)>,
 }
 
 /// Runs for one term of a leader. `changes` signals a change of its errand.
@@ -29,8 +33,8 @@ pub(super) async fn serve(
     shard: ShardId,
     mut changes: mpsc::Receiver<()>,
 ) {
-    let (seen, links, sweep_at, held) = Default::default();
-    let (mut courier, mut failures) = (Courier { couriers, shard, seen, links, sweep_at, held }, 0);
+    let (seen, links, sweep_at, held, closed, mut failures) = Default::default();
+    let mut courier = Courier { couriers, shard, seen, links, sweep_at, held, closed };
     loop {
         let errand = courier.couriers.core.errand(shard);
         let is_done = if errand.is_some_and(|it| it.lacks_name) {
@@ -67,6 +71,10 @@ impl<E: ClientEnv> Courier<E> {
         if summary.held > 0 && self.held.as_ref().is_none_or(Task::is_finished) {
             self.held = Some(couriers.spawn(held::offer(couriers.clone(), shard)));
         }
+        if summary.closed > self.closed.as_ref().map_or(0, |(turn, _)| *turn) {
+            let task = couriers.spawn(reopen(couriers.clone(), shard, summary.closed));
+            self.closed = Some((summary.closed, task));
+        }
         self.seen = links.get(MAIL_PAGE - 1).map_or(summary.turns, |it| it.link.turn);
         for active in links {
             let name = active.name.clone();
@@ -77,5 +85,22 @@ impl<E: ClientEnv> Courier<E> {
             self.sweep_at = 2 * self.links.len() + 1;
         }
         Ok(())
+    }
+}
+
+/// Gives the deletion that has closed the outbox at `turn` some time, and then calls it off.
+async fn reopen(couriers: Rc<Couriers<impl ClientEnv>>, shard: ShardId, turn: u64) {
+    couriers.env.sleep(OUTBOX_CLOSED_TIMEOUTS * couriers.election_timeout).await;
+    let attempt = async || {
+        let _permit = couriers.questions.take().await;
+        if couriers.carrier.cancel_deletion(shard).await.ok()? {
+            couriers.core.propose(shard, Entry::Reopen(turn).to_payload()).await.ok()?;
+        }
+        Some(())
+    };
+    let mut failures = 0;
+    while attempt().await.is_none() {
+        failures += 1;
+        couriers.back_off(failures).await;
     }
 }

@@ -8,7 +8,7 @@ use coracle::memory::MemoryLimit;
 use coracle::testing::{self, MemoryCluster};
 use coracle::{
     Address, App, Consistency, Context, Emits, Error, Kind, Log, Machine, Node, NodeId, Retention,
-    Returned, Shard, ShardSpec, Tables,
+    Returned, Shard, ShardId, ShardSpec, Tables,
 };
 use coracle_engine::limits::MAIL_PAGE;
 use coracle_engine::mail::{Entry, Question, Target, Wire};
@@ -298,14 +298,27 @@ fn a_sender_with_messages_is_deleted_only_by_force() {
 }
 
 #[test]
-fn an_outbox_stays_empty_while_its_shard_is_being_deleted() {
+fn a_stalled_deletion_closes_the_outbox_until_it_is_called_off() {
+    #[derive(Serialize)]
+    enum CatalogCommand {
+        DeleteClosed { id: u32, cancellations: u64 },
+    }
     let (cluster, sender, _) = start();
-    cluster.pause_time().unwrap();
-    cluster.client().propose(sender.id(), Entry::Close.to_payload()).wait().unwrap();
-    let send = || sender.write(&Command::Flood("target".into(), 1, 1)).wait();
-    assert!(matches!(send(), Err(Error::Refused(why)) if why.contains("being deleted")));
-    cluster.advance(std::time::Duration::from_secs(60)).unwrap();
-    send().unwrap();
+    let (client, send) =
+        (cluster.client(), || sender.write(&Command::Flood("target".into(), 1, 1)).wait());
+    until("the outbox to close", || {
+        client.propose(sender.id(), Entry::Close.to_payload()).wait().unwrap();
+        matches!(send(), Err(Error::Refused(why)) if why.contains("being deleted")).then_some(())
+    });
+    until("the outbox to reopen", || send().ok());
+
+    let (late, mut entry) =
+        (CatalogCommand::DeleteClosed { id: sender.id().0, cancellations: 0 }, Vec::new());
+    ciborium::into_writer(&late, &mut entry).unwrap();
+    let reply = client.propose(ShardId::CATALOG, entry).wait().unwrap().reply;
+    assert!(String::from_utf8_lossy(&reply).contains("Cancelled"), "{reply:?}");
+    cluster.deliver().unwrap();
+    assert_eq!(client.delete_shard("sender").wait(), Ok(true));
 }
 
 #[test]

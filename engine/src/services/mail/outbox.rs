@@ -9,7 +9,7 @@ use super::{
 use crate::ShardId;
 use crate::limits::{
     LINK_UNITS_MAX, MAIL_BATCH_BYTES, MAIL_BATCH_MESSAGES, MAIL_PAGE, MESSAGE_UNIT_BYTES,
-    OUTBOX_CLOSED_TIME, OUTBOX_UNITS_MAX,
+    OUTBOX_UNITS_MAX,
 };
 use crate::services::rows::{Rows, Table, Totals, number_in};
 
@@ -284,18 +284,20 @@ pub(crate) fn unlink(rows: &mut Rows, name: &str, target: ShardId) {
     }
 }
 
-/// Returns the number of messages. If there are none, refuses new ones for a while.
-pub(crate) fn close(rows: &mut Rows, now_ms: u64) -> u64 {
-    if rows.totals.messages == 0 {
-        rows.totals.closed_until_ms = now_ms.saturating_add(OUTBOX_CLOSED_TIME.as_millis() as u64);
+/// Returns the number of messages. If there are none, refuses new ones until the outbox is reopened.
+pub(crate) fn close(Rows { totals, .. }: &mut Rows) -> u64 {
+    if totals.messages == 0 {
+        totals.turns += 1;
+        totals.closed = totals.turns;
     }
-    rows.totals.messages
+    totals.messages
 }
 
-/// Returns true while new messages are refused. A clock that was set back does not prolong that.
-pub(crate) fn is_closed(rows: &Rows, now_ms: u64) -> bool {
-    (1..=2 * OUTBOX_CLOSED_TIME.as_millis() as u64)
-        .contains(&rows.totals.closed_until_ms.saturating_sub(now_ms))
+/// Takes messages again, unless another deletion has begun since `turn`.
+pub(crate) fn reopen(Rows { totals, .. }: &mut Rows, turn: u64) {
+    if totals.closed == turn {
+        totals.closed = 0;
+    }
 }
 
 /// Gives some idle links from the name `from` on a turn, and stops or drops those of an earlier
@@ -366,8 +368,8 @@ pub(crate) fn discard_held(rows: &mut Rows) {
 
 pub(crate) fn summary(totals: &Totals) -> Summary {
     let is_copy = totals.adopted != totals.generation;
-    let Totals { messages, held, turns, needs_review, senders, traffic, .. } = *totals;
-    Summary { messages, held, turns, needs_review, senders, traffic, is_copy }
+    let Totals { messages, held, turns, needs_review, senders, traffic, closed, .. } = *totals;
+    Summary { messages, held, turns, needs_review, senders, traffic, is_copy, closed }
 }
 
 pub(crate) fn list(rows: &Rows, after: u64) -> Outbox {

@@ -40,11 +40,13 @@ wire! {
         7 => Forget(sender: ShardId),
         /// Drops the link with this name if it is idle, and still has this deleted target.
         8 => Unlink(name: String, target: ShardId),
-        /// Precedes a deletion: if the outbox is empty, it stays so for a while. The reply is the number of
-        /// its messages.
+        /// Precedes a deletion: if the outbox is empty, it stays so until it is reopened. The reply is the
+        /// number of its messages.
         9 => Close,
         /// Like `Deliver`, for a message that must return without being applied.
         10 => Skip(envelope: Envelope, cause: Cause),
+        /// Undoes the `Close` of this turn. The catalog must have called off the deletion.
+        11 => Reopen(turn: u64),
     }
 }
 
@@ -319,6 +321,8 @@ wire! {
         pub traffic: u64,
         /// Whether it is a copy from a backup that has not been [adopted](Entry::Adopt).
         pub is_copy: bool,
+        /// The turn at which a deletion has [closed](Entry::Close) its outbox, or 0.
+        pub closed: u64,
     }
 
     /// The reply to [`Question::Outbox`].

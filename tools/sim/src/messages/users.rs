@@ -28,6 +28,8 @@ pub(super) struct Senders {
     tenants: Rc<Tenants>,
     cluster: Rc<RefCell<Cluster>>,
     requests: RefCell<Vec<Request>>,
+    /// If this is false, not even a deleted sender may lose a letter.
+    forces_deletions: bool,
 }
 
 #[derive(Clone)]
@@ -42,7 +44,9 @@ struct Request {
 
 impl Senders {
     pub(super) fn new(tenants: &Rc<Tenants>, cluster: &Rc<RefCell<Cluster>>) -> Self {
-        Self { tenants: tenants.clone(), cluster: cluster.clone(), requests: RefCell::default() }
+        let forces_deletions = tenants.world.rng_for("forced deletions").bool();
+        let (tenants, cluster) = (tenants.clone(), cluster.clone());
+        Self { tenants, cluster, requests: RefCell::default(), forces_deletions }
     }
 
     /// Returns a shard of [`KEPT`], after creating it if necessary.
@@ -120,8 +124,8 @@ impl Senders {
         let (User { client, rng, world }, count) = (&mut *user, self.requests.borrow().len());
         match rng.u8(..24) {
             0..3 => drop(client.create::<Office>(MORTAL, one_of(rng, &KINDS)).await?),
-            3 => drop(client.force_delete_shard(MORTAL).await?),
-            4 => drop(client.delete_shard(MORTAL).await?),
+            3 if self.forces_deletions => drop(client.force_delete_shard(MORTAL).await?),
+            3 | 4 => drop(client.delete_shard(MORTAL).await?),
             5 if !self.tenants.is_calm.get() => {
                 let shard = client.find_shard(one_of(rng, &[MORTAL, KINDS[0], KINDS[1]])).await?;
                 let mut voters =
@@ -209,7 +213,7 @@ impl Senders {
             return Err(Stop::Unfinished("letters are still on their way".into()));
         }
         witness::with(|witness| {
-            witness.lost().map_or(Ok(()), |it| Err(Stop::Violation(it)))?;
+            witness.lost(self.forces_deletions).map_or(Ok(()), |it| Err(Stop::Violation(it)))?;
             witness.fates().for_each(|fate| user.world.count(fate));
             KEPT.into_iter().zip(counts).try_for_each(|(name, found)| {
                 let expected = witness.counts(name);

@@ -131,10 +131,11 @@ impl Witness {
         Some(self.orders.get(&request)?.as_ref()?.0.1.0)
     }
 
-    /// Describes a letter that has neither arrived nor returned, unless its sender may have been deleted.
-    pub(super) fn lost(&self) -> Option<String> {
+    /// Describes a letter that has neither arrived nor returned, unless its sender may have been deleted
+    /// by force.
+    pub(super) fn lost(&self, forces_deletions: bool) -> Option<String> {
         let is_lost = |life: &Life| {
-            let is_kept = life.sent.as_ref().is_some_and(|((from, _), _)| from != MORTAL);
+            let is_kept = life.sent_at().is_some_and(|it| it.0 != MORTAL || !forces_deletions);
             is_kept && life.received.is_none() && life.returned.is_none()
         };
         let (id, life) = self.letters.iter().find(|(_, life)| is_lost(life))?;
@@ -159,7 +160,7 @@ impl Witness {
     pub(super) fn check_cut(&self, cut: &BTreeMap<&str, (Counts, u64)>) -> Result<u64, String> {
         // A shard's counts tell which of its facts its state includes.
         let included = |place: fn(&Life) -> Option<&Place>, count: fn(&Counts) -> u64| {
-            let mut ids = BTreeSet::new();
+            let mut ids = BTreeSet::<&LetterId>::new();
             for (name, (counts, _)) in cut {
                 let places = self.letters.iter().filter_map(|(id, life)| Some((place(life)?, id)));
                 let mut own = Vec::from_iter(places.filter(|(place, _)| place.0 == *name));
