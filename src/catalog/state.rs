@@ -52,7 +52,9 @@ impl Catalog {
                 self.cancellations += 1;
                 Some(id)
             }
-            Command::DeleteClosed { cancellations, .. } if cancellations != self.cancellations => {
+            Command::DeleteClosed { id, cancellations }
+                if cancellations != self.cancellations && self.shards.contains_key(&id) =>
+            {
                 return Reply::Cancelled(self.cancellations);
             }
             Command::Abandon(id) | Command::Delete(id) | Command::DeleteClosed { id, .. } => {

@@ -106,6 +106,10 @@ impl<E: ClientEnv> CatalogClient<E> {
         deadline.min(self.now() + timeouts * self.router.election_timeout())
     }
 
+    fn halfway(&self, deadline: Instant) -> Instant {
+        self.now() + deadline.saturating_duration_since(self.now()) / 2
+    }
+
     /// Asks `members` for their reports. A node without kinds counts as an inactive one.
     pub(crate) async fn ask_all(&self, members: Vec<NodeId>, deadline: Instant) -> Survey {
         let deadline = self.soon(1, deadline);
@@ -390,14 +394,24 @@ impl<E: ClientEnv> CatalogClient<E> {
         Ok(shards.iter().copied().filter(|id| found.iter().all(|it| it.id != id.0)).collect())
     }
 
+    /// Returns true if a member that responds has the kind of a shard.
+    async fn has_kind(&self, record: &Record, deadline: Instant) -> bool {
+        let survey = self.ask_all(self.members(), self.halfway(deadline)).await;
+        survey.values().flatten().any(|it| it.kinds.contains(&record.plan.kind))
+    }
+
     /// Fails if deleting a shard may lose messages that it has sent. Returns true if it has closed an outbox.
     async fn close_outbox(&self, record: &Record, deadline: Instant) -> Result<bool, ClientError> {
         let route = Route::new(self.router.clone(), ShardId(record.id));
         let soon = self.soon(OUTBOX_CHECK_TIMEOUTS, deadline);
-        let kind = match self.application(deadline).await?.kinds.get(&record.plan.kind) {
-            // The machine depends on the shard's parameters.
-            Some(KindReport { sends: None, .. }) => route.inspect(soon).await.map(|it| it.1),
-            kind => Ok(kind.cloned()),
+        let app = self.application(deadline).await?;
+        let kind = match app.kinds.get(&record.plan.kind) {
+            Some(kind) if kind.sends.is_some() => Ok(Some(kind.clone())),
+            None if app == AppReport::default() || !self.has_kind(record, deadline).await => {
+                Ok(None)
+            }
+            // The machine depends on the shard's parameters, or only other nodes have it.
+            _ => route.inspect(soon).await.map(|it| it.1),
         };
         let sends = match kind {
             // An earlier release may have left messages. A shard that does not answer is still deleted.
@@ -405,9 +419,8 @@ impl<E: ClientEnv> CatalogClient<E> {
                 if machine.calls == Calls::Typed =>
             {
                 let question = mail::Question::Summary.to_payload();
-                let halfway = self.now() + deadline.saturating_duration_since(self.now()) / 2;
-                let reply =
-                    route.query(question, Consistency::Linearizable, soon.min(halfway)).await;
+                let soon = soon.min(self.halfway(deadline));
+                let reply = route.query(question, Consistency::Linearizable, soon).await;
                 Ok(reply
                     .ok()
                     .and_then(|it| mail::Summary::decode(&it))
@@ -465,7 +478,7 @@ impl<E: ClientEnv> CatalogClient<E> {
         // An unfinished shard survives `Abandon` only if its creator has just finished it.
         let existed =
             record.is_ready || self.change(&Command::Abandon(record.id), deadline).await?.is_some();
-        if record.is_ready && !is_forced {
+        if existed && !is_forced {
             self.delete_unless_sending(&record, deadline).await?;
         } else if existed {
             self.change(&Command::Delete(record.id), deadline).await?;

@@ -91,7 +91,8 @@ fn a_cancelled_deletion_stays_void_after_a_snapshot() {
     machine.0.apply(Command::Cancel(id));
     restore_chunks(&mut restored, snapshot_chunks(machine.snapshot().unwrap()).unwrap()).unwrap();
     let mut delete = |cancellations| restored.0.apply(Command::DeleteClosed { id, cancellations });
-    assert_eq!([delete(0), delete(1)], [Reply::Cancelled(1), Reply::Shard(None)]);
+    let replies = [0, 1, 0].map(&mut delete);
+    assert_eq!(replies, [Reply::Cancelled(1), Reply::Shard(None), Reply::Shard(None)]);
     assert_eq!(restored.0.apply(Command::Cancel(id)), Reply::Shard(None));
 }
 

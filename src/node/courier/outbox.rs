@@ -91,14 +91,16 @@ impl<E: ClientEnv> Courier<E> {
 /// Gives the deletion that has closed the outbox at `turn` some time, and then calls it off.
 async fn reopen(couriers: Rc<Couriers<impl ClientEnv>>, shard: ShardId, turn: u64) {
     couriers.env.sleep(OUTBOX_CLOSED_TIMEOUTS * couriers.election_timeout).await;
-    let attempt = async || {
+    let (mut is_cancelled, mut failures) = (false, 0);
+    let mut attempt = async || {
         let _permit = couriers.questions.take().await;
-        if couriers.carrier.cancel_deletion(shard).await.ok()? {
+        // This voids all other deletions too, so it is not repeated.
+        is_cancelled = is_cancelled || couriers.carrier.cancel_deletion(shard).await.ok()?;
+        if is_cancelled {
             couriers.core.propose(shard, Entry::Reopen(turn).to_payload()).await.ok()?;
         }
         Some(())
     };
-    let mut failures = 0;
     while attempt().await.is_none() {
         failures += 1;
         couriers.back_off(failures).await;
