@@ -73,7 +73,7 @@ impl<K: HasEvents> Shard<K> {
 
     /// Returns the position after the newest event.
     pub fn feed_end(&self) -> Call<FeedPosition, ErrorOf<K>> {
-        converted(self.feed().read(Start::End, 0).map_ok(|none| none.position()))
+        converted(self.feed().end().map_ok(|(end, _)| end))
     }
 
     /// Returns the bounds, the retention and the stored positions of the feed.
@@ -104,7 +104,7 @@ impl<K: HasEvents> Shard<K> {
         converted(self.feed().set_retention(retention.into()))
     }
 
-    fn feed(&self) -> Feed {
+    pub(super) fn feed(&self) -> Feed {
         let source = Source::Cluster(self.client.clone());
         Feed { source, shard: self.id, consistency: self.consistency, filter: Bytes::new() }
     }

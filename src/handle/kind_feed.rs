@@ -8,9 +8,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use coracle_engine::durable::history::Lineage;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, FuturesUnordered};
-use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt};
+use futures_util::{FutureExt, Stream, StreamExt};
 
 use super::{Error, Event, EventBatch, Events, HasEvents, KindPosition, Protocol, Shard};
 use crate::ShardId;
@@ -117,13 +118,21 @@ impl Client {
         Call::new(async move {
             let (names, _) = members::<K>(&client, &kind).await?;
             let ends = stream::iter(names.into_keys()).map(move |shard| {
-                Shard::<K>::unchecked(client.clone(), shard).feed_end().map(move |end| match end {
-                    Err(Error::NotApplied(ClientError::Deleted(_))) => Ok(None),
-                    end => end.map(|end| Some((shard, end))),
-                })
+                let end = Shard::<K>::unchecked(client.clone(), shard).feed().end();
+                end.map(move |end| (shard, end))
             });
-            let ends: Vec<_> = ends.buffer_unordered(KIND_OPENINGS_MAX).try_collect().await?;
-            Ok(ends.into_iter().flatten().collect())
+            let (mut ends, mut all) =
+                (ends.buffer_unordered(KIND_OPENINGS_MAX), KindPosition::default());
+            while let Some((shard, end)) = ends.next().await {
+                let (end, lineage) = match end.map_err(Error::of_feed) {
+                    Err(Error::NotApplied(ClientError::Deleted(_))) => continue,
+                    end => end?,
+                };
+                all.0.insert(shard, end);
+                // A history without a name may still get one, which this lineage would not know.
+                all.1.extend((lineage != Lineage::default()).then_some((shard, lineage)));
+            }
+            Ok(all)
         })
     }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::num::ParseIntError;
 use std::str::FromStr;
 
+use coracle_engine::durable::history::Lineage;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::ShardId;
@@ -15,15 +16,29 @@ use crate::logs::FeedPosition;
 ///
 /// Save it as text or with serde. With many shards, save only the [position](crate::Event::position) of each
 /// event under its shard's number, and collect those pairs into this type.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KindPosition(pub(super) BTreeMap<ShardId, FeedPosition>);
+#[derive(Clone, Debug, Default, Eq)]
+pub struct KindPosition(
+    pub(super) BTreeMap<ShardId, FeedPosition>,
+    /// The histories that have led to an end. They are not saved.
+    pub(super) BTreeMap<ShardId, Lineage>,
+);
+
+impl PartialEq for KindPosition {
+    fn eq(&self, other: &Self) -> bool {
+        self.0 == other.0
+    }
+}
 
 impl KindPosition {
     /// Returns true if a reader here has read all events before `end`, such as
-    /// [`kind_end`](crate::Client::kind_end) returns, provided that none of its shards is deleted.
+    /// [`kind_end`](crate::Client::kind_end) returns, provided that none of its shards is deleted. A reader that
+    /// was [rolled back](crate::Error::RolledBack) has not, unless `end` was saved and has lost its histories.
     #[must_use]
     pub fn has_reached(&self, end: &Self) -> bool {
-        end.iter().all(|(shard, end)| self.0.get(&shard).map_or(1, |it| it.next) >= end.next)
+        end.iter().all(|(shard, FeedPosition { next, .. })| {
+            let Some(&own) = self.0.get(&shard) else { return next <= 1 };
+            own.next >= next && end.1.get(&shard).is_none_or(|it| it.rollback(shard, own).is_none())
+        })
     }
 
     /// Returns the position in each shard that has one.
@@ -34,7 +49,7 @@ impl KindPosition {
 
 impl FromIterator<(ShardId, FeedPosition)> for KindPosition {
     fn from_iter<I: IntoIterator<Item = (ShardId, FeedPosition)>>(pairs: I) -> Self {
-        Self(pairs.into_iter().collect())
+        Self(pairs.into_iter().collect(), BTreeMap::new())
     }
 }
 

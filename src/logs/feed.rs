@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::durable::history::{Change, Lineage, Located, Question, Read, Reply};
+use coracle_engine::durable::history::{
+    Change, FeedPosition, Lineage, Located, Question, Read, Reply,
+};
 
 use super::limits::NAME_BYTES_MAX;
 use super::{Entries, Error, Follower, HistoryId, Info, Retention, Start};
@@ -79,6 +81,16 @@ impl Feed {
         Call::new(
             async move { from.await.map(|(from, history)| Follower::new(log, from, history)) },
         )
+    }
+
+    /// Returns the position after the newest entry, and the histories that have led to it.
+    pub(crate) fn end(&self) -> Pending<(FeedPosition, Lineage)> {
+        let (shard, reply) =
+            (self.shard, self.ask(&Question::Locate(Start::End), Located::with_lineage));
+        Call::new(async move {
+            let (Located { from, .. }, lineage) = reply.await?;
+            Ok((FeedPosition::new(lineage.current(shard), from.0), lineage))
+        })
     }
 
     pub(crate) fn info(&self) -> Pending<Info> {

@@ -1,8 +1,9 @@
 //! Tests of the stream of a whole kind.
 
 use coracle::error::ClientError;
+use coracle::logs::HistoryId;
 use coracle::testing::MemoryCluster;
-use coracle::{App, Client, Error, KindEvents, KindPosition, Log, Start};
+use coracle::{App, Client, Error, FeedPosition, KindEvents, KindPosition, Log, Start};
 
 fn start() -> (MemoryCluster, Client) {
     let app = App::new()
@@ -41,6 +42,9 @@ fn a_stream_finds_later_shards_and_resumes_at_a_saved_position() {
     let saved = events.position().to_string();
     let end = client.kind_end::<Log>("topic").wait().unwrap();
     assert!(events.position().has_reached(&end) && !KindPosition::default().has_reached(&end));
+    let of_lost_history =
+        |(shard, it): (_, FeedPosition)| (shard, FeedPosition::new(HistoryId(7), it.next));
+    assert!(!KindPosition::from_iter(end.iter().map(of_lost_history)).has_reached(&end));
 
     client.delete_shard("c").wait().unwrap();
     ["b", "d"].into_iter().for_each(|name| _ = append(&client, name, "topic", "3"));
