@@ -478,6 +478,11 @@ pub(crate) const DIGEST_STEP_BYTES: usize = 512 << 10;
 /// Maximum size of the effects of one command, which stay in memory until it ends.
 pub(crate) const EFFECT_BYTES_MAX: usize = 8 << 20;
 
+// The messages of any command fit into an empty outbox, or its timer would hold up the others for ever.
+const _: () = assert!(
+    (EFFECT_BYTES_MAX / ROW_OVERHEAD_BYTES) as u64 <= coracle_engine::limits::LINK_UNITS_MAX
+);
+
 /// Most tables that a machine declares. With `TABLE_CHANGES_MAX`, it keeps their layout within a row.
 pub(crate) const DECLARED_TABLES_MAX: usize = 256;
 

@@ -1113,10 +1113,14 @@ pub(crate) const MESSAGES_PER_ROW: u64 = 16;
 pub(crate) const SHARED_MESSAGE_BYTES_MAX: usize = 128;
 
 /// The limit of a shard's messages to one target.
-pub(crate) const LINK_UNITS_MAX: u64 = 1 << 16;
+#[doc(hidden)]
+pub const LINK_UNITS_MAX: u64 = 1 << 16;
 
 /// The limit of all its messages.
 pub(crate) const OUTBOX_UNITS_MAX: u64 = 1 << 20;
+
+/// How long a shard's timers pause after one has found the outbox full or closed, unless it gets room.
+pub(crate) const TIMERS_PAUSE_MS: u64 = 1000;
 
 /// Maximum messages that are delivered together.
 #[doc(hidden)]

@@ -164,6 +164,10 @@ pub enum ClientError {
         "the shard has reached its limit of request ids: wait until some expire, or give them a shorter lifetime"
     )]
     TooManyIds,
+    /// A command with a request id has failed because its shard cannot send a message now. The id is not
+    /// used up. As after any error, changes that the machine has made to its fields remain.
+    #[error("the shard's outbox is full, or closed for a deletion: repeat the request later")]
+    CannotSend,
     /// A shard was not deleted, because that might lose its messages to other shards.
     #[error("shard {name:?} was not deleted, because {reason}: wait, or force the deletion")]
     #[non_exhaustive]
@@ -187,6 +191,7 @@ impl ClientError {
                 | Self::OutOfMemory
                 | Self::LogFull
                 | Self::TooManyIds
+                | Self::CannotSend
         )
     }
 

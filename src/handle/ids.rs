@@ -56,6 +56,7 @@ pub(crate) fn first_result(
         }
         Some(IdReply::Conflict) => Err(ClientError::IdInUse),
         Some(IdReply::Full) => Err(ClientError::TooManyIds),
+        Some(IdReply::Postponed) => Err(ClientError::CannotSend),
         _ => Err(lost("it is not one to a command with a request id")),
     }
 }
@@ -68,8 +69,9 @@ impl<M: Machine> Shard<M> {
     /// repeat it after [`Error::Unknown`] or a crash, until it returns the machine's result.
     ///
     /// # Errors
-    /// [`ClientError::IdInUse`] if the id belongs to another command. [`Error::NotApplied`] speaks only of this
-    /// call, and not of earlier ones with the id.
+    /// [`ClientError::IdInUse`] if the id belongs to another command. [`ClientError::CannotSend`], instead of
+    /// a refusal, if the outbox is full or closed. [`Error::NotApplied`] speaks only of this call, and not of
+    /// earlier ones with the id.
     pub fn write_with_id(
         &self,
         id: impl AsRef<[u8]>,

@@ -119,8 +119,10 @@ impl<M: Machine> Context<'_, M> {
     /// [returns](Machine::returned). It needs [`Machine::SENDS`].
     ///
     /// # Errors
-    /// The command exceeds 256 KiB, the name is invalid, or too many messages are
-    /// [waiting](crate::guide::messages#limits).
+    /// The command exceeds 256 KiB, the name is invalid, or the outbox is
+    /// [full or closed](crate::guide::messages#limits). If the current command fails for the last reason, its
+    /// timer or its request id may run it again. An error does not undo changes to fields, so **send all
+    /// messages before you change a field**.
     pub fn send<T: Machine>(
         &mut self,
         target: Address<T>,

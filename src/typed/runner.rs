@@ -99,13 +99,13 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         digests::sample(entry.index, || {
             (format::digest_in(&result, Form::in_effect()).unwrap_or(0) ^ effects::sent()).into()
         });
-        if result.is_err() && scope::source() != Source::Client {
+        if result.is_err() {
             self.report_refusal(entry, &result);
         }
         Some(result)
     }
 
-    /// Reports the error of a command whose reply no caller receives.
+    /// Reports the error of a command to the applier, and to the operator if no caller receives it.
     #[cold]
     fn report_refusal(&mut self, entry: BorrowedEntry<'_>, result: &Result<M::Reply, M::Error>) {
         let BorrowedEntry { shard, index, .. } = entry;
@@ -115,7 +115,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
             reply.freeze()
         });
         let (count, what) = match scope::source() {
-            Source::Timer => (&mut self.failed_timers, "timer"),
+            Source::Timer if !effects::is_outbox_busy() => (&mut self.failed_timers, "timer"),
             Source::Producer(_) => (&mut self.refused_commands, "producer"),
             _ => return,
         };

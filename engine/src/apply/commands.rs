@@ -93,7 +93,10 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         let admitted = effects::with_rows(|rows, now_ms| ids::admit(rows, now_ms, request, reply));
         let Some(is_new) = admitted.flatten() else { return Ok(()) };
         let payload = &entry.payload.slice_ref(request.command);
-        state.apply(Apply { payload, ..entry }, true, reply)?;
+        if effects::is_postponed(|| state.apply(Apply { payload, ..entry }, true, reply))? {
+            ids::postpone(reply);
+            return J::keep(services, entry.index, payload);
+        }
         effects::with_rows(|rows, now_ms| {
             ids::record(rows, now_ms, (request, is_new), entry.index, reply);
         });

@@ -242,10 +242,12 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             }
             Marker::Sweep(now_ms) => self.services_mut().sweep(now_ms)?,
             Marker::Fire(now_ms) => {
-                if let Some(payload) = &self.services_mut().fire(now_ms) {
-                    let timer = Apply { payload, ..entry };
-                    let fire = |this: &mut Self| this.apply_timer(timer, scratch);
-                    scope::as_timer(|| self.with_effects(fire))?;
+                if let Some((id, timer)) = self.services_mut().fire(now_ms) {
+                    let command = Apply { payload: &timer.payload, ..entry };
+                    let fire = |this: &mut Self| this.apply_timer(command, scratch);
+                    if effects::is_postponed(|| scope::as_timer(|| self.with_effects(fire)))? {
+                        self.services_mut().postpone(id, &timer)?;
+                    }
                     scratch.clear();
                 }
             }

@@ -19,6 +19,7 @@ pub(crate) const APPLIED: u8 = 0;
 pub(crate) const REPLY_GONE: u8 = 1;
 pub(crate) const CONFLICT: u8 = 2;
 pub(crate) const FULL: u8 = 3;
+pub(crate) const POSTPONED: u8 = 4;
 
 /// A command with a request id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +93,8 @@ pub enum IdReply<'a> {
     Conflict,
     /// The shard has no room for another id.
     Full,
+    /// The command has failed because the outbox is full or closed, and the id is still unused.
+    Postponed,
 }
 
 impl<'a> IdReply<'a> {
@@ -106,6 +109,7 @@ impl<'a> IdReply<'a> {
             (&REPLY_GONE, []) => Self::ReplyGone,
             (&CONFLICT, []) => Self::Conflict,
             (&FULL, []) => Self::Full,
+            (&POSTPONED, []) => Self::Postponed,
             _ => return None,
         })
     }

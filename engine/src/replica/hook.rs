@@ -234,6 +234,10 @@ impl Replica {
         sometimes!(hook_retried, state.paused.take().is_some());
         if let Some(mut due) = timers {
             let timers = state.timers.get_or_insert_default();
+            if due.is_postponed {
+                // A pause wastes the rest of a group.
+                timers.group = *FIRED_TIMERS.start();
+            }
             let pending = timers.pending(self.applied);
             due.commands.drain(..pending.min(due.commands.len()));
             let is_wanted = timers.ends_by(self.applied) || !due.commands.is_empty();

@@ -11,7 +11,7 @@ use super::rows::{Home, Rows, Table, Totals, number_in};
 use super::timer_rows;
 use crate::limits::{
     CLOCK_SKEW_MAX, NEXT_TIMERS_AHEAD_MS, NEXT_TIMERS_BYTES, NEXT_TIMERS_KEPT, ROW_TIMERS_MAX,
-    TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX,
+    TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX, TIMERS_PAUSE_MS,
 };
 use crate::machine::layers::timers::{Timer, TimerId, TimerLimits, TimerTable};
 
@@ -95,15 +95,41 @@ impl Clock {
         change.map(|change| self.undo.push((id, change))).is_some()
     }
 
-    /// Removes the earliest timer if it is due, and returns its command.
-    pub(super) fn fire(&mut self) -> Option<Bytes> {
+    /// Returns the time until which the timers wait for room in the outbox, unless the clock was set back.
+    pub(super) fn paused_until_ms(&self) -> Option<u64> {
+        let until_ms = self.rows.as_ref()?.totals.timers_paused_until_ms;
+        (1..=self.now_ms.saturating_add(TIMERS_PAUSE_MS)).contains(&until_ms).then_some(until_ms)
+    }
+
+    /// Returns the time at which the next timer can fire.
+    pub(super) fn next_ms(&self) -> Option<u64> {
+        Some(self.timers.next_ms()?.max(self.paused_until_ms().unwrap_or(0)))
+    }
+
+    /// Removes the earliest timer if it is due, and returns it.
+    pub(super) fn fire(&mut self) -> Option<(TimerId, Timer)> {
         let id = self.timers.due(self.now_ms).next()?;
-        let Timer { at_ms, payload } = self.timers.remove(id)?;
+        if self.paused_until_ms() > Some(self.now_ms) {
+            return None;
+        }
+        let timer = self.timers.remove(id)?;
         match &mut self.rows {
-            Some(rows) => timer_rows::remove_first(rows, [at_ms, id.0]),
+            Some(rows) => {
+                rows.totals.timers_paused_until_ms = 0;
+                timer_rows::remove_first(rows, [timer.at_ms, id.0]);
+            }
             None => self.note_change(id),
         }
-        Some(payload)
+        Some((id, timer))
+    }
+
+    /// Puts back the timer that has just fired, and pauses all timers, so that they keep their order.
+    pub(super) fn postpone(&mut self, id: TimerId, Timer { at_ms, payload }: &Timer) {
+        // Only a shard with rows has an outbox.
+        let Some(rows) = &mut self.rows else { return };
+        rows.totals.timers_paused_until_ms = self.now_ms.saturating_add(TIMERS_PAUSE_MS);
+        timer_rows::put_back(rows, [*at_ms, id.0], payload);
+        self.undo.push((id, Change::Set(*at_ms)));
     }
 
     /// Passes the timers from this deadline and id on to `visit`, in order, until that returns false.
@@ -235,6 +261,28 @@ mod tests {
             let floor = clock.rows.as_ref().map(|rows| rows.no_timer_before);
             assert_eq!(floor, Some([delay_ms, clock.last_id]));
             assert_eq!(clock.timers.next_ms(), Some(delay_ms));
+        }
+    }
+
+    #[test]
+    fn a_postponed_timer_holds_up_the_later_ones_for_a_pause() {
+        let start_ms = 1_000_000;
+        // The pause also ends if the clock is set back.
+        for resumed_ms in [start_ms + TIMERS_PAUSE_MS, 10] {
+            let mut clock = Clock::new(0, 0);
+            clock.start_rows(Home::Memory);
+            let ids = [1, 2].map(|delay_ms| clock.set(delay_ms, b"send"));
+            clock.end_call();
+            clock.advance(start_ms);
+            let (id, timer) = clock.fire().expect("a timer is due");
+            clock.end_call();
+            clock.postpone(id, &timer);
+            clock.end_call();
+            assert_eq!(clock.next_ms(), Some(start_ms + TIMERS_PAUSE_MS));
+            assert!(clock.fire().is_none());
+            clock.advance(resumed_ms);
+            assert_eq!([(); 2].map(|()| Some(clock.fire()?.0)), ids);
+            assert_eq!((clock.count(), clock.paused_until_ms()), (0, None));
         }
     }
 }

@@ -28,8 +28,10 @@ use crate::{HistoryId, LogIndex};
 thread_local! {
     static STATE: Cell<EffectState> = const { Cell::new(EffectState::OUTSIDE) };
     static LENT: RefCell<Lent> = const { RefCell::new(Lent::NOTHING) };
-    /// Whether the machine has refused the current message.
+    /// Whether the machine has refused the current command, unless that is a producer's.
     static IS_REFUSED: Cell<bool> = const { Cell::new(false) };
+    /// Whether the outbox has turned a message of that command away for now.
+    static IS_OUTBOX_BUSY: Cell<bool> = const { Cell::new(false) };
 }
 
 #[derive(Clone, Copy)]
@@ -238,13 +240,12 @@ pub fn send(
         false if outbox::send(rows, target, machine, command) => Ok(()),
         false => Err(EffectError::OutboxFull(target.to_owned())),
     };
-    with_rows(send).ok_or(EffectError::NoMessages)??;
+    with_rows(send).ok_or(EffectError::NoMessages)?.inspect_err(|_| IS_OUTBOX_BUSY.set(true))?;
     count_effect(command.len());
     Ok(())
 }
 
-/// Reports that a typed machine has refused the command at `index`, whose sender gets no reply. `reply`
-/// encodes the error.
+/// Reports that a typed machine has refused the command at `index`. `reply` encodes the error.
 #[doc(hidden)]
 #[cold]
 pub fn note_refusal(index: LogIndex, reply: &dyn Fn() -> Bytes) {
@@ -271,6 +272,22 @@ pub(crate) fn is_refused<E>(
 ) -> Result<bool, E> {
     IS_REFUSED.set(false);
     scope::from_source(source, apply).map(|()| IS_REFUSED.get())
+}
+
+/// Returns true if the command of the current timer has found the outbox full or closed.
+#[doc(hidden)]
+#[must_use]
+pub fn is_outbox_busy() -> bool {
+    IS_OUTBOX_BUSY.get()
+}
+
+/// Runs `apply`. Returns true if the machine has refused its command after the outbox was full or closed.
+/// Such a command may succeed later, so it does not use up its request id or its timer.
+#[inline]
+pub(crate) fn is_postponed<E>(apply: impl FnOnce() -> Result<(), E>) -> Result<bool, E> {
+    IS_REFUSED.set(false);
+    IS_OUTBOX_BUSY.set(false);
+    apply().map(|()| IS_OUTBOX_BUSY.get() && IS_REFUSED.get())
 }
 
 /// Returns the leader's wall clock, to the millisecond, at which the current entry was appended.

@@ -12,7 +12,7 @@ use crate::limits::{
     ID_LIFETIME_MAX, ID_REPLY_BYTES_MAX, IDS_IN_MEMORY_MAX, IDS_IN_STORE_MAX, SWEEP_BYTES,
     SWEEP_PAUSE_MS, SWEEP_ROWS,
 };
-use crate::machine::identified::{APPLIED, CONFLICT, FULL, Identified, REPLY_GONE};
+use crate::machine::identified::{APPLIED, CONFLICT, FULL, Identified, POSTPONED, REPLY_GONE};
 use crate::machine::wire::{Wire, wire};
 
 wire! {
@@ -84,6 +84,12 @@ pub(crate) fn record(
     let sweep_ms = deadline_ms.saturating_add(lifetime_ms / 8);
     totals.sweep_ms = if totals.ids == 0 { sweep_ms } else { totals.sweep_ms.min(sweep_ms) };
     totals.ids += u64::from(is_new);
+}
+
+/// Replaces the machine's `reply` to a request that is not kept. A caller could mistake it for the final one.
+pub(crate) fn postpone(reply: &mut BytesMut) {
+    reply.clear();
+    reply.put_u8(POSTPONED);
 }
 
 /// Removes the expired ids among the next rows, if a sweep is due.

@@ -110,6 +110,8 @@ pub(crate) struct DueTimers {
     pub(crate) last_id: u64,
     /// Whether request ids are to be swept.
     pub(crate) sweeps: bool,
+    /// Whether the first one has found the outbox full or closed before.
+    pub(crate) is_postponed: bool,
 }
 
 #[derive(Default)]
@@ -342,10 +344,16 @@ impl Services {
         self.clock.iter_mut().for_each(|clock| clock.advance(now_ms));
     }
 
-    /// Sets the time, and removes the earliest timer if it is due. Returns its command.
-    pub(crate) fn fire(&mut self, now_ms: u64) -> Option<Bytes> {
+    /// Sets the time, and removes the earliest timer if it is due. Returns that timer.
+    pub(crate) fn fire(&mut self, now_ms: u64) -> Option<(TimerId, Timer)> {
         self.set_time(now_ms);
         self.clock.as_mut()?.fire()
+    }
+
+    /// Lets the timer that has just fired fire again later.
+    pub(crate) fn postpone(&mut self, id: TimerId, timer: &Timer) -> Result<(), MachineError> {
+        self.clock.iter_mut().for_each(|clock| clock.postpone(id, timer));
+        self.end_call()
     }
 
     pub(crate) fn begin_history(&mut self, id: HistoryId, origin: ShardId) {
@@ -411,7 +419,7 @@ impl Services {
         let ticks = self.feed().map_or(HookTimes::NEVER, StoredFeed::tick_times);
         HookTimes { every: machine.every.or(ticks.every), ..machine }
             .or_at(ticks.at_unix_ms)
-            .or_at(self.clock.as_ref().and_then(|clock| clock.timers.next_ms()))
+            .or_at(self.clock().and_then(Clock::next_ms))
             .or_at(self.sweep_ms())
     }
 
@@ -428,13 +436,21 @@ impl Services {
         payloads: &mut Vec<Bytes>,
     ) -> Option<DueTimers> {
         payloads.extend(self.feed_mut().and_then(|feed| feed.tick(unix_ms)));
-        let Clock { timers, last_id, .. } = self.clock.as_deref()?;
+        let clock @ Clock { timers, last_id, .. } = self.clock.as_deref()?;
+        // After a pause, one timer shows whether there is room.
+        let paused_until_ms = clock.paused_until_ms();
+        let timers_max = paused_until_ms.map_or(timers_max, |it| usize::from(it <= unix_ms));
         let due =
             timers.due(unix_ms).filter_map(|id| Some((id.0, timers.get(id)?.payload.clone())));
         let commands = Vec::from_iter(due.take(timers_max));
         let sweeps = self.sweep_ms().is_some_and(|it| it <= unix_ms);
         let is_needed = has_expired || sweeps || !commands.is_empty();
-        is_needed.then_some(DueTimers { commands, last_id: *last_id, sweeps })
+        is_needed.then_some(DueTimers {
+            commands,
+            last_id: *last_id,
+            sweeps,
+            is_postponed: paused_until_ms.is_some(),
+        })
     }
 
     #[inline]

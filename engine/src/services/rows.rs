@@ -79,6 +79,8 @@ wire! {
         pub(crate) timer_hashes: u64,
         /// The page of the newest timer.
         pub(crate) timer_page: u64,
+        /// When the earliest timer gets another attempt, or 0 if it has had none.
+        pub(crate) timers_paused_until_ms: u64,
         pub(crate) ids: u64,
         /// When the ids are swept next, if there are any.
         pub(crate) sweep_ms: u64,
@@ -103,6 +105,13 @@ wire! {
         /// The number of producers with recorded refusals, and the newest one that was forgotten.
         pub(crate) producers: u64,
         pub(crate) forgotten_producer: u64,
+    }
+}
+
+impl Totals {
+    /// Ends a pause of the timers, because the outbox may have room now.
+    pub(crate) fn resume_timers(&mut self) {
+        self.timers_paused_until_ms = self.timers_paused_until_ms.min(1);
     }
 }
 

@@ -31,7 +31,7 @@ fn after(ms: u64, command: &str) -> TimerId {
 }
 
 fn fire_all(services: &mut Services, now_ms: u64) -> Vec<Bytes> {
-    std::iter::from_fn(|| services.fire(now_ms)).collect()
+    std::iter::from_fn(|| Some(services.fire(now_ms)?.1.payload)).collect()
 }
 
 struct FixedView;

@@ -28,6 +28,12 @@ fn list([at_ms, id]: Place, row: &mut Vec<u8>) {
     [id % TIMERS_PER_PAGE, at_ms].iter().for_each(|it| it.put(row));
 }
 
+fn write_page(rows: &mut Rows, number: u64, timers: &[Place]) {
+    rows.write_with(Table::TimerPages.at([number]), |row| {
+        timers.iter().for_each(|it| list(*it, row))
+    });
+}
+
 fn exists(rows: &Rows, timer: Place) -> bool {
     rows.get(&Table::TimersByDeadline.at(timer)).is_some()
 }
@@ -56,16 +62,26 @@ pub(super) fn add(rows: &mut Rows, timer: Place, command: &[u8]) {
     });
 }
 
+/// Adds the timer that [`remove_first`] has just removed again.
+pub(super) fn put_back(rows: &mut Rows, timer: Place, command: &[u8]) {
+    let number = timer[1] / TIMERS_PER_PAGE;
+    set_row(rows, timer, Some(command));
+    rows.no_timer_before = rows.no_timer_before.min(timer);
+    if page(rows, number).is_empty() {
+        write_page(rows, number, &[timer]);
+        note_last(rows, number);
+    }
+}
+
 /// Notes the last timer of a page, and takes any later ones out of it. Removes a page that has none.
 fn note_last(rows: &mut Rows, number: u64) {
     let mut timers = page(rows, number);
     let count = timers.len();
     timers.sort_unstable();
     while timers.pop_if(|last| !exists(rows, *last)).is_some() {}
-    let key = Table::TimerPages.at([number]);
-    let Some(&last) = timers.last() else { return rows.set(key, None) };
+    let Some(&last) = timers.last() else { return rows.set(Table::TimerPages.at([number]), None) };
     if timers.len() < count {
-        rows.write_with(key, |row| timers.iter().for_each(|it| list(*it, row)));
+        write_page(rows, number, &timers);
     }
     rows.set(Table::LastTimersOfPages.at(last), Some(&[]));
     rows.no_last_timer_before = rows.no_last_timer_before.min(last);
@@ -85,7 +101,7 @@ pub(super) fn cancel(rows: &mut Rows, id: u64) -> bool {
     true
 }
 
-/// Removes the earliest timer. This is never undone.
+/// Removes the earliest timer. A refused command does not undo this.
 pub(super) fn remove_first(rows: &mut Rows, timer: Place) {
     set_row(rows, timer, None);
     rows.no_timer_before = timer;
@@ -121,6 +137,10 @@ mod tests {
             let wanted = id.saturating_sub(mix(id + 1) % 150);
             let found = model.iter().copied().find(|it| it[1] == wanted);
             assert_eq!(cancel(rows, wanted), found.is_some_and(|it| model.remove(&it)));
+            if let Some(&first) = model.first() {
+                remove_first(rows, first);
+                put_back(rows, first, b"ring");
+            }
             let fired =
                 if id % 997 == 0 || id == 4999 { model.len() } else { usize::from(id % 5 == 0) };
             (0..fired).filter_map(|_| model.pop_first()).for_each(|it| remove_first(rows, it));

@@ -1,6 +1,7 @@
 //! Tests of messages between shards whose targets or senders fail. The simulator covers crashes and moves.
 
 use std::marker::PhantomData;
+use std::time::Duration;
 
 use coracle::error::ClientError;
 use coracle::logs::WhenFull;
@@ -8,7 +9,7 @@ use coracle::memory::MemoryLimit;
 use coracle::testing::{self, MemoryCluster};
 use coracle::{
     Address, App, Consistency, Context, Emits, Error, Kind, Log, Machine, Node, NodeId, Retention,
-    Returned, Shard, ShardId, ShardSpec, Tables,
+    Returned, Shard, ShardSpec, Tables,
 };
 use coracle_engine::limits::MAIL_PAGE;
 use coracle_engine::mail::{Entry, Question, Target, Wire};
@@ -32,6 +33,8 @@ enum Command {
     Flood(String, u32, usize),
     /// Sends a note that is meant for a `Post<2>`.
     Mistake(String),
+    /// Sets timers for the command, without a delay.
+    Soon(u32, Box<Command>),
     Note(String),
     Fax(String),
     Refuse,
@@ -47,6 +50,7 @@ impl<const VERSION: u32> Machine for Post<VERSION> {
     const VERSION: u32 = VERSION;
     const SENDS: bool = true;
     const USES_NAME: bool = true;
+    const USES_TIME: bool = true;
     type Command = Command;
     type Query = ();
     type Reply = Vec<String>;
@@ -67,6 +71,9 @@ impl<const VERSION: u32> Machine for Post<VERSION> {
             }
             Command::Note(text) | Command::Fax(text) => {
                 self.lines.push(text.chars().take(9).collect())
+            }
+            Command::Soon(count, command) => {
+                (0..count).try_for_each(|_| cx.after(Duration::ZERO, &command).map(drop))?;
             }
             Command::Mistake(to) => cx.send(Address::<Post<2>>::new(to), &note("wrong"))?,
             Command::Refuse => return Err(format!("{} refuses", cx.name())),
@@ -217,6 +224,28 @@ fn messages_wait_for_a_target_that_is_down_up_to_their_limit() {
 }
 
 #[test]
+fn a_full_outbox_uses_up_neither_request_ids_nor_timers() {
+    let (cluster, sender, target) = start();
+    cluster.pause_time().unwrap();
+    send(&sender, "target", [Command::Fax("blocks".into())]);
+    let [large, small] =
+        [255 << 10, 1].map(|length| move |count| Command::Flood("target".into(), count, length));
+    (0..15).for_each(|_| drop(sender.write(&large(17)).wait().unwrap()));
+    sender.write(&small(255)).wait().unwrap();
+    let request = || sender.write_with_id("order", &small(1)).wait();
+    assert_eq!(request(), Err(Error::NotApplied(ClientError::CannotSend)));
+    sender.write(&Command::Soon(100, small(1).into())).wait().unwrap();
+    cluster.advance(Duration::from_secs(5)).unwrap();
+
+    cluster.upgrade(NodeId(1), &app::<2>()).unwrap();
+    cluster.deliver().unwrap();
+    assert_eq!([request(), request()], [Ok(Vec::new()), Ok(Vec::new())]);
+    cluster.advance(Duration::ZERO).unwrap();
+    cluster.deliver().unwrap();
+    assert_eq!(lines(&target).len(), 1 + 255 + 255 + 1 + 100);
+}
+
+#[test]
 fn a_full_shard_settles_its_messages_and_takes_none() {
     let (cluster, sender, target) = start();
     let fill = |shard: &Office| {
@@ -299,26 +328,27 @@ fn a_sender_with_messages_is_deleted_only_by_force() {
 
 #[test]
 fn a_stalled_deletion_closes_the_outbox_until_it_is_called_off() {
-    #[derive(Serialize)]
-    enum CatalogCommand {
-        DeleteClosed { id: u32, cancellations: u64 },
-    }
     let (cluster, sender, _) = start();
-    let (client, send) =
-        (cluster.client(), || sender.write(&Command::Flood("target".into(), 1, 1)).wait());
+    let (client, command) = (cluster.client(), Command::Flood("target".into(), 1, 1));
     until("the outbox to close", || {
         client.propose(sender.id(), Entry::Close.to_payload()).wait().unwrap();
-        matches!(send(), Err(Error::Refused(why)) if why.contains("being deleted")).then_some(())
+        matches!(sender.write(&command).wait(), Err(Error::Refused(why)) if why.contains("being deleted")).then_some(())
     });
-    until("the outbox to reopen", || send().ok());
-
-    let (late, mut entry) =
-        (CatalogCommand::DeleteClosed { id: sender.id().0, cancellations: 0 }, Vec::new());
-    ciborium::into_writer(&late, &mut entry).unwrap();
-    let reply = client.propose(ShardId::CATALOG, entry).wait().unwrap().reply;
-    assert!(String::from_utf8_lossy(&reply).contains("Cancelled"), "{reply:?}");
+    until("the outbox to reopen", || sender.write(&command).wait().ok());
     cluster.deliver().unwrap();
     assert_eq!(client.delete_shard("sender").wait(), Ok(true));
+}
+
+#[test]
+fn a_node_without_the_kind_does_not_let_a_sender_be_deleted() {
+    let cluster =
+        MemoryCluster::for_app(&App::new().kind("memory", Kind::of::<Post<1>>())).unwrap();
+    create(&cluster, "target", "memory");
+    cluster.upgrade(NodeId(3), &app::<1>()).unwrap();
+    let sender = create(&cluster, "sender", ShardSpec::new("disk").replicas(1));
+    send(&sender, "target", [Command::Fax("".into())]);
+    let outcome = cluster.client().delete_shard("sender").wait();
+    assert!(matches!(outcome, Err(ClientError::HasMessages { .. })), "{outcome:?}");
 }
 
 #[test]

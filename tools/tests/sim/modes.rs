@@ -155,6 +155,7 @@ fn messages_and_request_ids() {
         "moved",
         "id_repeated",
         "id_in_use",
+        "id_postponed",
         "received_after_switch",
         "received_with_stamp",
         "cut_with_letters",

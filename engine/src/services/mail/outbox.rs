@@ -110,6 +110,9 @@ fn pop(rows: &mut Rows, link: &mut Link) -> Bytes {
 fn uncount(totals: &mut Totals, messages: u64, units: u64) {
     totals.messages = totals.messages.saturating_sub(messages);
     totals.message_units = totals.message_units.saturating_sub(units);
+    if messages > 0 {
+        totals.resume_timers();
+    }
 }
 
 /// Returns why the messages of `link` cannot be applied exactly once by a target at `position`.
@@ -297,6 +300,7 @@ pub(crate) fn close(Rows { totals, .. }: &mut Rows) -> u64 {
 pub(crate) fn reopen(Rows { totals, .. }: &mut Rows, turn: u64) {
     if totals.closed == turn {
         totals.closed = 0;
+        totals.resume_timers();
     }
 }
 

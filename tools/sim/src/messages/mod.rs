@@ -12,6 +12,7 @@
 //! - A message is applied or returned, once and in its sender's order. Only one whose target was deleted
 //!   may be both, and it then says so.
 //! - A command that is refused sends nothing, and only a forced deletion drops a message.
+//! - A closed outbox reopens unless its shard is deleted, and uses up no request id or timer.
 //! - A message of the second version is applied whole, and only once its target has switched.
 //! - States between which no shard has had traffic neither lose nor repeat a message. A backup relies on that.
 //! - In the end all outboxes are empty, and no shard remembers a deleted sender.

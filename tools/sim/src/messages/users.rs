@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle::error::ClientError;
 use coracle::{Consistency, Error, Log, Shard};
-use coracle_engine::mail::{Question, Summary, Wire};
+use coracle_engine::mail::{Entry, Question, Summary, Wire};
 use coracle_engine::{NodeId, ShardId};
 use fastrand::Rng;
 
@@ -49,10 +49,11 @@ impl Senders {
         Self { tenants, cluster, requests: RefCell::default(), forces_deletions }
     }
 
-    /// Returns a shard of [`KEPT`], after creating it if necessary.
+    /// Returns [`MORTAL`] if it exists, or a shard of [`KEPT`] after creating it if necessary.
     async fn open(&self, user: &User, name: &str) -> Result<Shard<Office>, Stop> {
         Ok(match KEPT[..2].iter().position(|it| *it == name) {
             Some(at) => user.client.shard(ShardId(at as u32)).await?,
+            None if name == MORTAL => user.client.shard(name).await?,
             None => user.client.create(name, name).await?,
         })
     }
@@ -81,7 +82,9 @@ impl Senders {
             is_refused: rng.u8(..8) == 0,
         };
         let short_lifetime = (rng.u8(..4) == 0).then(|| Duration::from_millis(rng.u64(1..500)));
-        Request { from: one_of(rng, &KEPT), order, short_lifetime, result: None }
+        // The ids of a shard are deleted with it, so its requests cannot be repeated.
+        let from = if short_lifetime.is_some() && rng.bool() { MORTAL } else { one_of(rng, &KEPT) };
+        Request { from, order, short_lifetime, result: None }
     }
 
     /// Sends a request for the first time, or again.
@@ -102,7 +105,16 @@ impl Senders {
                 user.world.count("messages.id_in_use");
                 return Stop::unless(is_other, || format!("the id of request {number} is in use"));
             }
+            Err(Error::NotApplied(ClientError::CannotSend)) => {
+                user.world.count("messages.id_postponed");
+                return Stop::unless(from == MORTAL, || format!("{from} cannot send"));
+            }
             Ok((index, _)) => Ok(index),
+            Err(Error::Refused(reason)) if reason.contains("being deleted") => {
+                return Err(Stop::Violation(format!(
+                    "a closed outbox has used up request {number}"
+                )));
+            }
             Err(Error::Refused(reason)) => Err(reason),
             Err(error) => return Err(error.into()),
         };
@@ -139,6 +151,11 @@ impl Senders {
                 }
             }
             12 => self.cut(user).await?,
+            // This is a deletion whose client crashes after its first step.
+            13 if !self.tenants.is_calm.get() => {
+                let shard = client.shard::<Office>(MORTAL).await?;
+                client.propose(shard.id(), Entry::Close.to_payload()).await?;
+            }
             6..12 if count > 0 => {
                 let number = rng.usize(count.saturating_sub(8)..count);
                 if self.requests.borrow()[number].short_lifetime.is_none() {
@@ -195,7 +212,8 @@ impl Senders {
             let senders: Vec<ShardId> =
                 ask(user, shard.id(), Question::Senders(ShardId(0))).await?;
             let exists = |id: &ShardId| shards.iter().any(|it| it.id() == *id);
-            if counts.timers + summary.messages > 0 || !senders.iter().all(exists) {
+            if counts.timers + summary.messages + summary.closed > 0 || !senders.iter().all(exists)
+            {
                 let shard = shard.id();
                 return Err(Stop::Unfinished(format!(
                     "shard {shard} has {counts:?}, {summary:?}, {senders:?}"
