@@ -61,7 +61,7 @@ impl Marker {
     /// The first peer protocol version with all of them: [`Marker::Name`] and those after it.
     pub(crate) const ALL_SINCE: u8 = 9;
 
-    /// What a marker with a time counts towards limits.
+    /// The size of a marker with a time, for the purpose of limits.
     pub(crate) const TIMED_COST_BYTES: usize =
         crate::limits::ENTRY_COST_BYTES + 1 + size_of::<u64>();
 
