@@ -14,13 +14,15 @@
 //! | the replica is freed (`removals.rs`) | it halts once that is durable |
 //! | the state machine cannot be made, or has other layers than the shard | the replica counts as failed until the next start |
 //!
-//! A halted replica is dropped once no task refers to it. The log then forgets its records. A
-//! restart may still find some of them, and discards them again (`start.rs`).
+//! A halted replica is dropped once no task refers to it. The log then marks it as freed, and forgets
+//! its records. A restart may still find some of them, and discards them again (`start.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
+
+use coracle_wal::Lsn;
 
 use crate::client::backup::Import;
 use crate::client::created::{DELETED, Presence, REMOVED};
@@ -41,8 +43,9 @@ use crate::directory::{Founder, Update};
 use crate::durable::Worker;
 use crate::env::Env;
 use crate::limits::{CREATED_SHARDS_MAX, DELETIONS_MAX, Limits};
-use crate::raft::Message;
+use crate::log::Again;
 use crate::raft::membership::Configuration;
+use crate::raft::{Message, VotingStatus};
 use crate::task::join::join_all;
 use crate::task::race::unless;
 use crate::{CoreId, LogIndex, NodeId, ShardId};
@@ -62,13 +65,15 @@ pub(crate) struct LifecycleState {
     deleting: BTreeSet<ShardId>,
     /// The earliest time of the next deletion.
     delete_at: Duration,
+    /// The end of the log when replicas were last dropped. Their files stay until that is durable.
+    dropped_at: Lsn,
 }
 
 impl LifecycleState {
     pub(crate) fn new(shards: CreatedShards, limits: Limits) -> Self {
         let (waiting, opening, ending, unclosed, deleting, delete_at) = Default::default();
-        let limits = Rc::new(limits);
-        Self { shards, limits, waiting, opening, ending, unclosed, deleting, delete_at }
+        let (limits, dropped_at) = (Rc::new(limits), Lsn(0));
+        Self { shards, limits, waiting, opening, ending, unclosed, deleting, delete_at, dropped_at }
     }
 
     /// Returns the shards of `core` that exist, and have no replica here.
@@ -339,10 +344,10 @@ impl<E: Env> Lifecycle<'_, E> {
                 dropped.insert(shard);
             }
         }
+        self.delete_files();
         if !dropped.is_empty() {
             self.drop_replicas(dropped);
         }
-        self.delete_files();
     }
 
     fn drop_replicas(&mut self, shards: BTreeSet<ShardId>) {
@@ -351,6 +356,8 @@ impl<E: Env> Lifecycle<'_, E> {
         self.memory.renumber(&renumbering, self.replicas.len());
         removed.iter().for_each(|replica| self.meter.forget(replica));
         self.state.unclosed.extend(removed.into_iter().filter_map(|it| Some(it.durable?.worker)));
+        shards.iter().for_each(|shard| self.mark_freed(*shard));
+        self.state.dropped_at = self.log.storage.appended();
         self.log.storage.forget(&shards);
         self.snapshots.forget_dropped(&shards);
         for &shard in &shards {
@@ -359,11 +366,22 @@ impl<E: Env> Lifecycle<'_, E> {
         self.state.shards.leftovers.extend(shards);
     }
 
+    /// Records the end of a replica in the log, if that has room. A full disk may have kept the deletion out
+    /// of the stored directory, and a restart would then take the missing files for damage.
+    fn mark_freed(&mut self, shard: ShardId) {
+        let stored = self.log.storage.hard_state(shard);
+        let freed = stored.map(|it| it.with_voting_status(VotingStatus::FREED));
+        if freed != stored && !self.log.failed {
+            self.log.storage.write_again(shard, Again { hard_state: freed, ..Again::default() });
+        }
+    }
+
     /// Starts a task that deletes the files of all dropped replicas, unless one is running.
     fn delete_files(&mut self) {
         let state = &mut *self.state;
         let is_due = state.deleting.is_empty() && self.env.now() >= state.delete_at;
-        if !is_due || state.shards.leftovers.is_empty() {
+        let is_marked = || self.log.failed || self.log.storage.wal().durable() >= state.dropped_at;
+        if !is_due || state.shards.leftovers.is_empty() || !is_marked() {
             return;
         }
         state.deleting = std::mem::take(&mut state.shards.leftovers);
