@@ -437,10 +437,11 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    /// Returns true if the program of the version in effect cannot read `command`.
+    /// Returns true if the program of the version in effect cannot read `command`. If that program is unknown, a
+    /// client's command passes, whereas a message, which is checked like a timer, waits for the switch.
     pub fn is_too_new(&self, command: &[u8]) -> bool {
         let old = self.descriptions.exactly(versions::in_effect());
-        old.is_some_and(|it| format::fits(command, &it.command).is_err())
+        old.map_or_else(versions::scope::is_timer, |it| format::fits(command, &it.command).is_err())
     }
 }
 

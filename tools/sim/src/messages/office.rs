@@ -191,11 +191,6 @@ impl<S: Stamp> Machine for Office<S> {
     type Reply = (u64, Counts);
     type Error = String;
 
-    // A shard that has had no write with the first version cannot tell this from the types.
-    fn version_of(command: &Command<S>) -> u32 {
-        if let Command::Letter(letter) = command { letter.stamp.version() } else { 1 }
-    }
-
     fn apply(
         &mut self,
         cx: &mut Context<Self>,
