@@ -107,6 +107,7 @@ impl<E: Env> Core<E> {
     /// Runs until the core is asked to stop. Then waits a bounded time for in-flight work and makes
     /// the log durable.
     pub async fn run(mut self) {
+        let catalog = CatalogGuard(self.commands.clone());
         let ticks = tick(self.env.clone(), self.events.clone(), self.config.heartbeat_interval / 2);
         self.env.spawn(ticks);
         // The first tick elects the replicas that are sole voters, and starts the others' timers.
@@ -134,7 +135,7 @@ impl<E: Env> Core<E> {
         self.gate.refuse_all();
         self.commands.refuse_all();
         self.commands.local_reads.close_all();
-        self.commands.catalog.take();
+        drop(catalog);
         self.snapshots.cancel.cancel();
         self.manager.close();
         self.log.storage.wal().close().await;
@@ -641,6 +642,15 @@ impl<E: Env> Core<E> {
             let result = self.snapshots.begin(shard, now, &mut self.replicas, &mut self.counters);
             self.halt_on(result);
         }
+    }
+}
+
+/// Closes the catalog's port, even if a running core is dropped. The port and the queue refer to each other.
+struct CatalogGuard(Rc<CommandQueue>);
+
+impl Drop for CatalogGuard {
+    fn drop(&mut self) {
+        self.0.catalog.take();
     }
 }
 
