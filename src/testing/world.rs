@@ -428,3 +428,6 @@ fn check_not_halted(node: NodeId, status: ShardStatus) -> Result<(), Error> {
     let shard = status.shard;
     status.halted.map_or(Ok(()), |reason| Err(Error::Halted { node, shard, reason }))
 }
+
+#[cfg(test)]
+mod tests;

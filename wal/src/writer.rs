@@ -131,6 +131,12 @@ impl<D: Disk> Wal<D> {
         self.state.borrow().is_waiting_for_space()
     }
 
+    /// Returns whether the disk has rejected a batch, so that nothing becomes durable until it has space.
+    #[doc(hidden)]
+    pub fn has_refused_writes(&self) -> bool {
+        self.state.borrow().has_refused_writes()
+    }
+
     /// Retries the operations that failed because the disk was full. Call this periodically; it is
     /// cheap when the disk is not full.
     pub fn retry_space(&self) {

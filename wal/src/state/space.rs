@@ -319,6 +319,10 @@ impl<F: Clone> State<F> {
         self.out_of_space || !self.refused_writes.is_empty()
     }
 
+    pub(crate) fn has_refused_writes(&self) -> bool {
+        !self.refused_writes.is_empty()
+    }
+
     /// Returns whether no next segment can be prepared and half of the current one is used.
     pub(crate) fn is_nearly_full(&self) -> bool {
         self.out_of_space && self.ready() == 0 && self.room() < self.id.bytes / 2

@@ -338,7 +338,8 @@ impl<E: Env> Lifecycle<'_, E> {
                 let replica = &self.replicas[slot];
                 replica.halted().is_none() || replica.awaits_task()
             };
-            if self.replicas.slot_of(shard).is_some_and(is_used) || self.snapshots.is_busy(shard) {
+            let is_used = self.replicas.slot_of(shard).is_some_and(is_used);
+            if is_used || self.snapshots.is_busy(shard) || !self.mark_freed(shard) {
                 self.state.ending.insert(shard);
             } else {
                 dropped.insert(shard);
@@ -356,7 +357,6 @@ impl<E: Env> Lifecycle<'_, E> {
         self.memory.renumber(&renumbering, self.replicas.len());
         removed.iter().for_each(|replica| self.meter.forget(replica));
         self.state.unclosed.extend(removed.into_iter().filter_map(|it| Some(it.durable?.worker)));
-        shards.iter().for_each(|shard| self.mark_freed(*shard));
         self.state.dropped_at = self.log.storage.appended();
         self.log.storage.forget(&shards);
         self.snapshots.forget_dropped(&shards);
@@ -367,21 +367,26 @@ impl<E: Env> Lifecycle<'_, E> {
     }
 
     /// Records the end of a replica in the log, if that has room. A full disk may have kept the deletion out
-    /// of the stored directory, and a restart would then take the missing files for damage.
-    fn mark_freed(&mut self, shard: ShardId) {
-        let stored = self.log.storage.hard_state(shard);
+    /// of the stored directory, and a restart would then take the missing files for damage. Returns false if
+    /// the log is merely busy, so that a later attempt will work.
+    fn mark_freed(&mut self, shard: ShardId) -> bool {
+        let storage = &mut self.log.storage;
+        let stored = storage.hard_state(shard);
         let freed = stored.map(|it| it.with_voting_status(VotingStatus::FREED));
-        if freed != stored && !self.log.failed {
-            self.log.storage.write_again(shard, Again { hard_state: freed, ..Again::default() });
-        }
+        freed == stored
+            || self.log.failed
+            || storage.write_again(shard, Again { hard_state: freed, ..Again::default() })
+            || !storage.wal().keeps_reserve(0)
     }
 
     /// Starts a task that deletes the files of all dropped replicas, unless one is running.
     fn delete_files(&mut self) {
         let state = &mut *self.state;
         let is_due = state.deleting.is_empty() && self.env.now() >= state.delete_at;
-        let is_marked = || self.log.failed || self.log.storage.wal().durable() >= state.dropped_at;
-        if !is_due || state.shards.leftovers.is_empty() || !is_marked() {
+        let wal = self.log.storage.wal();
+        // A log whose writes are rejected needs the space of these files first.
+        let is_marking = || wal.durable() < state.dropped_at && !wal.has_refused_writes();
+        if !is_due || state.shards.leftovers.is_empty() || !self.log.failed && is_marking() {
             return;
         }
         state.deleting = std::mem::take(&mut state.shards.leftovers);
