@@ -438,10 +438,13 @@ pub(crate) struct Requests {
 
 impl Requests {
     /// Returns true if the program of the version in effect cannot read `command`. If that program is unknown, a
-    /// client's command passes, whereas a message, which is checked like a timer, waits for the switch.
+    /// client's command passes, whereas a message, which is checked like a timer, waits while it may return.
     pub fn is_too_new(&self, command: &[u8]) -> bool {
-        let old = self.descriptions.exactly(versions::in_effect());
-        old.map_or_else(versions::scope::is_timer, |it| format::fits(command, &it.command).is_err())
+        let (all, version) = (&self.descriptions, versions::in_effect());
+        match all.exactly(version) {
+            Some(old) => format::fits(command, &old.command).is_err(),
+            None => versions::scope::is_timer() && all.passed(version).is_none(),
+        }
     }
 }
 
