@@ -1122,6 +1122,9 @@ pub(crate) const OUTBOX_UNITS_MAX: u64 = 1 << 20;
 /// How long a shard's timers pause after one has found the outbox full or closed, unless it gets room.
 pub(crate) const TIMERS_PAUSE_MS: u64 = 1000;
 
+/// How long messages stay urgent after such a timer's last attempt. This outlasts the pause.
+pub(crate) const URGENT_MESSAGES_MS: u64 = 3 * TIMERS_PAUSE_MS;
+
 /// Maximum messages that are delivered together.
 #[doc(hidden)]
 pub const MAIL_BATCH_MESSAGES: usize = 2048;

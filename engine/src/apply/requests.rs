@@ -108,7 +108,8 @@ impl<M: StateMachine> Applier<M> {
         if scope::is_timer() {
             return self.state.frees_space(entry);
         } else if let Some(command) = mail::Entry::command_in(entry) {
-            return self.state.frees_space(&entry.slice_ref(command));
+            return mail::Entry::is_urgent(entry)
+                || self.state.frees_space(&entry.slice_ref(command));
         }
         let inner = |payload: &Bytes| match &self.client_timers {
             Some(timers) => timers.frees_space(payload, &self.state),

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::client::command::Command;
 use crate::client::command_queue::Request;
 use crate::client::handle::CoreHandle;
+use crate::limits::URGENT_MESSAGES_MS;
 use crate::task::signal::Signal;
 use crate::{ShardId, Term};
 
@@ -21,6 +22,17 @@ pub struct Errand {
     pub has_senders: bool,
     /// Whether its machine waits for the shard's name.
     pub lacks_name: bool,
+    /// When it was last short of room while a timer waited for its outbox, in Unix milliseconds.
+    pub(crate) blocked_at_ms: Option<u64>,
+}
+
+impl Errand {
+    /// Returns true if the shard's messages must get through even to a target that is short of room. They hold
+    /// up its timers, and a later timer may be what frees that room.
+    #[must_use]
+    pub fn is_urgent(&self, unix_ms: u64) -> bool {
+        self.blocked_at_ms.is_some_and(|it| it.abs_diff(unix_ms) < URGENT_MESSAGES_MS)
+    }
 }
 
 /// The errands of the shards that a core leads.

@@ -126,6 +126,8 @@ struct TimerState {
     due: Option<DueTimers>,
     /// While the shard is short of room, the id of the newest timer when that was noticed.
     accepted: Option<u64>,
+    /// When a timer last had to try the outbox again while the shard was short of room, in Unix milliseconds.
+    blocked_at_ms: Option<u64>,
     /// The entries that fire the timers of each group, until it is applied. They follow its other markers.
     groups: VecDeque<Range<u64>>,
     /// When the first of those groups became the first.
@@ -256,6 +258,10 @@ impl Replica {
         self.timer_state().is_some_and(|it| !it.groups.is_empty())
     }
 
+    pub(super) fn timers_blocked_at_ms(&self) -> Option<u64> {
+        self.timer_state()?.blocked_at_ms
+    }
+
     /// Returns true if it is time for the next group.
     #[inline]
     pub(crate) fn has_due_timers(&self) -> bool {
@@ -267,7 +273,7 @@ impl Replica {
     ///
     /// While room is short, the timers that were set before still fire, because they often remove
     /// data. A later one waits unless it frees space, or one that sets itself again would grow the
-    /// state without a limit.
+    /// state without a limit. If one of them finds the outbox full, the messages there become urgent.
     pub(crate) fn fire_timers(&mut self, room: Room, now: Duration) {
         let Some(mut state) = self.hook.take() else { return };
         let may_fire = self.may_call_hook() && self.hook_term() == Some(state.term);
@@ -293,6 +299,9 @@ impl Replica {
                     timers.began = now;
                 }
                 timers.groups.extend(self.append_group(count, due.sweeps));
+                if room == Room::Short && due.is_postponed && count > 0 {
+                    timers.blocked_at_ms = Some(self.unix_ms());
+                }
             }
             if count < wanted || due.sweeps && room == Room::None {
                 state.paused = Some(now + HOOK_RETRY_PAUSE);

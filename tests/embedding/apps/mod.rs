@@ -30,3 +30,4 @@ mod tenants;
 mod timers;
 mod upgrades;
 mod values;
+mod waiting;

@@ -10,6 +10,10 @@ use crate::machine::wire::{Wire, wire};
 
 const PREFIX: [u8; 13] = reserved(0x41);
 
+// The tags of `Entry::Deliver` and `Entry::Urgent`.
+const DELIVER: u8 = 0;
+const URGENT: u8 = 12;
+
 /// Returns true for an [`Entry`] or a [`Question`].
 #[inline]
 #[must_use]
@@ -47,6 +51,8 @@ wire! {
         10 => Skip(envelope: Envelope, cause: Cause),
         /// Undoes the `Close` of this turn. The catalog must have called off the deletion.
         11 => Reopen(turn: u64),
+        /// Like `Deliver`, but the receiver admits it even while it is short of memory or disk space.
+        12 => Urgent(envelope: Envelope, command: Bytes),
     }
 }
 
@@ -65,12 +71,17 @@ impl Entry {
 
     /// Returns true if `payload` is a [delivery](Entry::Deliver), the only entry that adds data.
     pub(crate) fn is_delivery(payload: &[u8]) -> bool {
-        is_mail(payload) && payload.get(PREFIX.len()) == Some(&0)
+        matches!(payload.strip_prefix(&PREFIX), Some([DELIVER | URGENT, ..]))
+    }
+
+    /// Returns true if `payload` is an [urgent](Entry::Urgent) delivery.
+    pub(crate) fn is_urgent(payload: &[u8]) -> bool {
+        matches!(payload.strip_prefix(&PREFIX), Some([URGENT, ..]))
     }
 
     /// Returns the machine's command in a delivery, without copying it.
     pub(crate) fn command_in(payload: &[u8]) -> Option<&[u8]> {
-        let mut rest = payload.strip_prefix(&PREFIX)?.strip_prefix(&[0])?;
+        let mut rest = Self::is_delivery(payload).then(|| &payload[PREFIX.len() + 1..])?;
         Envelope::take(&mut rest)?;
         crate::machine::wire::take_slice(&mut rest)
     }

@@ -1,0 +1,151 @@
+//! Tests of timers and messages that must not wait for ever.
+
+use std::time::Duration;
+
+use coracle::effects::EffectError;
+use coracle::memory::MemoryLimit;
+use coracle::testing::MemoryCluster;
+use coracle::{Address, App, Context, Kind, Machine, Node, NodeId, Table, Tables};
+use serde::{Deserialize, Serialize};
+
+use crate::embedding::cluster::{Cluster, until};
+
+const ROWS: Table<u32, String> = Table::new("rows");
+
+/// Keeps rows until they expire, and counts the reminders that it gets.
+#[derive(Default, Serialize, Deserialize)]
+struct Cache {
+    reminders: u32,
+    has_expired: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    /// Stores 2 MB, and sets this many timers that remind, and a later one that removes the rows.
+    Fill(u32),
+    Remind,
+    Reminder(String),
+    Expire,
+}
+
+impl Machine for Cache {
+    const SENDS: bool = true;
+    const USES_TIME: bool = true;
+    type Command = Command;
+    type Query = ();
+    type Reply = (bool, u32);
+    type Error = String;
+
+    fn frees_space(command: &Command) -> bool {
+        matches!(command, Command::Expire)
+    }
+
+    fn apply(&mut self, cx: &mut Context<Self>, command: Command) -> Result<(bool, u32), String> {
+        match command {
+            Command::Fill(timers) => {
+                (0..20).try_for_each(|key| cx.insert(ROWS, &key, &"x".repeat(100_000)))?;
+                for _ in 0..timers {
+                    cx.after(Duration::from_secs(1), &Command::Remind)?;
+                }
+                cx.after(Duration::from_secs(2), &Command::Expire)?;
+            }
+            // Each of these counts as 256 messages, so 16 timers fill the link.
+            Command::Remind => {
+                let reminder = Command::Reminder("x".repeat(255 << 10));
+                (0..16).try_for_each(|_| cx.send(Address::<Self>::new("target"), &reminder))?;
+            }
+            Command::Reminder(_) => self.reminders += 1,
+            Command::Expire => {
+                (0..20).try_for_each(|key| cx.remove(ROWS, &key).map(drop))?;
+                self.has_expired = true;
+            }
+        }
+        Ok((self.has_expired, self.reminders))
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<(bool, u32), String> {
+        Ok((self.has_expired, self.reminders))
+    }
+}
+
+#[test]
+fn expiry_ends_a_lack_of_memory_that_has_filled_the_outbox() {
+    let (mut cluster, app) = (Cluster::new(1, 0), App::new().kind("cache", Kind::of::<Cache>()));
+    let client = cluster
+        .start_all(|config| Node::for_app(config, &app).memory_limit(MemoryLimit::new(1 << 20)));
+    let [sender, target] =
+        ["sender", "target"].map(|it| client.create::<Cache>(it, "cache").wait().unwrap());
+    sender.write(&Command::Fill(17)).wait().unwrap();
+    until("the expiry", || sender.read(&()).wait().unwrap().0.then_some(()));
+    until("the reminders", || (target.read(&()).wait().unwrap().1 == 17 * 16).then_some(()));
+}
+
+/// Passes a number on to the second of two fixed depots.
+#[derive(Default, Serialize, Deserialize)]
+struct Van {}
+
+impl Machine for Van {
+    const SENDS: bool = true;
+    type Command = u32;
+    type Query = ();
+    type Reply = ();
+    type Error = String;
+
+    fn apply(&mut self, cx: &mut Context<Self>, number: u32) -> Result<(), String> {
+        Ok(cx.send(Address::<Depot<1>>::new("depots/1-of-2"), &number)?)
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// Adds up numbers. Its types never change, and its migration fails unless the sum is 0.
+#[derive(Default, Serialize, Deserialize)]
+struct Depot<const VERSION: u32> {
+    sum: u32,
+}
+
+impl<const VERSION: u32> Machine for Depot<VERSION> {
+    const VERSION: u32 = VERSION;
+    const IDENTITY: Option<&'static str> = Some("depot");
+    type Command = u32;
+    type Query = ();
+    type Reply = u32;
+    type Error = String;
+
+    fn migrate(&mut self, _: &mut Context<Self>, _: u32) -> Result<(), EffectError> {
+        if self.sum == 0 { Ok(()) } else { Err(EffectError::Unencodable("a sum".into())) }
+    }
+
+    fn apply(&mut self, _: &mut Context<Self>, number: u32) -> Result<u32, String> {
+        self.sum += number;
+        Ok(self.sum)
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<u32, String> {
+        Ok(self.sum)
+    }
+}
+
+#[test]
+fn a_shard_that_is_excluded_from_an_upgrade_gets_messages() {
+    fn release<const VERSION: u32>() -> App {
+        let app = App::new().fixed("van", Kind::of::<Van>(), 1);
+        app.fixed("depots", Kind::of::<Depot<VERSION>>(), 2)
+    }
+    let cluster = MemoryCluster::for_app(&release::<1>()).unwrap();
+    let van = cluster.client().shard::<Van>(0).wait().unwrap();
+    let [other, depot] = [1, 2].map(|it| cluster.client().shard::<Depot<1>>(it).wait().unwrap());
+    // Like a shard of Coracle 0.3, it gets data, but no description of the old types.
+    [1, 2].into_iter().for_each(|id| cluster.upgrade(NodeId(id), &release::<2>()).unwrap());
+    cluster.stop(NodeId(3)).unwrap();
+    assert_eq!(depot.write(&1).wait(), Ok(1));
+    assert!(cluster.upgrade(NodeId(3), &release::<2>()).is_err());
+    cluster.exclude_from_upgrade(depot.id(), 2).unwrap();
+    assert_eq!([&other, &depot].map(|it| cluster.version_in_effect(it.id())), [Ok(2), Ok(1)]);
+
+    van.write(&1).wait().unwrap();
+    cluster.deliver().unwrap();
+    assert_eq!(depot.read(&()).wait(), Ok(2));
+}
