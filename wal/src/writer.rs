@@ -131,10 +131,11 @@ impl<D: Disk> Wal<D> {
         self.state.borrow().is_waiting_for_space()
     }
 
-    /// Returns whether the disk has rejected a batch, so that nothing becomes durable until it has space.
+    /// Returns whether the disk has rejected a batch or the file of the current segment, so that nothing more
+    /// becomes durable until it has space.
     #[doc(hidden)]
-    pub fn has_refused_writes(&self) -> bool {
-        self.state.borrow().has_refused_writes()
+    pub fn is_stalled(&self) -> bool {
+        self.state.borrow().is_stalled()
     }
 
     /// Retries the operations that failed because the disk was full. Call this periodically; it is

@@ -319,8 +319,9 @@ impl<F: Clone> State<F> {
         self.out_of_space || !self.refused_writes.is_empty()
     }
 
-    pub(crate) fn has_refused_writes(&self) -> bool {
-        !self.refused_writes.is_empty()
+    pub(crate) fn is_stalled(&self) -> bool {
+        let lacks_file = self.files.back().is_none_or(|(id, _)| id.sequence < self.id.sequence);
+        self.out_of_space && lacks_file || !self.refused_writes.is_empty()
     }
 
     /// Returns whether no next segment can be prepared and half of the current one is used.

@@ -376,6 +376,7 @@ impl<E: Env> Lifecycle<'_, E> {
         freed == stored
             || self.log.failed
             || storage.write_again(shard, Again { hard_state: freed, ..Again::default() })
+            || storage.wal().is_stalled()
             || !storage.wal().keeps_reserve(0)
     }
 
@@ -384,8 +385,8 @@ impl<E: Env> Lifecycle<'_, E> {
         let state = &mut *self.state;
         let is_due = state.deleting.is_empty() && self.env.now() >= state.delete_at;
         let wal = self.log.storage.wal();
-        // A log whose writes are rejected needs the space of these files first.
-        let is_marking = || wal.durable() < state.dropped_at && !wal.has_refused_writes();
+        // A stalled log needs the space of these files first.
+        let is_marking = || wal.durable() < state.dropped_at && !wal.is_stalled();
         if !is_due || state.shards.leftovers.is_empty() || !self.log.failed && is_marking() {
             return;
         }
