@@ -98,7 +98,7 @@ struct KindState {
     has_warned: AtomicBool,
     /// Whether a shard has recorded other types for this program's version.
     lacks_new_version: AtomicBool,
-    /// The version whose description a new shard waits for, or 0.
+    /// The version whose description a new shard or a message waits for, or 0.
     awaited: AtomicU32,
     /// The version of which no node has just had one, or 0.
     absent: AtomicU32,
@@ -421,7 +421,8 @@ impl Descriptions {
     pub(crate) fn put_shapes(&self, reply: &mut BytesMut) {
         let (version, own) = (versions::in_effect(), &self.program().description);
         // The client's program may be newer still.
-        let known = self.exactly(version).unwrap_or_else(|| own.clone());
+        let known = self.exactly(version).or_else(|| self.passed(version));
+        let known = known.as_ref().unwrap_or(own);
         format::put_shapes(version, &known.command, &known.query, reply);
     }
 }
@@ -441,10 +442,13 @@ impl Requests {
     /// client's command passes, whereas a message, which is checked like a timer, waits while it may return.
     pub fn is_too_new(&self, command: &[u8]) -> bool {
         let (all, version) = (&self.descriptions, versions::in_effect());
-        match all.exactly(version) {
-            Some(old) => format::fits(command, &old.command).is_err(),
-            None => versions::scope::is_timer() && all.passed(version).is_none(),
+        let is_message = versions::scope::is_timer();
+        let oldest = all.exactly(version).or_else(|| all.passed(version).filter(|_| is_message));
+        if oldest.is_none() && is_message {
+            // Another node may know more.
+            all.kind.awaited.store(version, Ordering::Relaxed);
         }
+        oldest.map_or(is_message, |it| format::fits(command, &it.command).is_err())
     }
 }
 
