@@ -107,9 +107,10 @@ impl<M: StateMachine> Applier<M> {
     pub(crate) fn frees_space(&self, entry: &Bytes) -> bool {
         if scope::is_timer() {
             return self.state.frees_space(entry);
-        } else if let Some(command) = mail::Entry::command_in(entry) {
-            return mail::Entry::is_urgent(entry)
-                || self.state.frees_space(&entry.slice_ref(command));
+        } else if mail::is_mail(entry) {
+            // Only an ordinary delivery waits for room.
+            let command = mail::Entry::command_in(entry).filter(|_| !mail::Entry::is_urgent(entry));
+            return command.is_none_or(|it| self.state.frees_space(&entry.slice_ref(it)));
         }
         let inner = |payload: &Bytes| match &self.client_timers {
             Some(timers) => timers.frees_space(payload, &self.state),

@@ -12,7 +12,9 @@ use crate::core::cluster::peers::Peers;
 use crate::core::config::CoreConfig;
 use crate::core::replicas::{Renumbering, ReplicaSet};
 use crate::env::Env;
-use crate::limits::{MEMORY_FULL_TIMEOUTS, MEMORY_RETRY_PAUSE, MEMORY_WARNING_PAUSE};
+use crate::limits::{
+    MEMORY_FULL_TIMEOUTS, MEMORY_RETRY_PAUSE, MEMORY_WARNING_PAUSE, MESSAGE_BYTES_MAX,
+};
 use crate::log::Index;
 use crate::memory::{Budget, Growth, MemoryLimit, SIZE_IS_UNKNOWN, Size};
 use crate::raft::Role;
@@ -290,6 +292,13 @@ impl MemoryGuard {
     pub(crate) fn is_full(&self, shard: &Replica) -> bool {
         let room = self.tightest_of(|node| shard.raft.configuration().is_member(node));
         room.is_some_and(|room| room.bytes <= self.outboxes * self.own_cores)
+    }
+
+    /// Returns true if the shard is in memory, and a member has no room for the largest message.
+    pub(crate) fn may_refuse_messages(&self, shard: &Replica) -> bool {
+        let room = self.tightest_of(|node| shard.raft.configuration().is_member(node));
+        // The factor covers the header of its entry.
+        shard.durable.is_none() && room.is_some_and(|it| it.bytes < 2 * MESSAGE_BYTES_MAX as u64)
     }
 
     /// Submits the requests of a replica to Raft, as far as the memory of the shard's nodes allows.

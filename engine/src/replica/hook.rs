@@ -273,8 +273,9 @@ impl Replica {
     ///
     /// While room is short, the timers that were set before still fire, because they often remove
     /// data. A later one waits unless it frees space, or one that sets itself again would grow the
-    /// state without a limit. If one of them finds the outbox full, the messages there become urgent.
-    pub(crate) fn fire_timers(&mut self, room: Room, now: Duration) {
+    /// state without a limit. If one of them finds the outbox full, the messages there become urgent, but
+    /// only while the shard `takes_nothing` that could refill it.
+    pub(crate) fn fire_timers(&mut self, room: Room, takes_nothing: bool, now: Duration) {
         let Some(mut state) = self.hook.take() else { return };
         let may_fire = self.may_call_hook() && self.hook_term() == Some(state.term);
         if let Some(timers) = &mut state.timers
@@ -299,7 +300,7 @@ impl Replica {
                     timers.began = now;
                 }
                 timers.groups.extend(self.append_group(count, due.sweeps));
-                if room == Room::Short && due.is_postponed && count > 0 {
+                if takes_nothing && due.is_postponed && count > 0 {
                     timers.blocked_at_ms = Some(self.unix_ms());
                 }
             }

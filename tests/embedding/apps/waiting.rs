@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use coracle::effects::EffectError;
 use coracle::memory::MemoryLimit;
+use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
-use coracle::{Address, App, Context, Kind, Machine, Node, NodeId, Table, Tables};
+use coracle::{Address, App, Context, Kind, Machine, Node, NodeId, Shard, Table, Tables};
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::cluster::{Cluster, until};
@@ -21,7 +22,7 @@ struct Cache {
 
 #[derive(Serialize, Deserialize)]
 enum Command {
-    /// Stores 2 MB, and sets this many timers that remind, and a later one that removes the rows.
+    /// Stores 2 MB, and sets this many timers that remind. A later one then removes the rows.
     Fill(u32),
     Remind,
     Reminder(String),
@@ -47,7 +48,9 @@ impl Machine for Cache {
                 for _ in 0..timers {
                     cx.after(Duration::from_secs(1), &Command::Remind)?;
                 }
-                cx.after(Duration::from_secs(2), &Command::Expire)?;
+                if timers > 0 {
+                    cx.after(Duration::from_secs(2), &Command::Expire)?;
+                }
             }
             // Each of these counts as 256 messages, so 16 timers fill the link.
             Command::Remind => {
@@ -68,16 +71,34 @@ impl Machine for Cache {
     }
 }
 
-#[test]
-fn expiry_ends_a_lack_of_memory_that_has_filled_the_outbox() {
-    let (mut cluster, app) = (Cluster::new(1, 0), App::new().kind("cache", Kind::of::<Cache>()));
+/// Starts one node with 1 MiB of memory for a sender of this kind and its target.
+fn start(kind: Kind) -> (Cluster, [Shard<Cache>; 2]) {
+    let app = App::new().kind("sender", kind).kind("target", Kind::of::<Cache>());
+    let mut cluster = Cluster::new(1, 0);
     let client = cluster
         .start_all(|config| Node::for_app(config, &app).memory_limit(MemoryLimit::new(1 << 20)));
-    let [sender, target] =
-        ["sender", "target"].map(|it| client.create::<Cache>(it, "cache").wait().unwrap());
+    (cluster, ["sender", "target"].map(|it| client.create(it, it).wait().unwrap()))
+}
+
+#[test]
+fn expiry_ends_a_lack_of_memory_that_has_filled_the_outbox() {
+    let (_cluster, [sender, target]) = start(Kind::of::<Cache>());
     sender.write(&Command::Fill(17)).wait().unwrap();
     until("the expiry", || sender.read(&()).wait().unwrap().0.then_some(()));
     until("the reminders", || (target.read(&()).wait().unwrap().1 == 17 * 16).then_some(()));
+}
+
+#[test]
+fn a_sender_that_still_takes_writes_does_not_push_its_target_over_the_limit() {
+    let (cluster, [sender, target]) = start(Kind::on_disk::<Cache>());
+    target.write(&Command::Fill(0)).wait().unwrap();
+    sender.write(&Command::Fill(17)).wait().unwrap();
+    until("a report of stuck messages", || {
+        let cores = futures_executor::block_on(cluster.node(0).metrics());
+        let mut issues = cores.iter().flat_map(|it| &it.machine_issues);
+        issues.any(|it| matches!(it, MachineIssue::MessagesStuck { .. })).then_some(())
+    });
+    assert_eq!(target.read(&()).wait(), Ok((false, 0)));
 }
 
 /// Passes a number on to the second of two fixed depots.

@@ -445,7 +445,8 @@ impl<E: Env> Core<E> {
             let slot = self.replicas.begin_visit(i);
             if self.replicas[slot].has_due_timers() {
                 let room = self.room_for(slot);
-                self.replicas[slot].fire_timers(room, now);
+                let takes_nothing = room == Room::Short && self.takes_nothing(slot);
+                self.replicas[slot].fire_timers(room, takes_nothing, now);
             }
             let (shard, counters) = (&mut self.replicas[slot], &mut self.counters);
             if shard.has_requests() {
@@ -514,6 +515,14 @@ impl<E: Env> Core<E> {
         }
         self.maintain_after_turn();
         self.end_visits(done, now);
+    }
+
+    /// Returns true if a shard that is short of room refuses new data, and would also with empty outboxes.
+    fn takes_nothing(&self, slot: usize) -> bool {
+        let shard = &self.replicas[slot];
+        self.log.is_full()
+            || self.peers.is_majority_full(shard)
+            || self.memory.may_refuse_messages(shard)
     }
 
     /// Returns the room for the entries that a shard appends by itself.

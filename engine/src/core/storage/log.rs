@@ -117,7 +117,7 @@ impl<E: Env> CoreLog<E> {
     }
 
     /// Returns true if the disk is too full for writes that consume space.
-    fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         !self.storage.wal().has_room() || self.maintenance.refuses()
     }
 
