@@ -200,7 +200,7 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     }
 
     /// Returns true if `command` only removes data, so that it is accepted while memory or the disk
-    /// is full. The default is false.
+    /// is full. The messages that it sends must take less room than it frees. The default is false.
     fn frees_space(command: &Self::Command) -> bool {
         let _ = command;
         false

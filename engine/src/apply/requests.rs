@@ -108,8 +108,8 @@ impl<M: StateMachine> Applier<M> {
         if scope::is_timer() {
             return self.state.frees_space(entry);
         } else if mail::is_mail(entry) {
-            // Only an ordinary delivery waits for room.
-            let command = mail::Entry::command_in(entry).filter(|_| !mail::Entry::is_urgent(entry));
+            // Only a delivery waits for room.
+            let command = mail::Entry::command_in(entry);
             return command.is_none_or(|it| self.state.frees_space(&entry.slice_ref(it)));
         }
         let inner = |payload: &Bytes| match &self.client_timers {

@@ -2,16 +2,18 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use crate::client::command::Command;
 use crate::client::command_queue::Request;
 use crate::client::handle::CoreHandle;
 use crate::limits::URGENT_MESSAGES_MS;
+use crate::services::mail::Shortage;
 use crate::task::signal::Signal;
 use crate::{ShardId, Term};
 
 /// The work that the leader of a shard has for a courier.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Errand {
     /// The leader's term.
@@ -22,16 +24,23 @@ pub struct Errand {
     pub has_senders: bool,
     /// Whether its machine waits for the shard's name.
     pub lacks_name: bool,
-    /// When it was last short of room while a timer waited for its outbox, in Unix milliseconds.
-    pub(crate) blocked_at_ms: Option<u64>,
+    pub(crate) blockage: Option<Rc<Blockage>>,
+}
+
+/// The last time that a timer waited for the outbox while its shard took no new data.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Blockage {
+    pub(crate) unix_ms: u64,
+    pub(crate) shortage: Shortage,
 }
 
 impl Errand {
-    /// Returns true if the shard's messages must get through even to a target that is short of room. They hold
-    /// up its timers, and a later timer may be what frees that room.
+    /// Returns the shortage that must not hold up the shard's messages, because those hold up its timers, and a
+    /// later timer may be what ends it.
     #[must_use]
-    pub fn is_urgent(&self, unix_ms: u64) -> bool {
-        self.blocked_at_ms.is_some_and(|it| it.abs_diff(unix_ms) < URGENT_MESSAGES_MS)
+    pub fn urgency(&self, unix_ms: u64) -> Option<Shortage> {
+        let Blockage { unix_ms: at, shortage } = self.blockage.as_deref()?;
+        (at.abs_diff(unix_ms) < URGENT_MESSAGES_MS).then(|| shortage.clone())
     }
 }
 
@@ -49,8 +58,8 @@ impl Errands {
     #[inline]
     pub(crate) fn update(&self, shard: ShardId, errand: Option<Errand>) {
         let mut all = self.all.borrow_mut();
-        let old = match errand {
-            Some(errand) => all.insert(shard, errand),
+        let old = match &errand {
+            Some(errand) => all.insert(shard, errand.clone()),
             None if all.is_empty() => return,
             None => all.remove(&shard),
         };
@@ -89,7 +98,7 @@ impl CoreHandle {
     /// Returns the current errand of `shard`.
     #[must_use]
     pub fn errand(&self, shard: ShardId) -> Option<Errand> {
-        self.commands().errands.all.borrow().get(&shard).copied()
+        self.commands().errands.all.borrow().get(&shard).cloned()
     }
 
     /// Says why the messages of a turn do not get through, or that they do.

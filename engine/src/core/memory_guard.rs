@@ -294,11 +294,10 @@ impl MemoryGuard {
         room.is_some_and(|room| room.bytes <= self.outboxes * self.own_cores)
     }
 
-    /// Returns true if the shard is in memory, and a member has no room for the largest message.
-    pub(crate) fn may_refuse_messages(&self, shard: &Replica) -> bool {
-        let room = self.tightest_of(|node| shard.raft.configuration().is_member(node));
+    /// Returns true if `node` has no room for the largest message.
+    pub(crate) fn may_refuse_messages(&self, node: NodeId) -> bool {
         // The factor covers the header of its entry.
-        shard.durable.is_none() && room.is_some_and(|it| it.bytes < 2 * MESSAGE_BYTES_MAX as u64)
+        self.rooms.get(&node).is_some_and(|it| it.bytes < 2 * MESSAGE_BYTES_MAX as u64)
     }
 
     /// Submits the requests of a replica to Raft, as far as the memory of the shard's nodes allows.

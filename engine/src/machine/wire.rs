@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 
-use crate::ShardId;
 use crate::machine::layers::varint::{self, Taken};
+use crate::{NodeId, ShardId};
 
 /// A value with a compact encoding.
 pub trait Wire: Sized {
@@ -65,6 +65,16 @@ impl Wire for ShardId {
 
     fn take(input: &mut &[u8]) -> Option<Self> {
         u64::take(input)?.try_into().ok().map(Self)
+    }
+}
+
+impl Wire for NodeId {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.put(out);
+    }
+
+    fn take(input: &mut &[u8]) -> Option<Self> {
+        u64::take(input).map(Self)
     }
 }
 

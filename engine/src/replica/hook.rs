@@ -20,17 +20,20 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
 
 use crate::client::command::Committed;
+use crate::client::courier::Blockage;
 use crate::limits::{FIRED_TIMERS, FIRING_TIME, HOOK_PROPOSALS_MAX, HOOK_RETRY_PAUSE};
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::versions::{Marker, scope};
 use crate::replica::Replica;
 use crate::services::DueTimers;
+use crate::services::mail::Shortage;
 use crate::{LogIndex, ProposeError, Term};
 
 /// The due times of a core's hooks, with their shard indices.
@@ -126,8 +129,7 @@ struct TimerState {
     due: Option<DueTimers>,
     /// While the shard is short of room, the id of the newest timer when that was noticed.
     accepted: Option<u64>,
-    /// When a timer last had to try the outbox again while the shard was short of room, in Unix milliseconds.
-    blocked_at_ms: Option<u64>,
+    blockage: Option<Rc<Blockage>>,
     /// The entries that fire the timers of each group, until it is applied. They follow its other markers.
     groups: VecDeque<Range<u64>>,
     /// When the first of those groups became the first.
@@ -258,8 +260,8 @@ impl Replica {
         self.timer_state().is_some_and(|it| !it.groups.is_empty())
     }
 
-    pub(super) fn timers_blocked_at_ms(&self) -> Option<u64> {
-        self.timer_state()?.blocked_at_ms
+    pub(super) fn blockage(&self) -> Option<Rc<Blockage>> {
+        self.timer_state()?.blockage.clone()
     }
 
     /// Returns true if it is time for the next group.
@@ -274,8 +276,8 @@ impl Replica {
     /// While room is short, the timers that were set before still fire, because they often remove
     /// data. A later one waits unless it frees space, or one that sets itself again would grow the
     /// state without a limit. If one of them finds the outbox full, the messages there become urgent, but
-    /// only while the shard `takes_nothing` that could refill it.
-    pub(crate) fn fire_timers(&mut self, room: Room, takes_nothing: bool, now: Duration) {
+    /// only while a `shortage` keeps clients from refilling it.
+    pub(crate) fn fire_timers(&mut self, room: Room, shortage: Option<Shortage>, now: Duration) {
         let Some(mut state) = self.hook.take() else { return };
         let may_fire = self.may_call_hook() && self.hook_term() == Some(state.term);
         if let Some(timers) = &mut state.timers
@@ -300,8 +302,8 @@ impl Replica {
                     timers.began = now;
                 }
                 timers.groups.extend(self.append_group(count, due.sweeps));
-                if takes_nothing && due.is_postponed && count > 0 {
-                    timers.blocked_at_ms = Some(self.unix_ms());
+                if let Some(shortage) = shortage.filter(|_| due.is_postponed && count > 0) {
+                    timers.blockage = Some(Rc::new(Blockage { unix_ms: self.unix_ms(), shortage }));
                 }
             }
             if count < wanted || due.sweeps && room == Room::None {

@@ -19,8 +19,8 @@ use crate::limits::{
 };
 use crate::memory::{Budget, Growth, Verdict};
 use crate::raft::{Refusal, Role};
-use crate::services::mail::is_mail;
-use crate::{BatchError, LogIndex, ProposeError, SealedBatch};
+use crate::services::mail::{self, Shortage, is_mail};
+use crate::{BatchError, LogIndex, NodeId, ProposeError, SealedBatch};
 
 pub(super) const TOO_MUCH_UNCOMMITTED: ProposeError =
     ProposeError::Overloaded("too many uncommitted bytes in this shard");
@@ -96,6 +96,17 @@ impl Incoming {
             Self::Proposal { payload, .. } => is_mail(payload),
             Self::Batch { batch, .. } => batch.commands.iter().next().is_some_and(is_mail),
             _ => false,
+        }
+    }
+
+    /// Returns the shortage of a sender whose messages are urgent.
+    fn shortage(&self) -> Option<Shortage> {
+        match self {
+            Self::Proposal { payload, .. } => mail::Entry::shortage_in(payload),
+            Self::Batch { batch, .. } if self.has_mail() => {
+                batch.commands.iter().find_map(mail::Entry::shortage_in)
+            }
+            _ => None,
         }
     }
 
@@ -255,7 +266,9 @@ impl Replica {
         self.split_rounds();
         for incoming in std::mem::take(&mut self.incoming) {
             if keep_freeing
-                && (self.is_housekeeping(&incoming) || incoming.frees_space(&self.machine))
+                && (self.is_housekeeping(&incoming)
+                    || incoming.frees_space(&self.machine)
+                    || incoming.shortage().is_some_and(|it| self.is_on_any(&it.disk)))
             {
                 sometimes!(space_freeing_admitted);
                 self.incoming_bytes += incoming.cost();
@@ -265,6 +278,11 @@ impl Replica {
                 incoming.refuse(error.clone());
             }
         }
+    }
+
+    /// Returns true if one of `nodes` is a member of this shard.
+    fn is_on_any(&self, nodes: &[NodeId]) -> bool {
+        nodes.iter().any(|node| self.raft.configuration().is_member(*node))
     }
 
     /// Appends the proposals of this turn to the log, and refuses those that do not fit.
@@ -443,7 +461,9 @@ impl Replica {
             let budget = &mut budgets[usize::from(one.has_mail())];
             // A state machine must not be called while it is being restored.
             let growth = (!self.restoring).then(|| one.growth(&self.machine, per_entry));
-            match growth.map_or(Verdict::Wait, |growth| budget.decide(growth.stated)) {
+            let is_exempt = one.shortage().is_some_and(|it| self.is_on_any(&it.memory));
+            let stated = growth.map(|growth| if is_exempt { 0 } else { growth.stated });
+            match stated.map_or(Verdict::Wait, |stated| budget.decide(stated)) {
                 Verdict::Admit => {
                     let growth = growth.unwrap_or_default();
                     budget.expect_more(growth.surplus);

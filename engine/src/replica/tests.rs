@@ -366,6 +366,29 @@ fn proposals_refused_for_memory_do_not_count_as_waiting() {
 }
 
 #[test]
+fn an_urgent_message_exceeds_only_a_limit_that_also_holds_up_its_sender() {
+    use crate::services::mail::{Entry, Envelope, Shortage, Wire};
+
+    let is_admitted = |memory: &[NodeId], disk: &[NodeId]| {
+        let shortage = Shortage { memory: memory.into(), disk: disk.into() };
+        let urgent = Entry::Urgent(Envelope::decode(&[0; 6]).unwrap(), "x".into(), shortage);
+        [true, false].map(|lacks_memory| {
+            let (mut shard, counters) = (sole_leader(Growing), &mut CoreCounters::default());
+            shard.propose(urgent.to_payload(), None, oneshot::channel().0.into());
+            if lacks_memory {
+                shard.admit([crate::memory::Budget::new(0, 1, 0); 2], 0, counters);
+            } else {
+                shard.refuse_incoming(&ProposeError::NoSpace, true, counters);
+            }
+            shard.has_incoming()
+        })
+    };
+    assert_eq!(is_admitted(&[OWN, FRIEND], &[]), [true, false]);
+    assert_eq!(is_admitted(&[], &[OWN, FRIEND]), [false, true]);
+    assert_eq!(is_admitted(&[FRIEND], &[FRIEND]), [false, false]);
+}
+
+#[test]
 fn an_estimate_of_growth_defers_proposals_but_refuses_none() {
     for (per_entry, admitted) in [(0, 10), (30, 4), (1000, 1)] {
         let mut shard = sole_leader(Growing);

@@ -117,7 +117,7 @@ impl<E: ClientEnv> Couriers<E> {
         let mut tasks = BTreeMap::<ShardId, (Term, mpsc::Sender<()>, Task)>::new();
         loop {
             let (shard, errand) = next;
-            if errand.is_some_and(|it| it.has_senders || it.turns > 0) {
+            if errand.as_ref().is_some_and(|it| it.has_senders || it.turns > 0) {
                 let is_new = self.linked.borrow_mut().insert(shard);
                 self.unsearched.borrow_mut().extend(is_new.then_some(shard));
             } else {

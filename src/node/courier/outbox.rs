@@ -37,7 +37,7 @@ pub(super) async fn serve(
     let mut courier = Courier { couriers, shard, seen, links, sweep_at, held, closed };
     loop {
         let errand = courier.couriers.core.errand(shard);
-        let is_done = if errand.is_some_and(|it| it.lacks_name) {
+        let is_done = if errand.as_ref().is_some_and(|it| it.lacks_name) {
             // Only a change of the errand shows that this has worked.
             courier.name().await.and(None)
         } else if errand.is_some_and(|it| courier.seen < it.turns) {

@@ -55,6 +55,7 @@ use crate::raft::Envelope;
 use crate::replica::Replica;
 use crate::replica::hook::Room;
 use crate::replica::round::Round;
+use crate::services::mail::Shortage;
 use crate::transport::acks::Expected;
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::{Messages, PeerConnection, PeerEvent};
@@ -445,8 +446,8 @@ impl<E: Env> Core<E> {
             let slot = self.replicas.begin_visit(i);
             if self.replicas[slot].has_due_timers() {
                 let room = self.room_for(slot);
-                let takes_nothing = room == Room::Short && self.takes_nothing(slot);
-                self.replicas[slot].fire_timers(room, takes_nothing, now);
+                let shortage = if room == Room::Short { self.shortage_of(slot) } else { None };
+                self.replicas[slot].fire_timers(room, shortage, now);
             }
             let (shard, counters) = (&mut self.replicas[slot], &mut self.counters);
             if shard.has_requests() {
@@ -517,12 +518,17 @@ impl<E: Env> Core<E> {
         self.end_visits(done, now);
     }
 
-    /// Returns true if a shard that is short of room refuses new data, and would also with empty outboxes.
-    fn takes_nothing(&self, slot: usize) -> bool {
+    /// Returns why a shard refuses new data, if it would also with empty outboxes.
+    fn shortage_of(&self, slot: usize) -> Option<Shortage> {
         let shard = &self.replicas[slot];
-        self.log.is_full()
-            || self.peers.is_majority_full(shard)
-            || self.memory.may_refuse_messages(shard)
+        let members = shard.raft.configuration().members();
+        let lacks_disk = self.log.is_full() || self.peers.is_majority_full(shard);
+        let lacks_memory = |node| shard.durable.is_none() && self.memory.may_refuse_messages(node);
+        let shortage = Shortage {
+            memory: members.iter().filter(|node| lacks_memory(*node)).collect(),
+            disk: members.iter().filter(|_| lacks_disk).collect(),
+        };
+        (shortage != Shortage::default()).then_some(shortage)
     }
 
     /// Returns the room for the entries that a shard appends by itself.
