@@ -1,4 +1,5 @@
 //! Tests that need faults of a node's disk.
+#![allow(clippy::unwrap_used)]
 
 use std::io::ErrorKind;
 
