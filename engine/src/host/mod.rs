@@ -66,6 +66,8 @@ struct Hosted {
     load: Load,
     /// Whether the schema is the machine's own. One that has failed to open has not described itself.
     is_described: Cell<bool>,
+    /// Whether an operator has excluded the shard from the upgrade to its program's version.
+    is_excluded: Cell<bool>,
 }
 
 #[derive(Default)]
@@ -98,6 +100,7 @@ impl HostedMachine {
             findings: RefCell::default(),
             snapshot: RefCell::default(),
             feed: OnceCell::new(),
+            is_excluded: Cell::new(false),
             load: Load::default(),
             is_described: Cell::new(false),
         }));

@@ -83,12 +83,20 @@ impl HostedMachine {
         self.stopped().is_none() && ask().unwrap_or(false)
     }
 
+    /// Tells the [check](Self::check) whether messages would wait in vain for a switch.
+    pub(crate) fn set_excluded(&self, is_excluded: bool) {
+        self.0.is_excluded.set(is_excluded);
+    }
+
     /// Decides whether `command` may enter the log. It may use the formats of `protocol`.
     pub(crate) fn check(&self, command: &Bytes, protocol: u8) -> Result<(), Refusal> {
         if is_mail(command) && self.schema().is_typed() {
             let inner = mail::Entry::command_in(command).map(|it| command.slice_ref(it));
-            return inner
-                .map_or(Ok(()), |it| scope::as_timer(|| self.check_command(&it, protocol)));
+            let check = |it| scope::as_timer(|| self.check_command(&it, protocol));
+            scope::IS_EXCLUDED.set(self.0.is_excluded.get());
+            let checked = inner.map_or(Ok(()), check);
+            scope::IS_EXCLUDED.set(false);
+            return checked;
         } else if is_reserved(command) && self.offers_feed() {
             return Ok(());
         }

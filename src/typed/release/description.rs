@@ -439,11 +439,13 @@ pub(crate) struct Requests {
 
 impl Requests {
     /// Returns true if the program of the version in effect cannot read `command`. If that program is unknown, a
-    /// client's command passes, whereas a message, which is checked like a timer, waits while it may return.
+    /// client's command passes, whereas a message, which is checked like a timer, waits for the switch. An
+    /// excluded shard may never switch, so the oldest program that is left decides about its messages.
     pub fn is_too_new(&self, command: &[u8]) -> bool {
         let (all, version) = (&self.descriptions, versions::in_effect());
         let is_message = versions::scope::is_timer();
-        let oldest = all.exactly(version).or_else(|| all.passed(version).filter(|_| is_message));
+        let left = || all.passed(version).filter(|_| versions::scope::is_excluded());
+        let oldest = all.exactly(version).or_else(left);
         if oldest.is_none() && is_message {
             // Another node may know more.
             all.kind.awaited.store(version, Ordering::Relaxed);

@@ -70,6 +70,8 @@ impl<E: Env> Core<E> {
         self.replicas.pacer().note_work(self.counters.applied + self.counters.queries, now);
         let needs = self.replicas[slot].advance_upgrade(room);
         let replica = &self.replicas[slot];
+        let version = Some(replica.machine().supported_version());
+        replica.machine().set_excluded(self.stages.exclusions.contains(replica.id, version));
         if needs.snapshot {
             replica.request_flush();
             self.snapshots.scheduler.want(replica.id, now);

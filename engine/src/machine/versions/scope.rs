@@ -24,6 +24,8 @@ thread_local! {
     pub(crate) static PAUSES_FEED: Cell<bool> = const { Cell::new(false) };
     /// Whether a check has met a command that needs reserved rows.
     pub(crate) static NEEDS_ROWS: Cell<bool> = const { Cell::new(false) };
+    /// See [`is_excluded`].
+    pub(crate) static IS_EXCLUDED: Cell<bool> = const { Cell::new(false) };
     static SOURCE: Cell<Source> = const { Cell::new(Source::Client) };
 }
 
@@ -177,6 +179,12 @@ pub fn source() -> Source {
 #[must_use]
 pub fn is_timer() -> bool {
     matches!(source(), Source::Timer)
+}
+
+/// Returns true while a message is checked for a shard that is excluded from an upgrade.
+#[must_use]
+pub fn is_excluded() -> bool {
+    IS_EXCLUDED.get()
 }
 
 /// Reports that a query has read data that expires at this time, or that the command being checked
