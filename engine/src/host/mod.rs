@@ -66,8 +66,8 @@ struct Hosted {
     load: Load,
     /// Whether the schema is the machine's own. One that has failed to open has not described itself.
     is_described: Cell<bool>,
-    /// Whether an operator has excluded the shard from the upgrade to its program's version.
-    is_excluded: Cell<bool>,
+    /// Whether the shard fails its rehearsal, and an operator has excluded it from the upgrade.
+    is_left_behind: Cell<bool>,
 }
 
 #[derive(Default)]
@@ -100,7 +100,7 @@ impl HostedMachine {
             findings: RefCell::default(),
             snapshot: RefCell::default(),
             feed: OnceCell::new(),
-            is_excluded: Cell::new(false),
+            is_left_behind: Cell::new(false),
             load: Load::default(),
             is_described: Cell::new(false),
         }));

@@ -84,8 +84,8 @@ impl HostedMachine {
     }
 
     /// Tells the [check](Self::check) whether messages would wait in vain for a switch.
-    pub(crate) fn set_excluded(&self, is_excluded: bool) {
-        self.0.is_excluded.set(is_excluded);
+    pub(crate) fn set_left_behind(&self, is_left_behind: bool) {
+        self.0.is_left_behind.set(is_left_behind);
     }
 
     /// Decides whether `command` may enter the log. It may use the formats of `protocol`.
@@ -93,9 +93,9 @@ impl HostedMachine {
         if is_mail(command) && self.schema().is_typed() {
             let inner = mail::Entry::command_in(command).map(|it| command.slice_ref(it));
             let check = |it| scope::as_timer(|| self.check_command(&it, protocol));
-            scope::IS_EXCLUDED.set(self.0.is_excluded.get());
+            scope::IS_LEFT_BEHIND.set(self.0.is_left_behind.get());
             let checked = inner.map_or(Ok(()), check);
-            scope::IS_EXCLUDED.set(false);
+            scope::IS_LEFT_BEHIND.set(false);
             return checked;
         } else if is_reserved(command) && self.offers_feed() {
             return Ok(());

@@ -439,12 +439,12 @@ pub(crate) struct Requests {
 
 impl Requests {
     /// Returns true if the program of the version in effect cannot read `command`. If that program is unknown, a
-    /// client's command passes, whereas a message, which is checked like a timer, waits for the switch. An
-    /// excluded shard may never switch, so the oldest program that is left decides about its messages.
+    /// client's command passes, whereas a message, which is checked like a timer, waits for the switch. A
+    /// shard that is left behind may never switch, so the oldest program that is left decides about its messages.
     pub fn is_too_new(&self, command: &[u8]) -> bool {
         let (all, version) = (&self.descriptions, versions::in_effect());
         let is_message = versions::scope::is_timer();
-        let left = || all.passed(version).filter(|_| versions::scope::is_excluded());
+        let left = || all.passed(version).filter(|_| versions::scope::is_left_behind());
         let oldest = all.exactly(version).or_else(left);
         if oldest.is_none() && is_message {
             // Another node may know more.

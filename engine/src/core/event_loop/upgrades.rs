@@ -47,7 +47,9 @@ impl<E: Env> Core<E> {
             Some(Stage::Rehearsing) if self.stages.exclusions.contains(shard, Some(version)) => {
                 UNREHEARSED
             }
-            Some(Stage::Rehearsing) => {
+            Some(Stage::Passed) if !replica.has_steps() => version,
+            // Steps can fail on one replica alone, which only its next trial shows.
+            Some(Stage::Rehearsing | Stage::Stale | Stage::Passed) => {
                 topic = Topic::RehearsingReply { round };
                 version
             }
@@ -71,7 +73,8 @@ impl<E: Env> Core<E> {
         let needs = self.replicas[slot].advance_upgrade(room);
         let replica = &self.replicas[slot];
         let version = Some(replica.machine().supported_version());
-        replica.machine().set_excluded(self.stages.exclusions.contains(replica.id, version));
+        let is_excluded = self.stages.exclusions.contains(replica.id, version);
+        replica.machine().set_left_behind(is_excluded && replica.rehearsal_failure().is_some());
         if needs.snapshot {
             replica.request_flush();
             self.snapshots.scheduler.want(replica.id, now);

@@ -24,8 +24,8 @@ thread_local! {
     pub(crate) static PAUSES_FEED: Cell<bool> = const { Cell::new(false) };
     /// Whether a check has met a command that needs reserved rows.
     pub(crate) static NEEDS_ROWS: Cell<bool> = const { Cell::new(false) };
-    /// See [`is_excluded`].
-    pub(crate) static IS_EXCLUDED: Cell<bool> = const { Cell::new(false) };
+    /// See [`is_left_behind`].
+    pub(crate) static IS_LEFT_BEHIND: Cell<bool> = const { Cell::new(false) };
     static SOURCE: Cell<Source> = const { Cell::new(Source::Client) };
 }
 
@@ -181,10 +181,11 @@ pub fn is_timer() -> bool {
     matches!(source(), Source::Timer)
 }
 
-/// Returns true while a message is checked for a shard that is excluded from an upgrade.
+/// Returns true while a message is checked for a shard that fails its rehearsal, and is excluded from
+/// the upgrade.
 #[must_use]
-pub fn is_excluded() -> bool {
-    IS_EXCLUDED.get()
+pub fn is_left_behind() -> bool {
+    IS_LEFT_BEHIND.get()
 }
 
 /// Reports that a query has read data that expires at this time, or that the command being checked
