@@ -1396,6 +1396,12 @@ pub(crate) const MEMORY_SLACK_PARTS: u64 = 16;
 /// size fits.
 pub(crate) const MEMORY_SLACK_BYTES_MIN: u64 = 2 << 20;
 
+/// Divisor of the memory limit that gives the amount by which urgent messages may exceed it.
+pub(crate) const MEMORY_RESERVE_PARTS: u64 = MEMORY_SLACK_PARTS / 2;
+
+/// The minimum of that amount. Some is left after other writes have used the slack.
+pub(crate) const MEMORY_RESERVE_BYTES_MIN: u64 = 4 * MEMORY_SLACK_BYTES_MIN;
+
 /// Memory growth that a single proposal may cause even if its core's share of the remaining memory
 /// is smaller. The largest payload of a long (multi-part) entry fits.
 pub(crate) const MEMORY_GROWTH_BYTES_MIN: u64 = 32 << 20;

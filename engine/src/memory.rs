@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::limits::{
-    FIRST_GROWTH_BYTES, GROWTH_MEMORY_ENTRIES, MEMORY_GROWTH_BYTES_MIN, MEMORY_SLACK_BYTES_MIN,
-    MEMORY_SLACK_PARTS, SMALL_GROWTH_BYTES,
+    FIRST_GROWTH_BYTES, GROWTH_MEMORY_ENTRIES, MEMORY_GROWTH_BYTES_MIN, MEMORY_RESERVE_BYTES_MIN,
+    MEMORY_RESERVE_PARTS, MEMORY_SLACK_BYTES_MIN, MEMORY_SLACK_PARTS, SMALL_GROWTH_BYTES,
 };
 
 thread_local! {
@@ -108,17 +108,29 @@ impl MemoryLimit {
         self.0.unreplayed.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
     }
 
-    /// Returns the bytes that may still be added, or `None` without a limit. Below the limit this
-    /// includes some slack, so that usage can reach the limit at full speed and with proposals of
-    /// any usual size.
-    pub(crate) fn room(&self) -> Option<u64> {
-        let limit = Some(self.bytes()).filter(|limit| *limit > 0)?;
+    /// Returns what may still be added, or `None` without a limit.
+    pub(crate) fn room(&self) -> Option<Headroom> {
+        let (limit, used) = (Some(self.bytes()).filter(|limit| *limit > 0)?, self.used_bytes());
         let slack = (limit / MEMORY_SLACK_PARTS).max(limit.min(MEMORY_SLACK_BYTES_MIN));
-        Some(match limit.saturating_sub(self.used_bytes()) {
+        let bytes = match limit.saturating_sub(used) {
             0 => 0,
             left => left.saturating_add(slack),
-        })
+        };
+        let most =
+            limit.saturating_add((limit / MEMORY_RESERVE_PARTS).max(MEMORY_RESERVE_BYTES_MIN));
+        Some(Headroom { bytes, reserve: most.saturating_sub(used).saturating_sub(bytes) })
     }
+}
+
+/// The memory that a node's state machines may still add.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Headroom {
+    /// Below the limit this includes some slack, so that usage can reach the limit at full speed and
+    /// with proposals of any usual size.
+    pub(crate) bytes: u64,
+    /// What urgent messages may add beyond that. Most of them leave little behind, so that any number
+    /// can pass.
+    pub(crate) reserve: u64,
 }
 
 /// The memory of a state machine, and how much its recent entries have added.
@@ -267,12 +279,15 @@ mod tests {
     #[test]
     fn there_is_room_until_the_limit_is_reached() {
         let limit = MemoryLimit::new(160 * MIB);
-        assert_eq!(limit.room(), Some(170 * MIB));
+        let room = || limit.room().map(|it| (it.bytes, it.reserve));
+        assert_eq!(room(), Some((170 * MIB, 10 * MIB)));
         limit.record(0, 160 * MIB - 1);
-        assert_eq!(limit.room(), Some(10 * MIB + 1));
+        assert_eq!(room(), Some((10 * MIB + 1, 10 * MIB)));
         limit.clone().record(0, 1);
-        assert_eq!(limit.room(), Some(0));
-        limit.record(100 * MIB, 0);
+        assert_eq!(room(), Some((0, 20 * MIB)));
+        limit.record(0, 21 * MIB);
+        assert_eq!(room(), Some((0, 0)));
+        limit.record(121 * MIB, 0);
         assert_eq!(limit.used_bytes(), 60 * MIB);
         limit.set_bytes(0);
         assert_eq!(limit.room(), None);

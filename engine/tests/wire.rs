@@ -24,7 +24,7 @@ use coracle_engine::raft::{
 use coracle_engine::transport::members::{Floor, MemberRecord};
 use coracle_engine::transport::wire::{
     EncodeError, Frame, FrameDecoder, HEADER_BYTES, Hello, HelloReply, MemberList, NodeHeartbeat,
-    NodeHeartbeatFrame, OutBuf, RefuseReason, VERSION, VERSION_MIN, WireError,
+    NodeHeartbeatFrame, OutBuf, RefuseReason, Reserves, VERSION, VERSION_MIN, WireError,
 };
 use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, Term};
 use proptest::collection::vec;
@@ -729,6 +729,20 @@ fn heartbeats_carry_the_memory_room_from_version_7_on() {
             assert_eq!(frame, Some(NodeHeartbeatFrame(NodeHeartbeat::default())));
             assert_eq!(decoder.memory_room(), room.filter(|_| version >= 7));
         }
+    }
+}
+
+#[test]
+fn heartbeats_carry_the_reserves_from_version_9_on() {
+    let mut reserves = Reserves::default();
+    (reserves.memory, reserves.has_disk) = (7, true);
+    for version in VERSION_MIN..=VERSION {
+        let (mut out, mut pieces) = (OutBuf::speaking(version), Vec::new());
+        out.push_heartbeat_with_reserves(&NodeHeartbeat::default(), Some(0), reserves).unwrap();
+        out.take(&mut pieces);
+        let mut decoder = FrameDecoder::new();
+        decoder.decode(&mut BytesMut::from(&pieces.concat()[..])).unwrap();
+        assert_eq!(decoder.reserves(), if version >= 9 { reserves } else { Reserves::default() });
     }
 }
 

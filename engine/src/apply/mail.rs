@@ -28,7 +28,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 .then(|| with_rows(|rows, _| inbox::receipt(rows, sender, settled).encode()))?
         };
         let answer = match Entry::from_payload(entry.payload) {
-            Some(Entry::Deliver(envelope, command) | Entry::Urgent(envelope, command, _)) => {
+            Some(Entry::Deliver(envelope, command) | Entry::Urgent(envelope, command)) => {
                 self.receive(entry, envelope, Ok(command), reply)?;
                 receipt(envelope)
             }

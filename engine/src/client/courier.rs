@@ -2,13 +2,11 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 
 use crate::client::command::Command;
 use crate::client::command_queue::Request;
 use crate::client::handle::CoreHandle;
 use crate::limits::URGENT_MESSAGES_MS;
-use crate::services::mail::Shortage;
 use crate::task::signal::Signal;
 use crate::{ShardId, Term};
 
@@ -24,23 +22,16 @@ pub struct Errand {
     pub has_senders: bool,
     /// Whether its machine waits for the shard's name.
     pub lacks_name: bool,
-    pub(crate) blockage: Option<Rc<Blockage>>,
-}
-
-/// The last time that a timer waited for the outbox while its shard took no new data.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Blockage {
-    pub(crate) unix_ms: u64,
-    pub(crate) shortage: Shortage,
+    /// The last time that a timer waited for the outbox while its shard took no new data.
+    pub(crate) blocked_ms: Option<u64>,
 }
 
 impl Errand {
-    /// Returns the shortage that must not hold up the shard's messages, because those hold up its timers, and a
-    /// later timer may be what ends it.
+    /// Returns true if the shard's messages hold up its timers, while a later timer may be what frees its
+    /// room. They may then use the reserves of their targets, which could be waiting for this shard in turn.
     #[must_use]
-    pub fn urgency(&self, unix_ms: u64) -> Option<Shortage> {
-        let Blockage { unix_ms: at, shortage } = self.blockage.as_deref()?;
-        (at.abs_diff(unix_ms) < URGENT_MESSAGES_MS).then(|| shortage.clone())
+    pub fn is_urgent(&self, unix_ms: u64) -> bool {
+        self.blocked_ms.is_some_and(|at| at.abs_diff(unix_ms) < URGENT_MESSAGES_MS)
     }
 }
 

@@ -16,7 +16,7 @@ use crate::limits::{
     MEMORY_FULL_TIMEOUTS, MEMORY_RETRY_PAUSE, MEMORY_WARNING_PAUSE, MESSAGE_BYTES_MAX,
 };
 use crate::log::Index;
-use crate::memory::{Budget, Growth, MemoryLimit, SIZE_IS_UNKNOWN, Size};
+use crate::memory::{Budget, Growth, Headroom, MemoryLimit, SIZE_IS_UNKNOWN, Size};
 use crate::raft::Role;
 use crate::replica::Replica;
 use crate::transport::cluster::Cluster;
@@ -68,6 +68,8 @@ pub(crate) struct MemoryGuard {
 #[derive(Clone, Copy, Debug)]
 struct Room {
     bytes: u64,
+    /// The same for urgent messages.
+    with_reserve: u64,
     received: Duration,
     /// The value of [`MemoryGuard::admitted`] when the report arrived.
     admitted: u64,
@@ -95,7 +97,8 @@ impl MemoryGuard {
         let rooms = self.rooms.iter().filter(|(node, _)| includes(**node)).map(|(_, room)| *room);
         rooms.reduce(|a, b| {
             let older = if self.admitted_since(a) >= self.admitted_since(b) { a } else { b };
-            Room { bytes: a.bytes.min(b.bytes), ..older }
+            let with_reserve = a.with_reserve.min(b.with_reserve);
+            Room { bytes: a.bytes.min(b.bytes), with_reserve, ..older }
         })
     }
 
@@ -265,11 +268,15 @@ impl MemoryGuard {
     ) {
         let own = (config.node, self.limit.as_ref().and_then(MemoryLimit::room));
         let reported = peers.connections().filter_map(|connection| {
-            connection.memory_room.take().map(|room| (connection.peer.node, room))
+            let headroom = |bytes| Headroom { bytes, reserve: connection.reserves.get().memory };
+            connection.memory_room.take().map(|room| (connection.peer.node, room.map(headroom)))
         });
-        for (node, bytes) in reported.chain([own]) {
-            let room = |bytes| Room { bytes, received: now, admitted: self.admitted };
-            match bytes.map(room) {
+        for (node, headroom) in reported.chain([own]) {
+            let room = |Headroom { bytes, reserve }| {
+                let with_reserve = bytes.saturating_add(reserve);
+                Room { bytes, with_reserve, received: now, admitted: self.admitted }
+            };
+            match headroom.map(room) {
                 Some(room) => self.rooms.insert(node, room),
                 None => self.rooms.remove(&node),
             };
@@ -294,10 +301,11 @@ impl MemoryGuard {
         room.is_some_and(|room| room.bytes <= self.outboxes * self.own_cores)
     }
 
-    /// Returns true if `node` has no room for the largest message.
-    pub(crate) fn may_refuse_messages(&self, node: NodeId) -> bool {
+    /// Returns true if a member of the shard has no room for the largest message.
+    pub(crate) fn may_refuse_messages(&self, shard: &Replica) -> bool {
+        let room = self.tightest_of(|node| shard.raft.configuration().is_member(node));
         // The factor covers the header of its entry.
-        self.rooms.get(&node).is_some_and(|it| it.bytes < 2 * MESSAGE_BYTES_MAX as u64)
+        room.is_some_and(|it| it.bytes < 2 * MESSAGE_BYTES_MAX as u64)
     }
 
     /// Submits the requests of a replica to Raft, as far as the memory of the shard's nodes allows.
@@ -320,7 +328,8 @@ impl MemoryGuard {
         } else if let Some(room) =
             self.tightest_of(|node| shard.raft.configuration().is_member(node))
         {
-            let mut budgets = [self.budget(room), self.budget_for_messages(room)];
+            let urgent = self.budget_for_messages(Room { bytes: room.with_reserve, ..room });
+            let mut budgets = [self.budget(room), self.budget_for_messages(room), urgent];
             if is_behind {
                 budgets.iter_mut().for_each(Budget::exhaust);
             }
@@ -347,7 +356,7 @@ impl MemoryGuard {
         now: Duration,
         core: CoreId,
         replicas: &[Replica],
-    ) -> Option<u64> {
+    ) -> Option<Headroom> {
         self.publish();
         self.release(replicas);
         if let (check_at, end) = self.replay_times
@@ -361,7 +370,7 @@ impl MemoryGuard {
             });
         }
         let room = self.limit.as_ref().and_then(MemoryLimit::room);
-        if room == Some(0) && core == CoreId(0) && self.may_warn(now) {
+        if room.is_some_and(|it| it.bytes == 0) && core == CoreId(0) && self.may_warn(now) {
             let limit = self.limit.as_ref().map(MemoryLimit::bytes);
             tracing::warn!(
                 limit,

@@ -95,6 +95,11 @@ impl<D: Disk> DiskShare<D> {
         self.is_short() && self.shared.free.get() < small_files_bytes(self.segment_bytes)
     }
 
+    /// Returns whether less than half a segment is free. A store may need that to record deletes.
+    pub(crate) fn is_nearly_taken(&self) -> bool {
+        self.is_short() && self.shared.free.get() < self.segment_bytes / 2
+    }
+
     /// Returns the limit for log and snapshots, or `None` if no limit is known.
     fn bytes_max(&self) -> Option<u64> {
         let configured = bytes_max(self.configured, self.segment_bytes);

@@ -89,6 +89,11 @@ impl LogMaintenance {
         self.refused_at.is_some_and(|then| self.log_bytes > then.saturating_add(segment))
     }
 
+    /// Returns whether the log has begun to use that reserve.
+    pub(crate) fn has_grown_while_refusing(&self) -> bool {
+        self.refused_at.is_some_and(|then| self.log_bytes > then)
+    }
+
     /// Returns the disk pressure as of the last compaction decision.
     pub(crate) fn pressure(&self) -> Pressure {
         self.pressure

@@ -20,20 +20,17 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
-use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
 
 use crate::client::command::Committed;
-use crate::client::courier::Blockage;
 use crate::limits::{FIRED_TIMERS, FIRING_TIME, HOOK_PROPOSALS_MAX, HOOK_RETRY_PAUSE};
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::versions::{Marker, scope};
 use crate::replica::Replica;
 use crate::services::DueTimers;
-use crate::services::mail::Shortage;
 use crate::{LogIndex, ProposeError, Term};
 
 /// The due times of a core's hooks, with their shard indices.
@@ -129,7 +126,8 @@ struct TimerState {
     due: Option<DueTimers>,
     /// While the shard is short of room, the id of the newest timer when that was noticed.
     accepted: Option<u64>,
-    blockage: Option<Rc<Blockage>>,
+    /// When a timer last waited for the outbox while the shard refused new data.
+    blocked_ms: Option<u64>,
     /// The entries that fire the timers of each group, until it is applied. They follow its other markers.
     groups: VecDeque<Range<u64>>,
     /// When the first of those groups became the first.
@@ -260,8 +258,8 @@ impl Replica {
         self.timer_state().is_some_and(|it| !it.groups.is_empty())
     }
 
-    pub(super) fn blockage(&self) -> Option<Rc<Blockage>> {
-        self.timer_state()?.blockage.clone()
+    pub(super) fn blocked_ms(&self) -> Option<u64> {
+        self.timer_state()?.blocked_ms
     }
 
     /// Returns true if it is time for the next group.
@@ -276,8 +274,8 @@ impl Replica {
     /// While room is short, the timers that were set before still fire, because they often remove
     /// data. A later one waits unless it frees space, or one that sets itself again would grow the
     /// state without a limit. If one of them finds the outbox full, the messages there become urgent, but
-    /// only while a `shortage` keeps clients from refilling it.
-    pub(crate) fn fire_timers(&mut self, room: Room, shortage: Option<Shortage>, now: Duration) {
+    /// only while the shard `refuses_data`, so that clients cannot refill it.
+    pub(crate) fn fire_timers(&mut self, room: Room, refuses_data: bool, now: Duration) {
         let Some(mut state) = self.hook.take() else { return };
         let may_fire = self.may_call_hook() && self.hook_term() == Some(state.term);
         if let Some(timers) = &mut state.timers
@@ -302,8 +300,8 @@ impl Replica {
                     timers.began = now;
                 }
                 timers.groups.extend(self.append_group(count, due.sweeps));
-                if let Some(shortage) = shortage.filter(|_| due.is_postponed && count > 0) {
-                    timers.blockage = Some(Rc::new(Blockage { unix_ms: self.unix_ms(), shortage }));
+                if refuses_data && due.is_postponed && count > 0 {
+                    timers.blocked_ms = Some(self.unix_ms());
                 }
             }
             if count < wanted || due.sweeps && room == Room::None {

@@ -43,6 +43,7 @@ use crate::{LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardI
 pub(crate) type ProposeAnswer = answer::Answer<Result<Committed, ProposeError>>;
 pub(crate) type AcceptedAnswer = Option<oneshot::Sender<Result<Position, ProposeError>>>;
 pub(crate) type ChangeAnswer = oneshot::Sender<Result<Position, ReconfigureError>>;
+pub(crate) use self::proposals::Spared;
 pub(crate) use self::reads::QueryAnswer;
 
 pub(crate) type StatusAnswer = oneshot::Sender<Result<ShardStatus, QueryError>>;

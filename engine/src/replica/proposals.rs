@@ -19,11 +19,19 @@ use crate::limits::{
 };
 use crate::memory::{Budget, Growth, Verdict};
 use crate::raft::{Refusal, Role};
-use crate::services::mail::{self, Shortage, is_mail};
-use crate::{BatchError, LogIndex, NodeId, ProposeError, SealedBatch};
+use crate::services::mail::{self, is_mail};
+use crate::{BatchError, LogIndex, ProposeError, SealedBatch};
 
 pub(super) const TOO_MUCH_UNCOMMITTED: ProposeError =
     ProposeError::Overloaded("too many uncommitted bytes in this shard");
+
+/// The proposals that a shard still takes while it refuses others. Each variant includes the earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Spared {
+    Nothing,
+    SpaceFreeing,
+    UrgentMessages,
+}
 
 /// A request that has not entered the log yet.
 pub(super) enum Incoming {
@@ -99,14 +107,14 @@ impl Incoming {
         }
     }
 
-    /// Returns the shortage of a sender whose messages are urgent.
-    fn shortage(&self) -> Option<Shortage> {
+    /// Returns true for messages that may use the reserves.
+    fn is_urgent(&self) -> bool {
         match self {
-            Self::Proposal { payload, .. } => mail::Entry::shortage_in(payload),
-            Self::Batch { batch, .. } if self.has_mail() => {
-                batch.commands.iter().find_map(mail::Entry::shortage_in)
+            Self::Proposal { payload, .. } => mail::Entry::is_urgent(payload),
+            Self::Batch { batch, .. } => {
+                self.has_mail() && batch.commands.iter().any(mail::Entry::is_urgent)
             }
-            _ => None,
+            _ => false,
         }
     }
 
@@ -252,23 +260,23 @@ impl Replica {
         (self.is_digesting || self.machine.holds_queries()) && self.raft.role() == Role::Leader
     }
 
-    /// Refuses the queued proposals. With `keep_freeing`, space-freeing proposals are kept.
+    /// Refuses the queued proposals that are not `spared`.
     pub(crate) fn refuse_incoming(
         &mut self,
         error: &ProposeError,
-        keep_freeing: bool,
+        spared: Spared,
         counters: &mut CoreCounters,
     ) {
-        if keep_freeing && self.waits_for_snapshot() {
+        if spared != Spared::Nothing && self.waits_for_snapshot() {
             return;
         }
         self.incoming_bytes = 0;
         self.split_rounds();
         for incoming in std::mem::take(&mut self.incoming) {
-            if keep_freeing
+            if spared != Spared::Nothing
                 && (self.is_housekeeping(&incoming)
                     || incoming.frees_space(&self.machine)
-                    || incoming.shortage().is_some_and(|it| self.is_on_any(&it.disk)))
+                    || spared == Spared::UrgentMessages && incoming.is_urgent())
             {
                 sometimes!(space_freeing_admitted);
                 self.incoming_bytes += incoming.cost();
@@ -278,11 +286,6 @@ impl Replica {
                 incoming.refuse(error.clone());
             }
         }
-    }
-
-    /// Returns true if one of `nodes` is a member of this shard.
-    fn is_on_any(&self, nodes: &[NodeId]) -> bool {
-        nodes.iter().any(|node| self.raft.configuration().is_member(*node))
     }
 
     /// Appends the proposals of this turn to the log, and refuses those that do not fit.
@@ -309,7 +312,8 @@ impl Replica {
         if !self.prepare_services() {
             let what =
                 "the time, events, messages and request ids need the newer Coracle on all nodes";
-            return self.refuse_incoming(&ProposeError::Overloaded(what), false, counters);
+            let error = ProposeError::Overloaded(what);
+            return self.refuse_incoming(&error, Spared::Nothing, counters);
         }
         self.mark_for_proposals();
         admitted.first = self.raft.last_index().next();
@@ -441,10 +445,11 @@ impl Replica {
     }
 
     /// Admits, refuses or defers each proposal of this turn, in order. The first deferred proposal
-    /// defers all later ones, so that none overtakes it. The second budget is for messages.
+    /// defers all later ones, so that none overtakes it. The second budget is for messages, and the
+    /// third for urgent ones.
     pub(crate) fn admit(
         &mut self,
-        mut budgets: [Budget; 2],
+        mut budgets: [Budget; 3],
         per_entry: u64,
         counters: &mut CoreCounters,
     ) -> Admission {
@@ -458,12 +463,10 @@ impl Replica {
                 self.incoming.push(if self.incoming.is_empty() { one.alone() } else { one });
                 continue;
             }
-            let budget = &mut budgets[usize::from(one.has_mail())];
+            let budget = &mut budgets[usize::from(one.has_mail()) + usize::from(one.is_urgent())];
             // A state machine must not be called while it is being restored.
             let growth = (!self.restoring).then(|| one.growth(&self.machine, per_entry));
-            let is_exempt = one.shortage().is_some_and(|it| self.is_on_any(&it.memory));
-            let stated = growth.map(|growth| if is_exempt { 0 } else { growth.stated });
-            match stated.map_or(Verdict::Wait, |stated| budget.decide(stated)) {
+            match growth.map_or(Verdict::Wait, |growth| budget.decide(growth.stated)) {
                 Verdict::Admit => {
                     let growth = growth.unwrap_or_default();
                     budget.expect_more(growth.surplus);

@@ -196,7 +196,7 @@ impl Replica {
             (self.mail_usage(), self.lacks_label());
         let is_needed = (turns > 0 || has_senders || lacks_name) && self.out_of_service().is_none();
         let term = self.hook_term().filter(|_| is_needed)?;
-        Some(Errand { term, turns, has_senders, lacks_name, blockage: self.blockage() })
+        Some(Errand { term, turns, has_senders, lacks_name, blocked_ms: self.blocked_ms() })
     }
 }
 

@@ -359,33 +359,34 @@ fn proposals_refused_for_memory_do_not_count_as_waiting() {
     let (answer, pending) = oneshot::channel();
     shard.propose(Bytes::from_static(b"x"), None, answer.into());
     let counters = &mut CoreCounters::default();
-    assert!(shard.admit([crate::memory::Budget::new(0, 1, 0); 2], 0, counters).refused_any);
+    assert!(shard.admit([crate::memory::Budget::new(0, 1, 0); 3], 0, counters).refused_any);
     shard.submit(Duration::ZERO, counters);
     assert_eq!(pending.now_or_never(), Some(Ok(Err(ProposeError::OUT_OF_MEMORY))));
     assert_eq!(shard.incoming_bytes, 0);
 }
 
 #[test]
-fn an_urgent_message_exceeds_only_a_limit_that_also_holds_up_its_sender() {
-    use crate::services::mail::{Entry, Envelope, Shortage, Wire};
+fn only_an_urgent_message_uses_the_reserves_and_only_while_they_last() {
+    use crate::memory::Budget;
+    use crate::services::mail::{Entry, Envelope, Wire};
 
-    let is_admitted = |memory: &[NodeId], disk: &[NodeId]| {
-        let shortage = Shortage { memory: memory.into(), disk: disk.into() };
-        let urgent = Entry::Urgent(Envelope::decode(&[0; 6]).unwrap(), "x".into(), shortage);
+    let envelope = Envelope::decode(&[0; 6]).unwrap();
+    let [plain, urgent] = [Entry::Deliver, Entry::Urgent].map(|it| it(envelope, "x".into()));
+    let is_admitted = |entry: &Entry, memory: u64, disk: Spared| {
         [true, false].map(|lacks_memory| {
             let (mut shard, counters) = (sole_leader(Growing), &mut CoreCounters::default());
-            shard.propose(urgent.to_payload(), None, oneshot::channel().0.into());
+            shard.propose(entry.to_payload(), None, oneshot::channel().0.into());
             if lacks_memory {
-                shard.admit([crate::memory::Budget::new(0, 1, 0); 2], 0, counters);
+                shard.admit([0, 0, memory].map(|room| Budget::new(room, 1, 0)), 0, counters);
             } else {
-                shard.refuse_incoming(&ProposeError::NoSpace, true, counters);
+                shard.refuse_incoming(&ProposeError::NoSpace, disk, counters);
             }
             shard.has_incoming()
         })
     };
-    assert_eq!(is_admitted(&[OWN, FRIEND], &[]), [true, false]);
-    assert_eq!(is_admitted(&[], &[OWN, FRIEND]), [false, true]);
-    assert_eq!(is_admitted(&[FRIEND], &[FRIEND]), [false, false]);
+    assert_eq!(is_admitted(&urgent, 1000, Spared::UrgentMessages), [true, true]);
+    assert_eq!(is_admitted(&urgent, 0, Spared::SpaceFreeing), [false, false]);
+    assert_eq!(is_admitted(&plain, 1000, Spared::UrgentMessages), [false, false]);
 }
 
 #[test]
@@ -394,7 +395,7 @@ fn an_estimate_of_growth_defers_proposals_but_refuses_none() {
         let mut shard = sole_leader(Growing);
         (0..10).for_each(|_| shard.propose("x".into(), None, oneshot::channel().0.into()));
         let budget = crate::memory::Budget::new(200, 1, 0);
-        assert!(!shard.admit([budget; 2], per_entry, &mut CoreCounters::default()).refused_any);
+        assert!(!shard.admit([budget; 3], per_entry, &mut CoreCounters::default()).refused_any);
         assert_eq!(shard.incoming.len(), admitted);
     }
 }
@@ -405,7 +406,7 @@ fn a_shard_with_entries_in_flight_leaves_half_of_the_memory_to_others() {
     apply(&mut shard, counters);
     for is_deferred in [false, true] {
         shard.propose("x".into(), None, oneshot::channel().0.into());
-        let admission = shard.admit([crate::memory::Budget::new(200, 1, 100); 2], 0, counters);
+        let admission = shard.admit([crate::memory::Budget::new(200, 1, 100); 3], 0, counters);
         assert_eq!(admission.deferred.is_some(), is_deferred);
         shard.submit(Duration::from_secs(2), counters);
     }

@@ -2,8 +2,7 @@
 
 use super::Replica;
 use super::marks::Marks;
-use super::proposals::Incoming;
-use super::proposals::TOO_MUCH_UNCOMMITTED;
+use super::proposals::{Incoming, Spared, TOO_MUCH_UNCOMMITTED};
 use super::round::Round;
 use crate::client::status::CoreCounters;
 use crate::limits::{ENTRY_COST_BYTES, MARKER_RESERVE_BYTES};
@@ -197,7 +196,7 @@ impl Replica {
             }
         }
         if let Err(error) = self.mark_checked() {
-            self.refuse_incoming(&error, false, counters);
+            self.refuse_incoming(&error, Spared::Nothing, counters);
         }
     }
 

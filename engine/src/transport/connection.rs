@@ -37,7 +37,7 @@ use crate::transport::members::MemberTable;
 use crate::transport::wire::{
     ACKS_SINCE, AnyFrame, CANDIDACY_SINCE, EncodeError, Frame, FrameDecoder, HEADER_BYTES, Item,
     LEADERS_SINCE, LeaderAnnouncement, LeaderReport, Leadership, NodeHeartbeat, NodeHeartbeatFrame,
-    Note, OutBuf,
+    Note, OutBuf, Reserves,
 };
 use crate::{CoreId, NodeId, ShardId};
 
@@ -174,6 +174,8 @@ pub(crate) struct PeerConnection {
     /// The bytes left under the peer's memory limit, from a heartbeat that the event loop has not
     /// processed yet. The inner `None` means that the peer has no limit.
     pub(crate) memory_room: Cell<Option<Option<u64>>>,
+    /// The reserves in the peer's newest heartbeat.
+    pub(crate) reserves: Cell<Reserves>,
     pub(crate) frames_in: Cell<u64>,
     pub(crate) leader_inbox: RefCell<LeaderInbox>,
     /// The notes that the event loop has not processed yet.
@@ -208,6 +210,7 @@ impl PeerConnection {
             lacks_space: Cell::new(false),
             told_of_space: Cell::new(false),
             memory_room: Cell::new(None),
+            reserves: Cell::default(),
             notes_in: RefCell::default(),
             notes_out: RefCell::default(),
             frames_in: Cell::new(0),
@@ -344,11 +347,18 @@ impl PeerConnection {
 
     /// Sends a node heartbeat, unless the buffer is full, so that heartbeats do not pile up for a
     /// peer that is not reading.
-    pub(crate) fn send_heartbeat(&self, heartbeat: &NodeHeartbeat, memory_room: Option<u64>) {
+    pub(crate) fn send_heartbeat(
+        &self,
+        heartbeat: &NodeHeartbeat,
+        memory_room: Option<u64>,
+        reserves: Reserves,
+    ) {
         if self.is_closed() || self.is_full() {
             return sometimes!(node_heartbeat_withheld);
         }
-        if let Err(error) = self.out.borrow_mut().push_heartbeat(heartbeat, memory_room) {
+        if let Err(error) =
+            self.out.borrow_mut().push_heartbeat_with_reserves(heartbeat, memory_room, reserves)
+        {
             tracing::error!(peer = %self.peer, "heartbeat not sent: {error}");
         }
         self.flush();
@@ -424,6 +434,7 @@ async fn receive<E: Env>(
                     connection.frames_in.set(connection.frames_in.get() + 1);
                     if let AnyFrame::Basic(NodeHeartbeatFrame(_)) = frame {
                         connection.memory_room.set(Some(decoder.memory_room()));
+                        connection.reserves.set(decoder.reserves());
                     }
                     if let Some(reason) = accept(own, connection, frame).await {
                         return reason;
@@ -683,7 +694,7 @@ mod tests {
     fn a_peer_that_reads_nothing_is_sent_a_bounded_number_of_heartbeats() {
         let connection = connection();
         for _ in 0..=LINK_BUFFER_BYTES_MAX / crate::transport::wire::HEADER_BYTES + 1000 {
-            connection.send_heartbeat(&NodeHeartbeat::default(), None);
+            connection.send_heartbeat(&NodeHeartbeat::default(), None, Reserves::default());
         }
         assert!(
             connection.buffered()

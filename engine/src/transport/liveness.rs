@@ -21,10 +21,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::limits::{DIGEST_MISMATCHES_MAX, DIGEST_SHARDS_PER_MISMATCH};
+use crate::memory::Headroom;
 use crate::transport::connection::{PeerConnection, PeerCore};
 use crate::transport::detector::FailureDetector;
 use crate::transport::lateness::{Lateness, majority_grace};
-use crate::transport::wire::NodeHeartbeat;
+use crate::transport::wire::{NodeHeartbeat, Reserves};
 use crate::{ShardId, Term};
 
 /// The connections of a core.
@@ -41,6 +42,8 @@ pub(crate) struct Liveness {
     lacks_space: bool,
     /// The headroom under this node's memory limit, if it has one.
     memory_room: Option<u64>,
+    /// What is left beyond both for urgent messages.
+    reserves: Reserves,
     /// The memory headroom that this core reported in its latest heartbeats.
     memory_room_sent: Option<u64>,
     looked_at: Duration,
@@ -145,6 +148,7 @@ impl Liveness {
             heartbeat_due: now,
             lacks_space: false,
             memory_room: None,
+            reserves: Reserves::default(),
             memory_room_sent: None,
             looked_at: now,
             lateness: Lateness::default(),
@@ -214,10 +218,12 @@ impl Liveness {
         found
     }
 
-    /// Records whether this core's log is low on space. If that has changed, makes the next
-    /// heartbeats due immediately and returns `true`.
-    pub(crate) fn note_space(&mut self, lacks_space: bool) -> bool {
-        let changed = std::mem::replace(&mut self.lacks_space, lacks_space) != lacks_space;
+    /// Records whether this core's log is low on space, and whether it takes urgent messages. If
+    /// that has changed, makes the next heartbeats due immediately and returns `true`.
+    pub(crate) fn note_space(&mut self, lacks_space: bool, has_reserve: bool) -> bool {
+        let space = (lacks_space, lacks_space && has_reserve);
+        let changed = (self.lacks_space, self.reserves.has_disk) != space;
+        (self.lacks_space, self.reserves.has_disk) = space;
         if changed {
             self.heartbeat_due = Duration::ZERO;
         }
@@ -227,8 +233,9 @@ impl Liveness {
     /// Records the headroom under this node's memory limit. If the headroom has shrunk by more than
     /// an eighth since it was last sent, or is no longer zero, makes the next heartbeats due
     /// immediately and returns `true`.
-    pub(crate) fn note_memory_room(&mut self, room: Option<u64>) -> bool {
-        self.memory_room = room;
+    pub(crate) fn note_memory_room(&mut self, headroom: Option<Headroom>) -> bool {
+        let room = headroom.map(|it| it.bytes);
+        (self.memory_room, self.reserves.memory) = (room, headroom.map_or(0, |it| it.reserve));
         let [sent, room] = [self.memory_room_sent, room].map(|room| room.unwrap_or(u64::MAX));
         let is_urgent = room < sent - sent / 8 || (sent == 0 && room > 0);
         if is_urgent {
@@ -252,7 +259,7 @@ impl Liveness {
         for (peer, connection) in connections {
             let digest = self.digests.get(peer).map_or(NodeHeartbeat::default(), |d| d.there);
             let heartbeat = NodeHeartbeat { lacks_space: self.lacks_space, ..digest };
-            connection.send_heartbeat(&heartbeat, self.memory_room);
+            connection.send_heartbeat(&heartbeat, self.memory_room, self.reserves);
         }
     }
 

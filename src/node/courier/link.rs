@@ -224,14 +224,14 @@ impl<'a, E: ClientEnv> Courier<'a, E> {
         let Link { stage: Stage { epoch, settled, .. }, confirmed, withdrawn, .. } = self.link;
         let (sender, count) = (self.shard, messages.len().min(self.batch));
         let Couriers { core, env, .. } = self.couriers;
-        let urgency = core.errand(sender).and_then(|it| it.urgency(env.unix_ms()));
+        let is_urgent = core.errand(sender).is_some_and(|it| it.is_urgent(env.unix_ms()));
         let entries = (settled + 1..).zip(messages).take(count).map(|(number, message)| {
             let envelope = Envelope { sender, epoch, number, settled, confirmed, dropped_senders };
-            let entry = match (are_others.get(message.machine as usize), &urgency) {
-                (Some(true), _) => Entry::Skip(envelope, Cause::WrongKind),
+            let entry = match are_others.get(message.machine as usize) {
+                Some(true) => Entry::Skip(envelope, Cause::WrongKind),
                 _ if number == withdrawn => Entry::Skip(envelope, Cause::Withdrawn),
-                (_, Some(it)) => Entry::Urgent(envelope, fitted(message.command), it.clone()),
-                (_, None) => Entry::Deliver(envelope, fitted(message.command)),
+                _ if is_urgent => Entry::Urgent(envelope, fitted(message.command)),
+                _ => Entry::Deliver(envelope, fitted(message.command)),
             };
             entry.to_payload()
         });

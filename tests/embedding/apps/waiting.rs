@@ -6,17 +6,20 @@ use coracle::effects::EffectError;
 use coracle::memory::MemoryLimit;
 use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
-use coracle::{Address, App, Context, Kind, Machine, Node, NodeId, Shard, Table, Tables};
+use coracle::{
+    Address, App, Context, Kind, Machine, Node, NodeId, Shard, ShardSpec, Table, Tables,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::cluster::{Cluster, until};
 
 const ROWS: Table<u32, String> = Table::new("rows");
 
-/// Keeps rows until they expire, and counts the reminders that it gets.
+/// Keeps rows until they expire, and counts the reminders that it gets from the other of two shards.
 #[derive(Default, Serialize, Deserialize)]
 struct Cache {
     reminders: u32,
+    keeps_reminders: bool,
     has_expired: bool,
 }
 
@@ -24,6 +27,7 @@ struct Cache {
 enum Command {
     /// Stores 2 MB, and sets this many timers that remind. A later one then removes the rows.
     Fill(u32),
+    KeepReminders,
     Remind,
     Reminder(String),
     Expire,
@@ -31,6 +35,7 @@ enum Command {
 
 impl Machine for Cache {
     const SENDS: bool = true;
+    const USES_NAME: bool = true;
     const USES_TIME: bool = true;
     type Command = Command;
     type Query = ();
@@ -52,12 +57,19 @@ impl Machine for Cache {
                     cx.after(Duration::from_secs(2), &Command::Expire)?;
                 }
             }
+            Command::KeepReminders => self.keeps_reminders = true,
             // Each of these counts as 256 messages, so 16 timers fill the link.
             Command::Remind => {
                 let reminder = Command::Reminder("x".repeat(255 << 10));
-                (0..16).try_for_each(|_| cx.send(Address::<Self>::new("target"), &reminder))?;
+                let other = Address::<Self>::new(if cx.name() == "one" { "two" } else { "one" });
+                (0..16).try_for_each(|_| cx.send(other.clone(), &reminder))?;
             }
-            Command::Reminder(_) => self.reminders += 1,
+            Command::Reminder(text) => {
+                if self.keeps_reminders {
+                    cx.insert(ROWS, &(20 + self.reminders), &text)?;
+                }
+                self.reminders += 1;
+            }
             Command::Expire => {
                 (0..20).try_for_each(|key| cx.remove(ROWS, &key).map(drop))?;
                 self.has_expired = true;
@@ -71,33 +83,55 @@ impl Machine for Cache {
     }
 }
 
-/// Starts one node with 1 MiB of memory for a sender of this kind and its target.
-fn start(kind: Kind) -> (Cluster, [Shard<Cache>; 2]) {
-    let app = App::new().kind("sender", kind).kind("target", Kind::of::<Cache>());
-    let mut cluster = Cluster::new(1, 0);
+/// Starts nodes with 1 MiB of memory each, and two shards of one replica. The first has this `kind`.
+fn start(nodes: u16, kind: Kind) -> (Cluster, [Shard<Cache>; 2]) {
+    let app = App::new().kind("one", kind).kind("two", Kind::of::<Cache>());
+    let mut cluster = Cluster::new(nodes, 0);
     let client = cluster
         .start_all(|config| Node::for_app(config, &app).memory_limit(MemoryLimit::new(1 << 20)));
-    (cluster, ["sender", "target"].map(|it| client.create(it, it).wait().unwrap()))
+    let create = |it| client.create(it, ShardSpec::new(it).replicas(1)).wait().unwrap();
+    (cluster, ["one", "two"].map(create))
+}
+
+fn has_stuck_messages(cluster: &Cluster) -> bool {
+    let cores = futures_executor::block_on(cluster.node(0).metrics());
+    let mut issues = cores.iter().flat_map(|it| &it.machine_issues);
+    issues.any(|it| matches!(it, MachineIssue::MessagesStuck { .. }))
 }
 
 #[test]
-fn expiry_ends_a_lack_of_memory_that_has_filled_the_outbox() {
-    let (_cluster, [sender, target]) = start(Kind::of::<Cache>());
-    sender.write(&Command::Fill(17)).wait().unwrap();
-    until("the expiry", || sender.read(&()).wait().unwrap().0.then_some(()));
-    until("the reminders", || (target.read(&()).wait().unwrap().1 == 17 * 16).then_some(()));
+fn expiry_ends_a_lack_of_memory_on_two_nodes_that_wait_for_each_other() {
+    let (cluster, shards) = start(2, Kind::of::<Cache>());
+    assert_ne!(cluster.leader(shards[0].id()), cluster.leader(shards[1].id()));
+    for fill in shards.each_ref().map(|it| it.write(&Command::Fill(17))) {
+        fill.wait().unwrap();
+    }
+    for shard in shards {
+        until("the expiry and all reminders", || {
+            (shard.read(&()).wait() == Ok((true, 17 * 16))).then_some(())
+        });
+    }
+}
+
+#[test]
+fn urgent_messages_add_no_more_than_the_reserve() {
+    let (cluster, [sender, target]) = start(1, Kind::of::<Cache>());
+    target.write(&Command::KeepReminders).wait().unwrap();
+    sender.write(&Command::Fill(40)).wait().unwrap();
+    // About 7 MiB are left of the limit and its reserve.
+    let reminders = || target.read(&()).wait().unwrap().1;
+    until("the end of the reserve", || {
+        (reminders() >= 26 && has_stuck_messages(&cluster) || reminders() > 30).then_some(())
+    });
+    assert!(reminders() <= 30);
 }
 
 #[test]
 fn a_sender_that_still_takes_writes_does_not_push_its_target_over_the_limit() {
-    let (cluster, [sender, target]) = start(Kind::on_disk::<Cache>());
+    let (cluster, [sender, target]) = start(1, Kind::on_disk::<Cache>());
     target.write(&Command::Fill(0)).wait().unwrap();
     sender.write(&Command::Fill(17)).wait().unwrap();
-    until("a report of stuck messages", || {
-        let cores = futures_executor::block_on(cluster.node(0).metrics());
-        let mut issues = cores.iter().flat_map(|it| &it.machine_issues);
-        issues.any(|it| matches!(it, MachineIssue::MessagesStuck { .. })).then_some(())
-    });
+    until("a report of stuck messages", || has_stuck_messages(&cluster).then_some(()));
     assert_eq!(target.read(&()).wait(), Ok((false, 0)));
 }
 
@@ -107,12 +141,12 @@ struct Van {}
 
 impl Machine for Van {
     const SENDS: bool = true;
-    type Command = u32;
+    type Command = i32;
     type Query = ();
     type Reply = ();
     type Error = String;
 
-    fn apply(&mut self, cx: &mut Context<Self>, number: u32) -> Result<(), String> {
+    fn apply(&mut self, cx: &mut Context<Self>, number: i32) -> Result<(), String> {
         Ok(cx.send(Address::<Depot<1>>::new("depots/1-of-2"), &number)?)
     }
 
@@ -124,33 +158,33 @@ impl Machine for Van {
 /// Adds up numbers. Its types never change, and its migration fails unless the sum is 0.
 #[derive(Default, Serialize, Deserialize)]
 struct Depot<const VERSION: u32> {
-    sum: u32,
+    sum: i32,
 }
 
 impl<const VERSION: u32> Machine for Depot<VERSION> {
     const VERSION: u32 = VERSION;
     const IDENTITY: Option<&'static str> = Some("depot");
-    type Command = u32;
+    type Command = i32;
     type Query = ();
-    type Reply = u32;
+    type Reply = i32;
     type Error = String;
 
     fn migrate(&mut self, _: &mut Context<Self>, _: u32) -> Result<(), EffectError> {
         if self.sum == 0 { Ok(()) } else { Err(EffectError::Unencodable("a sum".into())) }
     }
 
-    fn apply(&mut self, _: &mut Context<Self>, number: u32) -> Result<u32, String> {
+    fn apply(&mut self, _: &mut Context<Self>, number: i32) -> Result<i32, String> {
         self.sum += number;
         Ok(self.sum)
     }
 
-    fn query(&self, _: &Tables, (): ()) -> Result<u32, String> {
+    fn query(&self, _: &Tables, (): ()) -> Result<i32, String> {
         Ok(self.sum)
     }
 }
 
 #[test]
-fn a_shard_that_is_excluded_from_an_upgrade_gets_messages() {
+fn a_shard_that_is_excluded_from_an_upgrade_gets_messages_while_it_cannot_switch() {
     fn release<const VERSION: u32>() -> App {
         let app = App::new().fixed("van", Kind::of::<Van>(), 1);
         app.fixed("depots", Kind::of::<Depot<VERSION>>(), 2)
@@ -169,4 +203,15 @@ fn a_shard_that_is_excluded_from_an_upgrade_gets_messages() {
     van.write(&1).wait().unwrap();
     cluster.deliver().unwrap();
     assert_eq!(depot.read(&()).wait(), Ok(2));
+
+    // Now it passes, and waits only for a member.
+    cluster.stop(NodeId(3)).unwrap();
+    assert_eq!(depot.write(&-2).wait(), Ok(0));
+    cluster.advance(Duration::from_secs(600)).unwrap();
+    van.write(&1).wait().unwrap();
+    assert!(cluster.deliver().is_err());
+    cluster.restart(NodeId(3)).unwrap();
+    cluster.advance(Duration::from_secs(600)).unwrap();
+    cluster.deliver().unwrap();
+    assert_eq!((cluster.version_in_effect(depot.id()), depot.read(&()).wait()), (Ok(2), Ok(1)));
 }

@@ -19,6 +19,7 @@ use crate::core::config::CoreConfig;
 use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
 use crate::limits::REPORTED_LEADERS_MAX;
+use crate::memory::Headroom;
 use crate::raft::membership::Configuration;
 use crate::raft::{self, Message, Role};
 use crate::replica::Replica;
@@ -360,8 +361,12 @@ impl<E: Env> Peers<E> {
     ///
     /// Entries that leaders sent before the warning must still fit, because deletes cannot overtake
     /// them.
-    pub(crate) fn report_disk_space(&mut self, lacks_space: bool, log_failed: bool) {
-        if self.liveness.note_space(lacks_space) && !log_failed {
+    pub(crate) fn report_disk_space(
+        &mut self,
+        (lacks_space, has_reserve): (bool, bool),
+        log_failed: bool,
+    ) {
+        if self.liveness.note_space(lacks_space, has_reserve) && !log_failed {
             self.send_heartbeats(self.env.now());
         }
     }
@@ -370,7 +375,7 @@ impl<E: Env> Peers<E> {
     /// the new value urgently.
     pub(crate) fn report_memory_room(
         &mut self,
-        room: Option<u64>,
+        room: Option<Headroom>,
         now: Duration,
         log_failed: bool,
     ) {
@@ -387,17 +392,26 @@ impl<E: Env> Peers<E> {
     /// Returns true if a voter's log is low on space and no majority is known to have space.
     /// Disconnected peers do not count as having space.
     pub(crate) fn is_majority_full(&self, shard: &Replica) -> bool {
+        let is_full = self.does_majority_lack(shard, |it| it.lacks_space.get());
+        sometimes!(majority_full, is_full);
+        is_full
+    }
+
+    /// Returns true if enough of the other voters have the space for urgent messages.
+    pub(crate) fn has_reserve_for_messages(&self, shard: &Replica) -> bool {
+        !self.does_majority_lack(shard, |it| it.lacks_space.get() && !it.reserves.get().has_disk)
+    }
+
+    fn does_majority_lack(&self, shard: &Replica, lacks: fn(&PeerConnection) -> bool) -> bool {
         let view = self.cluster.view.borrow();
-        let is_full = is_majority_full(shard.raft.configuration(), |node| {
+        is_majority_full(shard.raft.configuration(), |node| {
             if node == self.node {
                 return Some(false); // the caller has checked local space
             }
             let core = view.core_of(node, shard.id)?;
             let connection = self.connections.get(&PeerCore { node, core })?;
-            Some(connection.lacks_space.get())
-        });
-        sometimes!(majority_full, is_full);
-        is_full
+            Some(lacks(connection))
+        })
     }
 }
 

@@ -52,10 +52,9 @@ use crate::env::Env;
 use crate::limits::{APPLY_TURN_MAX, EVENTS_PER_SHARD_OF_TURN, QUICK_APPLY_MAX};
 use crate::log::RUN_RECORDS_SINCE;
 use crate::raft::Envelope;
-use crate::replica::Replica;
 use crate::replica::hook::Room;
 use crate::replica::round::Round;
-use crate::services::mail::Shortage;
+use crate::replica::{Replica, Spared};
 use crate::transport::acks::Expected;
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::{Messages, PeerConnection, PeerEvent};
@@ -208,7 +207,8 @@ impl<E: Env> Core<E> {
             self.wake_after(pause);
         }
         let log_failed = self.log.failed;
-        self.peers.report_disk_space(self.log.lacks_space(), log_failed);
+        let space = (self.log.lacks_space(), self.log.has_reserve_for_messages());
+        self.peers.report_disk_space(space, log_failed);
         if self.drain.check(&self.env, self.config.core, &self.replicas, log_failed) {
             self.commands.stop.cancel();
         }
@@ -446,24 +446,34 @@ impl<E: Env> Core<E> {
             let slot = self.replicas.begin_visit(i);
             if self.replicas[slot].has_due_timers() {
                 let room = self.room_for(slot);
-                let shortage = if room == Room::Short { self.shortage_of(slot) } else { None };
-                self.replicas[slot].fire_timers(room, shortage, now);
+                let refuses_data = room == Room::Short && self.refuses_data(slot);
+                self.replicas[slot].fire_timers(room, refuses_data, now);
             }
             let (shard, counters) = (&mut self.replicas[slot], &mut self.counters);
             if shard.has_requests() {
+                let on_full_disk = |shard: &Replica| match self.log.has_reserve_for_messages() {
+                    true if self.peers.has_reserve_for_messages(shard) => Spared::UrgentMessages,
+                    _ => Spared::SpaceFreeing,
+                };
                 if let Some(error) = &refusal
                     && (is_stopping || !self.log.spares(shard, shard.incoming_bytes()))
                 {
-                    shard.refuse_incoming(error, accepts_space_freeing, counters);
+                    let spared =
+                        if accepts_space_freeing { on_full_disk(shard) } else { Spared::Nothing };
+                    shard.refuse_incoming(error, spared, counters);
                 } else if any_peer_full
                     && shard.has_incoming()
                     && self.peers.is_majority_full(shard)
                 {
-                    shard.refuse_incoming(&ProposeError::NoSpace, true, counters);
+                    shard.refuse_incoming(&ProposeError::NoSpace, on_full_disk(shard), counters);
                 } else if shard.raft.needs_full_follower() {
                     let what = "a suspended replica of this shard has used up its share of the \
                         disk, and too few others are available";
-                    shard.refuse_incoming(&ProposeError::Overloaded(what), false, counters);
+                    shard.refuse_incoming(
+                        &ProposeError::Overloaded(what),
+                        Spared::Nothing,
+                        counters,
+                    );
                 }
                 if shard.reads_want_marker()
                     && refusal.is_none()
@@ -518,17 +528,11 @@ impl<E: Env> Core<E> {
         self.end_visits(done, now);
     }
 
-    /// Returns why a shard refuses new data, if it would also with empty outboxes.
-    fn shortage_of(&self, slot: usize) -> Option<Shortage> {
+    /// Returns true if a shard would refuse new data even with empty outboxes.
+    fn refuses_data(&self, slot: usize) -> bool {
         let shard = &self.replicas[slot];
-        let members = shard.raft.configuration().members();
-        let lacks_disk = self.log.is_full() || self.peers.is_majority_full(shard);
-        let lacks_memory = |node| shard.durable.is_none() && self.memory.may_refuse_messages(node);
-        let shortage = Shortage {
-            memory: members.iter().filter(|node| lacks_memory(*node)).collect(),
-            disk: members.iter().filter(|_| lacks_disk).collect(),
-        };
-        (shortage != Shortage::default()).then_some(shortage)
+        let lacks_memory = shard.durable.is_none() && self.memory.may_refuse_messages(shard);
+        lacks_memory || self.log.is_full() || self.peers.is_majority_full(shard)
     }
 
     /// Returns the room for the entries that a shard appends by itself.

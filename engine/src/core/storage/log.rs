@@ -126,6 +126,14 @@ impl<E: Env> CoreLog<E> {
         !self.maintenance.has_used_reserve() && self.storage.wal().keeps_reserve(bytes)
     }
 
+    /// Returns true if urgent messages may be written although other writes are refused. They stop while
+    /// deletes still have most of the reserve, and go on once compaction has renewed it.
+    pub(crate) fn has_reserve_for_messages(&self) -> bool {
+        !(self.is_nearly_full()
+            || self.maintenance.has_grown_while_refusing()
+            || self.disk_share.is_nearly_taken())
+    }
+
     /// Returns true if the log cannot get another segment and has used much of the current one.
     fn is_nearly_full(&self) -> bool {
         let log = self.storage.wal();

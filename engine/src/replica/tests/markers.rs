@@ -103,7 +103,7 @@ fn timers_wait_for_room_and_leave_some_to_clients() {
     commit(&mut leader);
     while fired.get() < TIMERS {
         assert!(leader.call_hook(secs(2), u64::MAX) && leader.has_due_timers());
-        leader.fire_timers(Room::Enough, None, secs(2));
+        leader.fire_timers(Room::Enough, false, secs(2));
         let _read = read(&mut leader);
         assert!(!submit_reads(&mut leader, false).1);
         let pending = propose(&mut leader);

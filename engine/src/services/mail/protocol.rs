@@ -4,9 +4,9 @@
 
 use bytes::Bytes;
 
+use crate::ShardId;
 use crate::machine::reserved::reserved;
 use crate::machine::wire::{Wire, wire};
-use crate::{NodeId, ShardId};
 
 const PREFIX: [u8; 13] = reserved(0x41);
 
@@ -51,8 +51,8 @@ wire! {
         10 => Skip(envelope: Envelope, cause: Cause),
         /// Undoes the `Close` of this turn. The catalog must have called off the deletion.
         11 => Reopen(turn: u64),
-        /// Like `Deliver`, but the receiver admits it despite a shortage that it shares with the sender.
-        12 => Urgent(envelope: Envelope, command: Bytes, shortage: Shortage),
+        /// Like `Deliver`, but it may use the reserves of a receiver that is full.
+        12 => Urgent(envelope: Envelope, command: Bytes),
     }
 }
 
@@ -74,12 +74,9 @@ impl Entry {
         matches!(payload.strip_prefix(&PREFIX), Some([DELIVER | URGENT, ..]))
     }
 
-    /// Returns the sender's shortage if `payload` is an [urgent](Entry::Urgent) delivery.
-    pub(crate) fn shortage_in(payload: &[u8]) -> Option<Shortage> {
-        let mut rest = payload.strip_prefix(&PREFIX)?.strip_prefix(&[URGENT])?;
-        Envelope::take(&mut rest)?;
-        crate::machine::wire::take_slice(&mut rest)?;
-        Shortage::take(&mut rest)
+    /// Returns true if `payload` is an [urgent](Entry::Urgent) delivery.
+    pub(crate) fn is_urgent(payload: &[u8]) -> bool {
+        matches!(payload.strip_prefix(&PREFIX), Some([URGENT, ..]))
     }
 
     /// Returns the machine's command in a delivery, without copying it.
@@ -227,17 +224,6 @@ wire! {
         pub cause: Cause,
         /// The machine's reply, or nothing if that was too large.
         pub reply: Bytes,
-    }
-
-    /// Where a sender lacks the room for new data. Its timers can free only that room, so its messages may
-    /// exceed no other limit: they would carry the data of its clients there without end.
-    #[derive(Default)]
-    #[non_exhaustive]
-    pub struct Shortage {
-        /// Its members that are at their memory limit, if its state is in memory.
-        pub memory: Vec<NodeId>,
-        /// Its members, if their disks refuse its writes.
-        pub disk: Vec<NodeId>,
     }
 
     /// A receiver's report to one sender.

@@ -10,7 +10,7 @@ use crate::transport::wire::bundle::Bundle;
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::fingerprint::Fingerprint;
 use crate::transport::wire::header::{FrameKind, HEADER_BYTES, Header};
-use crate::transport::wire::heartbeat::NodeHeartbeat;
+use crate::transport::wire::heartbeat::{NodeHeartbeat, Reserves};
 use crate::transport::wire::hello::{self, Hello, HelloReply};
 use crate::transport::wire::leaders::{self, LeaderReport};
 use crate::transport::wire::machines::{self, MachineNotes};
@@ -81,8 +81,8 @@ pub struct FrameDecoder {
     version: Option<u8>,
     /// The header of a frame whose body is still incomplete.
     header: Option<Header>,
-    /// The memory headroom in the latest node heartbeat.
-    memory_room: Option<u64>,
+    /// The memory headroom and the reserves in the latest node heartbeat.
+    room: (Option<u64>, Reserves),
     floor: Floor,
     fingerprint: Fingerprint,
 }
@@ -154,15 +154,9 @@ impl FrameDecoder {
         self.header = None;
         self.floor = header.floor;
         let Header { version, kind, shard, .. } = header;
-        let mut memory_room = self.memory_room;
-        let mut frame = decode_body(
-            version,
-            kind,
-            shard,
-            body.clone(),
-            &mut memory_room,
-            &mut self.fingerprint,
-        );
+        let mut room = self.room;
+        let mut frame =
+            decode_body(version, kind, shard, body.clone(), &mut room, &mut self.fingerprint);
         let computed = match &mut frame {
             Ok(AnyFrame::Bundle(bundle)) => bundle.checksum(&body),
             _ => crc32fast::hash(&body),
@@ -171,7 +165,7 @@ impl FrameDecoder {
             let found = header.body_checksum;
             return Err(WireError::BodyChecksum { kind: kind as u8, shard, found, computed });
         }
-        self.memory_room = memory_room;
+        self.room = room;
         frame.map_err(|Problem(problem)| WireError::Malformed { kind: kind as u8, shard, problem })
     }
 
@@ -185,7 +179,14 @@ impl FrameDecoder {
     /// [`NodeHeartbeatFrame`]. Returns `None` if the sender has no limit.
     #[must_use]
     pub fn memory_room(&self) -> Option<u64> {
-        self.memory_room
+        self.room.0
+    }
+
+    /// Returns the sender's reserves, according to the same frame.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reserves(&self) -> Reserves {
+        self.room.1
     }
 
     /// Returns the sender's upgrade stage, if the last frame was a handshake.
@@ -221,7 +222,7 @@ fn decode_body(
     kind: FrameKind,
     shard: ShardId,
     body: Bytes,
-    memory_room: &mut Option<u64>,
+    room: &mut (Option<u64>, Reserves),
     fingerprint: &mut Fingerprint,
 ) -> Result<AnyFrame, Problem> {
     let basic = match kind {
@@ -254,8 +255,8 @@ fn decode_body(
         }
         FrameKind::Members => members::decode(version, body).map(Frame::Members),
         FrameKind::NodeHeartbeat => {
-            NodeHeartbeat::decode(version, body).map(|(heartbeat, room)| {
-                *memory_room = room;
+            NodeHeartbeat::decode(version, body).map(|(heartbeat, reported)| {
+                *room = reported;
                 NodeHeartbeatFrame(heartbeat)
             })
         }

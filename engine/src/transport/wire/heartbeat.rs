@@ -9,7 +9,7 @@
 //!
 //! The heartbeat also reports whether the sender's log is low on space, so that leaders can stop
 //! sending it space-consuming entries in time. A node with a [memory limit](crate::MemoryLimit)
-//! adds its remaining headroom in bytes.
+//! adds its remaining headroom in bytes. Urgent messages may go beyond both, into the [`Reserves`].
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -21,6 +21,19 @@ const SPACE_SINCE: u8 = 6;
 
 /// The first version whose heartbeats may carry the memory headroom of the sender's node.
 const MEMORY_SINCE: u8 = 7;
+
+/// The first version whose heartbeats carry the sender's [`Reserves`].
+const RESERVES_SINCE: u8 = 9;
+
+/// The room that a node has for urgent messages, beyond that for other writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Reserves {
+    /// The bytes of memory.
+    pub memory: u64,
+    /// Whether its log takes them although it is low on space.
+    pub has_disk: bool,
+}
 
 /// A node heartbeat: a digest of the quiescent replicas, and the state of the sender's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,25 +59,42 @@ impl NodeHeartbeat {
         self.hash ^= hash(shard, term);
     }
 
-    pub(crate) fn encode(&self, version: u8, memory_room: Option<u64>, out: &mut BytesMut) {
+    pub(crate) fn encode(
+        &self,
+        version: u8,
+        (memory_room, reserves): (Option<u64>, Reserves),
+        out: &mut BytesMut,
+    ) {
         out.put_u32_le(self.count);
         out.put_u64_le(self.hash);
         if version >= SPACE_SINCE {
             out.put_u8(u8::from(self.lacks_space));
+        }
+        if version >= RESERVES_SINCE {
+            out.put_u8(u8::from(reserves.has_disk));
+            out.put_u64_le(reserves.memory);
         }
         if let Some(room) = memory_room.filter(|_| version >= MEMORY_SINCE) {
             out.put_u64_le(room);
         }
     }
 
-    /// Decodes a heartbeat and the memory headroom that it carries.
-    pub(crate) fn decode(version: u8, mut bytes: Bytes) -> Result<(Self, Option<u64>), Problem> {
+    /// Decodes a heartbeat, and the memory headroom and the reserves that it carries.
+    pub(crate) fn decode(
+        version: u8,
+        mut bytes: Bytes,
+    ) -> Result<(Self, (Option<u64>, Reserves)), Problem> {
         let (count, hash) = (body::get_u32(&mut bytes)?, body::get_u64(&mut bytes)?);
         let lacks_space = version >= SPACE_SINCE && body::decode_bool(&mut bytes)?;
+        let mut reserves = Reserves::default();
+        if version >= RESERVES_SINCE {
+            reserves.has_disk = body::decode_bool(&mut bytes)?;
+            reserves.memory = body::get_u64(&mut bytes)?;
+        }
         let has_room = version >= MEMORY_SINCE && !bytes.is_empty();
         let memory_room = has_room.then(|| body::get_u64(&mut bytes)).transpose()?;
         body::finish(&bytes)?;
-        Ok((Self { count, hash, lacks_space }, memory_room))
+        Ok((Self { count, hash, lacks_space }, (memory_room, reserves)))
     }
 }
 

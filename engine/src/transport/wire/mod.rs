@@ -53,6 +53,8 @@ pub use fingerprint::Fingerprint;
 pub(crate) use fingerprint::Property;
 pub use header::HEADER_BYTES;
 pub use heartbeat::NodeHeartbeat;
+#[doc(hidden)]
+pub use heartbeat::Reserves;
 pub use hello::{Hello, HelloReply, RefuseReason};
 pub(crate) use leaders::LEADERS_SINCE;
 pub use leaders::LeaderReport;

@@ -17,7 +17,7 @@ use crate::transport::wire::bundle::{self, RANGE_BYTES};
 use crate::transport::wire::error::EncodeError;
 use crate::transport::wire::fingerprint::Fingerprint;
 use crate::transport::wire::header::{FrameKind, HEADER_BYTES, Header};
-use crate::transport::wire::heartbeat::NodeHeartbeat;
+use crate::transport::wire::heartbeat::{NodeHeartbeat, Reserves};
 use crate::transport::wire::hello::{self, Hello, HelloReply};
 use crate::transport::wire::leaders::LeaderReport;
 use crate::transport::wire::machines::{self, Note};
@@ -194,8 +194,19 @@ impl OutBuf {
         heartbeat: &NodeHeartbeat,
         memory_room: Option<u64>,
     ) -> Result<(), EncodeError> {
+        self.push_heartbeat_with_reserves(heartbeat, memory_room, Reserves::default())
+    }
+
+    /// Like [`OutBuf::push_heartbeat`], with the sender's reserves.
+    #[doc(hidden)]
+    pub fn push_heartbeat_with_reserves(
+        &mut self,
+        heartbeat: &NodeHeartbeat,
+        memory_room: Option<u64>,
+        reserves: Reserves,
+    ) -> Result<(), EncodeError> {
         let start = self.begin();
-        heartbeat.encode(self.version, memory_room, &mut self.tail);
+        heartbeat.encode(self.version, (memory_room, reserves), &mut self.tail);
         self.finish(start, FrameKind::NodeHeartbeat, ShardId(0))
     }
 

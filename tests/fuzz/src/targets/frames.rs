@@ -86,7 +86,10 @@ pub(super) fn encode_like(data: &[u8], frames: &[Frame]) -> Vec<u8> {
             Frame::SnapshotHelloReply(reply) => out.push_snapshot_hello_reply(reply),
             Frame::Raft { shard, message } => out.push_message(*shard, message),
             Frame::Members(list) => out.push_members(list.identity, list.records.iter()),
-            NodeHeartbeatFrame(heartbeat) => out.push_heartbeat(heartbeat, decoder.memory_room()),
+            NodeHeartbeatFrame(heartbeat) => {
+                let (room, reserves) = (decoder.memory_room(), decoder.reserves());
+                out.push_heartbeat_with_reserves(heartbeat, room, reserves)
+            }
         };
         pushed.expect("a decoded frame can be encoded");
     }

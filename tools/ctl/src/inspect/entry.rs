@@ -72,7 +72,7 @@ pub fn text(shard: ShardId, entry: &StoredEntry<'_>) -> String {
             None => opaque(entry.payload),
         },
         EntryKind::Normal => match mail::Entry::from_payload(entry.payload) {
-            Some(mail::Entry::Deliver(it, _) | mail::Entry::Urgent(it, ..)) => {
+            Some(mail::Entry::Deliver(it, _) | mail::Entry::Urgent(it, _)) => {
                 format!("message {} from shard {}", it.number, it.sender)
             }
             Some(mail::Entry::Settle(name, ..)) => {
