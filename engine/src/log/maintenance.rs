@@ -43,6 +43,10 @@ pub(crate) struct LogMaintenance {
     /// when writes started to be rejected, or `None` while they are accepted.
     log_bytes: u64,
     refused_at: Option<u64>,
+    /// Size of the snapshots at that decision, including the next one.
+    snapshot_bytes: u64,
+    /// The space for both, including all reserves.
+    disk_bytes_max: u64,
 }
 
 impl LogMaintenance {
@@ -60,6 +64,8 @@ impl LogMaintenance {
             spare_goes_at: Duration::ZERO,
             log_bytes: 0,
             refused_at: None,
+            snapshot_bytes: 0,
+            disk_bytes_max: u64::MAX,
         }
     }
 
@@ -89,9 +95,11 @@ impl LogMaintenance {
         self.refused_at.is_some_and(|then| self.log_bytes > then.saturating_add(segment))
     }
 
-    /// Returns whether the log has begun to use that reserve.
-    pub(crate) fn has_grown_while_refusing(&self) -> bool {
-        self.refused_at.is_some_and(|then| self.log_bytes > then)
+    /// Returns whether more data would take the room that deletes need: the log has begun to use that
+    /// reserve, or the next snapshot no longer fits beside it.
+    pub(crate) fn is_cramped(&self) -> bool {
+        let is_over = self.log_bytes.saturating_add(self.snapshot_bytes) > self.disk_bytes_max;
+        self.refused_at.is_some_and(|then| self.log_bytes > then || is_over)
     }
 
     /// Returns the disk pressure as of the last compaction decision.
@@ -111,6 +119,7 @@ impl LogMaintenance {
     /// log grows until the next decision.
     pub(crate) fn bound(&mut self, disk_bytes_max: u64, is_short: bool, spares: usize) {
         let Budget { segment_bytes, snapshot_log_bytes, keep_log_bytes, .. } = self.budget;
+        self.disk_bytes_max = if disk_bytes_max == 0 { u64::MAX } else { disk_bytes_max };
         let (max, spares) = match is_short {
             true => (disk_bytes_max.saturating_sub(segment_bytes), 0),
             false => (disk_bytes_max, spares),
@@ -177,6 +186,8 @@ impl LogMaintenance {
             pressure => pressure,
         };
         self.log_bytes = situation.segments.iter().map(|segment| segment.bytes).sum();
+        self.snapshot_bytes =
+            situation.snapshot_bytes.saturating_add(situation.next_snapshot_bytes);
         let refused_at = self.refused_at.unwrap_or(self.log_bytes).min(self.log_bytes);
         self.refused_at = self.refuses().then_some(refused_at);
         self.is_busy =
@@ -227,5 +238,39 @@ impl LogMaintenance {
     /// Notes that work of the last decision has finished, which may make the next compaction decision due.
     pub(crate) fn note_progress(&mut self) {
         self.again = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::{Index, Segment, ShardStates};
+
+    #[test]
+    fn a_full_disk_is_cramped_before_deletes_lose_their_room() {
+        const SEGMENT: u64 = 1 << 20;
+        let mut maintenance = LogMaintenance::new(Budget::new(0, SEGMENT, 2, 0, 0));
+        maintenance.bound(20 * SEGMENT, false, 2);
+        let mut decide = |(segments, state): (u64, u64)| {
+            let segment = |at| Segment { start: Lsn(at), end: Lsn(at + SEGMENT), bytes: SEGMENT };
+            let situation = Situation {
+                now: Duration::ZERO,
+                budget: &maintenance.budget(),
+                segments: &Vec::from_iter((0..segments).map(|it| segment(it * SEGMENT))),
+                snapshot_bytes: state * SEGMENT,
+                next_snapshot_bytes: state * SEGMENT,
+                snapshots_max: 0,
+                appended: Lsn(segments * SEGMENT),
+                durable: Lsn(segments * SEGMENT),
+                index: &Index::default(),
+                shards: &ShardStates::from_iter([]),
+            };
+            maintenance.decide(&situation, Pressure::Normal, false);
+            assert!(maintenance.refuses() && !maintenance.has_used_reserve());
+            maintenance.is_cramped()
+        };
+        // The log takes another segment, compaction frees it, and then the state outgrows the disk.
+        let sizes = [(1, 8), (2, 8), (1, 9), (1, 10)];
+        assert_eq!(sizes.map(&mut decide), [false, true, false, true]);
     }
 }

@@ -127,10 +127,10 @@ impl<E: Env> CoreLog<E> {
     }
 
     /// Returns true if urgent messages may be written although other writes are refused. They stop while
-    /// deletes still have most of the reserve, and go on once compaction has renewed it.
+    /// deletes still have room, and go on once compaction has renewed it.
     pub(crate) fn has_reserve_for_messages(&self) -> bool {
         !(self.is_nearly_full()
-            || self.maintenance.has_grown_while_refusing()
+            || self.maintenance.is_cramped()
             || self.disk_share.is_nearly_taken())
     }
 
