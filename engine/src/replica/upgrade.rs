@@ -234,6 +234,11 @@ impl Replica {
             || self.upgrade.as_ref().is_some_and(|it| it.lead.appended > self.applied)
     }
 
+    /// Returns true if steps were applied, and it has yet to find out whether they need another trial.
+    pub(crate) fn has_untried_steps(&self) -> bool {
+        self.upgrade.as_ref().is_some_and(|it| it.has_untried_steps)
+    }
+
     #[inline]
     pub(crate) fn is_switching(&self) -> bool {
         self.upgrade.as_ref().is_some_and(|it| it.lead.switch.is_some())
@@ -290,7 +295,9 @@ impl Replica {
         }
         let has_steps = self.machine.steps() != Steps::None;
         // The steps may have failed, and this replica's build may be the only one that fails them again.
-        if !has_steps
+        // A follower then still has a step that no leader will append.
+        let is_left = self.machine.steps() == Steps::Due && upgrade.lead.term.is_none();
+        if (!has_steps || is_left)
             && std::mem::take(&mut upgrade.has_untried_steps)
             && matches!(upgrade.rehearsal, Rehearsal::Passed { .. })
         {

@@ -212,7 +212,8 @@ impl OpenTables {
         index: LogIndex,
     ) -> Answer {
         if self.has_failed_fill(rows) {
-            return Answer::Step(Step { stops: true, ..Step::default() }.encode());
+            let stop = |()| Answer::Step(Step { stops: true, ..Step::default() }.encode());
+            return self.verdict().map_or_else(Answer::Failed, stop);
         }
         let mut rows = Overlay::new(rows);
         let mut try_all = || {

@@ -1,5 +1,7 @@
 //! Tests that the tools for testing a release find its mistakes.
 
+use std::time::Duration;
+
 use coracle::backup::Backups;
 use coracle::effects::EffectError;
 use coracle::testing::{Error, MemoryCluster, RehearsalError, rehearse};
@@ -277,4 +279,53 @@ fn a_rehearsal_covers_all_of_many_shards() {
     let Err(RehearsalError::Shards(all)) = result else { panic!("{result:?}") };
     assert!(all.iter().map(|it| it.shard).eq(bad().map(Shard::id)), "{all:?}");
     assert!(all.iter().all(|it| it.reason.contains("an unexpected row")), "{all:?}");
+}
+
+/// Version 2, with an index. The faulty build maps two values to one key.
+#[derive(Default, Serialize, Deserialize)]
+struct Filled<const IS_FAULTY: bool> {}
+
+impl<const IS_FAULTY: bool> Machine for Filled<IS_FAULTY> {
+    const VERSION: u32 = 2;
+    const TABLES: TableList = tables![ROWS, BY_VALUE];
+    type Command = Command;
+    type Query = ();
+    type Reply = usize;
+    type Error = String;
+
+    fn change_tables(changes: &mut TableChanges) {
+        changes.version(2).fill(BY_VALUE, ROWS, |key, value| {
+            [(if IS_FAULTY { value % UNEXPECTED } else { value }, key)]
+        });
+    }
+
+    fn apply(&mut self, cx: &mut Context<Self>, (keys, offset): Command) -> Result<usize, String> {
+        keys.into_iter().try_for_each(|key| cx.insert(ROWS, &key, &(key + offset)))?;
+        Ok(0)
+    }
+
+    fn query(&self, tables: &Tables, (): ()) -> Result<usize, String> {
+        Ok(tables.range(BY_VALUE, ..).count())
+    }
+}
+
+#[test]
+fn a_shard_switches_once_the_follower_whose_fill_has_failed_is_corrected() {
+    for kind in KINDS {
+        let (cluster, shard) = start(3, kind);
+        shard.write(&(0..3_000, 0)).wait().unwrap();
+        let (corrected, leader) = (app::<Filled<false>>(), cluster.leader(shard.id()).unwrap());
+        let others = Vec::from_iter(cluster.nodes().into_iter().filter(|node| *node != leader));
+        cluster.upgrade(leader, &corrected).unwrap();
+        cluster.upgrade(others[0], &app::<Filled<true>>()).unwrap();
+        shard.write(&(UNEXPECTED..UNEXPECTED + 1, 0)).wait().unwrap();
+        // This reports the fault only if the fill has ended by then.
+        let _ = cluster.upgrade(others[1], &corrected);
+        cluster.advance(Duration::from_secs(60)).unwrap();
+
+        cluster.snapshot(shard.id()).unwrap();
+        cluster.upgrade(others[0], &corrected).unwrap();
+        cluster.advance(Duration::from_secs(600)).unwrap();
+        assert_eq!(cluster.version_in_effect(shard.id()), Ok(2), "{kind}");
+    }
 }

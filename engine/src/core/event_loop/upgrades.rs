@@ -47,7 +47,7 @@ impl<E: Env> Core<E> {
             Some(Stage::Rehearsing) if self.stages.exclusions.contains(shard, Some(version)) => {
                 UNREHEARSED
             }
-            Some(Stage::Passed) if !replica.has_steps() => version,
+            Some(Stage::Passed) if !replica.has_untried_steps() => version,
             // Steps can fail on one replica alone, which only its next trial shows.
             Some(Stage::Rehearsing | Stage::Stale | Stage::Passed) => {
                 topic = Topic::RehearsingReply { round };
