@@ -1396,11 +1396,9 @@ pub(crate) const MEMORY_SLACK_PARTS: u64 = 16;
 /// size fits.
 pub(crate) const MEMORY_SLACK_BYTES_MIN: u64 = 2 << 20;
 
-/// Divisor of the memory limit that gives the amount by which urgent messages may exceed it.
-pub(crate) const MEMORY_RESERVE_PARTS: u64 = MEMORY_SLACK_PARTS / 2;
-
-/// The minimum of that amount. Some is left after other writes have used the slack.
-pub(crate) const MEMORY_RESERVE_BYTES_MIN: u64 = 4 * MEMORY_SLACK_BYTES_MIN;
+/// The reserves beyond the memory limit, each as a divisor of the limit and a minimum. The first is for
+/// timers and messages, and exceeds the slack. The second, which includes it, is for urgent messages.
+pub(crate) const MEMORY_RESERVES: [(u64, u64); 2] = [(8, 4 << 20), (5, 8 << 20)];
 
 /// Memory growth that a single proposal may cause even if its core's share of the remaining memory
 /// is smaller. The largest payload of a long (multi-part) entry fits.

@@ -13,14 +13,18 @@
 //!
 //! The second half of a core's share is for shards with a single small proposal and nothing in flight,
 //! so that they do not wait for one that floods the core.
+//!
+//! Timers and messages run in order, so one that frees memory may wait behind one that adds some. They
+//! may therefore use a *reserve* beyond the limit. Senders that still take writes can use that up, so a
+//! second one is kept for *urgent* messages: those that hold up the timers of a full shard.
 
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::limits::{
-    FIRST_GROWTH_BYTES, GROWTH_MEMORY_ENTRIES, MEMORY_GROWTH_BYTES_MIN, MEMORY_RESERVE_BYTES_MIN,
-    MEMORY_RESERVE_PARTS, MEMORY_SLACK_BYTES_MIN, MEMORY_SLACK_PARTS, SMALL_GROWTH_BYTES,
+    FIRST_GROWTH_BYTES, GROWTH_MEMORY_ENTRIES, MEMORY_GROWTH_BYTES_MIN, MEMORY_RESERVES,
+    MEMORY_SLACK_BYTES_MIN, MEMORY_SLACK_PARTS, SMALL_GROWTH_BYTES,
 };
 
 thread_local! {
@@ -116,9 +120,11 @@ impl MemoryLimit {
             0 => 0,
             left => left.saturating_add(slack),
         };
-        let most =
-            limit.saturating_add((limit / MEMORY_RESERVE_PARTS).max(MEMORY_RESERVE_BYTES_MIN));
-        Some(Headroom { bytes, reserve: most.saturating_sub(used).saturating_sub(bytes) })
+        let reserves = MEMORY_RESERVES.map(|(parts, least)| {
+            let most = limit.saturating_add((limit / parts).max(least));
+            most.saturating_sub(used).saturating_sub(bytes)
+        });
+        Some(Headroom { bytes, reserves })
     }
 }
 
@@ -128,9 +134,8 @@ pub(crate) struct Headroom {
     /// Below the limit this includes some slack, so that usage can reach the limit at full speed and
     /// with proposals of any usual size.
     pub(crate) bytes: u64,
-    /// What urgent messages may add beyond that. Most of them leave little behind, so that any number
-    /// can pass.
-    pub(crate) reserve: u64,
+    /// What timers and messages may add beyond that, and what urgent messages may.
+    pub(crate) reserves: [u64; 2],
 }
 
 /// The memory of a state machine, and how much its recent entries have added.
@@ -279,14 +284,14 @@ mod tests {
     #[test]
     fn there_is_room_until_the_limit_is_reached() {
         let limit = MemoryLimit::new(160 * MIB);
-        let room = || limit.room().map(|it| (it.bytes, it.reserve));
-        assert_eq!(room(), Some((170 * MIB, 10 * MIB)));
+        let room = || limit.room().map(|it| (it.bytes, it.reserves));
+        assert_eq!(room(), Some((170 * MIB, [10 * MIB, 22 * MIB])));
         limit.record(0, 160 * MIB - 1);
-        assert_eq!(room(), Some((10 * MIB + 1, 10 * MIB)));
+        assert_eq!(room(), Some((10 * MIB + 1, [10 * MIB, 22 * MIB])));
         limit.clone().record(0, 1);
-        assert_eq!(room(), Some((0, 20 * MIB)));
+        assert_eq!(room(), Some((0, [20 * MIB, 32 * MIB])));
         limit.record(0, 21 * MIB);
-        assert_eq!(room(), Some((0, 0)));
+        assert_eq!(room(), Some((0, [0, 11 * MIB])));
         limit.record(121 * MIB, 0);
         assert_eq!(limit.used_bytes(), 60 * MIB);
         limit.set_bytes(0);

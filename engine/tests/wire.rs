@@ -735,7 +735,7 @@ fn heartbeats_carry_the_memory_room_from_version_7_on() {
 #[test]
 fn heartbeats_carry_the_reserves_from_version_9_on() {
     let mut reserves = Reserves::default();
-    (reserves.memory, reserves.has_disk) = (7, true);
+    (reserves.memory, reserves.has_disk) = ([7, 9], true);
     for version in VERSION_MIN..=VERSION {
         let (mut out, mut pieces) = (OutBuf::speaking(version), Vec::new());
         out.push_heartbeat_with_reserves(&NodeHeartbeat::default(), Some(0), reserves).unwrap();

@@ -28,7 +28,7 @@ pub struct Errand {
 
 impl Errand {
     /// Returns true if the shard's messages hold up its timers, while a later timer may be what frees its
-    /// room. They may then use the reserves of their targets, which could be waiting for this shard in turn.
+    /// room. They may then use the last reserve of their targets, which could be waiting for this shard in turn.
     #[must_use]
     pub fn is_urgent(&self, unix_ms: u64) -> bool {
         self.blocked_ms.is_some_and(|at| at.abs_diff(unix_ms) < URGENT_MESSAGES_MS)

@@ -68,8 +68,8 @@ pub(crate) struct MemoryGuard {
 #[derive(Clone, Copy, Debug)]
 struct Room {
     bytes: u64,
-    /// The same for urgent messages.
-    with_reserve: u64,
+    /// The same for timers and messages, and for urgent messages.
+    with_reserves: [u64; 2],
     received: Duration,
     /// The value of [`MemoryGuard::admitted`] when the report arrived.
     admitted: u64,
@@ -97,8 +97,8 @@ impl MemoryGuard {
         let rooms = self.rooms.iter().filter(|(node, _)| includes(**node)).map(|(_, room)| *room);
         rooms.reduce(|a, b| {
             let older = if self.admitted_since(a) >= self.admitted_since(b) { a } else { b };
-            let with_reserve = a.with_reserve.min(b.with_reserve);
-            Room { bytes: a.bytes.min(b.bytes), with_reserve, ..older }
+            let with_reserves = [0, 1].map(|at| a.with_reserves[at].min(b.with_reserves[at]));
+            Room { bytes: a.bytes.min(b.bytes), with_reserves, ..older }
         })
     }
 
@@ -268,13 +268,13 @@ impl MemoryGuard {
     ) {
         let own = (config.node, self.limit.as_ref().and_then(MemoryLimit::room));
         let reported = peers.connections().filter_map(|connection| {
-            let headroom = |bytes| Headroom { bytes, reserve: connection.reserves.get().memory };
+            let headroom = |bytes| Headroom { bytes, reserves: connection.reserves.get().memory };
             connection.memory_room.take().map(|room| (connection.peer.node, room.map(headroom)))
         });
         for (node, headroom) in reported.chain([own]) {
-            let room = |Headroom { bytes, reserve }| {
-                let with_reserve = bytes.saturating_add(reserve);
-                Room { bytes, with_reserve, received: now, admitted: self.admitted }
+            let room = |Headroom { bytes, reserves }| {
+                let with_reserves = reserves.map(|it| bytes.saturating_add(it));
+                Room { bytes, with_reserves, received: now, admitted: self.admitted }
             };
             match headroom.map(room) {
                 Some(room) => self.rooms.insert(node, room),
@@ -286,7 +286,12 @@ impl MemoryGuard {
         let timeout = config.election_timeout;
         self.rooms.retain(|_, room| {
             let timeouts = if room.bytes == 0 { MEMORY_FULL_TIMEOUTS } else { 1 };
-            now.saturating_sub(room.received) <= timeouts * timeout
+            let age = now.saturating_sub(room.received);
+            if age > timeout {
+                // Messages would wait for its next report, and hold up the deletes behind them.
+                room.with_reserves = [0; 2];
+            }
+            age <= timeouts * timeout
         });
         self.tightest = self.tightest_of(|_| true);
         if self.tightest.is_some() {
@@ -301,8 +306,14 @@ impl MemoryGuard {
         room.is_some_and(|room| room.bytes <= self.outboxes * self.own_cores)
     }
 
-    /// Returns true if a member of the shard has no room for the largest message.
-    pub(crate) fn may_refuse_messages(&self, shard: &Replica) -> bool {
+    /// Returns true if each member of the shard has some of the reserve for timers left.
+    pub(crate) fn has_reserve(&self, shard: &Replica) -> bool {
+        let room = self.tightest_of(|node| shard.raft.configuration().is_member(node));
+        room.is_none_or(|room| room.with_reserves[0] > self.outboxes * self.own_cores)
+    }
+
+    /// Returns true if a member of the shard is within the largest message of its limit, without outboxes.
+    pub(crate) fn is_full_of_data(&self, shard: &Replica) -> bool {
         let room = self.tightest_of(|node| shard.raft.configuration().is_member(node));
         // The factor covers the header of its entry.
         room.is_some_and(|it| it.bytes < 2 * MESSAGE_BYTES_MAX as u64)
@@ -328,8 +339,9 @@ impl MemoryGuard {
         } else if let Some(room) =
             self.tightest_of(|node| shard.raft.configuration().is_member(node))
         {
-            let urgent = self.budget_for_messages(Room { bytes: room.with_reserve, ..room });
-            let mut budgets = [self.budget(room), self.budget_for_messages(room), urgent];
+            let [messages, urgent] =
+                room.with_reserves.map(|bytes| self.budget_for_messages(Room { bytes, ..room }));
+            let mut budgets = [self.budget(room), messages, urgent];
             if is_behind {
                 budgets.iter_mut().for_each(Budget::exhaust);
             }

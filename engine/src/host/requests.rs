@@ -63,12 +63,13 @@ impl HostedMachine {
     /// Returns the memory growth that `payload` causes, or the payload's length if the state
     /// machine panics.
     pub(crate) fn memory_growth(&self, payload: &Bytes) -> u64 {
-        if mail::Entry::is_delivery(payload) {
-            return if self.frees_space(payload) { 0 } else { payload.len() as u64 };
+        let growth = if let Some(command) = mail::Entry::command_in(payload) {
+            self.serve("memory_growth", |it| it.state.memory_growth(&payload.slice_ref(command)))
         } else if is_mail(payload) || is_reserved(payload) && self.offers_feed() {
             return 0;
-        }
-        let growth = self.serve("memory_growth", |applier| applier.memory_growth(payload));
+        } else {
+            self.serve("memory_growth", |applier| applier.memory_growth(payload))
+        };
         growth.unwrap_or(payload.len().max(1) as u64)
     }
 

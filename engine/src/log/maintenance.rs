@@ -47,6 +47,8 @@ pub(crate) struct LogMaintenance {
     snapshot_bytes: u64,
     /// The space for both, including all reserves.
     disk_bytes_max: u64,
+    /// Size of the states when writes started to be rejected, and now.
+    state_bytes: Option<(u64, u64)>,
 }
 
 impl LogMaintenance {
@@ -66,6 +68,7 @@ impl LogMaintenance {
             refused_at: None,
             snapshot_bytes: 0,
             disk_bytes_max: u64::MAX,
+            state_bytes: None,
         }
     }
 
@@ -96,10 +99,20 @@ impl LogMaintenance {
     }
 
     /// Returns whether more data would take the room that deletes need: the log has begun to use that
-    /// reserve, or the next snapshot no longer fits beside it.
+    /// reserve, or the states have grown by a segment, and the next snapshot no longer fits.
     pub(crate) fn is_cramped(&self) -> bool {
         let is_over = self.log_bytes.saturating_add(self.snapshot_bytes) > self.disk_bytes_max;
-        self.refused_at.is_some_and(|then| self.log_bytes > then || is_over)
+        let has_grown =
+            |(then, now): (u64, u64)| now.saturating_sub(then) > self.budget.segment_bytes;
+        self.refused_at.is_some_and(|then| self.log_bytes > then)
+            || is_over && self.state_bytes.is_some_and(has_grown)
+    }
+
+    /// Records the size of the states, if writes are rejected. It leaves out the outboxes in
+    /// memory, which shrink only if messages are accepted.
+    pub(crate) fn note_states(&mut self, bytes: impl FnOnce() -> u64) {
+        let now = self.refuses().then(bytes);
+        self.state_bytes = now.map(|now| (self.state_bytes.map_or(now, |(then, _)| then), now));
     }
 
     /// Returns the disk pressure as of the last compaction decision.
@@ -251,14 +264,14 @@ mod tests {
         const SEGMENT: u64 = 1 << 20;
         let mut maintenance = LogMaintenance::new(Budget::new(0, SEGMENT, 2, 0, 0));
         maintenance.bound(20 * SEGMENT, false, 2);
-        let mut decide = |(segments, state): (u64, u64)| {
+        let mut decide = |(segments, state, outbox): (u64, u64, u64)| {
             let segment = |at| Segment { start: Lsn(at), end: Lsn(at + SEGMENT), bytes: SEGMENT };
             let situation = Situation {
                 now: Duration::ZERO,
                 budget: &maintenance.budget(),
                 segments: &Vec::from_iter((0..segments).map(|it| segment(it * SEGMENT))),
-                snapshot_bytes: state * SEGMENT,
-                next_snapshot_bytes: state * SEGMENT,
+                snapshot_bytes: (state + outbox) * SEGMENT,
+                next_snapshot_bytes: (state + outbox) * SEGMENT,
                 snapshots_max: 0,
                 appended: Lsn(segments * SEGMENT),
                 durable: Lsn(segments * SEGMENT),
@@ -266,11 +279,12 @@ mod tests {
                 shards: &ShardStates::from_iter([]),
             };
             maintenance.decide(&situation, Pressure::Normal, false);
+            maintenance.note_states(|| state * SEGMENT);
             assert!(maintenance.refuses() && !maintenance.has_used_reserve());
             maintenance.is_cramped()
         };
-        // The log takes another segment, compaction frees it, and then the state outgrows the disk.
-        let sizes = [(1, 8), (2, 8), (1, 9), (1, 10)];
-        assert_eq!(sizes.map(&mut decide), [false, true, false, true]);
+        // The log takes another segment, compaction frees it, and an outbox and then the state outgrow the disk.
+        let sizes = [(1, 8, 0), (2, 8, 0), (1, 9, 0), (1, 8, 2), (1, 10, 0)];
+        assert_eq!(sizes.map(&mut decide), [false, true, false, false, true]);
     }
 }

@@ -30,7 +30,7 @@ pub(super) const TOO_MUCH_UNCOMMITTED: ProposeError =
 pub(crate) enum Spared {
     Nothing,
     SpaceFreeing,
-    UrgentMessages,
+    Messages,
 }
 
 /// A request that has not entered the log yet.
@@ -107,7 +107,7 @@ impl Incoming {
         }
     }
 
-    /// Returns true for messages that may use the reserves.
+    /// Returns true for messages that hold up the timers of a full shard.
     fn is_urgent(&self) -> bool {
         match self {
             Self::Proposal { payload, .. } => mail::Entry::is_urgent(payload),
@@ -276,7 +276,7 @@ impl Replica {
             if spared != Spared::Nothing
                 && (self.is_housekeeping(&incoming)
                     || incoming.frees_space(&self.machine)
-                    || spared == Spared::UrgentMessages && incoming.is_urgent())
+                    || spared == Spared::Messages && incoming.has_mail())
             {
                 sometimes!(space_freeing_admitted);
                 self.incoming_bytes += incoming.cost();

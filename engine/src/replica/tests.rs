@@ -366,27 +366,33 @@ fn proposals_refused_for_memory_do_not_count_as_waiting() {
 }
 
 #[test]
-fn only_an_urgent_message_uses_the_reserves_and_only_while_they_last() {
+fn only_messages_use_the_reserves_and_only_while_they_last() {
     use crate::memory::Budget;
     use crate::services::mail::{Entry, Envelope, Wire};
 
     let envelope = Envelope::decode(&[0; 6]).unwrap();
     let [plain, urgent] = [Entry::Deliver, Entry::Urgent].map(|it| it(envelope, "x".into()));
-    let is_admitted = |entry: &Entry, memory: u64, disk: Spared| {
-        [true, false].map(|lacks_memory| {
-            let (mut shard, counters) = (sole_leader(Growing), &mut CoreCounters::default());
-            shard.propose(entry.to_payload(), None, oneshot::channel().0.into());
-            if lacks_memory {
-                shard.admit([0, 0, memory].map(|room| Budget::new(room, 1, 0)), 0, counters);
-            } else {
-                shard.refuse_incoming(&ProposeError::NoSpace, disk, counters);
-            }
+    let payloads = ["x".into(), plain.to_payload(), urgent.to_payload()];
+    let admitted = |decide: &dyn Fn(&mut Replica, &mut CoreCounters)| {
+        payloads.clone().map(|payload| {
+            let mut shard = sole_leader(Growing);
+            shard.propose(payload, None, oneshot::channel().0.into());
+            decide(&mut shard, &mut CoreCounters::default());
             shard.has_incoming()
         })
     };
-    assert_eq!(is_admitted(&urgent, 1000, Spared::UrgentMessages), [true, true]);
-    assert_eq!(is_admitted(&urgent, 0, Spared::SpaceFreeing), [false, false]);
-    assert_eq!(is_admitted(&plain, 1000, Spared::UrgentMessages), [false, false]);
+    let in_memory = |rooms: [u64; 3]| {
+        let budgets = rooms.map(|room| Budget::new(room, 1, 0));
+        admitted(&|shard, counters| drop(shard.admit(budgets, 0, counters)))
+    };
+    assert_eq!(in_memory([0, 500, 1000]), [false, true, true]);
+    assert_eq!(in_memory([0, 0, 500]), [false, false, true]);
+    assert_eq!(in_memory([0, 0, 0]), [false; 3]);
+    let on_disk = |spared| {
+        admitted(&|shard, counters| shard.refuse_incoming(&ProposeError::NoSpace, spared, counters))
+    };
+    assert_eq!(on_disk(Spared::Messages), [false, true, true]);
+    assert_eq!(on_disk(Spared::SpaceFreeing), [false; 3]);
 }
 
 #[test]

@@ -42,7 +42,7 @@ pub(crate) struct Liveness {
     lacks_space: bool,
     /// The headroom under this node's memory limit, if it has one.
     memory_room: Option<u64>,
-    /// What is left beyond both for urgent messages.
+    /// What is left beyond both for timers and messages.
     reserves: Reserves,
     /// The memory headroom that this core reported in its latest heartbeats.
     memory_room_sent: Option<u64>,
@@ -218,7 +218,7 @@ impl Liveness {
         found
     }
 
-    /// Records whether this core's log is low on space, and whether it takes urgent messages. If
+    /// Records whether this core's log is low on space, and whether it has a reserve. If
     /// that has changed, makes the next heartbeats due immediately and returns `true`.
     pub(crate) fn note_space(&mut self, lacks_space: bool, has_reserve: bool) -> bool {
         let space = (lacks_space, lacks_space && has_reserve);
@@ -235,7 +235,8 @@ impl Liveness {
     /// immediately and returns `true`.
     pub(crate) fn note_memory_room(&mut self, headroom: Option<Headroom>) -> bool {
         let room = headroom.map(|it| it.bytes);
-        (self.memory_room, self.reserves.memory) = (room, headroom.map_or(0, |it| it.reserve));
+        (self.memory_room, self.reserves.memory) =
+            (room, headroom.map_or([0; 2], |it| it.reserves));
         let [sent, room] = [self.memory_room_sent, room].map(|room| room.unwrap_or(u64::MAX));
         let is_urgent = room < sent - sent / 8 || (sent == 0 && room > 0);
         if is_urgent {

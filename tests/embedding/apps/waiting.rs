@@ -15,6 +15,9 @@ use crate::embedding::cluster::{Cluster, until};
 
 const ROWS: Table<u32, String> = Table::new("rows");
 
+/// This many rows exceed a limit of 1 MiB and its first reserve.
+const BEYOND_RESERVE: u32 = 55;
+
 /// Keeps rows until they expire, and counts the reminders that it gets from the other of two shards.
 #[derive(Default, Serialize, Deserialize)]
 struct Cache {
@@ -25,8 +28,13 @@ struct Cache {
 
 #[derive(Serialize, Deserialize)]
 enum Command {
-    /// Stores 2 MB, and sets this many timers that remind. A later one then removes the rows.
-    Fill(u32),
+    /// Stores this many rows of 100 kB, and sets this many timers that remind. A later one removes the rows.
+    Fill(u32, u32),
+    /// Stores 2 MB, and renews them this many times before they expire.
+    Subscribe(u32),
+    Renew(u32),
+    /// Sends a reminder, and then the command to remove the rows.
+    Cancel,
     KeepReminders,
     Remind,
     Reminder(String),
@@ -47,9 +55,10 @@ impl Machine for Cache {
     }
 
     fn apply(&mut self, cx: &mut Context<Self>, command: Command) -> Result<(bool, u32), String> {
+        let other = Address::<Self>::new(if cx.name() == "one" { "two" } else { "one" });
         match command {
-            Command::Fill(timers) => {
-                (0..20).try_for_each(|key| cx.insert(ROWS, &key, &"x".repeat(100_000)))?;
+            Command::Fill(rows, timers) => {
+                (0..rows).try_for_each(|key| cx.insert(ROWS, &key, &"x".repeat(100_000)))?;
                 for _ in 0..timers {
                     cx.after(Duration::from_secs(1), &Command::Remind)?;
                 }
@@ -57,21 +66,32 @@ impl Machine for Cache {
                     cx.after(Duration::from_secs(2), &Command::Expire)?;
                 }
             }
+            Command::Subscribe(renewals) => {
+                self.apply(cx, Command::Fill(20, 0))?;
+                self.apply(cx, Command::Renew(renewals))?;
+            }
+            Command::Renew(left) => {
+                let next = left.checked_sub(1).map_or(Command::Expire, Command::Renew);
+                cx.after(Duration::from_millis(100), &next)?;
+            }
+            Command::Cancel => {
+                cx.send(other.clone(), &Command::Reminder("x".into()))?;
+                cx.send(other, &Command::Expire)?;
+            }
             Command::KeepReminders => self.keeps_reminders = true,
             // Each of these counts as 256 messages, so 16 timers fill the link.
             Command::Remind => {
                 let reminder = Command::Reminder("x".repeat(255 << 10));
-                let other = Address::<Self>::new(if cx.name() == "one" { "two" } else { "one" });
                 (0..16).try_for_each(|_| cx.send(other.clone(), &reminder))?;
             }
             Command::Reminder(text) => {
                 if self.keeps_reminders {
-                    cx.insert(ROWS, &(20 + self.reminders), &text)?;
+                    cx.insert(ROWS, &(BEYOND_RESERVE + self.reminders), &text)?;
                 }
                 self.reminders += 1;
             }
             Command::Expire => {
-                (0..20).try_for_each(|key| cx.remove(ROWS, &key).map(drop))?;
+                (0..BEYOND_RESERVE).try_for_each(|key| cx.remove(ROWS, &key).map(drop))?;
                 self.has_expired = true;
             }
         }
@@ -100,10 +120,36 @@ fn has_stuck_messages(cluster: &Cluster) -> bool {
 }
 
 #[test]
+fn a_full_node_renews_a_timer_until_it_expires() {
+    let (_cluster, [shard, _]) = start(1, Kind::of::<Cache>());
+    shard.write(&Command::Subscribe(3)).wait().unwrap();
+    until("the expiry", || shard.read(&()).wait().unwrap().0.then_some(()));
+}
+
+#[test]
+fn a_message_that_frees_memory_arrives_behind_one_that_does_not() {
+    let (_cluster, [sender, target]) = start(1, Kind::on_disk::<Cache>());
+    target.write(&Command::Fill(20, 0)).wait().unwrap();
+    sender.write(&Command::Cancel).wait().unwrap();
+    until("both messages", || (target.read(&()).wait() == Ok((true, 1))).then_some(()));
+}
+
+#[test]
+fn a_shard_on_disk_needs_no_memory_for_timers_and_messages() {
+    let (cluster, [target, in_memory]) = start(1, Kind::on_disk::<Cache>());
+    let sender = cluster.client().create::<Cache>("three", "one").wait().unwrap();
+    in_memory.write(&Command::Fill(BEYOND_RESERVE, 0)).wait().unwrap();
+    sender.write(&Command::Subscribe(3)).wait().unwrap();
+    sender.write(&Command::Cancel).wait().unwrap();
+    until("the expiry", || sender.read(&()).wait().unwrap().0.then_some(()));
+    until("both messages", || (target.read(&()).wait() == Ok((true, 1))).then_some(()));
+}
+
+#[test]
 fn expiry_ends_a_lack_of_memory_on_two_nodes_that_wait_for_each_other() {
     let (cluster, shards) = start(2, Kind::of::<Cache>());
     assert_ne!(cluster.leader(shards[0].id()), cluster.leader(shards[1].id()));
-    for fill in shards.each_ref().map(|it| it.write(&Command::Fill(17))) {
+    for fill in shards.each_ref().map(|it| it.write(&Command::Fill(BEYOND_RESERVE, 17))) {
         fill.wait().unwrap();
     }
     for shard in shards {
@@ -117,20 +163,20 @@ fn expiry_ends_a_lack_of_memory_on_two_nodes_that_wait_for_each_other() {
 fn urgent_messages_add_no_more_than_the_reserve() {
     let (cluster, [sender, target]) = start(1, Kind::of::<Cache>());
     target.write(&Command::KeepReminders).wait().unwrap();
-    sender.write(&Command::Fill(40)).wait().unwrap();
-    // About 7 MiB are left of the limit and its reserve.
+    sender.write(&Command::Fill(BEYOND_RESERVE, 40)).wait().unwrap();
+    // Less than 4 MiB are left of the last reserve.
     let reminders = || target.read(&()).wait().unwrap().1;
     until("the end of the reserve", || {
-        (reminders() >= 26 && has_stuck_messages(&cluster) || reminders() > 30).then_some(())
+        (reminders() >= 12 && has_stuck_messages(&cluster) || reminders() > 17).then_some(())
     });
-    assert!(reminders() <= 30);
+    assert!(reminders() <= 17);
 }
 
 #[test]
-fn a_sender_that_still_takes_writes_does_not_push_its_target_over_the_limit() {
+fn a_sender_that_still_takes_writes_does_not_use_the_last_reserve() {
     let (cluster, [sender, target]) = start(1, Kind::on_disk::<Cache>());
-    target.write(&Command::Fill(0)).wait().unwrap();
-    sender.write(&Command::Fill(17)).wait().unwrap();
+    target.write(&Command::Fill(BEYOND_RESERVE, 0)).wait().unwrap();
+    sender.write(&Command::Fill(0, 17)).wait().unwrap();
     until("a report of stuck messages", || has_stuck_messages(&cluster).then_some(()));
     assert_eq!(target.read(&()).wait(), Ok((false, 0)));
 }

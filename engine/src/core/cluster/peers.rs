@@ -397,8 +397,8 @@ impl<E: Env> Peers<E> {
         is_full
     }
 
-    /// Returns true if enough of the other voters have the space for urgent messages.
-    pub(crate) fn has_reserve_for_messages(&self, shard: &Replica) -> bool {
+    /// Returns true if enough of the other voters have the space for timers and messages.
+    pub(crate) fn have_room_for_messages(&self, shard: &Replica) -> bool {
         !self.does_majority_lack(shard, |it| it.lacks_space.get() && !it.reserves.get().has_disk)
     }
 

@@ -207,7 +207,7 @@ impl<E: Env> Core<E> {
             self.wake_after(pause);
         }
         let log_failed = self.log.failed;
-        let space = (self.log.lacks_space(), self.log.has_reserve_for_messages());
+        let space = (self.log.lacks_space(), self.log.has_room_for_messages());
         self.peers.report_disk_space(space, log_failed);
         if self.drain.check(&self.env, self.config.core, &self.replicas, log_failed) {
             self.commands.stop.cancel();
@@ -445,15 +445,15 @@ impl<E: Env> Core<E> {
         for i in 0..done {
             let slot = self.replicas.begin_visit(i);
             if self.replicas[slot].has_due_timers() {
-                let room = self.room_for(slot);
-                let refuses_data = room == Room::Short && self.refuses_data(slot);
-                self.replicas[slot].fire_timers(room, refuses_data, now);
+                self.fire_timers(slot, now);
             }
             let (shard, counters) = (&mut self.replicas[slot], &mut self.counters);
             if shard.has_requests() {
-                let on_full_disk = |shard: &Replica| match self.log.has_reserve_for_messages() {
-                    true if self.peers.has_reserve_for_messages(shard) => Spared::UrgentMessages,
-                    _ => Spared::SpaceFreeing,
+                let on_full_disk = |shard: &Replica| match self.log.has_room_for_messages()
+                    && self.peers.have_room_for_messages(shard)
+                {
+                    true => Spared::Messages,
+                    false => Spared::SpaceFreeing,
                 };
                 if let Some(error) = &refusal
                     && (is_stopping || !self.log.spares(shard, shard.incoming_bytes()))
@@ -528,11 +528,22 @@ impl<E: Env> Core<E> {
         self.end_visits(done, now);
     }
 
-    /// Returns true if a shard would refuse new data even with empty outboxes.
-    fn refuses_data(&self, slot: usize) -> bool {
-        let shard = &self.replicas[slot];
-        let lacks_memory = shard.durable.is_none() && self.memory.may_refuse_messages(shard);
-        lacks_memory || self.log.is_full() || self.peers.is_majority_full(shard)
+    /// Fires a group of a shard's due timers. They may use the same reserves as messages.
+    fn fire_timers(&mut self, slot: usize, now: Duration) {
+        let (mut room, mut refuses_data) = (self.room_for(slot), false);
+        let Self { replicas, log, peers, memory, .. } = self;
+        let shard = &mut replicas[slot];
+        if room == Room::Short {
+            let in_memory = shard.durable.is_none();
+            let lacks_disk = log.is_full() || peers.is_majority_full(shard);
+            refuses_data = lacks_disk || in_memory && memory.is_full_of_data(shard);
+            let has_disk =
+                !lacks_disk || log.has_room_for_messages() && peers.have_room_for_messages(shard);
+            if has_disk && (!in_memory || memory.has_reserve(shard)) {
+                room = Room::Enough;
+            }
+        }
+        shard.fire_timers(room, refuses_data, now);
     }
 
     /// Returns the room for the entries that a shard appends by itself.

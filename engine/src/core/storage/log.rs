@@ -126,9 +126,9 @@ impl<E: Env> CoreLog<E> {
         !self.maintenance.has_used_reserve() && self.storage.wal().keeps_reserve(bytes)
     }
 
-    /// Returns true if urgent messages may be written although other writes are refused. They stop while
+    /// Returns true if timers and messages may be written although other writes are refused. They stop while
     /// deletes still have room, and go on once compaction has renewed it.
-    pub(crate) fn has_reserve_for_messages(&self) -> bool {
+    pub(crate) fn has_room_for_messages(&self) -> bool {
         !(self.is_nearly_full()
             || self.maintenance.is_cramped()
             || self.disk_share.is_nearly_taken())
@@ -226,7 +226,8 @@ impl<E: Env> CoreLog<E> {
             self.storage.wal().give_back_spares(1);
         }
         let shards = self.shard_states(now, config, replicas, snapshots);
-        snapshots.measure_machines(replicas, config.cores, self.maintenance.refuses());
+        let on_disk =
+            snapshots.measure_machines(replicas, config.cores, self.maintenance.refuses());
         // Snapshots get their part of the budget first, because only the log can shrink.
         let snapshot_bytes = snapshots.store.disk_bytes();
         let running = snapshots.scheduler.running().map(|id| id.shard);
@@ -260,6 +261,11 @@ impl<E: Env> CoreLog<E> {
         // A snapshot that fails also fills the disk for a while, which must not end a refusal.
         let has_room = before != Pressure::Refuse && self.has_room_of_its_own(&segments, spares);
         let actions = self.maintenance.decide(&situation, least, has_room);
+        self.maintenance.note_states(|| {
+            let in_memory = replicas.iter().filter(|it| it.durable.is_none());
+            let size = |it: &Replica| Some(it.memory_bytes()?.saturating_sub(it.outbox_bytes()));
+            in_memory.filter_map(size).fold(on_disk, u64::saturating_add)
+        });
         let after = self.maintenance.pressure();
         share.note_refusing(after == Pressure::Refuse);
         if after != before {

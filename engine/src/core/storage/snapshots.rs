@@ -732,12 +732,13 @@ impl<E: Env> Snapshots<E> {
     ///
     /// A machine can free space in the background. While the disk `is_full` it gets no writes, so it
     /// is asked for a new report.
+    /// Returns the size of their files.
     pub(crate) fn measure_machines(
         &mut self,
         replicas: &mut ReplicaSet<E>,
         cores: u16,
         is_full: bool,
-    ) {
+    ) -> u64 {
         let (mut bytes, mut any_report) = (0, None);
         for slot in 0..replicas.len() {
             let Replica { id, durable: Some(durable), .. } = &mut replicas[slot] else { continue };
@@ -756,6 +757,7 @@ impl<E: Env> Snapshots<E> {
         let shared =
             self.shared_machine_bytes.map_or(0, |(_, bytes)| bytes) / u64::from(cores.max(1));
         self.store.set_machine_bytes(bytes + shared);
+        bytes + shared
     }
 
     /// Records a shard's report of the shared files. Kinds that do not use them always report 0.

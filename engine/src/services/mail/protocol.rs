@@ -51,7 +51,7 @@ wire! {
         10 => Skip(envelope: Envelope, cause: Cause),
         /// Undoes the `Close` of this turn. The catalog must have called off the deletion.
         11 => Reopen(turn: u64),
-        /// Like `Deliver`, but it may use the reserves of a receiver that is full.
+        /// Like `Deliver`, but it may use the last reserve of the receiver's memory.
         12 => Urgent(envelope: Envelope, command: Bytes),
     }
 }

@@ -14,7 +14,7 @@ use crate::transport::wire::leaders::{LEADERS_SINCE, QUERY_BYTES, REPORT_BYTES_M
 use crate::transport::wire::machines::NOTES_BYTES_MAX;
 
 /// Maximum body length of a node heartbeat.
-const NODE_HEARTBEAT_BYTES: usize = 30;
+const NODE_HEARTBEAT_BYTES: usize = 38;
 
 /// Length of a frame header in bytes.
 pub const HEADER_BYTES: usize = 24;

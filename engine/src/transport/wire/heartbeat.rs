@@ -9,7 +9,7 @@
 //!
 //! The heartbeat also reports whether the sender's log is low on space, so that leaders can stop
 //! sending it space-consuming entries in time. A node with a [memory limit](crate::MemoryLimit)
-//! adds its remaining headroom in bytes. Urgent messages may go beyond both, into the [`Reserves`].
+//! adds its remaining headroom in bytes. Timers and messages may go beyond both, into a reserve.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -25,12 +25,12 @@ const MEMORY_SINCE: u8 = 7;
 /// The first version whose heartbeats carry the sender's [`Reserves`].
 const RESERVES_SINCE: u8 = 9;
 
-/// The room that a node has for urgent messages, beyond that for other writes.
+/// The room that a node has for timers and messages, beyond that for other writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Reserves {
-    /// The bytes of memory.
-    pub memory: u64,
+    /// The bytes of memory for all of them, and for urgent messages.
+    pub memory: [u64; 2],
     /// Whether its log takes them although it is low on space.
     pub has_disk: bool,
 }
@@ -72,7 +72,7 @@ impl NodeHeartbeat {
         }
         if version >= RESERVES_SINCE {
             out.put_u8(u8::from(reserves.has_disk));
-            out.put_u64_le(reserves.memory);
+            reserves.memory.into_iter().for_each(|bytes| out.put_u64_le(bytes));
         }
         if let Some(room) = memory_room.filter(|_| version >= MEMORY_SINCE) {
             out.put_u64_le(room);
@@ -89,7 +89,7 @@ impl NodeHeartbeat {
         let mut reserves = Reserves::default();
         if version >= RESERVES_SINCE {
             reserves.has_disk = body::decode_bool(&mut bytes)?;
-            reserves.memory = body::get_u64(&mut bytes)?;
+            reserves.memory = [body::get_u64(&mut bytes)?, body::get_u64(&mut bytes)?];
         }
         let has_room = version >= MEMORY_SINCE && !bytes.is_empty();
         let memory_room = has_room.then(|| body::get_u64(&mut bytes)).transpose()?;
