@@ -101,11 +101,11 @@ impl LogMaintenance {
     /// Returns whether more data would take the room that deletes need: the log has begun to use that
     /// reserve, or the states have grown by a segment, and the next snapshot no longer fits.
     pub(crate) fn is_cramped(&self) -> bool {
-        let is_over = self.log_bytes.saturating_add(self.snapshot_bytes) > self.disk_bytes_max;
-        let has_grown =
-            |(then, now): (u64, u64)| now.saturating_sub(then) > self.budget.segment_bytes;
+        let growth = self.state_bytes.map_or(0, |(then, now)| now.saturating_sub(then));
+        // The estimate of the next snapshot misses what timers have added since the last one.
+        let needed = self.log_bytes.saturating_add(self.snapshot_bytes).saturating_add(growth);
         self.refused_at.is_some_and(|then| self.log_bytes > then)
-            || is_over && self.state_bytes.is_some_and(has_grown)
+            || growth > self.budget.segment_bytes && needed > self.disk_bytes_max
     }
 
     /// Records the size of the states, if writes are rejected. It leaves out the outboxes in
@@ -264,14 +264,14 @@ mod tests {
         const SEGMENT: u64 = 1 << 20;
         let mut maintenance = LogMaintenance::new(Budget::new(0, SEGMENT, 2, 0, 0));
         maintenance.bound(20 * SEGMENT, false, 2);
-        let mut decide = |(segments, state, outbox): (u64, u64, u64)| {
+        let mut decide = |(segments, state, saved): (u64, u64, u64)| {
             let segment = |at| Segment { start: Lsn(at), end: Lsn(at + SEGMENT), bytes: SEGMENT };
             let situation = Situation {
                 now: Duration::ZERO,
                 budget: &maintenance.budget(),
                 segments: &Vec::from_iter((0..segments).map(|it| segment(it * SEGMENT))),
-                snapshot_bytes: (state + outbox) * SEGMENT,
-                next_snapshot_bytes: (state + outbox) * SEGMENT,
+                snapshot_bytes: saved * SEGMENT,
+                next_snapshot_bytes: saved * SEGMENT,
                 snapshots_max: 0,
                 appended: Lsn(segments * SEGMENT),
                 durable: Lsn(segments * SEGMENT),
@@ -283,8 +283,9 @@ mod tests {
             assert!(maintenance.refuses() && !maintenance.has_used_reserve());
             maintenance.is_cramped()
         };
-        // The log takes another segment, compaction frees it, and an outbox and then the state outgrow the disk.
-        let sizes = [(1, 8, 0), (2, 8, 0), (1, 9, 0), (1, 8, 2), (1, 10, 0)];
-        assert_eq!(sizes.map(&mut decide), [false, true, false, false, true]);
+        // The log takes another segment, and compaction frees it. Then an outbox outgrows the disk, and
+        // the state does with and without a new snapshot.
+        let sizes = [(1, 8, 8), (2, 8, 8), (1, 9, 9), (1, 8, 10), (1, 10, 10), (1, 12, 8)];
+        assert_eq!(sizes.map(&mut decide), [false, true, false, false, true, true]);
     }
 }

@@ -17,7 +17,7 @@ use crate::limits::{
     COLLECTED_BYTES_MAX, ENTRY_COST_BYTES, GATHER_BYTES_MIN, MARKER_RESERVE_BYTES,
     MERGE_BUFFER_BYTES, PIGGYBACKED_READ_BYTES_MAX,
 };
-use crate::memory::{Budget, Growth, Verdict};
+use crate::memory::{Budget, Growth, SIZE_IS_UNKNOWN, Verdict};
 use crate::raft::{Refusal, Role};
 use crate::services::mail::{self, is_mail};
 use crate::{BatchError, LogIndex, ProposeError, SealedBatch};
@@ -419,6 +419,12 @@ impl Replica {
     /// Returns the size of the state machine, unless it has stopped or is being restored.
     pub(crate) fn memory_bytes(&self) -> Option<u64> {
         if self.restoring { None } else { self.machine.memory_bytes().ok() }
+    }
+
+    /// Like [`Replica::memory_bytes`], but also `None` if the machine does not report its whole size.
+    pub(crate) fn known_bytes(&self) -> Option<u64> {
+        SIZE_IS_UNKNOWN.set(false);
+        self.memory_bytes().filter(|_| !SIZE_IS_UNKNOWN.get())
     }
 
     /// Returns whether [`Replica::submit`] would append proposals now.

@@ -537,8 +537,11 @@ impl<E: Env> Core<E> {
             let in_memory = shard.durable.is_none();
             let lacks_disk = log.is_full() || peers.is_majority_full(shard);
             refuses_data = lacks_disk || in_memory && memory.is_full_of_data(shard);
-            let has_disk =
-                !lacks_disk || log.has_room_for_messages() && peers.have_room_for_messages(shard);
+            // A timer's entry is tiny, so only the size of the state shows what it adds.
+            let has_disk = !lacks_disk
+                || (!in_memory || shard.known_bytes().is_some())
+                    && log.has_room_for_messages()
+                    && peers.have_room_for_messages(shard);
             if has_disk && (!in_memory || memory.has_reserve(shard)) {
                 room = Room::Enough;
             }

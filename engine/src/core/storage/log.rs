@@ -263,8 +263,11 @@ impl<E: Env> CoreLog<E> {
         let actions = self.maintenance.decide(&situation, least, has_room);
         self.maintenance.note_states(|| {
             let in_memory = replicas.iter().filter(|it| it.durable.is_none());
-            let size = |it: &Replica| Some(it.memory_bytes()?.saturating_sub(it.outbox_bytes()));
-            in_memory.filter_map(size).fold(on_disk, u64::saturating_add)
+            let size = |it: &Replica| {
+                let saved = || shards.get(it.id).map_or(0, |state| state.snapshot_bytes);
+                it.known_bytes().unwrap_or_else(saved).saturating_sub(it.outbox_bytes())
+            };
+            in_memory.map(size).fold(on_disk, u64::saturating_add)
         });
         let after = self.maintenance.pressure();
         share.note_refusing(after == Pressure::Refuse);
