@@ -134,7 +134,7 @@ pub(crate) struct Headroom {
     /// Below the limit this includes some slack, so that usage can reach the limit at full speed and
     /// with proposals of any usual size.
     pub(crate) bytes: u64,
-    /// What timers and messages may add beyond that, and what urgent messages may.
+    /// The further bytes for timers and messages, and for urgent messages.
     pub(crate) reserves: [u64; 2],
 }
 

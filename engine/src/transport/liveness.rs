@@ -42,7 +42,7 @@ pub(crate) struct Liveness {
     lacks_space: bool,
     /// The headroom under this node's memory limit, if it has one.
     memory_room: Option<u64>,
-    /// What is left beyond both for timers and messages.
+    /// The disk space and memory that only timers and messages may use.
     reserves: Reserves,
     /// The memory headroom that this core reported in its latest heartbeats.
     memory_room_sent: Option<u64>,
