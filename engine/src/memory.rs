@@ -30,7 +30,7 @@ use crate::limits::{
 thread_local! {
     /// Set by a state machine that does not report its size. A special return value would not get
     /// through the machines that wrap it.
-    pub(crate) static SIZE_IS_UNKNOWN: Cell<bool> = const { Cell::new(false) };
+    static SIZE_IS_UNKNOWN: Cell<bool> = const { Cell::new(false) };
 }
 
 /// A limit on the memory of a node's state machines. Clones share the limit and the usage.
@@ -88,6 +88,14 @@ impl MemoryLimit {
     pub fn unknown_size() -> u64 {
         SIZE_IS_UNKNOWN.set(true);
         0
+    }
+
+    /// Returns the result of `size`, and whether it includes an [unknown size](Self::unknown_size).
+    #[doc(hidden)]
+    #[inline]
+    pub fn measure<T>(size: impl FnOnce() -> T) -> (T, bool) {
+        let outer = SIZE_IS_UNKNOWN.replace(false);
+        (size(), SIZE_IS_UNKNOWN.replace(outer))
     }
 
     /// Records that one contribution to the memory usage has changed from `before` to `after`

@@ -30,6 +30,7 @@ use super::format::{self, Checked, Encoding, NoStack, Stepped, Unchecked};
 use super::machine::Machine;
 use super::release::FitFields;
 use super::runner::{NEEDS_TEXT, NEEDS_UPGRADE};
+use crate::memory::MemoryLimit;
 use crate::snapshot::{BufferedSnapshot, ChunkSink, SnapshotError, SnapshotStream};
 use crate::versions::{self, scope};
 
@@ -45,8 +46,8 @@ pub(super) struct Shared<M> {
     state: Rc<M>,
     snapshot: Weak<RefCell<Stage>>,
     digest: RefCell<Option<Box<Stepped<Option<u64>>>>>,
-    /// The last size that the state reported.
-    memory_bytes: Cell<u64>,
+    /// The size that the state reported before its last encoding, and whether a part of it is unknown.
+    size: (u64, bool),
     /// Set if a check has failed on another thread, where `Deserialize` may lack thread-local data.
     needs_core: Rc<Cell<bool>>,
 }
@@ -83,20 +84,26 @@ impl<M: Machine> Shared<M> {
     }
 
     pub fn memory_bytes(&self) -> u64 {
-        if !self.is_encoding() {
-            self.memory_bytes.set(self.state.memory_bytes());
+        match self.size {
+            _ if !self.is_encoding() => self.state.memory_bytes(),
+            (bytes, false) => bytes,
+            (bytes, true) => bytes + MemoryLimit::unknown_size(),
         }
-        self.memory_bytes.get()
+    }
+
+    /// Returns the state for a new encoding, during which it cannot be asked for its size.
+    fn lend(&mut self) -> Rc<M> {
+        self.complete_encoding();
+        self.size = MemoryLimit::measure(|| self.state.memory_bytes());
+        self.state.clone()
     }
 
     /// Does a step of the state's digest, and returns that after the last.
     pub fn step_digest(&mut self) -> Poll<Option<u64>> {
-        let begin = || {
-            self.complete_encoding();
-            let state = self.state.clone();
+        let current = self.digest.take().or_else(|| {
+            let state = M::SNAPSHOT_IN_STEPS.then(|| self.lend())?;
             Stepped::new(move || format::digest(&*state)).map(Box::new)
-        };
-        let current = self.digest.take().or_else(|| M::SNAPSHOT_IN_STEPS.then(begin)?);
+        });
         let Some(mut digest) = current else { return Poll::Ready(format::digest(&**self)) };
         if digest.step() {
             self.digest.replace(Some(digest));
@@ -122,9 +129,9 @@ impl<M: Machine> Shared<M> {
         if self.needs_core.get() {
             return self.snapshot_at_once(fit);
         }
-        self.complete_encoding();
+        let state = self.lend();
         let (version, readable) = (versions::in_effect(), Readable::now());
-        let mut encoding = Encoding::new(self.state.clone()).map_err(abandon::<M>)?;
+        let mut encoding = Encoding::new(state).map_err(abandon::<M>)?;
         if let Some(encoded) = encoding.step() {
             let checked = encoded.and_then(|encoded| encoded.check::<M>()?);
             return Ok(Box::new(accept::<M>(fitted(checked, fit), readable)?));

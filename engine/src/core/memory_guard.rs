@@ -16,7 +16,7 @@ use crate::limits::{
     MEMORY_FULL_TIMEOUTS, MEMORY_RETRY_PAUSE, MEMORY_WARNING_PAUSE, MESSAGE_BYTES_MAX,
 };
 use crate::log::Index;
-use crate::memory::{Budget, Growth, Headroom, MemoryLimit, SIZE_IS_UNKNOWN, Size};
+use crate::memory::{Budget, Growth, Headroom, MemoryLimit, Size};
 use crate::raft::Role;
 use crate::replica::Replica;
 use crate::transport::cluster::Cluster;
@@ -237,14 +237,15 @@ impl MemoryGuard {
     /// Updates the size of a replica that may have changed.
     pub(crate) fn measure(&mut self, slot: usize, shard: &Replica) {
         let Some(size) = self.sizes.get_mut(slot) else { return };
-        SIZE_IS_UNKNOWN.set(false);
-        let Some(after) = shard.memory_bytes() else { return };
+        let (Some(after), is_unknown) = MemoryLimit::measure(|| shard.memory_bytes()) else {
+            return;
+        };
         let outbox = shard.outbox_bytes();
         self.outboxes = self.outboxes + outbox - std::mem::replace(&mut size.outbox, outbox);
         let after = after.saturating_sub(outbox);
         self.used = self.used.wrapping_sub(size.bytes).wrapping_add(after);
         size.update(after, shard.applied().0);
-        if SIZE_IS_UNKNOWN.get() && !self.warned_of_unknown_size {
+        if is_unknown && !self.warned_of_unknown_size {
             self.warn_of_unknown_size(shard);
         }
     }

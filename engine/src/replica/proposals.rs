@@ -17,7 +17,7 @@ use crate::limits::{
     COLLECTED_BYTES_MAX, ENTRY_COST_BYTES, GATHER_BYTES_MIN, MARKER_RESERVE_BYTES,
     MERGE_BUFFER_BYTES, PIGGYBACKED_READ_BYTES_MAX,
 };
-use crate::memory::{Budget, Growth, SIZE_IS_UNKNOWN, Verdict};
+use crate::memory::{Budget, Growth, MemoryLimit, Verdict};
 use crate::raft::{Refusal, Role};
 use crate::services::mail::{self, is_mail};
 use crate::{BatchError, LogIndex, ProposeError, SealedBatch};
@@ -423,8 +423,8 @@ impl Replica {
 
     /// Like [`Replica::memory_bytes`], but also `None` if the machine does not report its whole size.
     pub(crate) fn known_bytes(&self) -> Option<u64> {
-        SIZE_IS_UNKNOWN.set(false);
-        self.memory_bytes().filter(|_| !SIZE_IS_UNKNOWN.get())
+        let (bytes, is_unknown) = MemoryLimit::measure(|| self.memory_bytes());
+        bytes.filter(|_| !is_unknown)
     }
 
     /// Returns whether [`Replica::submit`] would append proposals now.

@@ -1,6 +1,7 @@
 //! Tests of snapshots that take several steps, and of what may happen between the steps.
 #![allow(clippy::unwrap_used)]
 
+use std::mem::needs_drop;
 use std::sync::{Mutex, mpsc};
 
 use coracle_wal::AlignedBuf;
@@ -33,7 +34,9 @@ impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for State<T> {
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.numbers.try_lock().unwrap().len() as u64
+        // Only the numbers are counted.
+        let last = if needs_drop::<T>() { MemoryLimit::unknown_size() } else { 0 };
+        self.numbers.try_lock().unwrap().len() as u64 + last
     }
 }
 
@@ -71,6 +74,17 @@ fn the_shard_waits_for_the_encoding_but_not_for_the_check() {
     state.last = 1;
     on_thread(jobs.try_recv().unwrap());
     assert_eq!(snapshot_chunks(stream).unwrap(), expected);
+}
+
+#[test]
+fn an_encoding_does_not_change_what_is_known_of_the_size() {
+    fn size_while_encoding(mut state: Shared<impl Machine>) -> (u64, bool) {
+        let _stream = state.snapshot_in_steps(None, on_thread).unwrap();
+        assert!(state.is_encoding());
+        MemoryLimit::measure(|| state.memory_bytes())
+    }
+    assert_eq!(size_while_encoding(large(0_u8)), (20_000, false));
+    assert_eq!(size_while_encoding(large(String::new())), (20_000, true));
 }
 
 #[test]
