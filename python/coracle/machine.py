@@ -51,8 +51,11 @@ class _BaseMachine(ABC):
         """Answer a read without changing anything."""
 
     def memory_bytes(self) -> int:
-        """Return the approximate size of the state, for `maxmemory`. It is called often, so keep a running total."""
-        return 0
+        """Return the approximate size of the state. It is called often, so keep a running total.
+
+        `maxmemory` needs this method. Without it, new timers also wait while the disk is full.
+        """
+        return _native.unknown_size()
 
     def frees_space(self, payload: bytes) -> bool:
         """Return whether a payload shrinks the state. Such payloads are accepted at `maxmemory` and on a full disk."""

@@ -362,6 +362,7 @@ impl Drop for Node {
 #[pymodule]
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(machine::current_entry, module)?)?;
+    module.add_function(wrap_pyfunction!(machine::unknown_size, module)?)?;
     module.add_function(wrap_pyfunction!(machine::version_in_effect, module)?)?;
     module.add_function(wrap_pyfunction!(context::after, module)?)?;
     module.add_function(wrap_pyfunction!(context::cancel, module)?)?;

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use coracle::bytes::{Bytes, BytesMut};
 use coracle::digests::{self, Digest};
 use coracle::effects::Savepoint;
+use coracle::memory::MemoryLimit;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::versions::{self, Schema};
 use coracle::{Apply, Gauges, StateMachine};
@@ -36,6 +37,11 @@ pub(crate) fn current_entry() -> Option<(u32, u64, u64)> {
 #[pyfunction]
 pub(crate) fn version_in_effect() -> u32 {
     versions::in_effect()
+}
+
+#[pyfunction]
+pub(crate) fn unknown_size() -> u64 {
+    MemoryLimit::unknown_size()
 }
 
 /// Counts a non-fatal exception. Returns true for the 1st, 2nd, 4th, and so on in this process.
@@ -228,14 +234,14 @@ impl StateMachine for PythonMachine {
         })
     }
 
-    /// Returns 0 if the Python method raises an exception.
+    /// The size is unknown if the Python method raises an exception.
     fn memory_bytes(&self) -> u64 {
         Python::attach(|py| {
             let answer = self.object.bind(py).call_method0("memory_bytes");
             let bytes = answer.and_then(|it| it.extract::<f64>());
             bytes
                 .inspect_err(|error| report(py, "memory_bytes", error))
-                .map_or(0, |bytes| bytes as u64)
+                .map_or_else(|_| unknown_size(), |bytes| bytes as u64)
         })
     }
 

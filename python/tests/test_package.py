@@ -121,6 +121,16 @@ def test_only_deletes_are_accepted_at_the_memory_limit(alone: dict[str, Any]) ->
         second.write(b"x")
 
 
+def test_the_default_size_of_a_machine_is_unknown(alone: dict[str, Any], capfd: pytest.CaptureFixture[str]) -> None:
+    class Unmeasured(Counter):
+        def memory_bytes(self) -> int:
+            return coracle.Machine.memory_bytes(self) + 100
+
+    with coracle.Node(app_of(Unmeasured), maxmemory="1m", **alone) as node:
+        node.client(timeout=60).shard(0).write(b"")
+    assert "does not cover this state machine" in capfd.readouterr().err
+
+
 def test_nodes_and_clients_use_tls(alone: dict[str, Any], tmp_path: Path) -> None:
     request = "openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=node"
     extensions = " -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1"
