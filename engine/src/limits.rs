@@ -1400,6 +1400,10 @@ pub(crate) const MEMORY_SLACK_BYTES_MIN: u64 = 2 << 20;
 /// timers and messages, and exceeds the slack. The second, which includes it, is for urgent messages.
 pub(crate) const MEMORY_RESERVES: [(u64, u64); 2] = [(8, 4 << 20), (5, 8 << 20)];
 
+/// On a full disk, new timers may fill a core's outboxes in memory up to a log segment divided by this.
+/// Two snapshots of them then leave most of the reserve to deletes.
+pub(crate) const OUTBOX_RESERVE_SEGMENT_PARTS: u64 = 4;
+
 /// Memory growth that a single proposal may cause even if its core's share of the remaining memory
 /// is smaller. The largest payload of a long (multi-part) entry fits.
 pub(crate) const MEMORY_GROWTH_BYTES_MIN: u64 = 32 << 20;

@@ -70,6 +70,8 @@ pub(super) struct World {
     clients: Tasks,
     shards: u32,
     identity: ClusterIdentity,
+    /// Applies to the nodes that start from now on.
+    tiers: TierConfig,
     /// Counts the executor's rounds, so that callers can distinguish a long job from a blocked one.
     rounds: Arc<AtomicU64>,
 }
@@ -104,6 +106,7 @@ impl World {
             clients: Tasks::default(),
             shards: app.fixed_shards(),
             identity: ClusterIdentity::founded(ClusterUuid::from_random(fastrand::u128(..))),
+            tiers: TierConfig::default(),
             rounds,
         }
     }
@@ -359,7 +362,7 @@ impl World {
             peer_listen: format!("{HOST}:{}", port(node)),
             wal,
             limits: Limits::default(),
-            tiers: TierConfig::default(),
+            tiers: self.tiers.clone(),
             mailboxes: vec![mailbox],
         }
     }

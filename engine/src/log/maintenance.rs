@@ -102,7 +102,7 @@ impl LogMaintenance {
     /// reserve, or the states have grown by a segment, and the next snapshot no longer fits.
     pub(crate) fn is_cramped(&self) -> bool {
         let growth = self.state_bytes.map_or(0, |(then, now)| now.saturating_sub(then));
-        // The estimate of the next snapshot misses what timers have added since the last one.
+        // The estimate of the next snapshot may miss what timers have added. Counting that twice is safe.
         let needed = self.log_bytes.saturating_add(self.snapshot_bytes).saturating_add(growth);
         self.refused_at.is_some_and(|then| self.log_bytes > then)
             || growth > self.budget.segment_bytes && needed > self.disk_bytes_max

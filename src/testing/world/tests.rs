@@ -4,11 +4,12 @@
 use std::io::ErrorKind;
 
 use coracle_wal::mem::{Fate, Operation};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::testing::MemoryCluster;
-use crate::{Kind, Machine, Tables};
+use crate::{Address, Context, Kind, Machine, ShardSpec, Table, Tables};
 
 #[derive(Default, Serialize, Deserialize)]
 struct Blob(String);
@@ -19,7 +20,7 @@ impl Machine for Blob {
     type Reply = ();
     type Error = String;
 
-    fn apply(&mut self, _: &mut crate::Context<Self>, text: String) -> Result<(), String> {
+    fn apply(&mut self, _: &mut Context<Self>, text: String) -> Result<(), String> {
         self.0 = text;
         Ok(())
     }
@@ -65,4 +66,116 @@ fn a_deletion_frees_a_disk_that_refuses_the_writes_of_the_log() {
     };
     cluster.thread.call(wait).unwrap();
     assert!(removed.load(Ordering::Relaxed) > 0);
+}
+
+const ROWS: Table<u32, String> = Table::new("rows");
+
+/// Has rows of 100 kB, and counts the ticks of a timer. It reports the size of its fields if `T` is `()`.
+#[derive(Default, Serialize, Deserialize)]
+struct Heap<T> {
+    rows: u32,
+    ticks: u32,
+    other: T,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    Put(String),
+    Clear,
+    /// Sets a timer that renews itself. Each tick sends a row if this is true, and stores one otherwise.
+    Start(bool),
+    Tick(bool),
+}
+
+impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for Heap<T> {
+    const SENDS: bool = true;
+    const USES_TIME: bool = true;
+    type Command = Command;
+    type Query = ();
+    type Reply = u32;
+    type Error = String;
+
+    fn frees_space(command: &Command) -> bool {
+        matches!(command, Command::Clear | Command::Start(_))
+    }
+
+    fn apply(&mut self, cx: &mut Context<Self>, command: Command) -> Result<u32, String> {
+        match command {
+            Command::Put(row) => {
+                cx.insert(ROWS, &self.rows, &row)?;
+                self.rows += 1;
+            }
+            Command::Clear => (0..self.rows).try_for_each(|key| cx.remove(ROWS, &key).map(drop))?,
+            Command::Start(sends) => _ = cx.after(Duration::from_secs(1), &Command::Tick(sends))?,
+            Command::Tick(sends) => {
+                match sends {
+                    true => cx.send(Address::<Self>::new("target"), &put())?,
+                    false => _ = self.apply(cx, put())?,
+                }
+                self.ticks += 1;
+                self.apply(cx, Command::Start(sends))?;
+            }
+        }
+        Ok(self.ticks)
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<u32, String> {
+        Ok(self.ticks)
+    }
+}
+
+fn put() -> Command {
+    Command::Put("x".repeat(100_000))
+}
+
+/// Returns how often a timer ticks in 100 seconds on a full disk, while the target of its messages is down.
+/// Checks that a delete then makes room, and that the timer goes on.
+fn ticks_on_a_full_disk<M>(sends: bool) -> u32
+where
+    M: Machine<Command = Command, Query = (), Reply = u32, Error = String> + Send,
+{
+    let cluster = MemoryCluster::for_app(&App::new().kind("heap", Kind::of::<M>())).unwrap();
+    let limit = |world: &mut World| {
+        world.pause_time();
+        world.tiers.disk_bytes_max = 12 * SEGMENT_BYTES;
+        world.ids().into_iter().try_for_each(|node| world.restart(node))
+    };
+    cluster.thread.call(limit).unwrap();
+    let create = |name, replicas| {
+        let spec = ShardSpec::new("heap").replicas(replicas);
+        cluster.client().create::<M>(name, spec).wait().unwrap()
+    };
+    let [heap, target] = [create("heap", 3), create("target", 1)];
+    cluster.stop(cluster.leader(target.id()).unwrap()).unwrap();
+    let pass =
+        |seconds| (0..seconds).for_each(|_| cluster.advance(Duration::from_secs(1)).unwrap());
+    // Compaction ends the first refusals.
+    while (0..).take_while(|_| heap.write(&put()).wait().is_ok()).count() > 0 {
+        pass(40);
+    }
+
+    heap.write(&Command::Start(sends)).wait().unwrap();
+    pass(100);
+    let ticks = heap.read(&()).wait().unwrap();
+    heap.write(&Command::Clear).wait().unwrap();
+    pass(30);
+    assert!(heap.read(&()).wait().unwrap() > ticks);
+    ticks
+}
+
+#[test]
+fn timers_use_only_the_disk_space_that_deletes_do_not_need() {
+    let ticks = ticks_on_a_full_disk::<Heap<()>>(false);
+    assert!((10..80).contains(&ticks), "{ticks}");
+}
+
+#[test]
+fn timers_do_not_fill_an_outbox_on_a_full_disk() {
+    let ticks = ticks_on_a_full_disk::<Heap<()>>(true);
+    assert!((2..10).contains(&ticks), "{ticks}");
+}
+
+#[test]
+fn new_timers_wait_on_a_full_disk_if_the_size_of_their_machine_is_unknown() {
+    assert_eq!(ticks_on_a_full_disk::<Heap<String>>(false), 1);
 }

@@ -532,16 +532,13 @@ impl<E: Env> Core<E> {
     fn fire_timers(&mut self, slot: usize, now: Duration) {
         let (mut room, mut refuses_data) = (self.room_for(slot), false);
         let Self { replicas, log, peers, memory, .. } = self;
-        let shard = &mut replicas[slot];
+        let (shards, shard) = (replicas.len(), &mut replicas[slot]);
         if room == Room::Short {
             let in_memory = shard.durable.is_none();
             let lacks_disk = log.is_full() || peers.is_majority_full(shard);
             refuses_data = lacks_disk || in_memory && memory.is_full_of_data(shard);
-            // A timer's entry is tiny, so only the size of the state shows what it adds.
             let has_disk = !lacks_disk
-                || (!in_memory || shard.known_bytes().is_some())
-                    && log.has_room_for_messages()
-                    && peers.have_room_for_messages(shard);
+                || log.has_room_for_timers(shard, shards) && peers.have_room_for_messages(shard);
             if has_disk && (!in_memory || memory.has_reserve(shard)) {
                 room = Room::Enough;
             }

@@ -13,7 +13,8 @@ use crate::core::storage::snapshots::Snapshots;
 use crate::core::storage::suspended;
 use crate::env::Env;
 use crate::limits::{
-    COMPACTION_SNAPSHOT_BYTES_MAX, REWRITE_READ_BYTES, SPACE_FREEING_BYTES, SPARED_BYTES_MAX,
+    COMPACTION_SNAPSHOT_BYTES_MAX, OUTBOX_RESERVE_SEGMENT_PARTS, REWRITE_READ_BYTES,
+    SPACE_FREEING_BYTES, SPARED_BYTES_MAX,
 };
 use crate::log::disk_share::DiskShare;
 use crate::log::fetcher::{LogFetcher, ReadRequest, Reader};
@@ -132,6 +133,16 @@ impl<E: Env> CoreLog<E> {
         !(self.is_nearly_full()
             || self.maintenance.is_cramped()
             || self.disk_share.is_nearly_taken())
+    }
+
+    /// Like [`Self::has_room_for_messages`], for the new timers of one of the core's `shards`. A timer's entry
+    /// is tiny, so only the size of the state shows what it adds. That size leaves out an outbox in memory,
+    /// which therefore has its own share of the reserve.
+    pub(crate) fn has_room_for_timers(&self, shard: &Replica, shards: usize) -> bool {
+        let outboxes_max = self.maintenance.budget().segment_bytes / OUTBOX_RESERVE_SEGMENT_PARTS;
+        self.has_room_for_messages()
+            && shard.outbox_bytes().saturating_mul(shards as u64) <= outboxes_max
+            && (shard.durable.is_some() || shard.known_bytes().is_some())
     }
 
     /// Returns true if the log cannot get another segment and has used much of the current one.
