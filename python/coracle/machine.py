@@ -55,7 +55,8 @@ class _BaseMachine(ABC):
 
         `maxmemory` needs this method. Without it, new timers also wait while the disk is full.
         """
-        return _native.unknown_size()
+        # An override may add its own total to this result.
+        return _native.unknown_size() if type(self).memory_bytes is _BaseMachine.memory_bytes else 0
 
     def frees_space(self, payload: bytes) -> bool:
         """Return whether a payload shrinks the state. Such payloads are accepted at `maxmemory` and on a full disk."""

@@ -121,14 +121,17 @@ def test_only_deletes_are_accepted_at_the_memory_limit(alone: dict[str, Any]) ->
         second.write(b"x")
 
 
-def test_the_default_size_of_a_machine_is_unknown(alone: dict[str, Any], capfd: pytest.CaptureFixture[str]) -> None:
-    class Unmeasured(Counter):
+@pytest.mark.parametrize("wraps", [False, True])
+def test_a_size_is_unknown_if_a_machine_does_not_override_it(
+    alone: dict[str, Any], capfd: pytest.CaptureFixture[str], wraps: bool
+) -> None:
+    class Measured(Counter):
         def memory_bytes(self) -> int:
-            return coracle.Machine.memory_bytes(self) + 100
+            return coracle.Machine.memory_bytes(Counter() if wraps else self) + 100
 
-    with coracle.Node(app_of(Unmeasured), maxmemory="1m", **alone) as node:
+    with coracle.Node(app_of(Measured), maxmemory="1m", **alone) as node:
         node.client(timeout=60).shard(0).write(b"")
-    assert "does not cover this state machine" in capfd.readouterr().err
+    assert ("does not cover this state machine" in capfd.readouterr().err) == wraps
 
 
 def test_nodes_and_clients_use_tls(alone: dict[str, Any], tmp_path: Path) -> None:
