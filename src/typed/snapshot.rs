@@ -23,6 +23,7 @@ use std::rc::{Rc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
+use coracle_engine::MemoryLimit;
 use coracle_engine::core::contain_panic;
 use futures_channel::oneshot;
 
@@ -30,7 +31,6 @@ use super::format::{self, Checked, Encoding, NoStack, Stepped, Unchecked};
 use super::machine::Machine;
 use super::release::FitFields;
 use super::runner::{NEEDS_TEXT, NEEDS_UPGRADE};
-use crate::memory::MemoryLimit;
 use crate::snapshot::{BufferedSnapshot, ChunkSink, SnapshotError, SnapshotStream};
 use crate::versions::{self, scope};
 
