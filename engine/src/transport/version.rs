@@ -1,7 +1,7 @@
 //! The versions of the peer protocol that this release supports.
 
 /// Version of the peer protocol.
-pub const VERSION: u8 = 9;
+pub const VERSION: u8 = 10;
 
 /// The oldest supported protocol version. Nodes of earlier releases run alongside this one during a
 /// rolling upgrade.

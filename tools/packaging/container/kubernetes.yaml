@@ -54,7 +54,7 @@ spec:
           labelSelector: { matchLabels: { app: coracle } }
       containers:
         - name: coracle
-          image: coracle:0.4.0
+          image: coracle:0.5.0
           args:
             - serve
             - --id=$(ID)
