@@ -36,7 +36,7 @@ use crate::machine::layers::session::ShardSessions;
 use crate::machine::layers::timers::ClientTimers;
 use crate::machine::replies::RunReplies;
 use crate::machine::versions::scope::{self, Scope};
-use crate::machine::versions::{InEffect, Marker, Schema};
+use crate::machine::versions::{InEffect, Marker, Rules, Schema};
 use crate::services::mail::is_mail;
 use crate::services::{Services, effects};
 use crate::{Apply, ApplyRun, LogIndex, Term};
@@ -232,6 +232,10 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                     unix_ms.into_iter().for_each(|now_ms| self.start_rows(now_ms));
                     self.switch(entry, version, step)?;
                 }
+            }
+            Marker::Rules if self.in_effect.rules >= Rules::V05 => {}
+            Marker::Rules => {
+                self.set_in_effect(InEffect { rules: Rules::V05, ..self.in_effect });
             }
             Marker::Verify => {} // the replica decides whether to ask for a digest
             Marker::Time(now_ms) => self.services_mut().set_time(now_ms),

@@ -193,6 +193,7 @@ impl<E: Env> ReplicaSet<E> {
     pub(crate) fn allow_markers(&self, view: &ClusterView) {
         self.scratch.allows_markers.set(view.all_support(Marker::SINCE));
         self.scratch.allows_all_markers.set(view.all_support(Marker::ALL_SINCE));
+        self.scratch.allows_rules.set(view.all_support(Marker::RULES_SINCE));
     }
 
     /// Gives a new turn its time for the queries that arrive in it.

@@ -157,7 +157,9 @@ impl DiskApplier {
 
     /// Stores the batch. `with_base` replaces the journal with a snapshot of the sessions.
     pub(super) fn commit(&mut self, with_base: bool) -> Result<(), MachineError> {
-        let base = with_base.then(|| self.session_chunks()).transpose()?;
+        // A journal is replayed under the stored rules, so it must have no entries from before them.
+        let has_new_rules = self.progress().in_effect.rules != self.in_effect.rules;
+        let base = if with_base || has_new_rules { Some(self.session_chunks()?) } else { None };
         let records = &mut self.disk.records;
         (records.progress.log_id, records.progress.in_effect) = (self.disk.log_id, self.in_effect);
         let mut commit = records.commit(base);

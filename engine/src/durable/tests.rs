@@ -331,7 +331,7 @@ fn the_head_record_keeps_its_format() {
     records.progress.in_effect = crate::machine::versions::InEffect {
         version: 3,
         checked_term: Term(2),
-        allows_text: false,
+        ..Default::default()
     };
     let mut head = [&[2, 3, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0], &parts[1..].concat()[..]].concat();
     head.extend(crc32fast::hash(&head).to_le_bytes());

@@ -41,7 +41,7 @@ use crate::machine::layer::Layer;
 use crate::machine::panics::contain_panic;
 use crate::machine::replies::RunReplies;
 use crate::machine::versions::scope::{self, Scope};
-use crate::machine::versions::{InEffect, Marker, Schema};
+use crate::machine::versions::{InEffect, Marker, Rules, Schema};
 use crate::services::{DueTimers, Services};
 use crate::{Apply, ApplyRun, StateMachine};
 
@@ -150,6 +150,12 @@ impl HostedMachine {
     #[inline]
     pub(crate) fn version_in_effect(&self) -> u32 {
         self.applier().in_effect.version
+    }
+
+    /// Returns the rules that hold after the last applied entry.
+    #[inline]
+    pub(crate) fn rules(&self) -> Rules {
+        self.applier().in_effect.rules
     }
 
     /// Returns true if it has applied the marker that precedes a leader's checked commands.

@@ -317,6 +317,7 @@ impl Replica {
     /// Appends the markers of a group, and returns the indexes of those that fire its `count` timers.
     fn append_group(&mut self, count: usize, sweeps: bool) -> Option<Range<u64>> {
         let (before, unix_ms) = (self.raft.last_index(), self.unix_ms());
+        self.append_rules();
         self.append_expiry();
         // The timers may come from a time when some node lacked the reserved rows.
         if self.allows_all_markers() {

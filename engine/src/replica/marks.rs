@@ -1,7 +1,8 @@
-//! When a leader appends [`Marker::Name`] and [`Marker::Expire`].
+//! When a leader appends [`Marker::Rules`], [`Marker::Name`] and [`Marker::Expire`].
 //!
 //! | marker | before proposals | before a linearizable read |
 //! |---|---|---|
+//! | `Rules`, once | unless the machine uses none of the engine's services; also before timers | never |
 //! | `Name`, once | if the shard has a feed, or its cluster or itself was restored | if it is a question about the feed, or for the status of a shard with one |
 //! | `Expire` | if a deadline may have passed | if its first answer had data that is due |
 //!
@@ -10,12 +11,14 @@
 
 use super::Replica;
 use crate::directory::FIRST_AFTER_RESTORE;
-use crate::machine::versions::{Marker, scope};
+use crate::machine::versions::{Marker, Rules, scope};
 use crate::{HistoryId, LogIndex, Term};
 
 /// Keeps a leader from appending the same marker in every turn.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Marks {
+    /// The last term in which it appended the rules.
+    ruled: Term,
     /// The last term in which it appended a name.
     named: Term,
     /// The last term in which it appended the name of the shard itself.
@@ -27,6 +30,23 @@ pub(super) struct Marks {
 }
 
 impl Replica {
+    /// Appends [`Marker::Rules`] if the shard lacks it and may have it. Returns true if the entries that
+    /// this leader appends next are applied under [`Rules::V05`].
+    #[inline]
+    pub(crate) fn append_rules(&mut self) -> bool {
+        if self.machine.rules() >= Rules::V05 {
+            return true;
+        }
+        if !(self.allows_rules() && self.may_need_markers()) {
+            return false;
+        }
+        let term = self.raft.term();
+        if self.markers.marks().ruled != term && self.append_marker(Marker::Rules).is_ok() {
+            self.markers.marks().ruled = term;
+        }
+        self.markers.marks().ruled == term
+    }
+
     /// Returns whether the shard has a feed, and whether it has applied a name.
     pub(super) fn feed_state(&self) -> (bool, bool) {
         match self.worker().map(|it| it.status().usage) {

@@ -61,6 +61,8 @@ pub(crate) struct Buffers {
     pub(crate) allows_markers: Cell<bool>,
     /// Whether they also support those for names, expiry and the text form.
     pub(crate) allows_all_markers: Cell<bool>,
+    /// Whether they also support the rules of Coracle 0.5.
+    pub(crate) allows_rules: Cell<bool>,
     /// Reads the milliseconds since the Unix epoch.
     pub(crate) wall_clock: OnceCell<Box<dyn Fn() -> u64>>,
     /// Reads the monotonic time.

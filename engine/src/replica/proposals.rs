@@ -309,6 +309,7 @@ impl Replica {
         if admitted.accepted == 0 {
             return;
         }
+        self.append_rules();
         if !self.prepare_services() {
             let what =
                 "the time, events, messages and request ids need the newer Coracle on all nodes";

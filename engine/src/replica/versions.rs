@@ -121,6 +121,11 @@ impl Replica {
         self.scratch.allows_all_markers.get()
     }
 
+    /// Returns true once all nodes support [`Marker::Rules`].
+    pub(crate) fn allows_rules(&self) -> bool {
+        self.scratch.allows_rules.get()
+    }
+
     /// Returns true if this leader has finished a survey of the members' versions in its term.
     pub(crate) fn has_surveyed(&self) -> bool {
         self.markers.led().surveyed_term == self.raft.term()
@@ -204,6 +209,7 @@ impl Replica {
     /// new formats.
     pub(crate) fn protocol(&self) -> u8 {
         match (self.allows_all_markers(), self.allows_markers()) {
+            _ if self.allows_rules() => Marker::RULES_SINCE,
             (true, _) => Marker::ALL_SINCE,
             (false, true) => Marker::SINCE,
             (false, false) => 0,

@@ -49,6 +49,19 @@ pub enum Marker {
     Sweep(u64),
     /// Like `Rows`, and the shard's name follows.
     Label(u64),
+    /// [`Rules::V05`] hold from here on.
+    Rules,
+}
+
+/// The release whose rules the engine follows when it applies an entry. They change only at a marker, so
+/// an old entry always has the effect that it first had.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Rules {
+    /// Coracle 0.4 and earlier.
+    V04,
+    /// Coracle 0.5.
+    V05,
 }
 
 /// Encodes the absence of a time.
@@ -58,8 +71,11 @@ impl Marker {
     /// The first peer protocol version with markers.
     pub(crate) const SINCE: u8 = 8;
 
-    /// The first peer protocol version with all of them: [`Marker::Name`] and those after it.
+    /// The first peer protocol version with the markers from [`Marker::Name`] to [`Marker::Label`].
     pub(crate) const ALL_SINCE: u8 = 9;
+
+    /// The first peer protocol version with [`Marker::Rules`].
+    pub(crate) const RULES_SINCE: u8 = 10;
 
     /// The size of a marker with a time, for the purpose of limits.
     pub(crate) const TIMED_COST_BYTES: usize =
@@ -84,6 +100,7 @@ impl Marker {
             }
             Self::Expire(now_ms) => [&[9], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Step => Bytes::from_static(&[11]),
+            Self::Rules => Bytes::from_static(&[16]),
             Self::Rows(now_ms) => [&[13], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Sweep(now_ms) => [&[14], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Label(now_ms) => [&[15], &now_ms.to_le_bytes()[..]].concat().into(),
@@ -131,6 +148,7 @@ impl Marker {
             [4, ref time @ ..] => Some(Self::Time(u64::from_le_bytes(time.try_into().ok()?))),
             [5, ref time @ ..] => Some(Self::Fire(u64::from_le_bytes(time.try_into().ok()?))),
             [6] => Some(Self::Feed),
+            [16] => Some(Self::Rules),
             [tag @ (7 | 8), ref id @ .., a, b, c, d] => {
                 let id = HistoryId(u64::from_le_bytes(id.try_into().ok()?));
                 let marker = if tag == 7 { Self::History } else { Self::Name };
@@ -153,6 +171,7 @@ pub(crate) struct InEffect {
     pub(crate) checked_term: Term,
     /// Whether the log has had a [`Marker::Text`].
     pub(crate) allows_text: bool,
+    pub(crate) rules: Rules,
 }
 
 impl Default for InEffect {
@@ -167,28 +186,39 @@ const MAGIC: &[u8] = b"CORACLEV\x01";
 /// Precedes the version, which is never 0, if [`InEffect::allows_text`] is set.
 const TEXT_PREFIX: &[u8] = &[0; 4];
 
+/// Precedes all else under [`Rules::V05`]. No other encoding starts with eight zeros.
+const RULES_PREFIX: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 5];
+
 impl InEffect {
-    pub(crate) const INITIAL: Self = Self { version: 1, checked_term: Term(0), allows_text: false };
+    pub(crate) const INITIAL: Self =
+        Self { version: 1, checked_term: Term(0), allows_text: false, rules: Rules::V04 };
 
     /// Returns the encoding, or `None` if there is nothing to store.
     pub(crate) fn encode(self) -> Option<Vec<u8>> {
-        let prefix = if self.allows_text { TEXT_PREFIX } else { &[] };
-        let encode = || {
-            [prefix, &self.version.to_le_bytes()[..], &self.checked_term.0.to_le_bytes()].concat()
+        if self == Self::INITIAL {
+            return None;
+        }
+        let rules: &[u8] = match self.rules {
+            Rules::V04 => &[],
+            Rules::V05 => RULES_PREFIX,
         };
-        (self != Self::INITIAL).then(encode)
+        let text = if self.allows_text { TEXT_PREFIX } else { &[] };
+        let (version, term) = (self.version.to_le_bytes(), self.checked_term.0.to_le_bytes());
+        Some([rules, text, &version[..], &term[..]].concat())
     }
 
     /// Decodes the start of `bytes`, and returns the rest.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
+        let (rules, bytes) = match bytes.strip_prefix(RULES_PREFIX) {
+            Some(rest) => (Rules::V05, rest),
+            None => (Rules::V04, bytes),
+        };
         let after_prefix = bytes.strip_prefix(TEXT_PREFIX);
         let (version, rest) = after_prefix.unwrap_or(bytes).split_first_chunk()?;
         let (term, rest) = rest.split_first_chunk()?;
         let (version, term) = (u32::from_le_bytes(*version), u64::from_le_bytes(*term));
-        Some((
-            Self { version, checked_term: Term(term), allows_text: after_prefix.is_some() },
-            rest,
-        ))
+        let allows_text = after_prefix.is_some();
+        Some((Self { version, checked_term: Term(term), allows_text, rules }, rest))
     }
 
     /// Returns the chunk that precedes those of the machine in a snapshot, if one is needed.
@@ -226,7 +256,8 @@ mod tests {
 
     #[test]
     fn the_formats_are_stable() {
-        let markers: [(_, &[u8]); 9] = [
+        let markers: [(_, &[u8]); 10] = [
+            (Marker::Rules, b"\x10"),
             (Marker::Rows(7), b"\x0d\x07\0\0\0\0\0\0\0"),
             (Marker::Sweep(7), b"\x0e\x07\0\0\0\0\0\0\0"),
             (Marker::Text, b"\x0a"),
@@ -241,13 +272,17 @@ mod tests {
             assert_eq!((&marker.encode()[..], Marker::decode(bytes)), (bytes, Some(marker)));
         }
         let (state, chunk) = (
-            InEffect { version: 2, checked_term: Term(7), allows_text: false },
+            InEffect { version: 2, checked_term: Term(7), ..InEffect::INITIAL },
             b"CORACLEV\x01\x02\0\0\0\x07\0\0\0\0\0\0\0",
         );
         assert_eq!(state.to_chunk().as_deref(), Some(&chunk[..]));
         assert_eq!(InEffect::from_chunk(chunk), Some(state));
         let state = InEffect { allows_text: true, ..state };
         let chunk = b"CORACLEV\x01\0\0\0\0\x02\0\0\0\x07\0\0\0\0\0\0\0";
+        assert_eq!(state.to_chunk().as_deref(), Some(&chunk[..]));
+        assert_eq!(InEffect::from_chunk(chunk), Some(state));
+        let state = InEffect { rules: Rules::V05, ..state };
+        let chunk = b"CORACLEV\x01\0\0\0\0\0\0\0\0\x05\0\0\0\0\x02\0\0\0\x07\0\0\0\0\0\0\0";
         assert_eq!(state.to_chunk().as_deref(), Some(&chunk[..]));
         assert_eq!(InEffect::from_chunk(chunk), Some(state));
         assert_eq!(InEffect::INITIAL.to_chunk(), None);

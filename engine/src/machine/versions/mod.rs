@@ -19,7 +19,7 @@ pub mod upgrade;
 
 pub(crate) use marker::InEffect;
 #[doc(hidden)]
-pub use marker::Marker;
+pub use marker::{Marker, Rules};
 #[doc(hidden)]
 pub use schema::{EventCheck, TypedSchema};
 pub use schema::{Refusal, Schema};

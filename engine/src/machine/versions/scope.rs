@@ -5,7 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use super::marker::{InEffect, Marker};
+use super::marker::{InEffect, Marker, Rules};
 use crate::{LogIndex, ShardId, Term};
 
 thread_local! {
@@ -213,6 +213,20 @@ pub fn is_upgraded() -> bool {
 pub fn allows_text() -> bool {
     let scope = Scope::current();
     scope.in_effect.allows_text || scope.protocol >= Marker::ALL_SINCE
+}
+
+/// Returns the rules that hold in the shard that is being called. All replicas agree on them at each entry.
+#[inline]
+#[must_use]
+pub fn rules() -> Rules {
+    Scope::current().in_effect.rules
+}
+
+/// Runs `code` under `rules`, for tests without a log.
+pub fn with_rules<T>(rules: Rules, code: impl FnOnce() -> T) -> T {
+    let mut scope = Scope::current();
+    scope.in_effect.rules = rules;
+    scope.run(code)
 }
 
 /// Reports that the command at `index`, which no leader had checked, was skipped.
