@@ -113,7 +113,7 @@ fn finish_upgrade(configs: &[Config]) {
     for config in configs {
         wait::until("the upgrade to complete", SOON, || {
             let text = std::fs::read_to_string(config.data_dir.join("cluster.toml")).unwrap();
-            if text.contains("protocol = 9") { Ok(()) } else { Err(text) }
+            if text.contains("protocol = 10") { Ok(()) } else { Err(text) }
         });
     }
 }
@@ -123,7 +123,8 @@ fn undo_upgrade(dir: &Path) {
     for name in ["coracle.toml", "cluster.toml", "members.toml"] {
         let text = std::fs::read_to_string(dir.join(name)).unwrap();
         let (_seal, text) = text.split_once('\n').unwrap();
-        let text = text.replace("format = 4", "format = 2").replace("protocol = 9", "protocol = 7");
+        let text =
+            text.replace("format = 5", "format = 2").replace("protocol = 10", "protocol = 7");
         std::fs::write(dir.join(name), text).unwrap();
     }
 }

@@ -171,7 +171,7 @@ fn a_single_node_keeps_its_data_when_its_number_of_cores_changes() {
         let identity = cluster.dir.path().join("node-1/coracle.toml");
         wait::until("the current format", SOON, || {
             let text = fs::read_to_string(&identity).unwrap();
-            if text.contains("format = 4") { Ok(()) } else { Err(text) }
+            if text.contains("format = 5") { Ok(()) } else { Err(text) }
         });
         cluster.stop_all();
     }

@@ -44,7 +44,7 @@ impl Upgrade {
     fn begin() -> Self {
         let mut this = Self { harness: Harness::new(), shards: KINDS.len() + 1, floor: 0 };
         NODES.into_iter().for_each(|id| this.start(id, Release::Old));
-        this.wait_for_floor(8);
+        this.wait_for_floor(9);
         for (id, release) in [(OLD_WRITER, Release::Old), (NEW_WRITER, Release::New)] {
             this.start(id, release);
             this.wait("a writer", |this| ask(this.admin_address(id), &writer::Request::IsReady));
@@ -68,7 +68,7 @@ impl Upgrade {
         match release {
             Release::New => self.start_child(id, &role),
             Release::Old => {
-                let mut command = Command::new(released::built("workload", "c51c58ff"));
+                let mut command = Command::new(released::built("workload", "5491e23c"));
                 command.arg(serde_json::to_string(&role).unwrap());
                 self.start_command(id, command);
             }
@@ -168,7 +168,7 @@ impl Upgrade {
     /// Has both writers check their writes on every node, and compare the replicas.
     #[track_caller]
     fn check(&self) {
-        let is_mixed = self.floor < 9;
+        let is_mixed = self.floor < 10;
         self.ask_writers(WRITERS, &writer::Request::Verify { is_mixed });
         for id in NODES {
             self.ask_writers(WRITERS, &writer::Request::Check(self.peer_address(id)));
@@ -181,7 +181,7 @@ impl Upgrade {
 
 #[test]
 #[ignore = "needs .ci/build-releases"]
-fn an_app_of_c51c58ff_is_upgraded_node_by_node() {
+fn an_app_of_5491e23c_is_upgraded_node_by_node() {
     child::main(workload::run);
     let mut cluster = Upgrade::begin();
     cluster.add_shards([OLD_WRITER, NEW_WRITER]);
@@ -207,9 +207,9 @@ fn an_app_of_c51c58ff_is_upgraded_node_by_node() {
 
     cluster.under_load(|cluster| {
         cluster.replace(2, Release::New);
-        cluster.wait_for_floor(8);
-        cluster.replace(3, Release::New);
         cluster.wait_for_floor(9);
+        cluster.replace(3, Release::New);
+        cluster.wait_for_floor(10);
         cluster.lead(3);
         // Node 1 replays entries from before the end of the upgrade.
         cluster.kill(1);

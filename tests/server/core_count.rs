@@ -34,7 +34,7 @@ fn wait_for_identity(dir: &Path, line: &str) {
 fn a_node_goes_from_one_core_to_two_and_back_although_it_is_killed() {
     let mut cluster = Cluster::start();
     let dir = cluster.data_dir(NODE);
-    wait_for_identity(&dir, "format = 4");
+    wait_for_identity(&dir, "format = 5");
     let (load, mut random) = (Load::start(&cluster, 1, 1), Random::new(1));
     load.wait_for_more(20);
     save(&cluster, NODE, "saved");

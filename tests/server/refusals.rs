@@ -179,12 +179,12 @@ fn a_data_directory_of_a_newer_format() {
     let mut cluster = running_alone();
     wait::until("the current format", SOON, || {
         let text = fs::read_to_string(cluster.data_dir(1).join("coracle.toml")).unwrap();
-        if text.contains("format = 4\n") { Ok(()) } else { Err(text) }
+        if text.contains("format = 5\n") { Ok(()) } else { Err(text) }
     });
     cluster.kill(1);
     // Remove the checksum line, as the instructions for manual edits require.
     let plain = |text: &str| text.split_once('\n').unwrap().1.to_owned();
-    let newer = |text: &str| plain(text).replace("format = 4\n", "format = 999\nnew_key = 1\n");
+    let newer = |text: &str| plain(text).replace("format = 5\n", "format = 999\nnew_key = 1\n");
     let before = edit_identity(&cluster, 1, newer);
     let directory = cluster.data_dir(1);
     let fragments = [directory.to_str().unwrap(), "format 999", "newer"];

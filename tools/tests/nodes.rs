@@ -87,7 +87,7 @@ impl Nodes {
         wait::until(&format!("node {id} to complete the upgrade"), SOON, || {
             let file = self.data_dir(id).join("cluster.toml");
             let text = std::fs::read_to_string(file).unwrap_or_default();
-            if text.contains("protocol = 9") { Ok(()) } else { Err(text) }
+            if text.contains("protocol = 10") { Ok(()) } else { Err(text) }
         });
     }
 

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use coracle::store::{KeyRange, WatchPosition};
 use coracle::{Client, Consistency, FeedPosition, Log, Shard, ShardId, Start, Store};
 
-use super::ledger::{Entry, FIRED, Ledger, Query, has_timer, slots_of};
+use super::ledger::{
+    Entry, FIRED, Ledger, Query, SENT, has_message, has_request_id, has_timer, slots_of,
+};
 use super::writer::History;
 use super::{Outcome, TIMEOUT, connect};
 
@@ -78,13 +80,21 @@ fn replica(client: &Client, history: &History) -> Outcome {
 }
 
 fn ledger(shard: &Shard<Ledger>, history: &History) -> Outcome {
-    until("the timers to fire", || Ok(shard.read(&Query::Timers).wait()?.is_empty()))?;
+    until("timers and messages", || Ok(shard.read(&Query::Pending).wait()?.is_empty()))?;
+    for (&id, &first) in history.replies.iter().filter(|(id, _)| has_request_id(**id)) {
+        let entry = Entry::new(id, history.text_bytes());
+        let again = shard.write_with_id(id.to_string(), &entry).wait()?[0].0;
+        ensure!(Some(again) == first, "request {id} got {first:?}, and then {again}");
+    }
     let rows = shard.read(&Query::Rows).wait()?;
     replies(&rows, history, 0)?;
     slots(&rows, shard.read(&Query::Slots).wait()?)?;
     let ids = BTreeSet::from_iter(rows.iter().map(|(_, id)| *id));
     for id in ids.iter().filter(|id| has_timer(**id)) {
         ensure!(ids.contains(&(id | FIRED)), "the timer of write {id} is lost");
+    }
+    for id in ids.iter().filter(|id| has_message(**id)) {
+        ensure!(ids.contains(&(id | SENT)), "the message of write {id} is lost");
     }
     let mut events = Vec::new();
     for event in feed!(shard, history) {

@@ -1,10 +1,10 @@
-//! A typed machine with fields, tables, events and timers.
+//! A typed machine with fields, tables, events, timers and messages.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use coracle::{Context, Emits, Machine, Table, Tables};
+use coracle::{Address, Context, Emits, Machine, Table, TableList, Tables, tables};
 use serde::{Deserialize, Serialize};
 
 /// The id of each applied entry, by its number.
@@ -14,6 +14,9 @@ const SLOTS: Table<u64, Entry> = Table::new("slots");
 /// Marks the id of the entry that a timer applies.
 pub const FIRED: u64 = 1 << 62;
 
+/// Marks the id of the entry that a message applies.
+pub const SENT: u64 = 1 << 63;
+
 /// Returns the slot that a write fills, and the one that it then empties.
 pub fn slots_of(id: u64) -> [u64; 2] {
     [id % 17, id % 23]
@@ -21,6 +24,15 @@ pub fn slots_of(id: u64) -> [u64; 2] {
 
 pub fn has_timer(id: u64) -> bool {
     id < FIRED && id.is_multiple_of(4)
+}
+
+pub fn has_message(id: u64) -> bool {
+    id < FIRED && id.is_multiple_of(5)
+}
+
+/// Returns true if the write is sent with a request id.
+pub fn has_request_id(id: u64) -> bool {
+    id.is_multiple_of(7)
 }
 
 /// Returns the delay of a write's timer, or the lifetime of its key.
@@ -82,11 +94,15 @@ pub struct Ledger {
 pub enum Query {
     Rows,
     Slots,
-    Timers,
+    /// The timers and messages that have not been applied yet.
+    Pending,
 }
 
 impl Machine for Ledger {
+    const TABLES: TableList = tables![ROWS, SLOTS];
     const USES_TIME: bool = true;
+    const USES_NAME: bool = true;
+    const SENDS: bool = true;
     type Command = Entry;
     type Query = Query;
     /// Keys, each with the id of an entry.
@@ -103,6 +119,10 @@ impl Machine for Ledger {
             cx.after(delay_of(id), &Entry::new(id | FIRED, 0))?;
             self.pending.insert(id | FIRED, id);
         }
+        if has_message(id) {
+            cx.send(Address::<Self>::new(cx.name()), &Entry::new(id | SENT, 0))?;
+            self.pending.insert(id | SENT, id);
+        }
         self.pending.remove(&id);
         self.count += 1;
         self.last = Some(entry);
@@ -113,7 +133,7 @@ impl Machine for Ledger {
         Ok(match query {
             Query::Rows => tables.range(ROWS, ..).collect(),
             Query::Slots => tables.range(SLOTS, ..).map(|(slot, entry)| (slot, entry.id)).collect(),
-            Query::Timers => self.pending.clone().into_iter().collect(),
+            Query::Pending => self.pending.clone().into_iter().collect(),
         })
     }
 }

@@ -11,7 +11,7 @@ use coracle::store::{KeyRange, WriteBatch};
 use coracle::{Client, Log, ShardId, Store};
 use serde::{Deserialize, Serialize};
 
-use super::ledger::{Entry, Ledger, delay_of, slots_of};
+use super::ledger::{Entry, Ledger, delay_of, has_request_id, slots_of};
 use super::{Outcome, check, connect, control};
 
 /// The kinds, in the order of their fixed shards.
@@ -80,7 +80,14 @@ impl History {
             }
             _ => {
                 let ledger = client.shard::<Ledger>(shard).wait()?;
-                let write = |id| (id, ledger.write(&Entry::new(id, self.text_bytes())));
+                let write = |id: u64| {
+                    let entry = Entry::new(id, self.text_bytes());
+                    if has_request_id(id) {
+                        (id, ledger.write_with_id(id.to_string(), &entry))
+                    } else {
+                        (id, ledger.write(&entry))
+                    }
+                };
                 for (id, call) in Vec::from_iter(ids.map(write)) {
                     self.replies.insert(id, Some(call.wait()?[0].0));
                 }

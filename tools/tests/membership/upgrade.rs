@@ -148,7 +148,7 @@ impl Upgrade {
     fn assert_no_way_back(mut self) {
         (1..=NODES).for_each(|id| self.nodes.kill(id));
         self.nodes.run_program(Some(self.old.clone()));
-        self.nodes.refuses_to_start(2, &self.nodes.naming(NODES), "has format 4");
+        self.nodes.refuses_to_start(2, &self.nodes.naming(NODES), "has format 5");
 
         // The upgraded nodes were restarted, so they can reject the old node 2 only by the minimum
         // version that they have persisted.
@@ -195,6 +195,12 @@ fn upgrade_with_a_rollback(release: &str, floor: Option<u8>) {
     upgrade.transfer_between_all();
     upgrade.end();
     upgrade.assert_no_way_back();
+}
+
+#[test]
+#[ignore = "needs .ci/build-releases"]
+fn from_5491e23c_node_by_node() {
+    upgrade_with_a_rollback("5491e23c", Some(9));
 }
 
 #[test]
@@ -256,7 +262,7 @@ fn a_single_node_cannot_go_back() {
         nodes.kill(1);
     }
     nodes.run_program(Some(old));
-    nodes.refuses_to_start(1, &nodes.alone(1), "has format 4");
+    nodes.refuses_to_start(1, &nodes.alone(1), "has format 5");
 }
 
 /// An upgraded node loses its disk while the others run the old version, first with them up and
