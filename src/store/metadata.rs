@@ -179,8 +179,8 @@ impl Head {
         Space::Metadata.key(&[0])
     }
 
-    /// Returns the head of a shard whose revisions start at `entry`. The first revision is 1, except
-    /// after a restore, because a lost history may have given that to other values.
+    /// Returns the head of a shard whose revisions start at `entry`. The first revision is 1, unless
+    /// a lost history or a deleted shard may have given that to other values.
     pub fn first(entry: Apply<'_>, now_ms: u64) -> Self {
         let place = [entry.index.0, entry.term.0, now_ms].map(u64::to_le_bytes);
         let tag = Digest::of(place.as_flattened()).and(entry.payload).into();

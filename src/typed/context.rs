@@ -84,11 +84,15 @@ impl<M: Machine> Context<'_, M> {
         })
     }
 
-    /// Returns the log index of the command. It rises with each command of the shard, so it can
-    /// serve as an id or as a fencing token.
+    /// Returns a number that rises with each command of the shard, so it can serve as an id or as a
+    /// fencing token. It does not repeat after a restore or a recovery, or in a shard that replaces a
+    /// deleted one.
+    ///
+    /// It is the command's log index plus the shard's [base](effects::history), and can have 63 bits.
+    /// Send it as text to programs whose numbers are floats, as in JavaScript.
     #[must_use]
     pub fn index(&self) -> LogIndex {
-        self.index
+        LogIndex(effects::number_of(self.index))
     }
 
     /// Returns true if the command comes from a [timer](Self::after), and not from a client.

@@ -233,7 +233,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                     self.switch(entry, version, step)?;
                 }
             }
-            Marker::Rules if self.in_effect.rules >= Rules::V05 => {}
+            Marker::Rules | Marker::Base(_) if self.in_effect.rules >= Rules::V05 => {}
+            Marker::Base(base) => self.services_mut().count_from(base),
             Marker::Rules => {
                 self.set_in_effect(InEffect { rules: Rules::V05, ..self.in_effect });
             }
@@ -265,6 +266,9 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 self.services_mut().start_feed()?;
             }
             Marker::History(id, origin) => {
+                if self.in_effect.rules >= Rules::V05 {
+                    self.services_mut().skip_lost_numbers(id);
+                }
                 self.services_mut().begin_history(id, origin);
                 if origin != entry.shard {
                     self.services_mut().become_copy();

@@ -3,6 +3,7 @@
 //! | marker | before proposals | before a linearizable read |
 //! |---|---|---|
 //! | `Rules`, once | unless the machine uses none of the engine's services; also before timers | never |
+//! | `Base` | directly before `Rules`, in a created shard that is new | never |
 //! | `Name`, once | if the shard has a feed, or its cluster or itself was restored | if it is a question about the feed, or for the status of a shard with one |
 //! | `Expire` | if a deadline may have passed | if its first answer had data that is due |
 //!
@@ -12,7 +13,11 @@
 use super::Replica;
 use crate::directory::FIRST_AFTER_RESTORE;
 use crate::machine::versions::{Marker, Rules, scope};
-use crate::{HistoryId, LogIndex, Term};
+use crate::{HistoryId, LogIndex, ShardId, Term};
+
+/// The longest log that counts as that of a new shard. Before its first command, only elections and moves
+/// add entries. A shard of an earlier release with a longer log keeps its small numbers.
+const NEW_SHARD_ENTRIES_MAX: u64 = 256;
 
 /// Keeps a leader from appending the same marker in every turn.
 #[derive(Clone, Copy, Default)]
@@ -41,10 +46,26 @@ impl Replica {
             return false;
         }
         let term = self.raft.term();
-        if self.markers.marks().ruled != term && self.append_marker(Marker::Rules).is_ok() {
+        if self.markers.marks().ruled != term
+            && self.append_base()
+            && self.append_marker(Marker::Rules).is_ok()
+        {
             self.markers.marks().ruled = term;
         }
         self.markers.marks().ruled == term
+    }
+
+    /// Appends [`Marker::Base`] if the shard is new. The catalog forgets deleted names, so any created shard
+    /// may replace another. Returns false if that fails.
+    fn append_base(&mut self) -> bool {
+        let is_new =
+            self.id > ShardId::CATALOG && self.raft.last_index().0 <= NEW_SHARD_ENTRIES_MAX;
+        !is_new || self.append_marker(Marker::Base(self.new_history())).is_ok()
+    }
+
+    fn new_history(&self) -> HistoryId {
+        let random = self.scratch.random.get().map_or(0, |draw| draw());
+        HistoryId::new(self.unix_ms(), random)
     }
 
     /// Returns whether the shard has a feed, and whether it has applied a name.
@@ -73,8 +94,7 @@ impl Replica {
     /// Appends a name, unless this leader already has.
     pub(super) fn append_name(&mut self) {
         if self.markers.marks().named != self.raft.term() {
-            let random = self.scratch.random.get().map_or(0, |draw| draw());
-            let name = HistoryId::new(self.unix_ms(), random);
+            let name = self.new_history();
             if self.append_marker(Marker::Name(name, self.id)).is_ok() {
                 self.markers.marks().named = self.raft.term();
             }

@@ -22,6 +22,7 @@ use crate::limits::{
     REFUSAL_REPLY_BYTES_MAX, TIMER_PAYLOAD_BYTES_MAX,
 };
 pub use crate::machine::layers::timers::TimerId;
+use crate::machine::versions::Rules;
 use crate::machine::versions::scope::{self, Source};
 use crate::{HistoryId, LogIndex};
 
@@ -300,12 +301,12 @@ pub fn now() -> Option<SystemTime> {
     with_clock(|clock| SystemTime::UNIX_EPOCH + Duration::from_millis(clock.now_ms))
 }
 
-/// Returns the shard's history, which is 0 at first, and changes with each restore or recovery. A
-/// shard that is created in a restored or recovered cluster starts with a new history.
+/// Returns the number from which the shard counts. It is 0 in a new fixed shard. The creation of a shard, and
+/// each restore or recovery, raises it to a 63-bit number from the wall clock.
 ///
-/// A counter that advances by `(counter + 1).max(history().0)` never repeats a value that a rollback
-/// has undone, so it can serve as a fencing token. This relies on the wall clock of each restore or
-/// recovery being later than that of the one before.
+/// A counter that advances by `(counter + 1).max(history().0)` therefore never repeats a value that a
+/// rollback has undone, or that a deleted shard has had. It can serve as a fencing token, as can
+/// [`number_of`].
 #[must_use]
 pub fn history() -> HistoryId {
     STATE.get().history
@@ -316,7 +317,17 @@ pub fn history() -> HistoryId {
 #[must_use]
 pub fn named_history() -> HistoryId {
     let state = STATE.get();
-    if state.is_named { state.history } else { HistoryId(0) }
+    if state.is_named || scope::rules() >= Rules::V05 { state.history } else { HistoryId(0) }
+}
+
+/// Returns a number for the command at `index`, which rises with each command. Unlike the index, it
+/// does not repeat after a restore or a recovery, or in a shard that replaces a deleted one.
+#[inline]
+#[must_use]
+pub fn number_of(index: LogIndex) -> u64 {
+    // Earlier releases have handed out the plain index, which their entries must keep.
+    let base = if scope::rules() >= Rules::V05 { history().0 } else { 0 };
+    base.saturating_add(index.0)
 }
 
 /// Sets a timer. Once `delay` has passed, the machine applies `command` exactly once, at a log

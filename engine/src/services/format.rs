@@ -6,6 +6,7 @@ use bytes::{Buf, BufMut, Bytes};
 use super::clock::Clock;
 use super::pages::{Key, Pages};
 use super::rows::{Row, Rows, Totals, encode_row};
+use crate::HistoryId;
 use crate::feed::Lineage;
 use crate::limits::{TIMER_PAYLOAD_BYTES_MAX, TIMERS_MAX};
 use crate::machine::durable::{MachineError, StateView};
@@ -23,6 +24,7 @@ const HAS_CLOCK: u8 = 1;
 const HAS_EVENTS: u8 = 2;
 const HAS_LINEAGE: u8 = 4;
 const IS_NAMED: u8 = 8;
+const HAS_BASE: u8 = 16;
 
 /// Says which services are in use.
 pub(super) struct Head {
@@ -32,6 +34,7 @@ pub(super) struct Head {
     pub(super) rows: u64,
     pub(super) has_events: bool,
     pub(super) lineage: Lineage,
+    pub(super) base: HistoryId,
     pub(super) is_named: bool,
 }
 
@@ -46,6 +49,7 @@ impl Head {
         clock: Option<&Clock>,
         has_events: bool,
         lineage: &Lineage,
+        base: HistoryId,
         is_named: bool,
     ) -> Option<Vec<u8>> {
         let rows = clock.and_then(|it| it.rows.as_deref());
@@ -53,12 +57,16 @@ impl Head {
         let flags = clock.map_or(0, |_| HAS_CLOCK)
             | if has_events { HAS_EVENTS } else { 0 }
             | if lineage.is_first() { 0 } else { HAS_LINEAGE }
+            | if base == HistoryId(0) { 0 } else { HAS_BASE }
             | if is_named && rows.is_some() { IS_NAMED } else { 0 };
         let count = |(timers, rows)| timers as u64 + rows;
         let numbers = clock.map_or([0; 3], |it| [it.now_ms, it.last_id, count(Self::counts(it))]);
         (flags != 0).then(|| {
             let mut out =
                 [MAGIC, &[version, flags], numbers.map(u64::to_le_bytes).as_flattened()].concat();
+            if flags & HAS_BASE != 0 {
+                out.put_u64_le(base.0);
+            }
             rows.inspect(|rows| rows.totals.put(&mut out));
             lineage.put(&mut out);
             out
@@ -73,6 +81,7 @@ impl Head {
         };
         let mut number = || rest.try_get_u64_le().ok();
         let (now_ms, last_id, count) = (number()?, number()?, number()?);
+        let base = HistoryId(if flags & HAS_BASE == 0 { 0 } else { number()? });
         let totals = if version == VERSION_ROWS { Some(Totals::take(&mut rest)?) } else { None };
         let (timers, rows) = totals.map_or((count, 0), |_| (0, count));
         let is_in_range =
@@ -86,6 +95,7 @@ impl Head {
             rows,
             has_events: flags & HAS_EVENTS != 0,
             lineage,
+            base,
             is_named: version == VERSION_NAMED || flags & IS_NAMED != 0,
         })
     }

@@ -14,6 +14,7 @@
 //! | `Marker::Feed` | starts the feed; it precedes changes to a feed of events |
 //! | `Marker::History` | begins a new history, and records where the feed ended in the last one |
 //! | `Marker::Name` | names a first history, and allows stamped changes |
+//! | `Marker::Base` | sets the number from which a new shard counts |
 //! | `Marker::Expire` | sets the time if there is one; the data of a durable machine then expires |
 //! | a [change](crate::feed::Change) | trims or configures the feed, if there is one |
 //! | a command | has the [`effects`] that the machine asks for; the first event starts the feed |
@@ -59,6 +60,9 @@ use crate::{HistoryId, LogIndex, ShardId};
 
 /// The number of the head's record. That of a timer is higher by its id.
 pub(crate) const RECORDS_FROM: u64 = 2 << 60;
+
+/// How far numbers jump at least if the clock of a restore is behind: more than a history has entries.
+const BLIND_JUMP: u64 = 1 << 40;
 
 /// Where and how a shard keeps its feed.
 pub(crate) struct FeedPlan {
@@ -124,6 +128,8 @@ pub(crate) struct Services {
     feed: Option<Box<StoredFeed>>,
     has_events: bool,
     lineage: Lineage,
+    /// The number from which the shard counts, unless the history in its lineage is higher.
+    base: HistoryId,
     /// Whether the shard has applied `Marker::Name`.
     is_named: bool,
     loading: Loading,
@@ -257,7 +263,7 @@ impl Services {
         // Earlier releases have no limit. A name shows that none of them applies the later entries.
         let is_limited = self.is_named
             && self.plan.as_ref().is_some_and(|it| !(it.has_own_limit || it.keeps_commands));
-        let (clock, history) = (self.clock.take(), self.lineage.restored());
+        let (clock, history) = (self.clock.take(), self.first_number());
         EffectContext { clock, history, is_named: self.is_named, refuses_events, is_limited }
     }
 
@@ -354,6 +360,28 @@ impl Services {
     pub(crate) fn postpone(&mut self, id: TimerId, timer: &Timer) -> Result<(), MachineError> {
         self.clock.iter_mut().for_each(|clock| clock.postpone(id, timer));
         self.end_call()
+    }
+
+    /// Returns the result of [`effects::history`].
+    #[inline]
+    fn first_number(&self) -> HistoryId {
+        self.base.max(self.lineage.restored())
+    }
+
+    /// Lets a new shard count from `base`, which exceeds the numbers of any shard that has had its name.
+    pub(crate) fn count_from(&mut self, base: HistoryId) {
+        self.base = self.base.max(base);
+    }
+
+    /// Raises the numbers above those of the history that a restore or a recovery ends with `new`.
+    pub(crate) fn skip_lost_numbers(&mut self, new: HistoryId) {
+        let old = self.first_number();
+        self.base = if new >= old {
+            new
+        } else {
+            // One of the two clocks was wrong. The low bits keep two restores of one backup apart.
+            HistoryId(old.0.saturating_add(BLIND_JUMP + new.0 % BLIND_JUMP))
+        };
     }
 
     pub(crate) fn begin_history(&mut self, id: HistoryId, origin: ShardId) {

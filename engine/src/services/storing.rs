@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use super::format::{Head, View, decode_timers, encode_timer};
 use super::rows::{self, Home, Rows};
 use super::{Loading, RECORDS_FROM, Services};
-use crate::LogIndex;
 use crate::feed::{self, StoredFeed};
 use crate::machine::durable::{MachineError, RowChange, StateView, StoredRows};
+use crate::{HistoryId, LogIndex};
 
 /// The new value of each record that has changed.
 type RecordChanges = BTreeMap<u64, Option<Vec<u8>>>;
@@ -21,6 +21,7 @@ impl Services {
     /// Adopts the clock of a decoded `head`.
     fn adopt(&mut self, head: Head) {
         (self.clock, self.lineage, self.is_named) = (head.clock, head.lineage, head.is_named);
+        self.base = head.base;
         if let Some(rows) = self.clock.as_mut().and_then(|clock| clock.rows.as_mut()) {
             rows.home = std::mem::take(&mut self.home);
         }
@@ -93,7 +94,13 @@ impl Services {
     }
 
     fn head(&self) -> Option<Vec<u8>> {
-        Head::encode(self.clock.as_deref(), self.has_events, &self.lineage, self.is_named)
+        Head::encode(
+            self.clock.as_deref(),
+            self.has_events,
+            &self.lineage,
+            self.base,
+            self.is_named,
+        )
     }
 
     /// Returns a view of the services that are in use, followed by that of their `machine`.
@@ -117,6 +124,7 @@ impl Services {
     pub(crate) fn clear(&mut self) -> Result<(), MachineError> {
         (self.clock, self.has_events, self.loading) = (None, false, Loading::Start);
         (self.lineage, self.is_named, self.stored_head) = Default::default();
+        self.base = HistoryId(0);
         self.feed.as_deref_mut().map_or(Ok(()), StoredFeed::clear)
     }
 

@@ -12,7 +12,7 @@ use crate::feed;
 use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, TIMERS_MAX};
 use crate::machine::durable::StateView;
 use crate::machine::sink::ChunkSink;
-use crate::machine::versions::Marker;
+use crate::machine::versions::{Marker, Rules};
 
 fn at(now_ms: u64) -> Services {
     let mut services = Services::in_memory(Retention::new());
@@ -182,6 +182,49 @@ fn a_history_is_stored_and_sent_even_if_the_feed_has_not_started() {
         assert_eq!(copy.lineage, services.lineage);
         assert_eq!(run(&mut copy, effects::history), HistoryId(7));
     }
+}
+
+#[test]
+fn a_base_is_stored_and_sent() {
+    let [mut services, mut opened, mut loaded] =
+        [(); 3].map(|()| Services::in_memory(Retention::new()));
+    services.count_from(HistoryId(7));
+    let head = chunks(&mut services).remove(0);
+    assert_eq!(head, [&b"CORACLET\x01\x10"[..], &[0; 24], &7_u64.to_le_bytes()].concat());
+    let records = services.commit(LogIndex(1)).unwrap().0.into_iter();
+    opened.open(&records.map(|(number, it)| (number, it.unwrap())).collect()).unwrap();
+    loaded.clear().unwrap();
+    assert!(loaded.load(&head).unwrap());
+    for mut copy in [opened, loaded] {
+        assert_eq!(run(&mut copy, effects::history), HistoryId(7));
+        copy.clear().unwrap();
+        assert_eq!(run(&mut copy, effects::history), HistoryId(0));
+    }
+}
+
+#[test]
+fn an_entry_of_an_earlier_release_keeps_its_number_in_a_restored_shard() {
+    let services = &mut at(0);
+    services.begin_history(HistoryId(1000), crate::ShardId(0));
+    let numbers = [Rules::V04, Rules::V05].map(|rules| {
+        scope::with_rules(rules, || run(services, || effects::number_of(LogIndex(5))))
+    });
+    assert_eq!(numbers, [5, 1005]);
+}
+
+#[test]
+fn numbers_rise_at_a_restore_whatever_its_clock_says() {
+    let created = HistoryId::new(5_000_000_000, 1);
+    let after_restore_at = |unix_ms| {
+        let (services, history) = (&mut at(0), HistoryId::new(unix_ms, 1));
+        services.count_from(created);
+        services.skip_lost_numbers(history);
+        services.begin_history(history, crate::ShardId(0));
+        run(services, effects::history)
+    };
+    assert_eq!(after_restore_at(5_000_001_000), HistoryId::new(5_000_001_000, 1));
+    let [first, second] = [1000, 2000].map(after_restore_at);
+    assert!(first.0 > created.0 + BLIND_JUMP && second.0 > first.0 + 1_000_000);
 }
 
 #[test]

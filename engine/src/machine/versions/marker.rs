@@ -51,6 +51,8 @@ pub enum Marker {
     Label(u64),
     /// [`Rules::V05`] hold from here on.
     Rules,
+    /// The numbers of a new shard count from this one, unless it already has [`Rules::V05`]. `Rules` follows.
+    Base(HistoryId),
 }
 
 /// The release whose rules the engine follows when it applies an entry. They change only at a marker, so
@@ -101,6 +103,7 @@ impl Marker {
             Self::Expire(now_ms) => [&[9], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Step => Bytes::from_static(&[11]),
             Self::Rules => Bytes::from_static(&[16]),
+            Self::Base(base) => [&[0x18], &base.0.to_le_bytes()[..]].concat().into(),
             Self::Rows(now_ms) => [&[13], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Sweep(now_ms) => [&[14], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Label(now_ms) => [&[15], &now_ms.to_le_bytes()[..]].concat().into(),
@@ -148,6 +151,9 @@ impl Marker {
             [4, ref time @ ..] => Some(Self::Time(u64::from_le_bytes(time.try_into().ok()?))),
             [5, ref time @ ..] => Some(Self::Fire(u64::from_le_bytes(time.try_into().ok()?))),
             [6] => Some(Self::Feed),
+            [0x18, ref base @ ..] => {
+                Some(Self::Base(HistoryId(u64::from_le_bytes(base.try_into().ok()?))))
+            }
             [16] => Some(Self::Rules),
             [tag @ (7 | 8), ref id @ .., a, b, c, d] => {
                 let id = HistoryId(u64::from_le_bytes(id.try_into().ok()?));
@@ -252,6 +258,12 @@ mod tests {
             assert_eq!(Marker::decode(&bytes[..bytes.len() - 5]), None);
         }
         assert_eq!(Marker::decode(b"\x01step"), None);
+    }
+
+    #[test]
+    fn a_base_keeps_its_encoding() {
+        let (marker, bytes) = (Marker::Base(HistoryId(7)), b"\x18\x07\0\0\0\0\0\0\0");
+        assert_eq!((&marker.encode()[..], Marker::decode(bytes)), (&bytes[..], Some(marker)));
     }
 
     #[test]
