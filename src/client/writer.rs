@@ -47,6 +47,10 @@ use crate::limits::{
     CLIENT_REQUESTS_PER_SHARD_MAX, PRODUCER_BATCHES_MAX, PRODUCER_SMALL_BATCHES_MAX,
 };
 
+/// The estimate of a reply until the first ones arrive. A session admits calls whatever the size of their
+/// replies, so the first window must be small enough for the shard to keep even the largest.
+const FIRST_REPLY_COST_BYTES: u64 = 1024;
+
 /// Runs until the sender of `rounds` is dropped and all proposals are finished. If they are those of
 /// a `producer`, with this timeout, it also ends at the first failure.
 pub(super) async fn run(
@@ -73,7 +77,7 @@ pub(super) async fn run(
         unlocated_calls: Vec::new(),
         applied_end: 0,
         doubt_end: 0,
-        reply_cost: SESSION_REPLY_COST_BYTES,
+        reply_cost: FIRST_REPLY_COST_BYTES,
         replied_bytes: 0,
         acknowledged_bytes: 0,
     };

@@ -20,7 +20,8 @@ pub struct SessionLimits {
     pub window: u64,
     /// Maximum size of a cached reply, in bytes.
     pub reply_bytes: u64,
-    /// Bytes of cached replies at which a session rejects new requests.
+    /// Bytes of cached replies that a client stays within. Each counts 64 bytes more than its length,
+    /// and a session rejects new requests once that overhead alone reaches this limit.
     pub session_bytes: u64,
     /// Maximum bytes of cached replies in the shard. Further replies are not cached.
     pub shard_bytes: u64,

@@ -18,7 +18,7 @@ pub(crate) enum EntryGroup<'a> {
     Single,
 }
 
-/// Ordered requests of one session. Whether each is applied depends on the replies before it.
+/// Ordered requests of one session. Whether each is applied depends on those before it.
 pub(crate) struct CallGroup<'a> {
     session: InUse<'a>,
     header: RequestHeader,

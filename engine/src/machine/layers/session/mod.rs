@@ -4,7 +4,7 @@
 //! Retrying is safe only if duplicates are detected. The engine does this for every kind of
 //! shard. It gives each client a *session* and caches the reply to each request until the
 //! client acknowledges it (Ongaro's thesis, 6.3). Sessions are replicated shard state: they change
-//! only through log entries, are identical on all replicas and are included in snapshots. The
+//! only through log entries, admit the same requests on all replicas and are included in snapshots. The
 //! guarantee therefore holds across retries, leader changes, restarts and snapshots.
 //!
 //! # Entries
@@ -37,7 +37,7 @@
 //! | exists | below `first` | rejected: *acknowledged*. It may have been applied earlier, but is not applied now |
 //! | exists | has a cached reply | not applied; the cached reply is returned, marked as a duplicate |
 //! | exists | `first` + window or more | rejected: *window full* |
-//! | at its limit of reply bytes | new, and not in turn | rejected: *replies full* |
+//! | full | new, and not in turn | rejected: *replies full* |
 //! | exists | new, within the window | applied, and its reply is cached |
 //!
 //! A request is in turn if its id is `first` and its entry is [`Entry::RequestInTurn`].
@@ -65,11 +65,16 @@
 //!
 //! - **Sessions**: at the limit, a new session evicts the least recently used one.
 //! - **Requests per session**: requests outside the window are rejected.
-//! - **Reply bytes per session**: at the limit, new requests are rejected until the client
-//!   acknowledges replies.
+//! - **Reply bytes per session**: a client keeps few enough requests in flight to stay within it.
+//!   Further replies are cached only while half of the shard's room is free. The session is *full*,
+//!   and rejects new requests, once the fixed overhead of its unacknowledged ones reaches the limit.
 //! - **Bytes per reply and per shard**: a reply that would exceed either limit is not cached, and
 //!   the session records only that the request was applied. Duplicates of it get *applied, but the
 //!   reply is gone*. Other clients' requests are not affected.
+//!
+//! The size of a reply depends on the release of the program, so it decides only whether that reply
+//! is cached, and never whether a request is applied. Entries from before the rules of Coracle 0.5
+//! are the exception: for them, the cached bytes count towards a full session.
 //!
 //! # Failure handling
 //!

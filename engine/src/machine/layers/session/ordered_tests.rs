@@ -17,6 +17,7 @@ use crate::limits::{
 };
 use crate::machine::layers::testing;
 use crate::machine::replies::RunReplies;
+use crate::machine::versions::{Rules, scope};
 use crate::{
     Apply, ApplyRun, LogIndex, Payloads, Restore, ShardId, SnapshotBuffer, SnapshotError,
     SnapshotStream, StateMachine, Term, restore_chunks,
@@ -279,6 +280,61 @@ fn calls_have_the_small_window_while_the_shard_is_short_of_room() {
     shard.apply(Entry::Configure(SessionLimits { shard_bytes, ..Default::default() }).encode());
     shard.apply_run(&calls(SESSION, 1, 1, 2 * SESSION_WINDOW_MAX as usize));
     assert_eq!(shard.machine.machine().applied.len() as u64, SESSION_WINDOW_MAX);
+}
+
+/// Sends full windows of calls and of unordered requests, whose replies have `reply_bytes`. Returns the
+/// indexes of those that are applied, and the memory that their replies take.
+fn fill_windows(reply_bytes: usize) -> (Vec<u64>, u64) {
+    let (mut shard, payload) = (Shard::with_session(), Bytes::from(vec![b'x'; reply_bytes]));
+    let limits = SessionLimits { shard_bytes: 2 << 20, ..Default::default() };
+    shard.apply(Entry::Configure(limits).encode());
+    let first = RequestId(1);
+    for count in [SESSION_CALLS_MAX, 2000, 3000, 1500] {
+        shard.apply(Entry::Open.encode());
+        let payloads = std::iter::repeat_n(payload.clone(), count as usize).collect();
+        let calls = OrderedEntry::encode_calls(SessionId(shard.index), first, first, &payloads);
+        shard.apply_run(&calls.unwrap());
+    }
+    for request in (1..=limits.window).map(RequestId) {
+        let payload = payload.repeat(40).into();
+        shard.apply(Entry::Request { session: SESSION, request, first, payload }.encode());
+    }
+    let applied = shard.machine.machine().applied.iter().map(|(index, _)| *index).collect();
+    (applied, shard.machine.memory_bytes())
+}
+
+#[test]
+fn the_size_of_replies_never_decides_which_requests_are_applied() {
+    let [(short, _), (long, kept_bytes)] =
+        [1, 200].map(|bytes| scope::with_rules(Rules::V05, || fill_windows(bytes)));
+    assert_eq!(short, long);
+    assert!(short.len() < 10_000, "the shard's room still limits the large windows");
+    assert!(kept_bytes <= (2 << 20) + 100 * SESSION_REPLY_COST_BYTES, "{kept_bytes} bytes");
+}
+
+#[test]
+fn entries_of_earlier_releases_are_still_admitted_by_the_size_of_replies() {
+    assert!(fill_windows(1).0.len() > fill_windows(200).0.len());
+}
+
+#[test]
+fn a_session_with_large_replies_leaves_room_for_those_of_others() {
+    scope::with_rules(Rules::V05, || {
+        let (mut shard, large) = (Shard::with_session(), Bytes::from(vec![b'x'; 16 << 10]));
+        let call = |session, request| {
+            let (request, first, payload) = (RequestId(request), RequestId(1), large.clone());
+            OrderedEntry::Call { session, request, first, payload }.encode()
+        };
+        for request in 1..=600 {
+            assert_eq!(shard.apply(call(SESSION, request)), Applied(large.clone()));
+        }
+        assert_eq!(shard.apply(call(SESSION, 200)), Duplicate(large.clone()));
+        assert_eq!(shard.apply(call(SESSION, 300)), ReplyGone);
+        shard.apply(Entry::Open.encode());
+        let other = SessionId(shard.index);
+        shard.apply(call(other, 1));
+        assert_eq!(shard.apply(call(other, 1)), Duplicate(large.clone()));
+    });
 }
 
 fn round(tag: u8, session: SessionId, number: u64, first: u64, entries: usize) -> Vec<Bytes> {

@@ -2,8 +2,11 @@
 //!
 //! ```text
 //! first <= id of each reply              every session is in `by_use` once, and nothing else is
-//! used_ms <= clock_ms                    `kept_bytes` is the sum over all sessions
+//! used_ms <= clock_ms                    `kept_bytes` and `open_requests` are sums over all sessions
 //! ```
+//!
+//! Replicas may run different releases of a program, whose replies differ in size. They may therefore
+//! keep different replies, but must admit the same requests. See [`admission_cost`].
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -22,6 +25,17 @@ use crate::machine::layers::session::ordered::{CommandHeader, RequestHeader};
 use crate::machine::layers::session::replies::Replies;
 use crate::machine::layers::session::round::OpenRound;
 use crate::machine::layers::session::{KnownIndexes, Owner, RequestId, SessionId};
+use crate::machine::versions::{Rules, scope};
+
+/// Returns the room that `requests` unacknowledged requests count as, when another one is admitted. Their
+/// replies have `kept_bytes` on this replica, which only the rules of Coracle 0.4 look at.
+#[inline]
+fn admission_cost(requests: u64, kept_bytes: u64) -> u64 {
+    match scope::rules() {
+        Rules::V04 => kept_bytes,
+        Rules::V05 => requests * SESSION_REPLY_COST_BYTES,
+    }
+}
 
 /// One session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,12 +61,26 @@ impl Session {
     fn last_in_order(&self) -> RequestId {
         self.replies.last().unwrap_or(RequestId(self.first.0 - 1))
     }
+
+    /// Returns the number of requests from `first` up to the last applied one, whether or not their replies
+    /// are kept.
+    #[inline]
+    fn open_requests(&self) -> u64 {
+        (self.last_in_order().0 - (self.first.0 - 1)).min(SESSION_CALLS_MAX)
+    }
+
+    /// Returns true if new requests must wait for acknowledgements.
+    #[inline]
+    fn is_full(&self, limits: &SessionLimits) -> bool {
+        admission_cost(self.open_requests(), self.replies.cost()) >= limits.session_bytes
+    }
 }
 
 /// A session that one or more consecutive entries use.
 pub(crate) struct InUse<'a> {
     session: &'a mut Session,
     kept_bytes: &'a mut u64,
+    open_requests: &'a mut u64,
     limits: &'a SessionLimits,
 }
 
@@ -62,10 +90,12 @@ impl InUse<'_> {
     fn acknowledge(&mut self, index: LogIndex, first: RequestId) {
         self.session.used = index;
         if first > self.session.first {
-            self.session.first = first;
+            *self.open_requests -= self.session.open_requests();
             *self.kept_bytes -= self.session.replies.cost();
+            self.session.first = first;
             self.session.replies.remove_before(first);
             *self.kept_bytes += self.session.replies.cost();
+            *self.open_requests += self.session.open_requests();
         }
     }
 
@@ -105,8 +135,9 @@ impl InUse<'_> {
     /// large window of calls is available only while the shard has plenty of room for others.
     #[inline]
     fn lacks_room(&self, ahead: u64) -> bool {
-        (ahead > 0 && self.session.replies.cost() >= self.limits.session_bytes)
-            || (ahead >= SESSION_WINDOW_MAX && *self.kept_bytes > self.limits.shard_bytes / 4)
+        let shard_cost = || admission_cost(*self.open_requests, *self.kept_bytes);
+        (ahead > 0 && self.session.is_full(self.limits))
+            || (ahead >= SESSION_WINDOW_MAX && shard_cost() > self.limits.shard_bytes / 4)
     }
 
     /// Records the reply to an ordered request that was admitted.
@@ -119,6 +150,7 @@ impl InUse<'_> {
             *self.kept_bytes -= SESSION_REPLY_COST_BYTES;
         }
         self.keep(request, reply);
+        *self.open_requests += 1;
     }
 
     /// Returns the encoded indexes of the latest commands, and records those of later ones.
@@ -133,8 +165,11 @@ impl InUse<'_> {
     fn keep(&mut self, request: RequestId, reply: &[u8]) {
         *self.kept_bytes += SESSION_REPLY_COST_BYTES;
         let bytes = reply.len() as u64;
-        let fits =
-            bytes <= self.limits.reply_bytes && *self.kept_bytes + bytes <= self.limits.shard_bytes;
+        // A session that exceeds its own room leaves half of the shard's to the others.
+        let is_borrowing = self.session.replies.cost() >= self.limits.session_bytes
+            && scope::rules() >= Rules::V05;
+        let room = if is_borrowing { self.limits.shard_bytes / 2 } else { self.limits.shard_bytes };
+        let fits = bytes <= self.limits.reply_bytes && *self.kept_bytes + bytes <= room;
         self.session.replies.insert(request, fits.then_some(reply));
         *self.kept_bytes += if fits { bytes } else { 0 };
     }
@@ -167,6 +202,7 @@ pub(crate) struct SessionTable {
     /// last one may be an earlier use, which keeps its consecutive entries cheap.
     by_use: BTreeMap<LogIndex, SessionId>,
     kept_bytes: u64,
+    open_requests: u64,
     pub(super) round: OpenRound,
 }
 
@@ -241,6 +277,7 @@ impl SessionTable {
     /// Adds a session from a snapshot. Returns `false` if it conflicts with an existing session.
     pub(crate) fn insert(&mut self, id: SessionId, session: Session) -> bool {
         self.kept_bytes += session.replies.cost();
+        self.open_requests += session.open_requests();
         self.update_last_key();
         self.by_use.insert(session.used, id).is_none()
             && self.sessions.insert(id, Arc::new(session)).is_none()
@@ -282,8 +319,7 @@ impl SessionTable {
     }
 
     /// Decides whether to apply the request in the entry at `index`. A request that is `in_turn`
-    /// and is the client's oldest outstanding request is exempt from the session's limit on reply
-    /// bytes.
+    /// and is the client's oldest outstanding request is admitted even if the session is full.
     pub(crate) fn admit(
         &mut self,
         index: LogIndex,
@@ -308,8 +344,7 @@ impl SessionTable {
             sometimes!(session_window_full);
             return Admission::WindowFull;
         }
-        if session.replies.cost() >= limits.session_bytes && !(in_turn && request == session.first)
-        {
+        if session.is_full(&limits) && !(in_turn && request == session.first) {
             sometimes!(session_replies_full);
             return Admission::RepliesFull;
         }
@@ -319,8 +354,10 @@ impl SessionTable {
     /// Records the reply to an admitted request that has been applied.
     pub(crate) fn applied(&mut self, id: SessionId, request: RequestId, reply: &[u8]) {
         let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) else { return };
-        let mut session = InUse { session, kept_bytes: &mut self.kept_bytes, limits: &self.limits };
-        session.keep(request, reply);
+        let Self { kept_bytes, open_requests, limits, .. } = self;
+        *open_requests -= session.open_requests();
+        InUse { session, kept_bytes, open_requests, limits }.keep(request, reply);
+        *open_requests += session.open_requests();
     }
 
     /// Returns true if an ordered entry with this number is applied or acknowledged.
@@ -439,7 +476,8 @@ impl SessionTable {
         }
         let session = Arc::make_mut(self.sessions.get_mut(&id)?);
         (session.used, session.used_ms) = (index, self.clock_ms);
-        Some(InUse { session, kept_bytes: &mut self.kept_bytes, limits: &self.limits })
+        let Self { kept_bytes, open_requests, limits, .. } = self;
+        Some(InUse { session, kept_bytes, open_requests, limits })
     }
 
     /// Like [`SessionTable::use_at`], for an ordered request. Owned sessions accept none.
@@ -472,6 +510,7 @@ impl SessionTable {
         if let Some(session) = self.sessions.remove(&id) {
             self.by_use.remove(&session.used);
             self.kept_bytes -= session.replies.cost();
+            self.open_requests -= session.open_requests();
         }
     }
 
@@ -490,6 +529,8 @@ impl SessionTable {
             sum += session.replies.cost();
         }
         assert_eq!(sum, self.kept_bytes);
+        let open_requests = self.sessions.values().map(|session| session.open_requests());
+        assert_eq!(open_requests.sum::<u64>(), self.open_requests);
     }
 }
 
