@@ -1084,6 +1084,9 @@ pub const ID_LIFETIME_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 /// The largest reply that is kept with a request id.
 pub(crate) const ID_REPLY_BYTES_MAX: usize = 64 << 10;
 
+/// The longest typed command that is kept with its request id, so that a later release can recognise it.
+pub(crate) const ID_COMMAND_BYTES_MAX: usize = 256;
+
 /// Maximum request ids of a shard that keeps them in memory.
 pub(crate) const IDS_IN_MEMORY_MAX: u64 = 4 << 20;
 

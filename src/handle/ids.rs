@@ -66,7 +66,8 @@ impl<M: Machine> Shard<M> {
     ///
     /// If any process repeats the call on this shard within the id's [lifetime](Self::with_id_lifetime), the
     /// command is not applied again, and the call returns the first result, even if that was a refusal. So
-    /// repeat it after [`Error::Unknown`] or a crash, until it returns the machine's result.
+    /// repeat it after [`Error::Unknown`] or a crash, until it returns the machine's result. The repetition
+    /// may come from a release whose command has [other names or further fields](crate::guide::versions#changing-types).
     ///
     /// # Errors
     /// [`ClientError::IdInUse`] if the id belongs to another command. [`ClientError::CannotSend`], instead of

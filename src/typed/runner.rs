@@ -183,6 +183,11 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         format!("it is not a valid `{}`: {reason}", type_name::<M::Command>())
     }
 
+    fn fingerprint_of(bytes: &[u8]) -> Option<u64> {
+        let command: M::Command = format::decode_request(bytes).ok()?;
+        Some(format::fingerprint(&command))
+    }
+
     /// Returns the version that a proposed command needs.
     fn check(requests: &Requests, bytes: &[u8]) -> Result<u32, String> {
         let command = format::decode_request(bytes)?;
@@ -240,7 +245,9 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         let (descriptions, in_effect) = (self.tables.descriptions.clone(), versions::in_effect());
         let check_growth = format::check_growth::<M::Command>;
         let digest = format::digest_stored_as::<M::Command>;
-        let requests = Arc::new(Requests { descriptions, in_effect, check_growth, digest });
+        let fingerprint_of = Self::fingerprint_of;
+        let requests =
+            Arc::new(Requests { descriptions, in_effect, check_growth, digest, fingerprint_of });
         let schema = Schema::new(M::VERSION).typed(requests.clone());
         let schema = schema.check(move |it| Self::check(&requests, it)).rechecked_by_apply();
         match M::USES_TIME {

@@ -13,6 +13,7 @@ use crate::machine::layers::framing::{Delivery, prepend};
 use crate::machine::layers::session::{APPLIED_BYTE, CommandGroup, EntryGroup, ReplySlot};
 use crate::machine::layers::timers::FIRED_BYTE;
 use crate::machine::replies::RunReplies;
+use crate::machine::versions::Schema;
 use crate::machine::versions::scope::{self, Source};
 use crate::services::{Services, effects, ids};
 use crate::{Apply, ApplyRun, LogIndex};
@@ -56,7 +57,12 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             };
             scope::from_source(source, || {
                 let (state, services) = (&mut self.state, &mut self.services);
-                Self::deliver((state, services), takes_ids, Apply { payload, ..entry }, reply)
+                Self::deliver(
+                    (state, services, &self.schema),
+                    takes_ids,
+                    Apply { payload, ..entry },
+                    reply,
+                )
             })?;
             // The command is the end of the entry, unless a timer has stored it.
             if !matches!(inner, Delivery::Command(FIRED_BYTE, _)) {
@@ -81,7 +87,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Gives the state a command that the sessions have admitted, unless its id shows a repetition.
     #[inline]
     fn deliver(
-        (state, services): (&mut S, &mut Option<Box<Services>>),
+        (state, services, schema): (&mut S, &mut Option<Box<Services>>, &Schema),
         takes_ids: bool,
         entry: Apply<'_>,
         reply: &mut BytesMut,
@@ -90,7 +96,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             state.apply(entry, true, reply)?;
             return J::keep(services, entry.index, entry.payload);
         };
-        let admitted = effects::with_rows(|rows, now_ms| ids::admit(rows, now_ms, request, reply));
+        let admitted =
+            effects::with_rows(|rows, now_ms| ids::admit(rows, now_ms, schema, request, reply));
         let Some(is_new) = admitted.flatten() else { return Ok(()) };
         let payload = &entry.payload.slice_ref(request.command);
         if effects::is_postponed(|| state.apply(Apply { payload, ..entry }, true, reply))? {
@@ -98,7 +105,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             return J::keep(services, entry.index, payload);
         }
         effects::with_rows(|rows, now_ms| {
-            ids::record(rows, now_ms, (request, is_new), entry.index, reply);
+            ids::record(rows, now_ms, schema, (request, is_new), entry.index, reply);
         });
         effects::count_effect(reply.len());
         J::keep(services, entry.index, payload)
@@ -144,7 +151,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                                     (run.shard(), run.term(), &run.share(command));
                                 let entry = Apply { shard, index, term, payload };
                                 Self::deliver(
-                                    (&mut self.state, &mut self.services),
+                                    (&mut self.state, &mut self.services, &self.schema),
                                     true,
                                     entry,
                                     scratch,

@@ -6,6 +6,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::pages::Key;
+use super::repetition::{is_repetition, put_original};
 use super::rows::{Rows, Table};
 use crate::LogIndex;
 use crate::limits::{
@@ -13,10 +14,11 @@ use crate::limits::{
     SWEEP_PAUSE_MS, SWEEP_ROWS,
 };
 use crate::machine::identified::{APPLIED, CONFLICT, FULL, Identified, POSTPONED, REPLY_GONE};
+use crate::machine::versions::Schema;
 use crate::machine::wire::{Wire, wire};
 
 wire! {
-    /// The start of an id's row. The reply follows.
+    /// The start of an id's row. The [original command](super::repetition) may follow, and then the reply.
     struct Kept {
         deadline_ms: u64,
         fingerprint: u64,
@@ -40,6 +42,7 @@ wire! {
 pub(crate) fn admit(
     rows: &Rows,
     now_ms: u64,
+    schema: &Schema,
     request: Identified<'_>,
     reply: &mut BytesMut,
 ) -> Option<bool> {
@@ -48,8 +51,10 @@ pub(crate) fn admit(
     let max = if rows.is_in_store() { IDS_IN_STORE_MAX } else { IDS_IN_MEMORY_MAX };
     match Kept::take(&mut first_reply) {
         Some(kept) if kept.deadline_ms <= now_ms => return Some(false),
-        Some(kept) if kept.fingerprint != request.fingerprint => reply.put_u8(CONFLICT),
-        Some(_) => reply.extend_from_slice(first_reply),
+        Some(kept) => match is_repetition(schema, request, kept.fingerprint, &mut first_reply) {
+            true => reply.extend_from_slice(first_reply),
+            false => reply.put_u8(CONFLICT),
+        },
         None if rows.totals.ids >= max || rows.is_full() => reply.put_u8(FULL),
         None => return Some(true),
     }
@@ -60,6 +65,7 @@ pub(crate) fn admit(
 pub(crate) fn record(
     rows: &mut Rows,
     now_ms: u64,
+    schema: &Schema,
     (request, is_new): (Identified<'_>, bool),
     index: LogIndex,
     reply: &mut BytesMut,
@@ -68,6 +74,7 @@ pub(crate) fn record(
     let deadline_ms = now_ms.saturating_add(lifetime_ms);
     rows.write_with(Table::Ids.key(request.id), |row| {
         Kept { deadline_ms, fingerprint: request.fingerprint }.put(row);
+        put_original(schema, request.command, row);
         let (start, is_kept) = (row.len(), reply.len() <= ID_REPLY_BYTES_MAX);
         row.push(APPLIED);
         row.extend_from_slice(&index.0.to_le_bytes());

@@ -29,6 +29,7 @@ pub(crate) mod ids;
 pub mod mail;
 mod pages;
 pub(crate) mod refusals;
+mod repetition;
 pub(crate) mod rows;
 mod storing;
 #[cfg(test)]

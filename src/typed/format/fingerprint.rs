@@ -1,8 +1,9 @@
 //! The hash by which a shard tells whether a request id is used again for the same command.
 //!
-//! It is stored, so it must not change. Another process or a later release may repeat the command, so
-//! the hash ignores the order within maps and sets, and the fields of a struct that are empty or zero, as
-//! a field with `#[serde(default)]` usually is at first. Unlike a digest, it respects the order of a list.
+//! It is stored, so it must not change. Another process may repeat the command, so the hash ignores the
+//! order within maps and sets, and the fields of a struct that are empty or zero. Unlike a digest, it
+//! respects the order of a list. A release that renames a field or adds another default changes the hash,
+//! so a shard that finds two different ones hashes both commands again, with its own types.
 
 use std::any::type_name;
 

@@ -435,6 +435,8 @@ pub(crate) struct Requests {
     pub check_growth: fn(&[u8], &Shape) -> Result<(), String>,
     /// [`format::digest_stored_as`] for the commands.
     pub digest: fn(&[u8]) -> Digest,
+    /// Decodes a command, and returns its [`format::fingerprint`].
+    pub fingerprint_of: fn(&[u8]) -> Option<u64>,
 }
 
 impl Requests {
@@ -460,6 +462,10 @@ impl TypedSchema for Requests {
             true => (self.digest)(command),
             false => format::digest_stored(command),
         }
+    }
+
+    fn fingerprint_of(&self, command: &[u8]) -> Option<u64> {
+        (self.fingerprint_of)(command)
     }
 
     fn first_step(&self) -> Option<Bytes> {

@@ -20,6 +20,12 @@ pub trait TypedSchema: Send + Sync {
     /// Hashes a command. Equal commands may have different bytes.
     fn digest(&self, command: &[u8]) -> Digest;
 
+    /// Returns the fingerprint that a caller with this program's types sends with a request id, unless
+    /// this program cannot read `command`.
+    fn fingerprint_of(&self, _command: &[u8]) -> Option<u64> {
+        None
+    }
+
     /// Returns the [step](super::upgrade) that must precede a leader's next command, if any.
     fn first_step(&self) -> Option<Bytes> {
         None
@@ -269,6 +275,10 @@ impl Schema {
 
     pub(crate) fn fingerprint(&self) -> Option<u32> {
         self.typed.as_ref().map(|typed| typed.fingerprint())
+    }
+
+    pub(crate) fn fingerprint_of(&self, command: &[u8]) -> Option<u64> {
+        self.typed.as_ref()?.fingerprint_of(command)
     }
 
     pub(crate) fn check_timer(&self, command: &[u8]) -> Result<(), String> {
