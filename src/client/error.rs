@@ -123,6 +123,20 @@ pub enum ClientError {
         /// The settings of the existing shard.
         existing: Box<ShardSpec>,
     },
+    /// A deletion by name was repeated after an unknown outcome. Its shard is gone, and a new one has the name.
+    #[error(
+        "shard {deleted}, named {name:?}, is already deleted, and shard {successor} has taken its name: to \
+         delete that one too, pass its id"
+    )]
+    #[non_exhaustive]
+    NameReused {
+        /// The name.
+        name: String,
+        /// The shard that the earlier call was meant for.
+        deleted: ShardId,
+        /// The shard that has the name now.
+        successor: ShardId,
+    },
     /// A new shard needs more nodes than can hold it.
     #[error(
         "the shard needs {replicas} nodes, but only {nodes} are active and have its kind: add \
