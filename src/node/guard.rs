@@ -19,6 +19,7 @@ use crate::catalog::messages::{Command, Query, Question, decode, encode};
 use crate::client::{CatalogClient, ClientEnv, Fate, Scoped};
 use crate::io::tls::Rights;
 use crate::limits::GUARD_LOOKUP_TIMEOUT;
+use crate::shards::GroupName;
 
 #[derive(Clone, Copy)]
 enum Action {
@@ -56,7 +57,10 @@ fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target
         },
         AnyRequest::Basic(Request::Propose(CATALOG, command)) => match decode(command)? {
             Command::Create { name, plan } => {
-                (!plan.is_restored()).then_some((Action::Manage, Target::Name(name)))
+                let is_reserved =
+                    GroupName::of_member(&name).is_some_and(|it| it.name != plan.kind);
+                (!plan.is_restored() && !is_reserved)
+                    .then_some((Action::Manage, Target::Name(name)))
             }
             Command::Activate(id)
             | Command::Abandon(id)
