@@ -871,6 +871,12 @@ pub const GATHER_BYTES_MIN: usize = 4096;
 
 const _: () = assert!(CLUSTER_ID_BYTES_MAX + REFUSAL_TEXT_BYTES_MAX + 128 < HELLO_BYTES_MAX);
 
+/// The starts of a node that its greetings list. An old copy of its directory is detected unless it has
+/// started this often without meeting the peer that knows better.
+pub const STARTS_KEPT: usize = 32;
+
+const _: () = assert!(CLUSTER_ID_BYTES_MAX + 8 * STARTS_KEPT + 128 < HELLO_BYTES_MAX);
+
 /// Largest term that is accepted as valid: a million elections per second for 146,000 years. The
 /// bound keeps the next term from overflowing.
 pub const TERM_MAX: u64 = 1 << 62;
@@ -1163,6 +1169,23 @@ pub(crate) const COMMAND_EFFECT_BYTES_MAX: usize = 64 << 20;
 /// Largest step back that a shard's time ignores. Healthy clocks differ by far less, and a larger step
 /// corrects a clock that was wrong. It decides what entries do, so it must never change.
 pub(crate) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
+
+/// Largest distance from the cluster's time at which a wall clock is used. It is half of
+/// [`CLOCK_SKEW_MAX`], so that a change of leader does not set a shard's time back.
+pub(crate) const CLOCK_TOLERANCE_MS: u64 = 5000;
+
+/// Interval at which a core reads the clocks of its peers.
+pub(crate) const CLOCK_QUERY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Longest round trip, or an election timeout if that is longer, after which the reading of a peer's clock
+/// counts. The reading is off by at most half of it.
+pub(crate) const CLOCK_ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
+
+/// Time for which the reading of a peer's clock counts.
+pub(crate) const CLOCK_READING_LIFETIME: Duration = Duration::from_secs(5);
+
+/// Election timeouts for which a node that has started waits for a peer, before it uses its own clock.
+pub(crate) const CLOCK_WAIT_TIMEOUTS: u32 = 3;
 
 /// Maximum number of gauges of a kind of shard. Each is a time series.
 pub(crate) const GAUGES_MAX: usize = 64;
