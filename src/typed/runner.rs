@@ -14,6 +14,7 @@ use super::release::{Descriptions, OpenTables, Requests};
 use super::rows::Rows;
 use super::tables::{Access, Tables};
 use super::{Context, Returned, format};
+use crate::digests::Digest;
 use crate::limits::LOGGED_ERROR_BYTES_MAX;
 use crate::versions::scope::Source;
 use crate::versions::upgrade::{Answer, Request};
@@ -96,8 +97,9 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         let apply = black_box(M::apply as fn(&mut M, &mut Context<M>, _) -> _);
         let state = &mut *self.fields;
         let result = Context::run(rows, &self.tables, entry.index, |cx| apply(state, cx, command));
-        digests::sample(entry.index, || {
-            (format::digest_in(&result, Form::in_effect()).unwrap_or(0) ^ effects::sent()).into()
+        digests::sample_with_outcome(entry.index, || {
+            let digest = format::digest_in(&result, Form::in_effect()).unwrap_or(0);
+            (outcome(result.is_ok()), (digest ^ effects::sent()).into())
         });
         if result.is_err() {
             self.report_refusal(entry, &result);
@@ -137,7 +139,9 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         let state = &mut *self.fields;
         let result =
             Context::run(rows, &self.tables, entry.index, |cx| state.returned(cx, message));
-        digests::sample(entry.index, || u64::from(result.is_ok()).into());
+        digests::sample_with_outcome(entry.index, || {
+            (outcome(result.is_ok()), u64::from(result.is_ok()).into())
+        });
         if let Err(reason) = result {
             effects::note_refusal(entry.index, &Bytes::new);
             reply.extend_from_slice(
@@ -285,6 +289,11 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
             _ => Answer::Done,
         }
     }
+}
+
+/// Hashes what a command must do alike in all releases, whatever the types of its reply and its error.
+fn outcome(has_succeeded: bool) -> Digest {
+    Digest::of([u8::from(has_succeeded)]).and(effects::sent().to_le_bytes())
 }
 
 /// Decodes the stored fields of a machine. The error names the cause and the remedy.

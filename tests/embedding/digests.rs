@@ -95,6 +95,48 @@ fn a_difference_that_no_result_shows_is_found_on_request() {
     assert_eq!(blamed(&cluster), []);
 }
 
+/// Counts up to `LIMIT`. Each version words its replies and errors differently.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Counter<const VERSION: u32, const LIMIT: u32>(u32);
+
+impl<const VERSION: u32, const LIMIT: u32> Machine for Counter<VERSION, LIMIT> {
+    const VERSION: u32 = VERSION;
+    type Command = ();
+    type Query = ();
+    type Reply = String;
+    type Error = String;
+
+    fn apply(&mut self, _: &mut Context<Self>, (): ()) -> Result<String, String> {
+        if self.0 == LIMIT {
+            return Err(format!("version {VERSION} is at its limit"));
+        }
+        self.0 += 1;
+        Ok(format!("version {VERSION} has counted"))
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<String, String> {
+        Ok(String::new())
+    }
+}
+
+#[test]
+fn releases_compare_which_commands_succeed_but_not_their_replies() {
+    let same_rule = Kind::of::<Counter<2, 100>>();
+    let new_rule = Kind::of::<Counter<2, 200>>();
+    for (new, expected) in [(same_rule, &[][..]), (new_rule, &[ODD; 3][..])] {
+        let app = |kind| App::new().fixed("counter", kind, 1);
+        let cluster = MemoryCluster::for_app(&app(Kind::of::<Counter<1, 100>>())).unwrap();
+        let counter = open::<Counter<1, 100>>(&cluster.client(), SHARD);
+        counter.write(&()).wait().unwrap();
+        cluster.upgrade(ODD, &app(new)).unwrap();
+        let calls: Vec<_> = (0..300).map(|_| counter.write(&())).collect();
+        for call in calls {
+            assert!(matches!(call.wait(), Ok(_) | Err(coracle::Error::Refused(_))));
+        }
+        assert_eq!(blamed(&cluster), expected);
+    }
+}
+
 #[cfg(feature = "store")]
 #[test]
 fn the_store_compares_its_writes_and_its_keys() {

@@ -3,11 +3,11 @@
 use super::{HostedMachine, Stopped};
 use crate::LogIndex;
 use crate::limits::SAMPLES_PER_VISIT_MAX;
-use crate::machine::digests::Digest;
+use crate::machine::digests::{Digest, Sample};
 use crate::machine::versions::scope::Finding;
 
 /// The digests of sampled results, and that of the whole state if it was asked for.
-pub(crate) type Digests = (Vec<(LogIndex, Digest)>, Option<(LogIndex, Option<Digest>)>);
+pub(crate) type Digests = (Vec<(LogIndex, Sample)>, Option<(LogIndex, Option<Digest>)>);
 
 #[derive(Default)]
 pub(super) struct Findings {
@@ -26,9 +26,9 @@ pub(crate) struct Skips {
 }
 
 impl Findings {
-    fn add_sample(&mut self, index: LogIndex, digest: Digest) {
+    fn add_sample(&mut self, index: LogIndex, sample: Sample) {
         if self.digests.0.len() < SAMPLES_PER_VISIT_MAX {
-            self.digests.0.push((index, digest));
+            self.digests.0.push((index, sample));
         }
     }
 
@@ -44,8 +44,8 @@ impl HostedMachine {
         let mut kept = self.0.findings.borrow_mut();
         for finding in findings {
             match finding {
-                Finding::Sample(index, hash) => {
-                    kept.get_or_insert_default().add_sample(index, hash.into())
+                Finding::Sample(index, sample) => {
+                    kept.get_or_insert_default().add_sample(index, sample)
                 }
                 Finding::Skipped(index, reason) => {
                     kept.get_or_insert_default().add_skip(index, reason)

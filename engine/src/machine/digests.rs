@@ -4,12 +4,15 @@
 //! on request. Typed machines and the store do both. Any other machine opts in by calling
 //! [`sample`] in `apply`, and by implementing `digest`.
 //!
-//! Only replicas whose programs have the same [version](crate::versions) are compared.
+//! The bytes of results and states differ between releases, so they are compared only between programs
+//! with the same [version](crate::versions). All replicas compare whether a session has admitted a
+//! command, and whether a typed machine has refused it or sent messages.
 
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::limits::SAMPLE_ONE_IN;
+use crate::machine::versions::Rules;
 use crate::machine::versions::scope::{self, Finding};
 use crate::{LogIndex, NodeId, ProposeError, ShardId};
 
@@ -60,10 +63,37 @@ impl std::iter::Sum for Digest {
 /// ```
 #[inline]
 pub fn sample(index: LogIndex, digest: impl FnOnce() -> Digest) {
+    sample_with_outcome(index, || (Digest::of("applied"), digest()));
+}
+
+/// Like [`sample`]. `digests` returns that of the outcome, which must be the same in all releases of the
+/// program, and that of the result.
+#[doc(hidden)]
+#[inline]
+pub fn sample_with_outcome(index: LogIndex, digests: impl FnOnce() -> (Digest, Digest)) {
     // Multiples of the golden ratio have small gaps, but no period that a workload could share.
     if index.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) < u64::MAX / SAMPLE_ONE_IN {
-        scope::report(Finding::Sample(index, digest().0));
+        let (outcome, result) = digests();
+        let sample = match scope::rules() {
+            Rules::V04 => Sample::Result(result),
+            Rules::V05 => Sample::Outcome { outcome: outcome.0 as u32, result: result.0 as u32 },
+        };
+        scope::report(Finding::Sample(index, sample));
     }
+}
+
+/// Samples a command that its session has not admitted, in case another replica has applied it.
+pub(crate) fn sample_unadmitted(index: LogIndex) {
+    if scope::rules() >= Rules::V05 {
+        sample_with_outcome(index, || (Digest::of("not admitted"), Digest::default()));
+    }
+}
+
+/// What the replicas compare of one entry. A `result` counts only between programs of one version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sample {
+    Result(Digest),
+    Outcome { outcome: u32, result: u32 },
 }
 
 /// The result of comparing the whole states of a shard's replicas.

@@ -50,7 +50,7 @@ use crate::feed::{
     Durability, HistoryFiles, Lineage, MemoryFiles, Question, Retention, Stamp, StoredFeed,
 };
 use crate::limits::COMPARED_TIMERS_MAX;
-use crate::machine::digests::Digest;
+use crate::machine::digests::{Digest, Sample};
 use crate::machine::durable::MachineError;
 use crate::machine::hook::HookTimes;
 use crate::machine::layers::timers::{Timer, TimerId};
@@ -408,7 +408,9 @@ impl Services {
     /// Has the replicas compare the extent of their feeds at `index`. They differ if a program has
     /// started to emit events without a new version, which the results of commands would not show.
     pub(crate) fn sample(&self, index: LogIndex) {
-        self.feed().inspect(|feed| scope::report(Finding::Sample(index, feed.digest().0)));
+        if let Some(feed) = self.feed() {
+            scope::report(Finding::Sample(index, Sample::Result(feed.digest())));
+        }
     }
 
     /// Applies a change to the feed.

@@ -18,7 +18,7 @@ use crate::core::cluster::peers::Peers;
 use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
 use crate::limits::{SAMPLE_KEEP_TIME, SAMPLES_KEPT_MAX, VERIFICATIONS_MAX};
-use crate::machine::digests::{Digest, Verification, VerifyError, odd_nodes};
+use crate::machine::digests::{Digest, Sample, Verification, VerifyError, odd_nodes};
 use crate::machine::versions::Marker;
 use crate::raft::membership::NodeSet;
 use crate::replica::Replica;
@@ -29,11 +29,43 @@ type Key = (ShardId, LogIndex);
 
 pub(crate) struct Comparisons {
     /// The sampled results that some members have not reported yet.
-    samples: BTreeMap<Key, SmallVec<(NodeId, Digest), 3>>,
+    samples: BTreeMap<Key, SmallVec<Report, 3>>,
     /// When each sample is dropped, oldest first.
     expiries: VecDeque<(Duration, Key)>,
     requests: BTreeMap<ShardId, Request>,
     differences: Differences,
+}
+
+/// A member's sample of one entry, as far as this node can compare it.
+#[derive(Clone, Copy)]
+struct Report {
+    node: NodeId,
+    outcome: Option<Digest>,
+    result: Option<Digest>,
+}
+
+impl Report {
+    /// Returns `None` if no part of `sample` can be compared.
+    fn new(node: NodeId, sample: Sample, has_own_version: bool) -> Option<Self> {
+        match sample {
+            Sample::Result(_) if !has_own_version => None,
+            Sample::Result(result) => Some(Self { node, outcome: None, result: Some(result) }),
+            Sample::Outcome { outcome, result } => Some(Self {
+                node,
+                outcome: Some(Digest(outcome.into())),
+                result: has_own_version.then_some(Digest(result.into())),
+            }),
+        }
+    }
+
+    /// Returns the nodes whose outcomes differ, or else those whose results do.
+    fn odd_among(all: &[Self]) -> Vec<NodeId> {
+        let odd = odd_nodes(all.iter().filter_map(|report| Some((report.node, report.outcome?))));
+        if !odd.is_empty() {
+            return odd;
+        }
+        odd_nodes(all.iter().filter_map(|report| Some((report.node, report.result?))))
+    }
 }
 
 /// A caller that waits for the digests of whole states.
@@ -62,7 +94,7 @@ impl Comparisons {
     ) -> bool {
         let (own, machine) = (replica.raft.config().id, replica.machine());
         let (samples, state) = machine.take_digests();
-        let samples = samples.into_iter().map(|(index, digest)| Topic::Sample(index, digest));
+        let samples = samples.into_iter().map(|(index, sample)| Topic::Sample(index, sample));
         for topic in samples.chain(state.map(|(index, digest)| Topic::State(index, digest))) {
             peers.broadcast_note(replica, topic);
             self.receive(replica, (own, machine.supported_version()), topic, now);
@@ -81,10 +113,11 @@ impl Comparisons {
         let shard = replica.id;
         let is_comparable = version == replica.machine().supported_version();
         match topic {
-            Topic::Sample(index, digest) if is_comparable => {
+            Topic::Sample(index, sample) => {
+                let Some(report) = Report::new(from, sample, is_comparable) else { return };
                 let members = replica.raft.configuration();
                 let count = members.incoming().len() + members.learners().len();
-                self.add_sample((shard, index), (from, digest), count, now);
+                self.add_sample((shard, index), report, count, now);
             }
             Topic::State(index, digest) => {
                 if let Some(request) = self.requests.get_mut(&shard).filter(|it| it.index == index)
@@ -122,7 +155,7 @@ impl Comparisons {
         }
     }
 
-    fn add_sample(&mut self, key: Key, sample: (NodeId, Digest), members: usize, now: Duration) {
+    fn add_sample(&mut self, key: Key, sample: Report, members: usize, now: Duration) {
         let mut entry = match self.samples.entry(key) {
             Entry::Occupied(entry) => entry,
             Entry::Vacant(_) if members < 2 => return,
@@ -133,10 +166,9 @@ impl Comparisons {
             }
         };
         let all = entry.get_mut();
-        all.retain(|(node, _)| *node != sample.0);
+        all.retain(|earlier| earlier.node != sample.node);
         all.push(sample);
-        let differs = all.iter().any(|(_, digest)| *digest != sample.1);
-        let odd = differs.then(|| odd_nodes(all.iter().copied()));
+        let odd = Report::odd_among(all);
         if all.len() >= members {
             entry.remove();
         }
@@ -145,7 +177,7 @@ impl Comparisons {
             let known = self.differences.get(key.0);
             known.is_none_or(|(index, known)| *index == key.1 || odd.len() == 1 && known.len() > 1)
         };
-        if let Some(odd) = odd.filter(is_better) {
+        if !odd.is_empty() && is_better(&odd) {
             self.report(key, odd);
         }
     }
@@ -164,7 +196,7 @@ impl Comparisons {
             tracing::error!(
                 %shard, %index,
                 "the replicas of this shard differ, because its state machine is not deterministic \
-                 or was changed without a new version; run `coraclectl verify`"
+                 or a change does not wait for a new version; run `coraclectl verify`"
             );
         }
         self.differences.set(shard, Some((index, odd)));

@@ -6,6 +6,7 @@
 use std::cell::{Cell, RefCell};
 
 use super::marker::{InEffect, Marker, Rules};
+use crate::machine::digests::Sample;
 use crate::{LogIndex, ShardId, Term};
 
 thread_local! {
@@ -64,7 +65,7 @@ pub(crate) enum Finding {
     /// A command that no leader had checked was skipped.
     Skipped(LogIndex, String),
     /// The digest of a command's result.
-    Sample(LogIndex, u64),
+    Sample(LogIndex, Sample),
 }
 
 impl Scope {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::limits::MACHINE_NOTES_PER_FRAME_MAX;
-use crate::machine::digests::Digest;
+use crate::machine::digests::{Digest, Sample};
 use crate::machine::versions::{Marker, Schema};
 use crate::transport::wire::body::{Problem, get_u16, get_u32, get_u64};
 use crate::{LogIndex, NodeId, ShardId};
@@ -35,8 +35,8 @@ pub(crate) enum Topic {
     VersionReply {
         round: u64,
     },
-    /// The digest of the result of an entry.
-    Sample(LogIndex, Digest),
+    /// The digests of what an entry has done.
+    Sample(LogIndex, Sample),
     /// The digest of the whole state at an entry, if the machine provides one.
     State(LogIndex, Option<Digest>),
     /// All members had the same state at an entry.
@@ -114,6 +114,7 @@ impl Topic {
             | Self::BarrierQuery { .. }
             | Self::BarrierFact { .. }
             | Self::RehearsingReply { .. } => Marker::ALL_SINCE,
+            Self::Sample(_, Sample::Outcome { .. }) => Marker::RULES_SINCE,
             _ => Marker::SINCE,
         }
     }
@@ -135,7 +136,10 @@ pub(super) fn encode(notes: &[Note], out: &mut BytesMut) {
         let (kind, number, digest) = match note.topic {
             Topic::VersionQuery { round } => (1, round, 0),
             Topic::VersionReply { round } => (2, round, 0),
-            Topic::Sample(index, digest) => (3, index.0, digest.0),
+            Topic::Sample(index, Sample::Result(digest)) => (3, index.0, digest.0),
+            Topic::Sample(index, Sample::Outcome { outcome, result }) => {
+                (14, index.0, u64::from(outcome) | u64::from(result) << 32)
+            }
             Topic::State(index, Some(digest)) => (4, index.0, digest.0),
             Topic::State(index, None) => (5, index.0, 0),
             Topic::Verified(index) => (6, index.0, 0),
@@ -166,7 +170,11 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<MachineNotes, Problem> {
         let topic = match (kind, get_u64(rest)?, get_u64(rest)?) {
             (1, round, 0) => Topic::VersionQuery { round },
             (2, round, 0) => Topic::VersionReply { round },
-            (3, index, digest) => Topic::Sample(LogIndex(index), Digest(digest)),
+            (3, index, digest) => Topic::Sample(LogIndex(index), Sample::Result(Digest(digest))),
+            (14, index, digests) => {
+                let (outcome, result) = (digests as u32, (digests >> 32) as u32);
+                Topic::Sample(LogIndex(index), Sample::Outcome { outcome, result })
+            }
             (4, index, digest) => Topic::State(LogIndex(index), Some(Digest(digest))),
             (5, index, 0) => Topic::State(LogIndex(index), None),
             (6, index, 0) => Topic::Verified(LogIndex(index)),
@@ -209,7 +217,7 @@ mod tests {
         let topics = [
             Topic::VersionQuery { round: 9 },
             Topic::VersionReply { round: 9 },
-            Topic::Sample(index, digest),
+            Topic::Sample(index, Sample::Result(digest)),
             Topic::State(index, Some(digest)),
             Topic::State(index, None),
             Topic::Verified(index),
@@ -230,6 +238,12 @@ mod tests {
         ];
         assert_encoding(topics, include_str!("../../../testdata/wire/v9-upgrades.txt"));
         assert_eq!(Stage::ALL.map(|it| it as u8), [0, 1, 2, 3, 4, 5, 6, 7, 8]);
+    }
+
+    #[test]
+    fn an_outcome_matches_the_golden_file() {
+        let topic = Topic::Sample(LogIndex(0x0304), Sample::Outcome { outcome: 5, result: 6 });
+        assert_encoding([topic], include_str!("../../../testdata/wire/v10-outcomes.txt"));
     }
 
     fn assert_encoding<const N: usize>(topics: [Topic; N], golden: &str) {

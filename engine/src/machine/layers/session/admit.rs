@@ -9,6 +9,7 @@ use super::codec::{APPLIED_BYTE, Entry, MALFORMED_BYTE, SessionReply, VERSION};
 use super::ordered::{CommandHeader, Header, OrderedEntry, RequestHeader};
 use super::table::{Admission, InUse, SessionTable};
 use super::{Cancellation, KnownIndexes, RequestId, SessionId, settles_outcome};
+use crate::machine::digests;
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::layers::Layer;
 use crate::machine::layers::framing::{Delivery, Framing};
@@ -101,7 +102,7 @@ impl ShardSessions {
         };
         match session.admit(index, header) {
             Admission::Apply => Ok(ReplySlot::Ordered(session, header.request)),
-            refused => Err(refusal(refused)),
+            refused => Err(refusal(index, refused)),
         }
     }
 
@@ -118,7 +119,7 @@ impl ShardSessions {
         let admission = self.table.check_command(session, sequence);
         if admission != Admission::Apply {
             self.table.keep_alive(at, session, RequestId(1));
-            return Err(refusal(admission));
+            return Err(refusal(at, admission));
         }
         self.table.applied_commands(at, header, 1);
         Ok((entry.slice(bytes..), Some(ReplySlot::Dropped(session))))
@@ -152,7 +153,7 @@ impl ShardSessions {
                     Admission::Apply => {
                         return Ok((payload, Some(ReplySlot::Unordered(table, session, request))));
                     }
-                    refused => refusal(refused),
+                    refused => refusal(index, refused),
                 }
             }
             Entry::Open => {
@@ -177,8 +178,9 @@ impl ShardSessions {
     }
 }
 
-/// Returns the reply to a request that is not applied.
-pub(super) fn refusal(admission: Admission) -> SessionReply {
+/// Returns the reply to the request at `index`, which is not applied. The replicas may compare that.
+pub(super) fn refusal(index: LogIndex, admission: Admission) -> SessionReply {
+    digests::sample_unadmitted(index);
     match admission {
         Admission::Apply => unreachable!("the request was admitted"),
         Admission::Duplicate(Some(kept)) => SessionReply::Duplicate(kept),

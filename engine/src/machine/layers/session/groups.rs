@@ -127,7 +127,7 @@ impl CallGroup<'_> {
         }
         match self.session.admit(index, self.header) {
             Admission::Apply => return Some(self.header.bytes),
-            refused => refusal(refused).encode(reply),
+            refused => refusal(index, refused).encode(reply),
         }
         None
     }
