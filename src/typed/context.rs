@@ -113,7 +113,9 @@ impl<M: Machine> Context<'_, M> {
     pub fn name(&self) -> String {
         const { assert!(M::USES_NAME, "`name` needs `const USES_NAME: bool = true;` in the machine") }
         effects::name().unwrap_or_else(|| {
-            self.lacks("the shard's name");
+            if !self.tables.open.excuses_missing_name() {
+                self.lacks("the shard's name");
+            }
             String::new()
         })
     }

@@ -42,7 +42,7 @@ use crate::limits::{
 };
 use crate::machine::versions::Marker;
 use crate::machine::versions::upgrade::Answer;
-use crate::raft::{EntryKind, EntryRun};
+use crate::raft::{EntryKind, EntryRun, Role};
 use crate::task::permits::Permit;
 use crate::transport::wire::Stage;
 use crate::{LogIndex, NodeId, Term};
@@ -197,10 +197,20 @@ impl Replica {
         Some(match self.upgrade.as_ref().map(|it| &it.rehearsal) {
             _ if self.rehearsal_failure().is_some() => Stage::Failed,
             _ if self.is_unused() => Stage::Unused,
+            // The barrier must not open before `migrate` has been tried with the name.
+            _ if self.awaits_label() => Stage::Rehearsing,
             Some(Rehearsal::Passed { .. }) => Stage::Passed,
             Some(Rehearsal::Stale(_)) => Stage::Stale,
             _ => Stage::Rehearsing,
         })
+    }
+
+    /// Returns true for a leader whose program needs the shard's name, until it has applied that.
+    fn awaits_label(&self) -> bool {
+        self.machine.schema().uses_name()
+            && self.raft.role() == Role::Leader
+            && self.allows_all_markers()
+            && self.mail_usage().named != Some(self.id)
     }
 
     pub(crate) fn upgrade_state(&self) -> UpgradeState {

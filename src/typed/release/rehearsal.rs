@@ -1,6 +1,6 @@
 //! The checks of a shard's data against its program. None of them changes the shard.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashSet;
 
 use coracle_engine::core::contain_panic;
@@ -38,6 +38,8 @@ pub(super) struct Rehearsal {
     reached_by_large_fields: u32,
     /// Whether this belongs to the copy of the tables on which `migrate` is tried.
     pub is_trial: bool,
+    /// Whether `migrate` has asked for the shard's name in this trial, before the log had it.
+    lacked_name: Cell<bool>,
 }
 
 struct Unread {
@@ -273,7 +275,18 @@ impl OpenTables {
         Ok((trial, answer))
     }
 
-    /// Returns false if only the trial after the last step can tell, because `migrate` needs its rows.
+    /// Returns true if this is a trial, which then decides nothing. Only a leader with the new program
+    /// puts the name in the log, and all replicas repeat their trial after that.
+    pub(crate) fn excuses_missing_name(&self) -> bool {
+        let Some(trial) = self.rehearsal.as_ref().filter(|rehearsal| rehearsal.is_trial) else {
+            return false;
+        };
+        trial.lacked_name.set(true);
+        true
+    }
+
+    /// Returns false if only a later trial can tell, because `migrate` needs the rows of the last step, or
+    /// the shard's name.
     fn migrate_to(
         &mut self,
         rows: &mut dyn Rows,
@@ -292,6 +305,9 @@ impl OpenTables {
         let result = (versions::in_effect() + 1..=target).try_for_each(|version| {
             versions::with_version(version, || self.switch(rows, version, &mut migrate))
         });
+        if self.rehearsal.as_ref().is_some_and(|trial| trial.lacked_name.get()) {
+            return Ok(false);
+        }
         self.verdict().and(if has_seen_a_part { Ok(false) } else { result.map(|()| true) })
     }
 }

@@ -127,6 +127,55 @@ impl Machine for Faulty {
     }
 }
 
+/// A release of [`Old`] whose migration needs a name like `room-7`.
+#[derive(Default, Serialize, Deserialize)]
+struct Named(Vec<u32>);
+
+impl Machine for Named {
+    const VERSION: u32 = 2;
+    const IDENTITY: Option<&'static str> = Old::IDENTITY;
+    const USES_NAME: bool = true;
+    type Command = u32;
+    type Query = ();
+    type Reply = Vec<u32>;
+    type Error = ();
+
+    fn migrate(&mut self, cx: &mut Context<Self>, _: u32) -> Result<(), EffectError> {
+        let number = cx.name().strip_prefix("room-").and_then(|rest| rest.parse().ok());
+        self.0.push(number.ok_or_else(|| EffectError::InvalidTarget(cx.name()))?);
+        Ok(())
+    }
+
+    fn apply(&mut self, _: &mut Context<Self>, amount: u32) -> Result<Vec<u32>, ()> {
+        self.0.push(amount);
+        Ok(Vec::new())
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<Vec<u32>, ()> {
+        Ok(self.0.clone())
+    }
+}
+
+#[test]
+fn a_migration_is_judged_only_with_the_real_name_of_its_shard() {
+    for (name, passes) in [("room-7", true), ("lobby", false)] {
+        let cluster = MemoryCluster::for_app(&process::<Old>()).unwrap();
+        let shards = ["room-5", name].map(|name| {
+            let shard = cluster.client().create::<Old>(name, "pay").wait().unwrap();
+            shard.write(&1).wait().unwrap();
+            shard
+        });
+        let (leader, mut nodes) = (cluster.leader(shards[1].id()).unwrap(), cluster.nodes());
+        nodes.sort_by_key(|node| *node == leader);
+        let results: Vec<_> =
+            nodes.into_iter().map(|node| cluster.upgrade(node, &process::<Named>())).collect();
+        assert_eq!(results.iter().all(Result::is_ok), passes, "{results:?}");
+        let states = shards.map(|shard| shard.read(&()).wait().unwrap());
+        let expected = if passes { [vec![1, 5], vec![1, 7]] } else { [vec![1], vec![1]] };
+        assert_eq!(states, expected);
+    }
+}
+
 /// Returns an application for one process, which knows no types that another has seen.
 fn process<M: Machine>() -> App {
     App::new().kind("pay", Kind::of::<M>())
