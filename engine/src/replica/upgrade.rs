@@ -281,7 +281,10 @@ impl Replica {
 impl Replica {
     #[inline]
     pub(crate) fn is_upgrading(&self) -> bool {
-        self.upgrade.is_some() || self.machine.is_ahead() || self.machine.steps() != Steps::None
+        self.upgrade.is_some()
+            || self.machine.is_ahead()
+            || self.machine.steps() != Steps::None
+            || self.lacks_description()
     }
 
     /// Does at most one task, and appends at most one step or switch.
@@ -293,6 +296,10 @@ impl Replica {
         }
         let mut upgrade = self.upgrade.take().unwrap_or_default();
         let now = self.now();
+        // Without the description, the next release could accept commands that this one cannot read.
+        if room != Room::None && self.lacks_description() && self.mark_checked().is_ok() {
+            upgrade.needs.visit |= !self.lacks_description();
+        }
         self.drop_outdated(&mut upgrade);
         self.take_result(&mut upgrade, room);
         self.append_step(&mut upgrade, room, now);

@@ -221,6 +221,19 @@ impl Replica {
         if has_text { Marker::Text } else { Marker::Checked }
     }
 
+    /// Returns true if this replica leads a fixed shard whose log does not describe the types of its
+    /// program yet. Only a created shard can borrow that description from other nodes.
+    #[inline]
+    pub(super) fn lacks_description(&self) -> bool {
+        self.id.is_fixed()
+            && !self.machine.was_checked()
+            && self.machine.schema().is_typed()
+            && !self.machine.is_ahead()
+            && self.allows_all_markers()
+            && self.hook_term().is_some()
+            && self.markers.led().checked != Some((self.raft.term(), Marker::Text))
+    }
+
     /// Records in the log that this leader checks its commands, with any step that must precede them.
     pub(super) fn mark_checked(&mut self) -> Result<(), ProposeError> {
         let (marker, led) = (self.check_marker(), self.markers.led());

@@ -101,6 +101,23 @@ fn a_new_client_works_at_every_stage_of_a_rollout() {
     assert_eq!(old_shard.read(&()).wait(), Ok((0..=12).collect()));
 }
 
+#[test]
+fn a_new_field_is_refused_by_a_fixed_shard_that_the_old_program_has_never_written_to() {
+    let app = |kind| App::new().fixed("pay", kind, 1);
+    let cluster = MemoryCluster::for_app(&app(Kind::of::<Old>())).unwrap();
+    cluster.advance(Duration::from_secs(2)).unwrap();
+    for node in [NodeId(1), NodeId(2)] {
+        cluster.upgrade(node, &app(Kind::of::<New>())).unwrap();
+    }
+    cluster.stop(NodeId(3)).unwrap();
+    let shard = cluster.client().shard::<New>(0).wait().unwrap();
+    assert_matches!(shard.write(&Pay { amount: 1, fee: 1 }).wait(), Err(Error::NotApplied(_)));
+    shard.write(&Pay { amount: 7, fee: 0 }).wait().unwrap();
+    cluster.restart(NodeId(3)).unwrap();
+    let shard = cluster.client().shard::<Old>(0).wait().unwrap();
+    assert_goes_back(&cluster, &shard, &app(Kind::of::<Old>()));
+}
+
 /// A release of [`Old`] whose rehearsal fails, which keeps all shards at their versions.
 #[derive(Default, Serialize, Deserialize)]
 struct Faulty(Vec<u32>);
