@@ -66,6 +66,85 @@ fn a_repetition_gets_the_first_result_until_the_id_expires() {
     }
 }
 
+#[derive(Serialize, Deserialize)]
+enum OldOrder {
+    Pay { amount: u64, note: String },
+}
+
+#[derive(Serialize, Deserialize)]
+enum NewOrder {
+    #[serde(alias = "Pay")]
+    Charge {
+        #[serde(alias = "amount")]
+        cents: u64,
+        note: String,
+        #[serde(default)]
+        currency: Currency,
+    },
+}
+
+#[derive(Default, Serialize, Deserialize)]
+enum Currency {
+    #[default]
+    Euro,
+    Dollar,
+}
+
+/// Declares a release of a machine that counts its orders.
+macro_rules! till {
+    ($name:ident, $version:literal, $order:ty) => {
+        #[derive(Default, Serialize, Deserialize)]
+        struct $name(u64);
+
+        impl Machine for $name {
+            const VERSION: u32 = $version;
+            type Command = $order;
+            type Query = ();
+            type Reply = u64;
+            type Error = ();
+
+            fn apply(&mut self, _: &mut Context<Self>, _: $order) -> Result<u64, ()> {
+                self.0 += 1;
+                Ok(self.0)
+            }
+
+            fn query(&self, _: &Tables, (): ()) -> Result<u64, ()> {
+                Ok(self.0)
+            }
+        }
+    };
+}
+
+till!(OldTill, 1, OldOrder);
+till!(NewTill, 2, NewOrder);
+
+#[test]
+fn a_release_with_other_names_and_fields_recognises_a_repetition() {
+    let in_memory = (Kind::of::<OldTill>(), Kind::of::<NewTill>());
+    let on_disk = (Kind::on_disk::<OldTill>(), Kind::on_disk::<NewTill>());
+    for (old, new) in [in_memory, on_disk] {
+        let (cluster, long) = (start(old), "x".repeat(1000));
+        let pay = |id: &str, note: &str| {
+            let order = OldOrder::Pay { amount: 5, note: note.into() };
+            reopen::<OldTill>(&cluster).write_with_id(id, &order).wait()
+        };
+        let charge = |id: &str, cents, note: &str, currency| {
+            let order = NewOrder::Charge { cents, note: note.into(), currency };
+            reopen::<NewTill>(&cluster).write_with_id(id, &order).wait()
+        };
+        assert_eq!([pay("short", ""), pay("long", &long)], [Ok(1), Ok(2)]);
+        cluster.upgrade(NodeId(1), &App::new().fixed("one", new, 1)).unwrap();
+        assert_eq!(charge("short", 5, "", Currency::Euro), Ok(1));
+        assert_eq!(charge("long", 5, &long, Currency::Euro), Ok(2));
+        assert_eq!(charge("new", 5, &long, Currency::Euro), Ok(3));
+        assert_eq!(pay("new", &long), Ok(3), "the caller has the old release");
+        let in_use = Err(Error::NotApplied(ClientError::IdInUse));
+        assert_eq!(charge("short", 6, "", Currency::Euro), in_use);
+        assert_eq!(charge("short", 5, "", Currency::Dollar), in_use);
+        assert_eq!(charge("new", 6, &long, Currency::Euro), in_use);
+    }
+}
+
 #[test]
 fn the_limits_of_an_id_and_its_reply_are_named() {
     let cluster = start(Kind::of::<Jar>());
