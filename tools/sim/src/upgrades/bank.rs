@@ -8,7 +8,8 @@
 //! | cache | | cleared | cleared |
 //! | logins | | dropped | |
 //!
-//! Each version also adds a field to the [`Note`] in its fields, rows, commands, timers and events.
+//! Each version also adds a field to the [`Note`] in its fields, rows, commands, timers and events. Its
+//! replies and errors are longer than those of the version before, even while that is in effect.
 
 use std::ops::Range;
 use std::panic::resume_unwind;
@@ -111,6 +112,8 @@ pub(super) struct Order {
     pub(super) accounts: Range<u16>,
     pub(super) euros: u32,
     pub(super) mode: Mode,
+    /// The length of the text in the reply or the error, which a release multiplies by its version.
+    pub(super) text_bytes: u16,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,6 +138,9 @@ pub(super) enum Change<N> {
     Fired(u64, N),
     Migrated(Statement),
 }
+
+/// The number of events so far, the answer, and a text without meaning.
+pub(super) type Reply = (u64, Answer, String);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Answer {
@@ -269,8 +275,7 @@ impl<N: Note, const IS_FAULTY: bool> Machine for Bank<N, IS_FAULTY> {
     type Command = Command<N>;
     /// An account, or `None` for a statement.
     type Query = Option<u16>;
-    /// Has the number of events so far.
-    type Reply = (u64, Answer);
+    type Reply = Reply;
     type Error = String;
 
     fn change_tables(changes: &mut TableChanges) {
@@ -323,11 +328,13 @@ impl<N: Note, const IS_FAULTY: bool> Machine for Bank<N, IS_FAULTY> {
             }
         }
         cx.emit(&if cx.is_timer() { Change::Fired(id, note) } else { Change::Accepted(id, note) })?;
+        let text = "x".repeat(usize::from(order.text_bytes) * N::VERSION as usize);
         if order.mode == Mode::Refused {
-            return Err("as requested".to_owned());
+            return Err(text);
         }
         (self.events, self.last) = (self.events + 1, note);
-        self.query(cx, Some(order.accounts.start))
+        let (events, answer, _) = self.query(cx, Some(order.accounts.start))?;
+        Ok((events, answer, text))
     }
 
     fn query(&self, tables: &Tables, account: Option<u16>) -> Result<Self::Reply, String> {
@@ -335,6 +342,6 @@ impl<N: Note, const IS_FAULTY: bool> Machine for Bank<N, IS_FAULTY> {
             Some(account) => Answer::Balance { account, amount: Self::balance(tables, account) },
             None => Answer::Statement(self.statement(tables)),
         };
-        Ok((self.events, answer))
+        Ok((self.events, answer, String::new()))
     }
 }

@@ -11,10 +11,12 @@ use coracle::error::ClientError;
 use coracle::{Consistency, Error, Shard, ShardSpec};
 use coracle_engine::ShardId;
 use coracle_engine::core::UpgradeState;
+use coracle_engine::layers::session::{Entry, SessionLimits};
+use futures_util::future::join_all;
 
 use super::bank::{
     Answer, Bank, Change, Command, FirstNote, KINDS, Marks, Mode, Note, ODD_ACCOUNT, ODD_EUROS,
-    Order, ThirdNote,
+    Order, Reply, ThirdNote,
 };
 use super::model::Model;
 use crate::app::{AppWorkload, Stop, User};
@@ -36,6 +38,14 @@ const MANY_ACCOUNTS: u16 = 330;
 
 /// Long enough that some timers outlast a release.
 const DELAY_MS_MAX: u64 = 4000;
+
+/// A session's room for replies. It is small, so that few orders fill a client's window.
+const SESSION_BYTES: u64 = 8 << 10;
+
+/// The orders that a client sends at once, and the length of their texts. Those of version 1 fill the
+/// session's room, and those of later versions exceed it.
+const RUSH_ORDERS: usize = 24;
+const RUSH_TEXT_BYTES: u16 = 300;
 
 pub(super) struct Customers {
     tenants: Rc<Tenants>,
@@ -73,7 +83,7 @@ impl Customers {
     ) -> Self {
         let rng = &mut tenants.world.rng_for("branches");
         let [large, odd] = [(); 2].map(|()| rng.usize(1..FIRST_BRANCHES));
-        let order = |accounts, euros| Order { accounts, euros, mode: Mode::Now };
+        let order = |accounts, euros| Order { accounts, euros, mode: Mode::Now, text_bytes: 0 };
         let branches = (0..FIRST_BRANCHES + LATER_BRANCHES_MAX).map(|at| {
             let accounts =
                 if at == large || rng.u8(..8) == 0 { MANY_ACCOUNTS } else { FEW_ACCOUNTS };
@@ -206,6 +216,9 @@ impl Branch {
     }
 
     async fn load(&self, user: &User) -> Result<(), Stop> {
+        let shard = self.open::<FirstNote>(user).await?.id();
+        let limits = SessionLimits { session_bytes: SESSION_BYTES, ..SessionLimits::default() };
+        user.client.propose(shard, Entry::Configure(limits).encode()).await?;
         let next = || self.first_orders.borrow().last().cloned();
         while let Some(order) = next() {
             self.write(user, order, FirstNote { till: 1 }).await?;
@@ -224,17 +237,37 @@ impl Branch {
             accounts: first..first + rng.u16(1..6),
             euros: rng.u32(..6),
             mode: one_of(rng, &[Mode::Now, Mode::Now, Mode::Now, later, Mode::Refused]),
+            text_bytes: rng.u16(..20),
         };
         let note = ThirdNote { till, fee: 0, tip: None };
         let consistency = one_of(rng, &[Consistency::Linearizable, Consistency::Stale]);
-        match rng.u8(..12) {
+        match rng.u8(..13) {
             0 => self.read(user, None, consistency).await,
             1 => self.read(user, Some(first), consistency).await,
             2 => self.write(user, order, ThirdNote { fee: 1, ..note }).await,
             3 => self.write(user, order, ThirdNote { tip: Some(1), ..note }).await,
             4..8 => self.write(user, order, note).await,
+            8 => self.rush(user, order, FirstNote { till }).await,
             _ => self.write(user, order, FirstNote { till }).await,
         }
+    }
+
+    /// Fills the client's window with orders whose replies or errors are long.
+    async fn rush(&self, user: &User, order: Order, note: FirstNote) -> Result<(), Stop> {
+        let mode = if order.mode == Mode::Refused { Mode::Refused } else { Mode::Now };
+        let accounts = order.accounts.start..order.accounts.start + 1;
+        let order = Order { accounts, mode, text_bytes: RUSH_TEXT_BYTES, ..order };
+        let writes = (0..RUSH_ORDERS).map(|_| self.write(user, order.clone(), note));
+        let mut verdict = Ok(());
+        for result in join_all(writes).await {
+            match result {
+                Ok(()) => {}
+                Err(Stop::Violation(_)) => return result,
+                Err(Stop::Unfinished(_)) => verdict = result,
+            }
+        }
+        user.world.count("upgrades.rush");
+        verdict
     }
 
     async fn write<N: Note>(&self, user: &User, order: Order, note: N) -> Result<(), Stop> {
@@ -275,7 +308,7 @@ impl Branch {
         self.answers.borrow().last_key_value().map_or(0, |(events, _)| *events)
     }
 
-    fn record(&self, (events, answer): (u64, Answer), least: u64) -> Result<(), Stop> {
+    fn record(&self, (events, answer, _): Reply, least: u64) -> Result<(), Stop> {
         Stop::unless(events >= least, || format!("{answer:?} has {events} of {least} events"))?;
         self.answers.borrow_mut().entry(events).or_default().push(answer);
         Ok(())
