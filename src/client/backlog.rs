@@ -46,6 +46,19 @@ impl<'a, E: ClientEnv> Backlog<'a, E> {
         self.pieces.front().map_or(self.next, |piece| piece.number)
     }
 
+    /// Returns a number that no payload has had.
+    pub(super) fn end(&self) -> u64 {
+        self.next
+    }
+
+    /// Fails calls in the client's session, and leaves those that may still be applied to the next read.
+    pub(super) fn fail(&self, piece: Piece, error: ClientError) {
+        if piece.is_in_doubt {
+            self.route.abandoned.add_calls(piece.end());
+        }
+        piece.fail(error);
+    }
+
     /// Waits for another round. Returns false if there will be none.
     pub(super) async fn wait(&mut self) -> bool {
         self.rounds.shrink_to(4);
@@ -78,7 +91,7 @@ impl<'a, E: ClientEnv> Backlog<'a, E> {
             self.search_at = None;
             for piece in std::mem::take(&mut self.pieces) {
                 match is_over(piece.deadline) {
-                    true => piece.fail(self.route.unavailable()),
+                    true => self.fail(piece, self.route.unavailable()),
                     false => self.put_back(piece),
                 }
             }

@@ -69,7 +69,12 @@ pub(super) async fn serve(
             _ if !has_log.get() => Err(ClientError::NoLog(route.shard())),
             LogRequest::Change(change) => caller.change(change).await,
             LogRequest::Ask(question, consistency) => caller.query(&question, consistency).await,
-            LogRequest::Read(read, filter) => route.read_log(read, &filter, deadline).await,
+            LogRequest::Read(read, filter) => {
+                if read.prefers_leader {
+                    route.settle_writes(deadline).await?;
+                }
+                route.read_log(read, &filter, deadline).await
+            }
         }
     });
     let result = match select(call, answer.cancellation()).await {

@@ -8,8 +8,10 @@
 //!                     -> unordered              queries, proposals, batches
 //! ```
 //!
-//! `route` chooses nodes, and `router` finds their cores. `catalog` creates and deletes shards.
+//! `route` chooses nodes, and `router` finds their cores. `abandoned` keeps reads from overtaking writes
+//! that have timed out. `catalog` creates and deletes shards.
 
+mod abandoned;
 mod backlog;
 mod batch;
 mod builder;
@@ -184,7 +186,8 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError`]; [`ClientError::OutcomeUnknown`] as soon as a leader or a connection is lost
-    /// with the proposal in flight.
+    /// with the proposal in flight. A later linearizable query waits for a proposal that has timed out,
+    /// but may overtake one whose connection is lost. Only a session can revoke that.
     pub fn propose(
         &self,
         shard: ShardId,

@@ -53,6 +53,8 @@ struct Waiting {
     answered: usize,
     /// Each response with the position and the number of the requests that it answers.
     responses: Vec<(usize, usize, AnyResponse)>,
+    /// False once the caller has taken the responses. Later ones are only counted.
+    is_wanted: bool,
     caller: Option<Waker>,
 }
 
@@ -132,7 +134,8 @@ impl Requests {
         let responses = Vec::from_iter(refusal.map(|refusal| (0, count, refusal)));
         let answered = if is_refused { count } else { 0 };
         self.last_id.update(|last| last + count as u64);
-        self.waiting.borrow_mut().insert(id, Waiting { count, answered, responses, caller: None });
+        let waiting = Waiting { count, answered, responses, is_wanted: true, caller: None };
+        self.waiting.borrow_mut().insert(id, waiting);
         Call {
             requests: self.clone(),
             id,
@@ -194,6 +197,7 @@ impl Requests {
             _ => 1,
         };
         match waiting.responses.last_mut() {
+            _ if !waiting.is_wanted => {}
             // Calls that fail for the same reason are retried together.
             Some((from, equal, last @ AnyResponse::Basic(Response::Failed { .. })))
                 if *from + *equal == at && *last == response =>
@@ -277,10 +281,25 @@ impl Call {
         self.extension.map(|_| now + CLIENT_SLOW_LINK)
     }
 
+    /// Returns true if no further response will arrive.
+    pub(super) fn is_over(&self) -> bool {
+        let all = self.requests.waiting.borrow();
+        let is_answered = all.get(&self.id).is_none_or(|waiting| waiting.answered >= waiting.count);
+        is_answered || !self.requests.is_open()
+    }
+
+    /// Ends the call, and [returns](Self::take_responses) its responses.
+    pub(super) fn finish(mut self) -> Vec<(usize, AnyResponse)> {
+        self.take_responses()
+    }
+
     /// Returns the responses in order, each with the number of requests that it answers. A failure
     /// takes the place of those that are missing.
-    pub(super) fn finish(self) -> Vec<(usize, AnyResponse)> {
-        let Waiting { count, mut responses, .. } = self.leave().expect("a call ends only once");
+    pub(super) fn take_responses(&mut self) -> Vec<(usize, AnyResponse)> {
+        let mut calls = self.requests.waiting.borrow_mut();
+        let waiting = calls.get_mut(&self.id).expect("a call waits until it is dropped");
+        waiting.is_wanted = false;
+        let (count, mut responses) = (waiting.count, std::mem::take(&mut waiting.responses));
         let ended = self.requests.ended.borrow();
         let missing =
             || failed(Cause::OutcomeUnknown, ended.as_deref().unwrap_or("no response in time"));
@@ -297,9 +316,9 @@ impl Call {
         all
     }
 
-    fn leave(&self) -> Option<Waiting> {
+    fn leave(&self) {
         let requests = &self.requests;
-        let waiting = requests.waiting.borrow_mut().remove(&self.id)?;
+        let Some(waiting) = requests.waiting.borrow_mut().remove(&self.id) else { return };
         if self.is_read
             && waiting.answered < waiting.count
             && requests.has_rounds()
@@ -307,7 +326,6 @@ impl Call {
         {
             requests.push(self.id, &AnyRequest::Cancel);
         }
-        Some(waiting)
     }
 }
 

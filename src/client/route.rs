@@ -30,6 +30,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::lock::Mutex;
 
 use super::ClientError;
+use super::abandoned::Abandoned;
 use super::catalog::CatalogClient;
 use super::connection::Connection;
 use super::env::{ClientEnv, before};
@@ -54,6 +55,7 @@ pub(super) struct Route<E: ClientEnv> {
     shard: ShardId,
     pub(super) leader: Target<E>,
     pub(super) replica: Target<E>,
+    pub(super) abandoned: Abandoned,
     /// The latest failure since the last success, reported by requests that time out.
     failure: RefCell<Option<String>>,
     /// The nodes that could not be reached. A redirect to one of them would hide that in `failure`.
@@ -72,6 +74,7 @@ impl<E: ClientEnv> Route<E> {
         Self {
             leader: target(),
             replica: target(),
+            abandoned: Abandoned::default(),
             router,
             shard,
             failure: RefCell::default(),
@@ -273,6 +276,15 @@ impl<E: ClientEnv> Route<E> {
             }
             backoff.pause(self.env(), deadline).await;
         }
+    }
+
+    /// Waits until a read can no longer overtake the [abandoned](Abandoned) writes.
+    #[inline]
+    pub(super) async fn settle_writes(&self, deadline: Instant) -> Result<(), ClientError> {
+        if self.abandoned.is_empty() {
+            return Ok(());
+        }
+        Box::pin(self.abandoned.settle(self, deadline)).await
     }
 
     /// Returns the request for a query, and where to send it.

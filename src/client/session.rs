@@ -6,7 +6,7 @@ use coracle_engine::identified::Identified;
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::Layer;
 use coracle_engine::layers::session::{
-    Entry, KnownIndexes, RequestId, SessionId, SessionLimits, SessionReply,
+    Cancellation, Entry, KnownIndexes, RequestId, SessionId, SessionLimits, SessionReply,
 };
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 
@@ -64,6 +64,12 @@ pub(super) struct Session {
     pub(super) has_indexes: bool,
     /// The cluster that issued `id`. Another cluster may give the same ID to a different client.
     cluster: Option<ClusterUuid>,
+}
+
+impl PartialEq for Session {
+    fn eq(&self, other: &Self) -> bool {
+        (self.id, self.cluster) == (other.id, other.cluster)
+    }
 }
 
 impl Session {
@@ -159,10 +165,36 @@ impl Session {
         false
     }
 
-    /// Closes the session on the shard. If that fails, the session is left to expire.
-    pub(super) async fn close(self, route: &Route<impl ClientEnv>) {
+    /// Makes sure that no call up to the number `last`, and no producer's command before it, is applied
+    /// from now on. Their replies are lost, so none of them may have a caller.
+    pub(super) async fn revoke(
+        self,
+        route: &Route<impl ClientEnv>,
+        last: u64,
+        deadline: Instant,
+    ) -> Result<(), ClientError> {
+        let mut backoff = Backoff::default();
+        while self.is_valid(route) {
+            // A log that is full accepts only a cancellation, which older releases do not know.
+            let entry = if route.connect_to_leader(deadline).await?.requests.has_rounds() {
+                Cancellation::encode(self.id, RequestId(last), RequestId(last), [0; 8])
+            } else {
+                Entry::KeepAlive { session: self.id, first: RequestId(last + 1) }.encode()
+            };
+            let Err(error) = route.propose(self.cluster, entry, deadline).await else { break };
+            let may_succeed = error.is_retryable() || error.outcome_is_unknown();
+            backoff.pause(route.env(), deadline).await;
+            if !may_succeed || route.env().instant() >= deadline {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes the session on the shard. Returns false if that fails, and the session is left to expire.
+    pub(super) async fn close(self, route: &Route<impl ClientEnv>) -> bool {
         let deadline = route.env().instant() + CLIENT_CLOSE_TIMEOUT;
         let entry = Entry::Close { session: self.id }.encode();
-        drop(route.propose(self.cluster, entry, deadline).await);
+        route.propose(self.cluster, entry, deadline).await.is_ok()
     }
 }

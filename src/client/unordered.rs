@@ -6,6 +6,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use coracle_engine::SealedBatch;
+use coracle_engine::core::Consistency;
 use coracle_engine::limits::SESSION_CALLS_MAX;
 use coracle_engine::transport::wire::client::{AnyRequest, Cause, Request};
 use futures_channel::mpsc;
@@ -61,6 +62,13 @@ async fn deliver(route: &Route<impl ClientEnv>, round: Piece) -> Load {
         round.fail(error);
         return load;
     }
+    // The round is closed, so none of its queries has begun after a write that fails later.
+    if round.method == Method::Query(Consistency::Linearizable)
+        && let Err(error) = route.settle_writes(deadline).await
+    {
+        round.fail(error);
+        return load;
+    }
     let (mut pieces, mut backoff) = (vec![round], route.backoff());
     while !pieces.is_empty() {
         let node = target.node.get();
@@ -80,9 +88,12 @@ async fn deliver(route: &Route<impl ClientEnv>, round: Piece) -> Load {
                 };
                 for (mut call, mut piece) in Vec::from_iter(pieces.drain(..).map(start)) {
                     connection.wait(&mut call, deadline).await;
-                    for (count, response) in call.finish() {
+                    for (count, response) in call.take_responses() {
                         let count = if is_batch { usize::MAX } else { count };
                         outcomes.push((piece.split_to(count), response));
+                    }
+                    if is_proposal && !call.is_over() {
+                        route.abandoned.add_proposals(call);
                     }
                 }
             }

@@ -9,6 +9,8 @@
 //! If the leader has no room for the retry of a call whose outcome is unknown, the writer cancels the
 //! call. That settles its outcome, and lets later calls pass, which may free room.
 //!
+//! Calls that fail while an attempt may still be applied are [abandoned](super::abandoned).
+//!
 //! The index of an entry that an earlier attempt has applied comes from the session's [`KnownIndexes`].
 //! The writer halts meanwhile, because the session keeps only the latest ones.
 //!
@@ -82,11 +84,13 @@ pub(super) async fn run(
         acknowledged_bytes: 0,
     };
     if let Err(error) = writer.run().await {
-        writer.fail_oldest(if writer.is_in_doubt() { in_doubt(error) } else { error });
+        writer.stop_producer(error);
     }
     drop(writer.backlog);
-    if let Some(session) = writer.link.session {
-        Box::pin(session.close(route)).await;
+    if let Some(session) = writer.link.session
+        && Box::pin(session.close(route)).await
+    {
+        route.abandoned.remove_producer(session);
     }
 }
 
@@ -144,7 +148,12 @@ impl<E: ClientEnv> Writer<'_, E> {
                 if self.is_halted {
                     Box::pin(self.resume()).await?;
                 }
-                poll_fn(|cx| self.poll_exchange(cx)).await;
+                poll_fn(|cx| {
+                    let exchanged = self.poll_exchange(cx);
+                    self.report_progress();
+                    exchanged
+                })
+                .await;
                 if let Some(end) = self.unlocated_end.take() {
                     Box::pin(self.locate_commands(end)).await;
                 }
@@ -188,7 +197,33 @@ impl<E: ClientEnv> Writer<'_, E> {
 
     fn fail_oldest(&mut self, error: ClientError) {
         if let Some(oldest) = self.backlog.pieces.pop_front() {
+            self.backlog.fail(oldest, error);
+        }
+    }
+
+    fn stop_producer(&mut self, mut error: ClientError) {
+        if self.is_in_doubt() {
+            error = in_doubt(error);
+            if let Some(session) = self.link.session {
+                self.route.abandoned.add_producer(session, self.backlog.end());
+            }
+        }
+        if let Some(oldest) = self.backlog.pieces.pop_front() {
             oldest.fail(error);
+        }
+    }
+
+    /// Tells the reads that wait for abandoned calls which numbers they can revoke.
+    #[inline]
+    fn report_progress(&self) {
+        let abandoned = &self.route.abandoned;
+        if abandoned.has_calls()
+            && self.producer.is_none()
+            && self.unlocated_calls.is_empty()
+            && let Some(session) = self.link.session
+        {
+            let in_flight = self.in_flight.iter().map(|attempt| attempt.piece.number);
+            abandoned.note_progress(session, in_flight.fold(self.backlog.first(), u64::min));
         }
     }
 
@@ -216,6 +251,9 @@ impl<E: ClientEnv> Writer<'_, E> {
             }
             Ok(false) if self.producer.is_some() && self.is_in_doubt() => return Err(EXPIRED),
             Ok(false) => {
+                if self.producer.is_none() {
+                    self.route.abandoned.clear_calls();
+                }
                 self.backlog.renumber(&EXPIRED);
                 (self.applied_end, self.doubt_end) = (0, 0);
             }
@@ -348,7 +386,7 @@ impl<E: ClientEnv> Writer<'_, E> {
                 Ok(Some(Some(applied))) => {
                     (applied.replies, applied.first_index.0.wrapping_add(applied.count as u64))
                 }
-                Ok(Some(None)) => return piece.fail(mismatch()),
+                Ok(Some(None)) => return self.backlog.fail(piece, mismatch()),
                 Ok(None) => return self.retry(piece),
                 Err(ClientError::OutcomeUnknown(_)) => {
                     if !std::mem::replace(&mut piece.is_in_doubt, true) {
@@ -373,7 +411,7 @@ impl<E: ClientEnv> Writer<'_, E> {
                     // After some errors, such as a reply that is too large, the session has the call.
                     self.applied_end = self.applied_end.max(piece.end());
                     self.link.backoff = Backoff::default();
-                    return piece.fail(error);
+                    return self.backlog.fail(piece, error);
                 }
             };
         // Each cancellation has its own outcome.
@@ -406,7 +444,7 @@ impl<E: ClientEnv> Writer<'_, E> {
                     self.link.is_expired = true;
                     self.retry(refused);
                 }
-                _ => refused.fail(mismatch()),
+                _ => self.backlog.fail(refused, mismatch()),
             }
         }
         if !duplicates.is_empty() {

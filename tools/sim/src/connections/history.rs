@@ -57,6 +57,8 @@ struct Write {
     applied: Option<(usize, Vec<Reply>)>,
     /// The index of the entry that applied it.
     index: Option<LogIndex>,
+    /// Whether its client has abandoned it, and has read the shard since.
+    is_settled: bool,
 }
 
 struct Shard {
@@ -82,6 +84,8 @@ pub struct History {
     shards: Vec<Shard>,
     writes: Vec<Write>,
     lanes: BTreeMap<(u32, ShardId), Lane>,
+    /// The writes in sessions whose outcome a client was not told, by its connection.
+    abandoned: BTreeMap<(u32, ShardId), Vec<WriteId>>,
     /// `FLUSHALL` commands sent.
     flushes: u32,
     wrong: Option<Wrong>,
@@ -92,7 +96,8 @@ impl History {
         let shard =
             |_| Shard { index: LogIndex(0), states: vec![State::default()], seen: 0, flushes: 0 };
         let shards = (0..shards).map(shard).collect();
-        Self { shards, writes: Vec::new(), lanes: BTreeMap::new(), flushes: 0, wrong: None }
+        let (writes, lanes, abandoned) = Default::default();
+        Self { shards, writes, lanes, abandoned, flushes: 0, wrong: None }
     }
 
     /// Stores a violation if it is the first.
@@ -120,6 +125,7 @@ impl History {
             refused: 0,
             applied: None,
             index: None,
+            is_settled: false,
         });
         id
     }
@@ -214,6 +220,9 @@ impl History {
         if let Some((first, _)) = write.applied.replace((position, replies)) {
             return self.fail("once", format!("{id} was applied at {first} and at {position}"));
         }
+        if write.is_settled {
+            return self.fail("effect", format!("{id} was applied after the read that checked it"));
+        }
         if let Some(Origin { connection, number }) = write.origin {
             let lane = self.lanes.entry((connection, write.shard)).or_default();
             let is_late = lane.writes.last().is_some_and(|(last, _)| *last > number);
@@ -239,6 +248,28 @@ impl History {
         let actual = self.writes[id.0 - 1].index;
         if actual != Some(index) {
             self.fail("reply", format!("{id} was reported at {index}, but applied at {actual:?}"));
+        }
+    }
+
+    /// Records that the client with this `connection` was told that the outcome of a write is unknown.
+    pub fn abandon(&mut self, connection: u32, id: WriteId) {
+        self.abandoned.entry((connection, self.writes[id.0 - 1].shard)).or_default().push(id);
+    }
+
+    /// Returns the writes that a read of that client must settle if it begins now.
+    pub fn abandoned(&self, connection: u32, shard: ShardId) -> Vec<WriteId> {
+        self.abandoned.get(&(connection, shard)).cloned().unwrap_or_default()
+    }
+
+    /// Makes `read`, which has been answered, follow those of the `abandoned` writes that are applied. The others
+    /// must never be.
+    pub fn settle(&mut self, read: &mut Call, abandoned: &[WriteId]) {
+        for id in abandoned {
+            let write = &mut self.writes[id.0 - 1];
+            write.is_settled = true;
+            if let Some((position, _)) = write.applied {
+                read.floor = read.floor.max(position);
+            }
         }
     }
 

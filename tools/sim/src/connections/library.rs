@@ -77,7 +77,10 @@ pub async fn work(users: &Users, env: SimEnv, mut rng: Rng, rounds: u32, end: Du
         let (shard, count) = (shard(&mut rng), rng.usize(1..=4));
         match rng.u8(..4) {
             0 => drop(join(calls, batch(users, &client, shard, count)).await),
-            1 => drop(join(calls, produce(users, &client, shard, count, rng.fork())).await),
+            1 => {
+                let producer = produce(users, (&client, connection), shard, count, rng.fork());
+                drop(join(calls, producer).await);
+            }
             _ => drop(calls.await),
         }
     }
@@ -129,7 +132,13 @@ async fn batch(users: &Users, client: &Client, shard: ShardId, count: usize) {
     }
 }
 
-async fn produce(users: &Users, client: &Client, shard: ShardId, count: usize, mut rng: Rng) {
+async fn produce(
+    users: &Users,
+    (client, own_connection): (&Client, u32),
+    shard: ShardId,
+    count: usize,
+    mut rng: Rng,
+) {
     let connection = Some(new_connection(users));
     let handle = client.shard::<Bytes>(shard).await.expect("the cluster has this fixed shard");
     let (mut producer, mut ids) = (handle.producer().max_in_flight(rng.usize(1..=8)), Vec::new());
@@ -152,7 +161,12 @@ async fn produce(users: &Users, client: &Client, shard: ShardId, count: usize, m
     }
     match result {
         Ok(()) => users.world.count("client.producer"),
-        Err(error) => failed(users, rest.iter().copied(), &error.cause),
+        Err(error) => {
+            for id in rest {
+                users.history.borrow_mut().abandon(own_connection, *id);
+            }
+            failed(users, rest.iter().copied(), &error.cause);
+        }
     }
 }
 
@@ -240,8 +254,10 @@ async fn exchange(
     let history = &users.history;
     let (write, result) = if let Method::Query(key) = method {
         let payload = encoder().read(&Read::Get { key: &users.mix.names.of(shard, key) });
-        let call = history.borrow_mut().send(shard, None, None);
+        let mut call = history.borrow_mut().send(shard, None, None);
+        let abandoned = history.borrow().abandoned(connection, shard);
         let result = client.query(shard, payload, Consistency::Linearizable).await.map(|reply| {
+            history.borrow_mut().settle(&mut call, &abandoned);
             history.borrow_mut().read(call, &[Step::Get(key)], &[decode(&reply)], &[]);
         });
         (None, result)
@@ -278,6 +294,9 @@ async fn exchange(
         Err(ClientError::OutcomeUnknown(_)) => {
             tally.unknown += 1;
             users.world.count("client.unknown");
+            if let (Some(id), Method::ProposeOnce) = (write, method) {
+                history.borrow_mut().abandon(connection, id);
+            }
         }
         Err(error) if error.is_retryable() => {
             tally.refused += 1;
