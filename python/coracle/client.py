@@ -96,10 +96,11 @@ class Client(compat._ClientMethods):
         """Return all created shards, ordered by name."""
         return [ShardInfo(*shard) for shard in self._client.catalog().all().wait()]
 
-    def delete_shard(self, name: str, *, force: bool = False) -> bool:
-        """Delete a created shard and all its data, and return whether it existed.
+    def delete_shard(self, name: str | int, *, force: bool = False) -> bool:
+        """Delete the created shard with this name or id, and all its data. Return whether it existed.
 
-        Calling again after an error deletes the shard that has the name by then, which may be a new one.
+        After a timeout, this client can repeat the call for an hour: it fails if a new shard has taken the name.
+        With an id, any process can repeat it at any time.
         Without `force`, a shard that may have undelivered messages is not deleted.
         """
         return self._client.catalog().delete(name, force).wait()
@@ -181,7 +182,7 @@ class AsyncClient(compat._AsyncClientMethods):
         """As `Client.list_shards`."""
         return [ShardInfo(*shard) for shard in await result(self._client.catalog().all())]
 
-    async def delete_shard(self, name: str, *, force: bool = False) -> bool:
+    async def delete_shard(self, name: str | int, *, force: bool = False) -> bool:
         """As `Client.delete_shard`."""
         return await result(self._client.catalog().delete(name, force))
 

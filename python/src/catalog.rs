@@ -1,9 +1,9 @@
 //! Creates, finds and deletes shards by name.
 
-use coracle::Client;
 use coracle::bytes::Bytes;
 use coracle::error::ClientError;
 use coracle::shards::{ShardInfo, ShardSpec};
+use coracle::{Client, ShardRef};
 use pyo3::prelude::*;
 
 use crate::call::{Call, Value};
@@ -12,6 +12,12 @@ use crate::error::{raise, raise_for_shard};
 /// The calls of a client that concern the names of shards.
 #[pyclass(frozen)]
 pub(crate) struct Catalog(pub(crate) Client);
+
+#[derive(FromPyObject)]
+enum NameOrId {
+    Name(String),
+    Id(u32),
+}
 
 fn list(
     shards: impl Future<Output = Result<impl IntoIterator<Item = ShardInfo>, ClientError>>
@@ -53,9 +59,13 @@ impl Catalog {
         list(self.0.list_shards())
     }
 
-    fn delete(&self, name: String, force: bool) -> Call {
+    fn delete(&self, shard: NameOrId, force: bool) -> Call {
+        let shard = match shard {
+            NameOrId::Name(name) => ShardRef::from(name),
+            NameOrId::Id(id) => ShardRef::from(id),
+        };
         let pending =
-            if force { self.0.force_delete_shard(name) } else { self.0.delete_shard(name) };
+            if force { self.0.force_delete_shard(shard) } else { self.0.delete_shard(shard) };
         Call::new(async { Ok(Value::Flag(pending.await.map_err(raise)?)) })
     }
 }

@@ -50,6 +50,7 @@ def test_shards_are_created_survive_a_restart_and_are_deleted(alone: dict[str, A
         asyncio.run(read_and_delete(node.address))
         assert [event.value for event in client.shard("orders").read_feed()] == [b"paid"]
         assert (client.find_shard("visits ü"), client.delete_shard("visits ü")) == (None, False)
+        assert not client.delete_shard(visits.id)
         assert [shard.id for shard in client.list_shards()] == [orders.id]
         with pytest.raises(coracle.ShardDeleted):
             visits.read()

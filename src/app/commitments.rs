@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{App, Kind};
-use crate::shards::Signature;
+use crate::shards::{GroupName, Signature};
+
+/// The text around a group's name in the property of its size.
+const BEFORE_GROUP: &str = "the group \"";
+const AFTER_GROUP: &str = "\" of size";
 
 /// Properties that give the stored data its meaning, although the data does not show them. Their
 /// names and values are part of the format, and of messages.
@@ -36,7 +40,7 @@ impl Commitments {
             all.extend(common(&owner, kind, &machine));
         }
         for (name, size) in &app.groups {
-            all.push((format!("the group \"{name}\" of size"), Some(size.to_string())));
+            all.push((format!("{BEFORE_GROUP}{name}{AFTER_GROUP}"), Some(size.to_string())));
         }
         for (name, kind) in &app.kinds {
             all.extend(common(&format!("\"{name}\""), kind, &kind.signature(None)));
@@ -49,6 +53,15 @@ impl Commitments {
         let (names, mut kept) = (common_names(&format!("\"{name}\"")), self.clone());
         kept.0.retain(|name, _| names.contains(name));
         kept
+    }
+
+    /// Returns the valid groups.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupName<'_>> {
+        self.0.iter().filter_map(|(property, size)| {
+            let name = property.strip_prefix(BEFORE_GROUP)?.strip_suffix(AFTER_GROUP)?;
+            let group = GroupName { name, size: size.parse().ok()? };
+            group.check().ok().map(|()| group)
+        })
     }
 
     /// Describes a property that `new` changes, and returns its new value.

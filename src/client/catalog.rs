@@ -23,6 +23,7 @@ use futures_util::lock::Mutex;
 use futures_util::stream::FuturesUnordered;
 
 use super::ClientError;
+use super::deletions::Deletions;
 use super::env::ClientEnv;
 use super::kinds::{FoundApp, HasName};
 use super::route::{Backoff, MISMATCH, Route};
@@ -35,7 +36,8 @@ use crate::catalog::messages::{
 use crate::limits::{
     CATALOG_PAGE_SHARDS, FOUNDING_TIMEOUTS, OUTBOX_CHECK_TIMEOUTS, SILENT_MEMBER_TIMEOUTS,
 };
-use crate::shards::{Calls, KindReport, ShardInfo, ShardSpec};
+use crate::shards::reference::ShardRef;
+use crate::shards::{Calls, GroupName, KindReport, ShardInfo, ShardSpec};
 
 const TOO_FEW: &str = "too few of the nodes that could hold the shard respond";
 
@@ -51,6 +53,7 @@ pub(crate) struct CatalogClient<E: ClientEnv> {
     placed: Cell<Option<usize>>,
     /// The members that deletions do not wait for, and until when.
     silent: RefCell<BTreeMap<NodeId, Instant>>,
+    deletions: RefCell<Deletions>,
 }
 
 /// The state of a shard's id in the catalog.
@@ -85,8 +88,8 @@ impl<E: ClientEnv> CatalogClient<Scoped<E>> {
 impl<E: ClientEnv> CatalogClient<E> {
     pub(super) fn new(router: Rc<Router<E>>) -> Self {
         let route = Route::new(router.clone(), ShardId::CATALOG);
-        let (survey, is_open, placed, silent) = Default::default();
-        Self { router, route, survey, is_open, placed, silent }
+        let (survey, is_open, placed, silent, deletions) = Default::default();
+        Self { router, route, survey, is_open, placed, silent, deletions }
     }
 
     pub(crate) async fn connect(&self, deadline: Instant) -> Result<(), ClientError> {
@@ -292,6 +295,20 @@ impl<E: ClientEnv> CatalogClient<E> {
         }
     }
 
+    /// Like [`record`](Self::record), for an id. Unlike `Identify`, its query is open to applications.
+    async fn record_of(
+        &self,
+        shard: ShardId,
+        deadline: Instant,
+    ) -> Result<Option<Record>, ClientError> {
+        self.wait_until_open(deadline).await?;
+        let query = Query::ListSince { from: shard.0, prefixes: Vec::new() };
+        match self.query(&query, deadline).await? {
+            Reply::Since(page, ..) => Ok(page.into_iter().find(|record| record.id == shard.0)),
+            _ => Err(mismatch()),
+        }
+    }
+
     pub(super) async fn find(
         &self,
         name: &str,
@@ -484,27 +501,57 @@ impl<E: ClientEnv> CatalogClient<E> {
         self.change(&Command::Delete(record.id), deadline).await.map(drop)
     }
 
-    /// Deletes a shard, and returns its id if it existed.
+    /// Deletes a shard, and returns true if it existed.
     pub(super) async fn delete(
         &self,
-        name: &str,
+        shard: &ShardRef,
         is_forced: bool,
         deadline: Instant,
-    ) -> Result<Option<ShardId>, ClientError> {
-        // Delete by id, so that a repetition cannot hit a later shard of the same name.
-        let Some(record) = self.record(name, deadline).await? else { return Ok(None) };
+    ) -> Result<bool, ClientError> {
+        let found = match shard {
+            ShardRef::Name(name) => self.record(name, deadline).await?,
+            ShardRef::Id(id) => self.record_of(*id, deadline).await?,
+        };
+        let Some(record) = found else {
+            if let ShardRef::Name(name) = shard {
+                self.deletions.borrow_mut().note_finished(name);
+            }
+            return Ok(false);
+        };
+        let (name, id) = (&record.name, ShardId(record.id));
+        if let ShardRef::Name(_) = shard {
+            self.deletions.borrow().check(name, id, self.now())?;
+        }
+        let result = self.delete_found(&record, is_forced, deadline).await;
+        match &result {
+            Ok(_) => self.deletions.borrow_mut().note_finished(name),
+            Err(error) if error.outcome_is_unknown() => {
+                self.deletions.borrow_mut().note_unknown(name, id, self.now());
+            }
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// Deletes a shard by its id, so that a late request cannot hit a later shard of the same name.
+    async fn delete_found(
+        &self,
+        record: &Record,
+        is_forced: bool,
+        deadline: Instant,
+    ) -> Result<bool, ClientError> {
         // An unfinished shard survives `Abandon` only if its creator has just finished it.
         let existed =
             record.is_ready || self.change(&Command::Abandon(record.id), deadline).await?.is_some();
         if existed && !is_forced {
-            self.delete_unless_sending(&record, deadline).await?;
+            self.delete_unless_sending(record, deadline).await?;
         } else if existed {
             self.change(&Command::Delete(record.id), deadline).await?;
         }
         self.router.deleted.borrow_mut().push(ShardId(record.id));
         let members = self.router.members().into_iter();
         join_all(members.map(|node| self.await_deletion(node, record.id, deadline))).await;
-        Ok(existed.then_some(ShardId(record.id)))
+        Ok(existed)
     }
 
     /// Waits briefly until `node` has learned of a deletion, unless it has just failed to respond.
@@ -527,6 +574,12 @@ impl<E: ClientEnv> CatalogClient<E> {
         deadline: Instant,
     ) -> Result<ShardId, ClientError> {
         self.wait_until_open(deadline).await?;
+        if let Some(refusal) = self.refusal_of_name(name, spec, deadline).await? {
+            // An earlier release may have created the shard.
+            if self.find(name, deadline).await?.is_none() {
+                return Err(refusal);
+            }
+        }
         let (mut rejected, mut backoff) = (None, Backoff::default());
         loop {
             let survey = self.survey(rejected, deadline).await;
@@ -543,6 +596,30 @@ impl<E: ClientEnv> CatalogClient<E> {
                 return Err(self.router.unavailable(setback.to_owned()));
             }
         }
+    }
+
+    /// Returns the error for a name like those of a group's shards, unless the shard belongs to that group.
+    async fn refusal_of_name(
+        &self,
+        name: &str,
+        spec: &ShardSpec,
+        deadline: Instant,
+    ) -> Result<Option<ClientError>, ClientError> {
+        let Some(group) = GroupName::of_member(name) else { return Ok(None) };
+        let reserved = format!(
+            "the name {name:?} is reserved for a group {:?} of size {}: choose another one",
+            group.name, group.size
+        );
+        if spec.kind != group.name {
+            return Ok(Some(ClientError::InvalidShard(reserved)));
+        }
+        let has_group: HasName = |app, name| app.is_some_and(|it| it.groups.contains_key(name));
+        let found = self.application((group.name, has_group), deadline).await?;
+        Ok(match found.app.as_ref().and_then(|app| app.groups.get(group.name)) {
+            Some((size, _)) if *size == group.size => None,
+            None if found.is_in_doubt => Some(found.missing(|_| reserved)),
+            _ => Some(ClientError::InvalidShard(reserved)),
+        })
     }
 
     /// Adds an unfinished shard whose founders wait for the holder of `ticket`. It replaces the shard
@@ -631,8 +708,8 @@ impl<E: ClientEnv> CatalogClient<E> {
             return Ok(Some(ShardId(record.id)));
         } else if record.plan.is_restored() {
             return Err(ClientError::Unavailable(format!(
-                "the shard {:?} is being restored; if that was interrupted, repeat it or delete \
-                 the shard",
+                "the shard {:?} is being restored; if that was interrupted, or if the restore of \
+                 the cluster has left it out, restore it from a backup or delete the shard",
                 record.name
             )));
         }

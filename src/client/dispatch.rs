@@ -171,9 +171,8 @@ async fn work_on_names<E: ClientEnv>(names: Rc<Names<E>>, _working: mpsc::Sender
             CatalogCall::IsRestoredSince(shard, answer) => {
                 drop(answer.send(catalog.is_restored_since(shard, deadline).await));
             }
-            CatalogCall::Delete(name, is_forced, answer) => {
-                let result = catalog.delete(&name, is_forced, deadline).await;
-                drop(answer.send(result.map(|shard| shard.is_some())));
+            CatalogCall::Delete(shard, is_forced, answer) => {
+                drop(answer.send(catalog.delete(&shard, is_forced, deadline).await));
             }
         }
     }

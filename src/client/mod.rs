@@ -18,6 +18,7 @@ mod builder;
 mod carrier;
 mod catalog;
 mod connection;
+mod deletions;
 mod dispatch;
 mod env;
 mod error;
@@ -74,6 +75,7 @@ use self::router::Router;
 pub(crate) use self::scope::Scoped;
 use crate::catalog::messages::{Command, Record};
 use crate::limits::{CLIENT_LOG_CALL_BYTES, CLIENT_TIMEOUT_MAX};
+use crate::shards::reference::ShardRef;
 use crate::shards::{KindReport, ShardInfo, ShardSpec};
 
 /// A cluster client that works from any process, thread or async runtime. Clones share their
@@ -379,7 +381,7 @@ enum CatalogCall {
     /// Finds out whether the catalog has been restored or recovered since it gave out an id.
     IsRestoredSince(ShardId, Reply<bool>),
     /// Deletes a shard, and perhaps its messages.
-    Delete(String, bool, Reply<bool>),
+    Delete(ShardRef, bool, Reply<bool>),
     Reserve(String, ShardSpec, u64, Reply<Record>),
     Change(Command, Reply<Option<Record>>),
 }

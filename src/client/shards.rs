@@ -5,6 +5,7 @@ use coracle_engine::core::Pending;
 
 use super::{CatalogCall, Client, ClientError, FoundApp, HasName, NewShards, Reply, RequestKind};
 use crate::catalog::messages::{Command, Record};
+use crate::shards::reference::ShardRef;
 use crate::shards::{ShardInfo, ShardSpec, check_name};
 
 impl Client {
@@ -57,18 +58,22 @@ impl Client {
         self.call_catalog(Ok(()), |answer| CatalogCall::Application(name.to_owned(), has, answer))
     }
 
-    /// Deletes a created shard and **all its data**. Resolves to `false` if there is no such shard.
+    /// Deletes the created shard with this name or id, and **all its data**. Resolves to `false` if there is no
+    /// such shard.
     ///
     /// Afterwards, requests to the shard fail with [`ClientError::Deleted`], and the nodes free its
     /// memory and files in the background. A node that does not respond follows once it reaches
     /// the catalog, and may serve the shard until then.
     ///
+    /// After a timeout the shard may be deleted. This client and its clones can safely repeat the call for an
+    /// hour. With an id, any process can, at any time.
+    ///
     /// # Errors
     /// [`ClientError::HasMessages`] if the shard has yet to deliver [messages](crate::Context::send), or
-    /// is of a kind that sends them and does not respond. After a timeout the shard may be deleted. Calling
-    /// again deletes the shard that has the name by then, which may be a new one.
-    pub fn delete_shard(&self, name: impl Into<String>) -> Pending<bool, ClientError> {
-        self.delete(name.into(), false)
+    /// is of a kind that sends them and does not respond. [`ClientError::NameReused`] if the call is repeated
+    /// after a new shard has taken the name.
+    pub fn delete_shard(&self, shard: impl Into<ShardRef>) -> Pending<bool, ClientError> {
+        self.delete(shard.into(), false)
     }
 
     /// Like [`delete_shard`](Self::delete_shard), but also deletes the messages that the shard has yet to
@@ -76,13 +81,19 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError`].
-    pub fn force_delete_shard(&self, name: impl Into<String>) -> Pending<bool, ClientError> {
-        self.delete(name.into(), true)
+    pub fn force_delete_shard(&self, shard: impl Into<ShardRef>) -> Pending<bool, ClientError> {
+        self.delete(shard.into(), true)
     }
 
-    fn delete(&self, name: String, is_forced: bool) -> Pending<bool, ClientError> {
-        let check = check_name("shard", &name);
-        self.call_catalog(check, |answer| CatalogCall::Delete(name, is_forced, answer))
+    fn delete(&self, shard: ShardRef, is_forced: bool) -> Pending<bool, ClientError> {
+        let check = match &shard {
+            ShardRef::Name(name) => check_name("shard", name),
+            ShardRef::Id(id) if *id <= ShardId::CATALOG => {
+                Err(format!("shard {id} is not a created shard, so it cannot be deleted"))
+            }
+            ShardRef::Id(_) => Ok(()),
+        };
+        self.call_catalog(check, |answer| CatalogCall::Delete(shard, is_forced, answer))
     }
 
     /// Lists the created shards from the id `from` on.

@@ -10,7 +10,7 @@ use crate::call::Call;
 use crate::client::slots::{key_hash_slot, shard_of_slot};
 use crate::client::{Client, ClientError};
 use crate::limits::GROUP_OPENINGS_MAX;
-use crate::shards::{GroupName, ShardSpec};
+use crate::shards::{GroupName, ShardInfo, ShardSpec};
 use crate::{Consistency, Pending, ShardId};
 
 /// Handles to the [fixed](crate::App::fixed) shards of one kind, or to a [group](crate::App::group) of
@@ -48,8 +48,8 @@ impl Client {
     /// to repeat.
     ///
     /// # Errors
-    /// Those of [`group`](Self::group) and of [`create`](Self::create). [`ClientError::Rejected`] if a restore
-    /// or a recovery has left out a shard of the group, because an empty one would hide the loss.
+    /// Those of [`group`](Self::group) and of [`create`](Self::create). It also fails if a restore
+    /// or a recovery has left out shards of the group, because an empty one would hide the loss.
     pub fn create_group<K: Protocol>(
         &self,
         name: impl Into<String>,
@@ -125,10 +125,6 @@ async fn members(
     creates: bool,
 ) -> Result<Vec<ShardId>, ClientError> {
     group.check().map_err(ClientError::InvalidShard)?;
-    // Nodes forget the size once a release leaves the group out, but its shards still show it.
-    for first in client.list_shards_after(group.before_first(), 2).await? {
-        group.check_size(&first.name).map_err(ClientError::Rejected)?;
-    }
     let names: Vec<String> = (0..group.size).map(|position| group.member(position)).collect();
     let found =
         stream::iter(names.clone()).map(|name| find(client.clone(), name, group.name.into()));
@@ -136,11 +132,19 @@ async fn members(
     let Some((_, missing)) = found.iter().zip(&names).find(|(id, _)| id.is_none()) else {
         return Ok(found.into_iter().flatten().collect());
     };
+    // Nodes forget the size once a release leaves the group out, but its shards still show it.
+    for first in list_of_kind(client, &group.before_first(), group.name).await? {
+        group.check_size(&first.name).map_err(ClientError::Rejected)?;
+    }
     if !creates {
         return Err(ClientError::NoSuchShard(missing.clone()));
-    } else if let Some(oldest) = found.iter().flatten().min()
-        && client.is_restored_since(*oldest).await?
-    {
+    }
+    let is_left_out = match found.iter().flatten().min() {
+        Some(oldest) => client.is_restored_since(*oldest).await?,
+        // A restore reserves the names of such a group, whereas a recovery keeps its shards without them.
+        None => list_of_kind(client, RECOVERED, group.name).await?.iter().any(has_lost_name),
+    };
+    if is_left_out {
         return Err(ClientError::Rejected(format!(
             "the cluster was restored or recovered without the shard {missing:?} of its group: restore that \
              shard from another backup, or create it by name to start it empty"
@@ -152,6 +156,29 @@ async fn members(
         None => client.ensure_shard(name, spec.clone()),
     });
     ids.buffered(GROUP_OPENINGS_MAX).try_collect().await
+}
+
+/// Returns the shards of one `kind` whose names start with `prefix`.
+async fn list_of_kind(
+    client: &Client,
+    prefix: &str,
+    kind: &str,
+) -> Result<Vec<ShardInfo>, ClientError> {
+    let (mut found, mut after) = (Vec::new(), prefix.to_owned());
+    loop {
+        let mut page = client.list_shards_after(after, 1).await?;
+        page.retain(|shard| shard.name.starts_with(prefix));
+        let Some(last) = page.last() else { return Ok(found) };
+        after = last.name.clone();
+        found.extend(page.into_iter().filter(|shard| shard.spec.kind == kind));
+    }
+}
+
+/// Starts the name that a recovery gives a shard whose own is lost. Its id follows.
+const RECOVERED: &str = "recovered-";
+
+fn has_lost_name(shard: &ShardInfo) -> bool {
+    shard.name.starts_with(&format!("{RECOVERED}{}", shard.id))
 }
 
 async fn find(

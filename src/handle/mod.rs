@@ -28,6 +28,7 @@ use crate::call::{Call, Request};
 use crate::client::{Client, ClientError};
 use crate::digests::Verification;
 use crate::limits::ID_LIFETIME;
+pub use crate::shards::reference::ShardRef;
 use crate::shards::{KindReport, ShardSpec, Signature};
 use crate::{Consistency, ShardId};
 
@@ -41,7 +42,8 @@ use crate::{Consistency, ShardId};
 ///   writes of a client and its clones to one shard are applied in the order of the calls. A failed
 ///   write does not block later ones, and is never applied after them.
 /// - `write_with_id` does so even if it is repeated, by any process.
-/// - `read` sees every write that was acknowledged before it.
+/// - `read` sees every write that was acknowledged before it. If a write of the same client has ended with
+///   [`Error::Unknown`], it either sees that write, or ensures that the write is never applied.
 /// - [`follow`](Self::follow) returns the shard's events, in order, without gaps or duplicates.
 ///
 /// Each call starts at once. Calls that are in flight together share their buffers, messages and
@@ -59,40 +61,6 @@ pub struct Shard<K> {
     /// Is present for a machine that has earlier versions.
     rollout: Option<Arc<Rollout>>,
     kind: PhantomData<fn() -> K>,
-}
-
-/// The name or the number of a shard. Strings, numbers and [`ShardId`]s convert into it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum ShardRef {
-    /// The name of a created shard.
-    Name(String),
-    /// The number of any shard.
-    Id(ShardId),
-}
-
-impl<T: AsRef<str> + ?Sized> From<&T> for ShardRef {
-    fn from(name: &T) -> Self {
-        Self::Name(name.as_ref().to_owned())
-    }
-}
-
-impl From<String> for ShardRef {
-    fn from(name: String) -> Self {
-        Self::Name(name)
-    }
-}
-
-impl From<ShardId> for ShardRef {
-    fn from(id: ShardId) -> Self {
-        Self::Id(id)
-    }
-}
-
-impl From<u32> for ShardRef {
-    fn from(number: u32) -> Self {
-        Self::Id(ShardId(number))
-    }
 }
 
 impl Client {
@@ -122,7 +90,8 @@ impl Client {
     /// Creates a shard unless it exists, and returns a handle once the shard accepts writes. `kind` is
     /// the name of a [kind](crate::App::kind), or a [`ShardSpec`] with further settings.
     ///
-    /// A name has 1 to 255 bytes without control characters.
+    /// A name has 1 to 255 bytes without control characters. Names such as `banks/3-of-16` are reserved for
+    /// the shards of [groups](crate::App::group).
     ///
     /// # Errors
     /// The cause may be `UnknownKind`, `NameInUse` for other settings, `TooFewNodes` or

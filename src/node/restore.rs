@@ -12,11 +12,11 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use coracle_engine::backup::Seed;
-use coracle_engine::directory::{Directory, SKIPPED_IDS, Update};
+use coracle_engine::directory::{Directory, Founder, SKIPPED_IDS, Update};
 use coracle_engine::env::Env;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::layers::LayerMap;
-use coracle_engine::limits::VOTERS_MAX;
+use coracle_engine::limits::{CREATED_SHARDS_MAX, VOTERS_MAX};
 use coracle_engine::raft::EntryKind;
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::snapshot::SnapshotId;
@@ -38,7 +38,7 @@ use super::data_dir::{
 };
 use super::members::stored as members;
 use crate::backup::files::{create_dir, lock, names};
-use crate::backup::format::{Chunk, State};
+use crate::backup::format::{Chunk, Created, State};
 use crate::backup::limits::{LARGE_SEEDS_MAX, SMALL_SEEDS_MAX};
 use crate::backup::progress::Meter;
 use crate::backup::repository::{Backup, Repository};
@@ -51,6 +51,7 @@ use crate::io::executor::unblock;
 use crate::io::private;
 use crate::io::runtime::{self, CoreSpec, GlommioEnv};
 use crate::limits::DEFAULT_REPLICAS;
+use crate::shards::{GroupName, ShardSpec};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -151,7 +152,41 @@ fn catalog_of(backup: &Backup, cluster: &NewCluster) -> Listing {
         next @ 1..=0x7fff_ffff => next + SKIPPED_IDS,
         none_or_scarce => none_or_scarce,
     };
-    Listing { next, records, ..Listing::default() }
+    let mut catalog = Listing { next, records, ..Listing::default() };
+    for group in backup.manifest.cluster.kinds.groups().filter(|group| is_lost(backup, *group)) {
+        reserve(&mut catalog, group);
+    }
+    catalog
+}
+
+/// Returns true if the backup has no shard of `group`, although the cluster may have had some.
+fn is_lost(backup: &Backup, group: GroupName<'_>) -> bool {
+    let is_member = |shard: &Option<Created>| {
+        shard.as_ref().is_some_and(|it| GroupName::of_member(&it.name) == Some(group))
+    };
+    let missing = &backup.manifest.missing;
+    let may_have_existed = missing.contains_key(&ShardId::CATALOG.0)
+        || missing.values().any(|shard| is_member(&shard.created));
+    may_have_existed && !backup.shards.iter().any(|state| is_member(&state.created))
+}
+
+/// Reserves the names of a group's shards, as an interrupted restore of each would. Otherwise a program that
+/// creates its groups at the start would hide the loss.
+fn reserve(catalog: &mut Listing, group: GroupName<'_>) {
+    let founders = vec![(1, Some(Founder::ticket(0)))];
+    let plan = Plan::new(&ShardSpec::new(group.name), founders);
+    for name in (0..group.size).map(|position| group.member(position)) {
+        if !(1..u32::MAX).contains(&catalog.next) || catalog.records.len() >= CREATED_SHARDS_MAX {
+            return;
+        }
+        catalog.records.push(Record {
+            id: catalog.next,
+            name,
+            is_ready: false,
+            plan: plan.clone(),
+        });
+        catalog.next += 1;
+    }
 }
 
 struct Restore {

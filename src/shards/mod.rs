@@ -16,6 +16,7 @@
 //! ```
 
 mod group;
+pub(crate) mod reference;
 mod signature;
 mod spec;
 

@@ -6,8 +6,10 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
+use std::time::Duration;
 
 use bytes::Bytes;
+use coracle::error::ClientError;
 use coracle::logs::{Log, Retention, Start};
 use coracle::sessions::{Entry, SessionLimits};
 use coracle::{App, Client, Config, Error, LogIndex, Node, NodeId, Shard, ShardId};
@@ -25,8 +27,8 @@ struct Trap {
     pattern: Vec<u8>,
     /// Whether the request reaches the node.
     delivers: bool,
-    /// Receives the silenced connection to the client.
-    caught: mpsc::Sender<TcpStream>,
+    /// Receives the silenced connection to the client, and the request.
+    caught: mpsc::Sender<(TcpStream, Vec<u8>)>,
 }
 
 type SharedTrap = Arc<Mutex<Option<Trap>>>;
@@ -86,10 +88,33 @@ impl Relayed {
         let (caught, connection) = mpsc::channel();
         *self.trap.lock().unwrap() = Some(Trap { pattern: pattern.to_vec(), delivers, caught });
         let pending = call(self.client());
-        let connection = connection.recv_timeout(SOON).unwrap();
+        let (connection, _) = connection.recv_timeout(SOON).unwrap();
         meanwhile();
         connection.shutdown(Shutdown::Both).unwrap();
         pending
+    }
+
+    /// Calls `is_unknown` with rising timeouts until its request times out. Then breaks the connection, and
+    /// returns the request.
+    fn time_out(
+        &self,
+        (pattern, delivers): (&[u8], bool),
+        is_unknown: impl Fn(Duration) -> bool,
+    ) -> Vec<u8> {
+        let (caught, connection) = mpsc::channel();
+        *self.trap.lock().unwrap() = Some(Trap { pattern: pattern.to_vec(), delivers, caught });
+        assert!((0..8).any(|attempt| is_unknown(Duration::from_millis(100 << attempt))));
+        let (connection, request) = connection.recv_timeout(SOON).unwrap();
+        connection.shutdown(Shutdown::Both).unwrap();
+        request
+    }
+
+    /// Sends a `request` that the network has held back, and waits for its response.
+    fn deliver_late(&self, request: &[u8]) {
+        let mut connection = TcpStream::connect(&self.address).unwrap();
+        connection.set_read_timeout(Some(SOON)).unwrap();
+        connection.write_all(request).unwrap();
+        connection.read_exact(&mut [0]).unwrap();
     }
 
     /// Appends the command "order" with `append`, and loses the reply.
@@ -144,7 +169,7 @@ fn relay(
         let is_meant = |it: &mut Trap| bytes.windows(it.pattern.len()).any(|at| at == it.pattern);
         if let Some(trap) = trap().and_then(|trap| trap.lock().unwrap().take_if(is_meant)) {
             is_silent.store(true, Ordering::SeqCst);
-            trap.caught.send(client.try_clone()?).unwrap();
+            trap.caught.send((client.try_clone()?, bytes.to_vec())).unwrap();
             if !trap.delivers {
                 continue;
             }
@@ -162,6 +187,51 @@ fn until(is_applied: impl Fn() -> bool) {
 #[track_caller]
 fn assert_unknown(result: &Result<(), Error>) {
     assert_matches!(result, Err(Error::Unknown(_)));
+}
+
+#[test]
+fn a_write_that_has_timed_out_is_not_applied_after_the_next_read() {
+    let node = Relayed::start();
+    let own = log(&node.client());
+    own.write("first").wait().unwrap();
+    let request = node.time_out((b"order", false), |timeout| {
+        matches!(own.with_timeout(timeout).write("order").wait(), Err(Error::Unknown(_)))
+    });
+    // A full log refuses most entries, but must not refuse the read.
+    let full = Retention::new().max_bytes(100_000).when_full(coracle::logs::WhenFull::Refuse);
+    node.other.set_retention(Some(full)).wait().unwrap();
+    let refusal = (0..100).find_map(|_| node.other.write([0; 50_000]).wait().err());
+    assert_eq!(refusal, Some(Error::NotApplied(ClientError::LogFull)));
+    own.feed_info().wait().unwrap();
+
+    node.other.set_retention(None).wait().unwrap();
+    node.other.trim(u64::MAX).wait().unwrap();
+    node.deliver_late(&request);
+    own.write("last").wait().unwrap();
+    let records = own.read_feed(Start::First).wait().unwrap();
+    assert_eq!(records.len(), 1);
+}
+
+#[test]
+fn a_repeated_deletion_spares_the_successor() {
+    let node = Relayed::start();
+    let (client, other) = (node.client(), node.client());
+    let create = || other.create::<Log>("tenant", "topic").wait().unwrap().id();
+    let first = create();
+    node.time_out((b"Delete", true), |timeout| {
+        let result = client.with_timeout(timeout).delete_shard("tenant").wait();
+        result.is_err_and(|error| error.outcome_is_unknown())
+    });
+    until(|| other.find_shard("tenant").wait().unwrap().is_none());
+    let second = create();
+
+    let repeated = client.delete_shard("tenant").wait();
+    assert_matches!(repeated, Err(ClientError::NameReused { successor, .. }) if successor == second);
+    assert_eq!(other.delete_shard(first).wait(), Ok(false));
+    assert_eq!(client.delete_shard(second).wait(), Ok(true));
+    create();
+    assert_eq!(client.delete_shard("tenant").wait(), Ok(true));
+    assert_matches!(client.delete_shard(SHARD).wait(), Err(ClientError::InvalidShard(_)));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 
+use bytes::Bytes;
 use coracle::error::ClientError;
 use coracle::testing::MemoryCluster;
 use coracle::{App, Error, Kind, Log, ShardGroup, ShardId};
@@ -79,10 +80,22 @@ fn the_size_of_a_group_never_changes() {
 }
 
 #[test]
-fn a_group_does_not_adopt_a_shard_of_another_kind() {
-    let cluster = MemoryCluster::for_app(&with_group(1).kind("topic", Log::new())).unwrap();
-    cluster.client().create::<Log>("orders/0-of-1", "topic").wait().unwrap();
-    assert_fails(cluster.client().group::<Tally>("orders").wait(), r#"with kind "topic""#);
+fn only_a_group_can_take_names_like_those_of_its_shards() {
+    let cluster = MemoryCluster::for_app(&with_group(2).kind("topic", Log::new())).unwrap();
+    let create = |name, kind| cluster.client().create::<Bytes>(name, kind).wait();
+    for (name, kind) in [
+        ("orders/0-of-2", "topic"),
+        ("orders/0-of-1", "orders"),
+        ("topic/0-of-1", "topic"),
+        ("later/1-of-2", "topic"),
+    ] {
+        assert_fails(create(name, kind), "is reserved for a group");
+    }
+    for name in ["orders/0-of-01", "orders/0-of-0", "orders/0-of-x"] {
+        create(name, "topic").unwrap();
+    }
+    let by_name = create("orders/1-of-2", "orders").unwrap().id();
+    assert_eq!(ids(&cluster.client().create_group("orders").wait().unwrap())[1], by_name);
 }
 
 #[test]

@@ -20,6 +20,7 @@ mod kind_feeds;
 mod ledger;
 mod messages;
 mod mix_ups;
+mod numbers;
 mod payments;
 mod releases;
 mod replaced;

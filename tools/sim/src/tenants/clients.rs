@@ -155,7 +155,10 @@ impl Tenants {
             let shards = &self.history.borrow().shards;
             shards.iter().filter(|(_, it)| it.0 == name).map(|(id, _)| *id).collect()
         };
-        let deleted = client.delete_shard(name).await;
+        let mut deleted = client.delete_shard(name).await;
+        if let Err(ClientError::NameReused { successor, .. }) = deleted {
+            deleted = client.delete_shard(successor).await;
+        }
         self.world.story(|| format!("deleting shard {name}: {deleted:?}"));
         if deleted.ok()? {
             self.world.count("balancer.tenants.deleted");
