@@ -3,11 +3,21 @@
 use std::path::PathBuf;
 
 use super::Connector;
+use super::config::files_in;
 use crate::io::credentials::CredentialsError;
 
 /// The flags for TLS.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ConnectorArgs {
+    /// Connect with TLS, using a directory from `coraclectl certs`. The next flags take precedence.
+    #[arg(
+        long,
+        global = true,
+        env = "CORACLE_TLS_DIR",
+        value_name = "DIR",
+        help_heading = "Security"
+    )]
+    tls_dir: Option<PathBuf>,
     /// Connect with TLS, trusting these CA certificates.
     #[arg(
         long,
@@ -43,7 +53,18 @@ impl ConnectorArgs {
     /// # Errors
     /// Fails if a file is unusable or a required flag is missing.
     pub fn connector(&self) -> Result<Option<Connector>, CredentialsError> {
-        match (&self.tls_ca, self.tls_cert.as_deref(), self.tls_key.as_deref()) {
+        let (mut ca, mut cert, mut key) =
+            (self.tls_ca.as_deref(), self.tls_cert.as_deref(), self.tls_key.as_deref());
+        let in_dir = self.tls_dir.as_deref().map(files_in);
+        if let Some([dir_ca, dir_cert, dir_key]) = &in_dir {
+            ca.get_or_insert(dir_ca);
+            // The directory's key belongs to the directory's certificate only.
+            if cert.is_none() {
+                cert = Some(dir_cert);
+                key.get_or_insert(dir_key);
+            }
+        }
+        match (ca, cert, key) {
             (_, None, Some(key)) => Err(CredentialsError::new(key, "--tls-key needs --tls-cert")),
             (None, Some(cert), _) => Err(CredentialsError::new(cert, "--tls-cert needs --tls-ca")),
             (None, None, None) => Ok(None),

@@ -1,6 +1,6 @@
 //! The `[tls]` table of a node's configuration.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -49,10 +49,24 @@ pub struct TlsConfig {
     pub admin: TlsMode,
 }
 
+/// Returns the authority, the certificate and the key in a directory from `coraclectl certs`.
+pub(super) fn files_in(dir: &Path) -> [PathBuf; 3] {
+    ["ca.crt", "tls.crt", "tls.key"].map(|name| dir.join(name))
+}
+
 impl TlsConfig {
     /// Creates a configuration that requires TLS on all ports.
     pub fn new(cert: impl Into<PathBuf>, key: impl Into<PathBuf>, ca: impl Into<PathBuf>) -> Self {
         Self { cert: cert.into(), key: key.into(), ca: Some(ca.into()), ..Self::default() }
+    }
+
+    /// Like [`TlsConfig::new`], with the files in a node's directory from `coraclectl certs`:
+    /// `tls.crt`, `tls.key` and `ca.crt`. If `apps.crt` exists there, it is the
+    /// [`app_ca`](Self::app_ca).
+    pub fn from_dir(dir: impl AsRef<Path>) -> Self {
+        let [ca, cert, key] = files_in(dir.as_ref());
+        let app_ca = Some(dir.as_ref().join("apps.crt")).filter(|file| file.exists());
+        Self { app_ca, ..Self::new(cert, key, ca) }
     }
 
     /// Returns whether a port verifies certificates with `ca`. Otherwise that file only serves to

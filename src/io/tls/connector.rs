@@ -8,6 +8,7 @@ use arc_swap::ArcSwap;
 use rustls::pki_types::UnixTime;
 use rustls::{ClientConfig, ClientConnection, Connection};
 
+use super::config::files_in;
 use super::explain::explain;
 use super::load::{Authorities, certified_key, client_config, server_name};
 use super::validity::Validity;
@@ -40,6 +41,16 @@ impl Connector {
             });
         })?;
         Ok(Self(config))
+    }
+
+    /// Like [`Connector::new`], with the files in a directory from `coraclectl certs`: `ca.crt`,
+    /// `tls.crt` and `tls.key`.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid.
+    pub fn from_dir(dir: impl AsRef<Path>) -> Result<Self, CredentialsError> {
+        let [ca, cert, key] = files_in(dir.as_ref());
+        Self::new(&ca, Some((&cert, &key)))
     }
 
     pub(crate) fn begin(&self, host: &str) -> io::Result<Connection> {

@@ -13,6 +13,7 @@ use coracle::{Member, ShardId};
 pub use super::backup::{ImportArgs, RestoreArgs, TargetArgs};
 use super::balancer::{BalancerArgs, GrowArgs, ShrinkArgs};
 use super::catalog::CatalogArgs;
+use super::certs::CertsArgs;
 use super::contents::ContentsCommand;
 use super::health::HealthArgs;
 use super::inspect::InspectArgs;
@@ -156,6 +157,11 @@ pub(super) enum AnyCommand {
     Shrink(ShrinkArgs),
     /// Create, list and delete shards by name, in a cluster whose program registers kinds of shards.
     Catalog(CatalogArgs),
+    /// Create TLS certificates for nodes, operators and applications.
+    ///
+    /// Each gets a directory in DIR, for --tls-dir. The first run also creates DIR/authority, which
+    /// later runs need to add more: keep it secret, and off the nodes. Nothing is overwritten.
+    Certs(CertsArgs),
     #[command(flatten)]
     Basic(Command),
     /// List the backups of embedded state machines in a directory.

@@ -23,7 +23,7 @@ use super::session::{Listing, Session};
 use super::shards::check_shards;
 use super::show::{self, count_of, shard_list};
 use super::{
-    CtlError, Done, backup, balancer, catalog, contents, exclude, health, inspect, observe,
+    CtlError, Done, backup, balancer, catalog, certs, contents, exclude, health, inspect, observe,
     recover, shards, tail, top, trace, verify,
 };
 
@@ -79,6 +79,9 @@ fn run_any(
         AnyCommand::Basic(Command::Top(what)) => {
             session.and_then(|session| top::run(session, what, args.json))
         }
+        AnyCommand::Certs(what) => {
+            return report(certs::run(what).map(|done| (done, 0)), args.json, say);
+        }
         AnyCommand::Tail(what) => tail::run(session, what, args.json, &mut stdout()),
         AnyCommand::Contents(what) => {
             match session.and_then(|mut it| contents::run(&mut it, what, &mut stdout())).transpose()
@@ -109,7 +112,7 @@ fn run_and_print(
         AnyCommand::Shrink(what) => Ok((balancer::shrink(&mut session, what)?, 0)),
         AnyCommand::Catalog(what) => Ok((catalog::run(&mut session, what, args.json)?, 0)),
         AnyCommand::Undrain { node } => Ok((undrain(&mut session, NodeId(node))?, 0)),
-        AnyCommand::Tail(_) | AnyCommand::Contents(_) => {
+        AnyCommand::Tail(_) | AnyCommand::Contents(_) | AnyCommand::Certs(_) => {
             unreachable!("these commands print their own output")
         }
         AnyCommand::Basic(Command::Shards { .. }) if extras.lists_top => {

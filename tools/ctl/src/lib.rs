@@ -14,7 +14,7 @@
 //! again. It keeps no state between polls, so it tolerates leader changes and node failures, and an
 //! interrupted command continues when it is run again.
 //!
-//! [`inspect`] and [`recover`] read data directories and do not contact any node. `tail` and the
+//! [`inspect`], [`recover`] and `certs` work on files and do not contact any node. `tail` and the
 //! commands in `contents` find the nodes through an admin port, and then read from their peer ports.
 //!
 //! # Exit codes
@@ -30,6 +30,7 @@ pub mod args;
 mod backup;
 mod balancer;
 mod catalog;
+mod certs;
 pub mod client;
 pub mod cluster;
 mod commands;

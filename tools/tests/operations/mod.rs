@@ -6,6 +6,7 @@
 mod authority;
 mod backup;
 mod catalog;
+mod certs;
 mod contents;
 mod embedded_backups;
 mod exchanges;
