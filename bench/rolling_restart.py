@@ -122,7 +122,7 @@ class Cluster:
         line = (
             f"ip netns exec n{node} {self.programs}/coracle serve --id {node} --shards {SHARDS} "
             f"--data-dir {self.directory}/{node} --admin {host(node)}:9001 --maxmemory 0 "
-            "--keep-log-s 0 --keep-log-mib 0 --log-memory-mib 1"
+            "--keep-log-s 0 --keep-log-mib 0 --log-memory-mib 1 --insecure"
         )
         members = [f"--member={it}={host(it)}:7001,{host(it)}:8001" for it in NODES]
         with open(self.directory / f"{node}.log", "ab") as log:

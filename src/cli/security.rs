@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use clap::builder::BoolishValueParser;
 use coracle::Config;
 use coracle::tls::{TlsConfig, TlsMode};
 
@@ -20,6 +21,10 @@ pub struct SecurityArgs {
     /// File with the token that grants access to the admin port.
     #[arg(long, value_name = "FILE")]
     admin_token_file: Option<PathBuf>,
+    /// Directory of this node from `coraclectl certs`. Makes all ports except the metrics port
+    /// require TLS. The next flags take precedence.
+    #[arg(long, value_name = "DIR")]
+    tls_dir: Option<PathBuf>,
     /// Certificate of this node (PEM). Makes all ports except the metrics port require TLS.
     #[arg(long, value_name = "FILE")]
     tls_cert: Option<PathBuf>,
@@ -44,6 +49,12 @@ pub struct SecurityArgs {
     /// TLS on the admin port: off, accept, require [default: require].
     #[arg(long, value_name = "MODE", hide_possible_values = true)]
     tls_admin: Option<TlsMode>,
+    /// Start although a port accepts plain text from the network, or gives data without a
+    /// credential. Use it while you upgrade an open cluster, or change it over to TLS.
+    #[arg(long, env = "CORACLE_INSECURE", value_name = "BOOL", hide_possible_values = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_parser = BoolishValueParser::new())]
+    insecure: Option<bool>,
 }
 
 impl SecurityArgs {
@@ -58,23 +69,32 @@ impl SecurityArgs {
         }
         config.acl_file = self.acl_file.or(config.acl_file.take());
         config.admin_token_file = self.admin_token_file.or(config.admin_token_file.take());
+        set(&mut config.insecure, self.insecure);
 
         let files =
             [&self.tls_cert, &self.tls_key, &self.tls_ca, &self.tls_client_ca, &self.tls_app_ca];
         let modes = [self.tls_clients, self.tls_peers, self.tls_admin];
-        if files.into_iter().any(Option::is_some)
+        if self.tls_dir.is_some()
+            || files.into_iter().any(Option::is_some)
             || modes.into_iter().any(|mode| mode > Some(TlsMode::Off))
         {
             config.tls.get_or_insert_with(TlsConfig::default);
         }
         let Some(tls) = &mut config.tls else { return };
+        set(&mut tls.clients, self.tls_clients);
+        set(&mut tls.peers, self.tls_peers);
+        set(&mut tls.admin, self.tls_admin);
+        if let Some(found) = self.tls_dir.map(TlsConfig::from_dir) {
+            (tls.cert, tls.key, tls.ca) = (found.cert, found.key, found.ca);
+            // While a cluster changes over to TLS, applications connect in plain text.
+            if tls.peers == TlsMode::Require {
+                set(&mut tls.app_ca, found.app_ca.map(Some));
+            }
+        }
         set(&mut tls.cert, self.tls_cert);
         set(&mut tls.key, self.tls_key);
         set(&mut tls.ca, self.tls_ca.map(Some));
         set(&mut tls.client_ca, self.tls_client_ca.map(Some));
         set(&mut tls.app_ca, self.tls_app_ca.map(Some));
-        set(&mut tls.clients, self.tls_clients);
-        set(&mut tls.peers, self.tls_peers);
-        set(&mut tls.admin, self.tls_admin);
     }
 }

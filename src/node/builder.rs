@@ -13,6 +13,7 @@ use super::catalog::NodeKinds;
 use super::config::{Config, ConfigError, ConfigFile, ConfigFileError};
 use super::cores::{CoreStart, choose_cpus, core_config, start_cores};
 use super::data_dir::{balancer_record, created_layers, kind_record, layer_record};
+use super::exposure::{self, Login};
 use super::members::{MembershipHandle, stored};
 use super::monitor::{Monitor, Sources};
 use super::ports::{CorePorts, listen_beside_cores};
@@ -209,27 +210,34 @@ impl NodeBuilder {
     /// [`CoreHandle::stopping`](crate::service::CoreHandle::stopping) resolves, the service has a
     /// bounded time to finish its in-flight requests and return. Without a service, the client
     /// ports stay closed, and the node's [`Member`](crate::Member) needs no client address.
+    ///
+    /// Beyond loopback, the listener must require [TLS](Config::tls). Authentication is up to the
+    /// service, or to [`client_ca`](crate::tls::TlsConfig::client_ca).
     pub fn service<F, S>(self, service: S) -> Self
     where
         S: Fn(ServiceContext) -> F + Send + Sync + 'static,
         F: Future<Output = ()> + 'static,
     {
-        self.service_from(|_, _| Ok(service))
+        self.service_from(Login::Unknown, |_, _| Ok(service))
     }
 
     /// Like [`NodeBuilder::service`], for a service whose setup can fail.
     pub(crate) fn service_from<F, S>(
         mut self,
+        login: Login,
         make: impl FnOnce(ClientBuilder, Rejection) -> Result<S, StartError> + Send + Sync + 'static,
     ) -> Self
     where
         S: Fn(ServiceContext) -> F + Send + Sync + 'static,
         F: Future<Output = ()> + 'static,
     {
-        self.service = Some(Box::new(|client, rejection| {
-            let service = make(client, rejection)?;
-            Ok(Arc::new(move |context| Box::pin(service(context)) as LocalFuture))
-        }));
+        self.service = Some(ServiceFactory {
+            login,
+            make: Box::new(|client, rejection| {
+                let service = make(client, rejection)?;
+                Ok(Arc::new(move |context| Box::pin(service(context)) as LocalFuture))
+            }),
+        });
         self
     }
 
@@ -345,7 +353,6 @@ impl NodeBuilder {
             client,
             page,
         });
-        shared.security.warn_of_peer_port(&shared.ports.peer_host());
         let mut node = start_cores(&shared, membership_queue.clone(), workers)?;
         node._cpus = held_cpus;
         if let Some(listener) = monitor {
@@ -394,8 +401,10 @@ fn prepare(
     }
     let client = Client::builder([format!("{}:{}", own.peer_host, own.peer_port)])
         .tls(security.tls.connector.clone());
-    let service =
-        service.map(|make| make(client.clone(), security.service_rejection.clone())).transpose()?;
+    let login = service.as_ref().map(|factory| factory.login);
+    let rejection = security.service_rejection.clone();
+    let service = service.map(|factory| (factory.make)(client.clone(), rejection)).transpose()?;
+    exposure::check(config, admin, login)?;
     app.check().map_err(refused)?;
     Ok((security, client, service))
 }

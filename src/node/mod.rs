@@ -20,6 +20,7 @@ pub(crate) mod courier;
 pub mod data_dir;
 mod dry_run;
 mod error;
+pub(crate) mod exposure;
 #[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -52,10 +52,6 @@ impl CorePorts {
         SocketAddr::new(self.peer.ip(), self.peer.port() + core.0)
     }
 
-    pub(super) fn peer_host(&self) -> String {
-        members::host_of(self.peer.ip())
-    }
-
     /// Returns all addresses that the cores listen on.
     pub(super) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         let cores = (0..self.cores).map(CoreId);

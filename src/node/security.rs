@@ -1,7 +1,4 @@
-//! Loads the security settings of a node's ports at startup, and warns about each unprotected port
-//! that is reachable from the network.
-
-use std::net::IpAddr;
+//! Loads the credentials of a node's ports at startup.
 
 use crate::io::credentials::{self, CredentialsError, Rejection, Reloaded, Secret};
 use crate::io::tls::{Hosts, NodeTls, Port};
@@ -57,30 +54,6 @@ impl Security {
                 require TLS on the peer port"),
         }
     }
-
-    pub(crate) fn warn_of_peer_port(&self, address: &str) {
-        if !is_loopback(address) && takes_plain_text(self.tls.peers.as_ref()) {
-            tracing::warn!(
-                "the peer ports at {address} have no authentication: anyone who reaches them can read and change all data. \
-                 Require TLS with --tls-cert, --tls-key and --tls-ca"
-            );
-        }
-    }
-
-    pub(crate) fn warn_of_admin_port(&self, address: std::net::SocketAddr) {
-        if address.ip().is_loopback() || !takes_plain_text(self.tls.admin.as_ref()) {
-            return;
-        }
-        match self.admin_token {
-            None => tracing::warn!(
-                "the admin port {address} has no authentication: set --admin-token-file, or \
-                 require TLS"
-            ),
-            Some(_) => tracing::warn!(
-                "the admin port {address} receives its token in plain text: require TLS"
-            ),
-        }
-    }
 }
 
 fn hosts(config: &Config, admin: Option<&str>) -> Hosts {
@@ -91,8 +64,4 @@ fn hosts(config: &Config, admin: Option<&str>) -> Hosts {
 
 fn takes_plain_text(port: Option<&Port>) -> bool {
     port.is_none_or(|port| port.takes_plain_text)
-}
-
-fn is_loopback(address: &str) -> bool {
-    address.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }

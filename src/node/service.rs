@@ -6,6 +6,7 @@ use std::sync::Arc;
 use coracle_engine::core::CoreHandle;
 
 use super::StartError;
+use super::exposure::Login;
 use crate::client::ClientBuilder;
 use crate::io::credentials::Rejection;
 use crate::io::runtime::{GlommioEnv, TcpListener};
@@ -41,5 +42,11 @@ pub(super) type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
 pub(super) type Service = Arc<dyn Fn(ServiceContext) -> LocalFuture + Send + Sync>;
 /// Creates a service before the cores start, given a client builder for the cluster and the place to
 /// report rejected credentials.
-pub(super) type ServiceFactory =
+type MakeService =
     Box<dyn FnOnce(ClientBuilder, Rejection) -> Result<Service, StartError> + Send + Sync>;
+
+/// A service that has not been created yet.
+pub(super) struct ServiceFactory {
+    pub(super) login: Login,
+    pub(super) make: MakeService,
+}

@@ -1,7 +1,6 @@
 //! Runs the server as a node, with the key-value state machine on every shard and clients on every
 //! core.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::acl::{self, Directory};
@@ -14,9 +13,9 @@ use crate::io::runtime::preflight::open_files_max;
 use crate::limits::SHARDS_MAX;
 use crate::memory::{MemoryLimit, default_limit};
 use crate::node::config::ConfigError;
+use crate::node::exposure::Login;
 use crate::node::{NodeBuilder, ServiceContext};
-use crate::tls::TlsMode;
-use crate::{App, Config, CoreId, Kind, Member, Node};
+use crate::{App, Config, Kind, Member, Node};
 
 /// Like [`builder_with`], but takes the [server settings](Config#server-settings) from `config`, as
 /// in a configuration file.
@@ -47,7 +46,9 @@ pub fn builder_with(mut config: Config, mut server: ServerConfig) -> NodeBuilder
     let cores: Arc<[Arc<CoreMetrics>]> = (0..config.cores).map(|_| Arc::default()).collect();
     let published = cores.clone();
     let app = App::new().fixed("", Kind::bytes(KvSessions::of).without_sessions(), config.shards);
-    let node = Node::for_app(config, &app).service_from(move |cluster, rejection| {
+    // The directory refuses an ACL file that lets clients in without a password.
+    let login = if merged.has_users() { Login::Required } else { Login::Anonymous };
+    let node = Node::for_app(config, &app).service_from(login, move |cluster, rejection| {
         merged.validate()?;
         // Clients are redirected to every member.
         merged.members.iter().try_for_each(Member::check_client_address)?;
@@ -83,9 +84,6 @@ pub fn start(config: Config) -> Result<Node, StartError> {
 async fn serve_core(context: ServiceContext, config: Config, handles: NodeHandles) {
     let (clients_max, cores) = (config.clients_max, config.cores.into());
     let ServiceContext { env, core, listener } = context;
-    if core.view().core == CoreId(0) {
-        warn_if_exposed(listener.address(), &config, handles.directory.users().need_login());
-    }
     let files = open_files_max();
     let most = clients_of_files(files, cores);
     if most < clients_max {
@@ -98,22 +96,6 @@ async fn serve_core(context: ServiceContext, config: Config, handles: NodeHandle
     let options = ServerOptions { clients_max, ..ServerOptions::default() };
     let server = Server::in_node(env, core.clone(), listener, &options, handles);
     server.configured(&config).run(core.stopping()).await;
-}
-
-fn warn_if_exposed(address: SocketAddr, config: &Config, needs_login: bool) {
-    let tls = config.tls.as_ref().filter(|tls| tls.clients == TlsMode::Require);
-    if address.ip().is_loopback() {
-        return;
-    }
-    if !needs_login && tls.is_none_or(|tls| tls.client_ca.is_none()) {
-        tracing::warn!(
-            "the client port {address} has no authentication: set --requirepass-file or --acl-file"
-        );
-    } else if tls.is_none() {
-        tracing::warn!(
-            "the client port {address} receives passwords and data in plain text: require TLS"
-        );
-    }
 }
 
 /// Returns how many clients each core can serve within a limit of `files` open files, after

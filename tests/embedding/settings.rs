@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns a configuration with `settings` in TOML. It is only checked, so no port is opened.
 fn config(settings: &str) -> Config {
     let mut config = ConfigFile::parse(settings).unwrap().config;
-    (config.id, config.data_dir) = (NodeId(1), "unused".into());
+    (config.id, config.data_dir, config.insecure) = (NodeId(1), "unused".into(), true);
     config.members = vec!["1=127.0.0.1:7001,127.0.0.1:8001".parse().unwrap()];
     config
 }
@@ -45,7 +45,8 @@ fn warnings(builder: NodeBuilder) -> Vec<String> {
     tracing::subscriber::with_default(subscriber, || builder.check()).unwrap();
     let log = fs::read_to_string(path).unwrap();
     assert!(!log.contains(PASSWORD), "{log}");
-    log.lines().map(|line| line.split('`').nth(1).unwrap_or(line).to_owned()).collect()
+    let of_settings = log.lines().filter(|line| !line.contains("this node is `insecure`"));
+    of_settings.map(|line| line.split('`').nth(1).unwrap_or(line).to_owned()).collect()
 }
 
 #[test]

@@ -78,8 +78,9 @@ fn an_address_of_all_interfaces_is_not_announced() {
 fn a_node_shows_the_configuration_that_would_run() {
     let ports = Ports::reserve();
     let (client, peer) = (ports.client(1), ports.peer(1));
-    let settings =
-        format!("--client 0.0.0.0:{client} --peer 0.0.0.0:{peer} --announce 10.0.0.7 --check");
+    let settings = format!(
+        "--client 0.0.0.0:{client} --peer 0.0.0.0:{peer} --announce 10.0.0.7 --check --insecure"
+    );
     let (directory, process) = serve("the check", &settings);
     let ended = process.wait_end(SOON);
     assert!(ended.status.success(), "{}", ended.output);

@@ -148,6 +148,9 @@ fn a_check_and_a_start_agree() {
         ("--log a=loud", Some("'a=loud'")),
         ("CORACLE_IO=uring", Some("io_uring is denied")),
         ("--requirepass-file missing", Some("missing: No such file")),
+        ("--listen 192.0.2.1", Some("the peer port on 192.0.2.1 accepts plain text")),
+        ("--admin 192.0.2.1:ADMIN", Some("the admin port on 192.0.2.1 accepts plain text")),
+        ("CORACLE_REQUIREPASS=a", Some("the admin port on 127.0.0.1 gives data without a")),
         ("--data-dir file", Some("cannot create it: File exists")),
         ("--data-dir file/data", Some("cannot create it: Not a directory")),
         ("--data-dir link/data", Some("cannot create it: File exists")),
@@ -164,13 +167,13 @@ fn a_check_and_a_start_agree() {
             Some("voters [1], not [2]"),
         ),
         ("--join not..there:1", Some("cannot resolve")),
-        ("--listen not..there", Some("cannot resolve")),
-        ("--listen 192.0.2.1", Some("does not belong to this machine")),
-        ("--member 1=127.0.0.1:CLIENT,192.0.2.1:PEER", Some("cannot listen for peers")),
+        ("--insecure --listen not..there", Some("cannot resolve")),
+        ("--insecure --listen 192.0.2.1", Some("does not belong to this machine")),
+        ("--insecure --member 1=127.0.0.1:CLIENT,192.0.2.1:PEER", Some("cannot listen for peers")),
         ("--member 1=localhost:CLIENT,127.0.0.1:CLIENT", Some("is used twice")),
         ("--member 1=127.0.0.1:64000,127.0.0.1:PEER", Some("administration on 127.0.0.1:66000")),
         ("--admin 127.0.0.1:PEER", Some("for its clients or its peers")),
-        ("--admin 192.0.2.1:ADMIN", Some("cannot listen for administration")),
+        ("--insecure --admin 192.0.2.1:ADMIN", Some("cannot listen for administration")),
         ("--admin 127.0.0.1:TAKEN", Some("in use")),
         ("--metrics 9100", Some("cannot listen for metrics")),
         ("--metrics 127.0.0.1:CLIENT", Some("for its clients or its peers")),
@@ -230,12 +233,14 @@ fn a_check_beside_the_running_node_applies_to_a_restart() {
     let _taken = TcpListener::bind(site.with_ports("127.0.0.1:TAKEN")).unwrap();
     let mut node = site.start("--metrics 127.0.0.1:SPARE").unwrap();
     assert!(site.start("").unwrap_err().contains("in use by another process"));
-    for line in ["", "--listen 0.0.0.0", "--admin 127.0.0.1:SPARE --metrics 127.0.0.1:ADMIN"] {
+    for line in
+        ["", "--insecure --listen 0.0.0.0", "--admin 127.0.0.1:SPARE --metrics 127.0.0.1:ADMIN"]
+    {
         site.check(line).unwrap();
     }
     for (line, refusal) in [
         ("--shards 3", "shard count is 2, not 3"),
-        ("--listen 192.0.2.1", "does not belong to this machine"),
+        ("--insecure --listen 192.0.2.1", "does not belong to this machine"),
         ("--metrics 127.0.0.1:ADMIN", "uses the port for administration"),
         ("--metrics 127.0.0.1:TAKEN", "in use"),
         ("--member 1=127.0.0.1:CLIENT,127.0.0.1:TAKEN", "another process is using the port"),
@@ -272,9 +277,29 @@ fn the_log_is_configured_by_flag_environment_and_file_in_that_order() {
 }
 
 #[test]
+fn insecure_is_set_by_flag_environment_and_file_in_that_order() {
+    let site = Site::new();
+    for (file, line, starts) in [
+        ("", "", false),
+        ("", "--insecure", true),
+        ("", "CORACLE_INSECURE=1", true),
+        ("", "CORACLE_INSECURE=1 --insecure=false", false),
+        ("insecure = true", "", true),
+        ("insecure = true", "CORACLE_INSECURE=0", false),
+    ] {
+        site.configure(&format!("requirepass = 's3cret'\n{file}"));
+        let checked = site.check(line);
+        assert_eq!(checked.is_ok(), starts, "{file} {line}: {checked:?}");
+        // The same words are a warning or an error.
+        let (Ok(output) | Err(output)) = checked;
+        assert!(output.contains("the peer port on 127.0.0.1 gives data without a"), "{output}");
+    }
+}
+
+#[test]
 fn the_printed_file_gives_the_same_node_and_never_one_without_its_password() {
     let site = Site::new();
-    site.configure("requirepass = 's3cret'");
+    site.configure("requirepass = 's3cret'\ninsecure = true");
     let printed = site.check("--log off --maxmemory 1gb --no-admin --voter 1").unwrap();
     assert!(!printed.contains("s3cret"), "{printed}");
     site.write("node.toml", &printed);

@@ -6,9 +6,9 @@
 //! `tools/`) is the client.
 //!
 //! Clients authenticate with either a certificate from the cluster's CA or the admin token. If
-//! neither is configured, the port is unauthenticated. By default it listens on the loopback
-//! interface. A connection whose first line is not a request is closed, so that a web page cannot
-//! reach the port through a browser on the same machine.
+//! the node has no credentials at all, the port is unauthenticated, and must be on loopback. A
+//! connection whose first line is not a request is closed, so that a web page cannot reach the port
+//! through a browser on the same machine.
 
 mod answer;
 pub mod balancer;

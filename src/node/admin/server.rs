@@ -44,7 +44,6 @@ pub(crate) fn start(
 ) -> io::Result<Acceptor> {
     let (id, address) = (handle.id(), listener.local_addr()?);
     tracing::info!("node {id}: admin port at {address}");
-    security.warn_of_admin_port(address);
     let full = format!("{CONNECTIONS_MAX} admin connections are already open; close one");
     let busy = encode(&Reply::Error(Failure::new(FailureKind::NotYet, full)))?;
     let node = Administered { handle, options, tracing: Mutex::default() };

@@ -20,6 +20,7 @@ use thiserror::Error;
 
 use self::admin_address::{ADMIN_PORT_OFFSET, AdminAddress};
 pub use self::file::{ConfigFile, ConfigFileError, LogFormat};
+pub use super::exposure::OpenPort;
 #[doc(hidden)]
 pub use crate::compat::FailureDetector;
 pub use crate::io::credentials::Secret;
@@ -310,7 +311,15 @@ pub struct Config {
     pub acl_file: Option<PathBuf>,
     /// A file with the token that grants access to the admin port.
     pub admin_token_file: Option<PathBuf>,
-    /// Certificates and the ports that use them. If omitted, all ports use plain text.
+    /// Lets the node start with open ports, through which anyone can read and change all data.
+    ///
+    /// By default, a port beyond loopback must require [TLS](Self::tls), and once the node has any
+    /// credential, every port that gives data must ask for one. This setting turns no protection
+    /// off. Use it while you upgrade an open cluster, or change it over to TLS.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub insecure: bool,
+    /// Certificates and the ports that use them. If omitted, all ports use plain text, and must be
+    /// on loopback.
     pub tls: Option<TlsConfig>,
 }
 
@@ -449,6 +458,13 @@ pub enum ConfigError {
     /// The TLS or password settings are inconsistent.
     #[error("{0}")]
     Security(&'static str),
+    /// Ports lack protection, and the node is not [`insecure`](Config::insecure).
+    #[error(
+        "{}. `coraclectl certs` creates the certificates for TLS. To start with open ports, as in \
+         an upgrade, set `insecure` (--insecure)",
+        OpenPort::list(.0)
+    )]
+    OpenPorts(Vec<OpenPort>),
     /// The file is not valid TOML, or has an invalid or unknown key.
     #[error("{0}")]
     Toml(String),
@@ -497,6 +513,7 @@ impl Config {
             requirepass_file: None,
             acl_file: None,
             admin_token_file: None,
+            insecure: false,
             tls: None,
         }
     }
@@ -650,6 +667,11 @@ impl Config {
                 Some(format!("127.0.0.1:{}", client_port + u32::from(ADMIN_PORT_OFFSET)))
             }
         }
+    }
+
+    /// Returns true if a password or an ACL file is set.
+    pub(crate) fn has_users(&self) -> bool {
+        self.requirepass.is_some() || self.requirepass_file.is_some() || self.acl_file.is_some()
     }
 
     /// Returns this node's entry in `members`.

@@ -14,11 +14,12 @@ use coracle_engine::layers::register::{Content, WRITTEN};
 use futures_channel::oneshot;
 
 use super::table::Table;
-use super::user::{DEFAULT, User};
+use super::user::User;
 use crate::config::Secret;
 use crate::error::StartError;
 use crate::io::credentials::{self, CredentialsError, Reloaded, read_text};
 use crate::io::wait::wait_until;
+use crate::node::exposure;
 use crate::server::commands::AclError;
 use crate::server::limits::{
     USER_JOBS_MAX, USERS_CHANGE_TIMEOUT, USERS_POLL_INTERVAL, USERS_READ_TIMEOUT,
@@ -53,7 +54,7 @@ impl Users {
 
     /// Returns the user for a new connection, or `None` if a login is required.
     pub(super) fn anonymous(&self) -> Option<&Arc<User>> {
-        self.get(DEFAULT.as_bytes()).filter(|user| user.is_on && user.takes_any_password)
+        self.configured.anonymous()
     }
 
     pub(in crate::server) fn need_login(&self) -> bool {
@@ -114,16 +115,9 @@ impl Directory {
         cluster: ClientBuilder,
         rejection: credentials::Rejection,
     ) -> Result<Self, StartError> {
-        let Config { acl_file, requirepass, requirepass_file, .. } = config.clone();
-        let files = acl_file.iter().chain(&requirepass_file).cloned().collect();
-        let configured = credentials::watch(files, rejection, move || {
-            let text = acl_file.as_deref().map(read_text).transpose()?;
-            let password =
-                requirepass_file.as_deref().map(Secret::read).transpose()?.or(requirepass.clone());
-            Table::configured(text.as_deref(), password.as_ref()).map_err(|reason| {
-                CredentialsError { path: acl_file.clone().unwrap_or_default(), reason }
-            })
-        })?;
+        let files = config.acl_file.iter().chain(&config.requirepass_file).cloned().collect();
+        let owned = config.clone();
+        let configured = credentials::watch(files, rejection, move || load_configured(&owned))?;
         let (stored, (jobs, queue)) = (Arc::default(), mpsc::sync_channel(USER_JOBS_MAX));
         let store = Store {
             cluster,
@@ -148,6 +142,21 @@ impl Directory {
         jobs.try_send((job, answer)).map_err(|_| AclError::Busy)?;
         outcome.await.unwrap_or(Err(AclError::OutcomeUnknown))
     }
+}
+
+/// Reads the configured users, at the start and at each reload.
+fn load_configured(config: &Config) -> Result<Table, CredentialsError> {
+    let path = config.acl_file.as_deref();
+    let invalid =
+        |reason| CredentialsError { path: path.map(Into::into).unwrap_or_default(), reason };
+    let text = path.map(read_text).transpose()?;
+    let password = config.requirepass_file.as_deref().map(Secret::read).transpose()?;
+    let password = password.as_ref().or(config.requirepass.as_ref());
+    let table = Table::configured(text.as_deref(), password).map_err(invalid)?;
+    if path.is_some() && table.anonymous().is_some() {
+        exposure::check_anonymous_clients(config).map_err(|error| invalid(error.to_string()))?;
+    }
+    Ok(table)
 }
 
 fn unavailable(reason: impl ToString) -> AclError {

@@ -112,6 +112,11 @@ impl Table {
         self.0.get(str::from_utf8(name).ok()?)
     }
 
+    /// Returns the user `default`, if a new connection acts as that user without a login.
+    pub(super) fn anonymous(&self) -> Option<&Arc<User>> {
+        self.get(DEFAULT.as_bytes()).filter(|user| user.is_on && user.takes_any_password)
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<User>> {
         self.0.values()
     }

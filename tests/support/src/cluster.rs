@@ -124,7 +124,7 @@ impl Cluster {
         }
         if matches!(self.network, Network::Namespaces(_)) {
             // In separate namespaces, the nodes assume that they run on separate machines.
-            arguments.push("--no-admin".to_owned());
+            arguments.extend(["--no-admin", "--insecure"].map(str::to_owned));
         }
         arguments.extend(self.settings.iter().cloned());
         arguments

@@ -114,7 +114,7 @@ fn a_restore_that_cannot_be_right_writes_nothing() {
     assert_eq!(say(&mut site.connect(1), "FLUSHALL"), "OK");
 
     site.write("password", "pw");
-    site.start_all("--shards 2 --requirepass-file password", "");
+    site.start_all("--shards 2 --requirepass-file password --insecure", "");
     assert_has(site.ctl("restore copy").unwrap_err(), "--password-file");
     let refused =
         |cause| assert_has(site.ctl("restore copy --password-file password").unwrap_err(), cause);

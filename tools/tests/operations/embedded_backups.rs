@@ -42,7 +42,7 @@ fn verify_all(dir: &Path) {
 fn both_ports_require_the_admin_token() {
     let site = Site::new(1);
     site.write("token", "secret");
-    let settings = format!("admin_token_file = {:?}", site.path("token"));
+    let settings = format!("insecure = true\nadmin_token_file = {:?}", site.path("token"));
     let node = start(&site, &site.data_dir(1), &settings);
     append(&node, b"paid");
     for command in ["backup copy --rate-mib 10", "restore copy --shard orders --as a/../b"] {

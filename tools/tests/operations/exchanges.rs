@@ -13,7 +13,7 @@ use coracle::tls::Stream;
 use crate::operations::assert_has;
 use crate::operations::authority::Authority;
 use crate::operations::site::{Site, say, until_has};
-use crate::operations::tls::flags;
+use crate::operations::tls::without_login;
 use crate::support::wait::SOON;
 
 /// Creates a site for one node, and returns its client, peer, admin and metrics addresses.
@@ -43,7 +43,7 @@ fn openssl(site: &Site, port: SocketAddr, version: &str, input: &str, answer: &s
 #[ignore = "needs openssl"]
 fn tls_messages_are_answered_on_an_idle_connection() {
     let (mut site, [client, peer, admin, _]) = site();
-    site.start(1, &flags("node"));
+    site.start(1, &without_login("node"));
     // In the output, `<<<` marks a received message.
     let key_update = "<<< TLS 1.3, Handshake [length 0005], KeyUpdate";
     let refusal = "<<< TLS 1.2, Alert [length 0002], warning no_renegotiation";
@@ -85,7 +85,7 @@ fn probes_are_not_logged_and_refusals_are_limited() {
         Vec::from_iter(lines.map(str::to_owned))
     };
 
-    site.start(1, &format!("--metrics {metrics} {}", flags("node")));
+    site.start(1, &format!("--metrics {metrics} {}", without_login("node")));
     for resets in [false, true] {
         ports.into_iter().for_each(|port| probe(port, b"", resets));
         [client, peer, admin].into_iter().for_each(|port| probe(port, &[0x16, 3, 1], resets));

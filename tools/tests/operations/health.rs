@@ -124,8 +124,9 @@ fn certificates_are_reported_before_and_after_they_expire() {
     let (authority, now) = (Authority::new(&site, "ca"), SystemTime::UNIX_EPOCH.elapsed().unwrap());
     let in_three_weeks = now.as_secs() + 21 * 86_400 + 3600;
     authority.issue_until_unix_s(&site, "node", site.host, in_three_weeks);
-    let flags =
-        |site: &Site, id| format!("--shards 1 --metrics 127.0.0.1:{} {tls}", page_port(site, id));
+    let flags = |site: &Site, id| {
+        format!("--shards 1 --metrics 127.0.0.1:{} {tls} --insecure", page_port(site, id))
+    };
     (1..=2).for_each(|id| site.start(id, &flags(&site, id)));
     until_has("exit 3: warning", || health(&site, &format!("--strict {tls}")));
     until_has("node.crt on node 2 expires in 21 days", || get(&site, 1, "/overview.json"));
@@ -152,7 +153,7 @@ fn a_rejected_file_is_a_warning_until_it_is_corrected() {
     let files = [("users", "user app on >secret\n"), ("token", "secret\n")];
     files.iter().for_each(|(name, text)| site.write(name, text));
     let flags = format!("--metrics 127.0.0.1:{} --shards 1", page_port(&site, 1));
-    site.start(1, &format!("{flags} --acl-file users --admin-token-file token"));
+    site.start(1, &format!("{flags} --acl-file users --admin-token-file token --insecure"));
     files.iter().for_each(|(name, _)| site.write(name, "two\nlines"));
     until_has("problems{kind=\"file_rejected\"} 2", || get(&site, 1, "/metrics"));
     files.iter().for_each(|(name, text)| site.write(name, text));

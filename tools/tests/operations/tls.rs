@@ -15,6 +15,11 @@ pub fn flags(own: &str) -> String {
     format!("--tls-ca ca.crt --tls-cert {own}.crt --tls-key {own}.key")
 }
 
+/// Returns the flags of a node whose Redis clients need no password.
+pub fn without_login(own: &str) -> String {
+    flags(own) + " --insecure"
+}
+
 /// Creates a site whose members use a host name. Their certificate `node` contains no IP address.
 fn site(nodes: u64) -> Site {
     let mut site = Site::new(nodes);
@@ -85,14 +90,14 @@ fn each_port_refuses_with_the_reason() {
 #[test]
 fn a_node_with_a_bad_certificate_stays_outside() {
     let mut site = site(3);
-    site.start_all(&flags("node"), &flags("node"));
+    site.start_all(&without_login("node"), &flags("node"));
     for (flags, reason) in [
         (flags("elsewhere"), "the certificate of node 1 is not valid for the host localhost"),
         (flags("expired"), "refuses our certificate: it has expired"),
         (flags("stranger"), "refuses our certificate: it is from an authority"),
         (String::new(), "the other side uses TLS"),
     ] {
-        site.start(1, &flags);
+        site.start(1, &format!("{flags} --insecure"));
         site.wait_for_output(1, reason);
         assert_eq!(
             site.node(1).output().contains("peers will refuse this node"),
@@ -100,14 +105,15 @@ fn a_node_with_a_bad_certificate_stays_outside() {
         );
         assert_eq!(site.node(1).output().contains("; replace it"), flags.contains("expired"));
     }
-    site.start(1, &flags("node"));
+    site.start(1, &without_login("node"));
     site.wait_until_whole(&flags("node"));
 }
 
 #[test]
 fn long_values_snapshots_and_backups_pass_through() {
     let (mut site, tls) = (site(3), flags("node"));
-    let serve = format!("{tls} --shards 1 --value-mib 4 --keep-log-mib 0 --keep-log-s 0");
+    let serve =
+        format!("{tls} --insecure --shards 1 --value-mib 4 --keep-log-mib 0 --keep-log-s 0");
     site.start_all(&serve, &tls);
     let part: String = std::iter::repeat_with(fastrand::alphanumeric).take(100_003).collect();
     let value = part.repeat(30);
@@ -142,7 +148,7 @@ fn long_values_snapshots_and_backups_pass_through() {
 #[test]
 fn certificates_change_without_a_restart() {
     let mut site = site(1);
-    site.start(1, &flags("node"));
+    site.start(1, &without_login("node"));
     let ping = |ca| say(&mut site.connect_tls(1, &site.connector(ca, None)), "PING");
     let mut open = site.connect_tls(1, &site.connector("ca", None));
     assert_eq!(say(&mut open, "PING"), "PONG");
@@ -177,7 +183,7 @@ fn a_cluster_changes_over_to_tls_under_load() {
                 id,
                 &format!(
                     "{} --tls-peers {mode} --tls-clients accept --tls-admin accept",
-                    flags("node")
+                    without_login("node")
                 ),
             );
             site.ctl("health --wait").unwrap();
@@ -191,7 +197,7 @@ fn a_cluster_changes_over_to_tls_under_load() {
 #[test]
 fn silent_connections_do_not_keep_others_out() {
     let mut site = site(1);
-    site.start(1, &flags("node"));
+    site.start(1, &without_login("node"));
     let mut silent = Vec::from_iter((0..TLS_HANDSHAKES_MAX + 8).map(|_| site.connect(1)));
     assert_eq!(say(&mut site.connect_tls(1, &site.connector("ca", None)), "PING"), "PONG");
     assert_has(words(&silent[0].reply().unwrap()), "requires TLS");
@@ -205,7 +211,7 @@ fn the_admin_port_opens_to_a_token_or_a_certificate() {
     site.write("spaced", "first \r\n");
     for (serve, ctl) in [(String::new(), ""), (flags("node"), "--tls-ca ca.crt")] {
         site.start_all(
-            &format!("{serve} --admin-token-file token"),
+            &format!("{serve} --admin-token-file token --insecure"),
             &format!("{ctl} --token-file token"),
         );
         assert_has(site.ctl(&format!("status {ctl}")).unwrap_err(), "needs the admin token");
@@ -229,7 +235,7 @@ fn the_admin_port_opens_to_a_token_or_a_certificate() {
 #[test]
 fn mistakes_in_files_are_named_before_the_start() {
     let site = site(1);
-    let check = |flags: &str| run(&mut site.serve(1, &format!("--check {flags}")));
+    let check = |flags: &str| run(&mut site.serve(1, &format!("--check --insecure {flags}")));
     let both = String::from_utf8([site.read("node.key"), site.read("node.crt")].concat()).unwrap();
     site.write("both.pem", format!("\u{feff}{}", both.replace('\n', "\r\n")));
     site.write(

@@ -6,11 +6,14 @@ use std::{fs, thread};
 use coracle_testkit::resp::encode;
 
 use crate::operations::assert_has;
+use crate::operations::authority::Authority;
 use crate::operations::site::{Site, run, say, until_has, words};
+use crate::operations::tls;
 use crate::support::Connection;
 use crate::support::wait::SOON;
 
-const PROTECTED: &str = "--requirepass-file password --log debug";
+/// These tests leave the peer and admin ports open.
+const PROTECTED: &str = "--requirepass-file password --insecure --log debug";
 
 fn protected(nodes: u64, flags: &str) -> Site {
     let mut site = Site::new(nodes);
@@ -163,7 +166,7 @@ fn users_are_the_same_on_all_nodes_and_outlive_them() {
 fn the_acl_file_is_followed_while_the_node_runs() {
     let mut site = Site::new(1);
     site.write("users.acl", "user ann on >one +ping\nuser bob on >two +ping\n");
-    site.start(1, "--acl-file users.acl");
+    site.start(1, "--acl-file users.acl --insecure");
     talk(&mut site.connect(1), &[("PING", "NOAUTH")]);
     let (mut ann, mut bob) = (site.log_in(1, "ann one"), site.log_in(1, "bob two"));
     site.write("users.acl", "user ann on one +ping\n");
@@ -172,6 +175,23 @@ fn the_acl_file_is_followed_while_the_node_runs() {
     site.write("users.acl", "user ann on >one +echo\n");
     assert_eq!(bob.drain_lossy(), b"");
     talk(&mut ann, &[("PING", "NOPERM"), ("ECHO a", "a")]);
+}
+
+#[test]
+fn an_acl_file_cannot_open_the_client_port_at_a_start_or_a_reload() {
+    let mut site = Site::new(1);
+    Authority::new(&site, "ca").issue(&site, "node", site.host);
+    let flags = tls::flags("node") + " --tls-clients off --acl-file users.acl";
+    let open = "user default on nopass ~* +@all\n";
+    let refusal = "users.acl: the client port on 127.0.0.1 gives data without a credential";
+    site.write("users.acl", open);
+    assert_has(run(&mut site.serve(1, &format!("--check {flags}"))).unwrap_err(), refusal);
+
+    site.write("users.acl", "user default on >one ~* +@all\n");
+    site.start(1, &flags);
+    site.write("users.acl", open);
+    site.wait_for_output(1, refusal);
+    talk(&mut site.connect(1), &[("PING", "NOAUTH"), ("AUTH one", "OK")]);
 }
 
 /// Returns the files at or below `path` that contain `text`.
@@ -214,10 +234,10 @@ fn passwords_show_nowhere() {
         "password = 's3cret'",
     ] {
         site.write("node.toml", line);
-        seen +=
-            &run(&mut site.serve(1, "--check --config node.toml")).unwrap_or_else(|error| error);
+        seen += &run(&mut site.serve(1, "--check --insecure --config node.toml"))
+            .unwrap_or_else(|error| error);
     }
-    seen += &run(site.serve(1, "--check").env("CORACLE_REQUIREPASS", "s3cret")).unwrap();
+    seen += &run(site.serve(1, "--check --insecure").env("CORACLE_REQUIREPASS", "s3cret")).unwrap();
     assert_eq!(seen.matches("<hidden>").count(), 2);
     assert!(!seen.contains("s3cret"), "{seen}");
     site.ctl("backup copy").unwrap();
