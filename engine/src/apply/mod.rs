@@ -35,7 +35,7 @@ use crate::machine::layers::Layer;
 use crate::machine::layers::session::ShardSessions;
 use crate::machine::layers::timers::ClientTimers;
 use crate::machine::replies::RunReplies;
-use crate::machine::versions::scope::{self, Scope};
+use crate::machine::versions::scope::{self, Finding, Scope};
 use crate::machine::versions::{InEffect, Marker, Rules, Schema};
 use crate::services::mail::is_mail;
 use crate::services::{Services, effects};
@@ -237,6 +237,9 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             Marker::Base(base) => self.services_mut().count_from(base),
             Marker::Rules => {
                 self.set_in_effect(InEffect { rules: Rules::V05, ..self.in_effect });
+                if self.sessions.as_ref().is_some_and(|sessions| sessions.table.was_used()) {
+                    scope::report(Finding::OutdatedLog);
+                }
             }
             Marker::Verify => {} // the replica decides whether to ask for a digest
             Marker::Time(now_ms) => self.services_mut().set_time(now_ms),

@@ -50,6 +50,7 @@ impl HostedMachine {
                 Finding::Skipped(index, reason) => {
                     kept.get_or_insert_default().add_skip(index, reason)
                 }
+                Finding::OutdatedLog => self.0.has_outdated_log.set(true),
                 Finding::Unreadable(cause) => {
                     return Err(self.suspend(&format!(
                         "{cause}; no data is lost: start this node with a program that can read it"
@@ -58,6 +59,17 @@ impl HostedMachine {
             }
         }
         Ok(())
+    }
+
+    /// Returns true if the replica has yet to ask for the snapshot that [`Finding::OutdatedLog`] wants.
+    #[inline]
+    pub(crate) fn has_outdated_log(&self) -> bool {
+        self.0.has_outdated_log.get()
+    }
+
+    /// Like [`Self::has_outdated_log`], but true only once.
+    pub(crate) fn take_outdated_log(&self) -> bool {
+        self.0.has_outdated_log.take()
     }
 
     /// Records the digest of the whole state at `index`.

@@ -68,6 +68,7 @@ struct Hosted {
     is_described: Cell<bool>,
     /// Whether the shard fails its rehearsal, and an operator has excluded it from the upgrade.
     is_left_behind: Cell<bool>,
+    has_outdated_log: Cell<bool>,
 }
 
 #[derive(Default)]
@@ -101,6 +102,7 @@ impl HostedMachine {
             snapshot: RefCell::default(),
             feed: OnceCell::new(),
             is_left_behind: Cell::new(false),
+            has_outdated_log: Cell::new(false),
             load: Load::default(),
             is_described: Cell::new(false),
         }));
@@ -490,6 +492,29 @@ mod tests {
             machine.call("", |_| scope::allows_text()).unwrap()
         });
         assert_eq!(allowed, [false, true, true]);
+    }
+
+    #[test]
+    fn a_snapshot_replaces_the_calls_from_before_the_rules() {
+        for has_session in [false, true] {
+            let format = EntryFormat::sessions(None);
+            let machine = HostedMachine::with_format(Box::<Fragile>::default(), format, &[]);
+            let (open, rules) =
+                (crate::layers::session::Entry::Open.encode(), Marker::Rules.encode());
+            let at = |index, payload| Apply {
+                shard: ShardId(0),
+                index: LogIndex(index),
+                term: Term(1),
+                payload,
+            };
+            if has_session {
+                machine.apply(at(1, &open), true, &mut BytesMut::new()).unwrap();
+            }
+            machine.apply_noop(at(2, &rules)).unwrap();
+            assert_eq!((machine.rules(), machine.take_outdated_log()), (Rules::V05, has_session));
+            machine.apply_noop(at(3, &rules)).unwrap();
+            assert!(!machine.has_outdated_log());
+        }
     }
 
     /// Emits events of a mebibyte until one is refused, and records how many each command got in.

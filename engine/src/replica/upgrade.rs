@@ -285,6 +285,7 @@ impl Replica {
             || self.machine.is_ahead()
             || self.machine.steps() != Steps::None
             || self.lacks_description()
+            || self.machine.has_outdated_log()
     }
 
     /// Does at most one task, and appends at most one step or switch.
@@ -328,6 +329,7 @@ impl Replica {
         if upgrade.unsaved_steps >= unsaved_max {
             (upgrade.unsaved_steps, upgrade.needs.snapshot) = (0, true);
         }
+        upgrade.needs.snapshot |= self.machine.take_outdated_log();
         let needs = std::mem::take(&mut upgrade.needs);
         let is_waiting = upgrade.lead.switch.is_some() || matches!(upgrade.call, Call::Running);
         self.upgrade = (has_steps || is_waiting || self.machine.is_ahead()).then_some(upgrade);

@@ -26,6 +26,8 @@ use self::memory::MemoryDriver;
 use self::transcript::{Part, Transcript};
 use crate::digests::Digest;
 use crate::layers::session::SessionReply;
+use crate::raft::{Entry, EntryKind};
+use crate::versions::Marker;
 use crate::{LogIndex, ShardId};
 
 const SHARD: ShardId = ShardId(3);
@@ -155,9 +157,28 @@ fn generated_logs_give_the_recorded_results() {
 fn runs_and_restarts_do_not_change_the_results() {
     for seed in 0..SEEDS {
         let (setup, log) = generate(seed);
-        let [in_runs, one_by_one] = [false, true].map(|it| replay(setup, &log, it).lines);
-        for at in 0..in_runs.len().max(one_by_one.len()) {
-            assert_eq!(in_runs.get(at), one_by_one.get(at), "seed {seed}, {setup:?}");
+        assert_same_in_runs(seed, setup, &log);
+    }
+}
+
+#[test]
+fn runs_and_restarts_do_not_change_the_results_across_the_marker_of_the_rules() {
+    for seed in 0..SEEDS {
+        let (setup, mut log) = generate(seed);
+        let third = log.len() / 3;
+        let mut later = log[third..].iter_mut().map(|logged| &mut logged.entry);
+        let begins_term =
+            |entry: &&mut Entry| entry.kind == EntryKind::Noop && entry.payload.is_empty();
+        if let Some(entry) = later.find(begins_term) {
+            entry.payload = Marker::Rules.encode();
+            assert_same_in_runs(seed, setup, &log);
         }
+    }
+}
+
+fn assert_same_in_runs(seed: u64, setup: Setup, log: &[Logged]) {
+    let [in_runs, one_by_one] = [false, true].map(|it| replay(setup, log, it).lines);
+    for at in 0..in_runs.len().max(one_by_one.len()) {
+        assert_eq!(in_runs.get(at), one_by_one.get(at), "seed {seed}, {setup:?}");
     }
 }

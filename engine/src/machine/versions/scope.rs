@@ -66,6 +66,9 @@ pub(crate) enum Finding {
     Skipped(LogIndex, String),
     /// The digest of a command's result.
     Sample(LogIndex, Sample),
+    /// The log has calls that were admitted by the size of this program's replies. A snapshot should
+    /// replace them before another release replays them.
+    OutdatedLog,
 }
 
 impl Scope {

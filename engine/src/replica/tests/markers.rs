@@ -5,7 +5,7 @@ use super::*;
 use crate::effects;
 use crate::replica::hook::Room;
 use crate::replica::reads::Query;
-use crate::versions::{Marker, Schema};
+use crate::versions::{Marker, Rules, Schema};
 
 const LIMIT: usize = 4000;
 const TIMERS: usize = 200;
@@ -90,6 +90,21 @@ fn proposals_leave_room_for_their_markers() {
     let pending = propose(&mut leader);
     commit(&mut leader);
     assert!(matches!(pending.now_or_never(), Some(Ok(Ok(_)))));
+}
+
+#[test]
+fn the_rules_start_with_the_first_proposal_that_all_nodes_support() {
+    let (mut leader, _) = leader();
+    let write = |leader: &mut Replica| {
+        let before = leader.raft.last_index();
+        let _pending = [propose(leader), propose(leader)];
+        commit(leader);
+        (leader.raft.last_index().0 - before.0, leader.machine().rules())
+    };
+    assert_eq!(write(&mut leader), (4, Rules::V04));
+    leader.scratch.allows_rules.set(true);
+    assert_eq!(write(&mut leader), (5, Rules::V05));
+    assert_eq!(write(&mut leader), (4, Rules::V05));
 }
 
 #[test]

@@ -228,6 +228,11 @@ impl SessionTable {
         self.sessions.len()
     }
 
+    /// Returns true if the shard has sessions, or has had one for long enough to start their clock.
+    pub(crate) fn was_used(&self) -> bool {
+        !self.sessions.is_empty() || self.wall_ms > 0
+    }
+
     /// Returns the size of all cached replies in bytes, including overhead.
     pub(crate) fn kept_bytes(&self) -> u64 {
         self.kept_bytes
