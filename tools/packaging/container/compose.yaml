@@ -1,15 +1,23 @@
-# Three nodes, for clients in the same Compose network. In this directory:
+# Three nodes with TLS and a password, for clients in the same Compose network. In this directory:
 #
 #   export CORACLE_REQUIREPASS=...
 #   docker compose up --detach
 #   docker compose exec node1 coraclectl status
+#   docker compose cp node1:/certs/operator/ca.crt .    # for clients, as in redis-cli -c --tls --cacert ca.crt
 #
-# The live page is at http://localhost:9101. The peer and admin ports are open to that network;
-# docs/security.md shows how to close them.
+# The live page is at http://localhost:9101. The volume `certs` has keys with full access, so mount it in no client.
+# The certificates last for two years. To replace them: docker compose down && docker volume rm coracle_certs
 name: coracle
 
-x-node: &node
+x-container: &container
   build: { context: ../../.., dockerfile: tools/packaging/container/Containerfile }
+  # Without the profile a node does without io_uring: as safe, and slower.
+  security_opt: [seccomp=./seccomp.json, no-new-privileges]
+  cap_drop: [ALL]
+  read_only: true
+
+x-node: &node
+  <<: *container
   entrypoint:
     - coracle
     - serve
@@ -23,25 +31,34 @@ x-node: &node
     - --spread-leaders
   environment:
     CORACLE_REQUIREPASS: ${CORACLE_REQUIREPASS:?choose a password}
-  # Without the profile a node does without io_uring: as safe, and slower.
-  security_opt: [seccomp=./seccomp.json, no-new-privileges]
-  cap_drop: [ALL]
-  read_only: true
+    # For coraclectl.
+    CORACLE_TLS_DIR: /certs/operator
+  depends_on:
+    certs: { condition: service_completed_successfully }
   restart: unless-stopped
 
 services:
+  # Creates the certificates at the first start.
+  certs:
+    <<: *container
+    entrypoint:
+      - sh
+      - -ec
+      - for node in node1 node2 node3; do test -d /certs/$$node || coraclectl certs /certs --node $$node; done
+    volumes: ["certs:/certs"]
+    network_mode: none
   node1:
     <<: *node
-    command: [--id=1]
-    volumes: ["data1:/data"]
+    command: [--id=1, --tls-dir=/certs/node1]
+    volumes: ["data1:/data", "certs:/certs:ro"]
     ports: ["127.0.0.1:9101:9101"]
   node2:
     <<: *node
-    command: [--id=2]
-    volumes: ["data2:/data"]
+    command: [--id=2, --tls-dir=/certs/node2]
+    volumes: ["data2:/data", "certs:/certs:ro"]
   node3:
     <<: *node
-    command: [--id=3]
-    volumes: ["data3:/data"]
+    command: [--id=3, --tls-dir=/certs/node3]
+    volumes: ["data3:/data", "certs:/certs:ro"]
 
-volumes: { data1: {}, data2: {}, data3: {} }
+volumes: { certs: {}, data1: {}, data2: {}, data3: {} }

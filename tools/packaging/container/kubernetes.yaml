@@ -1,7 +1,9 @@
-# Three nodes with TLS and a password, for clients in the same namespace. Needs Kubernetes 1.28, your image below,
-# and a certificate for coracle-1.coracle, coracle-2.coracle and coracle-3.coracle (see docs/security.md):
+# Three nodes with TLS and a password, for clients in the same namespace. Needs Kubernetes 1.28, and your image below:
 #
-#   kubectl create secret generic coracle --from-file=ca.crt,node.crt,node.key,password
+#   coraclectl certs certs --node coracle-1.coracle,coracle-2.coracle,coracle-3.coracle
+#   (umask 077 && openssl rand -hex 32 >password)
+#   d=certs/coracle-1.coracle
+#   kubectl create secret generic coracle --from-file=password,$d/ca.crt,node.crt=$d/tls.crt,node.key=$d/tls.key
 #   kubectl apply -f kubernetes.yaml
 #   kubectl exec coracle-1 -- coraclectl health
 apiVersion: v1

@@ -28,24 +28,25 @@ sed -i 's/^#requirepass_file/requirepass_file/' /etc/coracle/coracle.toml
 before=$(pid)
 dpkg --install 2.deb
 test "$(pid)" = "$before"
+# A password alone would leave the other ports open.
+check() { runuser -u coracle -- coracle serve --config /etc/coracle/coracle.toml --check; }
+[[ "$(check 2>&1 || true)" = *"gives data without a credential"* ]]
+sed -i 's/^#insecure/insecure/' /etc/coracle/coracle.toml
 systemctl restart coracle
 answers "NOAUTH Authentication required." get greeting
 REDISCLI_AUTH=secret answers hello get greeting
 
 # TLS as in the manual, and a renewal without a restart.
-new=(openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc)
-issue() { # common name
-  "${new[@]}" -keyout node.key -out node.crt -days 365 -subj "/CN=$1" -CA ca.crt -CAkey ca.key \
-    -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:db1,IP:127.0.0.1
-  install -g coracle -m 640 ca.crt node.crt node.key /etc/coracle/
+issue() { # host
+  coraclectl certs certs --node "$1"
+  install -g coracle -m 640 certs/"$1"/* /etc/coracle/
 }
-"${new[@]}" -keyout ca.key -out ca.crt -days 3650 -subj /CN=coracle-ca -addext keyUsage=keyCertSign
 issue db1
-sed -i '/^#\[tls\]/,$s/^#//' /etc/coracle/coracle.toml
-runuser -u coracle -- coracle serve --config /etc/coracle/coracle.toml --check
+sed -i -e '/^insecure/d' -e '/^#\[tls\]/,$s/^#//' /etc/coracle/coracle.toml
+check
 systemctl restart coracle
-REDISCLI_AUTH=secret answers hello --tls --cacert ca.crt get greeting
-coraclectl --tls-ca ca.crt --tls-cert node.crt --tls-key node.key status
+REDISCLI_AUTH=secret answers hello --tls --cacert certs/operator/ca.crt get greeting
+coraclectl --tls-dir certs/operator status
 issue renewed
 probe='openssl s_client -connect 127.0.0.1:6379 </dev/null 2>&1'
 timeout 30 sh -c "until $probe | grep -q renewed; do sleep 0.2; done"
