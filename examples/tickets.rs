@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use coracle::effects::EffectError;
+use coracle::tls::{Connector, TlsConfig};
 use coracle::{App, Context, Emits, Kind, Machine, Table, TableList, Tables, Timer, tables};
 use coracle::{Client, Config, Error, Node, NodeId, Start};
 use serde::{Deserialize, Serialize};
@@ -104,7 +105,9 @@ fn app() -> App {
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
 fn run_client(name: &str, action: &[&str]) -> Outcome {
-    let client = Client::connect(["127.0.0.1:8001", "127.0.0.1:8002", "127.0.0.1:8003"]).wait()?;
+    let nodes = ["127.0.0.1:8001", "127.0.0.1:8002", "127.0.0.1:8003"];
+    let tls = std::env::var_os("TICKETS_TLS").map(Connector::from_dir).transpose()?;
+    let client = Client::builder(nodes).tls(tls).connect().wait()?;
     let venue = client.create::<Venue>(name, "venue").wait()?;
     let call = match *action {
         ["hold", row, number, guest] => {
@@ -133,7 +136,8 @@ fn run_client(name: &str, action: &[&str]) -> Outcome {
 
 fn run_node(id: &str, members: &[&str]) -> Outcome {
     let members = members.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
-    let config = Config::new(NodeId(id.parse()?), format!("data/tickets-{id}"), members);
+    let mut config = Config::new(NodeId(id.parse()?), format!("data/tickets-{id}"), members);
+    config.tls = std::env::var_os("TICKETS_TLS").map(TlsConfig::from_dir);
     let _node = Node::for_app(config, &app()).start()?;
     loop {
         std::thread::park();
