@@ -557,7 +557,38 @@ pub(crate) const CARRIER_ROUTES_MAX: usize = 1 << 16;
 /// Maximum targets whose kinds they remember.
 pub(crate) const CARRIER_KINDS_MAX: usize = 1 << 14;
 
-/// Maximum couriers of a core that ask a target for its position. Each may wait for a timeout.
+/// Maximum links of a core that have a courier. Each takes a few KiB.
+pub(crate) const COURIERS_MAX: usize = 1024;
+
+/// Maximum couriers that stay with a busy link while other links wait. The other slots keep turning over.
+pub(crate) const BUSY_COURIERS_MAX: usize = 512;
+const _: () = assert!(BUSY_COURIERS_MAX < COURIERS_MAX);
+
+/// The steps after which a link counts as busy.
+pub(crate) const COURIER_STEPS: u64 = 8;
+
+/// How often a courier repeats a failed step before it leaves. The pauses add up to an election timeout.
+pub(crate) const COURIER_RETRIES: u32 = 5;
+
+/// Maximum pages of new links that wait for a core's couriers, and likewise of links that have had one.
+pub(crate) const COURIER_PAGES_MAX: usize = 64;
+
+/// After a sweep through its waiting links, a shard rests for this multiple of the time that it has read them.
+pub(crate) const SWEEP_REST_FACTOR: u32 = 8;
+
+/// Maximum targets that a core knows to be silent. Links find out about further ones for themselves.
+pub(crate) const OUTAGES_MAX: usize = 1 << 15;
+
+/// Maximum silent targets that a core probes at a time. Each probe may wait for a timeout.
+pub(crate) const OUTAGE_PROBES_MAX: usize = 512;
+
+/// The election timeouts after which a core forgets a silent target that no link has needed.
+pub(crate) const OUTAGE_TIMEOUTS: u32 = 30;
+
+/// Maximum links of a shard whose reason to wait is kept. Health names one, and says that there are others.
+pub(crate) const STUCK_LINKS_MAX: usize = 4;
+
+/// Maximum shards of a core that ask the catalog about themselves. Each may wait for a timeout.
 pub(crate) const COURIER_QUESTIONS_MAX: usize = 1024;
 
 /// Maximum couriers of a core that hold a batch of messages.
@@ -569,8 +600,11 @@ pub(crate) const STUCK_MESSAGES_TIMEOUTS: u32 = 5;
 /// The longest pause between two offers of the messages that a machine has not taken back, in election timeouts.
 pub(crate) const HELD_PAUSE_TIMEOUTS_MAX: u32 = 60;
 
-/// The number of refusals that ends such an offer.
-pub(crate) const HELD_REFUSALS_MAX: usize = 16;
+/// After this many refusals, such offers pause for [`HELD_REFUSALS_PAUSE`]. Each is an entry of the log.
+pub(crate) const HELD_REFUSALS_MAX: usize = 1024;
+
+/// With this pause, a message behind 10,000 refused ones waits for ten seconds.
+pub(crate) const HELD_REFUSALS_PAUSE: Duration = Duration::from_secs(1);
 
 /// The least pause between two searches for the deleted senders and targets of a core's shards, in election timeouts.
 pub(crate) const SENDERS_PAUSE_TIMEOUTS: u32 = 5;

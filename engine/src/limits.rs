@@ -1131,6 +1131,13 @@ pub(crate) const OUTBOX_UNITS_MAX: u64 = 1 << 20;
 /// How long a shard's timers pause after one has found the outbox full or closed, unless it gets room.
 pub(crate) const TIMERS_PAUSE_MS: u64 = 1000;
 
+/// The time between the next attempts of two timers that have stepped aside. It is part of the rules.
+pub(crate) const TIMER_RETRY_SPACING_MS: u64 = 1;
+
+/// Maximum links for which a shard remembers that timers have found them full. It is part of the rules.
+pub(crate) const STALLS_MAX: usize = 32;
+const _: () = assert!(STALLS_MAX as u64 > OUTBOX_UNITS_MAX / LINK_UNITS_MAX);
+
 /// How long messages stay urgent after such a timer's last attempt. This outlasts the pause.
 pub(crate) const URGENT_MESSAGES_MS: u64 = 3 * TIMERS_PAUSE_MS;
 

@@ -12,6 +12,7 @@ use std::ops::Range;
 
 pub(crate) use self::commitments::Commitments;
 pub(crate) use self::host::AppHost;
+pub(crate) use self::kind::FitCommand;
 pub use self::kind::Kind;
 use crate::ShardId;
 use crate::client::slots::{key_hash_slot, shard_of_slot};
@@ -159,7 +160,7 @@ impl App {
     }
 
     /// Returns the function that fits the commands of a fixed or created `kind` to an earlier version.
-    pub(crate) fn fit_command(&self, kind: &str) -> Option<kind::FitCommand> {
+    pub(crate) fn fit_command(&self, kind: &str) -> Option<FitCommand> {
         let fixed = || self.fixed.iter().find(|it| it.1 == kind).map(|it| &it.2);
         self.kinds.get(kind).or_else(fixed)?.fit_command
     }

@@ -76,6 +76,15 @@ impl<E: ClientEnv> Carrier<E> {
         self.route(shard).await?.propose_batch(entries, self.deadline()).await
     }
 
+    /// Proposes one entry. Unlike a batch, a full shard accepts that if it adds no data.
+    pub(crate) async fn propose_one(
+        &self,
+        shard: ShardId,
+        entry: Bytes,
+    ) -> Result<Bytes, ClientError> {
+        Ok(self.route(shard).await?.propose(None, entry, self.deadline()).await?.reply)
+    }
+
     /// Returns the fixed or created shard with this name, and its kind.
     pub(crate) async fn find(
         &self,

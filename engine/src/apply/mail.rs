@@ -8,12 +8,31 @@ use crate::Apply;
 use crate::machine::durable::MachineError;
 use crate::machine::versions::scope::Source;
 use crate::services::effects::{self, with_rows};
+use crate::services::mail::settle::{Settled, settle};
 use crate::services::mail::{
-    Cause, Entry, Envelope, Progress, Question, Receipt, Report, Retried, Returned, Wire, inbox,
-    outbox,
+    Cause, Entry, Envelope, Progress, Question, Receipt, Report, Retried, Returned, Stage, Wire,
+    held, inbox, outbox, restore,
 };
-use crate::services::refusals;
 use crate::services::rows::Rows;
+use crate::services::{Services, refusals};
+
+/// The machine's verdict on a message that has returned.
+enum Verdict {
+    Taken,
+    /// With its reason.
+    Refused(String),
+}
+
+/// Passes the reserved rows to `work`, and encodes its result.
+fn answer<T: Wire>(work: impl FnOnce(&mut Rows) -> T) -> Bytes {
+    with_rows(|rows, _| work(rows).encode()).unwrap_or_default()
+}
+
+/// Passes the reserved rows to `work`, and returns an empty reply.
+fn change(work: impl FnOnce(&mut Rows)) -> Bytes {
+    with_rows(|rows, _| work(rows));
+    Bytes::new()
+}
 
 impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Applies an entry for a shard that has reserved rows. One that is malformed has no effect.
@@ -23,63 +42,50 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         is_answered: bool,
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
-        let receipt = |Envelope { sender, settled, .. }| {
-            is_answered
-                .then(|| with_rows(|rows, _| inbox::receipt(rows, sender, settled).encode()))?
+        let receipt = |sender, settled| match is_answered {
+            true => answer(|rows| inbox::receipt(rows, sender, settled)),
+            false => Bytes::new(),
         };
         let answer = match Entry::from_payload(entry.payload) {
             Some(Entry::Deliver(envelope, command) | Entry::Urgent(envelope, command)) => {
                 self.receive(entry, envelope, Ok(command), reply)?;
-                receipt(envelope)
+                receipt(envelope.sender, envelope.settled)
             }
             Some(Entry::Skip(envelope, cause)) => {
                 self.receive(entry, envelope, Err(cause), reply)?;
-                receipt(envelope)
+                receipt(envelope.sender, envelope.settled)
+            }
+            Some(Entry::Acknowledge(sender, epoch, settled)) => {
+                change(|rows| inbox::acknowledge(rows, sender, epoch, settled));
+                receipt(sender, settled)
             }
             Some(Entry::Settle(name, stage, report)) => {
-                let delivers = matches!(report, Report::Reached(.., None));
-                let settle = |rows: &mut Rows, _| outbox::settle(rows, (&name, stage), report);
-                let outcome = with_rows(settle).flatten();
-                if let Some(Some(message)) = &outcome
-                    && self.give_back(entry, message, reply)?.is_some()
-                {
-                    with_rows(|rows, _| outbox::hold(rows, message));
+                let delivers_next = matches!(report, Report::Reached(.., None));
+                let is_accepted = self.settle_link(entry, (&name, stage), report, reply)?;
+                match is_answered {
+                    true => answer(|rows| progress(rows, &name, is_accepted, delivers_next)),
+                    false => Bytes::new(),
                 }
-                let progress = |rows: &mut Rows, _| {
-                    let (is_accepted, link) = (outcome.is_some(), outbox::link(rows, &name));
-                    let next = link.filter(|_| is_accepted && delivers);
-                    let contents =
-                        next.map(|it| (outbox::batch(rows, &it), outbox::machines(rows, &it)));
-                    let (messages, machines) = contents.unwrap_or_default();
-                    Progress { is_accepted, link, messages, machines }.encode()
-                };
-                is_answered.then(|| with_rows(progress)).flatten()
             }
-            Some(Entry::Retry(from)) => Some(self.retry(entry, from, reply)?.encode()),
+            Some(Entry::Retry(from)) => self.retry(entry, from, reply)?.encode(),
             Some(Entry::Decide(name, decision)) => {
-                with_rows(|rows, _| outbox::decide(rows, &name, decision).encode())
+                answer(|rows| restore::decide(rows, &name, decision))
             }
-            Some(Entry::DiscardHeld) => with_rows(|rows, _| {
-                outbox::discard_held(rows);
-                rows.totals.held.encode()
-            }),
-            Some(Entry::Adopt) => with_rows(|rows, _| outbox::adopt(rows)).and(None),
-            Some(Entry::Review(from)) => with_rows(|rows, _| outbox::review(rows, &from).encode()),
-            Some(Entry::Forget(sender)) => {
-                with_rows(|rows, _| inbox::forget(rows, sender)).and(None)
-            }
-            Some(Entry::Unlink(name, target)) => {
-                with_rows(|rows, _| outbox::unlink(rows, &name, target)).and(None)
-            }
-            Some(Entry::Close) => with_rows(|rows, _| outbox::close(rows).encode()),
-            Some(Entry::Reopen(turn)) => with_rows(|rows, _| outbox::reopen(rows, turn)).and(None),
-            None => None,
+            Some(Entry::DiscardHeld) => answer(held::discard),
+            Some(Entry::Adopt) => change(restore::adopt),
+            Some(Entry::Review(from)) => answer(|rows| restore::review(rows, &from)),
+            Some(Entry::Forget(sender)) => change(|rows| inbox::forget(rows, sender)),
+            Some(Entry::Unlink(name, target)) => change(|rows| outbox::unlink(rows, &name, target)),
+            Some(Entry::Close) => answer(outbox::close),
+            Some(Entry::Reopen(turn)) => change(|rows| outbox::reopen(rows, turn)),
+            None => Bytes::new(),
         };
         reply.clear();
-        reply.extend_from_slice(&answer.unwrap_or_default());
+        reply.extend_from_slice(&answer);
         Ok(())
     }
 
+    /// Applies a `command`, or records why it is skipped, if it is its sender's next message.
     fn receive(
         &mut self,
         entry: Apply<'_>,
@@ -93,8 +99,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         let cause = match &command {
             Ok(payload) => {
                 let apply = || self.state.apply(Apply { payload, ..entry }, true, reply);
-                effects::is_refused(Source::Message(envelope.sender), apply)?
-                    .then_some(Cause::Refused)
+                let is_refused = effects::is_refused(Source::Message(envelope.sender), apply)?;
+                is_refused.then_some(Cause::Refused)
             }
             Err(cause) => Some(*cause),
         };
@@ -103,33 +109,62 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         Ok(())
     }
 
-    /// Offers the machine a returned message. Returns its reason if it refuses.
+    /// Applies a courier's `report`. Returns false if it is ignored.
+    fn settle_link(
+        &mut self,
+        entry: Apply<'_>,
+        (name, stage): (&str, Stage),
+        report: Report,
+        reply: &mut BytesMut,
+    ) -> Result<bool, MachineError> {
+        match with_rows(|rows, _| settle(rows, name, stage, report)) {
+            None | Some(Settled::Ignored) => Ok(false),
+            Some(Settled::Accepted) => Ok(true),
+            Some(Settled::Returns(message)) => {
+                if let Verdict::Refused(_) = self.give_back(entry, &message, reply)? {
+                    with_rows(|rows, _| held::hold(rows, &message));
+                }
+                Ok(true)
+            }
+        }
+    }
+
+    /// Offers the machine a returned message.
     fn give_back(
         &mut self,
         entry: Apply<'_>,
         message: &Returned,
         reply: &mut BytesMut,
-    ) -> Result<Option<String>, MachineError> {
+    ) -> Result<Verdict, MachineError> {
         let payload = &message.encode();
         let apply = || self.state.apply(Apply { payload, ..entry }, true, reply);
-        let is_refused = effects::is_refused(Source::Returned, apply)?;
-        Ok(is_refused.then(|| String::from_utf8_lossy(reply).into()))
+        Ok(match effects::is_refused(Source::Returned, apply)? {
+            true => Verdict::Refused(String::from_utf8_lossy(reply).into()),
+            false => Verdict::Taken,
+        })
     }
 
+    /// Offers the machine the first held message from this number on.
     fn retry(
         &mut self,
         entry: Apply<'_>,
         from: u64,
         reply: &mut BytesMut,
     ) -> Result<Option<Retried>, MachineError> {
-        let Some((number, message)) = with_rows(|rows, _| outbox::held(rows, from)).flatten()
-        else {
+        let Some(offer) = with_rows(|rows, _| held::offer(rows, from)).flatten() else {
             return Ok(None);
         };
-        let refusal = self.give_back(entry, &message, reply)?;
-        if refusal.is_none() {
-            with_rows(|rows, _| outbox::release(rows, number, &message));
-        }
+        let number = offer.number;
+        let refusal = match self.give_back(entry, &offer.message, reply)? {
+            Verdict::Taken => {
+                with_rows(|rows, _| held::release(rows, offer));
+                None
+            }
+            Verdict::Refused(reason) => {
+                with_rows(|rows, _| held::keep(rows, offer));
+                Some(reason)
+            }
+        };
         Ok(Some(Retried { number, refusal }))
     }
 
@@ -141,20 +176,36 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
         let empty = Rows::default();
-        let rows = self.services.as_ref().and_then(|it| it.rows()).unwrap_or(&empty);
+        let services = self.services.as_deref();
+        let rows = services.and_then(Services::rows).unwrap_or(&empty);
         let answer = match Question::from_payload(query) {
             Some(Question::Outbox(after)) => outbox::list(rows, after).encode(),
             Some(Question::Receipt(sender, settled)) => {
-                let original = self.services.as_ref().and_then(|it| it.lineage().original());
+                let original = services.and_then(|services| services.lineage().original());
                 Receipt { original, ..inbox::receipt(rows, sender, settled) }.encode()
             }
             Some(Question::Senders(from)) => inbox::senders(rows, from).encode(),
             Some(Question::Summary) => outbox::summary(&rows.totals).encode(),
             Some(Question::Refusals(session)) => refusals::of_session(rows, session).encode(),
             Some(Question::Targets(from)) => outbox::targets(rows, &from).encode(),
+            Some(Question::Held(from)) => held::numbers(rows, from).encode(),
             None => Bytes::new(),
         };
         reply.extend_from_slice(&answer);
         rows.check()
     }
+}
+
+/// Returns the reply to a report on the link with this `name`.
+fn progress(rows: &Rows, name: &str, is_accepted: bool, delivers_next: bool) -> Progress {
+    let mut progress =
+        Progress { is_accepted, link: outbox::link(rows, name), ..Progress::default() };
+    if is_accepted
+        && delivers_next
+        && let Some(link) = &progress.link
+    {
+        progress.messages = outbox::batch(rows, link);
+        progress.machines = outbox::machines(rows, link);
+    }
+    progress
 }

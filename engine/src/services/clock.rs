@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::mail::stalls::{self, Wait};
 use super::rows::{Home, Rows, Table, Totals, number_in};
 use super::timer_rows;
 use crate::limits::{
@@ -14,6 +15,7 @@ use crate::limits::{
     TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX, TIMERS_PAUSE_MS,
 };
 use crate::machine::layers::timers::{Timer, TimerId, TimerLimits, TimerTable};
+use crate::machine::versions::{Rules, scope};
 
 pub(crate) struct Clock {
     /// Milliseconds since the Unix epoch.
@@ -22,6 +24,8 @@ pub(crate) struct Clock {
     pub(super) last_id: u64,
     pub(super) timers: TimerTable,
     pub(super) rows: Option<Box<Rows>>,
+    /// The new deadline of the last timer that has stepped aside. It is not replicated.
+    last_retry_ms: Option<u64>,
     /// The timers that the current call has changed.
     undo: Vec<(TimerId, Change)>,
     /// The timers whose records must be added or removed at the next commit.
@@ -42,7 +46,7 @@ pub(super) struct Steps(usize, usize);
 impl Clock {
     pub(super) fn new(now_ms: u64, last_id: u64) -> Box<Self> {
         let (timers, undo, changed) = (no_timers(), Vec::new(), BTreeSet::new());
-        Box::new(Self { now_ms, last_id, timers, rows: None, undo, changed })
+        Box::new(Self { now_ms, last_id, timers, rows: None, last_retry_ms: None, undo, changed })
     }
 
     /// Copies a clock that has no rows.
@@ -123,13 +127,33 @@ impl Clock {
         Some((id, timer))
     }
 
-    /// Puts back the timer that has just fired, and pauses all timers, so that they keep their order.
+    /// Puts back the timer that has just fired and found no room in the outbox. Either all timers pause, so
+    /// that they keep their order, or this one [steps aside](stalls).
     pub(super) fn postpone(&mut self, id: TimerId, Timer { at_ms, payload }: &Timer) {
         // Only a shard with rows has an outbox.
         let Some(rows) = &mut self.rows else { return };
-        rows.totals.timers_paused_until_ms = self.now_ms.saturating_add(TIMERS_PAUSE_MS);
-        timer_rows::put_back(rows, [*at_ms, id.0], payload);
-        self.undo.push((id, Change::Set(*at_ms)));
+        let full_link = rows.full_link.take();
+        let wait = match scope::rules() {
+            Rules::V04 => Wait::InPlace,
+            Rules::V05 => stalls::plan_wait(rows, full_link, id.0, self.now_ms),
+        };
+        match wait {
+            Wait::InPlace => {
+                rows.totals.timers_paused_until_ms = self.now_ms.saturating_add(TIMERS_PAUSE_MS);
+                timer_rows::put_back(rows, [*at_ms, id.0], payload);
+                self.undo.push((id, Change::Set(*at_ms)));
+            }
+            Wait::Until(retry_ms) => {
+                timer_rows::put_back_later(rows, [retry_ms, id.0], payload);
+                self.undo.push((id, Change::Set(retry_ms)));
+                self.last_retry_ms = Some(retry_ms);
+            }
+        }
+    }
+
+    /// Returns true if a timer has stepped aside, and may not have had its next attempt before `unix_ms`.
+    pub(super) fn has_timer_aside(&self, unix_ms: u64) -> bool {
+        self.last_retry_ms.is_some_and(|at_ms| unix_ms <= at_ms.saturating_add(TIMERS_PAUSE_MS))
     }
 
     /// Passes the timers from this deadline and id on to `visit`, in order, until that returns false.

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use thiserror::Error;
 
 use super::clock::{Clock, Steps};
-use super::mail::outbox;
+use super::mail::outbox::{self, Obstacle};
 use super::refusals::Refused;
 use super::rows::{Rows, Table};
 use crate::limits::{
@@ -236,14 +236,26 @@ pub fn send(
     command: &[u8],
 ) -> Result<(), EffectError> {
     EffectError::check_size("a message", command.len(), MESSAGE_BYTES_MAX)?;
-    let send = |rows: &mut Rows, _| match rows.totals.closed > 0 {
-        true => Err(EffectError::BeingDeleted),
-        false if outbox::send(rows, target, machine, command) => Ok(()),
-        false => Err(EffectError::OutboxFull(target.to_owned())),
-    };
-    with_rows(send).ok_or(EffectError::NoMessages)?.inspect_err(|_| IS_OUTBOX_BUSY.set(true))?;
-    count_effect(command.len());
-    Ok(())
+    match with_rows(|rows, _| outbox::send(rows, target, machine, command)) {
+        None => Err(EffectError::NoMessages),
+        Some(Err(obstacle)) => Err(note_obstacle(obstacle, target)),
+        Some(Ok(())) => {
+            count_effect(command.len());
+            Ok(())
+        }
+    }
+}
+
+/// Records why a message to `target` must wait, in case its command fails for that reason.
+#[cold]
+fn note_obstacle(obstacle: Obstacle, target: &str) -> EffectError {
+    IS_OUTBOX_BUSY.set(true);
+    let full_link = (obstacle == Obstacle::FullLink).then(|| target.to_owned());
+    with_rows(|rows, _| rows.full_link = full_link);
+    match obstacle {
+        Obstacle::Closed => EffectError::BeingDeleted,
+        Obstacle::FullLink | Obstacle::FullOutbox => EffectError::OutboxFull(target.to_owned()),
+    }
 }
 
 /// Reports that a typed machine has refused the command at `index`. `reply` encodes the error.

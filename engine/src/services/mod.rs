@@ -115,7 +115,7 @@ pub(crate) struct DueTimers {
     pub(crate) last_id: u64,
     /// Whether request ids are to be swept.
     pub(crate) sweeps: bool,
-    /// Whether the first one has found the outbox full or closed before.
+    /// Whether a timer waits because it has found the outbox full or closed.
     pub(crate) is_postponed: bool,
 }
 
@@ -480,7 +480,7 @@ impl Services {
             commands,
             last_id: *last_id,
             sweeps,
-            is_postponed: paused_until_ms.is_some(),
+            is_postponed: paused_until_ms.is_some() || clock.has_timer_aside(unix_ms),
         })
     }
 

@@ -40,6 +40,8 @@ pub(crate) enum Table {
     ProducerRefusals = 13,
     LargeMessages = 14,
     LastTimersOfPages = 15,
+    RestoredLinks = 16,
+    Stalls = 17,
 }
 
 impl Table {
@@ -152,6 +154,8 @@ pub(crate) struct Rows {
     pub(super) no_timer_before: [u64; 2],
     /// No key of [`Table::LastTimersOfPages`] is lower. This saves a read for most timers.
     pub(super) no_last_timer_before: [u64; 2],
+    /// The target of the last message that found no room, unless the whole outbox had none.
+    pub(super) full_link: Option<String>,
     undo: Vec<Undo>,
     old_totals: Vec<Totals>,
     /// The buffer in which values are encoded.

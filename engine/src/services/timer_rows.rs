@@ -73,6 +73,24 @@ pub(super) fn put_back(rows: &mut Rows, timer: Place, command: &[u8]) {
     }
 }
 
+/// Adds the timer that [`remove_first`] has just removed again, with another deadline.
+pub(super) fn put_back_later(rows: &mut Rows, timer: Place, command: &[u8]) {
+    let number = timer[1] / TIMERS_PER_PAGE;
+    let is_closed = number != rows.totals.timer_page;
+    set_row(rows, timer, Some(command));
+    rows.no_timer_before = rows.no_timer_before.min(timer);
+    let mut timers = page(rows, number);
+    if is_closed && let Some(&last) = timers.iter().max() {
+        rows.set(Table::LastTimersOfPages.at(last), None);
+    }
+    timers.retain(|&[_, id]| id != timer[1]);
+    timers.push(timer);
+    write_page(rows, number, &timers);
+    if is_closed {
+        note_last(rows, number);
+    }
+}
+
 /// Notes the last timer of a page, and takes any later ones out of it. Removes a page that has none.
 fn note_last(rows: &mut Rows, number: u64) {
     let mut timers = page(rows, number);
@@ -140,6 +158,14 @@ mod tests {
             if let Some(&first) = model.first() {
                 remove_first(rows, first);
                 put_back(rows, first, b"ring");
+            }
+            if id % 3 == 0
+                && let Some(first @ [at_ms, first_id]) = model.pop_first()
+            {
+                let later = [at_ms + 1 + mix(id) % 500, first_id];
+                remove_first(rows, first);
+                put_back_later(rows, later, b"ring");
+                model.insert(later);
             }
             let fired =
                 if id % 997 == 0 || id == 4999 { model.len() } else { usize::from(id % 5 == 0) };

@@ -3,18 +3,23 @@
 //! | task | one for each | work |
 //! |---|---|---|
 //! | `dispatch`, here | core | starts and ends the next one |
-//! | `outbox.rs` | leader with an errand | gives the shard its name, reopens its outbox, and starts the next two |
-//! | `link.rs` | target with messages | delivers and settles them |
+//! | `outbox.rs`, `links.rs` | leader with an errand | gives the shard its name, reopens its outbox, and starts the next two |
+//! | `link.rs` | link that can move, up to a limit | delivers and settles its messages |
 //! | `held.rs` | shard with held messages | offers them to the machine again |
+//! | `outages.rs` | core | probes the targets that do not answer |
 //! | `deleted.rs` | core | makes its shards forget deleted senders and targets |
 //!
-//! They keep no state that matters, so any of them may end at any time. Each repeats what has failed.
+//! They keep no state that matters, so any of them may end at any time. Each repeats what has failed. Their
+//! memory does not depend on the number of links, because all that they hold of a link needs a permit.
 
 mod deleted;
 mod held;
 mod link;
+mod links;
+mod outages;
 mod outbox;
 mod permits;
+mod stuck;
 mod switchboard;
 
 use std::cell::RefCell;
@@ -30,14 +35,17 @@ use coracle_engine::env::Env;
 use coracle_engine::mail::{Entry, Question, Wire};
 use coracle_engine::{ShardId, Term};
 use futures_channel::{mpsc, oneshot};
-use futures_util::future::{join, select};
+use futures_util::future::{join3, select};
 
+use self::outages::Outages;
 use self::permits::Permits;
 pub(super) use self::switchboard::Pause;
 pub use self::switchboard::Switchboard;
 use crate::App;
 use crate::client::{Carrier, ClientEnv};
-use crate::limits::{COURIER_BATCHES_MAX, COURIER_QUESTIONS_MAX};
+use crate::limits::{
+    BUSY_COURIERS_MAX, COURIER_BATCHES_MAX, COURIER_PAGES_MAX, COURIER_QUESTIONS_MAX, COURIERS_MAX,
+};
 
 /// All that the couriers of a core share.
 struct Couriers<E: ClientEnv> {
@@ -47,8 +55,18 @@ struct Couriers<E: ClientEnv> {
     app: App,
     switchboard: Arc<Switchboard>,
     election_timeout: Duration,
-    questions: Permits,
+    outages: Outages,
+    /// One for each courier of a link, and a further one for each that may stay for as long as it is busy.
+    slots: Permits,
+    busy_slots: Permits,
+    /// One for each page of links that wait for slots. Sweeps have their own, so that new turns need
+    /// not queue behind whole pages of links that have failed before.
+    new_pages: Permits,
+    swept_pages: Permits,
+    /// One for each batch of messages.
     batches: Permits,
+    /// One for each request of a shard's task to the catalog.
+    questions: Permits,
     /// The shards led here that have senders or targets, and those of them that have not been searched for deleted ones.
     linked: RefCell<BTreeSet<ShardId>>,
     unsearched: RefCell<BTreeSet<ShardId>>,
@@ -61,6 +79,7 @@ pub fn run_couriers<E: ClientEnv>(
     (env, address): (E, (String, u16)),
     (app, switchboard): (App, Arc<Switchboard>),
 ) {
+    let (outages, silent) = Outages::new(config.election_timeout);
     let couriers = Rc::new(Couriers {
         env: env.clone(),
         core: core.handle(),
@@ -68,8 +87,13 @@ pub fn run_couriers<E: ClientEnv>(
         app,
         switchboard,
         election_timeout: config.election_timeout,
-        questions: Permits::new(COURIER_QUESTIONS_MAX),
+        outages,
+        slots: Permits::new(COURIERS_MAX),
+        busy_slots: Permits::new(BUSY_COURIERS_MAX),
+        new_pages: Permits::new(COURIER_PAGES_MAX),
+        swept_pages: Permits::new(COURIER_PAGES_MAX),
         batches: Permits::new(COURIER_BATCHES_MAX),
+        questions: Permits::new(COURIER_QUESTIONS_MAX),
         linked: RefCell::default(),
         unsearched: RefCell::default(),
     });
@@ -77,7 +101,8 @@ pub fn run_couriers<E: ClientEnv>(
         // Most cores never have an errand, and then need no timer.
         let work = async {
             let first = couriers.core.next_errand().await;
-            join(couriers.dispatch(first), deleted::forget_deleted(&couriers)).await;
+            let probes = outages::probe_all(&couriers, silent);
+            join3(couriers.dispatch(first), probes, deleted::forget_deleted(&couriers)).await;
         };
         select(pin!(couriers.core.stopping()), pin!(work)).await;
     });
@@ -87,61 +112,66 @@ pub fn run_couriers<E: ClientEnv>(
 struct Task(oneshot::Sender<()>);
 
 impl Task {
+    /// Also returns the argument for [`Couriers::spawn_until`].
+    fn new() -> (Self, oneshot::Receiver<()>) {
+        let (task, ended) = oneshot::channel();
+        (Self(task), ended)
+    }
+
     fn is_finished(&self) -> bool {
         self.0.is_canceled()
     }
 }
 
-/// Makes health report why messages are stuck, until it is dropped.
-struct Trouble<'a> {
-    core: &'a CoreHandle,
-    shard: ShardId,
-    /// The turn of a link, or 0 for the held messages.
-    turn: u64,
-}
-
-impl Trouble<'_> {
-    fn set(&self, text: Option<String>) {
-        self.core.report_trouble(self.shard, self.turn, text);
-    }
-}
-
-impl Drop for Trouble<'_> {
-    fn drop(&mut self) {
-        self.set(None);
-    }
+/// The task of a shard that this core leads.
+struct Served {
+    term: Term,
+    /// Tells the task that the errand has changed.
+    changes: mpsc::Sender<()>,
+    _task: Task,
 }
 
 impl<E: ClientEnv> Couriers<E> {
     async fn dispatch(self: &Rc<Self>, mut next: (ShardId, Option<Errand>)) {
-        let mut tasks = BTreeMap::<ShardId, (Term, mpsc::Sender<()>, Task)>::new();
+        let mut served = BTreeMap::<ShardId, Served>::new();
         loop {
             let (shard, errand) = next;
-            if errand.as_ref().is_some_and(|it| it.has_senders || it.turns > 0) {
-                let is_new = self.linked.borrow_mut().insert(shard);
-                self.unsearched.borrow_mut().extend(is_new.then_some(shard));
-            } else {
-                self.linked.borrow_mut().remove(&shard);
-            }
-            match (errand.filter(|it| it.turns > 0 || it.lacks_name), tasks.get_mut(&shard)) {
-                (None, _) => drop(tasks.remove(&shard)),
-                (Some(errand), Some((term, changes, _))) if *term == errand.term => {
-                    drop(changes.try_send(()))
+            self.note_links(shard, errand.as_ref());
+            let errand = errand.filter(|errand| errand.turns > 0 || errand.lacks_name);
+            match (errand, served.get_mut(&shard)) {
+                (None, _) => drop(served.remove(&shard)),
+                (Some(errand), Some(known)) if known.term == errand.term => {
+                    // A full channel already has the signal.
+                    let _ = known.changes.try_send(());
                 }
-                (Some(errand), _) => {
-                    let (sender, changes) = mpsc::channel(0);
-                    let task = self.spawn(outbox::serve(self.clone(), shard, changes));
-                    tasks.insert(shard, (errand.term, sender, task));
+                (Some(Errand { term, .. }), _) => {
+                    let (changes, receiver) = mpsc::channel(0);
+                    let task = self.spawn(outbox::serve(self.clone(), shard, receiver));
+                    served.insert(shard, Served { term, changes, _task: task });
                 }
             }
             next = self.core.next_errand().await;
         }
     }
 
+    /// Records whether `shard` may know deleted senders or targets.
+    fn note_links(&self, shard: ShardId, errand: Option<&Errand>) {
+        if !errand.is_some_and(|errand| errand.has_senders || errand.turns > 0) {
+            self.linked.borrow_mut().remove(&shard);
+        } else if self.linked.borrow_mut().insert(shard) {
+            self.unsearched.borrow_mut().insert(shard);
+        }
+    }
+
     fn spawn(&self, work: impl Future<Output = ()> + 'static) -> Task {
-        let ((task, ended), work) = (oneshot::channel(), Box::pin(work));
+        let (task, ended) = Task::new();
+        self.spawn_until(ended, work);
+        task
+    }
+
+    fn spawn_until(&self, ended: oneshot::Receiver<()>, work: impl Future<Output = ()> + 'static) {
+        let work = Box::pin(work);
         self.env.spawn(async move { drop(select(ended, work).await) });
-        Task(task)
     }
 
     /// Asks this core's replica of `shard`.

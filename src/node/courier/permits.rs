@@ -22,15 +22,24 @@ impl Permits {
     }
 
     pub(super) async fn take(&self) -> Permit {
-        let (sender, receiver) = oneshot::channel();
-        match &mut *self.0.borrow_mut() {
-            Queue { free: 0, waiting } => waiting.push_back(sender),
-            Queue { free, .. } => {
-                *free -= 1;
-                return Permit(Some(self.0.clone()));
-            }
+        if let Some(permit) = self.try_take() {
+            return permit;
         }
+        let (sender, receiver) = oneshot::channel();
+        self.0.borrow_mut().waiting.push_back(sender);
         receiver.await.unwrap_or(Permit(None))
+    }
+
+    /// Returns a permit if one is free.
+    pub(super) fn try_take(&self) -> Option<Permit> {
+        let mut queue = self.0.borrow_mut();
+        queue.free = queue.free.checked_sub(1)?;
+        Some(Permit(Some(self.0.clone())))
+    }
+
+    /// Returns true if a task waits for a permit.
+    pub(super) fn is_contended(&self) -> bool {
+        self.0.borrow().waiting.iter().any(|task| !task.is_canceled())
     }
 }
 

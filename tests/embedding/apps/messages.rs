@@ -13,7 +13,7 @@ use coracle::{
     Returned, Shard, ShardSpec, Tables,
 };
 use coracle_engine::limits::MAIL_PAGE;
-use coracle_engine::mail::{Entry, Question, Target, Wire};
+use coracle_engine::mail::{Entry, Question, Receipt, Target, Wire};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -87,7 +87,7 @@ impl<const VERSION: u32> Machine for Post<VERSION> {
     fn returned(&mut self, _: &mut Context<Self>, message: Returned) -> Result<(), String> {
         let (target, cause, error) = (message.target(), message.cause(), message.error::<Self>());
         let line = format!("{target}: {cause:?} {}", error.unwrap_or_default());
-        if self.is_picky {
+        if self.is_picky || target == "never" {
             return Err("too picky".into());
         }
         self.lines.push(line.trim().into());
@@ -236,14 +236,78 @@ fn a_full_outbox_uses_up_neither_request_ids_nor_timers() {
     let request = || sender.write_with_id("order", &small(1)).wait();
     assert_eq!(request(), Err(Error::NotApplied(ClientError::CannotSend)));
     sender.write(&Command::Soon(100, small(1).into())).wait().unwrap();
-    cluster.advance(Duration::from_secs(5)).unwrap();
+    sender.write(&Command::Soon(1, note("later").into())).wait().unwrap();
+    for _ in 0..2 {
+        cluster.advance(Duration::from_secs(2)).unwrap();
+    }
+    assert_eq!(lines(&sender), ["later"], "a later timer does not wait for those");
 
     cluster.upgrade(NodeId(1), &app::<2>()).unwrap();
     cluster.deliver().unwrap();
     assert_eq!([request(), request()], [Ok(Vec::new()), Ok(Vec::new())]);
-    cluster.advance(Duration::ZERO).unwrap();
+    cluster.advance(Duration::from_secs(5)).unwrap();
     cluster.deliver().unwrap();
     assert_eq!(lines(&target).len(), 1 + 255 + 255 + 1 + 100);
+}
+
+#[test]
+fn links_to_targets_that_are_down_hold_up_no_other_link() {
+    let cluster = MemoryCluster::for_app(&app::<1>()).unwrap();
+    let create_all = |prefix: &str, count: u32, spec: ShardSpec| {
+        let names = Vec::from_iter((0..count).map(|number| format!("{prefix}{number}")));
+        let client = cluster.client().with_timeout(Duration::from_secs(120));
+        let created = names.iter().map(|name| client.create::<Post<1>>(name, spec.clone()));
+        let shards = futures_executor::block_on(futures_util::future::try_join_all(created));
+        Vec::from_iter(names.iter().cloned().zip(shards.unwrap()))
+    };
+    // Each node gets a third. One of them then has twice as many waiting links as its core has couriers.
+    let shards = create_all("shard ", 3 * 46, ShardSpec::new("memory").replicas(1));
+    let on = |node| {
+        let is_there = |(_, shard): &&(_, Office)| cluster.status(NodeId(node), shard.id()).is_ok();
+        Vec::from_iter(shards.iter().filter(is_there))
+    };
+    let (senders, healthy, down) = (on(1), on(2)[0], on(3));
+    assert!(senders.len() * down.len() > 2000);
+    cluster.stop(NodeId(3)).unwrap();
+    let notes = Command::Send(down.iter().map(|(name, _)| (name.clone(), note("late"))).collect());
+    for (_, sender) in &senders {
+        sender.write(&notes).wait().unwrap();
+    }
+    assert_stuck(&cluster, (senders.len() * down.len()) as u64, "others are stuck too");
+
+    send(&senders[0].1, &healthy.0, [note("early")]);
+    // This gives the cluster a fraction of the time for which a request waits for a silent target.
+    cluster.advance(Duration::ZERO).unwrap();
+    assert_eq!(lines(&healthy.1), ["early"]);
+    cluster.restart(NodeId(3)).unwrap();
+    cluster.deliver().unwrap();
+    assert!(down.iter().all(|(_, target)| lines(target).len() == senders.len()));
+}
+
+#[test]
+fn a_target_drops_its_refusals_although_the_sender_sends_no_more() {
+    let (cluster, sender, target) = start();
+    send(&sender, "target", [Command::Refuse, Command::Refuse]);
+    cluster.deliver().unwrap();
+    assert_eq!(lines(&sender).len(), 2);
+    let query = Question::Receipt(sender.id(), 0).to_payload();
+    until("the refusals to go", || {
+        let reply = cluster.client().query(target.id(), query.clone(), Consistency::Linearizable);
+        Receipt::decode(&reply.wait().unwrap()).unwrap().refusals.is_empty().then_some(())
+    });
+}
+
+#[test]
+fn a_held_message_does_not_wait_long_behind_others() {
+    let (cluster, sender, _) = start();
+    sender.write(&Command::BePicky(true)).wait().unwrap();
+    sender.write(&Command::Flood("never".into(), 2000, 0)).wait().unwrap();
+    assert_stuck(&cluster, 2000, "too picky");
+    send(&sender, "nobody", [note("")]);
+    assert_stuck(&cluster, 2001, "too picky");
+    sender.write(&Command::BePicky(false)).wait().unwrap();
+    assert_stuck(&cluster, 2000, "too picky");
+    assert_eq!(lines(&sender), ["nobody: NoSuchShard"]);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The receiver's side: a position for each sender, and the refusals that it has not acknowledged.
 
+use std::cmp::Ordering;
+
 use bytes::Bytes;
 
 use super::{Cause, Envelope, Position, Receipt, Refusal};
@@ -16,30 +18,30 @@ fn key(sender: ShardId) -> Key {
 pub(crate) fn admit(rows: &mut Rows, envelope: Envelope) -> Option<Position> {
     let Envelope { sender, epoch, number, settled, confirmed, dropped_senders } = envelope;
     let old: Option<Position> = rows.read(&key(sender));
-    let same = old.filter(|it| it.epoch == epoch);
     let is_current = match old {
         Some(old) => old.epoch <= epoch,
         // The sender may be one whose position was dropped.
         None => dropped_senders == rows.totals.dropped_senders,
     };
+    let in_epoch = old.filter(|old| old.epoch == epoch);
+    let last = in_epoch.map_or(0, |old| old.last);
     // The sender settles messages that it does not deliver only if they cannot arrive any more.
-    let last = same.map_or(0, |it| it.last);
-    if !is_current || last < confirmed || Some(number) != last.max(settled).checked_add(1) {
+    let is_next = last >= confirmed && Some(number) == last.max(settled).checked_add(1);
+    if !is_current || !is_next {
         return None;
     }
     let mut position = old.unwrap_or_default();
-    let acknowledged = same.map_or(0, |it| it.acknowledged).max(settled);
-    if same.is_none() || acknowledged > position.acknowledged {
-        drop_refusals(rows, sender, &mut position, same.map_or(u64::MAX, |_| acknowledged));
+    if in_epoch.is_none() {
+        drop_refusals(rows, sender, &mut position, u64::MAX);
+        position.acknowledged = settled;
+    } else if settled > position.acknowledged {
+        drop_refusals(rows, sender, &mut position, settled);
+        position.acknowledged = settled;
     }
-    rows.totals.senders += u64::from(old.is_none());
-    Some(Position {
-        epoch,
-        last: number,
-        acknowledged,
-        generation: rows.totals.generation,
-        ..position
-    })
+    if old.is_none() {
+        rows.totals.senders += 1;
+    }
+    Some(Position { epoch, last: number, generation: rows.totals.generation, ..position })
 }
 
 /// Stores the result of an admitted message. A `refusal` has the machine's reply.
@@ -50,8 +52,7 @@ pub(crate) fn record(
     refusal: Option<(Cause, &[u8])>,
 ) {
     if let Some((cause, reply)) = refusal {
-        let reply =
-            Some(reply).filter(|it| it.len() <= REFUSAL_REPLY_BYTES_MAX).unwrap_or_default();
+        let reply = if reply.len() <= REFUSAL_REPLY_BYTES_MAX { reply } else { &[] };
         let refusal =
             Refusal { number: position.last, cause, reply: Bytes::copy_from_slice(reply) };
         rows.write(Table::Refusals.at([sender.0.into(), position.last]), &refusal);
@@ -61,51 +62,73 @@ pub(crate) fn record(
     rows.write(key(sender), &position);
 }
 
-/// Passes the refusals of `sender` to `visit`, until that returns false.
+/// Drops the refusals that a sender in this `epoch` has `settled`, as its next message would.
+pub(crate) fn acknowledge(rows: &mut Rows, sender: ShardId, epoch: u64, settled: u64) {
+    let Some(mut position) = rows.read::<Position>(&key(sender)) else { return };
+    let until = match position.epoch.cmp(&epoch) {
+        // An operator has decided about all messages of the earlier epoch.
+        Ordering::Less => position.last,
+        Ordering::Equal => settled.min(position.last),
+        Ordering::Greater => return,
+    };
+    if until > position.acknowledged {
+        drop_refusals(rows, sender, &mut position, until);
+        position.acknowledged = until;
+        // A backup must not combine this state with one of the sender that still needs the refusals.
+        rows.totals.traffic += 1;
+        rows.write(key(sender), &position);
+    }
+}
+
+/// Passes the numbers and rows of the refusals of `sender` to `visit`, until that returns false.
 fn visit_refusals(
     rows: &Rows,
     sender: ShardId,
     position: Position,
-    mut visit: impl FnMut(&[u8], &[u8]) -> bool,
+    mut visit: impl FnMut(u64, &[u8]) -> bool,
 ) {
+    // The count ends the scan before the refusals of the next sender.
     let mut left = position.refusals;
     if left > 0 {
         rows.scan(&Table::Refusals.at([sender.0.into(), position.acknowledged]), |key, value| {
             left -= 1;
-            visit(key, value) && left > 0
+            visit(number_in(key, 1), value) && left > 0
         });
     }
 }
 
 fn drop_refusals(rows: &mut Rows, sender: ShardId, position: &mut Position, until: u64) {
-    let mut keys = Vec::<Key>::new();
-    visit_refusals(rows, sender, *position, |key, _| {
-        keys.extend((number_in(key, 1) <= until).then(|| key.into()));
-        number_in(key, 1) < until
+    let mut numbers = Vec::new();
+    visit_refusals(rows, sender, *position, |number, _| {
+        if number <= until {
+            numbers.push(number);
+        }
+        number < until
     });
-    position.refusals -= keys.len() as u64;
-    keys.into_iter().for_each(|key| rows.set(key, None));
+    for number in numbers {
+        rows.set(Table::Refusals.at([sender.0.into(), number]), None);
+        position.refusals -= 1;
+    }
 }
 
 /// Returns the report for a sender that has `settled` its messages up to this number.
 pub(crate) fn receipt(rows: &Rows, sender: ShardId, settled: u64) -> Receipt {
     let position: Option<Position> = rows.read(&key(sender));
     let (mut refusals, mut bytes) = (Vec::new(), 0);
-    let mut until = position.map_or(0, |it| it.last);
-    visit_refusals(rows, sender, position.unwrap_or_default(), |key, value| {
-        if number_in(key, 1) > settled {
+    let mut until = position.map_or(0, |position| position.last);
+    visit_refusals(rows, sender, position.unwrap_or_default(), |number, value| {
+        if number > settled {
             refusals.extend(rows.decode::<Refusal>(value));
             bytes += value.len();
         }
         if bytes >= MAIL_BATCH_BYTES {
-            until = number_in(key, 1);
+            until = number;
         }
         bytes < MAIL_BATCH_BYTES
     });
-    let is_inherited = position.is_some_and(|it| it.generation != rows.totals.generation);
     Receipt {
         position,
-        is_inherited,
+        is_inherited: position.is_some_and(|known| known.generation != rows.totals.generation),
         original: None,
         refusals,
         until,

@@ -21,14 +21,19 @@
 //! | a message arrives twice, or too early | the receiver ignores it |
 //! | a report is outdated | the sender ignores it, because its link has another [`Stage`] |
 //! | the target is deleted | bound messages return as perhaps applied, and the name is looked up again |
+//! | the target refuses a message | it keeps the refusal until the next message or an [`Entry::Acknowledge`] shows that it is settled |
 //! | the machine refuses a returned message | it is *held*, and offered again from time to time |
 //! | the sender is deleted | the receiver drops its position, and ignores batches that began earlier |
 //! | an operator resumes a link | it gets a new *epoch*, in which the receiver starts afresh |
 
+pub(crate) mod held;
 pub(crate) mod inbox;
 pub(crate) mod outbox;
 mod protocol;
 mod queue;
+pub(crate) mod restore;
+pub(crate) mod settle;
+pub(crate) mod stalls;
 #[cfg(test)]
 mod tests;
 

@@ -53,6 +53,9 @@ wire! {
         11 => Reopen(turn: u64),
         /// Like `Deliver`, but it may use the last reserve of the receiver's memory.
         12 => Urgent(envelope: Envelope, command: Bytes),
+        /// Drops the refusals that a sender in this epoch has settled. The reply is a [`Receipt`]. Only a
+        /// link under the rules of 0.5 waits for this, so all nodes know it.
+        13 => Acknowledge(sender: ShardId, epoch: u64, settled: u64),
     }
 }
 
@@ -103,6 +106,8 @@ wire! {
         4 => Refusals(session: u64),
         /// Asks for the next [`Target`]s, from this name on.
         5 => Targets(from: String),
+        /// Asks for a list of the numbers of the next held messages, from this one on.
+        6 => Held(from: u64),
     }
 }
 

@@ -1,19 +1,50 @@
-//! Tests of the situations that only a recovery or a very late batch can bring about.
+//! Tests of a link's two sides without couriers, in situations that a cluster rarely brings about.
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 
+use super::outbox::Obstacle;
+use super::settle::{Settled, settle};
+use super::stalls::{Wait, plan_wait};
 use super::*;
 use crate::ShardId;
-use crate::services::rows::Rows;
+use crate::limits::{OUTBOX_UNITS_MAX, TIMERS_PAUSE_MS};
+use crate::machine::versions::{Rules, scope};
+use crate::services::rows::{Rows, Table};
 
 const SENDER: ShardId = ShardId(0);
 const TARGET: ShardId = ShardId(1);
+const NAME: &str = "target";
+
+fn envelope(number: u64, dropped_senders: u64) -> Envelope {
+    Envelope { sender: SENDER, epoch: 0, number, settled: 0, confirmed: 0, dropped_senders }
+}
 
 fn deliver(target: &mut Rows, number: u64, dropped_senders: u64) -> bool {
-    let envelope =
-        Envelope { sender: SENDER, epoch: 0, number, settled: 0, confirmed: 0, dropped_senders };
-    inbox::admit(target, envelope).map(|it| inbox::record(target, SENDER, it, None)).is_some()
+    let Some(position) = inbox::admit(target, envelope(number, dropped_senders)) else {
+        return false;
+    };
+    inbox::record(target, SENDER, position, None);
+    true
+}
+
+fn send(sender: &mut Rows, count: usize) {
+    for _ in 0..count {
+        outbox::send(sender, NAME, (0, &Bytes::new), b"pay").unwrap();
+    }
+}
+
+fn link(sender: &Rows) -> Link {
+    outbox::link(sender, NAME).unwrap()
+}
+
+/// Tells the sender the target's position, up to its first refusal.
+fn report(sender: &mut Rows, target: &Rows) -> Settled {
+    let stage = link(sender).stage;
+    let Receipt { position, until, refusals, .. } = inbox::receipt(target, SENDER, stage.settled);
+    let refusal = refusals.into_iter().next();
+    let until = refusal.as_ref().map_or(until, |refusal| refusal.number);
+    settle(sender, NAME, stage, Report::Reached(TARGET, position, until, refusal))
 }
 
 #[test]
@@ -29,13 +60,107 @@ fn a_receiver_admits_only_the_next_message_and_none_of_a_forgotten_sender() {
 fn a_sender_that_has_gone_back_stops_its_link() {
     let (sender, target) = (&mut Rows::default(), &mut Rows::default());
     assert!(deliver(target, 1, 0) && deliver(target, 2, 0));
-    assert!(outbox::send(sender, "target", (0, &Bytes::new), b"not the first message"));
-    let Receipt { position, until, .. } = inbox::receipt(target, SENDER, 0);
-    let stage = outbox::link(sender, "target").unwrap().stage;
-    outbox::settle(sender, ("target", stage), Report::Reached(TARGET, position, until, None));
-    let link = outbox::link(sender, "target").unwrap();
+    send(sender, 1);
+    report(sender, target);
+    let link = link(sender);
     assert!(link.why_stopped().unwrap().contains("up to 2, but this shard has gone back to 0"));
     assert_eq!((sender.totals.messages, outbox::batch(sender, &link).len()), (1, 0));
+}
+
+/// Restores a sender with three unbound messages, whose target has `had` some. It sends one more before the
+/// review, and one after it. Returns the number of messages that `--return` gives up.
+fn doubtful_after_restore(rules: Rules, had: u64) -> u64 {
+    let (sender, target) = (&mut Rows::default(), &mut Rows::default());
+    assert!((1..=had).all(|number| deliver(target, number, 0)));
+    scope::with_rules(rules, || {
+        send(sender, 3);
+        sender.totals.needs_review = true;
+        send(sender, 1);
+        assert_eq!(restore::review(sender, ""), None);
+        send(sender, 1);
+        report(sender, target);
+        assert!(restore::decide(sender, NAME, Decision::Return));
+    });
+    link(sender).abandoned
+}
+
+#[test]
+fn an_operator_gives_up_the_messages_from_before_a_restore_that_the_target_has_had() {
+    assert_eq!([2, 3, 9].map(|had| doubtful_after_restore(Rules::V05, had)), [2, 3, 3]);
+    assert_eq!(doubtful_after_restore(Rules::V04, 2), 0, "old entries replay as before");
+}
+
+#[test]
+fn a_link_keeps_its_turn_until_the_target_has_dropped_its_refusals() {
+    for rules in [Rules::V04, Rules::V05] {
+        let (sender, target) = (&mut Rows::default(), &mut Rows::default());
+        scope::with_rules(rules, || {
+            send(sender, 1);
+            report(sender, target);
+            let position = inbox::admit(target, envelope(1, 0)).unwrap();
+            inbox::record(target, SENDER, position, Some((Cause::Refused, b"no")));
+            // A refusal that the sender has not settled stays.
+            inbox::acknowledge(target, SENDER, 0, 0);
+            assert!(matches!(report(sender, target), Settled::Returns(_)));
+            assert_eq!(link(sender).turn != 0, rules == Rules::V05);
+
+            let traffic = target.totals.traffic;
+            inbox::acknowledge(target, SENDER, 0, 1);
+            assert!(target.first(&Table::Refusals.key(&[])).is_none());
+            assert!(target.totals.traffic > traffic, "a backup must notice this");
+            report(sender, target);
+            assert_eq!((link(sender).turn, link(sender).stop), (0, None));
+        });
+    }
+}
+
+#[test]
+fn a_held_message_leaves_its_room_to_the_machine_that_passes_it_on() {
+    let message = Returned {
+        target: NAME.into(),
+        command: "pay".into(),
+        cause: Cause::Refused,
+        reply: "".into(),
+    };
+    for (rules, expected) in [(Rules::V04, Err(Obstacle::FullOutbox)), (Rules::V05, Ok(()))] {
+        let rows = &mut Rows::default();
+        rows.totals.message_units = OUTBOX_UNITS_MAX - 1;
+        held::hold(rows, &message);
+        scope::with_rules(rules, || {
+            let refused = held::offer(rows, 0).unwrap();
+            held::keep(rows, refused);
+            assert_eq!(rows.totals.message_units, OUTBOX_UNITS_MAX);
+            let offer = held::offer(rows, 0).unwrap();
+            assert_eq!(outbox::send(rows, "archive", (0, &Bytes::new), b"pay"), expected);
+            held::release(rows, offer);
+        });
+        assert_eq!(rows.totals.message_units, OUTBOX_UNITS_MAX - 1 + rows.totals.messages);
+        assert_eq!((rows.totals.held, held::numbers(rows, 0)), (0, Vec::new()));
+    }
+}
+
+#[test]
+fn timers_step_aside_only_while_their_link_stands_still() {
+    const PAUSE: u64 = TIMERS_PAUSE_MS;
+    let (sender, target) = (&mut Rows::default(), &mut Rows::default());
+    let wait = |rows: &mut Rows, timer, now_ms| plan_wait(rows, Some(NAME.into()), timer, now_ms);
+    send(sender, 3);
+    report(sender, target);
+    assert_eq!(wait(sender, 1, 0), Wait::InPlace);
+    assert_eq!(wait(sender, 1, PAUSE), Wait::Until(2 * PAUSE));
+    // The next ones need no pause of their own, and their attempts are spaced.
+    let next = [2, 3].map(|timer| wait(sender, timer, 5 * PAUSE));
+    assert_eq!(next, [Wait::Until(6 * PAUSE), Wait::Until(6 * PAUSE + 1)]);
+    assert_eq!(plan_wait(sender, Some("other".into()), 4, 5 * PAUSE), Wait::InPlace);
+
+    assert!(deliver(target, 1, 0));
+    report(sender, target);
+    assert_eq!(wait(sender, 5, 7 * PAUSE), Wait::InPlace);
+    // A link that moves, but never makes enough room for this timer.
+    assert!(deliver(target, 2, 0));
+    report(sender, target);
+    assert_eq!(wait(sender, 5, 8 * PAUSE), Wait::Until(9 * PAUSE));
+    assert_eq!(wait(sender, 5, 0), Wait::InPlace, "the clock was set back");
 }
 
 #[test]
@@ -50,4 +175,5 @@ fn the_encoding_does_not_change() {
     };
     let entry = Entry::Deliver(envelope, "pay".into()).to_payload();
     assert_eq!(entry[12..], b"\x41\0\x01\x02\xac\x02\x04\x03\x05\x03pay"[..]);
+    assert_eq!(Entry::Acknowledge(TARGET, 2, 4).to_payload()[12..], b"\x41\x0d\x01\x02\x04"[..]);
 }
