@@ -12,7 +12,8 @@ use rustls::{CertificateError as Certificate, Error, RootCertStore};
 
 use super::expiry::Expiry;
 use super::explain::flaw_of;
-use super::load::{Authorities, is_valid_for, provider, verifier};
+use super::load::{Authorities, is_valid_for, verifier};
+use super::provider::provider;
 use super::validity::{Validity, date};
 use super::{TlsConfig, TlsMode};
 use crate::io::credentials::CredentialsError;

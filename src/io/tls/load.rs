@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::client::{Resumption, verify_server_name};
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::danger::ClientCertVerifier;
@@ -15,6 +14,7 @@ use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
 use webpki::EndEntityCert;
 
 use super::explain::flaw_of;
+use super::provider::provider;
 use crate::io::credentials::{CredentialsError, read_text};
 
 /// The CA certificates in one file. There is at least one.
@@ -59,12 +59,6 @@ pub(crate) fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool
 }
 
 const HAS_VERSIONS: &str = "the provider has cipher suites for TLS 1.2 and 1.3";
-
-/// Returns our own crypto provider. The process-wide default belongs to the embedding program and
-/// is never used.
-pub(super) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
-}
 
 pub(super) fn server_name(host: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| {

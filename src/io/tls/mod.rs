@@ -16,6 +16,7 @@ mod explain;
 mod inspect;
 mod load;
 mod node;
+mod provider;
 mod records;
 mod rights;
 mod stream;
