@@ -10,10 +10,14 @@ use bytes::Bytes;
 use coracle_wal::limits::BLOCK_BYTES;
 use rustix::fs::{Advice, OFlags, fadvise, fcntl_setfl};
 
+use super::uring::files::direct_align;
+
 /// A file whose reads neither use nor fill the page cache. Where `O_DIRECT` does not work, each read
 /// evicts its pages first.
 pub(crate) struct Uncached {
     file: File,
+    /// Whether the file system would accept `O_DIRECT`, and answer from the page cache.
+    ignores_direct: bool,
     /// As of the time when the file was opened.
     pub(crate) metadata: Metadata,
 }
@@ -21,7 +25,8 @@ pub(crate) struct Uncached {
 impl Uncached {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
-        Ok(Self { metadata: file.metadata()?, file })
+        let ignores_direct = matches!(direct_align(&file), Ok(Some(0)));
+        Ok(Self { metadata: file.metadata()?, file, ignores_direct })
     }
 
     /// Reads `length` bytes, or fewer at the end of the file.
@@ -36,7 +41,10 @@ impl Uncached {
         let mut buffer = vec![0; needed.next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES];
         let padding = buffer.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
         let blocks = &mut buffer[padding..][..needed.next_multiple_of(BLOCK_BYTES)];
-        let direct = fcntl_setfl(&self.file, OFlags::DIRECT).map_err(io::Error::from);
+        let direct = match self.ignores_direct {
+            true => Err(io::ErrorKind::InvalidInput.into()),
+            false => fcntl_setfl(&self.file, OFlags::DIRECT).map_err(io::Error::from),
+        };
         match direct.and_then(|()| self.file.read_at(blocks, start)) {
             Ok(bytes) if bytes >= needed => {}
             Err(error) if error.kind() != io::ErrorKind::InvalidInput => return Err(error),

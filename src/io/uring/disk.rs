@@ -12,6 +12,7 @@ use std::{fmt, fs, io};
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, SyncLatch};
 use thiserror::Error;
 
+use super::files::DirectWrites;
 use super::operation::{self, Durable, Outcome, Payload, Request};
 use super::preflight::{self, Io};
 use super::quick_sync::{QUICK_BYTES_MAX, QuickSync};
@@ -86,6 +87,8 @@ pub(super) struct Directory {
     quick_sync: Option<Cell<QuickSync>>,
     /// Whether files are opened with O_DIRECT.
     direct: bool,
+    /// Whether that is known to keep them out of the page cache, which hides a failed flush.
+    bypasses_cache: bool,
     /// Whether the file system is copy-on-write. If so, copy-on-write is disabled for new files.
     copies_on_write: bool,
     names: SyncLatch,
@@ -211,19 +214,27 @@ impl UringDisk {
         let (fd, lock) = (OwnedFd::from(fd), file.map(OwnedFd::from));
         let device = DeviceFacts::of(dir).map_err(at)?;
         let choice = choose_sync_method(options.sync_method, &device);
-        let direct = choice.method != SyncMethod::BufferedNone && accepts_direct(dir)?;
+        let (direct, bypasses_cache) = match choice.method {
+            SyncMethod::BufferedNone => (false, false),
+            _ => match probe_direct(dir)? {
+                DirectWrites::Work => (true, true),
+                DirectWrites::Unproven => (true, false),
+                DirectWrites::Unavailable(_) => (false, false),
+            },
+        };
         let may_vary = options.sync_method == SyncMethod::Auto
             && choice.method == SyncMethod::Linked
             && device.write_cache == Some(WriteCache::WriteBack);
         let copies_on_write = files::copies_on_write(&fd).map_err(at)?;
         // A lack of space is final for a quick write, so these must only overwrite allocated blocks.
-        let is_quick = may_vary && direct && !copies_on_write;
+        let is_quick = may_vary && bypasses_cache && !copies_on_write;
         let quick_sync = is_quick.then(|| Cell::new(QuickSync::new()));
         let fd = Arc::new(fd);
         let lock = CloseOnFork::new(lock.map_or_else(|| fd.clone(), Arc::new));
         let operations = Operations::new(&lock, options.spin, core_cpus).map_err(at)?;
         tracing::debug!(
-            dir = %dir.display(), sync = choice.reason, direct, copies_on_write, "disk opened"
+            dir = %dir.display(), sync = choice.reason, direct, bypasses_cache, copies_on_write,
+            "disk opened"
         );
         let (path, names) = (dir.to_owned(), SyncLatch::default());
         let directory = Directory {
@@ -234,6 +245,7 @@ impl UringDisk {
             choice,
             quick_sync,
             direct,
+            bypasses_cache,
             copies_on_write,
             names,
             blocking_bytes_max,
@@ -246,7 +258,7 @@ impl UringDisk {
         &self.0.choice
     }
 
-    /// Returns true if files bypass the page cache.
+    /// Returns true if files are opened with O_DIRECT.
     pub fn is_direct(&self) -> bool {
         self.0.direct
     }
@@ -357,7 +369,7 @@ impl Disk for UringDisk {
         }
         let (fd, name, syncs) = (Some(Arc::new(fd)), name.to_owned(), SyncLatch::default());
         let file = UringFile(Rc::new(OpenFile { fd, name, directory: self.0.clone(), syncs }));
-        if mode == OpenMode::Existing && !directory.direct {
+        if mode == OpenMode::Existing && !directory.bypasses_cache {
             file.forget_clean_pages().await?;
         }
         Ok(file)
@@ -429,7 +441,7 @@ struct OpenFile {
     name: String,
     directory: Rc<Directory>,
     /// Remembers a failed sync of a buffered file, because the kernel reports the error only once.
-    /// With O_DIRECT, each write and flush has its own result.
+    /// Without the page cache, each write and flush has its own result.
     syncs: SyncLatch,
 }
 
@@ -562,7 +574,7 @@ impl DiskFile for UringFile {
                 let own = buf.take().expect("this runs once");
                 let (outcome, own) = self.0.transfer((own, len), request).await;
                 buf = Some(own);
-                if self.0.directory.direct {
+                if self.0.directory.bypasses_cache {
                     // A quick write has one result for the write and its flush.
                     let is_quick = quick_sync.is_some() && durable == Durable::Dsync;
                     let check = if is_quick { check_data_sync } else { check_durable };
@@ -582,8 +594,11 @@ impl DiskFile for UringFile {
                     Err(error) => Err(error),
                 })
             };
-            let done =
-                if self.0.directory.direct { write.await } else { self.0.syncs.sync(write).await };
+            let done = if self.0.directory.bypasses_cache {
+                write.await
+            } else {
+                self.0.syncs.sync(write).await
+            };
             done.flatten()
         };
         if let (Some(quick_sync), Ok(_)) = (quick_sync, &result) {
@@ -601,8 +616,11 @@ impl DiskFile for UringFile {
             let (outcome, _) = self.0.op(Payload::None, Request::Sync { data_only: true }).await;
             check_sync(outcome.result)
         };
-        let synced =
-            if self.0.directory.direct { sync.await } else { self.0.syncs.sync(sync).await };
+        let synced = if self.0.directory.bypasses_cache {
+            sync.await
+        } else {
+            self.0.syncs.sync(sync).await
+        };
         synced.map_err(|e| self.0.named(e, "sync"))
     }
 }
@@ -696,19 +714,17 @@ fn file_name(name: &str) -> io::Result<CString> {
     CString::new(name).map_err(|_| refused())
 }
 
-/// Returns true if the directory supports direct writes of the log's block size. Blocking.
-fn accepts_direct(dir: &Path) -> io::Result<bool> {
-    let found = files::direct_writes(dir);
-    match found.map_err(|error| on(error, "write to the directory", dir.display()))? {
-        Ok(()) => Ok(true),
-        Err(reason) => {
-            tracing::warn!(
-                dir = %dir.display(),
-                "{reason}: the log's writes go through the page cache, which is slower"
-            );
-            Ok(false)
-        }
+/// Tests the direct writes in `dir`, and warns if it has none. Blocking.
+fn probe_direct(dir: &Path) -> io::Result<DirectWrites> {
+    let found = files::direct_writes(dir)
+        .map_err(|error| on(error, "write to the directory", dir.display()))?;
+    if let DirectWrites::Unavailable(reason) = &found {
+        tracing::warn!(
+            dir = %dir.display(),
+            "{reason}: the log's writes go through the page cache, which is slower"
+        );
     }
+    Ok(found)
 }
 
 #[cfg(test)]

@@ -3,13 +3,14 @@
 //! | file system | log behavior |
 //! |---|---|
 //! | supports O_DIRECT with blocks of 4096 bytes or less | bypasses the page cache |
-//! | no O_DIRECT, or larger blocks | writes through the page cache. A larger block is written whole, as the device would, so its earlier contents are lost or torn only if the device tears its own blocks |
+//! | accepts O_DIRECT, but may ignore it, and the kernel does not say | uses O_DIRECT, and takes the precautions that the page cache needs after a failed flush |
+//! | refuses O_DIRECT, is known to ignore it, or has larger blocks | writes through the page cache. A larger block is written whole, as the device would, so its earlier contents are lost or torn only if the device tears its own blocks |
 //! | copy-on-write (btrfs) | disables copy-on-write for new files. Where it still happens, as for files that share blocks with a copy, a write may fail for lack of space, and the log then waits for space |
 
 use std::fs::File;
 use std::io;
 use std::mem;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
@@ -20,31 +21,57 @@ use rustix::fs::{IFlags, StatVfs, fstatfs, fstatvfs, ioctl_getflags, ioctl_setfl
 /// Name of the probe file on file systems that do not support unnamed files.
 const PROBE: &str = ".coracle-probe";
 
-/// Tests whether files in `dir` support direct writes of the log's block size. The inner error
-/// explains why they do not.
-pub(super) fn direct_writes(dir: &Path) -> io::Result<Result<(), String>> {
-    let refused = || Ok(Err("the file system does not support O_DIRECT".to_owned()));
+/// What a file system does with writes of the log's block size that ask for O_DIRECT.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum DirectWrites {
+    /// They bypass the page cache.
+    Work,
+    /// They succeed, but may go through the page cache.
+    Unproven,
+    /// They fail or go through the page cache, for this reason.
+    Unavailable(String),
+}
+
+/// Tests the direct writes of files in `dir`.
+pub(super) fn direct_writes(dir: &Path) -> io::Result<DirectWrites> {
+    let refused = || DirectWrites::Unavailable("the file system does not support O_DIRECT".into());
     let file = match unnamed(dir, libc::O_DIRECT) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
             unnamed(dir, 0)?; // check that files can be created at all
-            return refused();
+            return Ok(refused());
         }
         file => file?,
     };
-    if let Some(align) = direct_align(&file)?.filter(|align| *align > BLOCK_BYTES as u32) {
-        let reason = format!("the disk has blocks of {align} bytes, the log has {BLOCK_BYTES}");
-        return Ok(Err(reason));
+    let reported = direct_align(&file)?;
+    match reported {
+        Some(0) => {
+            let reason = "the file system ignores O_DIRECT, as ext4 does with `data=journal`";
+            return Ok(DirectWrites::Unavailable(reason.to_owned()));
+        }
+        Some(align) if align > BLOCK_BYTES as u32 => {
+            let reason = format!("the disk has blocks of {align} bytes, the log has {BLOCK_BYTES}");
+            return Ok(DirectWrites::Unavailable(reason));
+        }
+        _ => {}
     }
     // Some file systems accept O_DIRECT on open but reject the write.
-    match file.write_at(&AlignedBuf::zeroed(BLOCK_BYTES), 0) {
-        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => refused(),
-        // The log will run into any other error, such as a full disk, and report it.
-        _ => Ok(Ok(())),
+    if rejects_write(&file, BLOCK_BYTES) {
+        return Ok(refused());
     }
+    // Only the page cache can take a part of a block. btrfs uses it for such a write alone.
+    let is_proven = reported.is_some() || rejects_write(&file, 1) || copies_on_write(&file)?;
+    Ok(if is_proven { DirectWrites::Work } else { DirectWrites::Unproven })
+}
+
+/// Returns true if a write of this many `bytes` is invalid. The log will run into any other error, such
+/// as a full disk, and report it.
+pub(super) fn rejects_write(file: &File, bytes: usize) -> bool {
+    let written = file.write_at(&AlignedBuf::zeroed(BLOCK_BYTES)[..bytes], 0);
+    written.is_err_and(|error| error.raw_os_error() == Some(libc::EINVAL))
 }
 
 /// Creates a file that is deleted when it is closed.
-fn unnamed(dir: &Path, flags: libc::c_int) -> io::Result<File> {
+pub(super) fn unnamed(dir: &Path, flags: libc::c_int) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true).mode(0o600);
     match options.custom_flags(libc::O_TMPFILE | flags).open(dir) {
@@ -61,8 +88,9 @@ fn unnamed(dir: &Path, flags: libc::c_int) -> io::Result<File> {
     }
 }
 
-/// Returns the alignment that direct I/O requires, if the kernel reports it (Linux 6.1).
-fn direct_align(file: &File) -> io::Result<Option<u32>> {
+/// Returns the alignment that direct I/O requires, if the kernel reports it (Linux 6.1). It is 0 if
+/// the file has no direct I/O, even though it may accept O_DIRECT.
+pub(crate) fn direct_align(file: &File) -> io::Result<Option<u32>> {
     // SAFETY: a statx structure holds only integers, so all zeros is valid.
     let mut stat: libc::statx = unsafe { mem::zeroed() };
     // SAFETY: an open descriptor, an empty NUL-terminated name, and a structure to be filled.
@@ -77,9 +105,9 @@ fn direct_align(file: &File) -> io::Result<Option<u32>> {
     Ok(known.then_some(stat.stx_dio_offset_align.max(stat.stx_dio_mem_align)))
 }
 
-/// Returns true if the file system of an open directory is copy-on-write.
-pub(super) fn copies_on_write(dir: &OwnedFd) -> io::Result<bool> {
-    Ok(fstatfs(dir)?.f_type as u64 == libc::BTRFS_SUPER_MAGIC as u64)
+/// Returns true if the file system of an open file or directory is copy-on-write.
+pub(super) fn copies_on_write(file: impl AsFd) -> io::Result<bool> {
+    Ok(fstatfs(file)?.f_type as u64 == libc::BTRFS_SUPER_MAGIC as u64)
 }
 
 /// Returns the bytes available for new files in an open directory. Space reserved for root is

@@ -8,6 +8,7 @@ use std::time::Duration;
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, transfer};
 use futures_util::FutureExt;
 
+use super::files::{self, DirectWrites};
 use super::preflight::{self, Io};
 use super::{SyncMethod, UringDisk, UringOptions};
 use crate::io::runtime::{CoreSpec, spawn_core};
@@ -444,6 +445,31 @@ fn a_log_works_on_the_usual_file_systems_and_with_larger_blocks() {
             core.unwrap().join().unwrap();
         }
     }
+}
+
+#[test]
+#[ignore = "needs root and Linux 6.1"]
+fn a_file_system_that_ignores_o_direct_is_noticed() {
+    for (mode, is_direct) in [("ordered", true), ("journal", false)] {
+        let disk = LoopDisk::mount(512, &["mkfs.ext4", "-q"]).expect("an ext4 can be mounted");
+        let (device, path) = (disk.device.as_deref().unwrap(), disk.path());
+        let (mount, option) = (path.to_str().unwrap(), format!("data={mode}"));
+        run("umount", &[mount]).unwrap();
+        run("mount", &["-o", &option, device, mount]).unwrap();
+        let found = files::direct_writes(&path).unwrap();
+        assert_eq!(found == DirectWrites::Work, is_direct, "{found:?}");
+        assert_ne!(found, DirectWrites::Unproven, "the kernel reports it");
+        // An older kernel reports nothing, and leaves only this sign.
+        let file = files::unnamed(&path, libc::O_DIRECT).unwrap();
+        assert_eq!(files::rejects_write(&file, 1), is_direct);
+    }
+}
+
+/// It has nothing but the page cache, and accepts O_DIRECT from Linux 6.6 on.
+#[test]
+#[ignore = "needs /dev/shm"]
+fn tmpfs_is_not_taken_for_direct() {
+    assert_ne!(files::direct_writes(Path::new("/dev/shm")).unwrap(), DirectWrites::Work);
 }
 
 /// After a reflink copy, overwriting a log's preallocated blocks needs new space, so a write can
