@@ -17,12 +17,12 @@ use coracle::config::Pin;
 use coracle::error::{ClientError, ProposeError, QueryError, RemoveMemberError};
 use coracle::{
     App, Apply, Client, Config, Consistency, Kind, LocalClusterConfig, Node, NodeId, ShardId,
-    StateMachine,
+    StateMachine, Store,
 };
 use futures_util::FutureExt;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::support::child;
+use crate::support::{child, seccomp};
 
 const SHARD: ShardId = ShardId(0);
 
@@ -242,6 +242,29 @@ fn disk_threads_are_not_confined_to_the_cpu_of_their_core() {
         }
         node.stop();
     });
+}
+
+#[test]
+#[ignore = "needs libseccomp"]
+fn a_node_makes_only_the_system_calls_that_the_seccomp_profile_allows() {
+    child::main(|()| {
+        let dir = tempfile::tempdir().unwrap();
+        coracle::process::tune_process();
+        let (config, app) = (config(dir.path()), App::new().fixed("store", Store::new(), 1));
+        for _ in 0..2 {
+            let node = Node::for_app(config.clone(), &app).admin("127.0.0.1:0").start().unwrap();
+            let client = node.handle().client().timeout(Duration::from_secs(60));
+            let client = client.connect().wait().unwrap();
+            client.shard::<Store>(0).wait().unwrap().put("key", "value").wait().unwrap();
+            client.backup(dir.path().join("backups")).wait().unwrap();
+            node.stop();
+        }
+    });
+    for io in ["", "threads"] {
+        let mut command = child::command(&());
+        seccomp::kill_at_refused_call(command.env("CORACLE_IO", io));
+        child::output(&mut command);
+    }
 }
 
 #[test]

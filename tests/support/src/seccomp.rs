@@ -17,17 +17,36 @@ use super::confine::install_filter;
 
 const PROFILE: &str = include_str!("../../../tools/packaging/container/seccomp.json");
 
-static FILTER: LazyLock<Option<Vec<sock_filter>>> =
-    LazyLock::new(|| compile(&serde_json::from_str(PROFILE).unwrap()));
+type Filter = LazyLock<Option<Vec<sock_filter>>>;
+
+static FILTER: Filter = LazyLock::new(|| compile(OtherCalls::Fail));
+static STRICT_FILTER: Filter = LazyLock::new(|| compile(OtherCalls::Kill));
+
+/// The effect of a system call that the profile does not allow.
+#[derive(PartialEq)]
+enum OtherCalls {
+    Fail,
+    Kill,
+}
 
 /// Returns a command that runs `program` under the profile, if libseccomp is installed.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     if let Some(filter) = FILTER.as_deref() {
-        // SAFETY: `install_filter` makes system calls only; it takes no lock and allocates nothing.
-        unsafe { command.pre_exec(move || install_filter(filter)) };
+        confine(&mut command, filter);
     }
     command
+}
+
+/// Makes `command` die of SIGSYS at a call that the profile refuses, because a program may ignore an
+/// error. `strace -f` shows the call. Panics if libseccomp is missing.
+pub fn kill_at_refused_call(command: &mut Command) {
+    confine(command, STRICT_FILTER.as_deref().expect("libseccomp is installed"));
+}
+
+fn confine(command: &mut Command, filter: &'static [sock_filter]) {
+    // SAFETY: `install_filter` makes system calls only; it takes no lock and allocates nothing.
+    unsafe { command.pre_exec(move || install_filter(filter)) };
 }
 
 /// A condition on an argument of a system call: `struct scmp_arg_cmp` in `seccomp.h`.
@@ -51,20 +70,26 @@ impl Condition {
     }
 }
 
-/// Returns the BPF program for `profile`, or `None` if libseccomp is missing.
-fn compile(profile: &Value) -> Option<Vec<sock_filter>> {
+/// Returns the BPF program for the profile, or `None` if libseccomp is missing.
+fn compile(other_calls: OtherCalls) -> Option<Vec<sock_filter>> {
     type Context = *mut c_void;
     type Init = unsafe extern "C" fn(u32) -> Context;
     type Resolve = unsafe extern "C" fn(*const c_char) -> c_int;
     type Add = unsafe extern "C" fn(Context, u32, c_int, c_uint, *const Condition) -> c_int;
     type Export = unsafe extern "C" fn(Context, c_int) -> c_int;
 
+    let profile: Value = serde_json::from_str(PROFILE).unwrap();
     assert_eq!(profile["defaultAction"], "SCMP_ACT_ERRNO");
     let errno = u32::try_from(profile["defaultErrnoRet"].as_u64().unwrap()).unwrap();
+    let fail = libc::SECCOMP_RET_ERRNO | errno;
+    let default = match other_calls {
+        OtherCalls::Fail => fail,
+        OtherCalls::Kill => libc::SECCOMP_RET_KILL_PROCESS,
+    };
     let mut file = tempfile::tempfile().unwrap();
     // SAFETY: the types are those in `seccomp.h`, and all pointers outlive the calls.
     unsafe {
-        let context = function::<Init>(c"seccomp_init")?(libc::SECCOMP_RET_ERRNO | errno);
+        let context = function::<Init>(c"seccomp_init")?(default);
         let resolve = function::<Resolve>(c"seccomp_syscall_resolve_name")?;
         let add = function::<Add>(c"seccomp_rule_add_array")?;
         for rule in list(&profile["syscalls"]) {
@@ -76,6 +101,10 @@ fn compile(profile: &Value) -> Option<Vec<sock_filter>> {
                 // Container runtimes also ignore the names that their libseccomp does not know.
                 add(context, libc::SECCOMP_RET_ALLOW, call, count, conditions.as_ptr());
             }
+        }
+        if other_calls == OtherCalls::Kill {
+            // A filter cannot see the flags of this call. If it fails, glibc uses `clone`.
+            add(context, fail, resolve(c"clone3".as_ptr()), 0, std::ptr::null());
         }
         assert_eq!(function::<Export>(c"seccomp_export_bpf")?(context, file.as_raw_fd()), 0);
     }
