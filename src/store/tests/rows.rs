@@ -7,7 +7,7 @@ use super::*;
 use crate::snapshot::Restore;
 use crate::store::typed::StoredFields;
 use crate::typed::{Descriptions, InMemory, Runner, format};
-use crate::{Context, Machine, Prefetch, StateMachine, Table, Tables};
+use crate::{Context, Machine, Prefetch, StateMachine, Table, TableList, Tables, tables};
 
 const TABLES: [Table<u16, String>; 2] = [Table::new("first"), Table::new("second")];
 const KEYS: u16 = 300;
@@ -31,6 +31,7 @@ enum Step {
 struct Script;
 
 impl Machine for Script {
+    const TABLES: TableList = tables![TABLES[0], TABLES[1]];
     type Command = Vec<(Step, usize, Range<u16>)>;
     type Query = ();
     type Reply = Rows;

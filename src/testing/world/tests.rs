@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::*;
 use crate::error::ClientError;
 use crate::testing::MemoryCluster;
-use crate::{Address, Context, Kind, Machine, ShardSpec, Table, Tables};
+use crate::{Address, Context, Kind, Machine, ShardSpec, Table, TableList, Tables, tables};
 
 #[derive(Default, Serialize, Deserialize)]
 struct Blob(String);
@@ -115,6 +115,7 @@ enum Command {
 impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for Heap<T> {
     const SENDS: bool = true;
     const USES_TIME: bool = true;
+    const TABLES: TableList = tables![ROWS];
     type Command = Command;
     type Query = ();
     type Reply = u32;

@@ -7,7 +7,10 @@ use std::time::Duration;
 use coracle::error::ClientError;
 use coracle::logs::WhenFull;
 use coracle::testing::MemoryCluster;
-use coracle::{App, Context, Emits, Error, Kind, Machine, Retention, Shard, Start, Table, Tables};
+use coracle::{
+    App, Context, Emits, Error, Kind, Machine, Retention, Shard, Start, Table, TableList, Tables,
+    tables,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::cluster::until;
@@ -38,6 +41,7 @@ impl Emits for Script {
 
 impl Machine for Script {
     const USES_TIME: bool = true;
+    const TABLES: TableList = tables![ROWS, NEIGHBOUR];
     type Command = Vec<Step>;
     type Query = (Bound<Key>, Bound<Key>);
     type Reply = (u64, Vec<(Key, usize)>);

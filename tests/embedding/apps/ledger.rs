@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle::{App, Context, Emits, Kind, Machine, Table, Tables};
+use coracle::{App, Context, Emits, Kind, Machine, Table, TableList, Tables, tables};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const HOLD: Duration = Duration::from_secs(2);
@@ -27,6 +27,7 @@ impl Emits for Ledger {
 
 impl Machine for Ledger {
     const USES_TIME: bool = true;
+    const TABLES: TableList = tables![BALANCES, HOLDS];
     type Command = Command;
     type Query = String;
     type Reply = i64;

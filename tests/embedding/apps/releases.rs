@@ -4,7 +4,9 @@ use std::marker::PhantomData;
 
 use coracle::bytes::{Buf, Bytes};
 use coracle::testing::MemoryCluster;
-use coracle::{App, Context, Key, Kind, Log, Machine, Node, NodeId, Store, Table, Tables};
+use coracle::{
+    App, Context, Key, Kind, Log, Machine, Node, NodeId, Store, Table, TableList, Tables, tables,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -104,12 +106,14 @@ fn a_shard_that_is_in_use_waits_for_all_members_although_its_kind_has_switched()
 
 /// Adds a row with the default key and value, and replies with the number of rows.
 #[derive(Default, Serialize, Deserialize)]
-struct Rows<K, V, F>(F, #[serde(skip)] PhantomData<(K, V)>);
+struct Rows<K, V, F, const VERSION: u32 = 2>(F, #[serde(skip)] PhantomData<(K, V)>);
 
 trait Value: Default + Serialize + DeserializeOwned + Send + 'static {}
 impl<T: Default + Serialize + DeserializeOwned + Send + 'static> Value for T {}
 
-impl<K: Key + Value, V: Value, F: Value> Machine for Rows<K, V, F> {
+impl<K: Key + Value, V: Value, F: Value, const VERSION: u32> Machine for Rows<K, V, F, VERSION> {
+    const VERSION: u32 = VERSION;
+    const TABLES: TableList = tables![Table::<K, V>::new("rows")];
     type Command = ();
     type Query = ();
     type Reply = usize;
@@ -127,7 +131,7 @@ impl<K: Key + Value, V: Value, F: Value> Machine for Rows<K, V, F> {
 
 #[test]
 fn a_program_that_cannot_read_a_shard_says_why_and_changes_nothing() {
-    type Old = Rows<u32, u32, u32>;
+    type Old = Rows<u32, u32, u32, 1>;
     fn both<M: Machine + Send>() -> [Kind; 2] {
         [Kind::of::<M>(), Kind::on_disk::<M>()]
     }

@@ -21,7 +21,9 @@ use coracle::effects::{self, EffectError, TimerId};
 use coracle::snapshot::{BufferedSnapshot, ChunkSink, Restore, SnapshotError, SnapshotStream};
 use coracle::store::{Logic, LogicError, Reader, Transaction};
 use coracle::versions::{Schema, in_effect};
-use coracle::{Apply, Context, Emits, Gauges, Machine, StateMachine, Table, Tables, Timer};
+use coracle::{
+    Apply, Context, Emits, Gauges, Machine, StateMachine, Table, TableList, Tables, Timer, tables,
+};
 use serde::{Deserialize, Serialize};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -37,6 +39,7 @@ const TOTAL: Table<u8, u64> = Table::new("total");
 pub struct TypedV1(Option<Timer>);
 
 impl Machine for TypedV1 {
+    const TABLES: TableList = tables![TOTAL];
     type Command = String;
     type Query = ();
     type Reply = u64;
@@ -66,6 +69,7 @@ impl Emits for Typed {
 impl Machine for Typed {
     const VERSION: u32 = 2;
     const USES_TIME: bool = true;
+    const TABLES: TableList = tables![TOTAL];
     type Command = String;
     type Query = ();
     type Reply = u64;

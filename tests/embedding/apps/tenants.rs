@@ -4,7 +4,9 @@ use std::fs;
 use std::time::Duration;
 
 use coracle::error::ClientError;
-use coracle::{App, Context, Emits, Error, Kind, Machine, Node, Shard, Table, Tables};
+use coracle::{
+    App, Context, Emits, Error, Kind, Machine, Node, Shard, Table, TableList, Tables, tables,
+};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 use super::tallies::Typed;
@@ -24,6 +26,7 @@ impl Emits for Tenant {
 }
 
 impl Machine for Tenant {
+    const TABLES: TableList = tables![PAGES];
     type Command = u64;
     type Query = ();
     type Reply = usize;

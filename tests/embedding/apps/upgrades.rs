@@ -24,8 +24,8 @@ const RENAMES_TABLE: u8 = 1;
 const CHANGES_RULE: u8 = 2;
 const REJECTS_OLD_COMMANDS: u8 = 3;
 
-/// Version 1, or a version 2 with a mistake. It declares no tables. A command sets a range of rows to
-/// their keys plus an offset, and a query counts the rows.
+/// Version 1, or a version 2 with a mistake. A command sets a range of rows to their keys plus
+/// an offset, and a query counts the rows.
 #[derive(Default, Serialize, Deserialize)]
 struct Release<const CHANGE: u8> {}
 
@@ -37,6 +37,7 @@ impl<const CHANGE: u8> Release<CHANGE> {
 
 impl<const CHANGE: u8> Machine for Release<CHANGE> {
     const VERSION: u32 = if CHANGE == OLD { 1 } else { 2 };
+    const TABLES: TableList = tables![Self::TABLE];
     type Command = Command;
     type Query = ();
     type Reply = usize;
@@ -62,16 +63,11 @@ const UNEXPECTED: u64 = 1 << 40;
 
 /// Version 2, with an index that needs distinct values. A query counts the rows of the index.
 #[derive(Default, Serialize, Deserialize)]
-struct Indexed<const IS_DECLARED_TWICE: bool = false, const IS_CORRECTED: bool = false> {}
+struct Indexed<const IS_CORRECTED: bool = false> {}
 
-impl<const IS_DECLARED_TWICE: bool, const IS_CORRECTED: bool> Machine
-    for Indexed<IS_DECLARED_TWICE, IS_CORRECTED>
-{
+impl<const IS_CORRECTED: bool> Machine for Indexed<IS_CORRECTED> {
     const VERSION: u32 = 2;
-    const TABLES: TableList = match IS_DECLARED_TWICE {
-        true => tables![ROWS, BY_VALUE, Table::<u64, bool>::new("rows")],
-        false => tables![ROWS, BY_VALUE],
-    };
+    const TABLES: TableList = tables![ROWS, BY_VALUE];
     type Command = Command;
     type Query = ();
     type Reply = usize;
@@ -134,10 +130,10 @@ fn a_snapshot_waits_for_a_large_flush() {
 fn a_lost_table_shows() {
     for (nodes, kind) in [1, 3].into_iter().flat_map(|nodes| KINDS.map(|kind| (nodes, kind))) {
         let (cluster, shard) = start(nodes, kind);
-        match roll::<Release<RENAMES_TABLE>>(&cluster) {
-            Ok(()) => assert_eq!(shard.read(&()).wait(), Ok(0), "{nodes} nodes, {kind}"),
-            Err(error) => assert!(error.to_string().contains("table"), "{error}"),
-        }
+        let error = roll::<Release<RENAMES_TABLE>>(&cluster).unwrap_err();
+        assert!(error.to_string().contains("table"), "{nodes} nodes, {kind}: {error}");
+        roll::<Release<OLD>>(&cluster).unwrap();
+        assert_eq!(shard.read(&()).wait(), Ok(1), "{nodes} nodes, {kind}");
     }
 }
 
@@ -194,7 +190,7 @@ fn a_failed_rehearsal_holds_up_all_shards_until_its_shard_is_excluded() {
 #[test]
 fn a_follower_whose_build_fails_on_a_later_row_holds_up_the_switch() {
     let (cluster, shard) = start(3, "memory");
-    let (corrected, leader) = (app::<Indexed<false, true>>(), cluster.leader(shard.id()).unwrap());
+    let (corrected, leader) = (app::<Indexed<true>>(), cluster.leader(shard.id()).unwrap());
     let followers = Vec::from_iter(cluster.nodes().into_iter().filter(|node| *node != leader));
     cluster.upgrade(leader, &corrected).unwrap();
     cluster.upgrade(followers[0], &app::<Indexed>()).unwrap();
@@ -207,10 +203,76 @@ fn a_follower_whose_build_fails_on_a_later_row_holds_up_the_switch() {
     assert_eq!(cluster.version_in_effect(shard.id()), Ok(2));
 }
 
+/// A command sets a balance, or a flag in a table that has the same name and is not in the list.
+#[derive(Default, Serialize, Deserialize)]
+struct Flagged<const IS_CORRECTED: bool> {}
+
+impl<const IS_CORRECTED: bool> Machine for Flagged<IS_CORRECTED> {
+    const TABLES: TableList = tables![ROWS];
+    type Command = Option<u64>;
+    type Query = ();
+    type Reply = Option<u64>;
+    type Error = String;
+
+    fn apply(&mut self, cx: &mut Context<Self>, new: Option<u64>) -> Result<Option<u64>, String> {
+        match new {
+            Some(balance) => cx.insert(ROWS, &0, &balance)?,
+            None if IS_CORRECTED => {}
+            None => cx.insert(Table::<u64, bool>::new("rows"), &0, &true)?,
+        }
+        Ok(None)
+    }
+
+    fn query(&self, tables: &Tables, (): ()) -> Result<Option<u64>, String> {
+        Ok(tables.get(ROWS, &0))
+    }
+}
+
 #[test]
-fn two_tables_with_one_name_are_refused() {
+fn a_table_outside_the_list_replaces_no_row_of_one_with_its_name() {
+    for kind in KINDS {
+        let node = NodeId(1);
+        let cluster =
+            MemoryCluster::builder().nodes(1).start_app(&app::<Flagged<false>>()).unwrap();
+        let shard = cluster.client().create::<Flagged<false>>("tenant", kind).wait().unwrap();
+        shard.write(&Some(1000)).wait().unwrap();
+        shard.with_timeout(Duration::from_secs(1)).write(&None).wait().unwrap_err();
+        let reason = cluster.status(node, shard.id()).unwrap().halted.unwrap();
+        assert!(reason.contains("no table \"rows\" with rows of `(u64, bool)`"), "{reason}");
+        cluster.upgrade(node, &app::<Flagged<true>>()).unwrap();
+        assert_eq!(shard.read(&()).wait(), Ok(Some(1000)));
+    }
+}
+
+/// Changes its tables in a version that it does not have.
+#[derive(Default, Serialize, Deserialize)]
+struct Premature {}
+
+impl Machine for Premature {
+    const VERSION: u32 = 2;
+    const TABLES: TableList = tables![ROWS];
+    type Command = Command;
+    type Query = ();
+    type Reply = usize;
+    type Error = String;
+
+    fn change_tables(changes: &mut TableChanges) {
+        changes.version(3).clear(ROWS);
+    }
+
+    fn apply(&mut self, _: &mut Context<Self>, _: Command) -> Result<usize, String> {
+        Ok(0)
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<usize, String> {
+        Ok(0)
+    }
+}
+
+#[test]
+fn a_node_refuses_a_wrong_declaration() {
     let (cluster, shard) = start(1, "memory");
-    let wrong = app::<Indexed<true>>();
+    let wrong = app::<Premature>();
     for result in [MemoryCluster::for_app(&wrong).map(drop), cluster.upgrade(NodeId(1), &wrong)] {
         let Err(Error::Start { reason, .. }) = result else { panic!("{result:?}") };
         assert!(reason.contains("rows"), "{reason}");

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use coracle::effects::EffectError;
 use coracle::testing::MemoryCluster;
-use coracle::{App, Context, Emits, Error, Kind, Machine, NodeId, Start, Table, Tables};
+use coracle::{
+    App, Context, Emits, Error, Kind, Machine, NodeId, Start, Table, TableList, Tables, tables,
+};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -44,6 +46,7 @@ impl<const FLAW: u8> Emits for Router<FLAW> {
 impl<const FLAW: u8> Machine for Router<FLAW> {
     const VERSION: u32 = 2;
     const USES_TIME: bool = true;
+    const TABLES: TableList = tables![ROUTES];
     type Command = Route;
     type Query = Route;
     type Reply = Route;

@@ -7,7 +7,8 @@ use coracle::memory::MemoryLimit;
 use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
 use coracle::{
-    Address, App, Context, Kind, Machine, Node, NodeId, Shard, ShardSpec, Table, Tables,
+    Address, App, Context, Kind, Machine, Node, NodeId, Shard, ShardSpec, Table, TableList, Tables,
+    tables,
 };
 use serde::{Deserialize, Serialize};
 
@@ -45,6 +46,7 @@ impl Machine for Cache {
     const SENDS: bool = true;
     const USES_NAME: bool = true;
     const USES_TIME: bool = true;
+    const TABLES: TableList = tables![ROWS];
     type Command = Command;
     type Query = ();
     type Reply = (bool, u32);

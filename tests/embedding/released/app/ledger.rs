@@ -1,10 +1,12 @@
 //! The typed machine that wrote the data. Its stored types and its commands must never change.
+//!
+//! It had no `TABLES` then, so the data also shows that a release can add the list at the same version.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use coracle::effects::EffectError;
-use coracle::{Context, Emits, Machine, Table, Tables, Timer, versions};
+use coracle::{Context, Emits, Machine, Table, TableList, Tables, Timer, versions};
 use serde::{Deserialize, Serialize};
 
 #[derive(Default, Serialize, Deserialize)]
@@ -54,8 +56,13 @@ pub type Stored = (Row, u32);
 const TIMERS: Table<String, (Timer, SystemTime)> = Table::new("timers");
 
 /// Defines a table for each type of key, with the key of row `i`.
-macro_rules! tables {
+macro_rules! define_tables {
     ($i:ident; $($name:literal: $type:ty = $key:expr,)*) => {
+        impl Ledger {
+            const ALL_TABLES: TableList =
+                coracle::tables![TIMERS, $(Table::<$type, Stored>::new($name)),*];
+        }
+
         fn change_rows<M: Machine>(
             cx: &mut Context<M>,
             $i: u64,
@@ -92,7 +99,7 @@ macro_rules! tables {
     };
 }
 
-tables! { i;
+define_tables! { i;
     "u64": u64 = i.wrapping_mul(0x9e37_79b9_7f4a_7c15),
     "i64": i64 = (i as i64 - 50) << 33,
     "string": String = ["", "\0", "\u{1}é", "z"][i as usize % 4].repeat(i as usize / 4),
@@ -105,6 +112,7 @@ tables! { i;
 impl Machine for Ledger {
     const VERSION: u32 = 3;
     const USES_TIME: bool = true;
+    const TABLES: TableList = Self::ALL_TABLES;
     type Command = Command;
     type Query = ();
     type Reply = Vec<String>;

@@ -6,7 +6,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::{Bytes, BytesMut};
 use coracle::digests::Digest;
 use coracle::snapshot::{BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
-use coracle::{Apply, Context, Emits, Machine, Prefetch, StateMachine, Table, Tables, Timer};
+use coracle::{
+    Apply, Context, Emits, Machine, Prefetch, StateMachine, Table, TableList, Tables, Timer, tables,
+};
 use serde::{Deserialize, Serialize};
 
 /// The timer and the deadline of each pending alarm, by the id of the write that set it.
@@ -49,6 +51,7 @@ impl Emits for Alarms {
 
 impl Machine for Alarms {
     const USES_TIME: bool = true;
+    const TABLES: TableList = tables![PENDING];
     type Command = Command;
     type Query = ();
     type Reply = State;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BytesMut;
 use coracle::typed::fuzzing::{decode_leniently, in_memory, reencode};
-use coracle::{Context, Machine, StateMachine, Table, Tables};
+use coracle::{Context, Machine, StateMachine, Table, TableList, Tables, tables};
 use coracle_engine::{restore_chunks, snapshot_chunks};
 use serde::{Deserialize, Serialize};
 
@@ -73,6 +73,7 @@ struct Names {
 const NAMES: Table<(String, i16, bool, [u8; 2]), u8> = Table::new("n");
 
 impl Machine for Names {
+    const TABLES: TableList = tables![NAMES];
     type Command = String;
     type Query = ();
     type Reply = usize;
