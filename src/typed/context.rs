@@ -216,7 +216,7 @@ impl<M: Machine> Context<'_, M> {
         effects::emit(bytes.clone())
     }
 
-    /// Sets `key` to `value`.
+    /// Sets `key` to `value`. The table must be in [`Machine::TABLES`].
     ///
     /// # Errors
     /// The key or the value is [too large](Table).
@@ -231,6 +231,7 @@ impl<M: Machine> Context<'_, M> {
         Q: Encode + ?Sized,
         V: Serialize + DeserializeOwned,
     {
+        const { M::TABLES.require() }
         let mut scratch = Scratch::take();
         let [row, bytes] = scratch.buffers();
         let Some(open) = self.tables.put_key(table, key, row) else { return Ok(()) };
@@ -238,7 +239,7 @@ impl<M: Machine> Context<'_, M> {
         self.set(open, row, Some(bytes))
     }
 
-    /// Removes `key`, and returns its value.
+    /// Removes `key`, and returns its value. The table must be in [`Machine::TABLES`].
     ///
     /// # Errors
     /// The command has too many effects.
@@ -248,6 +249,7 @@ impl<M: Machine> Context<'_, M> {
         Q: Encode + ?Sized,
         V: Serialize + DeserializeOwned,
     {
+        const { M::TABLES.require() }
         let mut scratch = Scratch::take();
         let [row, bytes] = scratch.buffers();
         let Some(open) = self.tables.put_key(table, key, row) else { return Ok(None) };

@@ -73,11 +73,28 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// adds a command, or changes what a command does or returns.
     const VERSION: u32 = 1;
 
-    /// The tables of the newest version, as `tables![FIRST, SECOND]`. A replica that has or uses any
-    /// other table is suspended, and a [new version](crate::guide::versions) takes effect only if it
-    /// can read all their rows, and the stored events.
+    /// The tables of the newest version, as `tables![FIRST, SECOND]`. A
+    /// [new version](crate::guide::versions) takes effect only if it can read all their rows, and the
+    /// stored events. A replica whose data or command needs any other table is suspended before it
+    /// stores anything, and a query that reads one fails.
     ///
-    /// Without it, only the first row of a table is checked, at its first use.
+    /// A machine that writes to a table does not compile without the list:
+    ///
+    /// ```compile_fail,E0080
+    /// # use coracle::{Context, Machine, Table, Tables};
+    /// const SEEN: Table<u64, ()> = Table::new("seen");
+    /// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Numbers {}
+    ///
+    /// impl Machine for Numbers {
+    /// #   type Command = u64; type Query = (); type Reply = (); type Error = String;
+    /// #   fn query(&self, _: &Tables, (): ()) -> Result<(), String> { Ok(()) }
+    ///     fn apply(&mut self, cx: &mut Context<Self>, number: u64) -> Result<(), String> {
+    ///         Ok(cx.insert(SEEN, &number, &())?)
+    ///     }
+    /// }
+    /// # let _ = coracle::Kind::of::<Numbers>();
+    /// ```
     const TABLES: TableList = TableList::UNDECLARED;
 
     /// A name that identifies this machine in all programs and releases, whatever its Rust type is

@@ -32,6 +32,26 @@ use crate::versions::EventCheck;
 /// #   fn apply(&mut self, _: &mut coracle::Context<Self>, (): ()) -> Result<(), ()> { Ok(()) }
 /// #   fn query(&self, _: &coracle::Tables, (): ()) -> Result<(), ()> { Ok(()) }
 /// }
+/// # let _ = coracle::Kind::of::<Venue>();
+/// ```
+///
+/// A list with two tables of one name does not compile:
+///
+/// ```compile_fail,E0080
+/// # use coracle::{Machine, Table, TableList, tables};
+/// const GUESTS: Table<u32, String> = Table::new("guests");
+/// const PRICES: Table<u32, u64> = Table::new("guests");
+/// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// # struct Venue {}
+///
+/// impl Machine for Venue {
+///     const TABLES: TableList = tables![GUESTS, PRICES];
+///     // ...
+/// #   type Command = (); type Query = (); type Reply = (); type Error = ();
+/// #   fn apply(&mut self, _: &mut coracle::Context<Self>, (): ()) -> Result<(), ()> { Ok(()) }
+/// #   fn query(&self, _: &coracle::Tables, (): ()) -> Result<(), ()> { Ok(()) }
+/// }
+/// # let _ = coracle::Kind::of::<Venue>();
 /// ```
 #[macro_export]
 macro_rules! tables {
@@ -49,6 +69,7 @@ macro_rules! tables {
 #[derive(Clone, Copy)]
 #[non_exhaustive]
 pub struct TableList {
+    /// `None` if the machine has no list. It then has no tables, and its events are not checked.
     pub(super) tables: Option<&'static [AnyTable]>,
     pub(super) events: Option<AnyEvent>,
 }
@@ -60,8 +81,49 @@ impl TableList {
     #[must_use]
     pub const fn new(tables: &'static [AnyTable], events: Option<AnyEvent>) -> Self {
         assert!(tables.len() <= DECLARED_TABLES_MAX, "a machine declares at most 256 tables");
+        assert!(
+            have_distinct_names(tables),
+            "two tables in `TABLES` have the same name: rename one, or name the table of an older \
+             version only in `change_tables`"
+        );
         Self { tables: Some(tables), events }
     }
+
+    /// Stops the compilation of a machine that writes to a table without having a list.
+    pub(crate) const fn require(self) {
+        assert!(
+            self.tables.is_some(),
+            "a machine must list the tables that it uses: add `const TABLES: TableList = \
+             tables![FIRST, SECOND];` to it, and keep its `VERSION`"
+        );
+    }
+}
+
+/// Iterators and `==` on strings are not available in constants.
+const fn have_distinct_names(mut tables: &[AnyTable]) -> bool {
+    while let [first, later @ ..] = tables {
+        let mut others = later;
+        while let [other, rest @ ..] = others {
+            if are_equal(first.name.as_bytes(), other.name.as_bytes()) {
+                return false;
+            }
+            others = rest;
+        }
+        tables = later;
+    }
+    true
+}
+
+/// Starts at the end, where similar names differ, because the compiler limits the steps of a constant.
+const fn are_equal(one: &[u8], other: &[u8]) -> bool {
+    if one.len() != other.len() {
+        return false;
+    }
+    let mut left = one.len();
+    while left > 0 && one[left - 1] == other[left - 1] {
+        left -= 1;
+    }
+    left == 0
 }
 
 /// [`format::fit`] for one type.

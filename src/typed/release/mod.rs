@@ -22,6 +22,7 @@
 //!
 //! | failure | result |
 //! |---|---|
+//! | a machine writes rows but has no list, or lists one name twice | it does not compile |
 //! | a stored table is not declared, or its first row is unreadable | the replica is suspended when it opens |
 //! | any row cannot be read, converted or copied, or `migrate` fails | the rehearsal fails |
 //! | a command uses a table or stores a value that its version lacks | the replica is suspended before it stores that |

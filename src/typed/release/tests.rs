@@ -348,7 +348,6 @@ struct Other<const CASE: u32> {}
 impl<const CASE: u32> Machine for Other<CASE> {
     const VERSION: u32 = 2;
     const TABLES: TableList = match CASE {
-        1 => tables![EUROS, CENTS],
         2 => TableList::UNDECLARED,
         _ => tables![CENTS, BY_EUROS],
     };
@@ -392,7 +391,6 @@ fn changes_can_be_deleted_only_once_no_shard_needs_them() {
 #[test]
 fn mistakes_in_a_declaration_are_named() {
     for (machine, cause) in [
-        (Descriptions::of::<Other<1>>(), "two tables with the name \"balances\""),
         (Descriptions::of::<Other<2>>(), "must list its tables"),
         (Descriptions::of::<Other<3>>(), "from 2 to its `VERSION`"),
         (Descriptions::of::<Other<4>>(), "no table \"accounts\""),
