@@ -170,8 +170,10 @@ pub enum ClientError {
     /// A request id is empty or too long, or its lifetime is out of range.
     #[error("{0}")]
     InvalidId(String),
-    /// The shard has applied another command with this request id.
-    #[error("the request id was used for another command: give each request an id of its own")]
+    /// The shard has applied another command with this request id, and has not applied this one.
+    #[error(
+        "another command was applied with this request id: if both stand for the same request, it is done, so repeat the first command to get its result"
+    )]
     IdInUse,
     /// The shard remembers as many request ids as it can.
     #[error(
