@@ -66,7 +66,8 @@ impl Identity {
     fn start(&self, line: &str) -> Running {
         let line = format!("{line} -cert cert -key key -CAfile cert -verify_return_error");
         let mut command = self.command(&line);
-        Running(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap())
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        Running(command.spawn().unwrap())
     }
 
     fn read(&self) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>, Arc<RootCertStore>) {
