@@ -1,8 +1,9 @@
-//! The methods of [`Client`] that [`Shard`](crate::Shard) has superseded.
+//! The superseded methods of [`Client`] and its streams.
 
 use bytes::Bytes;
 
 use crate::client::{Client, ClientError, Producer};
+use crate::handle::{HasEvents, KindEvents};
 use crate::sessions::Answer;
 use crate::{Committed, Pending, ShardId, ShardSpec};
 
@@ -39,5 +40,14 @@ impl Client {
     #[must_use]
     pub fn producer(&self, shard: ShardId) -> Producer {
         self.open_producer(shard)
+    }
+}
+
+#[doc(hidden)]
+impl<K: HasEvents> KindEvents<K> {
+    /// Returns the stream as it is.
+    #[deprecated = "every stream of a kind reports deletions: remove this call"]
+    pub fn with_deletions(self) -> Self {
+        self
     }
 }

@@ -45,8 +45,7 @@ impl<K: HasEvents> Shard<K> {
     /// Returns a stream of the shard's events from `start` on, including future ones. `start` is a
     /// [`Start`], a [`FeedPosition`] or the number of an event.
     pub fn follow(&self, start: impl Into<Start>) -> Call<Events<K>, ErrorOf<K>> {
-        let events = |it| Events { follower: Some(it), batch: None };
-        converted(self.feed().follow(start.into()).map_ok(events))
+        converted(self.feed().follow(start.into()).map_ok(Events::new))
     }
 
     /// Returns about 1 MiB of events from `start` on, without waiting for new ones. The result is
@@ -199,6 +198,10 @@ pub struct Events<K> {
 }
 
 impl<K: HasEvents> Events<K> {
+    pub(super) fn new(follower: Follower) -> Self {
+        Self { follower: Some(follower), batch: None }
+    }
+
     /// Waits for the next event. It is cancel safe.
     pub async fn next(&mut self) -> Option<Item<K>> {
         StreamExt::next(self).await
@@ -224,7 +227,7 @@ impl<K: HasEvents> Events<K> {
     /// Waits for the next events, and returns at least one. It is cancel safe, and can be mixed
     /// with [`next`](Self::next).
     pub async fn next_batch(&mut self) -> Option<BatchItem<K>> {
-        poll_fn(|cx| self.poll_batch(cx)).await
+        Some(self.next_batch_of_feed().await?.map_err(Error::of_feed))
     }
 
     /// Like [`next_batch`](Self::next_batch), but blocks the calling thread. Do not call it from
@@ -233,13 +236,23 @@ impl<K: HasEvents> Events<K> {
         futures_executor::block_on(self.next_batch())
     }
 
-    fn poll_batch(&mut self, cx: &mut Context<'_>) -> Poll<Option<BatchItem<K>>> {
+    /// Like [`next_batch`](Self::next_batch), with an error that is `Send` for every machine.
+    pub(super) async fn next_batch_of_feed(
+        &mut self,
+    ) -> Option<Result<EventBatch<K>, logs::Error>> {
+        poll_fn(|cx| self.poll_batch(cx)).await
+    }
+
+    fn poll_batch(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<EventBatch<K>, logs::Error>>> {
         if let Some(rest) = self.batch.take().filter(|it| !it.is_empty()) {
             return Poll::Ready(Some(Ok(rest)));
         }
         let Some(follower) = &mut self.follower else { return Poll::Ready(None) };
         let entries = ready!(follower.poll_next_unpin(cx));
-        Poll::Ready(entries.map(|it| it.map(EventBatch::new).map_err(Error::of_feed)))
+        Poll::Ready(entries.map(|read| read.map(EventBatch::new)))
     }
 }
 
@@ -255,7 +268,7 @@ impl<K: HasEvents> Stream for Events<K> {
                 return Poll::Ready(Some(event));
             }
             let Some(batch) = ready!(self.poll_batch(cx)) else { return Poll::Ready(None) };
-            self.batch = Some(batch?);
+            self.batch = Some(batch.map_err(Error::of_feed)?);
         }
     }
 }

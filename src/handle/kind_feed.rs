@@ -2,7 +2,7 @@
 //!
 //! Each shard has a stream of its own, and the catalog is asked for new shards twice per election timeout.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::ShardId;
 use crate::call::Call;
 use crate::client::{Client, ClientError, NewShards};
 use crate::limits::KIND_OPENINGS_MAX;
-use crate::logs::Start;
+use crate::logs::{self, Feed, FeedPosition, HistoryId, Start};
 
 /// An event of one of the shards of a kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,20 +40,65 @@ pub struct KindError<E> {
     /// The number and the name of the shard, or `None` if the catalog could not be asked for new ones.
     pub shard: Option<(ShardId, Arc<str>)>,
     /// The cause. After a [retryable](Error::is_retryable) one, the stream keeps trying. After any other, it
-    /// leaves the shard out until you [resume](KindEvents::resume) it.
+    /// leaves the shard out until you [resume](KindEvents::resume) it. [`ClientError::Deleted`] is the last
+    /// item of a shard, and means that any events after the last one are lost.
     pub error: Error<E>,
 }
 
 type Names = BTreeMap<ShardId, Arc<str>>;
 type ErrorOf<K> = Error<<K as Protocol>::Refusal>;
 type Item<K> = Result<KindEvent<<K as HasEvents>::Value>, KindError<<K as Protocol>::Refusal>>;
-type Opened<K> = (ShardId, Start, Result<Events<K>, ErrorOf<K>>);
-type Read<K> = (ShardId, Events<K>, Option<Result<EventBatch<K>, ErrorOf<K>>>);
+type Opened<K> = (ShardId, Start, Result<Events<K>, Failure>);
+type Read<K> = (ShardId, Events<K>, Option<Result<EventBatch<K>, Failure>>);
+
+/// An error of one shard.
+struct Failure {
+    error: logs::Error,
+    resumption: Option<Resumption>,
+}
+
+/// The bounds of a feed after an error. They let [`KindEvents::resume`] move the position at once, because
+/// no event may follow that would move it.
+#[derive(Clone, Copy)]
+struct Resumption {
+    /// The lowest number that can be read, if the error has named it.
+    first: Option<u64>,
+    end: FeedPosition,
+}
+
+impl Failure {
+    /// Asks the shard for its bounds, if the reader can resume after `error`.
+    async fn examine(feed: Feed, error: logs::Error) -> Self {
+        let first = match error {
+            logs::Error::Gone { first, .. } => Some(first.0),
+            logs::Error::RolledBack { .. } => None,
+            _ => return Self { error, resumption: None },
+        };
+        // Without an answer, the next event still moves the position.
+        let end = feed.end().await.ok();
+        Self { error, resumption: end.map(|(end, _)| Resumption { first, end }) }
+    }
+}
+
+impl Resumption {
+    /// Returns a position that is not after `start`, if one is known without asking the shard.
+    fn position_of(self, start: &Start) -> Option<FeedPosition> {
+        let next = match start {
+            Start::Position(position) => return Some(*position),
+            Start::Index(index) => index.0,
+            Start::First => self.first?,
+            Start::End => self.end.next,
+            _ => return None,
+        };
+        Some(FeedPosition::new(self.end.history, next))
+    }
+}
 
 /// A [`Stream`] of the events of all shards of a kind, from [`Client::follow_kind`]. It never ends.
 ///
 /// The events of one shard come in order, without gaps or duplicates. Shards take turns, and there is no order
-/// between them. A shard that is deleted drops out, with any events that were not read yet.
+/// between them. A deleted shard takes its unread events with it, so the stream reports it with
+/// [`ClientError::Deleted`]. The name in that error is empty if the shard was gone before the stream began.
 #[must_use = "a stream does nothing unless it is polled"]
 pub struct KindEvents<K: HasEvents> {
     client: Client,
@@ -69,10 +114,9 @@ pub struct KindEvents<K: HasEvents> {
     reading: FuturesUnordered<BoxFuture<'static, Read<K>>>,
     current: Option<(ShardId, Events<K>, EventBatch<K>)>,
     /// The shards that wait for [`KindEvents::resume`].
-    failed: BTreeSet<ShardId>,
-    /// The shards of the first position that no longer exist.
+    failed: BTreeMap<ShardId, Option<Resumption>>,
+    /// The shards of the first position that no longer exist. Each stays in the position until it is reported.
     vanished: Vec<ShardId>,
-    reports_deletions: bool,
 }
 
 impl Client {
@@ -107,11 +151,13 @@ impl Client {
         let (client, kind) = (self.clone(), kind.into());
         Call::new(async move {
             let (mut names, is_created) = fixed_shards::<K>(&client, &kind).await?;
-            if let Some(shard) = from.0.keys().find(|it| it.is_fixed() && !names.contains_key(it)) {
+            if let Some(shard) =
+                from.shards.keys().find(|it| it.is_fixed() && !names.contains_key(it))
+            {
                 return Err(foreign(*shard, &kind).into());
             }
             // Fixed shards alone do not wait for the catalog.
-            let next = match names.is_empty() || from.0.keys().any(|it| !it.is_fixed()) {
+            let next = match names.is_empty() || from.shards.keys().any(|it| !it.is_fixed()) {
                 true => add_created(&client, &kind, &from, &mut names).await?,
                 false => None,
             };
@@ -119,21 +165,24 @@ impl Client {
             let mut events = KindEvents {
                 search: (first_id, search(client.clone(), first_id, is_created)),
                 is_created,
-                unopened: names.keys().map(|shard| (*shard, start(&from, *shard))).collect(),
+                unopened: VecDeque::new(),
                 client,
                 kind,
-                position: from,
-                names,
+                position: KindPosition::from_iter(from.iter()),
+                names: Names::new(),
                 opening: FuturesUnordered::new(),
                 reading: FuturesUnordered::new(),
                 current: None,
-                failed: BTreeSet::new(),
+                failed: BTreeMap::new(),
                 vanished: Vec::new(),
-                reports_deletions: false,
             };
+            for (shard, name) in names {
+                events.add(shard, name);
+            }
             // Without a catalog, a created shard may only be hidden by a program that was rolled back.
-            if next.is_some() {
-                events.forget_vanished();
+            if let Some(next) = next {
+                events.find_vanished();
+                events.position.note_listing(next);
             }
             Ok(events)
         })
@@ -167,9 +216,9 @@ impl Client {
                     Err(Error::NotApplied(ClientError::Deleted(_))) => continue,
                     end => end?,
                 };
-                all.0.insert(shard, end);
+                all.shards.insert(shard, end);
                 // A history without a name may still get one, which this lineage would not know.
-                all.1.extend((lineage != Lineage::default()).then_some((shard, lineage)));
+                all.lineages.extend((lineage != Lineage::default()).then_some((shard, lineage)));
             }
             Ok(all)
         })
@@ -213,7 +262,7 @@ async fn add_created(
         return Ok(None);
     };
     if let Some(shard) =
-        shards.iter().find(|it| it.spec.kind != kind && from.0.contains_key(&it.id))
+        shards.iter().find(|it| it.spec.kind != kind && from.shards.contains_key(&it.id))
     {
         return Err(foreign(shard.id, kind));
     }
@@ -227,10 +276,6 @@ fn foreign(shard: ShardId, kind: &str) -> ClientError {
     ClientError::Rejected(format!(
         "the position has shard {shard}, which is not of the kind {kind:?}: keep one position for each kind"
     ))
-}
-
-fn start(position: &KindPosition, shard: ShardId) -> Start {
-    position.0.get(&shard).map_or(1.into(), |it| Start::from(*it))
 }
 
 /// Looks for new shards after a pause. The catalog's errors concern only a kind that `is_created`.
@@ -264,14 +309,8 @@ impl<K: HasEvents> KindEvents<K> {
         futures_executor::block_on(self.next())
     }
 
-    /// Makes the stream return an error with [`ClientError::Deleted`] when a shard that it follows is deleted.
-    /// A shard of its first position that is already gone is reported with an empty name.
-    pub fn with_deletions(mut self) -> Self {
-        self.reports_deletions = true;
-        self
-    }
-
-    /// Returns the position after the events that the stream has returned.
+    /// Returns the position after the events that the stream has returned, or that
+    /// [`resume`](Self::resume) has skipped.
     #[must_use]
     pub fn position(&self) -> &KindPosition {
         &self.position
@@ -279,30 +318,58 @@ impl<K: HasEvents> KindEvents<K> {
 
     /// Goes on with a shard that an error has left out, such as [`Error::Gone`] or [`Error::RolledBack`].
     /// Returns false for any other shard.
+    ///
+    /// The [position](Self::position) moves at once to a number, a position, [`Start::End`], or
+    /// [`Start::First`] after `Gone`. With any other start, it moves with the shard's next event.
     pub fn resume(&mut self, shard: ShardId, start: impl Into<Start>) -> bool {
-        let has_failed = self.failed.remove(&shard);
-        self.unopened.extend(has_failed.then(|| (shard, start.into())));
-        has_failed
+        let Some(resumption) = self.failed.remove(&shard) else { return false };
+        let start = start.into();
+        if let Some(position) = resumption.and_then(|bounds| bounds.position_of(&start)) {
+            self.position.shards.insert(shard, position);
+        }
+        self.unopened.push_back((shard, start));
+        true
+    }
+
+    /// Begins to follow a shard, unless the stream knows it already.
+    fn add(&mut self, shard: ShardId, name: Arc<str>) {
+        if self.names.insert(shard, name).is_some() {
+            return;
+        }
+        // A saved position lists even a shard without events, so that a later stream notices its deletion.
+        let beginning = FeedPosition::new(HistoryId(0), 1);
+        let position = *self.position.shards.entry(shard).or_insert(beginning);
+        // Unlike a position, a number needs no leader.
+        let start = if position.next <= 1 { Start::from(1) } else { Start::from(position) };
+        self.unopened.push_back((shard, start));
     }
 
     fn read(&mut self, shard: ShardId, mut events: Events<K>) {
+        let client = self.client.clone();
         self.reading.push(Box::pin(async move {
-            let batch = events.next_batch().await;
+            let batch = match events.next_batch_of_feed().await {
+                Some(Ok(batch)) => Some(Ok(batch)),
+                Some(Err(error)) => {
+                    let feed = Shard::<K>::unchecked(client, shard).feed();
+                    Some(Err(Failure::examine(feed, error).await))
+                }
+                None => None,
+            };
             (shard, events, batch)
         }));
     }
 
-    /// Handles an error of `shard`, and returns it unless it is a deletion that is not wanted.
-    fn fail(&mut self, shard: ShardId, error: ErrorOf<K>) -> Option<Item<K>> {
-        let name = self.names.get(&shard)?.clone();
+    /// Handles an error of `shard`, and returns the item for it.
+    fn fail(&mut self, shard: ShardId, Failure { error, resumption }: Failure) -> Item<K> {
+        let name = self.names.get(&shard).cloned().unwrap_or_default();
+        let error = Error::of_feed(error);
         if matches!(error, Error::NotApplied(ClientError::Deleted(_))) {
             self.names.remove(&shard);
-            self.position.0.remove(&shard);
-            self.reports_deletions.then_some(())?;
+            self.position.note_deletion(shard);
         } else if !error.is_retryable() {
-            self.failed.insert(shard);
+            self.failed.insert(shard, resumption);
         }
-        Some(Err(KindError { shard: Some((shard, name)), error }))
+        Err(KindError { shard: Some((shard, name)), error })
     }
 
     /// Returns the next event of the current batch.
@@ -310,15 +377,16 @@ impl<K: HasEvents> KindEvents<K> {
         let (shard, _, batch) = self.current.as_mut()?;
         let (shard, next) = (*shard, batch.next());
         if let Some(Ok(event)) = next {
-            self.position.0.insert(shard, event.position());
+            self.position.shards.insert(shard, event.position());
             return Some(Ok(KindEvent { shard, name: self.names.get(&shard)?.clone(), event }));
         }
-        let (_, events, _) = self.current.take()?;
+        let (_, events, batch) = self.current.take()?;
         let Some(Err(error)) = next else {
             self.read(shard, events);
             return None;
         };
-        self.fail(shard, error)
+        self.failed.insert(shard, Some(Resumption { first: None, end: batch.end() }));
+        Some(Err(KindError { shard: Some((shard, self.names.get(&shard)?.clone())), error }))
     }
 
     fn poll_search(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item<K>>> {
@@ -326,16 +394,17 @@ impl<K: HasEvents> KindEvents<K> {
         let (mut next, mut item) = (from, None);
         match found {
             Ok(Some(found)) => {
-                for shard in found.shards.into_iter().filter(|it| it.spec.kind == self.kind) {
-                    self.is_created = true;
-                    if self.names.insert(shard.id, shard.name.into()).is_none() {
-                        self.unopened.push_back((shard.id, start(&self.position, shard.id)));
+                for shard in found.shards {
+                    if shard.spec.kind == self.kind {
+                        self.is_created = true;
+                        self.add(shard.id, shard.name.into());
                     }
                 }
                 if from == 0 {
-                    self.forget_vanished();
+                    self.find_vanished();
                 }
                 next = found.next;
+                self.position.note_listing(next);
             }
             Ok(None) => {}
             Err(error) => item = Some(Err(KindError { shard: None, error: error.into() })),
@@ -344,41 +413,58 @@ impl<K: HasEvents> KindEvents<K> {
         Poll::Ready(item)
     }
 
-    /// Drops the positions of the shards that a full list has lacked.
-    fn forget_vanished(&mut self) {
-        let is_gone = |shard: &ShardId, _: &mut _| !self.names.contains_key(shard);
-        self.vanished.extend(self.position.0.extract_if(.., is_gone).map(|it| it.0));
+    /// Finds the shards of the position that a full list has lacked.
+    fn find_vanished(&mut self) {
+        let known = self.position.shards.keys().copied();
+        self.vanished = known.filter(|shard| !self.names.contains_key(shard)).collect();
     }
 
     fn poll_opening(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item<K>>> {
         while self.opening.len() < KIND_OPENINGS_MAX
             && let Some((shard, start)) = self.unopened.pop_front()
         {
-            let events = Shard::<K>::unchecked(self.client.clone(), shard).follow(start.clone());
-            self.opening.push(Box::pin(events.map(move |events| (shard, start, events))));
+            let feed = Shard::<K>::unchecked(self.client.clone(), shard).feed();
+            let follower = feed.follow(start.clone());
+            self.opening.push(Box::pin(async move {
+                let events = match follower.await {
+                    Ok(follower) => Ok(Events::new(follower)),
+                    Err(error) => Err(Failure::examine(feed, error).await),
+                };
+                (shard, start, events)
+            }));
         }
         let Poll::Ready(Some((shard, start, events))) = self.opening.poll_next_unpin(cx) else {
             return Poll::Pending;
         };
-        Poll::Ready(events.map(|events| self.read(shard, events)).err().and_then(|error| {
-            self.unopened.extend(error.is_retryable().then_some((shard, start)));
-            self.fail(shard, error)
-        }))
+        match events {
+            Ok(events) => {
+                self.read(shard, events);
+                Poll::Ready(None)
+            }
+            Err(failure) => {
+                if failure.error.is_retryable() {
+                    self.unopened.push_back((shard, start));
+                }
+                Poll::Ready(Some(self.fail(shard, failure)))
+            }
+        }
     }
 
     fn poll_reading(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item<K>>> {
         let Poll::Ready(Some((shard, events, batch))) = self.reading.poll_next_unpin(cx) else {
             return Poll::Pending;
         };
-        Poll::Ready(batch.and_then(|batch| match batch {
-            Ok(batch) => self.current.replace((shard, events, batch)).and(None),
-            Err(error) => {
-                if error.is_retryable() {
+        match batch {
+            Some(Ok(batch)) => self.current = Some((shard, events, batch)),
+            Some(Err(failure)) => {
+                if failure.error.is_retryable() {
                     self.read(shard, events);
                 }
-                self.fail(shard, error)
+                return Poll::Ready(Some(self.fail(shard, failure)));
             }
-        }))
+            None => {}
+        }
+        Poll::Ready(None)
     }
 }
 
@@ -387,12 +473,10 @@ impl<K: HasEvents> Stream for KindEvents<K> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Item<K>>> {
         loop {
-            if let Some(shard) = self.vanished.pop().filter(|_| self.reports_deletions) {
-                let error = ClientError::Deleted(shard).into();
-                return Poll::Ready(Some(Err(KindError {
-                    shard: Some((shard, "".into())),
-                    error,
-                })));
+            if let Some(shard) = self.vanished.pop() {
+                let failure =
+                    Failure { error: ClientError::Deleted(shard).into(), resumption: None };
+                return Poll::Ready(Some(self.fail(shard, failure)));
             }
             if let Some(item) = self.take_event() {
                 return Poll::Ready(Some(item));

@@ -1,6 +1,6 @@
 //! [`KindPosition`]: how far a reader has read the feeds of all shards of a kind.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::num::ParseIntError;
 use std::str::FromStr;
@@ -17,39 +17,65 @@ use crate::logs::FeedPosition;
 /// Save it as text or with serde. With many shards, save only the [position](crate::Event::position) of each
 /// event under its shard's number, and collect those pairs into this type.
 #[derive(Clone, Debug, Default, Eq)]
-pub struct KindPosition(
-    pub(super) BTreeMap<ShardId, FeedPosition>,
-    /// The histories that have led to an end. They are not saved.
-    pub(super) BTreeMap<ShardId, Lineage>,
-);
+pub struct KindPosition {
+    /// Only this field is saved.
+    pub(super) shards: BTreeMap<ShardId, FeedPosition>,
+    /// The histories that have led to an end.
+    pub(super) lineages: BTreeMap<ShardId, Lineage>,
+    /// A stream has listed all created shards with lower ids, so one that `shards` lacks is deleted.
+    listed_below: u32,
+    /// The deleted shards with higher ids.
+    deleted: BTreeSet<ShardId>,
+}
 
 impl PartialEq for KindPosition {
     fn eq(&self, other: &Self) -> bool {
-        self.0 == other.0
+        self.shards == other.shards
     }
 }
 
 impl KindPosition {
     /// Returns true if a reader here has read all events before `end`, such as
-    /// [`kind_end`](crate::Client::kind_end) returns, provided that none of its shards is deleted. A reader that
-    /// was [rolled back](crate::Error::RolledBack) has not, unless `end` was saved and has lost its histories.
+    /// [`kind_end`](crate::Client::kind_end) returns. A reader that was
+    /// [rolled back](crate::Error::RolledBack) has not, unless `end` was saved and has lost its histories. The
+    /// [position of a stream](crate::KindEvents::position) does not wait for shards that have been deleted.
     #[must_use]
     pub fn has_reached(&self, end: &Self) -> bool {
         end.iter().all(|(shard, FeedPosition { next, .. })| {
-            let Some(&own) = self.0.get(&shard) else { return next <= 1 };
-            own.next >= next && end.1.get(&shard).is_none_or(|it| it.rollback(shard, own).is_none())
+            let Some(&own) = self.shards.get(&shard) else {
+                return next <= 1 || self.is_deleted(shard);
+            };
+            let rollback =
+                end.lineages.get(&shard).and_then(|lineage| lineage.rollback(shard, own));
+            own.next >= next && rollback.is_none()
         })
+    }
+
+    /// Returns true if `shard`, which has no position, is known to be deleted.
+    fn is_deleted(&self, shard: ShardId) -> bool {
+        !shard.is_fixed() && shard.0 < self.listed_below || self.deleted.contains(&shard)
+    }
+
+    /// Records that each existing shard with an id below `next` has a position.
+    pub(super) fn note_listing(&mut self, next: u32) {
+        self.listed_below = next;
+        self.deleted.retain(|shard| shard.0 >= next);
+    }
+
+    pub(super) fn note_deletion(&mut self, shard: ShardId) {
+        self.shards.remove(&shard);
+        self.deleted.insert(shard);
     }
 
     /// Returns the position in each shard that has one.
     pub fn iter(&self) -> impl Iterator<Item = (ShardId, FeedPosition)> {
-        self.0.iter().map(|(shard, position)| (*shard, *position))
+        self.shards.iter().map(|(shard, position)| (*shard, *position))
     }
 }
 
 impl FromIterator<(ShardId, FeedPosition)> for KindPosition {
     fn from_iter<I: IntoIterator<Item = (ShardId, FeedPosition)>>(pairs: I) -> Self {
-        Self(pairs.into_iter().collect(), BTreeMap::new())
+        Self { shards: pairs.into_iter().collect(), ..Self::default() }
     }
 }
 

@@ -53,7 +53,7 @@ fn a_stream_finds_later_shards_and_resumes_at_a_saved_position() {
 
     client.delete_shard("c").wait().unwrap();
     ["b", "d"].into_iter().for_each(|name| _ = append(&client, name, "topic", "3"));
-    let mut events = follow(saved.parse().unwrap()).with_deletions();
+    let mut events = follow(saved.parse().unwrap());
     for name in ["", "d"] {
         let error = events.blocking_next().unwrap().unwrap_err();
         assert!(matches!(error.error, Error::NotApplied(ClientError::Deleted(_))), "{error}");
@@ -85,6 +85,51 @@ fn a_shard_that_has_dropped_events_waits_to_be_resumed() {
     assert_eq!(take(&mut events, 1), ["audit/0-of-2 2"]);
     let unknown = client.follow_kind::<Log>("topics", KindPosition::default()).wait().unwrap_err();
     assert!(unknown.to_string().contains(r#""topic""#), "{unknown}");
+}
+
+#[test]
+fn resuming_moves_the_position_although_no_event_follows() {
+    let (_cluster, client) = start();
+    let follow = |from| client.follow_kind::<Log>("topic", from).wait().unwrap();
+    let number = append(&client, "quiet", "topic", "old");
+    client.shard::<Log>("quiet").wait().unwrap().trim(number + 1).wait().unwrap();
+    let end = client.kind_end::<Log>("topic").wait().unwrap();
+    let (shard, _) = end.iter().next().unwrap();
+    let rolled_back = KindPosition::from_iter([(shard, FeedPosition::new(HistoryId(7), 99))]);
+    for (from, start) in [
+        (KindPosition::default(), Start::from(number + 1)),
+        (KindPosition::default(), Start::First),
+        (rolled_back, Start::End),
+    ] {
+        let mut events = follow(from);
+        events.blocking_next().unwrap().unwrap_err();
+        assert!(!events.position().has_reached(&end));
+        assert!(events.resume(shard, start));
+        assert!(events.position().has_reached(&end));
+        assert_eq!(events.position(), &end);
+    }
+}
+
+#[test]
+fn a_deleted_shard_is_reported_until_a_saved_position_has_passed_the_report() {
+    let (_cluster, client) = start();
+    let follow = |from| client.follow_kind::<Log>("topic", from).wait().unwrap();
+    append(&client, "a", "topic", "unread");
+    let end = client.kind_end::<Log>("topic").wait().unwrap();
+    let running = follow(KindPosition::default());
+    let saved = running.position().to_string();
+    client.delete_shard("a").wait().unwrap();
+
+    // This stream ends before it is polled, so the next one must report the loss.
+    let saved = follow(saved.parse().unwrap()).position().to_string();
+    for mut events in [running, follow(saved.parse().unwrap())] {
+        assert!(!events.position().has_reached(&end));
+        let error = std::iter::from_fn(|| events.blocking_next()).find_map(Result::err).unwrap();
+        assert!(matches!(error.error, Error::NotApplied(ClientError::Deleted(_))), "{error}");
+        assert!(events.position().has_reached(&end));
+        assert_eq!(events.position().to_string(), "");
+    }
+    assert!(follow(KindPosition::default()).position().has_reached(&end));
 }
 
 #[test]
@@ -127,7 +172,7 @@ fn a_stream_of_a_fixed_kind_works_without_a_catalog_and_keeps_the_positions_of_c
 
     let hidden = (ShardId(ShardId::CATALOG.0 + 1), events.position().iter().next().unwrap().1);
     let saved = KindPosition::from_iter(events.position().iter().chain([hidden]));
-    let mut resumed = follow(saved.clone()).with_deletions();
+    let mut resumed = follow(saved.clone());
     assert_eq!(resumed.position(), &saved);
     cluster.nodes().into_iter().for_each(|node| cluster.upgrade(node, &new).unwrap());
     let is_deletion =
