@@ -98,6 +98,8 @@ pub mod testing;
 #[doc(hidden)]
 pub mod typed;
 
+pub(crate) use coracle_wal::{log_error, log_warn};
+
 pub use app::{App, Kind};
 pub use call::Call;
 pub use client::{Client, Producer};

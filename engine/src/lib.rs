@@ -38,6 +38,8 @@ mod task;
 pub mod transport;
 mod types;
 
+pub(crate) use coracle_wal::{log_error, log_warn};
+
 pub use call::batch::{Batch, BatchError, CommittedBatch, Replies, SealedBatch};
 #[doc(hidden)]
 pub use call::round;

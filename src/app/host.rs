@@ -92,7 +92,7 @@ impl AppHost {
         let Some(&first) = shards.first() else { return true };
         let Err(error) = self.site.remove(&shards) else { return true };
         if self.last_unremoved.swap(first.0, Relaxed) != first.0 {
-            tracing::warn!(shard = %first, "the files of a shard cannot be removed yet: {error}");
+            crate::log_warn!(shard = %first, "the files of a shard cannot be removed yet: {error}");
         }
         false
     }

@@ -142,7 +142,7 @@ impl Repository {
             && let Err(cause) = File::create_new(&marker).and_then(|it| it.sync_all())
         {
             let advice = "the next backup must be a full one";
-            tracing::warn!("cannot create {} ({cause}): {advice}", marker.display());
+            crate::log_warn!("cannot create {} ({cause}): {advice}", marker.display());
         }
         error
     }

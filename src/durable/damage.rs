@@ -52,7 +52,7 @@ pub(crate) fn open_shared<T>(
             return Ok(true);
         }
         let keep = |why: &dyn fmt::Display| {
-            tracing::error!(
+            crate::log_error!(
                 "the damaged files in {} stay in place, because shards that this node must keep \
                  cannot be moved to new files: {why}",
                 dir.display()
@@ -63,7 +63,7 @@ pub(crate) fn open_shared<T>(
         match fill() {
             Err(error) if must_stay(error.is_disk_full()) => return keep(&error),
             Err(error) if error.is_damage() || error.is_disk_full() => {
-                tracing::warn!("none of the shards in {} can be kept: {error}", dir.display());
+                crate::log_warn!("none of the shards in {} can be kept: {error}", dir.display());
                 return set_aside(dir, cause).map(|()| true);
             }
             copied => copied?,
@@ -157,7 +157,7 @@ fn append_to_marker(dir: &Path, text: &str) {
     let marked =
         file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
     if let Err(error) = marked.and_then(|()| sync_name(dir)) {
-        tracing::error!(
+        crate::log_error!(
             "cannot record that the files in {} are damaged: {error}; to rebuild them from the other \
              replicas, stop the node and move that directory away",
             dir.display()
@@ -179,7 +179,7 @@ pub(crate) fn set_aside(dir: &Path, cause: &dyn fmt::Display) -> Result<(), Mach
 }
 
 fn report(dir: &Path, aside: &Path, cause: &dyn fmt::Display) {
-    tracing::error!(
+    crate::log_error!(
         "the files in {} are damaged ({cause}), and were moved to {}; delete that once any shards \
          that have lost their state are rebuilt from the other replicas",
         dir.display(),

@@ -93,7 +93,7 @@ impl Shared {
                 return;
             }
             if let Err(error) = accepted.and_then(|stream| self.begin(id, stream)) {
-                tracing::warn!("{}: cannot accept a connection, retrying: {error}", self.name);
+                crate::log_warn!("{}: cannot accept a connection, retrying: {error}", self.name);
                 self.connections().remove(&id);
                 thread::sleep(ACCEPT_RETRY);
             }

@@ -14,7 +14,7 @@ impl Refusals {
     /// Logs a refusal on the port `at`: as a warning if the reason is new, otherwise for debugging.
     pub(crate) fn report(&mut self, what: &str, from: &str, at: SocketAddr, reason: impl Display) {
         if self.is_new(reason.to_string(), Instant::now()) {
-            tracing::warn!(from, %at, "refused {what}: {reason}");
+            crate::log_warn!(from, %at, "refused {what}: {reason}");
         } else {
             tracing::debug!(from, %at, "refused {what}: {reason}");
         }

@@ -121,7 +121,7 @@ pub async fn open(
     let run = async {
         if let Err(failure) = driver.run().await {
             // The failure is latched, so all later appends and waits also report it.
-            tracing::error!(%failure, "the log failed");
+            crate::log_error!(%failure, "the log failed");
         }
     };
     executor::spawn_first(run);
@@ -158,6 +158,7 @@ where
 /// Durably creates the directory `dir` and its parents. Blocking.
 fn make_dir(dir: &Path) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
+    super::volatile::warn_if_in_memory(dir);
     super::directory::sync_parents(dir)
 }
 

@@ -37,7 +37,9 @@ pub(super) fn open(config: &Config) -> Result<DataDir, DataDirError> {
     if old == new {
         return Ok(dir);
     }
-    tracing::warn!("changing the number of cores from {old} to {new}: copying logs and snapshots");
+    crate::log_warn!(
+        "changing the number of cores from {old} to {new}: copying logs and snapshots"
+    );
     let committed = replace_cores(&dir, config);
     dir.settle_cores()?;
     committed.map_err(|error| {

@@ -305,7 +305,7 @@ pub(super) async fn open_disk(
     for _ in 1..EARLIER_WRITES_WAITS {
         match open().await {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                tracing::warn!(dir = %dir.display(), "waiting for the disk to finish the writes of a process that was killed");
+                crate::log_warn!(dir = %dir.display(), "waiting for the disk to finish the writes of a process that was killed");
             }
             opened => return opened,
         }

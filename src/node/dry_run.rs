@@ -73,7 +73,7 @@ fn try_bind(addresses: &[SocketAddr], holder: Option<&Holder>) -> io::Result<()>
     let Some(Holder { addresses: held }) = holder else { return Err(error) };
     for address in addresses.iter().filter(is_in_use) {
         if held.is_empty() {
-            tracing::warn!("{address} is in use; assuming that the running node uses it");
+            crate::log_warn!("{address} is in use; assuming that the running node uses it");
             return Ok(());
         }
         if held.iter().any(|held| ports::collide(*held, *address)) {

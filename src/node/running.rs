@@ -71,7 +71,7 @@ impl Node {
         }
         for thread in self.threads.drain(..) {
             if let Err(error) = thread.join() {
-                tracing::error!("{error}");
+                crate::log_error!("{error}");
             }
         }
         self.data_dir.wait_for_jobs();

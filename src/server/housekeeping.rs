@@ -6,7 +6,7 @@ use std::rc::Rc;
 use coracle_engine::core::Consistency;
 use coracle_engine::env::Env;
 use coracle_engine::{CoreId, ShardId, Term};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::kv::op::Read;
 use super::kv::{ExpiryReport, key_count};
@@ -40,7 +40,7 @@ fn check_clock<E: Env>(server: &Shared<E>) {
         return;
     }
     if let Some(jump_ms) = server.clocks.jump_ms(server.env.unix_ms(), server.env.now()) {
-        warn!(jump_ms, "the clock of this machine has jumped; check what sets it");
+        crate::log_warn!(jump_ms, "the clock of this machine has jumped; check what sets it");
     }
 }
 

@@ -10,7 +10,7 @@ use coracle_engine::core::CoreHandle;
 use coracle_engine::env::{Env, Listener, StreamWriter};
 use futures_util::future::{Either, select};
 use thiserror::Error;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use super::client::Client;
 use super::connection::{self, Registration};
@@ -132,7 +132,7 @@ impl<E: Env> Server<E> {
                 Err(error) => {
                     // Accepting fails, for example, when no file descriptors are left. Retry,
                     // because a disconnecting client will free one.
-                    warn!(%error, "cannot accept a client, retrying");
+                    crate::log_warn!(%error, "cannot accept a client, retrying");
                     shared.env.sleep(ACCEPT_RETRY).await;
                 }
             }
@@ -194,7 +194,7 @@ async fn drain<E: Env>(shared: &Rc<Shared<E>>) {
     let deadline = shared.env.sleep(DRAIN_MAX);
     if let Either::Right(_) = select(pin!(all_left), pin!(deadline)).await {
         let left = shared.clients.borrow().len();
-        warn!(left, "closing clients that did not read their last replies in time");
+        crate::log_warn!(left, "closing clients that did not read their last replies in time");
     }
     // Killing the remaining clients also ends tasks that wait for an answer that will never come.
     let left: Vec<_> = shared.clients.borrow().values().cloned().collect();

@@ -79,7 +79,7 @@ impl StoredFiles for ShardTables {
                 if !(is_readable && mend_table(tree, &table).map_err(|it| tree.error(it))?) {
                     return Err(error.losing(lost));
                 }
-                tracing::error!("replaced a damaged table, whose items were intact: {error}");
+                crate::log_error!("replaced a damaged table, whose items were intact: {error}");
                 cursor.leave(table.id());
             }
         }
@@ -132,7 +132,7 @@ fn mend_table(tree: &Tree, table: &Table) -> lsm_tree::Result<bool> {
 fn mend_list(tree: &Tree) -> Result<(), StorageError> {
     match check_list(&tree.path).map_err(|error| tree.read_error(error.into())) {
         Err(error) if error.is_damage() && tree.make_room(0).unwrap_or(false) => {
-            tracing::error!("replacing the list of tables from memory: {error}");
+            crate::log_error!("replacing the list of tables from memory: {error}");
             let _flushes = tree.pause_flushes();
             let written =
                 tree.update_list(|lsm| lsm.register_tables(&[], None, None, &[], SeqNo::MAX));

@@ -140,12 +140,12 @@ fn run(tree: &Tree, work: impl FnOnce(&Tree) -> lsm_tree::Result<()>) {
     let Err(error) = tree.check() else { return };
     tree.fail(error.clone());
     if has_failed {
-        tracing::error!(%error, "the store has stopped");
+        crate::log_error!(%error, "the store has stopped");
     }
     // All shards report the error, and the operator may have to delete or restore these.
     if has_failed && error.is_damage() {
         for shard in rescue::unreadable(&tree.tables(), || !tree.state().is_closing) {
-            tracing::error!(%shard, "the damage is in the keys of this shard");
+            crate::log_error!(%shard, "the damage is in the keys of this shard");
         }
     }
 }
@@ -156,7 +156,7 @@ fn flush(tree: &Tree) -> lsm_tree::Result<()> {
         let sealed = tree.seal();
         while !tree.make_room(sealed.bytes)? {
             if !tree.update(|state| mem::replace(&mut state.cannot_flush, true)) {
-                tracing::warn!(path = %tree.path.display(), "the store is waiting for disk space");
+                crate::log_warn!(path = %tree.path.display(), "the store is waiting for disk space");
             }
             if !sleep(tree, POLL_INTERVAL) {
                 return Ok(());

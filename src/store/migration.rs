@@ -61,7 +61,7 @@ pub(super) fn run(node: &Trees, count: u16, memory_mib: Option<u64>) -> Result<u
                 return Err(error);
             };
             if old != count {
-                tracing::error!(
+                crate::log_error!(
                     trees = old,
                     "the cores share the store's trees until the damaged shard is deleted and the \
                      node is restarted: {error}"

@@ -88,7 +88,7 @@ fn adopt_if_good(path: &Path, version: u64) -> io::Result<()> {
             return Ok(());
         }
     }
-    tracing::warn!(path = %path.display(), "recovering the list of tables after a failed update");
+    crate::log_warn!(path = %path.display(), "recovering the list of tables after a failed update");
     // It may be only in the page cache.
     install(path, version, &list)
 }

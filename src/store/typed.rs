@@ -186,7 +186,7 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
             }
         }
         if saved.len() < FIELDS_WARNING_BYTES && bytes.len() >= FIELDS_WARNING_BYTES {
-            tracing::warn!(
+            crate::log_warn!(
                 bytes = bytes.len(),
                 "the fields of `{name}` are encoded after each \
                 batch of commands: keep large data in a table"

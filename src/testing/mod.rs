@@ -113,6 +113,7 @@ impl MemoryClusterBuilder {
                 return Err(Error::OutOfRange { setting, value, max });
             }
         }
+        crate::io::stderr::enable();
         let nodes: Vec<NodeId> = (1..=nodes.into()).map(NodeId).collect();
         let ((jobs, queue), ids) = (mpsc::channel(), nodes.clone());
         let rounds = Arc::<AtomicU64>::default();
@@ -388,5 +389,6 @@ impl Drop for WorldThread {
         if responds {
             drop(self.handle.take().map(JoinHandle::join));
         }
+        crate::io::stderr::flush();
     }
 }

@@ -192,7 +192,7 @@ impl<D: Disk> Driver<D> {
             Finished::NotPrepared { spare, fault } => {
                 if !state.out_of_space {
                     let Fault { action, file, source } = &fault;
-                    tracing::warn!(
+                    crate::log_warn!(
                         error = %source,
                         "the next log segment can't be prepared, trying again: {action} {file} failed"
                     );
@@ -202,7 +202,7 @@ impl<D: Disk> Driver<D> {
             Finished::NotRemoved { spare, fault } => {
                 if state.postpone_removal(spare) {
                     let Fault { action, file, source } = fault;
-                    tracing::warn!(error = %source, "{action} {file} failed, will retry later");
+                    crate::log_warn!(error = %source, "{action} {file} failed, will retry later");
                 }
                 Vec::new()
             }
@@ -263,7 +263,7 @@ async fn run_write<F: crate::DiskFile>(
             Err(error) if is_refused(&error) && !is_closing() => {
                 if refused.is_empty() {
                     let file = FileName::Segment(sequence).text();
-                    tracing::warn!(%error, file, "the disk refused a log write, trying again");
+                    crate::log_warn!(%error, file, "the disk refused a log write, trying again");
                 }
                 refused.wait().await;
                 sometimes!(refused_write_repeated);

@@ -87,6 +87,8 @@ mod summary;
 pub mod transfer;
 mod types;
 mod waiters;
+#[doc(hidden)]
+pub mod warnings;
 mod writer;
 
 pub use buf::AlignedBuf;

@@ -199,7 +199,7 @@ async fn read_chunk<D: Disk>(
     let (got, buf) = match while_opening(&disk, "reading", &range.name, read).await {
         Err(fault) if is_unreadable(&fault.source) => {
             sometimes!(recovery_unreadable_block);
-            tracing::error!(error = %fault.source, "part of {} can't be read", range.name);
+            crate::log_error!(error = %fault.source, "part of {} can't be read", range.name);
             read_around(&file, &range, &holes).await?
         }
         done => done?,

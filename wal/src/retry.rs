@@ -94,7 +94,7 @@ impl RetryState {
     pub(crate) async fn wait<D: Disk>(&mut self, disk: &D, fault: Fault) -> Result<(), Fault> {
         let Fault { action, file, source } = &fault;
         if self.tries == 0 && may_pass(source) {
-            tracing::warn!(error = %source, "{action} {file} failed while opening the log, trying \
+            crate::log_warn!(error = %source, "{action} {file} failed while opening the log, trying \
                 again");
         }
         if self.again(disk, source).await { Ok(()) } else { Err(fault) }

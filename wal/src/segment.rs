@@ -221,7 +221,7 @@ pub(crate) async fn summarize<D: Disk>(
         Err(error) => Err(error),
     };
     if let Err(error) = &written {
-        tracing::warn!(%error, file = name, "the summary of a segment was not written");
+        crate::log_warn!(%error, file = name, "the summary of a segment was not written");
     }
     written.is_ok()
 }

@@ -196,7 +196,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
         let current = self.directives.borrow().clone();
         if current != *stored.borrow() {
             if let Err(error) = self.host.store(current.clone()).await {
-                tracing::warn!("cannot store the settings of the balancer: {error}");
+                crate::log_warn!("cannot store the settings of the balancer: {error}");
                 return false;
             }
             stored.replace(current);

@@ -85,7 +85,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
         }
         let before = self.latest.get().map(|(_, summary, _)| summary).unwrap_or_default();
         if summary.is_obstructed && !before.is_obstructed {
-            plan.obstacles.iter().for_each(|obstacle| tracing::warn!("balancer: {obstacle}"));
+            plan.obstacles.iter().for_each(|obstacle| crate::log_warn!("balancer: {obstacle}"));
         }
         match plan.steps.first() {
             Some(step) if before.is_balanced || before.is_obstructed && before.moves == 0 => {

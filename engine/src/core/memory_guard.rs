@@ -254,7 +254,7 @@ impl MemoryGuard {
         let is_limited = self.limit.as_ref().is_some_and(|limit| limit.bytes() > 0);
         if is_limited && shard.durable.is_none() && shard.id != ShardId::CATALOG {
             self.warned_of_unknown_size = true;
-            tracing::warn!(shard = %shard.id, "the memory limit (`maxmemory`) does not cover this \
+            crate::log_warn!(shard = %shard.id, "the memory limit (`maxmemory`) does not cover this \
                 state machine: implement `memory_bytes`");
         }
     }
@@ -351,7 +351,7 @@ impl MemoryGuard {
             if admission.refused_any && self.may_warn(now) {
                 let nodes = self.rooms.iter().filter(|(_, other)| other.bytes == room.bytes);
                 let nodes: Vec<u64> = nodes.map(|(node, _)| node.0).collect();
-                tracing::warn!(shard = %shard.id, ?nodes, "writes are refused: they exceed the \
+                crate::log_warn!(shard = %shard.id, ?nodes, "writes are refused: they exceed the \
                     memory limit of a node");
             }
         }
@@ -385,7 +385,7 @@ impl MemoryGuard {
         let room = self.limit.as_ref().and_then(MemoryLimit::room);
         if room.is_some_and(|it| it.bytes == 0) && core == CoreId(0) && self.may_warn(now) {
             let limit = self.limit.as_ref().map(MemoryLimit::bytes);
-            tracing::warn!(
+            crate::log_warn!(
                 limit,
                 "this node has reached its memory limit: delete data or raise the limit"
             );

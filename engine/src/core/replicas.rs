@@ -59,7 +59,7 @@ impl FailedReplicas {
         (hard_state, last, configuration): (HardState, LogIndex, Configuration),
         reason: &str,
     ) {
-        tracing::error!(%shard, "this replica does not run: {reason}");
+        crate::log_error!(%shard, "this replica does not run: {reason}");
         self.reasons.insert(shard, reason.to_owned());
         self.statuses.push(ShardStatus {
             shard,
@@ -736,7 +736,7 @@ impl<E: Env> ReplicaSet<E> {
     pub(crate) fn compact(&mut self, slot: usize, index: LogIndex) {
         let shard = &mut self.shards[slot];
         for (node, _) in shard.raft.catching_up().filter(|(_, first)| *first <= index) {
-            tracing::warn!(
+            crate::log_warn!(
                 shard = %shard.id,
                 "cannot keep the log that node {node} needs to catch up, so it will get another \
                  snapshot; if this repeats, raise log_disk_mib or transfer_mib_per_s"

@@ -83,7 +83,7 @@ impl Worker {
                     Ok(false) => break,
                     Err(_) if failures + 1 < CHECK_TRIES => failures += 1,
                     Err(error) => {
-                        tracing::warn!(shard = %self.shard(), "cannot verify this replica: {error}");
+                        crate::log_warn!(shard = %self.shard(), "cannot verify this replica: {error}");
                         self.note_damage(&error);
                         return false;
                     }
@@ -105,11 +105,11 @@ impl Worker {
     pub(crate) fn note_damage(&self, error: &MachineError) {
         let shard = self.shard();
         if error.is_cured_by_flush {
-            tracing::error!(%shard, "replacing a damaged file from memory: {error}");
+            crate::log_error!(%shard, "replacing a damaged file from memory: {error}");
             self.wants_rewrite.set(true);
         } else if error.is_damage() {
             if self.damage().is_none() {
-                tracing::error!(%shard, "this replica has damage, and serves until it may be rebuilt: {error}");
+                crate::log_error!(%shard, "this replica has damage, and serves until it may be rebuilt: {error}");
             }
             let extent = match error.lost_shards {
                 Some(_) => Extent::SharedData,

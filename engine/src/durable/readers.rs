@@ -142,7 +142,7 @@ impl FeedSource {
                 Err(QueryError::Stopped { shard: worker.shard(), reason })
             }
             Err(error) => {
-                tracing::warn!(shard = %worker.shard(), %error, "cannot read a shard's log");
+                crate::log_warn!(shard = %worker.shard(), %error, "cannot read a shard's log");
                 // This error is retryable, and sends a remote reader to another replica.
                 Err(QueryError::NotLeader { shard: worker.shard(), leader: None })
             }

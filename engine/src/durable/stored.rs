@@ -76,7 +76,7 @@ impl DiskApplier {
                     // If those have failed as a whole, this state may be intact.
                     self.state.check()?;
                 }
-                tracing::error!(shard = %self.disk.shard, "the state machine is unusable: {error}");
+                crate::log_error!(shard = %self.disk.shard, "the state machine is unusable: {error}");
                 Default::default()
             }
             found => found?,
@@ -197,7 +197,7 @@ impl DiskApplier {
         match self.flush() {
             // Closing the machine would drop the only intact state.
             Err(error) if error.is_cured_by_flush => {
-                tracing::error!("a damaged file stays until the next check: {error}");
+                crate::log_error!("a damaged file stays until the next check: {error}");
                 self.disk.status.flushed = flushed;
             }
             result => result?,

@@ -460,7 +460,7 @@ impl StoredFeed {
                 }
                 Err(error) if error.is_damage() => return Err(error),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot read a shard's log");
+                    crate::log_warn!(%error, "cannot read a shard's log");
                     reply.extend_from_slice(Question::UNREADABLE);
                 }
             },

@@ -92,7 +92,7 @@ fn request_panicked(method: &str, text: &str) -> String {
     let count = REQUEST_PANICS.get() + 1;
     REQUEST_PANICS.set(count);
     if count.is_power_of_two() {
-        tracing::warn!(
+        crate::log_warn!(
             count,
             "{why}; the replica keeps serving, and this is logged whenever the count doubles"
         );

@@ -67,7 +67,7 @@ impl Replica {
         let at = self.waiting.iter().position(is_request);
         let Some(request) = at.and_then(|at| self.waiting.remove(at)) else { return };
         let shard = self.id;
-        tracing::warn!(
+        crate::log_warn!(
             %shard,
             "rolling back the change to {}: a majority of those voters does not respond",
             self.raft.configuration()

@@ -420,7 +420,7 @@ impl Replica {
     pub(crate) fn step_aside(&mut self) {
         let Some(job) = self.durable.as_mut().and_then(|it| it.running.as_mut()) else { return };
         if !std::mem::replace(&mut job.is_hung, true) {
-            tracing::warn!(
+            crate::log_warn!(
                 shard = %self.id,
                 "the state machine has not responded for {:.1?}: until it does, this replica leads \
                  only if no other can",

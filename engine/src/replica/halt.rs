@@ -34,7 +34,7 @@ impl Replica {
     /// pending requests, and sends no more messages. Other shards continue.
     pub(crate) fn halt(&mut self, reason: &str) {
         if self.halted().is_none() {
-            tracing::error!(shard = %self.id, "this replica stops: {reason}");
+            crate::log_error!(shard = %self.id, "this replica stops: {reason}");
             self.outage = Some(Outage::Halted(reason.to_owned()).into());
         }
         self.refuse_as_stopped(reason);
@@ -44,7 +44,7 @@ impl Replica {
     /// Fails all pending requests of a replica whose state machine is suspended, and makes it
     /// decline leadership. It keeps storing entries and voting.
     pub(crate) fn suspend(&mut self, reason: &str) {
-        tracing::error!(shard = %self.id, "this replica is suspended: {reason}");
+        crate::log_error!(shard = %self.id, "this replica is suspended: {reason}");
         self.outage = Some(Outage::Suspended(reason.to_owned()).into());
         self.refuse_as_stopped(reason);
         self.fetched.free();
@@ -90,7 +90,7 @@ impl Replica {
     /// Handles a log that is unreadable after the applied index. See
     /// [`Raft::become_damaged`](crate::raft::Raft::become_damaged).
     pub(crate) fn become_damaged(&mut self, incarnation: u64, reason: &str) {
-        tracing::error!(
+        crate::log_error!(
             shard = %self.id,
             "this replica is damaged: {reason}; once the shard's leader contacts it, it will \
              discard the rest of its log and recover as a replica that lost its data"

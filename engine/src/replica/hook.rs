@@ -192,7 +192,7 @@ impl HookState {
                     && error.rejection().is_some()
                     && std::mem::replace(&mut self.warned, self.term) != self.term
                 {
-                    tracing::warn!("a proposal of the leader hook is refused: {error}");
+                    crate::log_warn!("a proposal of the leader hook is refused: {error}");
                 }
                 failed = true;
                 false
@@ -379,7 +379,7 @@ impl Replica {
         if fit.len() < count {
             sometimes!(hook_went_too_far);
             let left_out = count - fit.len();
-            tracing::warn!(
+            crate::log_warn!(
                 shard = %self.id,
                 "the hook of the state machine returned {count} payloads, and {left_out} of them \
                  were left out: the limit is {HOOK_PROPOSALS_MAX} payloads of at most {max} bytes \

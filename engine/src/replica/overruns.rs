@@ -115,7 +115,7 @@ impl Replica {
         overruns.charge(self.id, spent, now);
         if spent >= LONG_CALL && now >= overruns.warns_at {
             overruns.warns_at = now + LONG_CALL_WARNING_INTERVAL;
-            tracing::warn!(
+            crate::log_warn!(
                 shard = %self.id,
                 "this state machine has held its core for {spent:.0?}, and all other shards there \
                  have waited: split long commands and queries, or keep this kind on disk"

@@ -286,7 +286,7 @@ impl<D: Disk> Receiver<D> {
                 }
                 Ok(_) => self.present.insert(number),
                 Err(ReadError::Damaged { .. }) => {}
-                Err(error) => tracing::warn!("{error}; fetching the chunk again"),
+                Err(error) => crate::log_warn!("{error}; fetching the chunk again"),
             }
         }
         sometimes!(snapshot_chunks_found, self.present.missing < self.manifest.chunks.len());

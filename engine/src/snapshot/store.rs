@@ -563,7 +563,7 @@ impl<D: Disk> Shared<D> {
     }
 
     pub(super) fn latch(&self, message: String) -> WriteError {
-        tracing::error!("the snapshot store has failed: {message}");
+        crate::log_error!("the snapshot store has failed: {message}");
         self.latch_silently(message)
     }
 
@@ -669,7 +669,7 @@ impl<D: Disk> Shared<D> {
                     Ok(bytes) => freed += bytes,
                     Err(error) => {
                         sometimes!(snapshot_not_removed);
-                        tracing::warn!("{error}");
+                        crate::log_warn!("{error}");
                         kept.insert(name.id);
                         failure.get_or_insert(error);
                     }

@@ -244,7 +244,7 @@ impl PeerConnection {
         match out.push_numbered(shard, message, runs, number) {
             Ok(()) => true,
             Err(error) => {
-                tracing::error!(peer = %self.peer, %shard, "message not sent: {error}");
+                crate::log_error!(peer = %self.peer, %shard, "message not sent: {error}");
                 false
             }
         }
@@ -303,7 +303,7 @@ impl PeerConnection {
             return self.closed.get();
         }
         if let Err(error) = self.out.borrow_mut().push_members(identity, table.records()) {
-            tracing::error!(peer = %self.peer, "member table not sent: {error}");
+            crate::log_error!(peer = %self.peer, "member table not sent: {error}");
         }
         true
     }
@@ -328,7 +328,7 @@ impl PeerConnection {
     fn send_leader_frame(&self, push: impl FnOnce(&mut OutBuf) -> Result<(), EncodeError>) -> bool {
         let has_room = self.protocol >= LEADERS_SINCE && !self.is_closed() && !self.is_full();
         if has_room && let Err(error) = push(&mut self.out.borrow_mut()) {
-            tracing::error!(peer = %self.peer, "frame about leaders not sent: {error}");
+            crate::log_error!(peer = %self.peer, "frame about leaders not sent: {error}");
         }
         has_room
     }
@@ -352,7 +352,7 @@ impl PeerConnection {
             && self.buffered() <= self.out_bytes_max.saturating_add(MACHINE_NOTES_RESERVE_BYTES)
             && let Err(error) = self.out.borrow_mut().push_machine_notes(&notes)
         {
-            tracing::error!(peer = %self.peer, "notes about state machines not sent: {error}");
+            crate::log_error!(peer = %self.peer, "notes about state machines not sent: {error}");
         }
     }
 
@@ -393,7 +393,7 @@ impl PeerConnection {
         if let Err(error) =
             self.out.borrow_mut().push_heartbeat_with_reserves(heartbeat, memory_room, reserves)
         {
-            tracing::error!(peer = %self.peer, "heartbeat not sent: {error}");
+            crate::log_error!(peer = %self.peer, "heartbeat not sent: {error}");
         }
         self.flush();
     }
@@ -403,7 +403,7 @@ impl PeerConnection {
     pub(crate) fn watch(&self, now: Duration, silence_max: Duration) {
         if now.saturating_sub(self.heard_at.get()) > silence_max {
             sometimes!(link_silent);
-            tracing::warn!(peer = %self.peer, "the peer timed out, closing the connection");
+            crate::log_warn!(peer = %self.peer, "the peer timed out, closing the connection");
             self.close();
         }
     }
@@ -599,7 +599,7 @@ fn note_space(connection: &PeerConnection, lacks_space: bool) {
     let peer = &connection.peer;
     match (connection.lacks_space.replace(lacks_space), lacks_space) {
         (false, true) if !connection.told_of_space.replace(true) => {
-            tracing::warn!(%peer, "the log of the peer runs out of space");
+            crate::log_warn!(%peer, "the log of the peer runs out of space");
         }
         (before, now) if before != now => {
             tracing::debug!(%peer, lacks_space, "the peer's disk space status changed")

@@ -23,7 +23,7 @@ impl Secret {
         let secret =
             Self::parse(&read_text(path)?).map_err(|reason| CredentialsError::new(path, reason))?;
         if let Some(oddity) = secret.oddity() {
-            tracing::warn!(
+            crate::log_warn!(
                 "{}: the secret includes {oddity}; edit the file if that is not intended",
                 path.display()
             );

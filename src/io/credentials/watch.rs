@@ -86,7 +86,7 @@ impl Watcher {
         match &rejected {
             None => tracing::info!(files = ?self.files, "reloaded"),
             Some(error) if has_changed || rejected != self.rejected => {
-                tracing::warn!("{error}; the previous contents stay in use");
+                crate::log_warn!("{error}; the previous contents stay in use");
             }
             Some(_) => {}
         }

@@ -131,7 +131,7 @@ pub(crate) fn run<T: 'static>(
             } else if probe().await
                 && let Err(error) = enable()
             {
-                tracing::warn!(%error, "glommio tasks on this core are delayed");
+                crate::log_warn!(%error, "glommio tasks on this core are delayed");
             }
             Duration::ZERO
         };

@@ -158,6 +158,7 @@ fn resume() {
 /// Fails if the required file descriptors cannot be created.
 pub(crate) fn start(spin: Duration, sockets: Sockets) -> io::Result<()> {
     crate::io::fork::watch();
+    crate::io::stderr::enable();
     let poller = Poller::new(sockets)?;
     let core = Core {
         shared: Arc::new(Shared::new(&poller)?),

@@ -484,7 +484,7 @@ impl Drop for Inner {
                 && let Err(error) = cancel_and_wait(uring)
                 && !is_transient(&error)
             {
-                tracing::error!(%error, "abandoning in-flight requests and leaking their memory");
+                crate::log_error!(%error, "abandoning in-flight requests and leaking their memory");
                 std::mem::forget(self.streams.take());
                 return;
             }

@@ -48,7 +48,7 @@ impl Shared {
         if self.sleeps.swap(false, Ordering::SeqCst)
             && let Err(error) = rustix::io::write(&self.wakeup, &1_u64.to_ne_bytes())
         {
-            tracing::error!(%error, "cannot wake a core");
+            crate::log_error!(%error, "cannot wake a core");
         }
     }
 

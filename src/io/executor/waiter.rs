@@ -66,7 +66,7 @@ impl Waiter {
             // SAFETY: a signal is removed from the list before it is closed.
             let signal = unsafe { BorrowedFd::borrow_raw(*signal) };
             if let Err(error) = watch(&self.epoll, signal, EventFlags::ET) {
-                tracing::warn!(%error, "this core may wake up late");
+                crate::log_warn!(%error, "this core may wake up late");
             }
         }
         // Discard earlier edge-triggered notifications. The ring still holds the underlying events,

@@ -191,7 +191,7 @@ fn become_core(spec: &CoreSpec) -> Result<(), RuntimeError> {
         Some(cpu) => crate::io::affinity::pin(cpu)
             .map_err(|error| refused(format!("{error} (pinned to CPU {cpu})")))?,
         None if spec.spin.is_some() => {
-            tracing::warn!(core = spec.name, "an unpinned core does not spin");
+            crate::log_warn!(core = spec.name, "an unpinned core does not spin");
         }
         None => {}
     }

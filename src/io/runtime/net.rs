@@ -297,7 +297,7 @@ impl Listener for SocketListener {
             };
             match Refusal::of(&error) {
                 Refusal::Lack => {
-                    tracing::warn!(%error, at = %self.address, "cannot accept a connection; waiting");
+                    crate::log_warn!(%error, at = %self.address, "cannot accept a connection; waiting");
                     executor::sleep(pause).await;
                     pause = (pause * 2).min(ACCEPT_PAUSE_MAX);
                 }

@@ -38,7 +38,7 @@ where
         executor::spawn(async move {
             let task = AssertUnwindSafe(async move { task(env).await });
             if task.catch_unwind().await.is_err() {
-                tracing::error!("a client has stopped after a panic");
+                crate::log_error!("a client has stopped after a panic");
             }
             drop(held);
         });

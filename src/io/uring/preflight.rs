@@ -274,16 +274,17 @@ pub(crate) fn sockets() -> Sockets {
         ("" | "epoll", _) => Sockets::Epoll,
         _ => {
             let why = "it is neither \"uring\" nor \"epoll\", or io_uring is unavailable";
-            tracing::warn!("{SOCKETS_VARIABLE} is {wanted:?} and ignored: {why}");
+            crate::log_warn!("{SOCKETS_VARIABLE} is {wanted:?} and ignored: {why}");
             Sockets::Epoll
         }
     }
 }
 
 fn find_io(cores: usize, io_memory_bytes: usize) -> Result<Io, PreflightError> {
+    let _warnings = crate::io::stderr::enable_for_call();
     let wanted = std::env::var(IO_VARIABLE).unwrap_or_default();
     if !["", "uring", "threads"].contains(&wanted.as_str()) {
-        tracing::warn!(
+        crate::log_warn!(
             "{IO_VARIABLE} is {wanted:?}, which is neither \"uring\" nor \"threads\": ignored"
         );
     }
@@ -301,7 +302,7 @@ fn choose_io(
         Ok(()) => Ok(Io::Rings),
         Err(error) if wanted == "uring" => Err(error),
         Err(error) => {
-            tracing::warn!(
+            crate::log_warn!(
                 "{error}. Until then threads do the disk's I/O, which is equally safe but slower"
             );
             Ok(Io::Threads)

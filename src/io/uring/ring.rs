@@ -373,7 +373,7 @@ impl Inner {
         if let Some((index, true)) = self.queued.front()
             && let Slot::Busy(busy) = &mut self.slots[*index as usize]
         {
-            tracing::warn!(
+            crate::log_warn!(
                 "the kernel has no memory for the flush after a write: retrying the write"
             );
             (busy.split, self.has_split) = (true, true);
@@ -505,7 +505,7 @@ impl Drop for Inner {
                 && error.raw_os_error() != Some(libc::EBUSY)
                 && error.raw_os_error() != Some(libc::EAGAIN)
             {
-                tracing::error!(%error, "abandoning in-flight requests and leaking their memory");
+                crate::log_error!(%error, "abandoning in-flight requests and leaking their memory");
                 std::mem::forget(std::mem::take(&mut self.slots));
                 return;
             }

@@ -71,7 +71,7 @@ fn report_if_damaged(core: &RemoteCore, id: SnapshotId, error: &io::Error) {
     let is_damage = matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
         || coracle_wal::is_unreadable(error);
     if is_damage {
-        tracing::error!("{id} is damaged and will be replaced: {error}");
+        crate::log_error!("{id} is damaged and will be replaced: {error}");
     }
     // The files are also missing if the core has dropped the snapshot, in which case the core
     // ignores the report.

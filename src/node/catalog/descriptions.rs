@@ -56,7 +56,9 @@ async fn borrow_for<E: ClientEnv>(service: &Service<E>, kind: String, mut known:
                     if answer != UNDESCRIBED
                         && let Err(reason) = known.load(answer)
                     {
-                        tracing::warn!("ignored a node's answer about the kind {kind:?}: {reason}");
+                        crate::log_warn!(
+                            "ignored a node's answer about the kind {kind:?}: {reason}"
+                        );
                     }
                 }
                 !known.lacks(version)

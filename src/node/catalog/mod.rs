@@ -199,7 +199,7 @@ impl<E: ClientEnv> Service<E> {
         }
         let update = Arc::new(update);
         if let Err(error) = self.host.store(update.clone()).await {
-            tracing::warn!("cannot store this node's copy of the catalog: {error}");
+            crate::log_warn!("cannot store this node's copy of the catalog: {error}");
             // The disk may be full, and a deletion that is forgotten is learned again.
             let mut deletions = Update::default();
             deletions.deleted.clone_from(&update.deleted);

@@ -62,7 +62,7 @@ pub(crate) fn read(dir: &Path) -> Result<Directives, DataDirError> {
         }
         Ok(None) => Ok(Directives::default()),
         Err(DataDirError::Damaged { path, reason }) => {
-            tracing::warn!(
+            crate::log_warn!(
                 "{} is damaged ({reason}); the balancer's settings will be taken from other nodes",
                 path.display()
             );

@@ -39,7 +39,7 @@ pub(crate) fn read(dir: &Path) -> Result<Directory, DataDirError> {
     });
     match end.map_err(io_error(dir, "read its copy of the catalog"))? {
         End::Whole => {}
-        End::Damaged => tracing::warn!(
+        End::Damaged => crate::log_warn!(
             "the end of {} is torn or damaged, and will be copied from the catalog again",
             path.display()
         ),

@@ -30,7 +30,7 @@ pub(crate) fn read(dir: &Path) -> Result<LayerMap, DataDirError> {
     let (stacks, end) = load(dir).map_err(io_error(dir, "read its kinds"))?;
     match end {
         End::Whole => {}
-        End::Damaged => tracing::warn!(
+        End::Damaged => crate::log_warn!(
             "the end of {} is torn or damaged; the shards that it lacks are checked against their \
              data",
             dir.join(FILE).display()

@@ -42,7 +42,7 @@ pub(crate) fn read(dir: &Path) -> Result<(LayerMap, bool), DataDirError> {
         }
         Ok(None) => Ok((LayerMap::default(), false)),
         Err(DataDirError::Damaged { path, reason }) => {
-            tracing::warn!("{} is damaged ({reason}) and will be rewritten", path.display());
+            crate::log_warn!("{} is damaged ({reason}) and will be rewritten", path.display());
             Ok((LayerMap::default(), false))
         }
         Err(error) => Err(error),

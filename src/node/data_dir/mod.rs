@@ -217,7 +217,7 @@ impl DataDir {
                     && check(&path, &identity, config).is_ok()
                     && let Err(error) = write_identity(&path, &identity)
                 {
-                    tracing::warn!("cannot repair {IDENTITY_FILE} or its copy yet: {error}");
+                    crate::log_warn!("cannot repair {IDENTITY_FILE} or its copy yet: {error}");
                 }
                 identity
             }
@@ -300,7 +300,7 @@ pub(super) fn make_private(dir: &Path) {
     for path in entries.map(|entry| entry.path()).filter(is_wanted) {
         // Some file systems have no modes, and a mount point may belong to another user.
         if let Err(error) = private::restrict(&path) {
-            tracing::warn!(
+            crate::log_warn!(
                 "cannot change the mode of {}, so other users may read it: {error}",
                 path.display()
             );
@@ -409,7 +409,7 @@ pub(crate) fn read_identity(path: &Path) -> Result<Option<(Identity, bool)>, Dat
     };
     let others = sealed::seals(path, &[CLUSTER_FILE, MEMBERS_FILE], u64::MAX - 1);
     if let Some(seal) = others.into_iter().find(|seal| agrees(&seal.owner)) {
-        tracing::warn!(
+        crate::log_warn!(
             "{} and its copy are missing, damaged or from another node, and will be rewritten: the \
              data belongs to {}",
             path.join(IDENTITY_FILE).display(),

@@ -117,7 +117,7 @@ pub(crate) fn read<T>(
             Ok(Some(Found { value, seal: text.seal, whole }))
         }
         (_, Ok(Some((value, text)))) => {
-            tracing::warn!(
+            crate::log_warn!(
                 "{} is missing, damaged or from another node: restoring it from its second copy",
                 path.display()
             );

@@ -228,7 +228,7 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
                 let missing = DataDirError::Members { path: dir.join(FILE), reason: missing };
                 return Err(found.err().unwrap_or(missing));
             };
-            tracing::warn!(
+            crate::log_warn!(
                 "{} and its copy are lost: the member table will be fetched from the other nodes",
                 dir.join(FILE).display()
             );

@@ -92,7 +92,7 @@ pub(super) fn members_to_obey(
                     ),
                 });
             }
-            tracing::warn!(
+            crate::log_warn!(
                 "--join {join} has no effect: this node already belongs to the cluster with the members {others}. To \
                  join another cluster, start with an empty data directory"
             );
@@ -102,7 +102,7 @@ pub(super) fn members_to_obey(
     named.retain(|flag| {
         let Some(known) = table.get(flag.id).filter(|_| flag.id != config.id) else { return true };
         if known.removed {
-            tracing::warn!(
+            crate::log_warn!(
                 "--member {flag} has no effect: that node was removed. Drop it from the configuration, or run \
                  `coraclectl add {flag}`"
             );
@@ -116,9 +116,9 @@ pub(super) fn members_to_obey(
         }
         let is_changed = last.as_ref().map_or(has_moved, |it| !it.names(flag));
         if is_changed {
-            tracing::warn!("--member {flag} replaces the stored addresses {known}");
+            crate::log_warn!("--member {flag} replaces the stored addresses {known}");
         } else {
-            tracing::warn!(
+            crate::log_warn!(
                 "--member {flag} is out of date: that node has since moved to {known}. Update the \
                  configuration"
             );
@@ -159,7 +159,7 @@ pub(super) fn remember(config: &Config, dir: &Path, replaced: Vec<(u64, u64)>) {
     if Flags::read(dir).as_ref() != Some(&flags)
         && let Err(error) = write()
     {
-        tracing::warn!("cannot write {}: {error}", dir.join(FILE).display());
+        crate::log_warn!("cannot write {}: {error}", dir.join(FILE).display());
     }
 }
 

@@ -66,7 +66,7 @@ pub(super) fn merge(
         }
     };
     if config.new_cluster {
-        tracing::warn!(
+        crate::log_warn!(
             "remove --new-cluster (`new_cluster`) {}: if this node loses its disk, that setting \
              makes it create a second, empty cluster",
             if is_blank { "after this start" } else { "now that the cluster exists" }
@@ -83,7 +83,7 @@ pub(super) fn merge(
     service.join_at(join.map(|(host, port)| format!("{host}:{port}")));
     replaced.iter().for_each(|(id, version)| service.prefer_configured(NodeId(*id), *version));
     if is_removed(service.knowledge(), config.id) {
-        tracing::error!(
+        crate::log_error!(
             "this node, {}, was removed from the cluster; it is inactive until it is added \
                  again",
             config.id

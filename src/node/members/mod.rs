@@ -96,7 +96,7 @@ impl Drop for MembershipThread {
             thread::sleep(MEMBERS_TELL_INTERVAL); // the queue is full and being drained
         }
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the membership thread panicked");
+            crate::log_error!("the membership thread panicked");
         }
     }
 }
@@ -156,7 +156,7 @@ impl MembershipHandle {
             }) else {
                 return Err(error.into());
             };
-            tracing::warn!("changes to the member table are not stored yet: {error}");
+            crate::log_warn!("changes to the member table are not stored yet: {error}");
             handle.stored = found;
         } else {
             flags::remember(config, &handle.dir, replaced);
@@ -182,7 +182,7 @@ impl MembershipHandle {
             Ok(address) if address == host => Some(format!("{address}:{port}")),
             Ok(address) => Some(format!("{host}/{address}:{port}")),
             Err(error) => {
-                tracing::warn!("--join: {error}; contacting the known members instead");
+                crate::log_warn!("--join: {error}; contacting the known members instead");
                 None
             }
         }
@@ -316,7 +316,7 @@ impl MembershipHandle {
         if misknown && let Some(error) = self.service.announce() {
             // Announcements are rate-limited. Otherwise two processes with the same ID would
             // override each other in a tight loop.
-            tracing::warn!("this node's addresses were not sent to the other nodes: {error:?}");
+            crate::log_warn!("this node's addresses were not sent to the other nodes: {error:?}");
         }
         self.save();
         self.tell();
@@ -327,7 +327,7 @@ impl MembershipHandle {
     fn decide(&mut self, decide: impl FnOnce(&mut MembershipService, u128)) {
         let random = match random_u128() {
             Ok(random) => random,
-            Err(error) => return tracing::warn!("cannot generate a random identity: {error}"),
+            Err(error) => return crate::log_warn!("cannot generate a random identity: {error}"),
         };
         let before = self.service.knowledge().clone();
         decide(&mut self.service, random);
@@ -358,7 +358,7 @@ impl MembershipHandle {
         }
         let id = self.service.own().id;
         match &waiting {
-            Some(Waiting::ForOrder) => tracing::error!(
+            Some(Waiting::ForOrder) => crate::log_error!(
                 "node {id} has no data and knows no other node, so it cannot determine whether a \
                  cluster already exists. It serves no requests until another node contacts it. To \
                  create a new cluster, start it once with --new-cluster (`new_cluster`); to join \
@@ -366,7 +366,7 @@ impl MembershipHandle {
             ),
             Some(Waiting::ForOthers(missing)) => {
                 let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
-                tracing::warn!(
+                crate::log_warn!(
                     "node {id} has no data. It founds a new cluster when all nodes that it knows \
                      are there and have no data either, and is still missing: {}. If there is no \
                      cluster and those nodes are not initial voters, start it once with \
@@ -374,7 +374,7 @@ impl MembershipHandle {
                     missing.join(", ")
                 );
             }
-            Some(Waiting::ForFounder(founder)) => tracing::warn!(
+            Some(Waiting::ForFounder(founder)) => crate::log_warn!(
                 "node {id} has no data, and waits for node {founder} to create a new cluster, or \
                  for any node of an existing one"
             ),
@@ -400,7 +400,7 @@ impl MembershipHandle {
             }
         }
         if let (None, Some(fence)) = (before.member_table().fence(), now.member_table().fence()) {
-            tracing::error!("this node stops serving: {fence}");
+            crate::log_error!("this node stops serving: {fence}");
         }
         let committed = |knowledge: &Knowledge| knowledge.member_table().floor().committed();
         if before.identity.is_some() && committed(before) < committed(now) {
@@ -426,7 +426,7 @@ impl MembershipHandle {
         };
         if id == self.service.own().id {
             if now.removed && was_member {
-                tracing::error!(
+                crate::log_error!(
                     "this node, {id}, was removed from the cluster: the other nodes no longer \
                      communicate with it; stop it, or add it again"
                 );
@@ -438,7 +438,7 @@ impl MembershipHandle {
         } else if !was_member {
             tracing::info!("node {id} is a member of the cluster: {now}");
         } else if before.is_some_and(lost) {
-            tracing::warn!(
+            crate::log_warn!(
                 "node {id} has another data directory than before: its data was lost or replaced; \
                  it will vote again once it has caught up"
             );
@@ -483,7 +483,7 @@ impl MembershipHandle {
         }
         let result = self.store();
         if let (Err(error), false) = (&result, self.failing) {
-            tracing::warn!("changes to the member table are not stored yet: {error}");
+            crate::log_warn!("changes to the member table are not stored yet: {error}");
         }
         self.failing = result.is_err();
         result.is_ok()

@@ -33,7 +33,7 @@ impl Names {
             Err(error) => {
                 let name = self.known.entry(host.to_owned()).or_default();
                 if !std::mem::replace(&mut name.failing, true) {
-                    tracing::warn!("{error}; it is tried again");
+                    crate::log_warn!("{error}; it is tried again");
                 }
                 name.address.clone().unwrap_or_else(|| host.to_owned())
             }

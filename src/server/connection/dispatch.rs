@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_engine::env::Env;
-use tracing::warn;
 
 use super::context::{CommandResult, Context, Step};
 use super::once::Once;
@@ -282,7 +281,7 @@ impl<E: Env> Dispatcher<E> {
         if IS_REPORTED.swap(true, Ordering::Relaxed) {
             tracing::debug!(%client, "{text}");
         } else {
-            warn!(%client, "{text} to the Redis client port; this is logged only once");
+            crate::log_warn!(%client, "{text} to the Redis client port; this is logged only once");
         }
         Ok(Step::Close)
     }

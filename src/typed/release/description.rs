@@ -200,7 +200,7 @@ impl Descriptions {
         }
         let shared = known.unwrap_or_else(|| {
             if is_contradicted {
-                tracing::warn!(
+                crate::log_warn!(
                     "the types of `{}` have changed without a new `VERSION`, so its replicas may \
                      differ, and the previous program may not read what this one stores",
                     self.program().machine

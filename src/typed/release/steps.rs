@@ -116,7 +116,9 @@ impl OpenTables {
                     // A step over that row would suspend all replicas, whereas no command may need it.
                     end => {
                         if let Some(Err(reason)) = end {
-                            tracing::error!("a conversion waits for a corrected program: {reason}");
+                            crate::log_error!(
+                                "a conversion waits for a corrected program: {reason}"
+                            );
                         }
                         pieces.extend((count > before).then(|| piece(Some(key.to_vec()))));
                         return pieces;

@@ -230,7 +230,7 @@ impl<F: Clone> State<F> {
         sometimes!(budget_used_up);
         if !self.out_of_space {
             let (bytes, max) = (self.disk_bytes(), self.options.log_bytes_max);
-            tracing::warn!(bytes, max, "the log's budget has no room for another segment");
+            crate::log_warn!(bytes, max, "the log's budget has no room for another segment");
         }
         self.out_of_space = true;
     }

@@ -98,7 +98,7 @@ impl<D: Disk> Writer<D> {
                 wanted.extend(odd.into_iter().map(|node| (shard, index, node)));
             }
             if let Err(error) = self.write(&mut files, &wanted).await {
-                tracing::warn!(%error, "cannot store which replicas differ; run `coraclectl \
+                crate::log_warn!(%error, "cannot store which replicas differ; run `coraclectl \
                     verify` after the next restart");
             }
         }

@@ -114,7 +114,7 @@ impl<E: Env> Membership<E> {
             self.manager.identity_changed();
             let settled = identity.filter(|own| own.settled).map(|own| own.uuid);
             if let Err(error) = store.set_cluster(settled) {
-                tracing::error!(core = %self.core, "{error}");
+                crate::log_error!(core = %self.core, "{error}");
             }
             if is_founding(identity) && !is_founding(before) {
                 (0..replicas.len()).for_each(|slot| replicas.step(slot, raft::Event::Founding));

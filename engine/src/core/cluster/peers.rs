@@ -335,7 +335,7 @@ impl<E: Env> Peers<E> {
         for (node, change) in self.record_outages(now) {
             if let BackOff::Began(uptime) = change {
                 sometimes!(back_off_began);
-                tracing::warn!(core = %config.core, "node {node} keeps failing: leadership will \
+                crate::log_warn!(core = %config.core, "node {node} keeps failing: leadership will \
                     not move to it automatically until it has stayed up for {uptime:?}, or longer \
                     if it fails again");
             }

@@ -37,7 +37,7 @@ impl<E: Env> Core<E> {
         let reason = failure.to_string();
         if !std::mem::replace(&mut self.log.failed, true) {
             let core = self.config.core;
-            tracing::error!(%core, "the log failed, this core stops serving: {reason}");
+            crate::log_error!(%core, "the log failed, this core stops serving: {reason}");
             self.commands.local_reads.close_all();
             self.publisher.notify(|| ClusterEvent::LogFailed { core, reason: reason.clone() });
             self.manager.close();

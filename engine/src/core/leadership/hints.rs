@@ -293,7 +293,7 @@ impl LeaderHints {
         link.expires = expires;
         if !link.is_confirmed && now >= link.since + config.silence_max() {
             link.is_confirmed = true;
-            tracing::warn!(
+            crate::log_warn!(
                 core = %config.core,
                 "the link to node {node} is down, but node {} reaches it: check the network, \
                  firewall and peer addresses between nodes {} and {node}",

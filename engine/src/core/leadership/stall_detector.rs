@@ -94,7 +94,7 @@ impl StallDetector {
             Change::None => {}
             Change::Stalled => {
                 if !was_stalled {
-                    tracing::warn!(%core, "the log's disk does not respond: transferring \
+                    crate::log_warn!(%core, "the log's disk does not respond: transferring \
                         leadership of this core's shards");
                     publisher.notify(|| ClusterEvent::LogStalled { core, stalled: true });
                     replicas.iter_mut().for_each(|shard| shard.raft.decline());

@@ -318,10 +318,10 @@ impl<E: Env> Healing<'_, E> {
         replica.raft.forget_snapshot();
         if replica.raft.has_whole_log() {
             sometimes!(healed_from_log);
-            tracing::warn!(%shard, "rebuilding the state machine from the log");
+            crate::log_warn!(%shard, "rebuilding the state machine from the log");
         } else {
             sometimes!(healed_from_peers);
-            tracing::warn!(%shard, "rebuilding the state machine from the other replicas");
+            crate::log_warn!(%shard, "rebuilding the state machine from the other replicas");
             replica.start_over(incarnation(self.env));
             self.receipts.withdraw(shard, &mut self.log.storage);
         }

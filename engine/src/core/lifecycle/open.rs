@@ -61,7 +61,7 @@ pub(crate) async fn snapshot_store<D: Disk>(
     let cluster = config.identity.filter(|own| own.settled).map(|own| own.uuid);
     store.set_cluster(cluster).map_err(|source| OpenError::Snapshots { core, source })?;
     for problem in &inventory.problems {
-        tracing::error!(%core, "snapshot: {problem}");
+        crate::log_error!(%core, "snapshot: {problem}");
     }
     Ok(store)
 }
@@ -95,10 +95,10 @@ pub(crate) async fn wal<E: Env>(
         by_summary = recovery.summarized, ms = (env.now() - begun).as_millis(), "log recovered"
     );
     for lost in &recovery.damage {
-        tracing::error!(%core, "the log is damaged: {lost} can't be read");
+        crate::log_error!(%core, "the log is damaged: {lost} can't be read");
     }
     if let Some(cut) = &recovery.cut {
-        tracing::warn!(%core, "the log's torn end was cut off; none of it is known to have \
+        crate::log_warn!(%core, "the log's torn end was cut off; none of it is known to have \
             been durable: {cut}");
     }
     if let Some(end) = end_of_damage(&recovery) {

@@ -222,7 +222,7 @@ impl<E: Env> Removals<'_, E> {
         let factory = factory.filter(|_| replica.machine().is_self_contained())?;
         let made = contain_panic(|| factory(replica.id)).and_then(|made| made);
         let warn = |reason: &String| {
-            tracing::warn!(shard = %replica.id, "a new state machine could not be made: {reason}");
+            crate::log_warn!(shard = %replica.id, "a new state machine could not be made: {reason}");
         };
         made.inspect_err(warn).ok()
     }

@@ -266,7 +266,7 @@ impl<E: Env> Startup<'_, '_, E> {
                 // An earlier process may have kept older snapshots for peers, or failed to
                 // remove them.
                 if let Err(error) = self.store.remove_older(id).await {
-                    tracing::warn!(%core, shard = %id, "an old snapshot could not be removed: \
+                    crate::log_warn!(%core, shard = %id, "an old snapshot could not be removed: \
                         {error}");
                 }
                 (machine, snapshot)
@@ -292,7 +292,7 @@ impl<E: Env> Startup<'_, '_, E> {
                 Restored::Refused { snapshot, reason } | Restored::Unreadable { snapshot, reason },
                 _,
             ) => {
-                tracing::error!(%core, shard = %id, "{} can't be restored: {reason}", snapshot.id);
+                crate::log_error!(%core, shard = %id, "{} can't be restored: {reason}", snapshot.id);
                 started.unreadable.insert(id, snapshot.id);
                 cause = snapshot.chunks.is_empty().then_some(reason);
                 (self.empty_machine(id, worker.as_deref())?, None)
@@ -311,7 +311,7 @@ impl<E: Env> Startup<'_, '_, E> {
                 started.failed.insert(id, empty, reason);
                 return Ok(None);
             }
-            tracing::error!(
+            crate::log_error!(
                 %core, shard = %id,
                 "this replica is damaged: {reason}; once the shard's leader contacts it, it will \
                  discard the rest of its log and recover as a replica that lost its data"

@@ -171,7 +171,7 @@ impl<E: Env> Checker<'_, E> {
             return is_done.then_some(Verdict::Intact);
         };
         if check.part == 0 && error.is_damage() {
-            tracing::error!(%shard, "replacing a damaged snapshot: {error}");
+            crate::log_error!(%shard, "replacing a damaged snapshot: {error}");
             self.replace_snapshot(shard);
             return Some(Verdict::Interrupted);
         }

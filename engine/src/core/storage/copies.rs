@@ -68,7 +68,7 @@ impl Copies {
             select(ended, pin!(send)).await;
             // The copy may have pinned a snapshot that was replaced meanwhile.
             if let Err(error) = store.remove_older(shard).await {
-                tracing::warn!(%shard, "an old snapshot could not be removed: {error}");
+                crate::log_warn!(%shard, "an old snapshot could not be removed: {error}");
             }
         });
     }
@@ -173,7 +173,7 @@ impl Output {
         };
         let last = send_chunks.await.unwrap_or_else(|error| {
             if let ReadError::Damaged { .. } = error {
-                tracing::error!("{id} is damaged and will be replaced: {error}");
+                crate::log_error!("{id} is damaged and will be replaced: {error}");
                 store.note_rot(id);
             }
             Some(failed(error))

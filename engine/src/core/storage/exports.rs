@@ -113,7 +113,7 @@ impl<E: Env> Exports<E> {
         let timeout = if served.is_none() { EXPORT_WAIT_MAX } else { EXPORT_STALL_MAX };
         // A follower that has all chunks is loading them, which may take any time.
         if served < Some(manifest.chunks.len()) && now >= since + timeout {
-            tracing::warn!(%shard, "a follower does not download the state; is its disk full?");
+            crate::log_warn!(%shard, "a follower does not download the state; is its disk full?");
             withdraw_offers(raft);
             self.paused.insert(shard, now + PULL_RETRY_PAUSE);
             self.withdraw(shard);

@@ -176,7 +176,7 @@ impl LastCopies {
     pub(crate) fn on_step<E: Env>(&mut self, mut check: Check, checker: &mut Checker<'_, E>) {
         let (shard, now, verdict) = (check.shard, checker.env.now(), checker.verdict(&mut check));
         if let Some(Verdict::Unreadable(error)) = &verdict {
-            tracing::error!(%shard, "the removed replicas stay, because this one cannot be read: {error}");
+            crate::log_error!(%shard, "the removed replicas stay, because this one cannot be read: {error}");
         }
         if let Some(copy) = self.shards.get_mut(&shard).filter(|it| it.state == State::Reading) {
             let Some(verdict) = verdict else { return checker.step(check, |_| Duration::ZERO) };

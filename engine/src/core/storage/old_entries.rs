@@ -180,7 +180,7 @@ impl<E: Env> OldEntries<'_, E> {
         if let Err(error) = &result {
             sometimes!(log_read_gone, matches!(error, LogReadError::Gone(_)));
             sometimes!(log_read_damaged, matches!(error, LogReadError::Damaged(_)));
-            tracing::warn!(
+            crate::log_warn!(
                 shard = %want.shard, first = %want.first, last = %want.last, at = %want.at,
                 "cannot read old entries: {error}"
             );

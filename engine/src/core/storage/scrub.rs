@@ -149,7 +149,7 @@ impl Scrub {
         match verdict {
             Verdict::Unreadable(error) => {
                 if self.unreadable.insert(check.shard, error.to_string()).is_none() {
-                    tracing::error!(shard = %check.shard, "the scrub cannot read this replica: {error}");
+                    crate::log_error!(shard = %check.shard, "the scrub cannot read this replica: {error}");
                 }
             }
             _ => drop(self.unreadable.remove(&check.shard)),

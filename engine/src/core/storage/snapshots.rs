@@ -344,7 +344,7 @@ impl<E: Env> Snapshots<E> {
     ) {
         counters.snapshots_failed += 1;
         if self.scheduler.note_failure(shard, error.to_string()) {
-            tracing::warn!(%shard, "a snapshot failed, and the log grows until one \
+            crate::log_warn!(%shard, "a snapshot failed, and the log grows until one \
                 succeeds: {error}");
         }
     }
@@ -382,7 +382,7 @@ impl<E: Env> Snapshots<E> {
             Err(TakeError::Store(WriteError::NoRoom { .. })) => {
                 sometimes!(snapshot_no_room);
                 counters.snapshots_failed += 1;
-                tracing::warn!(%shard, "no room for a snapshot; the log is not compacted");
+                crate::log_warn!(%shard, "no room for a snapshot; the log is not compacted");
                 wal.give_back_spares(usize::MAX);
                 self.withdraw_old_offers(replicas);
             }
@@ -395,7 +395,7 @@ impl<E: Env> Snapshots<E> {
         let store = self.store.clone();
         self.env.spawn(async move {
             if let Err(error) = store.remove_older(shard).await {
-                tracing::warn!(%shard, "an old snapshot could not be removed: {error}");
+                crate::log_warn!(%shard, "an old snapshot could not be removed: {error}");
             }
         });
     }
@@ -405,7 +405,7 @@ impl<E: Env> Snapshots<E> {
         let store = self.store.clone();
         self.env.spawn(async move {
             if let Err(error) = store.discard(id).await {
-                tracing::warn!(shard = %id.shard, "{id} could not be removed: {error}");
+                crate::log_warn!(shard = %id.shard, "{id} could not be removed: {error}");
             }
         });
     }
@@ -422,11 +422,11 @@ impl<E: Env> Snapshots<E> {
                 self.unreadable.insert(shard, id);
                 continue;
             }
-            tracing::warn!(%shard, "removing unreadable snapshot: {id}");
+            crate::log_warn!(%shard, "removing unreadable snapshot: {id}");
             let store = self.store.clone();
             self.env.spawn(async move {
                 if let Err(error) = store.discard_with_older(id).await {
-                    tracing::warn!(%shard, "{id} could not be removed: {error}");
+                    crate::log_warn!(%shard, "{id} could not be removed: {error}");
                 }
             });
         }
@@ -611,7 +611,7 @@ impl<E: Env> Snapshots<E> {
             (result, _) => {
                 self.installer.end(id.shard);
                 if let Err(error) = result {
-                    tracing::warn!(shard = %id.shard, "a snapshot was not installed: {error}");
+                    crate::log_warn!(shard = %id.shard, "a snapshot was not installed: {error}");
                     if matches!(error, PullError::Store(WriteError::NoRoom { .. })) {
                         wal.give_back_spares(usize::MAX);
                         self.installer.pause(id.shard, self.env.now());
@@ -705,7 +705,7 @@ impl<E: Env> Snapshots<E> {
             // restore succeeds.
             Err(RestoreError::Store(error)) => {
                 sometimes!(snapshot_unreadable_when_restored);
-                tracing::error!(%shard, "{id} could not be installed, trying again: {error}");
+                crate::log_error!(%shard, "{id} could not be installed, trying again: {error}");
                 replicas[slot].refuse_snapshot();
                 self.installer.refuse(shard, error.to_string(), self.env.now());
                 let is_damaged = matches!(error, ReadError::Damaged { .. });

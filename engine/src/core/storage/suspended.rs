@@ -37,7 +37,7 @@ pub(super) fn limit_logs<E: Env>(
         let Replica { id, raft, ready, .. } = &mut replicas[slot];
         raft.set_full(is_full, ready);
         if is_full {
-            tracing::warn!(shard = %id, "this suspended replica has used up its share of the \
+            crate::log_warn!(shard = %id, "this suspended replica has used up its share of the \
                 disk, and gets no more entries while the others can do without it");
         }
     }

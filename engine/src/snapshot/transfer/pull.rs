@@ -507,7 +507,10 @@ impl<E: Env> Pull<'_, E> {
         }
         if let Some(old) = reception.take() {
             sometimes!(transfer_manifest_changed);
-            tracing::warn!("the sender's copy of {} has changed; restarting the transfer", self.id);
+            crate::log_warn!(
+                "the sender's copy of {} has changed; restarting the transfer",
+                self.id
+            );
             drop(old);
         }
         let receiver = match self.store.receive(manifest).await {
@@ -671,7 +674,7 @@ impl<E: Env> Pull<'_, E> {
         match window.failed(number) {
             Verdict::AskAgain => {
                 sometimes!(transfer_chunk_asked_again);
-                tracing::warn!("requesting chunk {number} of {} again: {cause}", self.id);
+                crate::log_warn!("requesting chunk {number} of {} again: {cause}", self.id);
                 add(&self.progress.retries, 1);
                 Ok(())
             }

@@ -345,7 +345,7 @@ impl<D: Disk> SnapshotService<D> {
             Ok(reader) => reader,
             Err(ReadError::Missing { .. }) => return Err(Status::Unknown),
             Err(error) => {
-                tracing::warn!("cannot serve {id}: {error}");
+                crate::log_warn!("cannot serve {id}: {error}");
                 if let ReadError::Damaged { .. } = error {
                     self.store.note_rot(id);
                 }
@@ -387,12 +387,12 @@ impl<D: Disk> SnapshotService<D> {
                 (Answer::without(part, Status::Unknown), Bytes::new())
             }
             (Err(error @ ReadError::Io { .. }), Some(_)) => {
-                tracing::warn!("{error}");
+                crate::log_warn!("{error}");
                 (Answer::without(part, Status::Busy), Bytes::new())
             }
             (Err(error @ ReadError::Damaged { .. }), Some(_)) => {
                 sometimes!(transfer_chunk_damaged_at_source);
-                tracing::error!("{error}");
+                crate::log_error!("{error}");
                 self.store.note_rot(held.id);
                 self.count(|counters| counters.damaged += 1);
                 (Answer::without(part, Status::Damaged), Bytes::new())
@@ -479,7 +479,7 @@ impl<D: Disk> SnapshotService<D> {
     /// Removes a shard's outdated snapshots.
     async fn remove_older(&self, shard: ShardId) {
         if let Err(error) = self.store.remove_older(shard).await {
-            tracing::warn!(%shard, "a snapshot that was served could not be removed: {error}");
+            crate::log_warn!(%shard, "a snapshot that was served could not be removed: {error}");
         }
     }
 }

@@ -70,7 +70,7 @@ pub(super) async fn accept_all<E: Env>(
                 manager.warnings.closed(Cause::Crowded, env.now(), &from, why);
             }
             Err(error) => {
-                tracing::warn!("cannot accept peer connections: {error}");
+                crate::log_warn!("cannot accept peer connections: {error}");
                 env.sleep(DIAL_PAUSE_MAX).await;
             }
         }
@@ -90,7 +90,7 @@ async fn refuse<E: Env>(
         match reason {
             // A `Busy` rejection is temporary, and the peer will retry.
             RefuseReason::Busy => tracing::info!(from, "refused a peer for now: {text}"),
-            _ => tracing::warn!(from, "refused a peer: {text}"),
+            _ => crate::log_warn!(from, "refused a peer: {text}"),
         }
     }
     let refused = HelloReply::Refused { reason, text };

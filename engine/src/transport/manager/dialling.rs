@@ -148,7 +148,7 @@ pub(crate) fn report(peer: &impl fmt::Display, error: &DialError, reported: &mut
     let text = error.to_string();
     if *reported != text {
         if matches!(error, DialError::Refused { .. }) {
-            tracing::error!("cannot join {peer}: {text}");
+            crate::log_error!("cannot join {peer}: {text}");
         } else {
             tracing::info!("cannot reach {peer} yet: {text}");
         }

@@ -348,7 +348,7 @@ impl ConnectionManager {
         let election_timeout = self.silence_max / SILENCE_TIMEOUTS;
         let is_far = round_trip * ROUND_TRIPS_MIN > election_timeout;
         if is_far && self.is_new_refusal(&format!("{address} is far away")) {
-            tracing::warn!(
+            crate::log_warn!(
                 "{address} answers after {} ms, and the election timeout is {} ms: elections may never end. Set \
                  election_timeout_ms to {} or more on all nodes",
                 round_trip.as_millis(),

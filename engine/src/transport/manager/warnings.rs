@@ -33,7 +33,7 @@ impl Warnings {
             return tracing::debug!(from, "closed a connection to the peer port: {why}");
         }
         last.set(Some(now));
-        tracing::warn!(
+        crate::log_warn!(
             from,
             "closed a connection to the peer port: {why} (logged at most every {} minutes)",
             PEER_PORT_WARNING_INTERVAL.as_secs() / 60

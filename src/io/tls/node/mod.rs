@@ -201,7 +201,7 @@ impl Loader {
 
 fn warn(warnings: Vec<String>) {
     for warning in warnings {
-        tracing::warn!("{warning}");
+        crate::log_warn!("{warning}");
     }
 }
 

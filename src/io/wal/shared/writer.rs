@@ -150,7 +150,7 @@ impl<D: Disk> Writer<D> {
     }
 
     fn fail(&mut self, failure: &WalFailure) {
-        tracing::error!(%failure, dir = %self.link.dir.display(), "the log failed");
+        crate::log_error!(%failure, dir = %self.link.dir.display(), "the log failed");
         self.finish_durable();
         self.link.fail(failure);
     }
