@@ -1093,19 +1093,28 @@ pub(crate) const ID_REPLY_BYTES_MAX: usize = 64 << 10;
 /// The longest typed command that is kept with its request id, so that a later release can recognise it.
 pub(crate) const ID_COMMAND_BYTES_MAX: usize = 256;
 
-/// Maximum request ids of a shard that keeps them in memory.
+/// Maximum request ids of a shard that keeps them in memory, under the rules of 0.4.
 pub(crate) const IDS_IN_MEMORY_MAX: u64 = 4 << 20;
 
-/// Maximum request ids of a shard in the store.
-pub(crate) const IDS_IN_STORE_MAX: u64 = 1 << 32;
+/// Maximum request ids of any shard.
+pub(crate) const IDS_MAX: u64 = 1 << 32;
 
 /// The request ids that one entry sweeps.
 pub(crate) const SWEEP_ROWS: usize = 4096;
 
-/// The same, in bytes.
+/// The same in bytes, under the rules of 0.4.
 pub(crate) const SWEEP_BYTES: usize = 4 << 20;
 
-/// The pause between two sweeps.
+/// A sweep starts once one in this many ids has expired. Replicas must agree on it.
+pub(crate) const SWEEP_EXPIRED_ONE_IN: u64 = 8;
+
+/// Ids are counted in periods of at most their lifetime divided by this. Replicas must agree on it.
+pub(crate) const ID_PERIODS_PER_LIFETIME: u64 = 16;
+
+/// The shortest such period, and so the shortest pause between two sweeps. Replicas must agree on it.
+pub(crate) const ID_PERIOD_MS_MIN: u64 = 1024;
+
+/// The pause between two sweeps, under the rules of 0.4.
 pub(crate) const SWEEP_PAUSE_MS: std::ops::RangeInclusive<u64> = 1000..=3_600_000;
 
 /// Maximum size of a message's command.
@@ -1444,6 +1453,12 @@ pub(crate) const MEMORY_GROWTH_BYTES_MIN: u64 = 32 << 20;
 /// Memory growth that a proposal counts as until its replica has applied some entries. A burst of
 /// commands that add this much each is slowed down before it can overrun the limit.
 pub(crate) const FIRST_GROWTH_BYTES: u64 = 64 << 10;
+
+/// A full shard may grow by one of this many parts before it refuses new request ids on deletes too.
+pub(crate) const FULL_GROWTH_PARTS: u64 = 64;
+
+/// The least such growth: a few hundred ids.
+pub(crate) const FULL_GROWTH_BYTES_MIN: u64 = 64 << 10;
 
 /// Number of small entries in one turn that halve the estimate of an entry's growth.
 pub(crate) const GROWTH_MEMORY_ENTRIES: u64 = 16;

@@ -1,20 +1,24 @@
 //! Request ids: a command that carries one is applied once, whichever client repeats it.
 //!
 //! An id is a reserved row, which counts until its deadline. The leader has the rows swept in order of
-//! their keys, so an id costs one write, and needs no index of deadlines.
+//! their keys, so an id needs no index of deadlines. [`id_periods`] decides when.
+
+#[cfg(test)]
+mod tests;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::id_periods;
 use super::pages::Key;
 use super::repetition::{is_repetition, put_original};
 use super::rows::{Rows, Table};
 use crate::LogIndex;
 use crate::limits::{
-    ID_LIFETIME_MAX, ID_REPLY_BYTES_MAX, IDS_IN_MEMORY_MAX, IDS_IN_STORE_MAX, SWEEP_BYTES,
-    SWEEP_PAUSE_MS, SWEEP_ROWS,
+    ID_LIFETIME_MAX, ID_REPLY_BYTES_MAX, IDS_IN_MEMORY_MAX, IDS_MAX, SWEEP_BYTES, SWEEP_PAUSE_MS,
+    SWEEP_ROWS,
 };
 use crate::machine::identified::{APPLIED, CONFLICT, FULL, Identified, POSTPONED, REPLY_GONE};
-use crate::machine::versions::Schema;
+use crate::machine::versions::{Rules, Schema, scope};
 use crate::machine::wire::{Wire, wire};
 
 wire! {
@@ -29,7 +33,7 @@ wire! {
     struct Sweep {
         /// The next id.
         next: Bytes,
-        /// The number of ids that it has left, and the sum of their remaining lifetimes.
+        /// Under the rules of 0.4, the number of ids that it has left, and the sum of their remaining lifetimes.
         survivors: u64,
         remaining_ms: u64,
         /// Their earliest deadline.
@@ -48,17 +52,29 @@ pub(crate) fn admit(
 ) -> Option<bool> {
     let row = (rows.totals.ids > 0).then(|| rows.get(&Table::Ids.key(request.id))).flatten();
     let mut first_reply = row.as_deref().unwrap_or_default();
-    let max = if rows.is_in_store() { IDS_IN_STORE_MAX } else { IDS_IN_MEMORY_MAX };
     match Kept::take(&mut first_reply) {
         Some(kept) if kept.deadline_ms <= now_ms => return Some(false),
         Some(kept) => match is_repetition(schema, request, kept.fingerprint, &mut first_reply) {
             true => reply.extend_from_slice(first_reply),
             false => reply.put_u8(CONFLICT),
         },
-        None if rows.totals.ids >= max || rows.is_full() => reply.put_u8(FULL),
+        None if is_full(rows) => reply.put_u8(FULL),
         None => return Some(true),
     }
     None
+}
+
+/// Returns true if the shard refuses new ids. Since 0.5, the memory limit refuses their commands long before.
+fn is_full(rows: &Rows) -> bool {
+    let exceeds_old_limit =
+        rows.totals.ids >= IDS_IN_MEMORY_MAX && !rows.is_in_store() && scope::rules() < Rules::V05;
+    exceeds_old_limit || rows.totals.ids >= IDS_MAX || rows.is_full()
+}
+
+/// Returns true if a request with this `id` would not be applied again at `now_ms`.
+pub(crate) fn is_kept(rows: &Rows, now_ms: u64, id: &[u8]) -> bool {
+    let kept = rows.get(&Table::Ids.key(id)).and_then(|row| Kept::take(&mut &row[..]));
+    kept.is_some_and(|kept| kept.deadline_ms > now_ms)
 }
 
 /// Keeps the machine's `reply` to an admitted request, and turns it into that of the entry at `index`.
@@ -86,11 +102,28 @@ pub(crate) fn record(
             row.push(REPLY_GONE);
         }
     });
+    let sweep_ms = if scope::rules() >= Rules::V05 {
+        let end_ms = id_periods::end_of(now_ms, deadline_ms);
+        if !is_ahead_of_sweep(rows, now_ms, request.id) {
+            id_periods::add(rows, end_ms, 1);
+        }
+        end_ms
+    } else {
+        // The slack keeps ids with a short lifetime from starting one sweep after another.
+        deadline_ms.saturating_add(lifetime_ms / 8)
+    };
     let totals = &mut rows.totals;
-    // The slack keeps ids with a short lifetime from starting one sweep after another.
-    let sweep_ms = deadline_ms.saturating_add(lifetime_ms / 8);
     totals.sweep_ms = if totals.ids == 0 { sweep_ms } else { totals.sweep_ms.min(sweep_ms) };
     totals.ids += u64::from(is_new);
+}
+
+/// Returns true if an unfinished sweep has yet to read `id`, and so will count it.
+fn is_ahead_of_sweep(rows: &Rows, now_ms: u64, id: &[u8]) -> bool {
+    if rows.totals.sweep_ms > now_ms {
+        return false;
+    }
+    let unfinished: Option<Sweep> = rows.read(&Table::IdSweep.key(&[]));
+    unfinished.is_some_and(|sweep| sweep.next[..] <= *id)
 }
 
 /// Replaces the machine's `reply` to a request that is not kept. A caller could mistake it for the final one.
@@ -104,33 +137,86 @@ pub(crate) fn sweep(rows: &mut Rows, now_ms: u64) {
     if rows.totals.ids == 0 || rows.totals.sweep_ms > now_ms {
         return;
     }
+    let has_periods = scope::rules() >= Rules::V05;
     let state_key = Table::IdSweep.key(&[]);
-    let mut sweep: Sweep = rows.read(&state_key).unwrap_or_default();
-    let (mut expired, mut count, mut bytes, mut next) = (Vec::<Key>::new(), 0, 0, None);
-    rows.scan(&Table::Ids.key(&sweep.next), |key, mut row| {
-        (count, bytes) = (count + 1, bytes + row.len());
-        match Kept::take(&mut row).map_or(0, |it| it.deadline_ms) {
-            _ if count > SWEEP_ROWS || bytes > SWEEP_BYTES => next = Some(key[1..].to_vec()),
-            deadline_ms if deadline_ms <= now_ms => expired.push(key.into()),
-            deadline_ms => {
-                sweep.survivors += 1;
-                sweep.remaining_ms = sweep.remaining_ms.saturating_add(deadline_ms - now_ms);
-                sweep.earliest_ms = sweep.earliest_ms.into_iter().chain([deadline_ms]).min();
-            }
+    let unfinished: Option<Sweep> = rows.read(&state_key);
+    if has_periods && unfinished.is_none() {
+        rows.totals.sweep_ms = id_periods::next_sweep_ms(rows, now_ms);
+        if rows.totals.sweep_ms > now_ms {
+            return;
         }
-        next.is_none()
-    });
-    rows.totals.ids = rows.totals.ids.saturating_sub(expired.len() as u64);
-    expired.into_iter().for_each(|key| rows.set(key, None));
+        // The sweep counts the ids that it leaves.
+        id_periods::remove_until(rows, u64::MAX);
+    }
+    let mut sweep = unfinished.unwrap_or_default();
+    // The size of a reply may differ between releases, so it must not decide where a step ends.
+    let bytes_max = if has_periods { usize::MAX } else { SWEEP_BYTES };
+    let Step { deadlines_ms, next } = remove_expired(rows, now_ms, &sweep.next, bytes_max);
+    if has_periods {
+        id_periods::add_all(rows, now_ms, &deadlines_ms);
+    } else {
+        sweep.note_survivors(now_ms, &deadlines_ms);
+    }
     if let Some(next) = next {
-        return rows.write(state_key, &Sweep { next: next.into(), ..sweep });
+        return rows.write(state_key, &Sweep { next, ..sweep });
     }
     rows.set(state_key, None);
-    // With a steady load, each row is then read about eight times, and at most a ninth have expired.
-    let pause_ms = sweep.remaining_ms / sweep.survivors.max(1) / 4;
-    let soonest_ms =
-        now_ms.saturating_add(pause_ms.clamp(*SWEEP_PAUSE_MS.start(), *SWEEP_PAUSE_MS.end()));
-    // The sweep has not seen the ids that were added behind it.
-    let earliest_ms = sweep.earliest_ms.filter(|_| sweep.survivors == rows.totals.ids);
-    rows.totals.sweep_ms = soonest_ms.max(earliest_ms.unwrap_or(0));
+    rows.totals.sweep_ms = if has_periods {
+        id_periods::next_sweep_ms(rows, now_ms)
+    } else {
+        sweep.next_sweep_ms(now_ms, rows.totals.ids)
+    };
+}
+
+/// What one step of a sweep has left.
+struct Step {
+    /// The deadlines of the ids that it has read and kept.
+    deadlines_ms: Vec<u64>,
+    /// The first id that it has not read.
+    next: Option<Bytes>,
+}
+
+/// Removes the expired ids among those from `first` on, as far as one entry may read.
+fn remove_expired(rows: &mut Rows, now_ms: u64, first: &[u8], bytes_max: usize) -> Step {
+    let mut step = Step { deadlines_ms: Vec::new(), next: None };
+    let (mut expired, mut count, mut bytes) = (Vec::<Key>::new(), 0, 0);
+    rows.scan(&Table::Ids.key(first), |key, mut row| {
+        (count, bytes) = (count + 1, bytes + row.len());
+        if count > SWEEP_ROWS || bytes > bytes_max {
+            step.next = Some(Bytes::copy_from_slice(&key[1..]));
+            return false;
+        }
+        match Kept::take(&mut row) {
+            Some(kept) if kept.deadline_ms > now_ms => step.deadlines_ms.push(kept.deadline_ms),
+            _ => expired.push(key.into()),
+        }
+        true
+    });
+    rows.totals.ids = rows.totals.ids.saturating_sub(expired.len() as u64);
+    for key in expired {
+        rows.set(key, None);
+    }
+    step
+}
+
+/// The schedule of sweeps under the rules of 0.4.
+impl Sweep {
+    fn note_survivors(&mut self, now_ms: u64, deadlines_ms: &[u64]) {
+        for &deadline_ms in deadlines_ms {
+            self.survivors += 1;
+            self.remaining_ms = self.remaining_ms.saturating_add(deadline_ms - now_ms);
+            self.earliest_ms = self.earliest_ms.into_iter().chain([deadline_ms]).min();
+        }
+    }
+
+    /// Returns the time of the sweep after this finished one, in a shard that now has `ids`.
+    fn next_sweep_ms(&self, now_ms: u64, ids: u64) -> u64 {
+        // With a steady load, each row is then read about eight times, and at most a ninth have expired.
+        let pause_ms = self.remaining_ms / self.survivors.max(1) / 4;
+        let soonest_ms =
+            now_ms.saturating_add(pause_ms.clamp(*SWEEP_PAUSE_MS.start(), *SWEEP_PAUSE_MS.end()));
+        // The sweep has not seen the ids that were added behind it.
+        let earliest_ms = self.earliest_ms.filter(|_| self.survivors == ids);
+        soonest_ms.max(earliest_ms.unwrap_or(0))
+    }
 }

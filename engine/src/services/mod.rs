@@ -25,6 +25,7 @@
 mod clock;
 pub mod effects;
 mod format;
+mod id_periods;
 pub(crate) mod ids;
 pub mod mail;
 mod pages;
@@ -214,6 +215,14 @@ impl Services {
 
     fn rows_mut(&mut self) -> Option<&mut Rows> {
         self.clock.as_mut()?.rows.as_deref_mut()
+    }
+
+    /// Returns true if the shard has applied a request with this `id`, which has not expired.
+    pub(crate) fn remembers(&self, id: &[u8]) -> bool {
+        match self.clock() {
+            Some(Clock { rows: Some(rows), now_ms, .. }) => ids::is_kept(rows, *now_ms, id),
+            _ => false,
+        }
     }
 
     /// Returns the number of timers, and the id of the newest one.
@@ -520,11 +529,15 @@ impl Services {
         }
     }
 
-    /// Returns the size of the timers, of the rows in memory and of the feed's files.
-    pub(crate) fn bytes(&self) -> u64 {
+    /// Returns the size of the timers and of the rows that are in memory.
+    pub(crate) fn memory_bytes(&self) -> u64 {
         self.clock.as_ref().map_or(0, |clock| clock.timers.bytes())
             + self.rows().map_or(0, Rows::memory_bytes)
-            + self.feed().map_or(0, StoredFeed::disk_bytes)
+    }
+
+    /// Returns that size, and the size of the feed's files.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.memory_bytes() + self.feed().map_or(0, StoredFeed::disk_bytes)
     }
 
     /// Returns a digest of the next timers, the totals of the rows, and the extent of the feed. It is the

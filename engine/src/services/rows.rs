@@ -42,6 +42,7 @@ pub(crate) enum Table {
     LastTimersOfPages = 15,
     RestoredLinks = 16,
     Stalls = 17,
+    IdPeriods = 32,
 }
 
 impl Table {
