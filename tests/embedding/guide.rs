@@ -268,7 +268,9 @@ fn the_server_reads_its_own_settings() {
     let missing = key_value_server(config.clone(), &file).check();
     assert!(matches!(missing, Err(StartError::Credentials(error)) if error.path == file));
     std::fs::write(&file, "s3cret").unwrap();
-    key_value_server(config, &file).check().unwrap();
+    let open = key_value_server(config.clone(), &file).check();
+    assert!(matches!(open, Err(StartError::Config(coracle::error::ConfigError::OpenPorts(_)))));
+    key_value_server(Config { insecure: true, ..config }, &file).check().unwrap();
 }
 
 async fn visit(peers: &[String]) -> Result<u64, coracle::Error<String>> {

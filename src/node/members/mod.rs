@@ -52,8 +52,8 @@ use crate::node::data_dir::{DataDir, DataDirError, random_u128};
 
 use merge::Merged;
 pub(super) use merge::check;
+pub(crate) use names::resolve_ip;
 use names::{Names, resolve};
-pub(crate) use names::{host_of, resolve_ip};
 
 /// The membership service and its I/O state, before the thread starts.
 pub(crate) struct MembershipHandle {

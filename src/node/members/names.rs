@@ -69,7 +69,7 @@ pub(crate) fn resolve_ip(host: &str) -> Result<IpAddr, ResolveError> {
 }
 
 /// Formats an IP address so that `:port` can be appended.
-pub(crate) fn host_of(ip: IpAddr) -> String {
+fn host_of(ip: IpAddr) -> String {
     if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() }
 }
 
