@@ -15,7 +15,7 @@
 //! - A closed outbox reopens unless its shard is deleted, and uses up no request id or timer.
 //! - A message of the second version is applied whole, and only once its target has switched.
 //! - States between which no shard has had traffic neither lose nor repeat a message. A backup relies on that.
-//! - In the end all outboxes are empty, and no shard remembers a deleted sender.
+//! - In the end all outboxes are empty, and no shard remembers a deleted sender or keeps a refusal.
 //!
 //! Not covered: the files of a backup, the decisions of operators, and full outboxes.
 

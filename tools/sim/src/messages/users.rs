@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle::error::ClientError;
 use coracle::{Consistency, Error, Log, Shard};
-use coracle_engine::mail::{Entry, Question, Summary, Wire};
+use coracle_engine::mail::{Entry, Question, Receipt, Summary, Wire};
 use coracle_engine::{NodeId, ShardId};
 use fastrand::Rng;
 
@@ -218,6 +218,15 @@ impl Senders {
                 return Err(Stop::Unfinished(format!(
                     "shard {shard} has {counts:?}, {summary:?}, {senders:?}"
                 )));
+            }
+            for sender in senders {
+                let receipt: Receipt = ask(user, shard.id(), Question::Receipt(sender, 0)).await?;
+                if !receipt.refusals.is_empty() {
+                    let shard = shard.id();
+                    return Err(Stop::Unfinished(format!(
+                        "shard {shard} keeps refusals for {sender}"
+                    )));
+                }
             }
             all.push(counts);
         }
