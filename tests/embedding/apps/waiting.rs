@@ -23,7 +23,7 @@ const BEYOND_RESERVE: u32 = 55;
 #[derive(Default, Serialize, Deserialize)]
 struct Cache {
     reminders: u32,
-    keeps_reminders: bool,
+    keeps_all: bool,
     has_expired: bool,
 }
 
@@ -36,7 +36,8 @@ enum Command {
     Renew(u32),
     /// Sends a reminder, and then the command to remove the rows.
     Cancel,
-    KeepReminders,
+    /// Stores the reminders from now on, and lets no rows expire.
+    KeepAll,
     Remind,
     Reminder(String),
     Expire,
@@ -64,7 +65,7 @@ impl Machine for Cache {
                 for _ in 0..timers {
                     cx.after(Duration::from_secs(1), &Command::Remind)?;
                 }
-                if timers > 0 {
+                if timers > 0 && !self.keeps_all {
                     cx.after(Duration::from_secs(2), &Command::Expire)?;
                 }
             }
@@ -80,14 +81,14 @@ impl Machine for Cache {
                 cx.send(other.clone(), &Command::Reminder("x".into()))?;
                 cx.send(other, &Command::Expire)?;
             }
-            Command::KeepReminders => self.keeps_reminders = true,
+            Command::KeepAll => self.keeps_all = true,
             // Each of these counts as 256 messages, so 16 timers fill the link.
             Command::Remind => {
                 let reminder = Command::Reminder("x".repeat(255 << 10));
                 (0..16).try_for_each(|_| cx.send(other.clone(), &reminder))?;
             }
             Command::Reminder(text) => {
-                if self.keeps_reminders {
+                if self.keeps_all {
                     cx.insert(ROWS, &(BEYOND_RESERVE + self.reminders), &text)?;
                 }
                 self.reminders += 1;
@@ -164,7 +165,9 @@ fn expiry_ends_a_lack_of_memory_on_two_nodes_that_wait_for_each_other() {
 #[test]
 fn urgent_messages_add_no_more_than_the_reserve() {
     let (cluster, [sender, target]) = start(1, Kind::of::<Cache>());
-    target.write(&Command::KeepReminders).wait().unwrap();
+    for shard in [&sender, &target] {
+        shard.write(&Command::KeepAll).wait().unwrap();
+    }
     sender.write(&Command::Fill(BEYOND_RESERVE, 40)).wait().unwrap();
     // Less than 4 MiB are left of the last reserve.
     let reminders = || target.read(&()).wait().unwrap().1;
