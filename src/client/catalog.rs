@@ -289,6 +289,7 @@ impl<E: ClientEnv> CatalogClient<E> {
         deadline: Instant,
     ) -> Result<Option<Record>, ClientError> {
         self.wait_until_open(deadline).await?;
+        self.route.settle_writes(deadline).await?;
         match self.query(&Query::Find(name.to_owned()), deadline).await? {
             Reply::Shard(record) => Ok(record.inspect(|it| self.note(it))),
             _ => Err(mismatch()),
@@ -361,6 +362,7 @@ impl<E: ClientEnv> CatalogClient<E> {
         deadline: Instant,
     ) -> Result<Vec<ShardInfo>, ClientError> {
         self.wait_until_open(deadline).await?;
+        self.route.settle_writes(deadline).await?;
         let mut all: Vec<ShardInfo> = Vec::new();
         loop {
             let last = all.last().map_or(after, |shard| &shard.name).to_owned();

@@ -460,7 +460,7 @@ impl<E: ClientEnv> Route<E> {
                 Some(Ok(_)) if cluster.is_some() && cluster != self.cluster() => {
                     return Err(ClientError::Unavailable("the cluster has a new identity".into()));
                 }
-                Some(Ok(connection)) => connection.call(request, deadline).await,
+                Some(Ok(connection)) => self.exchange(&connection, request, deadline).await,
                 Some(Err(text)) => failed(Cause::Elsewhere, &text),
             };
             match self.review(target, node, response, request.is_proposal())? {
@@ -468,6 +468,23 @@ impl<E: ClientEnv> Route<E> {
                 None => backoff.pause(self.env(), deadline).await,
             }
         }
+    }
+
+    /// Sends one request, and waits for its response.
+    async fn exchange(
+        &self,
+        connection: &Connection<E>,
+        request: &AnyRequest,
+        deadline: Instant,
+    ) -> AnyResponse {
+        let mut call = connection.requests.start(request);
+        connection.wait(&mut call, deadline).await;
+        let (_, response) = call.take_responses().swap_remove(0);
+        // The proposals to other shards that come this way are not a caller's writes.
+        if self.shard == ShardId::CATALOG && request.is_proposal() && !call.is_over() {
+            self.abandoned.add_proposals(call);
+        }
+        response
     }
 
     /// Converts a failure at `node` into an error, or into `None` if the request should be retried.

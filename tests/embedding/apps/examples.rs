@@ -95,13 +95,17 @@ fn the_feed_matches_the_balances_although_processes_are_killed() {
 fn the_examples_run_and_continue_where_they_stopped() {
     child::main(|at: usize| [job_queue::main, pipeline::main, lock::main][at]().unwrap());
     let dir = tempfile::tempdir().unwrap();
-    for (at, expected) in [
-        (0, "another worker finished"),
-        (1, "/docs has 100 views"),
-        (1, "/docs has 200 views"),
-        (2, "ada writes with token 2: false\nbob writes with token 4: true"),
-    ] {
+    for (at, expected) in
+        [(0, "another worker finished"), (1, "/docs has 100 views"), (1, "/docs has 200 views")]
+    {
         let printed = child::output(child::command(&at).current_dir(&dir));
         assert!(printed.contains(expected), "{printed}");
     }
+    // The tokens depend on the clock.
+    let printed = child::output(child::command(&2_usize).current_dir(&dir));
+    let words = printed.replace(|it: char| it.is_ascii_digit(), "");
+    assert!(
+        words.contains("ada writes with token : false\nbob writes with token : true"),
+        "{printed}"
+    );
 }

@@ -1,7 +1,9 @@
 //! Tests of the numbers and names that outlive a restore or a deletion.
 
 use std::assert_matches;
+use std::time::Duration;
 
+use coracle::backup::internals::{Meter, Nodes, Port, take};
 use coracle::backup::{BackupError, Backups, NewCluster};
 use coracle::store::WriteBatch;
 use coracle::testing::MemoryCluster;
@@ -147,7 +149,18 @@ fn a_group_that_a_restore_has_left_out_is_not_made_anew() {
             status.err().filter(|error| error.to_string().contains("stops this shard"))
         });
     }
-    assert_matches!(client.backup(site.backups()).wait(), Err(BackupError::Incomplete(_)));
+    // A client would wait a minute for the stopped shards.
+    let own = futures_executor::block_on(node.handle().members()).remove(0).record;
+    let nodes = Nodes {
+        port: Port::Peer,
+        addresses: [(1, format!("{}:{}", own.peer_host, own.peer_port))].into(),
+        cluster_uuid: None,
+        tls: None,
+        token: None,
+        timeout: Duration::from_secs(5),
+    };
+    let backup = take(nodes, &site.backups(), &Meter::new(&site.backups()));
+    assert_matches!(backup, Err(BackupError::Incomplete(_)));
     drop((client, node));
 
     let (_node, client) = site.restore("new");
