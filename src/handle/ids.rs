@@ -52,7 +52,7 @@ pub(crate) fn first_result(
     match IdReply::decode(reply?) {
         Some(IdReply::Applied(index, reply)) => Ok((index, reply)),
         Some(IdReply::ReplyGone) => {
-            Err(lost("it exceeded the 64 KiB that are kept with a request id"))
+            Err(lost("it exceeded the 64 KiB, or the shard's room, for replies to request ids"))
         }
         Some(IdReply::Conflict) => Err(ClientError::IdInUse),
         Some(IdReply::Full) => Err(ClientError::TooManyIds),

@@ -88,10 +88,11 @@ pub(crate) fn record(
 ) {
     let lifetime_ms = request.lifetime_ms.min(ID_LIFETIME_MAX.as_millis() as u64);
     let deadline_ms = now_ms.saturating_add(lifetime_ms);
+    let is_kept = reply.len() <= ID_REPLY_BYTES_MAX && rows.has_room_for_reply();
     rows.write_with(Table::Ids.key(request.id), |row| {
         Kept { deadline_ms, fingerprint: request.fingerprint }.put(row);
         put_original(schema, request.command, row);
-        let (start, is_kept) = (row.len(), reply.len() <= ID_REPLY_BYTES_MAX);
+        let start = row.len();
         row.push(APPLIED);
         row.extend_from_slice(&index.0.to_le_bytes());
         row.extend_from_slice(reply);

@@ -17,6 +17,7 @@ use crate::ShardId;
 use crate::limits::{RECORDED_ROWS_BYTES_MAX, ROW_COST_BYTES};
 use crate::machine::durable::{ID_ROWS, MachineError, RowChange, StoredRows};
 use crate::machine::small_bytes::SmallBytes;
+use crate::machine::versions::{Rules, scope};
 use crate::machine::wire::{Wire, put_slice, take_slice, wire};
 
 /// The number of the first record that holds a row.
@@ -151,6 +152,8 @@ pub(crate) struct Rows {
     bytes: u64,
     /// The part of that which delivering the messages would free.
     pub(super) outbox_bytes: u64,
+    /// The part that the values of request ids take. It depends on the replies of this replica's program.
+    reply_bytes: u64,
     /// No timer is earlier. Scans start here, because the store may still have tombstones of all fired ones.
     pub(super) no_timer_before: [u64; 2],
     /// No key of [`Table::LastTimersOfPages`] is lower. This saves a read for most timers.
@@ -265,6 +268,10 @@ impl Rows {
             (self.count + added.0 - removed.0, self.bytes + added.1 - removed.1);
         if [Table::Messages as u8, Table::LargeMessages as u8].contains(&key[0]) {
             self.outbox_bytes = self.outbox_bytes + added.1 - removed.1;
+        } else if key[0] == Table::Ids as u8 {
+            let value_bytes =
+                |(rows, bytes): (u64, u64)| bytes - rows * (key.len() as u64 + ROW_COST_BYTES);
+            self.reply_bytes = self.reply_bytes + value_bytes(added) - value_bytes(removed);
         }
         if matches!(self.home, Home::Records) {
             self.unrecorded.push((key.clone(), old.as_ref().map_or(0, |it| it.record)));
@@ -285,7 +292,19 @@ impl Rows {
 
     /// Returns true if the rows have reached their limit, because no memory limit counts them.
     pub(crate) fn is_full(&self) -> bool {
-        matches!(self.home, Home::Records) && self.bytes >= RECORDED_ROWS_BYTES_MAX
+        let counted = || match scope::rules() {
+            Rules::V04 => self.bytes,
+            // The replies differ between releases, so they have a limit of their own.
+            Rules::V05 => self.bytes - self.reply_bytes,
+        };
+        matches!(self.home, Home::Records) && counted() >= RECORDED_ROWS_BYTES_MAX
+    }
+
+    /// Returns true if the reply to another request id may be kept. Replicas need not agree on that.
+    pub(crate) fn has_room_for_reply(&self) -> bool {
+        !matches!(self.home, Home::Records)
+            || self.reply_bytes < RECORDED_ROWS_BYTES_MAX
+            || scope::rules() < Rules::V05
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
@@ -328,7 +347,7 @@ impl Rows {
     ) -> Vec<RowChange> {
         self.end_batch();
         if let Home::Store(stored) = &mut self.home {
-            (self.count, self.bytes, self.outbox_bytes) = (0, 0, 0);
+            (self.count, self.bytes, self.outbox_bytes, self.reply_bytes) = (0, 0, 0, 0);
             let changes = std::mem::take(&mut self.pages).into_pairs();
             let changes = Vec::from_iter(changes.map(|(key, row)| RowChange(key, row.value)));
             changes.iter().filter(|it| it.1.is_some()).for_each(|it| stored.note_set(it.key()));

@@ -1,7 +1,9 @@
 //! Tests of the number of request ids, and of their expiry.
 
 use super::*;
+use crate::limits::RECORDED_ROWS_BYTES_MAX;
 use crate::machine::versions::scope::with_rules;
+use crate::services::rows::Home;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
@@ -85,4 +87,26 @@ fn an_id_that_arrives_during_a_sweep_is_counted_once() {
         let counted: u64 = id_periods::remove_until(rows, 0).iter().map(|(_, ids)| ids).sum();
         assert_eq!((rows.totals.ids, counted), (100, 100));
     });
+}
+
+#[test]
+fn a_machine_with_its_own_files_drops_replies_instead_of_refusing_ids() {
+    let fitting = RECORDED_ROWS_BYTES_MAX / ID_REPLY_BYTES_MAX as u64;
+    let (rows, schema) = (&mut Rows::default(), Schema::default());
+    rows.home = Home::Records;
+    let mut send = |id: u64| {
+        let (id, mut reply) = (id.to_be_bytes(), BytesMut::new());
+        let request = Identified::new(&id, 0, DAY_MS, b"");
+        if let Some(is_new) = admit(rows, 0, &schema, request, &mut reply) {
+            reply.extend_from_slice(&[0; ID_REPLY_BYTES_MAX]);
+            record(rows, 0, &schema, (request, is_new), LogIndex(1), &mut reply);
+            rows.end_call();
+        }
+        reply[0]
+    };
+    with_rules(Rules::V05, || {
+        assert!((0..=fitting).all(|id| send(id) == APPLIED));
+        assert_eq!([send(0), send(fitting)], [APPLIED, REPLY_GONE]);
+    });
+    assert_eq!(with_rules(Rules::V04, || send(fitting + 1)), FULL);
 }
