@@ -498,7 +498,9 @@ impl Raft {
                     sometimes!(blank_found_leader, !self.recovery.has_lost_data());
                     sometimes!(damaged_found_leader, self.is_damaged());
                     if self.is_damaged() {
+                        // The log on disk needs its old snapshot until this reset is durable.
                         let (index, term) = (self.log.base_index(), self.log.base_term());
+                        self.log.begin_anew(index, term);
                         ready.base = Some(Base { index, term, reset: true });
                     } else if self.is_freed() {
                         self.begin_return(ready);

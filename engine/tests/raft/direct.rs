@@ -461,6 +461,7 @@ fn a_damaged_replica_neither_votes_nor_stores_anything_until_a_leader_is_heard()
         let stored = HardState::new(Term(4), None, index, status);
         assert_eq!(ready.hard_state, Some(stored));
         assert_eq!((raft.is_damaged(), raft.voting_status()), (false, Some(status)));
+        assert!(raft.log().is_being_replaced(), "the old log is still on disk");
     }
 }
 
