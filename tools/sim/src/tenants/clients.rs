@@ -197,9 +197,13 @@ impl Tenants {
         for info in client.list_shards().await.ok()? {
             let name = NAMES.into_iter().find(|name| *name == info.name)?;
             self.note_seen(info.id, name, &deleted);
-            if !self.replicas.borrow().is_excused(info.id) {
-                self.read(client, info.id).await?;
+            if self.replicas.borrow().is_excused(info.id) {
+                // A lost shard cannot show that its outbox is empty, so only force deletes it.
+                client.force_delete_shard(info.id).await.ok()?;
+                self.history.borrow_mut().deleted.insert(info.id);
+                continue;
             }
+            self.read(client, info.id).await?;
             match unwanted(info.id) {
                 true => self.delete(client, name).await?,
                 false => drop(listed.insert(info.id)),
