@@ -93,6 +93,15 @@ impl Raft {
         self.restart_election_timer();
     }
 
+    /// Stops leading or campaigning, because the replica can no longer store or send anything.
+    pub(crate) fn resign(&mut self, ready: &mut Ready) {
+        if self.role != Role::Follower {
+            let before = self.begin_step();
+            self.become_follower(self.term, None, ready);
+            self.end_step(before, ready);
+        }
+    }
+
     /// Restarts the election timer with a random timeout of 1 to 2 times the configured one, or
     /// longer for a replica of low priority.
     pub(super) fn restart_election_timer(&mut self) {

@@ -42,6 +42,14 @@ impl<E: Env> Core<E> {
             self.publisher.notify(|| ClusterEvent::LogFailed { core, reason: reason.clone() });
             self.manager.close();
             self.publisher.clear_leaders(&self.replicas);
+            // The core gets no more ticks, so its leaders would never notice that they are alone.
+            for slot in 0..self.replicas.len() {
+                let replica = &mut self.replicas[slot];
+                if replica.halted().is_none() {
+                    replica.raft.resign(&mut replica.ready);
+                    self.replicas.touch(slot);
+                }
+            }
         }
         self.replicas.iter_mut().for_each(|shard| shard.fail(&reason));
     }

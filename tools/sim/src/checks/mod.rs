@@ -281,6 +281,10 @@ impl Checker {
             truth.check_applied(node, id)?;
         }
         if replica.role() == Role::Leader {
+            if failed && !self.flawed.contains(&node) {
+                let expected = "a leader whose log has failed to step down";
+                return fail(Violation::new(Invariant::CheckQuorum, expected, "it still leads"));
+            }
             self.check_matched(node, replica)?;
             if let Some(truth) = self.shards.get_mut(id.0 as usize) {
                 truth.check_rounds(node, replica)?;
