@@ -1,13 +1,17 @@
 //! Opens the data that embedded nodes of earlier releases left behind in a crash. Each module
 //! describes what its archive holds.
 //!
-//! `app` and `shared_log` are from c51c58ff. Three nodes of 893dc4a0 wrote each of the others in two
-//! rounds. Round 0 is only in snapshots, and round 1 only in the log.
+//! `services` is from 5491e23c, and `app` and `shared_log` are from c51c58ff. Three nodes of 893dc4a0
+//! wrote each of the others in two rounds. Round 0 is only in snapshots, and round 1 only in the log.
 
 #[cfg(feature = "store")]
 mod app;
 pub mod bytes;
+#[cfg(feature = "store")]
+mod checks;
 pub mod logs;
+#[cfg(feature = "store")]
+mod services;
 pub mod shards;
 mod shared_log;
 #[cfg(feature = "store")]

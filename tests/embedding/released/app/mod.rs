@@ -31,26 +31,19 @@ mod tenants;
 mod topic;
 mod typed;
 
-use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::ops::Range;
-use std::time::Duration;
 
 use coracle::backup::{Backups, NewCluster};
 use coracle::logs::WhenFull;
 use coracle::store::{KeyRange, StoreClient, WriteBatch};
-use coracle::{App, Client, FeedPosition, Kind, Log, Node, Retention, Store};
-use serde::de::DeserializeOwned;
+use coracle::{App, Client, Kind, Log, Node, Retention, Store};
 
 use self::{keys::Keys, ledger::Ledger, tape::Tape, tenants::Created, topic::Topic, typed::Typed};
+use super::checks::{FAR, Notes, Outcome, eventually, same, text};
 use super::{LOCAL, assert_nothing_is_set_aside, take_snapshots, value};
 use crate::embedding::cluster::Cluster;
 use crate::support::released;
-use crate::support::wait::{self, SOON};
-
-type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
-
-const FAR: Duration = Duration::from_secs(400 * 365 * 86_400);
+use crate::support::wait::SOON;
 
 fn values(numbers: Range<u64>) -> Vec<String> {
     numbers.map(value).collect()
@@ -59,39 +52,6 @@ fn values(numbers: Range<u64>) -> Vec<String> {
 /// The numbers of the values that a round writes.
 fn numbers(round: u64) -> Range<u64> {
     100 * round..100 * (round + 1)
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into()
-}
-
-/// Compares two long values, and reports where they begin to differ.
-fn same<T: PartialEq + Debug>(what: &str, found: T, wanted: T) -> Outcome {
-    if found == wanted {
-        return Ok(());
-    }
-    let (found, wanted) = (format!("{found:?}"), format!("{wanted:?}"));
-    let equal = found.chars().zip(wanted.chars()).take_while(|(a, b)| a == b).count();
-    let part = |all: &str| String::from_iter(all.chars().skip(equal.saturating_sub(30)).take(70));
-    Err(format!("{what}: found {}, wanted {}", part(&found), part(&wanted)).into())
-}
-
-#[track_caller]
-fn eventually(mut check: impl FnMut() -> Outcome) {
-    wait::until("the expected state", 2 * SOON, || check().map_err(|error| error.to_string()));
-}
-
-/// The ids, times, revisions and positions that the released program chose, by name.
-struct Notes(BTreeMap<String, serde_json::Value>);
-
-impl Notes {
-    fn get<T: DeserializeOwned>(&self, name: &str) -> T {
-        serde_json::from_value(self.0[name].clone()).unwrap()
-    }
-
-    fn position(&self, name: &str) -> Outcome<FeedPosition> {
-        Ok(self.get::<String>(name).parse()?)
-    }
 }
 
 /// One part of the application's data. `rounds` is the number of rounds that the data holds.
@@ -129,8 +89,8 @@ fn unpack(archive: &str) -> Outcome<(Cluster, Notes)> {
         config.cluster_id = "coracle".to_owned();
     }
     cluster.configs[0].cores = 2;
-    let notes = serde_json::from_slice(&std::fs::read(dir.join("notes.json"))?)?;
-    Ok((cluster, Notes(notes)))
+    let notes = Notes::load(dir)?;
+    Ok((cluster, notes))
 }
 
 /// Reads every replica, does so again after new snapshots and a restart, and then writes.
