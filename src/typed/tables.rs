@@ -34,7 +34,7 @@ use crate::limits::ROW_KEY_BYTES_MAX;
 /// Tables are in memory for [`Kind::of`](crate::Kind::of), and on disk for `Kind::on_disk`. A key
 /// and the table's name may have about 4 KiB together, and an encoded value 1 MiB.
 ///
-/// List it in [`Machine::TABLES`](crate::Machine::TABLES). A later release changes its name or its
+/// It must be in [`Machine::TABLES`](crate::Machine::TABLES). A later release changes its name or its
 /// types with [`Machine::change_tables`](crate::Machine::change_tables).
 pub struct Table<K, V> {
     pub(super) name: &'static str,
@@ -265,7 +265,7 @@ impl<'a> Tables<'a> {
         &self,
         table: Table<K, V>,
     ) -> Option<&'a OpenTable> {
-        self.or_fail(self.open.open(self.rows(), table))
+        self.or_fail(self.open.open(table))
     }
 
     /// After an error, the result of the command or query is discarded.

@@ -95,7 +95,6 @@ struct KindState {
     seen: ArcSwap<Vec<Arc<Description>>>,
     /// That of the program that this one has replaced, while the kind has no shard.
     previous: ArcSwapOption<Description>,
-    has_warned: AtomicBool,
     /// Whether a shard has recorded other types for this program's version.
     lacks_new_version: AtomicBool,
     /// The version whose description a new shard or a message waits for, or 0.
@@ -124,17 +123,10 @@ impl Descriptions {
             /// A kind with parameters is made again for each shard, on its core.
             static OF_CORE: RefCell<BTreeMap<TypeId, Arc<KindState>>> = RefCell::default();
         }
-        let (program, (seen, previous, has_warned, lacks_new_version, awaited, absent)) =
+        let (program, (seen, previous, lacks_new_version, awaited, absent)) =
             (Program::of::<M>(), Default::default());
-        let mut kind = Arc::new(KindState {
-            program,
-            seen,
-            previous,
-            has_warned,
-            lacks_new_version,
-            awaited,
-            absent,
-        });
+        let mut kind =
+            Arc::new(KindState { program, seen, previous, lacks_new_version, awaited, absent });
         if executor::is_core() {
             kind =
                 OF_CORE.with_borrow_mut(|all| all.entry(TypeId::of::<M>()).or_insert(kind).clone());
@@ -164,11 +156,6 @@ impl Descriptions {
     /// Returns true if a shard has met a program like that since the last call.
     pub(crate) fn take_contradiction(&self) -> bool {
         self.kind.lacks_new_version.swap(false, Ordering::Relaxed)
-    }
-
-    /// Returns true for the first shard of the kind that asks.
-    pub(super) fn should_warn(&self) -> bool {
-        !self.kind.has_warned.swap(true, Ordering::Relaxed)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -24,8 +24,10 @@ struct Typed {
 
 impl OpenTables {
     pub(crate) fn row_digests(&self) -> RowDigests {
-        let declared = self.program().tables_at(versions::in_effect());
-        let declared = declared.filter(|_| self.descriptions.is_versioned()).unwrap_or_default();
+        let declared = match self.descriptions.is_versioned() {
+            true => self.program().tables_at(versions::in_effect()),
+            false => &[],
+        };
         let mut tables = Vec::from_iter(declared.iter().map(|it| {
             let home = self.layout().home_of(&it.id);
             let generation = self.layout().converted.get(home).map_or(0, |it| it.generation);

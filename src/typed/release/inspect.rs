@@ -32,7 +32,7 @@ impl OpenTables {
 
     /// Returns the declared tables, and the first of the others that have rows.
     fn all(&self, rows: &dyn Rows) -> BTreeSet<TableId> {
-        let declared = self.program().tables_at(versions::in_effect()).unwrap_or_default();
+        let declared = self.program().tables_at(versions::in_effect());
         // The fields of a machine on disk come before all tables, and no name starts with the byte 255.
         let home_from = |start: &[u8]| {
             TableId::of_row(&first_row(rows, start, &[u8::MAX; 2], Order::Ascending)?.0)

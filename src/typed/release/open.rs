@@ -32,8 +32,6 @@ pub(crate) struct OpenTables {
     pub(super) is_migrating: bool,
     /// A list that can grow while a range borrows one of its items.
     first: OnceCell<Box<OpenTable>>,
-    /// The undeclared tables whose stored types have been checked, with their types of rows.
-    checked: RefCell<BTreeMap<TableId, &'static str>>,
     /// The old and the new copies of the rows that the current command has written.
     mirrored: RefCell<BTreeMap<Vec<u8>, [Vec<Copied>; 2]>>,
 }
@@ -89,8 +87,8 @@ impl OpenTable {
 /// Resolving tables.
 impl OpenTables {
     pub(crate) fn new(descriptions: Descriptions) -> Self {
-        let (layout, rehearsal, is_migrating, first, checked, mirrored) = Default::default();
-        Self { descriptions, layout, rehearsal, is_migrating, first, checked, mirrored }
+        let (layout, rehearsal, is_migrating, first, mirrored) = Default::default();
+        Self { descriptions, layout, rehearsal, is_migrating, first, mirrored }
     }
 
     /// Forgets everything about the shard, because its state is being replaced.
@@ -128,28 +126,25 @@ impl OpenTables {
         self.iter().find(|it| same(it.handle[0], table.name) && same(it.handle[1], row_type))
     }
 
-    /// Opens `table` for its first use. Fails if that might mix two types of rows.
+    /// Opens `table` for its first use. Fails unless the version in effect has it, with these types.
     #[cold]
     pub(crate) fn open<K: Key, V: Serialize + DeserializeOwned>(
         &self,
-        rows: &dyn Rows,
         table: Table<K, V>,
     ) -> Result<&OpenTable, String> {
-        self.open_any(rows, &AnyTable::of(table))
+        self.open_any(&AnyTable::of(table))
     }
 
-    fn open_any(&self, rows: &dyn Rows, table: &AnyTable) -> Result<&OpenTable, String> {
+    fn open_any(&self, table: &AnyTable) -> Result<&OpenTable, String> {
         self.descriptions.mistake().map_or(Ok(()), Err)?;
-        let open = match self.program().tables_at(versions::in_effect()) {
-            Some(declared) => self.resolve(self.declared_id(declared, table)?, table)?,
-            None => self.open_undeclared(rows, table)?,
-        };
+        let open = self.resolve(self.declared_id(table)?, table)?;
         let end = self.iter().last().map_or(&self.first, |last| &last.next);
         Ok(end.get_or_init(|| Box::new(open)))
     }
 
-    fn declared_id(&self, declared: &[Declared], table: &AnyTable) -> Result<TableId, String> {
+    fn declared_id(&self, table: &AnyTable) -> Result<TableId, String> {
         let version = versions::in_effect();
+        let declared = self.program().tables_at(version);
         if !self.is_migrating {
             self.program().check_version(version)?;
         }
@@ -169,7 +164,7 @@ impl OpenTables {
     pub(super) fn dropped_last(&self, version: u32) -> Vec<Declared> {
         let program = self.program();
         let changes = &program.changes[program.between(version - 1, version)];
-        let kept = program.tables_at(version).unwrap_or_default();
+        let kept = program.tables_at(version);
         let is_last = |at: &usize| {
             let id = &changes[*at].old.id;
             matches!(changes[*at].action, Action::Drop)
@@ -177,35 +172,6 @@ impl OpenTables {
                 && changes[at + 1..].iter().all(|it| it.id.table != *id && it.old.id != *id)
         };
         (0..changes.len()).filter(is_last).map(|at| changes[at].old.clone()).collect()
-    }
-
-    fn open_undeclared(&self, rows: &dyn Rows, table: &AnyTable) -> Result<OpenTable, String> {
-        let (open, name) = (self.resolve(table.id(), table)?, table.name);
-        if let Some(first) = self.checked.borrow().get(&open.id) {
-            if *first != open.handle[1] && self.descriptions.should_warn() {
-                tracing::warn!(
-                    "the table {name:?} is used with rows of `{first}` and of `{}`: declare the \
-                     machine's tables in `Machine::TABLES`",
-                    open.handle[1]
-                );
-            }
-            return Ok(open);
-        }
-        let own = open.id.prefix();
-        let named = &own[..=name.len()];
-        let has_table = |start: &[u8], end: &[u8]| {
-            let home =
-                first_row(rows, start, end, Order::Ascending).map(|it| TableId::of_row(&it.0));
-            home.flatten().is_some_and(|home| self.layout().table_in(&home) == Some(&home))
-        };
-        if has_table(named, &own) || has_table(&past(&own), &past(named)) {
-            return Err(format!("the table {name:?} has other keys than `{}`", (table.key_type)()));
-        }
-        if let Some(value) = open.first_value(rows) {
-            (table.check_value)(name, &self.current(&open, &value)?)?;
-        }
-        self.checked.borrow_mut().insert(open.id.clone(), open.handle[1]);
-        Ok(open)
     }
 
     pub(super) fn resolve(&self, id: TableId, table: &AnyTable) -> Result<OpenTable, String> {
@@ -232,7 +198,7 @@ impl OpenTables {
 
     pub(super) fn declared(&self, id: &TableId) -> Result<&Declared, String> {
         self.program().check_version(versions::in_effect())?;
-        let declared = self.program().tables_at(versions::in_effect()).unwrap_or_default();
+        let declared = self.program().tables_at(versions::in_effect());
         declared.iter().find(|it| it.id == *id).ok_or_else(|| {
             let (name, machine) = (&id.name, self.program().machine);
             match declared.iter().find(|it| it.id.name == *name) {

@@ -3,7 +3,7 @@
 use std::any::{TypeId, type_name};
 use std::borrow::Cow;
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(super) struct Program {
     pub events: Option<AnyEvent>,
     /// In the order in which they apply.
     pub changes: Vec<Change>,
-    /// The tables from each version on. It is empty if the machine declares none.
+    /// The tables from each version on. It is empty if the machine has no list.
     tables: BTreeMap<u32, Vec<Declared>>,
     /// Why the program must not run.
     pub mistake: Option<String>,
@@ -90,13 +90,6 @@ impl Program {
             let mistake = "has `change_tables`, so it must list its tables in `TABLES`";
             return if listed.is_empty() { Ok(()) } else { Err(mistake.to_owned()) };
         };
-        let mut names = BTreeSet::new();
-        if let Some(AnyTable { name, .. }) = newest.iter().find(|it| !names.insert(it.name)) {
-            return Err(format!(
-                "declares two tables with the name {name:?}: rename one, or name the older one only \
-                 in `change_tables`"
-            ));
-        }
         if listed.len() > TABLE_CHANGES_MAX {
             return Err(format!("has over {TABLE_CHANGES_MAX} changes of tables: delete old ones"));
         }
@@ -126,10 +119,9 @@ impl Program {
         self.description.version
     }
 
-    /// Returns the tables of `version`, if they are declared. A table that starts empty belongs to
-    /// the earlier versions too.
-    pub fn tables_at(&self, version: u32) -> Option<&[Declared]> {
-        self.tables.range(..=version).next_back().map(|(_, tables)| &tables[..])
+    /// Returns the tables of `version`. A table that starts empty belongs to the earlier versions too.
+    pub fn tables_at(&self, version: u32) -> &[Declared] {
+        self.tables.range(..=version).next_back().map_or(&[], |(_, tables)| tables)
     }
 
     /// Fails if the program no longer knows how to change the tables of `version`.

@@ -75,7 +75,8 @@ impl OpenTables {
         }
         let mut unfinished = layout.converted.values().flat_map(|it| &it.unfinished);
         unfinished.try_for_each(|it| program.conversion(it).map(drop))?;
-        if program.tables_at(versions::in_effect()).is_none() {
+        // A machine without a list reads no rows. Any that it has left behind hold up its next version.
+        if program.description.tables.is_none() {
             return Ok(());
         }
         for (home, value) in stored_homes(rows) {
@@ -124,19 +125,7 @@ impl OpenTables {
     }
 
     fn rows_to_read(&self, rows: &dyn Rows) -> Result<Vec<Unread>, String> {
-        let (program, mut unread) = (self.program(), Vec::new());
-        if program.tables_at(versions::in_effect()).is_none() {
-            let has_tables = stored_homes(rows).any(|it| self.layout().table_in(&it.0).is_some());
-            if has_tables && self.descriptions.should_warn() {
-                tracing::warn!(
-                    "the tables of `{}` are not checked before version {} takes effect: declare them \
-                     in `Machine::TABLES`",
-                    program.machine,
-                    program.version()
-                );
-            }
-            return Ok(unread);
-        }
+        let mut unread = Vec::new();
         // A replica that runs the old program may write to a table that is empty here.
         let described = self.descriptions.binding().and_then(|it| it.tables.as_ref());
         described.into_iter().flatten().try_for_each(|(id, _)| self.declared(id).map(drop))?;

@@ -273,8 +273,7 @@ impl OpenTables {
     fn add_fills(&mut self, rows: &dyn Rows, target: u32) {
         let (program, version) = (Arc::clone(self.descriptions.program()), versions::in_effect());
         let (changes, layout) = (program.between(version, target), self.layout_mut());
-        let mut sources =
-            Vec::from_iter(program.tables_at(version).into_iter().flatten().map(|it| &it.id));
+        let mut sources = Vec::from_iter(program.tables_at(version).iter().map(|it| &it.id));
         sources.retain(|id| program.path(id, changes.clone()).any(|(_, it)| it.is_fill()));
         // Another release may declare them in another order.
         sources.sort_unstable();

@@ -324,7 +324,7 @@ fn a_fill_gives_back_its_room_and_can_start_again() {
 #[test]
 fn a_name_that_changes_hands_means_the_table_of_the_version_in_effect() {
     let program = program::Program::of::<Other<6>>();
-    let tables = program.tables_at(1).unwrap();
+    let tables = program.tables_at(1);
     for table in [CENTS, MILLS] {
         let found = program::Declared::find(tables, &AnyTable::of(table)).unwrap();
         assert_eq!(tables[found].id.name, table.name);
@@ -398,6 +398,38 @@ fn mistakes_in_a_declaration_are_named() {
     ] {
         assert!(machine.mistake().unwrap().contains(cause), "{:?}", machine.mistake());
     }
+}
+
+/// Has no list, but still looks for the balances.
+#[derive(Default, Serialize, Deserialize)]
+struct Unlisted {}
+
+impl Machine for Unlisted {
+    const VERSION: u32 = 2;
+    type Command = ();
+    type Query = ();
+    type Reply = Option<u32>;
+    type Error = ();
+
+    fn apply(&mut self, _: &mut Context<Self>, (): ()) -> Result<Option<u32>, ()> {
+        Ok(None)
+    }
+
+    fn query(&self, tables: &Tables, (): ()) -> Result<Option<u32>, ()> {
+        Ok(tables.get(EUROS, &0))
+    }
+}
+
+#[test]
+fn a_machine_without_a_list_keeps_old_rows_but_neither_reads_nor_abandons_them() {
+    let mut replica = Replica::with_rows(3);
+    replica.restart_as::<Unlisted>().unwrap();
+    let (query, mut reply) = (format::encode_request(&()).unwrap().into(), BytesMut::new());
+    with_version(1, || replica.machine.query(&query, &mut reply));
+    assert!(String::from_utf8_lossy(&reply).contains("has no table \"balances\""), "{reply:?}");
+    assert_fails(replica.read_all(), "does not declare");
+    replica.restart_as::<Bank<1>>().unwrap();
+    replica.check();
 }
 
 #[test]
