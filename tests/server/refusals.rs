@@ -297,14 +297,18 @@ fn explains_its_threads(cluster: &Cluster, why: &[&str]) {
     assert!(why.iter().all(|words| log.contains(words)), "{log}");
 }
 
+/// Only some kernels count rings as locked memory.
 #[test]
-fn too_little_locked_memory_for_io_uring() {
-    let little = Some(64 << 10);
-    let confinement = Confinement { locked_memory_bytes: little, ..Confinement::unprivileged() };
+fn without_locked_memory_a_node_has_rings_or_says_why_not() {
+    let confinement = Confinement { locked_memory_bytes: Some(0), ..Confinement::unprivileged() };
     let mut cluster = Cluster::prepare_alone();
     cluster.start_node_in(1, confinement);
     cluster.wait_ready();
-    explains_its_threads(&cluster, &["locked memory", "ulimit -l"]);
+    let files = fs::read_dir(format!("/proc/{}/fd", cluster.node(1).id())).unwrap();
+    let mut targets = files.flatten().flat_map(|file| file.path().read_link());
+    if !targets.any(|target| target.to_string_lossy().contains("io_uring")) {
+        explains_its_threads(&cluster, &["locked memory", "ulimit -l"]);
+    }
 }
 
 #[test]

@@ -27,8 +27,9 @@ use crate::io::executor::Sockets;
 /// The oldest kernel that has every operation used here (`renameat` and `unlinkat` came last).
 pub const KERNEL_MIN: KernelVersion = KernelVersion { major: 5, minor: 11 };
 
-/// Minimum locked memory that the runtime needs to start, regardless of how much it registers.
-pub const MEMLOCK_MIN_BYTES: u64 = 512 << 10;
+/// The limit on locked memory below which glommio does not start. Coracle's own rings have no such
+/// minimum: whether they count depends on the kernel and on privileges, so only the kernel can tell.
+const GLOMMIO_MEMLOCK_MIN_BYTES: u64 = 512 << 10;
 
 /// Number of runtime rings per core. Each registers the core's I/O memory.
 const RINGS_PER_CORE: u64 = 3;
@@ -76,8 +77,6 @@ pub struct HostFacts {
     pub missing: Vec<&'static str>,
     /// The soft limit on locked memory, in bytes.
     pub memlock_soft: u64,
-    /// The hard limit on locked memory, in bytes.
-    pub memlock_hard: u64,
 }
 
 /// The reason that this host cannot run cores. The message includes a remedy.
@@ -127,7 +126,7 @@ pub enum PreflightError {
         /// The missing operations.
         missing: Vec<&'static str>,
     },
-    /// The limit on locked memory is too low for the runtime, or is exhausted.
+    /// The limit on locked memory leaves no room for a ring.
     #[error(
         "locked memory is limited to {} KiB, for all processes of this user together, and {} KiB \
          are needed for {cores} core(s). To fix: run `ulimit -l {}` before starting; to persist \
@@ -158,7 +157,6 @@ fn version(found: &Option<KernelVersion>) -> String {
 /// Inspects the host. Blocks, so use it only at startup.
 pub fn probe() -> HostFacts {
     let (setup_errno, missing) = probe_ring();
-    let (memlock_soft, memlock_hard) = limits(Resource::Memlock);
     let read = |path: &str| fs::read_to_string(path).ok();
     let status = read("/proc/self/status").unwrap_or_default();
     let seccomp = status.lines().find_map(|line| line.strip_prefix("Seccomp:"));
@@ -169,8 +167,7 @@ pub fn probe() -> HostFacts {
         seccomp_filtered: seccomp.is_some_and(|mode| mode.trim() == "2"),
         setup_errno,
         missing,
-        memlock_soft,
-        memlock_hard,
+        memlock_soft: limits(Resource::Memlock).0,
     }
 }
 
@@ -189,10 +186,6 @@ pub fn check(
     if !facts.missing.is_empty() {
         let missing = facts.missing.clone();
         return Err(PreflightError::KernelTooOld { found: facts.kernel, missing });
-    }
-    let limit = facts.memlock_soft.max(facts.memlock_hard);
-    if limit < MEMLOCK_MIN_BYTES {
-        return Err(locked_memory(limit, cores, io_memory_bytes));
     }
     Ok(())
 }
@@ -238,7 +231,7 @@ fn locked_memory(limit: u64, cores: usize, io_memory_bytes: usize) -> PreflightE
 /// Returns the locked memory in bytes that lets every core register all of its I/O memory.
 pub(crate) fn wanted(cores: usize, io_memory_bytes: usize) -> u64 {
     let per_core = RING_BYTES_PER_CORE + RINGS_PER_CORE * io_memory_bytes as u64;
-    (cores as u64 * per_core).max(MEMLOCK_MIN_BYTES)
+    (cores as u64 * per_core).max(GLOMMIO_MEMLOCK_MIN_BYTES)
 }
 
 /// The disk I/O backend of the cores in this process.
@@ -426,7 +419,6 @@ mod tests {
             setup_errno: None,
             missing: Vec::new(),
             memlock_soft: 8 << 20,
-            memlock_hard: 8 << 20,
         }
     }
 
@@ -494,11 +486,14 @@ mod tests {
     fn locked_memory_tells_what_is_needed_for_how_many_cores() {
         let message = refusal(|facts| {
             facts.memlock_soft = 64 << 10;
-            facts.memlock_hard = 64 << 10;
+            facts.setup_errno = Some(libc::ENOMEM);
         });
         says(&message, &["64 KiB", "6400 KiB", "2 core(s)", "ulimit -l 6400", "this user"]);
-        let message = refusal(|facts| facts.setup_errno = Some(libc::ENOMEM));
-        says(&message, &["locked memory"]);
+    }
+
+    #[test]
+    fn a_low_limit_on_locked_memory_passes_if_the_kernel_gives_rings() {
+        assert_eq!(check(&HostFacts { memlock_soft: 0, ..fit() }, 2, 1 << 20), Ok(()));
     }
 
     #[test]
