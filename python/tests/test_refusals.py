@@ -1,5 +1,6 @@
 """Machines that refuse commands and queries."""
 
+import json
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -65,3 +66,27 @@ def test_refused_commands_and_timers_leave_no_effect_in_a_replay_either(alone: d
         shard = client.shard(0)
         shard.write(b"again")
         assert [event.value for event in shard.read_feed()] == [b"timers", b"last", b"again"]
+
+
+class Document(coracle.Machine):
+    """Echoes JSON, and refuses what is too deep for Python."""
+
+    def __init__(self, _shard: int) -> None:
+        pass
+
+    def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+        try:
+            return json.dumps(json.loads(command), separators=(",", ":")).encode()
+        except RecursionError:
+            raise coracle.Refused("too deep") from None
+
+    def query(self, request: bytes) -> bytes:
+        return request
+
+
+def test_deep_recursion_raises_before_the_stack_ends(alone: dict[str, Any]) -> None:
+    """Python 3.13 allows 10,000 levels in C, whatever the size of the stack."""
+    with coracle.Node(coracle.App().fixed("json", Document, 1), **alone) as node, node.client(timeout=60) as client:
+        with pytest.raises(coracle.Refused):
+            client.shard(0).write(b"[" * 500_000 + b"]" * 500_000)
+        assert client.shard(0).write(b"[[1]]") == b"[[1]]"

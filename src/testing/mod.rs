@@ -69,7 +69,7 @@ mod world;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use coracle_engine::limits::VOTERS_MAX;
@@ -78,6 +78,7 @@ pub use self::error::{Error, ShardFailure};
 pub use self::rehearsal::{RehearsalError, rehearse};
 use self::world::{Job, World};
 use crate::digests::Verification;
+use crate::io::runtime::core_thread;
 use crate::limits::{MEMORY_CALL_TIMEOUT, SHARDS_MAX};
 use crate::status::{MachineIssue, ShardStatus};
 use crate::{App, Client, NodeId, ShardId};
@@ -118,8 +119,7 @@ impl MemoryClusterBuilder {
         let ((jobs, queue), ids) = (mpsc::channel(), nodes.clone());
         let rounds = Arc::<AtomicU64>::default();
         let counter = rounds.clone();
-        let handle = thread::Builder::new()
-            .name("coracle-memory".to_owned())
+        let handle = core_thread("coracle-memory".to_owned())
             .spawn(move || World::new(ids, &app, counter).serve(&queue))
             .map_err(|error| Error::Thread(error.to_string()))?;
         let thread = WorldThread { jobs, rounds, handle: Some(handle) };

@@ -19,6 +19,16 @@ use crate::io::fork::ProcessLocal;
 /// Coracle's files go through [`crate::uring`] instead, so this is glommio's minimum.
 pub const IO_MEMORY_BYTES: usize = 64 << 10;
 
+/// The stack of a core: 8 MiB for a machine, as on a main thread, and Rust's usual 2 MiB for the calls
+/// that lead to it. CPython's limits on recursion assume the former. Only the pages in use take memory.
+const STACK_BYTES: usize = (8 + 2) << 20;
+
+/// Returns the builder of a thread that runs cores. `RUST_MIN_STACK` can raise the size of its stack.
+pub(crate) fn core_thread(name: String) -> thread::Builder {
+    let wanted = std::env::var("RUST_MIN_STACK").ok().and_then(|bytes| bytes.parse().ok());
+    thread::Builder::new().name(name).stack_size(STACK_BYTES.max(wanted.unwrap_or(0)))
+}
+
 /// Settings for one core.
 #[derive(Clone, Debug)]
 pub struct CoreSpec {
@@ -138,8 +148,7 @@ fn spawn_boxed<T: Send + 'static>(
     preflight::prepare(1, spec.io_memory_bytes)?;
     let name = spec.name.clone();
     let (started, outcome) = mpsc::sync_channel(1);
-    let thread = thread::Builder::new()
-        .name(spec.name.clone())
+    let thread = core_thread(spec.name.clone())
         .spawn(move || {
             #[cfg(feature = "glommio")]
             let host = executor::host::start(

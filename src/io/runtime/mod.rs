@@ -14,6 +14,7 @@ mod resolve;
 mod stream;
 mod tls;
 
+pub(crate) use self::core::core_thread;
 pub use self::core::{CoreHandle, CoreSpec, IO_MEMORY_BYTES, RuntimeError, spawn_core};
 pub use crate::io::uring::preflight;
 pub use env::GlommioEnv;

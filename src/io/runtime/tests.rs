@@ -26,6 +26,11 @@ where
     spawn_core(CoreSpec::new("test"), test).unwrap().join().unwrap();
 }
 
+#[test]
+fn a_task_of_a_core_has_as_much_stack_as_a_main_thread() {
+    on_core(|_| async { assert!(stacker::remaining_stack().unwrap() >= 8 << 20) });
+}
+
 async fn listen(env: &GlommioEnv) -> (TcpListener, String) {
     let listener = env.listen(ANY_PORT).await.unwrap();
     let address = listener.address().to_string();
