@@ -56,7 +56,11 @@ class Producer(_BaseProducer):
             self._producer.send(command).wait()
 
     def flush(self) -> None:
-        """Wait until all commands are applied."""
+        """Wait until all commands are applied.
+
+        Raises `Refused` if the machine has refused a command since the last flush. The other commands are applied, and
+        the producer stays usable.
+        """
         with self._lock:
             self._producer.flush().wait()
 

@@ -42,6 +42,7 @@ pub(crate) fn raise(error: ClientError) -> PyErr {
         )),
         ClientError::ReplyTooLarge | ClientError::UnreadableReply(_) => ReplyLost::new_err(text),
         ClientError::OutOfMemory => OutOfMemory::new_err(text),
+        ClientError::CommandsRefused { .. } => Refused::new_err(text),
         ClientError::IdInUse => IdInUse::new_err(text),
         ClientError::LogFull => LogFull::new_err(text),
         _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),

@@ -240,7 +240,8 @@ impl Client {
     }
 
     fn producer(&self, shard: u32, max_in_flight: usize) -> batch::Producer {
-        let producer = self.handle::<Bytes>(shard).producer().max_in_flight(max_in_flight);
+        let producer = self.handle::<Bytes>(shard).checked_producer(reply::refusal);
+        let producer = producer.max_in_flight(max_in_flight);
         batch::Producer(Mutex::new(producer).into())
     }
 

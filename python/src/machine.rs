@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use coracle::bytes::{Bytes, BytesMut};
 use coracle::digests::{self, Digest};
-use coracle::effects::Savepoint;
+use coracle::effects::{self, Savepoint};
 use coracle::memory::MemoryLimit;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::versions::{self, Schema};
@@ -171,6 +171,7 @@ impl StateMachine for PythonMachine {
         ENTRY.set(None);
         if !result.unwrap_or_else(|error| fail("apply", error, true)) {
             savepoint.roll_back();
+            effects::note_refusal_of_bytes(entry.index, &reply[start..]);
         }
         if self.schema.compare_replies {
             digests::sample(entry.index, || Digest::of(&reply[start..]));

@@ -35,6 +35,11 @@ pub(crate) fn decode(reply: &[u8]) -> Result<Vec<u8>, String> {
     }
 }
 
+/// Returns the message of a refusal.
+pub(crate) fn refusal(reply: &[u8]) -> Option<String> {
+    decode(reply).err()
+}
+
 /// Returns the machine's answer, or raises its refusal.
 pub(crate) fn result(reply: &[u8]) -> PyResult<Value> {
     decode(reply).map(Value::Bytes).map_err(Refused::new_err)

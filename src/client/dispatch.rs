@@ -57,6 +57,12 @@ pub(super) async fn run<E: ClientEnv>(
         });
         let (deadline, kind, permit) = match job {
             Job::Single { deadline, kind, permit } => (deadline, kind, permit),
+            #[cfg(feature = "store")]
+            Job::Rest(rest) => {
+                // The steps hold a client, so this loop outlives them.
+                router.env().spawn(rest.0);
+                continue;
+            }
             Job::Round(round) => {
                 let lane = &mut lanes.entry(id).or_default()[round.method.lane()];
                 let start = || start_lane(shard.clone(), round.method, working.clone());

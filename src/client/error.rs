@@ -83,9 +83,12 @@ pub enum ClientError {
          `Shard::write` or `propose` until then"
     )]
     UpgradeUnfinished,
-    /// The shard's log has reached the size at which its [retention](crate::logs::Retention) refuses
-    /// proposals.
-    #[error("the log of the shard has reached its retention limit; trim it or raise the limit")]
+    /// The shard's feed has reached the size at which its [retention](crate::logs::Retention) refuses
+    /// proposals, or a stored position holds too many events.
+    #[error(
+        "the log of the shard has reached its retention limit; let its readers catch up, trim it or \
+         raise the limit"
+    )]
     LogFull,
     /// The shard keeps no [log](crate::logs) for readers.
     #[error(
@@ -184,6 +187,21 @@ pub enum ClientError {
     /// used up. As after any error, changes that the machine has made to its fields remain.
     #[error("the shard's outbox is full, or closed for a deletion: repeat the request later")]
     CannotSend,
+    /// The machine has run all commands of a [`Producer`](crate::Producer), and returned an error for some.
+    /// The others **are** applied.
+    #[error(
+        "the machine has refused {count} of the producer's commands so far, the first one at index \
+         {first_index} with {first_error}"
+    )]
+    #[non_exhaustive]
+    CommandsRefused {
+        /// The number of refused commands since the producer was created.
+        count: u64,
+        /// The [log index](crate::Producer::index_of) of the first one.
+        first_index: u64,
+        /// Its error as text. [`Producer::refusals`](crate::Producer::refusals) returns the value.
+        first_error: String,
+    },
     /// A shard was not deleted, because that might lose its messages to other shards.
     #[error("shard {name:?} was not deleted, because {reason}: wait, or force the deletion")]
     #[non_exhaustive]

@@ -32,6 +32,8 @@ pub(super) struct Shards {
     stripes: [Mutex<Stripe>; STRIPES],
     used_bytes: Arc<AtomicUsize>,
     pub(super) stream_bytes: Arc<AtomicUsize>,
+    #[cfg(feature = "store")]
+    pub(super) range_removals: super::range_removals::RangeRemovals,
 }
 
 #[derive(Default)]

@@ -30,6 +30,9 @@ mod local;
 mod log;
 mod piece;
 mod producer;
+#[cfg(feature = "store")]
+mod range_removals;
+mod refusals;
 mod requests;
 mod room;
 mod round;
@@ -66,6 +69,8 @@ pub use self::local::LocalClient;
 pub(crate) use self::log::LogRequest;
 pub(crate) use self::producer::TypedShard;
 pub use self::producer::{Producer, ProducerError};
+#[cfg(feature = "store")]
+pub(crate) use self::range_removals::RangeRemoval;
 use self::room::Permit;
 #[cfg(feature = "store")]
 pub(crate) use self::round::Grouping;
@@ -349,9 +354,23 @@ type Reply<T> = oneshot::Sender<Result<T, ClientError>>;
 /// Work for the client's thread.
 #[derive(Debug)]
 enum Job {
+    /// It needs no permit, because it waits only for calls that have one.
+    #[cfg(feature = "store")]
+    Rest(Rest),
     Round(Round),
-    Single { deadline: Instant, kind: RequestKind, permit: Permit },
+    Single {
+        deadline: Instant,
+        kind: RequestKind,
+        permit: Permit,
+    },
 }
+
+/// The remaining steps of a call that its caller has dropped.
+#[cfg(feature = "store")]
+struct Rest(futures_util::future::BoxFuture<'static, ()>);
+
+#[cfg(feature = "store")]
+coracle_engine::opaque_debug!(Rest);
 
 #[derive(Debug)]
 enum RequestKind {

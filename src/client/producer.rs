@@ -13,18 +13,19 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use coracle_engine::Batch;
-use coracle_engine::core::Pending;
 use coracle_engine::layers::session::{RoundHeader, SessionId};
+use coracle_engine::mail::Refused;
 use coracle_engine::origin::Origin;
 use coracle_engine::round::{Part, Responder};
+use coracle_engine::{Batch, ShardId};
 use futures_channel::mpsc;
 use futures_util::task::AtomicWaker;
 use thiserror::Error;
 
+use super::refusals::{Describe, RefusalCheck};
 use super::round::{Buffer, Capacity, Method, Round};
 use super::session::check_command;
-use super::{ClientError, THREAD_ENDED};
+use super::{Client, ClientError, THREAD_ENDED};
 use crate::limits::{
     PRODUCER_BATCH_BYTES, PRODUCER_BATCH_COMMANDS, PRODUCER_BATCHES_PER_WINDOW, PRODUCER_BYTES_MAX,
     PRODUCER_IN_FLIGHT, PRODUCER_INDEXED_BATCHES,
@@ -34,8 +35,8 @@ use crate::limits::{
 /// across leader changes, restarts and snapshots. Created by
 /// the `producer` method of a [`Shard`](crate::Shard). `K` is a typed machine, or `Bytes`.
 ///
-/// Each command is an entry with its own [log index](Self::index_of). Replies are discarded. A
-/// producer has a session of its own, so its commands are not ordered relative to other writes. It
+/// Each command is an entry with its own [log index](Self::index_of). Replies are discarded, but
+/// [`flush`](Self::flush) fails if a typed machine has refused a command. A producer has a session of its own, so its commands are not ordered relative to other writes. It
 /// may outlive its client.
 ///
 /// Commands are batched automatically, and several batches can be in flight. There is no linger
@@ -75,6 +76,8 @@ pub struct Producer<K = Bytes> {
     starts: VecDeque<Total>,
     /// The sessions that its writer has opened.
     sessions: Sessions,
+    /// `None` if the machine cannot refuse commands.
+    refusals: Option<Box<RefusalCheck>>,
     pub(crate) typed: Option<Box<dyn TypedShard>>,
 }
 
@@ -84,9 +87,6 @@ pub(super) type Sessions = Arc<Mutex<Vec<SessionId>>>;
 pub(crate) trait TypedShard: std::fmt::Debug + Send + Sync {
     /// Changes a command after it has been encoded.
     fn rewrite(&self, command: &mut Vec<u8>);
-
-    /// Sends a linearizable query.
-    fn ask(&self, query: Bytes) -> Pending<Bytes, ClientError>;
 }
 
 impl<K> UnwindSafe for Producer<K> {}
@@ -132,14 +132,16 @@ impl Progress {
 ///
 /// The commands that take effect are always a prefix of those sent. Unless the outcome is
 /// [unknown](ClientError::outcome_is_unknown), that prefix has exactly `acknowledged` commands, and
-/// a new producer can continue after them. There are two exceptions:
+/// a new producer can continue after them. These are the exceptions:
 ///
+/// - [`ClientError::CommandsRefused`] comes from a flush. The machine has run all commands, and returned an
+///   error for some. The producer stays usable.
 /// - [`ClientError::TooLarge`] and [`ClientError::Unencodable`] reject a single command, and the producer stays usable.
 /// - [`ClientError::Rejected`] means that a wrapper inside the sessions dropped a command. Later
 ///   commands may be applied. Only the last command of each batch is checked, so a dropped command
 ///   can also go unnoticed and count as applied.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[error("{cause} (the first {acknowledged} commands of the producer are known to be applied)")]
+#[error("{cause} (the first {acknowledged} commands of the producer are known to have run)")]
 #[non_exhaustive]
 pub struct ProducerError {
     /// The number of commands that are known to be applied.
@@ -198,12 +200,27 @@ impl<K> Producer<K> {
             sent,
             starts,
             sessions,
+            refusals: None,
             typed,
         }
     }
 
-    pub(crate) fn sessions(&self) -> Vec<SessionId> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    /// Makes each flush ask `shard` for the commands that its machine has refused.
+    pub(crate) fn check_refusals(&mut self, client: Client, shard: ShardId, describe: Describe) {
+        self.refusals = Some(Box::new(RefusalCheck::new(client, shard, describe)));
+    }
+
+    /// Asks for the refusals among the commands that were sent, which must all be applied.
+    fn poll_refusals(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ClientError>> {
+        let Some(check) = &mut self.refusals else { return Poll::Ready(Ok(())) };
+        let sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        check.poll_update(cx, self.sent.commands, sessions)
+    }
+
+    /// Returns the refusals so far, which no later flush reports. All commands must be applied.
+    pub(crate) async fn take_refusals(&mut self) -> Result<Option<&Refused>, ClientError> {
+        poll_fn(|cx| self.poll_refusals(cx)).await?;
+        Ok(self.refusals.as_mut().map(|check| check.report_all()))
     }
 
     /// Sets the maximum number of unacknowledged commands. The default is 65,536 and the minimum
@@ -217,7 +234,8 @@ impl<K> Producer<K> {
     /// Waits until all commands that were sent are durable on a majority and applied on the leader.
     ///
     /// # Errors
-    /// [`ProducerError`].
+    /// [`ProducerError`]. Its cause is [`ClientError::CommandsRefused`] if a typed machine has refused a
+    /// command since the last flush.
     pub async fn flush(&mut self) -> Result<(), ProducerError> {
         poll_fn(|cx| self.poll_flush(cx)).await
     }
@@ -312,6 +330,16 @@ impl<K> Producer<K> {
 
     /// Like [`flush`](Self::flush), for implementations of futures and sinks.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ProducerError>> {
+        ready!(self.poll_applied(cx))?;
+        let mut result = ready!(self.poll_refusals(cx));
+        if let (Ok(()), Some(check)) = (&result, &mut self.refusals) {
+            result = check.report_new();
+        }
+        Poll::Ready(result.map_err(|cause| self.error(cause)))
+    }
+
+    /// Waits until all commands that were sent are applied, or refused by the machine.
+    pub(crate) fn poll_applied(&mut self, cx: &Context<'_>) -> Poll<Result<(), ProducerError>> {
         self.check()?;
         self.seal();
         self.poll_room(cx, 1)

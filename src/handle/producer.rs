@@ -1,16 +1,16 @@
-//! The producers of typed machines.
+//! The producers of machines that can refuse commands.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use coracle_engine::mail::{Question, Refused, Wire};
+use coracle_engine::mail::Refused;
 
 use super::rollout::Sent;
 use super::{Error, Shard};
-use crate::client::{ClientError, Producer, ProducerError, TypedShard};
+use crate::client::{Producer, ProducerError, TypedShard};
 use crate::typed::format;
-use crate::{Consistency, LogIndex, Machine, Pending};
+use crate::{LogIndex, Machine};
 
 /// The commands of a [`Producer`] that the machine has refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,23 +25,37 @@ pub struct Refusals<E> {
 }
 
 impl<M: Machine> Shard<M> {
-    /// Creates a [`Producer`], which writes faster because it drops the results. Ask it for the machine's
-    /// [errors](Producer::refusals).
+    /// Creates a [`Producer`], which writes faster because it drops the replies. Its
+    /// [`flush`](Producer::flush) fails if the machine has returned errors.
     #[must_use]
     pub fn producer(&self) -> Producer<M> {
         let mut producer = self.client.open_producer(self.id);
         producer.typed = Some(Box::new(self.clone()));
+        let describe = |reply: &[u8]| serde_json::to_string(&error_in::<M>(reply)?).ok();
+        producer.check_refusals(self.client.clone(), self.id, describe);
         producer
     }
+}
+
+impl Shard<Bytes> {
+    /// Like `producer`, for the machines of the Python package, which report their refusals. `describe`
+    /// turns the reply to such a command into text.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn checked_producer(&self, describe: fn(&[u8]) -> Option<String>) -> Producer {
+        let mut producer = self.producer();
+        producer.check_refusals(self.client.clone(), self.id, describe);
+        producer
+    }
+}
+
+fn error_in<M: Machine>(reply: &[u8]) -> Option<M::Error> {
+    format::decode_reply::<M::Reply, M::Error>(reply).ok()?.err()
 }
 
 impl<M: Machine> TypedShard for Shard<M> {
     fn rewrite(&self, command: &mut Vec<u8>) {
         self.fit::<M::Command>(Sent::Command, command);
-    }
-
-    fn ask(&self, query: Bytes) -> Pending<Bytes, ClientError> {
-        self.client.query(self.id, query, Consistency::Linearizable)
     }
 }
 
@@ -65,28 +79,19 @@ impl<M: Machine> Producer<M> {
         }
     }
 
-    /// [Flushes](Producer::flush), and returns the commands that the machine has refused so far, if any.
+    /// Like [`flush`](Producer::flush), but returns the commands that the machine has refused so far instead
+    /// of failing. A later flush fails only for further ones.
     ///
     /// # Errors
-    /// Those of `flush`. [`Error::ReplyLost`] if 1,024 newer producers of the shard have had refusals, or if
-    /// its leader runs Coracle 0.3. Refusals count only once all nodes run a later release.
+    /// The other errors of `flush`. [`Error::ReplyLost`] if 1,024 newer producers of the shard have had
+    /// refusals.
     pub async fn refusals(&mut self) -> Result<Option<Refusals<M::Error>>, Error<M::Error>> {
-        self.flush().await?;
-        let (mut count, mut first) = (0, None);
-        for (shard, session) in self.typed.iter().cycle().zip(self.sessions()) {
-            let reply = shard.ask(Question::Refusals(session.0).to_payload()).await?;
-            let unknown = || ClientError::UnreadableReply("the shard has no record of them".into());
-            let refused = Option::<Refused>::decode(&reply).flatten().ok_or_else(unknown)?;
-            count += refused.count;
-            first = first.or((refused.count > 0).then_some(refused));
-        }
-        Ok(first.map(|Refused { index, reply, .. }| {
-            let result = format::decode_reply::<M::Reply, M::Error>(&reply).ok();
-            Refusals {
-                count,
-                first_index: LogIndex(index),
-                first_error: result.and_then(Result::err),
-            }
+        poll_fn(|cx| self.poll_applied(cx)).await?;
+        let refused = self.take_refusals().await?.filter(|refused| refused.count > 0);
+        Ok(refused.map(|Refused { count, index, reply, .. }| Refusals {
+            count: *count,
+            first_index: LogIndex(*index),
+            first_error: error_in::<M>(reply),
         }))
     }
 

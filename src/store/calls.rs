@@ -135,6 +135,7 @@ impl Target<'_> {
             };
             let shard = self.shard_of_command(&command)?;
             self.client.kinds.check_fixed(shard, Calls::Store)?;
+            super::removal::note_write(self.client, shard, &command);
             let call = self.client.call(shard, &command);
             Ok(self.client.call_once(call.grouped(grouping)))
         });
@@ -157,13 +158,6 @@ impl Target<'_> {
             }
         }
         Ok(shard.unwrap_or(ShardId(0)))
-    }
-
-    pub fn delete_range<E: CallError>(&self, range: KeyRange) -> Call<u64, E> {
-        let (client, shards) = (self.client.clone(), self.placement.shards_of(self.client, &range));
-        let counts =
-            in_turns(shards, move |shard| delete_all(client.clone(), shard, range.clone()));
-        call(async move { Ok(counts.await?.iter().sum()) })
     }
 
     pub fn stop_watches<E: CallError>(&self) -> Call<(), E> {
@@ -238,23 +232,6 @@ fn get_all(
             next = send(gets.get(values.len()..).ok_or(Error::UnknownReply)?);
         }
         Ok(values)
-    })
-}
-
-/// Starts to delete `range` from one shard, entry by entry.
-fn delete_all(client: Client, shard: u32, range: KeyRange) -> Call<u64, Error> {
-    let send = move |from: &[u8]| {
-        control(&client, shard, &Control::DeleteRange(range.clone().at_or_after(from)))
-    };
-    let (mut next, mut count) = (Some(send(&[])), 0);
-    call(async move {
-        while let Some(reply) = next {
-            let mut reply = reply.await?;
-            count += reply.try_get_u64_le().map_err(|_| Error::UnknownReply)?;
-            let key = codec::fields(&reply).next().transpose().map_err(|_| Error::UnknownReply)?;
-            next = key.map(&send);
-        }
-        Ok(count)
     })
 }
 
@@ -335,8 +312,11 @@ macro_rules! common_calls {
         /// Each shard removes up to 2,048 keys or 4 MiB atomically, and the call repeats that while
         /// it is awaited. It may thus also remove keys that are written meanwhile. After **any**
         /// error, some keys may be gone, and calling it again removes the rest.
+        ///
+        /// If you drop the call, the client finishes it, and logs a warning if it cannot. It stops rather than
+        /// remove a key that the same client has written after the call.
         pub fn delete_range(&self, range: KeyRange) -> Call<u64, $error> {
-            self.target().delete_range(range)
+            super::removal::start(&self.target(), range)
         }
 
         /// Sets `key` to `new` if its value is `expected`, and returns whether it did. `None` stands

@@ -48,6 +48,7 @@ impl Shard<Store> {
             Ok(command) => command,
             Err(refusal) => return call(async move { Err(refusal.into()) }),
         };
+        super::removal::note_write(&self.client, self.id(), &command);
         let request = self.start_identified(id.as_ref(), fingerprint(&command), &command);
         Call::request(request, |reply| {
             Ok(revision_of(first_result(reply).map(|(_, reply)| reply))?.is_some())

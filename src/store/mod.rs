@@ -104,6 +104,7 @@ mod placement;
 mod plan;
 mod reads;
 mod recent_ids;
+mod removal;
 mod rescue;
 mod reserved;
 mod rules;
@@ -176,7 +177,7 @@ impl Store {
             is_built_in: true,
             sessions: Some(Layer::SessionsOverOldLog),
             frees_space: Commands::frees_space,
-            retention: Some(Retention::new().max_bytes(limits::WATCH_HISTORY_BYTES)),
+            retention: Some(Retention::implicit(limits::WATCH_HISTORY_BYTES)),
             ..Self::with_logic(Commands)
         }
     }

@@ -252,6 +252,11 @@ fn note_obstacle(obstacle: Obstacle, target: &str) -> EffectError {
     IS_OUTBOX_BUSY.set(true);
     let full_link = (obstacle == Obstacle::FullLink).then(|| target.to_owned());
     with_rows(|rows, _| rows.full_link = full_link);
+    scope::report_limit(match obstacle {
+        Obstacle::Closed => "the outbox is closed, because a deletion of the shard has begun",
+        Obstacle::FullLink => "too many messages are waiting for one target",
+        Obstacle::FullOutbox => "the outbox is full",
+    });
     match obstacle {
         Obstacle::Closed => EffectError::BeingDeleted,
         Obstacle::FullLink | Obstacle::FullOutbox => EffectError::OutboxFull(target.to_owned()),
@@ -264,9 +269,23 @@ fn note_obstacle(obstacle: Obstacle, target: &str) -> EffectError {
 pub fn note_refusal(index: LogIndex, reply: &dyn Fn() -> Bytes) {
     let Source::Producer(session) = scope::source() else { return IS_REFUSED.set(true) };
     // An older replica would not record it.
-    if !scope::allows_text() {
-        return;
+    if scope::allows_text() {
+        record_refusal(session, index, reply);
     }
+}
+
+/// Reports that a machine on bytes has refused the command at `index`, in case it is a producer's.
+#[doc(hidden)]
+#[cold]
+pub fn note_refusal_of_bytes(index: LogIndex, reply: &[u8]) {
+    if let Source::Producer(session) = scope::source()
+        && scope::rules() >= crate::versions::Rules::V05
+    {
+        record_refusal(session, index, &|| Bytes::copy_from_slice(reply));
+    }
+}
+
+fn record_refusal(session: u64, index: LogIndex, reply: &dyn Fn() -> Bytes) {
     let count_again = |lent: &mut Lent| {
         lent.refused.last_mut().filter(|it| it.0 == session).map(|it| it.1.count += 1)
     };
@@ -354,7 +373,11 @@ pub fn after(delay: Duration, command: &[u8]) -> Result<TimerId, EffectError> {
     let delay_ms = delay.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX);
     let set =
         with_clock(|clock| clock.set(delay_ms, command).inspect(|_| count_effect(command.len())));
-    set.ok_or(EffectError::NoTime)?.ok_or(EffectError::TooManyTimers)
+    let Some(timer) = set.ok_or(EffectError::NoTime)? else {
+        scope::report_limit("the limit of timers is reached");
+        return Err(EffectError::TooManyTimers);
+    };
+    Ok(timer)
 }
 
 /// Cancels a timer. Returns false if it has fired or was cancelled before.

@@ -186,11 +186,21 @@ fn a_producer_learns_what_the_machine_has_refused() {
         other.blocking_write(&(90, 0)).unwrap();
         assert_eq!(other.blocking_refusals(), Ok(None));
         [5, 20, 30, 5, 40].into_iter().for_each(|it| producer.blocking_write(&(it, 0)).unwrap());
-        producer.blocking_flush().unwrap();
+        let error = producer.blocking_flush().unwrap_err();
+        assert_matches!(
+            error.cause,
+            ClientError::CommandsRefused { count: 3, first_error, .. } if first_error == "20"
+        );
         reopen::<Jar>(&cluster);
+        producer.blocking_write(&(0, 0)).unwrap();
+        assert_eq!(producer.blocking_flush(), Ok(()), "each refusal fails one flush");
         let refusals = producer.blocking_refusals().unwrap().unwrap();
         assert_eq!((refusals.count, refusals.first_error), (3, Some(20)));
         assert_eq!(Some(refusals.first_index.0), producer.index_of(1));
-        assert_eq!(other.blocking_refusals(), Ok(None));
+        assert_eq!(other.blocking_flush(), Ok(()));
+
+        producer.blocking_write(&(50, 0)).unwrap();
+        let error = producer.blocking_flush().unwrap_err();
+        assert_matches!(error.cause, ClientError::CommandsRefused { count: 4, .. });
     }
 }

@@ -133,6 +133,29 @@ impl Logic for Unread {
 }
 
 #[test]
+fn a_dropped_removal_goes_on_but_spares_a_later_write() {
+    let (_cluster, store) = start(Store::new(), 1);
+    let fill = || {
+        let keys = (0..4300_u16).map(u16::to_be_bytes);
+        store.commit(keys.fold(WriteBatch::new(), |batch, key| batch.put(key, ""))).wait().unwrap();
+    };
+    fill();
+    drop(store.delete_range(KeyRange::all().before("z")));
+    store.put("z", "outside").wait().unwrap();
+    wait_for_keys(&store, 1);
+
+    fill();
+    let (removal, put) = (store.delete_range(KeyRange::all()), store.put("y", "later"));
+    drop(removal);
+    put.wait().unwrap();
+    // This takes more steps than the dropped call has left.
+    for _ in 0..10 {
+        store.delete("").wait().unwrap();
+    }
+    assert_eq!(store.get("y").wait(), Ok(Some("later".into())));
+}
+
+#[test]
 fn large_ranges_are_read_deleted_and_expired_in_steps() {
     let (cluster, store) = start(Store::new(), 1);
     let keys = || (0..4300_u16).map(u16::to_be_bytes);
