@@ -80,8 +80,11 @@ impl<K: HasEvents> Shard<K> {
         converted(self.feed().info())
     }
 
-    /// Stores the number of the next event that the reader `name` needs, for [`Start::Stored`]. A
-    /// stored position does not keep events from being dropped.
+    /// Stores the number of the next event that the reader `name` needs, for [`Start::Stored`]. A number
+    /// beyond the [end](Self::feed_end) is refused.
+    ///
+    /// Unless you have set a [`Retention`], the shard keeps all events from that number on, and refuses
+    /// writes if they become too many. [Remove](Self::remove_position) the position of a reader that you retire.
     pub fn store_position(&self, name: &str, next: u64) -> Call<(), ErrorOf<K>> {
         converted(self.feed().set_position(name, Some(LogIndex(next))))
     }

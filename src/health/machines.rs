@@ -77,7 +77,41 @@ pub(super) fn problems(report: &Report, names: &Names) -> impl Iterator<Item = P
             For the others, see coraclectl messages, which also lets you decide on them.";
         Problem::new(Kind::MessagesStuck, [*node], format!("Messages are stuck in {place}: {reason}."), advice)
     });
-    snapshots.into_iter().chain(skips).chain(unreadable).chain(feeds).chain(messages)
+    let found = snapshots.into_iter().chain(skips).chain(unreadable).chain(feeds).chain(messages);
+    found.chain(obstacles(report, names))
+}
+
+/// Returns the problems of shards that hold events, refuse writes or delay timers.
+fn obstacles(report: &Report, names: &Names) -> Vec<Problem> {
+    let mut found = Vec::new();
+    if let Some(reader) = report.holding_readers.values().next() {
+        let place = place(report.holding_readers.keys().copied(), names);
+        let text = format!("Unread events pile up in {place}: {reader}.");
+        let advice = "They take memory or disk space, and writes fail once they are too many. Restart \
+            the reader, or retire it with coraclectl consumers SHARD --remove NAME.";
+        found.push(Problem::new(Kind::ReaderBehind, [report.node], text, advice));
+    }
+    let mut by_reason = BTreeMap::<_, Vec<_>>::new();
+    for (shard, reason) in &report.refusing {
+        by_reason.entry(reason).or_default().push(*shard);
+    }
+    for (reason, shards) in by_reason {
+        let text = format!("Writes are refused in {}: {reason}.", names.shards(shards));
+        let advice = "Remove that cause, or spread the load over more shards. This report ends \
+            shortly after the last refusal.";
+        found.push(Problem::new(Kind::WritesRefused, [report.node], text, advice));
+    }
+    if let Some(delay_s) = report.late_timers.values().next() {
+        let place = place(report.late_timers.keys().copied(), names);
+        let text = format!(
+            "Timers are late in {place}: the next was due {} ago.",
+            text::duration(*delay_s)
+        );
+        let advice = "Timers wait while their shard lacks room on disk, in memory, in its feed or in \
+            its outbox. If no other problem is listed, they are due faster than the machine runs them.";
+        found.push(Problem::new(Kind::TimersLate, [report.node], text, advice));
+    }
+    found
 }
 
 /// Names ascending shards, and leads up to the details of the first.

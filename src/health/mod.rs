@@ -239,6 +239,9 @@ pub fn examine(observation: &Observation, look_up: impl FnOnce(&[u32]) -> NameMa
             .chain(it.skipped.keys())
             .chain(it.unreadable.keys())
             .chain(&it.full_feeds)
+            .chain(it.holding_readers.keys())
+            .chain(it.refusing.keys())
+            .chain(it.late_timers.keys())
             .chain(it.stuck_messages.keys())
             .chain(it.upgrade.failed.keys())
     });

@@ -133,6 +133,12 @@ kinds! {
     FormerMember = "former_member", Degraded, Warning;
     /// Shards refuse writes until their feeds are trimmed.
     FeedFull = "feed_full", Warning, Warning;
+    /// Shards keep many events, because a reader with a stored position has not read them.
+    ReaderBehind = "reader_behind", Warning, Warning;
+    /// Shards have met one of their limits, or keep refusing writes for another reason.
+    WritesRefused = "writes_refused", Warning, Warning;
+    /// The timers of some shards are overdue.
+    TimersLate = "timers_late", Warning, Warning;
     /// Messages between shards do not get through.
     MessagesStuck = "messages_stuck", Warning, Warning;
     /// Replicas have skipped commands that they could not read.

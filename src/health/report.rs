@@ -61,6 +61,13 @@ pub struct Report {
     pub upgrade: Upgrade,
     /// The first shards that it leads, and that refuse writes because their feeds are full.
     pub full_feeds: Vec<u32>,
+    /// The first shards that it leads, and whose feeds a reader keeps above their limits, each with a
+    /// description of that reader.
+    pub holding_readers: BTreeMap<u32, String>,
+    /// The first shards that refuse writes at a limit or in a lasting overload, each with the cause.
+    pub refusing: BTreeMap<u32, String>,
+    /// The first shards that it leads, and whose next timer is overdue, each with the delay in seconds.
+    pub late_timers: BTreeMap<u32, u64>,
     /// The first shards that it leads, and whose messages do not get through, each with the cause.
     pub stuck_messages: BTreeMap<u32, String>,
     /// Its replicas with the most calls, time and bytes.
@@ -91,6 +98,7 @@ impl Report {
             .chain(self.failing_snapshots.values_mut())
             .chain(self.unreadable.values_mut())
             .chain(self.stuck_messages.values_mut())
+            .chain(self.holding_readers.values_mut())
             .chain(self.skipped.values_mut().map(|it| &mut it.reason))
             .chain(self.upgrade.failed.values_mut().map(|it| &mut it.reason));
         reasons.for_each(|reason| "coraclectl health shows the cause".clone_into(reason));

@@ -45,6 +45,12 @@ pub enum Error {
     /// The name of a position is too long.
     #[error("the name has {0} bytes, at most {NAME_BYTES_MAX} are allowed")]
     NameTooLong(usize),
+    /// A position to store is beyond the end of the feed.
+    #[error(
+        "the position is beyond the end of the feed of shard {0}, so its reader would skip events; store \
+         the number after the last event that was read, or that of `feed_end`"
+    )]
+    BeyondEnd(ShardId),
     /// The shard has no room for another stored position.
     #[error("shard {0} already stores {POSITIONS_MAX} positions; remove one that is not used")]
     TooManyPositions(ShardId),

@@ -203,7 +203,11 @@ impl Feed {
     fn change(&self, change: Change, refusal: fn(ShardId) -> Error) -> Pending<()> {
         let (shard, reply) = (self.shard, self.send(LogRequest::Change(change)));
         Call::new(async move {
-            (reply.await? == Change::DONE).then_some(()).ok_or_else(|| refusal(shard))
+            match &reply.await?[..] {
+                Change::DONE => Ok(()),
+                Change::BEYOND_END => Err(Error::BeyondEnd(shard)),
+                _ => Err(refusal(shard)),
+            }
         })
     }
 

@@ -127,6 +127,13 @@ impl Relayed {
         self.other.feed_info().wait().unwrap().end
     }
 
+    /// Appends records, so that positions up to `count` can be stored.
+    fn fill(&self, count: usize) {
+        for call in Vec::from_iter((0..count).map(|_| self.other.write("old"))) {
+            call.wait().unwrap();
+        }
+    }
+
     fn position(&self) -> Option<u64> {
         self.other.feed_info().wait().unwrap().positions.get("mailer").map(|index| index.0)
     }
@@ -251,6 +258,7 @@ fn a_retried_trim_keeps_later_commands() {
 #[test]
 fn a_position_is_retried_unless_another_client_has_changed_it() {
     let node = Relayed::start();
+    node.fill(8);
     let set = |next: Option<u64>, delivers, meanwhile: &dyn Fn()| {
         let change = Change::SetPosition("mailer".into(), next.map(LogIndex)).encode();
         let call = |client: Client| match next {
@@ -276,6 +284,7 @@ fn a_position_is_retried_unless_another_client_has_changed_it() {
 #[test]
 fn concurrent_changes_of_one_position_all_succeed() {
     let node = Relayed::start();
+    node.fill(50);
     let store = |log: &Shard<Log>, next| log.store_position("mailer", next);
     let logs = [log(&node.client()), log(&node.client())];
     for clients in [2, 1] {

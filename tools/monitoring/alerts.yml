@@ -139,6 +139,22 @@ groups:
           summary: "Shards on {{ $labels.instance }} refuse writes, because their feeds are full"
           description: coraclectl health names them. Restart their consumers, or use coraclectl trim.
 
+      - alert: CoracleReaderBehind
+        expr: coracle_problems{kind="reader_behind"} > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Shards on {{ $labels.instance }} hold many unread events, and will refuse writes"
+          description: coraclectl health names the reader. Restart it, or remove its position with coraclectl consumers.
+
+      - alert: CoracleShardObstructed
+        expr: coracle_problems{kind=~"writes_refused|timers_late"} > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Shards on {{ $labels.instance }} keep refusing writes, or their timers are late"
+          description: coraclectl health names the shards and the cause.
+
       - alert: CoracleMessagesStuck
         expr: coracle_problems{kind="messages_stuck"} > 0
         for: 5m

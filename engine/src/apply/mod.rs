@@ -141,7 +141,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     }
 
     fn unused_services(retention: Option<&Retention>) -> Box<Services> {
-        let default = Retention::new().max_bytes(MEMORY_FEED_BYTES);
+        let default = Retention::implicit(MEMORY_FEED_BYTES);
         Box::new(Services::in_memory(retention.copied().unwrap_or(default)))
     }
 

@@ -51,7 +51,10 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Returns the schedule of [`Applier::call_hook`].
     #[inline]
     pub(crate) fn hook_times(&self) -> HookTimes {
-        self.services.iter().fold(self.times(), |times, services| services.hook_times(times))
+        let times = self.times();
+        let Some(services) = &self.services else { return times };
+        // The worker of a machine on disk calls this outside of a scope.
+        scope::with_rules(self.in_effect.rules, || services.hook_times(times))
     }
 
     /// Returns the payloads to propose, and the timers to fire. It does not block.
@@ -63,9 +66,11 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         // The interval may be that of the feed.
         let interval = call.interval && self.times().every.is_some();
         let mut payloads = HookCall { interval, ..call }.pass(Some(self));
-        let services = self.services.as_mut();
+        let (services, rules) = (self.services.as_mut(), self.in_effect.rules);
         let due = services.and_then(|it| {
-            it.call_hook((call.unix_ms, timers_max), has_expired_data, &mut payloads)
+            scope::with_rules(rules, || {
+                it.call_hook((call.unix_ms, timers_max), has_expired_data, &mut payloads)
+            })
         });
         (payloads, due)
     }

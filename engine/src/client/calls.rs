@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use super::metrics::Histogram;
+use super::refusals::Refusals;
 use super::trace::Tracer;
 use crate::ShardId;
 
@@ -15,6 +16,7 @@ pub(crate) struct CallMeter {
     /// The queries and the refused calls that the core's counters do not have yet.
     pub(crate) answered: Cell<u64>,
     pub(crate) refused: Cell<u64>,
+    pub(crate) refusals: RefCell<Refusals>,
     /// The start of the current turn. It stands for the arrival of its queries, and saves reading the
     /// clock for each.
     pub(crate) turn_began: Cell<Duration>,

@@ -243,6 +243,32 @@ pub enum MachineIssue {
         /// The shard.
         shard: ShardId,
     },
+    /// The shard is led here, and keeps more events than its default limit, because a reader has not read them.
+    #[non_exhaustive]
+    ReaderBehind {
+        /// The shard.
+        shard: ShardId,
+        /// The name of the lowest stored position.
+        reader: String,
+        /// The size of the feed.
+        bytes: u64,
+    },
+    /// The shard has recently met one of its limits, or has refused writes for some time.
+    #[non_exhaustive]
+    WritesRefused {
+        /// The shard.
+        shard: ShardId,
+        /// The cause of the last refusal.
+        reason: &'static str,
+    },
+    /// The shard is led here, and its next timer is overdue.
+    #[non_exhaustive]
+    TimersLate {
+        /// The shard.
+        shard: ShardId,
+        /// The time since that timer's deadline.
+        delay: Duration,
+    },
     /// The shard is led here, and some of its messages do not get through.
     #[non_exhaustive]
     MessagesStuck {

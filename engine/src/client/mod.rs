@@ -14,6 +14,7 @@ pub(crate) mod handle;
 pub(crate) mod local_reads;
 pub(crate) mod mailbox;
 pub(crate) mod metrics;
+pub(crate) mod refusals;
 pub(crate) mod remote;
 pub(crate) mod settings;
 pub(crate) mod status;

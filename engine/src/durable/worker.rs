@@ -95,6 +95,8 @@ pub(crate) struct Worker {
     /// Whether the last digest is missing for another reason than that the machine provides none.
     pub(crate) has_failed_digest: Cell<bool>,
     pub(crate) gauges: RefCell<Gauges>,
+    /// The stored position that keeps the feed above its size limit.
+    pub(crate) holding_reader: RefCell<Option<String>>,
 }
 
 impl Worker {
@@ -131,6 +133,7 @@ impl Worker {
             is_digesting: Cell::default(),
             has_failed_digest: Cell::default(),
             gauges: RefCell::default(),
+            holding_reader: RefCell::default(),
         })
     }
 
@@ -558,6 +561,8 @@ impl Worker {
         self.status.set(applier.disk.status);
         self.stored.replace(applier.disk.stored.as_ref().map(Arc::downgrade));
         self.gauges.replace(std::mem::take(&mut applier.disk.gauges));
+        let reader = applier.feed_mut().and_then(|feed| feed.holding_reader());
+        self.holding_reader.replace(reader.map(str::to_owned));
         let deadline_ms = self.status().deadline_ms.filter(|it| *it < u64::MAX);
         self.hook_times.set(applier.hook_times().or_at(deadline_ms));
         let is_whole = applier.progress().index > LogIndex(0);

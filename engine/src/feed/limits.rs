@@ -132,6 +132,10 @@ pub(super) const COPIED_RECORDS_MAX: u64 = 256;
 /// Default size limit of a feed whose shard is in memory. Every snapshot holds the whole feed.
 pub const MEMORY_FEED_BYTES: u64 = 16 << 20;
 
+/// Stored positions hold up to this many times a default size limit. The shard then refuses writes, so that
+/// one reader that has stopped does not use up the memory or the disk of all shards.
+pub(super) const UNREAD_LIMIT_FACTOR: u64 = 16;
+
 /// Spare buffers of each size that a process keeps, which is 48 MiB at most.
 pub(super) const SPARE_BUFFERS_MAX: usize = 6;
 

@@ -84,6 +84,19 @@ impl Change {
     /// The reply to a change that took effect. A refused one has an empty reply.
     pub const DONE: &[u8] = &[1];
 
+    /// The reply to a position that is beyond the end of the feed, and so would skip future events.
+    pub const BEYOND_END: &[u8] = &[3];
+
+    /// Returns true if Coracle 0.4 takes the change for malformed.
+    pub(super) fn needs_new_rules(&self) -> bool {
+        match self {
+            Self::Tick(_, retention) | Self::SetRetention(Some(retention)) => {
+                retention.spares_unread
+            }
+            Self::SetRetention(None) | Self::Trim(_) | Self::SetPosition(..) => false,
+        }
+    }
+
     /// Returns the payload to propose.
     #[must_use]
     pub fn encode(&self) -> Bytes {

@@ -5,6 +5,12 @@ use std::time::Duration;
 use bytes::{Buf, BufMut};
 
 use super::limits::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SEGMENTS_PER_LIMIT};
+use crate::machine::versions::Rules;
+
+/// The encodings of the behavior at the size limit.
+const DROP_OLDEST: u8 = 0;
+const REFUSE: u8 = 1;
+const DROP_READ: u8 = 2;
 
 /// How much of its log a shard keeps. The default keeps everything until it is trimmed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -17,6 +23,9 @@ pub struct Retention {
     pub max_age: Option<Duration>,
     /// The behavior at the size limit.
     pub when_full: WhenFull,
+    /// Whether stored positions keep their events beyond the size limit. Only a limit that the program has
+    /// not chosen gives way to them.
+    pub(super) spares_unread: bool,
 }
 
 /// The behavior of a shard whose log has reached [`Retention::max_bytes`].
@@ -36,6 +45,17 @@ impl Retention {
     /// Creates a retention without limits.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Creates the retention of a kind that has set none. It keeps `bytes`, and all that a stored position holds.
+    #[doc(hidden)]
+    pub fn implicit(bytes: u64) -> Self {
+        Self { spares_unread: true, ..Self::new().max_bytes(bytes) }
+    }
+
+    /// Returns the retention that a shard with these `rules` can apply.
+    pub(super) fn under(self, rules: Rules) -> Self {
+        Self { spares_unread: self.spares_unread && rules >= Rules::V05, ..self }
     }
 
     /// Limits the size of each shard's log.
@@ -70,7 +90,7 @@ impl Retention {
 
     /// Returns the retention that the other replicas get to see.
     pub(super) fn rounded(self) -> Self {
-        Self::of(self.numbers(), self.when_full)
+        Self { spares_unread: self.spares_unread, ..Self::of(self.numbers(), self.when_full) }
     }
 
     fn numbers(&self) -> [u64; 2] {
@@ -79,17 +99,32 @@ impl Retention {
 
     fn of(numbers: [u64; 2], when_full: WhenFull) -> Self {
         let [max_bytes, age_ms] = numbers.map(|number| (number != u64::MAX).then_some(number));
-        Self { max_bytes, max_age: age_ms.map(Duration::from_millis), when_full }
+        Self {
+            max_bytes,
+            max_age: age_ms.map(Duration::from_millis),
+            when_full,
+            spares_unread: false,
+        }
     }
 
     pub(super) fn put(&self, out: &mut impl BufMut) {
         self.numbers().into_iter().for_each(|number| out.put_u64_le(number));
-        out.put_u8(u8::from(self.when_full == WhenFull::Refuse));
+        out.put_u8(match self.when_full {
+            WhenFull::DropOldest if self.spares_unread => DROP_READ,
+            WhenFull::DropOldest => DROP_OLDEST,
+            WhenFull::Refuse => REFUSE,
+        });
     }
 
     pub(super) fn take(rest: &mut &[u8]) -> Option<Self> {
         let numbers = [rest.try_get_u64_le().ok()?, rest.try_get_u64_le().ok()?];
-        let policies = [WhenFull::DropOldest, WhenFull::Refuse];
-        Some(Self::of(numbers, *policies.get(usize::from(rest.try_get_u8().ok()?))?))
+        match rest.try_get_u8().ok()? {
+            DROP_OLDEST => Some(Self::of(numbers, WhenFull::DropOldest)),
+            REFUSE => Some(Self::of(numbers, WhenFull::Refuse)),
+            DROP_READ => {
+                Some(Self { spares_unread: true, ..Self::of(numbers, WhenFull::DropOldest) })
+            }
+            _ => None,
+        }
     }
 }

@@ -12,7 +12,7 @@ use super::format::{Entries, HEADER_BYTES, Place, Record};
 use super::limits::{
     AGE_STEPS, BATCH_BYTES_MAX, CHEAP_FLUSH_BYTES, CLOCK_CHECK_INTERVAL, HELD_ROOM_PARTS,
     POSITIONS_MAX, READ_BYTES, SEGMENTS_PER_LIMIT, SHARED_FLUSH_BYTES, TIME_STEP,
-    TRIMMED_BYTES_MAX,
+    TRIMMED_BYTES_MAX, UNREAD_LIMIT_FACTOR,
 };
 use super::lineage::Lineage;
 use super::protocol::{
@@ -28,6 +28,7 @@ use crate::LogIndex;
 use crate::machine::digests::Digest;
 use crate::machine::durable::{DiskUse, MachineError};
 use crate::machine::hook::HookTimes;
+use crate::machine::versions::{Rules, scope};
 
 /// The lowest number of the records that belong to a feed.
 pub(crate) const RECORDS_FROM: u64 = 4 << 60;
@@ -47,6 +48,8 @@ pub(crate) struct StoredFeed {
     settings: Settings,
     clock: Clock,
     positions: BTreeMap<String, LogIndex>,
+    /// The lowest of the `positions`. Each append to a full feed needs it.
+    lowest_position: Option<LogIndex>,
     stamps: Stamps,
     /// Whether the positions or the stamps have changed since the last commit.
     pub(super) has_new_positions: bool,
@@ -78,6 +81,7 @@ impl StoredFeed {
             settings: Settings::default(),
             clock: Clock::default(),
             positions: BTreeMap::new(),
+            lowest_position: None,
             stamps: Stamps::default(),
             has_new_positions: false,
             appended: None,
@@ -121,7 +125,7 @@ impl StoredFeed {
     /// Removes all commands and all settings.
     pub(crate) fn clear(&mut self) -> Result<(), MachineError> {
         (self.settings, self.positions, self.has_new_positions, self.appended) = Default::default();
-        (self.clock, self.stamps) = Default::default();
+        (self.clock, self.stamps, self.lowest_position) = Default::default();
         Ok(self.segments.clear()?)
     }
 
@@ -168,7 +172,12 @@ impl StoredFeed {
             self.stamps = Stamps::take(&mut rest)?;
         }
         self.positions = decode_positions(rest)?;
+        self.find_lowest_position();
         Some(())
+    }
+
+    fn find_lowest_position(&mut self) {
+        self.lowest_position = self.positions.values().min().copied();
     }
 
     /// Returns the feed as of the last commit. Only valid between batches.
@@ -227,11 +236,18 @@ impl StoredFeed {
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
         let Some((change, stamp)) = Change::decode(entry) else { return Ok(()) };
-        if let Change::SetPosition(name, Some(_)) = &change
-            && self.positions.len() >= POSITIONS_MAX
-            && !self.positions.contains_key(name)
-        {
+        let has_new_rules = scope::rules() >= Rules::V05;
+        if change.needs_new_rules() && !has_new_rules {
             return Ok(());
+        }
+        if let Change::SetPosition(name, Some(next)) = &change {
+            if self.positions.len() >= POSITIONS_MAX && !self.positions.contains_key(name) {
+                return Ok(());
+            }
+            if has_new_rules && *next > self.end() {
+                reply.extend_from_slice(Change::BEYOND_END);
+                return Ok(());
+            }
         }
         if let Err(outcome) = self.stamps.admit(&change, stamp) {
             reply.extend_from_slice(outcome);
@@ -255,6 +271,7 @@ impl StoredFeed {
                     Some(index) => self.positions.insert(name, index),
                     None => self.positions.remove(&name),
                 };
+                self.find_lowest_position();
                 self.has_new_positions = true;
             }
         }
@@ -302,26 +319,36 @@ impl StoredFeed {
         Ok(self.segments.readable()?.place_at(wall_ms)?.is_none_or(|it| it.last <= first.last))
     }
 
-    /// Drops the oldest commands while the feed is above its size limit.
+    /// Returns the lowest index that a stored position keeps from being dropped.
+    fn held_from(&self) -> Option<LogIndex> {
+        self.lowest_position.filter(|_| self.retention().spares_unread)
+    }
+
+    /// Drops the oldest commands while the feed is above its size limit. The newest command stays, and so do
+    /// those that a stored position holds.
     fn keep_size(&mut self) -> Result<(), MachineError> {
         let Some(limit) = self.retention().limit(WhenFull::DropOldest) else { return Ok(()) };
         let step = limit / SEGMENTS_PER_LIMIT;
         while self.retained().bytes() > limit {
             let retained = self.retained();
             let (first, end) = (retained.first, retained.end);
-            let keeps_newest = |place: &Place| place.last < end.last;
+            let needed = self.held_from().map_or(end.last, |held| held.min(end.last));
+            if self.held_from().is_some_and(|held| held <= first.last.next()) {
+                break; // saves a search for each append while a reader is away
+            }
+            let keeps_needed = |place: &Place| place.last < needed;
             let keeps_enough = |place: &Place| end.offset - place.offset >= limit - 2 * step;
             let second = retained.segments.get(1).map(|segment| segment.start);
-            let place = match second.filter(keeps_newest).filter(keeps_enough) {
+            let place = match second.filter(keeps_needed).filter(keeps_enough) {
                 Some(place) => place,
                 None => {
                     let offset = end.offset - (limit - step);
-                    let is_reached = |place: &Place| place.offset >= offset || !keeps_newest(place);
+                    let is_reached = |place: &Place| place.offset >= offset || !keeps_needed(place);
                     if is_reached(&first) {
                         break;
                     }
                     let found = self.segments.readable()?.find(is_reached, 0)?;
-                    Some(found.after).filter(keeps_newest).unwrap_or(found.before)
+                    Some(found.after).filter(keeps_needed).unwrap_or(found.before)
                 }
             };
             if place.offset <= first.offset {
@@ -422,14 +449,28 @@ impl StoredFeed {
 
     /// Returns the distance from the lowest stored position to the end.
     pub(crate) fn reader_lag(&self) -> u64 {
-        self.positions
-            .values()
-            .min()
-            .map_or(0, |lowest| self.end().0.saturating_sub(lowest.0.max(1)))
+        self.lowest_position.map_or(0, |lowest| self.end().0.saturating_sub(lowest.0.max(1)))
+    }
+
+    /// Returns the size limit if stored positions keep the feed above it.
+    fn exceeded_limit(&self) -> Option<u64> {
+        let (held, limit) = (self.held_from()?, self.retention().max_bytes?);
+        (held < self.end() && self.retained().bytes() > limit).then_some(limit)
+    }
+
+    /// Returns the name of the stored position that keeps the feed above its size limit.
+    pub(crate) fn holding_reader(&self) -> Option<&str> {
+        self.exceeded_limit()?;
+        let (name, _) = self.positions.iter().min_by_key(|(_, next)| **next)?;
+        Some(name)
     }
 
     /// Returns the bytes that are left before a leader refuses proposals, if it ever does.
     pub(crate) fn room(&self) -> Option<u64> {
+        if let Some(limit) = self.exceeded_limit() {
+            let unread_max = limit.saturating_mul(UNREAD_LIMIT_FACTOR);
+            return Some(unread_max.saturating_sub(self.retained().bytes()));
+        }
         let (retained, limit) =
             (self.retained(), self.intended_retention().limit(WhenFull::Refuse)?);
         // A mark may remain after all commands are trimmed.
@@ -450,7 +491,9 @@ impl StoredFeed {
             None => {}
             Some(Question::Changes) => reply.extend_from_slice(&self.stamps.count.to_le_bytes()),
             Some(Question::Info) => {
-                let (retention, positions) = (self.intended_retention(), self.positions.clone());
+                // The client may have Coracle 0.4.
+                let retention = self.intended_retention().under(Rules::V04);
+                let positions = self.positions.clone();
                 Info { first, end, bytes: retained.bytes(), retention, positions }.put(reply);
             }
             Some(Question::Locate(start)) => match self.locate(start) {
@@ -500,10 +543,15 @@ impl StoredFeed {
         HookTimes { every: at_unix_ms.map(|_| CLOCK_CHECK_INTERVAL), at_unix_ms }
     }
 
+    /// Returns the configured retention, as far as all replicas can apply it.
+    fn configured_for_tick(&self) -> Retention {
+        self.configured.under(scope::rules())
+    }
+
     fn tick_due_ms(&self) -> Option<u64> {
         let (Retained { first, end, .. }, step_ms) =
             (self.retained(), TIME_STEP.as_millis() as u64);
-        let pause_ms = if self.settings.ticked != self.configured {
+        let pause_ms = if self.settings.ticked != self.configured_for_tick() {
             0
         } else if end.is_unmarked {
             step_ms
@@ -535,7 +583,7 @@ impl StoredFeed {
                 true => self.clock.count_on(now_ms, ticked_ms, marked_ms),
                 false => now_ms,
             };
-        Some(Change::Tick(time_ms, self.configured).encode())
+        Some(Change::Tick(time_ms, self.configured_for_tick()).encode())
     }
 }
 

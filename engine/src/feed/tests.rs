@@ -15,13 +15,14 @@ use futures_util::FutureExt;
 use proptest::prelude::*;
 
 use super::format::TABLE_BYTES;
-use super::limits::{POSITIONS_MAX, SEGMENT_BYTES_MIN};
+use super::limits::{POSITIONS_MAX, SEGMENT_BYTES_MIN, UNREAD_LIMIT_FACTOR};
 use super::*;
 use crate::LogIndex;
 use crate::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::feed_sync::FeedSync;
 use crate::machine::sink::ChunkSink;
+use crate::machine::versions::{Rules, scope};
 use crate::transport::wire::client::{AnyResponse, Response};
 
 type Contents = BTreeMap<u64, Vec<u8>>;
@@ -564,6 +565,81 @@ fn positions_are_limited_and_survive_a_crash() {
     shard.cut_power().unwrap();
     let positions = shard.info().positions;
     assert_eq!((positions.len(), positions["0"]), (POSITIONS_MAX - 1, LogIndex(8)));
+}
+
+const IMPLICIT_BYTES: u64 = 100_000;
+
+/// Returns a feed whose kind has set no retention, after the first tick of a leader under `rules`.
+fn with_implicit_retention(rules: Rules) -> Shard {
+    let mut shard = Shard::new();
+    let retention = Retention::implicit(IMPLICIT_BYTES);
+    shard.feed = StoredFeed::new(shard.files.clone(), retention, Durability::Copied);
+    scope::with_rules(rules, || {
+        let tick = shard.feed.tick(1000).unwrap();
+        shard.feed.change(&tick, 0, &mut BytesMut::new()).unwrap();
+    });
+    shard
+}
+
+fn position(name: &str, next: impl Into<Option<LogIndex>>) -> Change {
+    Change::SetPosition(name.to_owned(), next.into())
+}
+
+#[test]
+fn without_a_retention_the_lowest_position_holds_its_events_until_writes_are_refused() {
+    let mut shard = with_implicit_retention(Rules::V05);
+    let [_, slow, fast] = [(); 3].map(|()| shard.append(10_000));
+    assert!(shard.change(&position("slow", slow)) && shard.change(&position("fast", fast)));
+    assert_eq!((shard.feed.room(), shard.feed.holding_reader()), (None, None));
+    let mut newest = fast;
+    for _ in 0..IMPLICIT_BYTES * UNREAD_LIMIT_FACTOR / 10_000 {
+        newest = shard.append(10_000);
+    }
+    shard.commit();
+    let mut other = Shard::new();
+    other.receive(&*shard.feed.view(Box::new(NoState)));
+    shard.cut_power().unwrap();
+    for shard in [&mut shard, &mut other] {
+        assert_eq!((shard.feed.room(), shard.feed.holding_reader()), (Some(0), Some("slow")));
+        assert_eq!(shard.info().first, slow.prev(), "only the event that all have read is gone");
+        assert!(shard.change(&position("slow", None)));
+        assert_eq!((shard.info().first, shard.feed.holding_reader()), (fast.prev(), Some("fast")));
+        assert!(shard.change(&position("fast", newest)));
+        assert_eq!((shard.feed.room(), shard.feed.holding_reader()), (None, None));
+        assert!(shard.info().bytes <= IMPLICIT_BYTES);
+    }
+}
+
+#[test]
+fn a_position_holds_nothing_under_the_old_rules_or_with_a_retention() {
+    let (mut old, mut limited) =
+        (with_implicit_retention(Rules::V04), with_implicit_retention(Rules::V05));
+    assert!(!old.change(&Change::Tick(2000, Retention::implicit(1))), "Coracle 0.4 refuses this");
+    assert!(
+        limited.change(&Change::SetRetention(Some(Retention::new().max_bytes(IMPLICIT_BYTES))))
+    );
+    for shard in [&mut old, &mut limited] {
+        assert!(shard.change(&position("reader", LogIndex(1))));
+        for _ in 0..20 {
+            shard.append(10_000);
+        }
+        assert!(shard.info().bytes <= IMPLICIT_BYTES);
+    }
+    let times = scope::with_rules(Rules::V05, || old.feed.tick_times());
+    assert_eq!(times.at_unix_ms, Some(1000), "the new rules need a tick at once");
+}
+
+#[test]
+fn a_position_beyond_the_end_is_refused_under_the_new_rules() {
+    let mut shard = Shard::new();
+    let end = shard.append(10).next();
+    let mut reply = BytesMut::new();
+    scope::with_rules(Rules::V05, || {
+        assert!(shard.change(&position("reader", end)));
+        shard.feed.change(&position("reader", end.next()).encode(), 0, &mut reply).unwrap();
+    });
+    assert_eq!((&reply[..], shard.info().positions["reader"]), (Change::BEYOND_END, end));
+    assert!(shard.change(&position("reader", end.next())), "old entries replay as before");
 }
 
 #[test]

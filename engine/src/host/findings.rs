@@ -13,6 +13,8 @@ pub(crate) type Digests = (Vec<(LogIndex, Sample)>, Option<(LogIndex, Option<Dig
 pub(super) struct Findings {
     digests: Digests,
     skips: Option<Skips>,
+    /// The last limit that a command has met.
+    limit: Option<&'static str>,
 }
 
 /// The unchecked commands that a replica has skipped since it started.
@@ -51,6 +53,7 @@ impl HostedMachine {
                     kept.get_or_insert_default().add_skip(index, reason)
                 }
                 Finding::OutdatedLog => self.0.has_outdated_log.set(true),
+                Finding::Limit(reason) => kept.get_or_insert_default().limit = Some(reason),
                 Finding::Unreadable(cause) => {
                     return Err(self.suspend(&format!(
                         "{cause}; no data is lost: start this node with a program that can read it"
@@ -82,10 +85,15 @@ impl HostedMachine {
         self.0.findings.borrow().is_some()
     }
 
+    #[inline]
+    pub(crate) fn take_limit(&self) -> Option<&'static str> {
+        self.0.findings.borrow_mut().as_mut()?.limit.take()
+    }
+
     pub(crate) fn take_digests(&self) -> Digests {
         let mut kept = self.0.findings.borrow_mut();
         let digests = kept.as_mut().map(|it| std::mem::take(&mut it.digests));
-        kept.take_if(|it| it.skips.is_none());
+        kept.take_if(|it| it.skips.is_none() && it.limit.is_none());
         digests.unwrap_or_default()
     }
 

@@ -131,7 +131,7 @@ impl Replica {
         unanswered: &QueryError,
     ) {
         for incoming in std::mem::take(&mut self.incoming) {
-            incoming.refuse(refused.clone());
+            incoming.refuse(refused.clone(), self.id, &self.scratch);
         }
         self.incoming_bytes = 0;
         if let Some(held) = self.held_change.take() {

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use super::round::Round;
 use super::waiting::{Answer, BatchAnswer, PendingBatch, PendingRound, Waiting};
-use super::{AcceptedAnswer, ProposeAnswer, Replica};
+use super::{AcceptedAnswer, ProposeAnswer, Replica, Scratch};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
 use crate::collections::payloads::{self, LENGTH_BYTES, Payloads};
@@ -20,7 +20,7 @@ use crate::limits::{
 use crate::memory::{Budget, Growth, MemoryLimit, Verdict};
 use crate::raft::{Refusal, Role};
 use crate::services::mail::{self, is_mail};
-use crate::{BatchError, LogIndex, ProposeError, SealedBatch};
+use crate::{BatchError, LogIndex, ProposeError, SealedBatch, ShardId};
 
 pub(super) const TOO_MUCH_UNCOMMITTED: ProposeError =
     ProposeError::Overloaded("too many uncommitted bytes in this shard");
@@ -129,7 +129,11 @@ impl Incoming {
         }
     }
 
-    pub(super) fn refuse(self, error: ProposeError) {
+    /// Answers the request with `error`. Every refusal of a replica passes here, so health learns of it.
+    pub(super) fn refuse(self, error: ProposeError, shard: ShardId, scratch: &Scratch) {
+        if let Some(calls) = scratch.calls.get() {
+            calls.refusals.borrow_mut().note_error(shard, &error, calls.turn_began.get());
+        }
         match self {
             Self::Proposal { accepted, answer, .. } => {
                 if let Some(accepted) = accepted {
@@ -197,7 +201,7 @@ impl Replica {
             }
             sometimes!(proposal_held);
         } else if self.raft.role() != Role::Leader {
-            return incoming.refuse(self.not_leader());
+            return incoming.refuse(self.not_leader(), self.id, &self.scratch);
         } else if self.refuses_proposals() {
             let what = "the state machine of this shard is behind";
             return self.refuse_at_limit(incoming, ProposeError::Overloaded(what));
@@ -211,7 +215,7 @@ impl Replica {
     #[cold]
     fn refuse_at_limit(&self, incoming: Incoming, error: ProposeError) {
         self.count_refusals(incoming.commands());
-        incoming.refuse(error);
+        incoming.refuse(error, self.id, &self.scratch);
     }
 
     /// Queues a read-only command.
@@ -283,7 +287,7 @@ impl Replica {
                 self.incoming.push(incoming);
             } else {
                 counters.refused += incoming.commands();
-                incoming.refuse(error.clone());
+                incoming.refuse(error.clone(), self.id, &self.scratch);
             }
         }
     }
@@ -303,7 +307,7 @@ impl Replica {
             };
             for refused in self.incoming.drain(admitted.accepted..) {
                 counters.refused += refused.commands();
-                refused.refuse(error.clone());
+                refused.refuse(error.clone(), self.id, &self.scratch);
             }
         }
         if admitted.accepted == 0 {
@@ -483,7 +487,7 @@ impl Replica {
                 Verdict::Refuse => {
                     admission.refused_any = true;
                     counters.refused += one.commands();
-                    one.refuse(ProposeError::OUT_OF_MEMORY);
+                    one.refuse(ProposeError::OUT_OF_MEMORY, self.id, &self.scratch);
                 }
                 Verdict::Wait => {
                     let mut deferred = std::iter::once(one).chain(incoming).collect();
@@ -506,7 +510,11 @@ impl Replica {
         {
             bytes -= last.cost();
             counters.refused += last.commands();
-            last.refuse(ProposeError::Overloaded("too many proposals are waiting for memory"));
+            last.refuse(
+                ProposeError::Overloaded("too many proposals are waiting for memory"),
+                self.id,
+                &self.scratch,
+            );
         }
     }
 

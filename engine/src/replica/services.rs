@@ -2,6 +2,7 @@
 //! admits readers and proposals to a shard with a feed.
 
 use std::mem::replace;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -105,6 +106,37 @@ impl Replica {
     /// Returns true if this replica leads, and refuses commands until its feed is trimmed.
     pub(crate) fn refuses_for_feed(&self) -> bool {
         self.raft.role() == Role::Leader && self.has_state() && self.is_feed_full()
+    }
+
+    /// Returns the stored position that keeps this leader's feed above its size limit.
+    pub(crate) fn holding_reader(&self) -> Option<String> {
+        if self.raft.role() != Role::Leader || !self.has_state() {
+            return None;
+        }
+        match self.worker() {
+            Some(worker) => worker.holding_reader.borrow().clone(),
+            None => self.machine.services()?.feed()?.holding_reader().map(str::to_owned),
+        }
+    }
+
+    /// Returns how long ago this leader should have fired its next timer, whatever holds that up.
+    pub(crate) fn timer_delay(&self) -> Duration {
+        let is_leading = self.raft.role() == Role::Leader && self.has_state();
+        match self.usage().next_timer.filter(|_| is_leading) {
+            Some([at_ms, ..]) => Duration::from_millis(self.unix_ms().saturating_sub(at_ms)),
+            None => Duration::ZERO,
+        }
+    }
+
+    /// Passes a limit that a command has met on to health. A follower may be replaying old entries.
+    #[inline]
+    pub(crate) fn note_limit(&self) {
+        if let Some(reason) = self.machine.take_limit()
+            && self.raft.role() == Role::Leader
+            && let Some(calls) = self.scratch.calls.get()
+        {
+            calls.refusals.borrow_mut().note_limit(self.id, reason, calls.turn_began.get());
+        }
     }
 
     pub(crate) fn usage(&self) -> Usage {

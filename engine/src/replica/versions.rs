@@ -194,7 +194,11 @@ impl Replica {
                 let incoming = if self.incoming.is_empty() { incoming.alone() } else { incoming };
                 if let Some(reason) = self.refusal_of(&incoming) {
                     counters.refused += 1;
-                    incoming.refuse(ProposeError::rejected(self.id, &reason));
+                    incoming.refuse(
+                        ProposeError::rejected(self.id, &reason),
+                        self.id,
+                        &self.scratch,
+                    );
                 } else {
                     self.incoming.push(incoming);
                 }

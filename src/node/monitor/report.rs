@@ -94,6 +94,20 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
             MachineIssue::FeedFull { shard, .. } => Some(shard.0),
             _ => None,
         }),
+        holding_readers: issues(sample, |issue| {
+            let MachineIssue::ReaderBehind { shard, reader, bytes, .. } = issue else {
+                return None;
+            };
+            Some((shard.0, shorten(&format!("the reader {reader:?} holds {} MiB", bytes >> 20))))
+        }),
+        refusing: issues(sample, |issue| {
+            let MachineIssue::WritesRefused { shard, reason, .. } = issue else { return None };
+            Some((shard.0, shorten(reason)))
+        }),
+        late_timers: issues(sample, |issue| {
+            let MachineIssue::TimersLate { shard, delay, .. } = issue else { return None };
+            Some((shard.0, delay.as_secs()))
+        }),
         stuck_messages: issues(sample, |issue| {
             let MachineIssue::MessagesStuck { shard, reason, .. } = issue else { return None };
             Some((shard.0, shorten(reason)))

@@ -1,7 +1,15 @@
-//! Tests of reading a feed in batches, and from a chosen replica.
+//! Tests of reading a feed in batches and from a chosen replica, and of feeds that fill up.
 
+use std::assert_matches;
+use std::time::Duration;
+
+use coracle::logs::WhenFull;
+use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
-use coracle::{App, Consistency, EventBatch, Log, Node, Shard, Start};
+use coracle::{
+    App, Consistency, Context, Emits, EventBatch, Kind, Log, Machine, Node, NodeId, Retention,
+    Shard, Start, Tables,
+};
 
 use crate::embedding::cluster::Cluster;
 
@@ -86,4 +94,81 @@ fn a_batch_reports_each_unreadable_event_with_its_number() {
         other => panic!("{other:?}"),
     });
     assert_eq!(Vec::from_iter(reported), numbers);
+}
+
+/// Emits an event of the given size. It may repeat the command every second.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Beacon {}
+
+impl Emits for Beacon {
+    type Event = String;
+}
+
+impl Machine for Beacon {
+    const USES_TIME: bool = true;
+    type Command = (usize, bool);
+    type Query = ();
+    type Reply = ();
+    type Error = String;
+
+    fn apply(&mut self, cx: &mut Context<Self>, command: (usize, bool)) -> Result<(), String> {
+        let (bytes, repeats) = command;
+        if repeats {
+            cx.after(Duration::from_secs(1), &command)?;
+        }
+        Ok(cx.emit(&"x".repeat(bytes))?)
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+fn start_beacon(kind: Kind) -> (MemoryCluster, Shard<Beacon>) {
+    let app = App::new().fixed("beacon", kind, 1);
+    let cluster = MemoryCluster::builder().nodes(1).start_app(&app).unwrap();
+    cluster.pause_time().unwrap();
+    let shard = cluster.client().shard(0).wait().unwrap();
+    (cluster, shard)
+}
+
+#[test]
+fn a_stored_position_holds_its_events_and_health_names_its_reader() {
+    let (cluster, shard) = start_beacon(Kind::of::<Beacon>());
+    let refusal = shard.store_position("mailer", 2).wait().unwrap_err();
+    assert!(refusal.to_string().contains("beyond the end"), "{refusal}");
+    shard.store_position("mailer", 1).wait().unwrap();
+    // The leader's first tick puts the retention into effect.
+    cluster.advance(Duration::from_secs(2)).unwrap();
+    for _ in 0..18 {
+        shard.write(&(1_000_000, false)).wait().unwrap();
+    }
+    assert_eq!(shard.feed_info().wait().unwrap().first.0, 1);
+    assert_matches!(
+        &cluster.issues(NodeId(1)).unwrap()[..],
+        [MachineIssue::ReaderBehind { reader, .. }] if reader == "mailer"
+    );
+
+    shard.remove_position("mailer").wait().unwrap();
+    assert!(shard.feed_info().wait().unwrap().bytes <= 16 << 20);
+    assert_eq!(cluster.issues(NodeId(1)).unwrap(), []);
+}
+
+#[test]
+fn health_reports_timers_that_wait() {
+    let retention = Retention::new().max_bytes(100).when_full(WhenFull::Refuse);
+    let (cluster, shard) = start_beacon(Kind::of::<Beacon>().retention(retention));
+    let is_late = || {
+        let issues = cluster.issues(NodeId(1)).unwrap();
+        issues.iter().any(|issue| matches!(issue, MachineIssue::TimersLate { .. }))
+    };
+    shard.write(&(100, true)).wait().unwrap();
+    assert!(!is_late());
+    for _ in 0..15 {
+        cluster.advance(Duration::from_secs(1)).unwrap();
+    }
+    assert!(is_late());
+    shard.set_retention(Retention::new()).wait().unwrap();
+    cluster.advance(Duration::from_secs(2)).unwrap();
+    assert!(!is_late());
 }

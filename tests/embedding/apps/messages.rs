@@ -235,6 +235,8 @@ fn a_full_outbox_uses_up_neither_request_ids_nor_timers() {
     sender.write(&small(255)).wait().unwrap();
     let request = || sender.write_with_id("order", &small(1)).wait();
     assert_eq!(request(), Err(Error::NotApplied(ClientError::CannotSend)));
+    let issues = format!("{:?}", cluster.issues(NodeId(1)).unwrap());
+    assert!(issues.contains("WritesRefused"), "{issues}");
     sender.write(&Command::Soon(100, small(1).into())).wait().unwrap();
     sender.write(&Command::Soon(1, note("later").into())).wait().unwrap();
     for _ in 0..2 {

@@ -56,6 +56,8 @@ fn rows_timers_and_events_of_a_typed_machine_are_shown() {
         assert_has(ctl("trim SHARD").unwrap(), "starts at 3");
         assert_has(ctl("trim SHARD --before 4 --yes").unwrap(), "starts at 4");
         assert_has(ctl("consumers SHARD").unwrap(), "billing      3       6  has missed");
+        assert_has(ctl("consumers SHARD --remove biling").unwrap_err(), r#"position as "biling""#);
+        assert_has(ctl("consumers SHARD --remove billing").unwrap(), "no consumer has stored");
     }
     drop((client, node));
     assert_has(site.ctl("inspect node-1 --shard disk").unwrap(), "term 1");

@@ -507,6 +507,7 @@ impl<E: Env> Core<E> {
             self.store(slot);
             self.apply(slot, share, &mut clock);
             self.memory.measure(slot, &self.replicas[slot]);
+            self.replicas[slot].note_limit();
             self.check_machine(slot, now);
             self.meter.applied(&mut self.replicas[slot], clock.now, &self.commands.calls.tracer);
             self.read_evicted(slot);

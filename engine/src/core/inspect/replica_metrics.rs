@@ -3,6 +3,7 @@
 //! Most replicas are in the same state, so their groups stay few even with thousands of shards.
 
 use std::collections::BTreeMap;
+use std::mem::discriminant;
 use std::time::Duration;
 
 use super::status::Inspector;
@@ -37,13 +38,14 @@ pub(crate) struct ReplicaMetrics {
     /// By a hash of the members, which saves copying them for each replica.
     groups: BTreeMap<(Likeness, u64), Vec<ReplicaGroup>>,
     reasons: usize,
-    skips: Vec<MachineIssue>,
-    damage: Vec<MachineIssue>,
-    full_feeds: Vec<MachineIssue>,
-    stuck: Vec<MachineIssue>,
+    /// One list for each variant, so that a frequent issue does not crowd out the others.
+    issues: Vec<Vec<MachineIssue>>,
     /// For each of the [`RANKINGS`], the highest first.
     top: [Vec<(ShardMetrics, String)>; 3],
 }
+
+/// Delay of a shard's next timer at which health reports it. A failover delays it for less.
+const TIMERS_LATE_AFTER: Duration = Duration::from_secs(10);
 
 const RANKINGS: [fn(&ShardMetrics) -> u64; 3] =
     [|it| it.calls_per_minute, |it| it.busy_per_minute.as_nanos() as u64, |it| it.state_bytes];
@@ -51,8 +53,8 @@ const RANKINGS: [fn(&ShardMetrics) -> u64; 3] =
 impl ReplicaMetrics {
     pub(crate) fn new(metrics: CoreMetrics, replicas: &[Replica], with_sizes: bool) -> Self {
         let rest = Vec::from_iter(replicas.iter().map(|it| it.id)).into_iter();
-        let (groups, reasons, skips, damage, full_feeds, stuck, top) = Default::default();
-        Self { metrics, with_sizes, rest, groups, reasons, skips, damage, full_feeds, stuck, top }
+        let (groups, reasons, issues, top) = Default::default();
+        Self { metrics, with_sizes, rest, groups, reasons, issues, top }
     }
 
     /// Adds replicas while `pace` allows it. Returns true if some are left.
@@ -83,7 +85,7 @@ impl ReplicaMetrics {
                 };
                 self.add_to_group(shard, likeness, replica.raft.configuration());
             }
-            self.add_issues(core, replica);
+            self.add_issues(core, replica, now);
             if replica.halted().is_none() {
                 self.add_follower_lag(replica);
                 if is_member && !is_excluded {
@@ -102,9 +104,7 @@ impl ReplicaMetrics {
             self.add_to_group(status.shard, likeness, &status.configuration);
         }
         self.metrics.replica_groups.extend(self.groups.into_values().flatten());
-        self.metrics
-            .machine_issues
-            .extend([self.skips, self.damage, self.full_feeds, self.stuck].concat());
+        self.metrics.machine_issues.extend(self.issues.into_iter().flatten());
         self.metrics.top_shards = self.top.concat();
         self.metrics
     }
@@ -136,24 +136,41 @@ impl ReplicaMetrics {
         }
     }
 
-    fn add_issues<E: Env>(&mut self, core: &Inspector<'_, E>, replica: &Replica) {
+    fn add_issues<E: Env>(&mut self, core: &Inspector<'_, E>, replica: &Replica, now: Duration) {
         let shard = replica.id;
-        if self.stuck.len() < MACHINE_ISSUES_MAX {
-            let reason = core.commands.errands.trouble(shard);
-            self.stuck.extend(reason.map(|reason| MachineIssue::MessagesStuck { shard, reason }));
+        if let Some(reason) = core.commands.errands.trouble(shard) {
+            self.add_issue(MachineIssue::MessagesStuck { shard, reason });
         }
-        if let Some(it) = replica.machine().skips()
-            && self.skips.len() < MACHINE_ISSUES_MAX
+        if let Some(skips) = replica.machine().skips() {
+            let (count, first, last, reason) = (skips.count, skips.first, skips.last, skips.reason);
+            self.add_issue(MachineIssue::Skipped { shard, count, first, last, reason });
+        }
+        if replica.refuses_for_feed() {
+            self.add_issue(MachineIssue::FeedFull { shard });
+        }
+        if let Some(reader) = replica.holding_reader() {
+            let bytes = replica.usage().feed_bytes;
+            self.add_issue(MachineIssue::ReaderBehind { shard, reader, bytes });
+        }
+        if let Some(reason) = core.commands.calls.refusals.borrow().problem(shard, now) {
+            self.add_issue(MachineIssue::WritesRefused { shard, reason });
+        }
+        let delay = replica.timer_delay();
+        if delay >= TIMERS_LATE_AFTER {
+            self.add_issue(MachineIssue::TimersLate { shard, delay });
+        }
+        if replica.known_damage().is_some()
+            && let Some(reason) = replica.worker().and_then(|worker| worker.damage_reason())
         {
-            let (count, first, last, reason) = (it.count, it.first, it.last, it.reason);
-            self.skips.push(MachineIssue::Skipped { shard, count, first, last, reason });
+            self.add_issue(MachineIssue::Unreadable { shard, reason });
         }
-        if replica.refuses_for_feed() && self.full_feeds.len() < MACHINE_ISSUES_MAX {
-            self.full_feeds.push(MachineIssue::FeedFull { shard });
-        }
-        if replica.known_damage().is_some() && self.damage.len() < MACHINE_ISSUES_MAX {
-            let reason = replica.worker().and_then(|it| it.damage_reason());
-            self.damage.extend(reason.map(|reason| MachineIssue::Unreadable { shard, reason }));
+    }
+
+    fn add_issue(&mut self, issue: MachineIssue) {
+        match self.issues.iter_mut().find(|list| discriminant(&list[0]) == discriminant(&issue)) {
+            Some(list) if list.len() < MACHINE_ISSUES_MAX => list.push(issue),
+            Some(_) => {}
+            None => self.issues.push(vec![issue]),
         }
     }
 

@@ -66,6 +66,8 @@ pub(crate) enum Finding {
     Skipped(LogIndex, String),
     /// The digest of a command's result.
     Sample(LogIndex, Sample),
+    /// A command has met the limit of its shard that this text describes.
+    Limit(&'static str),
     /// The log has calls that were admitted by the size of this program's replies. A snapshot should
     /// replace them before another release replays them.
     OutdatedLog,
@@ -107,6 +109,12 @@ pub(crate) fn report(finding: Finding) {
         FINDINGS.with_borrow_mut(|all| all.push(finding));
         HAS_FINDINGS.set(true);
     }
+}
+
+/// Tells health that the command being applied has met a limit of its shard. Every such limit must call this.
+#[cold]
+pub(crate) fn report_limit(reason: &'static str) {
+    report(Finding::Limit(reason));
 }
 
 #[inline]
@@ -226,7 +234,8 @@ pub fn rules() -> Rules {
     Scope::current().in_effect.rules
 }
 
-/// Runs `code` under `rules`, for tests without a log.
+/// Runs `code` under `rules`, for a caller that has no scope.
+#[inline]
 pub fn with_rules<T>(rules: Rules, code: impl FnOnce() -> T) -> T {
     let mut scope = Scope::current();
     scope.in_effect.rules = rules;

@@ -49,6 +49,9 @@ pub(super) enum ContentsCommand {
         /// The shard, by number or name.
         #[arg(value_name = "SHARD")]
         shard: u32,
+        /// Remove the position of this consumer first. The shard may then drop the events that it has not read.
+        #[arg(long, value_name = "NAME")]
+        remove: Option<String>,
     },
     /// Drop the oldest events of a shard's feed.
     Trim(TrimArgs),
@@ -100,7 +103,8 @@ pub(super) fn run(
         ContentsCommand::Tables { shard } => of(shard).show_tables(),
         ContentsCommand::Rows(args) => return of(&args.shard).print_rows(args, out).map(|()| None),
         ContentsCommand::Timers { shard, limit } => of(shard).show_timers(*limit),
-        ContentsCommand::Consumers { shard } => of(shard).show_consumers(),
+        ContentsCommand::Consumers { shard, remove: None } => of(shard).show_consumers(),
+        ContentsCommand::Consumers { shard, remove: Some(name) } => of(shard).remove_consumer(name),
         ContentsCommand::Trim(args) => of(&args.shard).trim(args),
         ContentsCommand::Messages(args) => of(&args.shard).messages(args),
     }
@@ -236,6 +240,15 @@ impl Contents<'_> {
         let fail = |error: Error| self.fail(error);
         let shard = self.client.shard::<Bytes>(self.shard).wait().map_err(fail)?;
         shard.feed_info().wait().map(|info| (shard, info)).map_err(fail)
+    }
+
+    fn remove_consumer(&self, name: &str) -> Result<Done, CtlError> {
+        let (shard, Info { positions, .. }) = self.feed()?;
+        if !positions.contains_key(name) {
+            return Err(self.fail(format!("no consumer has stored a position as {name:?}")));
+        }
+        shard.remove_position(name).wait().map_err(|error| self.fail(error))?;
+        self.show_consumers()
     }
 
     fn show_consumers(&self) -> Result<Done, CtlError> {

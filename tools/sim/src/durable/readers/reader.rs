@@ -73,13 +73,14 @@ impl<'a> Reader<'a> {
         let Context { world, oracle, .. } = self.context;
         loop {
             let (shard, end) = (self.log.id(), oracle.end(self.log.id()));
-            let index = LogIndex(self.rng.u64(1..=end.0 + 2));
+            let mut index = LogIndex(self.rng.u64(1..=end.0 + 2));
             let (start, counter) = match self.rng.u8(..5) {
                 0 => (Start::End, "durable.log.from_end"),
                 1 => (Start::Index(index), "durable.log.from_index"),
                 2 | 3 if self.is_linearizable => {
                     // A store whose outcome was unknown may take effect late, so no name is reused.
                     let name = format!("{:x}", self.rng.u64(..));
+                    index = index.min(end); // a shard refuses a later position
                     let stored = self.log.store_position(&name, index.0).await;
                     if self.context.tolerate(stored)?.is_none() {
                         self.context.pause(&mut self.rng).await;
