@@ -25,6 +25,7 @@ use crate::client::{Client, ClientBuilder};
 use crate::durable::Pool;
 use crate::io::credentials::Rejection;
 use crate::io::runtime;
+use crate::io::{stderr, volatile};
 use crate::limits::{FOUND_AFTER, SCRUB_MIB_PER_S, SCRUB_PAUSE};
 
 impl Node {
@@ -260,6 +261,7 @@ impl NodeBuilder {
     /// The same [`StartError::Config`] or [`StartError::Credentials`] that starting the node would
     /// return.
     pub fn check(self) -> Result<(), StartError> {
+        let _warnings = stderr::enable_for_call();
         prepare(&self.config, &self.app, self.admin.as_deref(), self.service).map(drop)
     }
 
@@ -277,6 +279,7 @@ impl NodeBuilder {
     /// # Errors
     /// The [`StartError`] that starting the node would return.
     pub fn dry_run(self) -> Result<(), StartError> {
+        let _warnings = stderr::enable_for_call();
         let (_, _, service) =
             prepare(&self.config, &self.app, self.admin.as_deref(), self.service)?;
         dry_run::run(&self.config, self.admin.as_deref(), service.is_some())
@@ -287,6 +290,7 @@ impl NodeBuilder {
     /// # Errors
     /// [`StartError`], whose message suggests a remedy. Nothing is left running.
     pub fn start(self) -> Result<Node, StartError> {
+        let _warnings = stderr::enable_for_call();
         let Self {
             config,
             app,
@@ -305,6 +309,7 @@ impl NodeBuilder {
         let (security, client, service) = prepare(&config, &app, admin.as_deref(), service)?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
         let data_dir = Arc::new(core_count::open(&config)?);
+        volatile::warn_if_in_memory(data_dir.path());
         // A node that the cluster has refused for its kinds has no data, and needs other ones.
         kind_record::check(data_dir.path(), &app).or_else(|error| {
             stored::is_blank(data_dir.path(), data_dir.identity()).then_some(()).ok_or(error)
@@ -392,7 +397,7 @@ fn prepare(
 ) -> Result<(Security, ClientBuilder, Option<Service>), StartError> {
     config.validate()?;
     for (name, reason) in config.ignored_settings(admin, service.is_some()) {
-        tracing::warn!("the setting `{name}` has no effect on this node: {reason}");
+        crate::log_warn!("the setting `{name}` has no effect on this node: {reason}");
     }
     let security = Security::load(config, admin)?;
     let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?;

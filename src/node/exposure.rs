@@ -81,7 +81,7 @@ fn refuse_or_warn(config: &Config, open: Vec<OpenPort>) -> Result<(), ConfigErro
         return Err(ConfigError::OpenPorts(open));
     }
     for port in open {
-        tracing::warn!("this node is `insecure`: {port}");
+        crate::log_warn!("this node is `insecure`: {port}");
     }
     Ok(())
 }

@@ -81,5 +81,6 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.stop_cores(Mailbox::stop);
+        crate::io::stderr::flush();
     }
 }

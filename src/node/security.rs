@@ -26,7 +26,7 @@ impl Security {
         let Some(files) = &config.tls else { return Ok(security) };
         security.tls = NodeTls::load(files, hosts(config, admin), security.admin_token.is_some())?;
         if files.client_ca.is_some() && files.client_ca == files.ca {
-            tracing::warn!(
+            crate::log_warn!(
                 "clients and nodes share a certificate authority, so any client has full access: \
                  use a separate authority for clients"
             );

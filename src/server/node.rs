@@ -87,7 +87,7 @@ async fn serve_core(context: ServiceContext, config: Config, handles: NodeHandle
     let files = open_files_max();
     let most = clients_of_files(files, cores);
     if most < clients_max {
-        tracing::warn!(
+        crate::log_warn!(
             "{most} clients per core instead of {clients_max}: the open file limit is {files} \
              (ulimit -Hn)"
         );

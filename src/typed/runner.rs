@@ -125,7 +125,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         if let (true, Err(error)) = (count.is_power_of_two(), result) {
             let mut error = serde_json::to_string(error).unwrap_or_else(|_| "(not JSON)".into());
             error.truncate(error.floor_char_boundary(LOGGED_ERROR_BYTES_MAX));
-            tracing::warn!(
+            crate::log_warn!(
                 %shard, %index, failed = *count, %error,
                 "the command of a {what} failed; its effects are undone, and it is not repeated"
             );
@@ -163,7 +163,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     #[cold]
     fn decode_unchecked(&mut self, entry: BorrowedEntry<'_>) -> Result<M::Command, ()> {
         if !self.is_known.replace(true) {
-            tracing::warn!(shard = %entry.shard, "commands are not checked: forward `schema`, \
+            crate::log_warn!(shard = %entry.shard, "commands are not checked: forward `schema`, \
                 `migrate` and `digest` in the wrapper of `{}`", type_name::<M>());
         }
         // Coracle 0.2 logs any command, and skips those that it cannot decode.
@@ -175,7 +175,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         let (BorrowedEntry { shard, index, .. }, reason) = (entry, Self::explain(reason));
         self.skipped += 1;
         if self.skipped.is_power_of_two() {
-            tracing::warn!(
+            crate::log_warn!(
                 %shard, %index, skipped = self.skipped, ?reason,
                 "skipped an unreadable command that entered the log without a check"
             );

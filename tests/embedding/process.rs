@@ -115,6 +115,26 @@ fn has_one_cpu() -> bool {
 }
 
 #[test]
+fn warnings_reach_stderr_until_the_program_installs_a_subscriber() {
+    child::main(|()| {
+        let start_on_tmpfs = || {
+            let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+            let app = App::new().fixed("echo", Kind::bytes(|_| Echo), 1);
+            Node::for_app(config(dir.path()), &app).start().unwrap().stop();
+        };
+        start_on_tmpfs();
+        tracing_subscriber::fmt().with_ansi(false).with_max_level(tracing::Level::WARN).init();
+        start_on_tmpfs();
+    });
+    let output = child::command(&()).output().unwrap();
+    let [stdout, stderr] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
+    assert!(output.status.success(), "{stdout}\n{stderr}");
+    for text in [stdout, stderr] {
+        assert_eq!(text.matches("nothing in it is durable").count(), 1, "{text}");
+    }
+}
+
+#[test]
 fn inherited_objects_fail_and_a_child_starts_its_own() {
     with_each_io(|dir| {
         let (node, client) = start(&config(&dir.join("parent")), 0);

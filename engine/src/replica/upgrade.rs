@@ -471,7 +471,7 @@ impl Replica {
         if upgrade.failure.is_none()
             && let Some(count) = count_for_log(&mut self.pacer().failed)
         {
-            tracing::warn!(
+            crate::log_warn!(
                 shard = %self.id,
                 count,
                 "the rehearsal of machine version {} failed: {reason}; the shard keeps serving, \

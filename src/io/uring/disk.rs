@@ -114,7 +114,7 @@ impl Operations {
                 if preflight::is_uring_required() {
                     return Err(io::Error::new(error.kind(), reason));
                 }
-                tracing::warn!("{reason}. Until then this core uses threads for disk I/O");
+                crate::log_warn!("{reason}. Until then this core uses threads for disk I/O");
                 return Ok(Self::Threads(Threads::new(lock.clone())));
             }
             Err(error) => {
@@ -719,7 +719,7 @@ fn probe_direct(dir: &Path) -> io::Result<DirectWrites> {
     let found = files::direct_writes(dir)
         .map_err(|error| on(error, "write to the directory", dir.display()))?;
     if let DirectWrites::Unavailable(reason) = &found {
-        tracing::warn!(
+        crate::log_warn!(
             dir = %dir.display(),
             "{reason}: the log's writes go through the page cache, which is slower"
         );

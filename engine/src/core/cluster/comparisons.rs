@@ -193,7 +193,7 @@ impl Comparisons {
 
     fn report(&mut self, (shard, index): Key, odd: Vec<NodeId>) {
         if self.differences.get(shard).is_none() {
-            tracing::error!(
+            crate::log_error!(
                 %shard, %index,
                 "the replicas of this shard differ, because its state machine is not deterministic \
                  or a change does not wait for a new version; run `coraclectl verify`"
