@@ -202,6 +202,8 @@ fn unpack(archive: &str, nodes: &str, contents: &Contents) -> Outcome<(Cluster, 
     for config in &mut cluster.configs {
         config.data_dir = dir.join(nodes).join(format!("node-{}", config.id));
         config.cluster_id = "coracle".to_owned();
+        // Without optimisation, single commands of these machines keep a core busy for long.
+        config.election_timeout_ms = 2000;
     }
     cluster.configs[0].cores = 2;
     let notes = Notes::load(dir)?;

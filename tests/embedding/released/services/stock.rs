@@ -28,9 +28,9 @@ const UNTIL_2: Table<u64, u8> = Table::new("dropped by 2");
 const UNTIL_3: Table<u64, u8> = Table::new("dropped by 3");
 const CACHE: Table<u64, u8> = Table::new("cleared by 2");
 
-/// A machine in its release `V`.
+/// A machine in its release `V`. Handles set `IS_HANDLE`, because a type that no kind has fits them all.
 #[derive(Default, Serialize, Deserialize)]
-pub struct Stock<const V: u32> {
+pub struct Stock<const V: u32, const IS_HANDLE: bool = false> {
     migrations: Vec<String>,
 }
 
@@ -44,7 +44,7 @@ fn name_of(key: u64) -> String {
     format!("n{key:04}")
 }
 
-impl<const V: u32> Stock<V> {
+impl<const V: u32, const IS_HANDLE: bool> Stock<V, IS_HANDLE> {
     fn change(cx: &mut Context<Self>, key: u64, round: Option<u64>) -> Result<(), EffectError> {
         macro_rules! set {
             ($table:expr, $key:expr, $value:expr) => {
@@ -77,7 +77,7 @@ impl<const V: u32> Stock<V> {
     }
 }
 
-impl<const V: u32> Machine for Stock<V> {
+impl<const V: u32, const IS_HANDLE: bool> Machine for Stock<V, IS_HANDLE> {
     const VERSION: u32 = V;
     const TABLES: TableList = match V {
         1 => tables![EUROS, NAMES, COMMENTS[0], UNTIL_2, UNTIL_3, CACHE],
@@ -154,7 +154,7 @@ impl Stocked {
         }
     }
 
-    fn shard(&self, client: &Client) -> Outcome<Shard<Stock<3>>> {
+    fn shard(&self, client: &Client) -> Outcome<Shard<Stock<3, true>>> {
         Ok(client.shard(self.0).wait()?)
     }
 
