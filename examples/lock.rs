@@ -27,7 +27,7 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     let bob = acquire(&store, "bob", Duration::from_secs(60))?;
     for (owner, token) in [("ada", ada), ("bob", bob)] {
         let finish = WriteBatch::new().if_revision("lock", token).put("result", owner);
-        let is_applied = store.write(finish.delete("lock")).wait()?;
+        let is_applied = store.write(finish.delete("lock")).wait()?.is_applied();
         println!("{owner} writes with token {token}: {is_applied}");
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use coracle::Shard;
-use coracle::store::{Item, KeyRange, StoreClient, WatchPosition, WriteBatch};
+use coracle::store::{Applied, Item, KeyRange, StoreClient, WatchPosition, WriteBatch};
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
@@ -139,7 +139,8 @@ impl Store {
     }
 
     fn write(&self, batch: Parts<'_>) -> PyResult<Call> {
-        Ok(on!(self, |store| call(store.write(batch_of(batch)?), Value::Flag)))
+        let flag = |applied: Applied| Value::Flag(applied.is_applied());
+        Ok(on!(self, |store| call(store.write(batch_of(batch)?), flag)))
     }
 
     fn write_with_id(&self, id: RequestId<'_>, batch: Parts<'_>) -> PyResult<Call> {

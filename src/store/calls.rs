@@ -8,6 +8,7 @@ use bytes::{Buf, Bytes};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{TryFutureExt, TryStreamExt};
 
+use super::applied::Applied;
 use super::batch::WriteBatch;
 use super::codec::{self, Control, Query};
 use super::commands::Commands;
@@ -109,13 +110,15 @@ impl Target<'_> {
         })
     }
 
-    /// Writes a batch without conditions.
     pub fn apply<E: CallError>(&self, batch: WriteBatch) -> Call<(), E> {
-        self.send(batch, |reply| Ok(revision_of(reply)?.map(drop).ok_or(Error::UnknownReply)?))
+        self.send(batch, |reply| match revision_of(reply)? {
+            Some(_) => Ok(()),
+            None => Err(Error::from(Refusal::ConditionFailed).into()),
+        })
     }
 
-    pub fn write<E: CallError>(&self, batch: WriteBatch) -> Call<bool, E> {
-        self.send(batch, |reply| Ok(revision_of(reply)?.is_some()))
+    pub fn write<E: CallError>(&self, batch: WriteBatch) -> Call<Applied, E> {
+        self.send(batch, |reply| Ok(revision_of(reply)?.is_some().into()))
     }
 
     pub fn commit<E: CallError>(&self, batch: WriteBatch) -> Call<Option<u64>, E> {
@@ -326,15 +329,21 @@ macro_rules! common_calls {
             key: impl AsRef<[u8]>,
             expected: Option<&[u8]>,
             new: Option<&[u8]>,
-        ) -> Call<bool, $error> {
+        ) -> Call<super::Applied, $error> {
             use super::codec::Action::{Expect, Set};
             let key = key.as_ref();
             self.write(WriteBatch::new().add(key, Expect(expected)).add(key, Set(new)))
         }
 
-        /// Applies `batch` atomically and exactly once. Returns false, and changes nothing, if a
+        /// Like [`write`](Self::write), but a condition that is not met is the error
+        /// [`ConditionFailed`](super::Refusal::ConditionFailed). Use it for a batch without conditions.
+        pub fn apply(&self, batch: WriteBatch) -> Call<(), $error> {
+            self.target().apply(batch)
+        }
+
+        /// Applies `batch` atomically and exactly once, and returns whether it did. It changes nothing if a
         /// condition is not met.
-        pub fn write(&self, batch: WriteBatch) -> Call<bool, $error> {
+        pub fn write(&self, batch: WriteBatch) -> Call<super::Applied, $error> {
             self.target().write(batch)
         }
 

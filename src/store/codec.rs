@@ -321,6 +321,7 @@ pub(super) fn encode_refusal(refusal: Refusal, reply: &mut BytesMut) {
         Refusal::NoFeed => (7, 0),
         Refusal::TooManyTimers => (8, 0),
         Refusal::InvalidPosition => (9, 0),
+        Refusal::ConditionFailed => (10, 0),
     };
     reply.put_slice(&[REFUSED, code]);
     reply.put_u64_le(bytes as u64);
@@ -341,6 +342,7 @@ pub(super) fn decode_reply(mut reply: Bytes) -> Result<(bool, Bytes), Error> {
             (Ok(7), Ok(_)) => Refusal::NoFeed,
             (Ok(8), Ok(_)) => Refusal::TooManyTimers,
             (Ok(9), Ok(_)) => Refusal::InvalidPosition,
+            (Ok(10), Ok(_)) => Refusal::ConditionFailed,
             _ => return Err(Error::UnknownReply),
         })),
         _ => Err(Error::UnknownReply),

@@ -129,6 +129,9 @@ pub enum Refusal {
     /// The position is damaged, or comes from a watch of other shards.
     #[error("the position does not come from a watch of this store; start a new watch")]
     InvalidPosition,
+    /// A condition of a batch that was sent with `apply` is not met.
+    #[error("a condition of the batch is not met, so nothing was written")]
+    ConditionFailed,
 }
 
 /// Prints the message, because [`Error::Refused`](crate::Error::Refused) shows a refusal in this form.

@@ -38,7 +38,7 @@ impl Shard<Store> {
     common_calls!(Error<Refusal>);
 
     /// Like [`write`](Self::write), but a [repetition](Shard::write_with_id) with this `id` returns the first
-    /// result.
+    /// result. That is false if a condition was not met.
     pub fn write_with_id(
         &self,
         id: impl AsRef<[u8]>,

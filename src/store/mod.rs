@@ -63,6 +63,7 @@
 //! `ERR` followed by the reason. Override `Logic::refuse` to use your own format. An error from the
 //! disk stops the replica, even if your logic ignores it.
 
+mod applied;
 mod batch;
 mod blocks;
 mod buffer;
@@ -132,6 +133,7 @@ mod write_buffer;
 
 use std::sync::Arc;
 
+pub use self::applied::Applied;
 pub use self::batch::WriteBatch;
 pub use self::calls::Item;
 pub use self::changes::Change;

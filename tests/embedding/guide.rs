@@ -134,7 +134,7 @@ fn the_store() -> Outcome {
         let shop = client.create::<Store>("shop", "store").await?;
         shop.put("order/7", "open").await?;
         let pay = WriteBatch::new().if_equal("order/7", "open").put("order/7", "paid");
-        let is_applied = shop.write(pay.delete("cart/7")).await?;
+        let is_applied = shop.write(pay.delete("cart/7")).await?.is_applied();
         let state = shop.get("order/7").await?;
         let orders = shop.scan(KeyRange::prefix("order/"), 100).await?;
         assert_eq!((is_applied, state, orders.len()), (true, Some("paid".into()), 1));

@@ -44,15 +44,17 @@ fn commands_work_within_their_limits_and_survive_a_restart() {
             .compare_and_set("lock", old.map(str::as_bytes), new.map(str::as_bytes))
             .wait()
             .unwrap()
+            .is_applied()
     };
     assert!(swap(None, Some("a")) && !swap(None, Some("b")) && !swap(Some("b"), None));
     assert_eq!(get("lock").unwrap(), "a");
     assert!(swap(Some("a"), None) && get("lock").is_none());
 
     let batch = WriteBatch::new().if_absent("{u}a").put("{u}a", "").put("{u}b", "2");
-    assert_eq!(store.write(batch.clone()).wait(), Ok(true));
+    assert_eq!(store.write(batch.clone()).wait(), Ok(true.into()));
     store.delete("{u}b").wait().unwrap();
-    assert_eq!(store.write(batch).wait(), Ok(false));
+    assert_eq!(store.write(batch.clone()).wait(), Ok(false.into()));
+    assert_eq!(store.apply(batch).wait(), Err(Refusal::ConditionFailed.into()));
     assert_eq!((get("{u}a"), get("{u}b")), (Some(Bytes::new()), None));
     let tagged = store.scan_shard(store.shard_of("{u}"), KeyRange::prefix("{u}"), 9).wait();
     assert_eq!(tagged.unwrap(), [("{u}a".into(), Bytes::new())]);
@@ -107,7 +109,7 @@ fn writes_that_share_entries_keep_their_order_and_their_replies_across_a_failove
         (store.compare_and_set("step", Some(&old), Some(&new)), is_first)
     };
     for (at, (swapped, is_first)) in Vec::from_iter(steps.map(swap)).into_iter().enumerate() {
-        assert_eq!(swapped.wait(), Ok(is_first), "call {at}");
+        assert_eq!(swapped.wait(), Ok(is_first.into()), "call {at}");
     }
     assert_eq!(store.get("step").wait().unwrap().unwrap(), STEPS.to_be_bytes()[..]);
     let cores = nodes.iter().flat_map(|node| futures_executor::block_on(node.status()));

@@ -100,7 +100,7 @@ impl Row {
                     1 => batch.if_absent("total"),
                     _ => batch.if_equal("total", (total - 1).to_be_bytes()),
                 });
-                Box::new(|| assert_eq!(call.wait(), Ok(true)))
+                Box::new(|| assert_eq!(call.wait(), Ok(true.into())))
             }
             Calls::Log => {
                 let call = self.shard::<Log>().write(total.to_be_bytes());

@@ -21,7 +21,7 @@ fn start(nodes: u16) -> (MemoryCluster, coracle::Shard<Store>) {
 fn a_key_is_gone_at_its_deadline_for_every_read_and_condition() {
     let (cluster, store) = start(3);
     store.put_expiring("m", "", MINUTE).wait().unwrap();
-    let holds = |batch| store.write(batch).wait().unwrap();
+    let holds = |batch| store.write(batch).wait().unwrap().is_applied();
     let checks: [&dyn Fn(u64) -> bool; 9] = [
         &|_| store.get("a").wait() == Ok(None),
         &|_| store.get_item("a").wait() == Ok(None),
@@ -48,8 +48,8 @@ fn scans_and_watches_are_right_while_many_keys_wait_for_their_removal() {
     let put =
         |batch: WriteBatch, key: u16| batch.put_expiring(key.to_be_bytes(), "", Duration::ZERO);
     let batch = (0..14_000).fold(WriteBatch::new(), put).put("", "first");
-    store.write(batch.put_expiring("lock", "ada", Duration::ZERO)).wait().unwrap();
-    assert_eq!(store.compare_and_set("lock", None, Some(b"bob")).wait(), Ok(true));
+    store.apply(batch.put_expiring("lock", "ada", Duration::ZERO)).wait().unwrap();
+    assert_eq!(store.compare_and_set("lock", None, Some(b"bob")).wait(), Ok(true.into()));
 
     let all = || store.with_consistency(Consistency::Stale).range(KeyRange::all());
     assert!(all().blocking().map(|it| it.unwrap().1).eq(["first", "bob"]));

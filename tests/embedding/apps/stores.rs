@@ -137,7 +137,7 @@ fn a_dropped_removal_goes_on_but_spares_a_later_write() {
     let (_cluster, store) = start(Store::new(), 1);
     let fill = || {
         let keys = (0..4300_u16).map(u16::to_be_bytes);
-        store.commit(keys.fold(WriteBatch::new(), |batch, key| batch.put(key, ""))).wait().unwrap();
+        store.apply(keys.fold(WriteBatch::new(), |batch, key| batch.put(key, ""))).wait().unwrap();
     };
     fill();
     drop(store.delete_range(KeyRange::all().before("z")));
@@ -160,7 +160,7 @@ fn large_ranges_are_read_deleted_and_expired_in_steps() {
     let (cluster, store) = start(Store::new(), 1);
     let keys = || (0..4300_u16).map(u16::to_be_bytes);
     let batch = keys().fold(WriteBatch::new(), |batch, key| batch.put_expiring(key, key, MINUTE));
-    store.write(batch.put("kept", "").put_expiring("long", "", Duration::MAX)).wait().unwrap();
+    store.apply(batch.put("kept", "").put_expiring("long", "", Duration::MAX)).wait().unwrap();
     let values = store.get_many(keys().take(600)).wait().unwrap();
     assert!(values.iter().map(|value| value.as_deref().unwrap()).eq(keys().take(600)));
 
@@ -194,7 +194,7 @@ fn a_watch_has_only_its_keys_and_reports_any_gap() {
     assert_eq!(end(), before);
 
     let (key, value) = (vec![b'a'; KEY_BYTES_MAX], vec![7; VALUE_BYTES_MAX]);
-    store.write(WriteBatch::new().put(&key, &value).put("a", "")).wait().unwrap();
+    store.apply(WriteBatch::new().put(&key, &value).put("a", "")).wait().unwrap();
     assert!(prefix.blocking().next().unwrap().unwrap().value.unwrap() == value);
     store.stop_watches().wait().unwrap();
     let rest = Vec::from_iter(single.blocking());

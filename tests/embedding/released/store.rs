@@ -61,10 +61,13 @@ fn keys_and_deletions_are_kept() {
     assert_eq!(store.get_item("{t}a").wait().unwrap().unwrap().revision, 1);
     store.put("{t}a", "paid").wait().unwrap();
     let has = |key, revision| store.write(WriteBatch::new().if_revision(key, revision)).wait();
-    assert_eq!([has("long", 1), has("{t}a", 1), has("{t}a", 2)], [Ok(true), Ok(false), Ok(true)]);
+    assert_eq!(
+        [has("long", 1), has("{t}a", 1), has("{t}a", 2)],
+        [true, false, true].map(|holds| Ok(holds.into()))
+    );
     check(&client, &notes);
     assert!((0..3).all(|shard| client.verify(ShardId(shard)).wait().unwrap().is_consistent()));
-    assert_eq!(store.compare_and_set("{t}a", Some(b"paid"), None).wait(), Ok(true));
+    assert_eq!(store.compare_and_set("{t}a", Some(b"paid"), None).wait(), Ok(true.into()));
 }
 
 /// With so little memory, the keys move in many batches.

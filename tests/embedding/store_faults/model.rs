@@ -118,7 +118,7 @@ impl Model {
                 let holds = expected == self.get(&key);
                 assert_eq!(
                     store.compare_and_set(&key, expected.as_deref(), Some(&value)).wait(),
-                    Ok(holds)
+                    Ok(holds.into())
                 );
                 if holds {
                     self.set(key, Some(value), false);
@@ -325,7 +325,7 @@ fn all_calls_match_a_model_under_kills_and_moves() {
             // A replica receives the keys, instead of the log, only once a segment has been freed.
             let padding = WriteBatch::new().if_equal("", vec![0; 1 << 20]);
             (0..SEGMENT_MIB)
-                .for_each(|_| assert_eq!(store.write(padding.clone()).wait(), Ok(false)));
+                .for_each(|_| assert_eq!(store.write(padding.clone()).wait(), Ok(false.into())));
         } else if round >= rounds {
             break;
         }

@@ -92,7 +92,7 @@ impl Operations {
             }
             batch = batch.delete(job(oldest));
         }
-        self.store.write(batch).await?;
+        self.store.apply(batch).await?;
         self.state.borrow_mut().next_jobs[queue as usize] += 1;
         Ok(())
     }

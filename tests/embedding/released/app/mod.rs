@@ -134,7 +134,9 @@ fn no_write_to_a_store_waits_for_the_end_of_the_upgrade() -> Outcome {
     let commit = store.commit(WriteBatch::new().put("k", "4"));
     puts.into_iter().try_for_each(|put| put.wait())?;
     let revision = commit.wait()?.unwrap();
-    assert!(store.write(WriteBatch::new().if_revision("k", revision).delete("k")).wait()?);
+    assert!(
+        store.write(WriteBatch::new().if_revision("k", revision).delete("k")).wait()?.is_applied()
+    );
     drop(store.watch(KeyRange::all()).wait()?);
     store.stop_watches().wait()?;
     assert!(store.delete_range(KeyRange::all()).wait()? > 0);

@@ -120,7 +120,7 @@ impl Target {
                 let shard = self.open::<Store>(user).await?;
                 let insert = |key| shard.write(WriteBatch::new().if_absent(key).put(key, ""));
                 let is_new = self.writes.make(|id| insert(id.to_be_bytes())).await?;
-                Stop::unless(is_new, || "a write was applied twice".to_owned())?;
+                Stop::unless(is_new.is_applied(), || "a write was applied twice".to_owned())?;
                 user.world.count("services.store");
             }
             "log" => {
