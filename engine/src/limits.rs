@@ -212,6 +212,19 @@ pub const INSPECTED_BYTES_MAX: usize = 128 << 10;
 /// Maximum number of [issues](crate::core::MachineIssue) of each kind in a core's metrics.
 pub(crate) const MACHINE_ISSUES_MAX: usize = 64;
 
+/// Time for which a shard must keep refusing writes before health reports an overload. A burst or a change of
+/// leader is over sooner.
+pub(crate) const REFUSALS_REPORTED_AFTER: Duration = Duration::from_secs(5);
+
+/// Longest pause between two such refusals. A client that retries pauses for less.
+pub(crate) const REFUSALS_GAP_MAX: Duration = Duration::from_secs(2);
+
+/// Time for which health reports a shard after its last refusal.
+pub(crate) const REFUSALS_REPORTED_FOR: Duration = Duration::from_secs(10);
+
+/// Delay of a shard's next timer at which health reports it. A failover delays it for less.
+pub(crate) const TIMERS_LATE_AFTER: Duration = Duration::from_secs(10);
+
 /// Time after which a remote client that reads no responses is disconnected.
 pub const REMOTE_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -53,6 +53,17 @@ def test_callers_get_the_refusal_and_other_replies_unchanged(client: coracle.Cli
     assert {at: str(error) for at, error in batch.refusals.items()} == {1: "nö"}
 
 
+def test_a_flush_raises_once_for_the_refused_commands_of_its_producer(client: coracle.Client) -> None:
+    shard = client.shard(0)
+    with shard.producer() as producer:
+        for command in (b"first", b"no", b"no", b"second"):
+            producer.send(command)
+        with pytest.raises(coracle.Refused, match=r"refused 2 .* with nö$"):
+            producer.flush()
+        producer.send(b"third")
+    assert [event.value for event in shard.read_feed()] == [b"first", b"second", b"third"]
+
+
 def test_refused_commands_and_timers_leave_no_effect_in_a_replay_either(alone: dict[str, Any]) -> None:
     app = coracle.App().fixed("picky", Picky, 2)
     with coracle.Node(app, **alone) as node, node.client(timeout=60) as client:

@@ -10,17 +10,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::limits::{REFUSALS_GAP_MAX, REFUSALS_REPORTED_AFTER, REFUSALS_REPORTED_FOR};
 use crate::{ProposeError, ShardId};
-
-/// Time for which a shard must keep refusing writes before health reports an overload. A burst or a change of
-/// leader is over sooner.
-const REFUSALS_REPORTED_AFTER: Duration = Duration::from_secs(5);
-
-/// Longest pause between two such refusals. A client that retries pauses for less.
-const REFUSALS_GAP_MAX: Duration = Duration::from_secs(2);
-
-/// Time for which health reports a shard after its last refusal.
-const REFUSALS_REPORTED_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {

@@ -58,7 +58,10 @@ pub(crate) fn admit(
             true => reply.extend_from_slice(first_reply),
             false => reply.put_u8(CONFLICT),
         },
-        None if is_full(rows) => reply.put_u8(FULL),
+        None if is_full(rows) => {
+            scope::report_limit("the limit of request ids is reached");
+            reply.put_u8(FULL);
+        }
         None => return Some(true),
     }
     None

@@ -13,7 +13,7 @@ use crate::core::leadership::hints::LeaderHints;
 use crate::core::lifecycle::created::LifecycleState;
 use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
-use crate::limits::{MACHINE_ISSUES_MAX, STOP_REASONS_MAX, TOP_SHARDS_MAX};
+use crate::limits::{MACHINE_ISSUES_MAX, STOP_REASONS_MAX, TIMERS_LATE_AFTER, TOP_SHARDS_MAX};
 use crate::machine::run::Pace;
 use crate::raft::VotingStatus;
 use crate::raft::membership::Configuration;
@@ -43,9 +43,6 @@ pub(crate) struct ReplicaMetrics {
     /// For each of the [`RANKINGS`], the highest first.
     top: [Vec<(ShardMetrics, String)>; 3],
 }
-
-/// Delay of a shard's next timer at which health reports it. A failover delays it for less.
-const TIMERS_LATE_AFTER: Duration = Duration::from_secs(10);
 
 const RANKINGS: [fn(&ShardMetrics) -> u64; 3] =
     [|it| it.calls_per_minute, |it| it.busy_per_minute.as_nanos() as u64, |it| it.state_bytes];
