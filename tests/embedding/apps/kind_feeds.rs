@@ -173,7 +173,11 @@ fn a_stream_of_a_fixed_kind_works_without_a_catalog_and_keeps_the_positions_of_c
     let hidden = (ShardId(ShardId::CATALOG.0 + 1), events.position().iter().next().unwrap().1);
     let saved = KindPosition::from_iter(events.position().iter().chain([hidden]));
     let mut resumed = follow(saved.clone());
+    client.shard::<Log>(0).wait().unwrap().write("2").wait().unwrap();
     assert_eq!(resumed.position(), &saved);
+    for stream in [&mut events, &mut resumed] {
+        assert_eq!(take(stream, 1), ["audit/0-of-1 2"], "no deletion is reported yet");
+    }
     cluster.nodes().into_iter().for_each(|node| cluster.upgrade(node, &new).unwrap());
     let is_deletion =
         |it: &KindError<_>| matches!(it.error, Error::NotApplied(ClientError::Deleted(_)));
