@@ -6,7 +6,7 @@ use coracle_engine::directory::Definition;
 
 use super::{App, Commitments, Kind};
 use crate::catalog::messages::{decode, encode};
-use crate::shards::{AppReport, Calls, KindReport};
+use crate::shards::{AppReport, Calls, KindReport, ShardSpec};
 
 impl App {
     /// Makes a core describe this application, and refuse peers that contradict it.
@@ -34,6 +34,12 @@ impl App {
             .with_versions(versions.collect())
             .with_fixed_kinds(self.fixed_kinds())
             .with_application(Commitments::listed(self), encode(&report))
+    }
+
+    /// Returns true if this program would let a created shard send messages.
+    pub(crate) fn sends_from(&self, spec: &ShardSpec) -> bool {
+        let kind = self.kinds.get(&spec.kind).and_then(|kind| kind.resolve(&spec.parameters));
+        kind.is_some_and(|kind| kind.sends())
     }
 
     /// Describes the kind of a created shard.

@@ -133,7 +133,7 @@ impl<E: ClientEnv> Carrier<E> {
             return Ok(Some(app.fixed_name(shard).unwrap_or_else(|| shard.to_string())));
         }
         let fate = self.catalog.fate_of(shard, self.deadline()).await?;
-        Ok(if let Fate::Named(name) = fate { Some(name) } else { None })
+        Ok(if let Fate::Named(name, _) = fate { Some(name) } else { None })
     }
 
     /// Voids the deletions that are on their way to the catalog. Returns false if `shard` is already deleted.

@@ -59,7 +59,7 @@ pub(crate) struct CatalogClient<E: ClientEnv> {
 /// The state of a shard's id in the catalog.
 pub(crate) enum Fate {
     Unassigned,
-    Named(String),
+    Named(String, ShardSpec),
     Deleted,
 }
 
@@ -340,7 +340,7 @@ impl<E: ClientEnv> CatalogClient<E> {
     ) -> Result<Fate, ClientError> {
         self.connect(deadline).await?;
         if let Some(found) = self.identify(vec![shard.0], deadline).await?.pop() {
-            return Ok(Fate::Named(found.name));
+            return Ok(Fate::Named(found.name, found.spec));
         }
         // In the other order, a shard that is created in between would count as deleted.
         let later = Query::Changes { next: shard.0.saturating_add(1), count: 0 };
@@ -349,7 +349,7 @@ impl<E: ClientEnv> CatalogClient<E> {
         }
         match self.query(&Query::Identify(vec![shard.0]), deadline).await? {
             Reply::Shards(mut found) => {
-                Ok(found.pop().map_or(Fate::Deleted, |it| Fate::Named(it.name)))
+                Ok(found.pop().map_or(Fate::Deleted, |it| Fate::Named(it.name, it.plan.spec())))
             }
             _ => Err(mismatch()),
         }

@@ -1,4 +1,4 @@
-//! Limits the warnings about refused connections, which a misconfigured client repeats endlessly.
+//! Limits the warnings about refused connections and requests, which a misconfigured client repeats endlessly.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -17,6 +17,16 @@ impl Refusals {
             crate::log_warn!(from, %at, "refused {what}: {reason}");
         } else {
             tracing::debug!(from, %at, "refused {what}: {reason}");
+        }
+    }
+
+    /// Logs a denied request of the application with the certificate `name`, in the same way.
+    pub(crate) fn report_request(&mut self, name: &str, reason: &str) {
+        let line = format!("denied a request with the certificate {name:?}: {reason}");
+        if self.is_new(line.clone(), Instant::now()) {
+            tracing::warn!("{line}");
+        } else {
+            tracing::debug!("{line}");
         }
     }
 

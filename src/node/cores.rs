@@ -409,7 +409,8 @@ async fn open_core(
     if let Some(limit) = &shared.memory_limit {
         opened.limit_memory(limit.clone());
     }
-    opened.guard_with(CoreGuard::new(peers.clone(), shared.kinds.address()));
+    let (app, denials) = (host.app.clone(), shared.security.tls.denials.clone());
+    opened.guard_with(CoreGuard::new(peers.clone(), shared.kinds.address(), app, denials));
     let route = (peers.clone(), shared.kinds.address());
     run_couriers(
         &opened,

@@ -2,9 +2,13 @@
 //!
 //! [`needs`] lists the requests that an application can make at all, so a new kind is denied until it
 //! is added there. Requests name shards by id, so each core caches the names that it has had to check.
+//!
+//! A machine chooses the targets of its messages as it applies a command, when the certificate is no
+//! longer known. A prefix therefore holds only if its certificate cannot write to a shard that sends.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_engine::ShardId;
@@ -15,9 +19,11 @@ use coracle_engine::mail::{self, is_mail};
 use coracle_engine::transport::wire::client::{AnyRequest, Request};
 use futures_util::future::LocalBoxFuture;
 
+use crate::app::App;
 use crate::catalog::messages::{Command, Query, Question, decode, encode};
 use crate::client::{CatalogClient, ClientEnv, Fate, Scoped};
-use crate::io::tls::Rights;
+use crate::io::refusals::Refusals;
+use crate::io::tls::{Denials, Rights};
 use crate::limits::GUARD_LOOKUP_TIMEOUT;
 use crate::shards::GroupName;
 
@@ -104,9 +110,8 @@ fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target
 }
 
 fn is_for_applications(query: &[u8]) -> bool {
-    use mail::Question::Refusals;
     Inspection::decode(query).is_none()
-        && matches!(mail::Question::from_payload(query), None | Some(Refusals(_)))
+        && matches!(mail::Question::from_payload(query), None | Some(mail::Question::Refusals(_)))
 }
 
 fn narrow(rights: Rights<'_>, query: &mut Bytes) -> Option<Target> {
@@ -127,8 +132,15 @@ fn narrow(rights: Rights<'_>, query: &mut Bytes) -> Option<Target> {
     Some(Target::Cluster)
 }
 
-/// The names of created shards. That of a deleted one is `None`.
-type Names = HashMap<ShardId, Option<String>>;
+/// The facts about a created shard that decisions depend on.
+struct Known {
+    name: String,
+    /// Whether its machine can send messages.
+    sends: bool,
+}
+
+/// The created shards that have been looked up. A deleted one is `None`.
+type Names = HashMap<ShardId, Option<Known>>;
 
 fn decide(rights: Rights<'_>, request: &mut AnyRequest, names: &Names) -> Decision {
     let deny = |why: &str| Decision::Deny(format!("permission denied: this certificate {why}"));
@@ -158,7 +170,17 @@ fn decide(rights: Rights<'_>, request: &mut AnyRequest, names: &Names) -> Decisi
         Target::Shard(shard) if *shard <= ShardId::CATALOG => false,
         Target::Shard(shard) => match names.get(shard) {
             // The request then fails, and tells the client of the deletion.
-            Some(name) => name.as_ref().is_none_or(|name| rights.covers(name)),
+            Some(None) => true,
+            Some(Some(known)) if !rights.covers(&known.name) => false,
+            Some(Some(known)) => {
+                if known.sends && matches!(action, Action::Write) && !rights.may_send_anywhere() {
+                    return deny(
+                        "has a prefix, and the shard can send messages beyond it: writing needs \
+                         the right send-anywhere",
+                    );
+                }
+                true
+            }
             None => return Decision::LookUp(*shard),
         },
     };
@@ -175,27 +197,38 @@ fn decide(rights: Rights<'_>, request: &mut AnyRequest, names: &Names) -> Decisi
 pub(super) struct CoreGuard<E: ClientEnv> {
     env: E,
     catalog: CatalogClient<Scoped<E>>,
+    app: App,
     names: RefCell<Names>,
+    denials: Arc<Denials>,
+    refusals: RefCell<Refusals>,
 }
 
 impl<E: ClientEnv> CoreGuard<E> {
     /// `address` is that of the node's first peer port.
-    pub(super) fn new(env: E, address: (String, u16)) -> Self {
+    pub(super) fn new(env: E, address: (String, u16), app: App, denials: Arc<Denials>) -> Self {
         let catalog = CatalogClient::with_seed(env.clone(), address);
-        Self { env, catalog, names: RefCell::default() }
+        Self { env, catalog, app, names: RefCell::default(), denials, refusals: RefCell::default() }
     }
 }
 
 impl<E: ClientEnv> Guard for CoreGuard<E> {
     fn check(&self, rights: &[u8], request: &mut AnyRequest) -> Decision {
-        decide(Rights(rights), request, &self.names.borrow())
+        let rights = Rights(rights);
+        let decision = decide(rights, request, &self.names.borrow());
+        if let Decision::Deny(reason) = &decision {
+            self.denials.count_request();
+            self.refusals.borrow_mut().report_request(rights.name(), reason);
+        }
+        decision
     }
 
     fn look_up(&self, shard: ShardId) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
             let deadline = self.env.instant() + GUARD_LOOKUP_TIMEOUT;
-            let name = match self.catalog.fate_of(shard, deadline).await {
-                Ok(Fate::Named(name)) => Some(name),
+            let known = match self.catalog.fate_of(shard, deadline).await {
+                Ok(Fate::Named(name, spec)) => {
+                    Some(Known { name, sends: self.app.sends_from(&spec) })
+                }
                 Ok(Fate::Deleted) => None,
                 Ok(Fate::Unassigned) | Err(_) => return,
             };
@@ -204,7 +237,7 @@ impl<E: ClientEnv> Guard for CoreGuard<E> {
             if names.len() > CREATED_SHARDS_MAX {
                 names.clear();
             }
-            names.insert(shard, name);
+            names.insert(shard, known);
         })
     }
 }

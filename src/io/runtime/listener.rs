@@ -149,6 +149,7 @@ impl Handshakes {
                 if is_silent || has_left(&error) {
                     tracing::debug!(from, at = %self.address, "connection closed: {error}");
                 } else {
+                    self.port.denials.count_connection();
                     self.refusals.borrow_mut().report("a connection", &from, self.address, error);
                 }
                 // Closing with unread bytes would reset the connection, and the error reply might

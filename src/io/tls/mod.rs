@@ -11,8 +11,10 @@
 mod args;
 mod config;
 mod connector;
+mod denials;
 mod expiry;
 mod explain;
+mod fields;
 mod inspect;
 mod load;
 mod node;
@@ -27,6 +29,7 @@ mod validity;
 pub use args::ConnectorArgs;
 pub use config::{TlsConfig, TlsMode};
 pub use connector::Connector;
+pub(crate) use denials::Denials;
 pub(crate) use explain::closed_in_handshake;
 pub(crate) use inspect::Hosts;
 pub(crate) use load::is_valid_for;

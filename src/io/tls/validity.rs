@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use der::DateTime;
 use der::asn1::{AnyRef, GeneralizedTime, UtcTime};
-use der::{DateTime, Decode as _, SliceReader, Tag, Tagged as _};
 use rustls::pki_types::CertificateDer;
+
+use super::fields;
 
 /// The first and last second of validity, in Unix time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,13 +24,10 @@ impl Validity {
         })
     }
 
-    /// Reads the dates of a certificate. See RFC 5280, section 4.1, for the structure.
     fn read(certificate: &[u8]) -> Option<Self> {
-        let signed = fields(AnyRef::from_der(certificate).ok()?).next()?;
-        // The validity is the third sequence, after the signature algorithm and the issuer.
-        let mut dates = fields(fields(signed).filter(|field| field.tag() == Tag::Sequence).nth(2)?);
+        let [from, until] = fields::dates(certificate)?;
         // The decoder rejects dates before 1970.
-        Some(Self { from: seconds(dates.next()?).unwrap_or(0), until: seconds(dates.next()?)? })
+        Some(Self { from: seconds(from).unwrap_or(0), until: seconds(until)? })
     }
 
     pub(super) fn contains(self, now: u64) -> bool {
@@ -48,11 +47,6 @@ impl Validity {
 /// Formats a Unix time as in RFC 3339.
 pub(super) fn date(unix_s: u64) -> DateTime {
     DateTime::from_unix_duration(Duration::from_secs(unix_s)).unwrap_or(DateTime::INFINITY)
-}
-
-fn fields(sequence: AnyRef<'_>) -> impl Iterator<Item = AnyRef<'_>> {
-    let mut reader = SliceReader::new(sequence.value()).ok();
-    std::iter::from_fn(move || AnyRef::decode(reader.as_mut()?).ok())
 }
 
 fn seconds(time: AnyRef<'_>) -> Option<u64> {

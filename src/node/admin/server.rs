@@ -55,6 +55,7 @@ pub(crate) fn start(
         });
         match served {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                security.tls.denials.count_connection();
                 refusals.lock().unwrap_or_else(PoisonError::into_inner).report(
                     "an admin connection",
                     &from,

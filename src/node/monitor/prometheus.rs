@@ -119,6 +119,17 @@ pub(super) fn node(node: &NodeHandle, sample: &Sample, sources: &Sources) -> Str
         "Messages dropped because stderr was slow.",
         (sources.dropped_lines)(),
     );
+    let denials = &node.vitals().security.tls.denials;
+    out.single(
+        "coracle_denied_connections_total",
+        "Connections refused for their certificate or token, or for the lack of TLS.",
+        Some(denials.connections()),
+    );
+    out.single(
+        "coracle_denied_requests_total",
+        "Requests that an application's certificate does not permit.",
+        Some(denials.requests()),
+    );
     write_kinds(&mut out, sample);
     #[cfg(feature = "store")]
     for (name, help, value) in store_metrics(node).into_iter().flatten() {

@@ -1,12 +1,17 @@
 //! `coraclectl certs`, and the steps of the manual that use it.
 
 use std::fs;
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 
-use coracle::tls::{Connector, TlsConfig};
-use coracle::{App, Client, Config, Node, NodeId, Store};
+use bytes::BytesMut;
+use coracle::tls::{Connector, Stream, TlsConfig};
+use coracle::{App, Client, Config, Node, NodeId, ShardId, Store};
+use coracle_engine::transport::wire::client::Request;
 
 use super::assert_has;
+use super::no_fixed_shards::get;
 use super::site::{Site, run, say, until_has};
 use crate::support::wait::SOON;
 
@@ -62,6 +67,34 @@ fn an_application_gets_the_rights_that_were_asked_for() {
     assert_has(put("reader", "café/1").unwrap_err().to_string(), "may only read");
     site.ctl("status --tls-dir certs/operator").unwrap();
     assert_has(site.ctl("status --tls-dir certs/web").unwrap_err(), "not trusted");
+}
+
+#[test]
+fn denials_are_counted_and_logged_once_with_the_name_of_the_certificate() {
+    let mut site = Site::new(1);
+    certs(&site, "--node db1 --app audit,read-only").unwrap();
+    site.write("password", "s3cret");
+    let metrics = format!("--metrics 127.0.0.1:{}", site.ports.admin(1) + 1);
+    site.start(1, &format!("--tls-dir certs/db1 --requirepass-file password {metrics}"));
+    let connect = |own| {
+        let socket = TcpStream::connect(site.peer_address(1)).unwrap();
+        socket.set_read_timeout(Some(SOON)).unwrap();
+        Stream::connect(socket, Some(&site.connector("certs/audit/ca", own)), site.host).unwrap()
+    };
+
+    let mut writes = BytesMut::new();
+    for id in 1..=3 {
+        Request::Propose(ShardId(0), "?".into()).encode(id, &mut writes);
+    }
+    let mut reader = connect(Some("certs/audit/tls"));
+    reader.write_all(&writes).and_then(|()| reader.flush()).unwrap();
+    until_has("\ncoracle_denied_requests_total 3\n", || get(&site, "/metrics"));
+
+    let _without_certificate = connect(None);
+    until_has("\ncoracle_denied_connections_total 1\n", || get(&site, "/metrics"));
+    site.wait_for_output(1, "has shown no certificate");
+    let line = "denied a request with the certificate \"audit\": permission denied";
+    assert_eq!(site.node(1).output().matches(line).count(), 1);
 }
 
 #[test]

@@ -2,12 +2,14 @@
 
 use coracle::backup::{Backups, NewCluster};
 use coracle::config::ConfigFile;
+use coracle::tls::{Connector, TlsConfig};
 use coracle::{Address, App, Client, Context, Kind, Machine, Node, Returned, Shard, Tables};
 use serde::{Deserialize, Serialize};
 
 use super::assert_has;
 use super::no_fixed_shards::{connect, get};
 use super::site::{Site, until_has};
+use crate::support::wait::SOON;
 
 /// Keeps a word for each message that it gets, or gets back.
 #[derive(Default, Serialize, Deserialize)]
@@ -200,4 +202,30 @@ fn a_group_that_a_restore_has_left_incomplete_is_not_filled_up() {
     let (_node, client) = start(&site, "new/node-1");
     let error = client.create_group::<Post>("post").wait().unwrap_err();
     assert_has(error.to_string(), r#"without the shard "post/1-of-2""#);
+}
+
+#[test]
+fn a_certificate_with_a_prefix_causes_no_messages_without_the_right() {
+    let site = Site::new(1);
+    let apps = "--app confined,prefix:eu/ --app free,prefix:eu/,send-anywhere --app unlimited";
+    site.ctl(&format!("certs certs --node db1 {apps}")).unwrap();
+    let members = vec![site.app_member(1).parse().unwrap()];
+    let mut config = coracle::Config::new(coracle::NodeId(1), site.data_dir(1), members);
+    config.tls = Some(TlsConfig::from_dir(site.path("certs/db1")));
+    let app = App::new().kind("office", Kind::of::<Post>());
+    let node = Node::for_app(config, &app).start().unwrap();
+    let [_, target] = ["eu/1", "us/1"].map(|name| open(&connect(&node), name));
+
+    let send_as = |holder: &str| {
+        let tls = Connector::from_dir(site.path("certs").join(holder)).unwrap();
+        let builder = Client::builder([site.peer_address(1).to_string()]).timeout(SOON);
+        let sender = open(&builder.tls(tls).connect().wait().unwrap(), "eu/1");
+        sender.read(&()).wait().unwrap();
+        sender.write(&Command::Send { to: "us/1".into(), word: holder.into() }).wait()
+    };
+    assert_has(send_as("confined").unwrap_err().to_string(), "needs the right send-anywhere");
+    send_as("free").unwrap();
+    send_as("unlimited").unwrap();
+    until_has("unlimited", || target.read(&()).wait().unwrap());
+    assert_eq!(target.read(&()).wait().unwrap(), "free unlimited ");
 }

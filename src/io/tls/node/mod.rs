@@ -14,7 +14,7 @@ use super::expiry::{Expiry, Reminders};
 use super::explain::explain;
 use super::inspect::{Findings, Hosts};
 use super::load::{Authorities, certified_key, client_config, server_config, verifier};
-use super::{Connector, Rights, TlsConfig, TlsMode};
+use super::{Connector, Denials, Rights, TlsConfig, TlsMode};
 use crate::io::credentials::{CredentialsError, Watcher};
 
 /// All TLS settings of a node. `None` means plain text.
@@ -24,6 +24,7 @@ pub(crate) struct NodeTls {
     pub(crate) peers: Option<Port>,
     pub(crate) admin: Option<Port>,
     pub(crate) connector: Option<Connector>,
+    pub(crate) denials: Arc<Denials>,
     state: Option<Arc<State>>,
 }
 
@@ -31,6 +32,7 @@ pub(crate) struct NodeTls {
 #[derive(Clone, Debug)]
 pub(crate) struct Port {
     pub(crate) takes_plain_text: bool,
+    pub(crate) denials: Arc<Denials>,
     state: Arc<State>,
     config: fn(&Loaded) -> &Arc<ServerConfig>,
     serves_apps: bool,
@@ -141,16 +143,24 @@ impl Loader {
         self.connector = loaded.outgoing.clone().map(|new| Connector(ArcSwap::new(new).into()));
         let state =
             Arc::new(State { in_use: ArcSwap::from_pointee(loaded), rejected: None.into() });
+        let denials = Arc::<Denials>::default();
         let port = |mode, serves_apps, config| {
             let takes_plain_text = mode != TlsMode::Require;
-            let state = state.clone();
-            (mode != TlsMode::Off).then_some(Port { takes_plain_text, state, config, serves_apps })
+            let (state, denials) = (state.clone(), denials.clone());
+            (mode != TlsMode::Off).then_some(Port {
+                takes_plain_text,
+                denials,
+                state,
+                config,
+                serves_apps,
+            })
         };
         Ok(NodeTls {
             clients: port(clients, false, |loaded| &loaded.clients),
             peers: port(peers, true, |loaded| &loaded.peers),
             admin: port(admin, false, |loaded| &loaded.admin),
             connector: self.connector.clone(),
+            denials,
             state: Some(state),
         })
     }
