@@ -52,7 +52,7 @@ fn app() -> App {
         .kind("disk", Kind::on_disk::<Tickets>())
         .kind("store", Store::new())
         .kind("log", Log::new())
-        .group("desks", Kind::of::<Tickets>(), 2)
+        .group("gates", Kind::of::<Tickets>(), 2)
 }
 
 /// The directories of clusters with one node, and of their backups.
@@ -142,10 +142,10 @@ fn a_shard_that_replaces_a_deleted_one_continues_above_its_numbers() {
 fn a_group_that_a_restore_has_left_out_is_not_made_anew() {
     let site = Site::new();
     let (node, client) = site.start("old");
-    for desk in client.create_group::<Tickets>("desks").wait().unwrap().shards() {
-        drop(desk.write(&Command::Stop));
+    for gate in client.create_group::<Tickets>("gates").wait().unwrap().shards() {
+        drop(gate.write(&Command::Stop));
         until("the shard to stop", || {
-            let status = node.handle().shard_status(desk.id()).wait();
+            let status = node.handle().shard_status(gate.id()).wait();
             status.err().filter(|error| error.to_string().contains("stops this shard"))
         });
     }
@@ -164,12 +164,12 @@ fn a_group_that_a_restore_has_left_out_is_not_made_anew() {
     drop((client, node));
 
     let (_node, client) = site.restore("new");
-    let error = client.create_group::<Tickets>("desks").wait().unwrap_err();
+    let error = client.create_group::<Tickets>("gates").wait().unwrap_err();
     assert!(error.to_string().contains("has left it out"), "{error}");
-    for name in ["desks/0-of-2", "desks/1-of-2"] {
+    for name in ["gates/0-of-2", "gates/1-of-2"] {
         client.delete_shard(name).wait().unwrap();
     }
-    client.create_group::<Tickets>("desks").wait().unwrap();
+    client.create_group::<Tickets>("gates").wait().unwrap();
 }
 
 /// Earlier releases have let any client take these names. An operator still can, by a restore.
@@ -179,13 +179,13 @@ fn a_stored_shard_with_a_reserved_name_neither_blocks_a_group_nor_joins_it() {
     let (_node, client) = site.start("old");
     client.create::<Log>("log", "log").wait().unwrap();
     client.backup(site.backups()).wait().unwrap();
-    for name in ["desks/0-of-1", "desks/1-of-2"] {
+    for name in ["gates/0-of-1", "gates/1-of-2"] {
         let stored = client.restore_shard(site.backups(), "log", name).wait().unwrap();
         assert_eq!(client.create::<Log>(name, "log").wait().unwrap().id(), stored);
     }
-    let error = client.create_group::<Tickets>("desks").wait().unwrap_err();
+    let error = client.create_group::<Tickets>("gates").wait().unwrap_err();
     assert!(error.to_string().contains(r#"with kind "log""#), "{error}");
-    client.delete_shard("desks/1-of-2").wait().unwrap();
-    client.create_group::<Tickets>("desks").wait().unwrap();
-    client.group::<Tickets>("desks").wait().unwrap();
+    client.delete_shard("gates/1-of-2").wait().unwrap();
+    client.create_group::<Tickets>("gates").wait().unwrap();
+    client.group::<Tickets>("gates").wait().unwrap();
 }
