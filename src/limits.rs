@@ -498,6 +498,9 @@ pub(crate) const TASK_END_BYTES_MAX: usize = 64;
 /// Maximum size of the shapes of a machine's rows, which share a log entry. Further ones stay unknown.
 pub(crate) const DESCRIBED_ROWS_BYTES_MAX: usize = 96 << 10;
 
+/// The same for the shapes of the commands that it can send to other kinds.
+pub(crate) const DESCRIBED_MESSAGES_BYTES_MAX: usize = 64 << 10;
+
 /// Number of descriptions that the shards of a kind share. An upgrade involves two or three.
 pub(crate) const SHARED_DESCRIPTIONS_MAX: usize = 8;
 

@@ -21,6 +21,7 @@ impl App {
         workers: &Rc<dyn Workers>,
     ) -> Result<Blueprint, String> {
         let (name, parameters) = definition.map_or(("", &[][..]), |it| (&it.kind, &it.parameters));
+        self.introduce_kinds();
         self.kind_of(shard, name)?
             .make(shard, parameters, &|durable| Ok(durable.simulated(files, workers.clone())?))
             .map_err(|error| error.to_string())

@@ -7,13 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use arc_swap::ArcSwap;
 use coracle_engine::core::{Blueprint, contain_panic};
 use coracle_engine::durable::DurableShards;
 
+use super::App;
 use crate::durable::{Durable, DurableMachine, MachineError};
 use crate::logs::{Log, Retention};
 use crate::shards::{Calls, Signature};
-use crate::typed::{Descriptions, InMemory};
+use crate::typed::{Descriptions, InMemory, KindId};
 use crate::{Machine, ShardId, StateMachine};
 
 type Made<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -49,6 +51,8 @@ pub struct Kind {
     sends: Arc<AtomicBool>,
     /// Rewrites an encoded command of a typed machine as an earlier version would have sent it.
     pub(super) fit_command: Option<FitCommand>,
+    /// The typed kinds of its application, once that has [introduced](App::introduce_kinds) them.
+    targets: Arc<ArcSwap<Vec<(KindId, Descriptions)>>>,
 }
 
 #[derive(Clone)]
@@ -77,6 +81,7 @@ impl Kind {
             version: None,
             sends: Arc::default(),
             fit_command: None,
+            targets: Arc::default(),
         }
     }
 
@@ -242,6 +247,9 @@ impl Kind {
         place: &dyn Fn(&Durable) -> Made<DurableShards>,
     ) -> Made<Blueprint> {
         self.mistake().map_or(Ok(()), Err)?;
+        if let Some(descriptions) = &self.descriptions {
+            descriptions.introduce(&self.targets.load());
+        }
         let sessions = self.sessions.unwrap_or(SessionPlan::Always);
         let offers_feed = sessions != SessionPlan::Never || self.retention.is_some();
         match &self.state {
@@ -271,8 +279,24 @@ impl Kind {
                 self.sends.fetch_or(chosen.sends(), Relaxed);
                 let (retention, sessions) =
                     (chosen.retention.or(self.retention), chosen.sessions.or(self.sessions));
-                Self { retention, sessions, ..chosen }.make(shard, parameters, place)
+                let targets = self.targets.clone();
+                Self { retention, sessions, targets, ..chosen }.make(shard, parameters, place)
             }
+        }
+    }
+}
+
+impl App {
+    /// Tells each kind the typed ones, to which its shards may send messages. This must precede their start.
+    pub(crate) fn introduce_kinds(&self) {
+        let fixed = self.fixed.iter().filter(|(shards, ..)| !shards.is_empty());
+        let fixed = fixed.map(|(shards, _, kind)| (KindId::Fixed(shards.start), kind));
+        let created = self.kinds.iter().map(|(name, kind)| (KindId::Created(name.clone()), kind));
+        let typed =
+            fixed.chain(created).filter_map(|(id, kind)| Some((id, kind.descriptions.clone()?)));
+        let targets = Arc::new(Vec::from_iter(typed));
+        for kind in self.all_kinds() {
+            kind.targets.store(targets.clone());
         }
     }
 }

@@ -41,6 +41,7 @@ impl NodeHost {
         shard: ShardId,
         definition: Option<&Definition>,
     ) -> Result<Blueprint, String> {
+        self.machines.app.introduce_kinds();
         self.machines.make(shard, definition, &|| Some(Rc::new(self.spawner.clone())))
     }
 

@@ -141,6 +141,9 @@ impl<M: Machine> Context<'_, M> {
         encode(command, Readers::Clients, bytes)?;
         if TypeId::of::<T>() == TypeId::of::<M>() {
             self.fit::<M::Command>(Part::Message, bytes);
+        } else if M::VERSION > 1 && M::VERSION > versions::in_effect() {
+            let fit = format::fit_message::<T::Command>;
+            self.or_fail(self.open.descriptions.fit_message_to(TypeId::of::<T>(), bytes, fit));
         }
         self.spend(bytes.len())?;
         let sent = effects::send(

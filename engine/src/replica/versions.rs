@@ -8,7 +8,7 @@ use crate::client::status::CoreCounters;
 use crate::limits::{ENTRY_COST_BYTES, MARKER_RESERVE_BYTES};
 use crate::machine::digests::Digest;
 use crate::machine::layers::{session, stack};
-use crate::machine::versions::{Marker, Refusal, scope};
+use crate::machine::versions::{Marker, Refusal, Rules, scope};
 use crate::raft::{EntryKind, EntryRun, Role};
 use crate::{LogIndex, ProposeError, SealedBatch, Term};
 
@@ -26,6 +26,8 @@ struct Led {
     checked: Option<(Term, Marker)>,
     /// The digest of the step that this marker carried.
     checked_step: Digest,
+    /// The rules for which it has last asked for that step.
+    checked_rules: Option<Rules>,
     /// The last term in which it surveyed the members' versions.
     surveyed_term: Term,
     /// Its last marker that only sets the time, with the term.
@@ -242,18 +244,20 @@ impl Replica {
     pub(super) fn mark_checked(&mut self) -> Result<(), ProposeError> {
         let (marker, led) = (self.check_marker(), self.markers.led());
         let checked = Some((self.raft.term(), marker));
-        if led.checked == checked && !self.machine.is_ahead()
+        let rules = if self.allows_rules() { Rules::V05 } else { self.machine.rules() };
+        if (led.checked, led.checked_rules) == (checked, Some(rules)) && !self.machine.is_ahead()
             || !(self.machine.schema().is_rechecked() && self.allows_markers())
         {
             return Ok(());
         }
-        let step = self.machine.schema().first_step().filter(|_| marker == Marker::Text);
+        let step = self.machine.schema().first_step(rules).filter(|_| marker == Marker::Text);
         let digest = step.as_ref().map_or(led.checked_step, Digest::of);
         if (led.checked, led.checked_step) != (checked, digest) {
             self.append_with_step(marker, &step.unwrap_or_default())?;
             let led = self.markers.led.get_or_insert_default();
             (led.checked, led.checked_step) = (checked, digest);
         }
+        self.markers.led.get_or_insert_default().checked_rules = Some(rules);
         Ok(())
     }
 

@@ -55,6 +55,7 @@ impl NodeKinds {
             false => catalog_copy::read(data_dir.path())?,
         };
         let copy = CatalogCopy::new(data_dir.path(), stored);
+        app.introduce_kinds();
         let host = AppHost::open(app, data_dir.path(), facts(config, &data_dir), copy.directory());
         let host = Arc::new(host.map_err(io_error(data_dir.path(), "list its state files"))?);
         let address = config.own_member().map(|own| (own.peer_host.clone(), own.peer_port));

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::{Bytes, BytesMut};
+use coracle_engine::versions::Rules;
 use serde::{Deserialize, Serialize};
 
 use super::changes::Action;
@@ -20,6 +21,7 @@ use super::declaration::Fit;
 use super::layout::{ChangeId, TableId, encode_record};
 use super::program::Program;
 use super::steps::Step;
+use super::targets::{self, KindId, Target};
 use crate::Machine;
 use crate::digests::Digest;
 use crate::io::executor;
@@ -40,6 +42,9 @@ pub(super) struct Description {
     /// The changes to tables after the version `oldest`, with the names of their methods.
     pub changes: BTreeSet<(ChangeId, String)>,
     pub oldest: u32,
+    /// The commands of the [other kinds](super::targets), if it sends messages. Coracle 0.4 cannot read this.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    messages: BTreeMap<KindId, Shape>,
 }
 
 impl Description {
@@ -91,6 +96,9 @@ pub(crate) struct Descriptions {
 
 struct KindState {
     program: Arc<Program>,
+    machine: TypeId,
+    /// The kinds with other machines. It is `None` if the machine sends no messages.
+    targets: Option<ArcSwap<Vec<Target>>>,
     /// The last descriptions that its shards have recorded, so that they can share them.
     seen: ArcSwap<Vec<Arc<Description>>>,
     /// That of the program that this one has replaced, while the kind has no shard.
@@ -125,8 +133,17 @@ impl Descriptions {
         }
         let (program, (seen, previous, lacks_new_version, awaited, absent)) =
             (Program::of::<M>(), Default::default());
-        let mut kind =
-            Arc::new(KindState { program, seen, previous, lacks_new_version, awaited, absent });
+        let (machine, targets) = (TypeId::of::<M>(), M::SENDS.then(ArcSwap::default));
+        let mut kind = Arc::new(KindState {
+            program,
+            machine,
+            targets,
+            seen,
+            previous,
+            lacks_new_version,
+            awaited,
+            absent,
+        });
         if executor::is_core() {
             kind =
                 OF_CORE.with_borrow_mut(|all| all.entry(TypeId::of::<M>()).or_insert(kind).clone());
@@ -137,6 +154,45 @@ impl Descriptions {
     #[inline]
     pub(super) fn program(&self) -> &Arc<Program> {
         &self.kind.program
+    }
+
+    /// Tells a sender the typed `kinds` of its application.
+    pub(crate) fn introduce(&self, kinds: &[(KindId, Self)]) {
+        let Some(targets) = &self.kind.targets else { return };
+        let others = kinds.iter().filter(|(_, other)| other.kind.machine != self.kind.machine);
+        let others = others.map(|(kind, other)| Target {
+            kind: kind.clone(),
+            machine: other.kind.machine,
+            command: other.program().description.command.clone(),
+        });
+        targets.store(Arc::new(others.collect()));
+    }
+
+    /// Returns `description` as a shard under these `rules` records it: with its messages, if those are known.
+    pub(super) fn with_messages(
+        &self,
+        description: Arc<Description>,
+        rules: Rules,
+    ) -> Arc<Description> {
+        match &self.kind.targets {
+            Some(targets)
+                if rules >= Rules::V05 && description.version == self.program().version() =>
+            {
+                let messages = targets::describe(&targets.load());
+                Arc::new(Description { messages, ..Description::clone(&description) })
+            }
+            _ => self.with_seen_messages(description),
+        }
+    }
+
+    /// Completes a `description` that Coracle 0.4 has recorded, if another shard of the kind has one of 0.5.
+    fn with_seen_messages(&self, description: Arc<Description>) -> Arc<Description> {
+        if !description.messages.is_empty() {
+            return description;
+        }
+        let seen = self.kind.seen.load();
+        let mut complete = seen.iter().filter(|other| !other.messages.is_empty());
+        complete.find(|other| other.version == description.version).cloned().unwrap_or(description)
     }
 
     /// Returns the reason why the machine's declaration cannot work.
@@ -275,7 +331,7 @@ impl Descriptions {
     pub(crate) fn lend(&self, version: u32) -> Option<Vec<u8>> {
         let seen = self.kind.seen.load();
         let later = seen.iter().filter(|it| it.version > version).min_by_key(|it| it.version);
-        let found = self.exactly(version).or(later.cloned())?;
+        let found = self.with_seen_messages(self.exactly(version).or(later.cloned())?);
         Some(encode_record(&vec![Description::clone(&found)]))
     }
 
@@ -355,6 +411,30 @@ impl Descriptions {
             (Part::Event, Some(it)) => ("an event", &it.event),
         };
         fit(bytes, shape, sample).or_else(|reason| self.object_to(what, &reason))
+    }
+
+    /// Like [`fit`](Self::fit), for a message to another `machine`.
+    pub(crate) fn fit_message_to(
+        &self,
+        machine: TypeId,
+        bytes: &mut Vec<u8>,
+        fit: Fit,
+    ) -> Result<(), String> {
+        let (Some(targets), Some(oldest)) =
+            (&self.kind.targets, self.oldest_for(versions::in_effect()))
+        else {
+            return Ok(());
+        };
+        // Kinds that share a machine may have had different ones in the old program.
+        let mut failure = None;
+        for target in targets.load().iter().filter(|target| target.machine == machine) {
+            let Some(shape) = oldest.messages.get(&target.kind) else { continue };
+            match fit(bytes, shape, &|| None) {
+                Ok(()) => return Ok(()),
+                Err(reason) => failure = Some(reason),
+            }
+        }
+        failure.map_or(Ok(()), |reason| self.object_to("a message", &reason))
     }
 
     /// Returns true if the stored fields may show more of their old shape than the descriptions do.
@@ -455,9 +535,10 @@ impl TypedSchema for Requests {
         (self.fingerprint_of)(command)
     }
 
-    fn first_step(&self) -> Option<Bytes> {
+    fn first_step(&self, rules: Rules) -> Option<Bytes> {
         let Self { descriptions: all, in_effect, .. } = self;
         let (exact, passed) = (all.exactly(*in_effect), all.passed(*in_effect));
+        let exact = exact.map(|exact| all.with_messages(exact, rules));
         let new = match passed.filter(|_| all.recorded[0].is_some() || exact.is_none()) {
             // The old program cannot take over any more, so this one must serve every command.
             Some(passed) => all.recorded[1].is_none().then_some(passed)?,

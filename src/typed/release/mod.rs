@@ -5,6 +5,7 @@
 //! | `declaration.rs`, `changes.rs` | the tables and their changes, as a user writes them | the program |
 //! | `program.rs` | the tables of each version, and the way of a row through the changes | the program |
 //! | `description.rs` | the data that the program of a version can read | a shard |
+//! | `targets.rs` | the commands of the other kinds, which a sender stores | the program |
 //! | `layout.rs` | where the rows of each table are, and the unfinished tasks | a shard |
 //! | `open.rs` | the tables that commands and queries use | a replica |
 //! | `steps.rs` | the replicated steps, and the switch | a replica |
@@ -39,6 +40,7 @@ mod open;
 mod program;
 mod rehearsal;
 mod steps;
+mod targets;
 #[cfg(test)]
 mod tests;
 
@@ -51,3 +53,4 @@ pub(super) use self::digests::RowDigests;
 pub(crate) use self::layout::DESCRIPTIONS_KEY;
 pub(super) use self::layout::Layout;
 pub(super) use self::open::{OpenTable, OpenTables};
+pub(crate) use self::targets::KindId;

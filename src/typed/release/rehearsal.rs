@@ -255,6 +255,7 @@ impl OpenTables {
         let pieces = trial.measure(rows, &mut trial.layout().fills(), SWITCH_ROWS_MAX);
         trial.work(rows, &pieces)?;
         trial.verdict()?;
+        let next = next.map(|next| self.descriptions.with_messages(next, versions::scope::rules()));
         let description = next.as_deref().cloned();
         let step = Step { description, target: Some(target), pieces, stops: false };
         let answer = match trial.layout().fills().next() {

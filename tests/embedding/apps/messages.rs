@@ -515,12 +515,13 @@ where
     }
 }
 
+fn release<P: Default + Serialize + DeserializeOwned + 'static, const VERSION: u32>() -> App {
+    let app = App::new().fixed("van", Kind::of::<Stop<P, VERSION, true>>(), 1);
+    app.kind("depot", Kind::of::<Stop<P, VERSION, false>>())
+}
+
 #[test]
 fn a_message_with_a_new_field_that_is_empty_arrives_during_a_rollout() {
-    fn release<P: Default + Serialize + DeserializeOwned + 'static, const VERSION: u32>() -> App {
-        let app = App::new().fixed("van", Kind::of::<Stop<P, VERSION, true>>(), 1);
-        app.kind("depot", Kind::of::<Stop<P, VERSION, false>>())
-    }
     let cluster = MemoryCluster::for_app(&release::<Parcel, 1>()).unwrap();
     let van = cluster.client().shard::<Stop<Parcel, 1, true>>(0).wait().unwrap();
     let depot = cluster.client().create::<Stop<Parcel, 1, false>>("depot", "depot").wait().unwrap();
@@ -532,4 +533,30 @@ fn a_message_with_a_new_field_that_is_empty_arrives_during_a_rollout() {
     van.write(&Parcel::default()).wait().unwrap();
     cluster.deliver().unwrap();
     assert_eq!((depot.read(&()).wait(), cluster.version_in_effect(depot.id())), (Ok(2), Ok(1)));
+}
+
+/// The sizes of the stored messages also decide whether the outbox has room.
+#[test]
+fn a_new_release_stores_a_message_for_another_machine_as_the_old_one_does() {
+    let cluster = MemoryCluster::for_app(&release::<Parcel, 1>()).unwrap();
+    let client = cluster.client();
+    let van = client.shard::<Stop<Parcel, 1, true>>(0).wait().unwrap();
+    let spec = ShardSpec::new("depot").replicas(1);
+    let depot = client.create::<Stop<Parcel, 1, false>>("depot", spec).wait().unwrap();
+    van.write(&Parcel::default()).wait().unwrap();
+    cluster.deliver().unwrap();
+
+    let down = cluster.leader(depot.id()).unwrap();
+    let others = Vec::from_iter(cluster.nodes().into_iter().filter(|node| *node != down));
+    cluster.upgrade(others[0], &release::<InsuredParcel, 2>()).unwrap();
+    cluster.stop(down).unwrap();
+    van.write(&Parcel::default()).wait().unwrap();
+    cluster.snapshot(van.id()).unwrap();
+    cluster.upgrade(others[0], &release::<Parcel, 1>()).unwrap();
+    while cluster.leader(van.id()).unwrap() != others[0] {
+        cluster.restart(others[1]).unwrap();
+    }
+    cluster.restart(down).unwrap();
+    cluster.deliver().unwrap();
+    assert_eq!(depot.read(&()).wait(), Ok(2));
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use thiserror::Error;
 
+use super::Rules;
 use crate::limits::PANIC_TEXT_BYTES_MAX;
 use crate::machine::digests::Digest;
 use crate::machine::identified::Identified;
@@ -26,8 +27,9 @@ pub trait TypedSchema: Send + Sync {
         None
     }
 
-    /// Returns the [step](super::upgrade) that must precede a leader's next command, if any.
-    fn first_step(&self) -> Option<Bytes> {
+    /// Returns the [step](super::upgrade) that must precede a leader's next command, if any. All nodes
+    /// support these rules.
+    fn first_step(&self, _rules: Rules) -> Option<Bytes> {
         None
     }
 
@@ -257,8 +259,8 @@ impl Schema {
         self.typed.is_some()
     }
 
-    pub(crate) fn first_step(&self) -> Option<Bytes> {
-        self.typed.as_ref()?.first_step()
+    pub(crate) fn first_step(&self, rules: Rules) -> Option<Bytes> {
+        self.typed.as_ref()?.first_step(rules)
     }
 
     pub(crate) fn oldest_version(&self) -> u32 {

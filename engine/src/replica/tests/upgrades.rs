@@ -36,7 +36,7 @@ impl TypedSchema for Types {
         Digest::of(command)
     }
 
-    fn first_step(&self) -> Option<Bytes> {
+    fn first_step(&self, _: crate::machine::versions::Rules) -> Option<Bytes> {
         Some("description".into())
     }
 
