@@ -53,6 +53,10 @@ macro_rules! declare_probes {
 }
 
 declare_probes! {
+    /// A core declined leadership, because its clock was far from the cluster's time.
+    clock_wrong,
+    /// Proposals were refused, because their leader could not tell the time.
+    time_unknown,
     /// A leader contacted a node without a replica of its created shard, which then started one.
     created_replica_joined,
     /// A message reached a founder of a shard before the founder had learned of the shard.

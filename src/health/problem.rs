@@ -101,6 +101,8 @@ kinds! {
     NoQuorum = "no_quorum", Unavailable, NotReady;
     /// A node's data has reached its memory limit.
     MemoryFull = "memory_full", Unavailable, Warning;
+    /// Nodes disagree about the time, and no majority decides.
+    TimeDisputed = "time_disputed", Unavailable, Warning;
     /// A core does not respond.
     CoreHung = "core_hung", Degraded, Failed;
     /// The log of a core has failed.
@@ -109,6 +111,8 @@ kinds! {
     DiskStalled = "disk_stalled", Degraded, NotReady;
     /// A core refuses writes for lack of space.
     DiskFull = "disk_full", Degraded, Warning;
+    /// A node's clock is far from those of the majority.
+    ClockWrong = "clock_wrong", Degraded, Warning;
     /// No node reaches a member.
     NodeDown = "node_down", Degraded, Warning;
     /// Two running nodes are not connected.

@@ -41,6 +41,10 @@ pub struct Report {
     pub lag: BTreeMap<u64, u64>,
     /// The memory of its state machines.
     pub memory: Usage,
+    /// How far its clock is ahead of the cluster's time, if it is wrong. Negative if it is behind.
+    pub clock_ahead_ms: Option<i64>,
+    /// The node with which it disagrees about the time, if no majority decides.
+    pub disputes_time_with: Option<u64>,
     /// The certificates that it uses.
     pub certificates: Vec<Certificate>,
     /// Why its peers refuse its certificate, apart from the dates.

@@ -1,5 +1,5 @@
-//! Finds the problems that one node's report shows by itself: its membership, cores, disks, memory
-//! and certificates.
+//! Finds the problems that one node's report shows by itself: its membership, cores, disks, memory,
+//! clock and certificates.
 
 use super::text::{duration, thousands};
 use super::{Certificate, CoreReport, Kind, Link, Problem, Report, Usage};
@@ -21,6 +21,7 @@ pub(super) fn problems(report: &Report, unix_s: u64) -> Vec<Problem> {
         found.push((Kind::NoCluster, format!("No cluster yet on node {node}: {waiting}"), ""));
     }
     found.extend(of_memory(node, report.memory));
+    found.extend(of_clock(report));
     found.extend(report.certificates.iter().filter_map(|it| of_certificate(node, it, unix_s)));
     // The other nodes may trust an authority that this one does not. A connection proves that.
     let is_isolated = !report.links.is_empty() && !report.links.values().any(|it| *it == Link::Up);
@@ -41,6 +42,26 @@ pub(super) fn problems(report: &Report, unix_s: u64) -> Vec<Problem> {
 
 /// The kind, text and advice of a problem.
 type Finding = (Kind, String, &'static str);
+
+fn of_clock(report: &Report) -> Option<Finding> {
+    let node = report.node;
+    if let Some(other) = report.disputes_time_with {
+        let text = format!(
+            "Node {node} disagrees with node {other} about the time, and no majority decides. It \
+             refuses writes that need the time, and fires no timers."
+        );
+        let advice = "Correct the wrong clock, or start another node. No restart is needed.";
+        return Some((Kind::TimeDisputed, text, advice));
+    }
+    let ahead_ms = report.clock_ahead_ms?;
+    let distance = duration((ahead_ms.unsigned_abs() + 500) / 1000);
+    let side = if ahead_ms > 0 { "ahead of" } else { "behind" };
+    let text = format!(
+        "The clock of node {node} is {distance} {side} the cluster's time. The node leads only the \
+         shards that no other can lead."
+    );
+    Some((Kind::ClockWrong, text, "Correct its clock, for example with NTP. No restart is needed."))
+}
 
 fn of_core(node: u64, number: usize, core: &CoreReport) -> Option<Finding> {
     let make_room = "Delete data, enlarge the disk, or raise log_disk_mib.";

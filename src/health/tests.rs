@@ -243,6 +243,8 @@ fn situations() -> Vec<Row> {
         (three().node(2, |it| it.memory = usage(1000, 1000)), Unavailable, &[MemoryFull], Some(0), &[], &[1, 2, 3], "CONFIG SET maxmemory"),
         (three().certificate(NOW + 31 * DAY), Healthy, &[], Some(1), &[], &[1, 2, 3], ""),
         (three().certificate(NOW + 21 * DAY), Warning, &[CertificateExpiring], Some(1), &[], &[1, 2, 3], "node.crt on node 2 expires in 21 days."),
+        (three().node(2, |it| it.clock_ahead_ms = Some(-172_799_998)), Degraded, &[ClockWrong], Some(1), &[], &[1, 2, 3], "The clock of node 2 is 2 days behind the cluster's time."),
+        (three().node(2, |it| it.disputes_time_with = Some(1)), Unavailable, &[TimeDisputed], Some(1), &[], &[1, 2, 3], "Node 2 disagrees with node 1 about the time"),
         (three().certificate(NOW - 7200), Degraded, &[CertificateExpired], Some(1), &[2], &[1, 2, 3], "expired 2 hours ago."),
         (three().node(2, |it| it.rejected_files = vec!["users.acl: line 3".to_owned()]), Warning, &[FileRejected], Some(1), &[], &[1, 2, 3], "Node 2 has rejected a changed file: users.acl: line 3."),
         (three().down(2).down(3).node(1, |it| it.certificate_flaw = Some("wrong host".to_owned())), Unavailable, &[CertificateInvalid, NoQuorum, NodeDown, NodeDown], Some(0), &[1], &[], "Other nodes refuse the certificate of node 1: wrong host."),

@@ -78,7 +78,7 @@ fn check_clients<E: Env>(server: &Shared<E>) {
 
 /// Proposes a `Tick` to each led shard that has due keys.
 async fn remove_expired<E: Env>(server: &Shared<E>) {
-    let now_ms = server.env.unix_ms();
+    let Some(now_ms) = server.core.unix_ms(&server.env) else { return };
     let due: Vec<(ShardId, Term)> = {
         let view = server.core.view();
         let led =
@@ -104,7 +104,10 @@ async fn remove_expired_in<E: Env>(server: &Shared<E>, shard: ShardId, term: Ter
         let Some(report) = answer.ok().and_then(ExpiryReport::decode) else {
             return server.expiry.note_write(shard);
         };
-        server.clocks.note(shard, report.log_time_ms, server.env.unix_ms(), server.env.now());
+        let Some(unix_ms) = server.core.unix_ms(&server.env) else {
+            return server.expiry.note_write(shard);
+        };
+        server.clocks.note(shard, report.log_time_ms, unix_ms, server.env.now());
         server.expiry.end_query(shard, report.next_ms);
         if report.next_ms.is_none_or(|next| next > server.now_ms(shard)) {
             return;

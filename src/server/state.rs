@@ -243,9 +243,15 @@ impl<E: Env> Shared<E> {
         !self.knew_leaders.get()
     }
 
+    /// Returns the cluster's time. While that is unknown it returns 0, which leaves the time of a shard
+    /// where it is.
+    pub(super) fn unix_ms(&self) -> u64 {
+        self.core.unix_ms(&self.env).unwrap_or(0)
+    }
+
     /// Returns the timestamp for entries of a shard that this core leads.
     pub(super) fn now_ms(&self, shard: ShardId) -> u64 {
-        self.clocks.now_ms(shard, self.env.unix_ms(), self.env.now())
+        self.clocks.now_ms(shard, self.unix_ms(), self.env.now())
     }
 
     /// Returns whether reads that could be queries may go through the log. This is disabled for a
@@ -263,7 +269,7 @@ impl<E: Env> Shared<E> {
         encoder.tick()
     }
 
-    /// Builds a payload with this core's clock.
+    /// Builds a payload with the cluster's time.
     pub(super) fn encode(
         &self,
         protocol: Protocol,
@@ -271,7 +277,7 @@ impl<E: Env> Shared<E> {
         build: impl FnOnce(&mut Encoder) -> Bytes,
     ) -> Bytes {
         let mut encoder = self.encoder.borrow_mut();
-        encoder.set_head(Head { protocol, stale, now_ms: self.env.unix_ms() });
+        encoder.set_head(Head { protocol, stale, now_ms: self.unix_ms() });
         build(&mut encoder)
     }
 

@@ -408,6 +408,7 @@ async fn open_core(
     let opened =
         Core::open_with(env.clone(), disk, config.clone(), fixed, Some(&recorded), created);
     let (mut core, layers) = opened.await.map_err(|error| error.to_string())?;
+    core.share_clock();
     let layers = layers.record.iter().chain(layers.created.iter());
     host.stored.borrow_mut().layers.extend(layers.map(|(shard, it)| (shard, it.to_vec())));
     run_couriers(

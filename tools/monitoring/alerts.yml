@@ -67,6 +67,22 @@ groups:
           summary: "{{ $labels.instance }} keeps losing contact with another node"
           description: coraclectl health names the node. Check its log, its machine and its network.
 
+      - alert: CoracleClockWrong
+        expr: coracle_problems{kind="clock_wrong"} > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is far from those of the other nodes"
+          description: Correct it. The node needs no restart.
+
+      - alert: CoracleTimeDisputed
+        expr: coracle_problems{kind="time_disputed"} > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot tell the time, and refuses the writes that need it"
+          description: coraclectl health names the other node. Correct the wrong clock, or start another node.
+
       - alert: CoracleCoreFailed
         expr: coracle_problems{kind=~"core_hung|log_failed|disk_stalled"} > 0
         for: 30s

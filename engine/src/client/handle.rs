@@ -15,6 +15,7 @@ use crate::client::command_queue::{CommandQueue, Request};
 use crate::client::status::{CoreCounters, ShardStatus};
 use crate::collections::payloads::Payloads;
 use crate::durable::FeedSource;
+use crate::env::Env;
 use crate::feed::Read;
 use crate::limits::Limits;
 use crate::machine::digests::{Verification, VerifyError};
@@ -285,6 +286,17 @@ impl CoreHandle {
     /// Returns this core's current view of the cluster. Do not hold it across an await.
     pub fn view(&self) -> Ref<'_, ClusterView> {
         self.0.cluster.view.borrow()
+    }
+
+    /// Returns the cluster's time in milliseconds since the Unix epoch. That is the wall clock of `env`,
+    /// unless the other nodes' clocks show it to be wrong. Use it for every time that enters a command.
+    ///
+    /// Returns `None` while this node cannot tell the time: until it has compared its clock after a
+    /// start, or while nodes disagree and no majority decides.
+    #[must_use]
+    pub fn unix_ms(&self, env: &impl Env) -> Option<u64> {
+        let clock = &self.0.cluster.clock;
+        clock.has_time().then(|| clock.read(env))
     }
 
     /// Returns the configured consistency of reads that any replica may serve:

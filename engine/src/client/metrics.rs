@@ -7,6 +7,7 @@ use crate::client::status::CoreCounters;
 use crate::identity::ClusterUuid;
 use crate::placement::Activity;
 use crate::raft::membership::NodeSet;
+use crate::transport::clocks::ClockProblem;
 use crate::{CoreId, Gauges, LogIndex, NodeId, ShardId, Term};
 
 /// A histogram of durations with bucket bounds that double from 8 us to 8.4 s. The last bucket is
@@ -133,6 +134,8 @@ pub struct CoreMetrics {
     pub flapping: Vec<(NodeId, u32)>,
     /// Whether the core is drained, and so declines leadership.
     pub is_drained: bool,
+    /// What is wrong with the time on this node, if anything.
+    pub clock_problem: Option<ClockProblem>,
     /// Why the log has failed, if it has.
     pub log_failure: Option<String>,
     /// Time for which the event loop ran without letting the core's other tasks run.

@@ -71,6 +71,7 @@ pub use crate::log::config::{DISK_SEGMENTS_MIN, TRANSFER_BYTES_PER_S_MIN, TierCo
 pub use crate::machine::panics::{
     contain_expected_panic, contain_panic, is_panic_contained, is_request_panic,
 };
+pub use crate::transport::clocks::ClockProblem;
 pub use crate::transport::detector::{Detection, DetectorFactory, FailureDetector, Fixed, Phi};
 pub use crate::transport::membership_queue::{MembershipEvent, MembershipEvents, MembershipQueue};
 pub use crate::transport::view::{ClusterView, MemberView, Replicas};

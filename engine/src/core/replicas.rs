@@ -651,10 +651,11 @@ impl<E: Env> ReplicaSet<E> {
 
     /// Calls the hooks that are due; see `replica/hook.rs` for the schedule. Called on each tick.
     pub(crate) fn call_hooks(&mut self, now: Duration, counters: &mut CoreCounters) {
-        if self.hooks.is_empty() || self.commands.stop.is_cancelled() {
+        let clock = &self.commands.cluster.clock;
+        if self.hooks.is_empty() || self.commands.stop.is_cancelled() || !clock.has_time() {
             return;
         }
-        let unix_ms = self.env.unix_ms();
+        let unix_ms = clock.read(&self.env);
         for slot in self.hooks.due(now, unix_ms, HOOKS_PER_TICK_MAX) {
             let is_quiescent = self.shards[slot].raft.is_asleep();
             // Update the replica's clock, which may end its leadership.
@@ -666,6 +667,15 @@ impl<E: Env> ReplicaSet<E> {
         }
     }
 
+    /// Schedules the leaders that could not record their shard's name, because that needs the time.
+    pub(crate) fn resume_labelling(&mut self) {
+        for slot in 0..self.shards.len() {
+            if self.shards[slot].lacks_label() {
+                self.touch(slot);
+            }
+        }
+    }
+
     /// Reschedules the hook of a touched shard.
     pub(crate) fn reschedule_hook(&mut self, slot: usize, now: Duration) {
         let shard = &mut self.shards[slot];
@@ -673,9 +683,9 @@ impl<E: Env> ReplicaSet<E> {
         if let Some((before, due)) = shard.note_hook_due(now) {
             self.hooks.replace(slot, before, due);
             let goes_on = shard.take_fired_group(now)
-                && due.is_past(self.env.unix_ms())
+                && due.is_past(shard.unix_ms())
                 && !self.commands.stop.is_cancelled()
-                && shard.call_hook(now, self.env.unix_ms());
+                && shard.call_hook(now, shard.unix_ms());
             // If the state machine has panicked, the next visit halts the replica.
             if goes_on || shard.halted().is_none() && shard.machine().stopped().is_some() {
                 self.touch(slot);

@@ -519,11 +519,6 @@ impl Raft {
         self.wake_for_heartbeats(ready);
     }
 
-    /// Returns true if [`Raft::decline`] is in effect.
-    pub(crate) fn was_told_to_decline(&self) -> bool {
-        self.priority.declines
-    }
-
     /// Declines leadership until [`Raft::stand_again`] is called. This is not persisted.
     pub fn decline(&mut self) {
         self.priority.declines = true;

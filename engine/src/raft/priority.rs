@@ -13,9 +13,9 @@
 //!   has stayed up for a while (`core/cluster/outages.rs`).
 //! - A transfer without a target ([`Event::TransferLeadership`](super::Event::TransferLeadership)
 //!   with `None`) picks the highest priority among the followers that are nearly caught up.
-//! - A replica **declines** leadership ([`Raft::decline`]) when its node is about to stop or its
-//!   disk has stalled. It is never chosen, ignores requests to campaign, and waits as if it had the
-//!   lowest priority. If it is leader, its caller must start the transfer.
+//! - A replica **declines** leadership ([`Raft::decline`]) when its node is about to stop, its
+//!   disk has stalled or its clock is wrong. It is never chosen, ignores requests to campaign, and waits
+//!   as if it had the lowest priority. If it is leader, its caller must start the transfer.
 //! - A replica with **bad files** reports a priority below all that can be configured, so it keeps
 //!   leadership only if no intact replica can take it.
 //!

@@ -493,8 +493,8 @@ impl Replica {
             self.hook.get_or_insert_default();
         }
         let count = asked.min(answers.len());
-        if let Some(clock) = self.scratch.wall_clock.get().filter(|_| !deadlines.is_empty()) {
-            let now_ms = clock();
+        if !deadlines.is_empty() && self.scratch.wall_clock.get().is_some() {
+            let now_ms = self.scratch.unix_ms();
             deadlines.retain(|(_, deadline_ms)| *deadline_ms <= now_ms);
         }
         let now = self.scratch.clock.get().map_or(Duration::ZERO, |clock| clock());

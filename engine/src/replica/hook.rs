@@ -301,7 +301,7 @@ impl Replica {
                 }
                 timers.groups.extend(self.append_group(count, due.sweeps));
                 if refuses_data && due.is_postponed && count > 0 {
-                    timers.blocked_ms = Some(self.unix_ms());
+                    timers.blocked_ms = Some(self.scratch.own_unix_ms());
                 }
             }
             if count < wanted || due.sweeps && room == Room::None {

@@ -8,7 +8,8 @@
 //! | `Expire` | if a deadline may have passed | if its first answer had data that is due |
 //!
 //! Such a read waits until the marker is applied. It therefore reports only replicated state, which a
-//! leader with another clock cannot take back. While disks are full, reads go without a marker.
+//! leader with another clock cannot take back. While disks are full or the time is unknown, reads go
+//! without a marker.
 
 use super::Replica;
 use crate::directory::FIRST_AFTER_RESTORE;
@@ -58,9 +59,22 @@ impl Replica {
     /// Appends [`Marker::Base`] if the shard is new. The catalog forgets deleted names, so any created shard
     /// may replace another. Returns false if that fails.
     fn append_base(&mut self) -> bool {
-        let is_new =
-            self.id > ShardId::CATALOG && self.raft.last_index().0 <= NEW_SHARD_ENTRIES_MAX;
-        !is_new || self.append_marker(Marker::Base(self.new_history())).is_ok()
+        !self.is_new_shard() || self.append_marker(Marker::Base(self.new_history())).is_ok()
+    }
+
+    fn is_new_shard(&self) -> bool {
+        self.id > ShardId::CATALOG && self.raft.last_index().0 <= NEW_SHARD_ENTRIES_MAX
+    }
+
+    /// Returns true if the id of a history, which holds the time, has to precede the next proposal.
+    pub(super) fn needs_history(&self) -> bool {
+        let lacks_rules = self.machine.rules() < Rules::V05 && self.allows_rules();
+        lacks_rules && self.may_need_markers() && self.is_new_shard() || self.needs_name()
+    }
+
+    #[inline]
+    fn needs_name(&self) -> bool {
+        self.lacks_name() && (self.feed_state().0 || self.follows_restore())
     }
 
     fn new_history(&self) -> HistoryId {
@@ -108,6 +122,9 @@ impl Replica {
         // The machine does not know the deadlines in the entries that it has yet to apply.
         let is_uncertain =
             self.markers.marks().deadlines_until > self.applied || self.has_uncounted_entries();
+        if !self.has_time() {
+            return None;
+        }
         if !self.scratch.allows_all_markers.get() || (deadline_ms == u64::MAX && !is_uncertain) {
             return None;
         }
@@ -123,7 +140,7 @@ impl Replica {
     /// Appends the markers that precede the queued proposals.
     #[inline]
     pub(super) fn mark_for_proposals(&mut self) {
-        if self.lacks_name() && (self.feed_state().0 || self.follows_restore()) {
+        if self.needs_name() {
             self.append_name();
         }
         self.append_expiry();

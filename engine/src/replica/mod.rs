@@ -37,6 +37,7 @@ use crate::replica::proposals::Incoming;
 use crate::replica::reads::Reads;
 use crate::replica::waiting::Waiting;
 use crate::transport::acks::Expected;
+use crate::transport::clocks::ClusterClock;
 use crate::transport::liveness::Sleepers;
 use crate::{LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, Term};
 
@@ -65,6 +66,8 @@ pub(crate) struct Buffers {
     pub(crate) allows_rules: Cell<bool>,
     /// Reads the milliseconds since the Unix epoch.
     pub(crate) wall_clock: OnceCell<Box<dyn Fn() -> u64>>,
+    /// Checks the wall clock against those of the other nodes.
+    pub(crate) cluster_clock: OnceCell<Rc<ClusterClock>>,
     /// Reads the monotonic time.
     pub(crate) clock: OnceCell<Box<dyn Fn() -> Duration>>,
     /// The time that this turn has spent on queries as they arrived.
@@ -74,6 +77,22 @@ pub(crate) struct Buffers {
     pub(crate) grace: RefCell<Grace>,
     pub(crate) pacer: RefCell<pacer::Pacer>,
     pub(crate) overruns: RefCell<overruns::Overruns>,
+}
+
+impl Buffers {
+    /// Returns the cluster's time, or this node's if there is [none](Replica::has_time).
+    fn unix_ms(&self) -> u64 {
+        let wall_ms = self.own_unix_ms();
+        match self.cluster_clock.get().zip(self.clock.get()) {
+            Some((cluster_clock, monotonic)) => cluster_clock.correct(wall_ms, monotonic),
+            None => wall_ms,
+        }
+    }
+
+    /// Returns this node's wall clock, which must not enter the log.
+    fn own_unix_ms(&self) -> u64 {
+        self.wall_clock.get().map_or(0, |read| read())
+    }
 }
 
 pub(crate) type Scratch = Rc<Buffers>;
@@ -345,12 +364,13 @@ impl Replica {
         settled.then(|| self.raft.term())
     }
 
-    /// Returns true unless a halt, a restore, a switch, a leadership transfer or a missing name prevents
-    /// calling the hook.
+    /// Returns true unless a halt, a restore, a switch, a leadership transfer, or a missing name or
+    /// time prevents calling the hook.
     pub(crate) fn may_call_hook(&self) -> bool {
         self.out_of_service().is_none()
             && !(self.restoring || self.is_switching() || self.raft.holds_clients())
             && !self.lacks_label()
+            && self.has_time()
     }
 
     /// Returns the state machine.

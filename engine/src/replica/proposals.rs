@@ -25,6 +25,8 @@ use crate::{BatchError, LogIndex, ProposeError, SealedBatch, ShardId};
 pub(super) const TOO_MUCH_UNCOMMITTED: ProposeError =
     ProposeError::Overloaded("too many uncommitted bytes in this shard");
 
+const TIME_UNKNOWN: &str = "no other node has confirmed the clock of this shard's leader; if this lasts, see coraclectl health";
+
 /// The proposals that a shard still takes while it refuses others. Each variant includes the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Spared {
@@ -292,6 +294,17 @@ impl Replica {
         }
     }
 
+    /// Appends the markers without which the queued proposals must not enter the log. Returns false if that
+    /// is not possible now.
+    #[inline]
+    fn append_leading_markers(&mut self) -> bool {
+        if !self.has_time() && self.needs_history() {
+            return false;
+        }
+        self.append_rules();
+        self.prepare_services()
+    }
+
     /// Appends the proposals of this turn to the log, and refuses those that do not fit.
     pub(super) fn submit_proposals(&mut self, counters: &mut CoreCounters) {
         let costs = self.incoming.iter().map(Incoming::cost);
@@ -313,10 +326,13 @@ impl Replica {
         if admitted.accepted == 0 {
             return;
         }
-        self.append_rules();
-        if !self.prepare_services() {
-            let what =
-                "the time, events, messages and request ids need the newer Coracle on all nodes";
+        if !self.append_leading_markers() {
+            let what = if self.has_time() {
+                "the time, events, messages and request ids need the newer Coracle on all nodes"
+            } else {
+                sometimes!(time_unknown);
+                TIME_UNKNOWN
+            };
             let error = ProposeError::Overloaded(what);
             return self.refuse_incoming(&error, Spared::Nothing, counters);
         }

@@ -169,10 +169,10 @@ impl Replica {
         let is_leader = self.raft.role() == Role::Leader;
         reads.needs.lacks_room = is_leader && self.spare_bytes().is_none();
         if is_leader && !reads.needs.lacks_room && !self.holds_markers() {
-            if reads.needs.name {
+            if reads.needs.name && self.has_time() {
                 self.append_name();
             }
-            if reads.needs.expiry {
+            if reads.needs.expiry && self.has_time() {
                 let _ = self.append_marker(Marker::Expire(self.unix_ms()));
             }
             reads.needs.until =

@@ -24,8 +24,15 @@ use crate::services::{MailUsage, Usage};
 use crate::{ProposeError, QueryError, SealedBatch};
 
 impl Replica {
-    pub(super) fn unix_ms(&self) -> u64 {
-        self.scratch.wall_clock.get().map_or(0, |read| read())
+    /// Returns the cluster's time. It may enter the log only if the replica [has it](Self::has_time).
+    pub(crate) fn unix_ms(&self) -> u64 {
+        self.scratch.unix_ms()
+    }
+
+    /// Returns false while this node cannot tell whether its clock is right.
+    #[inline]
+    pub(super) fn has_time(&self) -> bool {
+        self.scratch.cluster_clock.get().is_none_or(|clock| clock.has_time())
     }
 
     /// Returns true if markers may precede the queued proposals.
@@ -85,6 +92,9 @@ impl Replica {
     }
 
     fn append_new_time(&mut self) -> bool {
+        if !self.has_time() {
+            return false;
+        }
         let marker = if self.allows_all_markers() { Marker::Rows } else { Marker::Time };
         let now @ (_, marker) = (self.raft.term(), Some(marker(self.unix_ms())));
         let is_current = *self.markers.last_time() == now
@@ -213,7 +223,10 @@ impl Replica {
     /// Appends the shard's `name`, if it lacks that.
     pub(crate) fn label(&mut self, name: &str) {
         let marker = Marker::Label(self.unix_ms());
-        if self.lacks_label() && self.append_with_step(marker, name.as_bytes()).is_ok() {
+        if self.lacks_label()
+            && self.has_time()
+            && self.append_with_step(marker, name.as_bytes()).is_ok()
+        {
             self.markers.marks().labelled = self.raft.term();
         }
     }
@@ -225,7 +238,7 @@ impl Replica {
             return None;
         }
         let (MailUsage { turns, has_senders, .. }, lacks_name) =
-            (self.mail_usage(), self.lacks_label());
+            (self.mail_usage(), self.lacks_label() && self.has_time());
         let is_needed = (turns > 0 || has_senders || lacks_name) && self.out_of_service().is_none();
         let term = self.hook_term().filter(|_| is_needed)?;
         Some(Errand { term, turns, has_senders, lacks_name, blocked_ms: self.blocked_ms() })

@@ -354,7 +354,9 @@ impl Replica {
 
     fn next_task(&mut self, upgrade: &mut Upgrade, room: Room, now: Duration) -> Option<Task> {
         let soon = now + self.raft.config().heartbeat_interval;
-        let is_held = self.machine.holds_queries() || self.machine.is_snapshot_behind();
+        let lacks_time = self.machine.schema().uses_time() && !self.has_time();
+        let is_held =
+            self.machine.holds_queries() || self.machine.is_snapshot_behind() || lacks_time;
         if is_held || room == Room::None {
             // Clients must not wait for that. A later survey tries again.
             let ends = |it: &mut Switch| it.permit.is_some() && !it.is_appended;

@@ -1,9 +1,11 @@
 //! [`Cluster`]: one core's view of the cluster's members, leaders and identity, shared by its event loop, connections and handles.
 
 use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::identity::{ClusterIdentity, Phase};
+use crate::transport::clocks::ClusterClock;
 use crate::transport::members::{Floor, MemberTable, Observed, PeerReport};
 use crate::transport::membership_queue::{MembershipEvent, MembershipQueue};
 use crate::transport::view::ClusterView;
@@ -18,6 +20,7 @@ pub(crate) struct Cluster {
     pub(crate) member_table: RefCell<Arc<MemberTable>>,
     /// The latest known identity of this node's cluster.
     pub(crate) identity: Cell<Option<ClusterIdentity>>,
+    pub(crate) clock: Rc<ClusterClock>,
     /// The queue to the membership service, which owns the member table and the identity.
     membership_queue: Option<MembershipQueue>,
 }
@@ -26,6 +29,7 @@ impl Cluster {
     /// Creates the state with an empty member table.
     pub(crate) fn new(view: ClusterView, identity: Option<ClusterIdentity>) -> Self {
         Self {
+            clock: Rc::new(ClusterClock::new(view.node)),
             view: RefCell::new(view),
             member_table: RefCell::default(),
             identity: Cell::new(identity),

@@ -35,13 +35,14 @@ use crate::limits::{
 use crate::raft::{EntryRun, Envelope, Message, Runs, cost_of};
 use crate::task::signal::Signal;
 use crate::transport::acks::{Expected, Outstanding};
+use crate::transport::clocks::{ClusterClock, OwnClocks};
 use crate::transport::cluster::Cluster;
 use crate::transport::members::MemberTable;
 use crate::transport::waiting::WaitingShards;
 use crate::transport::wire::{
-    ACKS_SINCE, AnyFrame, CANDIDACY_SINCE, EncodeError, Frame, FrameDecoder, HEADER_BYTES, Item,
-    LEADERS_SINCE, LeaderAnnouncement, LeaderReport, Leadership, NodeHeartbeat, NodeHeartbeatFrame,
-    Note, OutBuf, Reserves,
+    ACKS_SINCE, AnyFrame, CANDIDACY_SINCE, CLOCKS_SINCE, EncodeError, Frame, FrameDecoder,
+    HEADER_BYTES, Item, LEADERS_SINCE, LeaderAnnouncement, LeaderReport, Leadership, NodeHeartbeat,
+    NodeHeartbeatFrame, Note, OutBuf, Reserves,
 };
 use crate::{CoreId, NodeId, ShardId};
 
@@ -333,6 +334,27 @@ impl PeerConnection {
         has_room
     }
 
+    /// Returns true if the peer replies to queries for its time.
+    pub(crate) fn compares_clocks(&self) -> bool {
+        self.protocol >= CLOCKS_SINCE
+    }
+
+    /// Asks the peer for its time, if it supports that.
+    pub(crate) fn ask_for_time(&self, now: Duration) {
+        self.send_clock_frame(|out| out.push_clock_query(ClusterClock::query(now)));
+    }
+
+    /// Sends a frame about clocks at once, unless the reserve is used up. Queries are repeated.
+    fn send_clock_frame(&self, push: impl FnOnce(&mut OutBuf) -> Result<(), EncodeError>) {
+        if !self.compares_clocks() || !self.has_room(LINK_RESERVE_BYTES) {
+            return;
+        }
+        if let Err(error) = push(&mut self.out.borrow_mut()) {
+            tracing::error!(peer = %self.peer, "frame about clocks not sent: {error}");
+        }
+        self.flush();
+    }
+
     /// Adds a note to the frame that [`Self::flush_notes`] sends, if the peer supports it.
     pub(crate) fn send_note(&self, note: Note) {
         if self.protocol < note.topic.since() {
@@ -429,6 +451,8 @@ pub(crate) async fn run<E: Env>(
     (reader, writer): (E::Reader, E::Writer),
     received: BytesMut,
 ) {
+    // As the first frame, so that this core has the reply before the peer can help to elect it.
+    connection.ask_for_time(env.now());
     own.inbound.put(PeerEvent::Connected(connection.clone()));
     let reason = {
         let receiving = std::pin::pin!(receive(&env, &own, &connection, reader, received));
@@ -470,7 +494,7 @@ async fn receive<E: Env>(
                         connection.memory_room.set(Some(decoder.memory_room()));
                         connection.reserves.set(decoder.reserves());
                     }
-                    if let Some(reason) = accept(own, connection, frame).await {
+                    if let Some(reason) = accept(env, own, connection, frame).await {
                         return reason;
                     }
                 }
@@ -520,6 +544,7 @@ async fn receive_body(
 }
 
 async fn accept(
+    env: &impl Env,
     own: &Endpoint,
     connection: &Rc<PeerConnection>,
     frame: AnyFrame,
@@ -538,6 +563,18 @@ async fn accept(
             }
             let room = MACHINE_NOTES_QUEUED_MAX - queued.len();
             queued.extend(notes.0.into_iter().take(room));
+            return None;
+        }
+        AnyFrame::ClockQuery(query) => {
+            let reply = own.cluster.clock.reply(query, OwnClocks::read(env));
+            connection.send_clock_frame(|out| out.push_clock_reply(reply));
+            return None;
+        }
+        AnyFrame::ClockReply(reply) => {
+            let (from, members) = (connection.peer.node, own.cluster.view.borrow().members.len());
+            if is_member(from) {
+                own.cluster.clock.record(from, reply, OwnClocks::read(env), members);
+            }
             return None;
         }
         AnyFrame::LeaderQuery(node) => {

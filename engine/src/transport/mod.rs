@@ -3,9 +3,11 @@
 //! [`wire`] defines the frames, and `handshake` starts a connection. The `manager` dials, accepts
 //! and runs each `connection`. A `detector` decides when a silent peer counts as down. The `view`
 //! holds one core's view of members and leaders. [`members`] defines the member table, and the
-//! `membership_queue` carries changes to the thread that maintains it.
+//! `membership_queue` carries changes to the thread that maintains it. `clocks` compares the
+//! nodes' clocks.
 
 pub(crate) mod acks;
+pub(crate) mod clocks;
 pub(crate) mod cluster;
 pub(crate) mod connection;
 pub(crate) mod detector;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use coracle_engine::core::{
-    CoreMetrics, MachineIssue, MemberStatus, ReplicaGroup, ReplicaState, ShardMetrics,
-    UpgradeState, UpgradeWait,
+    ClockProblem, CoreMetrics, MachineIssue, MemberStatus, ReplicaGroup, ReplicaState,
+    ShardMetrics, UpgradeState, UpgradeWait,
 };
 use coracle_engine::limits::TOP_SHARDS_MAX;
 use coracle_engine::raft::membership::NodeSet;
@@ -113,6 +113,14 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
             Some((shard.0, shorten(reason)))
         }),
         top_shards: top_shards(sample),
+        clock_ahead_ms: sample.cores().find_map(|core| match core.clock_problem {
+            Some(ClockProblem::Wrong { ahead_ms }) => Some(ahead_ms),
+            _ => None,
+        }),
+        disputes_time_with: sample.cores().find_map(|core| match core.clock_problem {
+            Some(ClockProblem::Disputed { other }) => Some(other.0),
+            _ => None,
+        }),
         certificates: certificates.collect(),
         certificate_flaw: security.tls.objection_of_peers().map(|error| error.to_string()),
         rejected_files: security.rejected_files().iter().map(ToString::to_string).collect(),

@@ -39,8 +39,10 @@ pub(super) type CommandResult = Result<Step, CommandError>;
 pub(super) struct Context<E: Env> {
     pub(super) server: Rc<Shared<E>>,
     pub(super) client: Rc<Client>,
-    /// Wall-clock time at which the request was read, or at which it last stopped waiting.
+    /// The cluster's time at which the request was read, or at which it last stopped waiting.
     pub(super) now_ms: u64,
+    /// False if the cluster's time is unknown. `now_ms` is then this node's clock, and must not reach a shard.
+    pub(super) has_time: bool,
     scratch: BytesMut,
     /// If set, replies are collected here instead of being sent to the client.
     captured: Option<BytesMut>,
@@ -48,12 +50,21 @@ pub(super) struct Context<E: Env> {
 
 impl<E: Env> Context<E> {
     pub(super) fn new(server: Rc<Shared<E>>, client: Rc<Client>) -> Self {
-        Self { server, client, now_ms: 0, scratch: BytesMut::new(), captured: None }
+        Self {
+            server,
+            client,
+            now_ms: 0,
+            has_time: false,
+            scratch: BytesMut::new(),
+            captured: None,
+        }
     }
 
-    /// Reads the wall clock after a wait.
+    /// Reads the time after a wait.
     pub(super) fn update_time(&mut self) {
-        self.now_ms = self.server.env.unix_ms();
+        let unix_ms = self.server.core.unix_ms(&self.server.env);
+        self.has_time = unix_ms.is_some();
+        self.now_ms = unix_ms.unwrap_or_else(|| self.server.env.unix_ms());
     }
 
     /// Starts to collect replies for `EXEC` instead of sending them.

@@ -44,6 +44,15 @@ pub(super) enum RouteKind {
     InSession { sets_expiry: bool },
 }
 
+impl RouteKind {
+    fn sets_expiry(self) -> bool {
+        match self {
+            Self::Read | Self::LoggedRead => false,
+            Self::Write { sets_expiry } | Self::InSession { sets_expiry } => sets_expiry,
+        }
+    }
+}
+
 /// Heuristic that detects whether a client pipelines reads and writes together.
 #[derive(Debug, Default)]
 pub(super) struct MixedPipeline {
@@ -242,6 +251,10 @@ impl Router {
             let limit = "too many request bytes under way on this core";
             return cx.push_refusal(refusal::overloaded(limit));
         }
+        if kind.sets_expiry() && !cx.has_time {
+            let why = "no other node has confirmed the clock of this one, which an expiry needs";
+            return cx.push_refusal(refusal::overloaded(why));
+        }
         let writes = matches!(kind, RouteKind::Write { .. } | RouteKind::InSession { .. });
         if writes && payload.len() > PAYLOAD_BYTES_MAX {
             let allowed = new_entries_allowed(&cx.server.core.view());
@@ -261,10 +274,7 @@ impl Router {
         reply_bytes_max: usize,
     ) {
         let Place { shard, slot, stale } = place;
-        let sets_expiry = match kind {
-            RouteKind::Read | RouteKind::LoggedRead => false,
-            RouteKind::Write { sets_expiry } | RouteKind::InSession { sets_expiry } => sets_expiry,
-        };
+        let sets_expiry = kind.sets_expiry();
         if let Some(reply) = answer_now(cx, &payload, place, kind) {
             self.has_answered = true;
             return cx.client.push(Reply::Answered(reply));
@@ -340,9 +350,10 @@ impl Router {
     }
 }
 
-/// Returns the time for the current request to `shard`.
+/// Returns the time for the current request to `shard`. Without one, the shard goes by its log time.
 fn shard_time_ms<E: Env>(cx: &Context<E>, shard: ShardId) -> u64 {
-    cx.server.clocks.now_ms(shard, cx.now_ms, cx.client.last_active.get())
+    let unix_ms = if cx.has_time { cx.now_ms } else { 0 };
+    cx.server.clocks.now_ms(shard, unix_ms, cx.client.last_active.get())
 }
 
 /// Returns the slot that a command is routed by. With a single shard, its keys may have

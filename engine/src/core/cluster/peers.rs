@@ -24,6 +24,7 @@ use crate::raft::membership::Configuration;
 use crate::raft::{self, Message, Role};
 use crate::replica::Replica;
 use crate::replica::grace::Grace;
+use crate::transport::clocks::{Company, OwnClocks};
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::{PeerConnection, PeerCore};
 use crate::transport::detector::DetectorFactory;
@@ -112,6 +113,35 @@ impl<E: Env> Peers<E> {
         down.map(|member| member.id).collect()
     }
 
+    /// Returns the nodes with which this core could compare its clock.
+    pub(crate) fn company(&self) -> Company {
+        if self.cluster.view.borrow().members.len() == 1 {
+            // A node that joins a cluster also knows only itself at first.
+            let has_cluster = self.cluster.identity.get().is_some();
+            return if has_cluster { Company::Sole } else { Company::Unable };
+        }
+        if self.cluster.defers_handshakes()
+            || self.connections().any(PeerConnection::compares_clocks)
+        {
+            Company::Expected
+        } else if self.connections.is_empty() {
+            Company::Absent
+        } else {
+            Company::Unable
+        }
+    }
+
+    /// Asks each connected node for its time, on one responsive connection.
+    pub(crate) fn ask_for_time(&self, now: Duration) {
+        let mut asked = None;
+        for (peer, connection) in &self.connections {
+            if asked != Some(peer.node) && !self.liveness.suspects(*peer) {
+                asked = Some(peer.node);
+                connection.ask_for_time(now);
+            }
+        }
+    }
+
     /// Returns the nodes that have failed at least three times recently and have not been stable
     /// since, each with its number of failures.
     pub(crate) fn flapping(&self, now: Duration) -> Vec<(NodeId, u32)> {
@@ -136,6 +166,7 @@ impl<E: Env> Peers<E> {
             None => config.detection.detector(interval, timeout, self.env.now()),
         };
         self.liveness.begin_watch(peer, detector);
+        self.cluster.clock.note_company(self.company(), OwnClocks::read(&self.env));
         self.publish_member_state(peer.node, publisher);
         replicas.publish(peer, raft::Event::PeerReachable { node: peer.node });
     }

@@ -24,6 +24,7 @@ use crate::placement::BalancerError;
 use crate::raft::{self, Message};
 use crate::replica::Replica;
 use crate::replica::durable::JobDone;
+use crate::transport::clocks::OwnClocks;
 use crate::transport::connection::{PeerConnection, PeerEvent};
 use crate::transport::view::MemberUpdate;
 use crate::transport::wire::Topic;
@@ -94,8 +95,8 @@ impl<E: Env> Core<E> {
             }
             Command::CheckMachines => self.healing().check_machines(),
             Command::CoreStatus { only, answer } => {
-                let _ =
-                    answer.send(self.inspect().status(only.as_deref(), self.drain.is_requested()));
+                let (drained, stalled) = (self.drain.is_requested(), self.stall.is_stalled());
+                let _ = answer.send(self.inspect().status(only.as_deref(), drained, stalled));
             }
             Command::Metrics { with_sizes, answer } => self.metrics.push(with_sizes, answer),
             Command::Stages { .. } if self.log.failed => {}
@@ -342,7 +343,7 @@ impl<E: Env> Core<E> {
         // Under load the next job starts before any tick, so this is the hook's only chance.
         let is_wanted =
             shard.take_missed_hook() || shard.is_firing() && !self.commands.stop.is_cancelled();
-        if is_wanted && shard.call_hook(self.env.now(), self.env.unix_ms()) {
+        if is_wanted && shard.call_hook(self.env.now(), shard.unix_ms()) {
             self.counters.hook_calls += 1;
         }
     }
@@ -366,12 +367,12 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Lets a drained core lead again, unless its disk has stalled. Returns false if it is stopping.
+    /// Lets a drained core lead again, unless it declines for another reason. Returns false if it is stopping.
     fn undrain(&mut self) -> bool {
         if self.commands.stop.is_cancelled() || self.drain.precedes_stop() || self.log.failed {
             return false;
         }
-        if self.drain.undo(self.config.core, &self.replicas) && !self.stall.is_stalled() {
+        if self.drain.undo(self.config.core, &self.replicas) && !self.declines() {
             self.replicas.stop_declining();
         }
         true
@@ -401,18 +402,21 @@ impl<E: Env> Core<E> {
         }
         let Self { env, config, log, replicas, peers, publisher, counters, .. } = self;
         peers.check_liveness(now, config, replicas);
+        let is_drained = self.drain.is_requested();
+        let declines_anyway = is_drained || self.stall.is_stalled();
+        self.clock.check(OwnClocks::read(env), config, declines_anyway, peers, replicas);
         self.leader_hints.exchange(now, config, peers, replicas, publisher);
         let send = |shard: &mut Replica| peers.send_messages(shard, counters);
         replicas.tick((now, timeout), send);
         replicas.call_hooks(now, counters);
         self.hangs.check(gap - lateness, replicas);
         self.jobs.on_tick(gap, replicas);
-        let is_drained = self.drain.is_requested();
-        self.stall.check(now, config, &log.storage, is_drained, replicas, publisher);
+        let declines_anyway = is_drained || self.clock.declines();
+        self.stall.check(now, config, &log.storage, declines_anyway, replicas, publisher);
         if self.drain.is_in_progress() && !replicas.transfer_leaders() {
             self.drain.extend(now, config, replicas);
         }
-        let may_balance = config.spread_leaders && !is_drained && !self.stall.is_stalled();
+        let may_balance = config.spread_leaders && !declines_anyway && !self.stall.is_stalled();
         if may_balance && self.balancer.begin_round(env, now, config, replicas) {
             self.balancer.run_round(peers, replicas, counters);
         }
@@ -579,9 +583,9 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Returns true if the core is drained or stalled, and so declines to lead.
+    /// Returns true if the core is drained or stalled or has a wrong clock, and so declines to lead.
     fn declines(&self) -> bool {
-        self.drain.is_requested() || self.stall.is_stalled()
+        self.drain.is_requested() || self.stall.is_stalled() || self.clock.declines()
     }
 
     pub(super) fn old_entries(&mut self) -> OldEntries<'_, E> {

@@ -54,6 +54,7 @@ impl<E: Env> Core<E> {
             let diverged = self.comparisons.issues(&self.replicas);
             metrics.machine_issues.extend(diverged.take(MACHINE_ISSUES_MAX));
             self.add_upgrade_metrics(&mut metrics);
+            metrics.clock_problem = self.clock.problem();
             let _ = answer.send(metrics);
         }
     }

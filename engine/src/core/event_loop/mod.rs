@@ -34,6 +34,7 @@ use crate::core::inspect::observe::Observer;
 use crate::core::inspect::status;
 use crate::core::job_pacer::JobPacer;
 use crate::core::leadership::balancer::LeaderBalancer;
+use crate::core::leadership::clock_guard::ClockGuard;
 use crate::core::leadership::drain::Drain;
 use crate::core::leadership::hang_detector::HangDetector;
 use crate::core::leadership::hints::LeaderHints;
@@ -56,6 +57,7 @@ use crate::replica::hook::Room;
 use crate::replica::round::Round;
 use crate::replica::{Replica, Spared};
 use crate::transport::acks::Expected;
+use crate::transport::clocks::OwnClocks;
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::{Messages, PeerConnection, PeerEvent};
 use crate::transport::manager::ConnectionManager;
@@ -90,6 +92,7 @@ pub struct Core<E: Env> {
     comparisons: Comparisons,
     drain: Drain,
     stall: StallDetector,
+    clock: ClockGuard,
     hangs: HangDetector,
     jobs: JobPacer,
     last_tick: Option<Duration>,
@@ -109,6 +112,7 @@ impl<E: Env> Core<E> {
     pub async fn run(mut self) {
         let catalog = CatalogGuard(self.commands.clone());
         self.commands.is_starting.set(false);
+        self.cluster.clock.begin(self.peers.company(), OwnClocks::read(&self.env));
         let ticks = tick(self.env.clone(), self.events.clone(), self.config.heartbeat_interval / 2);
         self.env.spawn(ticks);
         // The first tick elects the replicas that are sole voters, and starts the others' timers.
@@ -629,7 +633,7 @@ impl<E: Env> Core<E> {
         let shard = &mut self.replicas[slot];
         if shard.durable.is_some()
             && self.jobs.admit(shard)
-            && let Some(job) = shard.start_job(&|| self.env.unix_ms())
+            && let Some(job) = shard.start_job(&|| self.cluster.clock.read(&self.env))
         {
             self.hangs.watch(shard.id);
             self.jobs.note_start();

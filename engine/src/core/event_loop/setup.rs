@@ -28,6 +28,7 @@ use crate::core::inspect::metrics::Meter;
 use crate::core::inspect::observe::Observer;
 use crate::core::job_pacer::JobPacer;
 use crate::core::leadership::balancer::LeaderBalancer;
+use crate::core::leadership::clock_guard::ClockGuard;
 use crate::core::leadership::drain::Drain;
 use crate::core::leadership::hang_detector::HangDetector;
 use crate::core::leadership::hints::LeaderHints;
@@ -161,6 +162,7 @@ impl<E: Env> Core<E> {
         }
         let mut log = CoreLog::new(env.clone(), &config, storage, fetcher, disk_share);
         started.scratch.calls.get_or_init(|| commands.calls.clone());
+        started.scratch.cluster_clock.get_or_init(|| cluster.clock.clone());
         let parts = (started.replicas, started.failed, started.scratch);
         let replicas = ReplicaSet::new(env.clone(), commands.clone(), parts, &config.limits);
         for shard in replicas.iter().filter(|shard| snapshots.store.newest(shard.id).is_some()) {
@@ -186,6 +188,7 @@ impl<E: Env> Core<E> {
             comparisons: Comparisons::new(differences),
             drain: Drain::default(),
             stall: StallDetector::default(),
+            clock: ClockGuard::default(),
             hangs: HangDetector::default(),
             jobs: JobPacer::default(),
             metrics: MetricsRequests::default(),
@@ -253,6 +256,12 @@ impl<E: Env> Core<E> {
         observer.after_turn(&self.inspect().view(None));
         self.replicas.record_changes();
         self.observer = Some(observer);
+    }
+
+    /// Declares that all nodes read the same wall clock, so that a jump takes effect at once.
+    #[doc(hidden)]
+    pub fn share_clock(&mut self) {
+        self.cluster.clock.share();
     }
 
     /// Monitors each peer connection with a detector from `detectors` instead of the configured

@@ -80,7 +80,12 @@ impl<'a, E: Env> Inspector<'a, E> {
     }
 
     /// Returns the core's status, which includes the replicas that failed to start.
-    pub(crate) fn status(&self, only: Option<&[ShardId]>, drained: bool) -> PartialStatus {
+    pub(crate) fn status(
+        &self,
+        only: Option<&[ShardId]>,
+        drained: bool,
+        stalled: bool,
+    ) -> PartialStatus {
         let Self { config, commands, log, snapshots, replicas, .. } = *self;
         let is_wanted = |shard| only.is_none_or(|only| only.binary_search(&shard).is_ok());
         let live = replicas.iter().filter(|it| is_wanted(it.id)).map(|shard| {
@@ -101,7 +106,7 @@ impl<'a, E: Env> Inspector<'a, E> {
             transfer_bytes_per_s: tiers.transfer_bytes_per_s,
             replica_read_staleness: commands.replica_read_staleness.get(),
             drained,
-            stalled: !drained && replicas.iter().any(|it| it.raft.was_told_to_decline()),
+            stalled,
         };
         let storage_failure = log.storage.wal().failure().map(|failure| failure.to_string());
         let (core, identity) = (config.core, commands.cluster.identity.get());
@@ -167,6 +172,7 @@ impl<'a, E: Env> Inspector<'a, E> {
             needed_nodes: BTreeMap::new(),
             unreleased_replicas: 0,
             is_drained,
+            clock_problem: None,
             balancer: self.commands.balancer().map(|balancer| balancer.activity()),
             log_failure: log.storage.wal().failure().map(|failure| failure.to_string()),
         }

@@ -3,6 +3,7 @@
 pub(crate) mod announced;
 pub(crate) mod announcer;
 pub(crate) mod balancer;
+pub(crate) mod clock_guard;
 pub(crate) mod drain;
 pub(crate) mod hang_detector;
 pub(crate) mod hints;

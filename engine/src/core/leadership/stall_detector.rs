@@ -81,7 +81,7 @@ impl StallDetector {
         now: Duration,
         config: &CoreConfig,
         storage: &Storage<E::Disk>,
-        is_drained: bool,
+        declines_anyway: bool,
         replicas: &mut ReplicaSet<E>,
         publisher: &mut Publisher,
     ) {
@@ -104,7 +104,7 @@ impl StallDetector {
             Change::Recovered => {
                 tracing::info!(%core, "the log's disk responds again");
                 publisher.notify(|| ClusterEvent::LogStalled { core, stalled: false });
-                if !is_drained {
+                if !declines_anyway {
                     replicas.stop_declining();
                 }
             }

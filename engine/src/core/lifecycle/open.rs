@@ -154,6 +154,7 @@ pub(crate) fn queues(
     let limits = config.limits;
     let cluster = Cluster::new(first_view(config), config.identity);
     let cluster = Rc::new(cluster.with_member_table(config.book.clone(), config.news.clone()));
+    cluster.clock.require_comparison(config.election_timeout);
 
     let events = Rc::new(EventQueue::new(limits));
     let commands = Rc::new(CommandQueue::new(cluster.clone(), limits, events.arrived.clone()));

@@ -5,6 +5,7 @@ use super::*;
 use crate::effects;
 use crate::replica::hook::Room;
 use crate::replica::reads::Query;
+use crate::transport::clocks::ClusterClock;
 use crate::versions::{Marker, Rules, Schema};
 
 const LIMIT: usize = 4000;
@@ -105,6 +106,27 @@ fn the_rules_start_with_the_first_proposal_that_all_nodes_support() {
     leader.scratch.allows_rules.set(true);
     assert_eq!(write(&mut leader), (5, Rules::V05));
     assert_eq!(write(&mut leader), (4, Rules::V05));
+}
+
+#[test]
+fn a_leader_that_cannot_tell_the_time_puts_none_into_its_log() {
+    let (mut leader, _) = leader();
+    leader.propose(Bytes::from_static(b"set"), None, oneshot::channel().0.into());
+    leader.submit(Duration::ZERO, &mut CoreCounters::default());
+    commit(&mut leader);
+    let clock = Rc::new(ClusterClock::new(OWN));
+    clock.require_comparison(secs(1));
+    leader.scratch.cluster_clock.get_or_init(|| clock.clone());
+
+    let last = leader.raft.last_index();
+    let refusal = propose(&mut leader).now_or_never();
+    assert!(matches!(refusal, Some(Ok(Err(ProposeError::Overloaded(_))))), "{refusal:?}");
+    assert!(!leader.call_hook(secs(2), u64::MAX));
+    let _read = read(&mut leader);
+    assert_eq!(submit_reads(&mut leader, false), (last, false));
+
+    clock.share();
+    assert!(leader.call_hook(secs(2), u64::MAX) && leader.has_due_timers());
 }
 
 #[test]

@@ -247,6 +247,8 @@ pub(crate) fn decode(
         | FrameKind::LeaderReport
         | FrameKind::LeaderAnnouncement
         | FrameKind::MachineNotes
+        | FrameKind::ClockQuery
+        | FrameKind::ClockReply
         | FrameKind::Bundle
         | FrameKind::NodeHeartbeat => return Ok(None),
         FrameKind::PreVote => {

@@ -7,6 +7,7 @@ use crate::transport::members::{Floor, MemberList, UpgradeStage};
 use crate::transport::wire::announcement::LeaderAnnouncement;
 use crate::transport::wire::body::{self, Problem};
 use crate::transport::wire::bundle::Bundle;
+use crate::transport::wire::clocks::{ClockQuery, ClockReply};
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::fingerprint::Fingerprint;
 use crate::transport::wire::header::{FrameKind, HEADER_BYTES, Header};
@@ -34,6 +35,12 @@ pub enum AnyFrame {
     /// The versions and digests of state machines.
     #[doc(hidden)]
     MachineNotes(MachineNotes),
+    /// Asks for the receiver's time.
+    #[doc(hidden)]
+    ClockQuery(ClockQuery),
+    /// The sender's time.
+    #[doc(hidden)]
+    ClockReply(ClockReply),
 }
 
 /// A valid frame of a type that all supported versions have.
@@ -108,6 +115,8 @@ impl FrameDecoder {
             Some(AnyFrame::LeaderReport(_)) => unknown(FrameKind::LeaderReport),
             Some(AnyFrame::LeaderAnnouncement(_)) => unknown(FrameKind::LeaderAnnouncement),
             Some(AnyFrame::MachineNotes(_)) => unknown(FrameKind::MachineNotes),
+            Some(AnyFrame::ClockQuery(_)) => unknown(FrameKind::ClockQuery),
+            Some(AnyFrame::ClockReply(_)) => unknown(FrameKind::ClockReply),
             Some(AnyFrame::Bundle(_)) => unknown(FrameKind::Bundle),
         }
     }
@@ -236,6 +245,8 @@ fn decode_body(
         | FrameKind::LeaderReport
         | FrameKind::LeaderAnnouncement
         | FrameKind::MachineNotes
+        | FrameKind::ClockQuery
+        | FrameKind::ClockReply
         | FrameKind::Bundle
         | FrameKind::NodeHeartbeat
             if shard != ShardId(0) =>
@@ -266,6 +277,8 @@ fn decode_body(
             return LeaderAnnouncement::decode(body).map(AnyFrame::LeaderAnnouncement);
         }
         FrameKind::MachineNotes => return machines::decode(body).map(AnyFrame::MachineNotes),
+        FrameKind::ClockQuery => return ClockQuery::decode(body).map(AnyFrame::ClockQuery),
+        FrameKind::ClockReply => return ClockReply::decode(body).map(AnyFrame::ClockReply),
         FrameKind::Bundle => return Bundle::decode(version, &body).map(AnyFrame::Bundle),
         _ => match body::decode(version, kind, body)? {
             Some(message) => Ok(Frame::Raft { shard, message }),

@@ -7,6 +7,7 @@ use crate::transport::members::Floor;
 use crate::transport::version::{VERSION, VERSION_MIN};
 use crate::transport::wire::announcement::ANNOUNCEMENT_BYTES_MAX;
 use crate::transport::wire::bundle::BUNDLES_SINCE;
+use crate::transport::wire::clocks::CLOCKS_SINCE;
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::fingerprint::FINGERPRINT_BYTES_MAX;
 use crate::transport::wire::hello::{floor_flags, floor_of};
@@ -38,6 +39,8 @@ numbered! {
         Bundle = 9,
         LeaderAnnouncement = 10,
         MachineNotes = 11,
+        ClockQuery = 14,
+        ClockReply = 15,
         PreVote = 16,
         PreVoteReply = 17,
         Vote = 18,
@@ -66,6 +69,7 @@ impl FrameKind {
             Self::LeaderQuery | Self::LeaderReport | Self::LeaderAnnouncement => {
                 version >= LEADERS_SINCE
             }
+            Self::ClockQuery | Self::ClockReply => version >= CLOCKS_SINCE,
             Self::Bundle => version >= BUNDLES_SINCE,
             Self::MachineNotes => version >= Marker::SINCE,
             _ => true,

@@ -28,6 +28,7 @@ mod announcement;
 mod body;
 mod bundle;
 pub mod client;
+mod clocks;
 mod decoder;
 mod error;
 mod fingerprint;
@@ -46,6 +47,9 @@ pub(crate) use announcement::Leadership;
 pub(crate) use body::CANDIDACY_SINCE;
 pub use bundle::Bundle;
 pub(crate) use bundle::{ACKS_SINCE, Item};
+pub(crate) use clocks::CLOCKS_SINCE;
+#[doc(hidden)]
+pub use clocks::{ClockQuery, ClockReply};
 pub use decoder::{AnyFrame, Frame, FrameDecoder, NodeHeartbeatFrame};
 pub use error::{EncodeError, WireError};
 #[doc(hidden)]

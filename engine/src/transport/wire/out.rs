@@ -14,6 +14,7 @@ use crate::transport::version::{VERSION, VERSION_MIN};
 use crate::transport::wire::announcement::LeaderAnnouncement;
 use crate::transport::wire::body::{append_bytes, encode_fixed, kind_of};
 use crate::transport::wire::bundle::{self, RANGE_BYTES};
+use crate::transport::wire::clocks::{ClockQuery, ClockReply};
 use crate::transport::wire::error::EncodeError;
 use crate::transport::wire::fingerprint::Fingerprint;
 use crate::transport::wire::header::{FrameKind, HEADER_BYTES, Header};
@@ -242,6 +243,22 @@ impl OutBuf {
         let start = self.begin();
         self.tail.put_u64_le(node.0);
         self.finish(start, FrameKind::LeaderQuery, ShardId(0))
+    }
+
+    /// Adds a query for the receiver's time.
+    #[doc(hidden)]
+    pub fn push_clock_query(&mut self, query: ClockQuery) -> Result<(), EncodeError> {
+        let start = self.begin();
+        query.encode(&mut self.tail);
+        self.finish(start, FrameKind::ClockQuery, ShardId(0))
+    }
+
+    /// Adds the response to a query for the time.
+    #[doc(hidden)]
+    pub fn push_clock_reply(&mut self, reply: ClockReply) -> Result<(), EncodeError> {
+        let start = self.begin();
+        reply.encode(&mut self.tail);
+        self.finish(start, FrameKind::ClockReply, ShardId(0))
     }
 
     /// Adds the response to a leader query.

@@ -125,6 +125,8 @@ impl SentFrame {
                 | AnyFrame::LeaderQuery(_)
                 | AnyFrame::LeaderReport(_)
                 | AnyFrame::LeaderAnnouncement(_)
+                | AnyFrame::ClockQuery(_)
+                | AnyFrame::ClockReply(_)
                 | AnyFrame::MachineNotes(_),
             ) => Ok(Vec::new()),
             Some(other) => Err(format!("the simulator does not know this frame: {other:?}")),
