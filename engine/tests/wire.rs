@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::limits::{
     CLUSTER_ID_BYTES_MAX, FRAME_BYTES_MAX, GATHER_BYTES_MIN, HOST_BYTES_MAX, MEMBER_RECORDS_MAX,
-    MEMBER_VERSION_MAX, PAYLOAD_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, TERM_MAX,
+    MEMBER_VERSION_MAX, PAYLOAD_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, STARTS_KEPT, TERM_MAX,
 };
 use coracle_engine::raft::membership::{Change, Configuration};
 use coracle_engine::raft::{
@@ -22,10 +22,11 @@ use coracle_engine::raft::{
     PreVote, PreVoteReply, Quiesce, Quiesced, ReadIndex, ReadIndexReply, Readmission,
     SnapshotOffer, TimeoutNow, Vote, VoteReply, VotingStatus,
 };
-use coracle_engine::transport::members::{Floor, MemberRecord};
+use coracle_engine::transport::members::{Floor, MemberRecord, StartHistory};
 use coracle_engine::transport::wire::{
-    EncodeError, Frame, FrameDecoder, HEADER_BYTES, Hello, HelloReply, MemberList, NodeHeartbeat,
-    NodeHeartbeatFrame, OutBuf, RefuseReason, Reserves, VERSION, VERSION_MIN, WireError,
+    AnyFrame, ClockQuery, ClockReply, EncodeError, Frame, FrameDecoder, HEADER_BYTES, Hello,
+    HelloReply, MemberList, NodeHeartbeat, NodeHeartbeatFrame, OutBuf, RefuseReason, Reserves,
+    VERSION, VERSION_MIN, WireError,
 };
 use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, Term};
 use proptest::collection::vec;
@@ -178,8 +179,10 @@ fn message() -> impl Strategy<Value = Message> {
 
 fn hello() -> impl Strategy<Value = Hello> {
     let numbers = (1..=u64::MAX, 1..=u16::MAX, any::<u16>(), 1..=u32::MAX, any::<u128>());
-    ("[a-zäöü0-9-]{0,60}", numbers, identity()).prop_map(
-        |(cluster_id, (node, cores, core, shards, instance), identity)| Hello {
+    let starts = (any::<u64>(), any::<u64>(), prop::collection::vec(any::<u64>(), 0..=STARTS_KEPT))
+        .prop_map(|(origin, count, recent)| StartHistory { origin, count, recent });
+    ("[a-zäöü0-9-]{0,60}", numbers, identity(), starts).prop_map(
+        |(cluster_id, (node, cores, core, shards, instance), identity, starts)| Hello {
             cluster_id,
             node: NodeId(node),
             core: CoreId(core % cores),
@@ -187,6 +190,7 @@ fn hello() -> impl Strategy<Value = Hello> {
             shards,
             instance,
             identity,
+            starts,
             protocol: VERSION,
         },
     )
@@ -468,6 +472,7 @@ fn golden_hello() -> Hello {
         shards: 16,
         instance: 0x0011_2233_4455_6677_8899_aabb_ccdd_eeff,
         identity: Some(golden_identity()),
+        starts: StartHistory { origin: 0x3132_3334_3536_3738, count: 5, recent: vec![0x51, 0x41] },
         protocol: VERSION,
     }
 }
@@ -657,7 +662,8 @@ fn the_formats_are_the_documented_ones() {
 /// Returns the frame as a peer of protocol `version` would decode it.
 fn as_said_in(version: u8, frame: Frame) -> Frame {
     let hello = |hello: Hello| match version {
-        5 => Hello { identity: None, protocol: 5, ..hello },
+        5 => Hello { identity: None, starts: StartHistory::default(), protocol: 5, ..hello },
+        6..10 => Hello { starts: StartHistory::default(), protocol: version, ..hello },
         _ => Hello { protocol: version, ..hello },
     };
     match frame {
@@ -699,6 +705,9 @@ fn check_golden_file(version: u8) {
             heartbeat_with_room(version, Some(0x2122_2324)),
         ));
     }
+    if version >= 10 {
+        encoded.extend(clock_frames(version));
+    }
     for (name, bytes) in encoded {
         writeln!(text, "{name}").unwrap();
         for (number, line) in bytes.chunks(16).enumerate() {
@@ -711,6 +720,32 @@ fn check_golden_file(version: u8) {
         std::fs::write(&path, &text).unwrap();
     }
     assert_eq!(text, std::fs::read_to_string(path).unwrap());
+}
+
+/// Returns the frames about clocks, after a check that they decode to what they were made from.
+fn clock_frames(version: u8) -> [(&'static str, Vec<u8>); 3] {
+    let query = ClockQuery { asked_ms: 0x1112_1314 };
+    let reply = ClockReply { query, wall_ms: 0x2122_2324_2526, agreed_ms: Some(0x3132_3334_3536) };
+    let frames = [
+        ("ClockQuery", AnyFrame::ClockQuery(query)),
+        ("ClockReply", AnyFrame::ClockReply(reply)),
+        (
+            "ClockReply without an agreed time",
+            AnyFrame::ClockReply(ClockReply { agreed_ms: None, ..reply }),
+        ),
+    ];
+    frames.map(|(name, frame)| {
+        let (mut out, mut pieces) = (OutBuf::speaking(version), Vec::new());
+        match frame {
+            AnyFrame::ClockReply(reply) => out.push_clock_reply(reply).unwrap(),
+            _ => out.push_clock_query(query).unwrap(),
+        }
+        out.take(&mut pieces);
+        let bytes = pieces.concat();
+        let decoded = FrameDecoder::new().decode_any(&mut BytesMut::from(&bytes[..]));
+        assert_eq!(decoded.unwrap(), Some(frame));
+        (name, bytes)
+    })
 }
 
 fn heartbeat_with_room(version: u8, room: Option<u64>) -> Vec<u8> {

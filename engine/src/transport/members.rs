@@ -174,14 +174,15 @@ pub struct MemberList {
     pub records: Vec<MemberRecord>,
 }
 
-/// The records of all current and removed members. The table also holds this node's version floor
-/// and any reason why the node must not serve, which both control whether it talks to the members.
-/// Merging changes only the records.
+/// The records of all current and removed members. The table also holds this node's version floor,
+/// the known starts and any reason why the node must not serve, which all control whether it talks to the
+/// members. Merging changes only the records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberTable {
     records: BTreeMap<NodeId, MemberRecord>,
     floor: Floor,
     fence: Option<Fence>,
+    starts: Starts,
 }
 
 impl MemberTable {
@@ -213,6 +214,19 @@ impl MemberTable {
     #[must_use]
     pub fn fence(&self) -> Option<Fence> {
         self.fence
+    }
+
+    /// Returns the starts of this node and of its peers.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn starts(&self) -> &Starts {
+        &self.starts
+    }
+
+    /// Sets the starts. Those of this node must have been persisted.
+    #[doc(hidden)]
+    pub fn set_starts(&mut self, starts: Starts) {
+        self.starts = starts;
     }
 
     /// Returns all records, ordered by id.
@@ -331,6 +345,7 @@ impl MemberTable {
 
 mod fence;
 mod service;
+mod starts;
 #[cfg(test)]
 mod tests;
 mod upgrade;
@@ -338,5 +353,8 @@ mod upgrade;
 pub use fence::Fence;
 pub(crate) use service::Observed;
 pub use service::{Alone, Knowledge, MembershipService, PeerReport, Start, Waiting};
+pub(crate) use starts::STARTS_SINCE;
+#[doc(hidden)]
+pub use starts::{KnownStart, StartHistory, Starts};
 pub(crate) use upgrade::Greeting;
 pub use upgrade::{FLOOR_VERSION, Floor, UpgradeStage};

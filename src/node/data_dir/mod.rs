@@ -10,6 +10,7 @@
 //! DIR/layers.toml     which layers the state machines of the fixed shards have
 //! DIR/created-layers  the same for the replicas of created shards
 //! DIR/last-start.toml the --member and --join flags of the last start
+//! DIR/starts          the recent starts of the node, and the latest one of each peer
 //! DIR/MOVING          present until all members have accepted a new address of this node
 //! DIR/FENCED          if present, why the directory must not be used
 //! DIR/*.copy          the second copies of these files
@@ -38,6 +39,7 @@ pub(super) mod new_cores;
 mod record_file;
 pub(super) mod scrub_record;
 pub(super) mod sealed;
+pub(super) mod start_record;
 
 use std::fs::{self, File};
 use std::io;

@@ -347,8 +347,8 @@ pub(crate) fn write(
     };
     // The member table's seal also includes the cluster UUID.
     let uuid = |knowledge: &Knowledge| knowledge.identity.map(|own| own.uuid);
-    if (&before.voters, before.member_table(), uuid(before))
-        != (&now.voters, now.member_table(), uuid(now))
+    if (&before.voters, old_floor, uuid(before)) != (&now.voters, Some(floor), uuid(now))
+        || before.member_table().records().ne(now.member_table().records())
     {
         write_member_table(dir, &seal, now)?;
     }

@@ -48,7 +48,7 @@ use crate::limits::{
 use crate::node::StartError;
 use crate::node::config::{Config, host_port};
 use crate::node::data_dir::sealed::Identity;
-use crate::node::data_dir::{DataDir, DataDirError, random_u128};
+use crate::node::data_dir::{DataDir, DataDirError, io_error, random_u128, start_record};
 
 use merge::Merged;
 pub(super) use merge::check;
@@ -161,8 +161,24 @@ impl MembershipHandle {
         } else {
             flags::remember(config, &handle.dir, replaced);
         }
+        handle.add_start(data_dir.incarnation())?;
         handle.update = Arc::new(handle.current());
         Ok((handle, queue))
+    }
+
+    /// Stores this start, so that peers can tell the directory from an old copy.
+    fn add_start(&mut self, incarnation: u128) -> Result<(), DataDirError> {
+        let starts = start_record::add_start(start_record::Directory {
+            path: &self.dir,
+            format: self.owner.format,
+            incarnation,
+            cluster: self.stored.identity,
+            has_moved: self.service.is_move_unconfirmed(),
+        });
+        let starts = starts.map_err(io_error(&self.dir, "generate random numbers"))?;
+        self.stored.member_table_mut().set_starts(starts.clone());
+        self.service.set_starts(starts);
+        Ok(())
     }
 
     /// Returns the voters of every shard before its first entry.
@@ -490,8 +506,17 @@ impl MembershipHandle {
     }
 
     fn store(&mut self) -> Result<(), DataDirError> {
-        file::write((&self.dir, &self.owner), Some(&self.stored), self.service.knowledge())?;
-        self.stored = self.service.knowledge().clone();
+        let now = self.service.knowledge();
+        let starts = now.member_table().starts();
+        if starts != self.stored.member_table().starts() {
+            let written = start_record::write(&self.dir, now.identity, starts);
+            // The file only adds a check, so it must not hold up the others.
+            if let Err(error) = written {
+                tracing::warn!("the start of another node is not stored: {error}");
+            }
+        }
+        file::write((&self.dir, &self.owner), Some(&self.stored), now)?;
+        self.stored = now.clone();
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Copies of data directories that are started at new addresses never affect the original cluster.
+//! Copies of data directories that are outdated, or started at new addresses, never affect the cluster.
 
 use std::process::Command;
 
@@ -84,6 +84,30 @@ fn copies_stop_although_they_were_restarted_and_reach_each_other() {
     }
     for id in [1, 2] {
         copies.wait_for_output(id, "this data directory is a copy");
+    }
+}
+
+#[test]
+fn a_node_on_an_old_copy_stops_and_the_writes_that_it_forgot_remain() {
+    // The node with the lower id dials, so the copy is noticed on both sides of a handshake.
+    for (copied, witness) in [(1, 3), (3, 1)] {
+        let (mut real, copies) = cluster_and_copies(copied);
+        real.stop(witness);
+        real.client_of(1..=3).store("owner", "changed");
+        real.stop(2);
+        real.stop(copied);
+        std::fs::remove_dir_all(real.data_dir(copied)).unwrap();
+        std::fs::rename(copies.data_dir(copied), real.data_dir(copied)).unwrap();
+        for id in [witness, copied] {
+            real.start_with(id, &real.alone(id));
+        }
+        real.wait_for_output(copied, "is a copy from before a start");
+        real.kill(copied);
+        real.refuses_to_start(copied, &real.alone(copied), "is a copy from before a start");
+
+        real.start_with(2, &real.alone(2));
+        let owner = real.client_of(1..=3).get("owner", SOON).unwrap();
+        assert_eq!(owner, Reply::Bulk(b"changed".into()));
     }
 }
 

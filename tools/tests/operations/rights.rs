@@ -189,6 +189,7 @@ fn each_request_is_denied_unless_a_role_has_it() {
         shards: 2,
         instance: 1,
         identity: None,
+        starts: Default::default(),
         protocol: VERSION,
     };
     let admin = [

@@ -170,6 +170,7 @@ pub(crate) fn queues(
         shards: config.shards,
         instance: config.instance,
         identity: config.identity,
+        starts: config.book.starts().own.clone(),
         protocol: VERSION,
     };
     let stop = commands.stop.clone();

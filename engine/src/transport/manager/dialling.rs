@@ -296,7 +296,9 @@ async fn exchange_in<E: Env>(
             }
             None => {
                 manager.note_acceptance(theirs.node);
-                match manager.note_floor(&theirs, decoder.floor(), purpose) {
+                // A peer on an old copy learns of that once it greets this node, and is refused.
+                let obstacle = manager.old_copy(&theirs);
+                match obstacle.or_else(|| manager.note_floor(&theirs, decoder.floor(), purpose)) {
                     Some(text) => Err(DialError::Busy(text)),
                     None => Ok((theirs, reader, writer, received)),
                 }

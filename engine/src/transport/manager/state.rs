@@ -188,7 +188,20 @@ impl ConnectionManager {
         if !may_teach && !self.peers.borrow().contains_key(&hello.node) {
             return Some(self.stranger(hello.node));
         }
-        self.duplicate(hello, now)
+        let old_copy = || self.old_copy(hello).map(|text| (RefuseReason::OldCopy, text));
+        self.duplicate(hello, now).or_else(old_copy)
+    }
+
+    /// Returns an error message if the peer lacks a start that this node has seen.
+    pub(super) fn old_copy(&self, hello: &Hello) -> Option<String> {
+        let table = self.endpoint.cluster.member_table.borrow();
+        table.starts().is_old_copy(hello.node, &hello.starts).then(|| {
+            format!(
+                "node {} runs on an old copy of its data directory, which lacks a start that node {} \
+                 has seen; start it with its current directory, or with an empty one",
+                hello.node, self.own.node
+            )
+        })
     }
 
     /// Compares cluster identities with a node that has the same cluster name, and returns the
@@ -294,7 +307,7 @@ impl ConnectionManager {
         foreign.then(|| foreign_text(&self.own, ours, theirs))
     }
 
-    /// Records a member's core count, protocol version and cluster identity from its HELLO.
+    /// Records a member's core count, protocol version, cluster identity and start from its HELLO.
     pub(super) fn note_member(&self, hello: &Hello) {
         let mut view = self.endpoint.cluster.view.borrow_mut();
         if let Some(member) = view.members.iter_mut().find(|member| member.id == hello.node) {
@@ -312,6 +325,10 @@ impl ConnectionManager {
             peer.agrees.set(agrees && floor.complete() == floor.committed());
         }
         self.endpoint.cluster.hear_identity(hello);
+        let table = self.endpoint.cluster.member_table.borrow();
+        if same && !table.starts().covers(hello.node, &hello.starts) {
+            self.endpoint.cluster.report(hello.node, Observed::Started(hello.starts.clone()));
+        }
     }
 
     /// Returns `true` if there is a connection to any core of `node`.
@@ -473,6 +490,7 @@ impl ConnectionManager {
             // The member may have lost its disk and founded a new cluster. Repeat the introductory
             // handshake, which sends it the member table that proves its mistake.
             (RefuseReason::Cluster, _) if peer.agrees.replace(false) => peer.meet.notify(),
+            (RefuseReason::OldCopy, _) => self.endpoint.cluster.report(member, Observed::Outdated),
             (RefuseReason::DuplicateNode, Acceptance::Unknown) => {
                 peer.acceptance.set(Acceptance::DuplicateSince(now));
             }

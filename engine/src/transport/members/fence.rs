@@ -21,6 +21,11 @@ pub enum Fence {
         /// The member that is connected to the original.
         witness: NodeId,
     },
+    /// The data directory lacks a start of the node, and so whatever the node has acknowledged since.
+    Outdated {
+        /// The member that has seen that start.
+        witness: NodeId,
+    },
 }
 
 impl fmt::Display for Fence {
@@ -37,6 +42,12 @@ impl fmt::Display for Fence {
                 "this data directory is a copy: it was started at a new address, but node {witness} is still \
                  connected to the original. To make a separate cluster of it, run `coraclectl recover DIR --to \
                  NEW_DIR`. To move the node, stop the original and start with an empty data directory"
+            ),
+            Self::Outdated { witness } => write!(
+                f,
+                "this data directory is a copy from before a start of this node that node {witness} has seen, so \
+                 it may lack acknowledged writes. Start the node with its current directory, or with an empty \
+                 one. If a majority of the nodes has lost its data, use `coraclectl recover`"
             ),
         }
     }

@@ -41,7 +41,9 @@ use std::time::Duration;
 use crate::NodeId;
 use crate::identity::{ClusterIdentity, ClusterUuid, Comparison, IDENTITY_SINCE, Phase, compare};
 use crate::transport::members::upgrade::{Greeting, Greetings};
-use crate::transport::members::{Fence, MemberList, MemberRecord, MemberTable, MemberTableError};
+use crate::transport::members::{
+    Fence, MemberList, MemberRecord, MemberTable, MemberTableError, StartHistory, Starts,
+};
 
 /// The membership state that a node persists across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -157,6 +159,10 @@ pub(crate) enum Observed {
     /// The peer keeps rejecting this node because it is connected to another process with the same
     /// node id.
     Duplicate,
+    /// The starts in the peer's accepted handshake.
+    Started(StartHistory),
+    /// The peer knows a start of this node that this data directory lacks.
+    Outdated,
 }
 
 /// The reason why a blank node has not founded a cluster yet.
@@ -319,12 +325,26 @@ impl MembershipService {
             Observed::Claim(record) => {
                 self.was_refounded(&record).then_some(Fence::Refounded { witness: from })
             }
+            Observed::Started(history) => return self.record_start(from, &history),
+            Observed::Outdated => Some(Fence::Outdated { witness: from }),
             Observed::Duplicate => {
                 self.is_move_unconfirmed().then_some(Fence::Copied { witness: from })
             }
         };
         let table = self.knowledge.member_table_mut();
         table.fence = table.fence.or(fence);
+    }
+
+    /// Sets the stored starts. Call it before any core runs.
+    #[doc(hidden)]
+    pub fn set_starts(&mut self, starts: Starts) {
+        self.knowledge.member_table_mut().set_starts(starts);
+    }
+
+    fn record_start(&mut self, from: NodeId, history: &StartHistory) {
+        let MemberTable { records, starts, .. } = self.knowledge.member_table_mut();
+        starts.record(from, history);
+        starts.seen.retain(|node, _| records.contains_key(node));
     }
 
     /// Returns `true` if this node has a new address that not all members have accepted yet. The

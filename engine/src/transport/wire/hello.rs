@@ -3,8 +3,8 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::identity::{ClusterIdentity, ClusterUuid, IDENTITY_SINCE, Phase};
-use crate::limits::{CLUSTER_ID_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX};
-use crate::transport::members::{FLOOR_VERSION, Floor, UpgradeStage};
+use crate::limits::{CLUSTER_ID_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, STARTS_KEPT};
+use crate::transport::members::{FLOOR_VERSION, Floor, STARTS_SINCE, StartHistory, UpgradeStage};
 use crate::transport::wire::body::{Problem, finish, get_u16, get_u32, get_u64};
 use crate::transport::wire::fingerprint::Fingerprint;
 use crate::transport::wire::header::FrameKind;
@@ -28,6 +28,8 @@ pub struct Hello {
     pub instance: u128,
     /// The node's cluster, if it has one. Protocol version 5 does not carry it.
     pub identity: Option<ClusterIdentity>,
+    /// The node's recent starts. Protocol versions before 10 do not carry them.
+    pub starts: StartHistory,
     /// The protocol version of the handshake.
     pub protocol: u8,
 }
@@ -51,6 +53,8 @@ numbered! {
         Busy = 7,
         /// The node was removed from the cluster.
         Removed = 8,
+        /// The node runs on an old copy of its data directory.
+        OldCopy = 9,
     }
 }
 
@@ -81,6 +85,9 @@ pub(crate) fn encode_hello(version: u8, hello: &Hello, out: &mut BytesMut) {
     if version >= IDENTITY_SINCE {
         encode_identity(hello.identity, out);
     }
+    if version >= STARTS_SINCE {
+        encode_starts(&hello.starts, out);
+    }
 }
 
 pub(crate) fn encode_reply(version: u8, reply: &HelloReply, out: &mut BytesMut) {
@@ -110,6 +117,8 @@ pub(crate) fn decode_hello(
     let core = CoreId(get_u16(&mut body)?);
     let cluster_id = decode_text(&mut body, CLUSTER_ID_BYTES_MAX)?;
     let identity = if version >= IDENTITY_SINCE { decode_identity(&mut body)? } else { None };
+    let starts =
+        if version >= STARTS_SINCE { decode_starts(&mut body)? } else { StartHistory::default() };
     if let Some(fingerprint) = fingerprint {
         *fingerprint = Fingerprint::decode(version, &mut body)?;
     }
@@ -120,7 +129,17 @@ pub(crate) fn decode_hello(
     if core.0 >= cores {
         return Err(Problem("a core beyond the core count"));
     }
-    Ok(Hello { cluster_id, node, core, cores, shards, instance, identity, protocol: version })
+    Ok(Hello {
+        cluster_id,
+        node,
+        core,
+        cores,
+        shards,
+        instance,
+        identity,
+        starts,
+        protocol: version,
+    })
 }
 
 pub(crate) fn decode_reply(version: u8, mut body: Bytes) -> Result<HelloReply, Problem> {
@@ -197,6 +216,26 @@ pub(crate) fn decode_identity(body: &mut Bytes) -> Result<Option<ClusterIdentity
     let phase = if flags & FOUNDING == 0 { Phase::Formed } else { Phase::Founding };
     let uuid = ClusterUuid::from_bits(bits);
     Ok(Some(ClusterIdentity { uuid, phase, settled: flags & SETTLED != 0 }))
+}
+
+fn encode_starts(starts: &StartHistory, out: &mut BytesMut) {
+    out.put_u64_le(starts.origin);
+    out.put_u64_le(starts.count);
+    let recent = &starts.recent[..starts.recent.len().min(STARTS_KEPT)];
+    out.put_u16_le(recent.len() as u16);
+    for id in recent {
+        out.put_u64_le(*id);
+    }
+}
+
+fn decode_starts(body: &mut Bytes) -> Result<StartHistory, Problem> {
+    let (origin, count) = (get_u64(body)?, get_u64(body)?);
+    let listed = usize::from(get_u16(body)?);
+    if listed > STARTS_KEPT {
+        return Err(Problem("too many starts"));
+    }
+    let recent = (0..listed).map(|_| get_u64(body)).collect::<Result<_, _>>()?;
+    Ok(StartHistory { origin, count, recent })
 }
 
 /// Writes a length-prefixed string, truncated at a character boundary if it exceeds `max`.

@@ -138,6 +138,7 @@ pub(super) fn hello() -> Hello {
         shards: 16,
         instance: 0x0011_2233_4455_6677_8899_aabb_ccdd_eeff,
         identity: Some(ClusterIdentity::founded(ClusterUuid::from_random(7))),
+        starts: Default::default(),
         protocol: VERSION,
     }
 }

@@ -33,6 +33,7 @@ fn hello(node: u64) -> Hello {
         shards: 4,
         instance: u128::from(node),
         identity: Some(ClusterIdentity::founded(ClusterUuid::from_bits(7))),
+        starts: Default::default(),
         protocol: VERSION,
     }
 }
