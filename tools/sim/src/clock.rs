@@ -49,9 +49,9 @@ impl HostClock {
         self.ppm.set(ppm);
     }
 
-    /// Undoes all jumps of the wall clock.
-    pub fn set_right(&self) {
-        self.wall_offset_ms.set(0);
+    /// Sets the wall clock to the true time `now`.
+    pub fn set_right(&self, now: Duration) {
+        self.wall_offset_ms.set(now.as_millis() as i64 - self.monotonic(now).as_millis() as i64);
     }
 
     /// Moves the wall clock.
@@ -90,7 +90,7 @@ mod tests {
         let before = clock.unix_ms(Duration::ZERO);
         clock.jump(-5000);
         assert_eq!(clock.unix_ms(Duration::from_secs(1)), before - 4000);
-        clock.set_right();
+        clock.set_right(Duration::ZERO);
         assert_eq!(clock.unix_ms(Duration::ZERO), before);
     }
 }

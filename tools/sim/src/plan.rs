@@ -183,6 +183,8 @@ pub enum Fault {
     ManyStarts { who: Who, starts: u32, each_ms: u64 },
     /// The wall clock of a node jumps.
     WallClock { who: Who, jump_ms: i64 },
+    /// The wall clock of a node is so many days ahead from now on, or behind if negative. 0 corrects it.
+    WrongClock { who: Who, days: i32 },
     /// The clocks of a node run faster or slower, in parts per million.
     ClockRate { who: Who, ppm: i32 },
     /// These nodes run a program with flawed state machines until it is fixed.
@@ -247,6 +249,7 @@ impl Fault {
             Self::Tamper { what: Tampering::Swapped, .. } => "disk.swapped",
             Self::ManyStarts { .. } => "process.many_starts",
             Self::WallClock { .. } => "clock.jump",
+            Self::WrongClock { .. } => "clock.wrong",
             Self::ClockRate { .. } => "clock.rate",
             Self::Program { flaw: Flaw::Refuses, .. } => "program.refuses",
             Self::Program { flaw: Flaw::Panics(_), .. } => "program.panics",
@@ -350,6 +353,35 @@ impl Plan {
         faults.truncate(8);
         faults.sort_by_key(|timed| timed.at_ms);
         Self { seed, settings, faults }
+    }
+
+    /// Gives one node of some plans a clock that is days ahead or behind. It replaces their other faults of
+    /// clocks, because the cluster's time is checked only while one clock is wrong.
+    pub(super) fn with_wrong_clock(mut self) -> Self {
+        let rng = &mut Rng::with_seed(super::world::derive(self.seed, "wrong clock"));
+        let Settings { nodes, joiners, chaos_ms, .. } = self.settings;
+        if nodes < joiners + 2 || rng.u8(..4) > 0 {
+            return self;
+        }
+        self.faults.retain(|timed| {
+            !matches!(timed.fault, Fault::WallClock { .. } | Fault::ClockRate { .. })
+        });
+        // An only voter that finds no peer uses its own clock. Timers that it sets while that is ahead
+        // would not fire within the run.
+        let may_be_alone = self.faults.iter().any(|timed| {
+            matches!(timed.fault, Fault::ChangeMembers { .. } | Fault::ReplaceVoters { .. })
+        });
+        let errors: &[i32] = if may_be_alone { &[-2, -40] } else { &[2, 2, 400, -2, -40] };
+        let who = Who::Node(rng.u32(..nodes));
+        let mut at_ms = if rng.bool() { 0 } else { rng.u64(..chaos_ms) };
+        let mut days = one_of(rng, errors);
+        while at_ms < chaos_ms {
+            self.faults.push(Timed { at_ms, fault: Fault::WrongClock { who, days } });
+            at_ms += rng.u64(chaos_ms / 8..=chaos_ms);
+            days = if rng.bool() { 0 } else { one_of(rng, errors) };
+        }
+        self.faults.sort_by_key(|timed| timed.at_ms);
+        self
     }
 }
 

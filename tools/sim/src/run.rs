@@ -404,7 +404,7 @@ impl<W: Workload> Driver<W> {
             let mut cluster = self.cluster.borrow_mut();
             cluster.device(at).heal();
             cluster.device(at).calm();
-            cluster.clock(at).set_right();
+            cluster.clock(at).set_right(self.world.now());
             cluster.resume(at);
             if quorum.contains(&at) {
                 continue;

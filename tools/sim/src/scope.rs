@@ -43,7 +43,7 @@ impl Scope {
     /// Draws the plan of a seed.
     #[must_use]
     pub fn draw(self, seed: u64) -> Plan {
-        match self {
+        let plan = match self {
             Self::Engine => Plan::draw(seed),
             Self::Connections => Plan::draw_for_connections(seed),
             Self::Batches => batches::draw(seed),
@@ -52,7 +52,8 @@ impl Scope {
             Self::Services => services::draw(seed),
             Self::Upgrades => upgrades::draw(seed),
             Self::Messages => messages::draw(seed),
-        }
+        };
+        plan.with_wrong_clock()
     }
 
     /// Runs a plan with the built-in workload. If `story` is set, records a readable event log.

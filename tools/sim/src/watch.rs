@@ -12,7 +12,7 @@ use coracle_engine::transport::wire::Frame;
 use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, StateMachine};
 use coracle_wal::follow::DurableFiles;
 
-use super::checks::{Change, Checker, Contact, DurableView, Violation, Watch, is_failure};
+use super::checks::{Change, Checker, Clocks, Contact, DurableView, Violation, Watch, is_failure};
 use super::disk::{DurableChange, SimDevice, SimDisk};
 use super::net::{HostId, Net, NumberedAppends};
 use super::program::REFUSAL;
@@ -30,6 +30,7 @@ struct Inner {
     shards: u32,
     progress: RefCell<Progress>,
     contact: RefCell<Contact>,
+    clocks: Rc<Clocks>,
     appends: RefCell<NumberedAppends>,
     rollout: OnceCell<Rc<Rollout>>,
 }
@@ -81,12 +82,15 @@ impl Checks {
             }
         }
         let watch = Watch::new(checker, settings.tiers.chunk_bytes);
+        let clocks = Rc::new(Clocks::new(world));
+        watch.check_hooks_with(&clocks);
         let mut rng = world.rng_for("whole runs");
         let share = one_of(&mut rng, &[0.0, 0.5, 0.5, 1.0]);
         nodes.iter().filter(|_| rng.f64() < share).for_each(|(node, _)| watch.pass_runs(*node));
         Self(Rc::new(Inner {
             world: world.clone(),
             watch,
+            clocks,
             shards: settings.shards,
             progress: RefCell::default(),
             rollout: OnceCell::new(),
@@ -192,6 +196,11 @@ impl Checks {
         self.0.watch.checker_mut().disk_error(node);
     }
 
+    /// Records that a node's clock jumps, or changes its rate.
+    pub fn clock_fault(&self, node: NodeId) {
+        self.0.clocks.note_fault(node);
+    }
+
     /// Records that a node runs a flawed program, so its replicas may halt.
     pub fn flawed(&self, node: NodeId) {
         self.0.watch.checker_mut().flawed(node);
@@ -228,6 +237,7 @@ impl Checks {
                     panic!("node {from} sends an unreadable frame to node {to}: {problem}")
                 });
             for (shard, message) in messages {
+                inner.watch.keep(inner.clocks.sent(from, shard, &message));
                 inner.watch.sent(from, to, &Frame::Raft { shard, message });
             }
         }));
@@ -362,6 +372,9 @@ impl Observer for Turns {
             progress.disk.insert((core.node, core.core), (bytes, most));
         }
         for shard in core.touched() {
+            if shard.raft().is_only_voter() {
+                self.checks.0.clocks.note_only_voter(core.node);
+            }
             progress.backed_off.extend(shard.raft().backed_off_peers());
             let place = (core.node, shard.id());
             match shard.suspended() {

@@ -4,6 +4,7 @@
 
 mod app;
 mod back_off;
+mod clocks;
 mod hangs;
 mod modes;
 mod rollback;

@@ -30,6 +30,7 @@
 //! Client-visible behavior is checked separately, by `coracle_testkit::history`.
 
 mod chain;
+mod clocks;
 mod contact;
 mod durable;
 mod frames;
@@ -54,6 +55,7 @@ use shard::ShardTruth;
 use violation::fail;
 
 pub use chain::{Chain, Link, hash_bytes, hash_entry};
+pub(crate) use clocks::Clocks;
 pub use contact::Contact;
 pub use durable::{Change, DurableLog, DurableShard, DurableView, History};
 pub use members::decides;

@@ -92,6 +92,8 @@ pub enum Invariant {
     Readmitted,
     /// No message from a peer contradicts an earlier promise.
     Contradiction,
+    /// While at most one clock is wrong, every time that a leader uses is close to the true time.
+    MajorityTime,
     /// Queues, buffers and windows stay within their limits.
     Limits,
 }

@@ -1,6 +1,6 @@
 //! Connects a shared checker to cores and state machines, and stores the first violation.
 
-use std::cell::{Ref, RefCell, RefMut};
+use std::cell::{OnceCell, Ref, RefCell, RefMut};
 use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 
@@ -17,7 +17,7 @@ use coracle_engine::{
 };
 use coracle_wal::AlignedBuf;
 
-use super::{Checked, Checker, Violation, hash_bytes};
+use super::{Checked, Checker, Clocks, Violation, hash_bytes};
 use crate::forward::forward;
 use crate::program::apply_each;
 
@@ -30,6 +30,7 @@ struct Inner {
     /// Nodes whose state machines receive many entries per call, through `apply_run`. The others
     /// receive single entries, so that their replies can be compared.
     takes_runs: RefCell<BTreeSet<NodeId>>,
+    clocks: OnceCell<Rc<Clocks>>,
 }
 
 /// A shared, cloneable handle to a checker.
@@ -41,7 +42,13 @@ impl Watch {
     #[must_use]
     pub fn new(checker: Checker, chunk_bytes: usize) -> Self {
         let (checker, violation) = (RefCell::new(checker), RefCell::new(None));
-        Self(Rc::new(Inner { checker, violation, chunk_bytes, takes_runs: RefCell::default() }))
+        let (takes_runs, clocks) = Default::default();
+        Self(Rc::new(Inner { checker, violation, chunk_bytes, takes_runs, clocks }))
+    }
+
+    /// Has `clocks` check the time of each call of a hook.
+    pub(crate) fn check_hooks_with(&self, clocks: &Rc<Clocks>) {
+        self.0.clocks.get_or_init(|| clocks.clone());
     }
 
     /// Makes the state machines of `node` receive many entries per call, through `apply_run`.
@@ -285,6 +292,9 @@ impl LeaderHook for Watched {
 
     fn call(&self, call: HookCall) -> Vec<Bytes> {
         self.watch.feed(|checker| checker.hook_called(self.node, &call));
+        if let Some(clocks) = self.watch.0.clocks.get() {
+            self.watch.keep(clocks.hook_called(self.node, &call));
+        }
         self.inner.hook().map_or_else(Vec::new, |hook| hook.call(call))
     }
 }

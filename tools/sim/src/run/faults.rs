@@ -172,11 +172,21 @@ impl<W: Workload> Driver<W> {
             }
             Fault::WallClock { who, jump_ms } => {
                 let Some(at) = self.victim(who) else { return false };
+                self.checks.clock_fault(NodeId(at as u64 + 1));
                 self.cluster.borrow().clock(at).jump(jump_ms);
+                true
+            }
+            Fault::WrongClock { who, days } => {
+                let Some(at) = self.victim(who) else { return false };
+                self.checks.clock_fault(NodeId(at as u64 + 1));
+                let cluster = self.cluster.borrow();
+                cluster.clock(at).set_right(self.world.now());
+                cluster.clock(at).jump(i64::from(days) * 86_400_000);
                 true
             }
             Fault::ClockRate { who, ppm } => {
                 let Some(at) = self.victim(who) else { return false };
+                self.checks.clock_fault(NodeId(at as u64 + 1));
                 self.cluster.borrow().clock(at).set_rate(self.world.now(), ppm);
                 true
             }

@@ -50,8 +50,12 @@ impl Oracle {
     pub(super) fn new(world: &World, plan: &Plan, model: Shared, configured: Retention) -> Self {
         let (bytes, age) = (configured.max_bytes, configured.max_age);
         let limits = Limits { trimmed_before: LogIndex(0), bytes, age };
-        let changes_clock =
-            |fault| matches!(fault, Fault::WallClock { .. } | Fault::ClockRate { .. });
+        let changes_clock = |fault| {
+            matches!(
+                fault,
+                Fault::WallClock { .. } | Fault::WrongClock { .. } | Fault::ClockRate { .. }
+            )
+        };
         Self {
             world: world.clone(),
             model,
