@@ -21,7 +21,7 @@ use rustix::fs::{IFlags, StatVfs, fstatfs, fstatvfs, ioctl_getflags, ioctl_setfl
 /// Name of the probe file on file systems that do not support unnamed files.
 const PROBE: &str = ".coracle-probe";
 
-/// What a file system does with writes of the log's block size that ask for O_DIRECT.
+/// The way a file system handles O_DIRECT for writes of the log's block size.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DirectWrites {
     /// They bypass the page cache.

@@ -27,7 +27,7 @@ const P_384: &str = "ec -pkeyopt ec_paramgen_curve:P-384";
 const P_521: &str = "ec -pkeyopt ec_paramgen_curve:P-521";
 
 /// Only a test that fails waits this long.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A key and its self-signed certificate, which both sides use and trust.
 struct Identity(TempDir);
@@ -106,7 +106,7 @@ impl Identity {
             assert_eq!(client.0.try_wait().unwrap(), None, "s_client has not connected");
             thread::sleep(Duration::from_millis(2));
         };
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut stream = StreamOwned::new(ServerConnection::new(config.into()).unwrap(), socket);
         client.0.stdin.take().unwrap().write_all(b"ping").unwrap();
         assert_eq!(&read_four(&mut stream), b"ping");
@@ -128,7 +128,7 @@ impl Identity {
         let mut lines = BufReader::new(server.0.stdout.as_mut().unwrap()).lines();
         let address = lines.find_map(|line| Some(line.ok()?.strip_prefix("ACCEPT ")?.to_owned()));
         let socket = TcpStream::connect(address.unwrap()).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let connection = ClientConnection::new(config.into(), "localhost".try_into().unwrap());
         let mut stream = StreamOwned::new(connection.unwrap(), socket);
         stream.write_all(b"ping\n").unwrap();
