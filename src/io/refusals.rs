@@ -24,7 +24,7 @@ impl Refusals {
     pub(crate) fn report_request(&mut self, name: &str, reason: &str) {
         let line = format!("denied a request with the certificate {name:?}: {reason}");
         if self.is_new(line.clone(), Instant::now()) {
-            tracing::warn!("{line}");
+            crate::log_warn!("{line}");
         } else {
             tracing::debug!("{line}");
         }

@@ -134,7 +134,7 @@ pub struct CoreMetrics {
     pub flapping: Vec<(NodeId, u32)>,
     /// Whether the core is drained, and so declines leadership.
     pub is_drained: bool,
-    /// What is wrong with the time on this node, if anything.
+    /// The problem with the time on this node, if there is one.
     pub clock_problem: Option<ClockProblem>,
     /// Why the log has failed, if it has.
     pub log_failure: Option<String>,

@@ -44,7 +44,7 @@ impl Refusals {
     /// Records that a proposal was kept out of the log.
     pub(crate) fn note_error(&mut self, shard: ShardId, error: &ProposeError, now: Duration) {
         match *error {
-            // Health finds these states even while nobody writes.
+            // Health finds these states even while no client writes.
             ProposeError::LOG_FULL
             | ProposeError::NoSpace
             | ProposeError::StorageFailed(_)

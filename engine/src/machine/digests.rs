@@ -89,7 +89,7 @@ pub(crate) fn sample_unadmitted(index: LogIndex) {
     }
 }
 
-/// What the replicas compare of one entry. A `result` counts only between programs of one version.
+/// The parts of one entry that replicas compare. A `result` counts only between programs of one version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sample {
     Result(Digest),

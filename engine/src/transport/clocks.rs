@@ -35,7 +35,7 @@ use crate::limits::{
 };
 use crate::transport::wire::{ClockQuery, ClockReply};
 
-/// What is wrong with the time on a node.
+/// A problem with the time on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClockProblem {

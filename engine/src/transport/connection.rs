@@ -350,7 +350,7 @@ impl PeerConnection {
             return;
         }
         if let Err(error) = push(&mut self.out.borrow_mut()) {
-            tracing::error!(peer = %self.peer, "frame about clocks not sent: {error}");
+            crate::log_error!(peer = %self.peer, "frame about clocks not sent: {error}");
         }
         self.flush();
     }

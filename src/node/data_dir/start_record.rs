@@ -35,7 +35,7 @@ const MAGIC: &[u8] = b"CRCLSTRT";
 /// The first format whose directories have always had this file.
 const SINCE_FORMAT: u32 = format_for(10);
 
-/// What is known about a data directory when its node starts.
+/// The state of a data directory when its node starts.
 #[derive(Clone, Copy)]
 pub(in crate::node) struct Directory<'a> {
     pub(in crate::node) path: &'a Path,
@@ -67,7 +67,10 @@ pub(in crate::node) fn add_start(dir: Directory<'_>) -> io::Result<Starts> {
     let mut starts = stored.clone();
     starts.own.push(id);
     if let Err(error) = write(dir.path, dir.cluster, &starts) {
-        tracing::warn!("this start is not recorded in {}: {error}", dir.path.join(FILE).display());
+        crate::log_warn!(
+            "this start is not recorded in {}: {error}",
+            dir.path.join(FILE).display()
+        );
         return Ok(stored);
     }
     Ok(starts)

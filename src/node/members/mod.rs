@@ -512,7 +512,7 @@ impl MembershipHandle {
             let written = start_record::write(&self.dir, now.identity, starts);
             // The file only adds a check, so it must not hold up the others.
             if let Err(error) = written {
-                tracing::warn!("the start of another node is not stored: {error}");
+                crate::log_warn!("the start of another node is not stored: {error}");
             }
         }
         file::write((&self.dir, &self.owner), Some(&self.stored), now)?;

@@ -84,13 +84,13 @@ impl ClockGuard {
 
 fn log_change(problem: Option<ClockProblem>) {
     match problem {
-        Some(ClockProblem::Wrong { ahead_ms }) => tracing::warn!(
+        Some(ClockProblem::Wrong { ahead_ms }) => crate::log_warn!(
             "the clock of this machine is {} s {} the cluster's time; this node gives up leadership \
              and uses the cluster's time until the clock is corrected",
             ahead_ms.unsigned_abs() / 1000,
             if ahead_ms > 0 { "ahead of" } else { "behind" }
         ),
-        Some(ClockProblem::Disputed { other }) => tracing::warn!(
+        Some(ClockProblem::Disputed { other }) => crate::log_warn!(
             "this node and node {other} disagree about the time, and no majority decides; writes \
              that need the time are refused until the wrong clock is corrected or another node starts"
         ),

@@ -71,7 +71,7 @@ impl StartHistory {
     }
 }
 
-/// What a node stores about its own starts, and about those of its peers.
+/// A node's stored record of its own starts, and of those of its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Starts {
     /// This node's starts.

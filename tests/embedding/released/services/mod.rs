@@ -79,7 +79,7 @@ fn lines<T: Debug>(items: impl IntoIterator<Item = T>) -> Vec<String> {
     items.into_iter().map(|item| format!("{item:?}")).collect()
 }
 
-/// What the data holds, and how far the test has come.
+/// The extent of the data, and the progress of the test.
 #[derive(Clone, Copy)]
 struct Stage<'a> {
     notes: &'a Notes,
