@@ -17,14 +17,18 @@
 //! Timers and messages run in order, so one that frees memory may wait behind one that adds some. They
 //! may therefore use a *reserve* beyond the limit. Senders that still take writes can use that up, so a
 //! second one is kept for *urgent* messages: those that hold up the timers of a full shard.
+//!
+//! A full shard still takes commands that add nothing, such as deletes, and keeps their request ids. If
+//! the shard grows nevertheless, it refuses new ids too.
 
 use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::limits::{
-    FIRST_GROWTH_BYTES, GROWTH_MEMORY_ENTRIES, MEMORY_GROWTH_BYTES_MIN, MEMORY_RESERVES,
-    MEMORY_SLACK_BYTES_MIN, MEMORY_SLACK_PARTS, SMALL_GROWTH_BYTES,
+    FIRST_GROWTH_BYTES, FULL_GROWTH_BYTES_MIN, FULL_GROWTH_PARTS, GROWTH_MEMORY_ENTRIES,
+    MEMORY_GROWTH_BYTES_MIN, MEMORY_RESERVES, MEMORY_SLACK_BYTES_MIN, MEMORY_SLACK_PARTS,
+    SMALL_GROWTH_BYTES,
 };
 
 thread_local! {
@@ -44,7 +48,15 @@ pub struct MemoryLimit(Arc<Counters>);
 #[derive(Debug, Default)]
 struct Counters {
     limit: AtomicU64,
+    /// What the replicas report, without their outboxes.
     used: AtomicU64,
+    outboxes: AtomicU64,
+    /// Whether the node has chosen the limit itself, and measures its process.
+    is_derived: AtomicBool,
+    /// The usage according to that measurement.
+    measured: AtomicU64,
+    /// Whether a state machine in memory has not reported its whole size.
+    has_unknown_size: AtomicBool,
     /// The highest usage since [`MemoryLimit::take_peak_bytes`] was last called.
     peak: AtomicU64,
     /// The estimated growth from entries that the node has not replayed since it started.
@@ -58,6 +70,32 @@ impl MemoryLimit {
         Self(Arc::new(Counters { limit: bytes.into(), ..Counters::default() }))
     }
 
+    /// Creates the default limit of a node that [measures](Self::set_measured_bytes) its process.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn derived(bytes: u64) -> Self {
+        let limit = Self::new(bytes);
+        limit.0.is_derived.store(true, Ordering::Relaxed);
+        limit
+    }
+
+    /// Returns true for a [derived](Self::derived) limit that has not been changed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_derived(&self) -> bool {
+        self.0.is_derived.load(Ordering::Relaxed)
+    }
+
+    /// Sets the least usage of a derived limit, whatever the state machines report.
+    #[doc(hidden)]
+    pub fn set_measured_bytes(&self, bytes: u64) {
+        self.0.measured.store(bytes, Ordering::Relaxed);
+    }
+
+    fn measured_bytes(&self) -> u64 {
+        if self.is_derived() { self.0.measured.load(Ordering::Relaxed) } else { 0 }
+    }
+
     /// Returns the limit in bytes, or 0 if there is none.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -66,13 +104,35 @@ impl MemoryLimit {
 
     /// Changes the limit, also while the node runs. 0 removes it.
     pub fn set_bytes(&self, bytes: u64) {
+        self.0.is_derived.store(false, Ordering::Relaxed);
         self.0.limit.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the memory usage that the node's state machines report, in bytes.
+    /// Returns the memory usage of the node's shards in bytes: what their machines report, and their
+    /// timers, request ids, messages, events and kept replies in memory. Under a node's default limit,
+    /// the usage is higher if the process has less room left than that would suggest.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
-        self.0.used.load(Ordering::Relaxed)
+        self.reported_bytes().max(self.measured_bytes())
+    }
+
+    /// Like [`MemoryLimit::used_bytes`], without regard to the process.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reported_bytes(&self) -> u64 {
+        let outboxes = self.0.outboxes.load(Ordering::Relaxed);
+        self.0.used.load(Ordering::Relaxed).saturating_add(outboxes)
+    }
+
+    /// Returns true once a state machine in memory has had an [unknown size](Self::unknown_size).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_unknown_size(&self) -> bool {
+        self.0.has_unknown_size.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_unknown_size(&self) {
+        self.0.has_unknown_size.store(true, Ordering::Relaxed);
     }
 
     /// Returns the highest usage since the previous call on any clone, and starts a new
@@ -110,6 +170,13 @@ impl MemoryLimit {
         }
     }
 
+    /// Like [`MemoryLimit::record`], for outboxes. They count as used, but take no room from messages.
+    pub(crate) fn record_outboxes(&self, before: u64, after: u64) {
+        if before != after {
+            self.0.outboxes.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+        }
+    }
+
     /// Returns an estimate of the usage that the replay of the logs will add.
     pub(crate) fn unreplayed(&self) -> u64 {
         self.0.unreplayed.load(Ordering::Relaxed)
@@ -122,7 +189,11 @@ impl MemoryLimit {
 
     /// Returns what may still be added, or `None` without a limit.
     pub(crate) fn room(&self) -> Option<Headroom> {
-        let (limit, used) = (Some(self.bytes()).filter(|limit| *limit > 0)?, self.used_bytes());
+        let limit = Some(self.bytes()).filter(|limit| *limit > 0)?;
+        // The measurement includes the outboxes too.
+        let measured =
+            self.measured_bytes().saturating_sub(self.0.outboxes.load(Ordering::Relaxed));
+        let used = self.0.used.load(Ordering::Relaxed).max(measured);
         let slack = (limit / MEMORY_SLACK_PARTS).max(limit.min(MEMORY_SLACK_BYTES_MIN));
         let bytes = match limit.saturating_sub(used) {
             0 => 0,
@@ -155,11 +226,18 @@ pub(crate) struct Size {
     applied: u64,
     /// The growth that a proposal counts as, unless it has more or none.
     pub(crate) per_entry: u64,
+    /// The lowest size since this replica has led a full shard.
+    pub(crate) lowest_when_full: Option<u64>,
 }
 
 impl Size {
-    pub(crate) const NEW: Self =
-        Self { bytes: 0, outbox: 0, applied: 0, per_entry: FIRST_GROWTH_BYTES };
+    pub(crate) const NEW: Self = Self {
+        bytes: 0,
+        outbox: 0,
+        applied: 0,
+        per_entry: FIRST_GROWTH_BYTES,
+        lowest_when_full: None,
+    };
 
     /// Records the size after the entry `applied`. The estimate rises at once, and falls gradually.
     pub(crate) fn update(&mut self, bytes: u64, applied: u64) {
@@ -170,6 +248,29 @@ impl Size {
         }
         (self.bytes, self.applied) = (bytes, applied);
     }
+
+    /// Returns how a leader counts the request ids of its next proposals.
+    pub(crate) fn fullness(&mut self, is_full: bool) -> Fullness {
+        if !is_full {
+            self.lowest_when_full = None;
+            return Fullness::HasRoom;
+        }
+        let lowest = self.lowest_when_full.map_or(self.bytes, |lowest| lowest.min(self.bytes));
+        self.lowest_when_full = Some(lowest);
+        let has_grown = self.bytes - lowest > FULL_GROWTH_BYTES_MIN.max(lowest / FULL_GROWTH_PARTS);
+        if has_grown { Fullness::FullAndGrowing } else { Fullness::Full }
+    }
+}
+
+/// Decides what a request id means for the growth of its command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fullness {
+    /// The id is not looked up.
+    HasRoom,
+    /// A repeated request adds nothing, so it still gets its first result.
+    Full,
+    /// In addition, a new id counts even if its command adds nothing.
+    FullAndGrowing,
 }
 
 /// The memory that proposals will add.
@@ -304,6 +405,36 @@ mod tests {
         assert_eq!(limit.used_bytes(), 60 * MIB);
         limit.set_bytes(0);
         assert_eq!(limit.room(), None);
+    }
+
+    #[test]
+    fn outboxes_count_as_used_and_leave_the_room_to_messages() {
+        let limit = MemoryLimit::new(160 * MIB);
+        let room = limit.room();
+        limit.record_outboxes(0, 200 * MIB);
+        assert_eq!((limit.used_bytes(), limit.room()), (200 * MIB, room));
+    }
+
+    #[test]
+    fn the_process_counts_until_the_program_sets_a_limit() {
+        let limit = MemoryLimit::derived(MIB);
+        limit.record(0, 100);
+        limit.set_measured_bytes(MIB);
+        assert_eq!((limit.used_bytes(), limit.room().map(|room| room.bytes)), (MIB, Some(0)));
+        limit.set_bytes(MIB);
+        assert_eq!(limit.used_bytes(), 100);
+    }
+
+    #[test]
+    fn new_ids_count_once_a_full_shard_keeps_growing() {
+        use Fullness::{Full, FullAndGrowing, HasRoom};
+        let mut size = Size::NEW;
+        let steps = [(640, true), (650, true), (320, true), (326, true), (326, false), (330, true)];
+        let found = steps.map(|(mib, is_full)| {
+            size.bytes = mib * MIB;
+            size.fullness(is_full)
+        });
+        assert_eq!(found, [Full, Full, Full, FullAndGrowing, HasRoom, Full]);
     }
 
     #[test]

@@ -5,11 +5,13 @@ use bytes::{Bytes, BytesMut};
 use super::{Applier, Journal, MachineState};
 use crate::StateMachine;
 use crate::feed::{INSPECTION, is_reserved};
+use crate::limits::ROW_COST_BYTES;
 use crate::machine::digests::Digest;
 use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::identified::Identified;
 use crate::machine::versions::{Schema, scope};
+use crate::memory::Fullness;
 use crate::services::DueTimers;
 use crate::services::mail::{self, is_mail};
 
@@ -124,12 +126,27 @@ impl<M: StateMachine> Applier<M> {
         self.sessions.as_ref().map_or_else(|| inner(entry), |it| it.frees_space(entry, &inner))
     }
 
-    pub(crate) fn memory_growth(&self, entry: &Bytes) -> u64 {
+    pub(crate) fn memory_growth(&self, entry: &Bytes, fullness: Fullness) -> u64 {
         let inner = |payload: &Bytes| match &self.client_timers {
             Some(timers) => timers.memory_growth(payload, &self.state),
-            None => without_id(payload, |it| self.state.memory_growth(it)),
+            None => self.growth_of_command(payload, fullness),
         };
         self.sessions.as_ref().map_or_else(|| inner(entry), |it| it.memory_growth(entry, &inner))
+    }
+
+    /// Returns the growth that `command` causes, together with its request id.
+    fn growth_of_command(&self, command: &Bytes, fullness: Fullness) -> u64 {
+        let Some(request) = Identified::decode(command) else {
+            return self.state.memory_growth(command);
+        };
+        let own = || self.state.memory_growth(&command.slice_ref(request.command));
+        let Some(services) = self.services.as_ref() else { return own() };
+        match fullness {
+            Fullness::HasRoom => own(),
+            _ if services.remembers(request.id) => 0,
+            Fullness::Full => own(),
+            Fullness::FullAndGrowing => own().saturating_add(ROW_COST_BYTES),
+        }
     }
 
     #[inline]

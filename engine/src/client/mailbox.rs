@@ -32,7 +32,7 @@ use crate::client::status::{CoreStatus, DrainReport, PartialStatus, ShardLocatio
 use crate::client::trace::Trace;
 use crate::directory::Update;
 use crate::feed::Read;
-use crate::limits::{MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
+use crate::limits::{Limits, MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
 use crate::machine::digests::{Verification, VerifyError};
 use crate::placement::{BalancerError, Change, Settings, Status};
 use crate::raft::membership::Reconfiguration;
@@ -54,6 +54,7 @@ struct Inner {
     commands: ArrayQueue<Command>,
     /// Total payload bytes of the queued commands.
     bytes: AtomicUsize,
+    bytes_max: usize,
     waker: AtomicWaker,
     rounds: Lanes,
     /// Set when the core has stopped and no longer receives commands.
@@ -78,9 +79,20 @@ impl Mailbox {
     /// allocated immediately: 64 Ki commands take about 6 MB.
     #[must_use]
     pub fn with_capacity(commands: usize) -> Self {
+        Self::with_room(commands, REQUEST_BYTES_PER_CORE_MAX)
+    }
+
+    /// Creates an empty mailbox for a core that has these `limits`.
+    #[must_use]
+    pub fn within(limits: &Limits) -> Self {
+        Self::with_room(MAILBOX_COMMANDS_MAX, limits.request_bytes_per_core_max)
+    }
+
+    fn with_room(commands: usize, bytes_max: usize) -> Self {
         Self(Arc::new(Inner {
             commands: ArrayQueue::new(commands.max(1)),
             bytes: AtomicUsize::new(0),
+            bytes_max,
             waker: AtomicWaker::new(),
             rounds: Lanes::new(),
             closed: AtomicBool::new(false),
@@ -96,7 +108,7 @@ impl Mailbox {
             return Ok(());
         }
         let bytes = command.payload_bytes();
-        if self.0.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > REQUEST_BYTES_PER_CORE_MAX {
+        if self.0.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > self.0.bytes_max {
             self.0.bytes.fetch_sub(bytes, Ordering::Relaxed);
             sometimes!(mailbox_full);
             return Err(command);
@@ -223,7 +235,7 @@ impl RemoteCore {
 
     fn gather(&self, shard: ShardId, payload: &[u8]) -> Option<Place> {
         // A round counts as if it were full, so rounds must leave room for single proposals.
-        let is_crowded = self.0.0.bytes.load(Ordering::Relaxed) > REQUEST_BYTES_PER_CORE_MAX / 4;
+        let is_crowded = self.0.0.bytes.load(Ordering::Relaxed) > self.0.0.bytes_max / 4;
         if is_crowded || self.0.0.origin.is_inherited() {
             return None;
         }

@@ -13,10 +13,11 @@ use crate::core::config::CoreConfig;
 use crate::core::replicas::{Renumbering, ReplicaSet};
 use crate::env::Env;
 use crate::limits::{
-    MEMORY_FULL_TIMEOUTS, MEMORY_RETRY_PAUSE, MEMORY_WARNING_PAUSE, MESSAGE_BYTES_MAX,
+    ENTRY_COST_BYTES, MEMORY_FULL_TIMEOUTS, MEMORY_GROWTH_BYTES_MIN, MEMORY_RETRY_PAUSE,
+    MEMORY_WARNING_PAUSE, MESSAGE_BYTES_MAX,
 };
 use crate::log::Index;
-use crate::memory::{Budget, Growth, Headroom, MemoryLimit, Size};
+use crate::memory::{Budget, Fullness, Growth, Headroom, MemoryLimit, Size};
 use crate::raft::Role;
 use crate::replica::Replica;
 use crate::transport::cluster::Cluster;
@@ -35,8 +36,9 @@ pub(crate) struct MemoryGuard {
     outboxes: u64,
     /// The cores of this node, each of which may have as much.
     own_cores: u64,
-    /// The part of `used` that `limit` has counted.
+    /// The parts of `used` and of `outboxes` that `limit` has counted.
     published: u64,
+    published_outboxes: u64,
     /// The headroom of each node that has a limit, including this one.
     rooms: BTreeMap<NodeId, Room>,
     /// The number of cores in the whole cluster.
@@ -61,7 +63,7 @@ pub(crate) struct MemoryGuard {
     /// The time and the count of applied entries when deferred proposals were last retried.
     retried: (Duration, u64),
     warned_at: Option<Duration>,
-    warned_of_unknown_size: bool,
+    has_unknown_size: bool,
 }
 
 /// The latest known memory headroom of a node.
@@ -163,6 +165,8 @@ impl MemoryGuard {
     fn publish(&mut self) {
         if let Some(limit) = &self.limit {
             limit.record(std::mem::replace(&mut self.published, self.used), self.used);
+            let before = std::mem::replace(&mut self.published_outboxes, self.outboxes);
+            limit.record_outboxes(before, self.outboxes);
         }
     }
 
@@ -198,6 +202,7 @@ impl MemoryGuard {
         self.replay_times = (now, now + MEMORY_FULL_TIMEOUTS * config.election_timeout);
         if let Some(old) = self.limit.replace(limit) {
             old.record(std::mem::take(&mut self.published), 0);
+            old.record_outboxes(std::mem::take(&mut self.published_outboxes), 0);
         }
         self.sizes.resize(replicas.len(), Size::NEW);
         replicas.iter().enumerate().for_each(|(slot, shard)| self.measure(slot, shard));
@@ -242,18 +247,27 @@ impl MemoryGuard {
         };
         let outbox = shard.outbox_bytes();
         self.outboxes = self.outboxes + outbox - std::mem::replace(&mut size.outbox, outbox);
-        let after = after.saturating_sub(outbox);
+        let beside_files = shard.worker().map_or(0, |worker| worker.status().memory_bytes);
+        let after = after.saturating_sub(outbox).saturating_add(beside_files);
         self.used = self.used.wrapping_sub(size.bytes).wrapping_add(after);
         size.update(after, shard.applied().0);
-        if is_unknown && !self.warned_of_unknown_size {
-            self.warn_of_unknown_size(shard);
+        if shard.raft.role() != Role::Leader {
+            size.lowest_when_full = None;
+        }
+        if is_unknown && !self.has_unknown_size {
+            self.note_unknown_size(shard);
         }
     }
 
-    fn warn_of_unknown_size(&mut self, shard: &Replica) {
-        let is_limited = self.limit.as_ref().is_some_and(|limit| limit.bytes() > 0);
-        if is_limited && shard.durable.is_none() && shard.id != ShardId::CATALOG {
-            self.warned_of_unknown_size = true;
+    fn note_unknown_size(&mut self, shard: &Replica) {
+        let Some(limit) = &self.limit else { return };
+        if limit.bytes() == 0 || shard.durable.is_some() || shard.id == ShardId::CATALOG {
+            return;
+        }
+        self.has_unknown_size = true;
+        limit.record_unknown_size();
+        // A derived limit covers the machine by measuring the process.
+        if !limit.is_derived() {
             crate::log_warn!(shard = %shard.id, "the memory limit (`maxmemory`) does not cover this \
                 state machine: implement `memory_bytes`");
         }
@@ -320,6 +334,22 @@ impl MemoryGuard {
         room.is_some_and(|it| it.bytes < 2 * MESSAGE_BYTES_MAX as u64)
     }
 
+    /// Returns the growth of a replica's proposals if that needs no call of its machine, which would decode
+    /// each command once more. Far from the node's default limit, their size is enough.
+    fn rough_growth(&self, shard: &Replica, available: u64, per_entry: u64) -> Option<Growth> {
+        if shard.durable.is_some() {
+            return Some(Growth::default());
+        }
+        if !self.limit.as_ref().is_some_and(MemoryLimit::is_derived) {
+            return None;
+        }
+        let bytes = shard.incoming_bytes() as u64;
+        let commands_max = bytes / ENTRY_COST_BYTES as u64;
+        let growth = Growth::new(bytes, commands_max.saturating_mul(per_entry));
+        let is_ample = growth.expected().saturating_add(MEMORY_GROWTH_BYTES_MIN) <= available;
+        is_ample.then_some(growth)
+    }
+
     /// Submits the requests of a replica to Raft, as far as the memory of the shard's nodes allows.
     pub(crate) fn submit(
         &mut self,
@@ -334,8 +364,14 @@ impl MemoryGuard {
         let is_behind = shard.has_uncounted_entries();
         let available = if is_behind { 0 } else { self.budget(tightest).available() };
         let (mut growth, mut deferred) = (Growth::default(), None);
-        let per_entry = self.sizes.get(slot).map_or(0, |size| size.per_entry);
-        if let Some(all) = shard.growth_within(available, per_entry) {
+        let is_full = available == 0 && !is_behind && self.is_full(shard);
+        let (per_entry, fullness) = match self.sizes.get_mut(slot) {
+            Some(size) => (size.per_entry, size.fullness(is_full)),
+            None => (0, Fullness::HasRoom),
+        };
+        shard.machine().set_fullness(fullness);
+        let rough = self.rough_growth(shard, available, per_entry);
+        if let Some(all) = rough.or_else(|| shard.growth_within(available, per_entry)) {
             growth = all;
         } else if let Some(room) =
             self.tightest_of(|node| shard.raft.configuration().is_member(node))
@@ -417,7 +453,7 @@ impl Drop for MemoryGuard {
     /// Subtracts this core's usage from the limit, which may be reused for another node.
     fn drop(&mut self) {
         self.end_replays(|_| true);
-        self.used = 0;
+        (self.used, self.outboxes) = (0, 0);
         self.publish();
     }
 }

@@ -46,6 +46,8 @@ pub(crate) struct Status {
     pub(crate) flushed: LogIndex,
     pub(crate) disk: DiskUse,
     pub(crate) usage: Usage,
+    /// The replies, timers and reserved rows that the engine keeps in memory for the machine.
+    pub(crate) memory_bytes: u64,
     /// See [`DurableMachine::deadline_ms`].
     pub(crate) deadline_ms: Option<u64>,
     /// Whether a flush has failed since `flushed` was reached.
@@ -209,7 +211,10 @@ impl DiskApplier {
     pub(super) fn update_status(&mut self) {
         let durable = self.state.durable_index().min(self.progress().index);
         let (mut disk, is_paused) = (self.state.disk_use(), self.state.is_feed_paused());
+        let replies = self.sessions.as_ref().map_or(0, |sessions| sessions.table.kept_bytes());
+        let timers = self.client_timers.as_ref().map_or(0, |timers| timers.table.bytes());
         let services = self.services_mut();
+        let memory_bytes = replies + timers + services.memory_bytes();
         disk.bytes += services.feed().map_or(0, StoredFeed::disk_bytes);
         let mut usage = services.usage();
         usage.room.take_if(|_| is_paused && !services.keeps_commands());
@@ -217,7 +222,8 @@ impl DiskApplier {
         let _ = contain_request("gauges", || self.state.gauges(&mut self.disk.gauges));
         let (flushed, deadline_ms) =
             (self.disk.status.flushed.max(durable), self.state.deadline_ms());
-        self.disk.status = Status { flushed, disk, usage, deadline_ms, has_failed_flush: false };
+        self.disk.status =
+            Status { flushed, disk, usage, memory_bytes, deadline_ms, has_failed_flush: false };
     }
 
     pub(super) fn freeze(&mut self) -> Result<Frozen, MachineError> {

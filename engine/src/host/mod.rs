@@ -42,6 +42,7 @@ use crate::machine::panics::contain_panic;
 use crate::machine::replies::RunReplies;
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::{InEffect, Marker, Rules, Schema};
+use crate::memory::Fullness;
 use crate::services::{DueTimers, Services};
 use crate::{Apply, ApplyRun, StateMachine};
 
@@ -68,6 +69,7 @@ struct Hosted {
     is_described: Cell<bool>,
     /// Whether the shard fails its rehearsal, and an operator has excluded it from the upgrade.
     is_left_behind: Cell<bool>,
+    fullness: Cell<Fullness>,
     has_outdated_log: Cell<bool>,
 }
 
@@ -102,6 +104,7 @@ impl HostedMachine {
             snapshot: RefCell::default(),
             feed: OnceCell::new(),
             is_left_behind: Cell::new(false),
+            fullness: Cell::new(Fullness::HasRoom),
             has_outdated_log: Cell::new(false),
             load: Load::default(),
             is_described: Cell::new(false),

@@ -8,6 +8,7 @@ use crate::machine::digests::Digest;
 use crate::machine::panics::contain_request;
 use crate::machine::versions::Refusal;
 use crate::machine::versions::scope::{self, Scope};
+use crate::memory::Fullness;
 use crate::services::mail::{self, is_mail};
 use crate::{Gauges, Payloads};
 
@@ -60,6 +61,11 @@ impl HostedMachine {
         gauges
     }
 
+    /// Tells [`Self::memory_growth`] whether the shard has reached the memory limit.
+    pub(crate) fn set_fullness(&self, fullness: Fullness) {
+        self.0.fullness.set(fullness);
+    }
+
     /// Returns the memory growth that `payload` causes, or the payload's length if the state
     /// machine panics.
     pub(crate) fn memory_growth(&self, payload: &Bytes) -> u64 {
@@ -68,7 +74,9 @@ impl HostedMachine {
         } else if is_mail(payload) || is_reserved(payload) && self.offers_feed() {
             return 0;
         } else {
-            self.serve("memory_growth", |applier| applier.memory_growth(payload))
+            self.serve("memory_growth", |applier| {
+                applier.memory_growth(payload, self.0.fullness.get())
+            })
         };
         growth.unwrap_or(payload.len().max(1) as u64)
     }

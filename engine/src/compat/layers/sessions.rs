@@ -116,8 +116,11 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>);
         fn frees_space(&self, payload: &Bytes) -> bool;
         fn memory_bytes(&self) -> u64;
-        fn memory_growth(&self, payload: &Bytes) -> u64;
         fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError>;
+    }
+
+    fn memory_growth(&self, payload: &Bytes) -> u64 {
+        self.applier.memory_growth(payload, crate::memory::Fullness::HasRoom)
     }
 }
 
