@@ -290,6 +290,15 @@ pub(crate) const HEALTH_REASON_BYTES_MAX: usize = 600;
 /// Disk usage of a core, as a percentage of its limit, at which a warning is raised.
 pub const DISK_WARNING_PERCENT: u8 = 85;
 
+/// Default memory of a node's log on a large host, in MiB.
+pub(crate) const LOG_MEMORY_MIB: u64 = 256;
+
+/// Default memory of a node's store on a large host, in MiB, with up to four cores.
+pub(crate) const STORE_MIB: u64 = 128;
+
+/// The same for each core of a larger node. Less would make its tables small.
+pub(crate) const STORE_CORE_MIB: u64 = 32;
+
 /// Memory usage of a node's data, as a percentage of its limit, at which a warning is raised.
 pub const MEMORY_WARNING_PERCENT: u8 = 90;
 

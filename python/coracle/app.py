@@ -19,8 +19,11 @@ _NAME_BYTES_MAX = 255
 class Store:
     """The kind of shard that holds ordered keys and values on disk."""
 
-    memory_mib: int = 128
-    """The memory for the write buffers and the cache that all stores of a node share. The largest value applies."""
+    memory_mib: int | None = None
+    """The memory for the write buffers and the cache that all stores of a node share. The largest value applies.
+
+    By default, the node derives it from the memory that it may use.
+    """
 
 
 @dataclass(frozen=True)
@@ -94,7 +97,8 @@ class Kind:
         state = self._state
         if isinstance(state, Store):
             limits = self._retention and _limits(self._retention)
-            return {"memory_mib": _unsigned("memory_mib", state.memory_mib), "limits": limits}
+            mib = None if state.memory_mib is None else _unsigned("memory_mib", state.memory_mib)
+            return {"memory_mib": mib, "limits": limits}
         if isinstance(state, Log):
             return {"limits": _limits(self._retention or state.retention)}
         if isinstance(state, _ByParameters):

@@ -19,7 +19,7 @@ class Unavailable(NotApplied):
 
 
 class OutOfMemory(Unavailable):
-    """A node has reached `maxmemory`. Nothing was done; delete data or raise the limit."""
+    """A node has reached its memory limit. Nothing was done; delete data or raise the limit."""
 
 
 class LogFull(Unavailable):

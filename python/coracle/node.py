@@ -53,10 +53,11 @@ class Node:
 
         Each member is `ID=HOST:PORT`. `settings` are keys of the configuration file, and
         `None` leaves a key unset. `zone` is the node's rack or availability zone.
-        With `maxmemory`, in bytes or as `"4gb"`, writes that add data raise `OutOfMemory` once the machines
-        report that size.
+        Writes that add data raise `OutOfMemory` before the process runs out of memory. With `maxmemory`, in
+        bytes or as `"4gb"`, they do so once the machines report that size, and with 0 never.
         """
-        settings = _without_none({**settings, "maxmemory": str(maxmemory) if maxmemory else None, "zone": zone})
+        limit = None if maxmemory is None else str(maxmemory)
+        settings = _without_none({**settings, "maxmemory": limit, "zone": zone})
         if isinstance(app, App):
             app._configure(settings)
             self._sessions = app._common_sessions()

@@ -22,7 +22,7 @@ pub(crate) enum Description {
     },
     Store {
         #[pyo3(item)]
-        memory_mib: u64,
+        memory_mib: Option<u64>,
         #[pyo3(item)]
         limits: Option<Limits>,
     },
@@ -68,7 +68,7 @@ impl Description {
                 attached(|py| Instance::new(make.bind(py).call1((shard.0, parameters))?))
             })?,
             Self::Store { memory_mib, limits } => {
-                let kind = Kind::from(Store::new().memory_mib(memory_mib));
+                let kind = Kind::from(memory_mib.into_iter().fold(Store::new(), Store::memory_mib));
                 limits.map(retention).transpose()?.into_iter().fold(kind, Kind::retention)
             }
             Self::Log { limits } => Log::new().retention(retention(limits)?).into(),

@@ -43,9 +43,8 @@ impl AppHost {
                 && !created.is_deleted(*id)
                 && is_in_store(data_dir, *id)
         });
-        let of_kinds = app.all_kinds().filter_map(|kind| kind.store_memory_mib()).max();
-        let memory_mib = app.store_memory_mib.or(of_kinds);
-        let store = store(data_dir, &node, memory_mib)
+        let default_mib = app.default_store_mib.unwrap_or(crate::limits::STORE_MIB);
+        let store = store(data_dir, &node, app.chosen_store_mib(), default_mib)
             .inspect(|store| only_copies.for_each(|id| store.set_only_copy(id, true)));
         let last_unremoved = u32::MAX.into();
         Ok(Self { app, site: Site::new(data_dir, &node, store), last_unremoved, with_files })
@@ -103,12 +102,13 @@ fn store(
     data_dir: &Path,
     node: &NodeFacts,
     memory_mib: Option<u64>,
+    default_mib: u64,
 ) -> Option<Arc<dyn SharedFiles>> {
-    Some(crate::store::Trees::new(data_dir, node.clone(), memory_mib))
+    Some(crate::store::Trees::new(data_dir, node.clone(), memory_mib, default_mib))
 }
 
 #[cfg(not(feature = "store"))]
-fn store(_: &Path, _: &NodeFacts, _: Option<u64>) -> Option<Arc<dyn SharedFiles>> {
+fn store(_: &Path, _: &NodeFacts, _: Option<u64>, _: u64) -> Option<Arc<dyn SharedFiles>> {
     None
 }
 

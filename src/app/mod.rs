@@ -40,6 +40,17 @@ pub struct App {
     /// The sizes of those `kinds` that have a group.
     groups: BTreeMap<String, u32>,
     store_memory_mib: Option<u64>,
+    /// The memory that a node has derived for the store.
+    default_store_mib: Option<u64>,
+}
+
+/// The memory that an application needs for its shards on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StoreUse {
+    Unused,
+    Default,
+    /// The application has chosen this many MiB.
+    Chosen(u64),
 }
 
 impl App {
@@ -78,7 +89,7 @@ impl App {
 
     /// Sets a node's memory for the write buffers and the cache that all its stores and tables on
     /// disk share. The default is the largest that a [`Store`](crate::Store) asks for. Otherwise it
-    /// is 128 MiB, or 32 MiB for each core if that is more.
+    /// is 128 MiB, or 32 MiB for each core if that is more, but at most an eighth of the node's memory.
     #[cfg(feature = "store")]
     pub fn store_memory_mib(self, mib: u64) -> Self {
         Self { store_memory_mib: Some(mib), ..self }
@@ -173,6 +184,23 @@ impl App {
     /// Returns true if a shard may keep its state on disk.
     pub(crate) fn may_use_disk(&self) -> bool {
         self.all_kinds().any(Kind::may_use_disk)
+    }
+
+    /// Returns the store's memory, if the application or one of its kinds has chosen it.
+    fn chosen_store_mib(&self) -> Option<u64> {
+        self.store_memory_mib.or_else(|| self.all_kinds().filter_map(Kind::store_memory_mib).max())
+    }
+
+    pub(crate) fn with_default_store_mib(self, mib: u64) -> Self {
+        Self { default_store_mib: Some(mib), ..self }
+    }
+
+    pub(crate) fn store_use(&self) -> StoreUse {
+        match self.chosen_store_mib() {
+            _ if !self.may_use_disk() => StoreUse::Unused,
+            Some(mib) => StoreUse::Chosen(mib),
+            None => StoreUse::Default,
+        }
     }
 
     /// Returns true if a shard may keep its state in memory.

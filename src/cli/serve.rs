@@ -151,7 +151,7 @@ pub struct Args {
 #[derive(clap::Args)]
 #[command(next_help_heading = "Log and snapshots")]
 struct TierArgs {
-    /// Memory for recent log entries, across all cores [default: 256].
+    /// Memory for recent log entries, across all cores [default: an eighth of the memory, up to 256].
     #[arg(long, value_name = "MIB")]
     log_memory_mib: Option<u64>,
     /// Disk space for logs and snapshots, across all cores; 0 means no limit [default: 0].

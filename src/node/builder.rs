@@ -4,7 +4,7 @@ use std::net::TcpListener as AdminListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_engine::core::{DetectorFactory, FailureDetector, Mailbox};
+use coracle_engine::core::{CoreConfig, DetectorFactory, FailureDetector, Mailbox};
 use coracle_engine::placement::Zone;
 use coracle_engine::{CoreId, MemoryLimit, NodeId};
 
@@ -15,6 +15,7 @@ use super::cores::{CoreStart, choose_cpus, core_config, start_cores};
 use super::data_dir::{balancer_record, created_layers, kind_record, layer_record};
 use super::exposure::{self, Login};
 use super::members::{MembershipHandle, stored};
+use super::memory::NodeMemory;
 use super::monitor::{Monitor, Sources};
 use super::ports::{CorePorts, listen_beside_cores};
 use super::security::Security;
@@ -104,6 +105,8 @@ pub struct NodeBuilder {
     admin: Option<String>,
     admin_options: AdminOptions,
     memory_limit: Option<MemoryLimit>,
+    /// The nodes that share the memory of this process.
+    nodes_in_process: u16,
     detectors: Option<DetectorFactory>,
     folds_snapshots: bool,
     scrub_mib_per_s: u64,
@@ -122,6 +125,7 @@ impl NodeBuilder {
             admin: None,
             admin_options: AdminOptions::default(),
             memory_limit: None,
+            nodes_in_process: 1,
             detectors: None,
             folds_snapshots: false,
             scrub_mib_per_s: SCRUB_MIB_PER_S,
@@ -147,10 +151,19 @@ impl NodeBuilder {
 
     /// Limits the memory of the node's state machines, which report their size with
     /// [`StateMachine::memory_bytes`](crate::StateMachine::memory_bytes). Keep a clone of `limit` to read the usage or to change the
-    /// limit. [`default_limit`](crate::memory::default_limit) suggests a value. By default there is
-    /// no limit.
+    /// limit. A limit of 0 means none.
+    ///
+    /// By default, the node [derives](crate::memory::default_limit) its limit from its cgroup, its
+    /// resource limits and its host. It then also measures its process, which covers machines that do
+    /// not report their size.
     pub fn memory_limit(mut self, limit: MemoryLimit) -> Self {
         self.memory_limit = Some(limit);
+        self
+    }
+
+    /// Makes the node derive its budgets from its part of a process with this many `nodes`.
+    pub(super) fn one_of(mut self, nodes: u16) -> Self {
+        self.nodes_in_process = nodes.max(1);
         self
     }
 
@@ -292,12 +305,13 @@ impl NodeBuilder {
     pub fn start(self) -> Result<Node, StartError> {
         let _warnings = stderr::enable_for_call();
         let Self {
-            config,
+            mut config,
             app,
             service,
             admin,
             admin_options,
             memory_limit,
+            nodes_in_process,
             detectors,
             service_metrics,
             folds_snapshots,
@@ -309,6 +323,16 @@ impl NodeBuilder {
         let (security, client, service) = prepare(&config, &app, admin.as_deref(), service)?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
         let data_dir = Arc::new(core_count::open(&config)?);
+        let memory = NodeMemory::plan(
+            &config,
+            app.store_use(),
+            memory_limit,
+            nodes_in_process.into(),
+            &data_dir,
+        );
+        let NodeMemory { budgets, limit } = memory.map_err(StartError::thread)?;
+        config.log_memory_mib = budgets.log_mib;
+        let app = app.with_default_store_mib(budgets.store_mib);
         volatile::warn_if_in_memory(data_dir.path());
         // A node that the cluster has refused for its kinds has no data, and needs other ones.
         kind_record::check(data_dir.path(), &app).or_else(|error| {
@@ -322,7 +346,8 @@ impl NodeBuilder {
         let metrics = config.metrics.clone().unwrap_or_default();
         let no_metrics = |source| StartError::Metrics { address: metrics.clone(), source };
         let page = monitor.as_ref().and_then(|listener| advertised(&config, &metrics, listener));
-        let mailboxes: Vec<Mailbox> = (0..config.cores).map(|_| Mailbox::new()).collect();
+        let mailboxes: Vec<Mailbox> =
+            (0..config.cores).map(|_| Mailbox::within(&budgets.queues)).collect();
         let (mut membership, membership_queue) =
             MembershipHandle::open(&config, &data_dir, admin_address.clone(), mailboxes.clone())?;
         let ports = CorePorts::resolve(&config, service.is_some())?;
@@ -335,14 +360,15 @@ impl NodeBuilder {
             })?;
         let queues = workers.as_ref().map(Pool::queues).unwrap_or_default();
         let kinds = NodeKinds::open(app, (&config, zone.clone()), data_dir.clone(), queues)?;
+        let core_config = core_config(&config, &membership, membership_queue.clone(), mailboxes)?;
         let shared = Arc::new(CoreStart {
             ports,
-            core_config: core_config(&config, &membership, membership_queue.clone(), mailboxes)?,
+            core_config: CoreConfig { limits: budgets.queues, ..core_config },
             recorded: layer_record::read(data_dir.path())?,
             created_layers: Arc::new(created_layers::read(data_dir.path())?),
             directives: balancer_record::read(data_dir.path())?,
             cpus,
-            memory_limit,
+            memory_limit: Some(limit),
             config,
             data_dir,
             kinds,

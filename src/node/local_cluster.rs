@@ -74,7 +74,7 @@ impl LocalClusterConfig {
     }
 }
 
-/// A cluster whose nodes all run in this process.
+/// A cluster whose nodes all run in this process. They divide its memory equally.
 pub struct LocalCluster {
     nodes: Vec<Node>,
 }
@@ -105,7 +105,7 @@ impl LocalCluster {
         config: &LocalClusterConfig,
         build: impl Fn(Config) -> NodeBuilder,
     ) -> Result<Self, StartError> {
-        let nodes = config.nodes().into_iter().map(|node| build(node).start());
+        let nodes = config.nodes().into_iter().map(|node| build(node).one_of(config.nodes).start());
         Ok(Self { nodes: nodes.collect::<Result<_, _>>()? })
     }
 

@@ -1,21 +1,22 @@
-//! Helpers for choosing a [`MemoryLimit`]: the memory available to this process, and sizes with
-//! units.
+//! A node's [`MemoryLimit`], its default, and sizes with units.
 //!
 //! See [`NodeBuilder::memory_limit`](crate::NodeBuilder::memory_limit).
 
+mod budgets;
+mod watch;
+
+use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 pub use coracle_engine::MemoryLimit;
 use rustix::process::{Resource, getrlimit};
 use thiserror::Error;
 
+use self::budgets::Budgets;
+use crate::app::StoreUse;
 use crate::node::config::Config;
-
-/// Memory set aside for the program and its threads.
-const PROCESS_BYTES: u64 = 32 << 20;
-
-/// Memory set aside for each core's connections and snapshot buffers.
-const CORE_BYTES: u64 = 16 << 20;
+use crate::node::data_dir::DataDir;
 
 /// Address space that glibc reserves for the heap of each thread.
 const ARENA_BYTES: u64 = 64 << 20;
@@ -26,8 +27,8 @@ const THREADS_PER_CORE: u64 = 3;
 /// Approximate number of threads per node that belong to no core.
 const OTHER_THREADS: u64 = 10;
 
-/// Returns a suitable limit in bytes for a node with `config` that is alone in this process, or 0
-/// if the system does not report its memory.
+/// Returns the default limit in bytes of a node with `config` that is alone in this process and has no
+/// kinds on disk, or 0 if the system does not report its memory.
 ///
 /// The calculation starts from the smallest of the machine's RAM, the limits of the process's
 /// cgroup and its ancestors, and the resource limits on data and address space. It subtracts the
@@ -37,25 +38,55 @@ const OTHER_THREADS: u64 = 10;
 /// Reads files in `/proc` and `/sys`, so do not call it on a core.
 #[must_use]
 pub fn default_limit(config: &Config) -> u64 {
+    Budgets::derive(available_bytes(config, 1), config, StoreUse::Unused).state_bytes
+}
+
+/// The memory settings of a starting node.
+pub(super) struct NodeMemory {
+    pub(super) budgets: Budgets,
+    pub(super) limit: MemoryLimit,
+}
+
+impl NodeMemory {
+    /// Decides for one of the `nodes` in this process. The program may have `chosen` a limit. Blocking.
+    pub(super) fn plan(
+        config: &Config,
+        store: StoreUse,
+        chosen: Option<MemoryLimit>,
+        nodes: u64,
+        data_dir: &Arc<DataDir>,
+    ) -> io::Result<Self> {
+        let available = available_bytes(config, nodes);
+        let budgets = Budgets::derive(available, config, store);
+        if let Some(limit) = chosen {
+            return Ok(Self { budgets, limit });
+        }
+        let Some(available) = available else {
+            crate::log_warn!("the node has no memory limit, because `/proc` is missing: set one");
+            return Ok(Self { budgets, limit: MemoryLimit::new(0) });
+        };
+        let limit = watch::start(budgets.state_bytes, available, nodes, Arc::downgrade(data_dir))?;
+        Ok(Self { budgets, limit })
+    }
+}
+
+/// Returns the memory that each of the `nodes` in this process may use, if the system reports it.
+fn available_bytes(config: &Config, nodes: u64) -> Option<u64> {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
-    let arenas = (u64::from(config.cores) * THREADS_PER_CORE + OTHER_THREADS) * ARENA_BYTES;
+    let arenas = nodes * (u64::from(config.cores) * THREADS_PER_CORE + OTHER_THREADS) * ARENA_BYTES;
     let address_space =
         getrlimit(Resource::As).current.map(|bytes| bytes.saturating_sub(arenas).max(bytes / 8));
     let limits = [ram(read), cgroup_limit(read), getrlimit(Resource::Data).current, address_space];
-    limits.into_iter().flatten().min().map_or(0, |available| limit_within(available, config))
-}
-
-fn limit_within(available: u64, config: &Config) -> u64 {
-    let log = config.log_memory_mib.saturating_mul(1 << 20);
-    let reserved = log.saturating_add(PROCESS_BYTES + u64::from(config.cores) * CORE_BYTES);
-    // Allow at least an eighth of the memory, so that a small machine still gets a usable limit.
-    // The log rarely uses its whole budget.
-    (available.saturating_sub(reserved) / 3 * 2).max(available / 8)
+    Some(limits.into_iter().flatten().min()? / nodes)
 }
 
 fn ram(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let info = read(Path::new("/proc/meminfo"))?;
-    let kib: u64 = info.split_once("MemTotal:")?.1.split_whitespace().next()?.parse().ok()?;
+    kib_field(&read(Path::new("/proc/meminfo"))?, "MemTotal:")
+}
+
+/// Returns the bytes of a line such as `MemTotal: 2048 kB` in the `text` of a file in `/proc`.
+fn kib_field(text: &str, name: &str) -> Option<u64> {
+    let kib: u64 = text.split_once(name)?.1.split_whitespace().next()?.parse().ok()?;
     kib.checked_mul(1024)
 }
 
@@ -121,7 +152,6 @@ pub fn parse_size(text: &str) -> Result<u64, ParseSizeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::NodeId;
 
     fn limit_of(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
         let proc = [("/proc/self/cgroup", groups), ("/proc/self/mountinfo", mounts)];
@@ -161,10 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_leaves_room_for_the_log_and_for_snapshots() {
-        let config = Config::new(NodeId(1), "data", Vec::new());
-        assert_eq!(limit_within(1024 << 20, &config), 480 << 20);
-        assert_eq!(limit_within(256 << 20, &config), 32 << 20);
+    fn the_host_reports_its_memory_in_kib() {
         assert_eq!(ram(|_| Some("MemTotal:   2048 kB\nMemFree: 1 kB".into())), Some(2 << 20));
     }
 

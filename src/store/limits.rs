@@ -25,11 +25,8 @@ pub const WRITE_OVERHEAD_BYTES: usize = 128;
 /// Memory that a write takes in a buffer beside its key and value, including that for sorting it.
 pub(super) const BUFFERED_WRITE_OVERHEAD_BYTES: usize = 64;
 
-/// Default memory budget of a node's store, in MiB, with up to four cores.
-pub const MEMORY_MIB: u64 = 128;
-
-/// Default memory for each core of a larger node, in MiB. Less would make its tables small.
-pub(super) const CORE_MEMORY_MIB: u64 = 32;
+/// Default memory budget of a node's store, in MiB, with up to four cores and at least 1 GiB of memory.
+pub const MEMORY_MIB: u64 = crate::limits::STORE_MIB;
 
 /// Part of the memory that caches single values. The cache of blocks has the rest of one half.
 pub(super) const VALUE_CACHE_ONE_IN: u64 = 8;

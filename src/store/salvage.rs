@@ -19,11 +19,11 @@ use super::database::Database;
 use super::error::StorageError;
 use super::files;
 use super::keys::{KeyRange, Space, from_tree, range_in_tree};
-use super::limits::CORE_MEMORY_MIB;
 use super::options::Options;
 use super::shard::ShardKeys;
 use super::tree::Tree;
 use crate::durable::{MachineError, sync_name};
+use crate::limits::STORE_CORE_MIB;
 use crate::{CoreId, ShardId};
 
 /// All methods block.
@@ -123,7 +123,7 @@ pub(crate) fn copy_keys<'a>(
 /// Nothing frees disk space while a tool runs, so writers do not wait for it.
 fn options(trees: u16) -> Options {
     let (trees, wait_max) = (u64::from(trees), Duration::ZERO);
-    let memory_bytes = (CORE_MEMORY_MIB << 20) / trees;
+    let memory_bytes = (STORE_CORE_MIB << 20) / trees;
     Options { memory_bytes, trees, free_bytes: files::free_bytes, wait_max }
 }
 

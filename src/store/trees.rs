@@ -14,7 +14,7 @@ use std::time::Instant;
 use self::repair::Repairs;
 use super::database::Database;
 use super::error::StorageError;
-use super::limits::{CORE_MEMORY_MIB, MEMORY_MIB, MEMORY_MIB_MAX, WAIT_MAX};
+use super::limits::{MEMORY_MIB_MAX, WAIT_MAX};
 use super::options::Options;
 use super::tree::{State, Totals, lock};
 use super::{files, migration};
@@ -31,6 +31,8 @@ pub(crate) struct Trees {
     pub(super) root: PathBuf,
     node: NodeFacts,
     memory_mib: Option<u64>,
+    /// The memory if neither the application nor a kind has chosen it.
+    default_mib: u64,
     layout: Mutex<Layout>,
     slots: Vec<Mutex<Option<Arc<Database>>>>,
     repairs: Repairs,
@@ -50,7 +52,12 @@ enum Layout {
 }
 
 impl Trees {
-    pub(crate) fn new(data_dir: &Path, node: NodeFacts, memory_mib: Option<u64>) -> Arc<Self> {
+    pub(crate) fn new(
+        data_dir: &Path,
+        node: NodeFacts,
+        memory_mib: Option<u64>,
+        default_mib: u64,
+    ) -> Arc<Self> {
         let trees = Arc::new(Self {
             root: data_dir.join(STATE_DIR),
             layout: Mutex::new(Layout::Unchecked),
@@ -60,6 +67,7 @@ impl Trees {
             free_bytes: OnceLock::new(),
             node,
             memory_mib,
+            default_mib,
         });
         let mut nodes = lock(&NODES);
         nodes.retain(|_, trees| trees.strong_count() > 0);
@@ -150,7 +158,7 @@ impl Trees {
 
     fn options(&self, count: u16, memory_mib: Option<u64>) -> Options {
         let trees = u64::from(count);
-        let mib = self.memory_mib.or(memory_mib).unwrap_or(MEMORY_MIB.max(trees * CORE_MEMORY_MIB));
+        let mib = self.memory_mib.or(memory_mib).unwrap_or(self.default_mib);
         let memory_bytes = (mib.clamp(1, MEMORY_MIB_MAX) << 20) / trees;
         Options {
             memory_bytes,

@@ -56,9 +56,9 @@ pub use self::key::Key;
 pub use self::key::Newtype;
 pub use self::messages::{Address, Group, ReturnCause, Returned};
 pub use self::prefetch::Prefetch;
-pub(crate) use self::release::{Descriptions, KindId};
 #[doc(hidden)]
 pub use self::release::{AnyTable, EventsOf, NoEvents};
+pub(crate) use self::release::{Descriptions, KindId};
 pub use self::release::{TableChanges, TableList, VersionChanges};
 pub use self::tables::{Table, Tables};
 #[cfg(feature = "store")]

@@ -40,6 +40,8 @@ mod scrub;
 mod session_expiry;
 mod settings;
 #[cfg(feature = "store")]
+mod small_hosts;
+#[cfg(feature = "store")]
 mod store;
 #[cfg(feature = "store")]
 mod store_faults;

@@ -29,7 +29,7 @@ pub use crate::io::runtime::host_port;
 use crate::io::tls::TlsConfig;
 #[doc(inline)]
 pub use crate::io::uring::SyncMethod;
-use crate::limits::{CORES_MAX, MEMBERS_MAX, SHARDS_MAX};
+use crate::limits::{CORES_MAX, LOG_MEMORY_MIB, MEMBERS_MAX, SHARDS_MAX};
 
 /// A cluster member and its addresses.
 ///
@@ -248,7 +248,8 @@ pub struct Config {
     pub segment_mib: u32,
     /// Memory for the log in MiB, for the whole node, divided equally among the cores. Three
     /// quarters hold the newest entries, and older entries are only on disk. The rest is for read,
-    /// write and send buffers. Must be at least 1 per core.
+    /// write and send buffers. Must be at least 1 per core. The default, 0, means an eighth of the
+    /// memory that the node may use, up to 256 MiB.
     pub log_memory_mib: u64,
     /// Disk space for logs and snapshots in MiB, for the whole node, divided equally among the
     /// cores. Old log is freed as usage nears the limit, and writes are rejected at the limit. 0
@@ -493,7 +494,7 @@ impl Config {
             failure_detector: DetectorKind::default(),
             sync_method: SyncMethod::default(),
             segment_mib: 64,
-            log_memory_mib: 256,
+            log_memory_mib: 0,
             log_disk_mib: 0,
             snapshot_log_mib: 64,
             snapshot_interval_s: 0,
@@ -581,7 +582,9 @@ impl Config {
     }
 
     fn validate_tiers(&self) -> Result<(), ConfigError> {
-        range("log_memory_mib", self.log_memory_mib, self.cores.into(), MIB_MAX)?;
+        if self.log_memory_mib != 0 {
+            range("log_memory_mib", self.log_memory_mib, self.cores.into(), MIB_MAX)?;
+        }
         range("log_disk_mib", self.log_disk_mib, 0, MIB_MAX)?;
         range("snapshot_log_mib", self.snapshot_log_mib, 1, MIB_MAX)?;
         range("snapshot_interval_s", self.snapshot_interval_s, 0, SECONDS_MAX)?;
@@ -690,12 +693,13 @@ impl Config {
     }
 
     /// Returns the log retention settings of one core, with the node's budgets divided equally
-    /// among the cores.
+    /// among the cores. Without `log_memory_mib`, they are those of a large host.
     pub fn tiers(&self) -> TierConfig {
+        let log_mib = if self.log_memory_mib == 0 { LOG_MEMORY_MIB } else { self.log_memory_mib };
         let share = |mib: u64| (mib << 20) / u64::from(self.cores.max(1));
         TierConfig {
             // The remaining quarter is for I/O buffers; see `log_memory_mib`.
-            log_memory_bytes: share(self.log_memory_mib) / 4 * 3,
+            log_memory_bytes: share(log_mib) / 4 * 3,
             disk_bytes_max: share(self.log_disk_mib),
             snapshot_log_bytes: self.snapshot_log_mib << 20,
             snapshot_interval: (self.snapshot_interval_s != 0)

@@ -13,7 +13,7 @@ fn facts(cores: u16, has_peers: bool) -> NodeFacts {
 }
 
 fn node(dir: &Path, node: NodeFacts) -> Arc<Trees> {
-    Trees::new(dir, node, Some(1))
+    Trees::new(dir, node, None, 1)
 }
 
 fn machine(trees: &Arc<Trees>, shard: u32) -> Result<StoreMachine, MachineError> {

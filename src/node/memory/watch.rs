@@ -1,0 +1,127 @@
+//! Counts the memory that no state machine reports towards a node's default limit.
+//!
+//! A machine need not report its size, and the process also holds buffers, fragments and the data of its
+//! program. A thread therefore compares the resident memory of the process with what it may use. If less
+//! is left there than below the node's limit, it raises the node's usage by the difference.
+//!
+//! Memory that a machine does not report counts twice, because a snapshot or a restore copies it.
+
+use std::io;
+use std::sync::Weak;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use coracle_engine::MemoryLimit;
+
+use super::kib_field;
+use crate::io::tuning::release_freed_memory;
+use crate::node::data_dir::DataDir;
+
+/// The process leaves one of this many parts to the kernel, and to writes in flight.
+const SPARE_PARTS: u64 = 8;
+
+/// The fastest growth that the thread expects. It measures again before that could use up the room.
+const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
+
+/// The shortest and the longest pause between two measurements.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The pause while the node is full, and so hardly grows.
+const FULL_PAUSE: Duration = Duration::from_millis(100);
+
+/// The shortest time between two attempts to return freed memory, and the same relative to the time that
+/// the last one took. Each locks the heaps.
+const RELEASE_PAUSE_MIN: Duration = Duration::from_secs(1);
+const RELEASE_PAUSE_FACTOR: u32 = 10;
+
+/// What a node may use of its process.
+#[derive(Clone, Copy, Debug)]
+struct Share {
+    /// The nodes in the process, each of which counts an equal part of its memory.
+    nodes: u64,
+    available_bytes: u64,
+    limit_bytes: u64,
+    /// The resident memory of the process before the node started. No machine of the node holds it.
+    earlier_bytes: u64,
+}
+
+impl Share {
+    /// Returns the usage that leaves the node as much room below its limit as the process has.
+    fn usage(self, resident: u64, reported: u64, has_unknown_size: bool) -> u64 {
+        let mut needed = resident / self.nodes;
+        if has_unknown_size {
+            let added = resident.saturating_sub(self.earlier_bytes) / self.nodes;
+            needed += added.saturating_sub(reported);
+        }
+        let ceiling = self.available_bytes - self.available_bytes / SPARE_PARTS;
+        (needed + self.limit_bytes).saturating_sub(ceiling)
+    }
+}
+
+/// Returns a limit of `limit_bytes` for one of the `nodes` in this process, each of which may use
+/// `available_bytes`. If the system reports the memory of a process, a thread measures it for as long as the
+/// node has its `data_dir` open.
+pub(super) fn start(
+    limit_bytes: u64,
+    available_bytes: u64,
+    nodes: u64,
+    data_dir: Weak<DataDir>,
+) -> io::Result<MemoryLimit> {
+    let Some(earlier_bytes) = resident_bytes() else { return Ok(MemoryLimit::new(limit_bytes)) };
+    let share = Share { nodes, available_bytes, limit_bytes, earlier_bytes };
+    let limit = MemoryLimit::derived(limit_bytes);
+    let watched = limit.clone();
+    let thread = thread::Builder::new().name("memory-watch".to_owned());
+    thread.spawn(move || run(&watched, share, &data_dir))?;
+    Ok(limit)
+}
+
+/// Measures until the node has stopped, or the program sets a limit of its own.
+fn run(limit: &MemoryLimit, share: Share, data_dir: &Weak<DataDir>) {
+    let mut next_release = Instant::now();
+    while data_dir.strong_count() > 0 && limit.is_derived() {
+        if let Some(resident) = resident_bytes() {
+            let usage = share.usage(resident, limit.reported_bytes(), limit.has_unknown_size());
+            limit.set_measured_bytes(usage);
+            // The allocator keeps freed memory, so deletes alone would not end the refusals.
+            let now = Instant::now();
+            if usage >= share.limit_bytes && now >= next_release {
+                release_freed_memory();
+                next_release = now + RELEASE_PAUSE_MIN.max(RELEASE_PAUSE_FACTOR * now.elapsed());
+                continue;
+            }
+        }
+        let pause = match share.limit_bytes.saturating_sub(limit.used_bytes()) {
+            0 => FULL_PAUSE,
+            room => Duration::from_millis(room / GROWTH_BYTES_PER_MS).clamp(PAUSE_MIN, PAUSE_MAX),
+        };
+        thread::sleep(pause);
+    }
+}
+
+/// Returns the resident memory of the process without the pages of files, which the kernel can drop.
+fn resident_bytes() -> Option<u64> {
+    kib_field(&std::fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALONE: Share =
+        Share { nodes: 1, available_bytes: 800, limit_bytes: 400, earlier_bytes: 100 };
+
+    #[test]
+    fn a_node_is_full_when_its_process_nearly_is() {
+        assert_eq!([200, 500, 700].map(|resident| ALONE.usage(resident, 0, false)), [0, 200, 400]);
+        assert_eq!(Share { nodes: 3, ..ALONE }.usage(2100, 0, false), 400);
+    }
+
+    #[test]
+    fn memory_that_a_machine_may_hide_needs_room_for_a_copy() {
+        assert_eq!(ALONE.usage(400, 0, true), 400);
+        // Neither the reported memory nor that from before the start is copied.
+        assert_eq!(ALONE.usage(400, 300, true), ALONE.usage(400, 300, false));
+    }
+}
