@@ -240,7 +240,7 @@ fn mistakes_in_files_are_named_before_the_start() {
     site.write("both.pem", format!("\u{feff}{}", both.replace('\n', "\r\n")));
     site.write(
         "printed.toml",
-        check("--tls-ca ca.crt --tls-cert both.pem --tls-key both.pem").unwrap(),
+        check("--log off --tls-ca ca.crt --tls-cert both.pem --tls-key both.pem").unwrap(),
     );
     assert_has(check("--config printed.toml").unwrap(), "both.pem");
 
