@@ -21,7 +21,7 @@ class Context:
 
     @property
     def index(self) -> int:
-        """The log index of the command. It rises with each command, so it can serve as an id or a fencing token."""
+        """A number that rises with each command, even across a restore. It can serve as an id or a fencing token."""
         return _native.command_index()
 
     @property

@@ -62,7 +62,7 @@ fn spend<T>(bytes: usize, effect: impl FnOnce() -> Result<T, EffectError>) -> Py
 
 #[pyfunction]
 pub(crate) fn command_index() -> PyResult<u64> {
-    Ok(current()?.index.0)
+    Ok(effects::number_of(current()?.index))
 }
 
 #[pyfunction]
