@@ -24,6 +24,8 @@ use crate::shards::{ShardSpec, check_name};
 pub(super) const VERSION: u32 = 1;
 /// The format version of manifests with a [`Cluster::protocol`] or [missing](Manifest::missing) shards.
 const VERSION_EXTENDED: u32 = 2;
+/// The format version of manifests whose states Coracle 0.4 cannot read.
+const VERSION_RULES: u32 = 3;
 const MAGIC: &[u8; 8] = b"CRCLBKUP";
 
 /// The size of the version, the length, the checksum and the magic at the end of each file.
@@ -69,6 +71,9 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// The lowest value of [`Self::protocol`].
     pub(crate) const PROTOCOL_MIN: u8 = 9;
+
+    /// The lowest value of [`Self::protocol`] with which states may have the rules of Coracle 0.5.
+    pub(super) const PROTOCOL_RULES: u8 = 10;
 }
 
 /// A pack that a backup needs.
@@ -160,8 +165,11 @@ impl Manifest {
     }
 
     pub(super) fn format(&self) -> u32 {
-        let is_plain = self.cluster.protocol.is_none() && self.missing.is_empty();
-        if is_plain { VERSION } else { VERSION_EXTENDED }
+        match self.cluster.protocol {
+            Some(Cluster::PROTOCOL_RULES..) => VERSION_RULES,
+            None if self.missing.is_empty() => VERSION,
+            _ => VERSION_EXTENDED,
+        }
     }
 
     /// Returns when the state of `shard` at this place was taken, if the backup has that state.
@@ -318,7 +326,7 @@ pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Flaw> {
         return Err(Flaw::Damaged("its checksum is wrong"));
     }
     match field(trailer, 0) {
-        VERSION | VERSION_EXTENDED => decode(body).ok_or(Flaw::Damaged("it is malformed")),
+        VERSION..=VERSION_RULES => decode(body).ok_or(Flaw::Damaged("it is malformed")),
         other => Err(Flaw::Version(other)),
     }
 }

@@ -110,9 +110,9 @@ fn attempt(
     missing.entry(ShardId::CATALOG.0).and_modify(|it| it.copied_unix_ms = listed_unix_ms);
 
     // An upgrade may have finished meanwhile.
-    if cluster.protocol.is_none() || !is_cut {
+    if cluster.protocol < Some(Cluster::PROTOCOL_RULES) || !is_cut {
         let described = Fetcher::new(nodes, meter).require_service()?.1;
-        cluster.protocol = cluster.protocol.or(described.cluster.protocol);
+        cluster.protocol = cluster.protocol.max(described.cluster.protocol);
         history.has_senders |= described.has_senders;
     }
     if history.has_senders && !is_cut {
