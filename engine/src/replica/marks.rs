@@ -2,7 +2,7 @@
 //!
 //! | marker | before proposals | before a linearizable read |
 //! |---|---|---|
-//! | `Rules`, once | unless the machine uses none of the engine's services; also before timers | never |
+//! | `Rules`, once | unless the machine uses none of the engine's services; also before timers and a switch | never |
 //! | `Base` | directly before `Rules`, in a created shard that is new | never |
 //! | `Name`, once | if the shard has a feed, or its cluster or itself was restored | if it is a question about the feed, or for the status of a shard with one |
 //! | `Expire` | if a deadline may have passed | if its first answer had data that is due |

@@ -369,10 +369,13 @@ impl Replica {
             return None;
         }
         if let Some(Switch { target, .. }) = upgrade.lead.switch {
-            if room == Room::None || self.raft.holds_clients() {
+            let lacks_base = !self.has_time() && self.needs_history();
+            if room == Room::None || self.raft.holds_clients() || lacks_base {
                 self.set_alarm(upgrade, soon, now);
                 return None;
             }
+            // `migrate` may store numbers, which must already count from the shard's base.
+            self.append_rules();
             let is_applied = self.applied == self.raft.last_index();
             return is_applied.then(|| Task::Rehearse(Cursor::Trial, self.trial(target)));
         }
