@@ -75,8 +75,9 @@ pub(crate) fn is_repetition(
         return false;
     }
     let Some(own) = schema.fingerprint_of(request.command) else { return false };
-    // Coracle 0.4 has kept only the fingerprint, which may come from any earlier version.
-    match original.unwrap_or(Original::Fingerprint { version: 1, hash: fingerprint }) {
+    // Coracle 0.4 has kept only the caller's fingerprint, and refused any other command.
+    let Some(original) = original else { return own == fingerprint };
+    match original {
         Original::Command(first) => schema.fingerprint_of(first) == Some(own),
         Original::Fingerprint { version, hash } if version == u64::from(schema.version()) => {
             hash == own
@@ -135,8 +136,9 @@ mod tests {
         for (rules, first) in [(Rules::V04, "pay 5"), (Rules::V05, &long[..])] {
             assert!(repeats(rules, first, 1, &first.to_uppercase()));
             assert!(!repeats(rules, first, 1, "pay 6"));
-            assert!(repeats(rules, first, 2, first));
         }
+        assert!(repeats(Rules::V05, &long, 2, &long));
+        assert!(!repeats(Rules::V04, "pay 5", 2, "pay 6"));
     }
 
     #[test]
