@@ -329,7 +329,10 @@ pub(crate) fn is_postponed<E>(apply: impl FnOnce() -> Result<(), E>) -> Result<b
 /// back only with a larger correction, so that one wrong clock does not stop it permanently.
 #[must_use]
 pub fn now() -> Option<SystemTime> {
-    with_clock(|clock| SystemTime::UNIX_EPOCH + Duration::from_millis(clock.now_ms))
+    let now_ms = with_clock(|clock| clock.now_ms)?;
+    // Recording a producer's refusal starts the reserved rows, and with them a clock that was never set.
+    let is_unset = now_ms == 0 && scope::rules() >= Rules::V05;
+    (!is_unset).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms))
 }
 
 /// Returns the number from which the shard counts. It is 0 in a new fixed shard. The creation of a shard, and
@@ -370,6 +373,7 @@ pub fn number_of(index: LogIndex) -> u64 {
 /// has 256 MiB for them, and any has only 65,536 timers or 16 MiB while a node runs Coracle 0.3.
 pub fn after(delay: Duration, command: &[u8]) -> Result<TimerId, EffectError> {
     EffectError::check_size("a timer's command", command.len(), TIMER_PAYLOAD_BYTES_MAX as usize)?;
+    now().ok_or(EffectError::NoTime)?;
     let delay_ms = delay.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX);
     let set =
         with_clock(|clock| clock.set(delay_ms, command).inspect(|_| count_effect(command.len())));
