@@ -555,7 +555,8 @@ impl<E: Env> Core<E> {
     /// Returns the room for the entries that a shard appends by itself.
     fn room_for(&self, slot: usize) -> Room {
         let (shard, is_stopping) = (&self.replicas[slot], self.commands.stop.is_cancelled());
-        let is_full = self.memory.is_full(shard) || self.peers.is_majority_full(shard);
+        let lacks_memory = shard.durable.is_none() && self.memory.is_full(shard);
+        let is_full = lacks_memory || self.peers.is_majority_full(shard);
         match self.log.write_refusal(is_stopping) {
             _ if shard.raft.needs_full_follower() => Room::None,
             Some(error) if !self.log.accepts_space_freeing(&error, is_stopping) => Room::None,
