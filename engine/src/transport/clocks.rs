@@ -231,6 +231,10 @@ impl ClusterClock {
             (_, Company::Sole) => Source::Sole(own.offset()),
             // The shards have had this time so far, so a new member's clock must not dispute it.
             (Source::Sole(offset), _) => Source::Agreed(offset),
+            // Only older releases are left, so no reply could ever settle the dispute.
+            (Source::Disputed { agreed, .. }, Company::Unable) => {
+                agreed.map_or(Source::Unchecked, Source::Agreed)
+            }
             (Source::Agreed(_) | Source::Disputed { .. }, _) => return,
             (_, Company::Expected) => self.waiting_from(now),
             (Source::Waiting(until), Company::Absent) if now < until => return,

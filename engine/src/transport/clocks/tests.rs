@@ -184,6 +184,15 @@ fn two_new_nodes_that_disagree_wait_for_a_third_or_a_correction() {
 }
 
 #[test]
+fn a_dispute_ends_once_only_older_releases_are_left() {
+    let mut nodes = Nodes::start(&[DAY_MS, 0, 0]);
+    nodes.compare(&[0, 1]);
+    assert_eq!(nodes.errors_ms(&[1]), [None]);
+    nodes.note_company(1, Company::Unable);
+    assert_eq!(nodes.errors_ms(&[1]), [Some(0)]);
+}
+
+#[test]
 fn a_node_whose_clocks_both_stood_still_convinces_no_other() {
     for (up, expected) in [(&[0, 1][..], None), (&[0, 1, 2], Some(0))] {
         let mut nodes = Nodes::start(&[0; 5]);
