@@ -199,7 +199,7 @@ impl Store {
     }
 
     /// Sets the memory for the write buffers and the cache of all shards together. The default is
-    /// 128 MiB, or 32 MiB for each core if that is more.
+    /// 128 MiB, or 32 MiB for each core if that is more, but at most an eighth of the node's memory.
     /// The value is clamped between 1 and [`limits::MEMORY_MIB_MAX`].
     pub fn memory_mib(self, mib: u64) -> Self {
         Self { memory_mib: Some(mib), ..self }

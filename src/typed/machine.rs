@@ -210,8 +210,9 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
 
     /// Returns the approximate memory of the fields in bytes, which counts towards the node's
     /// [memory limit](crate::NodeBuilder::memory_limit). It is called often, so keep a running
-    /// total. Tables, timers and events in memory are counted without it. The default is 0, and causes
-    /// a warning on a node that has a limit if the fields own any memory. New timers of such a machine
+    /// total. Tables, timers and events in memory are counted without it. Without it, a node with the
+    /// default limit measures its process instead, and a node with another limit warns if the fields own
+    /// any memory. New timers of such a machine
     /// also wait while the disk is full.
     fn memory_bytes(&self) -> u64 {
         if std::mem::needs_drop::<Self>() { MemoryLimit::unknown_size() } else { 0 }

@@ -299,7 +299,8 @@ pub trait StateMachine: 'static {
 
     /// Returns the approximate memory of the state in bytes, which counts towards the node's
     /// [memory limit](crate::MemoryLimit). Called after each batch of entries, so keep a running
-    /// total. The default is 0, and causes a warning on a node that has a limit.
+    /// total. Without it, a node with the default limit measures its process instead, and a node with
+    /// another limit warns.
     fn memory_bytes(&self) -> u64 {
         crate::MemoryLimit::unknown_size()
     }
@@ -308,8 +309,8 @@ pub trait StateMachine: 'static {
     /// [`memory_bytes`](Self::memory_bytes). A proposal with a growth of 0 is accepted even above
     /// the memory limit.
     ///
-    /// Called on the leader before the payload enters the log, possibly more than once, and only if
-    /// a node has a limit. Earlier proposals may not be applied yet. The default is 0 if the
+    /// Called on the leader before the payload enters the log, possibly more than once, unless no
+    /// node has a limit or the leader is far from its default one. Earlier proposals may not be applied yet. The default is 0 if the
     /// payload [frees space](Self::frees_space), and otherwise its length, but at least 1.
     fn memory_growth(&self, payload: &Bytes) -> u64 {
         if self.frees_space(payload) { 0 } else { payload.len().max(1) as u64 }
