@@ -1,3 +1,5 @@
+//! Tests of the rules by which nodes agree on the time.
+
 use super::*;
 
 const START_MS: u64 = 1_000_000_000_000;
