@@ -35,6 +35,28 @@ thread_local! {
     /// Set by a state machine that does not report its size. A special return value would not get
     /// through the machines that wrap it.
     static SIZE_IS_UNKNOWN: Cell<bool> = const { Cell::new(false) };
+
+    /// The part of a reported size that a snapshot reads in pieces. It gets through wrappers in the same way.
+    static STREAMED_BYTES: Cell<u64> = const { Cell::new(0) };
+}
+
+/// The snapshots of states in memory that this process is taking.
+static OPEN_SNAPSHOTS: AtomicU64 = AtomicU64::new(0);
+
+/// Counts a snapshot for [`MemoryLimit::is_taking_snapshot`] until it is dropped.
+pub(crate) struct SnapshotMark(());
+
+impl SnapshotMark {
+    pub(crate) fn new() -> Self {
+        OPEN_SNAPSHOTS.fetch_add(1, Ordering::Relaxed);
+        Self(())
+    }
+}
+
+impl Drop for SnapshotMark {
+    fn drop(&mut self) {
+        OPEN_SNAPSHOTS.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// A limit on the memory of a node's state machines. Clones share the limit and the usage.
@@ -51,6 +73,8 @@ struct Counters {
     /// What the replicas report, without their outboxes.
     used: AtomicU64,
     outboxes: AtomicU64,
+    /// The room that a derived limit keeps for the copies of a snapshot on each core.
+    copies: AtomicU64,
     /// Whether the node has chosen the limit itself, and measures its process.
     is_derived: AtomicBool,
     /// The usage according to that measurement.
@@ -64,6 +88,39 @@ struct Counters {
 }
 
 impl MemoryLimit {
+    /// The copies that a snapshot makes of a machine's fields: their encoding, and its decoded check.
+    #[doc(hidden)]
+    pub const SNAPSHOT_COPIES: u64 = 2;
+
+    /// Returns true while a snapshot in this process may hold such copies.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_taking_snapshot() -> bool {
+        OPEN_SNAPSHOTS.load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns `bytes`, and notes that a snapshot does not copy this part of a reported size.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn streamed(bytes: u64) -> u64 {
+        STREAMED_BYTES.set(STREAMED_BYTES.get().wrapping_add(bytes));
+        bytes
+    }
+
+    /// Returns the result of `size`, and the part of it that is [streamed](Self::streamed).
+    pub(crate) fn with_streamed<T>(size: impl FnOnce() -> T) -> (T, u64) {
+        STREAMED_BYTES.set(0);
+        (size(), STREAMED_BYTES.get())
+    }
+
+    /// Like [`MemoryLimit::record`], for the room that a core's next snapshot needs.
+    pub(crate) fn record_copies(&self, before: u64, after: u64) {
+        if before != after {
+            self.0.copies.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+        }
+    }
+
     /// Creates a limit of `bytes`. With 0, usage is counted but not limited.
     #[must_use]
     pub fn new(bytes: u64) -> Self {
@@ -93,7 +150,11 @@ impl MemoryLimit {
     }
 
     fn measured_bytes(&self) -> u64 {
-        if self.is_derived() { self.0.measured.load(Ordering::Relaxed) } else { 0 }
+        if !self.is_derived() {
+            return 0;
+        }
+        let copies = self.0.copies.load(Ordering::Relaxed);
+        self.0.measured.load(Ordering::Relaxed).max(self.reported_bytes().saturating_add(copies))
     }
 
     /// Returns the limit in bytes, or 0 if there is none.
@@ -110,7 +171,7 @@ impl MemoryLimit {
 
     /// Returns the memory usage of the node's shards in bytes: what their machines report, and their
     /// timers, request ids, messages, events and kept replies in memory. Under a node's default limit,
-    /// the usage is higher if the process has less room left than that would suggest.
+    /// the usage includes room for snapshots, and is higher if the process has less room left.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.reported_bytes().max(self.measured_bytes())
@@ -423,6 +484,15 @@ mod tests {
         assert_eq!((limit.used_bytes(), limit.room().map(|room| room.bytes)), (MIB, Some(0)));
         limit.set_bytes(MIB);
         assert_eq!(limit.used_bytes(), 100);
+    }
+
+    #[test]
+    fn only_a_derived_limit_keeps_room_for_the_copies_of_a_snapshot() {
+        for (limit, used) in [(MemoryLimit::derived(300), 300), (MemoryLimit::new(300), 100)] {
+            limit.record(0, 100);
+            limit.record_copies(0, 200);
+            assert_eq!(limit.used_bytes(), used);
+        }
     }
 
     #[test]

@@ -65,7 +65,7 @@ impl NodeMemory {
             crate::log_warn!("the node has no memory limit, because `/proc` is missing: set one");
             return Ok(Self { budgets, limit: MemoryLimit::new(0) });
         };
-        let limit = watch::start(budgets.state_bytes, available, nodes, Arc::downgrade(data_dir))?;
+        let limit = watch::start(&budgets, available, nodes, Arc::downgrade(data_dir))?;
         Ok(Self { budgets, limit })
     }
 }

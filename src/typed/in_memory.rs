@@ -195,7 +195,8 @@ impl<M: Machine> StateMachine for InMemory<M> {
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.runner.fields.memory_bytes().saturating_add(self.rows.memory_bytes() as u64)
+        let rows = coracle_engine::MemoryLimit::streamed(self.rows.memory_bytes() as u64);
+        self.runner.fields.memory_bytes().saturating_add(rows)
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {

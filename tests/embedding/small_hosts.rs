@@ -209,10 +209,13 @@ fn nodes_in_one_process_limit_a_machine_that_does_not_report_its_size() {
     child::main(|(place, phase): (Place, Phase)| {
         limit_data(1024);
         let app = App::new().fixed("pile", Kind::of::<Pile>(), 1);
-        let (_cluster, client) = place.start(3, |config| Node::for_app(config, &app));
+        let (cluster, client) = place.start(3, |config| Node::for_app(config, &app));
         let pile = open::<Pile>(&client, ShardId(0));
         if phase == Phase::Fill {
             assert_eq!(fill(&pile).1, OUT_OF_MEMORY);
+            for node in cluster.handles() {
+                node.snapshot(ShardId(0)).wait().unwrap();
+            }
         }
         assert_eq!(pile.read(&(16 * PAGES_PER_MIB)).wait(), Ok(true));
         if phase == Phase::StartAgain {

@@ -11,7 +11,7 @@ use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::identified::Identified;
 use crate::machine::versions::{Schema, scope};
-use crate::memory::Fullness;
+use crate::memory::{Fullness, MemoryLimit};
 use crate::services::DueTimers;
 use crate::services::mail::{self, is_mail};
 
@@ -153,7 +153,7 @@ impl<M: StateMachine> Applier<M> {
     pub(crate) fn memory_bytes(&self) -> u64 {
         let replies = self.sessions.as_ref().map_or(0, |it| it.table.kept_bytes());
         let services = self.services.as_ref().map_or(0, |it| it.bytes());
-        self.state.memory_bytes().saturating_add(replies + services)
+        self.state.memory_bytes().saturating_add(MemoryLimit::streamed(replies + services))
     }
 }
 

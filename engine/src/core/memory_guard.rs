@@ -39,6 +39,9 @@ pub(crate) struct MemoryGuard {
     /// The parts of `used` and of `outboxes` that `limit` has counted.
     published: u64,
     published_outboxes: u64,
+    published_copies: u64,
+    /// The shard with the most state that a snapshot copies, and that size. A core takes one at a time.
+    most_copied: Option<(ShardId, u64)>,
     /// The headroom of each node that has a limit, including this one.
     rooms: BTreeMap<NodeId, Room>,
     /// The number of cores in the whole cluster.
@@ -167,6 +170,9 @@ impl MemoryGuard {
             limit.record(std::mem::replace(&mut self.published, self.used), self.used);
             let before = std::mem::replace(&mut self.published_outboxes, self.outboxes);
             limit.record_outboxes(before, self.outboxes);
+            let copied = self.most_copied.map_or(0, |(_, bytes)| bytes);
+            let copies = copied.saturating_mul(MemoryLimit::SNAPSHOT_COPIES);
+            limit.record_copies(std::mem::replace(&mut self.published_copies, copies), copies);
         }
     }
 
@@ -203,6 +209,7 @@ impl MemoryGuard {
         if let Some(old) = self.limit.replace(limit) {
             old.record(std::mem::take(&mut self.published), 0);
             old.record_outboxes(std::mem::take(&mut self.published_outboxes), 0);
+            old.record_copies(std::mem::take(&mut self.published_copies), 0);
         }
         self.sizes.resize(replicas.len(), Size::NEW);
         replicas.iter().enumerate().for_each(|(slot, shard)| self.measure(slot, shard));
@@ -227,6 +234,8 @@ impl MemoryGuard {
             }
         }
         self.sizes.truncate(count);
+        // The next visit of each remaining replica measures it again.
+        self.most_copied = None;
         self.waiting.retain_mut(|slot| slots.update(slot));
         self.end_replays(|replay| slots.changes.get(&replay.slot) == Some(&None));
         self.replays.retain_mut(|replay| slots.update(&mut replay.slot));
@@ -242,9 +251,13 @@ impl MemoryGuard {
     /// Updates the size of a replica that may have changed.
     pub(crate) fn measure(&mut self, slot: usize, shard: &Replica) {
         let Some(size) = self.sizes.get_mut(slot) else { return };
-        let (Some(after), is_unknown) = MemoryLimit::measure(|| shard.memory_bytes()) else {
-            return;
-        };
+        let (reported, streamed) =
+            MemoryLimit::with_streamed(|| MemoryLimit::measure(|| shard.memory_bytes()));
+        let (Some(after), is_unknown) = reported else { return };
+        let copied = after.saturating_sub(streamed);
+        if self.most_copied.is_none_or(|(id, most)| id == shard.id || copied > most) {
+            self.most_copied = Some((shard.id, copied));
+        }
         let outbox = shard.outbox_bytes();
         self.outboxes = self.outboxes + outbox - std::mem::replace(&mut size.outbox, outbox);
         let beside_files = shard.worker().map_or(0, |worker| worker.status().memory_bytes);
@@ -453,7 +466,7 @@ impl Drop for MemoryGuard {
     /// Subtracts this core's usage from the limit, which may be reused for another node.
     fn drop(&mut self) {
         self.end_replays(|_| true);
-        (self.used, self.outboxes) = (0, 0);
+        (self.used, self.outboxes, self.most_copied) = (0, 0, None);
         self.publish();
     }
 }

@@ -9,6 +9,7 @@ use super::{HostedMachine, Stopped};
 use crate::machine::panics::contain_request;
 use crate::machine::sink::ChunkSink;
 use crate::machine::versions::scope::{LongCall, Scope};
+use crate::memory::SnapshotMark;
 use crate::{BufferedSnapshot, Restore, SnapshotError, SnapshotStream};
 
 /// Runs a query and sends its answer.
@@ -18,6 +19,7 @@ type HeldQuery = Box<dyn FnOnce(&HostedMachine, &mut BytesMut)>;
 pub(super) struct OpenSnapshot {
     stream: RefCell<Box<dyn SnapshotStream>>,
     held: RefCell<Vec<HeldQuery>>,
+    _mark: SnapshotMark,
 }
 
 impl OpenSnapshot {
@@ -63,9 +65,14 @@ impl HostedMachine {
         protocol: u8,
     ) -> Result<Result<MachineStream, SnapshotError>, Stopped> {
         let scope = Scope { protocol, ..Scope::new(self.applier().in_effect) };
+        let mark = SnapshotMark::new();
         let stream = self.call("began a snapshot", |applier| scope.run(|| applier.snapshot()))?;
         Ok(stream.map(|stream| {
-            let open = Rc::new(OpenSnapshot { stream: stream.into(), held: RefCell::default() });
+            let open = Rc::new(OpenSnapshot {
+                stream: stream.into(),
+                held: RefCell::default(),
+                _mark: mark,
+            });
             self.0.snapshot.replace(Rc::downgrade(&open));
             MachineStream { machine: self.clone(), open, scope }
         }))

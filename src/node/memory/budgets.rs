@@ -39,6 +39,8 @@ pub(in crate::node) struct Budgets {
     pub(in crate::node) log_mib: u64,
     /// The memory of a store for which the application has not chosen any.
     pub(in crate::node) store_mib: u64,
+    /// The memory of the log and of the store together.
+    pub(in crate::node) buffer_bytes: u64,
     /// The limits of each core's queues.
     pub(in crate::node) queues: Limits,
 }
@@ -72,7 +74,13 @@ impl Budgets {
             Some(available) => (available.saturating_sub(reserved) / 3 * 2).max(part).max(1),
             None => 0,
         };
-        Self { state_bytes, log_mib, store_mib, queues: queues_within(part / cores) }
+        Self {
+            state_bytes,
+            log_mib,
+            store_mib,
+            buffer_bytes: buffers,
+            queues: queues_within(part / cores),
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 //! program. A thread therefore compares the resident memory of the process with what it may use. If less
 //! is left there than below the node's limit, it raises the node's usage by the difference.
 //!
-//! Memory that a machine does not report counts twice, because a snapshot or a restore copies it.
+//! Memory that a machine does not report counts three times, because a snapshot makes two copies of it.
 
 use std::io;
 use std::sync::Weak;
@@ -13,9 +13,12 @@ use std::time::{Duration, Instant};
 
 use coracle_engine::MemoryLimit;
 
+use super::budgets::Budgets;
 use super::kib_field;
 use crate::io::tuning::release_freed_memory;
 use crate::node::data_dir::DataDir;
+
+const COPIES: u64 = MemoryLimit::SNAPSHOT_COPIES;
 
 /// The process leaves one of this many parts to the kernel, and to writes in flight.
 const SPARE_PARTS: u64 = 8;
@@ -42,34 +45,58 @@ struct Share {
     nodes: u64,
     available_bytes: u64,
     limit_bytes: u64,
+    /// The budgets of the log and the store.
+    buffer_bytes: u64,
     /// The resident memory of the process before the node started. No machine of the node holds it.
     earlier_bytes: u64,
 }
 
 impl Share {
+    /// Returns the memory that the node's machines may hold without reporting it.
+    fn hidden(self, resident: u64, reported: u64) -> u64 {
+        let added = resident.saturating_sub(self.earlier_bytes) / self.nodes;
+        // Nothing says how full the buffers are.
+        added.saturating_sub(reported).saturating_sub(self.buffer_bytes / 2)
+    }
+
     /// Returns the usage that leaves the node as much room below its limit as the process has.
-    fn usage(self, resident: u64, reported: u64, has_unknown_size: bool) -> u64 {
-        let mut needed = resident / self.nodes;
-        if has_unknown_size {
-            let added = resident.saturating_sub(self.earlier_bytes) / self.nodes;
-            needed += added.saturating_sub(reported);
-        }
+    fn usage(self, resident: u64, hidden: Hidden) -> u64 {
+        let missing_copies = (COPIES * hidden.state).saturating_sub(hidden.copies);
+        let needed = resident / self.nodes + missing_copies;
         let ceiling = self.available_bytes - self.available_bytes / SPARE_PARTS;
         (needed + self.limit_bytes).saturating_sub(ceiling)
     }
 }
 
-/// Returns a limit of `limit_bytes` for one of the `nodes` in this process, each of which may use
+/// The memory that no machine reports.
+#[derive(Clone, Copy, Debug, Default)]
+struct Hidden {
+    state: u64,
+    /// The part that a snapshot in progress holds.
+    copies: u64,
+}
+
+impl Hidden {
+    /// Divides `bytes`. During a snapshot, growth is taken for its copies, as far as those explain it.
+    fn next(self, bytes: u64, is_taking_snapshot: bool) -> Self {
+        let state =
+            if is_taking_snapshot { self.state.clamp(bytes / (1 + COPIES), bytes) } else { bytes };
+        Self { state, copies: bytes - state }
+    }
+}
+
+/// Returns the limit in `budgets` for one of the `nodes` in this process, each of which may use
 /// `available_bytes`. If the system reports the memory of a process, a thread measures it for as long as the
 /// node has its `data_dir` open.
 pub(super) fn start(
-    limit_bytes: u64,
+    budgets: &Budgets,
     available_bytes: u64,
     nodes: u64,
     data_dir: Weak<DataDir>,
 ) -> io::Result<MemoryLimit> {
+    let (limit_bytes, buffer_bytes) = (budgets.state_bytes, budgets.buffer_bytes);
     let Some(earlier_bytes) = resident_bytes() else { return Ok(MemoryLimit::new(limit_bytes)) };
-    let share = Share { nodes, available_bytes, limit_bytes, earlier_bytes };
+    let share = Share { nodes, available_bytes, limit_bytes, buffer_bytes, earlier_bytes };
     let limit = MemoryLimit::derived(limit_bytes);
     let watched = limit.clone();
     let thread = thread::Builder::new().name("memory-watch".to_owned());
@@ -80,9 +107,14 @@ pub(super) fn start(
 /// Measures until the node has stopped, or the program sets a limit of its own.
 fn run(limit: &MemoryLimit, share: Share, data_dir: &Weak<DataDir>) {
     let mut next_release = Instant::now();
+    let mut hidden = Hidden::default();
     while data_dir.strong_count() > 0 && limit.is_derived() {
         if let Some(resident) = resident_bytes() {
-            let usage = share.usage(resident, limit.reported_bytes(), limit.has_unknown_size());
+            if limit.has_unknown_size() {
+                let bytes = share.hidden(resident, limit.reported_bytes());
+                hidden = hidden.next(bytes, MemoryLimit::is_taking_snapshot());
+            }
+            let usage = share.usage(resident, hidden);
             limit.set_measured_bytes(usage);
             // The allocator keeps freed memory, so deletes alone would not end the refusals.
             let now = Instant::now();
@@ -109,19 +141,33 @@ fn resident_bytes() -> Option<u64> {
 mod tests {
     use super::*;
 
-    const ALONE: Share =
-        Share { nodes: 1, available_bytes: 800, limit_bytes: 400, earlier_bytes: 100 };
+    const ALONE: Share = Share {
+        nodes: 1,
+        available_bytes: 800,
+        limit_bytes: 400,
+        buffer_bytes: 40,
+        earlier_bytes: 80,
+    };
 
     #[test]
     fn a_node_is_full_when_its_process_nearly_is() {
-        assert_eq!([200, 500, 700].map(|resident| ALONE.usage(resident, 0, false)), [0, 200, 400]);
-        assert_eq!(Share { nodes: 3, ..ALONE }.usage(2100, 0, false), 400);
+        let none = Hidden::default();
+        assert_eq!([200, 500, 700].map(|resident| ALONE.usage(resident, none)), [0, 200, 400]);
+        assert_eq!(Share { nodes: 3, ..ALONE }.usage(2100, none), 400);
     }
 
     #[test]
-    fn memory_that_a_machine_may_hide_needs_room_for_a_copy() {
-        assert_eq!(ALONE.usage(400, 0, true), 400);
-        // Neither the reported memory nor that from before the start is copied.
-        assert_eq!(ALONE.usage(400, 300, true), ALONE.usage(400, 300, false));
+    fn memory_that_a_machine_may_hide_needs_room_for_two_copies() {
+        let hidden = Hidden::default().next(ALONE.hidden(300, 0), false);
+        assert_eq!(ALONE.usage(300, hidden), 400);
+        // Neither the reported memory nor that from before the start is hidden.
+        assert_eq!(ALONE.hidden(300, 200), 0);
+    }
+
+    #[test]
+    fn the_copies_of_a_snapshot_do_not_raise_the_usage() {
+        let before = Hidden::default().next(ALONE.hidden(250, 0), false);
+        let during = before.next(ALONE.hidden(550, 0), true);
+        assert_eq!([ALONE.usage(250, before), ALONE.usage(550, during)], [250, 250]);
     }
 }
