@@ -375,7 +375,9 @@ impl Replica {
                 return None;
             }
             // `migrate` may store numbers, which must already count from the shard's base.
+            let last = self.raft.last_index();
             self.append_rules();
+            upgrade.needs.visit |= self.raft.last_index() > last;
             let is_applied = self.applied == self.raft.last_index();
             return is_applied.then(|| Task::Rehearse(Cursor::Trial, self.trial(target)));
         }
