@@ -152,7 +152,7 @@ fn a_refused_start_raises_the_format_of_no_node() {
         configs.iter().for_each(|config| assert_eq!(format(config), 2, "node {}", config.id));
 
         finish_upgrade(&configs);
-        configs.iter().for_each(|config| assert_eq!(format(config), 4, "node {}", config.id));
+        configs.iter().for_each(|config| assert_eq!(format(config), 5, "node {}", config.id));
     }
 }
 

@@ -226,7 +226,7 @@ fn a_peer_of_another_version_is_told_both_versions() {
         let checksum = crc32fast::hash(&header[..20]);
         header[20..].copy_from_slice(&checksum.to_le_bytes());
         let answer = answer_to(cluster.peer_address(1), &header);
-        assert!(answer.contains("version 99") && answer.contains("speaks 9"), "{answer}");
+        assert!(answer.contains("version 99") && answer.contains("speaks 10"), "{answer}");
     });
 }
 
