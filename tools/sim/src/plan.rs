@@ -357,6 +357,7 @@ impl Plan {
 
     /// Gives one node of some plans a clock that is days ahead or behind. It replaces their other faults of
     /// clocks, because the cluster's time is checked only while one clock is wrong.
+    #[cfg(feature = "server")]
     pub(super) fn with_wrong_clock(mut self) -> Self {
         let rng = &mut Rng::with_seed(super::world::derive(self.seed, "wrong clock"));
         let Settings { nodes, joiners, chaos_ms, .. } = self.settings;
