@@ -171,7 +171,11 @@ def test_timers_and_events_survive_a_restart(settings: dict[str, Any], takes_sna
         until(lambda: values(alarm) == [b"migrated"])
         before, committed = time.time(), client.commit(alarm.id, b"clock")
         index, now = committed.reply.split()
-        assert int(index) == committed.index and before - 1 < float(now) < time.time() + 1
+        assert before - 1 < float(now) < time.time() + 1
+        # A created shard counts from a base, above the numbers of any shard that had its name.
+        base = int(index) - committed.index
+        again = client.commit(alarm.id, b"clock")
+        assert base > 2**60 and int(again.reply.split()[0]) == base + again.index
         distant = alarm.write(b"after 3600 never")
         alarm.write(b"after 0.5 ring")
         if takes_snapshot:
