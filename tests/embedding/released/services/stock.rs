@@ -50,7 +50,7 @@ impl<const V: u32, const IS_HANDLE: bool> Stock<V, IS_HANDLE> {
             ($table:expr, $key:expr, $value:expr) => {
                 match round {
                     Some(_) => cx.insert($table, &$key, &$value)?,
-                    None => drop(cx.remove($table, &$key)?),
+                    None => _ = cx.remove($table, &$key)?,
                 }
             };
         }
