@@ -70,7 +70,7 @@ pub struct MemoryLimit(Arc<Counters>);
 #[derive(Debug, Default)]
 struct Counters {
     limit: AtomicU64,
-    /// What the replicas report, without their outboxes.
+    /// The size that the replicas report, without their outboxes.
     used: AtomicU64,
     outboxes: AtomicU64,
     /// The room that a derived limit keeps for the copies of a snapshot on each core.

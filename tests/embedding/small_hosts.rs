@@ -133,7 +133,7 @@ impl Place {
     }
 }
 
-/// What a child process does.
+/// The job of a child process.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 enum Phase {
     Fill,

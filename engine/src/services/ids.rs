@@ -172,7 +172,7 @@ pub(crate) fn sweep(rows: &mut Rows, now_ms: u64) {
     };
 }
 
-/// What one step of a sweep has left.
+/// The result of one step of a sweep.
 struct Step {
     /// The deadlines of the ids that it has read and kept.
     deadlines_ms: Vec<u64>,

@@ -38,7 +38,7 @@ const FULL_PAUSE: Duration = Duration::from_millis(100);
 const RELEASE_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RELEASE_PAUSE_FACTOR: u32 = 10;
 
-/// What a node may use of its process.
+/// A node's part of the memory of its process.
 #[derive(Clone, Copy, Debug)]
 struct Share {
     /// The nodes in the process, each of which counts an equal part of its memory.
