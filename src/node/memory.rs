@@ -31,8 +31,8 @@ const OTHER_THREADS: u64 = 10;
 /// kinds on disk, or 0 if the system does not report its memory.
 ///
 /// The calculation starts from the smallest of the machine's RAM, the limits of the process's
-/// cgroup and its ancestors, and the resource limits on data and address space. It subtracts the
-/// log's memory and the node's buffers. Two thirds of the rest are for the state, and one third is
+/// cgroup and its ancestors, and two thirds of the resource limits on data and address space. It
+/// subtracts the log's memory and the node's buffers. Two thirds of the rest are for the state, and one third is
 /// left for snapshots, writes in flight and fragmentation.
 ///
 /// Reads files in `/proc` and `/sys`, so do not call it on a core.
@@ -76,8 +76,15 @@ fn available_bytes(config: &Config, nodes: u64) -> Option<u64> {
     let arenas = nodes * (u64::from(config.cores) * THREADS_PER_CORE + OTHER_THREADS) * ARENA_BYTES;
     let address_space =
         getrlimit(Resource::As).current.map(|bytes| bytes.saturating_sub(arenas).max(bytes / 8));
-    let limits = [ram(read), cgroup_limit(read), getrlimit(Resource::Data).current, address_space];
+    let mappable = [getrlimit(Resource::Data).current, address_space].into_iter().flatten().min();
+    let limits = [ram(read), cgroup_limit(read), mappable.map(resident_part)];
     Some(limits.into_iter().flatten().min()? / nodes)
+}
+
+/// Returns the resident memory for which a resource limit of `bytes` has room. Such a limit also counts the
+/// pages that are only mapped: stacks, the spare capacity of vectors, and memory that the allocator has freed.
+fn resident_part(bytes: u64) -> u64 {
+    bytes / 3 * 2
 }
 
 fn ram(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {

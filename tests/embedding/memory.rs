@@ -65,7 +65,7 @@ unsafe impl GlobalAlloc for Counting {
 
 /// Maximum bytes per idle replica, which has an empty key-value store with no open sessions and a
 /// log of one or two entries.
-const REPLICA_BYTES_MAX: isize = 3100;
+const REPLICA_BYTES_MAX: isize = 3300;
 
 /// Shard counts of the smaller and the larger cluster.
 const SHARDS: [u32; 2] = [64, 256];

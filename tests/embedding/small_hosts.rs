@@ -233,7 +233,7 @@ fn nodes_in_one_process_limit_a_machine_that_does_not_report_its_size() {
 #[test]
 fn a_node_whose_data_exceeds_its_default_limit_serves_reads_repetitions_and_deletes() {
     child::main(|place: Place| {
-        limit_data(640);
+        limit_data(960);
         let app = App::new().fixed("site", Kind::of::<Site>(), 1);
         // Such a log leaves the least limit, which is an eighth of the memory.
         let node = |config| Node::for_app(Config { log_memory_mib: 640, ..config }, &app);
