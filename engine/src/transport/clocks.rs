@@ -6,8 +6,8 @@
 //! even before the next comparison, and a shard that only this node can lead keeps the right time.
 //!
 //! # Rules
-//! 1. The agreed time moves only as far as the wall clocks of a majority of the members demand. If fewer
-//!    are heard, it takes all of those, and at least two. One clock therefore never moves it.
+//! 1. The agreed time moves only as far as the wall clocks of a majority of the members demand. One
+//!    clock therefore never moves it.
 //! 2. Nodes pass on their agreed times, so that one that has just started needs only one peer.
 //! 3. If no node has an agreed time yet, it takes two clocks that agree, or the median of three or more.
 //!
@@ -20,6 +20,7 @@
 //! | two clocks differ, and a node has an agreed time | that time |
 //! | two clocks differ, and neither node has one | none: the time is *disputed* until a clock is corrected or a third node replies |
 //! | the agreed times differ, as after a virtual machine was frozen, and no majority settles it | disputed too |
+//! | a dispute, while a peer of an older release is connected | its wall clock, or the time that it has had. The older node could not settle the dispute |
 //!
 //! All times in this module are *offsets*: milliseconds since the Unix epoch, minus this node's monotonic
 //! clock. An offset stays valid as time passes.
@@ -81,6 +82,8 @@ pub(crate) enum Company {
     Sole,
     /// The node has no cluster yet, or only peers of older releases are connected.
     Unable,
+    /// Peers of this release and of an older one are connected.
+    Mixed,
     /// No peer is connected.
     Absent,
     /// A peer that replies to queries is connected, or the node does not accept peers yet.
@@ -124,6 +127,8 @@ pub(crate) struct ClusterClock {
     election_timeout: Cell<Duration>,
     /// Whether the core has regained the time since [`Self::take_regained`] was last called.
     regained: Cell<bool>,
+    /// Whether the company is [mixed](Company::Mixed).
+    is_mixed: Cell<bool>,
 }
 
 impl ClusterClock {
@@ -135,6 +140,7 @@ impl ClusterClock {
             readings: RefCell::default(),
             election_timeout: Cell::default(),
             regained: Cell::new(false),
+            is_mixed: Cell::new(false),
         }
     }
 
@@ -226,19 +232,19 @@ impl ClusterClock {
     /// when a peer connects.
     pub(crate) fn note_company(&self, company: Company, own: OwnClocks) {
         let now = own.monotonic;
+        self.is_mixed.set(company == Company::Mixed);
         let source = match (self.source.get(), company) {
             (Source::Shared, _) => return,
             (_, Company::Sole) => Source::Sole(own.offset()),
             // The shards have had this time so far, so a new member's clock must not dispute it.
             (Source::Sole(offset), _) => Source::Agreed(offset),
-            // Only older releases are left, so no reply could ever settle the dispute.
-            (Source::Disputed { agreed, .. }, Company::Unable) => {
-                agreed.map_or(Source::Unchecked, Source::Agreed)
+            (Source::Disputed { agreed, .. }, Company::Unable | Company::Mixed) => {
+                unsettled(agreed)
             }
             (Source::Agreed(_) | Source::Disputed { .. }, _) => return,
             (_, Company::Expected) => self.waiting_from(now),
-            (Source::Waiting(until), Company::Absent) if now < until => return,
-            (_, Company::Absent | Company::Unable) => Source::Unchecked,
+            (Source::Waiting(until), Company::Absent | Company::Mixed) if now < until => return,
+            (_, Company::Absent | Company::Unable | Company::Mixed) => Source::Unchecked,
         };
         self.set_source(source);
     }
@@ -249,9 +255,13 @@ impl ClusterClock {
         let mut all = readings.clone();
         let reading = Reading { wall: own.offset(), agreed: self.agreed(), taken: own.monotonic };
         all.insert(self.node, reading);
-        if all.len() > 1 {
-            self.set_source(decide(self.node, &all, members));
+        if all.len() < 2 {
+            return;
         }
+        self.set_source(match decide(self.node, &all, members) {
+            Source::Disputed { agreed, .. } if self.is_mixed.get() => unsettled(agreed),
+            source => source,
+        });
     }
 
     fn agreed(&self) -> Option<i64> {
@@ -275,6 +285,12 @@ impl ClusterClock {
     }
 }
 
+/// Returns the source of a node in a dispute that only a node of an older release could settle. That never
+/// replies, so waiting for it would stop a healthy cluster in the middle of its upgrade.
+fn unsettled(agreed: Option<i64>) -> Source {
+    agreed.map_or(Source::Unchecked, Source::Agreed)
+}
+
 /// Applies the rules to two or more `readings`, which include that of the node `own`.
 fn decide(own: NodeId, readings: &BTreeMap<NodeId, Reading>, members: usize) -> Source {
     let mut walls = Vec::from_iter(readings.values().map(|reading| reading.wall));
@@ -283,7 +299,9 @@ fn decide(own: NodeId, readings: &BTreeMap<NodeId, Reading>, members: usize) -> 
     let majority = (members.max(heard) / 2 + 1).min(heard);
     // A majority says that it is at least `earliest`, and a majority that it is at most `latest`.
     let (earliest, latest) = (walls[heard - majority], walls[majority - 1]);
-    let agreed_of = |reading: &Reading| reading.agreed.map(|time| time.clamp(earliest, latest));
+    let hears_majority = 2 * heard > members;
+    let follow = |time: i64| if hears_majority { time.clamp(earliest, latest) } else { time };
+    let agreed_of = |reading: &Reading| reading.agreed.map(follow);
 
     let known = Vec::from_iter(readings.values().filter_map(agreed_of));
     // All nodes follow the lowest id, so that their monotonic clocks cannot drift apart.

@@ -101,9 +101,13 @@ fn a_node_on_an_old_copy_stops_and_the_writes_that_it_forgot_remain() {
         for id in [witness, copied] {
             real.start_with(id, &real.alone(id));
         }
-        real.wait_for_output(copied, "is a copy from before a start");
+        real.wait_for_output(copied, "from a later state of this data directory");
         real.kill(copied);
-        real.refuses_to_start(copied, &real.alone(copied), "is a copy from before a start");
+        real.refuses_to_start(
+            copied,
+            &real.alone(copied),
+            "from a later state of this data directory",
+        );
 
         real.start_with(2, &real.alone(2));
         let owner = real.client_of(1..=3).get("owner", SOON).unwrap();

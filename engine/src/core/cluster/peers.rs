@@ -120,14 +120,14 @@ impl<E: Env> Peers<E> {
             let has_cluster = self.cluster.identity.get().is_some();
             return if has_cluster { Company::Sole } else { Company::Unable };
         }
-        if self.cluster.defers_handshakes()
-            || self.connections().any(PeerConnection::compares_clocks)
-        {
-            Company::Expected
-        } else if self.connections.is_empty() {
-            Company::Absent
-        } else {
-            Company::Unable
+        let has_new = self.connections().any(PeerConnection::compares_clocks);
+        let has_old = !self.connections().all(PeerConnection::compares_clocks);
+        match (has_new, has_old) {
+            _ if self.cluster.defers_handshakes() => Company::Expected,
+            (true, false) => Company::Expected,
+            (true, true) => Company::Mixed,
+            (false, true) => Company::Unable,
+            (false, false) => Company::Absent,
         }
     }
 

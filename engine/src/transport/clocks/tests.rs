@@ -195,6 +195,30 @@ fn a_dispute_ends_once_only_older_releases_are_left() {
 }
 
 #[test]
+fn no_dispute_stops_a_cluster_in_the_middle_of_its_upgrade() {
+    let mut nodes = Nodes::start(&[6000, 0, 0]);
+    for _ in 0..2 {
+        [0, 1].into_iter().for_each(|at| nodes.note_company(at, Company::Mixed));
+        nodes.compare(&[0, 1]);
+        assert_eq!(nodes.errors_ms(&[0, 1]), [Some(6000), Some(0)]);
+    }
+    (0..3).for_each(|at| nodes.note_company(at, Company::Expected));
+    nodes.compare(&[0, 1, 2]);
+    assert_eq!(nodes.errors_ms(&[0, 1, 2]), [Some(0); 3]);
+}
+
+#[test]
+fn a_minority_that_is_cut_off_does_not_move_the_time() {
+    let mut nodes = Nodes::start(&[0; 5]);
+    nodes.compare(&[0, 1, 2, 3, 4]);
+    nodes.nodes[0].wall_error_ms = DAY_MS;
+    nodes.nodes[1].wall_error_ms = DAY_MS;
+    nodes.compare(&[0, 1]);
+    nodes.compare(&[0, 1, 2]);
+    assert_eq!(nodes.errors_ms(&[0, 1, 2]), [Some(0); 3]);
+}
+
+#[test]
 fn a_node_whose_clocks_both_stood_still_convinces_no_other() {
     for (up, expected) in [(&[0, 1][..], None), (&[0, 1, 2], Some(0))] {
         let mut nodes = Nodes::start(&[0; 5]);

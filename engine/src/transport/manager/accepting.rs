@@ -169,7 +169,7 @@ async fn greet<E: Env>(
         let why = (RefuseReason::Busy, "this core has no snapshots to give now".to_owned());
         return refuse(&env, &manager, &mut writer, &from, spoken, why).await;
     }
-    manager.note_member(&hello);
+    manager.note_member(&hello, purpose);
     let ours = manager.hello();
     let identity = ours.identity;
     let accepted = HelloReply::Accepted(ours);

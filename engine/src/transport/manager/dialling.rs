@@ -225,7 +225,7 @@ async fn say_hello<E: Env>(
         let text = format!("{address} is node {} core {}", theirs.node, theirs.core);
         return Err(DialError::Refused { peer: address, reason: RefuseReason::WrongCore, text });
     }
-    manager.note_member(theirs);
+    manager.note_member(theirs, purpose);
     Ok(greeted)
 }
 

@@ -308,7 +308,7 @@ impl ConnectionManager {
     }
 
     /// Records a member's core count, protocol version, cluster identity and start from its HELLO.
-    pub(super) fn note_member(&self, hello: &Hello) {
+    pub(super) fn note_member(&self, hello: &Hello, purpose: Purpose) {
         let mut view = self.endpoint.cluster.view.borrow_mut();
         if let Some(member) = view.members.iter_mut().find(|member| member.id == hello.node) {
             (member.cores, member.protocol) = (Some(hello.cores), Some(hello.protocol));
@@ -326,7 +326,9 @@ impl ConnectionManager {
         }
         self.endpoint.cluster.hear_identity(hello);
         let table = self.endpoint.cluster.member_table.borrow();
-        if same && !table.starts().covers(hello.node, &hello.starts) {
+        // A copy that has only introduced itself has promised nothing, and must not displace its original.
+        let takes_part = same && purpose == Purpose::PeerConnection;
+        if takes_part && !table.starts().covers(hello.node, &hello.starts) {
             self.endpoint.cluster.report(hello.node, Observed::Started(hello.starts.clone()));
         }
     }

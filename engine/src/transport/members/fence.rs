@@ -45,9 +45,9 @@ impl fmt::Display for Fence {
             ),
             Self::Outdated { witness } => write!(
                 f,
-                "this data directory is a copy from before a start of this node that node {witness} has seen, so \
-                 it may lack acknowledged writes. Start the node with its current directory, or with an empty \
-                 one. If a majority of the nodes has lost its data, use `coraclectl recover`"
+                "node {witness} has seen this node start from a later state of this data directory, or from \
+                 another copy of it, so it may lack acknowledged writes. Start the node with the directory that \
+                 it has used last, or with an empty one. If a majority of the nodes has lost its data, use `coraclectl recover`"
             ),
         }
     }

@@ -4,8 +4,8 @@
 //! if the only other node with those entries is down, so the two remaining ones would drop them.
 //!
 //! Each start therefore gets a number and a random id, which the node stores before it greets any peer.
-//! Its greetings list its recent starts, and each peer stores the latest one. A peer refuses a greeting
-//! that lacks the start which it knows, and the refused node [fences](super::Fence) itself. Numbers
+//! Its greetings list its recent starts, and each peer that talks Raft with it stores the latest one. A peer
+//! refuses a greeting that lacks the start which it knows, and the refused node [fences](super::Fence) itself. Numbers
 //! alone would not do, because a copy reuses them.
 //!
 //! | the peer knows | result |
