@@ -35,7 +35,13 @@ x-node: &node
     CORACLE_TLS_DIR: /certs/operator
   depends_on:
     certs: { condition: service_completed_successfully }
+  # The node derives its own memory limit from this one. Without it, each would count on the whole host.
+  mem_limit: 1g
   restart: unless-stopped
+
+# A node gets its own certificate and the operator's, but not the keys of the authorities.
+x-certs: &certs { type: volume, source: certs, read_only: true }
+x-operator: &operator { <<: *certs, target: /certs/operator, volume: { subpath: operator } }
 
 services:
   # Creates the certificates at the first start.
@@ -50,15 +56,24 @@ services:
   node1:
     <<: *node
     command: [--id=1, --tls-dir=/certs/node1]
-    volumes: ["data1:/data", "certs:/certs:ro"]
+    volumes:
+      - data1:/data
+      - { <<: *certs, target: /certs/node1, volume: { subpath: node1 } }
+      - *operator
     ports: ["127.0.0.1:9101:9101"]
   node2:
     <<: *node
     command: [--id=2, --tls-dir=/certs/node2]
-    volumes: ["data2:/data", "certs:/certs:ro"]
+    volumes:
+      - data2:/data
+      - { <<: *certs, target: /certs/node2, volume: { subpath: node2 } }
+      - *operator
   node3:
     <<: *node
     command: [--id=3, --tls-dir=/certs/node3]
-    volumes: ["data3:/data", "certs:/certs:ro"]
+    volumes:
+      - data3:/data
+      - { <<: *certs, target: /certs/node3, volume: { subpath: node3 } }
+      - *operator
 
 volumes: { certs: {}, data1: {}, data2: {}, data3: {} }

@@ -86,7 +86,8 @@ spec:
           # Delays a restart or an eviction while the other nodes could not accept writes without this one.
           lifecycle:
             preStop: { exec: { command: [coraclectl, health, --safe-to-stop, --wait, --timeout-s=600] } }
-          resources: { requests: { cpu: "1", memory: 1Gi } }
+          # The node derives its own memory limit from this one. Without it, it would count on the whole host.
+          resources: { requests: { cpu: "1", memory: 1Gi }, limits: { memory: 1Gi } }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
