@@ -2,6 +2,7 @@
 //! and the names of their fields and variants are part of the stored format.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use coracle_engine::directory::{Definition, Founder};
@@ -131,6 +132,9 @@ pub(crate) enum Query {
     /// Returns the next shards from this id on, even unfinished ones. With prefixes, it leaves out the names
     /// that start with none. Older releases reply `Invalid`.
     ListSince { from: u32, prefixes: Vec<String> },
+    /// Returns those of the `ids` that may belong to deleted shards of this kind. With prefixes, it leaves
+    /// out those whose names are known to start with none. Older releases reply `Invalid`.
+    DeletedOfKind { ids: Range<u32>, kind: String, prefixes: Vec<String> },
 }
 
 /// The reply to a [`Command`] or a [`Query`].
@@ -138,6 +142,7 @@ pub(crate) enum Query {
 pub(crate) enum Reply {
     Shard(Option<Record>),
     Shards(Vec<Record>),
+    Ids(Vec<u32>),
     /// Some shards, the id at which to go on, and whether there are more already.
     Since(Vec<Record>, u32, bool),
     Changes {

@@ -1,10 +1,10 @@
 //! [`Catalog`]: the state of the catalog, and the effect of each command and query.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
-use coracle_engine::directory::FIRST_CREATED;
+use coracle_engine::directory::{FIRST_CREATED, SKIPPED_IDS};
 use coracle_engine::limits::{CREATED_SHARDS_MAX, VOTERS_MAX};
 
 use super::messages::{Command, Page, Plan, Query, Record, Reply};
@@ -22,8 +22,16 @@ pub(super) struct Catalog {
     pub(super) cancellations: u64,
     names: BTreeMap<Arc<str>, u32>,
     /// The shards that were removed last, newest first. They are not part of a snapshot.
-    deletions: VecDeque<u32>,
+    deletions: VecDeque<Deletion>,
     plans: Recent<Plan>,
+}
+
+#[derive(Debug)]
+struct Deletion {
+    id: u32,
+    name: Arc<str>,
+    /// `None` if the shard never became ready, and so has had no data.
+    kind: Option<String>,
 }
 
 impl Catalog {
@@ -93,11 +101,12 @@ impl Catalog {
     }
 
     fn remove(&mut self, id: u32) {
-        let Some((name, _)) = self.shards.remove(&id) else { return };
+        let Some((name, plan)) = self.shards.remove(&id) else { return };
         self.names.remove(&name);
-        self.unfinished.remove(&id);
+        let was_ready = !self.unfinished.remove(&id);
+        let kind = was_ready.then(|| plan.kind.clone());
         self.deletions.truncate(CATALOG_DELETIONS_KEPT - 1);
-        self.deletions.push_front(id);
+        self.deletions.push_front(Deletion { id, name, kind });
     }
 
     fn record(&self, id: u32) -> Option<Record> {
@@ -128,6 +137,9 @@ impl Catalog {
                 let next = rest.next().map(|(id, _)| *id);
                 Reply::Since(records, next.unwrap_or(self.next), next.is_some())
             }
+            Query::DeletedOfKind { ids, kind, prefixes } => {
+                Reply::Ids(self.deleted_of_kind(ids, &kind, &prefixes))
+            }
             Query::Unfinished => self.records(self.unfinished.iter()),
             Query::Changes { next, .. } | Query::HasReached(next)
                 if self.next == 0 || next > self.next =>
@@ -155,13 +167,33 @@ impl Catalog {
         self.records(ids.filter(|id| !self.unfinished.contains(id)))
     }
 
+    /// Answers [`Query::DeletedOfKind`]. A deletion that is forgotten may have been of any kind, so the
+    /// first such one stands for all.
+    fn deleted_of_kind(&self, ids: Range<u32>, kind: &str, prefixes: &[String]) -> Vec<u32> {
+        let ids = ids.start..ids.end.min(self.next);
+        let is_wanted = |deletion: &Deletion| {
+            let is_visible =
+                prefixes.is_empty() || prefixes.iter().any(|it| deletion.name.starts_with(it));
+            is_visible && deletion.kind.as_deref() == Some(kind)
+        };
+        let known = self.deletions.iter().filter(|deletion| ids.contains(&deletion.id));
+        let known = BTreeMap::from_iter(known.map(|deletion| (deletion.id, is_wanted(deletion))));
+        // A restore skips ids that no shard has had. Those of its lost shards are among them.
+        let spans_restore = ids.len() >= SKIPPED_IDS as usize / 2;
+        let is_forgotten = |id: &u32| !self.shards.contains_key(id) && !known.contains_key(id);
+        let first_forgotten = ids.take_while(|_| !spans_restore).find(is_forgotten);
+        let wanted = known.iter().filter_map(|(id, is_wanted)| is_wanted.then_some(*id));
+        wanted.chain(first_forgotten).collect()
+    }
+
     /// Returns the changes for a directory that has `count` shards below `next`.
     fn changes(&self, next: u32, count: usize) -> Reply {
         let mut page = Page::default();
         let mut new = self.shards.range(next..);
         // The directory reflects an earlier state, so its surplus are the latest deletions.
         let surplus = count.saturating_sub(self.shards.len() - new.clone().count());
-        page.deleted.extend(self.deletions.iter().filter(|id| **id < next).take(surplus));
+        let deleted = self.deletions.iter().map(|deletion| deletion.id);
+        page.deleted.extend(deleted.filter(|id| *id < next).take(surplus));
         let remaining = (page.deleted.len() < surplus).then(|| {
             page.deleted.clear();
             self.shards.range(..next).map(|(id, _)| *id).collect()

@@ -10,6 +10,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -403,6 +404,22 @@ impl<E: ClientEnv> CatalogClient<E> {
             if !has_more {
                 return Ok(Some(NewShards { shards, next: unfinished.unwrap_or(next) }));
             }
+        }
+    }
+
+    /// Returns those of the `ids` that may belong to deleted shards of this `kind`.
+    pub(super) async fn deleted_of_kind(
+        &self,
+        ids: Range<u32>,
+        kind: String,
+        deadline: Instant,
+    ) -> Result<Vec<ShardId>, ClientError> {
+        let query = Query::DeletedOfKind { ids, kind, prefixes: Vec::new() };
+        match self.query(&query, deadline).await {
+            Ok(Reply::Ids(ids)) => Ok(ids.into_iter().map(ShardId).collect()),
+            // The catalog's leader runs an older release, or that refuses what it cannot read.
+            Ok(_) | Err(ClientError::Rejected(_)) => Ok(Vec::new()),
+            Err(error) => Err(error),
         }
     }
 

@@ -174,6 +174,9 @@ async fn work_on_names<E: ClientEnv>(names: Rc<Names<E>>, _working: mpsc::Sender
             CatalogCall::ListSince(from, answer) => {
                 drop(answer.send(catalog.list_since(from, deadline).await));
             }
+            CatalogCall::DeletedOfKind(ids, kind, answer) => {
+                drop(answer.send(catalog.deleted_of_kind(ids, kind, deadline).await));
+            }
             CatalogCall::IsRestoredSince(shard, answer) => {
                 drop(answer.send(catalog.is_restored_since(shard, deadline).await));
             }

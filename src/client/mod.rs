@@ -46,6 +46,7 @@ mod strangers;
 mod unordered;
 mod writer;
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
@@ -397,6 +398,7 @@ enum CatalogCall {
     Application(String, HasName, Reply<FoundApp>),
     /// Lists the shards from an id on.
     ListSince(u32, Reply<Option<NewShards>>),
+    DeletedOfKind(Range<u32>, String, Reply<Vec<ShardId>>),
     /// Finds out whether the catalog has been restored or recovered since it gave out an id.
     IsRestoredSince(ShardId, Reply<bool>),
     /// Deletes a shard, and perhaps its messages.

@@ -101,6 +101,15 @@ impl Client {
         self.call_catalog(Ok(()), |answer| CatalogCall::ListSince(from, answer))
     }
 
+    /// Returns those of the `ids` that may belong to deleted shards of this `kind`.
+    pub(crate) fn deleted_of_kind(
+        &self,
+        ids: std::ops::Range<u32>,
+        kind: String,
+    ) -> Pending<Vec<ShardId>, ClientError> {
+        self.call_catalog(Ok(()), |answer| CatalogCall::DeletedOfKind(ids, kind, answer))
+    }
+
     pub(crate) fn is_restored_since(&self, shard: ShardId) -> Pending<bool, ClientError> {
         self.call_catalog(Ok(()), |answer| CatalogCall::IsRestoredSince(shard, answer))
     }

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -45,11 +46,15 @@ pub struct KindError<E> {
     pub error: Error<E>,
 }
 
+const BEGINNING: FeedPosition = FeedPosition::new(HistoryId(0), 1);
+
 type Names = BTreeMap<ShardId, Arc<str>>;
 type ErrorOf<K> = Error<<K as Protocol>::Refusal>;
 type Item<K> = Result<KindEvent<<K as HasEvents>::Value>, KindError<<K as Protocol>::Refusal>>;
 type Opened<K> = (ShardId, Start, Result<Events<K>, Failure>);
 type Read<K> = (ShardId, Events<K>, Option<Result<EventBatch<K>, Failure>>);
+/// Finds the new shards of all kinds, and those of the stream's kind that are deleted already.
+type Search = BoxFuture<'static, Result<Option<(NewShards, Vec<ShardId>)>, ClientError>>;
 
 /// An error of one shard.
 struct Failure {
@@ -98,7 +103,7 @@ impl Resumption {
 ///
 /// The events of one shard come in order, without gaps or duplicates. Shards take turns, and there is no order
 /// between them. A deleted shard takes its unread events with it, so the stream reports it with
-/// [`ClientError::Deleted`]. The name in that error is empty if the shard was gone before the stream began.
+/// [`ClientError::Deleted`]. The name in that error is empty if the shard was gone before the stream saw it.
 #[must_use = "a stream does nothing unless it is polled"]
 pub struct KindEvents<K: HasEvents> {
     client: Client,
@@ -106,7 +111,7 @@ pub struct KindEvents<K: HasEvents> {
     position: KindPosition,
     names: Names,
     /// The id from which to look for new shards, and that search. A later release may create some of a fixed kind.
-    search: (u32, BoxFuture<'static, Result<Option<NewShards>, ClientError>>),
+    search: (u32, Search),
     /// Whether the kind is known to have created shards, or to allow them.
     is_created: bool,
     unopened: VecDeque<(ShardId, Start)>,
@@ -115,7 +120,7 @@ pub struct KindEvents<K: HasEvents> {
     current: Option<(ShardId, Events<K>, EventBatch<K>)>,
     /// The shards that wait for [`KindEvents::resume`].
     failed: BTreeMap<ShardId, Option<Resumption>>,
-    /// The shards of the first position that no longer exist. Each stays in the position until it is reported.
+    /// The deleted shards that the stream has never opened. Each stays in the position until it is reported.
     vanished: Vec<ShardId>,
 }
 
@@ -157,18 +162,23 @@ impl Client {
                 return Err(foreign(*shard, &kind).into());
             }
             // Fixed shards alone do not wait for the catalog.
-            let next = match names.is_empty() || from.shards.keys().any(|it| !it.is_fixed()) {
+            let has_created = from.shards.keys().any(|it| !it.is_fixed());
+            let next = match names.is_empty() || has_created {
                 true => add_created(&client, &kind, &from, &mut names).await?,
                 false => None,
             };
             let first_id = next.unwrap_or(0);
+            let unseen = from.listed_below..first_id;
+            let missed = missed_shards(&client, (&kind, is_created), unseen).await?;
+            let listed_below = first_id.max(from.listed_below);
+            let search = search(client.clone(), kind.clone(), (first_id, listed_below), is_created);
             let mut events = KindEvents {
-                search: (first_id, search(client.clone(), first_id, is_created)),
+                search: (first_id, search),
                 is_created,
                 unopened: VecDeque::new(),
                 client,
                 kind,
-                position: KindPosition::from_iter(from.iter()),
+                position: KindPosition { lineages: BTreeMap::new(), ..from },
                 names: Names::new(),
                 opening: FuturesUnordered::new(),
                 reading: FuturesUnordered::new(),
@@ -182,6 +192,7 @@ impl Client {
             // Without a catalog, a created shard may only be hidden by a program that was rolled back.
             if let Some(next) = next {
                 events.find_vanished();
+                events.add_missed(missed);
                 events.position.note_listing(next);
             }
             Ok(events)
@@ -211,6 +222,7 @@ impl Client {
             });
             let (mut ends, mut all) =
                 (ends.buffer_unordered(KIND_OPENINGS_MAX), KindPosition::default());
+            all.note_listing(next.unwrap_or(0));
             while let Some((shard, end)) = ends.next().await {
                 let (end, lineage) = match end.map_err(Error::of_feed) {
                     Err(Error::NotApplied(ClientError::Deleted(_))) => continue,
@@ -278,18 +290,36 @@ fn foreign(shard: ShardId, kind: &str) -> ClientError {
     ))
 }
 
-/// Looks for new shards after a pause. The catalog's errors concern only a kind that `is_created`.
+/// Returns the shards of `kind` with these `ids` that are deleted. A reader that has never listed the shards
+/// expects none of them.
+async fn missed_shards(
+    client: &Client,
+    (kind, is_created): (&str, bool),
+    ids: Range<u32>,
+) -> Result<Vec<ShardId>, ClientError> {
+    if !is_created || ids.start == 0 || ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    client.deleted_of_kind(ids, kind.to_owned()).await
+}
+
+/// Looks for the shards from the id `from` on, after a pause. The reader has seen those with ids that it has
+/// `listed_below`. The catalog's errors concern only a kind that `is_created`.
 fn search(
     client: Client,
-    from: u32,
+    kind: String,
+    (from, listed_below): (u32, u32),
     is_created: bool,
-) -> BoxFuture<'static, Result<Option<NewShards>, ClientError>> {
+) -> Search {
     Box::pin(async move {
         client.pause().await?;
-        client
-            .list_shards_since(from)
-            .await
-            .or_else(|it| if is_created { Err(it) } else { Ok(None) })
+        let find = async {
+            let Some(new) = client.list_shards_since(from).await? else { return Ok(None) };
+            let missed =
+                missed_shards(&client, (&kind, is_created), listed_below..new.next).await?;
+            Ok(Some((new, missed)))
+        };
+        find.await.or_else(|error| if is_created { Err(error) } else { Ok(None) })
     })
 }
 
@@ -337,8 +367,7 @@ impl<K: HasEvents> KindEvents<K> {
             return;
         }
         // A saved position lists even a shard without events, so that a later stream notices its deletion.
-        let beginning = FeedPosition::new(HistoryId(0), 1);
-        let position = *self.position.shards.entry(shard).or_insert(beginning);
+        let position = *self.position.shards.entry(shard).or_insert(BEGINNING);
         // Unlike a position, a number needs no leader.
         let start = if position.next <= 1 { Start::from(1) } else { Start::from(position) };
         self.unopened.push_back((shard, start));
@@ -393,7 +422,7 @@ impl<K: HasEvents> KindEvents<K> {
         let (from, found) = (self.search.0, ready!(self.search.1.poll_unpin(cx)));
         let (mut next, mut item) = (from, None);
         match found {
-            Ok(Some(found)) => {
+            Ok(Some((found, missed))) => {
                 for shard in found.shards {
                     if shard.spec.kind == self.kind {
                         self.is_created = true;
@@ -403,14 +432,26 @@ impl<K: HasEvents> KindEvents<K> {
                 if from == 0 {
                     self.find_vanished();
                 }
+                self.add_missed(missed);
                 next = found.next;
                 self.position.note_listing(next);
             }
             Ok(None) => {}
             Err(error) => item = Some(Err(KindError { shard: None, error: error.into() })),
         }
-        self.search = (next, search(self.client.clone(), next, self.is_created));
+        let ids = (next, self.position.listed_below);
+        self.search = (next, search(self.client.clone(), self.kind.clone(), ids, self.is_created));
         Poll::Ready(item)
+    }
+
+    /// Adds the shards that were created and deleted between two lists.
+    fn add_missed(&mut self, deleted: Vec<ShardId>) {
+        for shard in deleted {
+            if !self.position.knows(shard) {
+                self.position.shards.insert(shard, BEGINNING);
+                self.vanished.push(shard);
+            }
+        }
     }
 
     /// Finds the shards of the position that a full list has lacked.

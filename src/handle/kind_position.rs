@@ -18,14 +18,13 @@ use crate::logs::FeedPosition;
 /// event under its shard's number, and collect those pairs into this type.
 #[derive(Clone, Debug, Default, Eq)]
 pub struct KindPosition {
-    /// Only this field is saved.
     pub(super) shards: BTreeMap<ShardId, FeedPosition>,
-    /// The histories that have led to an end.
+    /// The histories that have led to an end. They are not saved.
     pub(super) lineages: BTreeMap<ShardId, Lineage>,
     /// A stream has listed all created shards with lower ids, so one that `shards` lacks is deleted.
-    listed_below: u32,
-    /// The deleted shards with higher ids.
-    deleted: BTreeSet<ShardId>,
+    pub(super) listed_below: u32,
+    /// The deleted shards with higher ids. They are not saved.
+    pub(super) deleted: BTreeSet<ShardId>,
 }
 
 impl PartialEq for KindPosition {
@@ -56,8 +55,16 @@ impl KindPosition {
         !shard.is_fixed() && shard.0 < self.listed_below || self.deleted.contains(&shard)
     }
 
-    /// Records that each existing shard with an id below `next` has a position.
+    /// Returns true if `shard` has a position, or its deletion was reported.
+    pub(super) fn knows(&self, shard: ShardId) -> bool {
+        self.shards.contains_key(&shard) || self.is_deleted(shard)
+    }
+
+    /// Records that each existing shard with an id below `next` has a position. An older catalog reports 0.
     pub(super) fn note_listing(&mut self, next: u32) {
+        if next == 0 {
+            return;
+        }
         self.listed_below = next;
         self.deleted.retain(|shard| shard.0 >= next);
     }
@@ -79,12 +86,16 @@ impl FromIterator<(ShardId, FeedPosition)> for KindPosition {
     }
 }
 
-/// Writes `SHARD=HISTORY:NEXT` for each shard, with spaces between them.
+/// Precedes [`KindPosition::listed_below`] in the text.
+const LISTED: &str = "listed";
+
+/// Writes `SHARD=HISTORY:NEXT` for each shard, with spaces between them. If the created shards have been
+/// listed, `listed=ID` follows, so that the next reader notices those that come and go before it starts.
 impl fmt::Display for KindPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.iter().enumerate().try_for_each(|(nth, (shard, position))| {
-            write!(f, "{}{shard}={position}", if nth == 0 { "" } else { " " })
-        })
+        let shards = self.iter().map(|(shard, position)| format!("{shard}={position}"));
+        let listed = (self.listed_below > 0).then(|| format!("{LISTED}={}", self.listed_below));
+        f.write_str(&Vec::from_iter(shards.chain(listed)).join(" "))
     }
 }
 
@@ -92,8 +103,16 @@ impl FromStr for KindPosition {
     type Err = ParseIntError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let pairs = text.split_whitespace().map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        pairs.map(|(shard, position)| Ok((ShardId(shard.parse()?), position.parse()?))).collect()
+        let mut parsed = Self::default();
+        for pair in text.split_whitespace() {
+            match pair.split_once('=').unwrap_or((pair, "")) {
+                (LISTED, id) => parsed.listed_below = id.parse()?,
+                (shard, position) => {
+                    parsed.shards.insert(ShardId(shard.parse()?), position.parse()?);
+                }
+            }
+        }
+        Ok(parsed)
     }
 }
 

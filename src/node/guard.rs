@@ -126,6 +126,10 @@ fn narrow(rights: Rights<'_>, query: &mut Bytes) -> Option<Target> {
             let prefixes = rights.prefixes().map(str::to_owned).collect();
             *query = encode(&Query::ListSince { from, prefixes });
         }
+        Query::DeletedOfKind { ids, kind, .. } => {
+            let prefixes = rights.prefixes().map(str::to_owned).collect();
+            *query = encode(&Query::DeletedOfKind { ids, kind, prefixes });
+        }
         Query::Changes { next, .. } => *query = encode(&Query::HasReached(next)),
         _ => return None,
     }

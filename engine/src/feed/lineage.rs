@@ -41,7 +41,7 @@ pub struct FeedPosition {
 impl FeedPosition {
     /// Creates a position from its saved parts.
     #[must_use]
-    pub fn new(history: HistoryId, next: u64) -> Self {
+    pub const fn new(history: HistoryId, next: u64) -> Self {
         Self { history, next }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use coracle_engine::directory::{Directory, FIRST_CREATED};
+use coracle_engine::directory::{Directory, FIRST_CREATED, SKIPPED_IDS};
 use coracle_engine::limits::{SHARD_NAME_BYTES_MAX, SHARD_PARAMETER_BYTES_MAX};
 use coracle_engine::{ShardId, restore_chunks, snapshot_chunks};
 use proptest::prelude::*;
@@ -94,6 +94,32 @@ fn a_cancelled_deletion_stays_void_after_a_snapshot() {
     let replies = [0, 1, 0].map(&mut delete);
     assert_eq!(replies, [Reply::Cancelled(1), Reply::Shard(None), Reply::Shard(None)]);
     assert_eq!(restored.0.apply(Command::Cancel(id)), Reply::Shard(None));
+}
+
+#[test]
+fn a_deleted_shard_may_be_of_any_kind_once_the_catalog_has_forgotten_it() {
+    let mut machine = open();
+    let [_kept, unfinished, own, foreign] =
+        ["kept", "unfinished", "own/a", "foreign/a"].map(|name| create(&mut machine, name));
+    for id in [own, foreign] {
+        machine.0.apply(Command::Activate(id));
+    }
+    for id in [unfinished, own, foreign] {
+        machine.0.apply(Command::Delete(id));
+    }
+    let deleted = |machine: &CatalogMachine, kind: &str, prefixes: &[&str]| {
+        let (kind, prefixes) = (kind.into(), prefixes.iter().map(|it| it.to_string()).collect());
+        machine.0.query(Query::DeletedOfKind { ids: FIRST_CREATED.0..u32::MAX, kind, prefixes })
+    };
+    assert_eq!(deleted(&machine, "ledger", &[]), Reply::Ids(vec![own, foreign]));
+    assert_eq!(deleted(&machine, "ledger", &["own/"]), Reply::Ids(vec![own]));
+    assert_eq!(deleted(&machine, "other", &[]), Reply::Ids(vec![]));
+    let copy = restored(&mut machine);
+    assert_eq!(deleted(&copy, "other", &[]), Reply::Ids(vec![unfinished]));
+
+    let mut restored = open();
+    restored.0.apply(Command::Adopt { id: FIRST_CREATED.0 + SKIPPED_IDS - 7, shard: None });
+    assert_eq!(deleted(&restored, "other", &[]), Reply::Ids(vec![]));
 }
 
 #[test]

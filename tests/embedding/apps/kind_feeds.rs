@@ -127,9 +127,34 @@ fn a_deleted_shard_is_reported_until_a_saved_position_has_passed_the_report() {
         let error = std::iter::from_fn(|| events.blocking_next()).find_map(Result::err).unwrap();
         assert!(matches!(error.error, Error::NotApplied(ClientError::Deleted(_))), "{error}");
         assert!(events.position().has_reached(&end));
-        assert_eq!(events.position().to_string(), "");
+        assert_eq!(events.position().iter().count(), 0);
     }
     assert!(follow(KindPosition::default()).position().has_reached(&end));
+}
+
+#[test]
+fn a_shard_that_comes_and_goes_between_two_lists_is_reported_once() {
+    let app = App::new().kind("topic", Log::new()).kind("other", Log::new());
+    let cluster = MemoryCluster::for_app(&app).unwrap();
+    let client = cluster.client();
+    let follow = |from| client.follow_kind::<Log>("topic", from).wait().unwrap();
+    // A stream lists the shards only while it is polled.
+    let running = follow(KindPosition::default());
+    let saved = running.position().to_string();
+    append(&client, "x", "other", "of another kind");
+    append(&client, "a", "topic", "unread");
+    let brief = client.find_shard("a").wait().unwrap().unwrap().id;
+    for name in ["x", "a"] {
+        client.delete_shard(name).wait().unwrap();
+    }
+    append(&client, "b", "topic", "1");
+
+    for mut events in [running, follow(saved.parse().unwrap())] {
+        let error = events.blocking_next().unwrap().unwrap_err();
+        assert_eq!(error.error, Error::NotApplied(ClientError::Deleted(brief)));
+        let mut next = follow(events.position().to_string().parse().unwrap());
+        assert_eq!([take(&mut events, 1), take(&mut next, 1)], [["b 1"]; 2]);
+    }
 }
 
 #[test]
