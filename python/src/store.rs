@@ -148,7 +148,7 @@ impl Store {
             return Err(raise_invalid("a request id needs the handle of one shard"));
         };
         let (store, id) = id.on(store)?;
-        Ok(call(store.write_with_id(id, batch_of(batch)?), Value::Flag))
+        Ok(call(store.write_with_id(id, batch_of(batch)?), |applied| Value::Flag(applied.into())))
     }
 
     /// The result is 0 if a condition is not met.

@@ -38,12 +38,12 @@ impl Shard<Store> {
     common_calls!(Error<Refusal>);
 
     /// Like [`write`](Self::write), but a [repetition](Shard::write_with_id) with this `id` returns the first
-    /// result. That is false if a condition was not met.
+    /// result.
     pub fn write_with_id(
         &self,
         id: impl AsRef<[u8]>,
         batch: WriteBatch,
-    ) -> Call<bool, Error<Refusal>> {
+    ) -> Call<super::Applied, Error<Refusal>> {
         let command = match batch.into_command() {
             Ok(command) => command,
             Err(refusal) => return call(async move { Err(refusal.into()) }),
@@ -51,7 +51,7 @@ impl Shard<Store> {
         super::removal::note_write(&self.client, self.id(), &command);
         let request = self.start_identified(id.as_ref(), fingerprint(&command), &command);
         Call::request(request, |reply| {
-            Ok(revision_of(first_result(reply).map(|(_, reply)| reply))?.is_some())
+            Ok(revision_of(first_result(reply).map(|(_, reply)| reply))?.is_some().into())
         })
     }
 

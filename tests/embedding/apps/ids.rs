@@ -165,7 +165,7 @@ fn stores_and_logs_take_ids() {
     let mut numbers = Vec::new();
     for [first, second] in [["a", "b"], ["b", "a"]] {
         let batch = WriteBatch::new().if_absent("a").put(first, "x").put(second, "x");
-        assert_eq!(reopen::<Store>(&stores).write_with_id("id", batch).wait(), Ok(true));
+        assert_eq!(reopen::<Store>(&stores).write_with_id("id", batch).wait(), Ok(true.into()));
         numbers.push(reopen::<Log>(&logs).write_with_id("id", "record").wait().unwrap());
     }
     let keys = reopen::<Store>(&stores).scan(coracle::store::KeyRange::all(), 9).wait().unwrap();

@@ -125,7 +125,7 @@ impl Ids {
         }
         let store = client.shard::<Store>("id store").wait()?.with_id_lifetime(Self::LIFETIME);
         let found = all(numbers.clone().map(|i| store.write_with_id(Self::id(i), Self::batch(i))))?;
-        same("batches", found, numbers.clone().map(|i| i.is_multiple_of(2)).collect())?;
+        same("batches", found, numbers.clone().map(|i| i.is_multiple_of(2).into()).collect())?;
         let log = client.shard::<Log>("id log").wait()?.with_id_lifetime(Self::LIFETIME);
         let found = all(numbers.clone().map(|i| log.write_with_id(Self::id(i), format!("{i}"))))?;
         for (i, number) in numbers.zip(found) {
