@@ -8,6 +8,7 @@ mod embedded;
 mod inspecting;
 mod interrupted;
 mod journal;
+mod numbers;
 mod refusals;
 #[path = "../../../tests/embedding/durable/tally.rs"]
 mod tally;
