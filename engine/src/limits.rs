@@ -1134,7 +1134,7 @@ pub(crate) const SWEEP_PAUSE_MS: std::ops::RangeInclusive<u64> = 1000..=3_600_00
 #[doc(hidden)]
 pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
-/// A message counts once towards the limits of an outbox, and once more for each this many bytes.
+/// A message takes one unit of the budgets of an outbox, and one more for each this many bytes.
 pub(crate) const MESSAGE_UNIT_BYTES: usize = 1024;
 
 /// The consecutive messages to one target that are stored together. It is part of the format.
@@ -1143,12 +1143,15 @@ pub(crate) const MESSAGES_PER_ROW: u64 = 16;
 /// A larger message is stored on its own. It is part of the format.
 pub(crate) const SHARED_MESSAGE_BYTES_MAX: usize = 128;
 
-/// The limit of a shard's messages to one target.
+/// The budget for a shard's messages to one target.
 #[doc(hidden)]
 pub const LINK_UNITS_MAX: u64 = 1 << 16;
 
-/// The limit of all its messages.
+/// The budget for all its messages.
 pub(crate) const OUTBOX_UNITS_MAX: u64 = 1 << 20;
+
+/// A link or an outbox that was full gets its default capacity back once one of this many parts is free.
+pub(crate) const CAPACITY_SLACK_PARTS: u64 = 8;
 
 /// How long a shard's timers pause after one has found the outbox full or closed, unless it gets room.
 pub(crate) const TIMERS_PAUSE_MS: u64 = 1000;

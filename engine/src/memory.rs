@@ -300,14 +300,15 @@ impl Size {
         lowest_when_full: None,
     };
 
-    /// Records the size after the entry `applied`. The estimate rises at once, and falls gradually.
-    pub(crate) fn update(&mut self, bytes: u64, applied: u64) {
+    /// Records the sizes after the entry `applied`. The estimate rises at once, and falls gradually.
+    pub(crate) fn update(&mut self, bytes: u64, outbox: u64, applied: u64) {
         let entries = applied.saturating_sub(self.applied);
-        if let Some(growth) = bytes.saturating_sub(self.bytes).checked_div(entries) {
+        let added = bytes.saturating_sub(self.bytes) + outbox.saturating_sub(self.outbox);
+        if let Some(growth) = added.checked_div(entries) {
             let earlier = self.per_entry.saturating_mul(GROWTH_MEMORY_ENTRIES);
             self.per_entry = growth.max(earlier / entries.saturating_add(GROWTH_MEMORY_ENTRIES));
         }
-        (self.bytes, self.applied) = (bytes, applied);
+        (self.bytes, self.outbox, self.applied) = (bytes, outbox, applied);
     }
 
     /// Returns how a leader counts the request ids of its next proposals.
@@ -445,7 +446,7 @@ mod tests {
         let mut size = Size::NEW;
         let estimates =
             [(2 * MIB, 2), (3 * MIB, 2), (3 * MIB, 18), (4 * MIB, 18 + MIB)].map(|it| {
-                size.update(it.0, it.1);
+                size.update(it.0, 0, it.1);
                 size.per_entry
             });
         assert_eq!(estimates, [MIB, MIB, MIB / 2, 7]);

@@ -9,7 +9,7 @@ class CoracleError(Exception):
 
 
 class NotApplied(CoracleError):
-    """The request had no effect, and never will. The subclasses name common causes."""
+    """This call had no effect, and never will. The subclasses name common causes."""
 
 
 class Unavailable(NotApplied):
@@ -58,7 +58,7 @@ class BackupDamaged(NotApplied):
 
 
 class Unknown(CoracleError):
-    """The write may or may not be applied. Read before you repeat it."""
+    """The write may or may not be applied. Repeat it with its request id, or read first with the same client."""
 
     applied: int = 0
     """After `propose_batch`, the number of commands at the start of the batch that are known to be applied."""

@@ -23,6 +23,9 @@ pub(super) struct RefusalCheck {
     /// The refusals among the first `checked_commands`.
     known: Refused,
     checked_commands: u64,
+    /// The number of the producer's sessions that have ended and were asked about since, and their refusals.
+    ended_sessions: usize,
+    of_ended: Refused,
     /// The number of refusals that the caller has been told of.
     reported: u64,
     inquiry: Option<Inquiry>,
@@ -30,19 +33,28 @@ pub(super) struct RefusalCheck {
 
 coracle_engine::opaque_debug!(RefusalCheck, shard);
 
-/// The questions about all sessions of the producer, which has a new one after each eviction.
+/// The questions about the sessions that may have new refusals. A producer has a new one after each eviction.
 struct Inquiry {
     /// The number of commands that were applied before the first question.
     commands: u64,
     unasked: std::vec::IntoIter<SessionId>,
     answer: Option<Pending<Bytes, ClientError>>,
-    sum: Refused,
+    answers: Vec<Refused>,
 }
 
 impl RefusalCheck {
     pub(super) fn new(client: Client, shard: ShardId, describe: Describe) -> Self {
-        let known = Refused::default();
-        Self { client, shard, describe, known, checked_commands: 0, reported: 0, inquiry: None }
+        Self {
+            client,
+            shard,
+            describe,
+            known: Refused::default(),
+            checked_commands: 0,
+            ended_sessions: 0,
+            of_ended: Refused::default(),
+            reported: 0,
+            inquiry: None,
+        }
     }
 
     /// Learns the refusals among the first `commands`, which must all be applied.
@@ -50,7 +62,7 @@ impl RefusalCheck {
         &mut self,
         cx: &mut Context<'_>,
         commands: u64,
-        sessions: Vec<SessionId>,
+        mut sessions: Vec<SessionId>,
     ) -> Poll<Result<(), ClientError>> {
         if commands == self.checked_commands {
             return Poll::Ready(Ok(()));
@@ -59,13 +71,17 @@ impl RefusalCheck {
         self.inquiry.take_if(|inquiry| inquiry.commands != commands);
         let inquiry = self.inquiry.get_or_insert_with(|| Inquiry {
             commands,
-            unasked: sessions.into_iter(),
+            unasked: sessions.split_off(self.ended_sessions).into_iter(),
             answer: None,
-            sum: Refused::default(),
+            answers: Vec::new(),
         });
         let result = ready!(inquiry.poll(cx, &self.client, self.shard));
         self.inquiry = None;
-        self.known = result?;
+        let mut answers = result?;
+        let of_newest = answers.pop().unwrap_or_default();
+        self.ended_sessions += answers.len();
+        self.of_ended = answers.into_iter().fold(self.of_ended.clone(), sum);
+        self.known = sum(self.of_ended.clone(), of_newest);
         self.checked_commands = commands;
         Poll::Ready(Ok(()))
     }
@@ -95,14 +111,14 @@ impl Inquiry {
         cx: &mut Context<'_>,
         client: &Client,
         shard: ShardId,
-    ) -> Poll<Result<Refused, ClientError>> {
+    ) -> Poll<Result<Vec<Refused>, ClientError>> {
         loop {
             if let Some(answer) = &mut self.answer {
                 let reply = ready!(answer.poll_unpin(cx))?;
                 self.add(&reply)?;
             }
             let Some(session) = self.unasked.next() else {
-                return Poll::Ready(Ok(std::mem::take(&mut self.sum)));
+                return Poll::Ready(Ok(std::mem::take(&mut self.answers)));
             };
             let question = Question::Refusals(session.0).to_payload();
             self.answer = Some(client.query(shard, question, Consistency::Linearizable));
@@ -113,12 +129,19 @@ impl Inquiry {
         const FORGOTTEN: &str = "the shard no longer knows whether it has refused commands of this \
             producer: check the state, and go on with a new producer";
         match Option::<Refused>::decode(reply) {
-            Some(Some(refused)) if self.sum.count == 0 => self.sum = refused,
-            Some(Some(refused)) => self.sum.count += refused.count,
+            Some(Some(refused)) => self.answers.push(refused),
             Some(None) => return Err(ClientError::UnreadableReply(FORGOTTEN.to_owned())),
             // A leader with Coracle 0.3 keeps no record.
-            None => {}
+            None => self.answers.push(Refused::default()),
         }
         Ok(())
     }
+}
+
+fn sum(mut earlier: Refused, later: Refused) -> Refused {
+    if earlier.count == 0 {
+        return later;
+    }
+    earlier.count += later.count;
+    earlier
 }

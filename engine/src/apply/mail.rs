@@ -6,12 +6,13 @@ use bytes::{Bytes, BytesMut};
 use super::{Applier, Journal, MachineState};
 use crate::Apply;
 use crate::machine::durable::MachineError;
-use crate::machine::versions::scope::Source;
+use crate::machine::versions::Rules;
+use crate::machine::versions::scope::{self, Source};
 use crate::services::effects::{self, with_rows};
 use crate::services::mail::settle::{Settled, settle};
 use crate::services::mail::{
     Cause, Entry, Envelope, Progress, Question, Receipt, Report, Retried, Returned, Stage, Wire,
-    held, inbox, outbox, restore,
+    capacity, held, inbox, outbox, restore,
 };
 use crate::services::rows::Rows;
 use crate::services::{Services, refusals};
@@ -78,6 +79,14 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             Some(Entry::Unlink(name, target)) => change(|rows| outbox::unlink(rows, &name, target)),
             Some(Entry::Close) => answer(outbox::close),
             Some(Entry::Reopen(turn)) => change(|rows| outbox::reopen(rows, turn)),
+            // To Coracle 0.4, these are malformed.
+            Some(Entry::Resize(..) | Entry::LinkBudget(_)) if scope::rules() < Rules::V05 => {
+                Bytes::new()
+            }
+            Some(Entry::Resize(name, messages)) => {
+                change(|rows| capacity::resize(rows, name, messages))
+            }
+            Some(Entry::LinkBudget(units)) => change(|rows| capacity::set_link_budget(rows, units)),
             None => Bytes::new(),
         };
         reply.clear();

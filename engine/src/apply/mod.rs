@@ -237,6 +237,9 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             Marker::Base(base) => self.services_mut().count_from(base),
             Marker::Rules => {
                 self.set_in_effect(InEffect { rules: Rules::V05, ..self.in_effect });
+                if let Some(feed) = self.feed_mut() {
+                    feed.limit_positions();
+                }
                 if self.sessions.as_ref().is_some_and(|sessions| sessions.table.was_used()) {
                     scope::report(Finding::OutdatedLog);
                 }

@@ -42,7 +42,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
 
     /// Returns what the replicas compare besides the state.
     pub(crate) fn digest(&self) -> Result<Digest, MachineError> {
-        self.services.as_ref().map_or(Ok(Digest::default()), |it| it.digest(&self.schema))
+        let Some(services) = &self.services else { return Ok(Digest::default()) };
+        scope::with_rules(self.in_effect.rules, || services.digest(&self.schema))
     }
 
     /// Returns true if a leader may have work even while the services are unused.

@@ -259,11 +259,11 @@ impl MemoryGuard {
             self.most_copied = Some((shard.id, copied));
         }
         let outbox = shard.outbox_bytes();
-        self.outboxes = self.outboxes + outbox - std::mem::replace(&mut size.outbox, outbox);
+        self.outboxes = self.outboxes + outbox - size.outbox;
         let beside_files = shard.worker().map_or(0, |worker| worker.status().memory_bytes);
         let after = after.saturating_sub(outbox).saturating_add(beside_files);
         self.used = self.used.wrapping_sub(size.bytes).wrapping_add(after);
-        size.update(after, shard.applied().0);
+        size.update(after, outbox, shard.applied().0);
         if shard.raft.role() != Role::Leader {
             size.lowest_when_full = None;
         }

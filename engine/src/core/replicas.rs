@@ -28,7 +28,7 @@ use crate::raft::{
     self, AppendOutcome, Envelope, HardState, Message, Role, VotingStatus, WriteMark,
 };
 use crate::replica::grace::Grace;
-use crate::replica::hook::Hooks;
+use crate::replica::hook::{Due, Hooks};
 use crate::replica::pacer::Pacer;
 use crate::replica::{Replica, Scratch};
 use crate::transport::connection::PeerCore;
@@ -682,7 +682,10 @@ impl<E: Env> ReplicaSet<E> {
         self.commands.errands.update(shard.id, shard.errand());
         if let Some((before, due)) = shard.note_hook_due(now) {
             self.hooks.replace(slot, before, due);
-            let goes_on = shard.take_fired_group(now)
+            // Further timers, and the limit of an outbox that has just filled up, do not wait for a tick.
+            let is_urgent = shard.take_fired_group(now)
+                || due != Due::default() && shard.mail_usage().has_misfits;
+            let goes_on = is_urgent
                 && due.is_past(shard.unix_ms())
                 && !self.commands.stop.is_cancelled()
                 && shard.call_hook(now, shard.unix_ms());

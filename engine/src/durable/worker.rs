@@ -301,7 +301,21 @@ impl Worker {
     ) -> (Vec<bytes::Bytes>, Option<DueTimers>) {
         let has_expired_data = self.status().deadline_ms.is_some_and(|it| it <= call.0.unix_ms);
         let mut applier = self.applier.borrow_mut();
-        applier.as_mut().map(|it| it.call_hook(call, has_expired_data)).unwrap_or_default()
+        let Some(applier) = applier.as_mut() else { return Default::default() };
+        let due = applier.call_hook(call, has_expired_data);
+        // The call has taken them, and no job may follow that would show this.
+        let mut status = self.status();
+        if std::mem::take(&mut status.usage.mail.has_misfits) {
+            applier.disk.status.usage = status.usage;
+            self.status.set(status);
+            self.note_hook_times(applier);
+        }
+        due
+    }
+
+    fn note_hook_times(&self, applier: &DiskApplier) {
+        let deadline_ms = self.status().deadline_ms.filter(|it| *it < u64::MAX);
+        self.hook_times.set(applier.hook_times().or_at(deadline_ms));
     }
 
     /// Returns the last applied entry. Only for the start, when no job is running.
@@ -563,8 +577,7 @@ impl Worker {
         self.gauges.replace(std::mem::take(&mut applier.disk.gauges));
         let reader = applier.feed_mut().and_then(|feed| feed.holding_reader());
         self.holding_reader.replace(reader.map(str::to_owned));
-        let deadline_ms = self.status().deadline_ms.filter(|it| *it < u64::MAX);
-        self.hook_times.set(applier.hook_times().or_at(deadline_ms));
+        self.note_hook_times(&applier);
         let is_whole = applier.progress().index > LogIndex(0);
         if is_whole && applier.offers_feed() {
             self.machine.offer_feed(None);

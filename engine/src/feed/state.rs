@@ -176,6 +176,16 @@ impl StoredFeed {
         Some(())
     }
 
+    /// Moves back the positions beyond the end, which Coracle 0.4 has stored. They would skip the next events.
+    pub(crate) fn limit_positions(&mut self) {
+        let end = self.end();
+        for next in self.positions.values_mut().filter(|next| **next > end) {
+            *next = end;
+            self.has_new_positions = true;
+        }
+        self.find_lowest_position();
+    }
+
     fn find_lowest_position(&mut self) {
         self.lowest_position = self.positions.values().min().copied();
     }

@@ -640,6 +640,8 @@ fn a_position_beyond_the_end_is_refused_under_the_new_rules() {
     });
     assert_eq!((&reply[..], shard.info().positions["reader"]), (Change::BEYOND_END, end));
     assert!(shard.change(&position("reader", end.next())), "old entries replay as before");
+    shard.feed.limit_positions();
+    assert_eq!(shard.info().positions["reader"], end);
 }
 
 #[test]

@@ -63,7 +63,9 @@ impl Replica {
     }
 
     fn is_new_shard(&self) -> bool {
-        self.id > ShardId::CATALOG && self.raft.last_index().0 <= NEW_SHARD_ENTRIES_MAX
+        let is_short = self.raft.last_index().0 <= NEW_SHARD_ENTRIES_MAX;
+        // Each election adds an entry, so even an unused shard can have a long log.
+        self.id > ShardId::CATALOG && (is_short || self.is_unused() || self.seems_unused())
     }
 
     /// Returns true if the id of a history, which holds the time, has to precede the next proposal.

@@ -172,6 +172,13 @@ impl Replica {
                     && !self.has_command_in_memory())
     }
 
+    /// Returns true if elections can explain the whole log, each of which adds at most one entry. A snapshot
+    /// hides which entries were commands.
+    pub(crate) fn seems_unused(&self) -> bool {
+        self.raft.log().first_in_memory().0 <= self.raft.term().0 + 1
+            && !self.has_command_in_memory()
+    }
+
     /// Returns true if a typed shard has had no command, although a snapshot may hide that from its log.
     /// Only the commands that Coracle 0.2 has logged follow no marker.
     pub(crate) fn seems_blank(&self) -> bool {

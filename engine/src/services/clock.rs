@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::mail::stalls::{self, Wait};
 use super::rows::{Home, Rows, Table, Totals, number_in};
-use super::timer_rows;
+use super::{effects, timer_rows};
 use crate::limits::{
     CLOCK_SKEW_MAX, NEXT_TIMERS_AHEAD_MS, NEXT_TIMERS_BYTES, NEXT_TIMERS_KEPT, ROW_TIMERS_MAX,
     TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX, TIMERS_PAUSE_MS,
@@ -80,7 +80,8 @@ impl Clock {
 
     /// Sets a timer, if there is room for it.
     pub(super) fn set(&mut self, delay_ms: u64, command: &[u8]) -> Option<TimerId> {
-        let (id, at_ms) = (TimerId(self.last_id + 1), self.now_ms.saturating_add(delay_ms));
+        let id = TimerId(self.last_id.max(first_id()) + 1);
+        let at_ms = self.now_ms.saturating_add(delay_ms);
         match &mut self.rows {
             Some(rows) if rows.totals.timers >= ROW_TIMERS_MAX || rows.is_full() => return None,
             Some(rows) => timer_rows::add(rows, [at_ms, id.0], command),
@@ -252,6 +253,16 @@ impl Clock {
         if !self.changed.remove(&id) {
             self.changed.insert(id);
         }
+    }
+}
+
+/// Returns a number that exceeds the ids of all timers in earlier histories of the shard, and in a deleted
+/// shard with its name. A caller may have kept one of those, and must not cancel another timer with it.
+fn first_id() -> u64 {
+    match scope::rules() {
+        Rules::V04 => 0,
+        // A timer's record has the number `RECORDS_FROM + id`, which leaves 60 bits.
+        Rules::V05 => effects::history().0 >> 4,
     }
 }
 

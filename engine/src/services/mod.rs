@@ -105,6 +105,8 @@ pub(crate) struct MailUsage {
     pub(crate) turns: u64,
     pub(crate) named: Option<ShardId>,
     pub(crate) has_senders: bool,
+    /// Whether a leader should [correct](mail::capacity) the capacity of a link or of the outbox.
+    pub(crate) has_misfits: bool,
 }
 
 /// The next timers that a leader should fire.
@@ -454,21 +456,22 @@ impl Services {
 
 /// The work of a leader, and reports.
 impl Services {
-    /// Adds the next timer and the feed's next tick to the schedule of the machine's hook.
+    /// Adds the next timer, the feed's next tick and any new capacity to the schedule of the machine's hook.
     pub(crate) fn hook_times(&self, machine: HookTimes) -> HookTimes {
         let ticks = self.feed().map_or(HookTimes::NEVER, StoredFeed::tick_times);
         HookTimes { every: machine.every.or(ticks.every), ..machine }
             .or_at(ticks.at_unix_ms)
             .or_at(self.clock().and_then(Clock::next_ms))
             .or_at(self.sweep_ms())
+            .or_at(self.rows().filter(|rows| !rows.misfits.is_empty()).map(|_| 0))
     }
 
     fn sweep_ms(&self) -> Option<u64> {
         self.rows().filter(|rows| rows.totals.ids > 0).map(|rows| rows.totals.sweep_ms)
     }
 
-    /// Adds the feed's tick to `payloads` if it is due. Returns up to `timers_max` timers that are, if
-    /// there are any, ids have expired, or the machine `has_expired` data.
+    /// Adds the feed's tick and the outbox's capacities to `payloads` if they are due. Returns up to
+    /// `timers_max` timers that are, if there are any, ids have expired, or the machine `has_expired` data.
     pub(crate) fn call_hook(
         &mut self,
         (unix_ms, timers_max): (u64, usize),
@@ -476,6 +479,7 @@ impl Services {
         payloads: &mut Vec<Bytes>,
     ) -> Option<DueTimers> {
         payloads.extend(self.feed_mut().and_then(|feed| feed.tick(unix_ms)));
+        payloads.extend(self.rows_mut().into_iter().flat_map(mail::capacity::corrections));
         let clock @ Clock { timers, last_id, .. } = self.clock.as_deref()?;
         // After a pause, one timer shows whether there is room.
         let paused_until_ms = clock.paused_until_ms();
@@ -500,13 +504,14 @@ impl Services {
 
     #[inline]
     pub(crate) fn mail_usage(&self) -> MailUsage {
-        self.rows().map_or_else(MailUsage::default, |Rows { totals, .. }| MailUsage {
+        self.rows().map_or_else(MailUsage::default, |Rows { totals, misfits, .. }| MailUsage {
             ids: totals.ids,
             messages: totals.messages as u32,
             held: totals.held as u32,
             turns: totals.turns,
             named: totals.named,
             has_senders: totals.senders > 0,
+            has_misfits: !misfits.is_empty(),
         })
     }
 
@@ -544,7 +549,7 @@ impl Services {
     /// default without any.
     pub(crate) fn digest(&self, schema: &Schema) -> Result<Digest, MachineError> {
         let mut parts = Vec::from_iter(self.feed().map(StoredFeed::digest));
-        parts.extend(self.rows().map(|rows| Digest::of(rows.totals.encode())));
+        parts.extend(self.rows().map(|rows| Digest::of(rows.agreed_totals().encode())));
         let max = self.rows().map_or(usize::MAX, |_| COMPARED_TIMERS_MAX);
         self.clock().inspect(|clock| {
             clock.visit_timers((0, TimerId(0)), |id, at_ms, command| {

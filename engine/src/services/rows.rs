@@ -9,7 +9,7 @@
 //!
 //! A read that fails finds nothing, and the batch then fails before any of its results is used.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 
 use super::pages::{Key, Pages};
@@ -43,6 +43,7 @@ pub(crate) enum Table {
     LastTimersOfPages = 15,
     RestoredLinks = 16,
     Stalls = 17,
+    Capacities = 18,
     IdPeriods = 32,
 }
 
@@ -88,7 +89,8 @@ wire! {
         pub(crate) ids: u64,
         /// When the ids are swept next, if there are any.
         pub(crate) sweep_ms: u64,
-        /// The messages in the outbox, and what they count towards its limit. Both include the held ones.
+        /// The messages in the outbox, and their size in units. Both include the held ones. Under the rules
+        /// of 0.5, replicas may differ in the size.
         pub(crate) messages: u64,
         pub(crate) message_units: u64,
         /// The messages that it has ever sent.
@@ -160,6 +162,12 @@ pub(crate) struct Rows {
     pub(super) no_last_timer_before: [u64; 2],
     /// The target of the last message that found no room, unless the whole outbox had none.
     pub(super) full_link: Option<String>,
+    /// The capacities that would fit this replica's messages, by target, or without one for the outbox.
+    pub(super) misfits: BTreeMap<Option<String>, u64>,
+    /// While the machine has a held message, the number of messages once it has passed that on.
+    pub(super) lent_up_to: Option<u64>,
+    /// Whether [`Table::Capacities`] has rows. This saves reads for each message.
+    has_capacities: OnceCell<bool>,
     undo: Vec<Undo>,
     old_totals: Vec<Totals>,
     /// The buffer in which values are encoded.
@@ -272,6 +280,8 @@ impl Rows {
             let value_bytes =
                 |(rows, bytes): (u64, u64)| bytes - rows * (key.len() as u64 + ROW_COST_BYTES);
             self.reply_bytes = self.reply_bytes + value_bytes(added) - value_bytes(removed);
+        } else if key[0] == Table::Capacities as u8 {
+            self.has_capacities.take();
         }
         if matches!(self.home, Home::Records) {
             self.unrecorded.push((key.clone(), old.as_ref().map_or(0, |it| it.record)));
@@ -284,6 +294,19 @@ impl Rows {
         self.undo.push(Undo::Totals);
         self.old_totals.push(self.totals);
         &mut self.totals
+    }
+
+    #[inline]
+    pub(super) fn has_capacities(&self) -> bool {
+        *self.has_capacities.get_or_init(|| self.first(&Table::Capacities.key(&[])).is_some())
+    }
+
+    /// Returns the totals in which all replicas agree.
+    pub(super) fn agreed_totals(&self) -> Totals {
+        match scope::rules() {
+            Rules::V04 => self.totals,
+            Rules::V05 => Totals { message_units: 0, ..self.totals },
+        }
     }
 
     pub(crate) fn is_in_store(&self) -> bool {

@@ -213,6 +213,22 @@ fn an_entry_of_an_earlier_release_keeps_its_number_in_a_restored_shard() {
 }
 
 #[test]
+fn a_timer_of_a_lost_history_cancels_none_of_the_next() {
+    let set = |services: &mut Services, rules| {
+        scope::with_rules(rules, || run(services, || after(10, "ring")))
+    };
+    let lost = set(&mut at(1000), Rules::V05);
+    let services = &mut at(1000);
+    services.begin_history(HistoryId::new(5_000_000_000, 1), crate::ShardId(0));
+    let new = set(services, Rules::V05);
+    assert_eq!([lost, new].map(|id| run(services, || effects::cancel(id))), [false, true]);
+
+    let services = &mut at(1000);
+    services.begin_history(HistoryId::new(5_000_000_000, 1), crate::ShardId(0));
+    assert_eq!(set(services, Rules::V04), lost, "old entries replay as before");
+}
+
+#[test]
 fn numbers_rise_at_a_restore_whatever_its_clock_says() {
     let created = HistoryId::new(5_000_000_000, 1);
     let after_restore_at = |unix_ms| {

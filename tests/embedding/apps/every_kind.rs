@@ -54,13 +54,23 @@ struct Row {
     client: Client,
     total: u64,
     feed: Vec<u64>,
+    /// The reply to `later`.
+    timer: u64,
 }
 
 impl Row {
     fn all(client: &Client) -> Vec<Self> {
         let rows = table().into_iter().zip(0..).flat_map(|((name, calls, _), fixed)| {
             let created = client.create::<Bytes>(name, name).wait().unwrap().id();
-            let row = |id| Self { name, calls, id, client: client.clone(), total: 0, feed: vec![] };
+            let row = |id| Self {
+                name,
+                calls,
+                id,
+                client: client.clone(),
+                total: 0,
+                feed: vec![],
+                timer: 0,
+            };
             [ShardId(fixed), created].map(row)
         });
         rows.collect()
@@ -82,6 +92,11 @@ impl Row {
         }
         let call = self.shard::<Bytes>().write(command);
         Box::new(|| call.wait().map(|mut it| it.get_u64()).map_err(|it| it.to_string()))
+    }
+
+    fn assert_has_timer(&self) {
+        let cancel = || self.write(&format!("cancel {}", self.timer))();
+        assert!(!self.has_machine() || cancel() == Ok(1), "{self:?} lost its timer");
     }
 
     fn expect_addition(&mut self) {
@@ -174,7 +189,7 @@ fn use_all_features(
     restart_under_load(&mut rows, nodes, |at| restart(at, &app(usize::from(at == 0))));
     (1..nodes).for_each(|at| restart(at, &app(1)));
     for row in rows.iter_mut().filter(|row| row.has_machine()) {
-        wait::until("version 2", SOON, || row.write("later")());
+        row.timer = wait::until("version 2", SOON, || row.write("later")());
         row.total += MIGRATED;
         row.write("soon")().unwrap();
         row.expect_addition();
@@ -228,7 +243,7 @@ fn on_real_nodes_and_after_a_move_to_another_node() {
         change(id, Change::Remove(old));
         row.add()();
         row.check();
-        assert!(!row.has_machine() || row.write("cancel")() == Ok(1), "{row:?} lost its timer");
+        row.assert_has_timer();
     }
     let cores =
         cluster.handles().into_iter().flat_map(|it| futures_executor::block_on(it.metrics()));

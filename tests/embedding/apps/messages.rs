@@ -211,7 +211,7 @@ fn messages_wait_for_a_target_that_is_down_up_to_their_limit() {
     let target = create(&cluster, "target", ShardSpec::new("memory").replicas(1));
     let node = cluster.leader(target.id()).unwrap();
     cluster.stop(node).unwrap();
-    // Each of these counts as 256 messages.
+    // Each of these takes 256 units.
     let flood = |count| sender.write(&Command::Flood("target".into(), count, 255 << 10)).wait();
     (0..16).for_each(|_| drop(flood(16).unwrap()));
     assert!(matches!(flood(1), Err(Error::Refused(why)) if why.contains("too many messages")));

@@ -2,8 +2,8 @@
 //!
 //! | command | version | effect |
 //! |---|---|---|
-//! | `later` | 2 | sets the shard's first timer, for a day |
-//! | `cancel` | 2 | cancels that timer, and replies 1 if it existed |
+//! | `later` | 2 | sets a timer for a day. A machine on bytes replies with its id |
+//! | `cancel ID` | 2 | cancels that timer, and replies 1 if it existed |
 //! | `soon` | 2 | sets a timer that adds at once |
 //! | any other | 1 | adds 1, and replies with the total; version 2 also emits the total |
 //!
@@ -30,7 +30,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 pub const MIGRATED: u64 = 1000;
 
 fn version_of(command: &[u8]) -> u32 {
-    if matches!(command, b"later" | b"cancel" | b"soon") { 2 } else { 1 }
+    if matches!(command, b"later" | b"soon") || command.starts_with(b"cancel ") { 2 } else { 1 }
 }
 
 const TOTAL: Table<u8, u64> = Table::new("total");
@@ -78,7 +78,7 @@ impl Machine for Typed {
     fn apply(&mut self, cx: &mut Context<Self>, command: String) -> Result<u64, String> {
         match &*command {
             "later" => self.0 = Some(cx.after(DAY, &"add".into())?),
-            "cancel" => return Ok(self.0.is_some_and(|timer| cx.cancel(timer)).into()),
+            "cancel 0" => return Ok(self.0.is_some_and(|timer| cx.cancel(timer)).into()),
             "soon" => _ = cx.after(Duration::ZERO, &"add".into())?,
             _ => {
                 let total = add(cx, 1)?;
@@ -114,10 +114,12 @@ pub struct InMemory<const V: u32>(u64);
 impl<const V: u32> StateMachine for InMemory<V> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         // The timer's command starts like an entry of the sessions, which must not see it.
-        let set = |delay| effects::after(delay, b"\xe1").map(|_| 0).unwrap();
+        let set = |delay| effects::after(delay, b"\xe1").unwrap().0;
         reply.put_u64(match &entry.payload[..] {
             b"later" => set(DAY),
-            b"cancel" => effects::cancel(TimerId(1)).into(),
+            command if let Some(id) = command.strip_prefix(b"cancel ") => {
+                effects::cancel(TimerId(str::from_utf8(id).unwrap().parse().unwrap())).into()
+            }
             b"soon" => set(Duration::ZERO),
             _ => {
                 self.0 += 1;

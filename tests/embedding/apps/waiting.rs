@@ -38,6 +38,7 @@ enum Command {
     Cancel,
     /// Stores the reminders from now on, and lets no rows expire.
     KeepAll,
+    Idle,
     Remind,
     Reminder(String),
     Expire,
@@ -62,8 +63,12 @@ impl Machine for Cache {
         match command {
             Command::Fill(rows, timers) => {
                 (0..rows).try_for_each(|key| cx.insert(ROWS, &key, &"x".repeat(100_000)))?;
-                for _ in 0..timers {
+                for nth in 1..=timers {
                     cx.after(Duration::from_secs(1), &Command::Remind)?;
+                    // The timers that are fired together with the one that fills the link still find room.
+                    for _ in 0..if nth == 16 { 500 } else { 0 } {
+                        cx.after(Duration::from_secs(1), &Command::Idle)?;
+                    }
                 }
                 if timers > 0 && !self.keeps_all {
                     cx.after(Duration::from_secs(2), &Command::Expire)?;
@@ -82,7 +87,8 @@ impl Machine for Cache {
                 cx.send(other, &Command::Expire)?;
             }
             Command::KeepAll => self.keeps_all = true,
-            // Each of these counts as 256 messages, so 16 timers fill the link.
+            Command::Idle => {}
+            // Each of these takes 256 units, so 16 timers fill the link.
             Command::Remind => {
                 let reminder = Command::Reminder("x".repeat(255 << 10));
                 (0..16).try_for_each(|_| cx.send(other.clone(), &reminder))?;

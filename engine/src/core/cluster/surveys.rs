@@ -288,12 +288,7 @@ impl<E: Env> Surveys<'_, E> {
     fn assumed(&self, replica: &Replica) -> u32 {
         let definition = self.shards.directory.get(replica.id).filter(|it| !it.is_restored());
         let first = definition.map_or(1, |it| it.first_version(self.config.instance));
-        // A snapshot hides which entries were commands. Each election adds at most one other entry.
-        let seems_unused = || {
-            replica.raft.log().first_in_memory().0 <= replica.raft.term().0 + 1
-                && !replica.has_command_in_memory()
-        };
-        if replica.is_unused() || first != Definition::ANY_VERSION && seems_unused() {
+        if replica.is_unused() || first != Definition::ANY_VERSION && replica.seems_unused() {
             first
         } else {
             1

@@ -341,8 +341,8 @@ impl<E: Env> Core<E> {
             self.snapshots.note_shared_bytes(shard.id, durable.worker.status().disk.shared_bytes);
         }
         // Under load the next job starts before any tick, so this is the hook's only chance.
-        let is_wanted =
-            shard.take_missed_hook() || shard.is_firing() && !self.commands.stop.is_cancelled();
+        let is_urgent = shard.is_firing() || shard.mail_usage().has_misfits;
+        let is_wanted = shard.take_missed_hook() || is_urgent && !self.commands.stop.is_cancelled();
         if is_wanted && shard.call_hook(self.env.now(), shard.unix_ms()) {
             self.counters.hook_calls += 1;
         }

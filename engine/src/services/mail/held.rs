@@ -11,8 +11,6 @@ use crate::services::rows::{Rows, Table, number_in};
 pub(crate) struct Offer {
     pub(crate) number: u64,
     pub(crate) message: Returned,
-    /// The units of the message that do not count meanwhile.
-    lent_units: u64,
 }
 
 /// Keeps a returned message that the machine has refused.
@@ -49,24 +47,23 @@ pub(crate) fn numbers(rows: &Rows, from: u64) -> Vec<u64> {
 /// outbox that is full of held messages would stay full.
 pub(crate) fn offer(rows: &mut Rows, from: u64) -> Option<Offer> {
     let (number, message) = first(rows, from)?;
-    let lent_units = match scope::rules() {
-        Rules::V04 => 0,
-        Rules::V05 => units_of(message.command.len()).min(rows.totals.message_units),
-    };
-    rows.totals.message_units -= lent_units;
-    Some(Offer { number, message, lent_units })
+    if scope::rules() >= Rules::V05 {
+        rows.lent_up_to = Some(rows.totals.messages + 1);
+    }
+    Some(Offer { number, message })
 }
 
 /// Goes on holding a message that the machine has refused again.
-pub(crate) fn keep(rows: &mut Rows, offer: Offer) {
-    rows.totals.message_units += offer.lent_units;
+pub(crate) fn keep(rows: &mut Rows, _: Offer) {
+    rows.lent_up_to = None;
 }
 
 /// Removes a message that the machine has taken.
-pub(crate) fn release(rows: &mut Rows, Offer { number, message, lent_units }: Offer) {
+pub(crate) fn release(rows: &mut Rows, Offer { number, message }: Offer) {
+    rows.lent_up_to = None;
     rows.set(Table::Held.at([number]), None);
     rows.totals.held -= 1;
-    uncount(&mut rows.totals, 1, units_of(message.command.len()) - lent_units);
+    uncount(rows, 1, units_of(message.command.len()));
 }
 
 /// Drops some held messages, and returns the number of those that are left.

@@ -26,6 +26,7 @@
 //! | the sender is deleted | the receiver drops its position, and ignores batches that began earlier |
 //! | an operator resumes a link | it gets a new *epoch*, in which the receiver starts afresh |
 
+pub(crate) mod capacity;
 pub(crate) mod held;
 pub(crate) mod inbox;
 pub(crate) mod outbox;

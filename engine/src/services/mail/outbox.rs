@@ -2,12 +2,9 @@
 
 use bytes::Bytes;
 
-use super::{ActiveLink, Link, Message, Outbox, Summary, Target, queue, restore};
+use super::{ActiveLink, Link, Message, Outbox, Summary, Target, capacity, queue, restore};
 use crate::ShardId;
-use crate::limits::{
-    LINK_UNITS_MAX, MAIL_BATCH_BYTES, MAIL_BATCH_MESSAGES, MAIL_PAGE, MESSAGE_UNIT_BYTES,
-    OUTBOX_UNITS_MAX,
-};
+use crate::limits::{MAIL_BATCH_BYTES, MAIL_BATCH_MESSAGES, MAIL_PAGE, MESSAGE_UNIT_BYTES};
 use crate::services::rows::{Rows, Table, Totals};
 
 /// Why the outbox takes no message for now.
@@ -21,7 +18,7 @@ pub(crate) enum Obstacle {
     Closed,
 }
 
-/// Returns what a message of this size counts towards the limits.
+/// Returns what a message of this size counts towards the [budgets](capacity).
 pub(super) fn units_of(bytes: usize) -> u64 {
     1 + (bytes / MESSAGE_UNIT_BYTES) as u64
 }
@@ -68,11 +65,9 @@ pub(crate) fn send(
     }
     let mut link = link(rows, name).unwrap_or_default();
     let units = units_of(command.len());
-    if link.units + units > LINK_UNITS_MAX {
-        return Err(Obstacle::FullLink);
-    }
-    if rows.totals.message_units + units > OUTBOX_UNITS_MAX {
-        return Err(Obstacle::FullOutbox);
+    if let Err(obstacle) = capacity::check(rows, &link, units) {
+        capacity::review(rows, name, &link);
+        return Err(obstacle);
     }
     if link.turn == 0 {
         wake(rows, name, &mut link);
@@ -90,6 +85,7 @@ pub(crate) fn send(
     totals.sent += 1;
     totals.messages += 1;
     totals.message_units += units;
+    capacity::review(rows, name, &link);
     Ok(())
 }
 
@@ -133,7 +129,8 @@ pub(super) fn remove_until(rows: &mut Rows, link: &mut Link, until: u64) {
     link.stage.settled = until;
     link.bound = link.bound.max(until);
     link.units = link.units.saturating_sub(units);
-    uncount(&mut rows.totals, until - settled, units);
+    capacity::reset_empty_link(rows, link);
+    uncount(rows, until - settled, units);
 }
 
 /// Removes the first message, and returns its command.
@@ -149,12 +146,14 @@ pub(super) fn pop(rows: &mut Rows, link: &mut Link) -> Bytes {
 }
 
 /// Records that `messages` with these `units` have left the outbox.
-pub(super) fn uncount(totals: &mut Totals, messages: u64, units: u64) {
+pub(super) fn uncount(rows: &mut Rows, messages: u64, units: u64) {
+    let totals = &mut rows.totals;
     totals.messages = totals.messages.saturating_sub(messages);
     totals.message_units = totals.message_units.saturating_sub(units);
     if messages > 0 {
         totals.resume_timers();
     }
+    capacity::reset_empty_outbox(rows);
 }
 
 /// Returns the next messages to deliver.

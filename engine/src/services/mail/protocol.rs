@@ -56,6 +56,11 @@ wire! {
         /// Drops the refusals that a sender in this epoch has settled. The reply is a [`Receipt`]. Only a
         /// link under the rules of 0.5 waits for this, so all nodes know it.
         13 => Acknowledge(sender: ShardId, epoch: u64, settled: u64),
+        /// Sets the number of messages that the link with this name, or else the whole outbox, can hold.
+        /// Only a leader under the rules of 0.5 proposes this.
+        14 => Resize(name: Option<String>, capacity: u64),
+        /// Lowers the budget of each link to this many units, so that a simulation can fill one.
+        15 => LinkBudget(units: u64),
     }
 }
 
@@ -272,7 +277,7 @@ wire! {
         pub bound: u64,
         /// The number of the newest message.
         pub last: u64,
-        /// The size of its messages, in the units of their limit.
+        /// The size of its messages, in the units of their budget. Replicas may differ in it.
         pub units: u64,
         /// A number that is new each time that the link needs a courier. It is 0 while it is idle.
         pub turn: u64,

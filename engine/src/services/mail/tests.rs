@@ -124,19 +124,78 @@ fn a_held_message_leaves_its_room_to_the_machine_that_passes_it_on() {
     };
     for (rules, expected) in [(Rules::V04, Err(Obstacle::FullOutbox)), (Rules::V05, Ok(()))] {
         let rows = &mut Rows::default();
+        rows.totals.messages = OUTBOX_UNITS_MAX - 1;
         rows.totals.message_units = OUTBOX_UNITS_MAX - 1;
         held::hold(rows, &message);
         scope::with_rules(rules, || {
             let refused = held::offer(rows, 0).unwrap();
             held::keep(rows, refused);
-            assert_eq!(rows.totals.message_units, OUTBOX_UNITS_MAX);
+            let send = |rows: &mut Rows| outbox::send(rows, "archive", (0, &Bytes::new), b"pay");
+            assert_eq!(send(rows), Err(Obstacle::FullOutbox));
             let offer = held::offer(rows, 0).unwrap();
-            assert_eq!(outbox::send(rows, "archive", (0, &Bytes::new), b"pay"), expected);
+            assert_eq!([send(rows), send(rows)], [expected, Err(Obstacle::FullOutbox)]);
             held::release(rows, offer);
         });
-        assert_eq!(rows.totals.message_units, OUTBOX_UNITS_MAX - 1 + rows.totals.messages);
+        let messages = OUTBOX_UNITS_MAX - 1 + rows.totals.sent;
+        assert_eq!((rows.totals.messages, rows.totals.message_units), (messages, messages));
         assert_eq!((rows.totals.held, held::numbers(rows, 0)), (0, Vec::new()));
     }
+}
+
+/// Offers each of the `replicas` a message of its size, and applies the corrections of the first. Returns
+/// whether they have taken it.
+fn send_on_all(replicas: &mut [(Rows, usize)]) -> bool {
+    let send = |(rows, bytes): &mut (Rows, usize)| {
+        outbox::send(rows, NAME, (0, &Bytes::new), &vec![0; *bytes]).is_ok()
+    };
+    let verdicts = Vec::from_iter(replicas.iter_mut().map(send));
+    assert!(verdicts.iter().all(|verdict| *verdict == verdicts[0]), "{verdicts:?}");
+    for payload in capacity::corrections(&mut replicas[0].0) {
+        let Some(Entry::Resize(name, messages)) = Entry::from_payload(&payload) else { panic!() };
+        for (rows, _) in replicas.iter_mut() {
+            capacity::resize(rows, name.clone(), messages);
+        }
+    }
+    verdicts[0]
+}
+
+#[test]
+fn the_sizes_on_the_leader_decide_how_many_messages_all_replicas_take() {
+    for (sizes, expected) in [([1000, 3100], 64), ([1030, 1000], 32), ([3100, 1000], 16)] {
+        let mut replicas = sizes.map(|bytes| (Rows::default(), bytes));
+        scope::with_rules(Rules::V05, || {
+            for (rows, _) in &mut replicas {
+                capacity::set_link_budget(rows, 64);
+            }
+            assert_eq!((0..100).filter(|_| send_on_all(&mut replicas)).count(), expected);
+            let [(leader, _), (follower, _)] = &mut replicas;
+            assert_eq!(leader.agreed_totals(), follower.agreed_totals());
+
+            // Once the link is empty, the large messages are forgotten.
+            let target = &mut Rows::default();
+            report(leader, target);
+            assert!((1..=expected as u64).all(|number| deliver(target, number, 0)));
+            report(leader, target);
+            send(leader, 64);
+        });
+    }
+}
+
+#[test]
+fn a_link_that_stays_full_returns_to_its_budget_when_its_messages_grow() {
+    let (mut replicas, target) = ([(Rows::default(), 0)], &mut Rows::default());
+    scope::with_rules(Rules::V05, || {
+        capacity::set_link_budget(&mut replicas[0].0, 64);
+        for number in 1..200 {
+            while send_on_all(&mut replicas) {}
+            let (sender, bytes) = &mut replicas[0];
+            assert!(link(sender).units < 64 + 8, "{:?}", link(sender));
+            *bytes = 7 << 10;
+            report(sender, target);
+            assert!(deliver(target, number, 0));
+            report(sender, target);
+        }
+    });
 }
 
 #[test]

@@ -56,7 +56,7 @@ fn fill(client: &Client) -> Vec<Row> {
     let mut rows = Row::all(client);
     for row in &mut rows {
         if row.has_machine() {
-            wait::until("version 2", SOON, || row.write("later")());
+            row.timer = wait::until("version 2", SOON, || row.write("later")());
             row.total = row.stored_total();
             assert_eq!(row.total, MIGRATED);
         }
@@ -81,7 +81,7 @@ fn check_restored(old: &Row, least: u64, client: &Client, id: ShardId) -> Row {
     row.feed.retain(|value| *value <= row.total);
     row.add()();
     assert_eq!(row.follow(Start::Stored("reader".into())).1, row.feed, "{row:?}");
-    assert!(!row.has_machine() || row.write("cancel")() == Ok(1), "{row:?} lost its timer");
+    row.assert_has_timer();
     row
 }
 
