@@ -9,7 +9,7 @@
 //! | logins | | dropped | |
 //!
 //! Each version also adds a field to the [`Note`] in its fields, rows, commands, timers and events. Its
-//! replies and errors are longer than those of the version before, even while that is in effect.
+//! replies, errors and messages are longer than those of the version before, even while that is in effect.
 
 use std::ops::Range;
 use std::panic::resume_unwind;
@@ -18,7 +18,9 @@ use std::time::Duration;
 use coracle::digests::Digest;
 use coracle::effects::EffectError;
 use coracle::versions::in_effect;
-use coracle::{App, Context, Emits, Kind, Machine, Table, TableChanges, TableList, Tables, tables};
+use coracle::{
+    Address, App, Context, Emits, Kind, Machine, Table, TableChanges, TableList, Tables, tables,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +36,9 @@ pub(super) const ODD_EUROS: u32 = 50_000_000;
 
 /// An order also writes one in this many keys to each of the guests, the cache and the logins.
 pub(super) const SIDE_ROWS_ONE_IN: u16 = 10;
+
+/// The error for an order whose copy finds no room.
+pub(super) const LINK_IS_FULL: &str = "the link is full";
 
 /// Returns the application of a release. Its fixed `shards` may be on disk.
 pub(super) fn application(release: Release, shards: u32, is_on_disk: bool) -> App {
@@ -114,6 +119,8 @@ pub(super) struct Order {
     pub(super) mode: Mode,
     /// The length of the text in the reply or the error, which a release multiplies by its version.
     pub(super) text_bytes: u16,
+    /// The name of the shard, if it is to send itself a copy of the order, with that text twice.
+    pub(super) copy_to: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,6 +136,8 @@ pub(super) struct Command<N> {
     pub(super) id: u64,
     pub(super) order: Order,
     pub(super) note: N,
+    /// It is empty except in a copy.
+    pub(super) text: String,
 }
 
 /// Each command that succeeds emits one, and so does each migration.
@@ -136,6 +145,8 @@ pub(super) struct Command<N> {
 pub(super) enum Change<N> {
     Accepted(u64, N),
     Fired(u64, N),
+    /// The copy of an order has arrived.
+    Filed(u64),
     Migrated(Statement),
 }
 
@@ -267,6 +278,7 @@ impl<N: Note, const IS_FAULTY: bool> Machine for Bank<N, IS_FAULTY> {
     const VERSION: u32 = N::VERSION;
     const IDENTITY: Option<&'static str> = Some("bank");
     const USES_TIME: bool = true;
+    const SENDS: bool = true;
     const TABLES: TableList = match N::VERSION {
         1 => tables![Self::EUROS, Self::GUESTS, Self::CACHE, Self::LOGINS],
         2 => tables![Self::ACCOUNTS, Self::BY_CENTS, Self::GUESTS, Self::CACHE],
@@ -318,7 +330,12 @@ impl<N: Note, const IS_FAULTY: bool> Machine for Bank<N, IS_FAULTY> {
         cx: &mut Context<Self>,
         command: Command<N>,
     ) -> Result<Self::Reply, String> {
-        let Command { id, ref order, note } = command;
+        let Command { id, ref order, note, .. } = command;
+        if cx.sender().is_some() {
+            cx.emit(&Change::Filed(id))?;
+            self.events += 1;
+            return self.query(cx, Some(0));
+        }
         match order.mode {
             Mode::AfterMs(ms) if !cx.is_timer() => {
                 _ = cx.after(Duration::from_millis(ms), &command)?
@@ -329,6 +346,10 @@ impl<N: Note, const IS_FAULTY: bool> Machine for Bank<N, IS_FAULTY> {
         }
         cx.emit(&if cx.is_timer() { Change::Fired(id, note) } else { Change::Accepted(id, note) })?;
         let text = "x".repeat(usize::from(order.text_bytes) * N::VERSION as usize);
+        if let Some(name) = &order.copy_to {
+            let copy = Command { id, order: order.clone(), note, text: text.repeat(2) };
+            cx.send(Address::<Self>::new(name), &copy).map_err(|_| LINK_IS_FULL)?;
+        }
         if order.mode == Mode::Refused {
             return Err(text);
         }

@@ -12,11 +12,12 @@ use coracle::{Consistency, Error, Shard, ShardSpec};
 use coracle_engine::ShardId;
 use coracle_engine::core::UpgradeState;
 use coracle_engine::layers::session::{Entry, SessionLimits};
+use coracle_engine::mail;
 use futures_util::future::join_all;
 
 use super::bank::{
-    Answer, Bank, Change, Command, FirstNote, KINDS, Marks, Mode, Note, ODD_ACCOUNT, ODD_EUROS,
-    Order, Reply, ThirdNote,
+    Answer, Bank, Change, Command, FirstNote, KINDS, LINK_IS_FULL, Marks, Mode, Note, ODD_ACCOUNT,
+    ODD_EUROS, Order, Reply, ThirdNote,
 };
 use super::model::Model;
 use crate::app::{AppWorkload, Stop, User};
@@ -46,6 +47,9 @@ const SESSION_BYTES: u64 = 8 << 10;
 /// session's room, and those of later versions exceed it.
 const RUSH_ORDERS: usize = 24;
 const RUSH_TEXT_BYTES: u16 = 300;
+
+/// The budget of a link. A rush fills it, and the copies of later versions take more of it.
+const LINK_UNITS: u64 = 16;
 
 pub(super) struct Customers {
     tenants: Rc<Tenants>,
@@ -83,7 +87,13 @@ impl Customers {
     ) -> Self {
         let rng = &mut tenants.world.rng_for("branches");
         let [large, odd] = [(); 2].map(|()| rng.usize(1..FIRST_BRANCHES));
-        let order = |accounts, euros| Order { accounts, euros, mode: Mode::Now, text_bytes: 0 };
+        let order = |accounts, euros| Order {
+            accounts,
+            euros,
+            mode: Mode::Now,
+            text_bytes: 0,
+            copy_to: None,
+        };
         let branches = (0..FIRST_BRANCHES + LATER_BRANCHES_MAX).map(|at| {
             let accounts =
                 if at == large || rng.u8(..8) == 0 { MANY_ACCOUNTS } else { FEW_ACCOUNTS };
@@ -93,7 +103,10 @@ impl Customers {
                 first_orders.push(order(key..key + 1, euros));
             }
             Branch {
-                name: format!("branch-{at}"),
+                name: match at {
+                    0 => format!("fixed/0-of-{}", tenants.settings.shards),
+                    _ => format!("branch-{at}"),
+                },
                 kind: if at < FIRST_BRANCHES { KINDS[at % 2] } else { one_of(rng, &KINDS) },
                 replicas: tenants.settings.nodes.min(3) as usize,
                 id: (at == 0).then_some(ShardId(0)).into(),
@@ -238,6 +251,7 @@ impl Branch {
             euros: rng.u32(..6),
             mode: one_of(rng, &[Mode::Now, Mode::Now, Mode::Now, later, Mode::Refused]),
             text_bytes: rng.u16(..20),
+            copy_to: None,
         };
         let note = ThirdNote { till, fee: 0, tip: None };
         let consistency = one_of(rng, &[Consistency::Linearizable, Consistency::Stale]);
@@ -252,11 +266,14 @@ impl Branch {
         }
     }
 
-    /// Fills the client's window with orders whose replies or errors are long.
+    /// Fills the client's window with orders whose replies or errors are long, and a link with their copies.
     async fn rush(&self, user: &User, order: Order, note: FirstNote) -> Result<(), Stop> {
         let mode = if order.mode == Mode::Refused { Mode::Refused } else { Mode::Now };
         let accounts = order.accounts.start..order.accounts.start + 1;
-        let order = Order { accounts, mode, text_bytes: RUSH_TEXT_BYTES, ..order };
+        let copy_to = Some(self.name.clone());
+        let order = Order { accounts, mode, text_bytes: RUSH_TEXT_BYTES, copy_to, ..order };
+        let shard = self.open::<FirstNote>(user).await?.id();
+        user.client.propose(shard, mail::Entry::LinkBudget(LINK_UNITS).to_payload()).await?;
         let writes = (0..RUSH_ORDERS).map(|_| self.write(user, order.clone(), note));
         let mut verdict = Ok(());
         for result in join_all(writes).await {
@@ -274,10 +291,13 @@ impl Branch {
         let (shard, mode, least) = (self.open::<N>(user).await?, order.mode, self.events() + 1);
         let write = |id| {
             self.sent.borrow_mut().insert(id, (order.clone(), note.marks()));
-            shard.write(&Command { id, order, note })
+            shard.write(&Command { id, order, note, text: String::new() })
         };
         let (has_new_field, knows_form) = (note.marks()[1..] != [0, 0], shard.knows_form());
         match self.writes.make(write).await {
+            Err(Error::Refused(reason)) if reason == LINK_IS_FULL => {
+                user.world.count("upgrades.link_full");
+            }
             Err(Error::Refused(_)) if mode == Mode::Refused => user.world.count("upgrades.undone"),
             Err(Error::NotApplied(ClientError::Rejected(_))) if has_new_field => {
                 user.world.count("upgrades.new_field_refused");
@@ -336,6 +356,9 @@ impl Branch {
             }
         }
         self.writes.check(ids)?;
+        if let Some(id) = model.copies.front() {
+            return Err(Stop::Unfinished(format!("the copy of order {id} has not arrived")));
+        }
         let late = model.pending.first();
         late.map_or(Ok(()), |id| Err(Stop::Unfinished(format!("order {id} waits for its timer"))))
     }

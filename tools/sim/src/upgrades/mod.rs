@@ -11,7 +11,8 @@
 //!
 //! - Every answer, and the tables that `migrate` sees, match the model. So each row is converted
 //!   once, and an index is whole whenever its version is in effect.
-//! - That holds while clients fill their windows, although each release has longer replies and errors.
+//! - That holds while clients fill their windows and a link, although each release has longer replies, errors
+//!   and messages. Each message arrives once.
 //! - In the end all replicas have the newest version, no steps left, and equal states.
 //! - `../releases/mod.rs` lists the checks of the barrier, of switches and of the way back.
 //!

@@ -2,7 +2,7 @@
 //!
 //! The feed gives only the order of the commands and migrations. Their effects are computed here.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::bank::{
     Answer, Change, Marks, Mode, Note, Order, SIDE_ROWS_ONE_IN, Statement, Summary, ThirdNote,
@@ -21,6 +21,8 @@ pub(super) struct Model {
     sides: [BTreeMap<u16, Marks>; 3],
     /// The ids of the orders that wait for their timers.
     pub(super) pending: BTreeSet<u64>,
+    /// The ids of the orders whose copies are on their way, oldest first.
+    pub(super) copies: VecDeque<u64>,
 }
 
 impl Model {
@@ -33,6 +35,10 @@ impl Model {
         let (id, note) = match change {
             Change::Accepted(id, note) | Change::Fired(id, note) => (id, note),
             Change::Migrated(seen) => return self.migrate(seen),
+            Change::Filed(id) => {
+                let next = self.copies.pop_front();
+                return Stop::unless(next == Some(*id), || format!("{change:?} precedes {next:?}"));
+            }
         };
         let Some((order, marks)) = sent.get(id).filter(|it| it.1 == note.marks()) else {
             return Err(Stop::Violation(format!("{change:?} is for {:?}", sent.get(id))));
@@ -40,6 +46,7 @@ impl Model {
         let is_early = marks[self.migrations + 1..].iter().any(|mark| *mark != 0);
         Stop::unless(!is_early, || format!("{change:?} has a field of a later version"))?;
         self.last = *marks;
+        self.copies.extend(order.copy_to.as_ref().map(|_| *id));
         if let Change::Fired(..) = change {
             Stop::unless(self.pending.remove(id), || format!("{change:?} has no timer"))?;
         } else if let Mode::AfterMs(_) = order.mode {
