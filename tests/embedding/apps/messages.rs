@@ -262,14 +262,23 @@ fn links_to_targets_that_are_down_hold_up_no_other_link() {
         let shards = futures_executor::block_on(futures_util::future::try_join_all(created));
         Vec::from_iter(names.iter().cloned().zip(shards.unwrap()))
     };
-    // Each node gets a third. One of them then has twice as many waiting links as its core has couriers.
-    let shards = create_all("shard ", 3 * 46, ShardSpec::new("memory").replicas(1));
-    let on = |node| {
-        let is_there = |(_, shard): &&(_, Office)| cluster.status(NodeId(node), shard.id()).is_ok();
-        Vec::from_iter(shards.iter().filter(is_there))
-    };
-    let (senders, healthy, down) = (on(1), on(2)[0], on(3));
+    // Each node gets about a third. One of them then has twice as many waiting links as its core has couriers.
+    let [mut senders, mut healthy, mut down] = [(); 3].map(|()| Vec::new());
+    for round in 0..100 {
+        for shard in create_all(&format!("{round}-"), 24, ShardSpec::new("memory").replicas(1)) {
+            let is_on = |node| cluster.status(NodeId(node), shard.1.id()).is_ok();
+            match (is_on(1), is_on(2)) {
+                (true, _) => senders.push(shard),
+                (_, true) => healthy.push(shard),
+                _ => down.push(shard),
+            }
+        }
+        if senders.len() * down.len() > 2000 {
+            break;
+        }
+    }
     assert!(senders.len() * down.len() > 2000);
+    let healthy = &healthy[0];
     cluster.stop(NodeId(3)).unwrap();
     let notes = Command::Send(down.iter().map(|(name, _)| (name.clone(), note("late"))).collect());
     for (_, sender) in &senders {
@@ -453,8 +462,8 @@ fn a_node_without_kinds_delivers_to_created_shards() {
 #[test]
 fn a_sender_forgets_deleted_targets_once_it_has_many() {
     let (cluster, sender, _) = start();
-    let (client, names) =
-        (cluster.client(), Vec::from_iter((0..MAIL_PAGE).map(|it| it.to_string())));
+    let client = cluster.client().with_timeout(Duration::from_secs(120));
+    let names = Vec::from_iter((0..MAIL_PAGE).map(|it| it.to_string()));
     let created = Vec::from_iter(names.iter().map(|it| client.create::<Post<1>>(it, "memory")));
     futures_executor::block_on(futures_util::future::try_join_all(created)).unwrap();
     sender
