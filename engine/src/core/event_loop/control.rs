@@ -402,10 +402,12 @@ impl<E: Env> Core<E> {
         }
         let Self { env, config, log, replicas, peers, publisher, counters, .. } = self;
         peers.check_liveness(now, config, replicas);
+        // Announcements need room on a link, whereas queries for the time may use its reserve. In the other
+        // order, those could take that room in every tick.
+        self.leader_hints.exchange(now, config, peers, replicas, publisher);
         let is_drained = self.drain.is_requested();
         let declines_anyway = is_drained || self.stall.is_stalled();
         self.clock.check(OwnClocks::read(env), config, declines_anyway, peers, replicas);
-        self.leader_hints.exchange(now, config, peers, replicas, publisher);
         let send = |shard: &mut Replica| peers.send_messages(shard, counters);
         replicas.tick((now, timeout), send);
         replicas.call_hooks(now, counters);
