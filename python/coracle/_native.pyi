@@ -4,7 +4,7 @@ from typing import Generic, Literal, TypeVar
 from ._buffer import Buffer
 
 _T = TypeVar("_T")
-_Limits = tuple[int | None, float | None, bool]
+_Limits = tuple[int | None, float | None, bool, bool]
 _Bounds = tuple[bytes, bytes, bytes | None]
 _Pairs = list[tuple[bytes, Buffer | None]]
 _RequestId = tuple[Buffer, float | None]

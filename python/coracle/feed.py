@@ -38,6 +38,8 @@ class Retention:
     """The age in seconds at which events are dropped."""
     when_full: Literal["drop_oldest", "refuse"] = "drop_oldest"
     """What happens at the size limit. With `"refuse"`, writes raise `LogFull`."""
+    spares_unread: bool = False
+    """Whether stored positions hold their events beyond the size limit, as under a kind's default."""
 
     def __post_init__(self) -> None:
         if self.max_bytes is not None:
@@ -51,7 +53,7 @@ class Retention:
 def _limits(retention: Retention) -> _native._Limits:
     if not isinstance(retention, Retention):
         raise TypeError(f"retention must be a coracle.Retention, not {type(retention).__name__}")
-    return retention.max_bytes, retention.max_age, retention.when_full == "refuse"
+    return retention.max_bytes, retention.max_age, retention.when_full == "refuse", retention.spares_unread
 
 
 @dataclass(frozen=True)
@@ -126,8 +128,8 @@ class FeedInfo:
 
 
 def _info(first: int, end: int, size: int, limits: _native._Limits, positions: list[tuple[str, int]]) -> FeedInfo:
-    max_bytes, max_age, refuses = limits
-    retention = Retention(max_bytes, max_age, "refuse" if refuses else "drop_oldest")
+    max_bytes, max_age, refuses, spares_unread = limits
+    retention = Retention(max_bytes, max_age, "refuse" if refuses else "drop_oldest", spares_unread)
     return FeedInfo(first, end, size, retention, dict(positions))
 
 

@@ -18,7 +18,7 @@ use pyo3::prelude::*;
 const SIGNALS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A log's size limit, its age limit in seconds, and whether it refuses proposals when full.
-pub(crate) type Limits = (Option<u64>, Option<f64>, bool);
+pub(crate) type Limits = (Option<u64>, Option<f64>, bool, bool);
 
 /// The id, name, kind, parameters and replication factor of a shard.
 type ShardFields = (u32, String, String, Vec<u8>, Option<usize>);

@@ -17,8 +17,10 @@ use crate::{Client, consistency, duration};
 /// The kind of a start, and its index, Unix time, position or name.
 type StartArgument<'py> = (String, Bound<'py, PyAny>);
 
-pub(crate) fn retention((max_bytes, max_age, refuses): Limits) -> PyResult<Retention> {
-    let mut retention = Retention::new();
+pub(crate) fn retention(
+    (max_bytes, max_age, refuses, spares_unread): Limits,
+) -> PyResult<Retention> {
+    let mut retention = if spares_unread { Retention::implicit(0) } else { Retention::new() };
     retention.max_bytes = max_bytes;
     retention.max_age = max_age.map(duration).transpose()?;
     Ok(if refuses { retention.when_full(WhenFull::Refuse) } else { retention })
@@ -26,7 +28,12 @@ pub(crate) fn retention((max_bytes, max_age, refuses): Limits) -> PyResult<Reten
 
 fn limits(retention: Retention) -> Limits {
     let max_age = retention.max_age.map(|age| age.as_secs_f64());
-    (retention.max_bytes, max_age, retention.when_full == WhenFull::Refuse)
+    (
+        retention.max_bytes,
+        max_age,
+        retention.when_full == WhenFull::Refuse,
+        retention.spares_unread(),
+    )
 }
 
 fn parse_start((kind, value): StartArgument<'_>) -> PyResult<Start> {

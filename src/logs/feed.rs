@@ -94,7 +94,14 @@ impl Feed {
     }
 
     pub(crate) fn info(&self) -> Pending<Info> {
-        self.ask(&Question::Info, Info::decode)
+        let (feed, exact) = (self.clone(), self.ask(&Question::ExactInfo, Info::decode));
+        Call::new(async move {
+            match exact.await {
+                // The node runs Coracle 0.4.
+                Err(Error::UnknownReply(_)) => feed.ask(&Question::Info, Info::decode).await,
+                reply => reply,
+            }
+        })
     }
 
     pub(crate) fn trim(&self, before: LogIndex) -> Pending<()> {

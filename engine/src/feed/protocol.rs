@@ -149,6 +149,9 @@ pub enum Question {
     /// Asks for the count that a stamp needs. The reply is empty if the feed takes no stamps yet.
     #[doc(hidden)]
     Changes,
+    /// Like `Info`, with a retention that Coracle 0.4 cannot read. A node of that release replies nothing.
+    #[doc(hidden)]
+    ExactInfo,
 }
 
 impl Question {
@@ -162,6 +165,7 @@ impl Question {
         match self {
             Self::Info => out.put_u8(0),
             Self::Changes => out.put_u8(7),
+            Self::ExactInfo => out.put_u8(9),
             Self::Locate(Start::First) => out.put_u8(1),
             Self::Locate(Start::Last) => out.put_u8(2),
             Self::Locate(Start::End) => out.put_u8(3),
@@ -189,6 +193,7 @@ impl Question {
             )),
             6 => Some(Start::Stored(take_name(rest)?)),
             7 => return rest.is_empty().then_some(Self::Changes),
+            9 => return rest.is_empty().then_some(Self::ExactInfo),
             _ => return None,
         };
         rest.is_empty().then(|| start.map_or(Self::Info, Self::Locate))

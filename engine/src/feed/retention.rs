@@ -53,6 +53,13 @@ impl Retention {
         Self { spares_unread: true, ..Self::new().max_bytes(bytes) }
     }
 
+    /// Returns true for a kind's default, under which stored positions hold their events beyond the size limit.
+    /// It keeps that property if it is read from a shard, changed, and set again.
+    #[must_use]
+    pub fn spares_unread(&self) -> bool {
+        self.spares_unread
+    }
+
     /// Returns the retention that a shard with these `rules` can apply.
     pub(super) fn under(self, rules: Rules) -> Self {
         Self { spares_unread: self.spares_unread && rules >= Rules::V05, ..self }

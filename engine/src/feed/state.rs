@@ -500,9 +500,10 @@ impl StoredFeed {
         match Question::decode(query) {
             None => {}
             Some(Question::Changes) => reply.extend_from_slice(&self.stamps.count.to_le_bytes()),
-            Some(Question::Info) => {
-                // The client may have Coracle 0.4.
-                let retention = self.intended_retention().under(Rules::V04);
+            Some(question @ (Question::Info | Question::ExactInfo)) => {
+                let known_to_client =
+                    if question == Question::Info { Rules::V04 } else { Rules::V05 };
+                let retention = self.intended_retention().under(known_to_client);
                 let positions = self.positions.clone();
                 Info { first, end, bytes: retained.bytes(), retention, positions }.put(reply);
             }

@@ -611,6 +611,23 @@ fn without_a_retention_the_lowest_position_holds_its_events_until_writes_are_ref
 }
 
 #[test]
+fn a_position_still_holds_its_events_once_the_reported_retention_is_set_again() {
+    let mut shard = with_implicit_retention(Rules::V05);
+    assert!(!shard.info().retention.spares_unread(), "Coracle 0.4 could not read that");
+    let Info { retention, .. } = Info::decode(&shard.ask(&Question::ExactInfo)).unwrap();
+    let unread = shard.append(10_000);
+    scope::with_rules(Rules::V05, || {
+        assert!(shard.change(&position("reader", unread)));
+        assert!(shard.change(&Change::SetRetention(Some(retention))));
+        for _ in 0..2 * IMPLICIT_BYTES / 10_000 {
+            shard.append(10_000);
+        }
+    });
+    shard.commit();
+    assert_eq!(shard.info().first, unread);
+}
+
+#[test]
 fn a_position_holds_nothing_under_the_old_rules_or_with_a_retention() {
     let (mut old, mut limited) =
         (with_implicit_retention(Rules::V04), with_implicit_retention(Rules::V05));
