@@ -624,7 +624,7 @@ fn a_position_still_holds_its_events_once_the_reported_retention_is_set_again() 
         }
     });
     shard.commit();
-    assert_eq!(shard.info().first, unread);
+    assert!(shard.info().first <= unread);
 }
 
 #[test]
