@@ -2,7 +2,8 @@
 //! and switch. None of this state is stored, because the machine knows its unfinished work.
 //!
 //! # Rehearsing
-//! Every replica whose program is ahead rehearses by itself, once it has replayed its log.
+//! Every replica whose program is ahead rehearses by itself, once it has replayed its log. One that has
+//! lost its data first gets that back.
 //!
 //! ```text
 //! waiting -> reading -> passed <-> stale: steps have ended, or the barrier asks for another trial
@@ -42,7 +43,7 @@ use crate::limits::{
 };
 use crate::machine::versions::Marker;
 use crate::machine::versions::upgrade::Answer;
-use crate::raft::{EntryKind, EntryRun, Role};
+use crate::raft::{EntryKind, EntryRun, Role, VotingStatus};
 use crate::task::permits::Permit;
 use crate::transport::wire::Stage;
 use crate::{LogIndex, NodeId, Term};
@@ -65,6 +66,8 @@ pub(super) struct Upgrade {
     unsaved_steps: u32,
     last_step_at: Duration,
     has_untried_steps: bool,
+    /// The end of the log with which this replica has got back its lost data, or the highest index until then.
+    refilled_at: LogIndex,
     /// The last alarm that was set.
     alarm: Duration,
     needs: Needs,
@@ -406,8 +409,16 @@ impl Replica {
 
     /// Returns the place at which the rehearsal goes on, unless it waits or has ended.
     fn next_cursor(&self, upgrade: &mut Upgrade, now: Duration) -> Option<Cursor> {
+        // A rehearsal of the first entries would pass, and vouch for rows that it has never read.
+        let is_returning = matches!(self.raft.voting_status(), Some(VotingStatus::Returning(_)));
+        let is_voter = self.raft.configuration().is_voter(self.raft.config().id);
+        upgrade.refilled_at = match is_returning && is_voter {
+            true => LogIndex(u64::MAX),
+            false => upgrade.refilled_at.min(self.raft.last_index()),
+        };
+        let is_partial = self.applied < upgrade.refilled_at;
         match upgrade.rehearsal {
-            _ if !self.machine.is_ahead() => None,
+            _ if !self.machine.is_ahead() || is_partial => None,
             Rehearsal::Reading { ref cursor, ref mut long_permit, .. } => {
                 if *cursor != Cursor::START && long_permit.is_none() {
                     *long_permit = self.pacer().long_rehearsals.take();

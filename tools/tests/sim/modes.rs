@@ -188,6 +188,12 @@ fn an_unused_shard_whose_log_leaves_memory_does_not_hold_up_the_switch() {
 }
 
 #[test]
+fn a_replica_that_is_being_refilled_does_not_vouch_for_its_faulty_build() {
+    let (report, _) = run_seed(&upgrades::draw(1_799_450_021), &upgrades::run);
+    assert!(report.failure.is_none(), "{:?}", report.failure);
+}
+
+#[test]
 fn a_full_log_goes_on_by_itself_and_loses_nothing() {
     for seed in seeds(0..3) {
         let world = World::new(seed);
