@@ -1,6 +1,7 @@
 //! `inspect` and `recover` on a node whose state machines keep their state on disk.
 
 use std::fs;
+use std::path::Path;
 
 use bytes::{Buf, Bytes};
 use coracle::config::Pin;
@@ -10,6 +11,17 @@ use super::tally;
 use super::tool::{self, digest, text};
 use crate::support::ports::Ports;
 use crate::support::wait::SOON;
+
+/// Returns the configuration of a cluster's only node.
+pub(super) fn sole_node(ports: &Ports, dir: &Path) -> Config {
+    let (port, data_dir) = (ports.base, dir.into());
+    let one = LocalClusterConfig { nodes: 1, cores: 1, shards: 1, port, data_dir };
+    let mut config = one.nodes().remove(0);
+    config.members = vec![Member::at(config.id, "127.0.0.1", ports.peer(1))];
+    config.segment_mib = 16;
+    config.pin = Pin::Never;
+    config
+}
 
 /// Starts a node, adds an entry, and takes a checkpoint. Returns the count.
 fn add_one(config: &Config) -> u64 {
@@ -25,12 +37,7 @@ fn add_one(config: &Config) -> u64 {
 #[test]
 fn a_recovery_keeps_the_files_of_durable_shards() {
     let (ports, place) = (Ports::reserve(), tempfile::tempdir().unwrap());
-    let (port, data_dir) = (ports.base, place.path().into());
-    let one = LocalClusterConfig { nodes: 1, cores: 1, shards: 1, port, data_dir };
-    let mut config = one.nodes().remove(0);
-    config.members = vec![Member::at(config.id, "127.0.0.1", ports.peer(1))];
-    config.segment_mib = 16;
-    config.pin = Pin::Never;
+    let mut config = sole_node(&ports, place.path());
     assert_eq!(add_one(&config), 1);
     let (dir, clone) = (config.data_dir.clone(), place.path().join("clone"));
     let files = digest(&dir.join("state"));

@@ -1,11 +1,8 @@
 //! The numbers that a shard hands out after `recover`.
 
-use coracle::config::Pin;
-use coracle::{
-    App, Config, Context, Kind, LocalClusterConfig, Machine, Member, Node, TableList, Tables,
-    tables,
-};
+use coracle::{App, Config, Context, Kind, Machine, Node, TableList, Tables, tables};
 
+use super::durable::sole_node;
 use super::tool::{self, text};
 use crate::support::ports::Ports;
 use crate::support::wait::SOON;
@@ -45,12 +42,7 @@ fn draw(config: &Config, count: usize) -> u64 {
 #[test]
 fn no_index_repeats_after_a_recovery() {
     let (ports, place) = (Ports::reserve(), tempfile::tempdir().unwrap());
-    let (port, data_dir) = (ports.base, place.path().into());
-    let one = LocalClusterConfig { nodes: 1, cores: 1, shards: 1, port, data_dir };
-    let mut config = one.nodes().remove(0);
-    config.members = vec![Member::at(config.id, "127.0.0.1", ports.peer(1))];
-    config.segment_mib = 16;
-    config.pin = Pin::Never;
+    let mut config = sole_node(&ports, place.path());
     draw(&config, 1);
     let recovered = place.path().join("recovered");
     tool::json(&["recover", text(&config.data_dir), "--to", text(&recovered), "--yes"]);
