@@ -149,10 +149,14 @@ fn a_refused_start_raises_the_format_of_no_node() {
         });
         assert!(try_start(&configs[0], failing.without_sessions()).is_err());
         drop(peer);
-        configs.iter().for_each(|config| assert_eq!(format(config), 2, "node {}", config.id));
+        for config in &configs {
+            assert_eq!(format(config), 2, "node {}", config.id);
+        }
 
         finish_upgrade(&configs);
-        configs.iter().for_each(|config| assert_eq!(format(config), 5, "node {}", config.id));
+        for config in &configs {
+            assert_eq!(format(config), 5, "node {}", config.id);
+        }
     }
 }
 

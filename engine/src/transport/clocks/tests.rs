@@ -198,11 +198,15 @@ fn a_dispute_ends_once_only_older_releases_are_left() {
 fn no_dispute_stops_a_cluster_in_the_middle_of_its_upgrade() {
     let mut nodes = Nodes::start(&[6000, 0, 0]);
     for _ in 0..2 {
-        [0, 1].into_iter().for_each(|at| nodes.note_company(at, Company::Mixed));
+        for at in [0, 1] {
+            nodes.note_company(at, Company::Mixed);
+        }
         nodes.compare(&[0, 1]);
         assert_eq!(nodes.errors_ms(&[0, 1]), [Some(6000), Some(0)]);
     }
-    (0..3).for_each(|at| nodes.note_company(at, Company::Expected));
+    for at in 0..3 {
+        nodes.note_company(at, Company::Expected);
+    }
     nodes.compare(&[0, 1, 2]);
     assert_eq!(nodes.errors_ms(&[0, 1, 2]), [Some(0); 3]);
 }
