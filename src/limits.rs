@@ -373,9 +373,6 @@ pub const GROUP_SHARDS_MAX: u32 = 4096;
 /// Maximum shards of a group that one call looks up or creates at a time.
 pub(crate) const GROUP_OPENINGS_MAX: usize = 64;
 
-/// How long a client takes the deletion of a name for the repetition of one with an unknown outcome.
-pub(crate) const CLIENT_DELETION_MEMORY: Duration = Duration::from_secs(3600);
-
 /// Maximum handles whose check a client remembers: one for each shard that a cluster can have.
 pub(crate) const CLIENT_CHECKED_HANDLES_MAX: usize =
     SHARDS_MAX as usize + coracle_engine::limits::CREATED_SHARDS_MAX;

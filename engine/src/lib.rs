@@ -42,7 +42,7 @@ pub(crate) use coracle_wal::{log_error, log_warn};
 
 pub use call::batch::{Batch, BatchError, CommittedBatch, Replies, SealedBatch};
 #[doc(hidden)]
-pub use call::round;
+pub use call::{gate, round};
 #[doc(hidden)]
 pub use client::{backup, courier};
 pub use collections::payloads::{PayloadIter, Payloads};

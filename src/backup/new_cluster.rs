@@ -84,6 +84,12 @@ impl NewCluster {
         HistoryId::new((bits >> 80) as u64, (bits >> 32) as u64)
     }
 
+    /// Returns a random number of further shard ids that the cluster with this identity skips. A restore cannot
+    /// know which ids an earlier restore of the same backup has given out.
+    pub(crate) fn id_offset(identity: ClusterUuid) -> u32 {
+        (identity.to_bits() >> 32) as u32 % (1 << 24)
+    }
+
     /// Returns the nodes whose directories are written.
     pub(crate) fn written(&self) -> impl Iterator<Item = NodeId> {
         (1..=self.nodes.into()).map(NodeId).filter(|node| self.only.is_none_or(|it| it == *node))

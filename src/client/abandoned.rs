@@ -8,10 +8,7 @@
 //! | a call in a session | [revoking](Session::revoke) its number, once all earlier calls are finished |
 //! | a producer's commands | closing its session, or else revoking all its numbers |
 //! | a write whose session has ended | nothing, because only that session would apply it |
-//! | a proposal without a session | the node's late response |
-//! | the same, if the node has lost its leadership | the read itself, which waits for a later term |
-//!
-//! Nothing can revoke a proposal without a session once its connection is lost.
+//! | a proposal without a session | closing the leader's [gate](coracle_engine::gate) |
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -19,7 +16,6 @@ use std::time::Instant;
 
 use super::ClientError;
 use super::env::ClientEnv;
-use super::requests::Call;
 use super::route::{Backoff, Route};
 use super::session::Session;
 
@@ -31,9 +27,9 @@ pub(super) struct Abandoned {
     progress: RefCell<Option<Box<(Session, u64)>>>,
     /// The sessions of failed producers, each with a number that it has not used.
     producers: RefCell<VecDeque<(Session, u64)>>,
-    /// Proposals without a session, oldest first, each with its position among all that were abandoned.
-    proposals: RefCell<VecDeque<(u64, Call)>>,
-    proposals_count: Cell<u64>,
+    /// The number of proposals without a session that were abandoned, and of those that are settled.
+    proposals: Cell<u64>,
+    settled_proposals: Cell<u64>,
 }
 
 impl Abandoned {
@@ -41,7 +37,7 @@ impl Abandoned {
     pub(super) fn is_empty(&self) -> bool {
         !self.has_calls()
             && self.producers.borrow().is_empty()
-            && self.proposals.borrow().is_empty()
+            && self.settled_proposals.get() == self.proposals.get()
     }
 
     #[inline]
@@ -79,16 +75,9 @@ impl Abandoned {
         self.producers.borrow_mut().retain(|(other, _)| *other != session);
     }
 
-    /// Adds proposals without a session, which the node has yet to answer.
-    pub(super) fn add_proposals(&self, call: Call) {
-        self.forget_answered();
-        let position = self.proposals_count.get();
-        self.proposals_count.set(position + 1);
-        self.proposals.borrow_mut().push_back((position, call));
-    }
-
-    fn forget_answered(&self) {
-        self.proposals.borrow_mut().retain(|(_, call)| !call.is_over());
+    /// Adds a proposal without a session.
+    pub(super) fn add_proposal(&self) {
+        self.proposals.update(|count| count + 1);
     }
 
     /// Settles the writes that are abandoned now. Later ones are concurrent with the caller's read.
@@ -97,10 +86,10 @@ impl Abandoned {
         route: &Route<impl ClientEnv>,
         deadline: Instant,
     ) -> Result<(), ClientError> {
-        let (calls_end, proposals_count) = (self.calls_end.get(), self.proposals_count.get());
+        let (calls_end, proposals) = (self.calls_end.get(), self.proposals.get());
         let producers = self.producers.borrow().clone();
         let mut backoff = Backoff::default();
-        while self.has_unanswered(proposals_count) || self.has_unfinished(calls_end) {
+        while self.has_unfinished(calls_end) {
             if route.env().instant() >= deadline {
                 return Err(unsettled("the shard has not answered the client's earlier writes"));
             }
@@ -109,17 +98,15 @@ impl Abandoned {
         if calls_end > 0 {
             self.revoke_calls(route, deadline).await?;
         }
+        if self.settled_proposals.get() < proposals {
+            route.close_gate(deadline).await.map_err(explain)?;
+            self.settled_proposals.update(|settled| settled.max(proposals));
+        }
         for (session, end) in producers {
             session.revoke(route, end, deadline).await.map_err(explain)?;
             self.remove_producer(session);
         }
         Ok(())
-    }
-
-    /// Returns true if one of the first `count` proposals still waits for its response.
-    fn has_unanswered(&self, count: u64) -> bool {
-        self.forget_answered();
-        self.proposals.borrow().front().is_some_and(|(position, _)| *position < count)
     }
 
     /// Returns true if a call before `end` still has a caller. Revoking a later one would also revoke that call.
@@ -159,27 +146,4 @@ fn unsettled(reason: &str) -> ClientError {
     ClientError::Unavailable(format!(
         "this read must wait until a write with an unknown outcome is applied or revoked: {reason}"
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Request};
-
-    use super::*;
-    use crate::client::requests::Requests;
-
-    #[test]
-    fn a_read_waits_for_earlier_proposals_until_their_responses_arrive_or_cannot() {
-        let (abandoned, requests) = (Abandoned::default(), Requests::new());
-        for _ in 0..2 {
-            let mut call = requests.start(&AnyRequest::Basic(Request::Describe));
-            call.take_responses();
-            abandoned.add_proposals(call);
-        }
-        assert!(abandoned.has_unanswered(1));
-        requests.receive(1, AnyResponse::upgraded(true));
-        assert!(!abandoned.has_unanswered(1) && abandoned.has_unanswered(2));
-        requests.end("lost".to_owned());
-        assert!(!abandoned.has_unanswered(2) && abandoned.is_empty());
-    }
 }

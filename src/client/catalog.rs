@@ -539,13 +539,13 @@ impl<E: ClientEnv> CatalogClient<E> {
         };
         let (name, id) = (&record.name, ShardId(record.id));
         if let ShardRef::Name(_) = shard {
-            self.deletions.borrow().check(name, id, self.now())?;
+            self.deletions.borrow().check(name, id)?;
         }
         let result = self.delete_found(&record, is_forced, deadline).await;
         match &result {
             Ok(_) => self.deletions.borrow_mut().note_finished(name),
             Err(error) if error.outcome_is_unknown() => {
-                self.deletions.borrow_mut().note_unknown(name, id, self.now());
+                self.deletions.borrow_mut().note_unknown(name, id);
             }
             Err(_) => {}
         }

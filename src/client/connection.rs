@@ -41,6 +41,8 @@ pub(super) struct Connection<E: ClientEnv> {
     pub(super) inspections: Vec<Mutex<()>>,
     /// Whether the node is known to understand request ids.
     pub(super) takes_ids: Cell<bool>,
+    /// Whether all nodes are known to have [gates](coracle_engine::gate).
+    pub(super) has_gates: Cell<bool>,
 }
 
 impl<E: ClientEnv> Connection<E> {
@@ -90,6 +92,7 @@ impl<E: ClientEnv> Connection<E> {
             stream: Cell::new(None),
             requests: Requests::new(),
             takes_ids: Cell::new(false),
+            has_gates: Cell::new(false),
             unanswered: Cell::new(0),
             inspections: (0..CLIENT_INSPECTIONS_MAX).map(|_| Mutex::default()).collect(),
         }

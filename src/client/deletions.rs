@@ -1,40 +1,32 @@
 //! [`Deletions`]: keeps a deletion that is repeated by name from deleting the shard's successor.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use coracle_engine::ShardId;
 use coracle_engine::limits::CREATED_SHARDS_MAX;
 
 use super::ClientError;
-use crate::limits::CLIENT_DELETION_MEMORY;
 
-/// A client's deletions with an unknown outcome: the name and the id of each shard, and when it is forgotten.
+/// A client's deletions with an unknown outcome: the name and the id of each shard.
 #[derive(Default)]
-pub(super) struct Deletions(BTreeMap<String, (ShardId, Instant)>);
+pub(super) struct Deletions(BTreeMap<String, ShardId>);
 
 impl Deletions {
     /// Fails if a deletion of `name` may be the repetition of one that was meant for a shard other than `found`.
-    pub(super) fn check(
-        &self,
-        name: &str,
-        found: ShardId,
-        now: Instant,
-    ) -> Result<(), ClientError> {
+    pub(super) fn check(&self, name: &str, found: ShardId) -> Result<(), ClientError> {
         match self.0.get(name) {
-            Some(&(deleted, until)) if deleted != found && now < until => {
+            Some(&deleted) if deleted != found => {
                 Err(ClientError::NameReused { name: name.to_owned(), deleted, successor: found })
             }
             _ => Ok(()),
         }
     }
 
-    pub(super) fn note_unknown(&mut self, name: &str, shard: ShardId, now: Instant) {
-        self.0.retain(|_, (_, until)| now < *until);
+    pub(super) fn note_unknown(&mut self, name: &str, shard: ShardId) {
         if self.0.len() >= CREATED_SHARDS_MAX {
             self.0.pop_first();
         }
-        self.0.insert(name.to_owned(), (shard, now + CLIENT_DELETION_MEMORY));
+        self.0.insert(name.to_owned(), shard);
     }
 
     /// Records that a caller has learned that the shard with this name is gone.

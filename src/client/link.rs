@@ -182,7 +182,7 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         if let Some(cancel) = &piece.cancel {
             let encode = |call| Cancellation::encode(session, RequestId(call), first, cancel.token);
             let entries = (*number..piece.end()).map(encode).collect();
-            return requests.start_round(&Request::Propose(shard, Bytes::new()), &entries);
+            return requests.start_round(None, &Request::Propose(shard, Bytes::new()), &entries);
         }
         // At its memory limit, a leader admits a retry only if it can read each entry's number.
         if piece.is_tagged && payloads.len() > 1 && !piece.is_in_doubt && self.has_rounds() {
@@ -220,6 +220,6 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         } else {
             payloads.iter_shared().zip((*number..).map(RequestId)).map(encode).collect()
         };
-        requests.start_round(&Request::Propose(shard, Bytes::new()), &entries)
+        requests.start_round(None, &Request::Propose(shard, Bytes::new()), &entries)
     }
 }

@@ -22,6 +22,7 @@ mod deletions;
 mod dispatch;
 mod env;
 mod error;
+mod gates;
 mod gather;
 mod kinds;
 mod link;
@@ -194,8 +195,8 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError`]; [`ClientError::OutcomeUnknown`] as soon as a leader or a connection is lost
-    /// with the proposal in flight. A later linearizable query waits for a proposal that has timed out,
-    /// but may overtake one whose connection is lost. Only a session can revoke that.
+    /// with the proposal in flight. This client's next linearizable query then either shows the
+    /// proposal, or ensures that it is never applied.
     pub fn propose(
         &self,
         shard: ShardId,

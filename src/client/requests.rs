@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::Payloads;
+use coracle_engine::gate::Gate;
 use coracle_engine::limits::GATHER_BYTES_MIN;
 use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Cause, Request, Response};
 
@@ -53,8 +54,6 @@ struct Waiting {
     answered: usize,
     /// Each response with the position and the number of the requests that it answers.
     responses: Vec<(usize, usize, AnyResponse)>,
-    /// False once the caller has taken the responses. Later ones are only counted.
-    is_wanted: bool,
     caller: Option<Waker>,
 }
 
@@ -90,6 +89,15 @@ impl Requests {
         self.start_with_header(&[], request)
     }
 
+    /// Like [`start`](Self::start), for a proposal that is applied only while its `gate` is open.
+    pub(super) fn start_through(self: &Rc<Self>, gate: Option<Gate>, request: &AnyRequest) -> Call {
+        let call = self.register(request.id(self.last_id.get() + 1), 1);
+        if !call.is_refused() {
+            self.push_through(gate, call.id, request);
+        }
+        call
+    }
+
     /// Like [`start`](Self::start), and puts `header` before the first of the request's payloads.
     pub(super) fn start_with_header(self: &Rc<Self>, header: &[u8], request: &AnyRequest) -> Call {
         let count = if let AnyRequest::Calls(_, calls) = request { calls.len() } else { 1 };
@@ -102,14 +110,19 @@ impl Requests {
     }
 
     /// Queues a copy of `each` for every payload, in one message if the node supports that.
-    pub(super) fn start_round(self: &Rc<Self>, each: &Request, payloads: &Payloads) -> Call {
+    pub(super) fn start_round(
+        self: &Rc<Self>,
+        gate: Option<Gate>,
+        each: &Request,
+        payloads: &Payloads,
+    ) -> Call {
         let mut call = self.register(self.last_id.get() + 1, payloads.len());
         if call.is_refused() {
             return call;
         }
         if payloads.len() > 1 && self.has_rounds() {
             call.is_read = !matches!(each, Request::Propose(..));
-            self.push(call.id, &AnyRequest::Round(each.clone(), payloads.clone()));
+            self.push_through(gate, call.id, &AnyRequest::Round(each.clone(), payloads.clone()));
             return call;
         }
         if payloads.len() > 1 {
@@ -118,7 +131,7 @@ impl Requests {
         for (payload, id) in payloads.iter_shared().zip(call.id..) {
             let mut request = each.clone();
             *request.payload_mut().expect("a round has proposals or queries") = payload;
-            self.push(id, &AnyRequest::Basic(request));
+            self.push_through(gate, id, &AnyRequest::Basic(request));
         }
         call
     }
@@ -134,7 +147,7 @@ impl Requests {
         let responses = Vec::from_iter(refusal.map(|refusal| (0, count, refusal)));
         let answered = if is_refused { count } else { 0 };
         self.last_id.update(|last| last + count as u64);
-        let waiting = Waiting { count, answered, responses, is_wanted: true, caller: None };
+        let waiting = Waiting { count, answered, responses, caller: None };
         self.waiting.borrow_mut().insert(id, waiting);
         Call {
             requests: self.clone(),
@@ -148,6 +161,13 @@ impl Requests {
 
     fn push(&self, id: u64, request: &AnyRequest) {
         self.push_with_header(id, &[], request);
+    }
+
+    fn push_through(&self, gate: Option<Gate>, id: u64, request: &AnyRequest) {
+        if let Some(gate) = gate {
+            self.push(id, &AnyRequest::Through(gate));
+        }
+        self.push(id, request);
     }
 
     fn push_with_header(&self, id: u64, header: &[u8], request: &AnyRequest) {
@@ -197,7 +217,6 @@ impl Requests {
             _ => 1,
         };
         match waiting.responses.last_mut() {
-            _ if !waiting.is_wanted => {}
             // Calls that fail for the same reason are retried together.
             Some((from, equal, last @ AnyResponse::Basic(Response::Failed { .. })))
                 if *from + *equal == at && *last == response =>
@@ -281,24 +300,11 @@ impl Call {
         self.extension.map(|_| now + CLIENT_SLOW_LINK)
     }
 
-    /// Returns true if no further response will arrive.
-    pub(super) fn is_over(&self) -> bool {
-        let all = self.requests.waiting.borrow();
-        let is_answered = all.get(&self.id).is_none_or(|waiting| waiting.answered >= waiting.count);
-        is_answered || !self.requests.is_open()
-    }
-
-    /// Ends the call, and [returns](Self::take_responses) its responses.
-    pub(super) fn finish(mut self) -> Vec<(usize, AnyResponse)> {
-        self.take_responses()
-    }
-
-    /// Returns the responses in order, each with the number of requests that it answers. A failure
-    /// takes the place of those that are missing.
-    pub(super) fn take_responses(&mut self) -> Vec<(usize, AnyResponse)> {
+    /// Ends the call, and returns its responses in order, each with the number of requests that it answers. A
+    /// failure takes the place of those that are missing.
+    pub(super) fn finish(self) -> Vec<(usize, AnyResponse)> {
         let mut calls = self.requests.waiting.borrow_mut();
         let waiting = calls.get_mut(&self.id).expect("a call waits until it is dropped");
-        waiting.is_wanted = false;
         let (count, mut responses) = (waiting.count, std::mem::take(&mut waiting.responses));
         let ended = self.requests.ended.borrow();
         let missing =

@@ -34,6 +34,7 @@ use super::abandoned::Abandoned;
 use super::catalog::CatalogClient;
 use super::connection::Connection;
 use super::env::{ClientEnv, before};
+use super::gates::KnownGate;
 use super::requests::failed;
 use super::router::Router;
 use crate::catalog::messages::ReplicaReport;
@@ -56,6 +57,7 @@ pub(super) struct Route<E: ClientEnv> {
     pub(super) leader: Target<E>,
     pub(super) replica: Target<E>,
     pub(super) abandoned: Abandoned,
+    pub(super) gate: KnownGate,
     /// The latest failure since the last success, reported by requests that time out.
     failure: RefCell<Option<String>>,
     /// The nodes that could not be reached. A redirect to one of them would hide that in `failure`.
@@ -75,6 +77,7 @@ impl<E: ClientEnv> Route<E> {
             leader: target(),
             replica: target(),
             abandoned: Abandoned::default(),
+            gate: KnownGate::default(),
             router,
             shard,
             failure: RefCell::default(),
@@ -287,6 +290,12 @@ impl<E: ClientEnv> Route<E> {
         Box::pin(self.abandoned.settle(self, deadline)).await
     }
 
+    /// Ensures that all earlier proposals through a gate are committed, or never will be.
+    pub(super) async fn close_gate(&self, deadline: Instant) -> Result<(), ClientError> {
+        let request = AnyRequest::CloseGate(self.shard);
+        self.call_any(self.cluster(), &self.leader, &request, deadline).await.map(drop)
+    }
+
     /// Returns the request for a query, and where to send it.
     pub(super) fn query_request(
         &self,
@@ -452,39 +461,30 @@ impl<E: ClientEnv> Route<E> {
         request: &AnyRequest,
         deadline: Instant,
     ) -> Result<AnyResponse, ClientError> {
+        // The proposals to other shards that come this way are not a caller's writes.
+        let needs_gate = self.shard == ShardId::CATALOG && request.is_proposal();
         let mut backoff = self.backoff();
         loop {
             let node = target.node.get();
-            let response = match self.connection(target, node, deadline).await {
+            let response = match self.entrance(target, node, needs_gate, deadline).await {
                 None => return Err(self.unavailable()),
                 Some(Ok(_)) if cluster.is_some() && cluster != self.cluster() => {
                     return Err(ClientError::Unavailable("the cluster has a new identity".into()));
                 }
-                Some(Ok(connection)) => self.exchange(&connection, request, deadline).await,
-                Some(Err(text)) => failed(Cause::Elsewhere, &text),
+                Some(Ok((connection, gate))) => {
+                    let mut call = connection.requests.start_through(gate, request);
+                    connection.wait(&mut call, deadline).await;
+                    let (_, response) = call.finish().swap_remove(0);
+                    self.note_passage(gate, &response);
+                    response
+                }
+                Some(Err(refusal)) => refusal,
             };
             match self.review(target, node, response, request.is_proposal())? {
                 Some(response) => return Ok(response),
                 None => backoff.pause(self.env(), deadline).await,
             }
         }
-    }
-
-    /// Sends one request, and waits for its response.
-    async fn exchange(
-        &self,
-        connection: &Connection<E>,
-        request: &AnyRequest,
-        deadline: Instant,
-    ) -> AnyResponse {
-        let mut call = connection.requests.start(request);
-        connection.wait(&mut call, deadline).await;
-        let (_, response) = call.take_responses().swap_remove(0);
-        // The proposals to other shards that come this way are not a caller's writes.
-        if self.shard == ShardId::CATALOG && request.is_proposal() && !call.is_over() {
-            self.abandoned.add_proposals(call);
-        }
-        response
     }
 
     /// Converts a failure at `node` into an error, or into `None` if the request should be retried.

@@ -65,8 +65,8 @@ impl Client {
     /// memory and files in the background. A node that does not respond follows once it reaches
     /// the catalog, and may serve the shard until then.
     ///
-    /// After a timeout the shard may be deleted. This client and its clones can safely repeat the call for an
-    /// hour. With an id, any process can, at any time.
+    /// After a timeout the shard may be deleted. This client and its clones can safely repeat the call.
+    /// With an id, any process can.
     ///
     /// # Errors
     /// [`ClientError::HasMessages`] if the shard has yet to deliver [messages](crate::Context::send), or

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use coracle_engine::SealedBatch;
 use coracle_engine::core::Consistency;
 use coracle_engine::limits::SESSION_CALLS_MAX;
-use coracle_engine::transport::wire::client::{AnyRequest, Cause, Request};
+use coracle_engine::transport::wire::client::{AnyRequest, Request};
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -16,7 +16,6 @@ use futures_util::stream::FuturesUnordered;
 use super::backlog::Backlog;
 use super::env::ClientEnv;
 use super::piece::{Load, Piece, replies_to};
-use super::requests::failed;
 use super::round::{Method, Round};
 use super::route::{MISMATCH, Route};
 use super::{ClientError, batch};
@@ -73,27 +72,24 @@ async fn deliver(route: &Route<impl ClientEnv>, round: Piece) -> Load {
     while !pieces.is_empty() {
         let node = target.node.get();
         let mut outcomes = Vec::new();
-        match route.connection(target, node, deadline).await {
+        match route.entrance(target, node, is_proposal, deadline).await {
             None => pieces.drain(..).for_each(|piece| piece.fail(route.unavailable())),
-            Some(Err(text)) => {
-                outcomes.extend(pieces.drain(..).map(|it| (it, failed(Cause::Elsewhere, &text))));
-            }
-            Some(Ok(connection)) => {
+            Some(Err(refusal)) => outcomes.extend(pieces.drain(..).map(|it| (it, refusal.clone()))),
+            Some(Ok((connection, gate))) => {
                 let start = |it: Piece| match it.method {
                     Method::Batch(replies) => {
                         let batch = SealedBatch::from_sealed(it.payloads.clone(), replies);
-                        (connection.requests.start(&AnyRequest::Batch(route.shard(), batch)), it)
+                        let request = AnyRequest::Batch(route.shard(), batch);
+                        (connection.requests.start_through(gate, &request), it)
                     }
-                    _ => (connection.requests.start_round(&each, &it.payloads), it),
+                    _ => (connection.requests.start_round(gate, &each, &it.payloads), it),
                 };
                 for (mut call, mut piece) in Vec::from_iter(pieces.drain(..).map(start)) {
                     connection.wait(&mut call, deadline).await;
-                    for (count, response) in call.take_responses() {
+                    for (count, response) in call.finish() {
+                        route.note_passage(gate, &response);
                         let count = if is_batch { usize::MAX } else { count };
                         outcomes.push((piece.split_to(count), response));
-                    }
-                    if is_proposal && !call.is_over() {
-                        route.abandoned.add_proposals(call);
                     }
                 }
             }

@@ -53,6 +53,9 @@ fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target
         | AnyRequest::IsUpgraded
         | AnyRequest::HasRounds
         | AnyRequest::CanVerify
+        | AnyRequest::HasGates
+        | AnyRequest::Gate(_)
+        | AnyRequest::Through(_)
         | AnyRequest::Application
         | AnyRequest::Cancel => Some((Action::Read, Target::Cluster)),
         AnyRequest::Catalog(question) => match decode(question)? {
@@ -104,6 +107,8 @@ fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target
         AnyRequest::Round(Request::Query(shard, _) | Request::QueryReplica(shard, ..), queries) => {
             of_shard(Action::Read, *shard).filter(|_| queries.iter().all(is_for_applications))
         }
+        AnyRequest::CloseGate(CATALOG) => Some((Action::Manage, Target::Cluster)),
+        AnyRequest::CloseGate(shard) => of_shard(Action::Write, *shard),
         AnyRequest::ReadLog(shard, _) => of_shard(Action::Read, *shard),
         _ => None,
     }
@@ -157,6 +162,7 @@ fn decide(rights: Rights<'_>, request: &mut AnyRequest, names: &Names) -> Decisi
             if !matches!(
                 request,
                 AnyRequest::Basic(Request::Query(..) | Request::QueryReplica(..))
+                    | AnyRequest::CloseGate(_)
             ) =>
         {
             return Decision::Allow;

@@ -88,7 +88,7 @@ impl Backups {
         create_dir(&draft).map_err(BackupError::io(&draft))?;
         let _lock = lock(&draft, File::try_lock)?;
         clear(&draft)?;
-        let (catalog, meter) = (catalog_of(&backup, cluster), Meter::new(self));
+        let (catalog, meter) = (catalog_of(&backup, cluster, uuid), Meter::new(self));
         let cluster = cluster.clone();
         let restore = Arc::new(Restore { repository, backup, cluster, uuid, catalog, meter });
         let renamed = restore.write_nodes(&draft).and_then(|()| {
@@ -140,7 +140,7 @@ fn clear(draft: &Path) -> Result<(), BackupError> {
 }
 
 /// Returns the new catalog. Its founders name no process, so no replica ever begins empty.
-fn catalog_of(backup: &Backup, cluster: &NewCluster) -> Listing {
+fn catalog_of(backup: &Backup, cluster: &NewCluster, uuid: ClusterUuid) -> Listing {
     let record = |(nth, state): (usize, &State)| {
         let created = state.created.as_ref()?;
         let founders = cluster.voters(nth, state).iter().map(|node| (node.0, None)).collect();
@@ -149,7 +149,7 @@ fn catalog_of(backup: &Backup, cluster: &NewCluster) -> Listing {
     };
     let records = backup.shards.iter().enumerate().filter_map(record).collect();
     let next = match backup.manifest.next_shard {
-        next @ 1..=0x7fff_ffff => next + SKIPPED_IDS,
+        next @ 1..=0x7fff_ffff => next + SKIPPED_IDS + NewCluster::id_offset(uuid),
         none_or_scarce => none_or_scarce,
     };
     let mut catalog = Listing { next, records, ..Listing::default() };

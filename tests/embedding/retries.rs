@@ -8,11 +8,14 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use coracle::error::ClientError;
 use coracle::logs::{Log, Retention, Start};
 use coracle::sessions::{Entry, SessionLimits};
-use coracle::{App, Client, Config, Error, LogIndex, Node, NodeId, Shard, ShardId};
+use coracle::{
+    App, Apply, Client, Config, Consistency, Error, Kind, LogIndex, Node, NodeId, Shard, ShardId,
+    StateMachine,
+};
 use coracle_engine::durable::history::Change;
 use tempfile::TempDir;
 
@@ -21,6 +24,23 @@ use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 const SHARD: ShardId = ShardId(0);
+
+/// The shard of a [`Latest`].
+const WITHOUT_SESSIONS: ShardId = ShardId(1);
+
+/// Keeps its last command.
+#[derive(Default)]
+struct Latest(Bytes);
+
+impl StateMachine for Latest {
+    fn apply(&mut self, entry: Apply<'_>, _: &mut BytesMut) {
+        self.0 = entry.payload.clone();
+    }
+
+    fn query(&self, _: &Bytes, reply: &mut BytesMut) {
+        reply.extend_from_slice(&self.0);
+    }
+}
 
 /// Breaks the connection of the next request that contains `pattern`.
 struct Trap {
@@ -68,7 +88,11 @@ impl Relayed {
         (config.cores, config.segment_mib) = (1, 16);
         // A client must not give up a silenced connection before the test breaks it.
         (config.listen, config.election_timeout_ms) = (Some("127.0.0.1".into()), 10_000);
-        let app = App::new().fixed("log", Log::new(), 1).kind("topic", Log::new());
+        let latest = Kind::bytes(|_| Latest::default()).without_sessions();
+        let app = App::new()
+            .fixed("log", Log::new(), 1)
+            .fixed("latest", latest, 1)
+            .kind("topic", Log::new());
         let node = Node::for_app(config, &app).start().unwrap();
         log(&connect(&address)).write("old").wait().unwrap();
         Self { other: log(&connect(&address)), _node: node, trap, address, _held: (ports, dir) }
@@ -217,6 +241,38 @@ fn a_write_that_has_timed_out_is_not_applied_after_the_next_read() {
     own.write("last").wait().unwrap();
     let records = own.read_feed(Start::First).wait().unwrap();
     assert_eq!(records.len(), 1);
+}
+
+#[test]
+fn a_lost_proposal_without_a_session_is_not_applied_after_the_next_read() {
+    let node = Relayed::start();
+    let client = node.client();
+    let read = || client.query(WITHOUT_SESSIONS, "", Consistency::Linearizable).wait().unwrap();
+    client.propose(WITHOUT_SESSIONS, "first").wait().unwrap();
+    let request = node.time_out((b"order", false), |timeout| {
+        let result = client.with_timeout(timeout).propose(WITHOUT_SESSIONS, "order").wait();
+        result.is_err_and(|error| error.outcome_is_unknown())
+    });
+    assert_eq!(read(), "first");
+    node.deliver_late(&request);
+    assert_eq!(read(), "first");
+    client.propose(WITHOUT_SESSIONS, "last").wait().unwrap();
+    assert_eq!(read(), "last");
+}
+
+#[test]
+fn a_lost_deletion_is_not_applied_after_the_next_lookup() {
+    let node = Relayed::start();
+    let client = node.client();
+    let exists = || client.find_shard("tenant").wait().unwrap().is_some();
+    client.create::<Log>("tenant", "topic").wait().unwrap();
+    let request = node.time_out((b"Delete", false), |timeout| {
+        let result = client.with_timeout(timeout).delete_shard("tenant").wait();
+        result.is_err_and(|error| error.outcome_is_unknown())
+    });
+    assert!(exists());
+    node.deliver_late(&request);
+    assert!(exists());
 }
 
 #[test]

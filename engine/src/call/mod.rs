@@ -3,5 +3,6 @@
 pub(crate) mod answer;
 pub(crate) mod batch;
 pub(crate) mod committed;
+pub mod gate;
 pub(crate) mod pending;
 pub mod round;

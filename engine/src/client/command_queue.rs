@@ -10,6 +10,7 @@ use futures_channel::oneshot;
 use futures_util::future::LocalBoxFuture;
 
 use crate::call::answer::{Answer, ReplyPool, Sender};
+use crate::call::gate::Gate;
 use crate::call::round::Responder;
 use crate::client::backup::BackupPort;
 use crate::client::balancer::BalancerPort;
@@ -43,8 +44,11 @@ pub(crate) enum Request {
         shard: ShardId,
         commands: Payloads,
         shares_header: bool,
+        gate: Option<Gate>,
         responder: Responder<ProposeError>,
     },
+    /// Asks for a shard's encoded [`Gate`]. With `closes`, that is a new one.
+    Gate { shard: ShardId, closes: bool, answer: Sender<Result<Bytes, QueryError>> },
     /// A read-only command that is evaluated in log order and need not be appended.
     ReadInOrder { shard: ShardId, payload: Bytes, answer: Sender<Result<Committed, ProposeError>> },
     /// A query whose result is consumed on this core.
@@ -85,7 +89,7 @@ impl Request {
             | Self::Command(Command::Query { shard, consistency, .. }) => {
                 (*consistency != Consistency::Stale).then_some(*shard)
             }
-            Self::Command(_) | Self::Feed { .. } => None,
+            Self::Command(_) | Self::Feed { .. } | Self::Gate { .. } => None,
         }
     }
 
@@ -105,7 +109,7 @@ impl Request {
             | Self::LeadingQuery { payload, .. }
             | Self::Query { payload, .. } => payload.len(),
             Self::Round { commands, .. } => commands.cost(),
-            Self::Feed { .. } => 0,
+            Self::Feed { .. } | Self::Gate { .. } => 0,
         }
     }
 
@@ -115,7 +119,7 @@ impl Request {
             Self::Propose { answer, .. } | Self::ReadInOrder { answer, .. } => {
                 let _ = Answer::Pooled(answer).send(Err(refused.into()));
             }
-            Self::Query { answer, .. } => {
+            Self::Query { answer, .. } | Self::Gate { answer, .. } => {
                 let _ = Answer::Pooled(answer).send(Err(refused.into()));
             }
             Self::Round { commands, mut responder, .. } => {

@@ -261,7 +261,9 @@ impl RemoteCore {
     ) -> Pending<CommittedBatch, BatchError> {
         let gone = BatchError::Failed(ProposeError::OutcomeUnknown { shard });
         match batch.seal() {
-            Ok(batch) => self.call(gone, |answer| Command::ProposeBatch { shard, batch, answer }),
+            Ok(batch) => {
+                self.call(gone, |answer| Command::ProposeBatch { shard, batch, gate: None, answer })
+            }
             Err(error) => Pending::ready(Err(error)),
         }
     }

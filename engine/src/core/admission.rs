@@ -9,6 +9,7 @@ use futures_channel::oneshot;
 use futures_util::future::select;
 
 use crate::call::answer::Answer;
+use crate::call::gate::Gate;
 use crate::client::calls::CallMeter;
 use crate::client::command::Consistency;
 use crate::client::command_queue::Sequel;
@@ -70,7 +71,12 @@ impl<E: Env> Admission<'_, E> {
         let (bytes, max) = (round.commands.cost(), self.config.limits.payload_bytes_max);
         let header = if round.shares_header { SEPARATE_BYTES_MAX } else { 0 };
         if bytes > max && round.commands.iter().any(|command| header + command.len() > max) {
-            return round.split(&mut |payload, answer| self.propose(shard, payload, None, answer));
+            return round.split(
+                &mut |payload, answer, gate| match self.admit(shard, payload.len()) {
+                    Ok(slot) => self.replicas[slot].propose_part(payload, answer, gate),
+                    Err(error) => drop(answer.send(Err(error))),
+                },
+            );
         }
         match self.admit(shard, bytes.min(max)) {
             Ok(slot) => self.replicas[slot].propose_round(round),
@@ -83,6 +89,7 @@ impl<E: Env> Admission<'_, E> {
         shard: ShardId,
         batch: SealedBatch,
         answer: BatchAnswer,
+        gate: Option<Gate>,
     ) {
         // Sealing checked the batch against `PAYLOAD_BYTES_MAX`, so only a lower limit needs a
         // check.
@@ -97,10 +104,19 @@ impl<E: Env> Admission<'_, E> {
         match self.admit(shard, 0) {
             Ok(slot) => {
                 self.replicas.touch(slot);
-                self.replicas[slot].propose_batch(batch, answer);
+                self.replicas[slot].propose_batch(batch, answer, gate);
             }
             Err(error) => drop(answer.send(Err(BatchError::Failed(error)))),
         }
+    }
+
+    /// Returns the gate of a shard's replica. With `closes`, that is a new one.
+    pub(crate) fn gate(&mut self, shard: ShardId, closes: bool) -> Gate {
+        let Some(slot) = self.replicas.slot_of(shard) else { return Gate::CLOSED };
+        if closes {
+            self.replicas[slot].close_gate();
+        }
+        self.replicas[slot].gate()
     }
 
     pub(crate) fn read_in_order(&mut self, shard: ShardId, payload: Bytes, answer: ProposeAnswer) {

@@ -106,7 +106,10 @@ pub enum TestRequest {
 /// Takes the oldest request that the handle or one of its clones has submitted.
 pub fn take_request(handle: &CoreHandle) -> Option<TestRequest> {
     let command = match handle.commands().pop()? {
-        Request::Feed { .. } | Request::LeadingQuery { .. } | Request::Round { .. } => {
+        Request::Feed { .. }
+        | Request::Gate { .. }
+        | Request::LeadingQuery { .. }
+        | Request::Round { .. } => {
             unreachable!("only the peer port makes this request")
         }
         Request::Command(command) => command,

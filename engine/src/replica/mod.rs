@@ -158,6 +158,8 @@ pub(crate) struct Replica {
     /// The size of the proposals in `incoming`, including per-entry overhead.
     incoming_bytes: usize,
     incoming: Vec<Incoming>,
+    /// How often clients have closed the [gate](crate::gate).
+    gate_closings: u32,
     held_change: Option<Box<HeldChange>>,
     /// `None` until the first transfer.
     transfers: Option<Box<Transfers>>,
@@ -221,6 +223,7 @@ impl Replica {
             refuses: false,
             incoming_bytes: 0,
             incoming: Vec::new(),
+            gate_closings: 0,
             held_change: None,
             transfers: None,
             unpublished: false,
@@ -314,6 +317,7 @@ impl Replica {
             self.incoming_bytes = 0;
         } else if !self.holds_proposals() {
             self.incoming_bytes = 0;
+            self.refuse_locked_out();
             self.check_incoming(counters);
             self.submit_proposals(counters);
         }

@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 use super::round::Round;
 use super::waiting::{Answer, BatchAnswer, PendingBatch, PendingRound, Waiting};
 use super::{AcceptedAnswer, ProposeAnswer, Replica, Scratch};
+use crate::call::gate::Gate;
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
 use crate::collections::payloads::{self, LENGTH_BYTES, Payloads};
@@ -24,6 +25,9 @@ use crate::{BatchError, LogIndex, ProposeError, SealedBatch, ShardId};
 
 pub(super) const TOO_MUCH_UNCOMMITTED: ProposeError =
     ProposeError::Overloaded("too many uncommitted bytes in this shard");
+
+const GATE_CLOSED: ProposeError =
+    ProposeError::Overloaded("the proposal is from before an election or a lost connection");
 
 const TIME_UNKNOWN: &str = "no other node has confirmed the clock of this shard's leader; if this lasts, see coraclectl health";
 
@@ -41,10 +45,12 @@ pub(super) enum Incoming {
         payload: Bytes,
         accepted: AcceptedAnswer,
         answer: ProposeAnswer,
+        gate: Option<Gate>,
     },
     Batch {
         batch: SealedBatch,
         answer: BatchAnswer,
+        gate: Option<Gate>,
     },
     Round(Round),
     /// A read that is answered right after the request before it, and needs no entry of its own.
@@ -55,6 +61,20 @@ pub(super) enum Incoming {
 }
 
 impl Incoming {
+    fn proposal(payload: Bytes, answer: ProposeAnswer, gate: Option<Gate>) -> Self {
+        Self::Proposal { payload, accepted: None, answer, gate }
+    }
+
+    /// Returns true if the request names a gate other than the `open` one.
+    fn is_locked_out(&self, open: Gate) -> bool {
+        match self {
+            Self::Proposal { gate, .. }
+            | Self::Batch { gate, .. }
+            | Self::Round(Round { gate, .. }) => gate.is_some_and(|gate| gate != open),
+            Self::Read { .. } => false,
+        }
+    }
+
     pub(super) fn is_read(&self) -> bool {
         matches!(self, Self::Read { .. })
     }
@@ -72,7 +92,7 @@ impl Incoming {
     /// Gives a read an entry of its own, because the proposal that was to carry it was refused.
     pub(super) fn alone(self) -> Self {
         match self {
-            Self::Read { payload, answer } => Self::Proposal { payload, accepted: None, answer },
+            Self::Read { payload, answer } => Self::proposal(payload, answer, None),
             other => other,
         }
     }
@@ -160,18 +180,34 @@ impl Replica {
         accepted: AcceptedAnswer,
         answer: ProposeAnswer,
     ) {
-        self.enqueue(Incoming::Proposal { payload, accepted, answer });
+        self.enqueue(Incoming::Proposal { payload, accepted, answer, gate: None });
+    }
+
+    /// Like [`Replica::propose`], for a command of a round that was split.
+    pub(crate) fn propose_part(
+        &mut self,
+        payload: Bytes,
+        answer: ProposeAnswer,
+        gate: Option<Gate>,
+    ) {
+        self.enqueue(Incoming::proposal(payload, answer, gate));
     }
 
     /// Like [`Replica::propose`], for a batch.
-    pub(crate) fn propose_batch(&mut self, batch: SealedBatch, answer: BatchAnswer) {
-        self.enqueue(Incoming::Batch { batch, answer });
+    pub(crate) fn propose_batch(
+        &mut self,
+        batch: SealedBatch,
+        answer: BatchAnswer,
+        gate: Option<Gate>,
+    ) {
+        self.enqueue(Incoming::Batch { batch, answer, gate });
     }
 
     /// Like [`Replica::propose`], for each command of a round.
     pub(crate) fn propose_round(&mut self, round: Round) {
         if self.feed_may_refuse(round.commands.cost()) {
-            return round.split(&mut |payload, answer| self.propose(payload, None, answer));
+            return round
+                .split(&mut |payload, answer, gate| self.propose_part(payload, answer, gate));
         }
         self.enqueue(Incoming::Round(round));
     }
@@ -180,8 +216,8 @@ impl Replica {
     pub(super) fn split_rounds(&mut self) {
         for incoming in std::mem::take(&mut self.incoming) {
             match incoming {
-                Incoming::Round(round) => round.split(&mut |payload, answer| {
-                    self.incoming.push(Incoming::Proposal { payload, accepted: None, answer });
+                Incoming::Round(round) => round.split(&mut |payload, answer, gate| {
+                    self.incoming.push(Incoming::proposal(payload, answer, gate));
                 }),
                 other => self.incoming.push(other),
             }
@@ -294,6 +330,35 @@ impl Replica {
         }
     }
 
+    /// Returns the gate that proposals without a session have to name.
+    pub(crate) fn gate(&self) -> Gate {
+        match self.raft.role() {
+            Role::Leader => Gate::new(self.raft.term(), self.gate_closings),
+            _ => Gate::CLOSED,
+        }
+    }
+
+    /// Keeps out of the log all proposals that name the current gate, including those that are queued.
+    pub(crate) fn close_gate(&mut self) {
+        self.gate_closings = self.gate_closings.wrapping_add(1);
+    }
+
+    /// Refuses the queued proposals whose gate is closed. A replica that does not lead refuses all anyway.
+    #[inline]
+    pub(super) fn refuse_locked_out(&mut self) {
+        let open = self.gate();
+        if open == Gate::CLOSED || !self.incoming.iter().any(|it| it.is_locked_out(open)) {
+            return;
+        }
+        for incoming in std::mem::take(&mut self.incoming) {
+            if incoming.is_locked_out(open) {
+                incoming.refuse(GATE_CLOSED, self.id, &self.scratch);
+            } else {
+                self.incoming.push(incoming.alone());
+            }
+        }
+    }
+
     /// Appends the markers without which the queued proposals must not enter the log. Returns false if that
     /// is not possible now.
     #[inline]
@@ -344,7 +409,7 @@ impl Replica {
         let mut position = Position { term: admitted.term, index: admitted.first.prev() };
         for incoming in self.incoming.drain(..) {
             let answer = match incoming {
-                Incoming::Proposal { payload, accepted, answer } => {
+                Incoming::Proposal { payload, accepted, answer, .. } => {
                     position.index = position.index.next();
                     if let Some(accepted) = accepted {
                         let _ = accepted.send(Ok(position));
@@ -356,7 +421,7 @@ impl Replica {
                     }
                     Answer::Proposal(answer)
                 }
-                Incoming::Batch { batch: SealedBatch { commands, replies }, answer } => {
+                Incoming::Batch { batch: SealedBatch { commands, replies }, answer, .. } => {
                     let first = position.index.next();
                     position.index = LogIndex(position.index.0 + commands.len() as u64);
                     merger.push(commands);

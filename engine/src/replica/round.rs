@@ -9,6 +9,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::ProposeAnswer;
+use crate::call::gate::Gate;
 use crate::call::round::Responder;
 use crate::client::command::Committed;
 use crate::collections::payloads::Payloads;
@@ -21,6 +22,7 @@ pub(crate) struct Round {
     pub(crate) commands: Payloads,
     /// Whether the commands are calls with one session header, and so need their predecessors.
     pub(crate) shares_header: bool,
+    pub(crate) gate: Option<Gate>,
     pub(crate) responder: Responder<ProposeError>,
 }
 
@@ -30,7 +32,7 @@ impl Round {
     }
 
     /// Passes each command to `propose`.
-    pub(crate) fn split(self, propose: &mut dyn FnMut(Bytes, ProposeAnswer)) {
+    pub(crate) fn split(self, propose: &mut dyn FnMut(Bytes, ProposeAnswer, Option<Gate>)) {
         let responder = Rc::new(RefCell::new(self.responder));
         let commands = if self.shares_header {
             session::separate(&self.commands).collect()
@@ -46,7 +48,7 @@ impl Round {
                 }
                 Err(error) => responder.borrow_mut().fail(at, 1, error),
             });
-            propose(payload, answer);
+            propose(payload, answer, self.gate);
         }
     }
 }
@@ -67,7 +69,8 @@ mod tests {
         let split = |shares_header| {
             let (commands, responder, mut all) =
                 (commands.clone(), Responder::new(drop), Vec::new());
-            Round { commands, shares_header, responder }.split(&mut |payload, _| all.push(payload));
+            let round = Round { commands, shares_header, gate: None, responder };
+            round.split(&mut |payload, _, _| all.push(payload));
             all
         };
         let call = |request| {

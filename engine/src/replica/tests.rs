@@ -20,6 +20,7 @@ use crate::{Apply, StateMachine};
 
 mod changes;
 mod full;
+mod gates;
 mod jobs;
 mod markers;
 mod overload;

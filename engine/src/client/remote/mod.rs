@@ -6,6 +6,7 @@
 //! responses, so TCP applies backpressure.
 
 mod backup;
+mod gates;
 pub(crate) mod guard;
 mod relay;
 mod responses;
@@ -29,6 +30,7 @@ use self::guard::Checks;
 use self::responses::{failed, of_batch, of_query, of_verification};
 use self::rounds::Queries;
 use self::window::{Load, Verdict, Window};
+use crate::call::gate::Gate;
 use crate::client::command::Consistency;
 use crate::client::handle::CoreHandle;
 use crate::env::{Env, StreamReader, StreamWriter};
@@ -51,6 +53,9 @@ use crate::{Payloads, QueryError, Replies, ShardId};
 
 /// The first peer protocol version in which nodes accept rounds and sessions accept calls.
 const ROUNDS_SINCE: u8 = 8;
+
+/// The first peer protocol version in which nodes have [gates](crate::gate).
+const GATES_SINCE: u8 = 10;
 
 /// Interval at which a client is told that its requests are still arriving.
 const RECEIVING_INTERVAL: Duration = Duration::from_millis(50);
@@ -264,11 +269,29 @@ impl ClientService {
         window: &mut Window,
         out: &mut BytesMut,
     ) {
+        let gate = window.next_gate.take().filter(|(of, _)| *of == id).map(|(_, gate)| gate);
         let (request, round) = match request {
             AnyRequest::Basic(request) => (request, None),
             AnyRequest::Round(each, payloads) => (each, Some(payloads)),
             AnyRequest::Calls(shard, calls) => {
-                return self.propose_round(id, shard, calls, true, window);
+                return self.propose_round((id, shard), calls, true, gate, window);
+            }
+            AnyRequest::HasGates => {
+                let response = match self.core.view().all_support(GATES_SINCE) {
+                    true => AnyResponse::HAS_GATES,
+                    false => AnyResponse::upgraded(false),
+                };
+                return response.encode(id, out);
+            }
+            AnyRequest::Gate(shard) => {
+                return window.push_query(id, shard, self.core.gate(shard, false));
+            }
+            AnyRequest::Through(gate) => return window.next_gate = Some((id, gate)),
+            AnyRequest::CloseGate(shard) => {
+                let (core, node) = (self.core.clone(), window.node);
+                let closed = gates::close(core, env.clone(), shard, self.election_timeout);
+                let response = closed.map(move |it| (id, AnyResponse::Basic(of_query(it, node))));
+                return window.push(shard, Load::QUERY, response.into_stream().boxed_local());
             }
             AnyRequest::Cancel => return window.cancel(id),
             AnyRequest::Relay(_) | AnyRequest::Backup | AnyRequest::Restrict(_) => {
@@ -348,7 +371,7 @@ impl ClientService {
             AnyRequest::Batch(shard, batch) => {
                 let (bytes, node) = (batch.commands().packed_bytes(), window.node);
                 let answered_batches = usize::from(batch.replies() == Replies::All);
-                let outcome = self.core.propose_sealed(shard, batch);
+                let outcome = self.core.propose_sealed(shard, batch, gate);
                 let response = outcome.map(move |outcome| (id, of_batch(outcome, node)));
                 let load = Load { bytes, answered_batches, ..Load::PROPOSAL };
                 return window.push(shard, load, response.into_stream().boxed_local());
@@ -363,10 +386,11 @@ impl ClientService {
                 return response.encode(id, out);
             }
             Request::Propose(shard, payload) => {
-                return match round {
-                    None => window.push_proposal(id, shard, self.core.propose_here(shard, payload)),
-                    Some(commands) => self.propose_round(id, shard, commands, false, window),
-                };
+                if round.is_none() && gate.is_none() {
+                    return window.push_proposal(id, shard, self.core.propose_here(shard, payload));
+                }
+                let commands = round.unwrap_or_else(|| payload.into());
+                return self.propose_round((id, shard), commands, false, gate, window);
             }
             Request::Query(shard, payload) => (shard, payload, Consistency::Linearizable),
             Request::QueryReplica(shard, payload, None) => (shard, payload, Consistency::Stale),
@@ -383,14 +407,15 @@ impl ClientService {
 
     fn propose_round(
         &self,
-        id: u64,
-        shard: ShardId,
+        (id, shard): (u64, ShardId),
         commands: Payloads,
         shares_header: bool,
+        gate: Option<Gate>,
         window: &mut Window,
     ) {
         let load = Load { calls: commands.len(), bytes: commands.packed_bytes(), ..Load::PROPOSAL };
-        window.push(shard, load, rounds::propose(&self.core, id, shard, commands, shares_header));
+        let responses = rounds::propose(&self.core, id, shard, commands, shares_header, gate);
+        window.push(shard, load, responses);
     }
 
     fn describe(&self) -> Description {
@@ -432,6 +457,7 @@ pub(crate) async fn ask_once<E: Env>(
 fn calls_in(request: &AnyRequest) -> u64 {
     match request {
         AnyRequest::Round(_, all) | AnyRequest::Calls(_, all) => all.len() as u64,
+        AnyRequest::Through(_) => 0,
         _ => 1,
     }
 }

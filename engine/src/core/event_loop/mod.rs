@@ -292,8 +292,13 @@ impl<E: Env> Core<E> {
             Request::Propose { shard, payload, answer } => {
                 self.admission().propose(shard, payload, None, Answer::Pooled(answer));
             }
-            Request::Round { shard, commands, shares_header, responder } => {
-                self.admission().propose_round(shard, Round { commands, shares_header, responder });
+            Request::Round { shard, commands, shares_header, gate, responder } => {
+                let round = Round { commands, shares_header, gate, responder };
+                self.admission().propose_round(shard, round);
+            }
+            Request::Gate { shard, closes, answer } => {
+                let gate = self.admission().gate(shard, closes);
+                let _ = Answer::Pooled(answer).send(Ok(gate.encode()));
             }
             Request::ReadInOrder { shard, payload, answer } => {
                 self.admission().read_in_order(shard, payload, Answer::Pooled(answer));
@@ -317,11 +322,12 @@ impl<E: Env> Core<E> {
                 self.admission().propose(shard, payload, accepted, answer.into());
             }
             Command::ProposeRound { shard, calls, responder } => {
-                let round = Round { commands: calls.close(), shares_header: false, responder };
+                let round =
+                    Round { commands: calls.close(), shares_header: false, gate: None, responder };
                 self.admission().propose_round(shard, round);
             }
-            Command::ProposeBatch { shard, batch, answer } => {
-                self.admission().propose_batch(shard, batch, answer);
+            Command::ProposeBatch { shard, batch, gate, answer } => {
+                self.admission().propose_batch(shard, batch, answer, gate);
             }
             Command::Query { shard, payload, consistency, answer } => {
                 self.admission().query(shard, payload, consistency, answer.into());

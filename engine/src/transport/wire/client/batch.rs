@@ -8,6 +8,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::{
     Cause, InvalidMessage, Request, Response, kind, micros, put_message, put_start, take_message,
 };
+use crate::call::gate::Gate;
 use crate::collections::payloads::LENGTH_BYTES;
 use crate::limits::{
     BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, PAYLOAD_BYTES_MAX,
@@ -43,6 +44,9 @@ const BACKUP_ID: u64 = IS_UPGRADED_BIT | 1 << 57;
 
 /// Set in the id of an [`AnyRequest::Application`].
 const APPLICATION_BITS: u64 = IS_UPGRADED_BIT | 1 << 56;
+
+/// Set in the id of an [`AnyRequest::HasGates`].
+const HAS_GATES_BITS: u64 = IS_UPGRADED_BIT | 1 << 55;
 
 /// Starts the answer to an [`AnyRequest::Application`].
 const APPLICATION_TAG: &[u8] = &[5];
@@ -118,6 +122,14 @@ pub enum AnyRequest {
     /// Limits the rest of the connection to these rights, and has no response. A relay sends it first.
     #[doc(hidden)]
     Restrict(Bytes),
+    /// Asks whether all nodes know the next three requests. It is safe to send to any node.
+    HasGates,
+    /// Asks for the [`Gate`] of this node's replica of a shard.
+    Gate(ShardId),
+    /// Names the gate for the proposal, round or batch that follows with the same id. It has no response.
+    Through(Gate),
+    /// Asks the leader of a shard to close its gate, and to commit the proposals that have passed.
+    CloseGate(ShardId),
 }
 
 /// A response from a node of any version.
@@ -150,6 +162,7 @@ impl AnyRequest {
             Self::IsUpgraded => number | IS_UPGRADED_BIT,
             Self::CanVerify => number | IS_UPGRADED_BIT | CAN_VERIFY_BIT,
             Self::HasRounds => number | IS_UPGRADED_BIT | HAS_ROUNDS_BIT,
+            Self::HasGates => number | HAS_GATES_BITS,
             Self::Backup => BACKUP_ID,
             Self::Application => number | APPLICATION_BITS,
             Self::Relay(core) => CORE_RELAY_ID | u64::from(core.0),
@@ -164,6 +177,9 @@ impl AnyRequest {
             | Self::Calls(..)
             | Self::Cancel
             | Self::Restrict(_)
+            | Self::Gate(_)
+            | Self::Through(_)
+            | Self::CloseGate(_)
             | Self::Verify(..) => number,
         }
     }
@@ -206,6 +222,7 @@ impl AnyRequest {
             Self::IsUpgraded
             | Self::CanVerify
             | Self::HasRounds
+            | Self::HasGates
             | Self::Relay(_)
             | Self::Backup
             | Self::Application
@@ -250,6 +267,18 @@ impl AnyRequest {
                 out.put_slice(rights);
                 kind::RESTRICT
             }),
+            Self::Gate(shard) => put_message(id, out, |out| {
+                out.put_u32_le(shard.0);
+                kind::GATE
+            }),
+            Self::Through(gate) => put_message(id, out, |out| {
+                out.put_slice(&gate.encode());
+                kind::THROUGH
+            }),
+            Self::CloseGate(shard) => put_message(id, out, |out| {
+                out.put_u32_le(shard.0);
+                kind::CLOSE_GATE
+            }),
             Self::Verify(shard, wait) => put_message(id, out, |out| {
                 out.put_u32_le(shard.0);
                 out.put_u64_le(micros(*wait));
@@ -292,6 +321,12 @@ impl AnyRequest {
             Self::Catalog(body)
         } else if kind == kind::RESTRICT {
             Self::Restrict(body)
+        } else if kind == kind::GATE {
+            Self::Gate(take_shard(body)?)
+        } else if kind == kind::THROUGH {
+            Self::Through(Gate::decode(&body).ok_or(InvalidMessage("a malformed gate"))?)
+        } else if kind == kind::CLOSE_GATE {
+            Self::CloseGate(take_shard(body)?)
         } else if kind == kind::VERIFY {
             let (shard, wait) = (get_u32(&mut body)?, get_u64(&mut body)?);
             finish(&body)?;
@@ -303,6 +338,7 @@ impl AnyRequest {
                     Self::Relay(CoreId(id as u16))
                 }
                 Request::Describe if id >> 56 == APPLICATION_BITS >> 56 => Self::Application,
+                Request::Describe if id >> 55 == HAS_GATES_BITS >> 55 => Self::HasGates,
                 Request::Describe if id & IS_UPGRADED_BIT != 0 => match id & CAN_VERIFY_BIT {
                     0 if id & HAS_ROUNDS_BIT != 0 => Self::HasRounds,
                     0 => Self::IsUpgraded,
@@ -329,6 +365,9 @@ impl AnyResponse {
     /// The positive response to [`AnyRequest::HasRounds`].
     #[doc(hidden)]
     pub const HAS_ROUNDS: Self = Self::Basic(Response::Answer(Bytes::from_static(&[3])));
+
+    /// The positive response to [`AnyRequest::HasGates`].
+    pub const HAS_GATES: Self = Self::Basic(Response::Answer(Bytes::from_static(&[6])));
 
     pub(crate) fn of_application(description: &[u8]) -> Self {
         Self::Basic(Response::Answer([APPLICATION_TAG, description].concat().into()))
@@ -451,6 +490,13 @@ fn put_up_to(
 }
 
 const MALFORMED_ROUND: InvalidMessage = InvalidMessage("a malformed or oversized round");
+
+/// Decodes a body that has only a shard.
+fn take_shard(mut body: Bytes) -> Result<ShardId, InvalidMessage> {
+    let shard = ShardId(get_u32(&mut body)?);
+    finish(&body)?;
+    Ok(shard)
+}
 
 fn take_round(mut body: Bytes) -> Result<AnyRequest, InvalidMessage> {
     let kind = u8::try_from(get_u16(&mut body)?).map_err(|_| MALFORMED_ROUND)?;
@@ -578,6 +624,10 @@ mod tests {
             AnyRequest::Cancel,
             AnyRequest::Relay(CoreId(2)),
             AnyRequest::Calls(ShardId(3), ["hi", ""].into_iter().collect()),
+            AnyRequest::HasGates,
+            AnyRequest::Gate(ShardId(3)),
+            AnyRequest::Through(Gate::new(Term(5), 2)),
+            AnyRequest::CloseGate(ShardId(3)),
         ] {
             let mut bytes = encoded(|out| request.encode(request.id(7), out));
             compare(&bytes);
