@@ -13,7 +13,7 @@ pip install --quiet maturin mypy pytest ruff
 
 ruff check --no-cache .
 ruff format --no-cache --check .
-mypy --strict --cache-dir "$work/mypy" python/coracle python/examples src/server/testdata bench/rolling_restart.py
+mypy --strict --cache-dir "$work/mypy" python/coracle python/examples tools/server/src/testdata bench/rolling_restart.py
 
 rm -rf "$work/wheels"
 maturin build --quiet --locked --profile dev --features coracle-test-features --manifest-path python/Cargo.toml --out "$work/wheels"

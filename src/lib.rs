@@ -58,7 +58,7 @@
 //! - [Administration](administration): settings, TLS, status, membership, placement and
 //!   [backups](backup).
 //!
-//! The `server` module is a ready-made key-value server built on this interface.
+//! The crate `coracle-server` is a ready-made key-value server built on this interface.
 
 #![cfg_attr(
     not(feature = "internals"),
@@ -89,8 +89,6 @@ pub mod logs;
 #[doc(hidden)]
 pub mod node;
 mod row_map;
-#[cfg(feature = "server")]
-pub mod server;
 pub mod shards;
 #[cfg(feature = "store")]
 pub mod store;
@@ -247,8 +245,8 @@ pub mod on_bytes {
     /// Per-core interfaces for serving your own protocol.
     ///
     /// A service is an async function that runs on every core alongside the shards, with a listener
-    /// on the core's client port. Pass it to [`NodeBuilder::service`]. The built-in server is one
-    /// such service.
+    /// on the core's client port. Pass it to [`NodeBuilder::service`]. The crate `coracle-server` is
+    /// one such service.
     ///
     /// # Glommio tasks
     /// With the feature `glommio`, a service can run glommio tasks, timers and I/O on its core's
@@ -267,7 +265,12 @@ pub mod on_bytes {
         #[doc(inline)]
         pub use crate::io::runtime::{GlommioEnv, TcpListener, TcpReader, TcpWriter};
         #[doc(inline)]
-        pub use crate::node::ServiceContext;
+        pub use crate::node::{Login, Reloaded, ServiceContext, ServiceMetrics, ServiceSetup};
+        #[doc(inline)]
+        pub use crate::{
+            client::slots::{SLOTS, shard_of_slot, slot_of},
+            io::affinity::unpin_thread,
+        };
     }
 
     /// Client sessions, which apply a request exactly once however often it is retried.
@@ -500,21 +503,13 @@ pub mod guide {
 
 // Internals for the programs of this workspace.
 
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[path = "cli/manual.rs"]
-pub mod manual;
-
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use io::credentials::decode_text;
-
 #[cfg(feature = "internals")]
 #[doc(hidden)]
 pub use self::{
     catalog::machine as catalog_machine,
     client::{ClientEnv, LocalClient},
     durable::stand_in::{SimulatedFiles, StandIn},
+    io::credentials::decode_text,
 };
 #[doc(hidden)]
 pub use self::{

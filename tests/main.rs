@@ -1,9 +1,8 @@
-//! Whole-system tests of the library and the server.
+//! Whole-system tests of the library.
 
 #![allow(clippy::unwrap_used)]
 
 mod embedding;
-mod server;
 mod wal;
 
 use coracle_test_support as support;

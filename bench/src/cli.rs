@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use coracle::manual::Generate;
+use coracle_server::manual::Generate;
 
 use crate::compat::program::current_arguments;
 use crate::frame::{self, Fallible, ReportArgs};

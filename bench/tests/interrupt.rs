@@ -127,7 +127,7 @@ fn pauses_removes_its_keys() {
     let config = LocalClusterConfig { nodes: 1, cores: 1, shards: 1, ..free };
     let server = LocalCluster::start_with(&config, |mut node| {
         node.segment_mib = 16;
-        coracle::server::builder(node)
+        coracle_server::builder(node)
     })
     .unwrap();
     let address = SocketAddr::from(([127, 0, 0, 1], config.port));

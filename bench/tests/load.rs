@@ -23,7 +23,7 @@ fn an_interrupted_run_prints_and_writes_its_results() {
     let config = LocalClusterConfig { nodes: 1, shards: 1, ..config };
     let _cluster = LocalCluster::start_with(&config, |mut node| {
         node.segment_mib = 16;
-        coracle::server::builder(node)
+        coracle_server::builder(node)
     })
     .unwrap();
     let address = ([127, 0, 0, 1], config.port).into();

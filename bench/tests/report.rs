@@ -168,7 +168,7 @@ fn a_server_in_this_process_is_loaded_and_drawn() {
     let load = "load --requests 5000 --keys 10 --clients 2 --pipeline 100 --timeout-ms 60000";
     expect(dir.path(), &format!("{load} --seconds 120 --flamegraph out"), 0, "");
     let drawn = read(dir.path(), "out");
-    for text in ["<svg", "coracle::server", "<title>coracle_engine::"] {
+    for text in ["<svg", "coracle_server", "<title>coracle_engine::"] {
         assert!(drawn.contains(text), "no {text} in {} bytes", drawn.len());
     }
 }

@@ -15,7 +15,7 @@ pub(crate) use self::host::AppHost;
 pub(crate) use self::kind::FitCommand;
 pub use self::kind::Kind;
 use crate::ShardId;
-use crate::client::slots::{key_hash_slot, shard_of_slot};
+use crate::client::slots::{shard_of_slot, slot_of};
 use crate::shards::{GroupName, check_name};
 use crate::typed::Descriptions;
 
@@ -113,7 +113,7 @@ impl App {
     #[must_use]
     pub fn shard_of(&self, name: &str, key: &[u8]) -> Option<ShardId> {
         let (ids, ..) = self.fixed.iter().find(|(ids, kind, _)| kind == name && !ids.is_empty())?;
-        Some(ShardId(ids.start + shard_of_slot(key_hash_slot(key), ids.end - ids.start).0))
+        Some(ShardId(ids.start + shard_of_slot(slot_of(key), ids.end - ids.start).0))
     }
 
     /// Returns the names of the kinds whose shards can be created.

@@ -187,7 +187,7 @@ impl Client {
     /// [`group`](Self::group) instead.
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
-        slots::shard_of_slot(slots::key_hash_slot(key), self.shards)
+        slots::shard_of_slot(slots::slot_of(key), self.shards)
     }
 
     /// Proposes `payload` to `shard`, where it is applied **at most once**. Resolves when it is

@@ -4,7 +4,7 @@
 use coracle_engine::ShardId;
 
 /// Number of hash slots in Redis Cluster.
-pub(crate) const SLOTS: u16 = 16_384;
+pub const SLOTS: u16 = 16_384;
 
 /// `TABLES[n]` holds the CRC contribution of a byte that is followed by `n` more bytes.
 const TABLES: [[u16; 256]; 4] = tables();
@@ -52,7 +52,7 @@ fn crc16(bytes: &[u8]) -> u16 {
 /// assert_eq!(slot_of(b"{user1000}.following"), slot_of(b"{user1000}.followers"));
 /// ```
 #[must_use]
-pub fn key_hash_slot(key: &[u8]) -> u16 {
+pub fn slot_of(key: &[u8]) -> u16 {
     crc16(hash_tag(key)) % SLOTS
 }
 
@@ -71,14 +71,6 @@ pub fn shard_of_slot(slot: u16, shards: u32) -> ShardId {
     // The cast cannot truncate: the result is less than `shards`, because the slot is less than
     // `SLOTS`.
     ShardId((u64::from(slot) * u64::from(shards) / u64::from(SLOTS)) as u32)
-}
-
-/// Returns the slots of a shard. Some ranges are empty if there are more shards than slots.
-#[cfg(feature = "server")]
-#[must_use]
-pub fn slots_of_shard(shard: ShardId, shards: u32) -> std::ops::Range<u16> {
-    let first = |shard: u64| (shard * u64::from(SLOTS)).div_ceil(u64::from(shards)) as u16;
-    first(u64::from(shard.0))..first(u64::from(shard.0) + 1)
 }
 
 #[cfg(test)]

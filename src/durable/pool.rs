@@ -116,7 +116,7 @@ impl Queue {
 
     fn work(&self, running: &Sender<Infallible>) {
         let Shared { jobs, wakeup, is_stopping, idle, niceness, .. } = &*self.0;
-        affinity::unpin();
+        affinity::unpin_thread();
         affinity::run_in_background();
         // On Linux, this affects only the calling thread. If it fails, only latency suffers.
         let _ = setpriority_process(None, *niceness);

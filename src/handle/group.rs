@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{Error, Protocol, Shard};
 use crate::call::Call;
-use crate::client::slots::{key_hash_slot, shard_of_slot};
+use crate::client::slots::{shard_of_slot, slot_of};
 use crate::client::{Client, ClientError};
 use crate::limits::GROUP_OPENINGS_MAX;
 use crate::shards::{GroupName, ShardInfo, ShardSpec};
@@ -89,7 +89,7 @@ impl<K: Protocol> ShardGroup<K> {
     /// `{user-7}:cart` does, only the tag counts.
     #[must_use]
     pub fn by_key(&self, key: impl AsRef<[u8]>) -> &Shard<K> {
-        let position = shard_of_slot(key_hash_slot(key.as_ref()), self.shards.len() as u32);
+        let position = shard_of_slot(slot_of(key.as_ref()), self.shards.len() as u32);
         &self.shards[position.0 as usize]
     }
 

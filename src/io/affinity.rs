@@ -21,9 +21,9 @@ pub(crate) fn pin(cpu: usize) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Lets the calling thread run on all CPUs of the process. Threads spawned by a pinned core
-/// otherwise inherit its affinity.
-pub(crate) fn unpin() {
+/// Lets the calling thread run on all CPUs of the process. A thread that a core spawns otherwise competes
+/// with that core for its CPU.
+pub fn unpin_thread() {
     if let Some(cpus) = process_cpus() {
         // SAFETY: reads the set within the given size. If the call fails, the affinity is
         // unchanged.

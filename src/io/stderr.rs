@@ -116,7 +116,7 @@ fn take_writing() -> bool {
 }
 
 fn write_lines() {
-    affinity::unpin();
+    affinity::unpin_thread();
     loop {
         while let Some(line) = LINES.pop() {
             write_line(line);

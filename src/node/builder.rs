@@ -19,12 +19,13 @@ use super::memory::NodeMemory;
 use super::monitor::{Monitor, Sources};
 use super::ports::{CorePorts, listen_beside_cores};
 use super::security::Security;
-use super::service::{LocalFuture, Service, ServiceContext, ServiceFactory, ServiceMetrics};
+use super::service::{
+    LocalFuture, Service, ServiceContext, ServiceFactory, ServiceMetrics, ServiceSetup,
+};
 use super::{Node, StartError, core_count, dry_run};
 use crate::app::App;
 use crate::client::{Client, ClientBuilder};
 use crate::durable::Pool;
-use crate::io::credentials::Rejection;
 use crate::io::runtime;
 use crate::io::{stderr, volatile};
 use crate::limits::{FOUND_AFTER, SCRUB_MIB_PER_S, SCRUB_PAUSE};
@@ -214,7 +215,6 @@ impl NodeBuilder {
 
     /// Calls `notify` on each core just before it serves, which may be before
     /// [`NodeBuilder::start`] returns.
-    #[doc(hidden)]
     pub fn before_serving(mut self, notify: impl Fn() + Send + Sync + 'static) -> Self {
         self.before_serving = Some(Box::new(notify));
         self
@@ -232,14 +232,15 @@ impl NodeBuilder {
         S: Fn(ServiceContext) -> F + Send + Sync + 'static,
         F: Future<Output = ()> + 'static,
     {
-        self.service_from(Login::Unknown, |_, _| Ok(service))
+        self.service_with(Login::Unknown, |_| Ok(service))
     }
 
-    /// Like [`NodeBuilder::service`], for a service whose setup can fail.
-    pub(crate) fn service_from<F, S>(
+    /// Like [`NodeBuilder::service`], for a service that `make` prepares when the node is checked or
+    /// started. With `login`, the node also checks that the client port is closed.
+    pub fn service_with<F, S>(
         mut self,
         login: Login,
-        make: impl FnOnce(ClientBuilder, Rejection) -> Result<S, StartError> + Send + Sync + 'static,
+        make: impl FnOnce(&ServiceSetup) -> Result<S, StartError> + Send + Sync + 'static,
     ) -> Self
     where
         S: Fn(ServiceContext) -> F + Send + Sync + 'static,
@@ -247,8 +248,8 @@ impl NodeBuilder {
     {
         self.service = Some(ServiceFactory {
             login,
-            make: Box::new(|client, rejection| {
-                let service = make(client, rejection)?;
+            make: Box::new(|setup| {
+                let service = make(setup)?;
                 Ok(Arc::new(move |context| Box::pin(service(context)) as LocalFuture))
             }),
         });
@@ -256,8 +257,7 @@ impl NodeBuilder {
     }
 
     /// Sets the function that returns the service's numbers. It may be called on any thread.
-    #[cfg(feature = "server")]
-    pub(crate) fn service_metrics(
+    pub fn service_metrics(
         mut self,
         read: impl Fn() -> ServiceMetrics + Send + Sync + 'static,
     ) -> Self {
@@ -433,8 +433,9 @@ fn prepare(
     let client = Client::builder([format!("{}:{}", own.peer_host, own.peer_port)])
         .tls(security.tls.connector.clone());
     let login = service.as_ref().map(|factory| factory.login);
-    let rejection = security.service_rejection.clone();
-    let service = service.map(|factory| (factory.make)(client.clone(), rejection)).transpose()?;
+    let setup =
+        ServiceSetup { client: client.clone(), rejection: security.service_rejection.clone() };
+    let service = service.map(|factory| (factory.make)(&setup)).transpose()?;
     exposure::check(config, admin, login)?;
     app.check().map_err(refused)?;
     Ok((security, client, service))

@@ -18,13 +18,13 @@ use crate::io::tls::{TlsConfig, TlsMode};
 
 /// How the service on the client port treats a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only the server has users"))]
-pub(crate) enum Login {
-    /// The service is the program's own, and decides for itself.
+#[non_exhaustive]
+pub enum Login {
+    /// The node does not check how the service decides.
     Unknown,
-    /// The server asks for a password.
+    /// The service asks for a password, so the node's other ports need a credential too.
     Required,
-    /// The server runs commands without a password.
+    /// The service gives data to anybody, so the node refuses to start with it beyond loopback.
     Anonymous,
 }
 
@@ -67,13 +67,16 @@ pub(super) fn check(
     refuse_or_warn(config, open_ports(config, admin, service))
 }
 
-/// Checks that the server may serve clients without a password, as an ACL file can permit at any
-/// reload.
-#[cfg(feature = "server")]
-pub(crate) fn check_anonymous_clients(config: &Config) -> Result<(), ConfigError> {
-    let mut open = open_ports(config, None, Some(Login::Anonymous));
-    open.retain(|port| port.role == Role::Client);
-    refuse_or_warn(config, open)
+impl Config {
+    /// Checks that a service may begin to serve clients without a password, as its reloaded files can permit.
+    ///
+    /// # Errors
+    /// [`ConfigError::OpenPorts`], unless the node is [`insecure`](Self::insecure).
+    pub fn check_anonymous_clients(&self) -> Result<(), ConfigError> {
+        let mut open = open_ports(self, None, Some(Login::Anonymous));
+        open.retain(|port| port.role == Role::Client);
+        refuse_or_warn(self, open)
+    }
 }
 
 fn refuse_or_warn(config: &Config, open: Vec<OpenPort>) -> Result<(), ConfigError> {

@@ -176,7 +176,7 @@ impl NodeHandle {
     /// with `UnknownShard`.
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
-        slots::shard_of_slot(slots::key_hash_slot(key), self.0.shards)
+        slots::shard_of_slot(slots::slot_of(key), self.0.shards)
     }
 
     /// Like [`NodeHandle::propose`], but returns two futures: one for the entry's position in the

@@ -46,11 +46,10 @@ pub use catalog::{CatalogHost, run_catalog};
 #[cfg(feature = "internals")]
 pub use courier::{Switchboard, run_couriers};
 pub use error::StartError;
+pub use exposure::Login;
 pub use handle::{NodeHandle, Subscription};
 pub use running::Node;
-pub use service::ServiceContext;
-#[cfg(feature = "server")]
-pub(crate) use service::ServiceMetrics;
+pub use service::{Reloaded, ServiceContext, ServiceMetrics, ServiceSetup};
 
 #[allow(clippy::disallowed_types)]
 pub use crate::compat::app::MachineFactory;

@@ -7,7 +7,7 @@ use coracle_engine::mail;
 
 use super::format;
 use super::machine::Machine;
-use crate::client::slots::{key_hash_slot, shard_of_slot};
+use crate::client::slots::{shard_of_slot, slot_of};
 use crate::shards::{GroupName, Signature};
 
 /// The target of a [message](super::Context::send): the name of a shard that runs the machine `M`.
@@ -91,7 +91,7 @@ impl<M: Machine> Group<M> {
     /// Returns the shard that [`ShardGroup::by_key`](crate::ShardGroup::by_key) chooses for `key`.
     #[must_use]
     pub fn by_key(&self, key: impl AsRef<[u8]>) -> Address<M> {
-        let position = shard_of_slot(key_hash_slot(key.as_ref()), self.size);
+        let position = shard_of_slot(slot_of(key.as_ref()), self.size);
         Address::new(GroupName { name: self.name, size: self.size }.member(position.0))
     }
 }

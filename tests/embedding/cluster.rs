@@ -66,11 +66,6 @@ impl Cluster {
         self.try_start(at, build).unwrap();
     }
 
-    /// Takes over a node that the test has started itself.
-    pub fn adopt(&mut self, at: usize, node: Node) -> NodeHandle {
-        self.nodes[at].insert(node).handle()
-    }
-
     /// Stops the nodes that run, starts all nodes, and returns a new client.
     #[track_caller]
     pub fn start_all(&mut self, build: impl Fn(Config) -> NodeBuilder) -> Client {

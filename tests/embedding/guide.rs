@@ -11,7 +11,6 @@ use coracle::detector::FailureDetector;
 use coracle::effects::EffectError;
 use coracle::error::{BatchError, ProducerError, StartError};
 use coracle::hook::{HookCall, HookTimes, LeaderHook};
-use coracle::server::{self, ServerConfig};
 use coracle::testing::MemoryCluster;
 use coracle::{
     App, Apply, Batch, Client, Config, Context, Emits, Kind, LocalCluster, LocalClusterConfig, Log,
@@ -252,25 +251,6 @@ fn start(id: NodeId, dir: &Path, members: Vec<Member>) -> Result<Node, StartErro
     let mut config = Config::new(id, dir, members);
     config.cores = 2;
     Node::for_app(config, &app()).admin("127.0.0.1:0").start()
-}
-
-fn key_value_server(config: Config, password_file: &Path) -> NodeBuilder {
-    let mut settings = ServerConfig::default();
-    settings.requirepass_file = Some(password_file.into());
-    server::builder_with(config, settings)
-}
-
-#[test]
-fn the_server_reads_its_own_settings() {
-    let dir = tempfile::tempdir().unwrap();
-    let config = LocalClusterConfig::on_free_ports(dir.path()).unwrap().nodes().remove(0);
-    let file = dir.path().join("password");
-    let missing = key_value_server(config.clone(), &file).check();
-    assert!(matches!(missing, Err(StartError::Credentials(error)) if error.path == file));
-    std::fs::write(&file, "s3cret").unwrap();
-    let open = key_value_server(config.clone(), &file).check();
-    assert!(matches!(open, Err(StartError::Config(coracle::error::ConfigError::OpenPorts(_)))));
-    key_value_server(Config { insecure: true, ..config }, &file).check().unwrap();
 }
 
 async fn visit(peers: &[String]) -> Result<u64, coracle::Error<String>> {

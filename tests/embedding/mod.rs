@@ -17,9 +17,6 @@ mod handle;
 mod leader_kills;
 mod log;
 mod machines;
-mod member_races;
-mod members;
-mod memory;
 mod memory_cluster;
 mod memory_limit;
 mod mistakes;
@@ -34,7 +31,6 @@ mod producer;
 mod released;
 mod retries;
 mod rounds;
-mod routing;
 #[cfg(feature = "store")]
 mod scrub;
 mod session_expiry;

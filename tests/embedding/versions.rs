@@ -2,7 +2,6 @@
 
 mod barrier;
 pub mod bytes;
-#[cfg(feature = "server")]
 mod processes;
 pub mod releases;
 mod suspended;

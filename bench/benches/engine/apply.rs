@@ -6,7 +6,7 @@ use std::hint::black_box;
 
 use coracle::StateMachine;
 use coracle::batch::Payloads;
-use coracle::server::KvSessions;
+use coracle_server::KvSessions;
 use criterion::{BenchmarkId, Criterion, Throughput};
 
 use crate::machines::{Applier, Counter, RUN, VALUE, assert_has_all_keys, sets};

@@ -2,9 +2,9 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle::batch::Payloads;
-use coracle::server::kv::op::{Encoder, Expiry, Head, Read, SetIf, SetReply, Write};
-use coracle::server::resp::Protocol;
 use coracle::{Apply, ApplyRun, LogIndex, ShardId, StateMachine, Term};
+use coracle_server::kv::op::{Encoder, Expiry, Head, Read, SetIf, SetReply, Write};
+use coracle_server::resp::Protocol;
 
 /// The value of every key, and the command of a [`Counter`].
 pub const VALUE: &[u8] = &[1; 128];

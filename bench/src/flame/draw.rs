@@ -74,15 +74,15 @@ fn shares(graph: &Graph) -> String {
 /// Returns the colour that [`LEGEND`] describes.
 fn colour_of(name: &str) -> Color {
     let is_in = |modules: &[&str]| modules.iter().any(|module| path_of(name).starts_with(module));
-    let is_layer = is_in(&["coracle::", "coracle_engine::"]);
+    let is_layer = is_in(&["coracle::", "coracle_engine::", "coracle_server::"]);
     let is_machine = is_state_machine(name) && !is_layer;
-    let (red, green, blue) = if is_machine || is_in(&["coracle::server::kv::"]) {
+    let (red, green, blue) = if is_machine || is_in(&["coracle_server::kv::"]) {
         (140, 215, 140)
     } else if is_in(&["coracle_engine::", "coracle::node::"]) || name == NODES {
         (250, 175, 110)
     } else if is_in(&["coracle_wal::", "coracle::io::", "io_uring::", "mio::"]) {
         (150, 195, 240)
-    } else if is_in(&["coracle::", "coracle_resp::"]) {
+    } else if is_in(&["coracle::", "coracle_resp::", "coracle_server::"]) {
         (205, 175, 235)
     } else if is_in(&["coracle_bench::"]) || name == LOAD_GENERATOR {
         (245, 225, 120)
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn only_the_state_machine_itself_is_green() {
-        let green = colour_of("coracle::server::kv::Store::set");
+        let green = colour_of("coracle_server::kv::Store::set");
         assert_eq!(colour_of("<bank::Bank as coracle::typed::Machine>::apply"), green);
         assert_ne!(colour_of("<coracle_engine::Sessions<M> as StateMachine>::apply"), green);
     }

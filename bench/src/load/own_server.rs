@@ -29,7 +29,7 @@ impl OwnServer {
         let config = config.map_err(|error| LoadError::OwnServer(error.into()))?;
         let config = LocalClusterConfig { nodes: 1, ..config };
         let address = format!("127.0.0.1:{}", config.port);
-        let cluster = LocalCluster::start_with(&config, coracle::server::builder);
+        let cluster = LocalCluster::start_with(&config, coracle_server::builder);
         let cluster = cluster.map_err(|error| LoadError::OwnServer(error.into()))?;
         let began = Instant::now();
         while let Err(error) =

@@ -12,7 +12,7 @@
 
 use std::io::Write as _;
 
-use coracle::server::slot_of;
+use coracle_server::slot_of;
 
 use super::sizes::Sizes;
 pub use super::sizes::VALUE_BYTES_MAX;

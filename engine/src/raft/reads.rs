@@ -163,7 +163,8 @@ impl Reads {
 /// A follower's read index requests to its leader. At most one is pending.
 #[derive(Clone, Debug)]
 pub(super) struct ReadRequests {
-    pending: Option<Request>,
+    /// It is boxed because most replicas never have one.
+    pending: Option<Box<Request>>,
     next_id: u64,
 }
 
@@ -191,7 +192,7 @@ impl ReadRequests {
     pub(super) fn begin(&mut self, owner_id: u64, term: Term, leader: NodeId) -> u64 {
         let id = self.next_id.max(NO_REQUEST + 1);
         self.next_id = id.wrapping_add(1);
-        self.pending = Some(Request { owner_id, id, term, leader });
+        self.pending = Some(Box::new(Request { owner_id, id, term, leader }));
         id
     }
 
@@ -208,7 +209,8 @@ impl ReadRequests {
 
     /// Like [`ReadRequests::cancel`], but only if the term or the leader has changed.
     pub(super) fn cancel_if_stale(&mut self, term: Term, leader: Option<NodeId>) -> Option<u64> {
-        let stale = |request: &mut Request| (term, leader) != (request.term, Some(request.leader));
+        let stale =
+            |request: &mut Box<Request>| (term, leader) != (request.term, Some(request.leader));
         self.pending.take_if(stale).map(|request| request.owner_id)
     }
 }

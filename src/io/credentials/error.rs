@@ -15,7 +15,8 @@ pub struct CredentialsError {
 }
 
 impl CredentialsError {
-    pub(crate) fn new(path: &Path, reason: impl ToString) -> Self {
+    /// Creates an error about the file at `path`.
+    pub fn new(path: &Path, reason: impl ToString) -> Self {
         Self { path: path.to_owned(), reason: reason.to_string() }
     }
 }

@@ -8,8 +8,5 @@ mod watch;
 
 pub use error::CredentialsError;
 pub use secret::Secret;
-#[cfg(feature = "server")]
-pub(crate) use secret::sha256_hex;
-pub use text::decode_text;
-pub(crate) use text::read_text;
+pub use text::{decode_text, read_text};
 pub(crate) use watch::{Rejection, Reloaded, Watcher, watch};

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
 
@@ -90,19 +91,12 @@ impl From<String> for Secret {
 
 impl PartialEq for Secret {
     fn eq(&self, other: &Self) -> bool {
-        sha256_hex(self.0.as_bytes())
-            .as_bytes()
-            .ct_eq(sha256_hex(other.0.as_bytes()).as_bytes())
-            .into()
+        let hash = |secret: &Self| digest(&SHA256, secret.0.as_bytes());
+        hash(self).as_ref().ct_eq(hash(other).as_ref()).into()
     }
 }
 
 coracle_engine::opaque_debug!("Secret(..)" for Secret);
-
-pub(crate) fn sha256_hex(bytes: &[u8]) -> String {
-    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes);
-    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
-}
 
 #[cfg(test)]
 mod tests {

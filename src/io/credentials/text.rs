@@ -9,7 +9,10 @@ use super::CredentialsError;
 use crate::limits::CREDENTIALS_FILE_BYTES_MAX;
 
 /// Reads a file in UTF-8, or in UTF-16 with a byte-order mark, and strips the mark.
-pub(crate) fn read_text(path: &Path) -> Result<String, CredentialsError> {
+///
+/// # Errors
+/// Fails if the file is unreadable, is no text, or is too large for a file of credentials.
+pub fn read_text(path: &Path) -> Result<String, CredentialsError> {
     let mut bytes = Vec::new();
     let read = File::open(path)
         .and_then(|file| file.take(CREDENTIALS_FILE_BYTES_MAX + 1).read_to_end(&mut bytes));

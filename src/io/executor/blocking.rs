@@ -93,7 +93,7 @@ impl Pool {
 
 impl Shared {
     fn work(&self, is_first: bool) {
-        affinity::unpin();
+        affinity::unpin_thread();
         let retire = |spare: isize| (spare > 0).then_some(spare - 1);
         loop {
             let next = match is_first {

@@ -68,7 +68,7 @@ fn choose_thread(pool: &Pool) -> io::Result<Arc<Inbox>> {
     let (inbox, mut starts) = mpsc::unbounded::<Start>();
     spawn_network_thread("coracle-client", move |env| async move {
         // Later clients must not be confined to the CPU of a core that started the first one.
-        affinity::unpin();
+        affinity::unpin_thread();
         while let Some(start) = starts.next().await {
             start(env.clone());
         }

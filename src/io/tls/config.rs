@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// The TLS mode of one kind of port. To enable TLS on a running cluster, step through the modes in
 /// order, with a rolling restart for each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
-#[cfg_attr(feature = "server", derive(clap::ValueEnum))]
 #[serde(rename_all = "lowercase")]
 pub enum TlsMode {
     /// Plain text only.

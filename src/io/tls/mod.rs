@@ -7,8 +7,6 @@
 //!
 //! [`TlsConfig`] configures a node, and [`Connector`] configures a program that connects to one.
 
-#[cfg(feature = "server")]
-mod args;
 mod config;
 mod connector;
 mod denials;
@@ -24,9 +22,6 @@ mod rights;
 mod stream;
 mod validity;
 
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use args::ConnectorArgs;
 pub use config::{TlsConfig, TlsMode};
 pub use connector::Connector;
 pub(crate) use denials::Denials;

@@ -328,12 +328,6 @@ fn limits(resource: Resource) -> (u64, u64) {
     (limit.current.unwrap_or(u64::MAX), limit.maximum.unwrap_or(u64::MAX))
 }
 
-/// Returns the limit on open file descriptors.
-#[cfg(feature = "server")]
-pub(crate) fn open_files_max() -> u64 {
-    limits(Resource::Nofile).0
-}
-
 /// Tries to create a ring. Returns the error number if that fails, and the required operations that
 /// are missing.
 fn probe_ring() -> (Option<i32>, Vec<&'static str>) {
@@ -376,35 +370,6 @@ const NEEDED: [(u8, &str); 20] = [
     (opcode::TimeoutRemove::CODE, "timeout_remove"),
     (opcode::LinkTimeout::CODE, "link_timeout"),
 ];
-
-/// Resource usage of this process since it started.
-#[cfg(feature = "server")]
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Used {
-    /// User CPU time, summed over all threads.
-    pub(crate) user: std::time::Duration,
-    /// System CPU time.
-    pub(crate) system: std::time::Duration,
-    /// Peak resident memory.
-    pub(crate) resident_bytes_max: u64,
-}
-
-/// Returns the resource usage of this process.
-#[cfg(feature = "server")]
-pub(crate) fn used() -> Used {
-    // SAFETY: the structure holds only integers, so all zeros is valid.
-    let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
-    // SAFETY: `usage` is written within its size.
-    if unsafe { libc::getrusage(libc::RUSAGE_SELF, &mut usage) } != 0 {
-        return Used::default();
-    }
-    let time = |time: libc::timeval| {
-        let (seconds, micros) = (time.tv_sec.unsigned_abs(), time.tv_usec.unsigned_abs());
-        std::time::Duration::from_secs(seconds) + std::time::Duration::from_micros(micros)
-    };
-    let resident_bytes_max = usage.ru_maxrss.unsigned_abs() * 1024;
-    Used { user: time(usage.ru_utime), system: time(usage.ru_stime), resident_bytes_max }
-}
 
 #[cfg(test)]
 mod tests {

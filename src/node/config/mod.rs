@@ -23,7 +23,7 @@ pub use self::file::{ConfigFile, ConfigFileError, LogFormat};
 pub use super::exposure::OpenPort;
 #[doc(hidden)]
 pub use crate::compat::FailureDetector;
-pub use crate::io::credentials::Secret;
+pub use crate::io::credentials::{Secret, read_text};
 #[doc(inline)]
 pub use crate::io::runtime::host_port;
 use crate::io::tls::TlsConfig;
@@ -64,8 +64,11 @@ impl Member {
         self.record().client_address().is_some()
     }
 
-    /// Fails unless the member can run a service.
-    pub(crate) fn check_client_address(&self) -> Result<(), ConfigError> {
+    /// Checks that the member can run a service.
+    ///
+    /// # Errors
+    /// Fails if the member has no client address.
+    pub fn check_client_address(&self) -> Result<(), ConfigError> {
         let flaw = "a node with a service, such as the key-value server, needs a client address \
                     that differs from its peer address; use ID=CLIENT_HOST:PORT,PEER_HOST:PORT";
         self.has_client_address().then_some(()).ok_or(ConfigError::MemberFlaw { id: self.id, flaw })
@@ -159,9 +162,9 @@ impl From<DetectorKind> for Detection {
 ///
 /// # Server settings
 ///
-/// The fields marked *server only* belong to the key-value server, and are here for compatibility
-/// and for its configuration file. `server::builder` reads them; in new code, set them in a
-/// `server::ServerConfig`. Any other node ignores them, and logs a warning for each one that is
+/// The fields marked *server only* belong to the key-value server, and are here for its
+/// configuration file. `coracle_server::builder` reads them; a program sets them in a
+/// `coracle_server::ServerConfig`. Any other node ignores them, and logs a warning for each one that is
 /// set.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(default = "Config::unset", deny_unknown_fields)]
@@ -344,13 +347,13 @@ fn node_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NodeId, D::Erro
 fn node_number<S: Serializer>(id: &NodeId, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_u64(id.0)
 }
-pub(crate) fn default_clients_max() -> usize {
+fn default_clients_max() -> usize {
     10_000
 }
-pub(crate) fn default_tcp_keepalive_s() -> u64 {
+fn default_tcp_keepalive_s() -> u64 {
     300
 }
-pub(crate) fn default_value_mib() -> u64 {
+fn default_value_mib() -> u64 {
     1
 }
 
@@ -673,7 +676,8 @@ impl Config {
     }
 
     /// Returns true if a password or an ACL file is set.
-    pub(crate) fn has_users(&self) -> bool {
+    #[must_use]
+    pub fn has_users(&self) -> bool {
         self.requirepass.is_some() || self.requirepass_file.is_some() || self.acl_file.is_some()
     }
 
@@ -725,7 +729,7 @@ impl Config {
         has_service: bool,
     ) -> impl Iterator<Item = (&'static str, &'static str)> {
         const SERVER: &str = "it belongs to the key-value server; remove it, or pass it to \
-                              `coracle::server` in a `ServerConfig`";
+                              `coracle_server` in a `ServerConfig`";
         const ADMIN: &str = "set the admin address with `NodeBuilder::admin`";
         const SERVICE: &str =
             "only a service can use it; query with `Consistency::Bounded` instead";

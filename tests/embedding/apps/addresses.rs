@@ -66,11 +66,3 @@ fn a_service_needs_a_client_address() {
     let error = cluster.try_start(0, |it| build(it).service(|_| async {})).unwrap_err().to_string();
     assert!(error.contains("member 1") && error.contains("needs a client address"), "{error}");
 }
-
-#[test]
-fn the_server_needs_the_client_address_of_every_member() {
-    let mut config = Cluster::new(2, 1).configs.remove(0);
-    config.members[1] = Member::at(NodeId(2), "127.0.0.1", config.members[1].peer_port);
-    let error = coracle::server::builder(config).check().unwrap_err().to_string();
-    assert!(error.contains("member 2") && error.contains("needs a client address"), "{error}");
-}

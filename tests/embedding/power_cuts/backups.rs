@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::host::{CLUSTER_DIR, Host, NODE};
 use super::{Accident, Child, with_seeds};
 use crate::embedding::workload::{Outcome, connect};
-use crate::server::faulty_disk::{Call, FaultyDisk, Image, Loss, Trigger};
 use crate::support::child;
+use crate::support::faulty_disk::{Call, FaultyDisk, Image, Loss, Trigger};
 use crate::support::random::Random;
 
 /// The first backup creates both of these directories.

@@ -5,7 +5,7 @@ use crate::embedding::workload::control::ask;
 use crate::embedding::workload::node::Request;
 use crate::embedding::workload::writer::{KINDS, Writer};
 use crate::embedding::workload::{Role, check};
-use crate::server::faulty_disk::{FaultyDisk, Loss, Trigger};
+use crate::support::faulty_disk::{FaultyDisk, Loss, Trigger};
 use crate::support::harness::{Harness, extends_harness};
 use crate::support::random::Random;
 use crate::support::wait::{self, SOON};

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::workload::{self, Role};
-use crate::server::faulty_disk::{Fault, FaultyDisk, Loss};
+use crate::support::faulty_disk::{Fault, FaultyDisk, Loss};
 use crate::support::random::Random;
 use crate::support::{child, wait};
 

@@ -8,7 +8,7 @@ use super::{Accident, with_seeds};
 use crate::embedding::workload::control::ask;
 use crate::embedding::workload::node::Request;
 use crate::embedding::workload::writer::Writer;
-use crate::server::faulty_disk::{Call, Fault, Trigger};
+use crate::support::faulty_disk::{Call, Fault, Trigger};
 use crate::support::random::Random;
 use crate::support::wait::{self, SOON};
 

@@ -13,7 +13,7 @@
 //! * [`client`] follows `MOVED` and retries when that is safe.
 //! * [`history`] records the clients' operations and results.
 //! * [`network`] connects the nodes directly, through a proxy, or through network namespaces.
-//! * [`small_disk`] is a file system that a test may fill.
+//! * [`small_disk`] is a file system that a test may fill, and [`faulty_disk`] one that fails.
 //! * [`ledger`] repeatedly writes large values and verifies them.
 //! * [`snapshots`] inspects and damages snapshot and segment files.
 //! * [`load`] runs client threads that record histories while nodes fail and restart.
@@ -30,6 +30,7 @@ pub mod child;
 pub mod client;
 pub mod cluster;
 pub mod confine;
+pub mod faulty_disk;
 pub mod harness;
 pub mod history;
 pub mod http;

@@ -321,7 +321,7 @@ fn only_exports_tests_and_listed_files_may_name_compat() {
         code_is_caught("engine/src/a.rs", &code, Rule::DependencyDirection, 5);
     }
     let import = "use crate::compat::Old;";
-    for path in ["src/compat/a.rs", "src/server/a.rs", "src/a/tests.rs"] {
+    for path in ["src/compat/a.rs", "tools/server/src/a.rs", "src/a/tests.rs"] {
         code_passes(path, import);
     }
     code_passes("src/lib.rs", &format!("mod compat;\n#[cfg(test)]\nmod tests {{ {import} }}"));

@@ -6,9 +6,8 @@ use std::str::FromStr;
 
 use clap::{Arg, ArgAction, CommandFactory as _, Parser, Subcommand};
 use coracle::admin::limits::VERIFY_SHARDS_MAX;
-use coracle::manual::Generate;
-use coracle::tls::ConnectorArgs;
 use coracle::{Member, ShardId};
+use coracle_server::manual::Generate;
 
 pub use super::backup::{ImportArgs, RestoreArgs, TargetArgs};
 use super::balancer::{BalancerArgs, GrowArgs, ShrinkArgs};
@@ -55,7 +54,7 @@ pub struct CommandLine<C: Subcommand> {
     pub token_file: Option<PathBuf>,
     /// TLS.
     #[command(flatten)]
-    pub tls: ConnectorArgs,
+    pub tls: crate::tls::ConnectorArgs,
     /// Command.
     #[command(subcommand)]
     pub command: C,

@@ -56,6 +56,7 @@ pub mod show;
 mod stdio;
 mod stored;
 mod tail;
+mod tls;
 mod top;
 mod trace;
 mod verify;

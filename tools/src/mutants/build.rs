@@ -135,7 +135,15 @@ impl Builder {
     /// # Errors
     /// [`BuildError`].
     pub fn check(&self) -> Result<Duration, BuildError> {
-        self.compile(&["check", "-p", "coracle-wal", "-p", "coracle-engine", "-p", "coracle"])
+        self.compile(&[
+            "check",
+            "-p",
+            "coracle-wal",
+            "-p",
+            "coracle-engine",
+            "-p",
+            "coracle-server",
+        ])
     }
 
     fn compile(&self, args: &[&str]) -> Result<Duration, BuildError> {

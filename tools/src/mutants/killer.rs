@@ -21,9 +21,10 @@ const MODES: [&str; 7] = [
 ];
 
 /// The packages that can be built for a check, and their manifests.
-pub(super) const PACKAGES: [(&str, &str); 5] = [
+pub(super) const PACKAGES: [(&str, &str); 6] = [
     ("coracle", "Cargo.toml"),
     ("coracle-engine", "engine/Cargo.toml"),
+    ("coracle-server", "tools/server/Cargo.toml"),
     ("coracle-sim", "tools/sim/Cargo.toml"),
     ("coracle-tools", "tools/Cargo.toml"),
     ("coracle-wal", "wal/Cargo.toml"),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coracle::server::commands;
+use coracle_server::commands;
 
 use crate::operations::authority::Authority;
 use crate::operations::backup::{ask, run_with_input};

@@ -35,7 +35,7 @@ fn talk(connection: &mut Connection, steps: &[(&str, &str)]) {
 fn nothing_is_done_without_a_login() {
     let site = protected(1, "");
     let mut connection = site.connect(1);
-    for spec in coracle::server::commands::all()
+    for spec in coracle_server::commands::all()
         .iter()
         .filter(|spec| !["auth", "quit", "reset"].contains(&spec.name))
     {

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
 
-use coracle::server::{shard_of_slot, slot_of};
+use coracle_server::{shard_of_slot, slot_of};
 use serde_json::{Value, json};
 
 use self::journal::Journal;

@@ -11,8 +11,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use coracle::server::slot_of;
 use coracle::{LocalCluster, LocalClusterConfig};
+use coracle_server::slot_of;
 
 use super::fake::{Act, Data, Fake};
 use super::*;
@@ -366,7 +366,7 @@ fn a_server_with_tls_and_a_password_is_measured() {
         node.admin = coracle::admin::AdminAddress::Off;
         node.tls = Some(coracle::tls::TlsConfig::new(&pem, &pem, &pem));
         node.requirepass_file = Some(password.clone());
-        coracle::server::builder(node)
+        coracle_server::builder(node)
     })
     .unwrap();
     let setup = |options: &str| {

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use coracle::server::slot_of;
 use coracle_resp::connection::Connection;
 use coracle_resp::resp::Reply;
 use coracle_resp::slots::{SLOTS, SlotRange, parse_moved};
+use coracle_server::slot_of;
 
 use crate::load::access::Access;
 use crate::load::topology::ask_cluster;

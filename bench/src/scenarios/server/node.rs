@@ -70,6 +70,6 @@ pub fn run(NodeArgs { child, tier, app, storage }: &NodeArgs) -> Fallible {
             return coracle::Node::for_app(config, &app);
         }
         config.admin = AdminAddress::Off;
-        coracle::server::builder(config)
+        coracle_server::builder(config)
     })
 }

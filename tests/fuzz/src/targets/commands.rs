@@ -1,13 +1,13 @@
 //! Fuzzes client commands, which are parsed as in the server and executed on a shard.
 
 use bytes::{Bytes, BytesMut};
-use coracle::server::Kv;
-use coracle::server::commands::{self, CommandError, Handler, Parse, Spec};
-use coracle::server::kv::op::{Encoder, Head, Payload, Read};
-use coracle::server::kv::{ExpiryReport, TIME_MUST_ADVANCE};
-use coracle::server::resp::{Args, Decoder, Protocol};
 use coracle::snapshot::{ChunkSink, restore_chunks};
 use coracle::{Apply, LogIndex, ShardId, StateMachine, Term};
+use coracle_server::Kv;
+use coracle_server::commands::{self, CommandError, Handler, Parse, Spec};
+use coracle_server::kv::op::{Encoder, Head, Payload, Read};
+use coracle_server::kv::{ExpiryReport, TIME_MUST_ADVANCE};
+use coracle_server::resp::{Args, Decoder, Protocol};
 use coracle_wal::AlignedBuf;
 
 use super::reply;

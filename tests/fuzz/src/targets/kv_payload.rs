@@ -4,11 +4,11 @@
 //! The input is a sequence of payloads, each prefixed with a two-byte length.
 
 use bytes::Bytes;
-use coracle::server::kv::op::{
+use coracle_server::kv::op::{
     Encoder, Expiry, Fence, Head, Inspect, List, Op, Payload, Read, SetIf, SetReply, Step, Steps,
     Write, is_atomic_exec,
 };
-use coracle::server::resp::Protocol;
+use coracle_server::resp::Protocol;
 
 use super::commands::Shard;
 use super::reply;
@@ -159,7 +159,7 @@ fn seeds() -> Vec<Seed> {
         Read::Get { key },
         Read::StrLen { key },
         Read::GetRange { key, start: -1, end: 5 },
-        Read::Ttl { key, form: coracle::server::kv::op::TtlForm::AtMillis },
+        Read::Ttl { key, form: coracle_server::kv::op::TtlForm::AtMillis },
         Read::Type { key },
         Read::Keys { pattern },
         Read::Scan { below: u64::MAX, count: 10, pattern },

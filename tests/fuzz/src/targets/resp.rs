@@ -1,8 +1,8 @@
 //! Fuzzes the RESP request decoder on its own.
 
 use bytes::BytesMut;
-use coracle::server::limits::REQUEST_BYTES_MAX;
-use coracle::server::resp::{Decoder, Protocol, ProtocolError, Writer};
+use coracle_server::limits::REQUEST_BYTES_MAX;
+use coracle_server::resp::{Decoder, Protocol, ProtocolError, Writer};
 
 use super::steps;
 use crate::{Memory, Seed, Target};

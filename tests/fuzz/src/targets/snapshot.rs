@@ -2,10 +2,10 @@
 //!
 //! The input is a sequence of chunks, each prefixed with a four-byte length.
 
-use coracle::server::Kv;
-use coracle::server::kv::op::{Encoder, Expiry, Head, SetIf, SetReply, Write};
-use coracle::server::resp::Protocol;
 use coracle::snapshot::restore_chunks;
+use coracle_server::Kv;
+use coracle_server::kv::op::{Encoder, Expiry, Head, SetIf, SetReply, Write};
+use coracle_server::resp::Protocol;
 
 use super::commands::Shard;
 use crate::{Memory, Seed, Target};

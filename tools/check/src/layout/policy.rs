@@ -43,17 +43,35 @@ pub const CRATES: &[Crate] = &[
         may_use: &["coracle", "coracle-test-features"],
     },
     Crate { dir: "examples", package: "coracle-examples", may_use: &["coracle"] },
+    Crate {
+        dir: "tools/server",
+        package: "coracle-server",
+        may_use: &[
+            "coracle-wal",
+            "coracle-engine",
+            "coracle",
+            "coracle-test-support",
+            "coracle-testkit",
+        ],
+    },
     Crate { dir: "tools/check", package: "coracle-check", may_use: &[] },
     Crate {
         dir: "tools/ctl",
         package: "coracle-ctl",
-        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-resp"],
+        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-server", "coracle-resp"],
     },
     // With the feature `server`, simulated clients use the server's real state machine.
     Crate {
         dir: "tools/sim",
         package: "coracle-sim",
-        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-resp", "coracle-testkit"],
+        may_use: &[
+            "coracle-wal",
+            "coracle-engine",
+            "coracle",
+            "coracle-server",
+            "coracle-resp",
+            "coracle-testkit",
+        ],
     },
     // Only the tests of this package use the test kit.
     Crate {
@@ -64,6 +82,7 @@ pub const CRATES: &[Crate] = &[
             "coracle-engine",
             "coracle",
             "coracle-ctl",
+            "coracle-server",
             "coracle-sim",
             "coracle-test-support",
             "coracle-testkit",
@@ -72,13 +91,20 @@ pub const CRATES: &[Crate] = &[
     Crate {
         dir: "bench",
         package: "coracle-bench",
-        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-resp", "coracle-process"],
+        may_use: &[
+            "coracle-wal",
+            "coracle-engine",
+            "coracle",
+            "coracle-server",
+            "coracle-resp",
+            "coracle-process",
+        ],
     },
     Crate { dir: ORACLE, package: "coracle-oracle", may_use: &["coracle-engine"] },
     Crate {
         dir: "tests/fuzz",
         package: "coracle-fuzz",
-        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-ctl"],
+        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-server", "coracle-ctl"],
     },
 ];
 
@@ -98,7 +124,7 @@ pub const RUNTIME_OWNER: &str = "coracle";
 /// The places that may name a `compat` module outside `pub use`, besides itself and unit tests.
 pub const IMPORTERS_OF_COMPAT: &[&str] = &[
     "engine/src/core/lifecycle/kind_check.rs",
-    "src/server/",
+    "tools/server/src/",
     // These decode released errors that have only a message.
     "tools/ctl/src/backup/mod.rs",
     "tools/ctl/src/client.rs",
@@ -115,5 +141,5 @@ pub const USERS_OF_OLD_NAMES: &[&str] = &[
     "src/lib.rs",
     "tools/sim/src/workload.rs",
     // The server's stored format has sessions inside other layers.
-    "src/server/machine.rs",
+    "tools/server/src/machine.rs",
 ];

@@ -7,7 +7,7 @@ use coracle::NodeId;
 use coracle::admin::protocol::{Answer, FailureKind, Request};
 use coracle::backup::BackupError;
 use coracle::backup::internals::{Event, Fetcher, Meter, Nodes, Setback, Sink};
-use coracle::server::dump::Dump;
+use coracle_server::dump::Dump;
 
 use super::{FORMAT, Manifest, checksum_of};
 use crate::client::{AdminClient, CallError, unexpected};

@@ -4,9 +4,9 @@
 use std::collections::VecDeque;
 use std::io;
 
-use coracle::server::limits::{BULK_BYTES_MAX, LONG_VALUE_BYTES_MAX};
 use coracle_resp::connection::Connection;
 use coracle_resp::resp::{Reply, encode};
+use coracle_server::limits::{BULK_BYTES_MAX, LONG_VALUE_BYTES_MAX};
 
 use super::redis::Server;
 use crate::date::unix_ms;

@@ -7,10 +7,10 @@ use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use coracle::server::slot_of;
 use coracle_resp::connection::Connection;
 use coracle_resp::resp::{Reply, encode};
 use coracle_resp::slots::{SLOTS, named_ranges};
+use coracle_server::slot_of;
 
 use super::redis::{Server, Url};
 use crate::CtlError;

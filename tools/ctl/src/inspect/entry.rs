@@ -3,9 +3,6 @@
 
 use bytes::Bytes;
 use coracle::ShardId;
-use coracle::server::kv::op::{
-    Expiry, Fence, List, Op, Payload, Read, SetIf, SetReply, Step, Write, expire_if,
-};
 use coracle::sessions::{Entry as SessionEntry, OrderedEntry};
 use coracle_engine::layers::session::RoundHeader;
 use coracle_engine::layers::session::{Cancellation, KnownIndexes};
@@ -15,6 +12,9 @@ use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{EntryKind, Readmission};
 use coracle_engine::stored::StoredEntry;
 use coracle_engine::versions::Marker;
+use coracle_server::kv::op::{
+    Expiry, Fence, List, Op, Payload, Read, SetIf, SetReply, Step, Write, expire_if,
+};
 
 /// Maximum bytes shown of a key or value.
 const SHOWN_BYTES_MAX: usize = 64;
@@ -314,10 +314,10 @@ fn read(read: &Read<'_>) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use coracle::server::kv::op::{Encoder, Head};
-    use coracle::server::resp::Protocol;
     use coracle::sessions::{RequestId, SessionId};
     use coracle_engine::{LogIndex, Term};
+    use coracle_server::kv::op::{Encoder, Head};
+    use coracle_server::resp::Protocol;
 
     use super::*;
 

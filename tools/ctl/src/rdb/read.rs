@@ -4,7 +4,7 @@ mod skip;
 
 use std::io::{self, BufRead};
 
-use coracle::server::limits::{BULK_BYTES_MAX, LONG_VALUE_BYTES_MAX};
+use coracle_server::limits::{BULK_BYTES_MAX, LONG_VALUE_BYTES_MAX};
 use thiserror::Error;
 
 use super::{CRC, DATABASE, Digest, END, EXPIRY_MS, STRING};

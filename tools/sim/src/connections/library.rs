@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle::batch::Replies;
 use coracle::error::{BatchError, ClientError};
-use coracle::server::kv::op::{Read, Write};
 use coracle::{Batch, Client, Consistency, LocalClient};
 use coracle_engine::ShardId;
+use coracle_server::kv::op::{Read, Write};
 use fastrand::Rng;
 use futures_util::future::{Either, join, join_all, select};
 

@@ -26,9 +26,9 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle::server::{Server, ServerOptions};
 use coracle_engine::core::CoreHandle;
 use coracle_engine::env::Env;
+use coracle_server::{Server, ServerOptions};
 use fastrand::Rng;
 
 use self::history::History;

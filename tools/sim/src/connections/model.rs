@@ -4,8 +4,8 @@
 use std::fmt;
 
 use bytes::Bytes;
-use coracle::server::{shard_of_slot, slot_of};
 use coracle_engine::ShardId;
+use coracle_server::{shard_of_slot, slot_of};
 
 /// A reply in RESP2.
 pub type Reply = coracle_resp::resp::Reply<'static>;

@@ -8,10 +8,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use coracle::server::limits::REPLY_SHORT_BYTES_MAX;
 use coracle_engine::ShardId;
 use coracle_engine::env::{Env, StreamReader, StreamWriter};
 use coracle_resp::resp::{encode_command, parse};
+use coracle_server::limits::REPLY_SHORT_BYTES_MAX;
 use fastrand::Rng;
 use futures_util::future::{Either, select, try_join};
 

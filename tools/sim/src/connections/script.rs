@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle::server::limits::REPLY_SHORT_BYTES_MAX;
 use coracle_engine::ShardId;
+use coracle_server::limits::REPLY_SHORT_BYTES_MAX;
 use fastrand::Rng;
 
 use super::history::History;

@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use coracle::server::KvSessions;
-use coracle::server::kv::ExpiryReport;
-use coracle::server::kv::op::{Encoder, Head, Read, TtlForm};
 use coracle_engine::{Apply, Restore, ShardId, SnapshotError, StateMachine};
+use coracle_server::KvSessions;
+use coracle_server::kv::ExpiryReport;
+use coracle_server::kv::op::{Encoder, Head, Read, TtlForm};
 
 use super::history::{Call, History};
 use super::model::{Key, Names, Reply, State, Step, Value, WriteId, decode};

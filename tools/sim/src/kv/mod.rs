@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle::server::Kv;
-use coracle::server::kv::TIME_MUST_ADVANCE;
-use coracle::server::kv::op::{
+use coracle_engine::{ShardId, StateMachine};
+use coracle_server::Kv;
+use coracle_server::kv::TIME_MUST_ADVANCE;
+use coracle_server::kv::op::{
     Encoder, Expiry, Head, Op, Payload, Read, SetIf, SetReply, TtlForm, Write,
 };
-use coracle_engine::{ShardId, StateMachine};
 use coracle_testkit::history::{
     Call, Deadline, Entry, LogTime, OperationId, Recorder, Reply, Times,
 };

@@ -4,11 +4,11 @@ use std::fmt::{Debug, Display};
 use std::str::FromStr;
 
 use coracle::node::fuzzing::http_response;
-use coracle::server::fuzzing::{encode_acl_file, reencode_users};
 use coracle::status::ClusterUuid;
 use coracle::versions::Refusal;
 use coracle::{FeedPosition, Member};
 use coracle_ctl::recover::describe_plan;
+use coracle_server::fuzzing::{encode_acl_file, reencode_users};
 use serde_json::json;
 
 use super::Format;
