@@ -70,7 +70,6 @@ pub mod backup;
 mod call;
 mod catalog;
 mod client;
-mod compat;
 pub mod durable;
 mod handle;
 #[doc(hidden)]
@@ -85,16 +84,13 @@ mod inspection;
 mod io;
 pub mod limits;
 pub mod logs;
-// This module is public only because existing programs use paths such as `coracle::node::Node`.
-#[doc(hidden)]
-pub mod node;
+mod node;
 mod row_map;
 pub mod shards;
 #[cfg(feature = "store")]
 pub mod store;
 pub mod testing;
-#[doc(hidden)]
-pub mod typed;
+mod typed;
 
 pub(crate) use coracle_wal::{log_error, log_warn};
 
@@ -312,14 +308,13 @@ pub mod on_bytes {
     /// most 64 MiB per shard, or 16 MiB with the defaults. Starting a snapshot copies one pointer
     /// per session.
     pub mod sessions {
-        // Items that are not listed below, such as `ClientSession`, are exported only for
-        // compatibility.
-        #[doc(hidden)]
-        pub use coracle_engine::layers::session::*;
+        // A machine that has always had its sessions inside another wrapper needs this to open its data.
         pub use coracle_engine::layers::session::{
             Answer, Entry, Malformed, OrderedEntry, Owner, RequestId, SessionId, SessionLimits,
             SessionReply,
         };
+        #[doc(hidden)]
+        pub use coracle_engine::wrappers::Sessions;
     }
 
     /// Types for implementing [`StateMachine::snapshot`] and [`StateMachine::restore`].
@@ -509,7 +504,7 @@ pub use self::{
     catalog::machine as catalog_machine,
     client::{ClientEnv, LocalClient},
     durable::stand_in::{SimulatedFiles, StandIn},
-    io::credentials::decode_text,
+    node::{CatalogHost, Switchboard, run_catalog, run_couriers},
 };
 #[doc(hidden)]
 pub use self::{
@@ -517,8 +512,24 @@ pub use self::{
     node::{data_dir, stored_node},
 };
 
+/// The timers that clients set. A machine that has run inside this wrapper needs it to open its data.
 #[doc(hidden)]
-pub use coracle_engine::layers::timers;
+pub mod timers {
+    pub use coracle_engine::layers::timers::*;
+    pub use coracle_engine::wrappers::Timers;
+}
 
+/// The items that this crate's macros expand to.
 #[doc(hidden)]
-pub use crate::compat::root::*;
+pub mod for_macros {
+    pub use crate::typed::{AnyTable, EventsOf, Newtype, NoEvents};
+}
+
+/// The private parsers, for the fuzz targets.
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub mod fuzzing {
+    pub use crate::io::credentials::decode_text;
+    pub use crate::node::fuzzing::*;
+    pub use crate::typed::fuzzing::*;
+}

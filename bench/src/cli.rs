@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use coracle_server::manual::Generate;
 
-use crate::compat::program::current_arguments;
 use crate::frame::{self, Fallible, ReportArgs};
 use crate::scenarios::{Child, Scenario};
 use crate::{apps, compare, embedded, load, log, suite};
@@ -69,7 +68,7 @@ fn run(command: Command) -> Fallible {
 pub fn main() -> ExitCode {
     coracle::process::abort_on_panic();
     coracle::process::tune_process();
-    let Cli { command, mut report } = Cli::parse_from(current_arguments(std::env::args_os()));
+    let Cli { command, mut report } = Cli::parse();
     if matches!(command, Command::Suite(_)) {
         report.html.get_or_insert_with(|| suite::PAGE.into());
         report.json.get_or_insert_with(|| "coracle-suite.json".into());
@@ -81,8 +80,8 @@ pub fn main() -> ExitCode {
 mod tests {
     use super::*;
 
-    /// The command lines in the manual of 0.2, and one with an option before the command.
-    const RELEASED: &str = "\
+    /// Typical command lines, and one with an option before the command.
+    const LINES: &str = "\
         suite
         suite --quick --only log,commits
         suite --rounds 3
@@ -105,32 +104,32 @@ mod tests {
         embedded serve node.toml --flamegraph out.svg
         embedded --addr 127.0.0.1:8001 --tls-ca tls.pem --tls-cert tls.pem --rate 200
         compare a.json b.json --threshold 25
-        store --records 1000000
-        store --records 15800000 --cgroup-mib 512 --phases a,c,block,restart,rebuild
-        follow
-        follow --phases catch-up --backlog-mib 1024
-        shards --count 10000 --no-faults --no-snapshots
-        reads
-        handover --in-flight 64
-        wal --dir .
-        recovery --dir .
-        transfer --dir .
-        heartbeat
-        pauses --addr 127.0.0.1:7001
-        pauses --deleted 100000
-        idle --shards 1000
-        tiers memory --entries 10000 --log-memory-mib 256
-        tiers endurance --gib 50
-        tiers rejoin --interrupt
-        tiers restart --strict --json out.json --dir . --server coracle
-        tiers snapshot --seconds 6 --load-percent 30
-        --html wal pulse";
+        scenario store --records 1000000
+        scenario store --records 15800000 --cgroup-mib 512 --phases a,c,block,restart,rebuild
+        scenario follow
+        scenario follow --phases catch-up --backlog-mib 1024
+        scenario shards --count 10000 --no-faults --no-snapshots
+        scenario reads
+        scenario handover --in-flight 64
+        scenario wal --dir .
+        scenario recovery --dir .
+        scenario transfer --dir .
+        scenario heartbeat
+        scenario pauses --addr 127.0.0.1:7001
+        scenario pauses --deleted 100000
+        scenario idle --shards 1000
+        scenario memory --entries 10000 --log-memory-mib 256
+        scenario endurance --gib 50
+        scenario rejoin --interrupt
+        scenario restart --strict --json out.json --dir . --server coracle
+        scenario snapshot --seconds 6 --load-percent 30
+        --html wal scenario heartbeat";
 
     #[test]
-    fn released_command_lines_still_parse() {
-        for line in RELEASED.lines() {
+    fn typical_command_lines_parse() {
+        for line in LINES.lines() {
             let words = ["coracle-bench"].into_iter().chain(line.split_whitespace());
-            let parsed = Cli::try_parse_from(current_arguments(words.map(Into::into)));
+            let parsed = Cli::try_parse_from(words);
             assert_eq!(parsed.err().map(|error| error.to_string()), None, "{line}");
         }
     }

@@ -45,7 +45,6 @@ mod busy;
 #[cfg(feature = "program")]
 mod cli;
 mod compare;
-mod compat;
 mod driver;
 #[cfg(feature = "program")]
 mod embedded;
@@ -78,8 +77,6 @@ mod wait;
 #[cfg(feature = "program")]
 #[doc(hidden)]
 pub use cli::main as run_tool;
-#[doc(hidden)]
-pub use compat::typed::run_typed;
 pub use harness::program::{run, run_app};
 pub use harness::workload::Next;
 // For the criterion benches.

@@ -78,42 +78,42 @@ const FIRST_STEP: &str = "    1  ";
 #[test]
 fn wal_keeps_its_rows_and_gives_no_verdict() {
     let verdict = "none, because the run ended early";
-    keeps_results("wal --dir data --quick", FIRST_STEP, verdict, "/rows/0/wal/per_s");
+    keeps_results("scenario wal --dir data --quick", FIRST_STEP, verdict, "/rows/0/wal/per_s");
 }
 
 #[test]
 fn recovery_keeps_its_rounds() {
-    let line = "recovery --dir data --mib 1 --rounds 1000000";
+    let line = "scenario recovery --dir data --mib 1 --rounds 1000000";
     keeps_results(line, FIRST_STEP, "reading a log", "/3/seconds/0");
 }
 
 #[test]
 fn transfer_keeps_its_rounds() {
-    let line = "transfer --dir data --mib 1 --rounds 1000000";
+    let line = "scenario transfer --dir data --mib 1 --rounds 1000000";
     keeps_results(line, FIRST_STEP, "medians of", "/median/pull");
 }
 
 #[test]
 fn reads_keeps_its_measurements() {
-    let line = "reads --dir data --nodes 1 --seconds 1 --rounds 100";
+    let line = "scenario reads --dir data --nodes 1 --seconds 1 --rounds 100";
     keeps_results(line, FIRST_STEP, "in flight, way", "/0/reads_per_second");
 }
 
 #[test]
 fn handover_keeps_its_transfers() {
-    let line = "handover --dir data --nodes 2 --in-flight 1 --transfers 10000";
+    let line = "scenario handover --dir data --nodes 2 --in-flight 1 --transfers 10000";
     keeps_results(line, FIRST_STEP, "gap with a transfer", "/gap/count");
 }
 
 #[test]
 fn heartbeat_keeps_its_measurements() {
-    let line = "heartbeat --count 100 --pause-us 60000000";
+    let line = "scenario heartbeat --count 100 --pause-us 60000000";
     keeps_results(line, "send, with others", "send, alone", "/sends/2/mean_us");
 }
 
 #[test]
 fn commands_with_server_processes_stop_while_the_nodes_start() {
-    for command in ["idle", "tiers restart --log-mib 1"] {
+    for command in ["scenario idle", "scenario restart --log-mib 1"] {
         let mut run = Run::start(&format!("{command} --dir data --server /bin/sh --json out"));
         until("a node", || run.dir.path().join("started").exists().then_some(()));
         assert_eq!(run.interrupt()["interrupted"], true);
@@ -133,7 +133,7 @@ fn pauses_removes_its_keys() {
     let address = SocketAddr::from(([127, 0, 0, 1], config.port));
     let call = |line| Connection::open(address, TIMEOUT).ok()?.command(line).ok();
     until("the server", || call("DEL key").filter(|reply| *reply == Reply::Integer(0)));
-    let mut run = Run::start(&format!("pauses --addr {address} --keys 1000 --json out"));
+    let mut run = Run::start(&format!("scenario pauses --addr {address} --keys 1000 --json out"));
     until("the measurement", || call("EXISTS watched").filter(|reply| *reply == Reply::Integer(1)));
     run.interrupt();
     until("no keys", || call("EXISTS key:0000000000").filter(|reply| *reply == Reply::Integer(0)));
@@ -144,7 +144,8 @@ fn pauses_removes_its_keys() {
 fn pauses_stops_while_the_server_is_frozen() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     server.set_nonblocking(true).unwrap();
-    let mut run = Run::start(&format!("pauses --addr {} --json out", server.local_addr().unwrap()));
+    let mut run =
+        Run::start(&format!("scenario pauses --addr {} --json out", server.local_addr().unwrap()));
     let _silent = until("a connection", || server.accept().ok());
     assert_eq!(run.interrupt()["interrupted"], true);
 }
@@ -153,15 +154,15 @@ fn pauses_stops_while_the_server_is_frozen() {
 fn output_paths_are_checked_before_the_run() {
     let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
     for line in [
-        "wal --dir data",
-        "recovery --dir data --mib 1 --rounds 1000000",
-        "transfer --dir data --mib 1 --rounds 1000000",
-        "reads --dir data --rounds 100",
-        "handover --dir data --transfers 10000",
-        "heartbeat --pause-us 60000000",
-        "idle --dir data --server /bin/sh",
-        "tiers restart --log-mib 1 --dir data --server /bin/sh",
-        &format!("pauses --addr {}", frozen.local_addr().unwrap()),
+        "scenario wal --dir data",
+        "scenario recovery --dir data --mib 1 --rounds 1000000",
+        "scenario transfer --dir data --mib 1 --rounds 1000000",
+        "scenario reads --dir data --rounds 100",
+        "scenario handover --dir data --transfers 10000",
+        "scenario heartbeat --pause-us 60000000",
+        "scenario idle --dir data --server /bin/sh",
+        "scenario restart --log-mib 1 --dir data --server /bin/sh",
+        &format!("scenario pauses --addr {}", frozen.local_addr().unwrap()),
     ] {
         let mut run = Run::start(&format!("{line} --json missing/out"));
         assert_eq!(run.end().code(), Some(2));
@@ -173,14 +174,14 @@ fn output_paths_are_checked_before_the_run() {
 #[test]
 fn options_that_leave_nothing_to_measure_are_refused() {
     for line in [
-        "wal --dir data --only nothing",
-        "recovery --dir data --rounds 0",
-        "recovery --dir data --mib 0",
-        "transfer --dir data --rounds 0",
-        "transfer --dir data --mib 0",
-        "transfer --dir data --window 0",
-        "heartbeat --count 0",
-        "idle --dir data --server /bin/sh --seconds 0",
+        "scenario wal --dir data --only nothing",
+        "scenario recovery --dir data --rounds 0",
+        "scenario recovery --dir data --mib 0",
+        "scenario transfer --dir data --rounds 0",
+        "scenario transfer --dir data --mib 0",
+        "scenario transfer --dir data --window 0",
+        "scenario heartbeat --count 0",
+        "scenario idle --dir data --server /bin/sh --seconds 0",
     ] {
         assert_eq!(Run::start(line).end().code(), Some(2));
     }

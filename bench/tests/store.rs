@@ -1,11 +1,11 @@
-//! `coracle-bench store`, `follow` and `shards` start child processes, so they are tested as such.
+//! `coracle-bench scenario store`, `follow` and `shards` start child processes, so they are tested as such.
 
 use std::process::{Command, Output};
 
 use serde_json::Value;
 
 fn run(options: &str) -> (Output, Value) {
-    let store = "store --records 50 --shards 2 --in-flight 2 --memory-mib 1";
+    let store = "scenario store --records 50 --shards 2 --in-flight 2 --memory-mib 1";
     run_line(&format!("{store} {options}"))
 }
 
@@ -78,7 +78,7 @@ fn impossible_runs_are_refused_with_the_cause() {
 fn every_phase_of_follow_verifies_its_messages() {
     let follow = |phases: &str| {
         let (output, found) = run_line(&format!(
-            "follow --nodes 1 --shards 2 --busy-shards 3 --idle-followers 10 --in-flight 256 \
+            "scenario follow --nodes 1 --shards 2 --busy-shards 3 --idle-followers 10 --in-flight 256 \
              --seconds 0.05 --backlog-mib 0.0625 --retention-mib 0.015625 --log-disk-mib 128 \
              --logs 50 --open-files 128 --phases {phases}"
         ));
@@ -103,7 +103,7 @@ fn every_phase_of_follow_verifies_its_messages() {
 
 #[test]
 fn created_shards_survive_each_fault_and_are_deleted() {
-    let (output, found) = run_line("shards --count 4 --seconds 1");
+    let (output, found) = run_line("scenario shards --count 4 --seconds 1");
     assert!(output.status.success(), "{output:?}");
     for figure in ["create_one_ms", "rebuild_s", "snapshot_all_on_one_node_s", "after_memory_mib"] {
         assert!(found[figure].as_f64() > Some(0.0), "{found}");

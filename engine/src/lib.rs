@@ -13,17 +13,18 @@ pub mod balancer;
 mod call;
 mod client;
 mod collections;
-mod compat;
 pub mod core;
 pub mod directory;
 pub mod durable;
 pub mod env;
 mod error;
+mod error_text;
 mod feed;
 #[doc(hidden)]
 pub mod fuzzing;
 mod host;
 pub mod identity;
+mod legacy;
 pub mod limits;
 pub mod log;
 mod machine;
@@ -37,6 +38,7 @@ pub mod stored;
 mod task;
 pub mod transport;
 mod types;
+pub mod wrappers;
 
 pub(crate) use coracle_wal::{log_error, log_warn};
 
@@ -46,15 +48,11 @@ pub use call::{gate, round};
 #[doc(hidden)]
 pub use client::{backup, courier};
 pub use collections::payloads::{PayloadIter, Payloads};
-#[allow(deprecated)]
-pub use compat::{ImageBuffer, WholeImage};
 pub use error::{
     AddMemberError, ProposeError, QueryError, ReconfigureError, RemoveMemberError,
     SnapshotRequestError, TransferError,
 };
 pub use machine::buffered::{BufferedSnapshot, SnapshotBuffer, restore_chunks, snapshot_chunks};
-#[allow(deprecated)]
-pub use machine::contract::Fold;
 pub use machine::contract::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
 pub use machine::gauges::Gauges;
 pub use machine::run::ApplyRun;
@@ -67,6 +65,3 @@ pub use task::{join::join_all, origin, race::unless};
 pub use types::{CoreId, HistoryId, LogIndex, NodeId, ShardId, Term};
 #[doc(hidden)]
 pub use {machine::identified, services::mail};
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

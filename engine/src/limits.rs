@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-pub use crate::compat::limits::*;
-
 /// Largest payload of one proposal: a value of 1 MiB with room for its key and framing. Larger
 /// values belong outside the log.
 pub const PAYLOAD_BYTES_MAX: usize = (1 << 20) + (64 << 10);
@@ -26,7 +24,7 @@ pub(crate) const SMALLER_SPARE_BATCHES_MAX: usize = 16;
 /// replies are dropped.
 pub const BATCH_REPLY_BYTES_MAX: usize = REMOTE_REPLY_BYTES_MAX;
 
-/// Largest payload of a [long entry](crate::layers::long): a 16 MiB value with a large key and
+/// Largest payload of a [long entry](crate::wrappers::long): a 16 MiB value with a large key and
 /// other arguments. Reassembly holds a second copy in memory.
 pub const LONG_ENTRY_BYTES_MAX: usize = 20 << 20;
 

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use coracle_engine::ShardId;
 use coracle_engine::limits::{CREATED_SHARDS_MAX, REMOTE_REPLY_BYTES_MAX};
+use coracle_engine::versions::Refusal;
 use thiserror::Error;
 
 use crate::shards::ShardSpec;
@@ -214,6 +215,14 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// Returns the reason if the leader's [check](crate::versions::Schema::check) kept the command
+    /// out of the log.
+    #[must_use]
+    pub fn refusal(&self) -> Option<Refusal> {
+        let Self::Rejected(reason) = self else { return None };
+        Refusal::parse(reason)
+    }
+
     /// Returns true if a retry may succeed and cannot apply a proposal twice.
     #[must_use]
     pub fn is_retryable(&self) -> bool {

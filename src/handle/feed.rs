@@ -14,8 +14,7 @@ use crate::LogIndex;
 use crate::call::Call;
 use crate::logs::limits::READ_BYTES;
 use crate::logs::{
-    self, Entries, Entry, Feed, FeedPosition, Follower, HistoryId, Info, IntoIter, Retention,
-    Source, Start,
+    self, Entries, Entry, Feed, FeedPosition, Follower, HistoryId, Info, IntoIter, Retention, Start,
 };
 
 /// An event in the feed of a shard, or a record in a [`Log`](crate::Log).
@@ -107,8 +106,8 @@ impl<K: HasEvents> Shard<K> {
     }
 
     pub(super) fn feed(&self) -> Feed {
-        let source = Source::Cluster(self.client.clone());
-        Feed { source, shard: self.id, consistency: self.consistency, filter: Bytes::new() }
+        let client = self.client.clone();
+        Feed { client, shard: self.id, consistency: self.consistency, filter: Bytes::new() }
     }
 }
 

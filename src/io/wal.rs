@@ -49,9 +49,6 @@ pub use coracle_wal::{
     DurableRecord, LogReader, Lsn, OpenError, OpenMode, Options, ReadError, Record, RecordView,
     Recovery, Replay, SegmentInfo, Stats, Wal, WalFailure,
 };
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use coracle_wal::{ColdBatch, ColdRecord};
 use thiserror::Error;
 
 pub use self::shared::{

@@ -1,6 +1,6 @@
 //! The errors of the requests to a feed.
 
-use coracle_engine::{LogIndex, ProposeError, QueryError, ShardId};
+use coracle_engine::{LogIndex, ShardId};
 
 use super::limits::{NAME_BYTES_MAX, POSITIONS_MAX};
 use crate::client::ClientError;
@@ -54,32 +54,12 @@ pub enum Error {
     /// The shard has no room for another stored position.
     #[error("shard {0} already stores {POSITIONS_MAX} positions; remove one that is not used")]
     TooManyPositions(ShardId),
-    /// The command **was** appended, but its reply was lost, and the session kept only that of the
-    /// shard's state machine. The shard could not be asked for the index either.
-    #[error(
-        "the command was applied, so do not send it again; its index was lost in a retry, because \
-         the sessions of shard {0} keep the replies of its state machine"
-    )]
-    HasMachine(ShardId),
-    /// The command **was** appended, but its reply was lost, and the session had no room for a copy.
-    /// The shard could not be asked for the index either.
-    #[error(
-        "the command was appended, so do not send it again; its index was lost, because the \
-         sessions of shard {0} had no room for the reply"
-    )]
-    IndexLost(ShardId),
     /// The node's reply is not in a format that this version knows.
     #[error("the reply of shard {0} is not understood; does the node run a newer version?")]
     UnknownReply(ShardId),
     /// A request through a [`Client`](crate::Client) failed.
     #[error(transparent)]
     Client(ClientError),
-    /// A read through a [`NodeHandle`](crate::NodeHandle) failed.
-    #[error(transparent)]
-    Query(#[from] QueryError),
-    /// A write through a [`NodeHandle`](crate::NodeHandle) failed.
-    #[error(transparent)]
-    Propose(#[from] ProposeError),
 }
 
 impl Error {
@@ -89,10 +69,6 @@ impl Error {
         match self {
             Self::Behind(_) | Self::Unreadable(_) => true,
             Self::Client(error) => error.is_retryable(),
-            // A handle belongs to one replica, which does not come back.
-            Self::Query(QueryError::ShuttingDown | QueryError::Stopped { .. }) => false,
-            Self::Query(error) => error.is_retryable(),
-            Self::Propose(error) => error.is_retryable(),
             _ => false,
         }
     }

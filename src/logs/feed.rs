@@ -1,7 +1,5 @@
 //! [`Feed`]: the requests that read and manage the log or the events of one shard.
 
-use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,26 +18,11 @@ pub(super) type Pending<T> = Call<T, Error>;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Feed {
-    pub(crate) source: Source,
+    pub(crate) client: Client,
     pub(crate) shard: ShardId,
     pub(crate) consistency: Consistency,
     /// Lets a node skip events. It is empty for all of them.
     pub(crate) filter: Bytes,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) enum Source {
-    Cluster(Client),
-    Node(Arc<dyn LocalLogs>),
-}
-
-/// The logs of a node in this process.
-pub(crate) trait LocalLogs: fmt::Debug + Send + Sync {
-    /// Fails unless `shard` keeps a log.
-    fn has_log(&self, shard: ShardId) -> Result<(), Error>;
-
-    /// Sends a request to the log of `shard`, and resolves to the encoded reply.
-    fn call_log(&self, shard: ShardId, request: LogRequest) -> Call<Bytes, Error>;
 }
 
 impl Feed {
@@ -155,12 +138,7 @@ impl Feed {
     fn check(&self, from: LogIndex) -> Pending<(LogIndex, HistoryId)> {
         let log = self.clone();
         Call::new(async move {
-            match &log.source {
-                Source::Node(node) => node.has_log(log.shard)?,
-                Source::Cluster(_) => {
-                    log.fetch(Read::new(LogIndex(u64::MAX), 0, Duration::ZERO)).await?;
-                }
-            }
+            log.fetch(Read::new(LogIndex(u64::MAX), 0, Duration::ZERO)).await?;
             Ok((from, log.history().await?))
         })
     }
@@ -169,18 +147,13 @@ impl Feed {
     /// may count as rolled back although it is not, but never the reverse.
     async fn history(self) -> Result<HistoryId, Error> {
         let mut leader = Self { consistency: Consistency::Linearizable, ..self.clone() };
-        if let Source::Cluster(client) = &mut leader.source {
-            *client = client.with_timeout(LOG_LEADER_WAIT);
-        }
+        leader.client = self.client.with_timeout(LOG_LEADER_WAIT);
         if let Ok((_, history)) = leader.locate(Start::End).await {
             return Ok(history);
         }
         let any = Self { consistency: Consistency::Stale, ..self };
-        match any.locate(Start::End).await {
-            // A node's own replica can be followed before it has any state.
-            Err(Error::Query(_)) => Ok(Lineage::default().current(any.shard)),
-            found => Ok(found?.1),
-        }
+        let (_, history) = any.locate(Start::End).await?;
+        Ok(history)
     }
 
     /// Sends a read at once.
@@ -219,16 +192,8 @@ impl Feed {
     }
 
     fn send(&self, request: LogRequest) -> Pending<Bytes> {
-        match &self.source {
-            Source::Cluster(client) => {
-                let reply = client.call_log(self.shard, request);
-                Call::new(async move { Ok(reply.await?) })
-            }
-            Source::Node(node) => match node.has_log(self.shard) {
-                Ok(()) => node.call_log(self.shard, request),
-                Err(error) => failed(error),
-            },
-        }
+        let reply = self.client.call_log(self.shard, request);
+        Call::new(async move { Ok(reply.await?) })
     }
 }
 

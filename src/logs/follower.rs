@@ -7,15 +7,14 @@
 use std::collections::VecDeque;
 use std::mem;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use coracle_engine::durable::history::{Located, Read};
-use futures_util::{FutureExt, Stream, StreamExt};
+use futures_util::{FutureExt, Stream};
 
 use super::budget::{Room, StreamBudget};
-use super::feed::{Feed, Pending, Source};
+use super::feed::{Feed, Pending};
 use super::limits::{READ_BYTES, READ_BYTES_MAX, READ_WAIT_MAX, READ_WAIT_MIN};
 use super::{Entries, Error, HistoryId, Start};
 use crate::LogIndex;
@@ -70,10 +69,7 @@ pub struct Follower {
 impl Follower {
     pub(super) fn new(log: Feed, from: LogIndex, history: HistoryId) -> Self {
         let (received, max_bytes) = (Some(Entries::none(from)), READ_BYTES);
-        let total = match &log.source {
-            Source::Cluster(client) => client.stream_bytes().clone(),
-            Source::Node(_) => Arc::default(),
-        };
+        let total = log.client.stream_bytes().clone();
         Self {
             log,
             history,
@@ -106,16 +102,6 @@ impl Follower {
     pub(crate) fn filtered(mut self, filter: bytes::Bytes) -> Self {
         self.log.filter = filter;
         self
-    }
-
-    /// Waits for the next commands. It is cancel safe.
-    pub async fn next(&mut self) -> Option<Result<Entries, Error>> {
-        StreamExt::next(self).await
-    }
-
-    /// Like [`next`](Self::next), but blocks the calling thread. Do not call it from async code.
-    pub fn blocking_next(&mut self) -> Option<Result<Entries, Error>> {
-        futures_executor::block_on(self.next())
     }
 
     /// Returns the size for another read, and records it.
@@ -181,8 +167,7 @@ impl Follower {
 
     /// Tops up the sequels of the read from `next`.
     fn request_sequels(&mut self, next: LogIndex) {
-        let has_sequels =
-            matches!(self.log.source, Source::Cluster(_)) && self.log.filter.is_empty();
+        let has_sequels = self.log.filter.is_empty();
         while has_sequels
             && self.sequels.len() < self.sequels_max.into()
             && self.is_catching_up

@@ -32,19 +32,14 @@ mod follower;
 mod pure;
 
 pub use coracle_engine::HistoryId;
-#[doc(hidden)]
-pub use coracle_engine::durable::history::{Entries, Entry, IntoIter};
+pub(crate) use coracle_engine::durable::history::{Entries, Entry, IntoIter};
 pub use coracle_engine::durable::history::{
     FeedPosition, Info, Retention, Start, WhenFull, limits,
 };
 
-pub(crate) use self::feed::{Feed, LocalLogs, Source};
+pub(crate) use self::feed::Feed;
 pub(crate) use self::pure::Pure;
-#[doc(hidden)]
-pub use self::{error::Error, follower::Follower};
-#[doc(hidden)]
-#[allow(clippy::disallowed_types)]
-pub use crate::compat::log_client::{LogClient, Pending};
+pub(crate) use self::{error::Error, follower::Follower};
 use crate::durable::Durable;
 use crate::status::Layer;
 

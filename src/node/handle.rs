@@ -12,7 +12,6 @@ use coracle_engine::core::{
     MemberStatus, MembershipQueue, Pending, Position, Presence, RemoteCore, Setting, SettingError,
     ShardStatus,
 };
-use coracle_engine::durable::history::Read;
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::limits::SUBSCRIBERS_MAX;
@@ -123,18 +122,6 @@ impl NodeHandle {
         }
     }
 
-    /// Like [`propose`](Self::propose), for a payload that has to be copied.
-    pub(crate) fn propose_copy(
-        &self,
-        shard: ShardId,
-        payload: &[u8],
-    ) -> Pending<Committed, ProposeError> {
-        match self.core_of(shard) {
-            Some(core) => core.propose_copy(shard, payload),
-            None => Pending::ready(Err(ProposeError::UnknownShard(shard))),
-        }
-    }
-
     /// Proposes all commands of `batch` to `shard`, which this node must lead. This is the fastest
     /// way to write, because the batch is submitted, logged, replicated and applied as a unit. Its
     /// commands get consecutive indexes. Resolves when the last one is durable on a majority and
@@ -155,20 +142,6 @@ impl NodeHandle {
         }
     }
 
-    /// Proposes several payloads to `shard` in order. Each has its own result, so some may be
-    /// rejected while others are applied. Payloads that arrive together share messages and durable
-    /// writes.
-    ///
-    /// # Errors
-    /// Each proposal can fail like [`NodeHandle::propose`].
-    pub fn propose_many<P: Into<Bytes>>(
-        &self,
-        shard: ShardId,
-        payloads: impl IntoIterator<Item = P>,
-    ) -> Vec<Pending<Committed, ProposeError>> {
-        payloads.into_iter().map(|payload| self.propose(shard, payload)).collect()
-    }
-
     /// Returns the shard that owns `key`. Like the server, it uses Redis Cluster hash slots, so
     /// keys with the same hash tag (the part in braces) map to the same shard.
     ///
@@ -177,25 +150,6 @@ impl NodeHandle {
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
         slots::shard_of_slot(slots::slot_of(key), self.0.shards)
-    }
-
-    /// Like [`NodeHandle::propose`], but returns two futures: one for the entry's position in the
-    /// leader's log, and one for its result.
-    ///
-    /// # Errors
-    /// Each future can fail like [`NodeHandle::propose`].
-    pub fn propose_in_steps(
-        &self,
-        shard: ShardId,
-        payload: impl Into<Bytes>,
-    ) -> (Pending<Position, ProposeError>, Pending<Committed, ProposeError>) {
-        match self.core_of(shard) {
-            Some(core) => core.propose_in_steps(shard, payload.into()),
-            None => {
-                let error = ProposeError::UnknownShard(shard);
-                (Pending::ready(Err(error.clone())), Pending::ready(Err(error)))
-            }
-        }
     }
 
     /// Queries the state machine of `shard`.
@@ -215,14 +169,6 @@ impl NodeHandle {
     ) -> Pending<Bytes, QueryError> {
         match self.core_of(shard) {
             Some(core) => core.query(shard, request.into(), consistency),
-            None => Pending::ready(Err(QueryError::UnknownShard(shard))),
-        }
-    }
-
-    /// Reads the log that this node's replica of `shard` keeps, and resolves to the encoded reply.
-    pub(crate) fn read_history(&self, shard: ShardId, read: Read) -> Pending<Bytes, QueryError> {
-        match self.core_of(shard) {
-            Some(core) => core.read_history(shard, read),
             None => Pending::ready(Err(QueryError::UnknownShard(shard))),
         }
     }

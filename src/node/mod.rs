@@ -22,7 +22,6 @@ mod dry_run;
 mod error;
 pub(crate) mod exposure;
 #[cfg(feature = "internals")]
-#[doc(hidden)]
 pub mod fuzzing;
 mod guard;
 mod handle;
@@ -50,6 +49,3 @@ pub use exposure::Login;
 pub use handle::{NodeHandle, Subscription};
 pub use running::Node;
 pub use service::{Reloaded, ServiceContext, ServiceMetrics, ServiceSetup};
-
-#[allow(clippy::disallowed_types)]
-pub use crate::compat::app::MachineFactory;

@@ -28,5 +28,3 @@ pub(crate) use self::group::GroupName;
 pub(crate) use self::signature::{AppReport, Calls, KindReport, Signature};
 pub(crate) use self::spec::check_name;
 pub use self::spec::{ShardInfo, ShardSpec};
-#[doc(hidden)]
-pub use crate::compat::Kind;

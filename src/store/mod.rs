@@ -210,6 +210,13 @@ impl Store {
     pub fn frees_space(self, frees_space: fn(&[u8]) -> bool) -> Self {
         Self { frees_space, ..self }
     }
+
+    /// Adds the timers that clients set. Stores that have run with them need this to open their data.
+    #[doc(hidden)]
+    pub fn with_timers(mut self) -> Self {
+        self.timers = Some(Layer::Timers);
+        self
+    }
 }
 
 impl Default for Store {

@@ -88,8 +88,6 @@ use crate::{App, Client, NodeId, ShardId};
 #[must_use = "a builder does nothing until it is started"]
 pub struct MemoryClusterBuilder {
     nodes: u16,
-    /// Used only without an [`App`].
-    pub(crate) shards: u32,
 }
 
 impl MemoryClusterBuilder {
@@ -150,7 +148,7 @@ impl MemoryCluster {
 
     /// Returns a builder for a cluster of another size.
     pub fn builder() -> MemoryClusterBuilder {
-        MemoryClusterBuilder { nodes: 3, shards: 1 }
+        MemoryClusterBuilder { nodes: 3 }
     }
 
     /// Returns the IDs of all nodes, including stopped ones.

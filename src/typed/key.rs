@@ -197,7 +197,7 @@ tuple!(A 0, B 1, C 2, D 3);
 #[macro_export]
 macro_rules! newtype_key {
     ($name:ident($inner:ty)) => {
-        impl $crate::typed::Newtype for $name {
+        impl $crate::for_macros::Newtype for $name {
             type Inner = $inner;
 
             #[inline]

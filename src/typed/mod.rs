@@ -1,8 +1,7 @@
 //! State machines whose commands, queries, replies and state are serde types.
 //!
 //! [`crate::Machine`] describes them. A `runner` calls a machine with a `context`, whose `tables` are
-//! `rows` in memory or in the store. `release` checks and changes them for a new version. This module
-//! is public for the superseded names of 0.2.
+//! `rows` in memory or in the store. `release` checks and changes them for a new version.
 //!
 //! # Format
 //! Values are [CBOR](https://www.rfc-editor.org/rfc/rfc8949). A struct is a map from field names to
@@ -33,7 +32,6 @@
 mod context;
 pub(crate) mod format;
 #[cfg(feature = "internals")]
-#[doc(hidden)]
 pub mod fuzzing;
 mod in_memory;
 mod key;
@@ -52,11 +50,9 @@ mod tables;
 pub use self::context::{Context, Timer};
 pub(crate) use self::in_memory::InMemory;
 pub use self::key::Key;
-#[doc(hidden)]
 pub use self::key::Newtype;
 pub use self::messages::{Address, Group, ReturnCause, Returned};
 pub use self::prefetch::Prefetch;
-#[doc(hidden)]
 pub use self::release::{AnyTable, EventsOf, NoEvents};
 pub(crate) use self::release::{Descriptions, KindId};
 pub use self::release::{TableChanges, TableList, VersionChanges};
@@ -67,5 +63,3 @@ pub(crate) use self::{
     rows::{Rows, Scan},
     runner::{BorrowedEntry, Runner, decode_fields},
 };
-#[allow(clippy::disallowed_types)]
-pub use crate::compat::typed::{Client, Error, Handle, Machine, Pending, machine};

@@ -61,8 +61,10 @@ fn many_payloads_are_applied_in_their_order_and_events_come_as_a_stream() {
             .inspect_err(|error| assert!(error.is_retryable(), "{error}"))
             .map_err(|error| error.to_string())
     });
-    let answers =
-        handle.propose_many(shard, ["a", "b", "c"]).into_iter().map(|it| it.wait().unwrap());
+    let answers = ["a", "b", "c"]
+        .map(|it| handle.propose(shard, it))
+        .into_iter()
+        .map(|it| it.wait().unwrap());
     let replies: Vec<Bytes> = answers.map(|answer| answer.reply).collect();
     assert_eq!(replies, [1_u64, 2, 3].map(|count| Bytes::copy_from_slice(&count.to_be_bytes())));
     let now = handle.query(shard, "", Consistency::Linearizable).wait().unwrap();

@@ -13,10 +13,10 @@ use coracle::{App, Apply, Client, Config, Consistency, Error, Kind, Node, StateM
 
 use crate::embedding::client::SHARD;
 use crate::embedding::cluster::{Cluster, Fixture, open};
-use crate::embedding::compat::wrappers::{migrated, wrapped};
 use crate::embedding::machines::{Counter, counter, plain_counter};
 use crate::embedding::typed::Stock;
 use crate::embedding::versions::releases::v1;
+use crate::embedding::wrappers::{migrated, wrapped};
 use crate::support::wait::{self, SOON};
 
 /// Returns the configurations of a cluster whose nodes have two cores, with one shard per core.

@@ -6,7 +6,6 @@ mod backpressure;
 mod batches;
 mod client;
 mod cluster;
-mod compat;
 mod created_shards;
 mod digests;
 mod durable;
@@ -42,8 +41,11 @@ mod store;
 #[cfg(feature = "store")]
 mod store_faults;
 mod typed;
+#[cfg(feature = "internals")]
+mod typed_bytes;
 #[cfg(feature = "store")]
 mod upgrade;
 mod versions;
 #[cfg(feature = "store")]
 mod workload;
+mod wrappers;

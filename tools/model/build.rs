@@ -21,12 +21,11 @@ fn main() -> io::Result<()> {
     for line in read("raft/mod.rs")?.lines() {
         match line.trim_start_matches("pub ").strip_prefix("mod ") {
             Some(name) => raft += &state_module(&format!("raft/{}", name.replace(';', ".rs")))?,
-            None if line.contains("deprecated") || line.contains("crate::compat") => {}
             None => raft += &format!("{line}\n"),
         }
     }
     let limits = read("limits.rs")?;
-    let is_standalone = |it: &&str| !it.contains("coracle_wal::") && !it.contains("crate::compat");
+    let is_standalone = |it: &&str| !it.contains("coracle_wal::");
     let limits: String = limits.split_inclusive(";\n").filter(is_standalone).collect();
     let payloads = read("collections/payloads.rs")?;
     let collections =

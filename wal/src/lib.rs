@@ -58,7 +58,6 @@ mod probe;
 mod batch;
 mod buf;
 mod commit;
-mod compat;
 mod disk;
 mod driver;
 mod error;
@@ -92,8 +91,6 @@ pub mod warnings;
 mod writer;
 
 pub use buf::AlignedBuf;
-#[allow(deprecated)]
-pub use compat::{ColdBatch, ColdRecord, NamesLatch, Patience};
 pub use disk::{Disk, DiskFile, OpenMode, SyncLatch};
 pub use driver::Driver;
 pub use error::{AppendError, OpenError, WalFailure};

@@ -6,10 +6,10 @@ mod apply;
 mod apps;
 mod batches;
 mod calls;
-mod compat;
 mod machines;
 #[path = "../profiler/mod.rs"]
 mod profiler;
+mod sessions;
 mod snapshots;
 mod turns;
 
@@ -18,8 +18,8 @@ use criterion::{criterion_group, criterion_main};
 criterion_group! {
     name = benches;
     config = profiler::criterion();
-    targets = batches::encode, batches::decode, turns::commit, apply::apply, compat::requests,
-        compat::producer, snapshots::write_and_restore, calls::typed, calls::store, calls::feed,
+    targets = batches::encode, batches::decode, turns::commit, apply::apply, sessions::requests,
+        sessions::producer, snapshots::write_and_restore, calls::typed, calls::store, calls::feed,
         apps::tables
 }
 criterion_main!(benches);

@@ -1,5 +1,5 @@
 //! Reading and recovering a log on an in-memory disk, which shows their processor time.
-//! `coracle-bench recovery` measures both on a real disk.
+//! `coracle-bench scenario recovery` measures both on a real disk.
 
 use std::cell::LazyCell;
 use std::hint::black_box;

@@ -156,8 +156,8 @@ impl<A: Application> Workload for Load<A> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use coracle::App;
+    use coracle::fuzzing::reencode;
     use coracle::testing::MemoryCluster;
-    use coracle::typed::fuzzing::reencode;
 
     use super::*;
 

@@ -84,7 +84,7 @@ fn ask(
             Some(("NOAUTH", _)) => {
                 Err(io::Error::other("the server requires a login; use --password-file"))
             }
-            Some((_, text)) if crate::compat::program::requires_tls(text) => {
+            Some((_, text)) if text.contains("requires TLS") => {
                 Err(io::Error::other("the server requires TLS; use --tls-ca"))
             }
             Some(("NOPERM", text)) => Err(io::Error::other(text)),

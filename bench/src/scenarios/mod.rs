@@ -35,7 +35,6 @@ pub enum Scenario {
     /// Machine: transferring a snapshot, beside the raw disk and network
     Transfer(transfer::TransferArgs),
     /// Machine: heartbeats over a busy connection, and as datagrams
-    #[command(alias = "pulse")]
     Heartbeat(heartbeat::HeartbeatArgs),
     /// Library: reads by ReadIndex, by lease and on followers
     Reads(reads::ReadsArgs),

@@ -21,7 +21,6 @@ use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{DrainReport, PartialStatus, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
 use crate::directory::Update;
-use crate::feed::Read;
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use crate::machine::digests::{Verification, VerifyError};
 use crate::placement::BalancerError;
@@ -110,7 +109,6 @@ pub(crate) enum Command {
     Propose {
         shard: ShardId,
         payload: Bytes,
-        accepted: Option<oneshot::Sender<Result<Position, ProposeError>>>,
         answer: oneshot::Sender<Result<Committed, ProposeError>>,
     },
     ProposeBatch {
@@ -127,8 +125,6 @@ pub(crate) enum Command {
         consistency: Consistency,
         answer: oneshot::Sender<Result<Bytes, QueryError>>,
     },
-    /// Reads the shard's feed.
-    ReadFeed { shard: ShardId, read: Read, answer: oneshot::Sender<Result<Bytes, QueryError>> },
     /// Returns the shard's status as seen by its leader.
     Status { shard: ShardId, answer: oneshot::Sender<Result<ShardStatus, QueryError>> },
     /// Changes the shard's membership.
@@ -222,19 +218,12 @@ impl Command {
     /// Replies with an error. Only for commands that the core has not started to process.
     pub(crate) fn refuse(self, refused: Refused) {
         match self {
-            Self::Propose { accepted, answer, .. } => {
-                if let Some(accepted) = accepted {
-                    let _ = accepted.send(Err(refused.into()));
-                }
-                let _ = answer.send(Err(refused.into()));
-            }
+            Self::Propose { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::ProposeBatch { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::ProposeRound { calls, mut responder, .. } => {
                 responder.fail(0, calls.close().len(), refused.into());
             }
-            Self::Query { answer, .. } | Self::ReadFeed { answer, .. } => {
-                drop(answer.send(Err(refused.into())))
-            }
+            Self::Query { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::Status { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::Reconfigure { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::Verify { answer, .. } => drop(answer.send(Err(refused.into()))),

@@ -150,7 +150,7 @@ pub(crate) struct CommandQueue {
     pub(crate) proposed: ReplyPool<Result<Committed, ProposeError>>,
     pub(crate) asked: ReplyPool<Result<Bytes, QueryError>>,
     pub(crate) local_reads: LocalReads,
-    /// Shared by the readers of feeds in this process.
+    /// Shared by the core's readers of feeds.
     pub(crate) feed_lanes: Rc<Lanes>,
     /// Set when a request is queued.
     arrived: Rc<Signal>,

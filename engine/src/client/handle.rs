@@ -69,7 +69,7 @@ impl CoreHandle {
             return Pending::ready(Err(error));
         }
         let gone = ProposeError::OutcomeUnknown { shard };
-        self.call(gone, |answer| Command::Propose { shard, payload, accepted: None, answer })
+        self.call(gone, |answer| Command::Propose { shard, payload, answer })
     }
 
     /// Proposes all commands of `batch` to `shard`, at consecutive indexes. Resolves when the last

@@ -31,7 +31,6 @@ use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, PartialStatus, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
 use crate::directory::Update;
-use crate::feed::Read;
 use crate::limits::{Limits, MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
 use crate::machine::digests::{Verification, VerifyError};
 use crate::placement::{BalancerError, Change, Settings, Status};
@@ -224,15 +223,6 @@ impl RemoteCore {
         }
     }
 
-    /// Like [`RemoteCore::propose`], for a payload that has to be copied.
-    #[doc(hidden)]
-    pub fn propose_copy(&self, shard: ShardId, payload: &[u8]) -> Pending<Committed, ProposeError> {
-        match self.gather(shard, payload) {
-            Some((round, at)) => Pending::in_round(round, at),
-            None => self.propose_alone(shard, Bytes::copy_from_slice(payload)),
-        }
-    }
-
     fn gather(&self, shard: ShardId, payload: &[u8]) -> Option<Place> {
         // A round counts as if it were full, so rounds must leave room for single proposals.
         let is_crowded = self.0.0.bytes.load(Ordering::Relaxed) > self.0.0.bytes_max / 4;
@@ -250,7 +240,7 @@ impl RemoteCore {
             return Pending::ready(Err(error));
         }
         let gone = ProposeError::OutcomeUnknown { shard };
-        self.call(gone, |answer| Command::Propose { shard, payload, accepted: None, answer })
+        self.call(gone, |answer| Command::Propose { shard, payload, answer })
     }
 
     /// Like [`CoreHandle::propose_batch`](crate::core::CoreHandle::propose_batch).
@@ -268,23 +258,6 @@ impl RemoteCore {
         }
     }
 
-    /// Like [`RemoteCore::propose`], but returns two futures. The first resolves when the entry is
-    /// appended to the leader's log, the second when it is committed and applied.
-    pub fn propose_in_steps(
-        &self,
-        shard: ShardId,
-        payload: Bytes,
-    ) -> (Pending<Position, ProposeError>, Pending<Committed, ProposeError>) {
-        if let Err(error) = check_size(&payload) {
-            return (Pending::ready(Err(error.clone())), Pending::ready(Err(error)));
-        }
-        let gone = ProposeError::OutcomeUnknown { shard };
-        let (accepted, position) = Pending::channel(gone.clone());
-        let propose =
-            |answer| Command::Propose { shard, payload, accepted: Some(accepted), answer };
-        (position, self.call(gone, propose))
-    }
-
     /// Like [`CoreHandle::query`](crate::core::CoreHandle::query).
     pub fn query(
         &self,
@@ -294,13 +267,6 @@ impl RemoteCore {
     ) -> Pending<Bytes, QueryError> {
         let query = |answer| Command::Query { shard, payload, consistency, answer };
         self.call(QueryError::ShuttingDown, query)
-    }
-
-    /// Reads the [feed](crate::durable::history) of this core's replica of `shard`. Resolves to an
-    /// encoded [`Reply`](crate::durable::history::Reply).
-    pub fn read_history(&self, shard: ShardId, read: Read) -> Pending<Bytes, QueryError> {
-        let read = Read::new(read.from, read.max_bytes, read.wait);
-        self.call(QueryError::ShuttingDown, |answer| Command::ReadFeed { shard, read, answer })
     }
 
     /// Like [`CoreHandle::shard_status`](crate::core::CoreHandle::shard_status).
@@ -555,9 +521,6 @@ mod tests {
         for pending in [before, after] {
             assert_eq!(pending.now_or_never(), Some(Err(ProposeError::ShuttingDown)));
         }
-        let (position, committed) = core.propose_in_steps(ShardId(0), Bytes::new());
-        assert_eq!(position.now_or_never(), Some(Err(ProposeError::ShuttingDown)));
-        assert_eq!(committed.now_or_never(), Some(Err(ProposeError::ShuttingDown)));
         let query = core.query(ShardId(0), Bytes::new(), Consistency::Stale);
         assert_eq!(query.now_or_never(), Some(Err(QueryError::ShuttingDown)));
         let snapshot = core.snapshot(ShardId(0));
@@ -600,7 +563,7 @@ mod tests {
                 let core = RemoteCore::new(mailbox.clone());
                 scope.spawn(move || {
                     for [low, high] in (0..CALLS).map(u16::to_le_bytes) {
-                        drop(core.propose_copy(ShardId(0), &[thread, low, high]));
+                        drop(core.propose(ShardId(0), vec![thread, low, high].into()));
                     }
                 })
             });
@@ -621,7 +584,7 @@ mod tests {
         let payload = Bytes::from(vec![0; PAYLOAD_BYTES_MAX]);
         let post = || {
             let (shard, payload, answer) = (ShardId(0), payload.clone(), oneshot::channel().0);
-            mailbox.post(Command::Propose { shard, payload, accepted: None, answer }).is_ok()
+            mailbox.post(Command::Propose { shard, payload, answer }).is_ok()
         };
         let room = REQUEST_BYTES_PER_CORE_MAX / PAYLOAD_BYTES_MAX;
         assert_eq!((0..room + 3).filter(|_| post()).count(), room);

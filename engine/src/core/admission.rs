@@ -1,12 +1,8 @@
 //! Admission control: passes a client's request to its replica, or answers with the reason why the
 //! replica cannot take it.
 
-use std::pin::pin;
-use std::rc::Rc;
-
 use bytes::Bytes;
 use futures_channel::oneshot;
-use futures_util::future::select;
 
 use crate::call::answer::Answer;
 use crate::call::gate::Gate;
@@ -20,16 +16,15 @@ use crate::core::inspect::metrics::Meter;
 use crate::core::lifecycle::kinds::CreatedShards;
 use crate::core::replicas::ReplicaSet;
 use crate::core::storage::log::CoreLog;
-use crate::durable::{FeedSource, Lanes};
+use crate::durable::FeedSource;
 use crate::env::Env;
-use crate::feed::limits::READ_RETRY_PAUSE;
-use crate::feed::{Read, Verify};
+use crate::feed::Read;
 use crate::limits::PAYLOAD_BYTES_MAX;
 use crate::machine::layers::session::SEPARATE_BYTES_MAX;
 use crate::raft::membership::Reconfiguration;
 use crate::replica::round::Round;
 use crate::replica::waiting::BatchAnswer;
-use crate::replica::{AcceptedAnswer, ChangeAnswer, ProposeAnswer, QueryAnswer, StatusAnswer};
+use crate::replica::{ChangeAnswer, ProposeAnswer, QueryAnswer, StatusAnswer};
 use crate::{
     BatchError, NodeId, ProposeError, QueryError, ReconfigureError, SealedBatch, ShardId,
     TransferError,
@@ -53,17 +48,12 @@ impl<E: Env> Admission<'_, E> {
         &mut self,
         shard: ShardId,
         payload: Bytes,
-        accepted: AcceptedAnswer,
+        gate: Option<Gate>,
         answer: ProposeAnswer,
     ) {
         match self.admit(shard, payload.len()) {
-            Ok(slot) => self.replicas[slot].propose(payload, accepted, answer),
-            Err(error) => {
-                if let Some(accepted) = accepted {
-                    let _ = accepted.send(Err(error.clone()));
-                }
-                let _ = answer.send(Err(error));
-            }
+            Ok(slot) => self.replicas[slot].propose(payload, gate, answer),
+            Err(error) => drop(answer.send(Err(error))),
         }
     }
 
@@ -71,12 +61,8 @@ impl<E: Env> Admission<'_, E> {
         let (bytes, max) = (round.commands.cost(), self.config.limits.payload_bytes_max);
         let header = if round.shares_header { SEPARATE_BYTES_MAX } else { 0 };
         if bytes > max && round.commands.iter().any(|command| header + command.len() > max) {
-            return round.split(
-                &mut |payload, answer, gate| match self.admit(shard, payload.len()) {
-                    Ok(slot) => self.replicas[slot].propose_part(payload, answer, gate),
-                    Err(error) => drop(answer.send(Err(error))),
-                },
-            );
+            return round
+                .split(&mut |payload, answer, gate| self.propose(shard, payload, gate, answer));
         }
         match self.admit(shard, bytes.min(max)) {
             Ok(slot) => self.replicas[slot].propose_round(round),
@@ -203,35 +189,7 @@ impl<E: Env> Admission<'_, E> {
         self.query(shard, payload, consistency, Answer::with(|it| then.0(it, machine)));
     }
 
-    /// Serves a reader in this process, in a task of its own.
-    pub(crate) fn read_feed(
-        &mut self,
-        shard: ShardId,
-        read: Read,
-        lanes: Rc<Lanes>,
-        mut answer: oneshot::Sender<Result<Bytes, QueryError>>,
-    ) {
-        let (admitted, env) = (self.feed(shard), self.env.clone());
-        self.env.spawn(async move {
-            let reply = match admitted {
-                Ok((_, source)) => {
-                    let timeout = async {
-                        _ = select(pin!(env.sleep(read.wait)), answer.cancellation()).await;
-                    };
-                    source.read((read, None), timeout, &lanes, Verify::All).await
-                }
-                Err(error) => Err(error),
-            };
-            lanes.note_sent();
-            // A follower has no timer with which to pause before it tries again.
-            if matches!(reply, Err(QueryError::NotLeader { .. })) {
-                env.sleep(read.wait.min(READ_RETRY_PAUSE)).await;
-            }
-            drop(answer.send(reply));
-        });
-    }
-
-    /// Admits a reader in another process, which can be sent to another replica.
+    /// Admits a reader, which can be sent to another replica.
     pub(crate) fn remote_reader(
         &mut self,
         shard: ShardId,

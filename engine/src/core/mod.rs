@@ -65,8 +65,6 @@ pub use crate::client::status::{
     CoreCounters, CoreStatus, DrainReport, PartialStatus, ShardLocation, ShardStatus,
 };
 pub use crate::client::trace::{Span, Trace};
-#[allow(deprecated)]
-pub use crate::compat::{MemberNews, NewsQueue, NewsReceiver};
 pub use crate::log::config::{DISK_SEGMENTS_MIN, TRANSFER_BYTES_PER_S_MIN, TierConfig};
 pub use crate::machine::panics::{
     contain_expected_panic, contain_panic, is_panic_contained, is_request_panic,

@@ -148,8 +148,8 @@ mod tests {
         bytes: usize,
     ) -> Option<Receiver<Result<Committed, ProposeError>>> {
         let ((answer, result), shard) = (oneshot::channel(), ShardId(shard));
-        let (payload, accepted) = (vec![0; bytes].into(), None);
-        let request = Request::Command(Command::Propose { shard, payload, accepted, answer });
+        let payload = vec![0; bytes].into();
+        let request = Request::Command(Command::Propose { shard, payload, answer });
         gate.pass(shard, wakes, request).is_none().then_some(result)
     }
 

@@ -77,7 +77,6 @@ pub(crate) use worker::{Failure, Worker};
 pub mod history {
     #[doc(hidden)]
     pub use crate::apply::inspection::{Inspection, Timers};
-    pub use crate::compat::read_ahead::ReadAhead;
     #[doc(hidden)]
     pub use crate::feed::buffers;
     pub use crate::feed::{

@@ -16,9 +16,6 @@ pub const READ_WAIT_MAX: Duration = Duration::from_secs(30);
 /// so only followers that have outlived such a read wait longer.
 pub const READ_WAIT_MIN: Duration = Duration::from_secs(1);
 
-/// Delay of a retryable error for a follower in the node's own process.
-pub(crate) const READ_RETRY_PAUSE: Duration = Duration::from_millis(100);
-
 /// Maximum reads that a follower is ahead of its consumer: one that has arrived, and one in flight.
 /// While it catches up, that one may have five sequels.
 pub const READS_AHEAD_MAX: usize = 2;

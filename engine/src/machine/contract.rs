@@ -357,14 +357,6 @@ pub trait StateMachine: 'static {
         Err(SnapshotError::Unsupported)
     }
 
-    /// Never called. Implement [`StateMachine::snapshot`], whose stream may do the same work: it is
-    /// filled chunk by chunk while `apply` goes on.
-    #[deprecated = "never called: take snapshots with StateMachine::snapshot"]
-    #[allow(deprecated)]
-    fn fold(&self) -> Option<Box<dyn Fold>> {
-        None
-    }
-
     /// Returns true if this value holds the shard's whole state, so that another call of the
     /// factory gives an empty state machine that shares nothing with this one.
     ///
@@ -419,22 +411,6 @@ pub trait StateMachine: 'static {
     fn hook(&self) -> Option<&dyn LeaderHook> {
         None
     }
-}
-
-/// Unused. See [`StateMachine::fold`].
-#[deprecated = "never called: take snapshots with StateMachine::snapshot"]
-pub trait Fold: SnapshotStream {
-    /// Never called.
-    ///
-    /// # Errors
-    /// Defined by the implementation.
-    fn old(&mut self, chunk: &[u8]) -> Result<(), SnapshotError>;
-
-    /// Never called.
-    ///
-    /// # Errors
-    /// Defined by the implementation.
-    fn entry(&mut self, entry: Apply<'_>) -> Result<(), SnapshotError>;
 }
 
 impl<M: StateMachine + ?Sized> StateMachine for Box<M> {

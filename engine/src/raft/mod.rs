@@ -165,6 +165,3 @@ pub(crate) use removal::REMOVAL_ID;
 pub use replica::{Raft, Status};
 pub use run::EntryRun;
 pub(crate) use run::{Envelope, Runs, cost_of, fitting};
-
-#[allow(deprecated)]
-pub use crate::compat::{Census, CensusReply, Effects, Standing};

@@ -42,7 +42,6 @@ use crate::transport::liveness::Sleepers;
 use crate::{LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, Term};
 
 pub(crate) type ProposeAnswer = answer::Answer<Result<Committed, ProposeError>>;
-pub(crate) type AcceptedAnswer = Option<oneshot::Sender<Result<Position, ProposeError>>>;
 pub(crate) type ChangeAnswer = oneshot::Sender<Result<Position, ReconfigureError>>;
 pub(crate) use self::proposals::Spared;
 pub(crate) use self::reads::QueryAnswer;

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use super::round::Round;
 use super::waiting::{Answer, BatchAnswer, PendingBatch, PendingRound, Waiting};
-use super::{AcceptedAnswer, ProposeAnswer, Replica, Scratch};
+use super::{ProposeAnswer, Replica, Scratch};
 use crate::call::gate::Gate;
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
@@ -43,7 +43,6 @@ pub(crate) enum Spared {
 pub(super) enum Incoming {
     Proposal {
         payload: Bytes,
-        accepted: AcceptedAnswer,
         answer: ProposeAnswer,
         gate: Option<Gate>,
     },
@@ -61,10 +60,6 @@ pub(super) enum Incoming {
 }
 
 impl Incoming {
-    fn proposal(payload: Bytes, answer: ProposeAnswer, gate: Option<Gate>) -> Self {
-        Self::Proposal { payload, accepted: None, answer, gate }
-    }
-
     /// Returns true if the request names a gate other than the `open` one.
     fn is_locked_out(&self, open: Gate) -> bool {
         match self {
@@ -92,7 +87,7 @@ impl Incoming {
     /// Gives a read an entry of its own, because the proposal that was to carry it was refused.
     pub(super) fn alone(self) -> Self {
         match self {
-            Self::Read { payload, answer } => Self::proposal(payload, answer, None),
+            Self::Read { payload, answer } => Self::Proposal { payload, answer, gate: None },
             other => other,
         }
     }
@@ -157,12 +152,7 @@ impl Incoming {
             calls.refusals.borrow_mut().note_error(shard, &error, calls.turn_began.get());
         }
         match self {
-            Self::Proposal { accepted, answer, .. } => {
-                if let Some(accepted) = accepted {
-                    let _ = accepted.send(Err(error.clone()));
-                }
-                let _ = answer.send(Err(error));
-            }
+            Self::Proposal { answer, .. } => drop(answer.send(Err(error))),
             Self::Batch { answer, .. } => drop(answer.send(Err(BatchError::Failed(error)))),
             Self::Round(round) => round.refuse(error),
             Self::Read { answer, .. } => drop(answer.send(Err(error))),
@@ -174,23 +164,8 @@ impl Replica {
     /// Queues a proposal, which is appended at the end of the turn. A non-leader refuses it
     /// immediately.
     #[inline]
-    pub(crate) fn propose(
-        &mut self,
-        payload: Bytes,
-        accepted: AcceptedAnswer,
-        answer: ProposeAnswer,
-    ) {
-        self.enqueue(Incoming::Proposal { payload, accepted, answer, gate: None });
-    }
-
-    /// Like [`Replica::propose`], for a command of a round that was split.
-    pub(crate) fn propose_part(
-        &mut self,
-        payload: Bytes,
-        answer: ProposeAnswer,
-        gate: Option<Gate>,
-    ) {
-        self.enqueue(Incoming::proposal(payload, answer, gate));
+    pub(crate) fn propose(&mut self, payload: Bytes, gate: Option<Gate>, answer: ProposeAnswer) {
+        self.enqueue(Incoming::Proposal { payload, answer, gate });
     }
 
     /// Like [`Replica::propose`], for a batch.
@@ -206,8 +181,7 @@ impl Replica {
     /// Like [`Replica::propose`], for each command of a round.
     pub(crate) fn propose_round(&mut self, round: Round) {
         if self.feed_may_refuse(round.commands.cost()) {
-            return round
-                .split(&mut |payload, answer, gate| self.propose_part(payload, answer, gate));
+            return round.split(&mut |payload, answer, gate| self.propose(payload, gate, answer));
         }
         self.enqueue(Incoming::Round(round));
     }
@@ -217,7 +191,7 @@ impl Replica {
         for incoming in std::mem::take(&mut self.incoming) {
             match incoming {
                 Incoming::Round(round) => round.split(&mut |payload, answer, gate| {
-                    self.incoming.push(Incoming::proposal(payload, answer, gate));
+                    self.incoming.push(Incoming::Proposal { payload, answer, gate });
                 }),
                 other => self.incoming.push(other),
             }
@@ -409,11 +383,8 @@ impl Replica {
         let mut position = Position { term: admitted.term, index: admitted.first.prev() };
         for incoming in self.incoming.drain(..) {
             let answer = match incoming {
-                Incoming::Proposal { payload, accepted, answer, .. } => {
+                Incoming::Proposal { payload, answer, .. } => {
                     position.index = position.index.next();
-                    if let Some(accepted) = accepted {
-                        let _ = accepted.send(Ok(position));
-                    }
                     if admitted.accepted > 1 && payload.len() < GATHER_BYTES_MIN {
                         merger.copy(&payload);
                     } else {

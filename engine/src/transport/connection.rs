@@ -748,7 +748,7 @@ mod tests {
         let peer = PeerCore { node: NodeId(2), core: CoreId(0) };
         PeerConnection::new(
             peer,
-            (1, crate::wire::VERSION),
+            (1, crate::transport::wire::VERSION),
             (Duration::ZERO, 0),
             LINK_BUFFER_BYTES_MAX,
         )

@@ -31,10 +31,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::NodeId;
-#[allow(deprecated)]
-pub use crate::compat::Book;
-#[doc(hidden)]
-pub use crate::compat::BookError;
 use crate::identity::ClusterIdentity;
 use crate::limits::{HOST_BYTES_MAX, MEMBER_RECORDS_MAX, MEMBER_VERSION_MAX, MEMBERS_MAX};
 

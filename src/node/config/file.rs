@@ -215,11 +215,6 @@ impl ConfigFile {
         self.lines.contains_key(key)
     }
 
-    /// Returns a key of the parsed text for which [`Config`] has no field, if there is one.
-    pub(crate) fn extra_key(&self) -> Option<&'static str> {
-        Self::EXTRA_KEYS.into_iter().find(|key| self.has_key(key))
-    }
-
     /// Fails if the file has the placeholder for a password, and nothing has replaced it.
     pub(crate) fn check_password(&self) -> Result<(), ConfigFileError> {
         let Config { requirepass, requirepass_file, .. } = &self.config;

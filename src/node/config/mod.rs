@@ -21,8 +21,6 @@ use thiserror::Error;
 use self::admin_address::{ADMIN_PORT_OFFSET, AdminAddress};
 pub use self::file::{ConfigFile, ConfigFileError, LogFormat};
 pub use super::exposure::OpenPort;
-#[doc(hidden)]
-pub use crate::compat::FailureDetector;
 pub use crate::io::credentials::{Secret, read_text};
 #[doc(inline)]
 pub use crate::io::runtime::host_port;

@@ -57,10 +57,10 @@ use crate::versions::EventCheck;
 macro_rules! tables {
     ($($table:expr),* $(,)?) => {{
         #[allow(unused_imports)]
-        use $crate::typed::NoEvents as _;
+        use $crate::for_macros::NoEvents as _;
         $crate::TableList::new(
-            const { &[$($crate::typed::AnyTable::of($table)),*] },
-            $crate::typed::EventsOf::<Self>::EVENTS,
+            const { &[$($crate::for_macros::AnyTable::of($table)),*] },
+            $crate::for_macros::EventsOf::<Self>::EVENTS,
         )
     }};
 }

@@ -11,7 +11,7 @@ use coracle::timers::{Entry, TimerId, TimerReply};
 use coracle::{App, Apply, Client, Kind, ShardId, StateMachine};
 
 use super::{LOCAL, Notes, SHARDS, open, value};
-use crate::embedding::compat::wrappers;
+use crate::embedding::wrappers;
 use crate::support::wait::{self, SOON};
 
 /// Keeps a line for each command that is not padding. Its snapshot is the plain text.

@@ -41,7 +41,6 @@ impl Fixture {
             fixture.write(&format!("{}/Cargo.toml", krate.dir), &manifest);
             fixture.write(&format!("{}/src/lib.rs", krate.dir), HEAD);
         }
-        fixture.write("src/compat/root.rs", &format!("{HEAD}pub use crate::{{error::{{Old}}}};"));
         fixture
     }
 
@@ -289,55 +288,4 @@ fn every_source_path_in_the_architecture_exists() {
     let paths = code_spans(&prose).filter(|span| tops.iter().any(|top| span.starts_with(top)));
     let missing: Vec<&str> = paths.filter(|path| !root.join(path).exists()).collect();
     assert!(missing.is_empty(), "{missing:#?}");
-}
-
-#[test]
-fn only_compat_may_use_superseded_names() {
-    for (dir, code) in [
-        ("bench/src", "use coracle::{App, Old};"),
-        ("src", "fn f() { crate::Old::new() }"),
-        ("tools/ctl/src", "use coracle::logs::{Follower, Info};"),
-        ("tests/embedding", "#![allow(dead_code, clippy::disallowed_methods)]"),
-        ("engine/src", "#[allow(unused, deprecated)] fn f() {}"),
-        ("src", "#![allow(warnings)]\npub use a::B;"),
-        ("bench/src", "use coracle_engine::tier::A;"),
-    ] {
-        let (fixture, text) = (Fixture::new(), format!("{HEAD}{code}"));
-        fixture.write(&format!("{dir}/compat/old.rs"), &text);
-        fixture.write(&format!("{dir}/new.rs"), &text);
-        fixture.caught(Rule::DependencyDirection, &format!("{dir}/new.rs"), 2);
-    }
-}
-
-#[test]
-fn only_exports_tests_and_listed_files_may_name_compat() {
-    for code in [
-        "use crate::compat;",
-        "use crate::{A, compat::detect};",
-        "pub(crate) use crate::compat::Old;",
-        "fn f() { super::compat::old() }",
-    ] {
-        let code = format!("pub use crate::compat::{{\n    Released,\n}};\n{code}");
-        code_is_caught("engine/src/a.rs", &code, Rule::DependencyDirection, 5);
-    }
-    let import = "use crate::compat::Old;";
-    for path in ["src/compat/a.rs", "tools/server/src/a.rs", "src/a/tests.rs"] {
-        code_passes(path, import);
-    }
-    code_passes("src/lib.rs", &format!("mod compat;\n#[cfg(test)]\nmod tests {{ {import} }}"));
-}
-
-#[test]
-fn each_child_of_compat_is_a_module_of_its_own() {
-    let fixture = Fixture::new();
-    let write = |path: &str, code: &str| {
-        fixture.write(&format!("engine/src/{path}"), &format!("{HEAD}{code}"));
-    };
-    write("core/lifecycle/kind_check.rs", "use crate::compat::detect;");
-    write("compat/mod.rs", "mod detect; mod open; struct Old;");
-    write("compat/open.rs", "use crate::core::Core;");
-    write("compat/detect/mod.rs", "use super::Old;");
-    assert_eq!(fixture.findings(), []);
-    write("compat/detect/log.rs", "use crate::core::Core;");
-    fixture.caught(Rule::ImportCircle, "engine/src/compat/detect/log.rs", 2);
 }

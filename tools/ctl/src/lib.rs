@@ -34,7 +34,6 @@ mod certs;
 pub mod client;
 pub mod cluster;
 mod commands;
-mod compat;
 mod contents;
 mod date;
 mod disk;

@@ -16,9 +16,9 @@ use coracle::hook::LeaderHook;
 use coracle::limits::PAYLOAD_BYTES_MAX;
 use coracle::snapshot::{Restore, SnapshotError, SnapshotStream};
 use coracle::{Apply, ShardId, StateMachine};
-use coracle_engine::layers::long::{self, LongEntries};
-use coracle_engine::layers::register::Register;
-use coracle_engine::layers::session;
+use coracle_engine::wrappers::Sessions;
+use coracle_engine::wrappers::long::{self, LongEntries};
+use coracle_engine::wrappers::register::Register;
 
 use super::kv::{Kv, Replies, op};
 use super::limits::PAYLOADS_PER_CORE_BYTES_MAX;
@@ -42,9 +42,6 @@ pub(super) fn note_long_payload(id: u64, payload: &Bytes) {
         }
     });
 }
-
-#[allow(clippy::disallowed_types, reason = "the stored format has sessions inside other layers")]
-type Sessions<M> = session::Sessions<M>;
 
 pub(super) type Layered<M> = Register<LongEntries<Sessions<M>>>;
 

@@ -3,7 +3,7 @@
 //! because their number and sizes depend on how messages and writes happened to be batched.
 //!
 //! `cargo test an_idle_replica -- --nocapture` prints the value. Resident memory is higher, and
-//! `coracle-bench idle` measures that.
+//! `coracle-bench scenario idle` measures that.
 
 #![allow(unsafe_code, reason = "an allocator that counts")]
 

@@ -1,6 +1,6 @@
 //! Tests of bounded logs and streaming snapshots with real processes. Memory and disk stay within
 //! their budgets, a node that was down or lost its data recovers, a restart loses nothing, and
-//! damage is reported and contained. The sizes are scaled down; `coracle-bench tiers` uses
+//! damage is reported and contained. The sizes are scaled down; `coracle-bench scenario` uses
 //! realistic ones.
 
 use std::collections::BTreeMap;

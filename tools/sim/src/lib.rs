@@ -40,7 +40,6 @@ mod client;
 mod client_env;
 mod clock;
 mod cluster;
-mod compat;
 #[cfg(feature = "server")]
 pub mod connections;
 pub mod disk;
@@ -87,7 +86,7 @@ pub mod world;
 
 pub use campaign::{Campaign, Counterexample, Failed, Total};
 pub use client::Tally;
-pub use compat::timers;
+pub mod timers;
 pub use plan::Plan;
 #[doc(hidden)]
 pub use releases::ONE_IN as SEEDS_PER_UPGRADE;

@@ -25,7 +25,6 @@ use coracle_engine::layers::session::{
 use coracle_engine::{ShardId, StateMachine};
 use fastrand::Rng;
 
-use super::compat::wrap_in_sessions;
 use super::settings::{Settings, log_uniform, one_of};
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
@@ -431,4 +430,10 @@ impl<W: Workload> Workload for WithSessions<W> {
     fn verdict(&mut self) -> Result<(), String> {
         self.inner.verdict()
     }
+}
+
+/// Wraps `machine` in sessions. Unlike the applier's own, these are inside the machine that
+/// [`Watch`](crate::checks::Watch) checks, so it sees whole entries and compares the session tables.
+pub(crate) fn wrap_in_sessions(machine: Box<dyn StateMachine>) -> Box<dyn StateMachine> {
+    Box::new(coracle_engine::wrappers::Sessions::new(machine))
 }

@@ -197,14 +197,7 @@ pub trait Workload: 'static {
     /// accepts these requests because [`StateMachine::frees_space`] returns true for them. Outcomes
     /// are reported as for [`Workload::final_read`]. Returns `None` after the last request, or if
     /// the workload has none.
-    fn free_space(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)> {
-        #[allow(deprecated, reason = "existing workloads implement the old method")]
-        self.relief(number, ask)
-    }
-
-    /// The former name of [`Workload::free_space`].
-    #[deprecated(since = "0.2.0", note = "implement `free_space` instead")]
-    fn relief(&mut self, _number: usize, _ask: Ask<'_>) -> Option<(String, Request)> {
+    fn free_space(&mut self, _number: usize, _ask: Ask<'_>) -> Option<(String, Request)> {
         None
     }
 

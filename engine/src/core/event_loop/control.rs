@@ -61,10 +61,6 @@ impl<E: Env> Core<E> {
             | Command::ProposeRound { .. }
             | Command::ProposeBatch { .. }
             | Command::Query { .. } => unreachable!("the turn handles these itself"),
-            Command::ReadFeed { shard, read, answer } => {
-                let lanes = self.commands.feed_lanes.clone();
-                self.admission().read_feed(shard, read, lanes, answer);
-            }
             Command::Reconfigure { shard, change, answer } => {
                 self.admission().reconfigure(shard, change, answer);
             }

@@ -318,8 +318,8 @@ impl<E: Env> Core<E> {
     #[inline]
     fn on_command(&mut self, command: Command) {
         match command {
-            Command::Propose { shard, payload, accepted, answer } => {
-                self.admission().propose(shard, payload, accepted, answer.into());
+            Command::Propose { shard, payload, answer } => {
+                self.admission().propose(shard, payload, None, answer.into());
             }
             Command::ProposeRound { shard, calls, responder } => {
                 let round =

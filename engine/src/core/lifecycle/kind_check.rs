@@ -13,8 +13,6 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::compat::detect;
-use crate::compat::layers::observe::observe;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::lifecycle::blueprint::Made;
 use crate::core::lifecycle::kinds::CreatedShards;
@@ -22,12 +20,14 @@ use crate::core::lifecycle::machines::CheckedOpenError;
 use crate::core::lifecycle::open::ask_members;
 use crate::directory::{Definition, Directory};
 use crate::env::Env;
+use crate::legacy::detect;
 use crate::log::Storage;
 use crate::machine::layers::{Layer, LayerMap, stack};
 use crate::machine::panics::contain_panic;
 use crate::raft::StartError;
 use crate::snapshot::SnapshotStore;
 use crate::transport::wire::client::{AnyRequest, AnyResponse, Request};
+use crate::wrappers::observe::observe;
 use crate::{CoreId, NodeId, ShardId};
 
 /// The node services that the check of kinds requires.

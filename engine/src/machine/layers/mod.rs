@@ -1,5 +1,4 @@
-//! The entries and tables of [client sessions](session) and of the [timers] that clients set, and
-//! wrappers that add [long entries](long) or a [register] to a state machine.
+//! The entries and tables of [client sessions](session) and of the [timers] that clients set.
 //!
 //! Their state is replicated with that of the machine, and precedes it in snapshots.
 
@@ -15,6 +14,5 @@ pub(crate) mod testing;
 pub mod timers;
 pub(crate) mod varint;
 
-pub use crate::compat::layers::{long, register};
 pub use crate::machine::layer::Layer;
 pub use map::{LayerMap, LayerRun};

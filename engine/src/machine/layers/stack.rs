@@ -112,12 +112,12 @@ mod tests {
 
     use super::Layer::{SessionsOverOldLog, TimersOverOldLog};
     use super::*;
-    use crate::compat::layers::observe::observe;
-    use crate::machine::layers::long::LongEntries;
-    use crate::machine::layers::register::Register;
-    use crate::machine::layers::session::Sessions;
     use crate::machine::layers::testing::apply;
-    use crate::machine::layers::timers::Timers;
+    use crate::wrappers::Sessions;
+    use crate::wrappers::Timers;
+    use crate::wrappers::long::LongEntries;
+    use crate::wrappers::observe::observe;
+    use crate::wrappers::register::Register;
     use crate::{Apply, StateMachine};
 
     /// Replies with the payload minus its first byte.

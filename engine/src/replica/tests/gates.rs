@@ -7,7 +7,7 @@ type Outcome = oneshot::Receiver<Result<Committed, ProposeError>>;
 
 fn queue(shard: &mut Replica, gate: Option<Gate>) -> Outcome {
     let (answer, outcome) = oneshot::channel();
-    shard.propose_part(Bytes::from_static(b"x"), answer.into(), gate);
+    shard.propose(Bytes::from_static(b"x"), gate, answer.into());
     outcome
 }
 

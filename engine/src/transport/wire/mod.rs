@@ -67,9 +67,6 @@ pub use machines::MachineNotes;
 pub(crate) use machines::{Note, Stage, Stages, Topic};
 pub use out::OutBuf;
 
-#[allow(deprecated)]
-pub use crate::compat::Pulse;
-
 /// Returns `true` if `received` starts with a TLS alert or handshake record instead of a frame.
 #[must_use]
 pub fn is_tls(received: &[u8]) -> bool {

@@ -7,7 +7,6 @@ mod bundles;
 mod catalog;
 mod client_messages;
 mod commands;
-mod compat;
 mod config;
 mod echo;
 mod feed_files;
@@ -20,10 +19,12 @@ mod rdb;
 mod reply;
 mod resp;
 mod script;
+mod session;
 mod snapshot;
 mod store;
 mod store_shard;
 mod store_state;
+mod timers;
 mod transfer;
 mod wal_batch;
 mod wal_image;
@@ -46,8 +47,8 @@ pub const TARGETS: &[Target] = &[
     backup::TARGET,
     manifest::TARGET,
     transfer::TARGET,
-    compat::session::TARGET,
-    compat::timers::TARGET,
+    session::TARGET,
+    timers::TARGET,
     admin::TARGET,
     balancer::TARGET,
     catalog::TARGET,

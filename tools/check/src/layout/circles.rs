@@ -1,10 +1,8 @@
 //! Finds import cycles among the top-level modules of a crate. A module in a cycle cannot be
 //! understood on its own.
 //!
-//! Nested modules may import each other, and unit tests may import anything. Re-exporting a
-//! superseded name from `compat` does not count as an import. A name that is imported through the
-//! crate root counts as an import of the module that the root has it from. Each child of
-//! `compat` counts as a top-level module, because they have only their age in common.
+//! Nested modules may import each other, and unit tests may import anything. A name that is imported
+//! through the crate root counts as an import of the module that the root has it from.
 
 mod names;
 
@@ -13,9 +11,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use self::names::Names;
 use super::tokens::{self, NamedPath};
 use super::{Finding, Rule};
-
-/// The start of a re-export that keeps a superseded name at its released path.
-const COMPAT_EXPORT: &str = "pub use crate::compat::";
 
 /// Path and line of an import.
 type Place = (String, usize);
@@ -43,9 +38,8 @@ impl Modules {
         if ["lib.rs", "main.rs"].contains(&inner) {
             self.names.add(&[], code);
         } else {
-            let code = code.replace(COMPAT_EXPORT, "pub use superseded::");
-            self.names.add(&module, &code);
-            let named = tokens::paths(&code).unwrap_or_default();
+            self.names.add(&module, code);
+            let named = tokens::paths(code).unwrap_or_default();
             self.files.push(File { path: path.to_owned(), module, named });
         }
     }
@@ -57,10 +51,8 @@ impl Modules {
             let Some(own) = self.names.top_module(&[], module) else { continue };
             let known = imports.0.entry(own.clone()).or_default();
             for NamedPath { segments, line, .. } in named {
-                // `mod child;` is not an import.
-                let is_declaration = own == "compat" && segments.len() == 1;
                 let other = self.names.top_module(module, segments);
-                if let Some(other) = other.filter(|it| *it != own && !is_declaration) {
+                if let Some(other) = other.filter(|it| *it != own) {
                     known.entry(other).or_insert_with(|| (path.clone(), *line));
                 }
             }

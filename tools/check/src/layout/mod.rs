@@ -8,7 +8,6 @@
 //! * [`manifest`] checks the manifests.
 //! * [`source`] checks one Rust file.
 //! * `circles` finds import cycles among the modules of a crate.
-//! * `superseded` finds uses of superseded names, and imports of `compat`.
 //!
 //! The checker cannot see names introduced by another crate's macro.
 
@@ -16,7 +15,6 @@ mod circles;
 pub mod manifest;
 pub mod policy;
 pub mod source;
-mod superseded;
 mod tokens;
 
 use std::fmt;
@@ -29,7 +27,7 @@ use thiserror::Error;
 /// A layout rule. Its name appears in messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Rule {
-    /// Dependencies between workspace crates go in one direction, and never to superseded names.
+    /// Dependencies between workspace crates go in one direction.
     DependencyDirection,
     /// Only the root package depends on the runtime and on io_uring.
     RuntimeOwner,
@@ -105,7 +103,6 @@ pub fn check(root: &Path) -> Result<Vec<Finding>, LayoutError> {
     let mut findings = Vec::new();
     let workspace = read(root, "Cargo.toml")?;
     manifest::check_workspace(&workspace, &mut findings);
-    let old_paths = superseded::OldPaths::new(&read(root, superseded::ROOT_ALIASES)?);
     for krate in policy::CRATES {
         let path = join(krate.dir, "Cargo.toml");
         manifest::check_crate(krate, &path, &read(root, &path)?, &mut findings);
@@ -113,10 +110,8 @@ pub fn check(root: &Path) -> Result<Vec<Finding>, LayoutError> {
         for path in rust_files(root, krate.dir)? {
             let text = read(root, &path)?;
             source::check(&path, &text, &mut findings);
-            old_paths.check(&path, &text, &mut findings);
             findings.extend(unused_tests(root, &path));
             if let Some(inner) = path.strip_prefix(&src) {
-                superseded::check_imports(&path, inner, &text, &mut findings);
                 modules.add(&path, inner, &text);
             }
         }

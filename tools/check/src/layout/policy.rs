@@ -120,26 +120,3 @@ pub const WITHOUT_CODE: &str = "tests/features";
 
 /// The package that owns the runtime.
 pub const RUNTIME_OWNER: &str = "coracle";
-
-/// The places that may name a `compat` module outside `pub use`, besides itself and unit tests.
-pub const IMPORTERS_OF_COMPAT: &[&str] = &[
-    "engine/src/core/lifecycle/kind_check.rs",
-    "tools/server/src/",
-    // These decode released errors that have only a message.
-    "tools/ctl/src/backup/mod.rs",
-    "tools/ctl/src/client.rs",
-    // These are not part of the product, and also measure or test released programs and names.
-    "bench/",
-    "tests/fuzz/",
-    "tools/sim/",
-];
-
-/// The files that may use superseded names, besides the `compat` modules and their tests.
-pub const USERS_OF_OLD_NAMES: &[&str] = &[
-    // These define old names: paths, and methods of released traits.
-    "engine/src/machine/contract.rs",
-    "src/lib.rs",
-    "tools/sim/src/workload.rs",
-    // The server's stored format has sessions inside other layers.
-    "tools/server/src/machine.rs",
-];

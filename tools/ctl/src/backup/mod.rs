@@ -164,7 +164,9 @@ pub(super) fn restore(session: &mut Session, args: &RestoreArgs) -> Result<Done,
     let (mut manifest, path) = (Manifest::read(&args.dir)?, args.dir.join(KEYS));
     let source = Source::open(&path).map_err(|error| {
         // Drop the advice after the cause, which is meant for files from Redis.
-        let cause = crate::compat::without_advice(&error);
+        // The advice that follows the cause is for another command.
+        let message = error.to_string();
+        let cause = message.split_once("; ").map_or(&*message, |(cause, _)| cause);
         CtlError::Unfit(format!("{cause}; the backup cannot be used"))
     })?;
     if format!("{:016x}", source.checksum) != manifest.checksum {

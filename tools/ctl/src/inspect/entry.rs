@@ -6,12 +6,12 @@ use coracle::ShardId;
 use coracle::sessions::{Entry as SessionEntry, OrderedEntry};
 use coracle_engine::layers::session::RoundHeader;
 use coracle_engine::layers::session::{Cancellation, KnownIndexes};
-use coracle_engine::layers::{long, register};
 use coracle_engine::mail;
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{EntryKind, Readmission};
 use coracle_engine::stored::StoredEntry;
 use coracle_engine::versions::Marker;
+use coracle_engine::wrappers::{long, register};
 use coracle_server::kv::op::{
     Expiry, Fence, List, Op, Payload, Read, SetIf, SetReply, Step, Write, expire_if,
 };

@@ -14,7 +14,7 @@ use coracle::config::{Secret, read_text};
 use coracle::error::{CredentialsError, StartError};
 use coracle::service::{Reloaded, ServiceSetup};
 use coracle::{Client, ClientBuilder, Config, Consistency, ShardId};
-use coracle_engine::layers::register::{Content, WRITTEN};
+use coracle_engine::wrappers::register::{Content, WRITTEN};
 use futures_channel::oneshot;
 
 use super::table::Table;

@@ -5,8 +5,8 @@ use coracle::error::ProposeError;
 use coracle::limits::PAYLOAD_BYTES_MAX;
 use coracle::service::{CorePending, Env};
 use coracle::{Committed, ShardId};
-use coracle_engine::layers::long;
 use coracle_engine::limits::LONG_ENTRY_BYTES_MAX;
+use coracle_engine::wrappers::long;
 
 use super::context::{CommandResult, Context, Step};
 use super::once::{Once, SessionCommand};

@@ -331,25 +331,6 @@ impl Steps {
         self.encoded.put_slice(reply);
     }
 
-    /// Returns these steps with `replies` inserted. Each reply comes with the number of steps
-    /// before it, in ascending order.
-    #[deprecated = "call `push_reply` while adding the steps"]
-    #[must_use]
-    pub fn with_replies(&self, replies: &[(usize, Bytes)]) -> Self {
-        let mut all = Self::default();
-        let (mut fields, mut replies) = (Fields(&self.encoded), replies.iter().peekable());
-        for at in 0..=self.count {
-            while let Some((_, reply)) = replies.next_if(|(place, _)| *place <= at) {
-                all.push_reply(reply);
-            }
-            if let Some(step) = fields.bytes() {
-                all.count += 1;
-                put_bytes(&mut all.encoded, step);
-            }
-        }
-        all
-    }
-
     pub(super) fn decoded(&self) -> impl Iterator<Item = Step<'_>> {
         let mut fields = Fields(&self.encoded);
         std::iter::from_fn(move || fields.bytes()).filter_map(Step::decode)

@@ -1,7 +1,7 @@
 //! Tests of values longer than a log entry, on servers that allow them.
 
 use coracle_engine::core::testing::change_view;
-use coracle_engine::layers::long;
+use coracle_engine::wrappers::long;
 use proptest::prelude::*;
 
 use super::world::{TestClient, World, command, request, view};

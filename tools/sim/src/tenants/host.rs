@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle::App;
-use coracle::node::{CatalogHost, Switchboard};
+use coracle::{CatalogHost, Switchboard};
 use coracle_engine::core::{Blueprint, CoreConfig, CreatedShards, Kinds};
 use coracle_engine::directory::{Definition, Directory, Update};
 use coracle_engine::durable::{DurableShards, Workers};

@@ -321,8 +321,9 @@ mod tests {
     use super::*;
     use crate::ShardId;
     use crate::machine::hook::LeaderHook;
-    use crate::machine::layers::session::{SessionLimits, Sessions};
+    use crate::machine::layers::session::SessionLimits;
     use crate::machine::layers::testing::{self, Nothing};
+    use crate::wrappers::Sessions;
 
     /// Sessions must expire without waiting for all clocks to catch up with a previous leader whose
     /// clock was ahead.

@@ -90,7 +90,7 @@ pub(crate) const APPLIED_BYTE: u8 = VERSION | status::APPLIED;
 
 pub(crate) const MALFORMED_BYTE: u8 = VERSION | status::MALFORMED;
 
-/// A log entry in the format of [`Sessions`](super::Sessions).
+/// A log entry in the format of [`Sessions`](crate::wrappers::Sessions).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
     /// A payload for the inner machine, outside of any session.

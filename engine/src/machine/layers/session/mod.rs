@@ -115,7 +115,6 @@ mod table;
 
 use std::fmt;
 
-pub use crate::compat::layers::sessions::Sessions;
 pub(crate) use admit::{ReplySlot, ShardSessions};
 pub use bounds::SessionLimits;
 pub use cancel::Cancellation;

@@ -15,11 +15,10 @@ use coracle_wal::AlignedBuf;
 use proptest::prelude::*;
 
 use crate::limits::SESSION_REPLY_COST_BYTES;
-use crate::machine::layers::session::{
-    Entry, RequestId, SessionId, SessionLimits, SessionReply, Sessions,
-};
+use crate::machine::layers::session::{Entry, RequestId, SessionId, SessionLimits, SessionReply};
 use crate::machine::layers::testing::{Nothing, apply};
 use crate::machine::sink::ChunkSink;
+use crate::wrappers::Sessions;
 use crate::{
     Apply, BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
     restore_chunks,

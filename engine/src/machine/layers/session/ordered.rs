@@ -20,7 +20,7 @@ use crate::machine::layers::session::{RequestId, RoundHeader, SessionId};
 use crate::machine::layers::varint;
 use crate::{Payloads, Replies, SealedBatch};
 
-/// A session entry that is applied only after its predecessor. [`Sessions`](super::Sessions)
+/// A session entry that is applied only after its predecessor. [`Sessions`](crate::wrappers::Sessions)
 /// accepts these in addition to [`Entry`](super::Entry).
 ///
 /// An entry that would leave a gap gets the reply [`WindowFull`](super::SessionReply::WindowFull).

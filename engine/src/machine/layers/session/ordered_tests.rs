@@ -9,7 +9,7 @@ use super::SessionReply::{
 };
 use super::{
     Entry, KnownIndexes, OrderedEntry, Owner, RequestId, RoundHeader, SessionId, SessionLimits,
-    SessionReply, Sessions, separate,
+    SessionReply, separate,
 };
 use crate::limits::{
     SESSION_CALLS_MAX, SESSION_INDEXES_MAX, SESSION_REPLY_COST_BYTES, SESSION_WINDOW_MAX,
@@ -18,6 +18,7 @@ use crate::limits::{
 use crate::machine::layers::testing;
 use crate::machine::replies::RunReplies;
 use crate::machine::versions::{Rules, scope};
+use crate::wrappers::Sessions;
 use crate::{
     Apply, ApplyRun, LogIndex, Payloads, Restore, ShardId, SnapshotBuffer, SnapshotError,
     SnapshotStream, StateMachine, Term, restore_chunks,

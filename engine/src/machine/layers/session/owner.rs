@@ -116,8 +116,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::machine::layers::session::{RequestId, SessionReply, Sessions};
+    use crate::machine::layers::session::{RequestId, SessionReply};
     use crate::machine::layers::testing;
+    use crate::wrappers::Sessions;
     use crate::{Apply, StateMachine, restore_chunks, snapshot_chunks};
 
     const ALICE: Owner = Owner(1);

@@ -80,7 +80,6 @@ mod table;
 
 use std::fmt;
 
-pub use crate::compat::layers::timers::Timers;
 pub(crate) use admit::ClientTimers;
 pub use bounds::TimerLimits;
 pub use codec::{Entry, Malformed, TimerReply};

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use coracle::node::fuzzing::has_roles_and_layers;
+use coracle::fuzzing::has_roles_and_layers;
 use coracle::stored_node::StoredNode;
 use coracle_engine::directory::FIRST_CREATED;
 use serde_json::json;

@@ -3,7 +3,7 @@
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
 
-use coracle::node::fuzzing::http_response;
+use coracle::fuzzing::http_response;
 use coracle::status::ClusterUuid;
 use coracle::versions::Refusal;
 use coracle::{FeedPosition, Member};
@@ -16,7 +16,7 @@ use super::Format;
 pub(super) const ACL: Format = Format {
     name: "acl",
     parse: |data| {
-        let file = coracle::decode_text(data).ok().and_then(|text| encode_acl_file(&text));
+        let file = coracle::fuzzing::decode_text(data).ok().and_then(|text| encode_acl_file(&text));
         let Some(stored) = file.or_else(|| reencode_users(data)) else { return false };
         assert_eq!(reencode_users(stored.as_bytes()), Some(stored));
         true

@@ -59,12 +59,7 @@ impl Names {
     /// Returns the top-level module that `path` leads to when it is written in `module`.
     pub(super) fn top_module(&self, module: &[String], path: &[String]) -> Option<String> {
         let found = self.resolve(module, path, STEPS_MAX)?;
-        match found.get(..2) {
-            Some(child) if child[0] == "compat" && self.scopes.contains_key(child) => {
-                Some(child.join("::"))
-            }
-            _ => self.with_files.get(found.first()?).cloned(),
-        }
+        self.with_files.get(found.first()?).cloned()
     }
 
     /// Returns `path` as seen from the root, or `None` if it names nothing in this crate. It stops

@@ -53,10 +53,12 @@ mod tests {
 
     use super::*;
     use crate::limits::LONG_PART_BYTES_MAX;
-    use crate::machine::layers::long::{LongEntries, parts};
-    use crate::machine::layers::register::{Content, Register};
-    use crate::machine::layers::session::{self, Sessions};
-    use crate::machine::layers::timers::{Entry, TimerId, Timers};
+    use crate::machine::layers::session::{self};
+    use crate::machine::layers::timers::{Entry, TimerId};
+    use crate::wrappers::Sessions;
+    use crate::wrappers::Timers;
+    use crate::wrappers::long::{LongEntries, parts};
+    use crate::wrappers::register::{Content, Register};
     use crate::{
         Apply, BufferedSnapshot, LogIndex, Payloads, ShardId, SnapshotError, SnapshotStream, Term,
         snapshot_chunks,

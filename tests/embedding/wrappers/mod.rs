@@ -1,8 +1,13 @@
 //! Kinds whose machines the application itself wraps in `Sessions` or `Timers`.
 
+mod changed_kinds;
+mod timers;
+
 use bytes::{Bytes, BytesMut};
+use coracle::sessions::Sessions;
 use coracle::snapshot::{Restore, SnapshotError, SnapshotStream};
-use coracle::{Apply, Kind, Sessions, StateMachine, Timers};
+use coracle::timers::Timers;
+use coracle::{Apply, Kind, StateMachine};
 
 use crate::embedding::machines::Counter;
 

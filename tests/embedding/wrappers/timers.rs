@@ -5,15 +5,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::error::ClientError;
+use coracle::hook::{HookCall, HookTimes, LeaderHook};
+use coracle::status::Layer;
 use coracle::testing::MemoryCluster;
-use coracle::timers::{Entry, TimerReply};
-use coracle::{
-    App, Apply, Consistency, HookCall, HookTimes, Kind, Layer, LeaderHook, Node, NodeHandle,
-    NodeId, ShardId, StateMachine, Timers,
-};
+use coracle::timers::{Entry, TimerReply, Timers};
+use coracle::{App, Apply, Consistency, Error, Kind, NodeHandle, NodeId, ShardId, StateMachine};
 use futures_executor::block_on;
 
-use crate::embedding::cluster::{Cluster, until};
+use crate::embedding::cluster::{Cluster, open, until};
 use crate::embedding::machines::{Counter, counter};
 use crate::embedding::session_expiry::sum;
 use crate::embedding::versions::bytes::{FORGETFUL, NEW, total};
@@ -56,12 +55,17 @@ fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
+/// Returns an application whose shards have timers, and no sessions.
+fn timed<M: StateMachine + 'static>(
+    shards: u32,
+    make: impl Fn() -> M + Send + Sync + 'static,
+) -> App {
+    App::new().fixed("timed", Kind::bytes(move |_| Timers::new(make())).without_sessions(), shards)
+}
+
 fn start(beat: Option<Duration>) -> Cluster {
     let mut cluster = Cluster::new(3, 2);
-    let machine = move |_| {
-        Box::new(Timers::new(Journal { lines: Vec::new(), beat })) as Box<dyn StateMachine>
-    };
-    cluster.start_all(|config| Node::builder(config, machine));
+    cluster.start_app(&timed(2, move || Journal { lines: Vec::new(), beat }));
     cluster
 }
 
@@ -144,7 +148,7 @@ fn a_shard_sleeps_until_its_next_timer_is_due() {
 
 #[test]
 fn timers_fire_in_a_cluster_in_memory() {
-    let cluster = MemoryCluster::start(|_| Box::new(Timers::new(Counter::default()))).unwrap();
+    let cluster = MemoryCluster::for_app(&timed(1, Counter::default)).unwrap();
     let (client, shard) = (cluster.client(), ShardId(0));
     let set = Entry::Set { at_ms: unix_ms() + 50, payload: Bytes::new() }.encode();
     client.propose(shard, set).wait().unwrap();
@@ -159,15 +163,18 @@ fn a_payload_that_the_timers_drop_is_not_acknowledged() {
     let cluster = MemoryCluster::builder().nodes(1).start_app(&app).unwrap();
     let client = cluster.client();
     assert_eq!(client.layers(SHARD).wait(), Ok(Some(vec![Layer::Sessions, Layer::Timers])));
-    let error = client.propose_once(SHARD, "+1").wait().unwrap_err();
-    assert!(matches!(&error, ClientError::Rejected(why) if why.contains("has timers")), "{error}");
+    let error = open::<Bytes>(&client, SHARD).write("+1").wait().unwrap_err();
+    assert!(
+        matches!(&error, Error::NotApplied(ClientError::Rejected(why)) if why.contains("has timers")),
+        "{error}"
+    );
 }
 
 #[test]
 fn a_timer_that_the_program_cannot_read_waits_for_one_that_can() {
     let (node, shard) = (NodeId(1), ShardId(0));
-    let program = |release| move |_| Box::new(Timers::new(total(release))) as Box<dyn StateMachine>;
-    let cluster = MemoryCluster::builder().nodes(1).start(program(NEW)).unwrap();
+    let program = |release| timed(1, move || total(release));
+    let cluster = MemoryCluster::builder().nodes(1).start_app(&program(NEW)).unwrap();
     let propose = |entry: Entry| {
         let committed = cluster.client_of(node).unwrap().propose(shard, entry.encode()).wait();
         committed.map(|it| TimerReply::decode(&it.reply).unwrap())
@@ -177,9 +184,9 @@ fn a_timer_that_the_program_cannot_read_waits_for_one_that_can() {
         panic!()
     };
     cluster.snapshot(shard).unwrap();
-    cluster.restart_with(node, program(FORGETFUL)).unwrap();
+    cluster.upgrade(node, &program(FORGETFUL)).unwrap();
     assert!(propose(Entry::Fire { timer, now_ms: at_ms }).unwrap_err().outcome_is_unknown());
-    cluster.restart_with(node, program(NEW)).unwrap();
+    cluster.upgrade(node, &program(NEW)).unwrap();
     assert_eq!(propose(Entry::Plain("1".into())), Ok(TimerReply::Applied(vec![0, 0, 0, 6].into())));
 }
 

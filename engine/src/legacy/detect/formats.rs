@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::LogIndex;
-use crate::machine::layers::{Layer, long, register, session, timers};
+use crate::machine::layers::{Layer, session, timers};
+use crate::wrappers::{long, register};
 
 /// The indexes and payloads of some entries of a shard.
 pub(super) type Sample = Vec<(LogIndex, Bytes)>;

@@ -1,6 +1,4 @@
-//! Sessions, through the superseded wrapper around a state machine that does almost nothing.
-
-#![allow(clippy::disallowed_types, reason = "the wrapper runs the applier's loop without a node")]
+//! Sessions around a state machine that does almost nothing. The wrapper runs the applier's loop without a node.
 
 use std::cell::LazyCell;
 

@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use coracle_engine::layers::session::{
-    ClientSession, Entry, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply, Sessions,
+    ClientSession, Entry, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply,
 };
+use coracle_engine::wrappers::Sessions;
 
 use crate::targets::echo::{self, Echo};
 use crate::{Memory, Seed, Target};

@@ -1,5 +1,4 @@
-//! Tests of `typed::machine`, whose result a program can wrap, or call with bytes that no leader
-//! has checked.
+//! Tests of a typed machine that is called with bytes which no leader has checked.
 
 use std::assert_matches;
 use std::cell::Cell;
@@ -7,12 +6,12 @@ use std::fmt;
 
 use bytes::{Bytes, BytesMut};
 use coracle::error::ClientError;
-use coracle::sessions::{Entry, SessionReply};
+use coracle::sessions::{Entry, SessionReply, Sessions};
+use coracle::snapshot::{SnapshotError, restore_chunks, snapshot_chunks};
 use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
 use coracle::{
-    Apply, Error, LogIndex, Machine, NodeId, Sessions, SnapshotError, StateMachine, Term,
-    restore_chunks, snapshot_chunks, typed,
+    App, Apply, Context, Error, Kind, LogIndex, Machine, NodeId, StateMachine, Tables, Term,
 };
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -22,8 +21,13 @@ use crate::embedding::typed::{ADD, Change, Last, NewStock, REPLY, Raw, STATE, St
 use crate::embedding::versions::releases::v1;
 use crate::embedding::versions::{bonus, deposit, interest};
 
+/// Returns the state of an empty shard of `Kind::of::<M>()`.
+fn shard_of<M: Machine>() -> Box<dyn StateMachine> {
+    Box::new(Sessions::new(coracle::fuzzing::in_memory::<M>()))
+}
+
 /// Applies an encoded command outside a session, and returns the encoded reply.
-pub fn apply(machine: &mut dyn StateMachine, command: &[u8]) -> Bytes {
+fn apply(machine: &mut dyn StateMachine, command: &[u8]) -> Bytes {
     let payload = &Entry::Plain(Bytes::copy_from_slice(command)).encode();
     let mut reply = BytesMut::new();
     machine.apply(Apply { shard: SHARD, index: LogIndex(1), term: Term(1), payload }, &mut reply);
@@ -51,7 +55,7 @@ fn snapshot_with(state: &'static [u8]) -> Vec<Vec<u8>> {
 /// Checks that `request` is refused as a command and as a query, and that the state is unchanged.
 #[track_caller]
 fn assert_undecodable<M: Machine>(request: &[u8], reason: &str) {
-    let mut machine = typed::machine::<M>(SHARD);
+    let mut machine = shard_of::<M>();
     let before = snapshot(&mut machine);
     assert_eq!(apply(&mut machine, request), b"\x01\x02"[..]);
     assert_eq!(snapshot(&mut machine), before);
@@ -62,11 +66,11 @@ fn assert_undecodable<M: Machine>(request: &[u8], reason: &str) {
 
 #[test]
 fn replies_and_snapshots_match_the_golden_bytes() {
-    let mut machine = typed::machine::<Stock>(SHARD);
+    let mut machine = shard_of::<Stock>();
     assert_eq!(query(&machine, TEA), b"\x01\x01\xf6"[..]);
     assert_eq!(apply(&mut machine, ADD), REPLY);
     assert_eq!(snapshot(&mut machine), snapshot_with(STATE));
-    for mut machine in [typed::machine::<Stock>(SHARD), typed::machine::<NewStock>(SHARD)] {
+    for mut machine in [shard_of::<Stock>(), shard_of::<NewStock>()] {
         restore_chunks(&mut machine, snapshot_with(STATE)).unwrap();
         assert_eq!(query(&machine, TEA), REPLY);
     }
@@ -80,7 +84,7 @@ fn a_snapshot_that_does_not_decode_is_refused() {
         (&STATE[..9], "truncated"),
     ];
     for (state, reason) in cases {
-        let mut machine = typed::machine::<Stock>(SHARD);
+        let mut machine = shard_of::<Stock>();
         let error = restore_chunks(&mut machine, snapshot_with(state)).unwrap_err();
         assert!(matches!(error, SnapshotError::Damaged(_)), "{error}");
         assert!(["Stock", reason].iter().all(|it| error.to_string().contains(it)), "{error}");
@@ -94,7 +98,7 @@ fn a_state_that_could_not_be_restored_gives_no_snapshot() {
         #[serde(skip_serializing)]
         _count: u64,
     }
-    let error = typed::machine::<Last<Lossy>>(SHARD).snapshot().err().unwrap();
+    let error = shard_of::<Last<Lossy>>().snapshot().err().unwrap();
     assert!(matches!(&error, SnapshotError::Abandoned(it) if it.contains("_count")), "{error}");
 }
 
@@ -121,9 +125,9 @@ fn nesting_is_limited_and_the_deepest_command_fits_a_snapshot() {
     for byte in [array, open_array, tag] {
         assert_undecodable::<Last<Tree>>(&nested(byte, 1 << 20), "more than 64 levels");
     }
-    let mut machine = typed::machine::<Last<Tree>>(SHARD);
+    let mut machine = shard_of::<Last<Tree>>();
     assert_eq!(apply(&mut machine, &nested(array, 64)), b"\x01\x00\x80"[..]);
-    restore_chunks(&mut typed::machine::<Last<Tree>>(SHARD), snapshot(&mut machine)).unwrap();
+    restore_chunks(&mut shard_of::<Last<Tree>>(), snapshot(&mut machine)).unwrap();
 }
 
 #[test]
@@ -157,7 +161,7 @@ fn a_false_length_never_reaches_a_collection() {
         }
     }
 
-    apply(&mut typed::machine::<Last<Trusting>>(SHARD), b"\x01\x82\x00\x00");
+    apply(&mut shard_of::<Last<Trusting>>(), b"\x01\x82\x00\x00");
     assert_undecodable::<Last<Trusting>>(b"\x01\x9a\xff\xff\xff\xff\x00", "truncated");
     assert_eq!(LONGEST.get(), 2);
 }
@@ -192,13 +196,15 @@ impl StateMachine for Unchecked {
 
 #[test]
 fn commands_that_no_leader_checked_keep_their_old_result_and_skips_are_reported() {
-    let cluster =
-        MemoryCluster::start(|it| Box::new(Unchecked(typed::machine::<v1::Account>(it)))).unwrap();
+    let app = |kind| App::new().fixed("account", kind, 1);
+    let unchecked = Kind::bytes(|_| Unchecked(shard_of::<v1::Account>())).without_sessions();
+    let checked = Kind::bytes(|_| shard_of::<v1::Account>()).without_sessions();
+    let cluster = MemoryCluster::for_app(&app(unchecked)).unwrap();
     let unknown = interest(cluster.client(), 7);
     assert_matches!(unknown, Err(Error::NotApplied(ClientError::Undecodable(_))));
     assert_eq!(bonus(cluster.client(), 50), Ok(0));
     for node in cluster.nodes() {
-        cluster.restart_with(node, typed::machine::<v1::Account>).unwrap();
+        cluster.upgrade(node, &app(checked.clone())).unwrap();
     }
     assert_eq!(deposit(cluster.client(), 1), 1);
     let issues = cluster.issues(NodeId(1)).unwrap();
@@ -206,4 +212,36 @@ fn commands_that_no_leader_checked_keep_their_old_result_and_skips_are_reported(
         panic!("{issues:?}")
     };
     assert!(reason.contains("Interest"), "{reason}");
+}
+
+#[test]
+fn the_commands_that_free_space_can_depend_on_the_state() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Items(i64);
+
+    impl Machine for Items {
+        type Command = i64;
+        type Query = ();
+        type Reply = ();
+        type Error = ();
+
+        fn apply(&mut self, _: &mut Context<Self>, change: i64) -> Result<(), ()> {
+            self.0 += change;
+            Ok(())
+        }
+
+        fn query(&self, _: &Tables, (): ()) -> Result<(), ()> {
+            Ok(())
+        }
+
+        fn frees_space_now(&self, change: &i64) -> bool {
+            *change < 0 && self.0 > 0
+        }
+    }
+
+    let mut machine = shard_of::<Items>();
+    let take_one = Entry::Plain(Bytes::from_static(b"\x01\x20")).encode();
+    assert!(!machine.frees_space(&take_one));
+    apply(&mut machine, b"\x01\x03");
+    assert!(machine.frees_space(&take_one));
 }

@@ -15,8 +15,8 @@ use crate::machine::replies::RunReplies;
 use crate::machine::versions::{Schema, scope, upgrade};
 use crate::{Apply, ApplyRun, Gauges, Restore, SnapshotError, SnapshotStream, StateMachine};
 
-/// Adds [client sessions](crate::layers::session) to a state machine. Superseded by `Kind`, whose
-/// shards have sessions without a wrapper.
+/// Adds [client sessions](crate::layers::session) to a state machine. The shards of a `Kind` have
+/// sessions without it.
 ///
 /// It applies [`Entry`](crate::layers::session::Entry) payloads and replies with a
 /// [`SessionReply`](crate::layers::session::SessionReply). Queries pass unchanged.

@@ -1,4 +1,4 @@
-//! Error causes that travel as text, because the released error types and the client protocol have
+//! Error causes that travel as text, because the error types and the client protocol have
 //! no other place for them.
 //!
 //! Only this file decodes such text. Other releases read it too, so it must never change.

@@ -1,0 +1,3 @@
+//! Readers of the stored formats of earlier releases.
+
+pub(crate) mod detect;
