@@ -3,7 +3,6 @@
 from .app import App, Kind, Log, Store
 from .backups import BackupInfo, Backups, MissingShard
 from .client import AsyncClient, Client
-from .compat import StateMachine
 from .entries import Committed, CommittedBatch, Entry, current_entry
 from .errors import (
     BackupDamaged,
@@ -16,7 +15,6 @@ from .errors import (
     NeedsVersion,
     NoLog,
     NotApplied,
-    OutcomeUnknown,
     OutOfMemory,
     Refused,
     Rejected,
@@ -27,10 +25,7 @@ from .errors import (
     Unknown,
 )
 from .feed import AsyncEvents, Event, Events, FeedInfo, FeedPosition, Retention, Start, Stored
-from .follower import AsyncFollower, Follower
 from .keys import AsyncScan, AsyncWatch, Change, Item, Scan, Watch
-from .log import AsyncLogClient, LogClient
-from .log_types import LogEntries, LogEntry, LogInfo
 from .machine import Context, Machine
 from .members import Member, Replicas
 from .node import Node
@@ -43,8 +38,6 @@ __all__ = [
     "App",
     "AsyncClient",
     "AsyncEvents",
-    "AsyncFollower",
-    "AsyncLogClient",
     "AsyncProducer",
     "AsyncScan",
     "AsyncShard",
@@ -66,17 +59,12 @@ __all__ = [
     "Events",
     "FeedInfo",
     "FeedPosition",
-    "Follower",
     "Gone",
     "IdInUse",
     "Item",
     "Kind",
     "Log",
-    "LogClient",
-    "LogEntries",
-    "LogEntry",
     "LogFull",
-    "LogInfo",
     "Machine",
     "Member",
     "MissingShard",
@@ -85,7 +73,6 @@ __all__ = [
     "Node",
     "NotApplied",
     "OutOfMemory",
-    "OutcomeUnknown",
     "Producer",
     "Refused",
     "Rejected",
@@ -99,7 +86,6 @@ __all__ = [
     "ShardDeleted",
     "ShardInfo",
     "Start",
-    "StateMachine",
     "Store",
     "StoreClient",
     "Stored",

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from .feed import Retention, _limits, _unsigned
-from .machine import _BaseMachine, _parts
+from .machine import Machine, _parts
 from .versions import _check_version
 
 _NAME_BYTES_MAX = 255
@@ -39,7 +39,7 @@ class _ByParameters:
     choose: Callable[[bytes], Kind | _State]
 
 
-_State = Callable[[int], _BaseMachine] | Store | Log
+_State = Callable[[int], Machine] | Store | Log
 _BUILT_IN: tuple[object, ...] = (Store, Log)
 
 
@@ -103,15 +103,13 @@ class Kind:
             return {"limits": _limits(self._retention or state.retention)}
         if isinstance(state, _ByParameters):
             return {"choose": lambda parameters: self._inherited_by(state.choose(parameters))._describe(needs_size)}
-        return {"make": lambda shard, _: _parts(state(shard), needs_size), "services": self._services()}
-
-    def _services(self) -> dict[str, object]:
         has_sessions = self._sessions != "never"
-        return {
+        services = {
             "has_sessions": has_sessions,
             "sessions_since": self._sessions if has_sessions else None,
             "limits": self._retention and _limits(self._retention),
         }
+        return {"make": lambda shard: _parts(state(shard), needs_size), "services": services}
 
     def _inherited_by(self, chosen: Kind | _State) -> Kind:
         kind = copy(_as_kind(chosen))
@@ -138,7 +136,7 @@ class App:
 
     def __init__(self) -> None:
         self._kinds: dict[str, Kind] = {}
-        self._fixed: list[tuple[str, Kind, int | None]] = []
+        self._fixed: list[tuple[str, Kind, int]] = []
 
     def kind(self, name: str, kind: Kind | _State) -> App:
         """Add a kind whose shards clients create by name, and return this app. Keep a kind while it has shards."""
@@ -159,7 +157,7 @@ class App:
 
     def _configure(self, settings: dict[str, object]) -> None:
         """Add the number of fixed shards to the settings of a node."""
-        shards = sum(count or 0 for _, _, count in self._fixed)
+        shards = sum(count for _, _, count in self._fixed)
         if not shards and not self._kinds:
             raise ValueError("the application has no shards: call App.kind or App.fixed")
         if settings.setdefault("shards", shards) != shards:

@@ -6,9 +6,10 @@ import operator
 import os
 from collections.abc import Iterable, Mapping
 
-from . import _native, compat
+from . import _native
 from ._asyncio import result
 from ._buffer import Buffer
+from ._connection import Connection
 from .backups import BackupInfo, BackupsOrPath, _open
 from .entries import Committed, CommittedBatch
 from .errors import NotApplied
@@ -34,7 +35,7 @@ def _number(shard: str | int, found: ShardInfo | None) -> int:
     return shard
 
 
-class Client(compat._ClientMethods):
+class Client(Connection):
     """A blocking client that finds leaders and retries. Threads may share it. A `with` block closes it."""
 
     @classmethod
@@ -132,7 +133,7 @@ class Client(compat._ClientMethods):
         self.close()
 
 
-class AsyncClient(compat._AsyncClientMethods):
+class AsyncClient(Connection):
     """`Client` for asyncio. Cancelling a proposal does not take it back. An `async with` block closes it."""
 
     @classmethod

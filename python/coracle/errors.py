@@ -64,10 +64,6 @@ class Unknown(CoracleError):
     """After `propose_batch`, the number of commands at the start of the batch that are known to be applied."""
 
 
-OutcomeUnknown = Unknown
-"""The earlier name of `Unknown`."""
-
-
 class ReplyLost(CoracleError):
     """The shard did run the request, but its result is not available. Do not repeat a write."""
 

@@ -19,8 +19,6 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-_READ_BYTES = 1 << 20
-
 
 def _unsigned(name: str, number: int) -> int:
     if not 0 <= operator.index(number) < 1 << 64:

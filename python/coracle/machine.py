@@ -45,7 +45,19 @@ class Context:
         _native.emit(event)
 
 
-class _BaseMachine(ABC):
+class Machine(ABC):
+    """The state of one shard. One thread of the node calls its methods; they must not block.
+
+    To refuse a request, raise `Refused`. That undoes a command's events and timers, but not its changes to `self`.
+    Any other exception in `apply` stops the replica. One in `query` fails that query only.
+    A reply is any bytes-like object, or `None` for an empty one.
+    For timers, versions, a check of commands and digests, set the attribute `schema` to a `coracle.Schema`.
+    """
+
+    @abstractmethod
+    def apply(self, cx: Context, command: bytes) -> Buffer | None:
+        """Apply a committed command and return the reply. Every replica must come to the same result."""
+
     @abstractmethod
     def query(self, request: bytes) -> Buffer | None:
         """Answer a read without changing anything."""
@@ -56,7 +68,7 @@ class _BaseMachine(ABC):
         `maxmemory` needs this method. Without it, new timers also wait while the disk is full.
         """
         # An override may add its own total to this result.
-        return _native.unknown_size() if type(self).memory_bytes is _BaseMachine.memory_bytes else 0
+        return _native.unknown_size() if type(self).memory_bytes is Machine.memory_bytes else 0
 
     def frees_space(self, payload: bytes) -> bool:
         """Return whether a payload shrinks the state. Such payloads are accepted at `maxmemory` and on a full disk."""
@@ -70,32 +82,18 @@ class _BaseMachine(ABC):
         """Replace the state with one that `snapshot` has returned."""
         raise NotImplementedError
 
-
-class Machine(_BaseMachine):
-    """The state of one shard. One thread of the node calls its methods; they must not block.
-
-    To refuse a request, raise `Refused`. That undoes a command's events and timers, but not its changes to `self`.
-    Any other exception in `apply` stops the replica. One in `query` fails that query only.
-    A reply is any bytes-like object, or `None` for an empty one.
-    For timers, versions, a check of commands and digests, set the attribute `schema` to a `coracle.Schema`.
-    """
-
-    @abstractmethod
-    def apply(self, cx: Context, command: bytes) -> Buffer | None:
-        """Apply a committed command and return the reply. Every replica must come to the same result."""
-
     def gauges(self) -> Mapping[str, float]:
         """Return up to 64 numbers with fixed names, for the node's metrics. It is called often, so it must be cheap."""
         return {}
 
 
-def _parts(made: object, needs_size: bool) -> tuple[_BaseMachine, Schema, Context | None]:
+def _parts(made: object, needs_size: bool) -> tuple[Machine, Schema, Context]:
     """Check a new machine, and return the native module's `Instance`."""
-    if not isinstance(made, _BaseMachine):
+    if not isinstance(made, Machine):
         raise TypeError(f"{type(made).__name__} is not a subclass of coracle.Machine")
     # Such a machine would delete its log for snapshots that it cannot read.
-    if type(made).snapshot is not _BaseMachine.snapshot and type(made).restore is _BaseMachine.restore:
+    if type(made).snapshot is not Machine.snapshot and type(made).restore is Machine.restore:
         raise TypeError(f"{type(made).__name__} has snapshot() but no restore()")
-    if needs_size and type(made).memory_bytes is _BaseMachine.memory_bytes:
+    if needs_size and type(made).memory_bytes is Machine.memory_bytes:
         raise TypeError(f"maxmemory needs {type(made).__name__}.memory_bytes()")
-    return made, _schema_of(made), Context() if isinstance(made, Machine) else None
+    return made, _schema_of(made), Context()

@@ -10,11 +10,10 @@ import time
 from collections.abc import Iterable
 from functools import lru_cache
 
-from . import _native, compat
+from . import _native
 from ._buffer import Buffer
-from .app import App, _State
+from .app import App
 from .client import Client
-from .compat import StateMachine as StateMachine
 from .entries import CommittedBatch
 from .members import Member, Replicas
 
@@ -40,7 +39,7 @@ class Node:
 
     def __init__(
         self,
-        app: App | _State | None = None,
+        app: App,
         *,
         id: int,
         data_dir: str | os.PathLike[str],
@@ -56,13 +55,12 @@ class Node:
         Writes that add data raise `OutOfMemory` before the process runs out of memory. With `maxmemory`, in
         bytes or as `"4gb"`, they do so once the machines report that size, and with 0 never.
         """
+        if not isinstance(app, App):
+            raise TypeError(f"a node needs a coracle.App, not {type(app).__name__}")
         limit = None if maxmemory is None else str(maxmemory)
         settings = _without_none({**settings, "maxmemory": limit, "zone": zone})
-        if isinstance(app, App):
-            app._configure(settings)
-            self._sessions = app._common_sessions()
-        else:
-            app, self._sessions = compat._app(app, settings)
+        app._configure(settings)
+        self._sessions = app._common_sessions()
         config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
         toml = "\n".join(f"{key} = {_toml(value)}" for key, value in config.items())
         fixed = [(name, kind._describe(bool(maxmemory)), shards) for name, kind, shards in app._fixed]

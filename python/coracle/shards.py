@@ -9,7 +9,7 @@ from . import _native
 from ._asyncio import result
 from ._buffer import Buffer
 from ._connection import Connection
-from .feed import _READ_BYTES, AsyncEvents, Event, Events, FeedInfo, Retention, Start, _info, _limits, _start, _unsigned
+from .feed import AsyncEvents, Event, Events, FeedInfo, Retention, Start, _info, _limits, _start, _unsigned
 from .keys import Values, _AsyncKeys, _BaseKeys, _batch, _Keys
 from .producer import _MAX_IN_FLIGHT, AsyncProducer, Producer
 from .versions import Verification
@@ -79,14 +79,6 @@ class _BaseShard(_BaseKeys):
             raise TypeError(f"shard {self.id} is a Store, which has no producer: write many keys at once")
         return self._connection._client.producer(self.id, _MAX_IN_FLIGHT if max_in_flight is None else max_in_flight)
 
-    def _follow(self, start: Start, max_bytes: int = _READ_BYTES) -> _native.Call[_native.Follower]:
-        return self._feed.follow(_start(start), _unsigned("max_bytes", max_bytes))
-
-    def _read_feed(
-        self, start: Start, max_bytes: int = _READ_BYTES
-    ) -> _native.Call[tuple[list[tuple[int, bytes]], int, int]]:
-        return self._feed.read(_start(start), _unsigned("max_bytes", max_bytes))
-
 
 class Shard(_BaseShard, _Keys):
     """A blocking handle to one shard, from `Client.create` or `Client.shard`. Threads may share it."""
@@ -136,11 +128,11 @@ class Shard(_BaseShard, _Keys):
         It raises `Gone` if events were dropped before it could read them, and `RolledBack` if events before a
         `FeedPosition` were undone.
         """
-        return Events(self._follow(start).wait(), self._connection)
+        return Events(self._feed.follow(_start(start)).wait(), self._connection)
 
     def read_feed(self, start: Start = "first") -> list[Event]:
         """Return about 1 MiB of events from `start` on, without waiting. The list is empty only at the end."""
-        events, _, history = self._read_feed(start).wait()
+        events, history = self._feed.read(_start(start)).wait()
         return [Event(*event, history) for event in events]
 
     def feed_info(self) -> FeedInfo:
@@ -198,11 +190,11 @@ class AsyncShard(_BaseShard, _AsyncKeys):
 
     async def follow(self, start: Start = "first") -> AsyncEvents:
         """As `Shard.follow`."""
-        return AsyncEvents(await result(self._follow(start)), self._connection)
+        return AsyncEvents(await result(self._feed.follow(_start(start))), self._connection)
 
     async def read_feed(self, start: Start = "first") -> list[Event]:
         """As `Shard.read_feed`."""
-        events, _, history = await result(self._read_feed(start))
+        events, history = await result(self._feed.read(_start(start)))
         return [Event(*event, history) for event in events]
 
     async def feed_info(self) -> FeedInfo:

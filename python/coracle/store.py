@@ -8,13 +8,10 @@ from typing import TYPE_CHECKING
 from . import _native
 from ._asyncio import result
 from ._connection import Connection
-from .app import Store
 from .keys import Values, _AsyncKeys, _BaseKeys, _batch, _Keys
 
 if TYPE_CHECKING:
     from typing_extensions import Self
-
-__all__ = ["AsyncStoreClient", "Store", "StoreClient", "Values"]
 
 
 class _FixedStores(_BaseKeys):

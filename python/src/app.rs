@@ -7,14 +7,14 @@ use crate::call::Limits;
 use crate::feed::retention;
 use crate::machine::{Instance, PythonMachine};
 
-/// The name, the kind and the number of some fixed shards. `None` stands for all fixed shards.
-pub(crate) type Fixed = (String, Description, Option<u32>);
+/// The name, the kind and the number of some fixed shards.
+pub(crate) type Fixed = (String, Description, u32);
 
 /// A `coracle.Kind`, as a dictionary.
 #[derive(FromPyObject)]
 pub(crate) enum Description {
     Machine {
-        /// A function from a shard and its parameters to a machine.
+        /// A function from a shard to a machine.
         #[pyo3(item)]
         make: Py<PyAny>,
         #[pyo3(item)]
@@ -49,9 +49,9 @@ pub(crate) struct Services {
 impl Services {
     fn around(
         self,
-        make: impl Fn(ShardId, &[u8]) -> Result<Instance, String> + Send + Sync + 'static,
+        make: impl Fn(ShardId) -> Result<Instance, String> + Send + Sync + 'static,
     ) -> PyResult<Kind> {
-        let kind = Kind::try_bytes(move |shard, it| Ok(PythonMachine::new(make(shard, it)?)));
+        let kind = Kind::try_bytes(move |shard, _| Ok(PythonMachine::new(make(shard)?)));
         let kind = match self.sessions_since {
             Some(version) => kind.sessions_since(version),
             None if self.has_sessions => kind,
@@ -64,8 +64,8 @@ impl Services {
 impl Description {
     fn into_kind(self) -> PyResult<Kind> {
         Ok(match self {
-            Self::Machine { make, services } => services.around(move |shard, parameters| {
-                attached(|py| Instance::new(make.bind(py).call1((shard.0, parameters))?))
+            Self::Machine { make, services } => services.around(move |shard| {
+                attached(|py| Instance::new(make.bind(py).call1((shard.0,))?))
             })?,
             Self::Store { memory_mib, limits } => {
                 let kind = Kind::from(memory_mib.into_iter().fold(Store::new(), Store::memory_mib));
@@ -86,22 +86,20 @@ fn attached<T>(work: impl FnOnce(Python<'_>) -> PyResult<T>) -> Result<T, String
     Python::attach(|py| work(py).map_err(|error| error.to_string()))
 }
 
-/// `shards` is the number of fixed shards in the validated configuration.
 pub(crate) fn build(
     py: Python<'_>,
     fixed: Vec<Fixed>,
     kinds: Vec<(String, Description)>,
-    shards: u32,
 ) -> PyResult<App> {
     let mut app = App::new();
     for (name, description, count) in fixed {
-        let (first, count) = (app.fixed_shards(), count.unwrap_or(shards));
+        let first = app.fixed_shards();
         let kind = match description {
             // Make the machines here, so that an exception from the factory reaches the caller.
             Description::Machine { make, services } => {
-                let make = |at: u32| Instance::new(make.bind(py).call1((first + at, &b""[..]))?);
+                let make = |at: u32| Instance::new(make.bind(py).call1((first + at,))?);
                 let made = (0..count).map(make).collect::<PyResult<Vec<_>>>()?;
-                services.around(move |shard, _| Ok(made[(shard.0 - first) as usize].clone()))?
+                services.around(move |shard| Ok(made[(shard.0 - first) as usize].clone()))?
             }
             other => other.into_kind()?,
         };

@@ -14,7 +14,11 @@ use pyo3::pybacked::PyBackedBytes;
 use crate::buffer::bytes_of;
 use crate::call::{Call, Value};
 use crate::error::{Rejected, Unknown, raise};
-use crate::{SESSION_BYTES, reply};
+use crate::reply;
+
+/// A payload that starts with one of these bytes is interpreted by the client session layer, if the
+/// shard has one.
+const SESSION_BYTES: std::ops::RangeInclusive<u8> = 0xe0..=0xef;
 
 /// The commands of a batch, and how to send them.
 #[pyclass(frozen)]

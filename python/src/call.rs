@@ -46,8 +46,8 @@ pub(crate) enum Value {
     Change(Vec<u8>, Option<Vec<u8>>, u64, bool),
     Pair(Vec<u8>, Vec<u8>),
     Pairs(Vec<(Vec<u8>, Vec<u8>)>),
-    /// The index and the payload of each entry, and the index from which to continue.
-    Entries(Vec<(u64, Vec<u8>)>, u64, u64),
+    /// The number and the value of each event, and their history.
+    Entries(Vec<(u64, Vec<u8>)>, u64),
     /// The first index, the end, the size, the retention, and the stored positions of a feed.
     FeedInfo(u64, u64, u64, Limits, Vec<(String, u64)>),
     /// The index of a comparison, and the equal, odd and missing nodes.

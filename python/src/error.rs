@@ -37,8 +37,7 @@ pub(crate) fn raise(error: ClientError) -> PyErr {
         ClientError::Deleted(_) => ShardDeleted::new_err(text),
         ClientError::Rejected(_) => raise_rejection(text, error.refusal()),
         ClientError::NoSessions(shard) => Rejected::new_err(format!(
-            "shard {shard} has no sessions: use `commit` or `propose_batch`, or connect with \
-             `sessions=False`"
+            "shard {shard} has no sessions: use `commit` or `propose_batch`"
         )),
         ClientError::ReplyTooLarge | ClientError::UnreadableReply(_) => ReplyLost::new_err(text),
         ClientError::OutOfMemory => OutOfMemory::new_err(text),

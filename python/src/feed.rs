@@ -14,6 +14,9 @@ use crate::error::raise_for_feed;
 use crate::follower::Follower;
 use crate::{Client, consistency, duration};
 
+/// The approximate size of the events that one request returns.
+const READ_BYTES: usize = 1 << 20;
+
 /// The kind of a start, and its index, Unix time, position or name.
 type StartArgument<'py> = (String, Bound<'py, PyAny>);
 
@@ -82,18 +85,18 @@ impl Feed {
         Ok(Self(client.handle::<Bytes>(id).with_consistency(consistency(staleness)?)))
     }
 
-    fn read(&self, start: StartArgument<'_>, max_bytes: usize) -> PyResult<Call> {
-        Ok(self.call(self.0.read_batch(parse_start(start)?, max_bytes), |batch| {
+    fn read(&self, start: StartArgument<'_>) -> PyResult<Call> {
+        Ok(self.call(self.0.read_batch(parse_start(start)?, READ_BYTES), |batch| {
             let all = batch.slices().map(|(number, value)| (number, value.to_vec()));
-            Value::Entries(all.collect(), batch.end().next, batch.end().history.0)
+            Value::Entries(all.collect(), batch.end().history.0)
         }))
     }
 
-    fn follow(&self, start: StartArgument<'_>, max_bytes: usize) -> PyResult<Call> {
+    fn follow(&self, start: StartArgument<'_>) -> PyResult<Call> {
         let (shard, pending) = (self.0.id(), self.0.follow(parse_start(start)?));
         Ok(Call::new(async move {
             let events = pending.await.map_err(|error| raise_for_feed(shard, error))?;
-            let follower = Follower::new(shard, events.max_bytes(max_bytes));
+            let follower = Follower::new(shard, events.max_bytes(READ_BYTES));
             Python::attach(|py| Ok(Value::Object(Py::new(py, follower)?.into_any())))
         }))
     }

@@ -34,10 +34,6 @@ use call::{Call, Notifier, Value};
 use error::{CoracleError, Rejected, raise, raise_for_shard, raise_invalid, raise_local};
 use members::Membership;
 
-/// A payload that starts with one of these bytes is interpreted by the client session layer, if the
-/// shard has one.
-const SESSION_BYTES: std::ops::RangeInclusive<u8> = 0xe0..=0xef;
-
 fn duration(seconds: f64) -> PyResult<Duration> {
     Duration::try_from_secs_f64(seconds)
         .map_err(|_| PyValueError::new_err(format!("{seconds} is not a number of seconds")))
@@ -63,20 +59,6 @@ fn connect(mut builder: ClientBuilder, timeout: Option<f64>) -> PyResult<Call> {
 async fn has_sessions(client: &coracle::Client, shard: ShardId) -> PyResult<Option<bool>> {
     let layers = client.layers(shard).await.map_err(raise)?;
     Ok(layers.map(|layers| layers.iter().any(|layer| layer.is_sessions())))
-}
-
-/// Proposes a payload whose first byte is in the range reserved for client sessions. Fails if the
-/// shard uses sessions, because it would misread the payload.
-async fn propose_unless_sessions(
-    client: coracle::Client,
-    shard: ShardId,
-    payload: Vec<u8>,
-) -> PyResult<Value> {
-    if has_sessions(&client, shard).await? == Some(true) {
-        let text = format!("shard {shard} has sessions: connect with `sessions=True`");
-        return Err(Rejected::new_err(text));
-    }
-    reply::result(&client.propose(shard, payload).await.map_err(raise)?.reply)
 }
 
 #[pyclass(frozen)]
@@ -199,16 +181,6 @@ impl Client {
         Ok(Call::new(async { Ok(Value::Number(Some(pending.await.map_err(raise_for_shard)?))) }))
     }
 
-    /// Proposes a payload at most once, to a shard without sessions.
-    fn propose(&self, shard: u32, payload: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let (shard, payload) = (ShardId(shard), bytes_of(payload, "a payload")?.to_vec());
-        if payload.first().is_some_and(|byte| SESSION_BYTES.contains(byte)) {
-            return Ok(Call::new(propose_unless_sessions(self.0.clone(), shard, payload)));
-        }
-        let pending = self.0.propose(shard, payload);
-        Ok(Call::new(async { reply::result(&pending.await.map_err(raise)?.reply) }))
-    }
-
     /// `expected` says whether the caller expects the shard to have sessions.
     fn propose_batch(&self, shard: u32, commands: Py<Commands>, expected: Option<bool>) -> Call {
         let (client, shard) = (self.0.clone(), ShardId(shard));
@@ -281,7 +253,7 @@ impl Node {
         let config = file.config.clone();
         config.validate().map_err(raise_invalid)?;
         let address = config.own_member().map(|own| format!("{}:{}", own.peer_host, own.peer_port));
-        let app = app::build(py, fixed, kinds, config.shards)?;
+        let app = app::build(py, fixed, kinds)?;
         let builder = coracle::Node::for_app(config, &app);
         let builder = file.apply_to(builder).map_err(raise_for_setting)?;
         let filter = EnvFilter::try_from_env("CORACLE_LOG").unwrap_or_else(|_| "warn".into());

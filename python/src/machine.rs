@@ -85,23 +85,22 @@ struct PythonSchema {
     with_time: bool,
 }
 
-/// A machine, its schema, and its `coracle.Context`. A `coracle.StateMachine` has no context.
+/// A machine, its schema, and its `coracle.Context`.
 #[derive(Clone)]
-pub(crate) struct Instance(Arc<Py<PyAny>>, Arc<PythonSchema>, Option<Arc<Py<PyAny>>>);
+pub(crate) struct Instance(Arc<Py<PyAny>>, Arc<PythonSchema>, Arc<Py<PyAny>>);
 
 impl Instance {
     /// `parts` is a tuple of the three fields.
     pub(crate) fn new(parts: Bound<'_, PyAny>) -> PyResult<Self> {
-        let (object, schema, context): (Py<PyAny>, PythonSchema, Option<Py<PyAny>>) =
-            parts.extract()?;
-        Ok(Self(Arc::new(object), Arc::new(schema), context.map(Arc::new)))
+        let (object, schema, context): (Py<PyAny>, PythonSchema, Py<PyAny>) = parts.extract()?;
+        Ok(Self(Arc::new(object), Arc::new(schema), Arc::new(context)))
     }
 }
 
 pub(crate) struct PythonMachine {
     object: Arc<Py<PyAny>>,
     schema: Arc<PythonSchema>,
-    context: Option<Arc<Py<PyAny>>>,
+    context: Arc<Py<PyAny>>,
     buffer: SnapshotBuffer,
 }
 
@@ -166,7 +165,7 @@ impl StateMachine for PythonMachine {
         ENTRY.set(Some((entry.shard.0, entry.index.0, entry.term.0)));
         let (start, savepoint) = (reply.len(), Savepoint::here());
         let result = context::enter(entry.index, || {
-            self.answer("apply", self.context.as_deref(), entry.payload, reply)
+            self.answer("apply", Some(&self.context), entry.payload, reply)
         });
         ENTRY.set(None);
         if !result.unwrap_or_else(|error| fail("apply", error, true)) {
@@ -193,10 +192,8 @@ impl StateMachine for PythonMachine {
 
     fn migrate(&mut self, version: u32) {
         let Some(migrate) = &self.schema.migrate else { return };
-        let call = |py: Python<'_>| match self.context.as_deref() {
-            Some(context) => migrate.call1(py, (&*self.object, context, version)).map(drop),
-            None => migrate.call1(py, (&*self.object, version)).map(drop),
-        };
+        let call =
+            |py: Python<'_>| migrate.call1(py, (&*self.object, &*self.context, version)).map(drop);
         let result = context::enter(versions::scope::switched_at(), || Python::attach(call));
         if let Err(error) = result {
             fail("migrate", error, true);
@@ -219,12 +216,9 @@ impl StateMachine for PythonMachine {
     }
 
     fn gauges(&self, gauges: &mut Gauges) {
-        // A `coracle.StateMachine` may use the method's name for something else.
-        if self.context.is_some() {
-            Python::attach(|py| {
-                self.read_gauges(py, gauges).unwrap_or_else(|it| report(py, "gauges", &it))
-            });
-        }
+        Python::attach(|py| {
+            self.read_gauges(py, gauges).unwrap_or_else(|it| report(py, "gauges", &it))
+        });
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {

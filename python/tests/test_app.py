@@ -221,6 +221,7 @@ def test_mistakes_are_explained(settings: dict[str, Any]) -> None:
     app.kind("broken", Kind.with_parameters(int))
     with coracle.Node(app, **settings) as node, node.client(timeout=60) as client:
         for mistake, error, text in [
+            (lambda: coracle.Node(Text, **settings), TypeError, "needs a coracle.App"),
             (lambda: coracle.Node(App(), **settings), ValueError, "no shards"),
             (lambda: coracle.Node(app, shards=9, **settings), ValueError, "defines its shards"),
             (lambda: coracle.Node(app, sessions=False, **settings), ValueError, "remove `sessions`"),
@@ -231,6 +232,7 @@ def test_mistakes_are_explained(settings: dict[str, Any]) -> None:
             (lambda: coracle.Context().emit(b""), coracle.CoracleError, "only while"),
             (lambda: client.shard("missing"), coracle.NotApplied, "create it first"),
             (lambda: client.shard(1), ValueError, "no shard 1"),
+            (lambda: client.commit(1, b""), ValueError, "no shard 1"),
             (lambda: client.shard(-1), ValueError, "no shard -1"),
             (lambda: client.create("mine", "broken"), coracle.NotApplied, "invalid literal"),
             (lambda: client.create("orders", "topic").read(), TypeError, "read_feed"),

@@ -182,6 +182,13 @@ def test_none_leaves_an_option_unset(alone: dict[str, Any]) -> None:
             assert other.shard(0).write(b"a") == b"a"
 
 
+def test_a_member_may_have_two_addresses(alone: dict[str, Any], free_members: Callable[[int], list[str]]) -> None:
+    client, peer = (member.split("=")[1] for member in free_members(2))
+    with coracle.Node(APP, **{**alone, "members": [f"1={client},{peer}"]}) as node:
+        assert node.client(timeout=60).shard(0).write(b"a") == b"a"
+        assert [(member.client_address, member.peer_address) for member in node.members()] == [(client, peer)]
+
+
 def test_a_member_joins_votes_and_leaves(tmp_path: Path, free_members: Callable[[int], list[str]]) -> None:
     app, members = coracle.App().fixed("echo", Echo, 1), free_members(2)
 

@@ -64,6 +64,18 @@ def test_the_log_is_read_from_any_start_and_survives_a_restart(alone: dict[str, 
             assert values(log.read_feed(gone.value.first)) == sent[2:]
 
 
+def test_a_reader_resumes_at_a_position_of_the_same_history(log: coracle.Shard) -> None:
+    first, second = (coracle.Event(log.write(value), value) for value in (b"a", b"b"))
+    assert log.read_feed(log.read_feed()[0].position) == [second]
+    with log.follow("last") as follower:
+        assert next(follower) == second
+    with log.follow(coracle.FeedPosition(0, second.number)) as follower:
+        assert log.read_feed(next(follower).position) == []
+    with pytest.raises(coracle.RolledBack) as undone:
+        log.follow(coracle.FeedPosition(7, first.number + 1))
+    assert undone.value.start == 1
+
+
 def test_a_follower_continues_after_ctrl_c_and_ends_when_closed(log: coracle.Shard) -> None:
     log.write(b"old")
     with ThreadPoolExecutor() as threads, log.follow("end") as follower:

@@ -90,6 +90,16 @@ def test_sessions_must_fit_the_data(alone: dict[str, Any]) -> None:
         assert node.client(timeout=60).shard(0).write(b"") == b"2"
 
 
+def test_the_sessions_of_a_client_must_fit_the_shard(alone: dict[str, Any]) -> None:
+    with coracle.Node(app_of(Counter), **alone) as node:
+        client = coracle.Client.connect(node.address, timeout=60, sessions=False)
+        with pytest.raises(coracle.Rejected, match="sessions=True"):
+            client.commit(0, b"+1")
+        with pytest.raises(coracle.Rejected, match="`sessions` option does not match shard 0"):
+            client.commit(0, b"\xe1")
+        assert client.shard(0).read() == b"0"
+
+
 def test_only_deletes_are_accepted_at_the_memory_limit(alone: dict[str, Any]) -> None:
     class Buffer(coracle.Machine):
         data = b""
