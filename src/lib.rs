@@ -150,19 +150,19 @@ pub use self::{
 /// | call | error |
 /// |---|---|
 /// | any call of a [`Shard`] | [`Error`] |
-/// | [`NodeBuilder::start`] | [`StartError`] |
-/// | [`NodeHandle::propose`] | [`ProposeError`] |
-/// | [`NodeHandle::propose_batch`] | [`BatchError`] |
-/// | [`NodeHandle::query`] | [`QueryError`] |
-/// | other calls of a [`Client`] | [`ClientError`] |
-/// | any call of a [`Producer`] | [`ProducerError`] |
+/// | [`NodeBuilder::start`] | [`StartError`](error::StartError) |
+/// | [`NodeHandle::propose`] | [`ProposeError`](error::ProposeError) |
+/// | [`NodeHandle::propose_batch`] | [`BatchError`](error::BatchError) |
+/// | [`NodeHandle::query`] | [`QueryError`](error::QueryError) |
+/// | other calls of a [`Client`] | [`ClientError`](error::ClientError) |
+/// | any call of a [`Producer`] | [`ProducerError`](error::ProducerError) |
 ///
 /// The other types are causes of these errors, or belong to administrative calls.
 ///
 /// # Retrying a proposal
 /// A proposal through a [`NodeHandle`] that fails may still have been applied.
 ///
-/// | [`ProposeError`] | is it in the log? | what to do |
+/// | [`ProposeError`](error::ProposeError) | is it in the log? | what to do |
 /// |---|---|---|
 /// | `NotLeader { leader }` | no | send it to `leader`; if none is known, retry after a short pause |
 /// | `Overloaded` | no | retry later; a proposal is refused immediately when a limit is reached |
@@ -320,8 +320,8 @@ pub mod on_bytes {
     /// Types for implementing [`StateMachine::snapshot`] and [`StateMachine::restore`].
     ///
     /// Without snapshots, a shard's log grows without bound. For a small state, a
-    /// [`SnapshotBuffer`] builds and restores the whole snapshot in memory. For a large state,
-    /// implement [`SnapshotStream`], which writes one chunk at a time while the shard keeps
+    /// [`SnapshotBuffer`](snapshot::SnapshotBuffer) builds and restores the whole snapshot in memory. For a large state,
+    /// implement [`SnapshotStream`](snapshot::SnapshotStream), which writes one chunk at a time while the shard keeps
     /// applying entries. The [guide](guide::bytes#snapshots) shows both.
     pub mod snapshot {
         pub use coracle_engine::snapshot::{ChunkFull, ChunkSink};
@@ -367,7 +367,7 @@ pub mod administration {
 
     /// The members of the cluster, and the voters and learners of each shard.
     ///
-    /// To add a replica, pass a [`MemberRecord`] to [`NodeHandle::add_member`], and then a
+    /// To add a replica, pass a [`MemberRecord`](membership::MemberRecord) to [`NodeHandle::add_member`], and then a
     /// [`Reconfiguration`](membership::Reconfiguration) to [`NodeHandle::reconfigure`] on the
     /// shard's leader.
     ///
@@ -428,7 +428,7 @@ pub mod administration {
     /// `main`.
     ///
     /// # Memory
-    /// Without [`tune_process`], a node needs about a quarter more memory than its budget. With it,
+    /// Without [`tune_process`](process::tune_process), a node needs about a quarter more memory than its budget. With it,
     /// every allocation of 128 KiB or more in your program is slower. With glibc, call
     /// [`release_freed_memory`](process::release_freed_memory) from one of your own threads to
     /// return freed memory to the system. A node does so only after at least 1,024 shards were
@@ -436,7 +436,7 @@ pub mod administration {
     ///
     /// # Panics
     /// Each core logs the 1st, 2nd, 4th, 8th ... panic that fails only a request. Rust's default
-    /// hook prints all of them, unless you call [`silence_request_panics`] or [`abort_on_panic`].
+    /// hook prints all of them, unless you call [`silence_request_panics`](process::silence_request_panics) or [`abort_on_panic`](process::abort_on_panic).
     ///
     /// # Forking
     /// A child process can start its own `Node` and `Client`. It cannot use the ones that it
@@ -462,11 +462,11 @@ pub mod administration {
     ///
     /// | call | returns |
     /// |---|---|
-    /// | [`NodeHandle::status`] | a [`CoreStatus`] per core, as seen locally |
-    /// | [`NodeHandle::shard_status`] | a [`ShardStatus`] confirmed by a quorum |
-    /// | [`NodeHandle::members`] | a [`MemberStatus`] per member |
-    /// | [`NodeHandle::metrics`] | [`CoreMetrics`] per core |
-    /// | [`NodeHandle::subscribe`] | a stream of [`ClusterEvent`]s |
+    /// | [`NodeHandle::status`] | a [`CoreStatus`](status::CoreStatus) per core, as seen locally |
+    /// | [`NodeHandle::shard_status`] | a [`ShardStatus`](status::ShardStatus) confirmed by a quorum |
+    /// | [`NodeHandle::members`] | a [`MemberStatus`](status::MemberStatus) per member |
+    /// | [`NodeHandle::metrics`] | [`CoreMetrics`](status::CoreMetrics) per core |
+    /// | [`NodeHandle::subscribe`] | a stream of [`ClusterEvent`](status::ClusterEvent)s |
     ///
     /// Subscriptions never slow a node down. Each has a queue of 4,096 events, and a node has at
     /// most 64 subscriptions. A subscriber that falls behind gets `ClusterEvent::Missed` and should

@@ -54,6 +54,10 @@ pub const REMOTE_REQUESTS_MAX: usize = 1024;
 /// small queries often have large replies.
 pub const REMOTE_QUERIES_MAX: usize = 64;
 
+/// Maximum revoked [passes](crate::gate) that a replica remembers. A client revokes one only after an unknown
+/// outcome, and one more costs each other client a retry.
+pub(crate) const REVOKED_PASSES_MAX: usize = 256;
+
 /// Maximum questions about created shards, and comparisons of replicas, of one remote client on a core.
 pub(crate) const REMOTE_SLOW_REQUESTS_MAX: usize = 4096;
 

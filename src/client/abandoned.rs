@@ -8,7 +8,7 @@
 //! | a call in a session | [revoking](Session::revoke) its number, once all earlier calls are finished |
 //! | a producer's commands | closing its session, or else revoking all its numbers |
 //! | a write whose session has ended | nothing, because only that session would apply it |
-//! | a proposal without a session | closing the leader's [gate](coracle_engine::gate) |
+//! | a proposal without a session | revoking its [pass](coracle_engine::gate) |
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -27,17 +27,12 @@ pub(super) struct Abandoned {
     progress: RefCell<Option<Box<(Session, u64)>>>,
     /// The sessions of failed producers, each with a number that it has not used.
     producers: RefCell<VecDeque<(Session, u64)>>,
-    /// The number of proposals without a session that were abandoned, and of those that are settled.
-    proposals: Cell<u64>,
-    settled_proposals: Cell<u64>,
 }
 
 impl Abandoned {
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        !self.has_calls()
-            && self.producers.borrow().is_empty()
-            && self.settled_proposals.get() == self.proposals.get()
+        !self.has_calls() && self.producers.borrow().is_empty()
     }
 
     #[inline]
@@ -75,18 +70,13 @@ impl Abandoned {
         self.producers.borrow_mut().retain(|(other, _)| *other != session);
     }
 
-    /// Adds a proposal without a session.
-    pub(super) fn add_proposal(&self) {
-        self.proposals.update(|count| count + 1);
-    }
-
     /// Settles the writes that are abandoned now. Later ones are concurrent with the caller's read.
     pub(super) async fn settle(
         &self,
         route: &Route<impl ClientEnv>,
         deadline: Instant,
     ) -> Result<(), ClientError> {
-        let (calls_end, proposals) = (self.calls_end.get(), self.proposals.get());
+        let calls_end = self.calls_end.get();
         let producers = self.producers.borrow().clone();
         let mut backoff = Backoff::default();
         while self.has_unfinished(calls_end) {
@@ -98,10 +88,7 @@ impl Abandoned {
         if calls_end > 0 {
             self.revoke_calls(route, deadline).await?;
         }
-        if self.settled_proposals.get() < proposals {
-            route.close_gate(deadline).await.map_err(explain)?;
-            self.settled_proposals.update(|settled| settled.max(proposals));
-        }
+        route.revoke_lost_passes(deadline).await.map_err(explain)?;
         for (session, end) in producers {
             session.revoke(route, end, deadline).await.map_err(explain)?;
             self.remove_producer(session);

@@ -304,6 +304,7 @@ impl<E: ClientEnv> CatalogClient<E> {
         deadline: Instant,
     ) -> Result<Option<Record>, ClientError> {
         self.wait_until_open(deadline).await?;
+        self.route.settle_writes(deadline).await?;
         let query = Query::ListSince { from: shard.0, prefixes: Vec::new() };
         match self.query(&query, deadline).await? {
             Reply::Since(page, ..) => Ok(page.into_iter().find(|record| record.id == shard.0)),
@@ -389,6 +390,7 @@ impl<E: ClientEnv> CatalogClient<E> {
         if !self.opens(false, deadline).await? {
             return Ok(None);
         }
+        self.route.settle_writes(deadline).await?;
         let (mut shards, mut unfinished) = (Vec::new(), None);
         loop {
             let query = Query::ListSince { from, prefixes: Vec::new() };

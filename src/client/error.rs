@@ -103,7 +103,7 @@ pub enum ClientError {
     /// The name or the settings of a shard exceed a limit.
     #[error("{0}")]
     InvalidShard(String),
-    /// No responding node has registered a [kind](crate::shards::Kind) of shard, and most nodes respond.
+    /// No responding node has registered a [kind](crate::Kind) of shard, and most nodes respond.
     #[error(
         "this cluster has only fixed shards: to create others, start every node with \
          an application that has kinds (`App::kind`)"

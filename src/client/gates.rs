@@ -1,26 +1,59 @@
 //! Sends proposals without a session through the leader's [gate](coracle_engine::gate).
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Instant;
 
 use coracle_engine::NodeId;
-use coracle_engine::gate::Gate;
+use coracle_engine::gate::{Gate, Pass};
 use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Cause, Response};
+use futures_channel::oneshot;
 
+use super::ClientError;
 use super::connection::Connection;
-use super::env::ClientEnv;
+use super::env::{ClientEnv, before};
 use super::requests::failed;
 use super::route::{MISMATCH, Route, Target};
 
-/// A connection, and the gate for proposals on it. There is none until all nodes know gates.
-type Entrance<E> = (Rc<Connection<E>>, Option<Gate>);
+/// A connection, and the pass for proposals on it. There is none until all nodes know gates.
+type Entrance<E> = (Rc<Connection<E>>, Option<Pass>);
 
-/// The last gate of a shard that a client has learned, and the node that had it.
+/// A client's passes for one shard.
 #[derive(Default)]
-pub(super) struct KnownGate(Cell<Option<(NodeId, Gate)>>);
+pub(super) struct Passes {
+    /// The last gate that the client has learned, and the node that had it.
+    gate: Cell<Option<(NodeId, Gate)>>,
+    /// The holder of new passes. It is drawn when it is needed.
+    holder: Cell<Option<u64>>,
+    /// The holders of proposals with an unknown outcome, oldest first.
+    lost: RefCell<VecDeque<u64>>,
+    /// Resolves when the latest [`Turn`] ends.
+    last_turn: Cell<Option<oneshot::Receiver<()>>>,
+}
+
+impl Passes {
+    pub(super) fn has_lost(&self) -> bool {
+        !self.lost.borrow().is_empty()
+    }
+}
+
+/// Keeps later proposals waiting until it is dropped.
+pub(super) struct Turn {
+    _ends: oneshot::Sender<()>,
+}
 
 impl<E: ClientEnv> Route<E> {
+    /// Waits until all earlier proposals are sent, or until the deadline. Otherwise one that finds the gate known
+    /// would overtake one that is still asking for it.
+    pub(super) async fn wait_for_turn(&self, deadline: Instant) -> Turn {
+        let (ends, ended) = oneshot::channel();
+        if let Some(earlier) = self.passes.last_turn.replace(Some(ended)) {
+            before(self.env(), deadline, earlier).await;
+        }
+        Turn { _ends: ends }
+    }
+
     /// Connects to `node`, and gets its gate if the request `needs_gate`. Returns `None` once the deadline has
     /// passed. A failure is a response that says that the request was not sent.
     pub(super) async fn entrance(
@@ -34,12 +67,19 @@ impl<E: ClientEnv> Route<E> {
             Ok(connection) => connection,
             Err(text) => return Some(Err(failed(Cause::Elsewhere, &text))),
         };
-        let gate = match self.gate.0.get() {
+        let gate = match self.passes.gate.get() {
             _ if !needs_gate => Ok(None),
             Some((owner, gate)) if owner == node && connection.has_gates.get() => Ok(Some(gate)),
             _ => Box::pin(self.ask_for_gate(&connection, deadline)).await,
         };
-        Some(gate.map(|gate| (connection, gate)))
+        let pass_for = |gate| Pass { gate, holder: self.holder() };
+        Some(gate.map(|gate| (connection, gate.map(pass_for))))
+    }
+
+    fn holder(&self) -> u64 {
+        let holder = self.passes.holder.get().unwrap_or_else(|| self.env().random());
+        self.passes.holder.set(Some(holder));
+        holder
     }
 
     async fn ask_for_gate(
@@ -62,26 +102,42 @@ impl<E: ClientEnv> Route<E> {
         let Some(gate) = gate else {
             return Err(not_sent(response).unwrap_or_else(|| failed(Cause::Elsewhere, MISMATCH)));
         };
-        self.gate.0.set(Some((connection.peer.node, gate)));
+        self.passes.gate.set(Some((connection.peer.node, gate)));
         Ok(Some(gate))
     }
 
-    /// Records the `response` to proposals that were sent through `gate`.
-    pub(super) fn note_passage(&self, gate: Option<Gate>, response: &AnyResponse) {
+    /// Records the `response` to proposals that were sent with `pass`.
+    pub(super) fn note_passage(&self, pass: Option<Pass>, response: &AnyResponse) {
+        let Some(Pass { holder, .. }) = pass else { return };
         let cause = match response {
+            AnyResponse::Basic(failure) if failure.rejection().is_some() => return,
             AnyResponse::Basic(Response::Failed { cause, .. })
             | AnyResponse::Interrupted(_, cause, _) => *cause,
             _ => return,
         };
-        let is_rejection = matches!(response, AnyResponse::Basic(it) if it.rejection().is_some());
-        if gate.is_none() || is_rejection {
-            return;
+        // The gate may have changed.
+        self.passes.gate.take();
+        let mut lost = self.passes.lost.borrow_mut();
+        if cause == Cause::OutcomeUnknown && !lost.contains(&holder) {
+            lost.push_back(holder);
         }
-        // The gate may have closed.
-        self.gate.0.take();
-        if cause == Cause::OutcomeUnknown {
-            self.abandoned.add_proposal();
+    }
+
+    /// Ensures that the proposals which are lost now are committed, or never will be.
+    pub(super) async fn revoke_lost_passes(&self, deadline: Instant) -> Result<(), ClientError> {
+        let lost = self.passes.lost.borrow().clone();
+        for holder in lost {
+            if self.passes.holder.get() == Some(holder) {
+                self.passes.holder.take();
+            }
+            match self.revoke_pass(holder, deadline).await {
+                // A client without the right to revoke had none to propose either.
+                Ok(()) | Err(ClientError::Rejected(_)) => {}
+                Err(error) => return Err(error),
+            }
+            self.passes.lost.borrow_mut().retain(|other| *other != holder);
         }
+        Ok(())
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::Payloads;
-use coracle_engine::gate::Gate;
+use coracle_engine::gate::Pass;
 use coracle_engine::limits::GATHER_BYTES_MIN;
 use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Cause, Request, Response};
 
@@ -89,11 +89,11 @@ impl Requests {
         self.start_with_header(&[], request)
     }
 
-    /// Like [`start`](Self::start), for a proposal that is applied only while its `gate` is open.
-    pub(super) fn start_through(self: &Rc<Self>, gate: Option<Gate>, request: &AnyRequest) -> Call {
+    /// Like [`start`](Self::start), for a proposal that is applied only while its `pass` is valid.
+    pub(super) fn start_through(self: &Rc<Self>, pass: Option<Pass>, request: &AnyRequest) -> Call {
         let call = self.register(request.id(self.last_id.get() + 1), 1);
         if !call.is_refused() {
-            self.push_through(gate, call.id, request);
+            self.push_through(pass, call.id, request);
         }
         call
     }
@@ -112,7 +112,7 @@ impl Requests {
     /// Queues a copy of `each` for every payload, in one message if the node supports that.
     pub(super) fn start_round(
         self: &Rc<Self>,
-        gate: Option<Gate>,
+        pass: Option<Pass>,
         each: &Request,
         payloads: &Payloads,
     ) -> Call {
@@ -122,7 +122,7 @@ impl Requests {
         }
         if payloads.len() > 1 && self.has_rounds() {
             call.is_read = !matches!(each, Request::Propose(..));
-            self.push_through(gate, call.id, &AnyRequest::Round(each.clone(), payloads.clone()));
+            self.push_through(pass, call.id, &AnyRequest::Round(each.clone(), payloads.clone()));
             return call;
         }
         if payloads.len() > 1 {
@@ -131,7 +131,7 @@ impl Requests {
         for (payload, id) in payloads.iter_shared().zip(call.id..) {
             let mut request = each.clone();
             *request.payload_mut().expect("a round has proposals or queries") = payload;
-            self.push_through(gate, id, &AnyRequest::Basic(request));
+            self.push_through(pass, id, &AnyRequest::Basic(request));
         }
         call
     }
@@ -163,9 +163,9 @@ impl Requests {
         self.push_with_header(id, &[], request);
     }
 
-    fn push_through(&self, gate: Option<Gate>, id: u64, request: &AnyRequest) {
-        if let Some(gate) = gate {
-            self.push(id, &AnyRequest::Through(gate));
+    fn push_through(&self, pass: Option<Pass>, id: u64, request: &AnyRequest) {
+        if let Some(pass) = pass {
+            self.push(id, &AnyRequest::Through(pass));
         }
         self.push(id, request);
     }

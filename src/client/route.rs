@@ -34,7 +34,7 @@ use super::abandoned::Abandoned;
 use super::catalog::CatalogClient;
 use super::connection::Connection;
 use super::env::{ClientEnv, before};
-use super::gates::KnownGate;
+use super::gates::Passes;
 use super::requests::failed;
 use super::router::Router;
 use crate::catalog::messages::ReplicaReport;
@@ -57,7 +57,7 @@ pub(super) struct Route<E: ClientEnv> {
     pub(super) leader: Target<E>,
     pub(super) replica: Target<E>,
     pub(super) abandoned: Abandoned,
-    pub(super) gate: KnownGate,
+    pub(super) passes: Passes,
     /// The latest failure since the last success, reported by requests that time out.
     failure: RefCell<Option<String>>,
     /// The nodes that could not be reached. A redirect to one of them would hide that in `failure`.
@@ -77,7 +77,7 @@ impl<E: ClientEnv> Route<E> {
             leader: target(),
             replica: target(),
             abandoned: Abandoned::default(),
-            gate: KnownGate::default(),
+            passes: Passes::default(),
             router,
             shard,
             failure: RefCell::default(),
@@ -284,15 +284,18 @@ impl<E: ClientEnv> Route<E> {
     /// Waits until a read can no longer overtake the [abandoned](Abandoned) writes.
     #[inline]
     pub(super) async fn settle_writes(&self, deadline: Instant) -> Result<(), ClientError> {
-        if self.abandoned.is_empty() {
+        if self.abandoned.is_empty() && !self.passes.has_lost() {
             return Ok(());
         }
         Box::pin(self.abandoned.settle(self, deadline)).await
     }
 
-    /// Ensures that all earlier proposals through a gate are committed, or never will be.
-    pub(super) async fn close_gate(&self, deadline: Instant) -> Result<(), ClientError> {
-        let request = AnyRequest::CloseGate(self.shard);
+    pub(super) async fn revoke_pass(
+        &self,
+        holder: u64,
+        deadline: Instant,
+    ) -> Result<(), ClientError> {
+        let request = AnyRequest::Revoke(self.shard, holder);
         self.call_any(self.cluster(), &self.leader, &request, deadline).await.map(drop)
     }
 
@@ -471,11 +474,11 @@ impl<E: ClientEnv> Route<E> {
                 Some(Ok(_)) if cluster.is_some() && cluster != self.cluster() => {
                     return Err(ClientError::Unavailable("the cluster has a new identity".into()));
                 }
-                Some(Ok((connection, gate))) => {
-                    let mut call = connection.requests.start_through(gate, request);
+                Some(Ok((connection, pass))) => {
+                    let mut call = connection.requests.start_through(pass, request);
                     connection.wait(&mut call, deadline).await;
                     let (_, response) = call.finish().swap_remove(0);
-                    self.note_passage(gate, &response);
+                    self.note_passage(pass, &response);
                     response
                 }
                 Some(Err(refusal)) => refusal,

@@ -47,7 +47,7 @@ fn crc16(bytes: &[u8]) -> u16 {
 /// only that tag is hashed, so that related keys can be kept together.
 ///
 /// ```
-/// use coracle::server::slot_of;
+/// use coracle::service::slot_of;
 /// assert_eq!(slot_of(b"123456789"), 12739);
 /// assert_eq!(slot_of(b"{user1000}.following"), slot_of(b"{user1000}.followers"));
 /// ```

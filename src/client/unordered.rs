@@ -1,5 +1,5 @@
-//! Sends queries, batches and proposals without a session. Their rounds are independent of each
-//! other.
+//! Sends queries, batches and proposals without a session. Proposals are sent in order, but
+//! each round fails or is retried by itself.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -7,6 +7,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use coracle_engine::SealedBatch;
 use coracle_engine::core::Consistency;
+use coracle_engine::gate::Gate;
 use coracle_engine::limits::SESSION_CALLS_MAX;
 use coracle_engine::transport::wire::client::{AnyRequest, Request};
 use futures_channel::mpsc;
@@ -57,6 +58,7 @@ async fn deliver(route: &Route<impl ClientEnv>, round: Piece) -> Load {
     };
     let is_proposal = !matches!(round.method, Method::Query(_));
     let is_batch = matches!(round.method, Method::Batch(_));
+    let mut turn = if is_proposal { Some(route.wait_for_turn(deadline).await) } else { None };
     if is_batch && let Err(error) = Box::pin(route.wait_for_batches(deadline)).await {
         round.fail(error);
         return load;
@@ -75,19 +77,23 @@ async fn deliver(route: &Route<impl ClientEnv>, round: Piece) -> Load {
         match route.entrance(target, node, is_proposal, deadline).await {
             None => pieces.drain(..).for_each(|piece| piece.fail(route.unavailable())),
             Some(Err(refusal)) => outcomes.extend(pieces.drain(..).map(|it| (it, refusal.clone()))),
-            Some(Ok((connection, gate))) => {
+            Some(Ok((connection, pass))) => {
+                // A node that does not lead sends these back, and later ones must not get to the leader first.
+                if pass.is_none_or(|pass| pass.gate != Gate::CLOSED) {
+                    drop(turn.take());
+                }
                 let start = |it: Piece| match it.method {
                     Method::Batch(replies) => {
                         let batch = SealedBatch::from_sealed(it.payloads.clone(), replies);
                         let request = AnyRequest::Batch(route.shard(), batch);
-                        (connection.requests.start_through(gate, &request), it)
+                        (connection.requests.start_through(pass, &request), it)
                     }
-                    _ => (connection.requests.start_round(gate, &each, &it.payloads), it),
+                    _ => (connection.requests.start_round(pass, &each, &it.payloads), it),
                 };
                 for (mut call, mut piece) in Vec::from_iter(pieces.drain(..).map(start)) {
                     connection.wait(&mut call, deadline).await;
                     for (count, response) in call.finish() {
-                        route.note_passage(gate, &response);
+                        route.note_passage(pass, &response);
                         let count = if is_batch { usize::MAX } else { count };
                         outcomes.push((piece.split_to(count), response));
                     }

@@ -2,7 +2,7 @@
 //!
 //! The steps follow those of [`NodeBuilder::start`](super::NodeBuilder::start) in the same order,
 //! so that both report the same problem if there are several. A new way for a start to fail needs a
-//! step here, and a row in `tests/server/check.rs`. The engine's checks of its settings need none,
+//! step here, and a row in `tools/server/tests/check.rs`. The engine's checks of its settings need none,
 //! because [`Config::validate`] is stricter.
 
 use std::fs::{self, File};

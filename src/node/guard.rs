@@ -54,7 +54,7 @@ fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target
         | AnyRequest::HasRounds
         | AnyRequest::CanVerify
         | AnyRequest::HasGates
-        | AnyRequest::Gate(_)
+        | AnyRequest::Gate(CATALOG)
         | AnyRequest::Through(_)
         | AnyRequest::Application
         | AnyRequest::Cancel => Some((Action::Read, Target::Cluster)),
@@ -107,8 +107,8 @@ fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target
         AnyRequest::Round(Request::Query(shard, _) | Request::QueryReplica(shard, ..), queries) => {
             of_shard(Action::Read, *shard).filter(|_| queries.iter().all(is_for_applications))
         }
-        AnyRequest::CloseGate(CATALOG) => Some((Action::Manage, Target::Cluster)),
-        AnyRequest::CloseGate(shard) => of_shard(Action::Write, *shard),
+        AnyRequest::Revoke(CATALOG, _) => Some((Action::Manage, Target::Cluster)),
+        AnyRequest::Gate(shard) | AnyRequest::Revoke(shard, _) => of_shard(Action::Write, *shard),
         AnyRequest::ReadLog(shard, _) => of_shard(Action::Read, *shard),
         _ => None,
     }
@@ -162,7 +162,7 @@ fn decide(rights: Rights<'_>, request: &mut AnyRequest, names: &Names) -> Decisi
             if !matches!(
                 request,
                 AnyRequest::Basic(Request::Query(..) | Request::QueryReplica(..))
-                    | AnyRequest::CloseGate(_)
+                    | AnyRequest::Revoke(..)
             ) =>
         {
             return Decision::Allow;

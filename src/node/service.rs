@@ -31,7 +31,6 @@ pub struct ServiceSetup {
 
 impl ServiceSetup {
     /// Returns a builder for a client of this node's cluster. It can connect once the node runs.
-    #[must_use]
     pub fn client(&self) -> ClientBuilder {
         self.client.clone()
     }

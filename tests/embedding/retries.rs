@@ -261,6 +261,22 @@ fn a_lost_proposal_without_a_session_is_not_applied_after_the_next_read() {
 }
 
 #[test]
+fn batches_that_wait_for_the_gate_are_not_overtaken() {
+    let node = Relayed::start();
+    for _ in 0..10 {
+        let client = node.client();
+        let send = |_| {
+            thread::yield_now();
+            client.propose_batch(WITHOUT_SESSIONS, ["x"].into_iter().collect())
+        };
+        let calls = Vec::from_iter((0..100).map(send));
+        let indexes =
+            Vec::from_iter(calls.into_iter().map(|call| call.wait().unwrap().first_index));
+        assert!(indexes.is_sorted(), "{indexes:?}");
+    }
+}
+
+#[test]
 fn a_lost_deletion_is_not_applied_after_the_next_lookup() {
     let node = Relayed::start();
     let client = node.client();

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_channel::{mpsc, oneshot};
 
 pub use crate::call::committed::Committed;
-use crate::call::gate::Gate;
+use crate::call::gate::Pass;
 use crate::call::round::Responder;
 use crate::client::backup::{Import, ImportAnswer, Part};
 use crate::client::balancer::{BalancerCall, CorePlacement};
@@ -114,7 +114,7 @@ pub(crate) enum Command {
     ProposeBatch {
         shard: ShardId,
         batch: SealedBatch,
-        gate: Option<Gate>,
+        pass: Option<Pass>,
         answer: oneshot::Sender<Result<CommittedBatch, BatchError>>,
     },
     /// A round that callers can join until the core closes it.

@@ -10,7 +10,7 @@ use futures_channel::oneshot;
 use futures_util::future::LocalBoxFuture;
 
 use crate::call::answer::{Answer, ReplyPool, Sender};
-use crate::call::gate::Gate;
+use crate::call::gate::Pass;
 use crate::call::round::Responder;
 use crate::client::backup::BackupPort;
 use crate::client::balancer::BalancerPort;
@@ -44,11 +44,11 @@ pub(crate) enum Request {
         shard: ShardId,
         commands: Payloads,
         shares_header: bool,
-        gate: Option<Gate>,
+        pass: Option<Pass>,
         responder: Responder<ProposeError>,
     },
-    /// Asks for a shard's encoded [`Gate`]. With `closes`, that is a new one.
-    Gate { shard: ShardId, closes: bool, answer: Sender<Result<Bytes, QueryError>> },
+    /// Asks for a shard's encoded [gate](crate::gate), and revokes the pass of a holder.
+    Gate { shard: ShardId, revoked: Option<u64>, answer: Sender<Result<Bytes, QueryError>> },
     /// A read-only command that is evaluated in log order and need not be appended.
     ReadInOrder { shard: ShardId, payload: Bytes, answer: Sender<Result<Committed, ProposeError>> },
     /// A query whose result is consumed on this core.

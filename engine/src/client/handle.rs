@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_channel::{mpsc, oneshot};
 
 use crate::call::answer::Sender;
-use crate::call::gate::Gate;
+use crate::call::gate::Pass;
 use crate::call::pending::{CorePending, Pending};
 use crate::call::round::{Part, Responder};
 use crate::client::command::{Command, Committed, Consistency, Position, Refused, check_size};
@@ -93,10 +93,10 @@ impl CoreHandle {
         &self,
         shard: ShardId,
         batch: SealedBatch,
-        gate: Option<Gate>,
+        pass: Option<Pass>,
     ) -> Pending<CommittedBatch, BatchError> {
         let gone = BatchError::Failed(ProposeError::OutcomeUnknown { shard });
-        self.call(gone, |answer| Command::ProposeBatch { shard, batch, gate, answer })
+        self.call(gone, |answer| Command::ProposeBatch { shard, batch, pass, answer })
     }
 
     /// Proposes a [round](crate::round).
@@ -105,23 +105,27 @@ impl CoreHandle {
         shard: ShardId,
         commands: Payloads,
         shares_header: bool,
-        gate: Option<Gate>,
+        pass: Option<Pass>,
     ) -> mpsc::UnboundedReceiver<Part<ProposeError>> {
         let (count, (sender, parts)) = (commands.len(), mpsc::unbounded());
         let answer = sender.clone();
         let responder = Responder::new(move |part| drop(part.map(|it| answer.unbounded_send(it))));
         if let Err(refused) =
-            self.0.submit(Request::Round { shard, commands, shares_header, gate, responder })
+            self.0.submit(Request::Round { shard, commands, shares_header, pass, responder })
         {
             drop(sender.unbounded_send(Part { at: 0, count, result: Err(refused.into()) }));
         }
         parts
     }
 
-    /// Returns the encoded [`Gate`] of `shard`. With `closes`, that is a new one.
-    pub(crate) fn gate(&self, shard: ShardId, closes: bool) -> CorePending<Bytes, QueryError> {
+    /// Returns the encoded [gate](crate::gate) of `shard`, and revokes the pass of a holder.
+    pub(crate) fn gate(
+        &self,
+        shard: ShardId,
+        revoked: Option<u64>,
+    ) -> CorePending<Bytes, QueryError> {
         let (answer, outcome) = self.0.asked.place();
-        match self.0.submit(Request::Gate { shard, closes, answer }) {
+        match self.0.submit(Request::Gate { shard, revoked, answer }) {
             Ok(()) => CorePending::waiting(outcome, shard, |_| QueryError::ShuttingDown),
             Err(refused) => CorePending::ready(Err(refused.into())),
         }

@@ -252,7 +252,7 @@ impl RemoteCore {
         let gone = BatchError::Failed(ProposeError::OutcomeUnknown { shard });
         match batch.seal() {
             Ok(batch) => {
-                self.call(gone, |answer| Command::ProposeBatch { shard, batch, gate: None, answer })
+                self.call(gone, |answer| Command::ProposeBatch { shard, batch, pass: None, answer })
             }
             Err(error) => Pending::ready(Err(error)),
         }

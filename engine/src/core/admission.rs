@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 
 use crate::call::answer::Answer;
-use crate::call::gate::Gate;
+use crate::call::gate::{Gate, Pass};
 use crate::client::calls::CallMeter;
 use crate::client::command::Consistency;
 use crate::client::command_queue::Sequel;
@@ -48,11 +48,11 @@ impl<E: Env> Admission<'_, E> {
         &mut self,
         shard: ShardId,
         payload: Bytes,
-        gate: Option<Gate>,
+        pass: Option<Pass>,
         answer: ProposeAnswer,
     ) {
         match self.admit(shard, payload.len()) {
-            Ok(slot) => self.replicas[slot].propose(payload, gate, answer),
+            Ok(slot) => self.replicas[slot].propose(payload, pass, answer),
             Err(error) => drop(answer.send(Err(error))),
         }
     }
@@ -62,7 +62,7 @@ impl<E: Env> Admission<'_, E> {
         let header = if round.shares_header { SEPARATE_BYTES_MAX } else { 0 };
         if bytes > max && round.commands.iter().any(|command| header + command.len() > max) {
             return round
-                .split(&mut |payload, answer, gate| self.propose(shard, payload, gate, answer));
+                .split(&mut |payload, answer, pass| self.propose(shard, payload, pass, answer));
         }
         match self.admit(shard, bytes.min(max)) {
             Ok(slot) => self.replicas[slot].propose_round(round),
@@ -75,7 +75,7 @@ impl<E: Env> Admission<'_, E> {
         shard: ShardId,
         batch: SealedBatch,
         answer: BatchAnswer,
-        gate: Option<Gate>,
+        pass: Option<Pass>,
     ) {
         // Sealing checked the batch against `PAYLOAD_BYTES_MAX`, so only a lower limit needs a
         // check.
@@ -90,17 +90,17 @@ impl<E: Env> Admission<'_, E> {
         match self.admit(shard, 0) {
             Ok(slot) => {
                 self.replicas.touch(slot);
-                self.replicas[slot].propose_batch(batch, answer, gate);
+                self.replicas[slot].propose_batch(batch, answer, pass);
             }
             Err(error) => drop(answer.send(Err(BatchError::Failed(error)))),
         }
     }
 
-    /// Returns the gate of a shard's replica. With `closes`, that is a new one.
-    pub(crate) fn gate(&mut self, shard: ShardId, closes: bool) -> Gate {
+    /// Returns the gate of a shard's replica, after it has revoked the pass of the holder `revoked`.
+    pub(crate) fn gate(&mut self, shard: ShardId, revoked: Option<u64>) -> Gate {
         let Some(slot) = self.replicas.slot_of(shard) else { return Gate::CLOSED };
-        if closes {
-            self.replicas[slot].close_gate();
+        if let Some(holder) = revoked {
+            self.replicas[slot].revoke_pass(holder);
         }
         self.replicas[slot].gate()
     }

@@ -17,6 +17,7 @@ use futures_channel::oneshot;
 use smallvec::SmallVec;
 
 use crate::call::answer;
+use crate::call::gate::Revocations;
 use crate::client::calls::CallMeter;
 use crate::client::command::{Committed, Position};
 use crate::client::status::{CoreCounters, ShardStatus};
@@ -157,8 +158,8 @@ pub(crate) struct Replica {
     /// The size of the proposals in `incoming`, including per-entry overhead.
     incoming_bytes: usize,
     incoming: Vec<Incoming>,
-    /// How often clients have closed the [gate](crate::gate).
-    gate_closings: u32,
+    /// `None` until a client revokes its pass.
+    revocations: Option<Box<Revocations>>,
     held_change: Option<Box<HeldChange>>,
     /// `None` until the first transfer.
     transfers: Option<Box<Transfers>>,
@@ -222,7 +223,7 @@ impl Replica {
             refuses: false,
             incoming_bytes: 0,
             incoming: Vec::new(),
-            gate_closings: 0,
+            revocations: None,
             held_change: None,
             transfers: None,
             unpublished: false,

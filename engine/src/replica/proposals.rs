@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use super::round::Round;
 use super::waiting::{Answer, BatchAnswer, PendingBatch, PendingRound, Waiting};
 use super::{ProposeAnswer, Replica, Scratch};
-use crate::call::gate::Gate;
+use crate::call::gate::{Gate, Pass, Revocations};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
 use crate::collections::payloads::{self, LENGTH_BYTES, Payloads};
@@ -26,7 +26,7 @@ use crate::{BatchError, LogIndex, ProposeError, SealedBatch, ShardId};
 pub(super) const TOO_MUCH_UNCOMMITTED: ProposeError =
     ProposeError::Overloaded("too many uncommitted bytes in this shard");
 
-const GATE_CLOSED: ProposeError =
+const PASS_ENDED: ProposeError =
     ProposeError::Overloaded("the proposal is from before an election or a lost connection");
 
 const TIME_UNKNOWN: &str = "no other node has confirmed the clock of this shard's leader; if this lasts, see coraclectl health";
@@ -44,12 +44,12 @@ pub(super) enum Incoming {
     Proposal {
         payload: Bytes,
         answer: ProposeAnswer,
-        gate: Option<Gate>,
+        pass: Option<Pass>,
     },
     Batch {
         batch: SealedBatch,
         answer: BatchAnswer,
-        gate: Option<Gate>,
+        pass: Option<Pass>,
     },
     Round(Round),
     /// A read that is answered right after the request before it, and needs no entry of its own.
@@ -60,13 +60,12 @@ pub(super) enum Incoming {
 }
 
 impl Incoming {
-    /// Returns true if the request names a gate other than the `open` one.
-    fn is_locked_out(&self, open: Gate) -> bool {
+    fn pass(&self) -> Option<Pass> {
         match self {
-            Self::Proposal { gate, .. }
-            | Self::Batch { gate, .. }
-            | Self::Round(Round { gate, .. }) => gate.is_some_and(|gate| gate != open),
-            Self::Read { .. } => false,
+            Self::Proposal { pass, .. }
+            | Self::Batch { pass, .. }
+            | Self::Round(Round { pass, .. }) => *pass,
+            Self::Read { .. } => None,
         }
     }
 
@@ -87,7 +86,7 @@ impl Incoming {
     /// Gives a read an entry of its own, because the proposal that was to carry it was refused.
     pub(super) fn alone(self) -> Self {
         match self {
-            Self::Read { payload, answer } => Self::Proposal { payload, answer, gate: None },
+            Self::Read { payload, answer } => Self::Proposal { payload, answer, pass: None },
             other => other,
         }
     }
@@ -164,8 +163,8 @@ impl Replica {
     /// Queues a proposal, which is appended at the end of the turn. A non-leader refuses it
     /// immediately.
     #[inline]
-    pub(crate) fn propose(&mut self, payload: Bytes, gate: Option<Gate>, answer: ProposeAnswer) {
-        self.enqueue(Incoming::Proposal { payload, answer, gate });
+    pub(crate) fn propose(&mut self, payload: Bytes, pass: Option<Pass>, answer: ProposeAnswer) {
+        self.enqueue(Incoming::Proposal { payload, answer, pass });
     }
 
     /// Like [`Replica::propose`], for a batch.
@@ -173,15 +172,15 @@ impl Replica {
         &mut self,
         batch: SealedBatch,
         answer: BatchAnswer,
-        gate: Option<Gate>,
+        pass: Option<Pass>,
     ) {
-        self.enqueue(Incoming::Batch { batch, answer, gate });
+        self.enqueue(Incoming::Batch { batch, answer, pass });
     }
 
     /// Like [`Replica::propose`], for each command of a round.
     pub(crate) fn propose_round(&mut self, round: Round) {
         if self.feed_may_refuse(round.commands.cost()) {
-            return round.split(&mut |payload, answer, gate| self.propose(payload, gate, answer));
+            return round.split(&mut |payload, answer, pass| self.propose(payload, pass, answer));
         }
         self.enqueue(Incoming::Round(round));
     }
@@ -190,8 +189,8 @@ impl Replica {
     pub(super) fn split_rounds(&mut self) {
         for incoming in std::mem::take(&mut self.incoming) {
             match incoming {
-                Incoming::Round(round) => round.split(&mut |payload, answer, gate| {
-                    self.incoming.push(Incoming::Proposal { payload, answer, gate });
+                Incoming::Round(round) => round.split(&mut |payload, answer, pass| {
+                    self.incoming.push(Incoming::Proposal { payload, answer, pass });
                 }),
                 other => self.incoming.push(other),
             }
@@ -304,29 +303,37 @@ impl Replica {
         }
     }
 
+    fn revocations(&self) -> &Revocations {
+        self.revocations.as_deref().unwrap_or(Revocations::NONE)
+    }
+
     /// Returns the gate that proposals without a session have to name.
     pub(crate) fn gate(&self) -> Gate {
         match self.raft.role() {
-            Role::Leader => Gate::new(self.raft.term(), self.gate_closings),
+            Role::Leader => self.revocations().gate(self.raft.term()),
             _ => Gate::CLOSED,
         }
     }
 
-    /// Keeps out of the log all proposals that name the current gate, including those that are queued.
-    pub(crate) fn close_gate(&mut self) {
-        self.gate_closings = self.gate_closings.wrapping_add(1);
+    /// Keeps all proposals of `holder` out of the log, including those that are queued.
+    pub(crate) fn revoke_pass(&mut self, holder: u64) {
+        self.revocations.get_or_insert_default().revoke(holder);
     }
 
-    /// Refuses the queued proposals whose gate is closed. A replica that does not lead refuses all anyway.
+    fn is_locked_out(&self, incoming: &Incoming) -> bool {
+        incoming.pass().is_some_and(|pass| !self.revocations().admits(self.raft.term(), pass))
+    }
+
+    /// Refuses the queued proposals whose pass has ended. A replica that does not lead refuses all anyway.
     #[inline]
     pub(super) fn refuse_locked_out(&mut self) {
-        let open = self.gate();
-        if open == Gate::CLOSED || !self.incoming.iter().any(|it| it.is_locked_out(open)) {
+        let leads = self.raft.role() == Role::Leader;
+        if !leads || !self.incoming.iter().any(|incoming| self.is_locked_out(incoming)) {
             return;
         }
         for incoming in std::mem::take(&mut self.incoming) {
-            if incoming.is_locked_out(open) {
-                incoming.refuse(GATE_CLOSED, self.id, &self.scratch);
+            if self.is_locked_out(&incoming) {
+                incoming.refuse(PASS_ENDED, self.id, &self.scratch);
             } else {
                 self.incoming.push(incoming.alone());
             }

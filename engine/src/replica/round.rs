@@ -9,7 +9,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::ProposeAnswer;
-use crate::call::gate::Gate;
+use crate::call::gate::Pass;
 use crate::call::round::Responder;
 use crate::client::command::Committed;
 use crate::collections::payloads::Payloads;
@@ -22,7 +22,7 @@ pub(crate) struct Round {
     pub(crate) commands: Payloads,
     /// Whether the commands are calls with one session header, and so need their predecessors.
     pub(crate) shares_header: bool,
-    pub(crate) gate: Option<Gate>,
+    pub(crate) pass: Option<Pass>,
     pub(crate) responder: Responder<ProposeError>,
 }
 
@@ -32,7 +32,7 @@ impl Round {
     }
 
     /// Passes each command to `propose`.
-    pub(crate) fn split(self, propose: &mut dyn FnMut(Bytes, ProposeAnswer, Option<Gate>)) {
+    pub(crate) fn split(self, propose: &mut dyn FnMut(Bytes, ProposeAnswer, Option<Pass>)) {
         let responder = Rc::new(RefCell::new(self.responder));
         let commands = if self.shares_header {
             session::separate(&self.commands).collect()
@@ -48,7 +48,7 @@ impl Round {
                 }
                 Err(error) => responder.borrow_mut().fail(at, 1, error),
             });
-            propose(payload, answer, self.gate);
+            propose(payload, answer, self.pass);
         }
     }
 }
@@ -69,7 +69,7 @@ mod tests {
         let split = |shares_header| {
             let (commands, responder, mut all) =
                 (commands.clone(), Responder::new(drop), Vec::new());
-            let round = Round { commands, shares_header, gate: None, responder };
+            let round = Round { commands, shares_header, pass: None, responder };
             round.split(&mut |payload, _, _| all.push(payload));
             all
         };

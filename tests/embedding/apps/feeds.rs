@@ -140,6 +140,9 @@ fn a_stored_position_holds_its_events_and_health_names_its_reader() {
     shard.store_position("mailer", 1).wait().unwrap();
     // The leader's first tick puts the retention into effect.
     cluster.advance(Duration::from_secs(2)).unwrap();
+    // A program that changes one part of the retention sends the others back as it has read them.
+    let reported = shard.feed_info().wait().unwrap().retention;
+    shard.set_retention(reported).wait().unwrap();
     for _ in 0..18 {
         shard.write(&(1_000_000, false)).wait().unwrap();
     }

@@ -122,6 +122,23 @@ fn no_index_repeats_after_a_restore() {
 }
 
 #[test]
+fn two_restores_of_one_backup_give_out_different_shard_ids() {
+    let site = Site::new();
+    let create = |client: &Client, name| client.create::<Log>(name, "log").wait().unwrap().id();
+    let (node, client) = site.start("old");
+    create(&client, "kept");
+    client.backup(site.backups()).wait().unwrap();
+    let lost = create(&client, "lost");
+    drop((client, node));
+
+    let [first, second] = ["first", "second"].map(|name| {
+        let (_node, client) = site.restore(name);
+        create(&client, name)
+    });
+    assert!(first != second && first.min(second) > lost, "{first} and {second} after {lost}");
+}
+
+#[test]
 fn a_shard_that_replaces_a_deleted_one_continues_above_its_numbers() {
     let cluster = MemoryCluster::for_app(&app()).unwrap();
     let client = cluster.client();

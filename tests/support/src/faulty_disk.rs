@@ -1,7 +1,7 @@
 //! A fault-injecting file system that otherwise passes calls through to a directory.
 //!
 //! The kernel routes all of a process's file access through it, whether by system call, io_uring or
-//! memory mapping. The directory plays the part of the page cache, and [`Medium`] that of the disk.
+//! memory mapping. The directory plays the part of the page cache, and `Medium` that of the disk.
 
 mod faults;
 mod medium;

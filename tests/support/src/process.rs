@@ -142,7 +142,7 @@ fn built_program() -> PathBuf {
     let test = env::current_exe().unwrap();
     let profile = test.ancestors().find(|directory| directory.join(".cargo-lock").exists());
     let program = profile.expect("the test is in Cargo's target directory").join("coracle");
-    assert!(program.exists(), "{program:?} is missing: cargo build -p coracle --bin coracle");
+    assert!(program.exists(), "{program:?} is missing: cargo build --bin coracle");
     program
 }
 

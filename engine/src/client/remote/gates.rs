@@ -1,4 +1,4 @@
-//! Closes a shard's [gate](crate::gate) for a remote client.
+//! Revokes the [pass](crate::gate) of a remote client.
 
 use std::time::Duration;
 
@@ -11,17 +11,17 @@ use crate::{QueryError, ShardId};
 /// The pause between two looks at the leader's commit index.
 const COMMIT_PAUSE: Duration = Duration::from_millis(2);
 
-/// Closes the gate. Succeeds once all proposals that have passed it, or an earlier one, are committed or lost.
+/// Revokes the pass of `holder`. Succeeds once all proposals that it has admitted are committed or lost.
 ///
 /// Each status is confirmed by a quorum, so no later leader has given out a gate before this call.
-pub(super) async fn close(
+pub(super) async fn revoke(
     core: CoreHandle,
     env: impl Env,
-    shard: ShardId,
+    (shard, holder): (ShardId, u64),
     patience: Duration,
 ) -> Result<Bytes, QueryError> {
     let deadline = env.now() + patience;
-    core.gate(shard, true).await?;
+    core.gate(shard, Some(holder)).await?;
     let mut status = core.shard_status(shard).await?;
     let (term, last) = (status.term, status.last);
     while status.term == term && status.commit < last {

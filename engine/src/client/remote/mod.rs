@@ -30,7 +30,7 @@ use self::guard::Checks;
 use self::responses::{failed, of_batch, of_query, of_verification};
 use self::rounds::Queries;
 use self::window::{Load, Verdict, Window};
-use crate::call::gate::Gate;
+use crate::call::gate::Pass;
 use crate::client::command::Consistency;
 use crate::client::handle::CoreHandle;
 use crate::env::{Env, StreamReader, StreamWriter};
@@ -269,12 +269,12 @@ impl ClientService {
         window: &mut Window,
         out: &mut BytesMut,
     ) {
-        let gate = window.next_gate.take().filter(|(of, _)| *of == id).map(|(_, gate)| gate);
+        let pass = window.next_pass.take().filter(|(of, _)| *of == id).map(|(_, pass)| pass);
         let (request, round) = match request {
             AnyRequest::Basic(request) => (request, None),
             AnyRequest::Round(each, payloads) => (each, Some(payloads)),
             AnyRequest::Calls(shard, calls) => {
-                return self.propose_round((id, shard), calls, true, gate, window);
+                return self.propose_round((id, shard), calls, true, pass, window);
             }
             AnyRequest::HasGates => {
                 let response = match self.core.view().all_support(GATES_SINCE) {
@@ -284,13 +284,14 @@ impl ClientService {
                 return response.encode(id, out);
             }
             AnyRequest::Gate(shard) => {
-                return window.push_query(id, shard, self.core.gate(shard, false));
+                return window.push_query(id, shard, self.core.gate(shard, None));
             }
-            AnyRequest::Through(gate) => return window.next_gate = Some((id, gate)),
-            AnyRequest::CloseGate(shard) => {
+            AnyRequest::Through(pass) => return window.next_pass = Some((id, pass)),
+            AnyRequest::Revoke(shard, holder) => {
                 let (core, node) = (self.core.clone(), window.node);
-                let closed = gates::close(core, env.clone(), shard, self.election_timeout);
-                let response = closed.map(move |it| (id, AnyResponse::Basic(of_query(it, node))));
+                let revoked =
+                    gates::revoke(core, env.clone(), (shard, holder), self.election_timeout);
+                let response = revoked.map(move |it| (id, AnyResponse::Basic(of_query(it, node))));
                 return window.push(shard, Load::QUERY, response.into_stream().boxed_local());
             }
             AnyRequest::Cancel => return window.cancel(id),
@@ -371,7 +372,7 @@ impl ClientService {
             AnyRequest::Batch(shard, batch) => {
                 let (bytes, node) = (batch.commands().packed_bytes(), window.node);
                 let answered_batches = usize::from(batch.replies() == Replies::All);
-                let outcome = self.core.propose_sealed(shard, batch, gate);
+                let outcome = self.core.propose_sealed(shard, batch, pass);
                 let response = outcome.map(move |outcome| (id, of_batch(outcome, node)));
                 let load = Load { bytes, answered_batches, ..Load::PROPOSAL };
                 return window.push(shard, load, response.into_stream().boxed_local());
@@ -386,11 +387,11 @@ impl ClientService {
                 return response.encode(id, out);
             }
             Request::Propose(shard, payload) => {
-                if round.is_none() && gate.is_none() {
+                if round.is_none() && pass.is_none() {
                     return window.push_proposal(id, shard, self.core.propose_here(shard, payload));
                 }
                 let commands = round.unwrap_or_else(|| payload.into());
-                return self.propose_round((id, shard), commands, false, gate, window);
+                return self.propose_round((id, shard), commands, false, pass, window);
             }
             Request::Query(shard, payload) => (shard, payload, Consistency::Linearizable),
             Request::QueryReplica(shard, payload, None) => (shard, payload, Consistency::Stale),
@@ -410,11 +411,11 @@ impl ClientService {
         (id, shard): (u64, ShardId),
         commands: Payloads,
         shares_header: bool,
-        gate: Option<Gate>,
+        pass: Option<Pass>,
         window: &mut Window,
     ) {
         let load = Load { calls: commands.len(), bytes: commands.packed_bytes(), ..Load::PROPOSAL };
-        let responses = rounds::propose(&self.core, id, shard, commands, shares_header, gate);
+        let responses = rounds::propose(&self.core, id, shard, commands, shares_header, pass);
         window.push(shard, load, responses);
     }
 

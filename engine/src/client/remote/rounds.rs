@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
 
 use super::responses::{of_proposal, of_query};
-use crate::call::gate::Gate;
+use crate::call::gate::Pass;
 use crate::call::round::Part;
 use crate::client::command::Consistency;
 use crate::client::command_queue::{Request, Sequel};
@@ -30,10 +30,10 @@ pub(super) fn propose(
     shard: ShardId,
     commands: Payloads,
     shares_header: bool,
-    gate: Option<Gate>,
+    pass: Option<Pass>,
 ) -> Responses {
     let node = core.view().node;
-    let responses = core.propose_round(shard, commands, shares_header, gate).flat_map(
+    let responses = core.propose_round(shard, commands, shares_header, pass).flat_map(
         move |Part { at, count, result }| {
             let (response, copies) = match result {
                 // Only a single reply can be too large to send.

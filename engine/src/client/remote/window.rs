@@ -18,7 +18,7 @@ use futures_util::{FutureExt, StreamExt};
 
 use super::responses::{failed, of_proposal, of_query};
 use super::rounds::{Clock, Queries, Responses};
-use crate::call::gate::Gate;
+use crate::call::gate::Pass;
 use crate::call::pending::{CorePending, Pending};
 use crate::client::command::Committed;
 use crate::durable::{FeedSource, Lanes};
@@ -95,8 +95,8 @@ pub(super) struct Window {
     pub(super) now: Duration,
     /// Whether the client understands reports that its requests are arriving slowly.
     pub(super) wants_progress: bool,
-    /// The gate for the next request, if that has this id.
-    pub(super) next_gate: Option<(u64, Gate)>,
+    /// The pass for the next request, if that has this id.
+    pub(super) next_pass: Option<(u64, Pass)>,
     pub(super) clock: Clock,
     load: Load,
     shards: BTreeMap<ShardId, Busy>,
@@ -129,7 +129,7 @@ impl Window {
             clock,
             now: Duration::ZERO,
             wants_progress: false,
-            next_gate: None,
+            next_pass: None,
             load: Load::default(),
             shards: BTreeMap::new(),
             proposals: FuturesUnordered::new(),
@@ -335,7 +335,7 @@ fn shard_of(request: &AnyRequest) -> Option<ShardId> {
         AnyRequest::Batch(shard, _)
         | AnyRequest::Calls(shard, _)
         | AnyRequest::Gate(shard)
-        | AnyRequest::CloseGate(shard) => Some(*shard),
+        | AnyRequest::Revoke(shard, _) => Some(*shard),
         _ => None,
     }
 }

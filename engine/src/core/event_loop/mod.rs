@@ -292,12 +292,12 @@ impl<E: Env> Core<E> {
             Request::Propose { shard, payload, answer } => {
                 self.admission().propose(shard, payload, None, Answer::Pooled(answer));
             }
-            Request::Round { shard, commands, shares_header, gate, responder } => {
-                let round = Round { commands, shares_header, gate, responder };
+            Request::Round { shard, commands, shares_header, pass, responder } => {
+                let round = Round { commands, shares_header, pass, responder };
                 self.admission().propose_round(shard, round);
             }
-            Request::Gate { shard, closes, answer } => {
-                let gate = self.admission().gate(shard, closes);
+            Request::Gate { shard, revoked, answer } => {
+                let gate = self.admission().gate(shard, revoked);
                 let _ = Answer::Pooled(answer).send(Ok(gate.encode()));
             }
             Request::ReadInOrder { shard, payload, answer } => {
@@ -323,11 +323,11 @@ impl<E: Env> Core<E> {
             }
             Command::ProposeRound { shard, calls, responder } => {
                 let round =
-                    Round { commands: calls.close(), shares_header: false, gate: None, responder };
+                    Round { commands: calls.close(), shares_header: false, pass: None, responder };
                 self.admission().propose_round(shard, round);
             }
-            Command::ProposeBatch { shard, batch, gate, answer } => {
-                self.admission().propose_batch(shard, batch, answer, gate);
+            Command::ProposeBatch { shard, batch, pass, answer } => {
+                self.admission().propose_batch(shard, batch, answer, pass);
             }
             Command::Query { shard, payload, consistency, answer } => {
                 self.admission().query(shard, payload, consistency, answer.into());

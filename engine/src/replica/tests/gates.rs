@@ -1,13 +1,13 @@
 //! Proposals that name a gate.
 
 use super::*;
-use crate::call::gate::Gate;
+use crate::call::gate::{Gate, Pass};
 
 type Outcome = oneshot::Receiver<Result<Committed, ProposeError>>;
 
-fn queue(shard: &mut Replica, gate: Option<Gate>) -> Outcome {
+fn queue(shard: &mut Replica, pass: Option<Pass>) -> Outcome {
     let (answer, outcome) = oneshot::channel();
-    shard.propose(Bytes::from_static(b"x"), gate, answer.into());
+    shard.propose(Bytes::from_static(b"x"), pass, answer.into());
     outcome
 }
 
@@ -19,13 +19,12 @@ fn submit(shard: &mut Replica) -> u64 {
 }
 
 #[test]
-fn closing_a_gate_refuses_only_the_queued_proposals_that_name_it() {
+fn a_revocation_refuses_only_the_queued_proposals_of_its_holder() {
     let mut shard = sole_leader(Nothing);
-    let old = shard.gate();
-    let late = queue(&mut shard, Some(old));
-    shard.close_gate();
-    let new = shard.gate();
-    let _others = [queue(&mut shard, None), queue(&mut shard, Some(new))];
+    let [own, other] = [1, 2].map(|holder| Some(Pass { gate: shard.gate(), holder }));
+    let late = queue(&mut shard, own);
+    let _others = [queue(&mut shard, None), queue(&mut shard, other)];
+    shard.revoke_pass(1);
     assert_eq!(submit(&mut shard), 2);
     assert_matches!(late.now_or_never(), Some(Ok(Err(ProposeError::Overloaded(_)))));
 }
@@ -39,6 +38,6 @@ fn a_leader_that_is_elected_again_has_another_gate() {
     shard.message(RIVAL, first_append(Term(term.0 + 1)));
     assert_eq!(shard.gate(), Gate::CLOSED);
     elect(&mut shard, Duration::from_secs(20));
-    let _late = [queue(&mut shard, Some(old)), queue(&mut shard, Some(Gate::CLOSED))];
+    let _late = [old, Gate::CLOSED].map(|gate| queue(&mut shard, Some(Pass { gate, holder: 1 })));
     assert_eq!(submit(&mut shard), 0);
 }

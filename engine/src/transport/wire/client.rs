@@ -52,7 +52,7 @@ mod kind {
     pub(super) const RESTRICT: u8 = 13;
     pub(super) const GATE: u8 = 14;
     pub(super) const THROUGH: u8 = 15;
-    pub(super) const CLOSE_GATE: u8 = 16;
+    pub(super) const REVOKE: u8 = 16;
     pub(super) const DESCRIPTION: u8 = 129;
     pub(super) const COMMITTED: u8 = 130;
     pub(super) const ANSWER: u8 = 131;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use coracle::config::{Secret, read_text};
-use coracle::error::{CredentialsError, StartError};
+use coracle::error::{ClientError, CredentialsError, StartError};
 use coracle::service::{Reloaded, ServiceSetup};
 use coracle::{Client, ClientBuilder, Config, Consistency, ShardId};
 use coracle_engine::wrappers::register::{Content, WRITTEN};
@@ -196,17 +196,22 @@ impl Store {
 
     fn read(&mut self, deadline: Instant) -> Result<Client, AclError> {
         let left = || deadline.saturating_duration_since(Instant::now());
+        // The client's own message names the members, and anybody who tries to log in can get this one.
+        let late = |error| match error {
+            ClientError::Unavailable(_) => unavailable("no leader has answered in time"),
+            error => unavailable(error),
+        };
         let client = match &self.client {
             Some(client) => client.clone(),
             None => {
                 let connecting = self.cluster.clone().timeout(left()).connect();
-                let client = connecting.wait().map_err(unavailable)?;
+                let client = connecting.wait().map_err(late)?;
                 self.client.insert(client.with_timeout(USERS_CHANGE_TIMEOUT)).clone()
             }
         };
         let query = self.content.query();
         let answer = client.with_timeout(left()).query(SHARD, query, Consistency::Linearizable);
-        if let Some(newer) = self.content.newer(answer.wait().map_err(unavailable)?) {
+        if let Some(newer) = self.content.newer(answer.wait().map_err(late)?) {
             self.table = Table::decode(&newer.value).map_err(unavailable)?.into();
             self.content = newer;
         }

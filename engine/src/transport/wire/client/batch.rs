@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::{
     Cause, InvalidMessage, Request, Response, kind, micros, put_message, put_start, take_message,
 };
-use crate::call::gate::Gate;
+use crate::call::gate::{Gate, Pass};
 use crate::collections::payloads::LENGTH_BYTES;
 use crate::limits::{
     BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, PAYLOAD_BYTES_MAX,
@@ -102,7 +102,7 @@ pub enum AnyRequest {
     /// without a payload. [`AnyResponse::Committed`] answers several of them, even queries.
     #[doc(hidden)]
     Round(Request, Payloads),
-    /// Like a round of proposals, for calls that share a [session header](crate::session::RoundHeader).
+    /// Like a round of proposals, for calls that share a [session header](crate::layers::session::RoundHeader).
     #[doc(hidden)]
     Calls(ShardId, Payloads),
     /// Ends the [`AnyRequest::ReadLog`] or the round of queries with the same id. It needs rounds.
@@ -126,10 +126,10 @@ pub enum AnyRequest {
     HasGates,
     /// Asks for the [`Gate`] of this node's replica of a shard.
     Gate(ShardId),
-    /// Names the gate for the proposal, round or batch that follows with the same id. It has no response.
-    Through(Gate),
-    /// Asks the leader of a shard to close its gate, and to commit the proposals that have passed.
-    CloseGate(ShardId),
+    /// Gives the pass for the proposal, round or batch that follows with the same id. It has no response.
+    Through(Pass),
+    /// Asks the leader of a shard to revoke the pass of a holder, and to commit the proposals that have passed.
+    Revoke(ShardId, u64),
 }
 
 /// A response from a node of any version.
@@ -179,7 +179,7 @@ impl AnyRequest {
             | Self::Restrict(_)
             | Self::Gate(_)
             | Self::Through(_)
-            | Self::CloseGate(_)
+            | Self::Revoke(..)
             | Self::Verify(..) => number,
         }
     }
@@ -271,13 +271,15 @@ impl AnyRequest {
                 out.put_u32_le(shard.0);
                 kind::GATE
             }),
-            Self::Through(gate) => put_message(id, out, |out| {
-                out.put_slice(&gate.encode());
+            Self::Through(pass) => put_message(id, out, |out| {
+                out.put_u64_le(pass.holder);
+                out.put_slice(&pass.gate.encode());
                 kind::THROUGH
             }),
-            Self::CloseGate(shard) => put_message(id, out, |out| {
+            Self::Revoke(shard, holder) => put_message(id, out, |out| {
                 out.put_u32_le(shard.0);
-                kind::CLOSE_GATE
+                out.put_u64_le(*holder);
+                kind::REVOKE
             }),
             Self::Verify(shard, wait) => put_message(id, out, |out| {
                 out.put_u32_le(shard.0);
@@ -322,11 +324,17 @@ impl AnyRequest {
         } else if kind == kind::RESTRICT {
             Self::Restrict(body)
         } else if kind == kind::GATE {
-            Self::Gate(take_shard(body)?)
+            let shard = ShardId(get_u32(&mut body)?);
+            finish(&body)?;
+            Self::Gate(shard)
         } else if kind == kind::THROUGH {
-            Self::Through(Gate::decode(&body).ok_or(InvalidMessage("a malformed gate"))?)
-        } else if kind == kind::CLOSE_GATE {
-            Self::CloseGate(take_shard(body)?)
+            let holder = get_u64(&mut body)?;
+            let gate = Gate::decode(&body).ok_or(InvalidMessage("a malformed gate"))?;
+            Self::Through(Pass { gate, holder })
+        } else if kind == kind::REVOKE {
+            let (shard, holder) = (get_u32(&mut body)?, get_u64(&mut body)?);
+            finish(&body)?;
+            Self::Revoke(ShardId(shard), holder)
         } else if kind == kind::VERIFY {
             let (shard, wait) = (get_u32(&mut body)?, get_u64(&mut body)?);
             finish(&body)?;
@@ -491,13 +499,6 @@ fn put_up_to(
 
 const MALFORMED_ROUND: InvalidMessage = InvalidMessage("a malformed or oversized round");
 
-/// Decodes a body that has only a shard.
-fn take_shard(mut body: Bytes) -> Result<ShardId, InvalidMessage> {
-    let shard = ShardId(get_u32(&mut body)?);
-    finish(&body)?;
-    Ok(shard)
-}
-
 fn take_round(mut body: Bytes) -> Result<AnyRequest, InvalidMessage> {
     let kind = u8::try_from(get_u16(&mut body)?).map_err(|_| MALFORMED_ROUND)?;
     let mut each = Request::from_body(kind, body)?;
@@ -626,8 +627,8 @@ mod tests {
             AnyRequest::Calls(ShardId(3), ["hi", ""].into_iter().collect()),
             AnyRequest::HasGates,
             AnyRequest::Gate(ShardId(3)),
-            AnyRequest::Through(Gate::new(Term(5), 2)),
-            AnyRequest::CloseGate(ShardId(3)),
+            AnyRequest::Through(Pass { gate: Gate::CLOSED, holder: 9 }),
+            AnyRequest::Revoke(ShardId(3), 9),
         ] {
             let mut bytes = encoded(|out| request.encode(request.id(7), out));
             compare(&bytes);
