@@ -20,7 +20,8 @@ use crate::feed::limits::{
     DISK_READS_PER_CONNECTION_MAX, READ_BYTES, SEQUELS_PER_CONNECTION_MAX, SKIPPED_BYTES_MAX,
 };
 use crate::feed::{
-    Feed, KeyFilter, Lease, Next, Read, ReadBudget, ReadCache, Reply, Retained, Verify,
+    BudgetClient, Feed, KeyFilter, Lease, Next, Read, ReadBudget, ReadCache, Reply, Retained,
+    Verify,
 };
 use crate::host::HostedMachine;
 use crate::task::fifo_lock::{FifoLock, Turn};
@@ -168,7 +169,7 @@ pub(crate) struct Lanes {
     ends: RefCell<VecDeque<(ReadStart, LogIndex)>>,
     unsent: RefCell<Vec<Lease>>,
     /// Identifies the client to the budget.
-    client: Rc<()>,
+    client: Rc<BudgetClient>,
     /// All clients of a core share these two.
     pub(crate) cache: Rc<ReadCache>,
     budget: Rc<ReadBudget>,

@@ -15,47 +15,68 @@ use super::limits::{
     LARGE_READ_PARTS, LARGE_READS_BYTES_MAX, READS_BYTES_MAX, SHARED_READS_BYTES, SMALL_READ_BYTES,
 };
 
+/// The memory for reads that all clients of a core share.
 #[derive(Debug, Default)]
 pub(crate) struct ReadBudget {
+    /// The bytes of all leases.
     held: Cell<usize>,
-    leases: Rc<()>,
+    /// The number of leases of all clients.
+    leases: Cell<usize>,
+    /// The reads that wait for room. Dropping a sender wakes its read.
     waiting: RefCell<Vec<oneshot::Sender<()>>>,
+}
+
+/// One client of a [`ReadBudget`].
+#[derive(Debug, Default)]
+pub(crate) struct BudgetClient {
+    /// The number of this client's leases.
+    leases: Cell<usize>,
 }
 
 /// The memory of one read, which counts until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Lease {
     budget: Rc<ReadBudget>,
+    client: Rc<BudgetClient>,
     bytes: usize,
-    /// These count the leases of all clients, and those of its own.
-    _counts: [Rc<()>; 2],
 }
 
 impl ReadBudget {
     /// Waits for room to read up to `wanted` bytes, but at least one record of about `record_bytes`.
-    /// Each `client` has one such token, and does not clone it.
     pub(crate) async fn lease(
         self: &Rc<Self>,
-        client: &Rc<()>,
+        client: &Rc<BudgetClient>,
         wanted: usize,
         record_bytes: usize,
     ) -> Lease {
         while self.held.get() >= READS_BYTES_MAX {
             _ = self.enqueue().await;
         }
-        let others = Rc::strong_count(&self.leases) - Rc::strong_count(client);
-        let share = (LARGE_READS_BYTES_MAX.saturating_sub(self.held.get()) / LARGE_READ_PARTS)
-            .min(SHARED_READS_BYTES.checked_div(others).unwrap_or(usize::MAX));
-        let _counts = [self.leases.clone(), client.clone()];
-        let mut lease = Lease { budget: self.clone(), bytes: 0, _counts };
-        lease.resize(wanted.min(share.max(SMALL_READ_BYTES)).max(record_bytes));
+        let bytes = wanted.min(self.share_of(client)).max(record_bytes);
+        self.leases.update(|leases| leases + 1);
+        client.leases.update(|leases| leases + 1);
+        let mut lease = Lease { budget: self.clone(), client: client.clone(), bytes: 0 };
+        lease.resize(bytes);
         lease
     }
 
+    /// Returns the bytes that the next read of `client` may take.
+    fn share_of(&self, client: &BudgetClient) -> usize {
+        let room = LARGE_READS_BYTES_MAX.saturating_sub(self.held.get());
+        let share_of_room = room / LARGE_READ_PARTS;
+        let other_leases = self.leases.get() - client.leases.get();
+        // Without reads of other clients, only the room limits the share.
+        let share_of_turn = SHARED_READS_BYTES.checked_div(other_leases).unwrap_or(usize::MAX);
+        share_of_room.min(share_of_turn).max(SMALL_READ_BYTES)
+    }
+
+    /// Returns a future that completes once there may be room.
     fn enqueue(&self) -> oneshot::Receiver<()> {
-        let (waiting, (sender, woken)) = (&mut *self.waiting.borrow_mut(), oneshot::channel());
+        let mut waiting = self.waiting.borrow_mut();
+        let (sender, woken) = oneshot::channel();
+        // Reads that have given up leave before the list grows.
         if waiting.len() == waiting.capacity() {
-            waiting.retain(|it| !it.is_canceled());
+            waiting.retain(|waiter| !waiter.is_canceled());
         }
         waiting.push(sender);
         woken
@@ -80,6 +101,8 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         self.resize(0);
+        self.budget.leases.update(|leases| leases - 1);
+        self.client.leases.update(|leases| leases - 1);
     }
 }
 

@@ -58,7 +58,7 @@ mod unsynced;
 mod waiting;
 mod writer;
 
-pub(crate) use budget::{Lease, ReadBudget};
+pub(crate) use budget::{BudgetClient, Lease, ReadBudget};
 pub(crate) use cache::ReadCache;
 pub use files::{CoreFiles, HistoryFiles, Started};
 pub use filter::KeyFilter;
