@@ -96,16 +96,16 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             state.apply(entry, true, reply)?;
             return J::keep(services, entry.index, entry.payload);
         };
-        let admitted =
+        let admission =
             effects::with_rows(|rows, now_ms| ids::admit(rows, now_ms, schema, request, reply));
-        let Some(is_new) = admitted.flatten() else { return Ok(()) };
+        let Some(ids::Admission::Admitted(id_row)) = admission else { return Ok(()) };
         let payload = &entry.payload.slice_ref(request.command);
         if effects::is_postponed(|| state.apply(Apply { payload, ..entry }, true, reply))? {
             ids::postpone(reply);
             return J::keep(services, entry.index, payload);
         }
         effects::with_rows(|rows, now_ms| {
-            ids::record(rows, now_ms, schema, (request, is_new), entry.index, reply);
+            ids::record(rows, now_ms, schema, request, id_row, entry.index, reply);
         });
         effects::count_effect(reply.len());
         J::keep(services, entry.index, payload)

@@ -40,11 +40,15 @@ pub(super) fn add_all(rows: &mut Rows, now_ms: u64, deadlines_ms: &[u64]) {
 
 /// Removes the periods that end by `last_ms`. Returns the end and the count of each other one, in order.
 pub(super) fn remove_until(rows: &mut Rows, last_ms: u64) -> Vec<(u64, u64)> {
-    let (mut ended, mut others) = (Vec::<Key>::new(), Vec::new());
+    let mut ended: Vec<Key> = Vec::new();
+    let mut others = Vec::new();
     rows.scan(&Table::IdPeriods.key(&[]), |key, count| {
-        match number_in(key, 0) {
-            end_ms if end_ms <= last_ms => ended.push(key.into()),
-            end_ms => others.push((end_ms, rows.decode(count).unwrap_or(0))),
+        let end_ms = number_in(key, 0);
+        if end_ms <= last_ms {
+            ended.push(key.into());
+        } else {
+            let ids = rows.decode(count).unwrap_or(0);
+            others.push((end_ms, ids));
         }
         true
     });
@@ -64,7 +68,8 @@ pub(super) fn next_sweep_ms(rows: &mut Rows, now_ms: u64) -> u64 {
         if survivors <= survivors_max {
             break;
         }
-        (survivors, sweep_ms) = (survivors - count, end_ms);
+        survivors -= count;
+        sweep_ms = end_ms;
     }
     sweep_ms
 }

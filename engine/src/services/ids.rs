@@ -1,5 +1,12 @@
 //! Request ids: a command that carries one is applied once, whichever client repeats it.
 //!
+//! One entry takes all of these steps, so an id is stored together with the effect of its command:
+//!
+//! 1. [`admit`] looks the id up, and answers a repetition with the first reply.
+//! 2. The machine applies the command.
+//! 3. [`record`] stores the id with the reply. If the command is [postponed](postpone), the id stays
+//!    unused instead.
+//!
 //! An id is a reserved row, which counts until its deadline. The leader has the rows swept in order of
 //! their keys, so an id needs no index of deadlines. [`id_periods`] decides when.
 
@@ -33,7 +40,8 @@ wire! {
     struct Sweep {
         /// The next id.
         next: Bytes,
-        /// Under the rules of 0.4, the number of ids that it has left, and the sum of their remaining lifetimes.
+        /// Under the rules of 0.4, the number of ids that the sweep has kept, and the sum of their
+        /// remaining lifetimes.
         survivors: u64,
         remaining_ms: u64,
         /// Their earliest deadline.
@@ -41,30 +49,54 @@ wire! {
     }
 }
 
-/// Decides whether the machine gets `request`. If so, returns whether its id is new to the rows.
-/// Otherwise writes the reply.
+/// The verdict on a request with an id.
+#[must_use]
+pub(crate) enum Admission {
+    /// The machine gets the command.
+    Admitted(IdRow),
+    /// The machine must not get the command. The reply is the first one, or a refusal.
+    Answered,
+}
+
+/// The row that the id of an admitted request gets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IdRow {
+    New,
+    /// The row of an earlier use, which has expired. It still counts among the shard's ids.
+    Expired,
+}
+
+/// Decides whether the machine gets `request`. If not, writes the `reply`.
 pub(crate) fn admit(
     rows: &Rows,
     now_ms: u64,
     schema: &Schema,
     request: Identified<'_>,
     reply: &mut BytesMut,
-) -> Option<bool> {
-    let row = (rows.totals.ids > 0).then(|| rows.get(&Table::Ids.key(request.id))).flatten();
-    let mut first_reply = row.as_deref().unwrap_or_default();
-    match Kept::take(&mut first_reply) {
-        Some(kept) if kept.deadline_ms <= now_ms => return Some(false),
-        Some(kept) => match is_repetition(schema, request, kept.fingerprint, &mut first_reply) {
-            true => reply.extend_from_slice(first_reply),
-            false => reply.put_u8(CONFLICT),
-        },
-        None if is_full(rows) => {
+) -> Admission {
+    let row = if rows.totals.ids > 0 { rows.get(&Table::Ids.key(request.id)) } else { None };
+    let mut rest = row.as_deref().unwrap_or_default();
+    let Some(kept) = Kept::take(&mut rest) else {
+        // A command whose id cannot be stored could be applied again.
+        if is_full(rows) {
             scope::report_limit("the limit of request ids is reached");
             reply.put_u8(FULL);
+            return Admission::Answered;
         }
-        None => return Some(true),
+        return Admission::Admitted(IdRow::New);
+    };
+    // The deadline ends an id, whether or not a sweep has reached its row.
+    if kept.deadline_ms <= now_ms {
+        return Admission::Admitted(IdRow::Expired);
     }
-    None
+    // The id is in use, so the command is not applied. The comparison only chooses the reply.
+    if is_repetition(schema, request, kept.fingerprint, &mut rest) {
+        // After the original command, the row has only the first reply.
+        reply.extend_from_slice(rest);
+    } else {
+        reply.put_u8(CONFLICT);
+    }
+    Admission::Answered
 }
 
 /// Returns true if the shard refuses new ids. Since 0.5, the memory limit refuses their commands long before.
@@ -76,7 +108,8 @@ fn is_full(rows: &Rows) -> bool {
 
 /// Returns true if a request with this `id` would not be applied again at `now_ms`.
 pub(crate) fn is_kept(rows: &Rows, now_ms: u64, id: &[u8]) -> bool {
-    let kept = rows.get(&Table::Ids.key(id)).and_then(|row| Kept::take(&mut &row[..]));
+    let Some(row) = rows.get(&Table::Ids.key(id)) else { return false };
+    let kept = Kept::take(&mut &row[..]);
     kept.is_some_and(|kept| kept.deadline_ms > now_ms)
 }
 
@@ -85,24 +118,26 @@ pub(crate) fn record(
     rows: &mut Rows,
     now_ms: u64,
     schema: &Schema,
-    (request, is_new): (Identified<'_>, bool),
+    request: Identified<'_>,
+    id_row: IdRow,
     index: LogIndex,
     reply: &mut BytesMut,
 ) {
     let lifetime_ms = request.lifetime_ms.min(ID_LIFETIME_MAX.as_millis() as u64);
     let deadline_ms = now_ms.saturating_add(lifetime_ms);
-    let is_kept = reply.len() <= ID_REPLY_BYTES_MAX && rows.has_room_for_reply();
+    let keeps_reply = reply.len() <= ID_REPLY_BYTES_MAX && rows.has_room_for_reply();
     rows.write_with(Table::Ids.key(request.id), |row| {
         Kept { deadline_ms, fingerprint: request.fingerprint }.put(row);
         put_original(schema, request.command, row);
-        let start = row.len();
+        let reply_start = row.len();
         row.push(APPLIED);
         row.extend_from_slice(&index.0.to_le_bytes());
         row.extend_from_slice(reply);
         reply.clear();
-        reply.extend_from_slice(&row[start..]);
-        if !is_kept {
-            row.truncate(start);
+        reply.extend_from_slice(&row[reply_start..]);
+        // The id is stored even without its reply, so that a repetition is not applied.
+        if !keeps_reply {
+            row.truncate(reply_start);
             row.push(REPLY_GONE);
         }
     });
@@ -118,7 +153,9 @@ pub(crate) fn record(
     };
     let totals = &mut rows.totals;
     totals.sweep_ms = if totals.ids == 0 { sweep_ms } else { totals.sweep_ms.min(sweep_ms) };
-    totals.ids += u64::from(is_new);
+    if id_row == IdRow::New {
+        totals.ids += 1;
+    }
 }
 
 /// Returns true if an unfinished sweep has yet to read `id`, and so will count it.
@@ -162,7 +199,8 @@ pub(crate) fn sweep(rows: &mut Rows, now_ms: u64) {
         sweep.note_survivors(now_ms, &deadlines_ms);
     }
     if let Some(next) = next {
-        return rows.write(state_key, &Sweep { next, ..sweep });
+        rows.write(state_key, &Sweep { next, ..sweep });
+        return;
     }
     rows.set(state_key, None);
     rows.totals.sweep_ms = if has_periods {
@@ -183,9 +221,12 @@ struct Step {
 /// Removes the expired ids among those from `first` on, as far as one entry may read.
 fn remove_expired(rows: &mut Rows, now_ms: u64, first: &[u8], bytes_max: usize) -> Step {
     let mut step = Step { deadlines_ms: Vec::new(), next: None };
-    let (mut expired, mut count, mut bytes) = (Vec::<Key>::new(), 0, 0);
+    let mut expired: Vec<Key> = Vec::new();
+    let mut count = 0;
+    let mut bytes = 0;
     rows.scan(&Table::Ids.key(first), |key, mut row| {
-        (count, bytes) = (count + 1, bytes + row.len());
+        count += 1;
+        bytes += row.len();
         if count > SWEEP_ROWS || bytes > bytes_max {
             step.next = Some(Bytes::copy_from_slice(&key[1..]));
             return false;
@@ -209,7 +250,8 @@ impl Sweep {
         for &deadline_ms in deadlines_ms {
             self.survivors += 1;
             self.remaining_ms = self.remaining_ms.saturating_add(deadline_ms - now_ms);
-            self.earliest_ms = self.earliest_ms.into_iter().chain([deadline_ms]).min();
+            let earliest_ms = self.earliest_ms.unwrap_or(deadline_ms);
+            self.earliest_ms = Some(earliest_ms.min(deadline_ms));
         }
     }
 
@@ -217,10 +259,13 @@ impl Sweep {
     fn next_sweep_ms(&self, now_ms: u64, ids: u64) -> u64 {
         // With a steady load, each row is then read about eight times, and at most a ninth have expired.
         let pause_ms = self.remaining_ms / self.survivors.max(1) / 4;
-        let soonest_ms =
-            now_ms.saturating_add(pause_ms.clamp(*SWEEP_PAUSE_MS.start(), *SWEEP_PAUSE_MS.end()));
-        // The sweep has not seen the ids that were added behind it.
-        let earliest_ms = self.earliest_ms.filter(|_| self.survivors == ids);
-        soonest_ms.max(earliest_ms.unwrap_or(0))
+        let pause_ms = pause_ms.clamp(*SWEEP_PAUSE_MS.start(), *SWEEP_PAUSE_MS.end());
+        let soonest_ms = now_ms.saturating_add(pause_ms);
+        // The sweep has not seen the ids that were added behind it, and those may expire earlier.
+        let has_seen_all = self.survivors == ids;
+        match self.earliest_ms {
+            Some(earliest_ms) if has_seen_all => soonest_ms.max(earliest_ms),
+            _ => soonest_ms,
+        }
     }
 }

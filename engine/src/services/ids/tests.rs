@@ -13,8 +13,10 @@ fn write(rows: &mut Rows, now_ms: u64, id: u64, lifetime_ms: u64) -> bool {
     let id = id.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
     let (request, schema) = (Identified::new(&id, 0, lifetime_ms, b""), Schema::default());
     let reply = &mut BytesMut::new();
-    let Some(is_new) = admit(rows, now_ms, &schema, request, reply) else { return false };
-    record(rows, now_ms, &schema, (request, is_new), LogIndex(1), reply);
+    let Admission::Admitted(id_row) = admit(rows, now_ms, &schema, request, reply) else {
+        return false;
+    };
+    record(rows, now_ms, &schema, request, id_row, LogIndex(1), reply);
     rows.end_call();
     true
 }
@@ -97,9 +99,9 @@ fn a_machine_with_its_own_files_drops_replies_instead_of_refusing_ids() {
     let mut send = |id: u64| {
         let (id, mut reply) = (id.to_be_bytes(), BytesMut::new());
         let request = Identified::new(&id, 0, DAY_MS, b"");
-        if let Some(is_new) = admit(rows, 0, &schema, request, &mut reply) {
+        if let Admission::Admitted(id_row) = admit(rows, 0, &schema, request, &mut reply) {
             reply.extend_from_slice(&[0; ID_REPLY_BYTES_MAX]);
-            record(rows, 0, &schema, (request, is_new), LogIndex(1), &mut reply);
+            record(rows, 0, &schema, request, id_row, LogIndex(1), &mut reply);
             rows.end_call();
         }
         reply[0]
