@@ -1,5 +1,9 @@
 //! The applier's part in [messages](crate::mail): it passes their entries to the reserved rows, and calls
 //! the machine for those that arrive or return.
+//!
+//! The change to the rows and the call of the machine are always in the same entry. No crash can
+//! therefore separate a message's effect from the receiver's position, or a message's return from its
+//! removal from the link.
 
 use bytes::{Bytes, BytesMut};
 
@@ -24,6 +28,22 @@ enum Verdict {
     Refused(String),
 }
 
+/// The content of a message that arrives.
+enum Arrival {
+    Command(Bytes),
+    /// The message must return for this cause, without being applied.
+    Skipped(Cause),
+}
+
+/// The result of a courier's report.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReportOutcome {
+    Ignored,
+    Accepted,
+    /// The report is accepted, and is the last one on its receipt. The courier delivers next.
+    ReadyToDeliver,
+}
+
 /// Passes the reserved rows to `work`, and encodes its result.
 fn answer<T: Wire>(work: impl FnOnce(&mut Rows) -> T) -> Bytes {
     with_rows(|rows, _| work(rows).encode()).unwrap_or_default()
@@ -43,17 +63,20 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         is_answered: bool,
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
-        let receipt = |sender, settled| match is_answered {
-            true => answer(|rows| inbox::receipt(rows, sender, settled)),
-            false => Bytes::new(),
+        let receipt = |sender, settled| {
+            if is_answered {
+                answer(|rows| inbox::receipt(rows, sender, settled))
+            } else {
+                Bytes::new()
+            }
         };
-        let answer = match Entry::from_payload(entry.payload) {
+        let encoded = match Entry::from_payload(entry.payload) {
             Some(Entry::Deliver(envelope, command) | Entry::Urgent(envelope, command)) => {
-                self.receive(entry, envelope, Ok(command), reply)?;
+                self.receive(entry, envelope, Arrival::Command(command), reply)?;
                 receipt(envelope.sender, envelope.settled)
             }
             Some(Entry::Skip(envelope, cause)) => {
-                self.receive(entry, envelope, Err(cause), reply)?;
+                self.receive(entry, envelope, Arrival::Skipped(cause), reply)?;
                 receipt(envelope.sender, envelope.settled)
             }
             Some(Entry::Acknowledge(sender, epoch, settled)) => {
@@ -61,11 +84,11 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 receipt(sender, settled)
             }
             Some(Entry::Settle(name, stage, report)) => {
-                let delivers_next = matches!(report, Report::Reached(.., None));
-                let is_accepted = self.settle_link(entry, (&name, stage), report, reply)?;
-                match is_answered {
-                    true => answer(|rows| progress(rows, &name, is_accepted, delivers_next)),
-                    false => Bytes::new(),
+                let outcome = self.settle_link(entry, &name, stage, report, reply)?;
+                if is_answered {
+                    answer(|rows| progress(rows, &name, outcome))
+                } else {
+                    Bytes::new()
                 }
             }
             Some(Entry::Retry(from)) => self.retry(entry, from, reply)?.encode(),
@@ -89,53 +112,59 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             Some(Entry::LinkBudget(units)) => change(|rows| capacity::set_link_budget(rows, units)),
             None => Bytes::new(),
         };
+        // The machine may have left its own reply in the buffer.
         reply.clear();
-        reply.extend_from_slice(&answer);
+        reply.extend_from_slice(&encoded);
         Ok(())
     }
 
-    /// Applies a `command`, or records why it is skipped, if it is its sender's next message.
+    /// Applies a message, or records why it is skipped, if it is its sender's next one.
     fn receive(
         &mut self,
         entry: Apply<'_>,
         envelope: Envelope,
-        command: Result<Bytes, Cause>,
+        arrival: Arrival,
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
-        let Some(position) = with_rows(|rows, _| inbox::admit(rows, envelope)).flatten() else {
-            return Ok(());
-        };
-        let cause = match &command {
-            Ok(payload) => {
+        let admitted = with_rows(|rows, _| inbox::admit(rows, envelope));
+        // The message is a repetition, or is out of order. The receipt tells the courier what is next.
+        let Some(position) = admitted.flatten() else { return Ok(()) };
+        let cause = match &arrival {
+            Arrival::Command(payload) => {
                 let apply = || self.state.apply(Apply { payload, ..entry }, true, reply);
                 let is_refused = effects::is_refused(Source::Message(envelope.sender), apply)?;
-                is_refused.then_some(Cause::Refused)
+                if is_refused { Some(Cause::Refused) } else { None }
             }
-            Err(cause) => Some(*cause),
+            Arrival::Skipped(cause) => Some(*cause),
         };
+        // A refused message moves the position too. It will return, so no later copy may be applied.
         let refusal = cause.map(|cause| (cause, &reply[..]));
         with_rows(|rows, _| inbox::record(rows, envelope.sender, position, refusal));
         Ok(())
     }
 
-    /// Applies a courier's `report`. Returns false if it is ignored.
+    /// Applies a courier's `report` on the link with this `name`.
     fn settle_link(
         &mut self,
         entry: Apply<'_>,
-        (name, stage): (&str, Stage),
+        name: &str,
+        stage: Stage,
         report: Report,
         reply: &mut BytesMut,
-    ) -> Result<bool, MachineError> {
+    ) -> Result<ReportOutcome, MachineError> {
+        let delivers_next = matches!(report, Report::Reached(.., None));
         match with_rows(|rows, _| settle(rows, name, stage, report)) {
-            None | Some(Settled::Ignored) => Ok(false),
-            Some(Settled::Accepted) => Ok(true),
+            None | Some(Settled::Ignored) => return Ok(ReportOutcome::Ignored),
+            Some(Settled::Accepted) => {}
             Some(Settled::Returns(message)) => {
-                if let Verdict::Refused(_) = self.give_back(entry, &message, reply)? {
+                let verdict = self.give_back(entry, &message, reply)?;
+                // The message has left its link, so it would be lost unless it is held.
+                if let Verdict::Refused(_) = verdict {
                     with_rows(|rows, _| held::hold(rows, &message));
                 }
-                Ok(true)
             }
         }
+        if delivers_next { Ok(ReportOutcome::ReadyToDeliver) } else { Ok(ReportOutcome::Accepted) }
     }
 
     /// Offers the machine a returned message.
@@ -147,10 +176,11 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     ) -> Result<Verdict, MachineError> {
         let payload = &message.encode();
         let apply = || self.state.apply(Apply { payload, ..entry }, true, reply);
-        Ok(match effects::is_refused(Source::Returned, apply)? {
-            true => Verdict::Refused(String::from_utf8_lossy(reply).into()),
-            false => Verdict::Taken,
-        })
+        if effects::is_refused(Source::Returned, apply)? {
+            let reason = String::from_utf8_lossy(reply).into();
+            return Ok(Verdict::Refused(reason));
+        }
+        Ok(Verdict::Taken)
     }
 
     /// Offers the machine the first held message from this number on.
@@ -160,9 +190,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         from: u64,
         reply: &mut BytesMut,
     ) -> Result<Option<Retried>, MachineError> {
-        let Some(offer) = with_rows(|rows, _| held::offer(rows, from)).flatten() else {
-            return Ok(None);
-        };
+        let offered = with_rows(|rows, _| held::offer(rows, from));
+        let Some(offer) = offered.flatten() else { return Ok(None) };
         let number = offer.number;
         let refusal = match self.give_back(entry, &offer.message, reply)? {
             Verdict::Taken => {
@@ -206,11 +235,13 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
 }
 
 /// Returns the reply to a report on the link with this `name`.
-fn progress(rows: &Rows, name: &str, is_accepted: bool, delivers_next: bool) -> Progress {
-    let mut progress =
-        Progress { is_accepted, link: outbox::link(rows, name), ..Progress::default() };
-    if is_accepted
-        && delivers_next
+fn progress(rows: &Rows, name: &str, outcome: ReportOutcome) -> Progress {
+    let mut progress = Progress {
+        is_accepted: outcome != ReportOutcome::Ignored,
+        link: outbox::link(rows, name),
+        ..Progress::default()
+    };
+    if outcome == ReportOutcome::ReadyToDeliver
         && let Some(link) = &progress.link
     {
         progress.messages = outbox::batch(rows, link);

@@ -33,19 +33,18 @@ struct Load {
     /// The number of the link, or [`OUTBOX`].
     owner: u64,
     messages: u64,
-    /// These depend on this replica's program.
+    /// The size of the messages, which depends on this replica's program.
     units: u64,
     budget: u64,
 }
 
 impl Load {
     fn of_link(rows: &Rows, link: &Link) -> Self {
-        let lowered = rows.has_capacities().then(|| rows.read(&Table::Capacities.key(&[])));
         Self {
             owner: link.stage.link,
             messages: link.last - link.stage.settled,
             units: link.units,
-            budget: lowered.flatten().unwrap_or(LINK_UNITS_MAX),
+            budget: link_budget(rows),
         }
     }
 
@@ -60,8 +59,10 @@ impl Load {
 
     /// Returns the number of messages that may wait.
     fn capacity(self, rows: &Rows) -> u64 {
-        let logged = rows.has_capacities().then(|| rows.read(&Table::Capacities.at([self.owner])));
-        logged.flatten().unwrap_or(self.budget)
+        if !rows.has_capacities() {
+            return self.budget;
+        }
+        rows.read(&Table::Capacities.at([self.owner])).unwrap_or(self.budget)
     }
 
     /// Returns true if a message with these `units` must wait.
@@ -80,12 +81,23 @@ impl Load {
         let current = self.capacity(rows);
         if self.units >= self.budget {
             let fitting = self.budget * self.messages / self.units;
-            return (fitting < current).then_some(fitting);
+            return if fitting < current { Some(fitting) } else { None };
         }
         // The margin keeps a link that stays nearly full from needing an entry for each message.
         let has_room = self.units <= self.budget - self.budget / CAPACITY_SLACK_PARTS;
-        (has_room && current < self.budget).then_some(self.budget)
+        if has_room && current < self.budget {
+            return Some(self.budget);
+        }
+        None
     }
+}
+
+/// Returns the budget of each link, which [`Entry::LinkBudget`] may have lowered.
+fn link_budget(rows: &Rows) -> u64 {
+    if !rows.has_capacities() {
+        return LINK_UNITS_MAX;
+    }
+    rows.read(&Table::Capacities.key(&[])).unwrap_or(LINK_UNITS_MAX)
 }
 
 /// Fails if `link` or the outbox cannot take a message with these `units`.
@@ -110,17 +122,17 @@ pub(super) fn review(rows: &mut Rows, name: &str, link: &Link) {
     }
 }
 
+/// Updates the capacity that a leader would propose for the link with this `name`, or else for the
+/// outbox.
 fn note(rows: &mut Rows, name: Option<&str>, load: Load) {
-    let owned = || name.map(str::to_owned);
-    match load.better_capacity(rows) {
+    if let Some(capacity) = load.better_capacity(rows) {
         // A link that finds the list full is noted with its next message.
-        Some(capacity) if rows.misfits.len() < MAIL_PAGE => {
-            rows.misfits.insert(owned(), capacity);
+        if rows.misfits.len() < MAIL_PAGE {
+            rows.misfits.insert(name.map(str::to_owned), capacity);
         }
-        None if !rows.misfits.is_empty() => {
-            rows.misfits.remove(&owned());
-        }
-        _ => {}
+    } else if !rows.misfits.is_empty() {
+        // The list is usually empty, and a message then need not copy the name.
+        rows.misfits.remove(&name.map(str::to_owned));
     }
 }
 
@@ -130,7 +142,7 @@ fn load_of(rows: &Rows, name: Option<&str>) -> Option<Load> {
         Some(name) => Load::of_link(rows, &outbox::link(rows, name)?),
         None => Load::of_outbox(rows),
     };
-    (load.messages > 0).then_some(load)
+    if load.messages == 0 { None } else { Some(load) }
 }
 
 /// Returns the entries with which a leader corrects the capacities that it has noted.
@@ -163,7 +175,7 @@ pub(super) fn reset_empty_link(rows: &mut Rows, link: &Link) {
     }
 }
 
-/// The same for the outbox.
+/// Gives the outbox the default capacity again, if it has become empty.
 pub(super) fn reset_empty_outbox(rows: &mut Rows) {
     if rows.totals.messages == 0 {
         reset(rows, OUTBOX);

@@ -1,4 +1,10 @@
 //! The returned messages that the machine has refused. They count towards the limit of the outbox.
+//!
+//! [`hold`] stores a message under a new number. A retry then takes two steps within one entry:
+//!
+//! 1. [`offer`] reads the message, and lends its room in the outbox to the machine.
+//! 2. [`release`] removes the message if the machine has taken it. Otherwise [`keep`] leaves it for
+//!    the next retry. Both end the loan.
 
 use super::Returned;
 use super::outbox::{uncount, units_of};
@@ -29,12 +35,15 @@ fn first(rows: &Rows, from: u64) -> Option<(u64, Returned)> {
         return None;
     }
     let (key, value) = rows.first(&Table::Held.at([from]))?;
-    Some((number_in(&key, 0), rows.decode(&value)?))
+    let number = number_in(&key, 0);
+    let message = rows.decode(&value)?;
+    Some((number, message))
 }
 
 /// Returns the numbers of the next held messages, from this one on.
 pub(crate) fn numbers(rows: &Rows, from: u64) -> Vec<u64> {
-    let (mut numbers, mut bytes) = (Vec::new(), 0);
+    let mut numbers = Vec::new();
+    let mut bytes = 0;
     rows.scan(&Table::Held.at([from]), |key, value| {
         numbers.push(number_in(key, 0));
         bytes += value.len();
@@ -59,7 +68,8 @@ pub(crate) fn keep(rows: &mut Rows, _: Offer) {
 }
 
 /// Removes a message that the machine has taken.
-pub(crate) fn release(rows: &mut Rows, Offer { number, message }: Offer) {
+pub(crate) fn release(rows: &mut Rows, offer: Offer) {
+    let Offer { number, message } = offer;
     rows.lent_up_to = None;
     rows.set(Table::Held.at([number]), None);
     rows.totals.held -= 1;

@@ -1,4 +1,14 @@
 //! The receiver's side: a position for each sender, and the refusals that it has not acknowledged.
+//!
+//! Couriers may propose a message any number of times, and in any order. One entry takes all of
+//! these steps, so the position moves if and only if the message has had its effect:
+//!
+//! 1. [`admit`] accepts only the message that follows the sender's [`Position`].
+//! 2. The machine applies or refuses the command, unless the message is skipped.
+//! 3. [`record`] stores the new position, and the refusal if there is one.
+//!
+//! A [`receipt`] reports the position and the refusals. The sender takes a message without a refusal
+//! for applied, so a refusal stays until the sender has settled its message.
 
 use std::cmp::Ordering;
 
@@ -14,24 +24,38 @@ fn key(sender: ShardId) -> Key {
     Table::Incoming.at([sender.0.into()])
 }
 
-/// Returns the sender's position after this message, if it is the next one.
+/// Returns the sender's position after this message, if it is the next one. The caller must pass
+/// that position to [`record`]. Any other message changes nothing, and must not reach the machine.
 pub(crate) fn admit(rows: &mut Rows, envelope: Envelope) -> Option<Position> {
     let Envelope { sender, epoch, number, settled, confirmed, dropped_senders } = envelope;
     let old: Option<Position> = rows.read(&key(sender));
-    let is_current = match old {
-        Some(old) => old.epoch <= epoch,
-        // The sender may be one whose position was dropped.
-        None => dropped_senders == rows.totals.dropped_senders,
-    };
-    let in_epoch = old.filter(|old| old.epoch == epoch);
-    let last = in_epoch.map_or(0, |old| old.last);
-    // The sender settles messages that it does not deliver only if they cannot arrive any more.
-    let is_next = last >= confirmed && Some(number) == last.max(settled).checked_add(1);
-    if !is_current || !is_next {
+    if let Some(old) = old {
+        // The position of the earlier epoch is gone, so a repetition would look new.
+        if epoch < old.epoch {
+            return None;
+        }
+    } else if dropped_senders != rows.totals.dropped_senders {
+        // The sender may be one whose position was dropped. Its old messages would then look new.
         return None;
     }
+
+    // A new epoch starts afresh.
+    let in_epoch = old.filter(|old| old.epoch == epoch);
+    let last = in_epoch.map_or(0, |old| old.last);
+    // This shard has lost messages that it had confirmed, and a later one would hide the gap.
+    if last < confirmed {
+        return None;
+    }
+    // The sender settles messages that it does not deliver only if they cannot arrive any more.
+    let next = last.max(settled).checked_add(1);
+    // A lower number is a repetition, and a higher one would overtake a message.
+    if next != Some(number) {
+        return None;
+    }
+
     let mut position = old.unwrap_or_default();
     if in_epoch.is_none() {
+        // The refusals of an earlier epoch must not count for the messages of this one.
         drop_refusals(rows, sender, &mut position, u64::MAX);
         position.acknowledged = settled;
     } else if settled > position.acknowledged {
@@ -89,14 +113,18 @@ fn visit_refusals(
 ) {
     // The count ends the scan before the refusals of the next sender.
     let mut left = position.refusals;
-    if left > 0 {
-        rows.scan(&Table::Refusals.at([sender.0.into(), position.acknowledged]), |key, value| {
-            left -= 1;
-            visit(number_in(key, 1), value) && left > 0
-        });
+    if left == 0 {
+        return;
     }
+    let start = Table::Refusals.at([sender.0.into(), position.acknowledged]);
+    rows.scan(&start, |key, value| {
+        left -= 1;
+        let wants_more = visit(number_in(key, 1), value);
+        wants_more && left > 0
+    });
 }
 
+/// Removes the refusals of `sender` up to the number `until`. The caller must store `position`.
 fn drop_refusals(rows: &mut Rows, sender: ShardId, position: &mut Position, until: u64) {
     let mut numbers = Vec::new();
     visit_refusals(rows, sender, *position, |number, _| {
@@ -114,17 +142,23 @@ fn drop_refusals(rows: &mut Rows, sender: ShardId, position: &mut Position, unti
 /// Returns the report for a sender that has `settled` its messages up to this number.
 pub(crate) fn receipt(rows: &Rows, sender: ShardId, settled: u64) -> Receipt {
     let position: Option<Position> = rows.read(&key(sender));
-    let (mut refusals, mut bytes) = (Vec::new(), 0);
+    let mut refusals = Vec::new();
+    let mut bytes = 0;
     let mut until = position.map_or(0, |position| position.last);
     visit_refusals(rows, sender, position.unwrap_or_default(), |number, value| {
         if number > settled {
-            refusals.extend(rows.decode::<Refusal>(value));
+            if let Some(refusal) = rows.decode::<Refusal>(value) {
+                refusals.push(refusal);
+            }
             bytes += value.len();
         }
         if bytes >= MAIL_BATCH_BYTES {
+            // The receipt must end with its list, or the sender would take later refused messages
+            // for applied.
             until = number;
+            return false;
         }
-        bytes < MAIL_BATCH_BYTES
+        true
     });
     Receipt {
         position,
@@ -136,6 +170,7 @@ pub(crate) fn receipt(rows: &Rows, sender: ShardId, settled: u64) -> Receipt {
     }
 }
 
+/// Returns a page of the senders that have a position, from this one on.
 pub(crate) fn senders(rows: &Rows, from: ShardId) -> Vec<ShardId> {
     let mut senders = Vec::new();
     rows.scan(&key(from), |key, _| {
@@ -145,11 +180,12 @@ pub(crate) fn senders(rows: &Rows, from: ShardId) -> Vec<ShardId> {
     senders
 }
 
+/// Drops the position and the refusals of a deleted `sender`.
 pub(crate) fn forget(rows: &mut Rows, sender: ShardId) {
-    if let Some(mut position) = rows.read(&key(sender)) {
-        drop_refusals(rows, sender, &mut position, u64::MAX);
-        rows.set(key(sender), None);
-        rows.totals.senders -= 1;
-        rows.totals.dropped_senders += 1;
-    }
+    let Some(mut position) = rows.read::<Position>(&key(sender)) else { return };
+    drop_refusals(rows, sender, &mut position, u64::MAX);
+    rows.set(key(sender), None);
+    rows.totals.senders -= 1;
+    // Its deliveries may still be on their way. They have the old count, so `admit` ignores them.
+    rows.totals.dropped_senders += 1;
 }

@@ -1,4 +1,13 @@
 //! The sender's side: a link for each target, and its messages.
+//!
+//! [`send`] gives a message the next number of its link. Messages leave a link only from the front,
+//! when a report [settles](super::settle) them, and only bound ones are delivered in a [`batch`].
+//!
+//! A link that needs a courier or an operator has a *turn*, under which [`list`] finds it. An idle
+//! link has none, but keeps its numbers, because its target keeps the position.
+//!
+//! A deletion first has to [`close`] the outbox, which succeeds only if that is empty. No message
+//! is therefore deleted with its sender.
 
 use bytes::Bytes;
 
@@ -63,6 +72,7 @@ pub(crate) fn send(
     if rows.totals.closed > 0 {
         return Err(Obstacle::Closed);
     }
+    let (machine_hash, describe_machine) = machine;
     let mut link = link(rows, name).unwrap_or_default();
     let units = units_of(command.len());
     if let Err(obstacle) = capacity::check(rows, &link, units) {
@@ -72,10 +82,11 @@ pub(crate) fn send(
     if link.turn == 0 {
         wake(rows, name, &mut link);
     }
+    // This comes before the push, so that the new message does not count as a restored one.
     restore::note_restored(rows, &link);
-    if link.last == 0 || link.machine_hash != machine.0 {
-        link.machine_hash = machine.0;
-        link.machine = add_machine(rows, &link, machine.1());
+    if link.last == 0 || link.machine_hash != machine_hash {
+        link.machine_hash = machine_hash;
+        link.machine = add_machine(rows, &link, describe_machine());
     }
     queue::push(rows, link.stage.link, link.last, link.machine, command);
     link.last += 1;
@@ -97,6 +108,7 @@ fn wake(rows: &mut Rows, name: &str, link: &mut Link) {
         *link = Link::default();
     }
     begin_turn(rows, name, link);
+    // A new link is numbered by its first turn, so reports on an earlier link cannot match it.
     if link.stage.link == 0 {
         link.stage.link = link.turn;
         link.generation = rows.totals.adopted;
@@ -163,6 +175,7 @@ pub(crate) fn batch(rows: &Rows, link: &Link) -> Vec<Message> {
         return messages;
     }
     let settled = link.stage.settled;
+    // A message that is not bound may yet go to another shard, so this target must not get it.
     let end = link.bound.min(settled + MAIL_BATCH_MESSAGES as u64);
     let mut bytes = 0;
     queue::read(rows, link.stage.link, settled..end, |machine, command| {
@@ -185,25 +198,29 @@ pub(super) fn links(rows: &Rows, from: &str, count: usize) -> Vec<(String, Link)
     links
 }
 
+/// Returns a page of the targets, from the name `from` on.
 pub(crate) fn targets(rows: &Rows, from: &str) -> Vec<Target> {
-    let describe = |(name, link): (_, Link)| Target {
-        name,
-        idle: if link.turn == 0 { link.stage.target } else { None },
-    };
-    links(rows, from, MAIL_PAGE).into_iter().map(describe).collect()
+    let page = links(rows, from, MAIL_PAGE);
+    page.into_iter()
+        .map(|(name, link)| {
+            let idle = if link.turn == 0 { link.stage.target } else { None };
+            Target { name, idle }
+        })
+        .collect()
 }
 
+/// Removes the link to a deleted `target`.
 pub(crate) fn unlink(rows: &mut Rows, name: &str, target: ShardId) {
-    if let Some(link) = link(rows, name)
-        && link.turn == 0
-        && link.stage.target == Some(target)
-    {
+    let Some(link) = link(rows, name) else { return };
+    // Since this entry was proposed, the link may have taken a message or found a successor.
+    if link.turn == 0 && link.stage.target == Some(target) {
         remove(rows, name, &link);
     }
 }
 
 /// Returns the number of messages. If there are none, refuses new ones until the outbox is reopened.
-pub(crate) fn close(Rows { totals, .. }: &mut Rows) -> u64 {
+pub(crate) fn close(rows: &mut Rows) -> u64 {
+    let totals = &mut rows.totals;
     if totals.messages == 0 {
         totals.turns += 1;
         totals.closed = totals.turns;
@@ -212,7 +229,8 @@ pub(crate) fn close(Rows { totals, .. }: &mut Rows) -> u64 {
 }
 
 /// Takes messages again, unless another deletion has begun since `turn`.
-pub(crate) fn reopen(Rows { totals, .. }: &mut Rows, turn: u64) {
+pub(crate) fn reopen(rows: &mut Rows, turn: u64) {
+    let totals = &mut rows.totals;
     if totals.closed == turn {
         totals.closed = 0;
         totals.resume_timers();
@@ -234,7 +252,11 @@ pub(crate) fn list(rows: &Rows, after: u64) -> Outbox {
             names.len() < MAIL_PAGE
         });
     }
-    let describe = |name: String| Some(ActiveLink { link: link(rows, &name)?, name });
-    let links = names.into_iter().filter_map(describe).collect();
+    let mut links = Vec::new();
+    for name in names {
+        if let Some(link) = link(rows, &name) {
+            links.push(ActiveLink { name, link });
+        }
+    }
     Outbox { summary: summary(&rows.totals), links }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::ShardId;
 use crate::machine::reserved::reserved;
-use crate::machine::wire::{Wire, wire};
+use crate::machine::wire::{Wire, take_slice, wire};
 
 const PREFIX: [u8; 13] = reserved(0x41);
 
@@ -89,9 +89,13 @@ impl Entry {
 
     /// Returns the machine's command in a delivery, without copying it.
     pub(crate) fn command_in(payload: &[u8]) -> Option<&[u8]> {
-        let mut rest = Self::is_delivery(payload).then(|| &payload[PREFIX.len() + 1..])?;
+        if !Self::is_delivery(payload) {
+            return None;
+        }
+        // The command follows the tag and the envelope.
+        let mut rest = &payload[PREFIX.len() + 1..];
         Envelope::take(&mut rest)?;
-        crate::machine::wire::take_slice(&mut rest)
+        take_slice(&mut rest)
     }
 }
 
@@ -401,8 +405,9 @@ impl Link {
     /// Returns why the link waits for an operator, if it does.
     #[must_use]
     pub fn why_stopped(&self) -> Option<String> {
-        let Stop { breach, position: Position { last, .. } } = self.stop?;
-        Some(match breach {
+        let stop = self.stop?;
+        let last = stop.position.last;
+        let reason = match stop.breach {
             Breach::Gap => {
                 format!("the target has lost messages {} to {}", last + 1, self.confirmed)
             }
@@ -411,6 +416,7 @@ impl Link {
                 self.stage.settled
             ),
             Breach::Copy => "this shard is a copy from a backup".to_owned(),
-        })
+        };
+        Some(reason)
     }
 }

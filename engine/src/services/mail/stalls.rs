@@ -28,6 +28,15 @@ wire! {
     }
 }
 
+impl Stall {
+    /// Returns true if this stall goes on: the same timer still waits, or no message has left.
+    fn continues(&self, timer: u64, progress: u64, now_ms: u64) -> bool {
+        let is_clock_set_back = now_ms < self.since_ms;
+        !is_clock_set_back && (self.timer == timer || self.progress == progress)
+    }
+}
+
+/// How a timer waits for room.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
     /// The timer keeps its deadline, and all timers pause.
@@ -45,11 +54,9 @@ pub(crate) fn plan_wait(rows: &mut Rows, target: Option<String>, timer: u64, now
     let key = Table::Stalls.key(&[]);
     let mut stalls: Vec<Stall> = rows.read(&key).unwrap_or_default();
     let place = stalls.iter().position(|stall| stall.target == target);
-    let mut stall = match place.map(|place| stalls.remove(place)) {
-        // The clock may have been set back.
-        Some(old) if (old.timer == timer || old.progress == progress) && old.since_ms <= now_ms => {
-            Stall { timer, progress, ..old }
-        }
+    let old = place.map(|place| stalls.remove(place));
+    let mut stall = match old {
+        Some(old) if old.continues(timer, progress, now_ms) => Stall { timer, progress, ..old },
         _ => Stall { target, timer, progress, since_ms: now_ms, retry_ms: 0 },
     };
     let stalled_ms = now_ms - stall.since_ms;
@@ -61,6 +68,7 @@ pub(crate) fn plan_wait(rows: &mut Rows, target: Option<String>, timer: u64, now
         stall.retry_ms = now_ms.saturating_add(delay_ms);
         Wait::Until(stall.retry_ms)
     };
+    // A full list drops the stall that timers have not met for the longest time.
     stalls.insert(0, stall);
     stalls.truncate(STALLS_MAX);
     rows.write(key, &stalls);
