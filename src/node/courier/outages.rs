@@ -1,7 +1,7 @@
 //! [`Outages`]: the targets that do not answer the couriers of a core.
 //!
-//! A link to such a target gets no courier. One probe asks for all of those links, so that they hold up
-//! no others, however many they are.
+//! A link to such a target gets no courier. One probe asks for all of those links, so that they
+//! hold up no others, however many they are.
 //!
 //! | phase | links | ends when |
 //! |---|---|---|
@@ -32,6 +32,7 @@ pub(super) enum Destination {
 }
 
 impl Destination {
+    /// Returns the shard that `link` is bound to, or else its `name`.
     pub(super) fn of(name: &str, link: &Link) -> Self {
         match link.stage.target {
             Some(target) => Self::Shard(target),
@@ -43,29 +44,46 @@ impl Destination {
 /// Whether a link may have a courier.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Admission {
+    /// The target has no outage.
     Open,
-    /// It may, and must then [end the trial](Outages::end_trial).
+    /// The link tests the target, and its courier must then [end the trial](Outages::end_trial).
     Trial,
-    /// It must wait, for this reason.
+    /// The link must wait, for this reason.
     Closed(Rc<str>),
 }
 
+/// The phase of an outage. The module's head has the transitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Silent,
-    /// The next link is admitted at this time. A courier can end without a result, when its shard
-    /// loses its leader.
-    OnTrial(Duration),
+    OnTrial {
+        /// The time from which the next link is admitted. A courier can end without a result when
+        /// its shard loses its leader, so a trial must expire.
+        next_trial_at: Duration,
+    },
     Over,
 }
 
+/// The result of a probe.
+enum Probe {
+    Answered,
+    /// The target is still silent, for this reason.
+    Unanswered(String),
+}
+
+/// The record of one target that has been silent.
 struct Outage {
     phase: Phase,
+    /// The last failure, which health reports for the waiting links.
     reason: Rc<str>,
     /// The last time that a link needed the target.
     wanted_at: Duration,
 }
 
+/// The targets that are due for a probe.
+pub(super) type ProbeQueue = mpsc::UnboundedReceiver<Destination>;
+
+/// The outages that a core knows of.
 pub(super) struct Outages {
     all: RefCell<BTreeMap<Destination, Outage>>,
     /// Each key of `all` is once in this queue, or is being probed.
@@ -75,18 +93,20 @@ pub(super) struct Outages {
 }
 
 impl Outages {
-    /// Also returns the argument for [`probe_all`].
-    pub(super) fn new(election_timeout: Duration) -> (Self, mpsc::UnboundedReceiver<Destination>) {
+    /// Returns an empty table, and the argument for [`probe_all`].
+    pub(super) fn new(election_timeout: Duration) -> (Self, ProbeQueue) {
         let (queue, queued) = mpsc::unbounded();
         let lifetime = OUTAGE_TIMEOUTS * election_timeout;
         (Self { all: RefCell::default(), queue, lifetime }, queued)
     }
 
-    /// Records that `destination` has kept a courier waiting in vain.
+    /// Records that `destination` has kept a courier waiting in vain. If the table is full, each
+    /// link finds that out for itself.
     pub(super) fn begin(&self, destination: Destination, reason: &str, now: Duration) {
         let mut all = self.all.borrow_mut();
         let outage = Outage { phase: Phase::Silent, reason: reason.into(), wanted_at: now };
         if let Some(known) = all.get_mut(&destination) {
+            // Its probe is already queued or running.
             *known = outage;
         } else if all.len() < OUTAGES_MAX {
             all.insert(destination.clone(), outage);
@@ -94,24 +114,26 @@ impl Outages {
         }
     }
 
+    /// Decides whether a link to `destination` may have a courier.
     pub(super) fn admit(&self, destination: &Destination, now: Duration) -> Admission {
         let mut all = self.all.borrow_mut();
         let Some(outage) = all.get_mut(destination) else { return Admission::Open };
+        // The record, and with it the probe, lasts for as long as links ask for the target.
         outage.wanted_at = now;
         match outage.phase {
             Phase::Over => Admission::Open,
-            Phase::OnTrial(next_at) if next_at <= now => {
-                outage.phase = Phase::OnTrial(now + self.lifetime);
+            Phase::OnTrial { next_trial_at } if next_trial_at <= now => {
+                outage.phase = Phase::OnTrial { next_trial_at: now + self.lifetime };
                 Admission::Trial
             }
-            Phase::Silent | Phase::OnTrial(_) => Admission::Closed(outage.reason.clone()),
+            Phase::Silent | Phase::OnTrial { .. } => Admission::Closed(outage.reason.clone()),
         }
     }
 
     /// Lets the other links follow the one that was admitted for a trial.
     pub(super) fn end_trial(&self, destination: &Destination) {
         if let Some(outage) = self.all.borrow_mut().get_mut(destination)
-            && matches!(outage.phase, Phase::OnTrial(_))
+            && matches!(outage.phase, Phase::OnTrial { .. })
         {
             outage.phase = Phase::Over;
         }
@@ -130,13 +152,14 @@ impl Outages {
         phase
     }
 
-    /// Records the result of a probe. A `failure` means that the target is still silent.
-    fn note_probe(&self, destination: &Destination, failure: Option<String>) {
-        if let Some(outage) = self.all.borrow_mut().get_mut(destination) {
-            match failure {
-                Some(reason) => outage.reason = reason.into(),
-                None => outage.phase = Phase::OnTrial(Duration::ZERO),
-            }
+    /// Records the result of a probe.
+    fn note_probe(&self, destination: &Destination, probe: Probe) {
+        let mut all = self.all.borrow_mut();
+        let Some(outage) = all.get_mut(destination) else { return };
+        match probe {
+            // The next link that asks is admitted for the trial.
+            Probe::Answered => outage.phase = Phase::OnTrial { next_trial_at: Duration::ZERO },
+            Probe::Unanswered(reason) => outage.reason = reason.into(),
         }
     }
 
@@ -147,39 +170,41 @@ impl Outages {
 }
 
 /// Probes the silent targets in turn, until the core stops.
-pub(super) async fn probe_all(
-    couriers: &Couriers<impl ClientEnv>,
-    queued: mpsc::UnboundedReceiver<Destination>,
-) {
-    queued.for_each_concurrent(OUTAGE_PROBES_MAX, |destination| watch(couriers, destination)).await;
+pub(super) async fn probe_all(couriers: &Couriers<impl ClientEnv>, queue: ProbeQueue) {
+    queue.for_each_concurrent(OUTAGE_PROBES_MAX, |destination| watch(couriers, destination)).await;
 }
 
+/// Checks on an outage once, and queues it again unless it is over.
 async fn watch(couriers: &Couriers<impl ClientEnv>, destination: Destination) {
     let Couriers { env, outages, election_timeout, .. } = couriers;
     match outages.review(&destination, env.now()) {
         Phase::Over => return,
-        Phase::OnTrial(_) => {}
+        // A link tests the target. The outage stays in the queue, because that test may fail.
+        Phase::OnTrial { .. } => {}
         Phase::Silent => {
-            // Any other error is an answer. The link that meets it knows what to do about it.
-            let failure = match probe(couriers, &destination).await {
-                Err(error @ ClientError::Unavailable(_)) => Some(error.to_string()),
-                _ => None,
+            let probe = match contact(couriers, &destination).await {
+                Err(error @ ClientError::Unavailable(_)) => Probe::Unanswered(error.to_string()),
+                // Any other error is an answer. The link that meets it knows what to do about it.
+                Ok(()) | Err(_) => Probe::Answered,
             };
-            outages.note_probe(&destination, failure);
+            outages.note_probe(&destination, probe);
         }
     }
     env.sleep(*election_timeout / 4).await;
     outages.enqueue(destination);
 }
 
-async fn probe(
-    Couriers { carrier, .. }: &Couriers<impl ClientEnv>,
+/// Finds `destination` as a courier would, and asks it a question that changes nothing.
+async fn contact(
+    couriers: &Couriers<impl ClientEnv>,
     destination: &Destination,
 ) -> Result<(), ClientError> {
+    let carrier = &couriers.carrier;
     let target = match destination {
         Destination::Shard(target) => *target,
         Destination::Name(name) => match carrier.find(name).await? {
             Some((target, kind)) if kind.machine.calls == Calls::Typed => target,
+            // No shard with this name takes messages, so the links can return theirs.
             _ => return Ok(()),
         },
     };
@@ -202,7 +227,7 @@ mod tests {
         assert_eq!(outages.admit(&DOWN, SECOND), closed);
         assert_eq!(outages.admit(&Destination::Shard(ShardId(2)), SECOND), Admission::Open);
 
-        outages.note_probe(&DOWN, None);
+        outages.note_probe(&DOWN, Probe::Answered);
         assert_eq!(outages.admit(&DOWN, SECOND), Admission::Trial);
         assert_eq!(outages.admit(&DOWN, SECOND), closed);
         // The courier of that trial has ended without a result.

@@ -6,51 +6,68 @@ use std::rc::Rc;
 
 use futures_channel::oneshot;
 
-pub(super) struct Permits(Rc<RefCell<Queue>>);
+/// A fixed number of permits, for the tasks of one thread.
+pub(super) struct Permits {
+    queue: Rc<RefCell<Queue>>,
+}
 
 struct Queue {
+    /// Stays 0 while tasks wait, so that no later task can overtake them.
     free: usize,
+    /// The waiting tasks, oldest first. Some may have ended.
     waiting: VecDeque<oneshot::Sender<Permit>>,
 }
 
-/// Passes to the next task when it is dropped.
-pub(super) struct Permit(Option<Rc<RefCell<Queue>>>);
+/// One permit. Dropping it passes it to the next waiting task.
+pub(super) struct Permit {
+    /// The queue to which the permit returns. Without one, dropping it does nothing.
+    queue: Option<Rc<RefCell<Queue>>>,
+}
 
 impl Permits {
     pub(super) fn new(free: usize) -> Self {
-        Self(Rc::new(Queue { free, waiting: VecDeque::new() }.into()))
+        let queue = Queue { free, waiting: VecDeque::new() };
+        Self { queue: Rc::new(RefCell::new(queue)) }
     }
 
+    /// Waits for a permit. A caller that stops waiting loses none: a permit that was already sent
+    /// is dropped with the channel, and passes on.
     pub(super) async fn take(&self) -> Permit {
         if let Some(permit) = self.try_take() {
             return permit;
         }
         let (sender, receiver) = oneshot::channel();
-        self.0.borrow_mut().waiting.push_back(sender);
-        receiver.await.unwrap_or(Permit(None))
+        self.queue.borrow_mut().waiting.push_back(sender);
+        // This cannot fail, because `self` keeps the queue, and with it the sender, alive.
+        receiver.await.unwrap_or(Permit { queue: None })
     }
 
     /// Returns a permit if one is free.
     pub(super) fn try_take(&self) -> Option<Permit> {
-        let mut queue = self.0.borrow_mut();
-        queue.free = queue.free.checked_sub(1)?;
-        Some(Permit(Some(self.0.clone())))
+        let mut queue = self.queue.borrow_mut();
+        if queue.free == 0 {
+            return None;
+        }
+        queue.free -= 1;
+        Some(Permit { queue: Some(self.queue.clone()) })
     }
 
     /// Returns true if a task waits for a permit.
     pub(super) fn is_contended(&self) -> bool {
-        self.0.borrow().waiting.iter().any(|task| !task.is_canceled())
+        self.queue.borrow().waiting.iter().any(|task| !task.is_canceled())
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let Some(shared) = self.0.take() else { return };
+        let Some(shared) = self.queue.take() else { return };
         let mut queue = shared.borrow_mut();
-        while let Some(next) = queue.waiting.pop_front() {
-            match next.send(Self(Some(shared.clone()))) {
+        while let Some(task) = queue.waiting.pop_front() {
+            let permit = Self { queue: Some(shared.clone()) };
+            match task.send(permit) {
                 Ok(()) => return,
-                Err(mut unwanted) => unwanted.0 = None,
+                // The task has ended. Dropping its permit must not borrow the queue a second time.
+                Err(mut unwanted) => unwanted.queue = None,
             }
         }
         queue.free += 1;
