@@ -54,6 +54,8 @@ mod outbox;
 mod permits;
 mod stuck;
 mod switchboard;
+#[cfg(test)]
+mod tests;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
