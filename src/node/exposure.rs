@@ -24,7 +24,7 @@ pub enum Login {
     Unknown,
     /// The service asks for a password, so the node's other ports need a credential too.
     Required,
-    /// The service gives data to anybody, so the node refuses to start with it beyond loopback.
+    /// The service needs no password, so the node refuses to start with it beyond loopback.
     Anonymous,
 }
 

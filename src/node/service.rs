@@ -23,7 +23,7 @@ pub struct ServiceContext {
     pub listener: TcpListener,
 }
 
-/// What a service can use to prepare itself, before the cores start.
+/// The context in which a service prepares itself, before the cores start.
 pub struct ServiceSetup {
     pub(super) client: ClientBuilder,
     pub(super) rejection: Rejection,

@@ -1,7 +1,7 @@
 //! [`Gate`]: lets a client ensure that its lost proposals without a session are never applied.
 //!
 //! Such a proposal may still be in the network when its caller gives up. So it carries a [`Pass`], and
-//! enters the log only while that is valid. A pass ends for good with the term of the leader that has
+//! enters the log only while that is valid. A pass ends permanently with the term of the leader that has
 //! the gate, or when its holder revokes it. The holder then draws another number.
 
 use std::collections::BTreeSet;

@@ -83,7 +83,7 @@ struct Outage {
 /// The targets that are due for a probe.
 pub(super) type ProbeQueue = mpsc::UnboundedReceiver<Destination>;
 
-/// The outages that a core knows of.
+/// The outages that a core has noticed.
 pub(super) struct Outages {
     all: RefCell<BTreeMap<Destination, Outage>>,
     /// Each key of `all` is once in this queue, or is being probed.

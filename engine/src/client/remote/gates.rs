@@ -18,9 +18,9 @@ pub(super) async fn revoke(
     core: CoreHandle,
     env: impl Env,
     (shard, holder): (ShardId, u64),
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Bytes, QueryError> {
-    let deadline = env.now() + patience;
+    let deadline = env.now() + timeout;
     core.gate(shard, Some(holder)).await?;
     let mut status = core.shard_status(shard).await?;
     let (term, last) = (status.term, status.last);

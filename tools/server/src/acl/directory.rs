@@ -196,7 +196,7 @@ impl Store {
 
     fn read(&mut self, deadline: Instant) -> Result<Client, AclError> {
         let left = || deadline.saturating_duration_since(Instant::now());
-        // The client's own message names the members, and anybody who tries to log in can get this one.
+        // The client's own message names the members, and anyone who tries to log in can get this one.
         let late = |error| match error {
             ClientError::Unavailable(_) => unavailable("no leader has answered in time"),
             error => unavailable(error),
