@@ -66,7 +66,7 @@ fn a_failed_run_replaces_earlier_results_but_a_wrong_path_does_not() {
         read(dir, "coracle-suite.html") + &read(dir, "coracle-suite.json"),
         "earlierearlier"
     );
-    let line = "idle --server /bin/false --json coracle-suite.json";
+    let line = "scenario idle --server /bin/false --json coracle-suite.json";
     expect(dir, line, 1, "node ");
     expect(dir, "compare coracle-suite.json coracle-suite.json", 2, "from a failed run");
 }

@@ -55,6 +55,7 @@ impl KnownKinds {
     }
 
     /// Fails if `shard` is fixed and known to take other `calls`. It is for writes without a handle.
+    #[cfg(feature = "store")]
     pub(crate) fn check_fixed(&self, shard: ShardId, calls: Calls) -> Result<(), ClientError> {
         match self.app.fixed_kind(shard) {
             Some(kind) if ![calls, Calls::Unknown].contains(&kind.machine.calls) => {

@@ -99,7 +99,8 @@ impl With {
             (Self::WalOnly, _) => "test coracle-sim --lib wal_only::tests::the_log",
             (Self::Tests, Part::Wal) => "test coracle-wal",
             (Self::Tests, Part::Engine) => "test coracle-engine",
-            (Self::Tests, Part::Server) => "test coracle --lib",
+            (Self::Tests, Part::Library) => "test coracle --lib",
+            (Self::Tests, Part::Server) => "test coracle-server --lib",
             (Self::Check, _) => return None,
         })
     }

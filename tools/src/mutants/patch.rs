@@ -56,6 +56,8 @@ pub enum Part {
     /// `engine/src`.
     Engine,
     /// `src`.
+    Library,
+    /// `tools/server/src`.
     Server,
 }
 
@@ -66,13 +68,14 @@ impl Part {
         match self {
             Self::Wal => "wal/src",
             Self::Engine => "engine/src",
-            Self::Server => "src",
+            Self::Library => "src",
+            Self::Server => "tools/server/src",
         }
     }
 
     fn of(path: &str) -> Option<Self> {
         let holds = |part: &Self| path.strip_prefix(part.dir()).is_some_and(|p| p.starts_with('/'));
-        [Self::Wal, Self::Engine, Self::Server].into_iter().find(holds)
+        [Self::Wal, Self::Engine, Self::Library, Self::Server].into_iter().find(holds)
     }
 }
 
