@@ -595,6 +595,8 @@ impl<E: ClientEnv> CatalogClient<E> {
         deadline: Instant,
     ) -> Result<ShardId, ClientError> {
         self.wait_until_open(deadline).await?;
+        // A lost deletion must not hit the shard that this call returns.
+        self.route.settle_writes(deadline).await?;
         if let Some(refusal) = self.refusal_of_name(name, spec, deadline).await? {
             // An earlier release may have created the shard.
             if self.find(name, deadline).await?.is_none() {
@@ -652,6 +654,7 @@ impl<E: ClientEnv> CatalogClient<E> {
         deadline: Instant,
     ) -> Result<Record, ClientError> {
         self.wait_until_open(deadline).await?;
+        self.route.settle_writes(deadline).await?;
         let (mut rejected, ticket) = (None, Some(Founder::ticket(ticket)));
         let mut backoff = Backoff::default();
         while self.now() < deadline {

@@ -8,11 +8,10 @@ use std::time::Instant;
 use coracle_engine::NodeId;
 use coracle_engine::gate::{Gate, Pass};
 use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Cause, Response};
-use futures_channel::oneshot;
 
 use super::ClientError;
 use super::connection::Connection;
-use super::env::{ClientEnv, before};
+use super::env::ClientEnv;
 use super::requests::failed;
 use super::route::{MISMATCH, Route, Target};
 
@@ -28,8 +27,6 @@ pub(super) struct Passes {
     holder: Cell<Option<u64>>,
     /// The holders of proposals with an unknown outcome, oldest first.
     lost: RefCell<VecDeque<u64>>,
-    /// Resolves when the latest [`Turn`] ends.
-    last_turn: Cell<Option<oneshot::Receiver<()>>>,
 }
 
 impl Passes {
@@ -38,22 +35,7 @@ impl Passes {
     }
 }
 
-/// Keeps later proposals waiting until it is dropped.
-pub(super) struct Turn {
-    _ends: oneshot::Sender<()>,
-}
-
 impl<E: ClientEnv> Route<E> {
-    /// Waits until all earlier proposals are sent, or until the deadline. Otherwise one that finds the gate known
-    /// would overtake one that is still asking for it.
-    pub(super) async fn wait_for_turn(&self, deadline: Instant) -> Turn {
-        let (ends, ended) = oneshot::channel();
-        if let Some(earlier) = self.passes.last_turn.replace(Some(ended)) {
-            before(self.env(), deadline, earlier).await;
-        }
-        Turn { _ends: ends }
-    }
-
     /// Connects to `node`, and gets its gate if the request `needs_gate`. Returns `None` once the deadline has
     /// passed. A failure is a response that says that the request was not sent.
     pub(super) async fn entrance(

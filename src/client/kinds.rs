@@ -18,7 +18,9 @@ use super::route::Backoff;
 use super::router::Router;
 use crate::catalog::messages::decode;
 use crate::limits::CLIENT_CHECKED_HANDLES_MAX;
-use crate::shards::{AppReport, Calls};
+use crate::shards::AppReport;
+#[cfg(feature = "store")]
+use crate::shards::Calls;
 
 /// The state that the clones of a client share.
 #[derive(Debug)]

@@ -10,12 +10,12 @@ use coracle_engine::core::Consistency;
 use coracle_engine::gate::Gate;
 use coracle_engine::limits::SESSION_CALLS_MAX;
 use coracle_engine::transport::wire::client::{AnyRequest, Request};
-use futures_channel::mpsc;
+use futures_channel::{mpsc, oneshot};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::backlog::Backlog;
-use super::env::ClientEnv;
+use super::env::{ClientEnv, before};
 use super::piece::{Load, Piece, replies_to};
 use super::round::{Method, Round};
 use super::route::{MISMATCH, Route};
@@ -26,6 +26,7 @@ use crate::limits::{CLIENT_HOLD_FACTOR, CLIENT_ORDERED_BYTES_MAX, CLIENT_REQUEST
 pub(super) async fn run(route: &Route<impl ClientEnv>, rounds: mpsc::UnboundedReceiver<Round>) {
     let mut backlog = Backlog::new(route, rounds);
     let (mut running, mut load) = (FuturesUnordered::new(), Load::default());
+    let mut last_turn = None;
     while backlog.wait().await {
         poll_fn(|cx| {
             loop {
@@ -37,7 +38,9 @@ pub(super) async fn run(route: &Route<impl ClientEnv>, rounds: mpsc::UnboundedRe
                     && let Some(piece) = backlog.pieces.pop_front()
                 {
                     load.add(Load::of(&piece));
-                    running.push(deliver(route, piece));
+                    let is_query = matches!(piece.method, Method::Query(_));
+                    let turn = (!is_query).then(|| Turn::after(&mut last_turn));
+                    running.push(deliver(route, piece, turn));
                 }
                 match std::task::ready!(running.poll_next_unpin(cx)) {
                     Some(finished) => load.subtract(finished),
@@ -49,8 +52,23 @@ pub(super) async fn run(route: &Route<impl ClientEnv>, rounds: mpsc::UnboundedRe
     }
 }
 
+/// A place in the line of proposals. The next one is not sent until this is dropped, so that it cannot overtake
+/// one that waits for the gate, or for room on the connection.
+struct Turn {
+    earlier: Option<oneshot::Receiver<()>>,
+    _ends: oneshot::Sender<()>,
+}
+
+impl Turn {
+    /// Returns the turn after the `last` one, which it replaces.
+    fn after(last: &mut Option<oneshot::Receiver<()>>) -> Self {
+        let (ends, ended) = oneshot::channel();
+        Self { earlier: last.replace(ended), _ends: ends }
+    }
+}
+
 /// Sends a round, and retries the calls that are known to have had no effect.
-async fn deliver(route: &Route<impl ClientEnv>, round: Piece) -> Load {
+async fn deliver(route: &Route<impl ClientEnv>, round: Piece, mut turn: Option<Turn>) -> Load {
     let (load, deadline) = (Load::of(&round), round.deadline.expect("only producers have none"));
     let (target, each) = match round.method {
         Method::Query(consistency) => route.query_request(Bytes::new(), consistency),
@@ -58,7 +76,9 @@ async fn deliver(route: &Route<impl ClientEnv>, round: Piece) -> Load {
     };
     let is_proposal = !matches!(round.method, Method::Query(_));
     let is_batch = matches!(round.method, Method::Batch(_));
-    let mut turn = if is_proposal { Some(route.wait_for_turn(deadline).await) } else { None };
+    if let Some(earlier) = turn.as_mut().and_then(|turn| turn.earlier.take()) {
+        before(route.env(), deadline, earlier).await;
+    }
     if is_batch && let Err(error) = Box::pin(route.wait_for_batches(deadline)).await {
         round.fail(error);
         return load;
@@ -78,10 +98,6 @@ async fn deliver(route: &Route<impl ClientEnv>, round: Piece) -> Load {
             None => pieces.drain(..).for_each(|piece| piece.fail(route.unavailable())),
             Some(Err(refusal)) => outcomes.extend(pieces.drain(..).map(|it| (it, refusal.clone()))),
             Some(Ok((connection, pass))) => {
-                // A node that does not lead sends these back, and later ones must not get to the leader first.
-                if pass.is_none_or(|pass| pass.gate != Gate::CLOSED) {
-                    drop(turn.take());
-                }
                 let start = |it: Piece| match it.method {
                     Method::Batch(replies) => {
                         let batch = SealedBatch::from_sealed(it.payloads.clone(), replies);
@@ -90,7 +106,13 @@ async fn deliver(route: &Route<impl ClientEnv>, round: Piece) -> Load {
                     }
                     _ => (connection.requests.start_round(pass, &each, &it.payloads), it),
                 };
-                for (mut call, mut piece) in Vec::from_iter(pieces.drain(..).map(start)) {
+                let calls = Vec::from_iter(pieces.drain(..).map(start));
+                // A node that does not lead sends these back, and later ones must not get to the leader first.
+                let reaches_leader = pass.is_none_or(|pass| pass.gate != Gate::CLOSED);
+                if reaches_leader && !calls.iter().any(|(call, _)| call.is_refused()) {
+                    drop(turn.take());
+                }
+                for (mut call, mut piece) in calls {
                     connection.wait(&mut call, deadline).await;
                     for (count, response) in call.finish() {
                         route.note_passage(pass, &response);

@@ -277,18 +277,21 @@ fn batches_that_wait_for_the_gate_are_not_overtaken() {
 }
 
 #[test]
-fn a_lost_deletion_is_not_applied_after_the_next_lookup() {
+fn a_lost_deletion_is_not_applied_after_the_next_lookup_or_creation() {
     let node = Relayed::start();
     let client = node.client();
-    let exists = || client.find_shard("tenant").wait().unwrap().is_some();
-    client.create::<Log>("tenant", "topic").wait().unwrap();
-    let request = node.time_out((b"Delete", false), |timeout| {
-        let result = client.with_timeout(timeout).delete_shard("tenant").wait();
-        result.is_err_and(|error| error.outcome_is_unknown())
-    });
-    assert!(exists());
-    node.deliver_late(&request);
-    assert!(exists());
+    let find = || client.find_shard("tenant").wait().unwrap().map(|shard| shard.id);
+    let create = || Some(client.create::<Log>("tenant", "topic").wait().unwrap().id());
+    let shard = create();
+    for look in [&find as &dyn Fn() -> _, &create] {
+        let request = node.time_out((b"Delete", false), |timeout| {
+            let result = client.with_timeout(timeout).delete_shard("tenant").wait();
+            result.is_err_and(|error| error.outcome_is_unknown())
+        });
+        assert_eq!(look(), shard);
+        node.deliver_late(&request);
+        assert_eq!(find(), shard);
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@
 //!    the target that they are settled, and settles the reply.
 //!
 //! The sender ends the turn when nothing is left to do. If the target is missing, deleted or of the
-//! wrong kind, the courier reports that in step 2, and the messages return.
+//! wrong kind, the courier reports that in step 2, and the bound messages return.
 //!
 //! The two shards, not the couriers, make sure that a message is applied exactly once: the target
 //! ignores repeated messages, and the sender ignores outdated reports. Any task here may therefore

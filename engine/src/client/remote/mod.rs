@@ -289,8 +289,7 @@ impl ClientService {
             AnyRequest::Through(pass) => return window.next_pass = Some((id, pass)),
             AnyRequest::Revoke(shard, holder) => {
                 let (core, node) = (self.core.clone(), window.node);
-                let revoked =
-                    gates::revoke(core, env.clone(), (shard, holder), self.election_timeout);
+                let revoked = gates::revoke(core, env.clone(), (shard, holder));
                 let response = revoked.map(move |it| (id, AnyResponse::Basic(of_query(it, node))));
                 return window.push(shard, Load::QUERY, response.into_stream().boxed_local());
             }

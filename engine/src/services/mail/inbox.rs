@@ -1,7 +1,7 @@
 //! The receiver's side: a position for each sender, and the refusals that it has not acknowledged.
 //!
 //! Couriers may propose a message any number of times, and in any order. One entry takes all of
-//! these steps, so the position moves if and only if the message has had its effect:
+//! these steps, so the position moves together with the effect of the message, or its refusal:
 //!
 //! 1. [`admit`] accepts only the message that follows the sender's [`Position`].
 //! 2. The machine applies or refuses the command, unless the message is skipped.

@@ -6,8 +6,8 @@
 //! A link that needs a courier or an operator has a *turn*, under which [`list`] finds it. An idle
 //! link has none, but keeps its numbers, because its target keeps the position.
 //!
-//! A deletion first has to [`close`] the outbox, which succeeds only if that is empty. No message
-//! is therefore deleted with its sender.
+//! Unless it is forced, the deletion of a kind that sends first has to [`close`] the outbox, which
+//! succeeds only if that is empty.
 
 use bytes::Bytes;
 

@@ -9,7 +9,7 @@
 //! | `Reached`, and the two sides disagree | the link stops |
 //! | `Reached`, with a refusal | the messages that the target has had leave, and the refused one returns |
 //! | `Reached`, without one | the messages that the target has had leave, and all others are bound |
-//! | `Undeliverable` | the first message returns, unless an operator has discarded it |
+//! | `Undeliverable` | the first message returns, unless an operator has discarded it, or it can still go to the successor of a deleted target |
 //! | `Inherited` | a link that has never bound a message starts a later epoch |
 //! | any, on a link that a copy has from its original | the link stops, unless it is empty |
 

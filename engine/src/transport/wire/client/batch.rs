@@ -128,7 +128,7 @@ pub enum AnyRequest {
     Gate(ShardId),
     /// Gives the pass for the proposal, round or batch that follows with the same id. It has no response.
     Through(Pass),
-    /// Asks the leader of a shard to revoke the pass of a holder, and to commit the proposals that have passed.
+    /// Asks the leader of a shard to revoke the pass of a holder, and to apply the proposals that have passed.
     Revoke(ShardId, u64),
 }
 
