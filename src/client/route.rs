@@ -598,11 +598,19 @@ pub(super) struct Backoff {
     next: Duration,
     /// The number of further retries that are immediate.
     immediate: usize,
+    /// The end of a pause that a deadline has cut short. If each call began it anew, calls with a shorter
+    /// timeout would never be sent.
+    unfinished: Option<Instant>,
 }
 
 impl Backoff {
     pub(super) async fn pause(&mut self, env: &impl ClientEnv, deadline: Instant) {
-        before(env, deadline, env.sleep(self.next)).await;
+        let now = env.instant();
+        let end = *self.unfinished.get_or_insert(now + self.next);
+        if before(env, deadline, env.sleep(end.saturating_duration_since(now))).await.is_none() {
+            return;
+        }
+        self.unfinished = None;
         match self.immediate.checked_sub(1) {
             Some(left) => self.immediate = left,
             None => self.next = (self.next * 2).clamp(CLIENT_PAUSE_MIN, CLIENT_PAUSE_MAX),
@@ -613,7 +621,28 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::Scoped;
     use crate::error::QueryError;
+    use crate::io::any::AnyEnv;
+    use crate::io::runtime::{CoreSpec, GlommioEnv, spawn_core};
+
+    #[test]
+    fn calls_with_short_timeouts_get_past_a_long_pause() {
+        let test = |env: GlommioEnv| async move {
+            let env = Scoped::unbounded(AnyEnv::Real(env));
+            let mut backoff = Backoff { next: CLIENT_PAUSE_MAX, ..Backoff::default() };
+            for _ in 0..1000 {
+                let deadline = env.instant() + CLIENT_PAUSE_MAX / 4;
+                backoff.pause(&env, deadline).await;
+                if env.instant() < deadline {
+                    return true;
+                }
+            }
+            false
+        };
+        let core = spawn_core(CoreSpec::new("test"), test).expect("the thread starts");
+        assert!(core.join().expect("the test does not panic"), "no call had time left");
+    }
 
     #[test]
     fn a_stopped_replica_is_reported_rather_than_the_lack_of_a_leader() {
