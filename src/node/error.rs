@@ -34,9 +34,9 @@ pub enum StartError {
         /// The voters in the current configuration.
         now: String,
     },
-    /// The membership thread could not be started.
-    #[error("cannot start the membership thread: {0}")]
-    Keeper(std::io::Error),
+    /// A background thread of the node or of its service could not be started.
+    #[error("cannot start a background thread: {0}")]
+    Thread(std::io::Error),
     /// The host does not meet the requirements for running a core.
     #[error(transparent)]
     Preflight(#[from] runtime::preflight::PreflightError),
@@ -91,7 +91,7 @@ pub enum StartError {
 impl StartError {
     /// Returns the error for a background thread that could not be started.
     pub(crate) fn thread(error: std::io::Error) -> Self {
-        Self::Keeper(error)
+        Self::Thread(error)
     }
 
     /// Returns the error for a core that cannot use the directory of its log.

@@ -119,7 +119,7 @@ impl Directory {
             published: Arc::clone(&stored),
         };
         let thread = std::thread::Builder::new().name(format!("users-{}", config.id));
-        thread.spawn(move || store.run(&queue)).map_err(StartError::Keeper)?;
+        thread.spawn(move || store.run(&queue)).map_err(StartError::Thread)?;
         Ok(Self { configured, stored, jobs: Some(jobs) })
     }
 
