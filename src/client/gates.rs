@@ -105,7 +105,7 @@ impl<E: ClientEnv> Route<E> {
         }
     }
 
-    /// Ensures that the proposals which are lost now are committed, or never will be.
+    /// Ensures that the proposals which are lost now are applied, or never will be.
     pub(super) async fn revoke_lost_passes(&self, deadline: Instant) -> Result<(), ClientError> {
         let lost = self.passes.lost.borrow().clone();
         for holder in lost {

@@ -272,7 +272,7 @@ pub fn unexpected(address: &str) -> CallError {
 }
 
 /// Returns true if the node does not know the request. Nodes report this with the same kind of
-/// failure as any other invalid request.
+/// failure as any other invalid request. Released nodes send this text, so it cannot change.
 fn is_unknown_request(failure: &coracle::admin::protocol::Failure) -> bool {
     failure.message.starts_with("this is no request of the admin protocol: unknown")
 }
