@@ -39,7 +39,6 @@
 )]
 
 #[cfg(feature = "program")]
-#[doc(hidden)]
 mod apps;
 mod busy;
 #[cfg(feature = "program")]
@@ -75,13 +74,10 @@ mod usage;
 mod wait;
 
 #[cfg(feature = "program")]
-#[doc(hidden)]
 pub use cli::main as run_tool;
 pub use harness::program::{run, run_app};
 pub use harness::workload::Next;
 // For the criterion benches.
 #[cfg(feature = "program")]
-#[doc(hidden)]
 pub use apps::{Application, bank::Bank, shop::Shop};
-#[doc(hidden)]
 pub use flame::{FlameError, Profile};

@@ -27,7 +27,6 @@ use crate::{NodeId, ShardId};
 pub const FIRST_CREATED: ShardId = ShardId(ShardId::CATALOG.0 + 1);
 
 /// The number of ids that a restore or a recovery skips, because lost entries may have given them out.
-#[doc(hidden)]
 pub const SKIPPED_IDS: u32 = 1_000_000;
 
 /// The lowest id of a shard that is created after a restore or a recovery.
@@ -52,14 +51,12 @@ impl Founder {
     }
 
     /// Returns the instance that stands for the ticket with this number.
-    #[doc(hidden)]
     #[must_use]
     pub fn ticket(number: u64) -> u128 {
         u128::from(u64::from_be_bytes(*b"RESTORED")) << 64 | u128::from(number)
     }
 
     /// Returns true if `instance` is a ticket, and not a process.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_ticket(instance: u128) -> bool {
         instance == Self::ticket(instance as u64)
@@ -79,13 +76,11 @@ pub struct Definition {
     /// The initial voters. The first one starts an election at once.
     pub founders: Vec<Founder>,
     /// The machine version that the kind had in the cluster when the shard was created, if above 1.
-    #[doc(hidden)]
     pub version: Option<u32>,
 }
 
 impl Definition {
     /// The [version](Self::version) of a kind's first shard: whichever its founders support.
-    #[doc(hidden)]
     pub const ANY_VERSION: u32 = u32::MAX;
 
     /// Returns the version at which this `process` may start the shard without hearing from all members.

@@ -20,7 +20,6 @@ pub mod env;
 mod error;
 mod error_text;
 mod feed;
-#[doc(hidden)]
 pub mod fuzzing;
 mod host;
 pub mod identity;
@@ -43,9 +42,7 @@ pub mod wrappers;
 pub(crate) use coracle_wal::{log_error, log_warn};
 
 pub use call::batch::{Batch, BatchError, CommittedBatch, Replies, SealedBatch};
-#[doc(hidden)]
 pub use call::{gate, round};
-#[doc(hidden)]
 pub use client::{backup, courier};
 pub use collections::payloads::{PayloadIter, Payloads};
 pub use error::{
@@ -60,8 +57,6 @@ pub use machine::{digests, hook, layers, versions};
 pub use memory::MemoryLimit;
 pub use probe::probes;
 pub use services::effects;
-#[doc(hidden)]
 pub use task::{join::join_all, origin, race::unless};
 pub use types::{CoreId, HistoryId, LogIndex, NodeId, ShardId, Term};
-#[doc(hidden)]
 pub use {machine::identified, services::mail};

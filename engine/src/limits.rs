@@ -204,11 +204,9 @@ pub(crate) const MACHINE_NOTES_QUEUED_MAX: usize = 16 * MACHINE_NOTES_PER_FRAME_
 pub(crate) const LOAD_WINDOW: Duration = Duration::from_secs(10);
 
 /// Number of shards in each list of the busiest or largest.
-#[doc(hidden)]
 pub const TOP_SHARDS_MAX: usize = 20;
 
 /// Size at which a page of an operator's inspection ends. It takes about a millisecond to collect.
-#[doc(hidden)]
 pub const INSPECTED_BYTES_MAX: usize = 128 << 10;
 
 /// Maximum number of [issues](crate::core::MachineIssue) of each kind in a core's metrics.
@@ -1095,11 +1093,9 @@ pub(crate) const ROW_COST_BYTES: u64 = 160;
 pub(crate) const RECORDED_ROWS_BYTES_MAX: u64 = 256 << 20;
 
 /// Maximum length of a request id.
-#[doc(hidden)]
 pub const ID_BYTES_MAX: usize = 255;
 
 /// The longest time for which a shard remembers a request id.
-#[doc(hidden)]
 pub const ID_LIFETIME_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// The largest reply that is kept with a request id.
@@ -1133,7 +1129,6 @@ pub(crate) const ID_PERIOD_MS_MIN: u64 = 1024;
 pub(crate) const SWEEP_PAUSE_MS: std::ops::RangeInclusive<u64> = 1000..=3_600_000;
 
 /// Maximum size of a message's command.
-#[doc(hidden)]
 pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
 /// A message takes one unit of the budgets of an outbox, and one more for each this many bytes.
@@ -1146,7 +1141,6 @@ pub(crate) const MESSAGES_PER_ROW: u64 = 16;
 pub(crate) const SHARED_MESSAGE_BYTES_MAX: usize = 128;
 
 /// The budget for a shard's messages to one target.
-#[doc(hidden)]
 pub const LINK_UNITS_MAX: u64 = 1 << 16;
 
 /// The budget for all its messages.
@@ -1169,14 +1163,12 @@ const _: () = assert!(STALLS_MAX as u64 > OUTBOX_UNITS_MAX / LINK_UNITS_MAX);
 pub(crate) const URGENT_MESSAGES_MS: u64 = 3 * TIMERS_PAUSE_MS;
 
 /// Maximum messages that are delivered together.
-#[doc(hidden)]
 pub const MAIL_BATCH_MESSAGES: usize = 2048;
 
 /// The size at which such a batch ends, and so does a list of refusals.
 pub(crate) const MAIL_BATCH_BYTES: usize = 128 << 10;
 
 /// Maximum links in a reply, or in the work of one entry.
-#[doc(hidden)]
 pub const MAIL_PAGE: usize = 256;
 
 /// The largest reply that is kept for a refused message, or for a producer's refused command.

@@ -4,7 +4,6 @@
 ///
 /// `opaque_debug!(Shard<K>, id)` prints `Shard { id: 1, .. }`, whether or not `K` is `Debug`.
 /// `id in source.manifest` shows `self.source.manifest.id` instead. `"text" for Type` prints that.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! opaque_debug {
     ($text:literal for $name:ident $(<$param:ident>)?) => {
@@ -29,7 +28,6 @@ macro_rules! opaque_debug {
 }
 
 /// Implements each listed method by calling the method of the same name on `$inner`.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! delegate {
     (

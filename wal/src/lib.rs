@@ -63,7 +63,6 @@ mod driver;
 mod error;
 pub mod follow;
 mod format;
-#[doc(hidden)]
 pub mod fuzzing;
 pub mod limits;
 mod log_reader;
@@ -71,7 +70,6 @@ pub mod mem;
 mod notifier;
 mod open;
 mod options;
-#[doc(hidden)]
 pub mod prefetch;
 mod read_only;
 mod reader;
@@ -86,7 +84,6 @@ mod summary;
 pub mod transfer;
 mod types;
 mod waiters;
-#[doc(hidden)]
 pub mod warnings;
 mod writer;
 
@@ -96,7 +93,6 @@ pub use driver::Driver;
 pub use error::{AppendError, OpenError, WalFailure};
 pub use format::log_id_of;
 pub use log_reader::{DurableBatch, DurableRecord, IndexedBatch, LogReader, ReadError};
-#[doc(hidden)]
 pub use notifier::Notifier;
 pub use options::Options;
 pub use probe::probes;

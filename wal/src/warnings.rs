@@ -44,14 +44,12 @@ pub fn fall_back(site: &Site, line: fmt::Arguments<'_>) {
 }
 
 /// Reports a problem that the node can work around.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! log_warn {
     ($($arguments:tt)+) => { $crate::report!(WARN [] [] $($arguments)+) };
 }
 
 /// Reports a failure.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! log_error {
     ($($arguments:tt)+) => { $crate::report!(ERROR [] [] $($arguments)+) };
@@ -61,7 +59,6 @@ macro_rules! log_error {
 ///
 /// The first list collects the fields for `tracing`. The second has the name, the format and the value of
 /// each field, for the fallback.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! report {
     ($level:ident [$($field:tt)*] [$($text:tt)*] $name:ident = %$value:expr, $($rest:tt)+) => {

@@ -52,10 +52,8 @@ pub struct Capacity {
     /// The balancer's settings and this node's role, if the balancer runs on the core.
     pub balancer: Option<(Settings, NodeRole)>,
     /// The highest machine version that the core's shards of each kind are known to have reached.
-    #[doc(hidden)]
     pub versions: BTreeMap<String, u32>,
     /// The newest peer protocol version that all nodes support, if any is known.
-    #[doc(hidden)]
     pub protocol: Option<u8>,
 }
 

@@ -324,7 +324,6 @@ impl RemoteCore {
     }
 
     /// Lets a drained core lead again. Returns `false` if it is stopping or its mailbox is full.
-    #[doc(hidden)]
     pub async fn undrain(&self) -> bool {
         self.ask(Command::Undrain).await.unwrap_or(false)
     }
@@ -430,7 +429,6 @@ impl RemoteCore {
     }
 
     /// Streams the state that the replica of `shard` has applied, or a later one.
-    #[doc(hidden)]
     pub fn copy(&self, shard: ShardId) -> mpsc::Receiver<Part> {
         let (parts, receiver) = mpsc::channel(0);
         let _ = self.0.post(Command::Copy { shard, parts }); // a refusal ends the stream
@@ -439,7 +437,6 @@ impl RemoteCore {
 
     /// Begins to found a replica with a given state; [`Self::presence`] reports the outcome. Returns
     /// false if nothing was done, and the call should be repeated.
-    #[doc(hidden)]
     pub async fn import(&self, import: Import) -> Result<bool, String> {
         let command = |answer| Command::Created(CreatedCommand::Import(Box::new(import), answer));
         self.ask(command).await.unwrap_or(Ok(false))

@@ -58,7 +58,6 @@ pub use crate::client::metrics::{
     CoreMetrics, Histogram, KindMetrics, MachineIssue, ReplicaGroup, ReplicaState, ShardMetrics,
     UpgradeState, UpgradeWait,
 };
-#[doc(hidden)]
 pub use crate::client::remote::guard::{Decision, Guard};
 pub use crate::client::settings::{Setting, SettingError, Settings};
 pub use crate::client::status::{
@@ -79,13 +78,10 @@ pub use event_loop::Core;
 pub use inspect::observe::{CoreView, Observer, Queues, ShardView};
 pub use lifecycle::blueprint::Blueprint;
 pub use lifecycle::kind_check::CoreLayers;
-#[doc(hidden)]
 pub use lifecycle::kind_check::{LayerHost, NewReplica};
 pub use lifecycle::kinds::{CreatedShards, Kinds};
 pub use lifecycle::machines::{CheckedOpenError, FixedMachines, TryMachine};
-#[doc(hidden)]
 pub use lifecycle::open::applications_of_members;
-#[doc(hidden)]
 pub use storage::scrub::ScrubProgress;
 
 pub use crate::log::{LogRecord, ReplayError, decode_record, decode_records};

@@ -22,17 +22,14 @@ pub trait Workers: 'static {
     fn run(&self, job: Box<dyn FnOnce() + Send>);
 
     /// Marks the start and the end of a turn. The jobs in between may be handed over together.
-    #[doc(hidden)]
     fn hold(&self, _is_held: bool) {}
 
     /// Returns a monotonic clock for the jobs, with which they limit their time.
-    #[doc(hidden)]
     fn clock(&self) -> Option<fn() -> Duration> {
         None
     }
 
     /// Returns true if the core's clock waits only for jobs. A flush must then end within its job.
-    #[doc(hidden)]
     fn is_awaited_by_clock(&self) -> bool {
         false
     }
@@ -53,32 +50,27 @@ pub trait MachineFiles: Send + Sync + 'static {
     fn mark_damaged(&self, shard: ShardId);
 
     /// Like [`mark_damaged`](Self::mark_damaged), for [shared files](MachineError::in_shared_files).
-    #[doc(hidden)]
     fn mark_shared_damage(&self, shard: ShardId) {
         self.mark_damaged(shard);
     }
 
     /// Returns true if [`open`](Self::open) has left a damaged state in place, because it cannot be
     /// set aside alone. The machine then counts as empty.
-    #[doc(hidden)]
     fn is_marked(&self, _shard: ShardId) -> bool {
         false
     }
 
     /// Records, durably, that a [marked](Self::is_marked) machine has been cleared.
-    #[doc(hidden)]
     fn unmark(&self, _shard: ShardId) -> Result<(), MachineError> {
         Ok(())
     }
 
     /// Returns true if shared files work again, so that the next [`open`](Self::open) discards nothing.
-    #[doc(hidden)]
     fn can_resume(&self, _shard: ShardId) -> bool {
         false
     }
 
     /// Records whether this replica is its shard's only voter. The call is repeated after an error.
-    #[doc(hidden)]
     fn set_only_voter(&self, _shard: ShardId, _is_alone: bool) -> io::Result<()> {
         Ok(())
     }
@@ -97,21 +89,16 @@ pub struct DurableShards {
     /// Like [`StateMachine::frees_space`](crate::StateMachine::frees_space). It runs on the core.
     pub frees_space: fn(&[u8]) -> bool,
     /// The command of a built-in timer that frees space, whatever the machine's own commands do.
-    #[doc(hidden)]
     pub cleanup_timer: Option<&'static [u8]>,
     /// Where the shards keep their commands for readers, if they do.
     pub log: Option<KeptLog>,
     /// Where the shards keep their events, unless they keep their commands.
-    #[doc(hidden)]
     pub events: Option<KeptLog>,
     /// Whether clients can read and change a feed that has no event yet.
-    #[doc(hidden)]
     pub offers_feed: bool,
     /// The machine version that starts [`Layer::SessionsOverOldLog`].
-    #[doc(hidden)]
     pub sessions_since: u32,
     /// Whether the machines share their files, and therefore fail together.
-    #[doc(hidden)]
     pub shares_files: bool,
     pub(crate) reads: Arc<ReadQueue>,
 }

@@ -49,10 +49,8 @@ pub(crate) mod tests;
 mod worker;
 
 pub use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
-#[doc(hidden)]
 pub use crate::machine::durable::{ID_ROWS, RowChange, StoredRows};
 pub use crate::machine::feed_sync::FeedSync;
-#[doc(hidden)]
 pub use crate::machine::stored_files::{Cursor, StoredFiles};
 pub(crate) use check::{Extent, Files};
 pub(crate) use export::Export;
@@ -61,11 +59,9 @@ pub(crate) use host::ReadQueue;
 pub use host::{DurableShards, KeptLog, MachineFiles, Workers};
 pub(crate) use job::{Job, Outcome};
 pub(crate) use readers::{FeedSource, Lanes};
-#[doc(hidden)]
 pub use records::{Applied, applied_in, version_in};
 pub(crate) use records::{Progress, Records, Stored, is_same_node};
 pub(crate) use scan::Scan;
-#[doc(hidden)]
 pub use stored::verify_feed;
 pub(crate) use worker::{Failure, Worker};
 
@@ -75,16 +71,12 @@ pub(crate) use worker::{Failure, Worker};
 /// A feed depends only on the applied entries, so all replicas have the same one. After a crash
 /// it ends exactly where the machine does, and the replay of the Raft log writes the rest again.
 pub mod history {
-    #[doc(hidden)]
     pub use crate::apply::inspection::{Inspection, Timers};
-    #[doc(hidden)]
     pub use crate::feed::buffers;
     pub use crate::feed::{
         Change, Entries, Entry, FeedPosition, HistoryFiles, Info, IntoIter, Located, Question,
         Read, Reply, Retention, Start, WhenFull, limits,
     };
-    #[doc(hidden)]
     pub use crate::feed::{CoreFiles, KeyFilter, Lineage, Stamp, Started};
-    #[doc(hidden)]
     pub use crate::machine::versions::schema::Encoding;
 }

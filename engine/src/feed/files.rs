@@ -27,7 +27,6 @@ pub trait HistoryFiles: Send + Sync + 'static {
     fn read(&self, file: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
     /// Like [`read`](Self::read), from the disk itself and not from a cache.
-    #[doc(hidden)]
     fn read_uncached(&self, file: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.read(file, offset, buffer)
     }
@@ -40,24 +39,20 @@ pub trait HistoryFiles: Send + Sync + 'static {
 
     /// Returns true if a sync may not have reported the loss of a write, because the file was closed
     /// in between. The writes are then read back. It does not block.
-    #[doc(hidden)]
     fn was_closed_unsynced(&self, _file: u64) -> bool {
         false
     }
 
     /// Returns access for the calling core. Without it, the core calls the other methods on threads.
-    #[doc(hidden)]
     fn on_core(self: Arc<Self>) -> Option<Box<dyn CoreFiles>> {
         None
     }
 }
 
 /// The result of an operation, which runs to its end even if this is not polled.
-#[doc(hidden)]
 pub type Started<T> = LocalBoxFuture<'static, io::Result<T>>;
 
 /// The operations of [`HistoryFiles`] that a core starts itself. They do not block.
-#[doc(hidden)]
 pub trait CoreFiles {
     /// Appends exactly `length` bytes of a file to `buffer`.
     fn read(&self, file: u64, offset: u64, length: usize, buffer: Vec<u8>) -> Started<Vec<u8>>;

@@ -167,7 +167,6 @@ pub struct Entries {
 
 impl Entries {
     /// Returns no commands, to be followed by a read from `next`.
-    #[doc(hidden)]
     #[must_use]
     pub fn none(next: LogIndex) -> Self {
         Self { records: Bytes::new(), len: 0, next, history: HistoryId::default() }
@@ -190,14 +189,12 @@ impl Entries {
     }
 
     /// Returns the size of the records.
-    #[doc(hidden)]
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.records.len()
     }
 
     /// Removes and returns the first commands: one, or as many as fit into `max_bytes`.
-    #[doc(hidden)]
     #[must_use]
     pub fn split_to(&mut self, max_bytes: usize) -> Self {
         if self.bytes() <= max_bytes {
@@ -243,7 +240,6 @@ impl Entries {
     }
 
     /// Sets the history in which the commands were read.
-    #[doc(hidden)]
     #[must_use]
     pub fn in_history(self, history: HistoryId) -> Self {
         Self { history, ..self }

@@ -34,7 +34,6 @@
 //! A segment is removed only after a flush has made durable that it is no longer needed.
 
 mod budget;
-#[doc(hidden)]
 pub mod buffers;
 mod cache;
 mod check;

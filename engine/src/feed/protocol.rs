@@ -147,10 +147,8 @@ pub enum Question {
     /// Asks where a reader starts. The reply is a [`Located`].
     Locate(Start),
     /// Asks for the count that a stamp needs. The reply is empty if the feed takes no stamps yet.
-    #[doc(hidden)]
     Changes,
     /// Like `Info`, with a retention that Coracle 0.4 cannot read. A node of that release replies nothing.
-    #[doc(hidden)]
     ExactInfo,
 }
 
@@ -231,7 +229,6 @@ impl Located {
     }
 
     /// Decodes a reply, and the shard's histories at its end.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_lineage(reply: &[u8]) -> Option<(Self, Lineage)> {
         Self::decode(reply).zip(Lineage::decode(reply.get(3 * size_of::<u64>()..)?))
@@ -286,13 +283,11 @@ pub struct Read {
     pub prefers_leader: bool,
     /// For a sequel, the number of this connection's consecutive reads from `from` that it follows.
     /// The node may have forgotten those or confuse them, so check where the commands start.
-    #[doc(hidden)]
     pub skipped_reads: u8,
 }
 
 impl Read {
     /// The largest `skipped_reads`.
-    #[doc(hidden)]
     pub const SEQUELS_MAX: u8 = 5;
 
     const ENCODED_BYTES: usize = 17;

@@ -275,11 +275,9 @@ pub struct Commit {
 }
 
 /// The first byte in the keys of the reserved rows that hold request ids.
-#[doc(hidden)]
 pub const ID_ROWS: u8 = 4;
 
 /// Reads the reserved rows of a shard as of its last commit.
-#[doc(hidden)]
 #[allow(clippy::missing_errors_doc)]
 pub trait StoredRows: Send {
     /// Passes the value of `key` to `take`, if there is one.
@@ -297,7 +295,6 @@ pub trait StoredRows: Send {
 }
 
 /// A reserved row that is set or removed.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RowChange(pub(crate) SmallBytes, pub(crate) Option<SmallBytes>);

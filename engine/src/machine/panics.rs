@@ -70,7 +70,6 @@ pub(crate) fn contain_request<T>(
 ///
 /// # Errors
 /// Returns the panic message.
-#[doc(hidden)]
 pub fn contain_expected_panic<T>(code: impl FnOnce() -> T) -> Result<T, String> {
     let before = IN_REQUEST.replace(true);
     let result = contain_panic(code);

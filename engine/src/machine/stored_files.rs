@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use crate::machine::durable::MachineError;
 
 /// The files of one machine. They are read on any thread, while the machine keeps changing them.
-#[doc(hidden)]
 pub trait StoredFiles: Send + Sync + 'static {
     /// Verifies about [`Cursor::STEP_BYTES`] from the disk, past all caches, and advances `cursor`.
     /// Returns false if nothing was left. Files that are newer than the first step may be left out.
@@ -16,7 +15,6 @@ pub trait StoredFiles: Send + Sync + 'static {
 }
 
 /// The progress of a check. It keeps no file open or on the disk.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Cursor {

@@ -426,7 +426,6 @@ impl<D: Disk> SnapshotStore<D> {
     /// # Errors
     ///
     /// Fails like [`SnapshotStore::discard`].
-    #[doc(hidden)]
     pub async fn discard_with_older(&self, id: SnapshotId) -> Result<(), WriteError> {
         self.discard_range(*ids_of(id.shard).start()..=id).await
     }

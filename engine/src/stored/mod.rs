@@ -174,7 +174,6 @@ impl<D: Disk> StoredCore<D> {
 
     /// Like [`read`](Self::read), with `checkpoints` in place of the stored snapshots of their shards.
     /// They describe where the files of durable machines end.
-    #[doc(hidden)]
     pub async fn read_with(
         disk: D,
         log_id: [u8; 16],
@@ -281,7 +280,6 @@ impl<D: Disk> StoredCore<D> {
     }
 
     /// Calls `visit` with each chunk of the newest snapshot of `shard`, if it has one.
-    #[doc(hidden)]
     pub async fn chunks(
         &self,
         shard: ShardId,

@@ -169,7 +169,6 @@ impl<D: Disk> Rebuild<D> {
 
     /// Like [`take`](Self::take), for a shard without a log. It continues from the entry at which its
     /// machine's files end, or from index 0 if it is empty.
-    #[doc(hidden)]
     pub async fn start_after(&self, id: SnapshotId, start: &Start) -> Result<(), RebuildError> {
         let SnapshotId { shard, index, term } = id;
         if index > LogIndex(0) {
@@ -192,7 +191,6 @@ impl<D: Disk> Rebuild<D> {
 
     /// Appends committed entries of `term` to a log that ends at `index`. All voters of the shard must
     /// get the same log.
-    #[doc(hidden)]
     pub async fn extend(
         &self,
         shard: ShardId,
@@ -208,7 +206,6 @@ impl<D: Disk> Rebuild<D> {
     }
 
     /// Copies usable replicas as they are, with their votes and members.
-    #[doc(hidden)]
     pub async fn keep<S: Disk>(
         &self,
         from: &StoredCore<S>,
@@ -231,7 +228,6 @@ impl<D: Disk> Rebuild<D> {
     }
 
     /// Writes a replica that has discarded its data in `term`, and waits for a leader.
-    #[doc(hidden)]
     pub async fn free(&self, shard: ShardId, term: Term) -> Result<(), RebuildError> {
         let base = Base { index: LogIndex(0), term: Term(0), reset: true };
         self.begin_log(shard, &base, &HardState::new(term, None, base.index, VotingStatus::FREED))

@@ -9,7 +9,6 @@ use crate::log::{run_head, run_record};
 use crate::raft::Base;
 use crate::raft::membership::Configuration;
 
-#[doc(hidden)]
 impl<D: Disk> Rebuild<D> {
     /// Returns true if a state with chunks of these sizes shares its flushes with the other small
     /// states that are written at the same time.

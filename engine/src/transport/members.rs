@@ -194,14 +194,12 @@ impl MemberTable {
     }
 
     /// Returns this node's version floor.
-    #[doc(hidden)]
     #[must_use]
     pub fn floor(&self) -> Floor {
         self.floor
     }
 
     /// Sets this node's version floor. Cores must only be given a floor that has been persisted.
-    #[doc(hidden)]
     pub fn set_floor(&mut self, floor: Floor) {
         self.floor = floor;
     }
@@ -213,14 +211,12 @@ impl MemberTable {
     }
 
     /// Returns the starts of this node and of its peers.
-    #[doc(hidden)]
     #[must_use]
     pub fn starts(&self) -> &Starts {
         &self.starts
     }
 
     /// Sets the starts. Those of this node must have been persisted.
-    #[doc(hidden)]
     pub fn set_starts(&mut self, starts: Starts) {
         self.starts = starts;
     }
@@ -350,7 +346,6 @@ pub use fence::Fence;
 pub(crate) use service::Observed;
 pub use service::{Alone, Knowledge, MembershipService, PeerReport, Start, Waiting};
 pub(crate) use starts::STARTS_SINCE;
-#[doc(hidden)]
 pub use starts::{KnownStart, StartHistory, Starts};
 pub(crate) use upgrade::Greeting;
 pub use upgrade::{FLOOR_VERSION, Floor, UpgradeStage};

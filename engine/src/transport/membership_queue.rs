@@ -88,7 +88,6 @@ impl MembershipQueue {
     }
 
     /// Sets whether the cores put off all handshakes with peers.
-    #[doc(hidden)]
     pub fn defer_handshakes(&self, defer: bool) {
         self.0.defers_handshakes.store(defer, Ordering::SeqCst);
     }

@@ -61,7 +61,6 @@ mod trace;
 mod verify;
 
 pub use commands::{main, run};
-#[doc(hidden)]
 pub use rdb::rewrite as rewrite_rdb;
 
 use std::path::Path;

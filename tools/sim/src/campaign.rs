@@ -256,7 +256,8 @@ impl Campaign {
     }
 }
 
-#[doc(hidden)]
+/// Runs `plan`, and for some seeds repeats it to check that it is deterministic. Returns the report,
+/// and whether the run was repeated.
 pub fn run_seed(plan: &Plan, runner: &Runner<'_>) -> (Report, bool) {
     let mut report = run_caught(plan, runner, false);
     let repeated = plan.seed.is_multiple_of(REPEATED_ONE_IN) && report.failure.is_none();

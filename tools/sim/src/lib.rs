@@ -61,7 +61,6 @@ pub mod run;
 mod runner;
 #[cfg(feature = "server")]
 pub mod scope;
-#[doc(hidden)]
 pub mod script;
 pub mod sealed;
 #[cfg(feature = "server")]
@@ -88,7 +87,6 @@ pub use campaign::{Campaign, Counterexample, Failed, Total};
 pub use client::Tally;
 pub mod timers;
 pub use plan::Plan;
-#[doc(hidden)]
 pub use releases::ONE_IN as SEEDS_PER_UPGRADE;
 pub use run::{Failure, Report, run};
 #[cfg(feature = "server")]

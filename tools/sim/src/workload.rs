@@ -166,7 +166,6 @@ pub trait Workload: 'static {
     fn machine(&self, shard: ShardId) -> Box<dyn StateMachine>;
 
     /// Like [`Workload::machine`], for the built-in workloads whose nodes run different programs.
-    #[doc(hidden)]
     fn machine_on(&self, _node: NodeId, shard: ShardId) -> Box<dyn StateMachine> {
         self.machine(shard)
     }

@@ -162,7 +162,6 @@ fn check_size(commands: usize, bytes: usize) -> Result<(), BatchError> {
 }
 
 /// A batch that is known to be within its limits. Cloning is cheap.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealedBatch {
     pub(crate) commands: Payloads,

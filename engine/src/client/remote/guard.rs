@@ -18,7 +18,6 @@ use crate::{NodeId, ShardId};
 const LOOKUP_PAUSES: u32 = 8;
 
 /// The node's policy for such clients.
-#[doc(hidden)]
 pub trait Guard: std::fmt::Debug {
     /// Decides on a request of a client with these `rights`, and may narrow the request.
     fn check(&self, rights: &[u8], request: &mut AnyRequest) -> Decision;
@@ -28,7 +27,6 @@ pub trait Guard: std::fmt::Debug {
 }
 
 /// The result of [`Guard::check`].
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// The request is served.

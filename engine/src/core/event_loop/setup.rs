@@ -259,7 +259,6 @@ impl<E: Env> Core<E> {
     }
 
     /// Declares that all nodes read the same wall clock, so that a jump takes effect at once.
-    #[doc(hidden)]
     pub fn share_clock(&mut self) {
         self.cluster.clock.share();
     }
@@ -290,7 +289,6 @@ impl<E: Env> Core<E> {
 
     /// Reads the stored data in the background, with a `pause` between passes. A rate of 0 turns
     /// that off. `save` must not block, and `progress` is the last value that it has stored.
-    #[doc(hidden)]
     pub fn scrub(
         &mut self,
         bytes_per_s: u64,
@@ -322,13 +320,11 @@ impl<E: Env> Core<E> {
     }
 
     /// Sets the service for the backup clients that connect to the peer port.
-    #[doc(hidden)]
     pub fn serve_backups_with(&mut self, port: impl BackupPort + 'static) {
         self.commands.backups.replace(Some(Rc::new(port)));
     }
 
     /// Sets the policy for clients with limited rights. Without one, their connections are closed.
-    #[doc(hidden)]
     pub fn guard_with(&mut self, guard: impl crate::core::Guard + 'static) {
         self.commands.guard.replace(Some(Rc::new(guard)));
     }

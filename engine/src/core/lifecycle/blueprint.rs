@@ -19,10 +19,8 @@ pub enum Blueprint {
     /// The description of a state machine on disk.
     Durable(DurableShards),
     /// Like `InMemory`, and clients can follow its events, which have this retention or the default.
-    #[doc(hidden)]
     WithFeed(Box<dyn StateMachine>, Option<Retention>),
     /// Like `WithFeed`, with sessions from the machine version `since`, or from the first entry.
-    #[doc(hidden)]
     WithSessions {
         machine: Box<dyn StateMachine>,
         since: Option<u32>,

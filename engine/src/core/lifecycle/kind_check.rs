@@ -88,7 +88,6 @@ pub struct CoreLayers {
     /// Whether the record has changed. If so, it must be made durable before the core runs.
     pub is_changed: bool,
     /// The layers to store for the core's created shards, if they are checked.
-    #[doc(hidden)]
     pub created: LayerMap,
 }
 

@@ -72,14 +72,12 @@ impl CreatedShards {
     }
 
     /// Turns on the check of kinds. `records` come after the one that the core is opened with.
-    #[doc(hidden)]
     #[must_use]
     pub fn check_layers_with(self, host: impl LayerHost, records: Vec<Arc<LayerMap>>) -> Self {
         Self { host: Some(Rc::new(host)), records, ..self }
     }
 
     /// Names the kinds of the fixed shards, for metrics.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_fixed_kinds(self, fixed_kinds: Vec<(Range<u32>, String)>) -> Self {
         Self { fixed_kinds, ..self }
@@ -87,7 +85,6 @@ impl CreatedShards {
 
     /// Declares the machine versions of kinds, so that an older program is noticed on a node that has
     /// no replica of them.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_versions(self, declared_versions: BTreeMap<String, u32>) -> Self {
         Self { declared_versions, ..self }
@@ -95,7 +92,6 @@ impl CreatedShards {
 
     /// Sets the names and values that peers must not contradict, most important first, and the
     /// description that clients get, which is opaque to the engine.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_application(self, properties: Vec<(String, String)>, description: Bytes) -> Self {
         Self { properties, description, ..self }

@@ -27,10 +27,8 @@ pub enum FixedMachines<'a> {
     Durable(&'a DurableShards),
     /// They are in memory, and the core knows nothing of their layers. The factory is called after
     /// the log is opened, and its panics are not caught.
-    #[doc(hidden)]
     Opaque(&'a dyn Fn(ShardId) -> Box<dyn StateMachine>),
     /// Each is in memory or on disk, as this factory decides.
-    #[doc(hidden)]
     Mixed(&'a dyn Fn(ShardId) -> Result<Blueprint, String>),
 }
 

@@ -19,7 +19,6 @@ use crate::limits::{
 };
 
 /// The part of a scrub's state that survives a restart. Any value is safe to continue from.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScrubProgress {

@@ -50,7 +50,6 @@ impl LayerMap {
     }
 
     /// Iterates over the shards in ascending order.
-    #[doc(hidden)]
     pub fn iter(&self) -> impl Iterator<Item = (ShardId, &[Layer])> {
         self.0.iter().flat_map(|(ids, layers)| ids.clone().map(|id| (ShardId(id), &layers[..])))
     }

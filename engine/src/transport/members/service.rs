@@ -336,7 +336,6 @@ impl MembershipService {
     }
 
     /// Sets the stored starts. Call it before any core runs.
-    #[doc(hidden)]
     pub fn set_starts(&mut self, starts: Starts) {
         self.knowledge.member_table_mut().set_starts(starts);
     }

@@ -46,7 +46,6 @@ pub enum UpgradeStage {
 
 /// A node's progress in dropping compatibility with older releases, as two peer protocol versions.
 /// Neither ever decreases.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Floor {
     committed: u8,

@@ -59,7 +59,6 @@ impl Bundle {
     }
 
     /// Like [`into_messages`](Self::into_messages), with the numbers of appends.
-    #[doc(hidden)]
     pub fn into_numbered(self) -> impl Iterator<Item = (ShardId, Message, Option<u64>)> {
         self.0.into_iter().filter_map(|item| {
             let Item::Message(shard, Envelope { mut message, runs }, number) = item else {
@@ -71,7 +70,6 @@ impl Bundle {
     }
 
     /// Returns the numbers of the appends that the bundle acknowledges.
-    #[doc(hidden)]
     pub fn acknowledged(&self) -> impl Iterator<Item = Range<u64>> {
         self.0
             .iter()

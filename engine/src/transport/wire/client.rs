@@ -127,7 +127,6 @@ pub const LOG_FULL_TEXT: &str = "log full";
 
 /// A refinement of a [`Cause`]. It is sent as the text of the failure, because older clients close
 /// the connection on an unknown cause.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Detail {
@@ -179,7 +178,6 @@ impl Request {
     }
 
     /// Returns the payload of a proposal or a query.
-    #[doc(hidden)]
     pub fn payload_mut(&mut self) -> Option<&mut Bytes> {
         match self {
             Self::Describe => None,

@@ -33,13 +33,10 @@ pub enum AnyFrame {
     /// The shards that the sender leads and that the receiver is not a member of.
     LeaderAnnouncement(LeaderAnnouncement),
     /// The versions and digests of state machines.
-    #[doc(hidden)]
     MachineNotes(MachineNotes),
     /// Asks for the receiver's time.
-    #[doc(hidden)]
     ClockQuery(ClockQuery),
     /// The sender's time.
-    #[doc(hidden)]
     ClockReply(ClockReply),
 }
 
@@ -192,7 +189,6 @@ impl FrameDecoder {
     }
 
     /// Returns the sender's reserves, according to the same frame.
-    #[doc(hidden)]
     #[must_use]
     pub fn reserves(&self) -> Reserves {
         self.room.1
@@ -205,14 +201,12 @@ impl FrameDecoder {
     }
 
     /// Returns the sender's version floor, if the last frame was a handshake.
-    #[doc(hidden)]
     #[must_use]
     pub fn floor(&self) -> Floor {
         self.floor
     }
 
     /// Returns the fingerprint in the last greeting.
-    #[doc(hidden)]
     #[must_use]
     pub fn fingerprint(&self) -> &Fingerprint {
         &self.fingerprint

@@ -48,21 +48,17 @@ pub(crate) use body::CANDIDACY_SINCE;
 pub use bundle::Bundle;
 pub(crate) use bundle::{ACKS_SINCE, Item};
 pub(crate) use clocks::CLOCKS_SINCE;
-#[doc(hidden)]
 pub use clocks::{ClockQuery, ClockReply};
 pub use decoder::{AnyFrame, Frame, FrameDecoder, NodeHeartbeatFrame};
 pub use error::{EncodeError, WireError};
-#[doc(hidden)]
 pub use fingerprint::Fingerprint;
 pub(crate) use fingerprint::Property;
 pub use header::HEADER_BYTES;
 pub use heartbeat::NodeHeartbeat;
-#[doc(hidden)]
 pub use heartbeat::Reserves;
 pub use hello::{Hello, HelloReply, RefuseReason};
 pub(crate) use leaders::LEADERS_SINCE;
 pub use leaders::LeaderReport;
-#[doc(hidden)]
 pub use machines::MachineNotes;
 pub(crate) use machines::{Note, Stage, Stages, Topic};
 pub use out::OutBuf;

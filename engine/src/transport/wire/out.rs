@@ -87,13 +87,11 @@ impl OutBuf {
     }
 
     /// Sets the version floor to report in later handshakes.
-    #[doc(hidden)]
     pub fn set_floor(&mut self, floor: Floor) {
         self.floor = floor;
     }
 
     /// Sets the fingerprint to send in later greetings.
-    #[doc(hidden)]
     pub fn set_fingerprint(&mut self, fingerprint: Fingerprint) {
         self.fingerprint = fingerprint;
     }
@@ -199,7 +197,6 @@ impl OutBuf {
     }
 
     /// Like [`OutBuf::push_heartbeat`], with the sender's reserves.
-    #[doc(hidden)]
     pub fn push_heartbeat_with_reserves(
         &mut self,
         heartbeat: &NodeHeartbeat,
@@ -246,7 +243,6 @@ impl OutBuf {
     }
 
     /// Adds a query for the receiver's time.
-    #[doc(hidden)]
     pub fn push_clock_query(&mut self, query: ClockQuery) -> Result<(), EncodeError> {
         let start = self.begin();
         query.encode(&mut self.tail);
@@ -254,7 +250,6 @@ impl OutBuf {
     }
 
     /// Adds the response to a query for the time.
-    #[doc(hidden)]
     pub fn push_clock_reply(&mut self, reply: ClockReply) -> Result<(), EncodeError> {
         let start = self.begin();
         reply.encode(&mut self.tail);
@@ -321,7 +316,6 @@ impl OutBuf {
     /// # Errors
     ///
     /// Same as [`OutBuf::push_message`].
-    #[doc(hidden)]
     pub fn push_numbered(
         &mut self,
         shard: ShardId,
@@ -364,7 +358,6 @@ impl OutBuf {
     }
 
     /// Acknowledges the appends with these numbers, of which there must be fewer than 2^32.
-    #[doc(hidden)]
     pub fn push_ack(&mut self, numbers: Range<u64>) {
         if numbers.is_empty() {
             return;

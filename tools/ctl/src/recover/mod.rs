@@ -276,7 +276,6 @@ fn parse_survey(input: impl io::Read) -> Result<Survey, String> {
 }
 
 /// Describes the recovery from the surveys in `lines`, if they are valid. For the fuzz targets.
-#[doc(hidden)]
 #[must_use]
 pub fn describe_plan(lines: &str) -> Option<String> {
     let surveys = lines.split('\n').map(|line| parse_survey(line.as_bytes()).ok());

@@ -20,7 +20,6 @@ pub(crate) fn settles_outcome(entry: &[u8]) -> bool {
 }
 
 /// Takes the place of a call. All nodes must have peer protocol 8.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cancellation {

@@ -23,7 +23,6 @@ use crate::machine::layers::varint;
 const PREFIX: [u8; 2] = [CANCEL_BYTE, 0];
 
 /// The sequence number and index at which each run of consecutive entries starts, from the oldest.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KnownIndexes(Vec<[u64; 2]>);

@@ -127,7 +127,6 @@ pub use indexes::KnownIndexes;
 pub use ordered::OrderedEntry;
 pub use owner::Owner;
 pub(crate) use round::{SEPARATE_BYTES_MAX, find_stray, separate};
-#[doc(hidden)]
 pub use round_header::RoundHeader;
 
 /// Identifies a session within a shard. It is the index of the entry that opened the session,

@@ -7,7 +7,6 @@ use crate::machine::layers::session::{RequestId, SessionId};
 use crate::machine::layers::varint;
 
 /// The header that the entries of a round share. All nodes must have peer protocol 8.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RoundHeader {

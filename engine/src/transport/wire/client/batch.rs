@@ -53,7 +53,6 @@ const APPLICATION_TAG: &[u8] = &[5];
 
 /// The id of the responses with which a node reports that requests are arriving slowly. It sends them
 /// only after an [`AnyRequest::HasRounds`].
-#[doc(hidden)]
 pub const RECEIVING_ID: u64 = u64::MAX;
 
 /// The size limit of [`AnyRequest::Calls`]. It leaves room to give each call a header of its own.
@@ -96,31 +95,23 @@ pub enum AnyRequest {
     /// Asks the leader of a shard to compare the replicas, and to wait at most this long for them.
     Verify(ShardId, Duration),
     /// Asks whether all nodes support rounds. It is safe to send to any node.
-    #[doc(hidden)]
     HasRounds,
     /// Stands for one request per payload, with consecutive ids. The first field is such a request
     /// without a payload. [`AnyResponse::Committed`] answers several of them, even queries.
-    #[doc(hidden)]
     Round(Request, Payloads),
     /// Like a round of proposals, for calls that share a [session header](crate::layers::session::RoundHeader).
-    #[doc(hidden)]
     Calls(ShardId, Payloads),
     /// Ends the [`AnyRequest::ReadLog`] or the round of queries with the same id. It needs rounds.
-    #[doc(hidden)]
     Cancel,
     /// Replaces the handshake, and asks to be connected to this core of the same node. An older node
     /// responds with something other than a description of that core.
-    #[doc(hidden)]
     Relay(CoreId),
     /// Replaces the handshake, and switches to the protocol of backups. An older node responds with
     /// something other than [`AnyResponse::SERVES_BACKUPS`].
-    #[doc(hidden)]
     Backup,
     /// Asks for the description of the node's application. It is safe to send to any node.
-    #[doc(hidden)]
     Application,
     /// Limits the rest of the connection to these rights, and has no response. A relay sends it first.
-    #[doc(hidden)]
     Restrict(Bytes),
     /// Asks whether all nodes know the next three requests. It is safe to send to any node.
     HasGates,
@@ -150,7 +141,6 @@ pub enum AnyResponse {
     Verified(Box<Verification>),
     /// Records of a feed as they are stored. Decoding verifies them, and returns those before any
     /// damage as a [`Response::Answer`].
-    #[doc(hidden)]
     Records(Bytes),
 }
 
@@ -209,7 +199,6 @@ impl AnyRequest {
 
     /// Like [`encode`](Self::encode), but returns the end of the message instead of copying it.
     /// In a batch or a round, `header` is put before the first payload.
-    #[doc(hidden)]
     #[must_use]
     pub fn encode_start(&self, id: u64, header: &[u8], out: &mut BytesMut) -> Bytes {
         match self {
@@ -364,14 +353,12 @@ impl AnyRequest {
 
 impl AnyResponse {
     /// The response of a node that accepts an [`AnyRequest::Backup`].
-    #[doc(hidden)]
     pub const SERVES_BACKUPS: Self = Self::Basic(Response::Answer(Bytes::from_static(&[4])));
 
     /// The response to [`AnyRequest::CanVerify`].
     pub const CAN_VERIFY: Self = Self::Basic(Response::Answer(Bytes::from_static(&[2])));
 
     /// The positive response to [`AnyRequest::HasRounds`].
-    #[doc(hidden)]
     pub const HAS_ROUNDS: Self = Self::Basic(Response::Answer(Bytes::from_static(&[3])));
 
     /// The positive response to [`AnyRequest::HasGates`].
@@ -382,7 +369,6 @@ impl AnyResponse {
     }
 
     /// Decodes the response to an [`AnyRequest::Application`]. Returns `None` for an older node.
-    #[doc(hidden)]
     #[must_use]
     pub fn application(&self) -> Option<Bytes> {
         let Self::Basic(Response::Answer(answer)) = self else { return None };
