@@ -308,13 +308,10 @@ pub mod on_bytes {
     /// most 64 MiB per shard, or 16 MiB with the defaults. Starting a snapshot copies one pointer
     /// per session.
     pub mod sessions {
-        // A machine that has always had its sessions inside another wrapper needs this to open its data.
         pub use coracle_engine::layers::session::{
             Answer, Entry, Malformed, OrderedEntry, Owner, RequestId, SessionId, SessionLimits,
             SessionReply,
         };
-        #[doc(hidden)]
-        pub use coracle_engine::wrappers::Sessions;
     }
 
     /// Types for implementing [`StateMachine::snapshot`] and [`StateMachine::restore`].
@@ -478,8 +475,6 @@ pub mod administration {
             ShardStatus, UpgradeState, UpgradeWait,
         };
         pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
-        #[doc(hidden)]
-        pub use coracle_engine::layers::Layer;
         pub use coracle_engine::raft::{FollowerStatus, Role};
         pub use coracle_engine::transport::members::Waiting;
 
@@ -511,13 +506,6 @@ pub use self::{
     io::{runtime, uring},
     node::{data_dir, stored_node},
 };
-
-/// The timers that clients set. A machine that has run inside this wrapper needs it to open its data.
-#[doc(hidden)]
-pub mod timers {
-    pub use coracle_engine::layers::timers::*;
-    pub use coracle_engine::wrappers::Timers;
-}
 
 /// The items that this crate's macros expand to.
 #[doc(hidden)]

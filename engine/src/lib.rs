@@ -23,7 +23,7 @@ mod feed;
 pub mod fuzzing;
 mod host;
 pub mod identity;
-mod legacy;
+pub mod legacy;
 pub mod limits;
 pub mod log;
 mod machine;

@@ -21,7 +21,6 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use coracle::bytes::Bytes;
-use coracle::status::Layer;
 use coracle::tls::Connector;
 use coracle::{ClientBuilder, ConfigFile, Consistency, Log, NodeHandle, Protocol, Shard, ShardId};
 use pyo3::exceptions::PyValueError;
@@ -123,12 +122,12 @@ impl Client {
                         ))
                     })?,
                 None => {
-                    match &client.layers(ShardId(shard)).await.map_err(raise)?.unwrap_or_default()[..]
-                    {
-                        [Layer::SessionsOverOldLog, rest @ ..] if rest.contains(&Layer::Log) => {
-                            "log"
-                        }
-                        [Layer::SessionsOverOldLog, .., Layer::Durable] => "store",
+                    let layers = client.layers(ShardId(shard)).await.map_err(raise)?;
+                    let layers = layers.unwrap_or_default();
+                    let names = Vec::from_iter(layers.iter().map(|layer| layer.name()));
+                    match &names[..] {
+                        ["sessions-over-old-log", rest @ ..] if rest.contains(&"log") => "log",
+                        ["sessions-over-old-log", .., "durable"] => "store",
                         _ => "bytes",
                     }
                 }

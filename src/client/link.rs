@@ -5,6 +5,7 @@ use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_engine::identified::Identified;
 use coracle_engine::layers::session::{Cancellation, Entry, OrderedEntry, RequestId, RoundHeader};
 use coracle_engine::layers::timers;
 use coracle_engine::limits::{SESSION_CALLS_MAX, SESSION_WINDOW_MAX};
@@ -185,7 +186,8 @@ impl<'a, E: ClientEnv> Link<'a, E> {
             return requests.start_round(None, &Request::Propose(shard, Bytes::new()), &entries);
         }
         // At its memory limit, a leader admits a retry only if it can read each entry's number.
-        if piece.is_tagged && payloads.len() > 1 && !piece.is_in_doubt && self.has_rounds() {
+        let may_be_round = piece.is_tagged && !piece.is_in_doubt && !has_timers;
+        if may_be_round && payloads.len() > 1 && self.has_rounds() {
             let (request, first) = match self.is_producer {
                 true => (
                     AnyRequest::Batch(
@@ -199,9 +201,8 @@ impl<'a, E: ClientEnv> Link<'a, E> {
             let header = RoundHeader::new(payloads.len() as u32, session, *number, first);
             return requests.start_with_header(&header.encode(), &request);
         }
-        // Only the store's commands have no tag. Any other caller adds the header of timers itself.
-        let payloads = &match has_timers && !piece.is_tagged {
-            true => payloads.iter_shared().map(|it| timers::Entry::Plain(it).encode()).collect(),
+        let payloads = &match has_timers {
+            true => piece.untagged().iter_shared().map(with_header_of_timers).collect(),
             false => piece.untagged(),
         };
         if self.is_producer {
@@ -222,4 +223,14 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         };
         requests.start_round(None, &Request::Propose(shard, Bytes::new()), &entries)
     }
+}
+
+/// Makes `command` an entry of a shard whose clients could set timers.
+fn with_header_of_timers(command: Bytes) -> Bytes {
+    // Behind the header, a shard in memory would pass the id to its machine. Without the header, the
+    // leader rejects the command.
+    if Identified::is_in(&command) {
+        return command;
+    }
+    timers::Entry::Plain(command).encode()
 }

@@ -55,6 +55,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency, Pending};
 use coracle_engine::digests::Verification;
+use coracle_engine::layers::Layer;
 use coracle_engine::origin::Origin;
 use coracle_engine::{Batch, BatchError, CommittedBatch, ShardId};
 use futures_channel::{mpsc, oneshot};
@@ -266,10 +267,7 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     #[doc(hidden)]
-    pub fn layers(
-        &self,
-        shard: ShardId,
-    ) -> Pending<Option<Vec<crate::status::Layer>>, ClientError> {
+    pub fn layers(&self, shard: ShardId) -> Pending<Option<Vec<Layer>>, ClientError> {
         self.submit(shard, |answer| RequestKind::Unordered(Request::Layers(answer)))
     }
 
@@ -411,7 +409,7 @@ enum CatalogCall {
 /// A request that needs no ordering relative to other requests.
 #[derive(Debug)]
 enum Request {
-    Layers(Reply<Option<Vec<crate::status::Layer>>>),
+    Layers(Reply<Option<Vec<Layer>>>),
     Kind(Reply<Option<KindReport>>),
     Verify(Reply<Verification>),
 }

@@ -20,6 +20,7 @@ use coracle_engine::core::{Committed, Consistency};
 use coracle_engine::digests::{Verification, VerifyError};
 use coracle_engine::durable::history::Read;
 use coracle_engine::identity::ClusterUuid;
+use coracle_engine::layers::Layer;
 use coracle_engine::layers::LayerMap;
 use coracle_engine::transport::wire::client::{
     AnyRequest, AnyResponse, Cause, Detail, Request, Response,
@@ -152,7 +153,7 @@ impl<E: ClientEnv> Route<E> {
     pub(super) async fn layers(
         &self,
         deadline: Instant,
-    ) -> Result<Option<Vec<crate::status::Layer>>, ClientError> {
+    ) -> Result<Option<Vec<Layer>>, ClientError> {
         let layers = match self.shard.is_fixed() {
             true => self.call(None, &self.leader, Request::Describe, deadline).await?.layers(),
             false => self.inspect(deadline).await?.0,

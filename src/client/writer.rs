@@ -26,7 +26,9 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use coracle_engine::layers::session::{KnownIndexes, RequestId, SessionReply};
+use coracle_engine::layers::timers::TimerReply;
 use coracle_engine::limits::SESSION_REPLY_COST_BYTES;
 use coracle_engine::transport::wire::client::AnyResponse;
 use coracle_engine::{CommittedBatch, LogIndex, NodeId, Payloads, Term};
@@ -471,7 +473,7 @@ impl<E: ClientEnv> Writer<'_, E> {
     }
 
     /// Finishes calls whose entries start at `index`, which is 0 if it is unknown.
-    fn succeed(&mut self, mut piece: Piece, index: LogIndex, replies: Payloads) {
+    fn succeed(&mut self, mut piece: Piece, index: LogIndex, mut replies: Payloads) {
         let bytes_max = self.link.session.map_or(0, |session| session.limits.reply_bytes);
         let kept = replies.iter().map(|reply| reply.len() as u64 - 1).filter(|it| *it <= bytes_max);
         let count = replies.len() as u64;
@@ -489,6 +491,10 @@ impl<E: ClientEnv> Writer<'_, E> {
             if piece.is_in_doubt || reply.is_some_and(|it| it == cancel.token[..]) {
                 return piece.fail(cancel.refusal);
             }
+        }
+        // The store's calls have no tag, and remove this status themselves.
+        if piece.is_tagged && self.link.session.is_some_and(|session| session.has_timers) {
+            replies = replies.iter_shared().map(without_status_of_timers).collect();
         }
         let applied = CommittedBatch::new(Term(0), index, piece.payloads.len(), replies);
         piece.succeed(applied);
@@ -552,6 +558,14 @@ impl<E: ClientEnv> Writer<'_, E> {
         {
             self.succeed_at((piece, Payloads::default()), &indexes);
         }
+    }
+}
+
+/// Removes the status of timers from a reply. It follows the status of the session.
+fn without_status_of_timers(reply: Bytes) -> Bytes {
+    match TimerReply::decode(&reply.slice(1..)) {
+        Ok(TimerReply::Applied(own)) => [&reply[..1], &own].concat().into(),
+        _ => reply,
     }
 }
 

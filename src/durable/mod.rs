@@ -161,14 +161,6 @@ impl Durable {
         self.layers.iter().any(|layer| layer.is_sessions())
     }
 
-    /// Adds the timers that clients set. Shards that have run with them need this to open their data.
-    #[doc(hidden)]
-    pub fn with_timers(mut self) -> Self {
-        self.layers.retain(|layer| layer.is_sessions());
-        self.layers.push(Layer::Timers);
-        self
-    }
-
     /// Adds sessions that start with the first entry.
     pub(crate) fn with_sessions_from_start(mut self) -> Self {
         self.layers.retain(|layer| !layer.is_sessions());

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 
 use bytes::Bytes;
+use coracle_engine::layers::Layer;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -12,7 +13,6 @@ use crate::call::{Call, Request};
 use crate::client::{Client, ClientError, Producer};
 use crate::logs::{Log, Pure};
 use crate::shards::{Calls, Signature};
-use crate::status::Layer;
 use crate::typed::format;
 use crate::{Consistency, Emits, Machine, ShardId};
 

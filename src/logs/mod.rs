@@ -41,7 +41,7 @@ pub(crate) use self::feed::Feed;
 pub(crate) use self::pure::Pure;
 pub(crate) use self::{error::Error, follower::Follower};
 use crate::durable::Durable;
-use crate::status::Layer;
+use coracle_engine::layers::Layer;
 
 /// The [kind](crate::Kind) of shard whose feed holds all its commands, on disk.
 ///

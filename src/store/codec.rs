@@ -5,6 +5,7 @@
 use std::iter;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle_engine::layers::timers::TimerReply;
 use lsm_tree::Slice;
 
 use super::error::{Error, Refusal};
@@ -12,7 +13,6 @@ use super::features::Shared;
 use super::keys::{self, KeyRange, Order, Space};
 use super::limits::KEY_BYTES_MAX;
 use crate::client::Grouping;
-use crate::timers::TimerReply;
 
 /// Outside `0xD0..=0xEF`, which the layers use, so a command can be proposed without a session.
 pub(super) const VERSION: u8 = 1;

@@ -131,6 +131,7 @@ mod word_filter;
 mod write_back;
 mod write_buffer;
 
+use coracle_engine::layers::Layer;
 use std::sync::Arc;
 
 pub use self::applied::Applied;
@@ -155,7 +156,6 @@ pub use self::watch::{Watch, WatchPosition};
 use crate::ShardId;
 use crate::durable::{Durable, DurableMachine, MachineError, SharedFiles};
 use crate::logs::Retention;
-use crate::status::Layer;
 use crate::typed::{Descriptions, Runner};
 
 /// The [kind](crate::Kind) of shard that holds ordered keys and values on disk.
@@ -167,7 +167,6 @@ pub struct Store {
     pub(crate) is_built_in: bool,
     memory_mib: Option<u64>,
     pub(crate) sessions: Option<Layer>,
-    pub(crate) timers: Option<Layer>,
     frees_space: fn(&[u8]) -> bool,
     retention: Option<Retention>,
 }
@@ -192,7 +191,6 @@ impl Store {
             is_built_in: false,
             memory_mib: None,
             sessions: None,
-            timers: None,
             frees_space: |_| false,
             retention: None,
         }
@@ -210,13 +208,6 @@ impl Store {
     pub fn frees_space(self, frees_space: fn(&[u8]) -> bool) -> Self {
         Self { frees_space, ..self }
     }
-
-    /// Adds the timers that clients set. Stores that have run with them need this to open their data.
-    #[doc(hidden)]
-    pub fn with_timers(mut self) -> Self {
-        self.timers = Some(Layer::Timers);
-        self
-    }
 }
 
 impl Default for Store {
@@ -232,7 +223,7 @@ impl From<Store> for Durable {
         let mut machines = with_rules(move || store.logic.clone(), store.memory_mib);
         machines.cleanup_timer = Some(codec::EXPIRE);
         machines
-            .with_layers(store.sessions.into_iter().chain(store.timers).collect())
+            .with_layers(store.sessions.into_iter().collect())
             .frees_space(store.frees_space)
             .with_retention(store.retention)
     }

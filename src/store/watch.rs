@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_engine::durable::history::{Located, Question, Start};
+use coracle_engine::layers::Layer;
 use futures_util::stream::{BoxStream, SelectAll};
 use futures_util::{Stream, StreamExt};
 
@@ -18,7 +19,6 @@ use super::keys::KeyRange;
 use crate::call::Call;
 use crate::client::LogRequest;
 use crate::logs::HistoryId;
-use crate::status::Layer;
 use crate::{Client, Consistency, FeedPosition, Retention, ShardId, handle};
 
 /// An item of a feed, with the number of its shard.

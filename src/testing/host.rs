@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use coracle_engine::core::{Blueprint, CoreConfig, CreatedShards, Kinds, LayerHost, NewReplica};
+use coracle_engine::core::{
+    Admitted, Blueprint, CoreConfig, CreatedShards, Kinds, LayerHost, NewReplica,
+};
 use coracle_engine::directory::{Definition, Directory, Update};
 use coracle_engine::durable::Workers;
 use coracle_engine::layers::Layer;
@@ -85,9 +87,12 @@ impl LayerHost for NodeHost {
         self.machines.with_files.get(&shard) == Some(&true)
     }
 
-    fn admit(self: Rc<Self>, replica: NewReplica) -> LocalBoxFuture<'static, Result<(), String>> {
+    fn admit(
+        self: Rc<Self>,
+        replica: NewReplica,
+    ) -> LocalBoxFuture<'static, Result<Admitted, String>> {
         self.stored.borrow_mut().layers.insert(replica.shard, replica.layers);
-        Box::pin(std::future::ready(Ok(())))
+        Box::pin(std::future::ready(Ok(Admitted::Yes)))
     }
 }
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::error::{ClientError, StartError};
-use coracle::sessions::Entry;
 use coracle::stored_node::{StoredNode, random_cluster_uuid};
 use coracle::{App, Apply, Client, Config, Consistency, Error, Kind, Node, StateMachine};
 
@@ -16,7 +15,6 @@ use crate::embedding::cluster::{Cluster, Fixture, open};
 use crate::embedding::machines::{Counter, counter, plain_counter};
 use crate::embedding::typed::Stock;
 use crate::embedding::versions::releases::v1;
-use crate::embedding::wrappers::{migrated, wrapped};
 use crate::support::wait::{self, SOON};
 
 /// Returns the configurations of a cluster whose nodes have two cores, with one shard per core.
@@ -176,7 +174,7 @@ fn a_program_that_cannot_read_a_snapshot_does_not_complete_an_upgrade() {
 }
 
 #[test]
-fn other_layers_are_refused_and_over_old_log_migrates() {
+fn other_layers_are_refused_and_sessions_can_be_added() {
     let (configs, _cluster) = configs(1);
     let config = &configs[0];
     let (node, client) = start(config, plain_counter());
@@ -184,9 +182,8 @@ fn other_layers_are_refused_and_over_old_log_migrates() {
     node.stop();
     let why = "with sessions, but its data was written by a machine in memory, without sessions";
     assert_refused(config, counter(), why);
-    assert_refused(config, wrapped::<0>(), why);
 
-    let (node, client) = start(config, migrated());
+    let (node, client) = start(config, counter().sessions_since(1));
     open::<Bytes>(&client, SHARD).write("+1").wait().unwrap();
     assert_eq!(total(&client), 2);
     node.stop();
@@ -212,8 +209,8 @@ fn without_a_record_the_log_or_the_snapshot_decides() {
         let (configs, _cluster) = configs(1);
         let config = &configs[0];
         let (right, wrong, with) = match has_sessions {
-            true => (wrapped::<0>(), plain_counter(), "with"),
-            false => (plain_counter(), wrapped::<0>(), "without"),
+            true => (counter(), plain_counter(), "with"),
+            false => (plain_counter(), counter(), "without"),
         };
         let (node, client) = start(config, right.clone());
         match has_sessions {
@@ -233,23 +230,6 @@ fn without_a_record_the_log_or_the_snapshot_decides() {
 }
 
 #[test]
-fn a_wrapper_that_translates_payloads_starts_with_a_record() {
-    let (configs, _cluster) = configs(1);
-    let (node, client) = start(&configs[0], wrapped::<1>());
-    let payload = [&b"!"[..], &Entry::Plain("+1".into()).encode()].concat();
-    client.propose(SHARD, payload).wait().unwrap();
-    node.stop();
-    remove_record(&configs[0].data_dir);
-    assert_refused(&configs[0], wrapped::<1>(), "if the kind is unchanged, see");
-    let last = configs[0].shards - 1;
-    let record =
-        format!("format = 1\n[[shards]]\nfirst = 0\nlast = {last}\nlayers = ['sessions']\n");
-    std::fs::write(configs[0].data_dir.join("layers.toml"), record).unwrap();
-    let (_node, client) = start(&configs[0], wrapped::<1>());
-    assert_eq!(total(&client), 1);
-}
-
-#[test]
 fn a_new_node_with_other_layers_than_a_member_is_refused() {
     let (configs, _cluster) = configs(2);
     let _first = try_start(&configs[0], counter()).unwrap();
@@ -264,13 +244,13 @@ fn a_new_node_with_other_layers_than_a_member_is_refused() {
             Err(format!("{error:?}"))
         }
     });
-    let (_second, client) = start(&configs[1], wrapped::<0>());
+    let (_second, client) = start(&configs[1], counter());
     open::<Bytes>(&client, SHARD).write("+1").wait().unwrap();
 }
 
 #[test]
 fn a_payload_that_a_layer_drops_is_not_acknowledged() {
-    let Fixture { client, cluster } = &Fixture::start(1, wrapped::<0>());
+    let Fixture { client, cluster } = &Fixture::start(1, counter());
     let error = client.propose(SHARD, "+1").wait().unwrap_err();
     assert!(
         matches!(&error, ClientError::Rejected(why) if why.contains("Shard::write")),

@@ -40,6 +40,7 @@ mod small_hosts;
 mod store;
 #[cfg(feature = "store")]
 mod store_faults;
+mod stored_timers;
 mod typed;
 #[cfg(feature = "internals")]
 mod typed_bytes;
@@ -48,4 +49,3 @@ mod upgrade;
 mod versions;
 #[cfg(feature = "store")]
 mod workload;
-mod wrappers;

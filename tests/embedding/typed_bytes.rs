@@ -6,13 +6,14 @@ use std::fmt;
 
 use bytes::{Bytes, BytesMut};
 use coracle::error::ClientError;
-use coracle::sessions::{Entry, SessionReply, Sessions};
+use coracle::sessions::{Entry, SessionReply};
 use coracle::snapshot::{SnapshotError, restore_chunks, snapshot_chunks};
 use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
 use coracle::{
     App, Apply, Context, Error, Kind, LogIndex, Machine, NodeId, StateMachine, Tables, Term,
 };
+use coracle_engine::wrappers::Sessions;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 

@@ -4,8 +4,9 @@ use std::cell::LazyCell;
 
 use bytes::Bytes;
 use coracle::batch::Payloads;
-use coracle::sessions::{Entry, RequestId, SessionId, SessionReply, Sessions};
+use coracle::sessions::{Entry, RequestId, SessionId, SessionReply};
 use coracle_engine::layers::session::RoundHeader;
+use coracle_engine::wrappers::Sessions;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
 
 use crate::machines::{Applier, Counter, RUN, VALUE};

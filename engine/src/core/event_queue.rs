@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use crate::ShardId;
 use crate::collections::on_demand::give_back;
+use crate::core::lifecycle::kind_check::Admitted;
 use crate::core::storage::checks::Check;
 use crate::limits::Limits;
 use crate::log::fetcher::LogRead;
@@ -50,7 +51,7 @@ pub(crate) enum Event {
     /// A step of a check of stored data has ended.
     Checked(Box<Check>),
     /// The durable state machine of a new replica is open, or could not be opened.
-    MachineOpened(Box<(ShardId, Result<(), String>)>),
+    MachineOpened(Box<(ShardId, Result<Admitted, String>)>),
     /// The durable state machine that replaces a failed one is open, or has failed too.
     MachineReopened(Box<ShardId>),
     /// This node's cores have answered the poll of the upgrade barrier with this number.

@@ -78,7 +78,7 @@ pub use event_loop::Core;
 pub use inspect::observe::{CoreView, Observer, Queues, ShardView};
 pub use lifecycle::blueprint::Blueprint;
 pub use lifecycle::kind_check::CoreLayers;
-pub use lifecycle::kind_check::{LayerHost, NewReplica};
+pub use lifecycle::kind_check::{Admitted, LayerHost, NewReplica};
 pub use lifecycle::kinds::{CreatedShards, Kinds};
 pub use lifecycle::machines::{CheckedOpenError, FixedMachines, TryMachine};
 pub use lifecycle::open::applications_of_members;

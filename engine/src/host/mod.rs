@@ -48,6 +48,9 @@ use crate::{Apply, ApplyRun, StateMachine};
 
 type MemoryApplier = Applier<Box<dyn StateMachine>>;
 
+/// Puts the machine of a factory inside the wrappers that read its shard's entries.
+pub(crate) type Wrap = fn(Box<dyn StateMachine>) -> Box<dyn StateMachine>;
+
 /// The error from a state machine that is stopped or suspended, by this call or earlier.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{0}")]
@@ -60,6 +63,7 @@ pub(crate) struct HostedMachine(Rc<Hosted>);
 struct Hosted {
     applier: RefCell<MemoryApplier>,
     layers: SmallVec<Layer, 8>,
+    wrap: Wrap,
     faults: OnceCell<Box<Faults>>,
     findings: RefCell<Option<Box<Findings>>>,
     snapshot: RefCell<Weak<OpenSnapshot>>,
@@ -90,8 +94,19 @@ impl HostedMachine {
         format: EntryFormat,
         inner: &[Layer],
     ) -> Self {
+        Self::wrapped(machine, std::convert::identity, format, inner)
+    }
+
+    /// Hosts `machine`, and any that replaces it, inside `wrap`. The result has the `inner` layers.
+    pub(crate) fn wrapped(
+        machine: Box<dyn StateMachine>,
+        wrap: Wrap,
+        format: EntryFormat,
+        inner: &[Layer],
+    ) -> Self {
         let host = Self(Rc::new(Hosted {
-            applier: RefCell::new(Applier::new(machine, (), format)),
+            applier: RefCell::new(Applier::new(wrap(machine), (), format)),
+            wrap,
             layers: format
                 .sessions
                 .iter()
@@ -140,6 +155,11 @@ impl HostedMachine {
     /// Returns the state machine's layers, outermost first.
     pub(crate) fn layers(&self) -> &[Layer] {
         &self.0.layers
+    }
+
+    /// Returns the wrappers that a second instance of the machine needs.
+    pub(crate) fn wrap(&self) -> Wrap {
+        self.0.wrap
     }
 
     #[inline]
@@ -375,11 +395,12 @@ impl HostedMachine {
         self.0.applier.borrow_mut().feed_mut().into_iter().for_each(|it| it.note_clock(unix_ms));
     }
 
-    /// Drops the state machine, and continues with `new`, which must have the same layers.
+    /// Drops the state machine, and continues with `new`, which must be from the same factory.
     pub(crate) fn replace(&self, new: Box<dyn StateMachine>) {
         self.answer_held();
         self.end_suspension();
         self.0.findings.take();
+        let new = self.wrap()(new);
         let old = std::mem::replace(&mut self.0.applier.borrow_mut().state, new);
         self.0.applier.borrow_mut().reset();
         // A failure stops the machine.

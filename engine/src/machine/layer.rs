@@ -9,13 +9,13 @@ use std::str::FromStr;
 #[non_exhaustive]
 #[repr(u8)]
 pub enum Layer {
-    /// Client sessions, created with `Sessions::new`.
+    /// Client sessions from the first entry on.
     Sessions = 1,
-    /// Client sessions added to an existing log with `Sessions::over_old_log`.
+    /// Client sessions that were added to an existing log.
     SessionsOverOldLog = 2,
-    /// Timers, created with `Timers::new`.
+    /// The timers that clients could set until 0.4, from the first entry on.
     Timers = 3,
-    /// Timers added to an existing log with `Timers::over_old_log`.
+    /// Such timers that were added to an existing log.
     TimersOverOldLog = 4,
     /// Payloads that span several entries, created with `LongEntries::new`.
     LongEntries = 5,
@@ -73,7 +73,9 @@ impl Layer {
         }
     }
 
-    pub(crate) fn name(self) -> &'static str {
+    /// Returns the name that records and backups store.
+    #[must_use]
+    pub fn name(self) -> &'static str {
         match self {
             Self::Sessions => "sessions",
             Self::SessionsOverOldLog => "sessions-over-old-log",

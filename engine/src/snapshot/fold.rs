@@ -15,7 +15,7 @@ use futures_util::future::{Either, select};
 
 use crate::apply::EntryFormat;
 use crate::env::Env;
-use crate::host::{HostedMachine, MachineStream};
+use crate::host::{HostedMachine, MachineStream, Wrap};
 use crate::limits::{FOLD_READ_TIMEOUT, FOLD_READ_TRIES, LOG_READ_RETRY_PAUSE};
 use crate::machine::panics::contain_panic;
 use crate::raft::membership::Configuration;
@@ -45,6 +45,7 @@ type StepAnswer = oneshot::Sender<Result<Option<Filled>, TakeError>>;
 pub struct FoldTask {
     shard: ShardId,
     format: EntryFormat,
+    wrap: Wrap,
     steps: mpsc::UnboundedReceiver<(Step, StepAnswer)>,
 }
 
@@ -56,7 +57,7 @@ impl FoldTask {
         make: impl FnOnce(ShardId) -> Result<Box<dyn StateMachine>, String>,
     ) {
         let made = contain_panic(|| make(self.shard)).and_then(|made| made);
-        let made = made.map(|machine| HostedMachine::with_format(machine, self.format, &[]));
+        let made = made.map(|machine| HostedMachine::wrapped(machine, self.wrap, self.format, &[]));
         let mut stream = None;
         while let Some((step, answer)) = self.steps.next().await {
             let _ = answer.send(match &made {
@@ -127,15 +128,17 @@ pub(crate) struct Fold<E: Env> {
 }
 
 impl<E: Env> Fold<E> {
-    /// Prepares the snapshot `id`. The log is read through `wanted`.
+    /// Prepares the snapshot `id` of `machine`. The log is read through `wanted`.
     pub(crate) fn new(
         env: E,
         id: SnapshotId,
-        format: EntryFormat,
+        machine: &HostedMachine,
         wanted: Report<EntriesWanted>,
     ) -> (Self, FoldTask) {
         let (steps, receiver) = mpsc::unbounded();
-        (Self { env, id, steps, wanted }, FoldTask { shard: id.shard, format, steps: receiver })
+        let (format, wrap) = (machine.applier().format(), machine.wrap());
+        let task = FoldTask { shard: id.shard, format, wrap, steps: receiver };
+        (Self { env, id, steps, wanted }, task)
     }
 
     /// Writes the snapshot, starting from the `previous` one.

@@ -7,7 +7,7 @@ use crate::{ApplyRun, StateMachine};
 
 /// Gives `apply` an empty buffer, even if an application's wrapper has begun the `reply`.
 #[inline]
-pub(super) fn with_empty(reply: &mut BytesMut, apply: impl FnOnce(&mut BytesMut)) {
+pub(crate) fn with_empty(reply: &mut BytesMut, apply: impl FnOnce(&mut BytesMut)) {
     let before = (!reply.is_empty()).then(|| std::mem::take(reply));
     apply(reply);
     if let Some(before) = before {
@@ -21,7 +21,7 @@ pub(super) fn with_empty(reply: &mut BytesMut, apply: impl FnOnce(&mut BytesMut)
 /// `header_bytes` returns the length of the layer's header if an entry only concerns the `inner`
 /// machine. Consecutive entries of that kind reach it as a run. The layer applies all others one by
 /// one.
-pub(super) fn forward_run<L: StateMachine, M: StateMachine>(
+pub(crate) fn forward_run<L: StateMachine, M: StateMachine>(
     layer: &mut L,
     inner: impl Fn(&mut L) -> &mut M,
     header_bytes: impl Fn(&[u8]) -> Option<usize>,
@@ -52,11 +52,11 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::legacy::Timers;
     use crate::limits::LONG_PART_BYTES_MAX;
     use crate::machine::layers::session::{self};
     use crate::machine::layers::timers::{Entry, TimerId};
     use crate::wrappers::Sessions;
-    use crate::wrappers::Timers;
     use crate::wrappers::long::{LongEntries, parts};
     use crate::wrappers::register::{Content, Register};
     use crate::{

@@ -1,13 +1,11 @@
 //! The state machines that wrap another one. The engine sees such a machine as one opaque state.
 //!
-//! They are the stored format of the Redis server, and of shards whose program has always wrapped its machine.
+//! They are the stored format of the Redis server.
 
-mod forward;
+pub(crate) mod forward;
 pub mod long;
 pub(crate) mod observe;
 pub mod register;
 mod sessions;
-mod timers;
 
 pub use sessions::Sessions;
-pub use timers::Timers;

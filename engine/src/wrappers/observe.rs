@@ -15,10 +15,10 @@ thread_local! {
 
 /// Shows a wrapper to [`observe`], until it is dropped.
 #[derive(Debug)]
-pub(super) struct Observed(u32);
+pub(crate) struct Observed(u32);
 
 impl Observed {
-    pub(super) fn new(layer: Layer) -> Self {
+    pub(crate) fn new(layer: Layer) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let id = NEXT.fetch_add(1, Ordering::Relaxed);
         CONSTRUCTED.with_borrow_mut(|all| all.as_mut().map(|all| all.push((id, layer))));

@@ -14,9 +14,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_engine::core::{CoreConfig, LayerHost, NewReplica};
+use coracle_engine::core::{Admitted, CoreConfig, LayerHost, NewReplica};
 use coracle_engine::directory::{Definition, Founder};
-use coracle_engine::layers::LayerMap;
+use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::{NodeId, ShardId};
 use futures_util::future::LocalBoxFuture;
 use futures_util::lock::Mutex;
@@ -34,8 +34,8 @@ pub(in crate::node) struct Admission<E: ClientEnv> {
     node: NodeId,
     election_timeout: Duration,
     client: CatalogClient<Scoped<E>>,
-    /// The definitions of the shards that were last founded here after a comparison, newest first.
-    agreed: RefCell<VecDeque<Arc<Definition>>>,
+    /// The shards that were last founded here after a comparison, with their layers, newest first.
+    agreed: RefCell<VecDeque<(Arc<Definition>, Vec<Layer>)>>,
     next_batch: RefCell<Batch>,
     /// Held while a batch is written. Only tasks of this core wait for it.
     writing: Mutex<()>,
@@ -51,7 +51,7 @@ struct Batch {
 /// The outcome of asking the members about a shard.
 enum Search {
     /// This node runs a replica of the same kind.
-    Running(NodeId),
+    Running(NodeId, Admitted),
     /// No running replica was found, and these nodes have none at all.
     Absent(BTreeSet<NodeId>),
 }
@@ -70,20 +70,21 @@ impl<E: ClientEnv> Admission<E> {
         }
     }
 
-    async fn compare(&self, replica: &NewReplica) -> Result<(), String> {
+    async fn compare(&self, replica: &NewReplica) -> Result<Admitted, String> {
         let founders = &replica.definition.founders;
         let rank = founders.iter().position(|it| it.node == self.node && replica.leader.is_none());
         if rank.and_then(|rank| founders[rank].instance).is_some_and(Founder::is_ticket) {
-            return Ok(());
+            return Ok(Admitted::Yes);
         }
         let (begun, (mut pause, _)) = (self.env.instant(), FOUNDING_PAUSES);
-        while !rank.is_some_and(|rank| rank == 0 || self.is_agreed(&replica.definition)) {
+        while !rank.is_some_and(|rank| rank == 0 || self.is_agreed(replica)) {
             let waited = self.env.instant() - begun;
             // The future is large, and most replicas do not need it.
             match Box::pin(self.search(replica, waited >= self.election_timeout / 2)).await? {
-                Search::Running(node) => {
+                Search::Running(_, other @ Admitted::OnlyWith(_)) => return Ok(other),
+                Search::Running(node, Admitted::Yes) => {
                     if rank.is_some() && node == founders[0].node {
-                        self.note_agreed(&replica.definition);
+                        self.note_agreed(replica);
                     }
                     break;
                 }
@@ -100,7 +101,7 @@ impl<E: ClientEnv> Admission<E> {
             self.env.sleep(pause).await;
             pause = (pause * 3 / 2).min(self.election_timeout);
         }
-        Ok(())
+        Ok(Admitted::Yes)
     }
 
     /// Returns true if none of the processes of these founders responds.
@@ -114,17 +115,18 @@ impl<E: ClientEnv> Admission<E> {
 
     /// Returns true if the process of the first founder is known to give such a shard the same
     /// layers.
-    fn is_agreed(&self, new: &Definition) -> bool {
-        self.agreed.borrow().iter().any(|old| {
-            (old.founders.first(), &old.kind, &old.parameters)
-                == (new.founders.first(), &new.kind, &new.parameters)
+    fn is_agreed(&self, replica: &NewReplica) -> bool {
+        let new = &replica.definition;
+        self.agreed.borrow().iter().any(|(old, layers)| {
+            (old.founders.first(), &old.kind, &old.parameters, layers)
+                == (new.founders.first(), &new.kind, &new.parameters, &replica.layers)
         })
     }
 
-    fn note_agreed(&self, definition: &Arc<Definition>) {
-        if !self.is_agreed(definition) {
+    fn note_agreed(&self, replica: &NewReplica) {
+        if !self.is_agreed(replica) {
             let mut agreed = self.agreed.borrow_mut();
-            agreed.push_front(definition.clone());
+            agreed.push_front((replica.definition.clone(), replica.layers.clone()));
             agreed.truncate(CATALOG_DEFINITIONS_SHARED);
         }
     }
@@ -153,7 +155,7 @@ impl<E: ClientEnv> Admission<E> {
                     let layers = map.get(replica.shard).ok_or_else(|| {
                         format!("the replica on node {node} has an unknown kind: upgrade this node")
                     })?;
-                    return replica.compare(node, layers).map(|()| Search::Running(node));
+                    return Ok(Search::Running(node, replica.compare(node, layers)?));
                 }
                 Some(ReplicaReport::Deleted) if node == self.node => {
                     return Err("its shard was deleted".to_owned());
@@ -184,10 +186,16 @@ impl<E: ClientEnv> LayerHost for Admission<E> {
         self.kinds.has_log(shard)
     }
 
-    fn admit(self: Rc<Self>, replica: NewReplica) -> LocalBoxFuture<'static, Result<(), String>> {
+    fn admit(
+        self: Rc<Self>,
+        replica: NewReplica,
+    ) -> LocalBoxFuture<'static, Result<Admitted, String>> {
         Box::pin(async move {
-            self.compare(&replica).await?;
-            self.record(replica).await
+            let admitted = self.compare(&replica).await?;
+            if admitted == Admitted::Yes {
+                self.record(replica).await?;
+            }
+            Ok(admitted)
         })
     }
 }

@@ -7,11 +7,10 @@ use std::time::SystemTime;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
-use coracle::timers::{Entry, TimerId, TimerReply};
 use coracle::{App, Apply, Client, Kind, ShardId, StateMachine};
 
 use super::{LOCAL, Notes, SHARDS, open, value};
-use crate::embedding::wrappers;
+use crate::embedding::cluster::Cluster;
 use crate::support::wait::{self, SOON};
 
 /// Keeps a line for each command that is not padding. Its snapshot is the plain text.
@@ -51,13 +50,11 @@ pub fn lines(client: &Client, shard: ShardId, prefix: &str) -> Vec<String> {
 }
 
 pub fn app() -> App {
-    let timed = wrappers::timed::<Lines>();
-    let plain = Kind::bytes(|_| Lines::default());
-    App::new().fixed("timers", timed.clone().without_sessions(), 1).fixed("both", timed, 1).fixed(
-        "plain",
-        plain.without_sessions(),
-        1,
-    )
+    let kind = Kind::bytes(|_| Lines::default());
+    App::new()
+        .fixed("timers", kind.clone().without_sessions(), 1)
+        .fixed("both", kind.clone(), 1)
+        .fixed("plain", kind.without_sessions(), 1)
 }
 
 pub fn check(client: &Client, notes: &Notes) {
@@ -76,21 +73,52 @@ pub fn check(client: &Client, notes: &Notes) {
     }
 }
 
+/// Returns the entry that cancels `timer`, as `docs/log-records.md` specifies it.
+fn cancel(mut timer: u64) -> Vec<u8> {
+    let mut entry = vec![0xd2];
+    while timer >= 0x80 {
+        entry.push(timer as u8 | 0x80);
+        timer >>= 7;
+    }
+    entry.push(timer as u8);
+    entry
+}
+
 #[test]
 fn commands_and_timers_are_kept() {
+    const DONE: u8 = 0xd2;
+    const UNKNOWN_TIMER: u8 = 0xd4;
     let (cluster, notes) = open("bytes", &app(), check);
     let client = cluster.client();
-    let both = client.shard::<Bytes>(1).wait().unwrap();
-    for (name, expected) in [("far", TimerReply::Done), ("cancelled", TimerReply::UnknownTimer)] {
+    let propose = |shard, entry: Vec<u8>| client.propose(shard, entry).wait().unwrap().reply;
+    for (name, status) in [("far", DONE), ("cancelled", UNKNOWN_TIMER)] {
         for round in 0..2 {
-            let [plain, in_session] = [0, 1].map(|shard| {
-                Entry::Cancel { timer: TimerId(notes[&format!("{name} {shard} {round}")]) }.encode()
-            });
-            let plain = client.propose(ShardId(0), plain).wait().unwrap().reply;
-            let in_session = both.write(in_session).wait().unwrap();
-            for reply in [plain, in_session] {
-                assert_eq!(TimerReply::decode(&reply).unwrap(), expected);
-            }
+            let entry = |shard| cancel(notes[&format!("{name} {shard} {round}")]);
+            assert_eq!(propose(SHARDS[0], entry(0)), [status][..]);
+            // 0xE0 marks an entry outside any session, and its reply.
+            assert_eq!(propose(SHARDS[1], [vec![0xe0], entry(1)].concat()), [0xe0, status][..]);
         }
     }
+
+    propose(SHARDS[0], b"\xd0later".to_vec());
+    client.shard::<Bytes>(1).wait().unwrap().write("later").wait().unwrap();
+    for &shard in &SHARDS[..2] {
+        assert_eq!(lines(&client, shard, "later"), ["later"]);
+    }
+}
+
+#[test]
+fn sessions_that_a_wrapper_has_added_open_with_sessions_since() {
+    use coracle_engine::wrappers::Sessions;
+
+    let mut cluster = Cluster::new(1, 1);
+    let app = |kind: Kind| App::new().fixed("lines", kind, 1);
+    let old = Kind::bytes(|_| Sessions::over_old_log(Lines::default())).without_sessions();
+    let client = cluster.start_app(&app(old));
+    let shard = client.shard::<Bytes>(0).wait().unwrap();
+    shard.write("in the snapshot").wait().unwrap();
+    cluster.node(0).snapshot(SHARDS[0]).wait().unwrap();
+    shard.write("in the log").wait().unwrap();
+    let client = cluster.start_app(&app(Kind::bytes(|_| Lines::default()).sessions_since(1)));
+    assert_eq!(lines(&client, SHARDS[0], ""), ["in the snapshot", "in the log"]);
 }

@@ -34,7 +34,7 @@ use crate::support::wait::{self, SOON};
 const SHARDS: [ShardId; 3] = [ShardId(0), ShardId(1), ShardId(2)];
 
 /// Reads the current state from the replica that is asked.
-const LOCAL: Consistency = Consistency::Bounded { staleness: Duration::ZERO };
+pub const LOCAL: Consistency = Consistency::Bounded { staleness: Duration::ZERO };
 
 /// The ids and indexes that the released program chose, by name.
 pub type Notes = BTreeMap<String, u64>;

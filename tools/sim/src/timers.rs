@@ -24,8 +24,8 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_engine::hook::{HookCall, HookTimes, LeaderHook};
 use coracle_engine::layers::timers::{Entry, TimerId, TimerLimits, TimerReply};
+use coracle_engine::legacy::Timers;
 use coracle_engine::versions::Schema;
-use coracle_engine::wrappers::Timers;
 use coracle_engine::{
     Apply, ApplyRun, LogIndex, Restore, ShardId, SnapshotError, StateMachine, Term,
 };

@@ -432,16 +432,18 @@ impl ClientService {
     }
 }
 
-/// Sends one request to the core at `address`. Returns `None` if that core is down or slow.
+/// Sends one request with this `number` to the core at `address`. Returns `None` if that core is down
+/// or slow.
 pub(crate) async fn ask_once<E: Env>(
     env: &E,
     address: &str,
     request: &AnyRequest,
+    number: u64,
 ) -> Option<AnyResponse> {
     let ask = async {
         let (mut reader, mut writer) = env.connect(address, LAYER_QUERY_TIMEOUT).await.ok()?;
         let mut buffer = BytesMut::new();
-        request.encode(request.id(1), &mut buffer);
+        request.encode(request.id(number), &mut buffer);
         send(env, &mut writer, &mut buffer).await.ok()?;
         loop {
             buffer.reserve(RECEIVE_CHUNK_BYTES);

@@ -82,6 +82,10 @@ impl<E: Env> Core<E> {
         mut created: CreatedShards,
     ) -> Result<(Self, CoreLayers), CheckedOpenError> {
         let mut check = KindCheck::new(config.core, recorded, &mut created);
+        if recorded.is_some() {
+            // A greeting has room only for the first properties.
+            created.properties.insert(0, check.find_timers(&env, &config).await);
+        }
         let mut machines = Machines::open(&config, fixed, &mut check).await?;
         let mut core = Self::recover(env, disk, config, &mut machines, created, &mut check).await?;
         let checked = if recorded.is_some() { core.check_data(&check).await } else { Ok(()) };

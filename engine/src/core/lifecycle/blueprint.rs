@@ -9,6 +9,8 @@ use crate::core::lifecycle::kind_check::run_factory;
 use crate::durable::{DurableShards, ReadQueue, Worker};
 use crate::feed::Retention;
 use crate::host::HostedMachine;
+use crate::legacy::stored_timers::StoredTimers;
+use crate::machine::layers::Layer;
 use crate::{ShardId, StateMachine};
 
 /// The state machine of a replica.
@@ -49,24 +51,36 @@ pub(crate) struct Made {
 
 impl Made {
     /// Calls `factory`, and hosts its machine. The worker is not open yet.
+    ///
+    /// `stored` has the layers that wrote the shard's data, as far as they are known. The machine gets
+    /// their timers. The caller compares the other layers.
     pub(crate) fn new(
         config: &CoreConfig,
         shard: ShardId,
+        stored: &[Layer],
         factory: impl FnOnce() -> Result<Blueprint, String>,
     ) -> Result<Self, String> {
         let (blueprint, wrappers) = run_factory(factory)?;
+        // The record does not show where timers go among the factory's own wrappers.
+        let timers = StoredTimers::find(stored).filter(|_| wrappers.is_empty());
         let (machine, format, feed) = match blueprint {
             Blueprint::InMemory(machine) => (machine, EntryFormat::default(), None),
             Blueprint::WithFeed(machine, kept) => (machine, EntryFormat::default(), Some(kept)),
             Blueprint::WithSessions { machine, since, retention } => {
                 (machine, EntryFormat::sessions(since), Some(retention))
             }
-            Blueprint::Durable(host) => {
+            Blueprint::Durable(mut host) => {
+                host.layers.extend(timers.map(|timers| timers.layer));
                 let worker = Worker::new(&Rc::new(host), shard, config.wal.log_id);
                 return Ok(Self { machine: worker.machine().clone(), worker: Some(worker) });
             }
         };
-        let machine = HostedMachine::with_format(machine, format, &wrappers);
+        let machine = match timers {
+            Some(timers) => {
+                HostedMachine::wrapped(machine, timers.wrap(), format, &timers.layers())
+            }
+            None => HostedMachine::with_format(machine, format, &wrappers),
+        };
         feed.into_iter().for_each(|retention| machine.offer_feed(retention));
         Ok(Self { machine, worker: None })
     }

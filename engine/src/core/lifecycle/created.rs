@@ -33,7 +33,7 @@ use crate::core::inspect::metrics::Meter;
 use crate::core::lifecycle::blueprint::Made;
 use crate::core::lifecycle::builder::{ReplicaBuilder, ShardData, Start};
 use crate::core::lifecycle::import;
-use crate::core::lifecycle::kind_check::NewReplica;
+use crate::core::lifecycle::kind_check::{self, Admitted, NewReplica};
 use crate::core::lifecycle::kinds::{CreatedShards, NO_KINDS, not_made};
 use crate::core::memory_guard::MemoryGuard;
 use crate::core::replicas::ReplicaSet;
@@ -44,6 +44,7 @@ use crate::durable::Worker;
 use crate::env::Env;
 use crate::limits::{CREATED_SHARDS_MAX, DELETIONS_MAX, Limits};
 use crate::log::Again;
+use crate::machine::layers::Layer;
 use crate::raft::membership::Configuration;
 use crate::raft::{Message, VotingStatus};
 use crate::task::join::join_all;
@@ -147,7 +148,8 @@ impl<E: Env> Lifecycle<'_, E> {
         let voters = definition.and_then(|it| Configuration::of_voters(it.voters()).ok());
         let voters = voters.filter(|_| self.is_vacant(shard) && !self.log.failed);
         let voters = voters.ok_or("the new shard was deleted, or cannot start on this node")?;
-        self.start_with(shard, Start::Import(import.seed), Some((import, voters)));
+        let (start, stored) = (Start::Import(import.seed), import.layers.clone());
+        self.start_with(shard, start, &stored, Some((import, voters)));
         Ok(true)
     }
 
@@ -203,18 +205,31 @@ impl<E: Env> Lifecycle<'_, E> {
     }
 
     fn start(&mut self, shard: ShardId, start: Start) {
-        self.start_with(shard, start, None);
+        self.start_with(shard, start, &[], None);
     }
 
-    fn start_with(&mut self, shard: ShardId, start: Start, state: Option<(Import, Configuration)>) {
+    /// Starts a replica for a shard that has the layers `stored`, as far as they are known.
+    fn start_with(
+        &mut self,
+        shard: ShardId,
+        start: Start,
+        stored: &[Layer],
+        state: Option<(Import, Configuration)>,
+    ) {
         let Some(kinds) = self.state.shards.kinds.clone() else { return };
         if self.log.failed || !self.is_vacant(shard) {
             return;
         }
-        let made = match self.state.shards.make(self.config, shard) {
+        let made = match self.state.shards.make(self.config, shard, stored) {
             Ok(made) => made,
             Err(reason) => return self.fail(shard, &reason),
         };
+        // Otherwise a machine that cannot get its shard's timers would be made again and again.
+        if matches!(start, Start::Found { .. } | Start::Join)
+            && let Err(reason) = kind_check::has_timers_of(stored, made.machine.layers())
+        {
+            return self.fail(shard, &reason);
+        }
         let (admission, worker) = (self.admission(shard, &made, start), made.worker.clone());
         if admission.is_none() && worker.is_none() && state.is_none() {
             return self.add(shard, made, start);
@@ -226,15 +241,18 @@ impl<E: Env> Lifecycle<'_, E> {
         });
         self.state.opening.insert(shard, (made, start));
         let open = async move {
-            if let Some(admission) = admission {
-                admission.await?;
+            if let Some(admission) = admission
+                && let Admitted::OnlyWith(layers) = admission.await?
+            {
+                return Ok(Admitted::OnlyWith(layers));
             }
-            let Some(worker) = worker else { return Ok(()) };
+            let Some(worker) = worker else { return Ok(Admitted::Yes) };
             // A crash may have left the files of a replica that had no record in the log.
             match kinds.remove_files(vec![shard]).await {
                 // After damage or a full disk, the replica starts suspended and heals.
                 true => {
-                    worker.open().await.or_else(|cause| worker.failure().map(drop).ok_or(cause))
+                    worker.open().await.or_else(|cause| worker.failure().map(drop).ok_or(cause))?;
+                    Ok(Admitted::Yes)
                 }
                 false => Err("the files of an earlier replica cannot be removed".to_owned()),
             }
@@ -242,7 +260,10 @@ impl<E: Env> Lifecycle<'_, E> {
         let done = self.events.report(Event::MachineOpened);
         self.env.spawn(async move {
             let result = match (open.await, load) {
-                (Ok(()), Some(load)) => load.await.map_err(|error| error.to_string()),
+                (Ok(Admitted::Yes), Some(load)) => match load.await {
+                    Ok(()) => Ok(Admitted::Yes),
+                    Err(error) => Err(error.to_string()),
+                },
                 (result, _) => result,
             };
             done.send((shard, result));
@@ -255,7 +276,7 @@ impl<E: Env> Lifecycle<'_, E> {
         shard: ShardId,
         made: &Made,
         start: Start,
-    ) -> Option<impl Future<Output = Result<(), String>> + use<E>> {
+    ) -> Option<impl Future<Output = Result<Admitted, String>> + use<E>> {
         let host = self.state.shards.host.clone()?;
         let definition = self.state.shards.directory.get(shard)?.clone();
         let contact = self.state.waiting.get(&shard).filter(|_| matches!(start, Start::Join));
@@ -268,14 +289,21 @@ impl<E: Env> Lifecycle<'_, E> {
         })
     }
 
-    pub(crate) fn on_opened(&mut self, (shard, result): (ShardId, Result<(), String>)) {
+    pub(crate) fn on_opened(&mut self, (shard, result): (ShardId, Result<Admitted, String>)) {
         let Some((made, start)) = self.state.opening.remove(&shard) else { return };
         match result {
             _ if self.state.shards.directory.is_deleted(shard) => {
                 self.state.unclosed.extend(made.worker);
                 self.state.shards.leftovers.insert(shard);
             }
-            Ok(()) => self.add(shard, made, start),
+            Ok(Admitted::Yes) => self.add(shard, made, start),
+            Ok(Admitted::OnlyWith(_)) if matches!(start, Start::Import(_)) => {
+                self.fail(shard, "its other replicas have timers that its backup lacks");
+            }
+            Ok(Admitted::OnlyWith(layers)) => {
+                drop(made);
+                self.start_with(shard, start, &layers, None);
+            }
             Err(cause) => self.fail(shard, &not_made(&cause)),
         }
     }

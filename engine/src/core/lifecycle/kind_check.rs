@@ -6,6 +6,8 @@
 //! | has none | its data, before any entry is applied; if fixed, also the members that respond | the core does not start |
 //! | is added at run time | a running replica, by the [`LayerHost`] | the replica does not run |
 //! | is imported | its backup | the replica does not run |
+//!
+//! Before the comparison, a machine gets the [timers](stored_timers) that its shard has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -17,15 +19,17 @@ use crate::core::config::{CoreConfig, OpenError};
 use crate::core::lifecycle::blueprint::Made;
 use crate::core::lifecycle::kinds::CreatedShards;
 use crate::core::lifecycle::machines::CheckedOpenError;
-use crate::core::lifecycle::open::ask_members;
+use crate::core::lifecycle::open::{ask_members, layers_of_members};
 use crate::directory::{Definition, Directory};
 use crate::env::Env;
 use crate::legacy::detect;
+use crate::legacy::stored_timers::{self, StoredTimers};
 use crate::log::Storage;
 use crate::machine::layers::{Layer, LayerMap, stack};
 use crate::machine::panics::contain_panic;
 use crate::raft::StartError;
 use crate::snapshot::SnapshotStore;
+use crate::transport::wire::Property;
 use crate::transport::wire::client::{AnyRequest, AnyResponse, Request};
 use crate::wrappers::observe::observe;
 use crate::{CoreId, NodeId, ShardId};
@@ -37,7 +41,20 @@ pub trait LayerHost: 'static {
 
     /// Compares a new replica with the others of its shard, and then records its layers. The error
     /// is the reason why the replica must not run.
-    fn admit(self: Rc<Self>, replica: NewReplica) -> LocalBoxFuture<'static, Result<(), String>>;
+    fn admit(
+        self: Rc<Self>,
+        replica: NewReplica,
+    ) -> LocalBoxFuture<'static, Result<Admitted, String>>;
+}
+
+/// The outcome of comparing a new replica, unless it must not run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Admitted {
+    /// The replica may run.
+    Yes,
+    /// The shard has these layers, with timers that the replica lacks. Nothing was recorded. The
+    /// replica must be made again, and then compared again.
+    OnlyWith(Vec<Layer>),
 }
 
 /// A replica that has no data yet.
@@ -59,11 +76,14 @@ impl NewReplica {
     ///
     /// # Errors
     /// Returns the reason why the replica must not run.
-    pub fn compare(&self, node: NodeId, theirs: &[Layer]) -> Result<(), String> {
+    pub fn compare(&self, node: NodeId, theirs: &[Layer]) -> Result<Admitted, String> {
+        if StoredTimers::find(theirs).is_some() && StoredTimers::find(&self.layers).is_none() {
+            return Ok(Admitted::OnlyWith(theirs.to_vec()));
+        }
         // Shards can be created while a rolling upgrade adds a layer that is not in use yet.
         let is_behind = self.leader.is_none() && stack::can_replace(&self.layers, theirs);
         if is_behind || stack::can_replace(theirs, &self.layers) {
-            return Ok(());
+            return Ok(Admitted::Yes);
         }
         Err(self.refusal(&stack::describe(&self.layers), node, &stack::describe(theirs)))
     }
@@ -98,6 +118,8 @@ pub(crate) struct KindCheck {
     host: Option<Rc<dyn LayerHost>>,
     /// A shard is compared with the first record that has it.
     records: Vec<Arc<LayerMap>>,
+    /// The fixed shards that have timers on another member. The records come first.
+    timed_elsewhere: LayerMap,
     pub(crate) fixed: LayerMap,
     created: LayerMap,
     unrecorded: BTreeMap<ShardId, Vec<Layer>>,
@@ -112,12 +134,33 @@ impl KindCheck {
     ) -> Self {
         let mut records = Vec::from_iter(recorded.cloned().map(Arc::new));
         records.append(&mut shards.records);
-        let (fixed, created, unrecorded) = Default::default();
-        Self { core, host: shards.host.clone(), records, fixed, created, unrecorded }
+        let (timed_elsewhere, fixed, created, unrecorded) = Default::default();
+        let host = shards.host.clone();
+        Self { core, host, records, timed_elsewhere, fixed, created, unrecorded }
     }
 
     fn recorded(&self, shard: ShardId) -> Option<&[Layer]> {
         self.records.iter().find_map(|record| record.get(shard))
+    }
+
+    /// Returns the layers to make a shard's machine for. They are empty if nothing is known.
+    pub(crate) fn stored(&self, shard: ShardId) -> &[Layer] {
+        self.recorded(shard).or(self.timed_elsewhere.get(shard)).unwrap_or_default()
+    }
+
+    /// Finds out which fixed shards have timers, on any core, and describes them for the peers. Must
+    /// precede the making of machines.
+    pub(crate) async fn find_timers(&mut self, env: &impl Env, config: &CoreConfig) -> Property {
+        let fixed = || (0..config.shards).map(ShardId);
+        if fixed().any(|shard| self.recorded(shard).is_none()) {
+            let maps = layers_of_members(env, config).await;
+            let with_timers = |shard| {
+                let mut reported = maps.iter().filter_map(|map| map.get(shard));
+                Some((shard, reported.find(|layers| StoredTimers::find(layers).is_some())?))
+            };
+            self.timed_elsewhere = fixed().filter_map(with_timers).collect();
+        }
+        stored_timers::property(fixed().map(|shard| (shard, self.stored(shard))))
     }
 
     /// Compares a state machine that is not open yet with its record, or else with its files. Must
@@ -210,6 +253,15 @@ pub(super) fn run_factory<T>(
 pub(super) fn imported(backup: &[Layer], layers: &[Layer]) -> Result<(), String> {
     conflict("the backup was written by", backup, layers)
         .map_or(Ok(()), |evidence| Err(message(None, &stack::describe(layers), &evidence)))
+}
+
+/// Fails if a new replica's `layers` lack the timers that it was made for.
+pub(super) fn has_timers_of(stored: &[Layer], layers: &[Layer]) -> Result<(), String> {
+    if StoredTimers::find(stored).is_none() || StoredTimers::find(layers).is_some() {
+        return Ok(());
+    }
+    let evidence = format!("another replica has {}", stack::describe(stored));
+    Err(message(None, &stack::describe(layers), &evidence))
 }
 
 /// Describes `theirs` and its `source`, unless `ours` can take its place.

@@ -13,7 +13,7 @@ use crate::core::lifecycle::blueprint::{Blueprint, Made};
 use crate::core::lifecycle::kind_check::LayerHost;
 use crate::directory::{Definition, Directory, Update};
 use crate::durable::ReadQueue;
-use crate::machine::layers::LayerMap;
+use crate::machine::layers::{Layer, LayerMap};
 use crate::transport::wire::Property;
 use crate::{CoreId, ShardId};
 
@@ -147,15 +147,21 @@ impl CreatedShards {
         self.directory.iter().map(|(shard, _)| shard).chain(catalog).collect()
     }
 
-    /// Makes the state machine of a replica. The error is the reason why the replica cannot run.
-    pub(crate) fn make(&self, config: &CoreConfig, shard: ShardId) -> Result<Made, String> {
+    /// Makes the state machine of a replica whose data has the layers `stored`. The error is the reason
+    /// why the replica cannot run.
+    pub(crate) fn make(
+        &self,
+        config: &CoreConfig,
+        shard: ShardId,
+        stored: &[Layer],
+    ) -> Result<Made, String> {
         let kinds = self.kinds.as_ref().ok_or(NO_KINDS)?;
         let definition = self.definition(shard).ok_or(
             "this node's copy of the catalog does not have its shard, so that copy was damaged or \
              lost; restart the node after it has reached the catalog",
         )?;
         let factory = || Ok(kinds.make(shard, definition)?.sharing(&self.reads));
-        Made::new(config, shard, factory).map_err(|cause| not_made(&cause))
+        Made::new(config, shard, stored, factory).map_err(|cause| not_made(&cause))
     }
 }
 

@@ -37,16 +37,19 @@ impl FixedMachines<'_> {
         self,
         config: &CoreConfig,
         shard: ShardId,
+        stored: &[Layer],
         reads: &Arc<ReadQueue>,
     ) -> Result<Made, CheckedOpenError> {
         let made = match self {
             Self::InMemory(factory) => {
-                Made::new(config, shard, || factory(shard).map(Blueprint::InMemory))
+                Made::new(config, shard, stored, || factory(shard).map(Blueprint::InMemory))
             }
             Self::Durable(host) => {
-                Made::new(config, shard, || Ok(Blueprint::Durable(host.clone())))
+                Made::new(config, shard, stored, || Ok(Blueprint::Durable(host.clone())))
             }
-            Self::Mixed(factory) => Made::new(config, shard, || Ok(factory(shard)?.sharing(reads))),
+            Self::Mixed(factory) => {
+                Made::new(config, shard, stored, || Ok(factory(shard)?.sharing(reads)))
+            }
             Self::Opaque(factory) => {
                 Ok(Made { machine: HostedMachine::new(factory(shard)), worker: None })
             }
@@ -117,7 +120,7 @@ impl<'a> Machines<'a> {
             return Ok(all);
         }
         for shard in config.hosted_shards() {
-            let made = fixed.make(config, shard, &all.reads)?;
+            let made = fixed.make(config, shard, check.stored(shard), &all.reads)?;
             check.machine(shard, None, &made, None).await?;
             all.made.insert(shard, made);
         }
@@ -142,8 +145,12 @@ impl<'a> Machines<'a> {
         &mut self,
         config: &CoreConfig,
         shard: ShardId,
+        stored: &[Layer],
     ) -> Result<Made, CheckedOpenError> {
-        self.made.remove(&shard).map_or_else(|| self.fixed.make(config, shard, &self.reads), Ok)
+        match self.made.remove(&shard) {
+            Some(made) => Ok(made),
+            None => self.fixed.make(config, shard, stored, &self.reads),
+        }
     }
 
     /// Returns true if the layers of the machines are unknown.

@@ -12,13 +12,14 @@ use crate::core::event_queue::EventQueue;
 use crate::env::Env;
 use crate::log;
 use crate::log::disk_share::{self, DiskShare};
+use crate::machine::layers::LayerMap;
 use crate::snapshot::{self, SnapshotStore};
 use crate::task::join::join_all;
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::Endpoint;
 use crate::transport::manager::ConnectionManager;
 use crate::transport::view::{ClusterView, Replicas};
-use crate::transport::wire::client::{AnyRequest, AnyResponse};
+use crate::transport::wire::client::{AnyRequest, AnyResponse, Request, Response};
 use crate::transport::wire::{Hello, Property, VERSION};
 use crate::{CoreId, Term};
 
@@ -35,13 +36,48 @@ pub(super) async fn ask_members(
     config: &CoreConfig,
     request: &AnyRequest,
 ) -> Vec<(String, AnyResponse)> {
+    let ask = async |address: String| {
+        let response = ask_once(env, &address, request, 1).await?;
+        Some((address, response))
+    };
+    join_all(member_addresses(config).into_iter().map(ask)).await.into_iter().flatten().collect()
+}
+
+/// Returns the layers of the fixed shards of each core of the other members that responds in time.
+pub(super) async fn layers_of_members(env: &impl Env, config: &CoreConfig) -> Vec<LayerMap> {
+    let describe = async |address: &str, id| match ask_once(
+        env,
+        address,
+        &AnyRequest::Basic(Request::Describe),
+        id,
+    )
+    .await?
+    {
+        AnyResponse::Basic(response) => Some(response),
+        _ => None,
+    };
+    let of_member = async |address: String| {
+        // The id 0 asks for the node's description, and any other for the core's layers.
+        let Response::Description(node) = describe(&address, 0).await? else { return None };
+        let (host, first_port) = address.rsplit_once(':')?;
+        let first_port: u16 = first_port.parse().ok()?;
+        let of_core = async |core| {
+            let port = first_port.checked_add(core)?;
+            describe(&format!("{host}:{port}"), 1).await?.layers()
+        };
+        Some(join_all((0..node.cores).map(of_core)).await)
+    };
+    let members = join_all(member_addresses(config).into_iter().map(of_member)).await;
+    members.into_iter().flatten().flatten().flatten().collect()
+}
+
+/// Returns the address of core 0 of each other member, and that of the node to join.
+fn member_addresses(config: &CoreConfig) -> Vec<String> {
     let cluster =
         Cluster::new(first_view(config), None).with_member_table(config.book.clone(), None);
     let others = config.members.iter().filter(|member| member.id != config.node);
     let others = others.filter_map(|member| cluster.address(member.id, CoreId(0)));
-    let ask =
-        async |address: String| ask_once(env, &address, request).await.map(|it| (address, it));
-    join_all(others.chain(config.join.clone()).map(ask)).await.into_iter().flatten().collect()
+    others.chain(config.join.clone()).collect()
 }
 
 /// Checks that the limits, the tier settings and the log's options are compatible, and opens the

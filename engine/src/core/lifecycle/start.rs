@@ -105,7 +105,7 @@ impl<E: Env> Startup<'_, '_, E> {
             }
         }
         for shard in self.config.hosted_shards() {
-            let made = self.fixed.take(self.config, shard)?;
+            let made = self.fixed.take(self.config, shard, self.check.stored(shard))?;
             let made = self.fixed.unopened.remove(&shard).map_or(Ok(made), Err);
             candidates.insert(shard, self.restore_one(shard, made, replay).await?);
         }
@@ -146,7 +146,8 @@ impl<E: Env> Startup<'_, '_, E> {
         with_files: &BTreeSet<ShardId>,
         replay: &log::Recovery,
     ) -> Result<Vec<Result<Made, String>>, CheckedOpenError> {
-        let made: Vec<_> = shards.iter().map(|it| self.created.make(self.config, *it)).collect();
+        let make = |&shard| self.created.make(self.config, shard, self.check.stored(shard));
+        let made: Vec<_> = shards.iter().map(make).collect();
         for (shard, made) in shards.iter().zip(&made) {
             let Ok(made) = made else { continue };
             let has_files = Some(with_files.contains(shard))
@@ -326,10 +327,11 @@ impl<E: Env> Startup<'_, '_, E> {
         shard: ShardId,
         worker: Option<&Worker>,
     ) -> Result<HostedMachine, CheckedOpenError> {
+        let stored = self.check.stored(shard);
         let made = match worker {
             Some(worker) => return Ok(worker.machine().clone()),
-            None if shard.is_fixed() => self.fixed.take(self.config, shard)?,
-            None => self.created.make(self.config, shard).map_err(|reason| {
+            None if shard.is_fixed() => self.fixed.take(self.config, shard, stored)?,
+            None => self.created.make(self.config, shard, stored).map_err(|reason| {
                 let source = StartError::Config(reason);
                 OpenError::Replica { core: self.config.core, shard, source }
             })?,

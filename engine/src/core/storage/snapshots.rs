@@ -309,9 +309,8 @@ impl<E: Env> Snapshots<E> {
             return false;
         }
         self.scheduler.begin(id);
-        let format = replica.machine().applier().format();
-        let (fold, task) =
-            Fold::new(self.env.clone(), id, format, self.events.report(Event::EntriesWanted));
+        let wanted = self.events.report(Event::EntriesWanted);
+        let (fold, task) = Fold::new(self.env.clone(), id, replica.machine(), wanted);
         host(task);
         let (store, writes, configuration) =
             (self.store.clone(), self.writes.clone(), configuration.clone());

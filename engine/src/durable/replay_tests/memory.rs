@@ -10,12 +10,12 @@ use super::{Driver, SHARD};
 use crate::apply::EntryFormat;
 use crate::host::HostedMachine;
 use crate::layers::Layer;
+use crate::legacy::Timers;
 use crate::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use crate::machine::replies::RunReplies;
 use crate::machine::sink::ChunkSink;
 use crate::raft::{Entry, EntryKind};
 use crate::wrappers::Sessions;
-use crate::wrappers::Timers;
 use crate::{Apply, ApplyRun, LogIndex, Payloads, Restore, StateMachine};
 
 fn to_apply(entry: &Entry) -> Apply<'_> {

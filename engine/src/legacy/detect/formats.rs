@@ -46,7 +46,20 @@ pub(super) fn in_log(stack: &[Layer], mut entries: Sample) -> Option<Mismatch> {
         entries = inner;
     }
     let mut kinds = [Layer::Sessions, Layer::Timers].into_iter();
-    kinds.find(|layer| peel(*layer, &entries).is_used).map(Mismatch::Uses)
+    let used = kinds.find(|layer| peel(*layer, &entries).is_used);
+    let has_timers = stack.iter().any(|layer| layer.kind() == Layer::Timers);
+    let framed = (!has_timers && have_headers_of_timers(&entries)).then_some(Layer::Timers);
+    used.or(framed).map(Mismatch::Uses)
+}
+
+/// Returns true if all `entries` are those of timers, even if no timer has fired.
+///
+/// No program says that it had timers, so a replica would give these headers to its machine. Refusing
+/// the data by mistake does less harm. Cyrillic text also starts with these bytes, and is no evidence.
+fn have_headers_of_timers(entries: &Sample) -> bool {
+    let mut payloads = entries.iter().map(|(_, payload)| payload);
+    payloads.clone().all(|payload| timers::Entry::decode(payload).is_ok())
+        && payloads.any(|payload| str::from_utf8(payload).is_err())
 }
 
 /// Compares `stack` with the journal of a durable state machine, which has each entry without the
@@ -186,6 +199,14 @@ mod tests {
         assert_eq!(check(&[], &[OPEN, b"\xe9\x01\x01\0\0\0\0\0\0\0x"]), Some(Uses(Sessions)));
         assert_eq!(check(&[Sessions], &[OPEN, REQUEST, b"a", b"b", b"c"]), None);
         assert_eq!(check(&[Sessions, Timers], &[OPEN, REQUEST]), Some(Lacks(Timers)));
+    }
+
+    #[test]
+    fn headers_show_timers_that_were_never_set() {
+        assert_eq!(check(&[], &[b"\xd0a", b"\xd0b"]), Some(Uses(Timers)));
+        assert_eq!(check(&[Sessions], &[b"\xe0\xd0a"]), Some(Uses(Timers)));
+        assert_eq!(check(&[Timers], &[b"\xd0\xd0a"]), None);
+        assert_eq!(check(&[], &[b"\xd0a", b"b"]), None);
     }
 
     #[test]

@@ -102,6 +102,9 @@ fn in_records(layers: &[Layer], Stored { base, journal }: &Stored) -> Option<Mis
 
 fn describe(data: &str, mismatch: Mismatch) -> String {
     let (with, layer, note) = match mismatch {
+        Mismatch::Uses(layer @ Layer::Timers) => {
+            ("with", layer, "which only a record can give it; see \"Upgrading\" in the manual")
+        }
         Mismatch::Uses(layer) => ("with", layer, "which the machine lacks, or nests differently"),
         Mismatch::Lacks(layer) => {
             ("without", layer, "if the kind is unchanged, see \"Upgrading\" in the manual")

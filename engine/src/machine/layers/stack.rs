@@ -96,8 +96,8 @@ pub(crate) fn why_dropped(layer: Layer) -> &'static str {
              `sessions=True`)"
         }
         Layer::Timers => {
-            "the shard has timers, and the payload is not a timer entry, so it was not applied; wrap it in \
-             `timers::Entry::Plain`"
+            "the shard has timers, and the payload is not a timer entry, so it was not applied; use \
+             `Shard::write` without a request id, or put the byte 0xD0 before it"
         }
         _ => {
             "the payload was not applied, because its first byte is reserved for sessions (0xE0 to 0xEF) or \
@@ -112,9 +112,9 @@ mod tests {
 
     use super::Layer::{SessionsOverOldLog, TimersOverOldLog};
     use super::*;
+    use crate::legacy::Timers;
     use crate::machine::layers::testing::apply;
     use crate::wrappers::Sessions;
-    use crate::wrappers::Timers;
     use crate::wrappers::long::LongEntries;
     use crate::wrappers::observe::observe;
     use crate::wrappers::register::Register;

@@ -266,7 +266,7 @@ async fn exchange_in<E: Env>(
     let ours = manager.hello();
     let greeting = |out: &mut OutBuf| {
         out.set_floor(table.floor());
-        out.set_fingerprint(Fingerprint::of(&manager.properties));
+        out.set_fingerprint(Fingerprint::in_version(&manager.properties, version));
         match purpose {
             // Include the member table: the peer may have an outdated address for this node and be
             // unable to dial it.

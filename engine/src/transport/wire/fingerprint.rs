@@ -8,6 +8,12 @@ use crate::transport::wire::body::{Problem, get_u32};
 /// The first protocol version whose greetings have a fingerprint.
 const FINGERPRINTS_SINCE: u8 = 9;
 
+/// The name of the property that lists the fixed shards whose clients could set timers.
+pub(crate) const CLIENT_TIMERS_PROPERTY: &str = "the timers of clients in";
+
+/// The first protocol version whose greetings have [`CLIENT_TIMERS_PROPERTY`].
+const CLIENT_TIMERS_SINCE: u8 = 10;
+
 /// Maximum size of an encoded fingerprint.
 pub(super) const FINGERPRINT_BYTES_MAX: usize = 8 * FINGERPRINT_PROPERTIES_MAX;
 
@@ -23,6 +29,15 @@ impl Fingerprint {
     /// Returns the fingerprint of as many of the first `properties` as fit.
     pub(crate) fn of(properties: &[Property]) -> Self {
         Self(properties.iter().take(FINGERPRINT_PROPERTIES_MAX).map(checksums).collect())
+    }
+
+    /// Like [`Self::of`], with only the properties that a greeting of this protocol `version` has.
+    pub(crate) fn in_version(properties: &[Property], version: u8) -> Self {
+        let mut properties = properties.to_vec();
+        if version < CLIENT_TIMERS_SINCE {
+            properties.retain(|(name, _)| name != CLIENT_TIMERS_PROPERTY);
+        }
+        Self::of(&properties)
     }
 
     /// Returns the first of the `own` properties that has another value in this fingerprint.
@@ -57,6 +72,13 @@ fn checksums((name, value): &Property) -> (u32, u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn protocol_9_has_no_property_for_timers() {
+        let all = [property(CLIENT_TIMERS_PROPERTY, "no shard"), property("a", "1")];
+        assert_eq!(Fingerprint::in_version(&all, 9), Fingerprint::of(&all[1..]));
+        assert_eq!(Fingerprint::in_version(&all, 10), Fingerprint::of(&all));
+    }
 
     fn property(name: &str, value: &str) -> Property {
         (name.to_owned(), value.to_owned())

@@ -52,7 +52,7 @@ pub use clocks::{ClockQuery, ClockReply};
 pub use decoder::{AnyFrame, Frame, FrameDecoder, NodeHeartbeatFrame};
 pub use error::{EncodeError, WireError};
 pub use fingerprint::Fingerprint;
-pub(crate) use fingerprint::Property;
+pub(crate) use fingerprint::{CLIENT_TIMERS_PROPERTY, Property};
 pub use header::HEADER_BYTES;
 pub use heartbeat::NodeHeartbeat;
 pub use heartbeat::Reserves;

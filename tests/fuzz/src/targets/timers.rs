@@ -6,7 +6,7 @@ use std::assert_matches;
 use bytes::Bytes;
 use coracle_engine::hook::{HookCall, LeaderHook};
 use coracle_engine::layers::timers::{Entry, TimerId, TimerReply};
-use coracle_engine::wrappers::Timers;
+use coracle_engine::legacy::Timers;
 use coracle_engine::{ShardId, Term};
 
 use crate::targets::echo::{self, Echo};

@@ -8,12 +8,12 @@ use std::time::UNIX_EPOCH;
 
 use coracle::logs::HistoryId;
 use coracle::membership::{Configuration, NodeSet};
-use coracle::status::Layer;
 use coracle::stored_node::{
     Listing, StateFiles, StoredNode, StoredNodeLock, StoredState, random_cluster_uuid,
 };
 use coracle::{CoreId, LogIndex, ShardId};
 use coracle_engine::durable::Applied;
+use coracle_engine::layers::Layer;
 use coracle_engine::log::ShardError;
 use coracle_engine::raft::VotingStatus;
 use coracle_engine::snapshot::{Manifest, SnapshotId};

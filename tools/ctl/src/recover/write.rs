@@ -5,9 +5,9 @@ use std::path::Path;
 use std::pin::pin;
 
 use coracle::membership::Configuration;
-use coracle::status::Layer;
 use coracle::stored_node::{Inherited, StoredNode};
 use coracle::{CoreId, LogIndex, NodeId, ShardId, Term};
+use coracle_engine::layers::Layer;
 use coracle_engine::raft::EntryKind;
 use coracle_engine::snapshot::SnapshotId;
 use coracle_engine::stored::{Rebuild, RebuildError, Start};

@@ -63,7 +63,7 @@ pub(crate) const APPLIED_BYTE: u8 = VERSION | status::APPLIED;
 /// The first byte of the reply for a timer that fired. The machine's reply follows it.
 pub(crate) const FIRED_BYTE: u8 = VERSION | status::FIRED;
 
-/// A log entry in the format of [`Timers`](crate::wrappers::Timers).
+/// A log entry in the format of [`Timers`](crate::legacy::Timers).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
     /// A payload that is passed to the inner machine immediately.

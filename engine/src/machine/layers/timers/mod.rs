@@ -1,6 +1,6 @@
 //! Replicated timers that fire exactly once in the cluster.
 //!
-//! [`Timers`](crate::wrappers::Timers) wraps a state machine. An entry sets a timer with a deadline and a payload. At the
+//! [`Timers`](crate::legacy::Timers) wraps a state machine. An entry sets a timer with a deadline and a payload. At the
 //! deadline, the inner machine receives the payload as if a client had proposed it. This happens
 //! once, regardless of crashes, leader changes, repeated proposals, restarts and snapshots. Timers
 //! are replicated shard state: they change only through log entries, are identical on all replicas

@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
 
+use crate::legacy::Timers;
 use crate::limits::{TIMER_COST_BYTES, TIMERS_FIRED_PER_CALL};
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::layers::session::{Entry as SessionEntry, RequestId, SessionReply};
 use crate::machine::layers::testing::{apply, snapshot};
 use crate::machine::layers::timers::{Entry, TimerId, TimerLimits, TimerReply};
 use crate::wrappers::Sessions;
-use crate::wrappers::Timers;
 use crate::{
     Apply, BufferedSnapshot, Restore, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream,
     StateMachine, Term, restore_chunks, snapshot_chunks,

@@ -1,18 +1,18 @@
-//! [`Timers`]: a wrapper that adds the timers that clients set to a state machine.
+//! [`Timers`]: reads the entries of a shard in memory whose clients could set timers.
 
 use bytes::{Bytes, BytesMut};
 
-use super::forward::{forward_run, with_empty};
-use super::observe::Observed;
 use crate::machine::digests::Digest;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::layers::Layer;
 use crate::machine::layers::timers::{ClientTimers, TimerLimits};
 use crate::machine::versions::{Schema, scope, upgrade};
+use crate::wrappers::forward::{forward_run, with_empty};
+use crate::wrappers::observe::Observed;
 use crate::{Apply, ApplyRun, Gauges, Restore, SnapshotError, SnapshotStream, StateMachine};
 
-/// Adds [timers](crate::layers::timers) to a state machine. Superseded by
-/// [`effects::after`](crate::effects::after).
+/// Adds [timers](crate::layers::timers) to a state machine. A core does so for the shards
+/// whose record names them. Programs use [`effects::after`](crate::effects::after) instead.
 ///
 /// It applies [`Entry`](crate::layers::timers::Entry) payloads and replies with a
 /// [`TimerReply`](crate::layers::timers::TimerReply). Queries pass unchanged.

@@ -1,19 +1,18 @@
-//! Tests of the `Timers` wrapper: leader changes, quiescence, and the layers and hooks around it.
+//! Tests of the timers that clients have set: leader changes, quiescence, and the layers and hooks around it.
 
 use std::assert_matches;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use coracle::error::ClientError;
 use coracle::hook::{HookCall, HookTimes, LeaderHook};
-use coracle::status::Layer;
-use coracle::testing::MemoryCluster;
-use coracle::timers::{Entry, TimerReply, Timers};
-use coracle::{App, Apply, Consistency, Error, Kind, NodeHandle, NodeId, ShardId, StateMachine};
+use coracle::{App, Apply, Consistency, Kind, NodeHandle, ShardId, StateMachine};
+use coracle_engine::layers::timers::{Entry, TimerReply};
 use futures_executor::block_on;
 
+use super::{record_alone, write_record};
 use crate::embedding::cluster::{Cluster, open, until};
-use crate::embedding::machines::{Counter, counter};
+use crate::embedding::machines::counter;
 use crate::embedding::session_expiry::sum;
 use crate::embedding::versions::bytes::{FORGETFUL, NEW, total};
 
@@ -55,18 +54,24 @@ fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
-/// Returns an application whose shards have timers, and no sessions.
-fn timed<M: StateMachine + 'static>(
-    shards: u32,
-    make: impl Fn() -> M + Send + Sync + 'static,
-) -> App {
-    App::new().fixed("timed", Kind::bytes(move |_| Timers::new(make())).without_sessions(), shards)
+fn app(kind: impl Into<Kind>) -> App {
+    App::new().fixed("timed", kind, 2)
+}
+
+/// Starts `nodes` whose records give these `layers` to [`SHARD`].
+fn start_with_layers(nodes: u16, app: &App, layers: &[&str]) -> Cluster {
+    let mut cluster = Cluster::new(nodes, 2);
+    record_alone(&mut cluster, app);
+    for config in &cluster.configs {
+        write_record(config, &[SHARD], layers);
+    }
+    cluster.start_app(app);
+    cluster
 }
 
 fn start(beat: Option<Duration>) -> Cluster {
-    let mut cluster = Cluster::new(3, 2);
-    cluster.start_app(&timed(2, move || Journal { lines: Vec::new(), beat }));
-    cluster
+    let journal = Kind::bytes(move |_| Journal { lines: Vec::new(), beat });
+    start_with_layers(3, &app(journal.without_sessions()), &["timers"])
 }
 
 /// Proposes to the current leader, with a new payload for each attempt.
@@ -147,47 +152,40 @@ fn a_shard_sleeps_until_its_next_timer_is_due() {
 }
 
 #[test]
-fn timers_fire_in_a_cluster_in_memory() {
-    let cluster = MemoryCluster::for_app(&timed(1, Counter::default)).unwrap();
-    let (client, shard) = (cluster.client(), ShardId(0));
-    let set = Entry::Set { at_ms: unix_ms() + 50, payload: Bytes::new() }.encode();
-    client.propose(shard, set).wait().unwrap();
-    let count = || client.query(shard, "", Consistency::Linearizable).wait().unwrap().get_u64();
-    until("the timer", || (count() == 1).then_some(()));
-}
-
-#[test]
 fn a_payload_that_the_timers_drop_is_not_acknowledged() {
-    let timed = Kind::bytes(|_| Timers::new(Counter::default()));
-    let app = App::new().fixed("counter", counter(), 1).fixed("timed", timed, 1);
-    let cluster = MemoryCluster::builder().nodes(1).start_app(&app).unwrap();
-    let client = cluster.client();
-    assert_eq!(client.layers(SHARD).wait(), Ok(Some(vec![Layer::Sessions, Layer::Timers])));
-    let error = open::<Bytes>(&client, SHARD).write("+1").wait().unwrap_err();
-    assert!(
-        matches!(&error, Error::NotApplied(ClientError::Rejected(why)) if why.contains("has timers")),
-        "{error}"
-    );
+    let cluster = start_with_layers(1, &app(counter()), &["sessions", "timers"]);
+    let (client, shard) = (cluster.client(), open::<Bytes>(&cluster.client(), SHARD));
+    let entry = coracle::sessions::Entry::Plain("+1".into()).encode();
+    let error = client.propose(SHARD, entry).wait().unwrap_err();
+    assert_matches!(&error, ClientError::Rejected(why) if why.contains("has timers"));
+    let error = shard.write_with_id("id", "+1").wait().unwrap_err();
+    assert!(error.to_string().contains("without a request id"), "{error}");
+    assert_eq!(shard.write("+1").wait().unwrap(), 1_u64.to_be_bytes()[..]);
 }
 
 #[test]
 fn a_timer_that_the_program_cannot_read_waits_for_one_that_can() {
-    let (node, shard) = (NodeId(1), ShardId(0));
-    let program = |release| timed(1, move || total(release));
-    let cluster = MemoryCluster::builder().nodes(1).start_app(&program(NEW)).unwrap();
-    let propose = |entry: Entry| {
-        let committed = cluster.client_of(node).unwrap().propose(shard, entry.encode()).wait();
+    let program = |release| app(Kind::bytes(move |_| total(release)).without_sessions());
+    let mut cluster = start_with_layers(1, &program(NEW), &["timers"]);
+    let propose = |cluster: &Cluster, entry: Entry| {
+        let committed = cluster.client().propose(SHARD, entry.encode()).wait();
         committed.map(|it| TimerReply::decode(&it.reply).unwrap())
     };
     let at_ms = 1 << 50;
-    let Ok(TimerReply::Set(timer)) = propose(Entry::Set { at_ms, payload: "1".into() }) else {
+    let Ok(TimerReply::Set(timer)) = propose(&cluster, Entry::Set { at_ms, payload: "1".into() })
+    else {
         panic!()
     };
-    cluster.snapshot(shard).unwrap();
-    cluster.upgrade(node, &program(FORGETFUL)).unwrap();
-    assert!(propose(Entry::Fire { timer, now_ms: at_ms }).unwrap_err().outcome_is_unknown());
-    cluster.upgrade(node, &program(NEW)).unwrap();
-    assert_eq!(propose(Entry::Plain("1".into())), Ok(TimerReply::Applied(vec![0, 0, 0, 6].into())));
+    cluster.node(0).snapshot(SHARD).wait().unwrap();
+    cluster.start_app(&program(FORGETFUL));
+    assert!(
+        propose(&cluster, Entry::Fire { timer, now_ms: at_ms }).unwrap_err().outcome_is_unknown()
+    );
+    cluster.start_app(&program(NEW));
+    assert_eq!(
+        propose(&cluster, Entry::Plain("1".into())),
+        Ok(TimerReply::Applied(vec![0, 0, 0, 6].into()))
+    );
 }
 
 /// The store's client did not add the header of the timers that clients set.
@@ -196,9 +194,9 @@ fn a_timer_that_the_program_cannot_read_waits_for_one_that_can() {
 fn the_built_in_commands_work_in_a_store_with_timers() {
     use coracle::Store;
 
-    let cluster =
-        MemoryCluster::for_app(&App::new().fixed("s", Store::new().with_timers(), 1)).unwrap();
-    let store = cluster.client().shard::<Store>(0).wait().unwrap();
+    let layers = ["sessions-over-old-log", "timers", "durable"];
+    let cluster = start_with_layers(2, &app(Store::new()), &layers);
+    let store = open::<Store>(&cluster.client(), SHARD);
     let puts = Vec::from_iter((0..100).map(|number| store.put("key", [number])));
     puts.into_iter().for_each(|put| put.wait().unwrap());
     assert_eq!(store.read("key").wait().unwrap().unwrap(), [99][..]);
