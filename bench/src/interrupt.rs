@@ -5,8 +5,6 @@
 //! its directory. A second signal exits immediately, and the child processes die with the program
 //! ([`coracle_process`]).
 
-#![allow(unsafe_code, reason = "the signal mask")]
-
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
@@ -14,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::{SigSet, Signal};
 use thiserror::Error;
 
 /// The exit code of an interrupted run, which shells also use for SIGINT.
@@ -34,10 +33,11 @@ pub struct Interrupted;
 /// Blocks the signals in this thread and in all threads that it spawns later, and starts the signal
 /// thread. Call this once, before starting other threads.
 pub fn watch() -> io::Result<()> {
-    let signals = block()?;
+    let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP]);
+    signals.thread_block()?;
     std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut first = None;
-        while wait_for(&signals).is_ok() {
+        while signals.wait().is_ok() {
             // Some programs send a signal to both the process and its process group.
             if first.get_or_insert_with(Instant::now).elapsed() > DUPLICATE_INTERVAL {
                 eprintln!("exiting immediately; temporary data is not removed");
@@ -89,31 +89,5 @@ pub fn sleep(time: Duration) -> Result<(), Interrupted> {
             return Ok(());
         }
         std::thread::sleep(left.min(STEP));
-    }
-}
-
-/// Blocks the signals, so that [`wait_for`] gets them.
-fn block() -> io::Result<libc::sigset_t> {
-    // SAFETY: `set` is initialised by sigemptyset before it is read; the other arguments are valid
-    // signals and pointers.
-    unsafe {
-        let mut set = std::mem::zeroed();
-        libc::sigemptyset(&raw mut set);
-        for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
-            libc::sigaddset(&raw mut set, signal);
-        }
-        match libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) {
-            0 => Ok(set),
-            error => Err(io::Error::from_raw_os_error(error)),
-        }
-    }
-}
-
-fn wait_for(set: &libc::sigset_t) -> io::Result<libc::c_int> {
-    let mut signal = 0;
-    // SAFETY: the set is initialised, `signal` is a valid place for the result.
-    match unsafe { libc::sigwait(set, &raw mut signal) } {
-        0 => Ok(signal),
-        error => Err(io::Error::from_raw_os_error(error)),
     }
 }

@@ -57,6 +57,7 @@ pub use machine::{digests, hook, layers, versions};
 pub use memory::MemoryLimit;
 pub use probe::probes;
 pub use services::effects;
+pub use task::permits::{Permit, Permits};
 pub use task::{join::join_all, origin, race::unless};
 pub use types::{CoreId, HistoryId, LogIndex, NodeId, ShardId, Term};
 pub use {machine::identified, services::mail};

@@ -98,6 +98,8 @@ fn kib_field(text: &str, name: &str) -> Option<u64> {
 }
 
 /// Returns the smallest memory limit of the process's cgroups and their visible ancestors.
+///
+/// The `sysinfo` crate overlooks `memory.high`, above which the kernel throttles the process.
 fn cgroup_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let groups = read(Path::new("/proc/self/cgroup"))?;
     let mounts = read(Path::new("/proc/self/mountinfo"))?;

@@ -78,7 +78,7 @@ impl Pacer {
 
     /// Returns the permit for a rehearsal, or queues `shard`.
     pub(super) fn admit_rehearsal(&mut self, shard: ShardId) -> Option<Permit> {
-        let permit = self.rehearsals.take();
+        let permit = self.rehearsals.try_take();
         if permit.is_none() {
             self.awaiting_permit.insert(shard);
         }

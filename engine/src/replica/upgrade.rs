@@ -421,7 +421,7 @@ impl Replica {
             _ if !self.machine.is_ahead() || is_partial => None,
             Rehearsal::Reading { ref cursor, ref mut long_permit, .. } => {
                 if *cursor != Cursor::START && long_permit.is_none() {
-                    *long_permit = self.pacer().long_rehearsals.take();
+                    *long_permit = self.pacer().long_rehearsals.try_take();
                     if long_permit.is_none() {
                         self.set_alarm(
                             upgrade,

@@ -1,4 +1,4 @@
-//! Signals, locks and cancellation for the tasks of one core.
+//! Signals, locks, permits and cancellation for the tasks of one core.
 
 pub(crate) mod cancel;
 pub(crate) mod fifo_lock;

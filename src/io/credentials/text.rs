@@ -36,15 +36,10 @@ pub fn read_text(path: &Path) -> Result<String, CredentialsError> {
 /// # Errors
 /// Says what is wrong with the encoding.
 pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |order: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks();
-        let text: Result<String, _> =
-            char::decode_utf16(pairs.iter().copied().map(order)).collect();
-        text.ok().filter(|_| rest.is_empty()).ok_or("not valid UTF-16")
-    };
+    let not_utf16 = |_| "not valid UTF-16";
     let text = match bytes {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes)?,
+        [0xff, 0xfe, ..] => String::from_utf16le(bytes).map_err(not_utf16)?,
+        [0xfe, 0xff, ..] => String::from_utf16be(bytes).map_err(not_utf16)?,
         _ => str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
             let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
             format!("line {line} is not UTF-8 text")
@@ -58,7 +53,7 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
 
 /// Says which user needs access to `path`, and which file or directory denies it.
 fn access_needed(path: &Path) -> String {
-    let user = name_in("/etc/passwd", rustix::process::geteuid().as_raw());
+    let user = user_name(rustix::process::geteuid().as_raw());
     let visible = path.ancestors().find_map(|part| Some((part, fs::metadata(part).ok()?)));
     let Some((part, metadata)) = visible else {
         return format!("the user {user} needs read access to the file");
@@ -69,17 +64,26 @@ fn access_needed(path: &Path) -> String {
     };
     format!(
         "the user {user} needs {obstacle}, which has owner {}, group {} and mode {:03o}",
-        name_in("/etc/passwd", metadata.uid()),
-        name_in("/etc/group", metadata.gid()),
+        user_name(metadata.uid()),
+        group_name(metadata.gid()),
         metadata.mode() & 0o777
     )
 }
 
-/// Returns the name of a user or group, or its id if `table` does not list it.
-fn name_in(table: &str, id: u32) -> String {
-    let (table, id) = (fs::read_to_string(table).unwrap_or_default(), id.to_string());
-    let entry = table.lines().find(|line| line.split(':').nth(2) == Some(&id));
-    entry.and_then(|line| line.split(':').next()).map_or(id, str::to_owned)
+/// Returns the name of a user, or the id if it has none.
+fn user_name(id: u32) -> String {
+    match uzers::get_user_by_uid(id) {
+        Some(user) => user.name().display().to_string(),
+        None => id.to_string(),
+    }
+}
+
+/// Returns the name of a group, or the id if it has none.
+fn group_name(id: u32) -> String {
+    match uzers::get_group_by_gid(id) {
+        Some(group) => group.name().display().to_string(),
+        None => id.to_string(),
+    }
 }
 
 #[cfg(test)]
@@ -89,10 +93,12 @@ mod tests {
 
     #[test]
     fn a_denial_names_the_user_and_the_obstacle() {
-        assert_eq!(name_in("/etc/passwd", 0), "root");
-        assert_eq!(name_in("/etc/passwd", 4_000_000_123), "4000000123");
+        assert_eq!(user_name(0), "root");
+        assert_eq!(user_name(4_000_000_123), "4000000123");
+        assert_eq!(group_name(0), "root");
+        assert_eq!(group_name(4_000_000_123), "4000000123");
         let file = tempfile::NamedTempFile::new().unwrap();
-        let user = name_in("/etc/passwd", fs::metadata(&file).unwrap().uid());
+        let user = user_name(fs::metadata(&file).unwrap().uid());
         let direct = access_needed(file.path());
         assert!(direct.starts_with(&format!("the user {user} needs read access")), "{direct}");
         assert!(direct.contains(&format!("owner {user},")) && direct.ends_with("600"), "{direct}");

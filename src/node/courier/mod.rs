@@ -32,7 +32,7 @@
 //! | stopped | Sender and target disagree, or the sender is a copy. | queued, after an operator's decision |
 //!
 //! Only a running link has a task. The others are rows of their shard, which are read a page at a
-//! time. Each slot, page and batch needs a [permit](permits), so the couriers' memory does not
+//! time. Each slot, page and batch needs a [permit](Permits), so the couriers' memory does not
 //! depend on the number of links.
 //!
 //! # Tasks
@@ -51,7 +51,6 @@ mod link;
 mod links;
 mod outages;
 mod outbox;
-mod permits;
 mod stuck;
 mod switchboard;
 #[cfg(test)]
@@ -64,6 +63,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_engine::Permits;
 use coracle_engine::core::{Consistency, Core, CoreConfig, CoreHandle};
 use coracle_engine::courier::Errand;
 use coracle_engine::env::Env;
@@ -73,7 +73,6 @@ use futures_channel::{mpsc, oneshot};
 use futures_util::future::{join3, select};
 
 use self::outages::{Outages, ProbeQueue};
-use self::permits::Permits;
 pub(super) use self::switchboard::Pause;
 pub use self::switchboard::Switchboard;
 use crate::App;
@@ -92,19 +91,19 @@ struct Couriers<E: ClientEnv> {
     election_timeout: Duration,
     outages: Outages,
     /// One permit for each running link.
-    slots: Permits,
+    slots: Permits<COURIERS_MAX>,
     /// A further permit for each courier that may keep its slot for as long as its link is busy.
     /// There are fewer of these than slots, so busy links cannot starve the others.
-    busy_slots: Permits,
+    busy_slots: Permits<BUSY_COURIERS_MAX>,
     /// One permit for each page of links with new turns that wait for slots.
-    new_pages: Permits,
+    new_pages: Permits<COURIER_PAGES_MAX>,
     /// One permit for each page of a sweep. These are separate, so that new turns need not queue
     /// behind whole pages of links that have failed before.
-    swept_pages: Permits,
+    swept_pages: Permits<COURIER_PAGES_MAX>,
     /// One permit for each batch of messages.
-    batches: Permits,
+    batches: Permits<COURIER_BATCHES_MAX>,
     /// One permit for each request of a shard's task to the catalog.
-    questions: Permits,
+    questions: Permits<COURIER_QUESTIONS_MAX>,
     /// The shards led here that have senders or targets.
     linked: RefCell<BTreeSet<ShardId>>,
     /// The shards that are due for a search for deleted senders and targets.
@@ -181,12 +180,12 @@ impl<E: ClientEnv> Couriers<E> {
             switchboard,
             election_timeout,
             outages,
-            slots: Permits::new(COURIERS_MAX),
-            busy_slots: Permits::new(BUSY_COURIERS_MAX),
-            new_pages: Permits::new(COURIER_PAGES_MAX),
-            swept_pages: Permits::new(COURIER_PAGES_MAX),
-            batches: Permits::new(COURIER_BATCHES_MAX),
-            questions: Permits::new(COURIER_QUESTIONS_MAX),
+            slots: Permits::default(),
+            busy_slots: Permits::default(),
+            new_pages: Permits::default(),
+            swept_pages: Permits::default(),
+            batches: Permits::default(),
+            questions: Permits::default(),
             linked: RefCell::default(),
             unsearched: RefCell::default(),
         };

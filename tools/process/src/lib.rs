@@ -1,14 +1,19 @@
 //! Child processes that never outlive their parent and write their output to a file.
 
-#![allow(unsafe_code, reason = "signals, and children that die with their parent")]
+#![allow(unsafe_code, reason = "a child sets its parent-death signal before `exec`")]
 
+use std::ffi::c_int;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Mutex, OnceLock, PoisonError};
+
+use nix::sys::prctl;
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::unistd::Pid;
 
 /// Number of trailing output lines to show.
 const LINES_SHOWN: usize = 60;
@@ -75,22 +80,21 @@ impl Process {
     ///
     /// # Panics
     /// Panics if the signal cannot be sent.
-    pub fn signal(&self, signal: libc::c_int) {
-        let id = libc::pid_t::try_from(self.child.id()).expect("a process id");
-        // SAFETY: a plain system call. The child is not reaped before `self` is dropped, so the ID
-        // still refers to it.
-        let result = unsafe { libc::kill(id, signal) };
-        assert_eq!(result, 0, "kill {}: {}", self.name, io::Error::last_os_error());
+    pub fn signal(&self, signal: c_int) {
+        let id = Pid::from_raw(self.child.id().cast_signed());
+        if let Err(error) = Signal::try_from(signal).and_then(|signal| kill(id, signal)) {
+            panic!("kill {}: {error}", self.name);
+        }
     }
 
     /// Suspends the process with SIGSTOP.
     pub fn pause(&self) {
-        self.signal(libc::SIGSTOP);
+        self.signal(Signal::SIGSTOP as c_int);
     }
 
     /// Resumes the process with SIGCONT.
     pub fn resume(&self) {
-        self.signal(libc::SIGCONT);
+        self.signal(Signal::SIGCONT as c_int);
     }
 
     /// Kills the process immediately, like `kill -9`.
@@ -123,28 +127,16 @@ impl Drop for Process {
 /// Unblocks all signals in the child and sets its parent-death signal. Runs between `fork` and
 /// `exec`, so it may only make system calls.
 fn die_with_parent() -> io::Result<()> {
-    // SAFETY: `none` is initialised by sigemptyset before it is read.
-    let unblocked = unsafe {
-        let mut none = std::mem::zeroed();
-        libc::sigemptyset(&raw mut none);
-        libc::pthread_sigmask(libc::SIG_SETMASK, &raw const none, std::ptr::null_mut())
-    };
-    if unblocked != 0 {
-        return Err(io::Error::from_raw_os_error(unblocked));
-    }
-    // SAFETY: a plain system call.
-    match unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
+    SigSet::empty().thread_set_mask()?;
+    prctl::set_pdeathsig(Signal::SIGKILL)?;
+    Ok(())
 }
 
 /// Spawns a child from a thread that lives as long as this program. Linux sends the parent-death
 /// signal when the *thread* that spawned the child exits, and test threads exit early.
 fn spawn(command: Command) -> io::Result<Child> {
     type Order = (Command, Sender<io::Result<Child>>);
-    static SPAWNER: OnceLock<Mutex<Sender<Order>>> = OnceLock::new();
-    let spawner = SPAWNER.get_or_init(|| {
+    static SPAWNER: LazyLock<Sender<Order>> = LazyLock::new(|| {
         let (orders, inbox) = channel::<Order>();
         std::thread::spawn(move || {
             for (mut command, answer) in inbox {
@@ -152,10 +144,10 @@ fn spawn(command: Command) -> io::Result<Child> {
                 let _ = answer.send(command.spawn());
             }
         });
-        Mutex::new(orders)
+        orders
     });
     let (answer, answered) = channel();
-    let sent = spawner.lock().unwrap_or_else(PoisonError::into_inner).send((command, answer));
+    let sent = SPAWNER.send((command, answer));
     let gone = || io::Error::other("the thread that starts programs has ended");
     sent.map_err(|_| gone())?;
     answered.recv().map_err(|_| gone())?

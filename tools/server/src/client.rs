@@ -16,7 +16,7 @@ use super::limits::{
 };
 use super::order::{Lanes, Path};
 use super::resp::Protocol;
-use super::signal::Signal;
+use super::waiter::Waiter;
 use super::watch::Watching;
 
 /// Metadata of a command that a connection has accepted.
@@ -144,10 +144,10 @@ pub(super) struct Client {
     /// Whether the connection's reading half is being polled.
     pub(super) is_reading: Cell<bool>,
     /// Wakes the connection's reading half while it waits for input.
-    pub(super) reader: Signal,
+    pub(super) reader: Waiter,
     /// Wakes the connection's reading half while it waits for pending replies to be sent.
-    pub(super) room: Signal,
-    pub(super) writer: Signal,
+    pub(super) room: Waiter,
+    pub(super) writer: Waiter,
 }
 
 impl Client {

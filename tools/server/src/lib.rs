@@ -59,10 +59,10 @@ mod order;
 mod refusal;
 pub mod resp;
 mod settings;
-mod signal;
 mod state;
 mod upgrade;
 mod usage;
+mod waiter;
 mod watch;
 
 #[cfg(test)]

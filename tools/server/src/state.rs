@@ -25,7 +25,7 @@ use super::metrics::CoreMetrics;
 use super::refusal;
 use super::resp::Protocol;
 use super::settings::Settings;
-use super::signal::Signal;
+use super::waiter::Waiter;
 use super::watch::Watches;
 
 /// Counters for `INFO`, since the server was started or `CONFIG RESETSTAT`.
@@ -93,7 +93,7 @@ pub(super) struct Shared<E: Env> {
     pub(super) clocks: Clocks,
     pub(super) clients: RefCell<BTreeMap<u64, Rc<Client>>>,
     /// Notified when a client leaves.
-    pub(super) client_left: Signal,
+    pub(super) client_left: Waiter,
     pub(super) next_client: Cell<u64>,
     pub(super) expiry: ExpiryPlan,
     /// Receive buffer memory beyond the buffers' initial size.
@@ -146,7 +146,7 @@ impl<E: Env> Shared<E> {
             run_id,
             clocks: Clocks::default(),
             clients: RefCell::default(),
-            client_left: Signal::default(),
+            client_left: Waiter::default(),
             next_client: Cell::new(1),
             expiry: ExpiryPlan::default(),
             read_bytes: Cell::new(0),

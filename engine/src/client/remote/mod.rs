@@ -358,7 +358,7 @@ impl ClientService {
                     Some(_) if !window.has_room_to_read(shard) => {
                         failed(Cause::Overloaded, None, &"this connection has too many readers")
                     }
-                    Some((read, filter)) => match self.reads.take() {
+                    Some((read, filter)) => match self.reads.try_take() {
                         None => failed(Cause::Overloaded, None, &"this core has too many readers"),
                         Some(permit) => {
                             let source = self.core.feed(shard, read);

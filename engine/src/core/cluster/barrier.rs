@@ -175,7 +175,7 @@ impl Barrier {
         repeats_trials: bool,
         then: impl FnOnce(Stages) + 'static,
     ) {
-        let Some(permit) = self.answers.take() else { return };
+        let Some(permit) = self.answers.try_take() else { return };
         let cores: Vec<_> = config.mailboxes.iter().cloned().map(RemoteCore::new).collect();
         let (clock, timeout) = (env.clone(), config.election_timeout);
         env.spawn(async move {

@@ -47,7 +47,7 @@ impl<D: Disk> Exclusions<D> {
         wanted.retain(|(shard, _)| !shards.contains(shard));
         wanted.extend(shards.into_iter().filter_map(|shard| Some((shard, version?))));
         wanted.retain(|(shard, _)| exists(*shard));
-        let (this, permit) = (self.clone(), self.writer.take());
+        let (this, permit) = (self.clone(), self.writer.try_take());
         Box::pin(async move {
             let _permit =
                 permit.ok_or(SettingError::Overloaded("other exclusions are being stored"))?;

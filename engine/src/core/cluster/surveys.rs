@@ -174,9 +174,10 @@ impl<E: Env> Surveys<'_, E> {
             Decision::Hold => return,
             Decision::Stay => None,
             Decision::Start(version) => Some((version, None)),
-            Decision::Switch if self.has_room() => {
-                Some((replica.machine().supported_version(), self.replicas.pacer().switches.take()))
-            }
+            Decision::Switch if self.has_room() => Some((
+                replica.machine().supported_version(),
+                self.replicas.pacer().switches.try_take(),
+            )),
             Decision::Switch => {
                 self.state.undecided.insert(replica.id);
                 None

@@ -142,7 +142,7 @@ impl Leader {
     }
 
     fn begin_switch(&mut self) {
-        let permit = self.shard.scratch.pacer.borrow().switches.take();
+        let permit = self.shard.scratch.pacer.borrow().switches.try_take();
         self.shard.begin_switch(2, permit);
     }
 

@@ -1,5 +1,8 @@
 //! A queue of log lines for stderr. A dedicated thread writes them, so that a blocked terminal,
 //! pipe or disk never stalls a core.
+//!
+//! `tracing-appender` has such a queue, but prints to stdout if it is full at exit. If both go to the
+//! same blocked pipe, the process would never exit.
 
 use std::io::{self, Write};
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! Reports the service state to systemd, as `Type=notify` requires.
+//!
+//! The `sd-notify` crate cannot send to a socket with an abstract name, which the protocol allows.
 
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;

@@ -8,8 +8,6 @@
 //!
 //! Exiting immediately is equivalent to a crash: no acknowledged write is lost.
 
-#![allow(unsafe_code, reason = "the signal mask")]
-
 use std::io;
 use std::process;
 use std::sync::Arc;
@@ -18,13 +16,15 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use nix::sys::signal::{SigSet, Signal};
+
 use super::log;
 
 /// A request to stop the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// The named signal asked the process to exit.
-    End(&'static str),
+    /// The signal asked the process to exit.
+    End(Signal),
     /// The process needs to restart itself.
     Restart,
 }
@@ -51,13 +51,13 @@ impl StopSignals {
         let is_awaited = awaited.clone();
         thread::Builder::new().name("signals".to_owned()).spawn(move || {
             let mut asked = false;
-            while let Ok(signal) = wait_for(&set) {
+            while let Ok(signal) = set.wait() {
                 if asked || !is_awaited.load(Ordering::SeqCst) {
-                    tracing::warn!("{}: exiting immediately", name_of(signal));
+                    tracing::warn!("{signal}: exiting immediately");
                     log::flush();
-                    process::exit(128 + signal); // as a shell reports it
+                    process::exit(128 + signal as i32); // as a shell reports it
                 }
-                asked = sender.send(Request::End(name_of(signal))).is_ok();
+                asked = sender.send(Request::End(signal)).is_ok();
             }
         })?;
         Ok(Self { requests, own, awaited })
@@ -78,8 +78,8 @@ impl StopSignals {
         self.requests.recv().map_err(io::Error::other)
     }
 
-    /// Waits up to `pause` for a stop signal and returns its name.
-    pub fn wait_for_end(&self, pause: Duration) -> Option<&'static str> {
+    /// Waits up to `pause` for a stop signal and returns it.
+    pub fn wait_for_end(&self, pause: Duration) -> Option<Signal> {
         match self.requests.recv_timeout(pause) {
             Ok(Request::End(signal)) => Some(signal),
             _ => None,
@@ -92,32 +92,10 @@ impl StopSignals {
     }
 }
 
-fn name_of(signal: libc::c_int) -> &'static str {
-    if signal == libc::SIGINT { "SIGINT" } else { "SIGTERM" }
-}
-
-/// Blocks the signals in this thread and the threads it spawns later, so that [`wait_for`] receives
-/// them.
-pub fn block() -> io::Result<libc::sigset_t> {
-    // SAFETY: `set` is initialised by sigemptyset before it is read; the other arguments are valid
-    // signals and pointers.
-    unsafe {
-        let mut set = std::mem::zeroed();
-        libc::sigemptyset(&mut set);
-        libc::sigaddset(&mut set, libc::SIGTERM);
-        libc::sigaddset(&mut set, libc::SIGINT);
-        match libc::pthread_sigmask(libc::SIG_BLOCK, &set, std::ptr::null_mut()) {
-            0 => Ok(set),
-            error => Err(io::Error::from_raw_os_error(error)),
-        }
-    }
-}
-
-fn wait_for(set: &libc::sigset_t) -> io::Result<libc::c_int> {
-    let mut signal = 0;
-    // SAFETY: the set is initialised, `signal` is a valid place for the result.
-    match unsafe { libc::sigwait(set, &mut signal) } {
-        0 => Ok(signal),
-        error => Err(io::Error::from_raw_os_error(error)),
-    }
+/// Blocks the signals in this thread and the threads it spawns later. Only the thread that waits for
+/// them receives them, so they interrupt no system call of a core.
+pub fn block() -> io::Result<SigSet> {
+    let set = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
+    set.thread_block()?;
+    Ok(set)
 }

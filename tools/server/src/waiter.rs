@@ -1,31 +1,19 @@
-//! Waiting for a condition that another task on the same core makes true.
+//! [`Waiter`]: lets one task wait for a condition that another task on the same core makes true.
 
-use std::cell::RefCell;
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::pin::pin;
-use std::task::{Poll, Waker};
+use std::task::Poll;
 
-/// Notifier for a single task that waits for a condition. The condition's state is stored
-/// elsewhere, in cells.
+use local_waker::LocalWaker;
+
+/// The single task that waits for a condition. The condition's state is stored elsewhere, in cells.
 #[derive(Debug, Default)]
-pub(super) struct Signal {
-    waker: RefCell<Option<Waker>>,
-}
+pub(super) struct Waiter(LocalWaker);
 
-impl Signal {
+impl Waiter {
     /// Wakes the waiting task so that it rechecks its condition.
     pub(super) fn notify(&self) {
-        let waker = self.waker.borrow_mut().take();
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-
-    fn remember(&self, waker: &Waker) {
-        let mut known = self.waker.borrow_mut();
-        if !known.as_ref().is_some_and(|known| known.will_wake(waker)) {
-            *known = Some(waker.clone());
-        }
+        self.0.wake();
     }
 
     /// Waits until `condition` holds.
@@ -34,7 +22,7 @@ impl Signal {
             if condition() {
                 return Poll::Ready(());
             }
-            self.remember(cx.waker());
+            self.0.register(cx.waker());
             Poll::Pending
         })
         .await;
@@ -51,7 +39,7 @@ impl Signal {
             if condition() {
                 return Poll::Ready(None);
             }
-            self.remember(cx.waker());
+            self.0.register(cx.waker());
             future.as_mut().poll(cx).map(Some)
         })
         .await
