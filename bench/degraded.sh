@@ -14,7 +14,7 @@ scratch
 start() { serve 27100 3 "$@" && pids[$1]=$!; }
 measure() { # state
   checked_load --addr 127.0.0.1:27110 --rate "$rate" --warmup 1 --seconds 3 |
-    jq -r --arg state "$1" '"\($state) \(.intended.p999_us | round / 1000) ms"' >>"$dir/runs"
+    jq -r --arg state "$1" '"\($state) \(.latency.p999_us | round / 1000) ms"' >>"$dir/runs"
   running "${pids[@]}"
 }
 

@@ -97,8 +97,8 @@ mod tests {
         embedded --flamegraph out.svg
         embedded --rate 100 --json b.json
         embedded --processes --sweep --html out.html --flamegraph out.svg
-        embedded --processes --rate 50 --kill-leader 1 --hdr-log out.hlog
-        embedded --processes --pause-leader 1 --pause-seconds 1
+        embedded --processes --rate 50 --fault kill-leader@1 --hdr-log out.hlog
+        embedded --processes --fault pause-leader@1 --pause-seconds 1
         embedded --no-floor --sweep --sweep-steps 6 --p99-ms 150 --html sweep.html
         embedded serve node.toml
         embedded serve node.toml --flamegraph out.svg

@@ -128,7 +128,7 @@ fn a_killed_leader_is_marked_with_its_outage() {
 
 #[test]
 fn a_paused_leader_is_marked_with_its_outage() {
-    outage_is_marked("--pause-leader 1 --pause-seconds 600", "paused", 'T');
+    outage_is_marked("--fault pause-leader@1 --pause-seconds 600", "paused", 'T');
 }
 
 /// Runs a load whose `options` put the leader's process into `state`, until commits resume.
@@ -144,7 +144,7 @@ fn outage_is_marked(options: &str, action: &str, state: char) {
     let passed = run.process.output().matches("/s  p50").count().max(1);
     run.wait_for_commits(passed as u64 + 2);
     let found = run.interrupt();
-    let (fault, seconds) = (&found["fault"], found["progress"].as_array().unwrap());
+    let (fault, seconds) = (&found["faults"][0], found["progress"].as_array().unwrap());
     assert_eq!((&fault["leader"], &fault["recovered"]), (&action.into(), &true.into()));
     let outage = fault["outage_seconds"].as_f64().unwrap();
     assert!(outage > 0.0, "{found}");
@@ -166,7 +166,7 @@ fn ctrl_c_reports_the_producers_results_so_far() {
     let mut run = Run::start(TOOL, dir.path(), line);
     run.wait_for_commits(1);
     let found = run.interrupt();
-    let committed = found["committed"].as_f64().unwrap();
+    let committed = found["ok"].as_f64().unwrap();
     assert!(committed > 0.0 && committed <= 201.0 * found["seconds"].as_f64().unwrap(), "{found}");
     assert!(run.process.output().contains("writes applied"));
 }
@@ -199,7 +199,7 @@ fn a_served_node_is_loaded_with_tls_and_its_death_fails_the_run() {
     for options in ["--batch 4", ""] {
         let mut run = load(&format!("{tls} --seconds 1 {options}"));
         let (code, found) = (run.exit_code(), run.json());
-        assert_eq!(code == 0, found["committed"] != 0, "{found}");
+        assert_eq!(code == 0, found["ok"] != 0, "{found}");
         assert_eq!((&found["shards"], &found["applied"]), (&2.into(), &found["committed_ever"]));
     }
 

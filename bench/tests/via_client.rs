@@ -16,7 +16,7 @@ fn run(options: &str) {
     assert!(dir.path().join("out").exists(), "{output:?}");
     let found: serde_json::Value =
         serde_json::from_slice(&std::fs::read(dir.path().join("out")).unwrap()).unwrap();
-    assert!(output.status.success() && found["committed"] == 160, "{output:?}");
+    assert!(output.status.success() && found["ok"] == 160, "{output:?}");
     assert_eq!((&found["failed"], &found["applied"]), (&0.into(), &found["committed_ever"]));
     assert_eq!(found["via"], "client");
     assert!(found["applied"].as_u64().unwrap() > 2, "more than the probes: {found}");

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use crate::report::{grouped, median, micros};
 
 /// Keys that are not compared: options, details, duplicates, and extremes that are mostly noise.
-const SKIPPED: [&str; 17] = [
+const SKIPPED: [&str; 18] = [
     "asked",
     "settings",
     "log_memory_mib",
@@ -20,6 +20,7 @@ const SKIPPED: [&str; 17] = [
     "parts",
     "methods",
     "median",
+    "service",
     "p90_us",
     "p999_us",
     "max_us",
@@ -165,10 +166,6 @@ fn visit(value: &Value, place: &Place, figures: &mut Figures) {
     }
     for (key, item) in object.iter().filter(|(key, _)| !SKIPPED.contains(&key.as_str())) {
         match (key.as_str(), item) {
-            // These repeat figures that earlier releases have only under the other name.
-            ("per_second", _) if object.contains_key("commits_per_second") => {}
-            ("latency", _) if object.contains_key("service") => {}
-            ("fault", _) if object.contains_key("faults") => {}
             ("rounds", Value::Array(rounds)) => visit_rounds(rounds, place, figures),
             ("seconds", Value::Array(times)) => {
                 let samples = times.iter().filter_map(Value::as_f64).collect();
@@ -200,11 +197,10 @@ fn visit_sweep(sweep: &Value, place: &Place, figures: &mut Figures) {
     }
 }
 
-/// Adds the outage of each fault. The first has the name of the only fault of earlier releases.
+/// Adds the outage of each fault.
 fn add_outages(run: &Value, place: &Place, figures: &mut Figures) {
     for (number, fault) in (1..).zip(run["faults"].as_array().into_iter().flatten()) {
-        let name = if number == 1 { "fault".to_owned() } else { format!("fault {number}") };
-        let place = place.enter(&name);
+        let place = place.enter(&format!("fault {number}"));
         visit(fault, &place, figures);
         if let Some(outage) = figures.get_mut(&place.enter("outage_seconds").name) {
             outage.resolution = Some(OUTAGE_RESOLUTION_SECONDS);
@@ -252,14 +248,11 @@ fn add_timeline(run: &Value, place: &Place, figures: &mut Figures) {
             figure.samples = samples;
         }
     };
-    for key in ["per_second", "commits_per_second"] {
-        set(place.enter(key), seconds().filter_map(|second| second["ok"].as_f64()).collect());
-    }
-    let latency = ["intended", "service", "latency"].into_iter().find(|key| run[key].is_object());
-    let Some(latency) = latency else { return };
+    let rates = seconds().filter_map(|second| second["ok"].as_f64());
+    set(place.enter("per_second"), rates.collect());
     for key in ["p50_us", "p99_us"] {
         let samples = seconds().filter_map(|second| second[key].as_f64()).filter(|us| *us > 0.0);
-        set(place.enter(latency).enter(key), samples.collect());
+        set(place.enter("latency").enter(key), samples.collect());
         for kind in ["write_latency", "read_latency"] {
             let samples = seconds().filter_map(|second| second[kind][key].as_f64());
             set(place.enter(kind).enter(key), samples.collect());

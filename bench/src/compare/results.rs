@@ -67,7 +67,7 @@ pub struct Results {
     pub figures: Figures,
     /// The options that the file records, by name.
     pub options: BTreeMap<String, String>,
-    /// The environment, which older versions did not record.
+    /// The environment, if the file records it.
     pub environment: Option<Environment>,
     /// The number of requests that failed.
     pub failed_requests: u64,
@@ -108,8 +108,8 @@ impl Results {
     }
 }
 
-/// Returns the reason why `run` failed. Older files, and those that went through a pipe, have no
-/// `error`, so the counts are checked as well.
+/// Returns the reason why `run` failed. Results that went through a pipe have no `error`,
+/// so the counts are checked as well.
 fn failure(run: &Value) -> Option<String> {
     if let Some(error) = run["error"].as_str() {
         return Some(error.to_owned());
@@ -153,7 +153,7 @@ fn arguments(command_line: &[String]) -> String {
         } else if word.starts_with("--") {
             let value = words.next_if(|next| !next.starts_with("--"));
             groups.push(value.map_or(word.to_owned(), |value| format!("{word} {}", quoted(value))));
-        } else if !["scenario", "tiers"].contains(&word) {
+        } else {
             groups[0] += &format!(" {}", quoted(word));
         }
     }

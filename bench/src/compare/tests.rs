@@ -12,8 +12,8 @@ fn load(seconds: &[u64], p99_us: f64) -> Value {
     let progress = Vec::from_iter(seconds.iter().map(|ok| json!({"ok": ok, "p99_us": p99_us})));
     json!({
         "asked": {"clients": 64}, "seconds": seconds.len(), "ok": ok, "errors": {},
-        "per_second": ok / seconds.len() as u64, "intended": null, "violations": null,
-        "service": {"count": ok, "p99_us": p99_us, "max_us": ok}, "progress": progress,
+        "per_second": ok / seconds.len() as u64, "violations": null,
+        "latency": {"count": ok, "p99_us": p99_us, "max_us": ok}, "progress": progress,
     })
 }
 
@@ -42,7 +42,7 @@ fn warnings_of(a: &Value, b: &Value) -> String {
 fn a_regression_exceeds_the_threshold_and_the_noise() {
     let against = |b: Value| regressions(&steady(), &b);
     assert_eq!(against(load(&[800, 810, 790, 800], 500.0)), ["per_second"]);
-    assert_eq!(against(load(&[2000; 4], 600.0)), ["service.p99_us"]);
+    assert_eq!(against(load(&[2000; 4], 600.0)), ["latency.p99_us"]);
     assert_eq!(against(load(&[950; 4], 100.0)), [""; 0], "within the threshold");
     let unsteady = load(&[400, 1200, 500, 1100], 500.0);
     assert_eq!(regressions(&load(&[600, 1400, 700, 1300], 500.0), &unsteady), [""; 0], "noise");
@@ -81,8 +81,8 @@ fn each_format_is_understood_and_baselines_are_not_judged() {
             "failover.seconds",
         ),
         (
-            |x| json!({"commits_per_second": 9.0 / x, "floor": {"commits_per_second": 9.0 / x}}),
-            "commits_per_second",
+            |x| json!({"per_second": 9.0 / x, "floor": {"commits_per_second": 9.0 / x}}),
+            "per_second",
         ),
         (
             |x| json!({"rows": [{"case": "4 KiB", "raw": {"p50_us": x}, "wal": {"p50_us": x}}]}),
@@ -205,6 +205,6 @@ fn outages_are_compared_by_position_with_or_without_a_sweep() {
             with(base.clone(), "faults", json!(faults))
         };
         let found = regressions(&run([0.01, 0.002, 1.0]), &run([0.72, 0.004, 2.0]));
-        assert_eq!(found, ["fault 3.outage_seconds", "fault.outage_seconds"]);
+        assert_eq!(found, ["fault 1.outage_seconds", "fault 3.outage_seconds"]);
     }
 }

@@ -20,10 +20,6 @@ pub struct FaultArgs {
     #[arg(long, value_name = "N", help_heading = "Faults")]
     #[arg(value_parser = value_parser!(u32).range(1..))]
     pause_seconds: Option<u32>,
-    #[arg(long, hide = true, value_parser = value_parser!(u32).range(1..))]
-    kill_leader: Option<u32>,
-    #[arg(long, hide = true, value_parser = value_parser!(u32).range(1..))]
-    pause_leader: Option<u32>,
 }
 
 /// An action, and the second of the measurement after which it is due.
@@ -63,10 +59,7 @@ impl FromStr for Fault {
 impl FaultArgs {
     /// Returns the faults, ordered by time.
     pub fn list(&self) -> Vec<Fault> {
-        let at = |second: Option<u32>, action| Some(Fault { second: second?.into(), action });
         let mut all = self.fault.clone();
-        all.extend(at(self.kill_leader, Action::KillLeader));
-        all.extend(at(self.pause_leader, Action::PauseLeader));
         all.sort_by_key(|fault| fault.second);
         all
     }
@@ -125,15 +118,15 @@ mod tests {
     #[test]
     fn faults_that_cannot_work_are_refused() {
         for (processes, options, advice) in [
-            (0, "--kill-leader 3", "--fault 'run@3:COMMAND'"),
-            (1, "--kill-leader 3", "--nodes 3"),
-            (3, "--kill-leader 3 --fault kill-leader@6", "--nodes 5"),
-            (3, "--kill-leader 3 --fault restart@2", "an earlier kill-leader"),
-            (3, "--kill-leader 3 --pause-seconds 2", "needs --fault pause-leader"),
-            (3, "--pause-leader 10", "--seconds 10"),
-            (1, "--pause-leader 5", "--pause-seconds"),
-            (1, "--pause-leader 5 --pause-seconds 4", "accepted"),
-            (3, "--fault kill-leader@7 --fault restart@5 --kill-leader 2", "accepted"),
+            (0, "--fault kill-leader@3", "--fault 'run@3:COMMAND'"),
+            (1, "--fault kill-leader@3", "--nodes 3"),
+            (3, "--fault kill-leader@3 --fault kill-leader@6", "--nodes 5"),
+            (3, "--fault kill-leader@3 --fault restart@2", "an earlier kill-leader"),
+            (3, "--fault kill-leader@3 --pause-seconds 2", "needs --fault pause-leader"),
+            (3, "--fault pause-leader@10", "--seconds 10"),
+            (1, "--fault pause-leader@5", "--pause-seconds"),
+            (1, "--fault pause-leader@5 --pause-seconds 4", "accepted"),
+            (3, "--fault kill-leader@7 --fault restart@5 --fault kill-leader@2", "accepted"),
             (0, "--fault run@1:true", "accepted"),
         ] {
             let args: FaultArgs = parse(["test"].into_iter().chain(options.split(' ')));

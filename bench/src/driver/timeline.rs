@@ -17,8 +17,6 @@ pub struct Second {
     /// The reads among the successful requests.
     pub reads: u64,
     pub failed: u64,
-    /// The name of `failed` in earlier results of `load`.
-    errors: u64,
     pub p50_us: Option<f64>,
     pub p99_us: Option<f64>,
     pub max_us: Option<f64>,
@@ -57,7 +55,6 @@ impl Second {
             ok,
             reads,
             failed,
-            errors: failed,
             p50_us,
             p99_us,
             max_us,

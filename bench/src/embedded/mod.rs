@@ -321,7 +321,7 @@ mod tests {
         ] {
             let load = "--nodes 1 --shards 3 --in-flight 10 --requests 40 --seconds 600 --warmup 0";
             let found = run_to_json(run, &format!("{load} --no-floor {options}"));
-            assert!(found["committed"] == 40 && found[key].to_string().contains(value), "{found}");
+            assert!(found["ok"] == 40 && found[key].to_string().contains(value), "{found}");
             assert_eq!(found["value_bytes"], if found["via"] == "typed" { 2 } else { 256 });
             // Each shard commits a probe before the load begins.
             assert_eq!(found["applied"], 43 - found["reads"].as_u64().unwrap(), "{found}");

@@ -78,7 +78,7 @@ impl Outcome {
     ) -> Self {
         let compare = |floor: Rate| Comparison {
             rate: floor,
-            share: common.rate.commits_per_second / floor.commits_per_second,
+            share: common.results.per_second / floor.commits_per_second,
         };
         let raw = raw.map(Baseline::summary);
         Self {
@@ -115,7 +115,7 @@ impl Outcome {
         if let Some(Comparison { rate, share }) = self.floor {
             page::throughput("commits", self.common.results.per_second, rate.commits_per_second);
             rows.push(("floor: commits/s", three_digits(rate.commits_per_second)));
-            rows.push(("floor: processor time per commit", rate.cost()));
+            rows.push(("floor: processor time per commit", measure::cost(rate.cpu_us_per_commit)));
             rows.push(("share of the floor", format!("{share:.2}")));
         }
         rows.push(("writes acknowledged", grouped(self.common.committed_ever)));

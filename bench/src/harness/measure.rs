@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::check;
 use super::options::RunArgs;
 use super::site::Site;
-use crate::driver::{Driver, Injected, Load, Mark, Plan, Results, total};
+use crate::driver::{Driver, Load, Mark, Plan, Results, total};
 use crate::frame::Fallible;
 use crate::interrupt;
 use crate::latency::LatencySummary;
@@ -29,12 +29,11 @@ impl Rate {
         let commits_per_second = commits as f64 / elapsed.as_secs_f64().max(1e-9);
         Self { commits_per_second, cpu_us_per_commit: (commits > 0).then_some(cost) }
     }
+}
 
-    /// Returns the cost as text.
-    pub fn cost(self) -> String {
-        self.cpu_us_per_commit
-            .map_or("unknown".to_owned(), |us| crate::report::three_digits(us) + " us")
-    }
+/// Formats the processor time of a request.
+pub fn cost(cpu_us: Option<f64>) -> String {
+    cpu_us.map_or("unknown".to_owned(), |us| crate::report::three_digits(us) + " us")
 }
 
 /// The results of an application's run.
@@ -59,18 +58,14 @@ pub struct Outcome {
     read_percent: u8,
     #[serde(flatten)]
     pub results: Results,
-    /// The earlier name of `ok`. It includes reads, as `rate` does.
-    committed: u64,
-    #[serde(flatten)]
-    pub rate: Rate,
+    /// Processor time per request, summed over all nodes and the load generator.
+    cpu_us_per_commit: Option<f64>,
     /// The part of `ok` for which a typed machine returned `Err`.
     machine_errors: u64,
     /// Writes that were acknowledged during the whole run.
     pub committed_ever: u64,
     /// Writes that were not acknowledged, but may have been applied.
     pub unknown_outcomes: u64,
-    /// The first of the faults.
-    fault: Option<Injected>,
     /// With `--check`, the lowest number of equal replicas of a shard.
     copies_min: Option<usize>,
 }
@@ -119,8 +114,7 @@ fn add_other_processes(site: &Site, used: &mut Duration, mut mark: Mark) -> Mark
 impl Outcome {
     fn new(args: &RunArgs, site: &Site, shards: &[ShardId], results: Results) -> Self {
         let is_own = !matches!(site, Site::Remote(_));
-        let mut rate = Rate::new(results.ok, results.stats.elapsed, results.stats.processor_time);
-        rate.cpu_us_per_commit = rate.cpu_us_per_commit.filter(|_| is_own);
+        let rate = Rate::new(results.ok, results.stats.elapsed, results.stats.processor_time);
         Self {
             cluster: match site {
                 Site::InProcess(_) => "in-process",
@@ -137,12 +131,10 @@ impl Outcome {
             in_flight: args.in_flight,
             batch: args.batch,
             read_percent: args.read_percent,
-            committed: results.ok,
-            rate,
+            cpu_us_per_commit: rate.cpu_us_per_commit.filter(|_| is_own),
             machine_errors: results.stats.negative,
             committed_ever: results.whole.acknowledged,
             unknown_outcomes: results.whole.unknown,
-            fault: results.faults.first().cloned(),
             copies_min: None,
             results,
         }
@@ -176,7 +168,7 @@ impl Outcome {
         let batches = self.batch.map_or(String::new(), |batch| format!(" in batches of {batch}"));
         let kind = self.of_kind();
         let load = format!("{shards} shard(s){kind}, {commands}{in_flight} in flight{batches}");
-        let mut rows = vec![("processor time per request", self.rate.cost())];
+        let mut rows = vec![("processor time per request", cost(self.cpu_us_per_commit))];
         if self.machine_errors > 0 {
             rows.push((
                 "answered with an error of the state machine",

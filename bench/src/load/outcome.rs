@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::findings::Findings;
 use super::mix::{Distribution, Shares};
 use super::setup::Setup;
-use crate::driver::{Counts, Results};
+use crate::driver::Results;
 use crate::frame::Fallible;
 use crate::latency::LatencySummary;
 use crate::report::grouped;
@@ -57,16 +57,11 @@ pub struct Outcome {
     /// Requests without an outcome at the end. They are part of `errors`.
     pub unfinished: u64,
     tool_cpu_seconds: f64,
-    // The earlier names of `latency` in an open loop, `retries` and `generator`.
-    pub intended: Option<LatencySummary>,
-    pub notices: Counts,
-    pub generator_busy: f64,
-    pub is_generator_bound: bool,
 }
 
 impl Outcome {
     pub fn new(setup: &Setup, results: Results) -> Self {
-        let Results { stats, rate, latency, generator, .. } = &results;
+        let Results { stats, rate, latency, .. } = &results;
         Self {
             asked: Asked::new(setup, rate.filter(|_| results.sweep.is_none())),
             findings: Findings::new(setup, &results),
@@ -76,10 +71,6 @@ impl Outcome {
             unsent: stats.latencies.unsent.len(),
             unfinished: stats.unfinished,
             tool_cpu_seconds: stats.processor_time.as_secs_f64(),
-            intended: rate.map(|_| latency.clone()),
-            notices: stats.retries.clone(),
-            generator_busy: generator.busy,
-            is_generator_bound: generator.is_bottleneck,
             results,
         }
     }

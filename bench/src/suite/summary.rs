@@ -49,7 +49,7 @@ impl Round {
             p99_us: us("p99_us"),
             p999_us: us("p999_us"),
             cpu_us_per_commit: found["cpu_us_per_commit"].as_f64(),
-            outage_seconds: found["fault"]["outage_seconds"].as_f64(),
+            outage_seconds: found["faults"][0]["outage_seconds"].as_f64(),
         })
     }
 }
@@ -133,7 +133,7 @@ impl<'a> Line<'a> {
                         page::latency("p99", second, us);
                     }
                 }
-                let time = |key| run["fault"][key].as_f64();
+                let time = |key| run["faults"][0][key].as_f64();
                 page::mark(time("outage_from")?, time("outage_to")?, self.name);
             }
             Topic::Log | Topic::Reads | Topic::Store | Topic::Feeds => {}
@@ -196,7 +196,7 @@ mod tests {
     fn a_row_shows_rounded_medians_beside_its_baselines_and_its_command() {
         let runs = [3018, 1800, 2012].map(|rate| {
             let floor = json!({"commits_per_second": 8000});
-            json!({"commits_per_second": rate, "floor": floor, "latency": {"p50_us": rate}})
+            json!({"per_second": rate, "floor": floor, "latency": {"p50_us": rate}})
         });
         let (part, openraft) = (&PARTS[1], vec![json!({"commits_per_second": 1000})]);
         let outcome =

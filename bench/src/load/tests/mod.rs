@@ -145,7 +145,7 @@ fn moved_is_followed_and_the_map_is_refreshed() {
     let outcome = measure(&[a.address], options);
     assert_eq!(outcome.results.ok, 20_000, "{outcome:?}");
     assert!(outcome.results.errors.is_empty(), "{outcome:?}");
-    let moved = outcome.notices["MOVED, followed"];
+    let moved = outcome.results.retries["MOVED, followed"];
     assert!(moved > 0 && moved < 2_000, "each slot moves once, not each request: {outcome:?}");
     assert!(b.commands() > 5_000, "half of the clients belong to B: {}", b.commands());
     outcome.verdict().unwrap();
@@ -162,7 +162,7 @@ fn two_servers_that_point_at_each_other_are_given_up() {
     assert_eq!(outcome.results.ok, 0);
     let errors: Vec<_> = outcome.results.errors.iter().collect();
     assert_eq!(errors, [(&"gave up: refused or unreachable for too long".to_owned(), &1)]);
-    assert!(outcome.notices["MOVED, followed"] < 1_000, "{outcome:?}");
+    assert!(outcome.results.retries["MOVED, followed"] < 1_000, "{outcome:?}");
     assert!(matches!(cause(outcome.verdict()), LoadError::Outage(_)));
 }
 
@@ -174,8 +174,8 @@ fn refused_for_now_is_tried_again() {
     ]);
     let outcome = measure(&[server.address], "--clients 1 --requests 10");
     assert_eq!(outcome.results.ok, 10, "{outcome:?}");
-    assert_eq!(outcome.notices["CLUSTERDOWN, retried"], 1);
-    assert_eq!(outcome.notices["TRYAGAIN, retried"], 1);
+    assert_eq!(outcome.results.retries["CLUSTERDOWN, retried"], 1);
+    assert_eq!(outcome.results.retries["TRYAGAIN, retried"], 1);
     assert_eq!(server.commands(), 12);
 }
 
@@ -286,7 +286,7 @@ fn an_open_loop_keeps_its_schedule_and_counts_the_wait_for_a_stalled_server() {
     let outcome = measure(&[server.address], options);
     assert_eq!(outcome.results.ok, 300, "{outcome:?}");
     assert!(outcome.results.seconds >= 0.299, "the schedule spans 299 intervals: {outcome:?}");
-    let intended = outcome.intended.as_ref().unwrap();
+    let intended = &outcome.results.latency;
     // Only one request in 300 is slow to serve, but every request that was due during its 200 ms
     // was delayed.
     assert!(intended.max_us >= 200_000.0 && intended.p90_us > 50_000.0, "{outcome:?}");
@@ -302,7 +302,7 @@ fn an_overloaded_open_loop_says_what_it_could_not_send() {
     let outcome = measure(&[server.address], "--single --clients 1 --rate 10000 --seconds 0.5");
     assert!(outcome.results.ok <= 26, "{outcome:?}");
     assert!(outcome.unsent >= 4_900, "{outcome:?}");
-    let intended = outcome.intended.as_ref().unwrap();
+    let intended = &outcome.results.latency;
     assert!(intended.count >= 4_900 && intended.p50_us > 100_000.0, "{outcome:?}");
 }
 

@@ -21,7 +21,7 @@ fn a_frozen_server_fails_the_run_and_every_due_request_is_counted() {
         100,
         "{outcome:?}"
     );
-    assert_eq!(outcome.intended.as_ref().unwrap().count, 100);
+    assert_eq!(outcome.results.latency.count, 100);
     outcome.findings.examine(&setup, &outcome.results);
     assert!(outcome.findings.outage.is_some() && outcome.verdict().is_err(), "{outcome:?}");
 }
@@ -113,7 +113,8 @@ fn the_generator_is_the_bottleneck_only_if_it_is_busy() {
         Act::Serve
     });
     let (_, outcome) = execute_args(&arguments(&[server.address], "--clients 1 --requests 2"));
-    assert!(outcome.generator_busy > 0.0 && !outcome.is_generator_bound, "{outcome:?}");
+    let generator = outcome.results.generator;
+    assert!(generator.busy > 0.0 && !generator.is_bottleneck, "{outcome:?}");
 }
 
 #[test]
