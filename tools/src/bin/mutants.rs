@@ -5,6 +5,7 @@
 //! tested, or if the unmodified product fails.
 
 use std::collections::BTreeSet;
+use std::io::{self, Write as _};
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -127,12 +128,14 @@ fn main() -> ExitCode {
         }
     };
     if options.list {
-        for Chosen { mutant, killer, .. } in chosen {
-            let killer = killer.map_or_else(String::new, |killer| format!(" [{killer}]"));
-            let part = format!("{:?}", mutant.part);
-            println!("{:<28} {part:<8} {}{killer}", mutant.name, mutant.what);
-        }
-        return ExitCode::SUCCESS;
+        return match list(&chosen) {
+            // The reader may stop early, as `head` does.
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                eprintln!("cannot print the list: {error}");
+                ExitCode::FAILURE
+            }
+            _ => ExitCode::SUCCESS,
+        };
     }
     match run(&options, &all, &chosen) {
         Ok(true) => ExitCode::SUCCESS,
@@ -142,6 +145,16 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn list(chosen: &[Chosen]) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    for Chosen { mutant, killer, .. } in chosen {
+        let killer = killer.as_ref().map_or_else(String::new, |killer| format!(" [{killer}]"));
+        let part = format!("{:?}", mutant.part);
+        writeln!(out, "{:<28} {part:<8} {}{killer}", mutant.name, mutant.what)?;
+    }
+    Ok(())
 }
 
 fn choose(Options { only, with, .. }: &Options, all: &[Mutant]) -> Result<Vec<Chosen>, String> {
