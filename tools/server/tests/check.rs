@@ -293,6 +293,9 @@ fn insecure_is_set_by_flag_environment_and_file_in_that_order() {
         // The same words are a warning or an error.
         let (Ok(output) | Err(output)) = checked;
         assert!(output.contains("the peer port on 127.0.0.1 gives data without a"), "{output}");
+        for flag in ["--tls-dir", "--requirepass-file"] {
+            assert!(starts || output.contains(flag), "{output}");
+        }
     }
 }
 

@@ -10,6 +10,7 @@ mod serve;
 mod signals;
 mod trim;
 
+use std::error::Error;
 use std::panic;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use clap::{Parser, Subcommand};
 use coracle::ConfigFile;
 use coracle::admin::AdminOptions;
+use coracle::error::{ConfigError, StartError};
 use coracle_engine::core::is_panic_contained;
 use coracle_server::manual::Generate;
 
@@ -80,7 +82,18 @@ pub fn run() -> ExitCode {
     log::flush();
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(&error.to_string()),
+        Err(error) => fail(&explain(&*error)),
+    }
+}
+
+/// Returns the text of `error`, with the flags that remove its cause.
+fn explain(error: &(dyn Error + 'static)) -> String {
+    match error.downcast_ref() {
+        Some(StartError::Config(ConfigError::OpenPorts(_))) => format!(
+            "{error}. To close the ports, pass this node's certificates with --tls-dir, and a \
+             password for clients with --requirepass-file"
+        ),
+        _ => error.to_string(),
     }
 }
 
