@@ -147,17 +147,23 @@ pub use self::{
 
 /// The errors of nodes and clients.
 ///
-/// | call | error |
-/// |---|---|
-/// | any call of a [`Shard`] | [`Error`] |
-/// | [`NodeBuilder::start`] | [`StartError`](error::StartError) |
-/// | [`NodeHandle::propose`] | [`ProposeError`](error::ProposeError) |
-/// | [`NodeHandle::propose_batch`] | [`BatchError`](error::BatchError) |
-/// | [`NodeHandle::query`] | [`QueryError`](error::QueryError) |
-/// | other calls of a [`Client`] | [`ClientError`](error::ClientError) |
-/// | any call of a [`Producer`] | [`ProducerError`](error::ProducerError) |
+/// | calls | error | its typed causes |
+/// |---|---|---|
+/// | of a [`Shard`] | [`Error`]; [`KindError`] adds the shard when following a whole kind | `ClientError`, the machine's own error |
+/// | of a [`Client`] | [`ClientError`](error::ClientError) | [`versions::Refusal`] |
+/// | of a [`Producer`] | [`ProducerError`](error::ProducerError) | `ClientError` |
+/// | [`NodeHandle::propose`] | [`ProposeError`](error::ProposeError) | [`versions::Refusal`] |
+/// | [`NodeHandle::query`], [`NodeHandle::shard_status`] | [`QueryError`](error::QueryError) | |
+/// | that propose a [`Batch`] | [`BatchError`](error::BatchError) | `ProposeError` or `ClientError` |
+/// | that administer a node: members, leaders, snapshots, comparisons, settings and the balancer | [`AdminError`](error::AdminError) | `ReconfigureRefusal`, `TransferRefusal`, `ProposeError` |
+/// | that read or check settings | [`ConfigError`](error::ConfigError) | |
+/// | that start a node | [`StartError`](error::StartError) | `ConfigError`, `CredentialsError`, `DataDirError`, `OpenError`, `PreflightError`, `ResolveError`, `RuntimeError` |
+/// | of [`backup`] | [`BackupError`](backup::BackupError) | |
 ///
-/// The other types are causes of these errors, or belong to administrative calls.
+/// Functions that only load [TLS files](tls) return the cause `CredentialsError` itself. The modules
+/// [`wal`], `store` and [`testing`] have their own errors, and so do the calls between Coracle and a
+/// [machine on bytes](on_bytes). Every error can gain variants, so end a `match` with a wildcard.
+/// Messages are for people: decide by the variant.
 ///
 /// # Retrying a proposal
 /// A proposal through a [`NodeHandle`] that fails may still have been applied.
@@ -167,11 +173,13 @@ pub use self::{
 /// | `NotLeader { leader }` | no | send it to `leader`; if none is known, retry after a short pause |
 /// | `Overloaded` | no | retry later; a proposal is refused immediately when a limit is reached |
 /// | `NoSpace` | no | the disk is full |
-/// | `OUT_OF_MEMORY`, a kind of `Overloaded` | no | delete data, or raise the [memory limit](NodeBuilder::memory_limit) |
+/// | `OutOfMemory` | no | delete data, or raise the [memory limit](NodeBuilder::memory_limit) |
+/// | `LogFull` | no | trim the feed, or raise its [retention](logs::Retention) |
 /// | `TooLarge` | no | the payload exceeds 1,088 KiB |
 /// | `OutcomeUnknown` | **perhaps** | leadership was lost while the proposal was in flight. Read the state before you retry, or use a [`Shard`] |
 /// | `Stopped { in_log }` | perhaps, if `in_log` is set | this replica has stopped and no other leader is known; `reason` says why |
-/// | `Stopped`, and `rejection()` is `Some` | perhaps, but it has no effect | only this request failed, as with `ClientError::Rejected`; fix the request |
+/// | `Deleted { in_log }` | perhaps, if `in_log` is set | the shard is gone; one that is created with its name has another id |
+/// | `Rejected` | perhaps, but it has no effect | only this request failed, as with `ClientError::Rejected`; fix the request |
 /// | `StorageFailed` | no | this core's log failed; repair the disk, then restart the node |
 /// | `ShuttingDown`, `UnknownShard` | no | use another node; check the shard number |
 ///
@@ -179,21 +187,18 @@ pub use self::{
 /// proposal twice. `outcome_is_unknown()` returns whether the proposal may already have been applied.
 ///
 /// **`QueryError`** has the same variants where they make sense, plus `TooStale`. A query changes
-/// nothing, so it is always safe to retry, but retrying does not help after a `rejection()`.
+/// nothing, so it is always safe to retry, but retrying does not help after `Rejected`.
 ///
-/// Of the administrative errors, only `ReconfigureError::OutcomeUnknown` and `TransferError::Lost`
-/// leave the outcome unknown. In those cases, check `shard_status` on the leader once
-/// `configuration_committed` is true, and repeat the call if necessary.
+/// **`AdminError`** has the same two methods. If the outcome of a change of membership or of a transfer
+/// is unknown, check `shard_status` on the leader once `configuration_committed` is true, and repeat the
+/// call if necessary.
 pub mod error {
-    pub use coracle_engine::core::{OpenError, ReplayError, SettingError};
+    pub use coracle_engine::core::{OpenError, ReplayError};
     pub use coracle_engine::raft::{
         ReconfigureRefusal, StartError as ReplicaStartError, TransferRefusal,
     };
     pub use coracle_engine::snapshot::OpenError as SnapshotOpenError;
-    pub use coracle_engine::{
-        AddMemberError, BatchError, ProposeError, QueryError, ReconfigureError, RemoveMemberError,
-        SnapshotRequestError, TransferError,
-    };
+    pub use coracle_engine::{AdminError, BatchError, ProposeError, QueryError};
 
     #[doc(inline)]
     pub use crate::{
@@ -203,7 +208,7 @@ pub mod error {
         io::runtime::{ResolveError, RuntimeError},
         io::uring::UnknownSyncMethod,
         node::StartError,
-        node::config::{ConfigError, ConfigFileError},
+        node::config::ConfigError,
         node::data_dir::DataDirError,
     };
 }
@@ -396,12 +401,13 @@ pub mod administration {
     /// cluster with one call. The balancer is off until you switch it on.
     ///
     /// ```no_run
+    /// use coracle::error::AdminError;
     /// use coracle::membership::MemberRecord;
-    /// use coracle::placement::{BalancerError, Change};
+    /// use coracle::placement::Change;
     /// use coracle::{NodeHandle, NodeId};
     ///
     /// /// Replaces node 1 with node 4, which was started with `Config::join`.
-    /// async fn replace(node: &NodeHandle) -> Result<(), BalancerError> {
+    /// async fn replace(node: &NodeHandle) -> Result<(), AdminError> {
     ///     let balancer = node.balancer();
     ///     balancer.change(Change::new().replicas(3).enabled(true)).await?;
     ///     let new = MemberRecord::at(NodeId(4), "10.0.0.4", 8000);
@@ -411,8 +417,8 @@ pub mod administration {
     /// ```
     pub mod placement {
         pub use coracle_engine::placement::{
-            Action, Activity, BalancerError, Change, Liveness, Node, NodeLoad, NodeRole, Obstacle,
-            Plan, Reason, Settings, Status, Step, Zone,
+            Action, Activity, Change, Liveness, Node, NodeLoad, NodeRole, Obstacle, Plan, Reason,
+            Settings, Status, Step, Zone,
         };
 
         #[doc(inline)]

@@ -26,10 +26,7 @@ pub struct TlsArgs {
 impl TlsArgs {
     /// Reads the files that the flags name. Returns `None` for plain text.
     pub fn connector(&self) -> Result<Option<Connector>, CredentialsError> {
-        let error = |path: &Path, reason: &str| CredentialsError {
-            path: path.into(),
-            reason: reason.into(),
-        };
+        let error = |path: &Path, reason: &str| CredentialsError::new(path, reason);
         match (&self.tls_ca, self.tls_cert.as_deref(), self.tls_key.as_deref()) {
             (_, None, Some(key)) => Err(error(key, "--tls-key needs --tls-cert")),
             (None, Some(cert), _) => Err(error(cert, "--tls-cert needs --tls-ca")),

@@ -6,8 +6,16 @@ use crate::limits::MEMBERS_MAX;
 use crate::raft::{ReconfigureRefusal, TransferRefusal};
 use crate::{NodeId, ShardId};
 
+/// Why a replica of a deleted shard takes no requests.
+pub const DELETED: &str = "the shard was deleted";
+
+/// Why a proposal fails with [`ProposeError::OutOfMemory`].
+pub(crate) const MEMORY_IS_FULL: &str = "out of memory: a replica of the shard has reached its \
+    memory limit; delete data or raise the limit";
+
 /// An error from a proposal.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ProposeError {
     /// This replica is not the shard's leader. The proposal is not in the log, so it is safe to
     /// send it to `leader`, or to retry if no leader is known.
@@ -21,6 +29,30 @@ pub enum ProposeError {
     /// A limit was reached; the proposal was refused before it entered the log. Try again later.
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
+    /// The proposal adds data, and a replica of the shard has reached its [memory
+    /// limit](crate::MemoryLimit). The proposal is not in the log.
+    #[error("overloaded: {MEMORY_IS_FULL}; try again later")]
+    OutOfMemory,
+    /// The shard's log has reached the size at which its retention refuses proposals. The proposal is
+    /// not in the log.
+    #[error(
+        "overloaded: the log of this shard has reached its retention limit; trim it or raise the \
+         limit; try again later"
+    )]
+    LogFull,
+    /// The leader's [check](crate::versions::Schema::check) kept the command out of the log, the
+    /// state machine dropped it as malformed, or [`read`](crate::StateMachine::read) panicked. The
+    /// request had no effect, and the replica keeps serving.
+    #[error("shard {shard} rejected the request: {reason}")]
+    #[non_exhaustive]
+    Rejected {
+        /// The requested shard.
+        shard: ShardId,
+        /// The cause and the suggested remedy.
+        reason: String,
+        /// The verdict of the leader's check, if that was the cause.
+        refusal: Option<Box<Refusal>>,
+    },
     /// The payload is larger than [`PAYLOAD_BYTES_MAX`](crate::limits::PAYLOAD_BYTES_MAX).
     #[error("the payload has {bytes} bytes, at most {max} are allowed")]
     TooLarge {
@@ -49,9 +81,6 @@ pub enum ProposeError {
     StorageFailed(String),
     /// The local replica has stopped, and no other leader is known. Its state machine panicked or
     /// rejected its snapshot, or its stored data cannot be trusted.
-    ///
-    /// Also returned if only this request failed and the replica keeps serving. See
-    /// [`ProposeError::rejection`].
     #[error("{}", stopped(.shard, .reason))]
     Stopped {
         /// The requested shard.
@@ -62,6 +91,14 @@ pub enum ProposeError {
         /// with [`OutcomeUnknown`](Self::OutcomeUnknown). Otherwise it is safe to resend.
         in_log: bool,
     },
+    /// The shard was deleted.
+    #[error("{}", stopped(.shard, DELETED))]
+    Deleted {
+        /// The requested shard.
+        shard: ShardId,
+        /// Whether the proposal was already in the log. If so, it may have been applied.
+        in_log: bool,
+    },
     /// The node is stopping; the proposal was not accepted.
     #[error("{}", crate::task::origin::shutting_down())]
     ShuttingDown,
@@ -70,8 +107,32 @@ pub enum ProposeError {
     UnknownShard(ShardId),
 }
 
+/// Why a leader kept a command out of the log. The command was not applied.
+///
+/// The `refusal` method of a proposal's error returns it.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Refusal {
+    /// The leader's program cannot read the command.
+    #[error("the command cannot be read: {0}")]
+    Unreadable(String),
+    /// The command needs a version that is not in effect yet.
+    #[error(
+        "the command needs machine version {needed}, but the version in effect is {in_effect}; it \
+         switches once all members of the shard are up and upgraded"
+    )]
+    #[non_exhaustive]
+    NeedsVersion {
+        /// The version that the command needs.
+        needed: u32,
+        /// The shard's version.
+        in_effect: u32,
+    },
+}
+
 /// An error from a query. Queries have no side effects, so retrying is always safe.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum QueryError {
     /// This replica could not confirm in time that its state meets the staleness bound. It cannot
     /// reach a leader, has not applied enough entries, or is damaged.
@@ -93,10 +154,20 @@ pub enum QueryError {
     /// A limit was reached. Try again later.
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
+    /// The state machine panicked on this query, or the shard cannot answer queries of its sort. The
+    /// replica keeps serving.
+    #[error("shard {shard} rejected the request: {reason}")]
+    #[non_exhaustive]
+    Rejected {
+        /// The requested shard.
+        shard: ShardId,
+        /// The cause.
+        reason: String,
+    },
+    /// The shard was deleted.
+    #[error("{}", stopped(.0, DELETED))]
+    Deleted(ShardId),
     /// The local replica has stopped, and no other leader is known.
-    ///
-    /// Also returned if only this query failed and the replica keeps serving. See
-    /// [`QueryError::rejection`].
     #[error("{}", stopped(.shard, .reason))]
     Stopped {
         /// The requested shard.
@@ -112,124 +183,54 @@ pub enum QueryError {
     UnknownShard(ShardId),
 }
 
-/// An error from a snapshot request. The state and the log are unchanged.
+/// An error from an administrative call. Unless the variant says otherwise, nothing was changed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum SnapshotRequestError {
-    /// The shard's state machine does not support snapshots.
-    #[error("the state machine of shard {0} takes no snapshots")]
-    Unsupported(ShardId),
-    /// The snapshot was abandoned. Try again later.
-    #[error("the snapshot of shard {shard} was abandoned: {reason}; try again later")]
-    Abandoned {
-        /// The requested shard.
-        shard: ShardId,
-        /// The cause.
-        reason: String,
-    },
+#[non_exhaustive]
+pub enum AdminError {
+    // Any call.
     /// A limit was reached. Try again later.
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
-    /// The disk has no room for another snapshot.
-    #[error("no space: the disk of this core has no room for a snapshot of shard {0}")]
-    NoSpace(ShardId),
-    /// The core's log or directory failed; the core does nothing more until it is restarted.
-    #[error("the storage of this core failed: {0}; repair the disk, then restart the node")]
-    StorageFailed(String),
     /// The node is stopping.
     #[error("{}", crate::task::origin::shutting_down())]
     ShuttingDown,
+    /// A value is out of range, or the request cannot be met.
+    #[error("{0}")]
+    Invalid(String),
+
+    // Calls on a shard.
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]
     UnknownShard(ShardId),
-}
-
-/// An error from adding a member or changing its addresses. The member table is unchanged.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum AddMemberError {
-    /// The cluster already has [`MEMBERS_MAX`] members.
-    #[error("the cluster already has {MEMBERS_MAX} members: remove one that is not needed")]
-    Full,
-    /// The member record is invalid.
-    #[error("member {id} was not added: {flaw}")]
-    Flaw {
-        /// The member.
-        id: NodeId,
-        /// The problem with the record.
-        flaw: &'static str,
-    },
-    /// The member table could not be stored.
-    #[error("member {id} was not added: {reason}")]
-    Storage {
-        /// The member.
-        id: NodeId,
-        /// The file and the operating system's error.
-        reason: String,
-    },
-    /// A limit was reached. Try again later.
-    #[error("overloaded: {0}; try again later")]
-    Overloaded(&'static str),
-    /// The node is stopping.
-    #[error("{}", crate::task::origin::shutting_down())]
-    ShuttingDown,
-}
-
-/// An error from removing a member. The member table is unchanged.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum RemoveMemberError {
-    /// There is no such member.
-    #[error("node {0} is not a member")]
-    Unknown(NodeId),
-    /// According to this node, the member still belongs to shards.
-    #[error(
-        "node {id} still belongs to {shards} shard(s), including {example}: remove it from them \
-         first, or they will no longer be able to reach it"
-    )]
-    InUse {
-        /// The member.
-        id: NodeId,
-        /// The number of shards that the member still belongs to.
-        shards: usize,
-        /// One of the shards.
-        example: ShardId,
-    },
-    /// The member table could not be stored.
-    #[error("member {id} was not removed: {reason}")]
-    Storage {
-        /// The member.
-        id: NodeId,
-        /// The file and the operating system's error.
-        reason: String,
-    },
-    /// A limit was reached. Try again later.
-    #[error("overloaded: {0}; try again later")]
-    Overloaded(&'static str),
-    /// The node is stopping.
-    #[error("{}", crate::task::origin::shutting_down())]
-    ShuttingDown,
-}
-
-/// An error from changing a shard's membership. The change failed, or its outcome is unknown.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum ReconfigureError {
-    /// This replica does not lead the shard; nothing was changed.
-    #[error("this node does not lead shard {shard}; {}", hint(leader))]
+    /// The call needs the shard's leader, and this replica does not lead.
+    #[error("{}", not_leader(.shard, .leader, .is_change))]
     NotLeader {
         /// The requested shard.
         shard: ShardId,
         /// The current leader, if known.
         leader: Option<NodeId>,
+        /// Whether the call was a change of the shard's membership.
+        is_change: bool,
     },
-    /// The leader refused the change, and nothing was changed. `refusal` says what to do.
+    /// The replica has stopped.
+    #[error("the replica of this shard has stopped: {0}")]
+    Stopped(String),
+    /// The core's log or directory failed; the core does nothing more until it is restarted.
+    #[error("the storage of this core failed: {0}; repair the disk, then restart the node")]
+    StorageFailed(String),
+
+    // Changes of a shard's membership.
+    /// The leader refused to change the shard's membership. `refusal` says what to do.
     #[error("shard {shard} was not changed: {refusal}")]
-    Refused {
+    ChangeRefused {
         /// The requested shard.
         shard: ShardId,
         /// The reason.
         refusal: ReconfigureRefusal,
     },
-    /// Leadership was lost while the change was in flight, or the leader has begun to roll it back
-    /// because the new majority does not respond. It may or may not take effect, so check the
-    /// shard's status on the current leader. The same change may be requested again.
+    /// Leadership was lost while a change of membership was in flight, or the leader has begun to
+    /// roll it back because the new majority does not respond. It may or may not take effect, so
+    /// check the shard's status on the current leader. The same change may be requested again.
     #[error(
         "shard {shard}: outcome of the configuration change unknown: leadership was lost while it \
          was in flight, or the new majority did not respond"
@@ -238,53 +239,11 @@ pub enum ReconfigureError {
         /// The requested shard.
         shard: ShardId,
     },
-    /// A limit was reached. Try again later.
-    #[error("overloaded: {0}; try again later")]
-    Overloaded(&'static str),
-    /// The core's log failed; the core does nothing more until it is restarted.
-    #[error("the storage of this core failed: {0}; repair the disk, then restart the node")]
-    StorageFailed(String),
-    /// The node is stopping.
-    #[error("{}", crate::task::origin::shutting_down())]
-    ShuttingDown,
-    /// There is no such shard on this core or node.
-    #[error("there is no shard {0} here")]
-    UnknownShard(ShardId),
-}
 
-impl From<ProposeError> for ReconfigureError {
-    /// Converts the errors that can affect any log entry.
-    fn from(error: ProposeError) -> Self {
-        match error {
-            ProposeError::NotLeader { shard, leader } => Self::NotLeader { shard, leader },
-            ProposeError::OutcomeUnknown { shard }
-            | ProposeError::Stopped { shard, in_log: true, .. } => Self::OutcomeUnknown { shard },
-            ProposeError::Stopped { shard, .. } => Self::NotLeader { shard, leader: None },
-            ProposeError::Overloaded(what) => Self::Overloaded(what),
-            ProposeError::StorageFailed(reason) => Self::StorageFailed(reason),
-            ProposeError::ShuttingDown => Self::ShuttingDown,
-            ProposeError::UnknownShard(shard) => Self::UnknownShard(shard),
-            ProposeError::NoSpace | ProposeError::TooLarge { .. } => {
-                Self::Overloaded("the log of this core has no room for the change")
-            }
-        }
-    }
-}
-
-/// An error from a leadership transfer.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum TransferError {
-    /// This replica is not the shard's leader. Only the leader can transfer leadership.
-    #[error("not the leader of shard {shard}: {}", hint(.leader))]
-    NotLeader {
-        /// The requested shard.
-        shard: ShardId,
-        /// The current leader, if known.
-        leader: Option<NodeId>,
-    },
+    // Transfers of leadership.
     /// Leadership cannot be transferred now, or not to the chosen node.
     #[error("leadership of shard {shard} was not transferred: {reason}")]
-    Refused {
+    TransferRefused {
         /// The requested shard.
         shard: ShardId,
         /// The reason.
@@ -295,7 +254,7 @@ pub enum TransferError {
         "node {to} did not take over shard {shard} within an election timeout; check that it is \
          up, connected and not far behind, then try again"
     )]
-    TimedOut {
+    TransferTimedOut {
         /// The requested shard.
         shard: ShardId,
         /// The chosen node.
@@ -303,74 +262,178 @@ pub enum TransferError {
     },
     /// This node is no longer leader, and the chosen node is not known to have taken over.
     #[error("leadership of shard {shard} was lost: {}", hint(.leader))]
-    Lost {
+    LeadershipLost {
         /// The requested shard.
         shard: ShardId,
         /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// A limit was reached. Try again later.
-    #[error("overloaded: {0}; try again later")]
-    Overloaded(&'static str),
-    /// The replica has stopped.
-    #[error("the replica of this shard has stopped: {0}")]
-    Stopped(String),
-    /// The node is stopping.
-    #[error("{}", crate::task::origin::shutting_down())]
-    ShuttingDown,
-    /// There is no such shard on this core or node.
-    #[error("there is no shard {0} here")]
-    UnknownShard(ShardId),
-}
 
-/// The meaning of a `Stopped` error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stop<'a> {
-    /// A single request was rejected for this reason, and the replica keeps running.
-    Rejected(&'a str),
-    /// The shard was deleted.
-    Deleted,
-    /// The replica has stopped for another reason.
-    Halted,
+    // Snapshots.
+    /// The shard's state machine does not support snapshots.
+    #[error("the state machine of shard {0} takes no snapshots")]
+    NoSnapshots(ShardId),
+    /// The snapshot was abandoned. Try again later.
+    #[error("the snapshot of shard {shard} was abandoned: {reason}; try again later")]
+    SnapshotAbandoned {
+        /// The requested shard.
+        shard: ShardId,
+        /// The cause.
+        reason: String,
+    },
+    /// The disk has no room for another snapshot.
+    #[error("no space: the disk of this core has no room for a snapshot of shard {0}")]
+    NoSpace(ShardId),
+
+    // Comparisons of replicas.
+    /// The shard's state machine does not provide a digest.
+    #[error("the state machine of shard {0} provides no digest of its state; implement `digest`")]
+    NoDigest(ShardId),
+    /// A node runs a release of Coracle that cannot compare states.
+    #[error("replicas can be compared only after all nodes have been upgraded to Coracle 0.3")]
+    CannotCompare,
+    /// The leader cannot append the entry at which the replicas compare their states.
+    #[error(transparent)]
+    NotCompared(ProposeError),
+
+    // Changes of the member table.
+    /// The cluster already has [`MEMBERS_MAX`] members.
+    #[error("the cluster already has {MEMBERS_MAX} members: remove one that is not needed")]
+    TooManyMembers,
+    /// The member record is invalid.
+    #[error("member {id} was not added: {flaw}")]
+    InvalidMember {
+        /// The member.
+        id: NodeId,
+        /// The problem with the record.
+        flaw: &'static str,
+    },
+    /// The member table could not be stored with a new member or address.
+    #[error("member {id} was not added: {reason}")]
+    MemberNotAdded {
+        /// The member.
+        id: NodeId,
+        /// The file and the operating system's error.
+        reason: String,
+    },
+    /// The member table could not be stored without a member.
+    #[error("member {id} was not removed: {reason}")]
+    MemberNotRemoved {
+        /// The member.
+        id: NodeId,
+        /// The file and the operating system's error.
+        reason: String,
+    },
+    /// The node to remove is not a member.
+    #[error("node {0} is not a member")]
+    UnknownMember(NodeId),
+    /// According to this node, the member still belongs to shards.
+    #[error(
+        "node {id} still belongs to {shards} shard(s), including {example}: remove it from them \
+         first, or they will no longer be able to reach it"
+    )]
+    MemberInUse {
+        /// The member.
+        id: NodeId,
+        /// The number of shards that the member still belongs to.
+        shards: usize,
+        /// One of the shards.
+        example: ShardId,
+    },
+
+    // The balancer.
+    /// The replication factor has never been set.
+    #[error(
+        "the cluster has no replication factor yet: set it with --replicas or Change::replicas"
+    )]
+    NoReplicationFactor,
+    /// A request to the balancer names a node that is not in the member table.
+    #[error("node {0} is not a member of the cluster")]
+    UnknownNode(NodeId),
+    /// The request needs the balancer, which is off.
+    #[error("the balancer is off: switch it on first")]
+    BalancerOff,
+    /// Not all members are known to support the balancer.
+    #[error(
+        "the balancer is not available until the cluster has formed and all of its members have \
+         been upgraded"
+    )]
+    BalancerUnavailable,
+    /// No majority of the members responded.
+    #[error(
+        "only {reached} of {members} members respond, and a change needs a majority; start the \
+         others, or remove those that are lost permanently"
+    )]
+    NoMajority {
+        /// The number of members that responded.
+        reached: usize,
+        /// The number of members.
+        members: usize,
+    },
+    /// A member that was to leave is still needed for a majority, or that cannot be ruled out.
+    #[error("{0}")]
+    MemberNeeded(&'static str),
+    /// A change of the balancer's settings may take effect, but no majority has stored it. It is safe
+    /// to repeat.
+    #[error("only {stored} of {members} members have stored the change; repeat it")]
+    PartlyStored {
+        /// The number of members that have stored the change.
+        stored: usize,
+        /// The number of members.
+        members: usize,
+    },
 }
 
 impl ProposeError {
+    pub(crate) fn rejected(shard: ShardId, reason: &str) -> Self {
+        Self::Rejected { shard, reason: reason.to_owned(), refusal: None }
+    }
+
+    /// Returns the error for a command that has failed the leader's check. `position` is its place in
+    /// a batch.
+    pub(crate) fn refused(shard: ShardId, refusal: Refusal, position: Option<usize>) -> Self {
+        let reason = match position {
+            Some(at) => format!("{refusal} (command {at} of its batch)"),
+            None => refusal.to_string(),
+        };
+        Self::Rejected { shard, reason, refusal: Some(Box::new(refusal)) }
+    }
+
     /// Returns the reason if the state machine rejected this request: it dropped the payload
     /// as malformed, or [`read`](crate::StateMachine::read) panicked. The request had no effect,
     /// and repeating it does not help.
     #[must_use]
     pub fn rejection(&self) -> Option<&str> {
-        let Stop::Rejected(why) = self.stop()? else { return None };
-        Some(why)
+        let Self::Rejected { reason, .. } = self else { return None };
+        Some(reason)
     }
 
-    /// The proposal adds data, and a replica of the shard has reached its [memory
-    /// limit](crate::MemoryLimit). The proposal is not in the log. This is a kind of
-    /// [`Overloaded`](Self::Overloaded), and can be used as a pattern.
-    pub const OUT_OF_MEMORY: Self = Self::Overloaded(
-        "out of memory: a replica of the shard has reached its memory limit; delete data or raise the limit",
-    );
-
-    /// The shard's log has reached the size at which its retention refuses proposals. The proposal is
-    /// not in the log. This is a kind of [`Overloaded`](Self::Overloaded), and can be used as a
-    /// pattern.
-    pub const LOG_FULL: Self = Self::Overloaded(
-        "the log of this shard has reached its retention limit; trim it or raise the limit",
-    );
+    /// Returns the reason if the leader's [check](crate::versions::Schema::check) kept the command
+    /// out of the log.
+    #[must_use]
+    pub fn refusal(&self) -> Option<Refusal> {
+        let Self::Rejected { refusal, .. } = self else { return None };
+        refusal.as_deref().cloned()
+    }
 
     /// Returns true if a retry, later or on another node, may succeed and cannot apply the proposal
     /// twice.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Stopped { in_log: false, .. } => self.rejection().is_none(),
             Self::NotLeader { .. }
+            | Self::Stopped { in_log: false, .. }
+            | Self::Deleted { in_log: false, .. }
             | Self::Overloaded(_)
+            | Self::OutOfMemory
+            | Self::LogFull
             | Self::NoSpace
             | Self::StorageFailed(_)
             | Self::ShuttingDown => true,
             Self::OutcomeUnknown { .. }
             | Self::Stopped { in_log: true, .. }
+            | Self::Deleted { in_log: true, .. }
+            | Self::Rejected { .. }
             | Self::TooLarge { .. }
             | Self::UnknownShard(_) => false,
         }
@@ -380,55 +443,114 @@ impl ProposeError {
     /// read before resending it, or use [sessions](crate::layers::session).
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
-        matches!(self, Self::OutcomeUnknown { .. } | Self::Stopped { in_log: true, .. })
+        matches!(
+            self,
+            Self::OutcomeUnknown { .. }
+                | Self::Stopped { in_log: true, .. }
+                | Self::Deleted { in_log: true, .. }
+        )
     }
 }
 
 impl QueryError {
+    pub(crate) fn rejected(shard: ShardId, reason: &str) -> Self {
+        Self::Rejected { shard, reason: reason.to_owned() }
+    }
+
     /// Returns the reason if the state machine panicked on this query. The replica keeps serving
     /// other requests.
     #[must_use]
     pub fn rejection(&self) -> Option<&str> {
-        let Stop::Rejected(why) = self.stop()? else { return None };
-        Some(why)
+        let Self::Rejected { reason, .. } = self else { return None };
+        Some(reason)
     }
 
     /// Returns true if the same query may succeed later or on another node. Repeating a query is
     /// always safe.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
-        !matches!(self, Self::UnknownShard(_)) && self.rejection().is_none()
+        !matches!(self, Self::UnknownShard(_) | Self::Rejected { .. })
     }
 }
 
-impl ReconfigureError {
-    /// Returns true if nothing was changed and the same request may succeed later or on another
-    /// node. If the leader refused the change, first take the action that the refusal names.
-    #[must_use]
-    pub fn is_retryable(&self) -> bool {
-        match self {
-            Self::NotLeader { .. }
-            | Self::Overloaded(_)
-            | Self::StorageFailed(_)
-            | Self::ShuttingDown => true,
-            Self::Refused { .. } | Self::OutcomeUnknown { .. } | Self::UnknownShard(_) => false,
+impl AdminError {
+    /// Returns the error of a change of membership whose log entry has failed with `error`.
+    pub(crate) fn of_change(error: ProposeError) -> Self {
+        match error {
+            ProposeError::NotLeader { shard, leader } => {
+                Self::NotLeader { shard, leader, is_change: true }
+            }
+            ProposeError::OutcomeUnknown { shard }
+            | ProposeError::Stopped { shard, in_log: true, .. }
+            | ProposeError::Deleted { shard, in_log: true } => Self::OutcomeUnknown { shard },
+            ProposeError::Stopped { shard, .. }
+            | ProposeError::Deleted { shard, .. }
+            | ProposeError::Rejected { shard, .. } => {
+                Self::NotLeader { shard, leader: None, is_change: true }
+            }
+            ProposeError::Overloaded(what) => Self::Overloaded(what),
+            ProposeError::StorageFailed(reason) => Self::StorageFailed(reason),
+            ProposeError::ShuttingDown => Self::ShuttingDown,
+            ProposeError::UnknownShard(shard) => Self::UnknownShard(shard),
+            ProposeError::OutOfMemory => Self::Overloaded(MEMORY_IS_FULL),
+            ProposeError::NoSpace | ProposeError::LogFull | ProposeError::TooLarge { .. } => {
+                Self::Overloaded("the log of this core has no room for the change")
+            }
         }
     }
 
-    /// Returns true if the change may have taken effect. Check the shard's status to find out.
+    /// Returns the error of a comparison of replicas whose log entry has failed with `error`.
+    pub(crate) fn of_comparison(error: ProposeError) -> Self {
+        match error {
+            ProposeError::NotLeader { shard, leader } => {
+                Self::NotLeader { shard, leader, is_change: false }
+            }
+            ProposeError::Overloaded(what) => Self::Overloaded(what),
+            ProposeError::ShuttingDown => Self::ShuttingDown,
+            ProposeError::UnknownShard(shard) => Self::UnknownShard(shard),
+            error => Self::NotCompared(error),
+        }
+    }
+
+    /// Returns true if the same call is safe to repeat, and may succeed later or on another node. If
+    /// the leader refused the call, first take the action that the refusal names.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Overloaded(_)
+            | Self::ShuttingDown
+            | Self::NotLeader { .. }
+            | Self::Stopped(_)
+            | Self::StorageFailed(_)
+            | Self::TransferTimedOut { .. }
+            | Self::SnapshotAbandoned { .. }
+            | Self::BalancerUnavailable
+            | Self::NoMajority { .. }
+            | Self::PartlyStored { .. } => true,
+            Self::NotCompared(cause) => cause.is_retryable(),
+            _ => false,
+        }
+    }
+
+    /// Returns true if the call may have taken effect. Check the status to find out.
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
-        matches!(self, Self::OutcomeUnknown { .. })
+        matches!(
+            self,
+            Self::OutcomeUnknown { .. } | Self::LeadershipLost { .. } | Self::PartlyStored { .. }
+        )
+    }
+}
+
+fn not_leader(shard: &ShardId, leader: &Option<NodeId>, is_change: &bool) -> String {
+    match is_change {
+        true => format!("this node does not lead shard {shard}; {}", hint(leader)),
+        false => format!("not the leader of shard {shard}: {}", hint(leader)),
     }
 }
 
 fn stopped(shard: &ShardId, reason: &str) -> String {
-    match Stop::decode(reason) {
-        Stop::Rejected(why) => format!("shard {shard} rejected the request: {why}"),
-        Stop::Deleted | Stop::Halted => {
-            format!("the replica of shard {shard} on this node has stopped: {reason}")
-        }
-    }
+    format!("the replica of shard {shard} on this node has stopped: {reason}")
 }
 
 fn hint(leader: &Option<NodeId>) -> String {
@@ -447,9 +569,10 @@ mod tests {
     fn nothing_with_an_unknown_outcome_is_retryable() {
         let shard = ShardId(1);
         let stopped = |in_log| ProposeError::Stopped { shard, reason: String::new(), in_log };
-        for unknown in [ProposeError::OutcomeUnknown { shard }, stopped(true)] {
+        let deleted = ProposeError::Deleted { shard, in_log: true };
+        for unknown in [ProposeError::OutcomeUnknown { shard }, stopped(true), deleted] {
             assert!(unknown.outcome_is_unknown() && !unknown.is_retryable(), "{unknown}");
-            let change = ReconfigureError::from(unknown);
+            let change = AdminError::of_change(unknown);
             assert!(change.outcome_is_unknown() && !change.is_retryable(), "{change}");
         }
         for refused in [stopped(false), ProposeError::NoSpace, ProposeError::ShuttingDown] {

@@ -18,7 +18,6 @@ pub mod directory;
 pub mod durable;
 pub mod env;
 mod error;
-mod error_text;
 mod feed;
 pub mod fuzzing;
 mod host;
@@ -45,10 +44,7 @@ pub use call::batch::{Batch, BatchError, CommittedBatch, Replies, SealedBatch};
 pub use call::{gate, round};
 pub use client::{backup, courier};
 pub use collections::payloads::{PayloadIter, Payloads};
-pub use error::{
-    AddMemberError, ProposeError, QueryError, ReconfigureError, RemoveMemberError,
-    SnapshotRequestError, TransferError,
-};
+pub use error::{AdminError, ProposeError, QueryError};
 pub use machine::buffered::{BufferedSnapshot, SnapshotBuffer, restore_chunks, snapshot_chunks};
 pub use machine::contract::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
 pub use machine::gauges::Gauges;

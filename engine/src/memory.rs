@@ -63,7 +63,7 @@ impl Drop for SnapshotMark {
 ///
 /// While a node is at or above its limit, the leaders of its shards refuse proposals that [add
 /// data](crate::StateMachine::memory_growth) with
-/// [`ProposeError::OUT_OF_MEMORY`](crate::ProposeError::OUT_OF_MEMORY).
+/// [`ProposeError::OutOfMemory`](crate::ProposeError::OutOfMemory).
 #[derive(Clone, Debug, Default)]
 pub struct MemoryLimit(Arc<Counters>);
 

@@ -51,9 +51,9 @@ pub(crate) fn raise(error: ClientError) -> PyErr {
 pub(crate) fn raise_local(error: ProposeError) -> PyErr {
     let text = error.to_string();
     match error {
-        ProposeError::OUT_OF_MEMORY => OutOfMemory::new_err(text),
-        ProposeError::LOG_FULL => LogFull::new_err(text),
-        _ if error.rejection().is_some() => raise_rejection(text, error.refusal()),
+        ProposeError::OutOfMemory => OutOfMemory::new_err(text),
+        ProposeError::LogFull => LogFull::new_err(text),
+        ProposeError::Rejected { .. } => raise_rejection(text, error.refusal()),
         _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),
     }
 }

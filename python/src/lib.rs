@@ -357,7 +357,9 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
 }
 
 /// The package generates the text of the settings, so its line numbers mean nothing to users.
-fn raise_for_setting(mut error: coracle::error::ConfigFileError) -> PyErr {
-    error.line = None;
+fn raise_for_setting(mut error: coracle::error::ConfigError) -> PyErr {
+    if let coracle::error::ConfigError::File { line, .. } = &mut error {
+        *line = None;
+    }
     raise_invalid(error)
 }

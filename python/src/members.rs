@@ -1,6 +1,6 @@
 //! Lists and changes the members of the cluster and the replicas of its shards.
 
-use coracle::error::{AddMemberError, ReconfigureError, ReconfigureRefusal, RemoveMemberError};
+use coracle::error::{AdminError, ReconfigureRefusal};
 use coracle::membership::{Change, NodeSet, Reconfiguration, Transition};
 use coracle::status::MemberStatus;
 use coracle::{NodeHandle, NodeId, ShardId};
@@ -42,8 +42,8 @@ impl Membership {
         let pending = self.0.add_member(member.record());
         Ok(Call::new(async {
             pending.await.map(|_| Value::DONE).map_err(|error| match error {
-                AddMemberError::Flaw { .. } => PyValueError::new_err(error.to_string()),
-                AddMemberError::Overloaded(_) | AddMemberError::ShuttingDown => {
+                AdminError::InvalidMember { .. } => PyValueError::new_err(error.to_string()),
+                AdminError::Overloaded(_) | AdminError::ShuttingDown => {
                     Unavailable::new_err(error.to_string())
                 }
                 _ => CoracleError::new_err(error.to_string()),
@@ -56,8 +56,8 @@ impl Membership {
         Call::new(async move {
             let removed = handle.remove_member(NodeId(id), force).await;
             removed.map(|_| Value::DONE).map_err(|error| match error {
-                RemoveMemberError::Unknown(_) => PyValueError::new_err(error.to_string()),
-                RemoveMemberError::Overloaded(_) | RemoveMemberError::ShuttingDown => {
+                AdminError::UnknownMember(_) => PyValueError::new_err(error.to_string()),
+                AdminError::Overloaded(_) | AdminError::ShuttingDown => {
                     Unavailable::new_err(error.to_string())
                 }
                 _ => CoracleError::new_err(error.to_string()),
@@ -102,8 +102,8 @@ impl Membership {
             pending.await.map(|_| Value::DONE).map_err(|error| {
                 let text = error.to_string();
                 match error {
-                    ReconfigureError::UnknownShard(_) => PyValueError::new_err(text),
-                    ReconfigureError::Refused { refusal, .. } => match refusal {
+                    AdminError::UnknownShard(_) => PyValueError::new_err(text),
+                    AdminError::ChangeRefused { refusal, .. } => match refusal {
                         ReconfigureRefusal::Change(_) | ReconfigureRefusal::TooMany { .. } => {
                             CoracleError::new_err(text)
                         }

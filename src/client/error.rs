@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use coracle_engine::ShardId;
 use coracle_engine::limits::{CREATED_SHARDS_MAX, REMOTE_REPLY_BYTES_MAX};
+use coracle_engine::transport::wire::client::decode_refusal;
 use coracle_engine::versions::Refusal;
 use thiserror::Error;
 
@@ -220,7 +221,7 @@ impl ClientError {
     #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
         let Self::Rejected(reason) = self else { return None };
-        Refusal::parse(reason)
+        decode_refusal(reason)
     }
 
     /// Returns true if a retry may succeed and cannot apply a proposal twice.

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency};
-use coracle_engine::digests::{Verification, VerifyError};
+use coracle_engine::digests::Verification;
 use coracle_engine::durable::history::Read;
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::Layer;
@@ -25,7 +25,7 @@ use coracle_engine::layers::LayerMap;
 use coracle_engine::transport::wire::client::{
     AnyRequest, AnyResponse, Cause, Detail, Request, Response,
 };
-use coracle_engine::{NodeId, Payloads, Replies, SealedBatch, ShardId};
+use coracle_engine::{AdminError, NodeId, Payloads, Replies, SealedBatch, ShardId};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use futures_util::lock::Mutex;
@@ -42,9 +42,6 @@ use crate::catalog::messages::ReplicaReport;
 use crate::limits::{CLIENT_PAUSE_MAX, CLIENT_PAUSE_MIN};
 use crate::shards::KindReport;
 
-/// Like a [`Detail`], for a failure that only [`Route::connection`] reports.
-const NEVER_CREATED: &str = "the shard was never created";
-
 /// The node to try next for one kind of request.
 pub(super) struct Target<E: ClientEnv> {
     pub(super) node: Cell<NodeId>,
@@ -60,7 +57,7 @@ pub(super) struct Route<E: ClientEnv> {
     pub(super) abandoned: Abandoned,
     pub(super) passes: Passes,
     /// The latest failure since the last success, reported by requests that time out.
-    failure: RefCell<Option<String>>,
+    failure: RefCell<Option<Failure>>,
     /// The nodes that could not be reached. A redirect to one of them would hide that in `failure`.
     unreached: RefCell<BTreeSet<NodeId>>,
     /// The attempts that were turned away since the last inconclusive check of the shard's existence.
@@ -226,7 +223,7 @@ impl<E: ClientEnv> Route<E> {
     }
 
     pub(super) fn unavailable(&self) -> ClientError {
-        let failure = self.failure.borrow().clone();
+        let failure = self.failure.borrow().as_ref().map(|failure| failure.text.clone());
         let failure = failure.unwrap_or_else(|| format!("shard {} was busy", self.shard));
         let advice = self.router.advice(self.unreached.borrow().iter().copied(), self.shard);
         self.router.unavailable(format!("{failure}{advice}"))
@@ -382,7 +379,7 @@ impl<E: ClientEnv> Route<E> {
             match self.review(&self.leader, connection.peer.node, response, false)? {
                 Some(AnyResponse::Verified(result)) => return Ok(*result),
                 Some(_) => {
-                    return Err(ClientError::Unavailable(VerifyError::NotUpgraded.to_string()));
+                    return Err(ClientError::Unavailable(AdminError::CannotCompare.to_string()));
                 }
                 None => backoff.pause(self.env(), deadline).await,
             }
@@ -522,18 +519,16 @@ impl<E: ClientEnv> Route<E> {
             }
             return Ok(Some(response));
         };
-        if text == NEVER_CREATED {
-            return Err(self.unknown());
-        }
         let detail = Detail::decode(&text);
-        if detail == Some(Detail::Deleted) {
-            return Err(self.deleted());
+        match detail {
+            Some(Detail::NeverCreated) => return Err(self.unknown()),
+            Some(Detail::Deleted) => return Err(self.deleted()),
+            _ => {}
         }
-        let is_out_of_memory = detail == Some(Detail::OutOfMemory);
-        let is_log_full = detail == Some(Detail::LogFull);
         let text = format!("node {node}: {text}");
-        if !self.failure.borrow().as_ref().is_some_and(|known| explains(known, &text)) {
-            self.failure.replace(Some(text.clone()));
+        let failure = Failure { node, detail, text: text.clone() };
+        if !self.failure.borrow().as_ref().is_some_and(|known| known.explains(&failure)) {
+            self.failure.replace(Some(failure));
         }
         // Many requests can fail at the same node together, and only the first of them should move
         // the target on to another node.
@@ -542,8 +537,8 @@ impl<E: ClientEnv> Route<E> {
             target.node.set(leader.unwrap_or_else(|| self.router.member_after(node)));
         }
         match cause {
-            Cause::NoSpace if is_out_of_memory => Err(ClientError::OutOfMemory),
-            Cause::NoSpace if is_log_full => Err(ClientError::LogFull),
+            Cause::NoSpace if detail == Some(Detail::OutOfMemory) => Err(ClientError::OutOfMemory),
+            Cause::NoSpace if detail == Some(Detail::LogFull) => Err(ClientError::LogFull),
             Cause::NoSpace => Err(ClientError::NoSpace),
             Cause::ReplyTooLarge => Err(ClientError::ReplyTooLarge),
             Cause::OutcomeUnknown if is_proposal => Err(ClientError::OutcomeUnknown(text.into())),
@@ -560,7 +555,7 @@ impl<E: ClientEnv> Route<E> {
         deadline: Instant,
     ) -> Option<Result<Rc<Connection<E>>, String>> {
         if self.is_doubtful() && self.is_absent(deadline).await {
-            return Some(Err(NEVER_CREATED.to_owned()));
+            return Some(Err(Detail::NeverCreated.to_string()));
         }
         if self.env().instant() >= deadline {
             return None;
@@ -583,11 +578,20 @@ impl<E: ClientEnv> Route<E> {
     }
 }
 
-/// Returns true if the `known` failure says why another node knows no leader. Only their texts tell.
-fn explains(known: &str, later: &str) -> bool {
-    later.contains("no leader is known")
-        && known.contains("on this node has stopped")
-        && known.split(':').next() != later.split(':').next()
+/// A failed attempt, which is reported if the request times out.
+struct Failure {
+    node: NodeId,
+    detail: Option<Detail>,
+    text: String,
+}
+
+impl Failure {
+    /// Returns true if this failure says why another node knows no leader.
+    fn explains(&self, later: &Self) -> bool {
+        self.detail == Some(Detail::Stopped)
+            && later.detail == Some(Detail::NoLeader)
+            && self.node != later.node
+    }
 }
 
 pub(super) const MISMATCH: &str = "the node's response does not match the request";
@@ -623,7 +627,6 @@ impl Backoff {
 mod tests {
     use super::*;
     use crate::client::Scoped;
-    use crate::error::QueryError;
     use crate::io::any::AnyEnv;
     use crate::io::runtime::{CoreSpec, GlommioEnv, spawn_core};
 
@@ -647,12 +650,10 @@ mod tests {
 
     #[test]
     fn a_stopped_replica_is_reported_rather_than_the_lack_of_a_leader() {
-        let (shard, reason) = (ShardId(0), "damage".to_owned());
-        let stopped = format!("node 1: {}", QueryError::Stopped { shard, reason });
-        let later =
-            |node, leader| format!("node {node}: {}", QueryError::NotLeader { shard, leader });
-        assert!(explains(&stopped, &later(2, None)));
-        assert!(!explains(&stopped, &later(1, None)));
-        assert!(!explains(&stopped, &later(2, Some(NodeId(3)))));
+        let at = |node, detail| Failure { node: NodeId(node), detail, text: String::new() };
+        let stopped = at(1, Some(Detail::Stopped));
+        assert!(stopped.explains(&at(2, Some(Detail::NoLeader))));
+        assert!(!stopped.explains(&at(1, Some(Detail::NoLeader))));
+        assert!(!stopped.explains(&at(2, None)));
     }
 }

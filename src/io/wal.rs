@@ -67,6 +67,7 @@ pub type Log = Wal<UringDisk>;
 
 /// An error from opening a log.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum OpenLogError {
     /// The directory could not be created or opened.
     #[error("cannot open the log's directory {dir}: {source}")]

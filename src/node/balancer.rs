@@ -5,10 +5,10 @@ use std::sync::Arc;
 use coracle_engine::balancer::Host;
 use coracle_engine::core::{Pending, RemoteCore};
 use coracle_engine::placement::{
-    BalancerError, Change, Directives, Liveness, NodeLoad, NodeRole, Settings, Status, Zone,
+    Change, Directives, Liveness, NodeLoad, NodeRole, Settings, Status, Zone,
 };
 use coracle_engine::transport::members::MemberRecord;
-use coracle_engine::{NodeId, RemoveMemberError};
+use coracle_engine::{AdminError, NodeId};
 
 use super::NodeHandle;
 use super::data_dir::{DataDir, balancer_record};
@@ -29,8 +29,8 @@ impl Balancer {
     /// majority of the members has stored them.
     ///
     /// # Errors
-    /// [`BalancerError`]. Only after `OutcomeUnknown` and `ShuttingDown` may the change take effect.
-    pub fn change(&self, change: Change) -> Pending<Settings, BalancerError> {
+    /// [`AdminError`]. Only after `PartlyStored` and `ShuttingDown` may the change take effect.
+    pub fn change(&self, change: Change) -> Pending<Settings, AdminError> {
         self.core().change_balancer(change)
     }
 
@@ -38,16 +38,16 @@ impl Balancer {
     /// balancer need not be on.
     ///
     /// # Errors
-    /// [`BalancerError`].
-    pub fn status(&self) -> Pending<Status, BalancerError> {
+    /// [`AdminError`].
+    pub fn status(&self) -> Pending<Status, AdminError> {
         self.preview(Change::new())
     }
 
     /// Like [`Balancer::status`], as if `change` had been made. Nothing is changed.
     ///
     /// # Errors
-    /// [`BalancerError`].
-    pub fn preview(&self, change: Change) -> Pending<Status, BalancerError> {
+    /// [`AdminError`].
+    pub fn preview(&self, change: Change) -> Pending<Status, AdminError> {
         self.core().preview_balancer(change)
     }
 
@@ -55,8 +55,8 @@ impl Balancer {
     /// [obstacle](crate::placement::Obstacle) lasts, so apply a timeout.
     ///
     /// # Errors
-    /// [`BalancerError::Disabled`] if the balancer is off.
-    pub async fn balanced(&self) -> Result<Status, BalancerError> {
+    /// [`AdminError::BalancerOff`] if the balancer is off.
+    pub async fn balanced(&self) -> Result<Status, AdminError> {
         self.wait_for(|status| status.plan.is_balanced).await
     }
 
@@ -64,11 +64,11 @@ impl Balancer {
     /// of them with [`Config::join`](crate::Config::join), before or during the call.
     ///
     /// # Errors
-    /// [`BalancerError::Disabled`] if the balancer is off, in which case no node is added.
+    /// [`AdminError::BalancerOff`] if the balancer is off, in which case no node is added.
     pub async fn grow(
         &self,
         members: impl IntoIterator<Item = MemberRecord>,
-    ) -> Result<Status, BalancerError> {
+    ) -> Result<Status, AdminError> {
         let members: Vec<MemberRecord> = members.into_iter().collect();
         let ids: Vec<NodeId> = members.iter().map(|member| member.id).collect();
         let status = self.wait_for(|_| true).await?;
@@ -79,7 +79,7 @@ impl Balancer {
             self.set_roles(&ids, NodeRole::Active).await?;
         }
         for member in members {
-            self.0.add_member(member).await.map_err(membership)?;
+            self.0.add_member(member).await?;
         }
         self.wait_for(|status| {
             let is_up =
@@ -95,16 +95,13 @@ impl Balancer {
     /// If the call is cancelled, the nodes are still emptied, but stay members.
     ///
     /// # Errors
-    /// [`BalancerError`]. Nothing is changed if the balancer is off, if a node was never a member,
+    /// [`AdminError`]. Nothing is changed if the balancer is off, if a node was never a member,
     /// or if fewer nodes than the replication factor would remain.
-    pub async fn shrink(
-        &self,
-        nodes: impl IntoIterator<Item = NodeId>,
-    ) -> Result<(), BalancerError> {
+    pub async fn shrink(&self, nodes: impl IntoIterator<Item = NodeId>) -> Result<(), AdminError> {
         let (known, status) = (self.0.members().await, self.wait_for(|_| true).await?);
         let mut nodes: Vec<NodeId> = nodes.into_iter().collect();
         if let Some(node) = nodes.iter().find(|id| !known.iter().any(|it| it.record.id == **id)) {
-            return Err(BalancerError::UnknownNode(*node));
+            return Err(AdminError::UnknownNode(*node));
         }
         nodes.retain(|id| find(&status, *id).is_some());
         if nodes.is_empty() {
@@ -127,33 +124,35 @@ impl Balancer {
         });
         if let Some(NodeLoad { node, .. }) = leaving(&status.await?).into_iter().find(is_kept) {
             let (id, role) = (node.id, node.role);
-            return Err(BalancerError::Invalid(format!("node {id} was made {role} meanwhile")));
+            return Err(AdminError::Invalid(format!("node {id} was made {role} meanwhile")));
         }
         // This node goes last, because it cannot spread changes once it is removed.
         nodes.sort_by_key(|id| *id == self.0.id());
         for id in nodes {
-            super::monitor::wait_until_spare(&self.0, id).await.map_err(membership)?;
+            super::monitor::wait_until_spare(&self.0, id)
+                .await
+                .map_err(AdminError::MemberNeeded)?;
             // Force it, because this node may have outdated copies of shards that it has left.
             match self.0.remove_member(id, true).await {
-                Ok(_) | Err(RemoveMemberError::Unknown(_)) => {}
-                Err(error) => return Err(membership(error)),
+                Ok(_) | Err(AdminError::UnknownMember(_)) => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
-    async fn set_roles(&self, nodes: &[NodeId], role: NodeRole) -> Result<Settings, BalancerError> {
+    async fn set_roles(&self, nodes: &[NodeId], role: NodeRole) -> Result<Settings, AdminError> {
         self.change(nodes.iter().fold(Change::new(), |change, node| change.role(*node, role))).await
     }
 
     async fn wait_for(
         &self,
         mut is_done: impl FnMut(&Status) -> bool,
-    ) -> Result<Status, BalancerError> {
+    ) -> Result<Status, AdminError> {
         loop {
             let status = self.core().poll_balancer().await?;
             if !status.settings.is_enabled {
-                return Err(BalancerError::Disabled);
+                return Err(AdminError::BalancerOff);
             }
             if is_done(&status) {
                 return Ok(status);
@@ -166,12 +165,8 @@ fn find(status: &Status, id: NodeId) -> Option<&NodeLoad> {
     status.nodes.iter().find(|load| load.node.id == id)
 }
 
-fn membership(error: impl ToString) -> BalancerError {
-    BalancerError::Membership(error.to_string())
-}
-
 /// Checks that the nodes that stay without `leaving` can hold all replicas.
-pub(super) fn check_remaining(status: &Status, leaving: &[NodeId]) -> Result<(), BalancerError> {
+pub(super) fn check_remaining(status: &Status, leaving: &[NodeId]) -> Result<(), AdminError> {
     let stays = |it: &&NodeLoad| match it.node.role {
         _ if leaving.contains(&it.node.id) => false,
         NodeRole::Active => it.node.liveness != Liveness::Dead,
@@ -180,7 +175,7 @@ pub(super) fn check_remaining(status: &Status, leaving: &[NodeId]) -> Result<(),
     };
     let (left, replicas) = (status.nodes.iter().filter(stays).count(), status.replicas_max);
     match replicas.filter(|replicas| left < *replicas) {
-        Some(replicas) => Err(BalancerError::Invalid(format!(
+        Some(replicas) => Err(AdminError::Invalid(format!(
             "some shards need {replicas} nodes, and only {left} would remain; first add a node, \
              lower the replication factor, or delete the shards that have this factor of their own"
         ))),

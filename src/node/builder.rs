@@ -10,7 +10,7 @@ use coracle_engine::{CoreId, MemoryLimit, NodeId};
 
 use super::admin::{self, AdminOptions};
 use super::catalog::NodeKinds;
-use super::config::{Config, ConfigError, ConfigFile, ConfigFileError};
+use super::config::{Config, ConfigError, ConfigFile};
 use super::cores::{CoreStart, choose_cpus, core_config, start_cores};
 use super::data_dir::{balancer_record, created_layers, kind_record, layer_record};
 use super::exposure::{self, Login};
@@ -55,7 +55,7 @@ impl ConfigFile {
     pub fn into_builder(
         self,
         make: impl FnOnce(Config) -> NodeBuilder,
-    ) -> Result<NodeBuilder, ConfigFileError> {
+    ) -> Result<NodeBuilder, ConfigError> {
         let node = self.apply_to(make(self.config.clone()))?;
         let is_set_by_app = node.app.fixed_shards() == 0 || !node.app.fixed_kinds().is_empty();
         if is_set_by_app && self.has_key("shards") && self.config.shards != node.config.shards {
@@ -69,7 +69,7 @@ impl ConfigFile {
     /// Applies the settings to `node`, which was created from [`config`](Self::config). Unused
     /// fields of `Config` only cause a warning, as the users of Coracle's own programs expect.
     #[doc(hidden)]
-    pub fn apply_to(&self, mut node: NodeBuilder) -> Result<NodeBuilder, ConfigFileError> {
+    pub fn apply_to(&self, mut node: NodeBuilder) -> Result<NodeBuilder, ConfigError> {
         self.check_password()?;
         if let Some(key) =
             self.log.as_ref().map(|_| "log").or(self.log_format.map(|_| "log_format"))
@@ -91,7 +91,7 @@ impl ConfigFile {
         Ok(node)
     }
 
-    fn no_effect(&self, key: &str, reason: &str) -> ConfigFileError {
+    fn no_effect(&self, key: &str, reason: &str) -> ConfigError {
         self.error_at(key, format_args!("has no effect on this node: {reason}"))
     }
 }
@@ -330,7 +330,7 @@ impl NodeBuilder {
             nodes_in_process.into(),
             &data_dir,
         );
-        let NodeMemory { budgets, limit } = memory.map_err(StartError::thread)?;
+        let NodeMemory { budgets, limit } = memory.map_err(StartError::Thread)?;
         config.log_memory_mib = budgets.log_mib;
         let app = app.with_default_store_mib(budgets.store_mib);
         volatile::warn_if_in_memory(data_dir.path());
@@ -403,7 +403,7 @@ impl NodeBuilder {
             node.admin = Some(server);
         }
         let founding = membership.founds_alone();
-        let started = membership.start(membership_queue).map_err(StartError::thread)?;
+        let started = membership.start(membership_queue).map_err(StartError::Thread)?;
         node.membership = Some(started);
         if let Some(founding) = founding {
             // Wait until the cluster is created, so that a new single-node store accepts requests

@@ -96,10 +96,7 @@ pub(super) fn core_config(
         news: Some(membership_queue),
         join: membership.join(),
         voters: membership.voters(),
-        instance: random_u128().map_err(|source| StartError::Core {
-            core: CoreId(0),
-            reason: format!("cannot generate random numbers: {source}"),
-        })?,
+        instance: random_u128().map_err(StartError::Random)?,
         election_timeout: config.election_timeout(),
         lease: config.lease_drift_ppm.map(|drift_ppm| LeaseConfig { drift_ppm }),
         quiesce: true,
@@ -204,7 +201,7 @@ pub(super) fn start_cores(
         // The future is large, and an unoptimised build copies it many times on the stack.
         let run = move |env| Box::pin(run_core(shared, handle, core, env, ready));
         let thread = runtime::spawn_core(spec, run)
-            .map_err(|error| StartError::Core { core, reason: error.to_string() })?;
+            .map_err(|source| StartError::Runtime { core, source })?;
         node.threads.push(thread);
     }
     drop(ready);
@@ -340,7 +337,8 @@ async fn open_core(
     let dir: PathBuf = shared.data_dir.core_dir(core);
     let disk =
         open_disk(&dir, config.sync_method, shared.cpus.as_deref().unwrap_or_default()).await;
-    let disk = disk.map_err(|error| StartError::log_directory(core, &dir, &error))?;
+    let disk =
+        disk.map_err(|source| StartError::LogDirectory { core, dir: dir.clone(), source })?;
     crate::durable::share_ring_with_feeds(&disk);
     let disk = AnyDisk::Real(disk);
     let mut core_config = shared.core_config.clone();

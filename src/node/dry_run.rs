@@ -42,7 +42,11 @@ pub(super) fn run(
     for core in (0..config.cores).map(CoreId) {
         let log = data_dir::core_dir(&dir.path, core);
         if log.is_dir() {
-            check_log_dir(&log).map_err(|error| StartError::log_directory(core, &log, &error))?;
+            check_log_dir(&log).map_err(|source| StartError::LogDirectory {
+                core,
+                dir: log.clone(),
+                source,
+            })?;
         }
         if has_service {
             let address = ports.client(core);

@@ -1,6 +1,6 @@
 //! [`StartError`], the reason that a node failed to start.
 
-use std::path::Path;
+use std::path::PathBuf;
 
 use coracle_engine::CoreId;
 use coracle_engine::core::OpenError;
@@ -13,6 +13,7 @@ use crate::io::runtime;
 
 /// The reason that a node failed to start. Anything that had already started has been stopped.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum StartError {
     /// The configuration is invalid.
     #[error("configuration: {0}")]
@@ -43,8 +44,29 @@ pub enum StartError {
     /// The host name of a member could not be resolved.
     #[error(transparent)]
     Resolve(#[from] runtime::ResolveError),
-    /// A core's thread or runtime could not be started, a kind failed to make a machine, or a
-    /// kind does not match the data of its shards.
+    /// A core's thread or runtime could not be started.
+    #[error("cannot start core {core}: {source}")]
+    Runtime {
+        /// The core that failed.
+        core: CoreId,
+        /// The underlying error.
+        source: runtime::RuntimeError,
+    },
+    /// The operating system gave no random numbers.
+    #[error("cannot start core 0: cannot generate random numbers: {0}")]
+    Random(std::io::Error),
+    /// A core cannot use the directory of its log.
+    #[error("cannot start core {core}: its log directory {}: {source}", dir.display())]
+    LogDirectory {
+        /// The core that failed.
+        core: CoreId,
+        /// The directory.
+        dir: PathBuf,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+    /// A kind failed to make a machine or does not match the data of its shards, or a core's thread
+    /// ended before it was ready.
     #[error("cannot start core {core}: {reason}")]
     Core {
         /// The core that failed.
@@ -86,18 +108,6 @@ pub enum StartError {
         /// The underlying error.
         source: std::io::Error,
     },
-}
-
-impl StartError {
-    /// Returns the error for a background thread that could not be started.
-    pub(crate) fn thread(error: std::io::Error) -> Self {
-        Self::Thread(error)
-    }
-
-    /// Returns the error for a core that cannot use the directory of its log.
-    pub(super) fn log_directory(core: CoreId, dir: &Path, error: &std::io::Error) -> Self {
-        Self::Core { core, reason: format!("its log directory {}: {error}", dir.display()) }
-    }
 }
 
 /// Returns advice for errors that the node cannot repair by itself.

@@ -9,8 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_engine::core::{
     ClusterEvent, ClusterEvents, Committed, Consistency, CoreMetrics, CoreStatus, DrainReport,
-    MemberStatus, MembershipQueue, Pending, Position, Presence, RemoteCore, Setting, SettingError,
-    ShardStatus,
+    MemberStatus, MembershipQueue, Pending, Position, Presence, RemoteCore, Setting, ShardStatus,
 };
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::{Layer, LayerMap};
@@ -18,8 +17,8 @@ use coracle_engine::limits::SUBSCRIBERS_MAX;
 use coracle_engine::raft::membership::Reconfiguration;
 use coracle_engine::transport::members::{MemberRecord, Waiting};
 use coracle_engine::{
-    AddMemberError, Batch, BatchError, CommittedBatch, CoreId, LogIndex, NodeId, ProposeError,
-    QueryError, ReconfigureError, RemoveMemberError, ShardId, SnapshotRequestError, TransferError,
+    AdminError, Batch, BatchError, CommittedBatch, CoreId, LogIndex, NodeId, ProposeError,
+    QueryError, ShardId,
 };
 use futures_util::Stream;
 
@@ -27,7 +26,7 @@ use super::Balancer;
 use super::backup::BackupService;
 use super::monitor::Vitals;
 use crate::client::{ClientBuilder, slots};
-use crate::digests::{Verification, VerifyError};
+use crate::digests::Verification;
 
 /// A handle for using a node from any thread and any runtime. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -193,11 +192,11 @@ impl NodeHandle {
     /// index of the snapshot's last entry once the snapshot is durable.
     ///
     /// # Errors
-    /// [`SnapshotRequestError`]. On error, the state and the log are unchanged.
-    pub fn snapshot(&self, shard: ShardId) -> Pending<LogIndex, SnapshotRequestError> {
+    /// [`AdminError`]. On error, the state and the log are unchanged.
+    pub fn snapshot(&self, shard: ShardId) -> Pending<LogIndex, AdminError> {
         match self.core_of(shard) {
             Some(core) => core.snapshot(shard),
-            None => Pending::ready(Err(SnapshotRequestError::UnknownShard(shard))),
+            None => Pending::ready(Err(AdminError::UnknownShard(shard))),
         }
     }
 
@@ -205,11 +204,11 @@ impl NodeHandle {
     /// index. Members that have not replied after `timeout` are reported as missing.
     ///
     /// # Errors
-    /// [`VerifyError`]. Replicas that differ are a result, and not an error.
-    pub fn verify(&self, shard: ShardId, timeout: Duration) -> Pending<Verification, VerifyError> {
+    /// [`AdminError`]. Replicas that differ are a result, and not an error.
+    pub fn verify(&self, shard: ShardId, timeout: Duration) -> Pending<Verification, AdminError> {
         match self.core_of(shard) {
             Some(core) => core.verify(shard, timeout),
-            None => Pending::ready(Err(ProposeError::UnknownShard(shard).into())),
+            None => Pending::ready(Err(AdminError::UnknownShard(shard))),
         }
     }
 
@@ -219,16 +218,16 @@ impl NodeHandle {
     /// afterwards, which you can observe with [`NodeHandle::status`].
     ///
     /// # Errors
-    /// [`ReconfigureError`]: `Refused` explains why nothing was changed and what to do, and
+    /// [`AdminError`]: `Refused` explains why nothing was changed and what to do, and
     /// `OutcomeUnknown` means that leadership or the new majority was lost during the change.
     pub fn reconfigure(
         &self,
         shard: ShardId,
         change: Reconfiguration,
-    ) -> Pending<Position, ReconfigureError> {
+    ) -> Pending<Position, AdminError> {
         match self.core_of(shard) {
             Some(core) => core.reconfigure(shard, change),
-            None => Pending::ready(Err(ReconfigureError::UnknownShard(shard))),
+            None => Pending::ready(Err(AdminError::UnknownShard(shard))),
         }
     }
 
@@ -237,16 +236,16 @@ impl NodeHandle {
     /// Requests wait during the transfer and then fail with `NotLeader`, naming the new leader.
     ///
     /// # Errors
-    /// [`TransferError`]. Either this node remains the leader, or a node other than the target
+    /// [`AdminError`]. Either this node remains the leader, or a node other than the target
     /// became leader.
     pub fn transfer_leadership(
         &self,
         shard: ShardId,
         to: Option<NodeId>,
-    ) -> Pending<NodeId, TransferError> {
+    ) -> Pending<NodeId, AdminError> {
         match self.core_of(shard) {
             Some(core) => core.transfer_leadership(shard, to),
-            None => Pending::ready(Err(TransferError::UnknownShard(shard))),
+            None => Pending::ready(Err(AdminError::UnknownShard(shard))),
         }
     }
 
@@ -287,8 +286,8 @@ impl NodeHandle {
     /// [`NodeHandle::reconfigure`] adds it.
     ///
     /// # Errors
-    /// [`AddMemberError`]. On error, nothing has changed.
-    pub fn add_member(&self, record: MemberRecord) -> Pending<MemberRecord, AddMemberError> {
+    /// [`AdminError`]. On error, nothing has changed.
+    pub fn add_member(&self, record: MemberRecord) -> Pending<MemberRecord, AdminError> {
         self.0.membership_queue.add(record)
     }
 
@@ -303,12 +302,8 @@ impl NodeHandle {
     /// voter has read its data, and fails if it cannot.
     ///
     /// # Errors
-    /// [`RemoveMemberError`]. On error, nothing has changed.
-    pub async fn remove_member(
-        &self,
-        id: NodeId,
-        force: bool,
-    ) -> Result<MemberRecord, RemoveMemberError> {
+    /// [`AdminError`]. On error, nothing has changed.
+    pub async fn remove_member(&self, id: NodeId, force: bool) -> Result<MemberRecord, AdminError> {
         if !force {
             let mut shards = Vec::new();
             for core in &self.0.cores {
@@ -320,17 +315,15 @@ impl NodeHandle {
             let created = held.filter(|it| !it.shard.is_fixed() && it.configuration.is_member(id));
             of.extend(created.map(|status| status.shard));
             if let Some(&example) = of.first() {
-                return Err(RemoveMemberError::InUse { id, shards: of.len(), example });
+                return Err(AdminError::MemberInUse { id, shards: of.len(), example });
             }
             // A freed replica knows no members until its shard's leader announces them.
             if shards.iter().any(|shard| shard.members.is_empty()) {
                 let reason = "this node does not know the members of all shards yet";
-                return Err(RemoveMemberError::Overloaded(reason));
+                return Err(AdminError::Overloaded(reason));
             }
-            self.check_created_elsewhere(id).await.map_err(RemoveMemberError::Overloaded)?;
-            super::monitor::wait_until_spare(self, id)
-                .await
-                .map_err(RemoveMemberError::Overloaded)?;
+            self.check_created_elsewhere(id).await.map_err(AdminError::Overloaded)?;
+            super::monitor::wait_until_spare(self, id).await.map_err(AdminError::Overloaded)?;
         }
         self.0.membership_queue.remove(id).await
     }
@@ -368,9 +361,9 @@ impl NodeHandle {
     /// Changes a setting on all cores until the node stops.
     ///
     /// # Errors
-    /// [`SettingError`]. An invalid value is rejected by all cores. After any other error, the call
+    /// [`AdminError`]. An invalid value is rejected by all cores. After any other error, the call
     /// can be retried.
-    pub async fn set(&self, setting: Setting) -> Result<(), SettingError> {
+    pub async fn set(&self, setting: Setting) -> Result<(), AdminError> {
         for core in &self.0.cores {
             core.set(setting).await?;
         }
@@ -385,12 +378,12 @@ impl NodeHandle {
     /// `coraclectl exclude` does. Shards that do not exist are ignored.
     ///
     /// # Errors
-    /// [`SettingError`]. Some cores may have stored the choice, and the call can be repeated.
+    /// [`AdminError`]. Some cores may have stored the choice, and the call can be repeated.
     pub async fn exclude_from_upgrade(
         &self,
         shards: &[ShardId],
         version: Option<u32>,
-    ) -> Result<(), SettingError> {
+    ) -> Result<(), AdminError> {
         for core in &self.0.cores {
             core.exclude_from_upgrade(shards.to_vec(), version).await?;
         }

@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 pub use coracle_engine::MemoryLimit;
 use rustix::process::{Resource, getrlimit};
-use thiserror::Error;
+
+use super::config::ConfigError;
 
 use self::budgets::Budgets;
 use crate::app::StoreUse;
@@ -131,18 +132,12 @@ fn limit_files(mount: &str, groups: &str) -> Option<Vec<PathBuf>> {
     Some(dirs.flat_map(|dir| names.iter().map(move |name| dir.join(name))).collect())
 }
 
-/// The text given to [`parse_size`] is not a size.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[error("expected a number of bytes, optionally with a unit, such as 100mb or 2gb")]
-#[non_exhaustive]
-pub struct ParseSizeError;
-
 /// Parses a number of bytes with the units of Redis, in any case: `k`, `m` and `g` are powers of
 /// 1000, and `kb`, `mb` and `gb` are powers of 1024.
 ///
 /// # Errors
-/// [`ParseSizeError`] if the text has another form, or the size does not fit 63 bits.
-pub fn parse_size(text: &str) -> Result<u64, ParseSizeError> {
+/// [`ConfigError::Size`] if the text has another form, or the size does not fit 63 bits.
+pub fn parse_size(text: &str) -> Result<u64, ConfigError> {
     let (number, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
     let factor: i64 = match unit.to_ascii_lowercase().as_str() {
         "" | "b" => 1,
@@ -152,10 +147,10 @@ pub fn parse_size(text: &str) -> Result<u64, ParseSizeError> {
         "mb" => 1 << 20,
         "g" => 1_000_000_000,
         "gb" => 1 << 30,
-        _ => return Err(ParseSizeError),
+        _ => return Err(ConfigError::Size),
     };
     let bytes = number.parse().ok().and_then(|number| factor.checked_mul(number));
-    bytes.map(i64::unsigned_abs).ok_or(ParseSizeError)
+    bytes.map(i64::unsigned_abs).ok_or(ConfigError::Size)
 }
 
 #[cfg(test)]
@@ -210,7 +205,7 @@ mod tests {
         let bytes = [0, 12, 1000, 1024, 3_000_000, 100 << 20, 2_000_000_000, 1 << 30];
         assert_eq!(sizes, bytes.map(Ok));
         for bad in ["", "mb", "-1", "1.5gb", "1 gb", "1tb", "9999999999gb", "1é"] {
-            assert_eq!(parse_size(bad), Err(ParseSizeError), "{bad}");
+            assert_eq!(parse_size(bad), Err(ConfigError::Size), "{bad}");
         }
     }
 }

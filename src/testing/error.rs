@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::error::{ClientError, SettingError, SnapshotRequestError};
+use crate::error::{AdminError, ClientError};
 use crate::{NodeId, ShardId};
 
 /// An error from a [`MemoryCluster`](super::MemoryCluster).
@@ -70,20 +70,17 @@ pub enum Error {
         /// The first shard that has failed.
         failure: ShardFailure,
     },
-    /// A node has refused a setting.
+    /// A node refused a setting, or the replicas of a shard could not be compared.
     #[error(transparent)]
-    Setting(#[from] SettingError),
+    Admin(#[from] AdminError),
     /// A replica could not take a snapshot.
     #[error("node {node} cannot take a snapshot: {source}")]
     Snapshot {
         /// The node.
         node: NodeId,
         /// The underlying error.
-        source: SnapshotRequestError,
+        source: AdminError,
     },
-    /// The replicas could not be compared.
-    #[error(transparent)]
-    Verify(#[from] crate::digests::VerifyError),
     /// A client could not connect.
     #[error(transparent)]
     Client(#[from] ClientError),

@@ -237,7 +237,7 @@ impl MemoryCluster {
     /// can. Call it before or after [`upgrade`](Self::upgrade).
     ///
     /// # Errors
-    /// [`Error::UnknownShard`], [`Error::Setting`], or [`Error::Stopped`] unless all nodes are running.
+    /// [`Error::UnknownShard`], [`Error::Admin`], or [`Error::Stopped`] unless all nodes are running.
     pub fn exclude_from_upgrade(&self, shard: ShardId, version: u32) -> Result<(), Error> {
         self.thread.call(move |world| world.exclude_from_upgrade(shard, version))
     }
@@ -284,7 +284,7 @@ impl MemoryCluster {
     /// [Compares](crate::digests) the whole states of the replicas of `shard`.
     ///
     /// # Errors
-    /// Same as [`leader`](Self::leader), or [`Error::Verify`].
+    /// Same as [`leader`](Self::leader), or [`Error::Admin`].
     pub fn verify(&self, shard: ShardId) -> Result<Verification, Error> {
         self.thread.call(move |world| world.verify(shard))
     }

@@ -96,7 +96,7 @@ fn the_memory_limit_refuses_a_whole_batch() {
     let (_cluster, node) = single(|config| text(config).memory_limit(MemoryLimit::new(1000)));
     node.propose(SHARD, vec![0; 1000]).wait().unwrap();
     let refused = propose(&node, &["a", "b"], Replies::None);
-    assert_eq!(refused, Err(BatchError::Failed(ProposeError::OUT_OF_MEMORY)));
+    assert_eq!(refused, Err(BatchError::Failed(ProposeError::OutOfMemory)));
     assert_eq!(read(&node).len(), 1000);
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle::error::{ProposeError, QueryError, SnapshotRequestError};
+use coracle::error::{AdminError, ProposeError, QueryError};
 use coracle::snapshot::{BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::{
     App, Apply, Config, Consistency, Context, Kind, Machine, Node, NodeBuilder, NodeHandle,
@@ -250,7 +250,7 @@ fn a_state_beyond_its_bound_is_noticed_when_the_snapshot_is_taken() {
     let long = "x".repeat(2000);
     propose(&cluster, SHARD, &long);
     let refused = block_on(cluster.node(0).snapshot(SHARD)).unwrap_err();
-    let SnapshotRequestError::Abandoned { reason, .. } = refused else { panic!("{refused}") };
+    let AdminError::SnapshotAbandoned { reason, .. } = refused else { panic!("{refused}") };
     assert!(reason.contains("the state has 2001 bytes"), "{reason}");
     propose(&cluster, SHARD, "and on");
     cluster.start_all(running(small));

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use coracle::bytes::{Buf, Bytes, BytesMut};
-use coracle::error::SnapshotRequestError;
+use coracle::error::AdminError;
 use coracle::limits::PAYLOAD_BYTES_MAX;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::testing::{Error, MemoryCluster};
@@ -291,7 +291,7 @@ fn invalid_calls_return_errors() {
         assert_eq!(result, Err(Error::UnknownShard(shard)));
     }
     cluster.client().propose(SHARD, "").wait().unwrap();
-    let source = SnapshotRequestError::Unsupported(SHARD);
+    let source = AdminError::NoSnapshots(SHARD);
     assert_eq!(cluster.snapshot(SHARD), Err(Error::Snapshot { node: first, source }));
     cluster.stop(first).unwrap();
     cluster.stop(first).unwrap();

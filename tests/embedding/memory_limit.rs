@@ -45,7 +45,7 @@ fn proposals_that_add_data_are_refused_at_the_limit() {
     let plain = coracle::sessions::Entry::Plain("x".into()).encode();
     assert!(matches!(
         cluster.node(0).propose(other.id(), plain).wait(),
-        Err(ProposeError::OUT_OF_MEMORY)
+        Err(ProposeError::OutOfMemory)
     ));
 
     full.write("").wait().unwrap();

@@ -14,7 +14,7 @@ use std::{fs, io, thread};
 
 use coracle::bytes::{Bytes, BytesMut};
 use coracle::config::Pin;
-use coracle::error::{ClientError, ProposeError, QueryError, RemoveMemberError};
+use coracle::error::{AdminError, ClientError, ProposeError, QueryError};
 use coracle::{
     App, Apply, Client, Config, Consistency, Kind, LocalClusterConfig, Node, NodeId, ShardId,
     StateMachine, Store,
@@ -163,7 +163,7 @@ fn inherited_objects_fail_and_a_child_starts_its_own() {
             let query = handle.query(SHARD, "", Consistency::Stale);
             assert_eq!(query.wait(), Err(QueryError::ShuttingDown));
             let removal = handle.remove_member(NodeId(2), true).now_or_never();
-            assert_eq!(removal, Some(Err(RemoveMemberError::ShuttingDown)));
+            assert_eq!(removal, Some(Err(AdminError::ShuttingDown)));
             assert_eq!(client.propose(SHARD, "x").wait(), Err(ClientError::Inherited));
 
             let (own, _) = start(&config(&dir.join("child")), 0);

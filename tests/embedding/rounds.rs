@@ -165,7 +165,7 @@ impl Rig {
         let Self { client, shard, node, .. } = self;
         let propose_error = |error: ProposeError| match error.rejection() {
             Some(reason) => ClientError::Rejected(reason.to_owned()),
-            None if error == ProposeError::OUT_OF_MEMORY => ClientError::OutOfMemory,
+            None if error == ProposeError::OutOfMemory => ClientError::OutOfMemory,
             None => panic!("{error}"),
         };
         let query_error = |error: QueryError| match error.rejection() {

@@ -11,6 +11,7 @@ use crate::recovery::Extent;
 /// An error from opening a log. No data is lost, because opening changes nothing until it has read
 /// everything.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum OpenError {
     /// An option is invalid.
     #[error("invalid log options: {0}")]
@@ -74,6 +75,7 @@ pub enum OpenError {
 
 /// An error from an append. No record of the group was appended.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum AppendError {
     /// Too much data is waiting to become durable. Retry after
     /// [`Wal::durable`](crate::Wal::durable) has advanced.
@@ -108,6 +110,7 @@ pub enum AppendError {
 /// After a failure, nothing is acknowledged or retried, because after a failed write or flush the
 /// system may report pages as clean that never reached the disk.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum WalFailure {
     /// A write, flush or directory operation failed.
     #[error("{action} {file} failed: {message}; repair the disk, then reopen the log")]

@@ -41,6 +41,7 @@ use crate::{Disk, Lsn, OpenMode, Wal};
 
 /// An error from reading a batch.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum ReadError {
     /// The batch was removed by [`Wal::trim`].
     #[error("the log was trimmed: position {at} no longer exists")]

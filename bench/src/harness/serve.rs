@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use coracle::config::{ConfigFileError, LogFormat};
+use coracle::config::{ConfigError, LogFormat};
 use coracle::{ConfigFile, Node};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -41,7 +41,9 @@ pub fn run(args: &ServeArgs, app: Define<'_>) -> Fallible {
             })
             .map_err(|mut error| {
                 // The message below names the file.
-                error.path = None;
+                if let ConfigError::File { path, .. } = &mut error {
+                    *path = None;
+                }
                 error
             });
         let builder = builder?;
@@ -60,7 +62,7 @@ pub fn run(args: &ServeArgs, app: Define<'_>) -> Fallible {
 }
 
 /// Takes the log settings out of `file`, unless the caller has set up logging already.
-fn start_logging(file: &mut ConfigFile) -> Result<(), ConfigFileError> {
+fn start_logging(file: &mut ConfigFile) -> Result<(), ConfigError> {
     let filter = file.log.as_deref().unwrap_or("warn").parse::<Filter>();
     let filter = filter.map_err(|error| file.error_at("log", error))?;
     let filtered = tracing_subscriber::registry().with(filter);

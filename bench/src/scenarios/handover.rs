@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use coracle::error::{TransferError, TransferRefusal};
+use coracle::error::{AdminError, TransferRefusal};
 use coracle::{NodeHandle, NodeId, ShardId};
 use hdrhistogram::Histogram;
 use serde::Serialize;
@@ -176,14 +176,15 @@ fn transfer(nodes: &[NodeHandle]) -> Result<Option<NodeId>, String> {
         let order = nodes[at].transfer_leadership(ShardId(0), None);
         let error = match block_on(order, deadline) {
             Some(Ok(leader)) => return Ok(Some(leader)),
-            Some(Err(TransferError::Refused {
-                reason: TransferRefusal::UnderWay { .. }, ..
+            Some(Err(AdminError::TransferRefused {
+                reason: TransferRefusal::UnderWay { .. },
+                ..
             })) => return Ok(None),
             Some(Err(error)) if Instant::now() < deadline => error,
             Some(Err(error)) => return Err(error.to_string()),
             None => return Err(format!("no answer within {TRANSFER_WITHIN:?}")),
         };
-        let TransferError::NotLeader { leader, .. } = &error else { return Err(error.to_string()) };
+        let AdminError::NotLeader { leader, .. } = &error else { return Err(error.to_string()) };
         let known = leader.and_then(|id| nodes.iter().position(|node| node.id() == id));
         at = known.unwrap_or((at + 1) % nodes.len());
     }

@@ -4,10 +4,8 @@ use super::{Balancer, Host};
 use crate::client::balancer::BalancerCall;
 use crate::env::Env;
 use crate::limits::BALANCER_FORECAST_STEPS_MAX;
-use crate::placement::{
-    self, BalancerError, Change, Directives, NodeLoad, NodeRole, Settings, Status,
-};
-use crate::{NodeId, ShardId};
+use crate::placement::{self, Change, Directives, NodeLoad, NodeRole, Settings, Status};
+use crate::{AdminError, NodeId, ShardId};
 
 /// The number of shards without a leader that a status names.
 const EXAMPLES_MAX: usize = 8;
@@ -23,35 +21,35 @@ impl<E: Env, H: Host> Balancer<E, H> {
         }
     }
 
-    async fn poll(&self) -> Result<Status, BalancerError> {
+    async fn poll(&self) -> Result<Status, AdminError> {
         let newest = self.known_shards().await?.newest();
         self.env.sleep(2 * self.pace().pause(true)).await;
         self.status(&Change::new(), 0, Some(newest)).await
     }
 
-    async fn change(&self, change: &Change) -> Result<Settings, BalancerError> {
+    async fn change(&self, change: &Change) -> Result<Settings, AdminError> {
         let (members, replies) = self.share(false).await?;
         let (members, reached) = (members.len(), replies.len());
         if 2 * reached <= members {
-            return Err(BalancerError::NoMajority { reached, members });
+            return Err(AdminError::NoMajority { reached, members });
         }
         let directives = self.after(change)?;
         self.learn(&directives).await;
         let (members, replies) = self.share(false).await?;
         let (members, stored) = (members.len(), replies.values().filter(|it| it.is_stored).count());
         if 2 * stored <= members {
-            return Err(BalancerError::OutcomeUnknown { stored, members });
+            return Err(AdminError::PartlyStored { stored, members });
         }
         Ok(self.settings())
     }
 
     /// Returns the directives that would result from `change`.
-    fn after(&self, change: &Change) -> Result<Directives, BalancerError> {
+    fn after(&self, change: &Change) -> Result<Directives, AdminError> {
         // The other roles may be set before a node is added, and after it is removed.
         let members = self.members();
         let mut leaving = change.roles.iter().filter(|(_, role)| **role == NodeRole::Leaving);
         if let Some((node, _)) = leaving.find(|(node, _)| !members.contains(node)) {
-            return Err(BalancerError::UnknownNode(*node));
+            return Err(AdminError::UnknownNode(*node));
         }
         self.directives.borrow().after(change)
     }
@@ -63,7 +61,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
         change: &Change,
         steps_max: usize,
         newest: Option<ShardId>,
-    ) -> Result<Status, BalancerError> {
+    ) -> Result<Status, AdminError> {
         let survey = self.survey().await?;
         let (directives, outages) = (self.after(change)?, self.outages_of(&survey));
         let mut known = self.known_shards().await?;

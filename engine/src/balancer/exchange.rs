@@ -7,21 +7,20 @@ use bytes::{Bytes, BytesMut};
 
 use super::wire::{BALANCER_SINCE, Body, Request, Shared};
 use super::{Balancer, Host};
-use crate::NodeId;
 use crate::env::{Env, StreamReader as _, StreamWriter as _};
 use crate::identity::ClusterUuid;
 use crate::limits::RECEIVE_CHUNK_BYTES;
-use crate::placement::BalancerError;
 use crate::task::join::join_all;
 use crate::task::race::within;
 use crate::transport::wire::client::{AnyRequest, Response};
+use crate::{AdminError, NodeId};
 
 impl<E: Env, H: Host> Balancer<E, H> {
     /// Returns the cluster's UUID, once all members understand the balancer's requests.
-    pub(super) fn cluster_uuid(&self) -> Result<ClusterUuid, BalancerError> {
+    pub(super) fn cluster_uuid(&self) -> Result<ClusterUuid, AdminError> {
         let identity = self.first.commands().cluster.identity.get();
         let identity = identity.filter(|_| self.first.view().all_support(BALANCER_SINCE));
-        identity.map(|identity| identity.uuid).ok_or(BalancerError::NotUpgraded)
+        identity.map(|identity| identity.uuid).ok_or(AdminError::BalancerUnavailable)
     }
 
     /// Exchanges directives with all members. Returns the members, and the replies of those that
@@ -29,7 +28,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
     pub(super) async fn share(
         &self,
         wants_report: bool,
-    ) -> Result<(Vec<NodeId>, BTreeMap<NodeId, Shared>), BalancerError> {
+    ) -> Result<(Vec<NodeId>, BTreeMap<NodeId, Shared>), AdminError> {
         self.cluster_uuid()?;
         let (members, mut directives) = (self.members(), self.directives.borrow().clone());
         let ask = |&node: &NodeId| {

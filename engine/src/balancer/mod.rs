@@ -50,10 +50,10 @@ use crate::client::handle::CoreHandle;
 use crate::client::mailbox::RemoteCore;
 use crate::env::Env;
 use crate::limits::BALANCER_REQUESTS_MAX;
-use crate::placement::{Activity, BalancerError, Directives, NodeRole, Settings, Zone};
+use crate::placement::{Activity, Directives, NodeRole, Settings, Zone};
 use crate::raft::membership::Reconfiguration;
 use crate::task::fifo_lock::FifoLock;
-use crate::{NodeId, ReconfigureError, ShardId};
+use crate::{AdminError, NodeId, ShardId};
 
 /// The node services that a balancer requires in addition to an [`Env`].
 #[allow(async_fn_in_trait)] // it stays on one core
@@ -79,7 +79,7 @@ pub trait Host: 'static {
         core: &RemoteCore,
         shard: ShardId,
         change: Reconfiguration,
-    ) -> Result<Position, ReconfigureError> {
+    ) -> Result<Position, AdminError> {
         core.reconfigure(shard, change).await
     }
 }
@@ -208,17 +208,17 @@ impl<E: Env, H: Host> Balancer<E, H> {
     async fn compute<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, BalancerError> {
+    ) -> Result<T, AdminError> {
         let (sender, result) = oneshot::channel();
         self.host.offload(Box::new(move || drop(sender.send(job()))));
-        result.await.map_err(|_| BalancerError::Overloaded("no thread is free to plan"))
+        result.await.map_err(|_| AdminError::Overloaded("no thread is free to plan"))
     }
 }
 
 impl<E: Env, H: Host> BalancerPort for Balancer<E, H> {
     fn call(self: Rc<Self>, call: BalancerCall) {
         if self.calls.get() >= BALANCER_REQUESTS_MAX {
-            return call.refuse(BalancerError::Overloaded("too many requests to the balancer"));
+            return call.refuse(AdminError::Overloaded("too many requests to the balancer"));
         }
         self.calls.update(|calls| calls + 1);
         self.env.clone().spawn(async move {

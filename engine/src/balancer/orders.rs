@@ -12,7 +12,7 @@ use crate::placement::Action;
 use crate::raft::membership::{Change, Reconfiguration, Transition};
 use crate::task::join::join_all;
 use crate::task::race::within;
-use crate::{CoreId, NodeId, ReconfigureError};
+use crate::{AdminError, CoreId, NodeId};
 
 /// How often a refused change is tried. The first attempt wakes a quiescent shard, whose leader
 /// accepts changes only once it has heard from its followers again.
@@ -108,7 +108,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
             let change = Reconfiguration::Change { changes, transition: Transition::Auto };
             match self.host.reconfigure(core, shard, change).await {
                 Ok(_) => return self.steps_done.update(|steps| steps + 1),
-                Err(ReconfigureError::Refused { refusal, .. }) => {
+                Err(AdminError::ChangeRefused { refusal, .. }) => {
                     tracing::debug!(%shard, "balancer: cannot {} yet: {refusal}", order.action);
                 }
                 Err(_) => return,

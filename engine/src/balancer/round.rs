@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use super::survey::{KnownShards, Outages, Survey};
 use super::wire::{Body, Order, Orders, Summary};
 use super::{Balancer, Host};
-use crate::NodeId;
 use crate::client::mailbox::RemoteCore;
 use crate::env::Env;
 use crate::limits::BALANCER_ORDERS_MAX;
-use crate::placement::{self, Action, BalancerError, Cluster, Obstacle, Plan};
+use crate::placement::{self, Action, Cluster, Obstacle, Plan};
 use crate::task::join::join_all;
+use crate::{AdminError, NodeId};
 
 impl<E: Env, H: Host> Balancer<E, H> {
     /// Runs a round. Returns true if the next one should follow soon.
@@ -59,16 +59,16 @@ impl<E: Env, H: Host> Balancer<E, H> {
     }
 
     /// Collects the reports and the directives of all members.
-    pub(super) async fn survey(&self) -> Result<Survey, BalancerError> {
+    pub(super) async fn survey(&self) -> Result<Survey, AdminError> {
         let (members, replies) = self.share(true).await?;
         let reports = replies.into_iter().filter_map(|(node, reply)| Some((node, reply.report?)));
         Ok(Survey { members, reports: reports.collect() })
     }
 
-    pub(super) async fn known_shards(&self) -> Result<KnownShards, BalancerError> {
+    pub(super) async fn known_shards(&self) -> Result<KnownShards, AdminError> {
         let mut known = KnownShards { fixed: self.first.view().shards, ..KnownShards::default() };
         for core in join_all(self.cores.iter().map(RemoteCore::known_created)).await {
-            let (ids, factor) = core.ok_or(BalancerError::Overloaded("a core does not respond"))?;
+            let (ids, factor) = core.ok_or(AdminError::Overloaded("a core does not respond"))?;
             known.created.extend(ids);
             known.highest_factor = known.highest_factor.max(factor);
         }

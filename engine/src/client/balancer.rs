@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::LocalBoxFuture;
 
-use crate::Term;
-use crate::placement::{Activity, BalancerError, Change, NodeRole, Settings, Shard, Status};
+use crate::placement::{Activity, Change, NodeRole, Settings, Shard, Status};
+use crate::{AdminError, Term};
 
 /// A node's balancer, as its first core sees it.
 pub(crate) trait BalancerPort {
@@ -28,15 +28,15 @@ pub(crate) trait BalancerPort {
 #[derive(Debug)]
 pub(crate) enum BalancerCall {
     /// Makes a change, and returns the resulting settings.
-    Change(Change, oneshot::Sender<Result<Settings, BalancerError>>),
+    Change(Change, oneshot::Sender<Result<Settings, AdminError>>),
     /// Returns the status as it would be after a change.
-    Preview(Change, oneshot::Sender<Result<Status, BalancerError>>),
+    Preview(Change, oneshot::Sender<Result<Status, AdminError>>),
     /// Returns the status after a pause, and without a forecast.
-    Poll(oneshot::Sender<Result<Status, BalancerError>>),
+    Poll(oneshot::Sender<Result<Status, AdminError>>),
 }
 
 impl BalancerCall {
-    pub(crate) fn refuse(self, error: BalancerError) {
+    pub(crate) fn refuse(self, error: AdminError) {
         match self {
             Self::Change(_, answer) => drop(answer.send(Err(error))),
             Self::Preview(_, answer) | Self::Poll(answer) => drop(answer.send(Err(error))),

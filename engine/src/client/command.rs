@@ -17,20 +17,19 @@ use crate::client::created::{Capacity, Presence};
 use crate::client::events::Source;
 use crate::client::gather::Gathered;
 use crate::client::metrics::CoreMetrics;
-use crate::client::settings::{Setting, SettingError};
+use crate::client::settings::Setting;
 use crate::client::status::{DrainReport, PartialStatus, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
 use crate::directory::Update;
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
-use crate::machine::digests::{Verification, VerifyError};
-use crate::placement::BalancerError;
+use crate::machine::digests::Verification;
 use crate::raft::membership::{NodeSet, Reconfiguration};
 use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::transport::wire::Stages;
 use crate::{
-    BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError, ReconfigureError,
-    SealedBatch, ShardId, SnapshotRequestError, Term, TransferError,
+    AdminError, BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError,
+    SealedBatch, ShardId, Term,
 };
 
 /// The consistency level of a read.
@@ -67,8 +66,8 @@ pub struct Position {
     pub index: LogIndex,
 }
 
-pub(crate) type VerifyAnswer = oneshot::Sender<Result<Verification, VerifyError>>;
-pub(crate) type TransferAnswer = oneshot::Sender<Result<NodeId, TransferError>>;
+pub(crate) type VerifyAnswer = oneshot::Sender<Result<Verification, AdminError>>;
+pub(crate) type TransferAnswer = oneshot::Sender<Result<NodeId, AdminError>>;
 
 /// The reason why a core did not accept a request.
 #[derive(Clone, Copy, Debug)]
@@ -90,8 +89,7 @@ macro_rules! from_refused {
     )*};
 }
 
-from_refused!(ProposeError, QueryError, ReconfigureError, SnapshotRequestError, TransferError);
-from_refused!(SettingError, BalancerError);
+from_refused!(ProposeError, QueryError, AdminError);
 
 impl From<Refused> for BatchError {
     fn from(refused: Refused) -> Self {
@@ -131,10 +129,10 @@ pub(crate) enum Command {
     Reconfigure {
         shard: ShardId,
         change: Reconfiguration,
-        answer: oneshot::Sender<Result<Position, ReconfigureError>>,
+        answer: oneshot::Sender<Result<Position, AdminError>>,
     },
     /// Takes a snapshot of the shard's current or a later state, and returns its index.
-    Snapshot { shard: ShardId, answer: oneshot::Sender<Result<LogIndex, SnapshotRequestError>> },
+    Snapshot { shard: ShardId, answer: oneshot::Sender<Result<LogIndex, AdminError>> },
     /// Sends the shard's current or a later state.
     Copy { shard: ShardId, parts: mpsc::Sender<Part> },
     /// Reports that the files of a snapshot are damaged.
@@ -166,12 +164,12 @@ pub(crate) enum Command {
     Exclude {
         shards: Vec<ShardId>,
         version: Option<u32>,
-        answer: oneshot::Sender<Result<(), SettingError>>,
+        answer: oneshot::Sender<Result<(), AdminError>>,
     },
     /// Subscribes to future events.
     Subscribe(Source),
     /// Changes a setting.
-    Set { setting: Setting, answer: oneshot::Sender<Result<(), SettingError>> },
+    Set { setting: Setting, answer: oneshot::Sender<Result<(), AdminError>> },
     /// Transfers all leadership away and sends a report. Without a reply channel, the core stops
     /// afterwards.
     Drain(Option<oneshot::Sender<DrainReport>>),
@@ -261,10 +259,4 @@ impl Command {
 pub(crate) fn check_size(payload: &Bytes) -> Result<(), ProposeError> {
     let (bytes, max) = (payload.len(), PAYLOAD_BYTES_MAX);
     if bytes > max { Err(ProposeError::TooLarge { bytes, max }) } else { Ok(()) }
-}
-
-impl From<Refused> for VerifyError {
-    fn from(refused: Refused) -> Self {
-        Self::Refused(refused.into())
-    }
 }

@@ -9,9 +9,6 @@ use crate::NodeId;
 use crate::machine::layers::Layer;
 use crate::placement::{NodeRole, Settings};
 
-/// The reason with which requests to a deleted shard fail. It is part of the wire format.
-pub const DELETED: &str = "the shard was deleted";
-
 /// The reason with which requests fail while a replica that has left its shard is dropped.
 pub const REMOVED: &str = "it was removed from its shard";
 

@@ -19,13 +19,13 @@ use crate::durable::FeedSource;
 use crate::env::Env;
 use crate::feed::Read;
 use crate::limits::Limits;
-use crate::machine::digests::{Verification, VerifyError};
+use crate::machine::digests::Verification;
 use crate::raft::membership::Reconfiguration;
 use crate::transport::cluster::Cluster;
 use crate::transport::view::ClusterView;
 use crate::{
-    Batch, BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError,
-    ReconfigureError, SealedBatch, ShardId, SnapshotRequestError, TransferError,
+    AdminError, Batch, BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError,
+    SealedBatch, ShardId,
 };
 
 /// A handle to a core, for tasks that run on that core. Cheap to clone.
@@ -247,18 +247,14 @@ impl CoreHandle {
     /// index of the snapshot's last entry once the snapshot is durable. A snapshot already in
     /// progress is used if it includes everything applied here before this call. Otherwise, another
     /// one is taken after it.
-    pub fn snapshot(&self, shard: ShardId) -> Pending<LogIndex, SnapshotRequestError> {
-        self.call(SnapshotRequestError::ShuttingDown, |answer| Command::Snapshot { shard, answer })
+    pub fn snapshot(&self, shard: ShardId) -> Pending<LogIndex, AdminError> {
+        self.call(AdminError::ShuttingDown, |answer| Command::Snapshot { shard, answer })
     }
 
     /// Compares the whole states of the replicas of `shard`, which this core must lead, at one log
     /// index. Members that have not replied after `timeout` are reported as missing.
-    pub fn verify(&self, shard: ShardId, timeout: Duration) -> Pending<Verification, VerifyError> {
-        self.call(ProposeError::ShuttingDown.into(), |answer| Command::Verify {
-            shard,
-            timeout,
-            answer,
-        })
+    pub fn verify(&self, shard: ShardId, timeout: Duration) -> Pending<Verification, AdminError> {
+        self.call(AdminError::ShuttingDown, |answer| Command::Verify { shard, timeout, answer })
     }
 
     /// Changes the membership of `shard`, which this node must lead. Resolves with the position of
@@ -273,7 +269,7 @@ impl CoreHandle {
     /// up to an election timeout for its replies to a heartbeat.
     ///
     /// An accepted change that cannot be committed because the majority is lost fails with
-    /// [`ReconfigureError::OutcomeUnknown`] after a few election timeouts. If the previous majority
+    /// [`AdminError::OutcomeUnknown`] after a few election timeouts. If the previous majority
     /// still responds, the leader rolls the change back, and the shard continues.
     ///
     /// The nodes must be cluster members, because their addresses come from [the member
@@ -284,8 +280,8 @@ impl CoreHandle {
         &self,
         shard: ShardId,
         change: Reconfiguration,
-    ) -> Pending<Position, ReconfigureError> {
-        let gone = ReconfigureError::OutcomeUnknown { shard };
+    ) -> Pending<Position, AdminError> {
+        let gone = AdminError::OutcomeUnknown { shard };
         self.call(gone, |answer| Command::Reconfigure { shard, change, answer })
     }
 
@@ -295,8 +291,8 @@ impl CoreHandle {
         &self,
         shard: ShardId,
         to: Option<NodeId>,
-    ) -> Pending<NodeId, TransferError> {
-        self.call(TransferError::ShuttingDown, |answer| Command::Transfer { shard, to, answer })
+    ) -> Pending<NodeId, AdminError> {
+        self.call(AdminError::ShuttingDown, |answer| Command::Transfer { shard, to, answer })
     }
 
     /// Returns this core's current view of the cluster. Do not hold it across an await.

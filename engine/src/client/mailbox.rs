@@ -27,21 +27,21 @@ use crate::client::created::{Capacity, Presence};
 use crate::client::events::ClusterEvents;
 use crate::client::gather::{Lanes, Place};
 use crate::client::metrics::CoreMetrics;
-use crate::client::settings::{Setting, SettingError};
+use crate::client::settings::Setting;
 use crate::client::status::{CoreStatus, DrainReport, PartialStatus, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
 use crate::directory::Update;
 use crate::limits::{Limits, MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
-use crate::machine::digests::{Verification, VerifyError};
-use crate::placement::{BalancerError, Change, Settings, Status};
+use crate::machine::digests::Verification;
+use crate::placement::{Change, Settings, Status};
 use crate::raft::membership::Reconfiguration;
 use crate::snapshot::SnapshotId;
 use crate::task::origin::Origin;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::transport::wire::Stages;
 use crate::{
-    Batch, BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError,
-    ReconfigureError, ShardId, SnapshotRequestError, TransferError,
+    AdminError, Batch, BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError,
+    ShardId,
 };
 
 /// The sending side of a core's mailbox. It is `Send`, `Sync` and cheap to clone.
@@ -279,23 +279,19 @@ impl RemoteCore {
         &self,
         shard: ShardId,
         change: Reconfiguration,
-    ) -> Pending<Position, ReconfigureError> {
-        let gone = ReconfigureError::OutcomeUnknown { shard };
+    ) -> Pending<Position, AdminError> {
+        let gone = AdminError::OutcomeUnknown { shard };
         self.call(gone, |answer| Command::Reconfigure { shard, change, answer })
     }
 
     /// Like [`CoreHandle::snapshot`](crate::core::CoreHandle::snapshot).
-    pub fn snapshot(&self, shard: ShardId) -> Pending<LogIndex, SnapshotRequestError> {
-        self.call(SnapshotRequestError::ShuttingDown, |answer| Command::Snapshot { shard, answer })
+    pub fn snapshot(&self, shard: ShardId) -> Pending<LogIndex, AdminError> {
+        self.call(AdminError::ShuttingDown, |answer| Command::Snapshot { shard, answer })
     }
 
     /// Like [`CoreHandle::verify`](crate::core::CoreHandle::verify).
-    pub fn verify(&self, shard: ShardId, timeout: Duration) -> Pending<Verification, VerifyError> {
-        self.call(ProposeError::ShuttingDown.into(), |answer| Command::Verify {
-            shard,
-            timeout,
-            answer,
-        })
+    pub fn verify(&self, shard: ShardId, timeout: Duration) -> Pending<Verification, AdminError> {
+        self.call(AdminError::ShuttingDown, |answer| Command::Verify { shard, timeout, answer })
     }
 
     /// Reports that the files of a snapshot are damaged, so that the core replaces it with a new
@@ -309,8 +305,8 @@ impl RemoteCore {
         &self,
         shard: ShardId,
         to: Option<NodeId>,
-    ) -> Pending<NodeId, TransferError> {
-        self.call(TransferError::ShuttingDown, |answer| Command::Transfer { shard, to, answer })
+    ) -> Pending<NodeId, AdminError> {
+        self.call(AdminError::ShuttingDown, |answer| Command::Transfer { shard, to, answer })
     }
 
     /// Transfers away the leadership of all shards that the core leads, within a time limit. The
@@ -332,9 +328,9 @@ impl RemoteCore {
     ///
     /// # Errors
     ///
-    /// Returns a [`SettingError`] and leaves the setting unchanged.
-    pub fn set(&self, setting: Setting) -> Pending<(), SettingError> {
-        self.call(SettingError::ShuttingDown, |answer| Command::Set { setting, answer })
+    /// Returns a [`AdminError`] and leaves the setting unchanged.
+    pub fn set(&self, setting: Setting) -> Pending<(), AdminError> {
+        self.call(AdminError::ShuttingDown, |answer| Command::Set { setting, answer })
     }
 
     /// Lets other shards switch without waiting for this core's replicas of `shards`, while their
@@ -343,13 +339,13 @@ impl RemoteCore {
     ///
     /// # Errors
     ///
-    /// Returns a [`SettingError`] if the choice may not be stored. The call can be repeated.
+    /// Returns a [`AdminError`] if the choice may not be stored. The call can be repeated.
     pub fn exclude_from_upgrade(
         &self,
         shards: Vec<ShardId>,
         version: Option<u32>,
-    ) -> Pending<(), SettingError> {
-        self.call(SettingError::ShuttingDown, |answer| Command::Exclude { shards, version, answer })
+    ) -> Pending<(), AdminError> {
+        self.call(AdminError::ShuttingDown, |answer| Command::Exclude { shards, version, answer })
     }
 
     pub(crate) async fn stages(&self, repeats_trials: bool) -> Option<Stages> {
@@ -466,26 +462,26 @@ impl RemoteCore {
     }
 
     /// Changes the settings of the balancer, which must run on this core, for the whole cluster.
-    pub fn change_balancer(&self, change: Change) -> Pending<Settings, BalancerError> {
+    pub fn change_balancer(&self, change: Change) -> Pending<Settings, AdminError> {
         self.call_balancer(|answer| BalancerCall::Change(change, answer))
     }
 
     /// Returns the status of the balancer as it would be after `change`, which is not made.
-    pub fn preview_balancer(&self, change: Change) -> Pending<Status, BalancerError> {
+    pub fn preview_balancer(&self, change: Change) -> Pending<Status, AdminError> {
         self.call_balancer(|answer| BalancerCall::Preview(change, answer))
     }
 
     /// Returns the status of the balancer after about a round, and without a forecast. Shards that
     /// are created during the call never count as unreported.
-    pub fn poll_balancer(&self) -> Pending<Status, BalancerError> {
+    pub fn poll_balancer(&self) -> Pending<Status, AdminError> {
         self.call_balancer(BalancerCall::Poll)
     }
 
     fn call_balancer<T>(
         &self,
-        call: impl FnOnce(oneshot::Sender<Result<T, BalancerError>>) -> BalancerCall,
-    ) -> Pending<T, BalancerError> {
-        self.call(BalancerError::ShuttingDown, |answer| Command::Balancer(Box::new(call(answer))))
+        call: impl FnOnce(oneshot::Sender<Result<T, AdminError>>) -> BalancerCall,
+    ) -> Pending<T, AdminError> {
+        self.call(AdminError::ShuttingDown, |answer| Command::Balancer(Box::new(call(answer))))
     }
 
     /// Like `call`, for a command whose reply has no error type.
@@ -521,7 +517,7 @@ mod tests {
         let query = core.query(ShardId(0), Bytes::new(), Consistency::Stale);
         assert_eq!(query.now_or_never(), Some(Err(QueryError::ShuttingDown)));
         let snapshot = core.snapshot(ShardId(0));
-        assert_eq!(snapshot.now_or_never(), Some(Err(SnapshotRequestError::ShuttingDown)));
+        assert_eq!(snapshot.now_or_never(), Some(Err(AdminError::ShuttingDown)));
         assert!(core.status().now_or_never().unwrap().is_none());
         for _ in 0..2 * MAILBOX_COMMANDS_MAX {
             assert!(mailbox.stop(), "a closed mailbox never fills up");

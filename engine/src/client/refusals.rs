@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::error::MEMORY_IS_FULL;
 use crate::limits::{REFUSALS_GAP_MAX, REFUSALS_REPORTED_AFTER, REFUSALS_REPORTED_FOR};
 use crate::{ProposeError, ShardId};
 
@@ -45,16 +46,21 @@ impl Refusals {
     pub(crate) fn note_error(&mut self, shard: ShardId, error: &ProposeError, now: Duration) {
         match *error {
             // Health finds these states even while no client writes.
-            ProposeError::LOG_FULL
+            ProposeError::LogFull
             | ProposeError::NoSpace
             | ProposeError::StorageFailed(_)
             | ProposeError::NotLeader { .. }
             | ProposeError::Stopped { .. }
+            | ProposeError::Deleted { .. }
             | ProposeError::ShuttingDown => {}
             // These concern one request.
             ProposeError::TooLarge { .. }
+            | ProposeError::Rejected { .. }
             | ProposeError::UnknownShard(_)
             | ProposeError::OutcomeUnknown { .. } => {}
+            ProposeError::OutOfMemory => {
+                self.note(shard, MEMORY_IS_FULL, now + REFUSALS_REPORTED_AFTER, now);
+            }
             ProposeError::Overloaded(reason) => {
                 self.note(shard, reason, now + REFUSALS_REPORTED_AFTER, now);
             }

@@ -6,8 +6,6 @@
 
 use std::time::Duration;
 
-use thiserror::Error;
-
 /// One setting and its new value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Setting {
@@ -46,18 +44,4 @@ pub struct Settings {
     pub drained: bool,
     /// Whether the core's disk is stalled. The core declines leadership until the stall ends.
     pub stalled: bool,
-}
-
-/// The reason why a setting was not changed.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum SettingError {
-    /// The value is invalid.
-    #[error("{0}")]
-    Flaw(String),
-    /// A limit was reached. Try again later.
-    #[error("overloaded: {0}; try again later")]
-    Overloaded(&'static str),
-    /// The node is stopping.
-    #[error("{}", crate::task::origin::shutting_down())]
-    ShuttingDown,
 }

@@ -9,7 +9,6 @@ use crate::call::gate::{Gate, Pass};
 use crate::client::calls::CallMeter;
 use crate::client::command::Consistency;
 use crate::client::command_queue::Sequel;
-use crate::client::created::DELETED;
 use crate::core::cluster::membership::Membership;
 use crate::core::config::CoreConfig;
 use crate::core::inspect::metrics::Meter;
@@ -25,10 +24,7 @@ use crate::raft::membership::Reconfiguration;
 use crate::replica::round::Round;
 use crate::replica::waiting::BatchAnswer;
 use crate::replica::{ChangeAnswer, ProposeAnswer, QueryAnswer, StatusAnswer};
-use crate::{
-    BatchError, NodeId, ProposeError, QueryError, ReconfigureError, SealedBatch, ShardId,
-    TransferError,
-};
+use crate::{AdminError, BatchError, NodeId, ProposeError, QueryError, SealedBatch, ShardId};
 
 /// Borrows the replicas, and the state that decides whether a client request is admitted.
 pub(crate) struct Admission<'a, E: Env> {
@@ -220,10 +216,10 @@ impl<E: Env> Admission<'_, E> {
     ) {
         let slot = match self.admit_own_entry(shard) {
             Ok(slot) => slot,
-            Err(error) => return drop(answer.send(Err(error.into()))),
+            Err(error) => return drop(answer.send(Err(AdminError::of_change(error)))),
         };
         if let Err(refusal) = self.membership.check_change(&self.replicas[slot], &change) {
-            return drop(answer.send(Err(ReconfigureError::Refused { shard, refusal })));
+            return drop(answer.send(Err(AdminError::ChangeRefused { shard, refusal })));
         }
         self.replicas.touch(slot);
         self.replicas[slot].reconfigure(change, answer);
@@ -245,13 +241,13 @@ impl<E: Env> Admission<'_, E> {
         &mut self,
         shard: ShardId,
         to: Option<NodeId>,
-        answer: oneshot::Sender<Result<NodeId, TransferError>>,
+        answer: oneshot::Sender<Result<NodeId, AdminError>>,
     ) {
         let Some(slot) = self.serving(shard) else {
             let leader = self.membership.leader_elsewhere(shard);
             let error = match self.replicas.hosts(shard) || self.is_created_here(shard) {
-                true => TransferError::NotLeader { shard, leader },
-                false => TransferError::UnknownShard(shard),
+                true => AdminError::NotLeader { shard, leader, is_change: false },
+                false => AdminError::UnknownShard(shard),
             };
             return drop(answer.send(Err(error)));
         };
@@ -289,7 +285,7 @@ impl<E: Env> Admission<'_, E> {
     /// member or failed to start.
     fn no_leader(&self, shard: ShardId, slot: Option<usize>) -> ProposeError {
         if self.is_created_here(shard) && self.created.directory.is_deleted(shard) {
-            return ProposeError::Stopped { shard, reason: DELETED.to_owned(), in_log: false };
+            return ProposeError::Deleted { shard, in_log: false };
         }
         let reason = slot.and_then(|slot| self.replicas[slot].out_of_service());
         let reason =
@@ -313,6 +309,7 @@ impl<E: Env> Admission<'_, E> {
     fn no_replica(&self, shard: ShardId) -> QueryError {
         match self.no_leader(shard, self.replicas.slot_of(shard)) {
             ProposeError::Stopped { shard, reason, .. } => QueryError::Stopped { shard, reason },
+            ProposeError::Deleted { shard, .. } => QueryError::Deleted(shard),
             ProposeError::NotLeader { shard, leader } => QueryError::NotLeader { shard, leader },
             _ => QueryError::UnknownShard(shard),
         }

@@ -105,6 +105,7 @@ impl CoreConfig {
 
 /// Why a core could not start.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum OpenError {
     /// The limits or the tier settings conflict with each other or with the log's options.
     #[error("core {core}: {flaw}")]

@@ -50,7 +50,7 @@ mod wakeups;
 
 pub use crate::call::pending::{CorePending, Pending};
 pub use crate::client::command::{Committed, Consistency, Position};
-pub use crate::client::created::{Capacity, DELETED, Presence, REMOVED};
+pub use crate::client::created::{Capacity, Presence, REMOVED};
 pub use crate::client::events::{ClusterEvent, ClusterEvents};
 pub use crate::client::handle::CoreHandle;
 pub use crate::client::mailbox::{Mailbox, RemoteCore};
@@ -59,11 +59,12 @@ pub use crate::client::metrics::{
     UpgradeState, UpgradeWait,
 };
 pub use crate::client::remote::guard::{Decision, Guard};
-pub use crate::client::settings::{Setting, SettingError, Settings};
+pub use crate::client::settings::{Setting, Settings};
 pub use crate::client::status::{
     CoreCounters, CoreStatus, DrainReport, PartialStatus, ShardLocation, ShardStatus,
 };
 pub use crate::client::trace::{Span, Trace};
+pub use crate::error::DELETED;
 pub use crate::log::config::{DISK_SEGMENTS_MIN, TRANSFER_BYTES_PER_S_MIN, TierConfig};
 pub use crate::machine::panics::{
     contain_expected_panic, contain_panic, is_panic_contained, is_request_panic,

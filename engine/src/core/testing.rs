@@ -30,10 +30,7 @@ use crate::transport::connection::Endpoint;
 use crate::transport::manager::ConnectionManager;
 use crate::transport::view::{ClusterView, MemberView, Replicas};
 use crate::transport::wire::Hello;
-use crate::{
-    LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, SnapshotRequestError,
-    TransferError,
-};
+use crate::{AdminError, LogIndex, NodeId, ProposeError, QueryError, ShardId};
 
 /// The reply channel of a request. Dropping it simulates a core that has gone away.
 #[derive(Debug)]
@@ -83,14 +80,14 @@ pub enum TestRequest {
         /// The change.
         change: Reconfiguration,
         /// The reply channel.
-        answer: Answer<Position, ReconfigureError>,
+        answer: Answer<Position, AdminError>,
     },
     /// A request to take a snapshot.
     Snapshot {
         /// The shard.
         shard: ShardId,
         /// The reply channel.
-        answer: Answer<LogIndex, SnapshotRequestError>,
+        answer: Answer<LogIndex, AdminError>,
     },
     /// A leadership transfer.
     Transfer {
@@ -99,7 +96,7 @@ pub enum TestRequest {
         /// The target, or `None` for any eligible node.
         to: Option<NodeId>,
         /// The reply channel.
-        answer: Answer<NodeId, TransferError>,
+        answer: Answer<NodeId, AdminError>,
     },
 }
 

@@ -415,7 +415,7 @@ impl<D: Disk> LogFetcher<D> {
                 Err(error @ ReadError::Damaged { .. }) => {
                     return Err(LogReadError::Damaged(error.to_string()));
                 }
-                Err(error @ ReadError::Io { .. }) => {
+                Err(error) => {
                     let is_damage = matches!(&error, ReadError::Io { source, .. }
                         if is_unreadable(source) || source.kind() == io::ErrorKind::NotFound);
                     let text = error.to_string();

@@ -160,6 +160,7 @@ pub(crate) fn base_record(shard: ShardId, head: &[u8]) -> Record<'_> {
 
 /// A record that this version of the engine cannot have written.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ReplayError {
     /// The record is too short or of an unknown kind.
     #[error(

@@ -44,6 +44,7 @@ pub struct Apply<'a> {
 
 /// A snapshot could not be taken or restored.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum SnapshotError {
     /// The state machine does not implement snapshots.
     #[error("this state machine does not take snapshots")]

@@ -8,13 +8,12 @@
 //! with the same [version](crate::versions). All replicas compare whether a session has admitted a
 //! command, and whether a typed machine has refused it or sent messages.
 
-use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::limits::SAMPLE_ONE_IN;
 use crate::machine::versions::Rules;
 use crate::machine::versions::scope::{self, Finding};
-use crate::{LogIndex, NodeId, ProposeError, ShardId};
+use crate::{LogIndex, NodeId, ShardId};
 
 /// A hash that is the same on all platforms and in all releases. It is not cryptographic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -126,21 +125,6 @@ impl Verification {
     pub fn is_consistent(&self) -> bool {
         self.odd.is_empty() && self.missing.is_empty()
     }
-}
-
-/// The states of a shard's replicas could not be compared.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum VerifyError {
-    /// The shard's state machine does not provide a digest.
-    #[error("the state machine of shard {0} provides no digest of its state; implement `digest`")]
-    Unsupported(ShardId),
-    /// A node runs a release of Coracle that cannot compare states.
-    #[error("replicas can be compared only after all nodes have been upgraded to Coracle 0.3")]
-    NotUpgraded,
-    /// This node does not lead the shard, or cannot append to its log.
-    #[error(transparent)]
-    Refused(#[from] ProposeError),
 }
 
 /// Returns the nodes whose digest is not the single most common one.

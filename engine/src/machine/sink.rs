@@ -14,6 +14,7 @@ use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNK_TARGET_BYTES};
     "{bytes} bytes do not fit in this snapshot chunk, which has room for {remaining}; write them \
      to the next chunk"
 )]
+#[non_exhaustive]
 pub struct ChunkFull {
     /// The number of bytes that were offered.
     pub bytes: usize,

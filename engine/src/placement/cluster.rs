@@ -3,10 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::BalancerError;
 use crate::limits::ZONE_BYTES_MAX;
 use crate::raft::membership::NodeSet;
-use crate::{NodeId, ShardId};
+use crate::{AdminError, NodeId, ShardId};
 
 /// A node's role, which determines how the balancer may place replicas on the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,14 +74,14 @@ impl fmt::Display for Liveness {
 pub struct Zone(String);
 
 impl FromStr for Zone {
-    type Err = BalancerError;
+    type Err = AdminError;
 
-    fn from_str(name: &str) -> Result<Self, BalancerError> {
+    fn from_str(name: &str) -> Result<Self, AdminError> {
         let is_allowed = |c: char| c.is_alphanumeric() || "-_./:".contains(c);
         if (1..=ZONE_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
             return Ok(Self(name.to_owned()));
         }
-        Err(BalancerError::Invalid(format!(
+        Err(AdminError::Invalid(format!(
             "the name of a zone has 1 to {ZONE_BYTES_MAX} bytes of letters, digits and -_./:"
         )))
     }

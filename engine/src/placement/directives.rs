@@ -10,12 +10,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{BalancerError, NodeRole};
-use crate::NodeId;
+use super::NodeRole;
 use crate::limits::{
     BALANCER_DEAD_AFTER, BALANCER_DEAD_AFTER_MAX, BALANCER_MOVES, BALANCER_MOVES_MAX,
     MEMBER_RECORDS_MAX, VOTERS_MAX,
 };
+use crate::{AdminError, NodeId};
 
 /// The balancer's settings, which apply to the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,8 +42,8 @@ impl Settings {
     /// Checks that the values are in range.
     ///
     /// # Errors
-    /// Returns [`BalancerError::Invalid`] with the allowed range.
-    pub fn validate(&self) -> Result<(), BalancerError> {
+    /// Returns [`AdminError::Invalid`] with the allowed range.
+    pub fn validate(&self) -> Result<(), AdminError> {
         let flaw = if self.replicas.is_some_and(|replicas| !(1..=VOTERS_MAX).contains(&replicas)) {
             format!("the replication factor must be between 1 and {VOTERS_MAX}")
         } else if !(1..=BALANCER_MOVES_MAX).contains(&self.moves_max) {
@@ -51,11 +51,11 @@ impl Settings {
         } else if !(Duration::from_secs(1)..=BALANCER_DEAD_AFTER_MAX).contains(&self.dead_after) {
             "the time after which a node is dead must be between a second and a year".to_owned()
         } else if self.is_enabled && self.replicas.is_none() {
-            return Err(BalancerError::NoReplicationFactor);
+            return Err(AdminError::NoReplicationFactor);
         } else {
             return Ok(());
         };
-        Err(BalancerError::Invalid(flaw))
+        Err(AdminError::Invalid(flaw))
     }
 }
 
@@ -140,7 +140,7 @@ impl Directives {
     }
 
     /// Returns the directives that result from `change`.
-    pub(crate) fn after(&self, change: &Change) -> Result<Self, BalancerError> {
+    pub(crate) fn after(&self, change: &Change) -> Result<Self, AdminError> {
         let (version, old) = self.settings;
         let new = Settings {
             is_enabled: change.is_enabled.unwrap_or(old.is_enabled),
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn values_out_of_range_are_refused() {
         let after = |change| Directives::default().after(&change).unwrap_err();
-        assert_eq!(after(Change::new().enabled(true)), BalancerError::NoReplicationFactor);
+        assert_eq!(after(Change::new().enabled(true)), AdminError::NoReplicationFactor);
         for change in [
             Change::new().replicas(0),
             Change::new().replicas(10),
@@ -205,7 +205,7 @@ mod tests {
             Change::new().dead_after(Duration::ZERO),
             Change::new().dead_after(Duration::MAX),
         ] {
-            assert!(matches!(after(change), BalancerError::Invalid(_)));
+            assert!(matches!(after(change), AdminError::Invalid(_)));
         }
     }
 

@@ -4,14 +4,12 @@
 
 mod cluster;
 mod directives;
-mod error;
 mod plan;
 mod policy;
 mod status;
 
 pub use cluster::{Cluster, Liveness, Node, NodeRole, Shard, Zone};
 pub use directives::{Change, Directives, Settings};
-pub use error::BalancerError;
 pub use plan::{Action, Obstacle, Plan, Reason, Step};
 pub use policy::{Rules, forecast, plan};
 pub use status::{Activity, NodeLoad, Status};

@@ -185,6 +185,7 @@ impl Config {
 
 /// Why a replica can't start.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum StartError {
     /// The settings contradict each other or a limit.
     #[error("bad Raft configuration: {0}")]

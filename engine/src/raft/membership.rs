@@ -165,6 +165,7 @@ pub enum Reconfiguration {
 
 /// An invalid configuration change. The configuration is unchanged.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ChangeError {
     /// Another change is in progress.
     #[error("the configuration is already joint; leave it before the next change")]

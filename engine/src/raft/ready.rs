@@ -283,6 +283,7 @@ pub enum TransferOutcome {
 
 /// Why a leadership transfer was refused.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum TransferRefusal {
     /// This replica does not lead.
     #[error("this replica is not the leader; send the request to the leader")]
@@ -342,6 +343,7 @@ pub struct Reconfigured {
 
 /// Why a change of the configuration did not enter the log.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ReconfigureRefusal {
     /// This replica does not lead.
     #[error("this replica does not lead the shard")]

@@ -23,7 +23,7 @@ use crate::raft::membership::Reconfiguration;
 use crate::raft::{
     Event, QuorumProbe, ReconfigureRefusal, Reconfigured, Role, TransferOutcome, TransferRefusal,
 };
-use crate::{LogIndex, NodeId, ProposeError, ReconfigureError, TransferError};
+use crate::{AdminError, LogIndex, NodeId, ProposeError};
 
 /// A change that waits for its probe.
 pub(super) struct HeldChange {
@@ -94,9 +94,9 @@ impl Replica {
         let shard = self.id;
         let _ = answer.send(Err(match refusal {
             ReconfigureRefusal::NotLeader { leader } => {
-                ReconfigureError::NotLeader { shard, leader }
+                AdminError::NotLeader { shard, leader, is_change: true }
             }
-            refusal => ReconfigureError::Refused { shard, refusal },
+            refusal => AdminError::ChangeRefused { shard, refusal },
         }));
     }
 }
@@ -129,12 +129,16 @@ impl Replica {
             let shard = self.id;
             let _ = answer.send(match outcome {
                 TransferOutcome::Done { leader } => Ok(leader),
-                TransferOutcome::TimedOut { to } => Err(TransferError::TimedOut { shard, to }),
-                TransferOutcome::Lost { leader } => Err(TransferError::Lost { shard, leader }),
-                TransferOutcome::Refused(TransferRefusal::NotLeader { leader }) => {
-                    Err(TransferError::NotLeader { shard, leader })
+                TransferOutcome::TimedOut { to } => Err(AdminError::TransferTimedOut { shard, to }),
+                TransferOutcome::Lost { leader } => {
+                    Err(AdminError::LeadershipLost { shard, leader })
                 }
-                TransferOutcome::Refused(reason) => Err(TransferError::Refused { shard, reason }),
+                TransferOutcome::Refused(TransferRefusal::NotLeader { leader }) => {
+                    Err(AdminError::NotLeader { shard, leader, is_change: false })
+                }
+                TransferOutcome::Refused(reason) => {
+                    Err(AdminError::TransferRefused { shard, reason })
+                }
             });
         }
     }

@@ -1,17 +1,38 @@
 //! Replicas that cannot serve because they are halted, suspended, damaged or removed, or lack a
 //! state or a log. Their pending requests fail.
 
+use crate::client::created::REMOVED;
+use crate::error::DELETED;
 use crate::raft::{Message, VotingStatus};
 use crate::replica::Replica;
 use crate::replica::lag::Lag;
 use crate::replica::reads::Query;
-use crate::{LogIndex, NodeId, ProposeError, QueryError, TransferError};
+use crate::{AdminError, LogIndex, NodeId, ProposeError, QueryError};
 
 /// The reason why a replica takes no requests.
 pub(super) enum Outage {
     Halted(String),
     /// See [`crate::versions`] and `core/lifecycle/healing.rs`.
     Suspended(String),
+    Retired(Retirement),
+}
+
+/// Why a replica is no longer needed.
+#[derive(Clone, Copy)]
+pub(crate) enum Retirement {
+    /// Its shard was deleted.
+    Deleted,
+    /// Its shard continues on other nodes.
+    Removed,
+}
+
+impl Retirement {
+    fn reason(self) -> &'static str {
+        match self {
+            Self::Deleted => DELETED,
+            Self::Removed => REMOVED,
+        }
+    }
 }
 
 impl Replica {
@@ -76,15 +97,25 @@ impl Replica {
     fn refuse_as_stopped(&mut self, reason: &str) {
         self.upgrade = None;
         let shard = self.id;
+        if self.is_deleted() {
+            let deleted = |in_log| ProposeError::Deleted { shard, in_log };
+            let unanswered = QueryError::Deleted(shard);
+            return self.refuse_all(reason, &deleted(false), &deleted(true), &unanswered);
+        }
         let stopped = |in_log| ProposeError::Stopped { shard, reason: reason.to_owned(), in_log };
         let unanswered = QueryError::Stopped { shard, reason: reason.to_owned() };
         self.refuse_all(reason, &stopped(false), &stopped(true), &unanswered);
     }
 
     /// Halts a replica that is no longer needed, which is no error.
-    pub(crate) fn retire(&mut self, reason: &str) {
-        self.outage = Some(Outage::Halted(reason.to_owned()).into());
-        self.halt(reason);
+    pub(crate) fn retire(&mut self, retirement: Retirement) {
+        self.outage = Some(Outage::Retired(retirement).into());
+        self.halt(retirement.reason());
+    }
+
+    /// Returns true if this replica has halted because its shard was deleted.
+    pub(crate) fn is_deleted(&self) -> bool {
+        matches!(self.outage.as_deref(), Some(Outage::Retired(Retirement::Deleted)))
     }
 
     /// Handles a log that is unreadable after the applied index. See
@@ -110,7 +141,11 @@ impl Replica {
 
     /// Returns the reason why this replica halted, if it did.
     pub(crate) fn halted(&self) -> Option<&str> {
-        if let Outage::Halted(reason) = self.outage.as_deref()? { Some(reason) } else { None }
+        match self.outage.as_deref()? {
+            Outage::Halted(reason) => Some(reason),
+            Outage::Retired(retirement) => Some(retirement.reason()),
+            Outage::Suspended(_) => None,
+        }
     }
 
     /// Fails all pending requests after a log failure.
@@ -135,10 +170,10 @@ impl Replica {
         }
         self.incoming_bytes = 0;
         if let Some(held) = self.held_change.take() {
-            let _ = held.answer.send(Err(refused.clone().into()));
+            let _ = held.answer.send(Err(AdminError::of_change(refused.clone())));
         }
         for (_, answer) in self.transfers.iter_mut().flat_map(|it| it.waiting.drain(..)) {
-            let _ = answer.send(Err(TransferError::Stopped(reason.to_owned())));
+            let _ = answer.send(Err(AdminError::Stopped(reason.to_owned())));
         }
         self.waiting.drain(..).for_each(|waiting| waiting.fail(lost.clone()));
         let reads = self.reads.take().into_iter().flat_map(|reads| reads.into_queries());

@@ -40,10 +40,10 @@ use crate::replica::waiting::Waiting;
 use crate::transport::acks::Expected;
 use crate::transport::clocks::ClusterClock;
 use crate::transport::liveness::Sleepers;
-use crate::{LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, Term};
+use crate::{AdminError, LogIndex, NodeId, ProposeError, QueryError, ShardId, Term};
 
 pub(crate) type ProposeAnswer = answer::Answer<Result<Committed, ProposeError>>;
-pub(crate) type ChangeAnswer = oneshot::Sender<Result<Position, ReconfigureError>>;
+pub(crate) type ChangeAnswer = oneshot::Sender<Result<Position, AdminError>>;
 pub(crate) use self::proposals::Spared;
 pub(crate) use self::reads::QueryAnswer;
 
@@ -521,7 +521,7 @@ mod bounded_reads;
 mod changes;
 pub(crate) mod durable;
 pub(crate) mod grace;
-mod halt;
+pub(crate) mod halt;
 pub(crate) mod hook;
 mod lag;
 mod marks;

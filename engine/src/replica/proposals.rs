@@ -546,7 +546,7 @@ impl Replica {
                 Verdict::Refuse => {
                     admission.refused_any = true;
                     counters.refused += one.commands();
-                    one.refuse(ProposeError::OUT_OF_MEMORY, self.id, &self.scratch);
+                    one.refuse(ProposeError::OutOfMemory, self.id, &self.scratch);
                 }
                 Verdict::Wait => {
                     let mut deferred = std::iter::once(one).chain(incoming).collect();

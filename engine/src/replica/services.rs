@@ -323,7 +323,7 @@ impl Replica {
             return Some(ProposeError::Overloaded("the log of this shard may be about to fill up"));
         }
         let is_exempt = || matches!(incoming, Incoming::Proposal { payload, .. } if self.helps_to_pause_feed(payload));
-        (room == 0 && !is_exempt()).then_some(ProposeError::LOG_FULL)
+        (room == 0 && !is_exempt()).then_some(ProposeError::LogFull)
     }
 
     /// Returns true for a command that ends a machine's events, and for the opening of the session that

@@ -210,7 +210,7 @@ fn proposals_that_were_cut_away_are_answered_when_this_replica_leads_again() {
 fn reconfigure(
     shard: &mut Replica,
     change: Change,
-) -> oneshot::Receiver<Result<Position, ReconfigureError>> {
+) -> oneshot::Receiver<Result<Position, AdminError>> {
     let (answer, pending) = oneshot::channel();
     let changes = vec![change];
     let change = Reconfiguration::Change { changes, transition: Transition::Auto };
@@ -234,7 +234,7 @@ fn a_change_of_members_is_refused_or_answered_when_it_is_committed() {
     let mut shard = shard(&[OWN], Vec::new());
     let refused = reconfigure(&mut shard, Change::AddLearner(FRIEND));
     let (id, leader) = (ShardId(0), None);
-    let expected = Err(ReconfigureError::NotLeader { shard: id, leader });
+    let expected = Err(AdminError::NotLeader { shard: id, leader, is_change: true });
     assert_eq!(refused.now_or_never(), Some(Ok(expected)));
     shard.step(Event::Tick { now: Duration::from_secs(2) });
     (0..2).for_each(|_| store(&mut shard)); // the vote, then the first entry of the term
@@ -251,14 +251,14 @@ fn a_change_of_members_is_refused_or_answered_when_it_is_committed() {
     assert_eq!(status.followers[0].membership, Membership::Learner);
     let refused = reconfigure(&mut shard, Change::AddVoter(FRIEND));
     let refused = refused.now_or_never();
-    let Some(Ok(Err(ReconfigureError::Refused { refusal, .. }))) = refused else {
+    let Some(Ok(Err(AdminError::ChangeRefused { refusal, .. }))) = refused else {
         panic!("{refused:?}")
     };
     assert!(matches!(refusal, ReconfigureRefusal::NotReady { node: FRIEND, .. }), "{refusal}");
     // A pending membership change also gets a reply when the log fails.
     let pending = reconfigure(&mut shard, Change::Remove(FRIEND));
     shard.fail("a test");
-    let unknown = Err(ReconfigureError::OutcomeUnknown { shard: id });
+    let unknown = Err(AdminError::OutcomeUnknown { shard: id });
     assert_eq!(pending.now_or_never(), Some(Ok(unknown)));
 }
 
@@ -364,7 +364,7 @@ fn proposals_refused_for_memory_do_not_count_as_waiting() {
     let counters = &mut CoreCounters::default();
     assert!(shard.admit([crate::memory::Budget::new(0, 1, 0); 3], 0, counters).refused_any);
     shard.submit(Duration::ZERO, counters);
-    assert_eq!(pending.now_or_never(), Some(Ok(Err(ProposeError::OUT_OF_MEMORY))));
+    assert_eq!(pending.now_or_never(), Some(Ok(Err(ProposeError::OutOfMemory))));
     assert_eq!(shard.incoming_bytes, 0);
 }
 

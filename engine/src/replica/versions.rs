@@ -194,13 +194,9 @@ impl Replica {
             self.split_rounds();
             for incoming in self.incoming.split_off(first) {
                 let incoming = if self.incoming.is_empty() { incoming.alone() } else { incoming };
-                if let Some(reason) = self.refusal_of(&incoming) {
+                if let Some(error) = self.refusal_of(&incoming) {
                     counters.refused += 1;
-                    incoming.refuse(
-                        ProposeError::rejected(self.id, &reason),
-                        self.id,
-                        &self.scratch,
-                    );
+                    incoming.refuse(error, self.id, &self.scratch);
                 } else {
                     self.incoming.push(incoming);
                 }
@@ -261,18 +257,21 @@ impl Replica {
         Ok(())
     }
 
-    fn refusal_of(&self, incoming: &Incoming) -> Option<String> {
-        let check = |command: &_| self.machine.check(command, self.protocol()).err();
+    fn refusal_of(&self, incoming: &Incoming) -> Option<ProposeError> {
+        let check = |command: &_, position| {
+            let refusal = self.machine.check(command, self.protocol()).err()?;
+            Some(ProposeError::refused(self.id, refusal, position))
+        };
         // The schema sees one entry at a time, so it cannot know whether a round precedes it.
         if let Incoming::Batch { batch, .. } = incoming
             && let Some(sessions) = self.machine.layers().iter().find(|it| it.is_sessions())
             && let Some(at) = session::find_stray(&batch.commands)
         {
             let refusal = Refusal::Unreadable(stack::why_dropped(*sessions).to_owned());
-            return Some(format!("{refusal} (command {at} of its batch)"));
+            return Some(ProposeError::refused(self.id, refusal, Some(at)));
         }
         match incoming {
-            Incoming::Proposal { payload, .. } => check(payload).map(|it| it.to_string()),
+            Incoming::Proposal { payload, .. } => check(payload, None),
             Incoming::Batch { batch: SealedBatch { commands, .. }, .. }
             | Incoming::Round(Round { commands, .. })
                 if self.machine.accepts_all(commands, self.protocol()) =>
@@ -281,13 +280,9 @@ impl Replica {
             }
             Incoming::Batch { batch, .. } => {
                 let mut commands = batch.commands.iter_shared().enumerate();
-                commands.find_map(|(at, it)| {
-                    Some(format!("{} (command {at} of its batch)", check(&it)?))
-                })
+                commands.find_map(|(at, it)| check(&it, Some(at)))
             }
-            Incoming::Round(round) => {
-                round.commands.iter_shared().find_map(|it| check(&it)).map(|it| it.to_string())
-            }
+            Incoming::Round(round) => round.commands.iter_shared().find_map(|it| check(&it, None)),
             Incoming::Read { .. } => None,
         }
     }

@@ -21,7 +21,9 @@ use crate::limits::BATCH_REPLY_BYTES_MAX;
 use crate::machine::layers::stack;
 use crate::machine::replies::RunReplies;
 use crate::raft::Role;
-use crate::{ApplyRun, BatchError, CommittedBatch, LogIndex, ProposeError, Replies, Term};
+use crate::{
+    AdminError, ApplyRun, BatchError, CommittedBatch, LogIndex, ProposeError, Replies, Term,
+};
 
 /// Maximum entries in one call of [`Replica::apply_round`], all of which may be checked in advance.
 const RUN_ENTRIES_MAX: u64 = 128;
@@ -200,7 +202,7 @@ impl Waiting {
             Answer::Proposal(answer) | Answer::Read(_, answer) => drop(answer.send(Err(error))),
             Answer::Batch(batch) => batch.finish(self.position.term, Some(error)),
             Answer::Round(round) => round.finish(Some(error)),
-            Answer::Change(answer) => drop(answer.send(Err(error.into()))),
+            Answer::Change(answer) => drop(answer.send(Err(AdminError::of_change(error)))),
         }
     }
 }

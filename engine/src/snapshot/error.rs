@@ -13,6 +13,7 @@ use crate::snapshot::{ManifestError, SnapshotId};
 /// [`Inventory`](super::Inventory) instead.
 #[derive(Debug, Error)]
 #[error("{action} {what} failed: {source}; nothing was changed")]
+#[non_exhaustive]
 pub struct OpenError {
     /// The operation that failed.
     pub action: &'static str,

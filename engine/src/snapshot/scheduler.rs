@@ -33,10 +33,10 @@ use crate::snapshot::manifest::padded;
 use crate::snapshot::transfer::budget::TransferBudget;
 use crate::snapshot::{ChunkSink, Manifest, SnapshotId, SnapshotStore, WriteError};
 use crate::task::report::Report;
-use crate::{LogIndex, ShardId, SnapshotError, SnapshotRequestError};
+use crate::{AdminError, LogIndex, ShardId, SnapshotError};
 
 /// The reply channel of a snapshot request.
-pub(crate) type SnapshotAnswer = oneshot::Sender<Result<LogIndex, SnapshotRequestError>>;
+pub(crate) type SnapshotAnswer = oneshot::Sender<Result<LogIndex, AdminError>>;
 
 /// An error from taking a snapshot. The shard continues as before.
 #[derive(Debug, Error)]
@@ -90,8 +90,7 @@ impl SnapshotScheduler {
     pub(crate) fn ask(&mut self, shard: ShardId, answer: SnapshotAnswer) {
         let asking = self.asking.entry(shard).or_default();
         if asking.len() >= SNAPSHOT_ANSWERS_MAX {
-            let busy =
-                SnapshotRequestError::Overloaded("too many requests for a snapshot of this shard");
+            let busy = AdminError::Overloaded("too many requests for a snapshot of this shard");
             return drop(answer.send(Err(busy)));
         }
         asking.push(answer);
@@ -158,11 +157,11 @@ impl SnapshotScheduler {
     }
 
     /// Fails the requests for a shard that has nothing to snapshot or cannot take a snapshot.
-    pub(crate) fn refuse(&mut self, shard: ShardId, error: &SnapshotRequestError, now: Duration) {
+    pub(crate) fn refuse(&mut self, shard: ShardId, error: &AdminError, now: Duration) {
         for answer in self.asking.remove(&shard).unwrap_or_default() {
             let _ = answer.send(Err(error.clone()));
         }
-        let never = matches!(error, SnapshotRequestError::Unsupported(_));
+        let never = matches!(error, AdminError::NoSnapshots(_));
         let until = if never { Duration::MAX } else { now + SNAPSHOT_RETRY_PAUSE };
         self.paused.insert(shard, until);
     }
@@ -207,10 +206,8 @@ impl SnapshotScheduler {
                 let shard = taken.id.shard;
                 self.paused.insert(shard, now + SNAPSHOT_RETRY_PAUSE);
                 Err(match error {
-                    TakeError::Store(WriteError::NoRoom { .. }) => {
-                        SnapshotRequestError::NoSpace(shard)
-                    }
-                    error => SnapshotRequestError::Abandoned { shard, reason: error.to_string() },
+                    TakeError::Store(WriteError::NoRoom { .. }) => AdminError::NoSpace(shard),
+                    error => AdminError::SnapshotAbandoned { shard, reason: error.to_string() },
                 })
             }
         };

@@ -18,7 +18,7 @@ use crate::limits::MEMBERSHIP_EVENTS_MAX;
 use crate::task::origin::Origin;
 use crate::transport::members::{MemberRecord, PeerReport, Waiting};
 use crate::transport::wire::MemberList;
-use crate::{AddMemberError, CoreId, NodeId, RemoveMemberError};
+use crate::{AdminError, CoreId, NodeId};
 
 /// An event for the membership service.
 #[derive(Debug)]
@@ -41,14 +41,14 @@ pub enum MembershipEvent {
         /// The member's record. Its `version` and `removed` fields are ignored.
         record: MemberRecord,
         /// Receives the stored record once it is persisted.
-        answer: oneshot::Sender<Result<MemberRecord, AddMemberError>>,
+        answer: oneshot::Sender<Result<MemberRecord, AdminError>>,
     },
     /// Removes a member.
     Remove {
         /// The member to remove.
         id: NodeId,
         /// Receives the stored record once it is persisted.
-        answer: oneshot::Sender<Result<MemberRecord, RemoveMemberError>>,
+        answer: oneshot::Sender<Result<MemberRecord, AdminError>>,
     },
     /// Asks why this node has not found a cluster yet. The reply is `None` if it has.
     AskWaiting(oneshot::Sender<Option<Waiting>>),
@@ -120,22 +120,22 @@ impl MembershipQueue {
     }
 
     /// Adds a member or changes its addresses. Resolves with its record once that is persisted.
-    pub fn add(&self, record: MemberRecord) -> Pending<MemberRecord, AddMemberError> {
+    pub fn add(&self, record: MemberRecord) -> Pending<MemberRecord, AdminError> {
         let (answer, added) = oneshot::channel();
         if self.post(MembershipEvent::Add { record, answer }) {
-            Pending::waiting(added, AddMemberError::ShuttingDown)
+            Pending::waiting(added, AdminError::ShuttingDown)
         } else {
-            Pending::ready(Err(AddMemberError::Overloaded(FULL)))
+            Pending::ready(Err(AdminError::Overloaded(FULL)))
         }
     }
 
     /// Removes a member. Resolves with its record once that is persisted.
-    pub fn remove(&self, id: NodeId) -> Pending<MemberRecord, RemoveMemberError> {
+    pub fn remove(&self, id: NodeId) -> Pending<MemberRecord, AdminError> {
         let (answer, removed) = oneshot::channel();
         if self.post(MembershipEvent::Remove { id, answer }) {
-            Pending::waiting(removed, RemoveMemberError::ShuttingDown)
+            Pending::waiting(removed, AdminError::ShuttingDown)
         } else {
-            Pending::ready(Err(RemoveMemberError::Overloaded(FULL)))
+            Pending::ready(Err(AdminError::Overloaded(FULL)))
         }
     }
 
@@ -202,7 +202,7 @@ mod tests {
         }
         assert!(!queue.post(MembershipEvent::Stop));
         let refused = queue.remove(NodeId(1)).now_or_never();
-        assert_eq!(refused, Some(Err(RemoveMemberError::Overloaded(FULL))));
+        assert_eq!(refused, Some(Err(AdminError::Overloaded(FULL))));
         let cx = Context::from_waker(std::task::Waker::noop());
         for expected in 0..MEMBERSHIP_EVENTS_MAX as u64 {
             let event = receiver.poll_next(&cx);
@@ -221,7 +221,7 @@ mod tests {
         drop(receiver);
         let after = queue.remove(NodeId(2));
         for pending in [before, after] {
-            assert_eq!(pending.now_or_never(), Some(Err(RemoveMemberError::ShuttingDown)));
+            assert_eq!(pending.now_or_never(), Some(Err(AdminError::ShuttingDown)));
         }
     }
 }

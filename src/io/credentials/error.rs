@@ -7,6 +7,7 @@ use thiserror::Error;
 /// An error in a certificate, key, password or user file.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{}: {reason}", path.display())]
+#[non_exhaustive]
 pub struct CredentialsError {
     /// The file.
     pub path: PathBuf,

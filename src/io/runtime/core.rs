@@ -59,6 +59,7 @@ impl CoreSpec {
 
 /// An error from starting or running a core.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum RuntimeError {
     /// The host cannot run cores.
     #[error(transparent)]

@@ -7,6 +7,7 @@ use thiserror::Error;
 
 /// An error from resolving an address.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum ResolveError {
     /// The text is not `host:port`, or the lookup failed.
     #[error("cannot resolve {address:?}: {source}; give HOST:PORT or IP:PORT")]

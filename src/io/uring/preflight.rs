@@ -81,6 +81,7 @@ pub struct HostFacts {
 
 /// The reason that this host cannot run cores. The message includes a remedy.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum PreflightError {
     /// io_uring is disabled by a sysctl.
     #[error(

@@ -7,9 +7,7 @@ use std::time::{Duration, Instant};
 use coracle_engine::core::{PartialStatus, ShardStatus};
 use coracle_engine::raft::membership::{Change, NodeSet, Reconfiguration, Transition};
 use coracle_engine::raft::{self, FollowerStatus, ReconfigureRefusal, TransferRefusal};
-use coracle_engine::{
-    NodeId, ReconfigureError, ShardId, SnapshotRequestError, TransferError, join_all,
-};
+use coracle_engine::{AdminError, NodeId, ShardId, join_all};
 
 use super::AdminOptions;
 use super::copy::SnapshotCopy;
@@ -102,7 +100,7 @@ impl Administered {
             Request::Transfer { shard, to } => {
                 let done = self.handle.transfer_leadership(ShardId(shard), to.map(NodeId));
                 let done = within(deadline, done)?;
-                let leader = done.map_err(|error| self.transfer_failure(&error, deadline))?;
+                let leader = done.map_err(|error| self.failure(&error, deadline))?;
                 Ok(Answer::Transferred { leader: leader.0 })
             }
             Request::Drain => {
@@ -118,7 +116,7 @@ impl Administered {
             }
             Request::Snapshot { shard } => {
                 let taken = within(deadline, self.handle.snapshot(ShardId(shard)))?;
-                let index = taken.map_err(|error| snapshot_failure(&error))?;
+                let index = taken.map_err(|error| self.failure(&error, deadline))?;
                 Ok(Answer::Snapshot { index: index.0 })
             }
             Request::Settings => {
@@ -233,7 +231,7 @@ impl Administered {
             false => Reconfiguration::Change { changes, transition: Transition::Auto },
         };
         let made = within(deadline, self.handle.reconfigure(ShardId(shard), change))?;
-        let position = made.map_err(|error| self.reconfigure_failure(&error, deadline))?;
+        let position = made.map_err(|error| self.failure(&error, deadline))?;
         Ok(Answer::Reconfigured { term: position.term.0, index: position.index.0 })
     }
 
@@ -251,55 +249,31 @@ impl Administered {
         Failure { leader, admin, ..Failure::new(FailureKind::NotLeader, message) }
     }
 
-    fn reconfigure_failure(&self, error: &ReconfigureError, deadline: Instant) -> Failure {
+    /// Builds the failure for an administrative call of this node.
+    pub(super) fn failure(&self, error: &AdminError, deadline: Instant) -> Failure {
         let message = error.to_string();
         let kind = match error {
-            ReconfigureError::NotLeader { leader, .. } => {
-                return self.not_leader(*leader, message, deadline);
-            }
-            ReconfigureError::Refused { refusal, .. } => match refusal {
-                ReconfigureRefusal::NotLeader { leader } => {
-                    return self.not_leader(*leader, message, deadline);
-                }
-                ReconfigureRefusal::Change(_) => FailureKind::Refused,
-                ReconfigureRefusal::TermNotCommitted
-                | ReconfigureRefusal::Transferring { .. }
-                | ReconfigureRefusal::UnderWay { .. }
-                // A retry may succeed: the member may have just been added through another node.
-                | ReconfigureRefusal::NotAMember { .. }
-                | ReconfigureRefusal::NotReady { .. }
-                | ReconfigureRefusal::NoQuorum
-                | ReconfigureRefusal::TooMany { .. } => FailureKind::NotYet,
-            },
-            ReconfigureError::OutcomeUnknown { .. } => FailureKind::Unknown,
-            ReconfigureError::Overloaded(_) | ReconfigureError::ShuttingDown => FailureKind::NotYet,
-            ReconfigureError::StorageFailed(_) | ReconfigureError::UnknownShard(_) => {
+            AdminError::NotLeader { leader, .. }
+            | AdminError::LeadershipLost { leader, .. }
+            | AdminError::ChangeRefused {
+                refusal: ReconfigureRefusal::NotLeader { leader }, ..
+            } => return self.not_leader(*leader, message, deadline),
+            AdminError::OutcomeUnknown { .. } => FailureKind::Unknown,
+            AdminError::ChangeRefused { refusal: ReconfigureRefusal::Change(_), .. }
+            | AdminError::TransferRefused { reason: TransferRefusal::NotAVoter { .. }, .. } => {
                 FailureKind::Refused
             }
-        };
-        Failure::new(kind, message)
-    }
-
-    fn transfer_failure(&self, error: &TransferError, deadline: Instant) -> Failure {
-        let message = error.to_string();
-        let kind = match error {
-            TransferError::NotLeader { leader, .. } | TransferError::Lost { leader, .. } => {
-                return self.not_leader(*leader, message, deadline);
-            }
-            TransferError::Refused { reason, .. } => match reason {
-                TransferRefusal::NotAVoter { .. } => FailureKind::Refused,
-                TransferRefusal::NotLeader { .. }
-                | TransferRefusal::UnderWay { .. }
-                | TransferRefusal::Returning { .. }
-                | TransferRefusal::Silent { .. }
-                // A retry may succeed: the target may have restarted since it declined to lead.
-                | TransferRefusal::Declines { .. }
-                | TransferRefusal::NobodyElse => FailureKind::NotYet,
-            },
-            TransferError::TimedOut { .. }
-            | TransferError::Overloaded(_)
-            | TransferError::ShuttingDown => FailureKind::NotYet,
-            TransferError::Stopped(_) | TransferError::UnknownShard(_) => FailureKind::Refused,
+            // The other refusals may pass. For example, a member may have just been added through
+            // another node, or a target may have restarted since it declined to lead.
+            AdminError::ChangeRefused { .. }
+            | AdminError::TransferRefused { .. }
+            // The member may already have left its shards without this node having seen the change.
+            | AdminError::MemberInUse { .. }
+            | AdminError::TransferTimedOut { .. }
+            | AdminError::SnapshotAbandoned { .. }
+            | AdminError::Overloaded(_)
+            | AdminError::ShuttingDown => FailureKind::NotYet,
+            _ => FailureKind::Refused,
         };
         Failure::new(kind, message)
     }
@@ -316,19 +290,6 @@ pub(super) fn not_yet(message: impl ToString) -> Failure {
 pub(super) fn within<F: Future>(deadline: Instant, future: F) -> Result<F::Output, Failure> {
     let late = "the request timed out but may still complete; check the status again";
     wait_until(deadline, future).ok_or_else(|| Failure::new(FailureKind::Unknown, late))
-}
-
-pub(super) fn snapshot_failure(error: &SnapshotRequestError) -> Failure {
-    let kind = match error {
-        SnapshotRequestError::Abandoned { .. }
-        | SnapshotRequestError::Overloaded(_)
-        | SnapshotRequestError::ShuttingDown => FailureKind::NotYet,
-        SnapshotRequestError::Unsupported(_)
-        | SnapshotRequestError::NoSpace(_)
-        | SnapshotRequestError::StorageFailed(_)
-        | SnapshotRequestError::UnknownShard(_) => FailureKind::Refused,
-    };
-    Failure::new(kind, error.to_string())
 }
 
 fn change_of(change: MemberChange) -> Change {

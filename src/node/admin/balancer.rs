@@ -9,8 +9,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use coracle_engine::NodeId;
-use coracle_engine::placement::{BalancerError, Change, NodeLoad, NodeRole, Status, Step};
+use coracle_engine::placement::{Change, NodeLoad, NodeRole, Status, Step};
+use coracle_engine::{AdminError, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::answer::{Administered, not_yet, refused, within};
@@ -169,9 +169,11 @@ impl Administered {
             }
             balancer.status().await
         })?;
-        status.map(info).map_err(|error: BalancerError| match error.is_retryable() {
-            true => not_yet(error),
-            false => refused(error),
+        status.map(info).map_err(|error: AdminError| match error {
+            // The client would try this node again.
+            AdminError::ShuttingDown => refused(error),
+            _ if error.is_retryable() => not_yet(error),
+            _ => refused(error),
         })
     }
 }

@@ -9,7 +9,7 @@ use coracle_engine::core::RemoteCore;
 use coracle_engine::snapshot::{INLINE_CHUNKS_OFFSET, Manifest, SnapshotId};
 use coracle_engine::{CoreId, QueryError, ShardId};
 
-use super::answer::{Administered, not_yet, refused, snapshot_failure, within};
+use super::answer::{Administered, not_yet, refused, within};
 use super::protocol::{Answer, Failure};
 
 /// The open files of a snapshot. They stay readable when the core deletes them.
@@ -33,7 +33,7 @@ impl Administered {
                 _ => not_yet(error),
             })?;
         let index = within(deadline, self.handle.snapshot(shard))?
-            .map_err(|error| snapshot_failure(&error))?;
+            .map_err(|error| self.failure(&error, deadline))?;
         let again = |reason: String| not_yet(format!("the snapshot of shard {shard}: {reason}"));
         if index < confirmed.applied {
             return Err(again("an older snapshot was in progress".to_owned()));

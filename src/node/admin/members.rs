@@ -4,9 +4,9 @@ use std::time::Instant;
 
 use coracle_engine::core::MemberStatus;
 use coracle_engine::transport::members::MemberRecord;
-use coracle_engine::{AddMemberError, NodeId, RemoveMemberError};
+use coracle_engine::{AdminError, NodeId};
 
-use super::answer::{Administered, not_yet, refused, within};
+use super::answer::{Administered, refused, within};
 use super::protocol::{Answer, Failure, MemberInfo};
 use crate::node::config::Member;
 
@@ -27,12 +27,7 @@ impl Administered {
 
     pub(super) fn add_member(&self, member: &Member, end: Instant) -> Result<Answer, Failure> {
         let added = within(end, self.handle.add_member(self.record_of(member)?))?;
-        added.map(|_| Answer::Done).map_err(|error| match error {
-            AddMemberError::Full | AddMemberError::Flaw { .. } | AddMemberError::Storage { .. } => {
-                refused(error)
-            }
-            AddMemberError::Overloaded(_) | AddMemberError::ShuttingDown => not_yet(error),
-        })
+        added.map(|_| Answer::Done).map_err(|error| self.failure(&error, end))
     }
 
     pub(super) fn remove_member(&self, id: NodeId, end: Instant) -> Result<Answer, Failure> {
@@ -41,15 +36,15 @@ impl Administered {
         match removed {
             Ok(_) => Ok(Answer::Done),
             // Already removed, which counts as success.
-            Err(RemoveMemberError::Unknown(_))
+            Err(AdminError::UnknownMember(_))
                 if was_removed(within(end, self.handle.members())?) =>
             {
                 Ok(Answer::Done)
             }
-            Err(RemoveMemberError::Unknown(_)) => Err(refused(format!(
+            Err(AdminError::UnknownMember(_)) => Err(refused(format!(
                 "there is no node {id} to remove: no current or former member has that id"
             ))),
-            Err(error) => Err(remove_failure(&error)),
+            Err(error) => Err(self.failure(&error, end)),
         }
     }
 }
@@ -66,16 +61,5 @@ fn member_info(member: &MemberStatus) -> MemberInfo {
         admin: admin.clone(),
         cores: *cores,
         up: *up,
-    }
-}
-
-fn remove_failure(error: &RemoveMemberError) -> Failure {
-    match error {
-        RemoveMemberError::Unknown(_) | RemoveMemberError::Storage { .. } => refused(error),
-        // A retry may succeed: the member may already have left its shards without this node having
-        // seen the change.
-        RemoveMemberError::InUse { .. }
-        | RemoveMemberError::Overloaded(_)
-        | RemoveMemberError::ShuttingDown => not_yet(error),
     }
 }

@@ -232,6 +232,10 @@ pub struct SpanInfo {
     pub us: u64,
 }
 
+/// The start of the message for a line that is not a request. No [`FailureKind`] tells this from other
+/// invalid requests, so it is part of the protocol.
+const MALFORMED: &str = "this is no request of the admin protocol: ";
+
 /// The reason that a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
@@ -252,6 +256,17 @@ impl Failure {
     #[must_use]
     pub fn new(kind: FailureKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), leader: None, admin: None }
+    }
+
+    /// Creates the failure for a line that is not a request.
+    pub(super) fn malformed(error: impl std::fmt::Display) -> Self {
+        Self::new(FailureKind::Invalid, format!("{MALFORMED}{error}"))
+    }
+
+    /// Returns true if the node does not know the request, or one of its fields.
+    #[must_use]
+    pub fn is_unknown_request(&self) -> bool {
+        self.message.strip_prefix(MALFORMED).is_some_and(|cause| cause.starts_with("unknown"))
     }
 }
 

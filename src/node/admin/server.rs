@@ -98,8 +98,7 @@ fn serve(
         let (envelope, extension) = match parse(&line) {
             Ok(request) => request,
             Err(error) => {
-                return connection
-                    .reply(&invalid(format!("this is no request of the admin protocol: {error}")));
+                return connection.reply(&Reply::Error(Failure::malformed(error)));
             }
         };
         match (token, &envelope.token) {

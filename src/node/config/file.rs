@@ -6,10 +6,12 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use coracle_engine::placement::{BalancerError, Zone};
+use coracle_engine::AdminError;
+use coracle_engine::placement::Zone;
 use serde::{Deserialize as _, Serialize, de};
 use toml::de::{DeTable, DeValue, Deserializer};
 
+use super::ConfigError;
 use super::{Config, HIDDEN};
 use crate::io::credentials::decode_text;
 use crate::limits::CONFIG_FILE_BYTES_MAX;
@@ -62,20 +64,9 @@ pub enum LogFormat {
     Json,
 }
 
-/// A configuration file cannot be read or used. The error never contains the password.
-#[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ConfigFileError {
-    /// The file, if the text was read from one.
-    pub path: Option<PathBuf>,
-    /// The line, starting at 1, if it is known.
-    pub line: Option<usize>,
-    reason: String,
-}
-
-impl ConfigFileError {
-    fn new(reason: impl fmt::Display) -> Self {
-        Self { path: None, line: None, reason: reason.to_string() }
+impl ConfigError {
+    fn of_file(reason: impl fmt::Display) -> Self {
+        Self::File { path: None, line: None, reason: reason.to_string() }
     }
 
     fn of_toml(mut error: toml::de::Error, text: &str) -> Self {
@@ -83,18 +74,15 @@ impl ConfigFileError {
         // key.
         error.set_input(None);
         let line = error.span().map(|span| line_at(text, span.start));
-        Self { line, ..Self::new(error.to_string().trim_end().replace('\n', " ")) }
+        Self::File { path: None, line, reason: error.to_string().trim_end().replace('\n', " ") }
     }
 }
 
-impl fmt::Display for ConfigFileError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(path) = &self.path {
-            write!(f, "{}: ", path.display())?;
-        }
-        f.write_str(&self.reason)?;
-        self.line.map_or(Ok(()), |line| write!(f, " (line {line})"))
-    }
+/// Returns the message of [`ConfigError::File`].
+pub(super) fn describe(path: &Option<PathBuf>, line: &Option<usize>, reason: &str) -> String {
+    let path = path.as_ref().map(|path| format!("{}: ", path.display()));
+    let line = line.map(|line| format!(" (line {line})"));
+    format!("{}{reason}{}", path.unwrap_or_default(), line.unwrap_or_default())
 }
 
 impl Default for ConfigFile {
@@ -121,16 +109,19 @@ impl ConfigFile {
     ///
     /// # Errors
     /// Fails if the file cannot be read or [parsed](Self::parse).
-    pub fn read(path: impl AsRef<Path>) -> Result<Self, ConfigFileError> {
+    pub fn read(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let mut bytes = Vec::new();
         let parsed = File::open(&path)
             .and_then(|file| file.take(CONFIG_FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
-            .map_err(ConfigFileError::new)
-            .and_then(|_| Self::parse(&decode(&bytes).map_err(ConfigFileError::new)?));
+            .map_err(ConfigError::of_file)
+            .and_then(|_| Self::parse(&decode(&bytes).map_err(ConfigError::of_file)?));
         let path = Some(path.as_ref().to_owned());
         match parsed {
             Ok(file) => Ok(Self { path, ..file }),
-            Err(error) => Err(ConfigFileError { path, ..error }),
+            Err(ConfigError::File { line, reason, .. }) => {
+                Err(ConfigError::File { path, line, reason })
+            }
+            Err(error) => Err(error),
         }
     }
 
@@ -139,10 +130,10 @@ impl ConfigFile {
     /// # Errors
     /// Fails on invalid TOML, an unknown key or a malformed value. [`Config::validate`] checks
     /// ranges and consistency when the node starts.
-    pub fn parse(text: &str) -> Result<Self, ConfigFileError> {
+    pub fn parse(text: &str) -> Result<Self, ConfigError> {
         // Some editors begin a file with a byte-order mark.
         let text = text.trim_start_matches('\u{feff}');
-        let of_toml = |error| ConfigFileError::of_toml(error, text);
+        let of_toml = |error| ConfigError::of_toml(error, text);
         let mut table = DeTable::parse(text).map_err(of_toml)?;
         let mut file = Self::default();
         for (key, value) in std::mem::take(table.get_mut()) {
@@ -183,7 +174,7 @@ impl ConfigFile {
     ///
     /// # Errors
     /// Fails if a path is not UTF-8, which TOML cannot express.
-    pub fn to_toml(&self) -> Result<String, ConfigFileError> {
+    pub fn to_toml(&self) -> Result<String, ConfigError> {
         #[derive(Serialize)]
         struct Extra<'a> {
             maxmemory: Option<u64>,
@@ -200,15 +191,15 @@ impl ConfigFile {
             log_format: self.log_format,
         };
         let parts = [toml::to_string(&extra), toml::to_string(&self.config)];
-        parts.into_iter().map(|part| part.map_err(ConfigFileError::new)).collect()
+        parts.into_iter().map(|part| part.map_err(ConfigError::of_file)).collect()
     }
 
     /// Returns an error that names the setting `key` with its file and line. Use it to refuse a
     /// setting that your program applies itself.
     #[must_use]
-    pub fn error_at(&self, key: &str, reason: impl fmt::Display) -> ConfigFileError {
+    pub fn error_at(&self, key: &str, reason: impl fmt::Display) -> ConfigError {
         let line = self.lines.get(key).copied();
-        ConfigFileError { path: self.path.clone(), line, reason: format!("{key}: {reason}") }
+        ConfigError::File { path: self.path.clone(), line, reason: format!("{key}: {reason}") }
     }
 
     pub(crate) fn has_key(&self, key: &str) -> bool {
@@ -216,7 +207,7 @@ impl ConfigFile {
     }
 
     /// Fails if the file has the placeholder for a password, and nothing has replaced it.
-    pub(crate) fn check_password(&self) -> Result<(), ConfigFileError> {
+    pub(crate) fn check_password(&self) -> Result<(), ConfigError> {
         let Config { requirepass, requirepass_file, .. } = &self.config;
         let has_password = requirepass.as_ref().is_some_and(|it| !it.expose().is_empty());
         if !self.has_placeholder || has_password || requirepass_file.is_some() {
@@ -294,7 +285,7 @@ fn size(value: &DeValue<'_>) -> Result<u64, String> {
 
 fn zone(value: &DeValue<'_>) -> Result<Zone, String> {
     let name = value.as_str().ok_or("expected a name in quotes")?;
-    name.parse().map_err(|error: BalancerError| error.to_string())
+    name.parse().map_err(|error: AdminError| error.to_string())
 }
 
 fn log_filter(value: &DeValue<'_>) -> Result<String, &'static str> {
@@ -366,7 +357,7 @@ mod tests {
         ] {
             let error = ConfigFile::parse(text).unwrap_err();
             assert!(!format!("{error} {error:?}").contains("271828"), "{error}");
-            assert_eq!(error.line, Some(2), "{error}");
+            assert!(matches!(error, ConfigError::File { line: Some(2), .. }), "{error}");
         }
     }
 

@@ -19,7 +19,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
 use self::admin_address::{ADMIN_PORT_OFFSET, AdminAddress};
-pub use self::file::{ConfigFile, ConfigFileError, LogFormat};
+pub use self::file::{ConfigFile, LogFormat};
 pub use super::exposure::OpenPort;
 pub use crate::io::credentials::{Secret, read_text};
 #[doc(inline)]
@@ -357,7 +357,22 @@ fn default_value_mib() -> u64 {
 
 /// An invalid configuration. The message says what to change.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ConfigError {
+    /// A configuration file cannot be read or used. The error never contains the password.
+    #[error("{}", file::describe(.path, .line, .reason))]
+    #[non_exhaustive]
+    File {
+        /// The file, if the text was read from one.
+        path: Option<PathBuf>,
+        /// The line, starting at 1, if it is known.
+        line: Option<usize>,
+        /// The flaw, and the key that has it.
+        reason: String,
+    },
+    /// The text given to [`parse_size`](crate::memory::parse_size) is not a size.
+    #[error("expected a number of bytes, optionally with a unit, such as 100mb or 2gb")]
+    Size,
     /// `--member` or an item of `members` is malformed.
     #[error("member '{0}' is not of the form ID=HOST:PORT or ID=CLIENT_HOST:PORT,PEER_HOST:PORT")]
     Member(String),
@@ -798,7 +813,7 @@ mod tests {
         ]
     "#;
 
-    fn parse(text: &str) -> Result<Config, ConfigFileError> {
+    fn parse(text: &str) -> Result<Config, ConfigError> {
         ConfigFile::parse(text).map(|file| file.config)
     }
 

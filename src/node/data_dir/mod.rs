@@ -92,6 +92,7 @@ const SEGMENTS_ASKED_MAX: usize = 64;
 
 /// The reason that a data directory cannot be used. The directory was not modified.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum DataDirError {
     /// A file system operation failed.
     #[error("data directory {}: cannot {what}: {source}", path.display())]

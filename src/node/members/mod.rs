@@ -38,7 +38,7 @@ use coracle_engine::transport::members::{
     Knowledge, MemberRecord, MemberTable, MemberTableError, MembershipService, Waiting,
 };
 use coracle_engine::transport::wire::VERSION;
-use coracle_engine::{AddMemberError, CoreId, NodeId, RemoveMemberError};
+use coracle_engine::{AdminError, CoreId, NodeId};
 
 use crate::io::wait::thread_waker;
 use crate::limits::{
@@ -463,20 +463,20 @@ impl MembershipHandle {
         }
     }
 
-    fn add(&mut self, record: MemberRecord) -> Result<MemberRecord, AddMemberError> {
+    fn add(&mut self, record: MemberRecord) -> Result<MemberRecord, AdminError> {
         let (id, before) = (record.id, self.service.knowledge().clone());
         let added = self.service.add(record).map_err(|error| match error {
-            MemberTableError::Full => AddMemberError::Full,
-            MemberTableError::Flaw(flaw) => AddMemberError::Flaw { id, flaw },
+            MemberTableError::Full => AdminError::TooManyMembers,
+            MemberTableError::Flaw(flaw) => AdminError::InvalidMember { id, flaw },
         })?;
-        self.carry_out(before).map_err(|reason| AddMemberError::Storage { id, reason })?;
+        self.carry_out(before).map_err(|reason| AdminError::MemberNotAdded { id, reason })?;
         Ok(added)
     }
 
-    fn remove(&mut self, id: NodeId) -> Result<MemberRecord, RemoveMemberError> {
+    fn remove(&mut self, id: NodeId) -> Result<MemberRecord, AdminError> {
         let before = self.service.knowledge().clone();
-        let removed = self.service.remove(id).ok_or(RemoveMemberError::Unknown(id))?;
-        self.carry_out(before).map_err(|reason| RemoveMemberError::Storage { id, reason })?;
+        let removed = self.service.remove(id).ok_or(AdminError::UnknownMember(id))?;
+        self.carry_out(before).map_err(|reason| AdminError::MemberNotRemoved { id, reason })?;
         Ok(removed)
     }
 

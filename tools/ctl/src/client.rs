@@ -196,7 +196,7 @@ impl AdminClient {
         match self.exchange(&envelope, wait + ANSWER_MARGIN) {
             Ok(Reply::Ok(answer)) => Ok(answer),
             Ok(Reply::Error(mut failure)) => {
-                if is_unknown_request(&failure) {
+                if failure.is_unknown_request() {
                     failure.message = format!(
                         "the node at {} is too old for this command; upgrade it first",
                         self.address
@@ -269,10 +269,4 @@ impl AdminClient {
 pub fn unexpected(address: &str) -> CallError {
     let reason = "the response does not match the request".to_owned();
     CallError::Broken { address: address.to_owned(), reason }
-}
-
-/// Returns true if the node does not know the request. Nodes report this with the same kind of
-/// failure as any other invalid request. Released nodes send this text, so it cannot change.
-fn is_unknown_request(failure: &coracle::admin::protocol::Failure) -> bool {
-    failure.message.starts_with("this is no request of the admin protocol: unknown")
 }

@@ -66,7 +66,7 @@ fn not_leader(view: &ClusterView, slot: u16, shard: ShardId, leader: Option<Node
 pub(super) fn of_proposal(view: &ClusterView, slot: u16, why: &ProposeError) -> Bytes {
     match why {
         ProposeError::NotLeader { shard, leader } => not_leader(view, slot, *shard, *leader),
-        &ProposeError::OUT_OF_MEMORY => {
+        ProposeError::OutOfMemory => {
             error("OOM command not allowed when used memory > 'maxmemory'.")
         }
         ProposeError::Overloaded(limit) => overloaded(limit),
@@ -87,10 +87,12 @@ pub(super) fn of_proposal(view: &ClusterView, slot: u16, why: &ProposeError) -> 
             "UNKNOWN outcome unknown: the replica has stopped while the write was under way, see the log of the node; \
              the write may or may not take effect",
         ),
-        ProposeError::Stopped { .. } if why.rejection().is_some() => error(REJECTED),
+        ProposeError::Rejected { .. } => error(REJECTED),
         ProposeError::Stopped { .. } => error(STOPPED),
         ProposeError::ShuttingDown => error(STOPPING),
         ProposeError::UnknownShard(_) => error(SLOT_DOWN),
+        _ if why.outcome_is_unknown() => error(&format!("UNKNOWN {why}")),
+        _ => error(&format!("ERR {why}")),
     }
 }
 
@@ -116,10 +118,11 @@ pub(super) fn of_query(view: &ClusterView, slot: u16, why: &QueryError) -> Bytes
             not_leader(view, slot, *shard, *leader)
         }
         QueryError::Overloaded(limit) => overloaded(limit),
-        QueryError::Stopped { .. } if why.rejection().is_some() => error(REJECTED),
+        QueryError::Rejected { .. } => error(REJECTED),
         QueryError::Stopped { .. } => error(STOPPED),
         QueryError::ShuttingDown => error(STOPPING),
         QueryError::UnknownShard(_) => error(SLOT_DOWN),
+        _ => error(&format!("ERR {why}")),
     }
 }
 

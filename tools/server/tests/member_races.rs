@@ -5,7 +5,7 @@ use std::assert_matches;
 use std::thread;
 use std::time::Duration;
 
-use coracle::error::{QueryError, ReconfigureError, RemoveMemberError};
+use coracle::error::{AdminError, QueryError};
 use coracle::membership::{Change, Configuration, Reconfiguration, Transition};
 use coracle::status::Subscription;
 use coracle::{Consistency, NodeHandle, NodeId, ShardId};
@@ -22,13 +22,13 @@ use crate::support::wait::{self, SOON};
 const THIRD: NodeId = NodeId(3);
 
 /// Makes one attempt to reconfigure a shard through its leader.
-fn change(handles: &[NodeHandle], shard: ShardId, change: Change) -> Result<(), ReconfigureError> {
+fn change(handles: &[NodeHandle], shard: ShardId, change: Change) -> Result<(), AdminError> {
     let change = Reconfiguration::Change { changes: vec![change], transition: Transition::Auto };
-    let mut last = ReconfigureError::NotLeader { shard, leader: None };
+    let mut last = AdminError::NotLeader { shard, leader: None, is_change: true };
     for handle in handles {
         match block_on(handle.reconfigure(shard, change.clone())) {
             Ok(_) => return Ok(()),
-            Err(ReconfigureError::NotLeader { .. }) => {}
+            Err(AdminError::NotLeader { .. }) => {}
             Err(error) => last = error,
         }
     }
@@ -82,7 +82,7 @@ fn a_node_that_is_removed_first_leaves_its_shards_and_comes_back_when_it_is_adde
     let mut heard = Vec::new();
 
     let unknown = block_on(second.remove_member(NodeId(9), true));
-    assert_eq!(unknown, Err(RemoveMemberError::Unknown(NodeId(9))));
+    assert_eq!(unknown, Err(AdminError::UnknownMember(NodeId(9))));
     block_on(second.remove_member(THIRD, true)).unwrap();
     no_shard_has_the_third(&others);
     world.set("key", "without");
@@ -108,7 +108,7 @@ fn a_node_that_is_removed_first_leaves_its_shards_and_comes_back_when_it_is_adde
     }
     let refused = change(&others, ShardId(0), Change::AddLearner(THIRD));
     let refusal = ReconfigureRefusal::NotAMember { node: THIRD };
-    assert_eq!(refused, Err(ReconfigureError::Refused { shard: ShardId(0), refusal }));
+    assert_eq!(refused, Err(AdminError::ChangeRefused { shard: ShardId(0), refusal }));
 
     block_on(second.add_member(world.member(3).record())).unwrap();
     for shard in (0..SHARDS).map(ShardId) {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use coracle::config::Pin;
-use coracle::error::{AddMemberError, RemoveMemberError, StartError};
+use coracle::error::{AdminError, StartError};
 use coracle::membership::{Change, MemberRecord, Reconfiguration, Transition};
 use coracle::status::MemberStatus;
 use coracle::{Config, LocalClusterConfig, Member, Node, NodeHandle, NodeId, ShardId};
@@ -231,7 +231,7 @@ fn nodes_join_by_one_address_move_leave_and_come_back() {
 
     // The third node cannot be removed while it belongs to shards.
     let in_use = block_on(first.remove_member(NodeId(3), false));
-    assert_matches!(in_use, Err(RemoveMemberError::InUse { shards: 4, .. }));
+    assert_matches!(in_use, Err(AdminError::MemberInUse { shards: 4, .. }));
     world.reconfigure(Change::Remove(NodeId(3)));
     wait::until("node 3 to belong to no shard", SOON, || {
         block_on(first.remove_member(NodeId(3), false)).map_err(|error| error.to_string())
@@ -245,7 +245,7 @@ fn nodes_join_by_one_address_move_leave_and_come_back() {
         if own.record.removed && alone { Ok(()) } else { Err(format!("{found:?}")) }
     });
     let unknown = block_on(first.remove_member(NodeId(3), true));
-    assert_eq!(unknown, Err(RemoveMemberError::Unknown(NodeId(3))));
+    assert_eq!(unknown, Err(AdminError::UnknownMember(NodeId(3))));
 
     // The node stays removed across a restart, until it is added again.
     world.stop(3);
@@ -291,10 +291,10 @@ fn what_a_node_remembers_of_its_members_survives_and_binds_it() {
     assert_eq!((removed.version, removed.removed), (2, true));
     let invalid = MemberRecord::new(NodeId(4), ("a b", 1), ("a", 1));
     let refused = block_on(first.add_member(invalid));
-    assert_matches!(refused, Err(AddMemberError::Flaw { .. }));
+    assert_matches!(refused, Err(AdminError::InvalidMember { .. }));
     let before: Vec<MemberRecord> = members(&first).into_iter().map(|m| m.record).collect();
     world.stop(1);
-    assert_eq!(block_on(first.add_member(removed)), Err(AddMemberError::ShuttingDown));
+    assert_eq!(block_on(first.add_member(removed)), Err(AdminError::ShuttingDown));
 
     // The node bootstrapped its cluster alone. That is permanent, regardless of the voters
     // configured later.

@@ -2,7 +2,7 @@
 
 use std::assert_matches;
 
-use coracle::error::{ProposeError, QueryError, RemoveMemberError};
+use coracle::error::{AdminError, ProposeError, QueryError};
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::{Consistency, NodeHandle, NodeId, ShardId};
 use coracle_testkit::slots::parse_cluster_slots;
@@ -106,7 +106,7 @@ fn every_node_routes_to_every_shard_after_moves_failovers_and_restarts() {
 
     // A node without replicas knows who holds them, and has the users that are stored in shard 0.
     let in_use = block_on(fourth.remove_member(NodeId(3), false));
-    assert_matches!(in_use, Err(RemoveMemberError::InUse { shards: 4, .. }));
+    assert_matches!(in_use, Err(AdminError::MemberInUse { shards: 4, .. }));
     for (id, command) in [(1, "ACL SETUSER ann on >secret +@all ~*"), (4, "AUTH ann secret")] {
         wait::until(command, SOON, || {
             let mut connection = Connection::open(world.address(id), SOON).unwrap();

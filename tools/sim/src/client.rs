@@ -405,20 +405,12 @@ impl<W: Workload> Clients<W> {
                     Attempt::Ended(Outcome::Refused)
                 }
                 Some(Err(ProposeError::NotLeader { leader, .. })) => Attempt::Again(leader),
-                Some(Err(
-                    ProposeError::Overloaded(_)
-                    | ProposeError::NoSpace
-                    | ProposeError::ShuttingDown
-                    | ProposeError::Stopped { in_log: false, .. }
-                    | ProposeError::UnknownShard(_),
-                )) => Attempt::Again(None),
                 Some(Err(ProposeError::TooLarge { .. })) => Attempt::Ended(Outcome::Refused),
-                Some(Err(
-                    ProposeError::OutcomeUnknown { .. }
-                    | ProposeError::Stopped { in_log: true, .. }
-                    | ProposeError::StorageFailed(_),
-                ))
-                | None => Attempt::Ended(Outcome::Unknown),
+                Some(Err(ProposeError::StorageFailed(_))) | None => {
+                    Attempt::Ended(Outcome::Unknown)
+                }
+                Some(Err(error)) if error.outcome_is_unknown() => Attempt::Ended(Outcome::Unknown),
+                Some(Err(_)) => Attempt::Again(None),
             }
         } else if let Some(reply) = way.answer_now(request).filter(|_| request.staleness.is_none())
         {

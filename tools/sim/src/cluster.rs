@@ -757,7 +757,7 @@ fn core_refusal(error: &OpenError) -> Refusal {
             coracle_wal::OpenError::Io { .. } | coracle_wal::OpenError::NoSpace { .. }
         ),
         OpenError::Replay { .. } | OpenError::Replica { .. } => true,
-        OpenError::Listen { .. } | OpenError::Limits { .. } | OpenError::Snapshots { .. } => false,
+        _ => false,
     };
     Refusal { text: error.to_string(), damage }
 }

@@ -15,7 +15,7 @@ use coracle_engine::env::Env;
 use coracle_engine::transport::members::{
     Alone, Floor, Knowledge, MemberRecord, MembershipService, Start,
 };
-use coracle_engine::{AddMemberError, NodeId, RemoveMemberError};
+use coracle_engine::{AdminError, NodeId};
 use futures_util::future::{Either, select};
 
 use super::env::SimEnv;
@@ -130,11 +130,11 @@ pub async fn keep(
                 }
             }
             Some(MembershipEvent::Add { record, answer }) => {
-                let added = service.add(record).map_err(|_| AddMemberError::Full);
+                let added = service.add(record).map_err(|_| AdminError::TooManyMembers);
                 let _ = answer.send(added);
             }
             Some(MembershipEvent::Remove { id, answer }) => {
-                let removed = service.remove(id).ok_or(RemoveMemberError::Unknown(id));
+                let removed = service.remove(id).ok_or(AdminError::UnknownMember(id));
                 let _ = answer.send(removed);
             }
             Some(MembershipEvent::AskWaiting(answer)) => drop(answer.send(None)), // unused here

@@ -59,15 +59,19 @@ impl From<ProposeError> for Failure {
     fn from(error: ProposeError) -> Self {
         let (cause, reason) = match error {
             ProposeError::NotLeader { leader, .. } => (Cause::NotLeader(leader), "not the leader"),
-            ProposeError::Overloaded(_) => (Cause::Overloaded, "overloaded"),
+            ProposeError::Overloaded(_) | ProposeError::OutOfMemory | ProposeError::LogFull => {
+                (Cause::Overloaded, "overloaded")
+            }
             ProposeError::TooLarge { .. } => (Cause::Refused, "too large"),
             ProposeError::OutcomeUnknown { .. } => (Cause::Unknown, "outcome unknown"),
             ProposeError::NoSpace => (Cause::Refused, "no space"),
             ProposeError::StorageFailed(_) => (Cause::Unknown, "storage failed"),
-            ProposeError::Stopped { in_log: true, .. } => (Cause::Unknown, "stopped"),
+            ProposeError::Stopped { in_log: true, .. }
+            | ProposeError::Deleted { in_log: true, .. } => (Cause::Unknown, "stopped"),
             ProposeError::Stopped { in_log: false, .. } => (Cause::Refused, "stopped"),
             ProposeError::ShuttingDown => (Cause::ShuttingDown, "shutting down"),
             ProposeError::UnknownShard(_) => (Cause::Refused, "unknown shard"),
+            _ => (Cause::Refused, "refused"),
         };
         Self { applied: 0, cause, reason }
     }
@@ -83,6 +87,7 @@ impl From<QueryError> for Failure {
             QueryError::Stopped { .. } => Self::new(Cause::Refused, "stopped"),
             QueryError::ShuttingDown => Self::new(Cause::ShuttingDown, "shutting down"),
             QueryError::UnknownShard(_) => Self::new(Cause::Refused, "unknown shard"),
+            _ => Self::new(Cause::Refused, "refused"),
         }
     }
 }

@@ -3,10 +3,9 @@
 use bytes::Bytes;
 
 use crate::client::command::Committed;
-use crate::error::Stop;
-use crate::machine::digests::{Verification, VerifyError};
+use crate::machine::digests::Verification;
 use crate::transport::wire::client::{AnyResponse, Cause, Detail, Response};
-use crate::{BatchError, CommittedBatch, NodeId, ProposeError, QueryError};
+use crate::{AdminError, BatchError, CommittedBatch, NodeId, ProposeError, QueryError};
 
 pub(super) fn of_batch(outcome: Result<CommittedBatch, BatchError>, node: NodeId) -> AnyResponse {
     match outcome {
@@ -26,16 +25,21 @@ pub(super) fn of_batch(outcome: Result<CommittedBatch, BatchError>, node: NodeId
 }
 
 pub(super) fn of_verification(
-    outcome: Result<Verification, VerifyError>,
+    outcome: Result<Verification, AdminError>,
     node: NodeId,
 ) -> AnyResponse {
     AnyResponse::Basic(match outcome {
         Ok(result) => return AnyResponse::Verified(Box::new(result)),
-        Err(VerifyError::Refused(error)) => of_proposal(Err(error), node),
+        Err(AdminError::NotCompared(error)) => of_proposal(Err(error), node),
         // The nodes need a moment to agree after the last one has started.
-        Err(error @ VerifyError::NotUpgraded) => failed(Cause::Overloaded, None, &error),
+        Err(error @ AdminError::CannotCompare) => failed(Cause::Overloaded, None, &error),
         // A node id encodes a rejection.
-        Err(error @ VerifyError::Unsupported(_)) => failed(Cause::Overloaded, Some(node), &error),
+        Err(error @ AdminError::NoDigest(_)) => failed(Cause::Overloaded, Some(node), &error),
+        Err(error @ AdminError::NotLeader { leader, .. }) => {
+            failed(Cause::Elsewhere, leader, &error)
+        }
+        Err(error @ AdminError::Overloaded(_)) => failed(Cause::Overloaded, None, &error),
+        Err(error) => failed(Cause::Elsewhere, None, &error),
     })
 }
 
@@ -43,18 +47,16 @@ pub(super) fn of_proposal(outcome: Result<Committed, ProposeError>, node: NodeId
     match outcome {
         Ok(Committed { term, index, reply }) => Response::Committed(term, index, reply),
         // Encode a rejection so that older clients return the error and its text without retrying.
-        Err(error) if error.rejection().is_some() => {
+        Err(error @ ProposeError::Rejected { .. }) => {
             failed(Cause::OutcomeUnknown, Some(node), &error)
         }
         Err(error) if error.outcome_is_unknown() => failed(Cause::OutcomeUnknown, None, &error),
         Err(error @ ProposeError::NotLeader { leader, .. }) => {
             failed(Cause::Elsewhere, leader, &error)
         }
-        Err(error) if error.stop() == Some(Stop::Deleted) => {
-            failed(Cause::Elsewhere, None, &Detail::Deleted)
-        }
-        Err(ProposeError::OUT_OF_MEMORY) => failed(Cause::NoSpace, None, &Detail::OutOfMemory),
-        Err(ProposeError::LOG_FULL) => failed(Cause::NoSpace, None, &Detail::LogFull),
+        Err(ProposeError::Deleted { .. }) => failed(Cause::Elsewhere, None, &Detail::Deleted),
+        Err(ProposeError::OutOfMemory) => failed(Cause::NoSpace, None, &Detail::OutOfMemory),
+        Err(ProposeError::LogFull) => failed(Cause::NoSpace, None, &Detail::LogFull),
         Err(error @ ProposeError::Overloaded(_)) => failed(Cause::Overloaded, None, &error),
         Err(error @ ProposeError::NoSpace) => failed(Cause::NoSpace, None, &error),
         Err(error) => failed(Cause::Elsewhere, None, &error),
@@ -66,13 +68,11 @@ pub(super) fn of_query(outcome: Result<Bytes, QueryError>, node: NodeId) -> Resp
         Ok(reply) => Response::Answer(reply),
         // Encode a rejection so that older clients retry the query on this node with backoff, and
         // report the error text when they time out.
-        Err(error) if error.rejection().is_some() => failed(Cause::Overloaded, Some(node), &error),
+        Err(error @ QueryError::Rejected { .. }) => failed(Cause::Overloaded, Some(node), &error),
         Err(
             error @ (QueryError::NotLeader { leader, .. } | QueryError::TooStale { leader, .. }),
         ) => failed(Cause::Elsewhere, leader, &error),
-        Err(error) if error.stop() == Some(Stop::Deleted) => {
-            failed(Cause::Elsewhere, None, &Detail::Deleted)
-        }
+        Err(QueryError::Deleted(_)) => failed(Cause::Elsewhere, None, &Detail::Deleted),
         Err(error @ QueryError::Overloaded(_)) => failed(Cause::Overloaded, None, &error),
         Err(error) => failed(Cause::Elsewhere, None, &error),
     }

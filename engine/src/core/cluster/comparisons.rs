@@ -18,12 +18,12 @@ use crate::core::cluster::peers::Peers;
 use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
 use crate::limits::{SAMPLE_KEEP_TIME, SAMPLES_KEPT_MAX, VERIFICATIONS_MAX};
-use crate::machine::digests::{Digest, Sample, Verification, VerifyError, odd_nodes};
+use crate::machine::digests::{Digest, Sample, Verification, odd_nodes};
 use crate::machine::versions::Marker;
 use crate::raft::membership::NodeSet;
 use crate::replica::Replica;
 use crate::transport::wire::Topic;
-use crate::{LogIndex, NodeId, ProposeError, ShardId};
+use crate::{AdminError, LogIndex, NodeId, ShardId};
 
 type Key = (ShardId, LogIndex);
 
@@ -218,11 +218,11 @@ impl Comparisons {
         let is_busy =
             self.requests.len() >= VERIFICATIONS_MAX || self.requests.contains_key(&replica.id);
         let appended = if !replica.allows_markers() {
-            Err(VerifyError::NotUpgraded)
+            Err(AdminError::CannotCompare)
         } else if is_busy {
-            Err(ProposeError::Overloaded("other comparisons of replicas are running").into())
+            Err(AdminError::Overloaded("other comparisons of replicas are running"))
         } else {
-            replica.append_marker(Marker::Verify).map_err(VerifyError::from)
+            replica.append_marker(Marker::Verify).map_err(AdminError::of_comparison)
         };
         match appended {
             Ok(index) => {
@@ -258,7 +258,7 @@ impl Comparisons {
                 replica.has_state() && replica.worker().is_none_or(|it| !it.has_failed_digest.get())
             });
             if works && request.digests.get(&own) == Some(&None) {
-                let _ = request.answer.send(Err(VerifyError::Unsupported(shard)));
+                let _ = request.answer.send(Err(AdminError::NoDigest(shard)));
                 continue;
             }
             let (result, key) = (request.result(shard), (shard, request.index));

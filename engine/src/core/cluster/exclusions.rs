@@ -11,9 +11,8 @@ use std::rc::Rc;
 use coracle_wal::{Disk, OpenMode};
 use futures_util::future::LocalBoxFuture;
 
-use crate::ShardId;
-use crate::client::settings::SettingError;
 use crate::task::permits::Permits;
+use crate::{AdminError, ShardId};
 
 type File = (ShardId, u32);
 
@@ -42,7 +41,7 @@ impl<D: Disk> Exclusions<D> {
         shards: Vec<ShardId>,
         version: Option<u32>,
         exists: impl Fn(ShardId) -> bool,
-    ) -> LocalBoxFuture<'static, Result<(), SettingError>> {
+    ) -> LocalBoxFuture<'static, Result<(), AdminError>> {
         let (shards, mut wanted) = (BTreeSet::from_iter(shards), self.files.borrow().clone());
         wanted.retain(|(shard, _)| !shards.contains(shard));
         wanted.extend(shards.into_iter().filter_map(|shard| Some((shard, version?))));
@@ -50,9 +49,9 @@ impl<D: Disk> Exclusions<D> {
         let (this, permit) = (self.clone(), self.writer.try_take());
         Box::pin(async move {
             let _permit =
-                permit.ok_or(SettingError::Overloaded("other exclusions are being stored"))?;
+                permit.ok_or(AdminError::Overloaded("other exclusions are being stored"))?;
             this.write(&wanted).await.map_err(|error| {
-                SettingError::Flaw(format!("cannot store the exclusions: {error}; check the disk"))
+                AdminError::Invalid(format!("cannot store the exclusions: {error}; check the disk"))
             })
         })
     }

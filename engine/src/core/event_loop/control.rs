@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use coracle_wal::AlignedBuf;
 
-use crate::ShardId;
 use crate::call::batch;
 use crate::client::command::{Command, CreatedCommand};
 use crate::client::events::ClusterEvent;
@@ -20,7 +19,6 @@ use crate::core::replicas::Halt;
 use crate::core::storage::checks::{Check, Checker, Purpose};
 use crate::core::storage::old_entries::OldEntries;
 use crate::env::Env;
-use crate::placement::BalancerError;
 use crate::raft::{self, Message};
 use crate::replica::Replica;
 use crate::replica::durable::JobDone;
@@ -28,6 +26,7 @@ use crate::transport::clocks::OwnClocks;
 use crate::transport::connection::{PeerConnection, PeerEvent};
 use crate::transport::view::MemberUpdate;
 use crate::transport::wire::Topic;
+use crate::{AdminError, ShardId};
 
 use super::Core;
 
@@ -77,7 +76,7 @@ impl<E: Env> Core<E> {
                         let deadline = self.env.now().saturating_add(timeout);
                         self.comparisons.verify(&mut self.replicas[slot], deadline, answer);
                     }
-                    Err(error) => drop(answer.send(Err(error.into()))),
+                    Err(error) => drop(answer.send(Err(AdminError::of_comparison(error)))),
                 }
             }
             Command::Copy { .. } | Command::SnapshotDamaged(_) if self.log.failed => {}
@@ -111,7 +110,7 @@ impl<E: Env> Core<E> {
             Command::Created(command) => self.on_created_command(command),
             Command::Balancer(call) => match self.commands.balancer() {
                 Some(balancer) => balancer.call(*call),
-                None => call.refuse(BalancerError::ShuttingDown),
+                None => call.refuse(AdminError::ShuttingDown),
             },
             Command::Locate { shards, answer } => drop(answer.send(self.membership.locate(shards))),
             Command::Subscribe(source) => self.publisher.subscribers.add(source),

@@ -10,15 +10,14 @@
 use futures_channel::oneshot;
 
 use super::Core;
-use crate::ShardId;
 use crate::client::metrics::{CoreMetrics, MachineIssue};
-use crate::client::settings::SettingError;
 use crate::core::cluster::stages::machine_id;
 use crate::core::cluster::surveys::{Surveys, UNREHEARSED};
 use crate::env::Env;
 use crate::limits::{MACHINE_ISSUES_MAX, REHEARSALS_MAX};
 use crate::machine::versions::Marker;
 use crate::transport::wire::{Note, Stage, Stages, Topic};
+use crate::{AdminError, ShardId};
 
 impl<E: Env> Core<E> {
     pub(super) fn surveys(&mut self) -> Surveys<'_, E> {
@@ -137,7 +136,7 @@ impl<E: Env> Core<E> {
         &self,
         shards: Vec<ShardId>,
         version: Option<u32>,
-        answer: oneshot::Sender<Result<(), SettingError>>,
+        answer: oneshot::Sender<Result<(), AdminError>>,
     ) {
         let directory = &self.lifecycle.shards.directory;
         let exists = |shard| self.replicas.hosts(shard) || directory.get(shard).is_some();

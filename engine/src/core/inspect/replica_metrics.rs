@@ -7,7 +7,6 @@ use std::mem::discriminant;
 use std::time::Duration;
 
 use super::status::Inspector;
-use crate::client::created::DELETED;
 use crate::client::metrics::{CoreMetrics, MachineIssue, ReplicaGroup, ReplicaState, ShardMetrics};
 use crate::core::leadership::hints::LeaderHints;
 use crate::core::lifecycle::created::LifecycleState;
@@ -240,7 +239,7 @@ fn state_of(
     let votes = replica.raft.voting_status() == Some(VotingStatus::Member);
     Some(match reason {
         // It may wait for a call that hangs.
-        Some(DELETED) => return None,
+        Some(_) if replica.is_deleted() => return None,
         Some(_) if replica.suspended().is_some() && votes => ReplicaState::Suspended,
         Some(_) => ReplicaState::Stopped,
         None if replica.raft.is_freed() || is_excluded => return None,

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::ShardId;
 use crate::client::command_queue::CommandQueue;
 use crate::client::mailbox::Mailbox;
 use crate::client::metrics::{CoreMetrics, MachineIssue};
-use crate::client::settings::{Setting, SettingError, Settings};
+use crate::client::settings::{Setting, Settings};
 use crate::client::status::{CoreCounters, CoreStatus, PartialStatus};
 use crate::core::cluster::peers::Peers;
 use crate::core::config::CoreConfig;
@@ -24,6 +23,7 @@ use crate::env::Env;
 use crate::limits::{MACHINE_ISSUES_MAX, PRIORITY_MAX};
 use crate::raft::Role;
 use crate::replica::Replica;
+use crate::{AdminError, ShardId};
 
 /// Borrows the components of a core to report on them.
 pub(crate) struct Inspector<'a, E: Env> {
@@ -204,13 +204,13 @@ pub(crate) fn apply_setting<E: Env>(
     commands: &CommandQueue,
     replicas: &mut ReplicaSet<E>,
     snapshots: &Snapshots<E>,
-) -> Result<(), SettingError> {
+) -> Result<(), AdminError> {
     let mut tiers = config.tiers.clone();
     match setting {
         Setting::Priority(priority) => {
             if priority.unsigned_abs() > PRIORITY_MAX.unsigned_abs() {
                 let range = format!("-{PRIORITY_MAX} to {PRIORITY_MAX} are allowed");
-                return Err(SettingError::Flaw(format!("priority {priority}: {range}")));
+                return Err(AdminError::Invalid(format!("priority {priority}: {range}")));
             }
             config.priority = priority;
             replicas.iter_mut().for_each(|shard| shard.raft.set_priority_silently(priority));
@@ -223,7 +223,7 @@ pub(crate) fn apply_setting<E: Env>(
         Setting::ReplicaReadStaleness(bound) => commands.replica_read_staleness.set(bound),
     }
     if let Some(flaw) = tiers.flaw(&config.wal) {
-        return Err(SettingError::Flaw(flaw));
+        return Err(AdminError::Invalid(flaw));
     }
     if tiers.transfer_bytes_per_s != config.tiers.transfer_bytes_per_s {
         snapshots.set_transfer_rate(tiers.transfer_bytes_per_s);

@@ -25,7 +25,7 @@ use std::time::Duration;
 use coracle_wal::Lsn;
 
 use crate::client::backup::Import;
-use crate::client::created::{DELETED, Presence, REMOVED};
+use crate::client::created::Presence;
 use crate::core::cluster::peers::Peers;
 use crate::core::config::CoreConfig;
 use crate::core::event_queue::{Event, EventQueue};
@@ -47,6 +47,7 @@ use crate::log::Again;
 use crate::machine::layers::Layer;
 use crate::raft::membership::Configuration;
 use crate::raft::{Message, VotingStatus};
+use crate::replica::halt::Retirement;
 use crate::task::join::join_all;
 use crate::task::race::unless;
 use crate::{CoreId, LogIndex, NodeId, ShardId};
@@ -121,7 +122,7 @@ impl<E: Env> Lifecycle<'_, E> {
             if self.config.hosts(shard) && self.state.shards.directory.is_deleted(shard) {
                 self.state.waiting.remove(&shard);
                 if self.replicas.hosts(shard) {
-                    self.halt(shard, DELETED);
+                    self.halt(shard, Retirement::Deleted);
                     self.state.ending.insert(shard);
                 }
             }
@@ -342,7 +343,7 @@ impl<E: Env> Lifecycle<'_, E> {
         }
     }
 
-    fn halt(&mut self, shard: ShardId, reason: &str) {
+    fn halt(&mut self, shard: ShardId, reason: Retirement) {
         let Some(slot) = self.replicas.slot_of(shard) else { return };
         self.replicas[slot].retire(reason);
         self.snapshots.exports.end(shard);
@@ -359,7 +360,7 @@ impl<E: Env> Lifecycle<'_, E> {
                 if !raft.is_freed() {
                     continue; // a leader has contacted it after all
                 } else if !raft.log().is_being_replaced() {
-                    self.halt(shard, REMOVED);
+                    self.halt(shard, Retirement::Removed);
                 }
             }
             let is_used = |slot: usize| {

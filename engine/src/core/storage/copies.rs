@@ -20,7 +20,7 @@ use crate::machine::layers::Layer;
 use crate::replica::Replica;
 use crate::snapshot::scheduler::SnapshotScheduler;
 use crate::snapshot::{ReadError, SnapshotId, SnapshotStore};
-use crate::{LogIndex, ShardId, SnapshotRequestError};
+use crate::{AdminError, LogIndex, ShardId};
 
 /// The copies that a core is making.
 #[derive(Default)]
@@ -133,14 +133,14 @@ impl Output {
     async fn await_snapshot(
         &mut self,
         env: &impl Env,
-        mut taken: oneshot::Receiver<Result<LogIndex, SnapshotRequestError>>,
+        mut taken: oneshot::Receiver<Result<LogIndex, AdminError>>,
     ) -> Option<()> {
         let deadline = env.now() + EXPORT_WAIT_MAX;
         let failure = loop {
             match select(&mut taken, pin!(env.sleep(COPY_SIGN_OF_LIFE))).await {
                 Either::Left((result, _)) => match result.ok()? {
                     Ok(_) => return Some(()),
-                    Err(SnapshotRequestError::Unsupported(_)) => break Part::Unsupported,
+                    Err(AdminError::NoSnapshots(_)) => break Part::Unsupported,
                     Err(error) => break failed(error),
                 },
                 Either::Right(_) if env.now() < deadline => self.send(Part::Waiting).await?,

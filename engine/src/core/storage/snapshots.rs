@@ -42,7 +42,7 @@ use crate::snapshot::transfer::serve::{ServeLimits, SnapshotService};
 use crate::snapshot::{Manifest, Pin, ReadError, SnapshotId, SnapshotStore, WriteError};
 use crate::task::cancel::Cancel;
 use crate::transport::manager::ConnectionManager;
-use crate::{LogIndex, NodeId, ShardId, SnapshotError, SnapshotRequestError, Term};
+use crate::{AdminError, LogIndex, NodeId, ShardId, SnapshotError, Term};
 
 /// The state of a core's fold snapshots.
 #[derive(Default)]
@@ -176,11 +176,11 @@ impl<E: Env> Snapshots<E> {
     ) {
         replicas.slot_of(shard).into_iter().for_each(|slot| replicas[slot].request_flush());
         let refusal = match replicas.slot_of(shard) {
-            _ if log_failure.is_some() => log_failure.map(SnapshotRequestError::StorageFailed),
+            _ if log_failure.is_some() => log_failure.map(AdminError::StorageFailed),
             Some(slot) => replicas[slot]
                 .out_of_service()
-                .map(|reason| SnapshotRequestError::Abandoned { shard, reason: reason.to_owned() }),
-            None => Some(SnapshotRequestError::UnknownShard(shard)),
+                .map(|reason| AdminError::SnapshotAbandoned { shard, reason: reason.to_owned() }),
+            None => Some(AdminError::UnknownShard(shard)),
         };
         match refusal {
             Some(error) => drop(answer.send(Err(error))),
@@ -214,7 +214,7 @@ impl<E: Env> Snapshots<E> {
         let replica = &replicas[slot];
         if !replica.has_state() || self.installer.is_busy(shard) {
             let reason = "this replica is not running, or is installing a snapshot".to_owned();
-            let error = SnapshotRequestError::Abandoned { shard, reason };
+            let error = AdminError::SnapshotAbandoned { shard, reason };
             self.scheduler.refuse(shard, &error, now);
             return Ok(());
         }
@@ -234,7 +234,7 @@ impl<E: Env> Snapshots<E> {
         if configuration.incoming().is_empty() {
             sometimes!(snapshot_without_configuration);
             let reason = "this replica is joining and does not have the shard's configuration yet";
-            let error = SnapshotRequestError::Abandoned { shard, reason: reason.to_owned() };
+            let error = AdminError::SnapshotAbandoned { shard, reason: reason.to_owned() };
             self.scheduler.refuse(shard, &error, now);
             return Ok(());
         }
@@ -272,7 +272,7 @@ impl<E: Env> Snapshots<E> {
                 });
             }
             Err(SnapshotError::Unsupported) => {
-                let error = SnapshotRequestError::Unsupported(shard);
+                let error = AdminError::NoSnapshots(shard);
                 self.scheduler.refuse(shard, &error, now);
                 if replica.raft.awaits_snapshot() {
                     let reason = "its log is damaged, and its state machine takes no snapshots: \
@@ -282,7 +282,7 @@ impl<E: Env> Snapshots<E> {
             }
             Err(error) => {
                 self.note_failure(shard, &error, counters);
-                let error = SnapshotRequestError::Abandoned { shard, reason: error.to_string() };
+                let error = AdminError::SnapshotAbandoned { shard, reason: error.to_string() };
                 self.scheduler.refuse(shard, &error, now);
             }
         }

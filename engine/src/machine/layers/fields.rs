@@ -9,6 +9,7 @@ use crate::machine::layers::varint::{self, Taken, VARINT_BYTES_MAX};
 /// Error for bytes that are not a valid entry or reply of the state machine that received them.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("malformed: {0}")]
+#[non_exhaustive]
 pub struct Malformed(pub &'static str);
 
 /// Returns `true` if the high nibble of the first byte matches `version`.

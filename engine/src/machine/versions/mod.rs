@@ -20,9 +20,11 @@ pub mod upgrade;
 pub(crate) use marker::InEffect;
 #[doc(hidden)]
 pub use marker::{Marker, Rules};
+pub use schema::Schema;
 #[doc(hidden)]
 pub use schema::{EventCheck, TypedSchema};
-pub use schema::{Refusal, Schema};
+
+pub use crate::error::Refusal;
 
 use self::scope::{Finding, Scope};
 use crate::LogIndex;

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use thiserror::Error;
 
 use super::Rules;
 use crate::limits::PANIC_TEXT_BYTES_MAX;
@@ -378,22 +377,4 @@ opaque_debug!(Schema, version);
 /// Cuts a reason from the application, which may quote its input.
 pub(super) fn shorten(reason: &str) -> &str {
     &reason[..reason.floor_char_boundary(PANIC_TEXT_BYTES_MAX)]
-}
-
-/// Why a leader kept a command out of the log. The command was not applied.
-///
-/// The `refusal` method of a proposal's error returns it.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Refusal {
-    /// The leader's program cannot read the command.
-    Unreadable(String),
-    /// The command needs a version that is not in effect yet.
-    #[non_exhaustive]
-    NeedsVersion {
-        /// The version that the command needs.
-        needed: u32,
-        /// The shard's version.
-        in_effect: u32,
-    },
 }

@@ -43,9 +43,9 @@ fn leader_of(voters: &[NodeId]) -> Replica {
 }
 
 #[track_caller]
-fn refusal(pending: oneshot::Receiver<Result<Position, ReconfigureError>>) -> ReconfigureRefusal {
+fn refusal(pending: oneshot::Receiver<Result<Position, AdminError>>) -> ReconfigureRefusal {
     match pending.now_or_never() {
-        Some(Ok(Err(ReconfigureError::Refused { refusal, .. }))) => refusal,
+        Some(Ok(Err(AdminError::ChangeRefused { refusal, .. }))) => refusal,
         other => panic!("{other:?}"),
     }
 }
@@ -118,13 +118,13 @@ fn a_held_change_is_refused_when_leadership_or_the_log_is_lost() {
     let heartbeat = Heartbeat { term: Term(2), commit: LogIndex(0), round: 0 };
     shard.message(RIVAL, Message::Heartbeat(heartbeat));
     turn(&mut shard, ELECTED_AT);
-    let redirect = ReconfigureError::NotLeader { shard: shard.id, leader: Some(RIVAL) };
+    let redirect = AdminError::NotLeader { shard: shard.id, leader: Some(RIVAL), is_change: true };
     assert_eq!(removal.now_or_never(), Some(Ok(Err(redirect))));
 
     let mut shard = with_learner();
     let promotion = reconfigure(&mut shard, Change::AddVoter(FRIEND));
     shard.fail("a test");
-    let failed = ReconfigureError::StorageFailed("a test".to_owned());
+    let failed = AdminError::StorageFailed("a test".to_owned());
     assert_eq!(promotion.now_or_never(), Some(Ok(Err(failed))));
 }
 
@@ -168,7 +168,7 @@ fn a_sole_voter_continues_if_the_learner_fails_during_its_promotion() {
         turn(&mut shard, now);
         assert_eq!((shard.raft.role(), shard.raft.configuration()), (Role::Leader, &before));
         assert!(matches!(write.now_or_never(), Some(Ok(Ok(_)))));
-        let unknown = ReconfigureError::OutcomeUnknown { shard: shard.id };
+        let unknown = AdminError::OutcomeUnknown { shard: shard.id };
         assert_eq!(promotion.now_or_never(), Some(Ok(Err(unknown))));
         assert!(!shard.raft.is_configuration_committed());
         store(&mut shard);

@@ -11,6 +11,7 @@
 //! `docs/wire-format.md` for the layout of each body.
 
 mod batch;
+mod sentences;
 
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
 pub use self::batch::{AnyRequest, AnyResponse, RECEIVING_ID};
+pub use self::sentences::{Detail, decode_refusal};
 use crate::call::batch::Buffer;
 use crate::limits::{
     PAYLOAD_BYTES_MAX, RECEIVE_CHUNK_BYTES, REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX,
@@ -116,26 +118,6 @@ pub struct Description {
     pub election_timeout: Duration,
     /// Identity and members of the cluster.
     pub members: MemberList,
-}
-
-/// The message of a [`Cause::NoSpace`] failure that is caused by a memory limit. It is part of the
-/// wire format.
-pub const OUT_OF_MEMORY_TEXT: &str = "out of memory";
-
-/// Like [`OUT_OF_MEMORY_TEXT`], for a log that has reached its retention limit.
-pub const LOG_FULL_TEXT: &str = "log full";
-
-/// A refinement of a [`Cause`]. It is sent as the text of the failure, because older clients close
-/// the connection on an unknown cause.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Detail {
-    /// The shard was deleted.
-    Deleted,
-    /// A replica has reached its memory limit.
-    OutOfMemory,
-    /// The log has reached its retention limit.
-    LogFull,
 }
 
 numbered! {

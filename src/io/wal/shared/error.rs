@@ -120,6 +120,15 @@ pub enum SharedLogError {
         /// The log's directory.
         dir: PathBuf,
     },
+    /// The log refused an append for a reason that has no variant of its own.
+    #[error("cannot append to the log in {}: {source}", dir.display())]
+    #[non_exhaustive]
+    Append {
+        /// The log's directory.
+        dir: PathBuf,
+        /// The underlying error.
+        source: AppendError,
+    },
 }
 
 impl SharedLogError {
@@ -131,6 +140,7 @@ impl SharedLogError {
             AppendError::NoSpace | AppendError::Full { .. } => Self::NoSpace { dir },
             AppendError::Closed => Self::Closed { dir },
             AppendError::Failed(source) => Self::Failed { dir, source },
+            source => Self::Append { dir, source },
         }
     }
 }

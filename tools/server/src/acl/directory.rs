@@ -139,8 +139,7 @@ impl Directory {
 /// Reads the configured users, at the start and at each reload.
 fn load_configured(config: &Config) -> Result<Table, CredentialsError> {
     let path = config.acl_file.as_deref();
-    let invalid =
-        |reason| CredentialsError { path: path.map(Into::into).unwrap_or_default(), reason };
+    let invalid = |reason: String| CredentialsError::new(path.unwrap_or("".as_ref()), reason);
     let text = path.map(read_text).transpose()?;
     let password = config.requirepass_file.as_deref().map(Secret::read).transpose()?;
     let password = password.as_ref().or(config.requirepass.as_ref());

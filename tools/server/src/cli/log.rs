@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use coracle::admin::LogFilter;
-use coracle::config::{ConfigFile, ConfigFileError, LogFormat};
+use coracle::config::{ConfigError, ConfigFile, LogFormat};
 use tracing_subscriber::fmt::time::UtcTime;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::reload::Handle;
@@ -42,7 +42,7 @@ pub struct Settings {
 
 impl Options {
     /// Takes the log settings out of `file`, and uses them or the defaults where an option is unset.
-    pub fn or_take_from(self, file: &mut ConfigFile) -> Result<Settings, ConfigFileError> {
+    pub fn or_take_from(self, file: &mut ConfigFile) -> Result<Settings, ConfigError> {
         if let Some(filter) = &file.log {
             check_filter(filter).map_err(|reason| file.error_at("log", reason))?;
         }

@@ -10,7 +10,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use coracle::error::{ProposeError, QueryError, ReconfigureError};
+use coracle::error::{AdminError, ProposeError, QueryError};
 use coracle::service::{
     ClusterView, CoreHandle, Env, Listener, MemberView, Replicas, StreamReader, StreamWriter,
 };
@@ -439,7 +439,7 @@ impl World {
                 answer.send(outcome);
             }
             TestRequest::Reconfigure { shard, answer, .. } => {
-                answer.send(Err(ReconfigureError::NotLeader { shard, leader: None }));
+                answer.send(Err(AdminError::NotLeader { shard, leader: None, is_change: true }));
             }
             TestRequest::Status { .. } => panic!("no command queries shard status"),
             TestRequest::Transfer { .. } => panic!("no command hands over leadership"),

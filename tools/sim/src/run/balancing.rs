@@ -17,7 +17,7 @@ use coracle_engine::balancer::Host;
 use coracle_engine::core::{Core, Position, RemoteCore};
 use coracle_engine::placement::{Change, Directives, NodeRole, Zone};
 use coracle_engine::raft::membership::{self, Reconfiguration};
-use coracle_engine::{NodeId, ReconfigureError, ShardId};
+use coracle_engine::{AdminError, NodeId, ShardId};
 use fastrand::Rng;
 
 use super::churn::Operators;
@@ -238,7 +238,7 @@ impl Host for SimHost {
         core: &RemoteCore,
         shard: ShardId,
         change: Reconfiguration,
-    ) -> Result<Position, ReconfigureError> {
+    ) -> Result<Position, AdminError> {
         let shared = &self.shared;
         let operators = shared.operators.upgrade();
         let operators = operators.filter(|_| shared.is_chaos() || shared.is_settling.get());
@@ -248,8 +248,7 @@ impl Host for SimHost {
             return core.reconfigure(shard, change).await;
         }
         let asked = operators.and_then(|operators| operators.ask_core(core, shard, &change));
-        let asked =
-            asked.ok_or(ReconfigureError::Overloaded("the simulator forbids the change"))?;
+        let asked = asked.ok_or(AdminError::Overloaded("the simulator forbids the change"))?;
         shared.check(shard, &change);
         asked.await
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use coracle_engine::core::{Pending, Position};
 use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, Transition};
-use coracle_engine::{NodeId, ReconfigureError, ShardId};
+use coracle_engine::{AdminError, NodeId, ShardId};
 
 use crate::checks::decides;
 use crate::cluster::{CLIENTS, Cluster};
@@ -173,7 +173,7 @@ impl Operators {
         &self,
         shard: ShardId,
         change: &Reconfiguration,
-    ) -> Option<(u64, Pending<Position, ReconfigureError>)> {
+    ) -> Option<(u64, Pending<Position, AdminError>)> {
         let at = self.cluster.borrow().leader_of(shard)?;
         let cluster = self.cluster.borrow();
         self.ask_with(shard, change, |id| match id % 2 {
@@ -190,11 +190,11 @@ impl Operators {
         core: &coracle_engine::core::RemoteCore,
         shard: ShardId,
         change: &Reconfiguration,
-    ) -> Option<Pending<Position, ReconfigureError>> {
+    ) -> Option<Pending<Position, AdminError>> {
         let asked =
             self.ask_with(shard, change, |_| Some(core.reconfigure(shard, change.clone())))?;
         let ((answer, pending), change) =
-            (Pending::channel(ReconfigureError::ShuttingDown), change.clone());
+            (Pending::channel(AdminError::ShuttingDown), change.clone());
         self.world.clone().spawn(CLIENTS, async move {
             drop(answer.send(self.end_of(shard, &change, asked).await));
         });
@@ -206,8 +206,8 @@ impl Operators {
         &self,
         shard: ShardId,
         change: &Reconfiguration,
-        send: impl FnOnce(u64) -> Option<Pending<Position, ReconfigureError>>,
-    ) -> Option<(u64, Pending<Position, ReconfigureError>)> {
+        send: impl FnOnce(u64) -> Option<Pending<Position, AdminError>>,
+    ) -> Option<(u64, Pending<Position, AdminError>)> {
         if !self.is_safe(shard, Some(change), None) {
             return None;
         }
@@ -223,15 +223,15 @@ impl Operators {
         &self,
         shard: ShardId,
         change: &Reconfiguration,
-        (id, pending): (u64, Pending<Position, ReconfigureError>),
-    ) -> Result<Position, ReconfigureError> {
+        (id, pending): (u64, Pending<Position, AdminError>),
+    ) -> Result<Position, AdminError> {
         let answer = pending.await;
         if let Some(asked) = self.pending.borrow_mut().get_mut(&shard) {
             asked.retain(|(own, _)| *own != id);
         }
         self.world.count(match &answer {
             Ok(_) => "members.changed",
-            Err(ReconfigureError::OutcomeUnknown { .. }) => "members.unknown",
+            Err(AdminError::OutcomeUnknown { .. }) => "members.unknown",
             Err(_) => "members.refused",
         });
         self.world.story(|| format!("shard {shard} is asked for {change:?}: {answer:?}"));

@@ -3,9 +3,9 @@
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
 
+use coracle::error::ClientError;
 use coracle::fuzzing::http_response;
 use coracle::status::ClusterUuid;
-use coracle::versions::Refusal;
 use coracle::{FeedPosition, Member};
 use coracle_ctl::recover::describe_plan;
 use coracle_server::fuzzing::{encode_acl_file, reencode_users};
@@ -79,7 +79,7 @@ pub(super) const WORDS: Format = Format {
             | parses::<ClusterUuid>(text)
             | parses::<Member>(text)
             | coracle::memory::parse_size(text).is_ok()
-            | Refusal::parse(text).is_some()
+            | ClientError::Rejected(text.to_string()).refusal().is_some()
     },
     examples: || {
         let examples = [
