@@ -218,7 +218,7 @@ impl NodeHandle {
     /// afterwards, which you can observe with [`NodeHandle::status`].
     ///
     /// # Errors
-    /// [`AdminError`]: `Refused` explains why nothing was changed and what to do, and
+    /// [`AdminError`]: `ChangeRefused` explains why nothing was changed and what to do, and
     /// `OutcomeUnknown` means that leadership or the new majority was lost during the change.
     pub fn reconfigure(
         &self,

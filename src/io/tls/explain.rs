@@ -48,10 +48,14 @@ pub(super) fn flaw_of(flaw: &Certificate) -> String {
         }
         // rustls has no dedicated variants for these two errors, and `openssl` produces both by
         // default.
-        other if other.to_string().contains("CaUsedAsEndEntity") => {
+        Certificate::Other(other)
+            if matches!(other.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) =>
+        {
             "is a CA certificate; use a certificate issued by the CA".to_owned()
         }
-        other if other.to_string().contains("UnsupportedCertVersion") => {
+        Certificate::Other(other)
+            if matches!(other.0.downcast_ref(), Some(webpki::Error::UnsupportedCertVersion)) =>
+        {
             "uses X.509 version 1; issue it with a subject alternative name".to_owned()
         }
         other => format!("is not valid: {other}"),
