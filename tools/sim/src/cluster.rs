@@ -11,13 +11,14 @@ use coracle_engine::core::{
 };
 use coracle_engine::env::Env;
 use coracle_engine::transport::members::MembershipService;
-use coracle_engine::{CoreId, LogIndex, MemoryLimit, NodeId, ShardId, StateMachine};
+use coracle_engine::{CoreId, LogIndex, MemoryLimit, NodeId, ShardId};
 use fastrand::Rng;
 
 use super::clock::HostClock;
 use super::disk::{SimDevice, SimDisk};
 use super::durable_model::{Host, INJECTED};
 use super::env::SimEnv;
+use super::machines::Machines;
 use super::members::{self, Beginning, PEER_PORT};
 use super::net::Net;
 use super::settings::Settings;
@@ -152,7 +153,7 @@ pub struct Cluster {
     settings: Settings,
     nodes: Vec<Node>,
     pub(crate) checks: Checks,
-    machines: Rc<dyn Fn(NodeId, ShardId) -> Box<dyn StateMachine>>,
+    machines: Rc<Machines>,
     random: Rng,
     /// Spawns a server for clients on a core. If set, it is called for every core that starts.
     pub start_server: Option<fn(&SimEnv, CoreHandle)>,
@@ -168,13 +169,13 @@ pub struct Cluster {
 impl Cluster {
     /// Creates machines with empty disks and no processes.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         world: &World,
         net: &Net,
         settings: &Settings,
         checks: &Checks,
         devices: Vec<SimDevice>,
-        machines: Rc<dyn Fn(NodeId, ShardId) -> Box<dyn StateMachine>>,
+        machines: Machines,
     ) -> Self {
         let initial: Vec<NodeId> = settings.initial_voters().collect();
         let nodes = devices.into_iter().enumerate().map(|(at, device)| {
@@ -205,7 +206,7 @@ impl Cluster {
             nodes: nodes.collect(),
             settings: settings.clone(),
             checks: checks.clone(),
-            machines,
+            machines: Rc::new(machines),
             random: world.rng_for("cluster"),
             start_server: None,
             on_first_core: None,
@@ -420,17 +421,16 @@ impl Cluster {
             let created_shards = self.created_shards.clone();
             self.world.spawn(process, async move {
                 let (own_env, own_config) = (env.clone(), config.clone());
-                let opaque = |shard| machines(id, shard);
-                let make = |shard| Ok(opaque(shard));
-                let created = created_shards.describe(&config);
+                let created = created_shards.describe(&config).unwrap_or_default();
                 let of_app = created_shards.fixed_machines(id);
-                let fixed = match (&of_app, &durable, &created) {
-                    (Some(make), ..) => FixedMachines::Mixed(make),
-                    (_, Some(durable), _) => FixedMachines::Durable(durable),
-                    (.., Some(_)) => FixedMachines::InMemory(&make),
-                    (.., None) => FixedMachines::Opaque(&opaque),
+                let make = |shard| match &of_app {
+                    Some(make) => make(shard),
+                    None => machines.make(id, shard),
                 };
-                let created = created.unwrap_or_default();
+                let fixed = match &durable {
+                    Some(durable) => FixedMachines::Durable(durable),
+                    None => FixedMachines::Mixed(&make),
+                };
                 match Core::open_with(own_env, disk, own_config, fixed, None, created).await {
                     Ok((mut opened, _)) => {
                         let observer =
@@ -443,7 +443,9 @@ impl Cluster {
                             |_| {},
                         );
                         if checks.replaces_machines(id) {
-                            opened.free_replicas_with(move |shard| Ok(machines(id, shard)));
+                            opened.free_replicas_with(move |shard| {
+                                machines.make_replacement(id, shard)
+                            });
                         }
                         report.handles.borrow_mut()[core] = Some(opened.handle());
                         if let Some(start_server) = start_server {

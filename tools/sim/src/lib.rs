@@ -9,10 +9,10 @@
 //! The Raft core, the shard loop, the frame codec, the links between nodes and the log are the real
 //! code. [Disks](disk), the [network](net), clocks and the scheduler ([`world`]) are simulated.
 //!
-//! The feature `server` adds the workloads of Coracle's key-value server (the modules `kv`,
-//! `connections` and `scope`), the readers of [`durable`] runs, the runs of the balancer and the
-//! catalog (`balancer`), and those of applications (`services`, `upgrades` and `messages`). Without it, this crate
-//! depends only on the engine and the log.
+//! The feature `server` adds the default workload (`kv` and `scope`), the clients of Coracle's
+//! key-value server (`connections`), the readers of [`durable`] runs, the runs of the balancer and
+//! the catalog (`balancer`), and those with real clients of an application (`services`, `upgrades`
+//! and `messages`). Without it, this crate does not depend on the server.
 //!
 //! # Probes that runs do not reach
 //! - `own_vote_awaited`: in a transfer, a majority would have to vote before the candidate's own vote
@@ -50,6 +50,7 @@ mod forward;
 pub mod full_log;
 #[cfg(feature = "server")]
 pub mod kv;
+mod machines;
 mod members;
 #[cfg(feature = "server")]
 pub mod messages;
@@ -85,7 +86,6 @@ pub mod world;
 
 pub use campaign::{Campaign, Counterexample, Failed, Total};
 pub use client::Tally;
-pub mod timers;
 pub use plan::Plan;
 pub use releases::ONE_IN as SEEDS_PER_UPGRADE;
 pub use run::{Failure, Report, run};

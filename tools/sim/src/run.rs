@@ -55,18 +55,17 @@ use super::client::{Clients, Tally};
 use super::cluster::{Cluster, Health, NodeEvent};
 use super::disk::SimDevice;
 use super::full_log;
+use super::machines::Machines;
 use super::net::{FrameRates, HostId, Net, NetWeather};
 use super::plan::{Fault, Plan, Who};
 use super::program::Programs;
 use super::releases::Program;
-use super::sealed::Sealed;
 use super::settings::Settings;
 use super::story::with_logs;
 use super::wal_only::{self, Finding};
 use super::watch::{Checks, host_of};
 use super::workload::Workload;
 use super::world::{Step, World};
-use crate::slow::Slow;
 use churn::Operators;
 
 #[cfg(feature = "server")]
@@ -271,21 +270,7 @@ impl<W: Workload> Driver<W> {
             .collect();
         let workload = Rc::new(RefCell::new(workload));
         let checks = Checks::new(world, &settings, &devices);
-        let machines: Rc<dyn Fn(NodeId, ShardId) -> _> = {
-            let (workload, checks) = (workload.clone(), checks.clone());
-            let programs = programs.clone();
-            let (seals, slow) =
-                (settings.seals_snapshots, settings.slow_calls.then(|| world.clone()));
-            Rc::new(move |node, shard| {
-                let machine = programs.machine(node, workload.borrow().machine_on(node, shard));
-                let machine = match slow.clone() {
-                    Some(world) => Box::new(Slow::new(machine, world)),
-                    None => machine,
-                };
-                let machine = checks.machine(node, shard, machine);
-                if seals { Box::new(Sealed(machine)) } else { machine }
-            })
-        };
+        let machines = Machines::new(world, &settings, &workload, &programs, &checks);
         checks.tap(&net);
         checks.tap_arrivals(&net);
         let cluster = Cluster::new(world, &net, &settings, &checks, devices, machines);

@@ -1,11 +1,11 @@
 //! Runs any workload through client sessions, which retry requests with unknown outcomes and apply
 //! them once.
 //!
-//! [`WithSessions`] sits between the simulator and a [`Workload`]. In half of the seeds it wraps
-//! the state machines in `Sessions` and sends the workload's writes through sessions, one per
-//! client and shard. Instead of reporting an unknown outcome, it resends the request and eventually
-//! passes the reply to the workload, whose checker sees one longer operation. A duplicated or lost
-//! write then shows up like any other wrong reply.
+//! [`WithSessions`] sits between the simulator and a [`Workload`]. In half of the seeds it sends
+//! the workload's writes through the sessions of the shard's kind, with one session per client and
+//! shard. Instead of reporting an unknown outcome, it resends the request and eventually passes the
+//! reply to the workload, whose checker sees one longer operation. A duplicated or lost write then
+//! shows up like any other wrong reply.
 //!
 //! Clients also exercise the cases that sessions must handle. They lose replies and retry, resend
 //! requests that were answered long ago, abandon requests and resume them, acknowledge requests
@@ -15,16 +15,18 @@
 //! reply when it is resent, or a request that was sent once is reported as a duplicate or as
 //! acknowledged.
 
+mod client;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::layers::session::{
-    ClientSession, Entry, RequestError, RequestId, SessionLimits, SessionReply,
-};
+use coracle::Kind;
+use coracle_engine::layers::session::{Entry, RequestId, SessionLimits, SessionReply};
 use coracle_engine::{ShardId, StateMachine};
 use fastrand::Rng;
 
+use self::client::Session;
 use super::settings::{Settings, log_uniform, one_of};
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
@@ -36,12 +38,12 @@ const OLD_MAX: usize = 16;
 pub struct WithSessions<W> {
     inner: W,
     world: World,
-    /// `None` if this seed has no sessions.
+    /// `None` if the clients of this seed open no sessions.
     habits: Option<Habits>,
     /// The pending step of each client.
     doing: BTreeMap<u32, Doing>,
     /// The session that each client has with a shard.
-    sessions: BTreeMap<(u32, ShardId), ClientSession>,
+    sessions: BTreeMap<(u32, ShardId), Session>,
     /// Answered requests that are kept for resending.
     old: BTreeMap<ShardId, Vec<Old>>,
     /// Whether the final reads have started. Any writes that they need bypass sessions.
@@ -138,20 +140,17 @@ impl<W: Workload> WithSessions<W> {
         }
     }
 
-    /// Returns true if the state machines of this seed need sessions.
-    pub(super) fn has_sessions(&self) -> bool {
-        self.habits.is_some()
-    }
-
     /// Wraps a request of the workload for sending.
     fn send(&mut self, client: u32, request: Request) -> Request {
-        let Some(habits) = &mut self.habits else { return request };
+        if !self.has_sessions() {
+            return request;
+        }
         if !request.write {
             self.doing.insert(client, Doing::Read);
             return request;
         }
         let is_plain = self.is_over || self.inner.changes_nothing(&request.payload);
-        if is_plain || habits.rng.f64() >= habits.share {
+        if is_plain || self.habits.as_mut().is_none_or(|it| it.rng.f64() >= it.share) {
             self.doing.insert(client, Doing::Plain);
             let payload = Entry::Plain(request.payload).encode();
             return Request { payload, ..request };
@@ -163,16 +162,9 @@ impl<W: Workload> WithSessions<W> {
         let shard = write.shard;
         let Some(session) = self.sessions.get_mut(&(client, shard)) else {
             self.doing.insert(client, Doing::Opening { write, tries: 0 });
-            return Request::write(shard, ClientSession::open());
+            return Request::write(shard, Entry::Open.encode());
         };
-        // If unanswered requests fill the session's window, abandon the oldest. `begin` cannot fail
-        // because of expiry, since expired sessions have already been removed.
-        let (request, payload) = loop {
-            match session.begin(&write.payload) {
-                Ok(begun) => break begun,
-                Err(_) => session.give_up(session.first()),
-            }
-        };
+        let (request, payload) = session.begin(write.payload);
         self.doing.insert(client, Doing::Asking { shard, request, tries: 0 });
         Request::write(shard, payload)
     }
@@ -195,9 +187,9 @@ impl<W: Workload> WithSessions<W> {
             }
             7..10 => {
                 let session = session?;
-                let request = session.waiting().next()?;
+                let request = session.oldest()?;
                 self.world.count("session.resumed");
-                (Aside::Resumed(request), session.again(request)?)
+                (Aside::Resumed(request), session.entry(request)?)
             }
             _ => {
                 let old = self.old.get(&shard)?;
@@ -229,13 +221,19 @@ impl<W: Workload> WithSessions<W> {
             ) => true,
             (Aside::Resumed(request), _) => {
                 let Some(session) = self.sessions.get_mut(&(client, shard)) else { return Ok(()) };
-                match session.answered(*request, reply) {
-                    Ok(_) | Err(RequestError::Full) => true,
-                    Err(RequestError::NotApplied | RequestError::Unknown) => {
+                match answer {
+                    SessionReply::Applied(_)
+                    | SessionReply::Duplicate(_)
+                    | SessionReply::ReplyGone => {
+                        session.forget(*request);
+                        true
+                    }
+                    SessionReply::WindowFull | SessionReply::RepliesFull => true,
+                    SessionReply::UnknownSession => {
                         self.sessions.remove(&(client, shard));
                         true
                     }
-                    Err(RequestError::NotWaiting(_) | RequestError::Malformed(_)) => false,
+                    _ => false,
                 }
             }
             _ => false,
@@ -266,7 +264,7 @@ impl<W: Workload> WithSessions<W> {
         };
         // A refusal is definitive only if the request was sent once.
         let not_done = if tries == 0 { Outcome::Refused } else { Outcome::Unknown };
-        let payload = session.instead(request).unwrap_or_default();
+        let payload = session.entry(request).unwrap_or_default();
         let outcome = match outcome {
             Outcome::Replied(_) if tries < habits.tries && habits.rng.f64() < habits.lost => {
                 self.world.count("session.answer_lost");
@@ -276,52 +274,51 @@ impl<W: Workload> WithSessions<W> {
         };
         match outcome {
             Outcome::Unknown if tries < habits.tries => {
-                let payload = session.again(request).unwrap_or_default();
                 self.world.count("session.sent_again");
                 self.doing.insert(client, Doing::Asking { shard, request, tries: tries + 1 });
                 Ok(Err(Request::write(shard, payload)))
             }
             Outcome::Unknown => {
                 if habits.rng.f64() >= habits.resumed {
-                    session.give_up(request);
+                    session.forget(request);
                 }
                 Ok(Ok(Outcome::Unknown))
             }
             Outcome::Refused => {
-                session.give_up(request);
+                session.forget(request);
                 Ok(Ok(not_done))
             }
-            Outcome::Replied(reply) => match session.answered(request, &reply) {
-                Ok(answer) => {
-                    if answer.is_duplicate && tries == 0 {
-                        return Err(format!("request {request} was sent once, and is a duplicate"));
+            Outcome::Replied(reply) => {
+                session.forget(request);
+                let (reply, is_duplicate) = match SessionReply::decode(&reply) {
+                    Ok(SessionReply::Applied(reply)) => (Some(reply), false),
+                    Ok(SessionReply::Duplicate(reply)) => (Some(reply), true),
+                    Ok(SessionReply::ReplyGone) => (None, true),
+                    Ok(SessionReply::WindowFull | SessionReply::RepliesFull) => {
+                        return Ok(Ok(not_done));
                     }
-                    if answer.is_duplicate {
-                        self.world.count("session.duplicate");
+                    Ok(SessionReply::UnknownSession) => {
+                        self.world.count("session.lost");
+                        self.sessions.remove(&key);
+                        return Ok(Ok(not_done));
                     }
-                    let old = self.old.entry(shard).or_default();
-                    if old.len() == OLD_MAX {
-                        old.remove(habits.rng.usize(..OLD_MAX));
-                    }
-                    old.push(Old { payload, reply: answer.reply.clone() });
-                    // If the session no longer has the reply, report an unknown outcome: the write
-                    // was applied at an unknown time.
-                    Ok(Ok(answer.reply.map_or(Outcome::Unknown, Outcome::Replied)))
+                    other => return Err(format!("request {request} is answered {other:?}")),
+                };
+                if is_duplicate && tries == 0 {
+                    return Err(format!("request {request} was sent once, and is a duplicate"));
                 }
-                Err(RequestError::Full) => {
-                    session.give_up(request);
-                    Ok(Ok(not_done))
+                if is_duplicate {
+                    self.world.count("session.duplicate");
                 }
-                Err(RequestError::NotApplied | RequestError::Unknown) => {
-                    self.world.count("session.lost");
-                    self.sessions.remove(&key);
-                    Ok(Ok(not_done))
+                let old = self.old.entry(shard).or_default();
+                if old.len() == OLD_MAX {
+                    old.remove(habits.rng.usize(..OLD_MAX));
                 }
-                Err(RequestError::NotWaiting(_) | RequestError::Malformed(_)) => {
-                    let answer = SessionReply::decode(&reply);
-                    Err(format!("request {request} is answered {answer:?}"))
-                }
-            },
+                old.push(Old { payload, reply: reply.clone() });
+                // If the session no longer has the reply, report an unknown outcome: the write was
+                // applied at an unknown time.
+                Ok(Ok(reply.map_or(Outcome::Unknown, Outcome::Replied)))
+            }
         }
     }
 
@@ -336,11 +333,19 @@ impl<W: Workload> WithSessions<W> {
 
 impl<W: Workload> Workload for WithSessions<W> {
     fn machine(&self, shard: ShardId) -> Box<dyn StateMachine> {
-        let machine = self.inner.machine(shard);
-        match self.habits {
-            Some(_) => wrap_in_sessions(machine),
-            None => machine,
-        }
+        self.inner.machine(shard)
+    }
+
+    fn kind(&self) -> Option<Kind> {
+        self.inner.kind()
+    }
+
+    fn has_sessions(&self) -> bool {
+        self.habits.is_some() || self.inner.has_sessions()
+    }
+
+    fn observe(&self, machine: Box<dyn StateMachine>) -> Box<dyn StateMachine> {
+        self.inner.observe(machine)
     }
 
     fn next(&mut self, ask: Ask<'_>) -> (String, Request) {
@@ -378,8 +383,7 @@ impl<W: Workload> Workload for WithSessions<W> {
             }
             Doing::Opening { write, tries } => match outcome {
                 Outcome::Replied(reply) => {
-                    let session =
-                        ClientSession::opened(&reply).map_err(|error| error.to_string())?;
+                    let session = Session::opened(&reply)?;
                     self.sessions.insert((client, write.shard), session);
                     Ok(Then::Ask(self.send_in_session(client, write)))
                 }
@@ -388,7 +392,7 @@ impl<W: Workload> Workload for WithSessions<W> {
                 {
                     let shard = write.shard;
                     self.doing.insert(client, Doing::Opening { write, tries: tries + 1 });
-                    Ok(Then::Ask(Request::write(shard, ClientSession::open())))
+                    Ok(Then::Ask(Request::write(shard, Entry::Open.encode())))
                 }
                 // The write itself was never sent.
                 Outcome::Unknown | Outcome::Refused => self.tell(client, now, Outcome::Refused),
@@ -416,10 +420,22 @@ impl<W: Workload> Workload for WithSessions<W> {
     }
 
     fn changes_nothing(&self, payload: &Bytes) -> bool {
-        match (&self.habits, Entry::decode(payload)) {
-            (None, _) => self.inner.changes_nothing(payload),
-            (Some(_), Ok(Entry::Plain(payload))) => self.inner.changes_nothing(&payload),
+        match Entry::decode(payload) {
+            _ if !self.has_sessions() => self.inner.changes_nothing(payload),
+            Ok(Entry::Plain(command)) => self.inner.changes_nothing(&command),
             _ => false,
+        }
+    }
+
+    fn frees_space(&self, shard: ShardId, payload: &Bytes) -> bool {
+        match Entry::decode(payload) {
+            _ if !self.has_sessions() => self.inner.frees_space(shard, payload),
+            Ok(Entry::Plain(command) | Entry::Request { payload: command, .. }) => {
+                self.inner.frees_space(shard, &command)
+            }
+            Ok(Entry::Configure(_)) | Err(_) => false,
+            // A client needs a session in order to delete data.
+            Ok(_) => true,
         }
     }
 
@@ -430,10 +446,4 @@ impl<W: Workload> Workload for WithSessions<W> {
     fn verdict(&mut self) -> Result<(), String> {
         self.inner.verdict()
     }
-}
-
-/// Wraps `machine` in sessions. Unlike the applier's own, these are inside the machine that
-/// [`Watch`](crate::checks::Watch) checks, so it sees whole entries and compares the session tables.
-pub(crate) fn wrap_in_sessions(machine: Box<dyn StateMachine>) -> Box<dyn StateMachine> {
-    Box::new(coracle_engine::wrappers::Sessions::new(machine))
 }

@@ -102,6 +102,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle::Kind;
 use coracle_engine::{NodeId, ShardId, StateMachine};
 use fastrand::Rng;
 
@@ -170,6 +171,22 @@ pub trait Workload: 'static {
         self.machine(shard)
     }
 
+    /// Returns a kind in memory that makes the state machines, in place of [`Workload::machine`].
+    fn kind(&self) -> Option<Kind> {
+        None
+    }
+
+    /// Returns true if the kind has sessions. Each write is then a [session
+    /// entry](coracle_engine::layers::session::Entry); see [`sessions`](crate::sessions).
+    fn has_sessions(&self) -> bool {
+        false
+    }
+
+    /// Wraps a new state machine, in order to observe its calls.
+    fn observe(&self, machine: Box<dyn StateMachine>) -> Box<dyn StateMachine> {
+        machine
+    }
+
     /// Returns a description of a client's next operation for the event log, and the operation's
     /// first request.
     fn next(&mut self, ask: Ask<'_>) -> (String, Request);
@@ -198,6 +215,11 @@ pub trait Workload: 'static {
     /// the workload has none.
     fn free_space(&mut self, _number: usize, _ask: Ask<'_>) -> Option<(String, Request)> {
         None
+    }
+
+    /// Returns true if a full disk must accept this write.
+    fn frees_space(&self, shard: ShardId, payload: &Bytes) -> bool {
+        self.machine(shard).frees_space(payload)
     }
 
     /// Returns true once the state machines have finished all work that their hooks initiate. The

@@ -9,6 +9,7 @@ use coracle_wal::Lsn;
 
 use crate::client::metrics::UpgradeState;
 use crate::limits::Limits;
+use crate::machine::layers::section::Section;
 use crate::raft::Raft;
 use crate::replica::Replica;
 use crate::{CoreId, LogIndex, NodeId, ShardId};
@@ -149,6 +150,19 @@ impl<'a> ShardView<'a> {
     #[must_use]
     pub fn applied(&self) -> LogIndex {
         self.0.applied()
+    }
+
+    /// Encodes the sessions of a machine in memory. Equal sessions have equal encodings.
+    #[must_use]
+    pub fn encode_sessions(&self) -> Option<Vec<u8>> {
+        let applier = self.0.machine().applier();
+        let mut encoded = Vec::new();
+        let mut put_record = applier.sessions.as_ref()?.table.encode(&mut encoded);
+        let mut record = Vec::new();
+        while put_record(&mut record) {
+            encoded.append(&mut record);
+        }
+        Some(encoded)
     }
 
     /// Returns the number of queries waiting for leadership confirmation or for an entry to be

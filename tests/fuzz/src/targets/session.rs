@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use coracle_engine::layers::session::{
-    ClientSession, Entry, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply,
+    Entry, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply,
 };
 use coracle_engine::wrappers::Sessions;
 
@@ -34,10 +34,7 @@ fn run(data: &[u8]) {
         index += 1;
         let reply = echo::apply(machine, index, &payload);
         SessionReply::decode(&reply).expect("every entry is answered by sessions");
-        if let Ok(mut session) = ClientSession::opened(&payload) {
-            let (request, _) = session.begin(b"x").expect("nothing is under way");
-            let _ = session.answered(request, &payload);
-        }
+        let _ = SessionReply::decode(&payload);
     });
 }
 

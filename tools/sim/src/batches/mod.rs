@@ -34,7 +34,6 @@ use super::cluster::Cluster;
 use super::plan::Plan;
 use super::releases::{Program, Rollout};
 use super::run::{Report, ScopeClients, run_with_clients};
-use super::sessions::wrap_in_sessions;
 use super::settings::Settings;
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
@@ -72,8 +71,7 @@ pub fn run(plan: &Plan, story: bool) -> Report {
 pub(super) struct Batches {
     world: World,
     ledger: Rc<RefCell<Ledger>>,
-    /// Whether the state machines are wrapped in `Sessions`, which strips the session headers
-    /// from entries before forwarding them.
+    /// Whether the kind has sessions, which take their headers off the entries.
     has_sessions: bool,
     rollout: Option<Rc<Rollout>>,
     rng: RefCell<Rng>,
@@ -96,8 +94,7 @@ impl Batches {
     }
 
     fn machine_of(&self, program: Option<Program>) -> Box<dyn StateMachine> {
-        let machine = Digest::new(&self.world, &self.ledger, program, self.rng.borrow_mut().fork());
-        if self.has_sessions { wrap_in_sessions(Box::new(machine)) } else { Box::new(machine) }
+        Box::new(Digest::new(&self.world, &self.ledger, program, self.rng.borrow_mut().fork()))
     }
 
     fn read(&mut self, client: u32, shard: ShardId) -> (String, Request) {
@@ -114,6 +111,10 @@ impl Workload for Batches {
 
     fn machine_on(&self, node: NodeId, _: ShardId) -> Box<dyn StateMachine> {
         self.machine_of(self.rollout.as_ref().and_then(|rollout| rollout.program(node)))
+    }
+
+    fn has_sessions(&self) -> bool {
+        self.has_sessions
     }
 
     fn next(&mut self, ask: Ask<'_>) -> (String, Request) {

@@ -1,7 +1,9 @@
 //! Logs as hash chains. Two logs are equal up to an index if their chain hashes at that index are
 //! equal.
 
-use coracle_engine::raft::EntryKind;
+use coracle_engine::layers::session;
+use coracle_engine::raft::{Entry, EntryKind};
+use coracle_engine::versions::Marker;
 use coracle_engine::{LogIndex, Term};
 
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -37,6 +39,26 @@ pub fn hash_entry(kind: EntryKind, payload: &[u8]) -> u64 {
         EntryKind::Reconfiguration => 4,
     };
     step(hash_bytes(payload), kind)
+}
+
+/// Stands for the hash of a timer's command, which is not in the entry that fires the timer.
+pub(super) const TIMER_HASH: u64 = 0;
+
+/// Hashes the command that a state machine gets from a session entry, or from a marker that fires a
+/// timer. Returns `None` for any other entry.
+pub(super) fn hash_inner_command(entry: &Entry) -> Option<u64> {
+    match entry.kind {
+        EntryKind::Normal => match session::Entry::decode(&entry.payload).ok()? {
+            session::Entry::Plain(payload) | session::Entry::Request { payload, .. } => {
+                Some(hash_entry(EntryKind::Normal, &payload))
+            }
+            _ => None,
+        },
+        EntryKind::Noop => {
+            matches!(Marker::decode(&entry.payload)?, Marker::Fire(_)).then_some(TIMER_HASH)
+        }
+        EntryKind::Readmission | EntryKind::Reconfiguration => None,
+    }
 }
 
 /// An entry of a chain.

@@ -34,6 +34,7 @@ mod clocks;
 mod contact;
 mod durable;
 mod frames;
+mod image;
 mod members;
 mod replica;
 mod shard;
@@ -45,7 +46,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_engine::core::{CoreView, DELETED, Queues, REMOVED};
+use coracle_engine::core::{CoreView, DELETED, Queues, REMOVED, ShardView};
 use coracle_engine::hook::HookCall;
 use coracle_engine::limits::{FRAME_BYTES_MAX, LINK_RESERVE_BYTES, Limits, MEMORY_GROUP_BYTES_MAX};
 use coracle_engine::raft::membership::Configuration;
@@ -379,6 +380,22 @@ impl Checker {
     pub fn restored(&mut self, node: NodeId, shard: ShardId, digest: u64) -> Checked {
         let Some(truth) = self.truth(shard) else { return Ok(()) };
         truth.check_restored(digest).map_err(|violation| Box::new(violation.on(node, shard)))
+    }
+
+    /// Checks the sessions of a replica in memory against those of the others.
+    fn sessions(&mut self, node: NodeId, replica: ShardView<'_>) -> Checked {
+        let Some(truth) = self.shards.get_mut(replica.id().0 as usize) else { return Ok(()) };
+        let Some(encoded) = replica.encode_sessions() else { return Ok(()) };
+        truth
+            .note_sessions(node, replica.applied(), hash_bytes(&encoded))
+            .map_err(|violation| Box::new(violation.on(node, replica.id())))
+    }
+
+    /// Records that the entry at `index` is a step of a typed machine.
+    fn stepped(&mut self, shard: ShardId, index: LogIndex) {
+        if let Some(truth) = self.shards.get_mut(shard.0 as usize) {
+            truth.steps.insert(index);
+        }
     }
 
     /// Records the state of a machine that was restored and then migrated.

@@ -10,7 +10,7 @@ use coracle_engine::raft::{
 };
 use coracle_engine::{LogIndex, NodeId, ShardId, Term};
 
-use super::chain::{Chain, Link, hash_entry};
+use super::chain::{Chain, Link, hash_entry, hash_inner_command};
 use super::members::{Members, Place};
 use super::violation::{Checked, Invariant, Violation, fail};
 
@@ -320,7 +320,7 @@ impl Mirror {
     pub(super) fn follow(
         &mut self,
         replica: &impl Replica,
-        registry: &Registry,
+        registry: &mut Registry,
         committed: &Chain,
     ) -> Checked<LogIndex> {
         let last = replica.last();
@@ -353,7 +353,7 @@ impl Mirror {
             let index = self.log.last().next();
             let entry = entries.next_if(|entry| entry.index == index);
             let (entry_term, hash) = match (entry, replica.term_at(index)) {
-                (Some(entry), _) => (entry.term, hash_entry(entry.kind, &entry.payload)),
+                (Some(entry), _) => (entry.term, registry.hash(&entry)),
                 (None, Some(term)) => match registry.get(index, term) {
                     Some(link) => (term, link.hash),
                     None => {
@@ -541,12 +541,28 @@ pub(super) fn history(committed: &Chain, base: LogIndex, term: Term) -> Checked<
 /// preceding entries.
 #[derive(Debug, Default)]
 pub(super) struct Registry {
+    /// The result of [`hash_inner_command`], by the hash of the entry.
+    inner_commands: BTreeMap<u64, u64>,
     /// The first entry observed at each index.
     first: Vec<Link>,
     others: BTreeMap<(LogIndex, Term), Link>,
 }
 
 impl Registry {
+    /// Returns the hash of `entry`, and remembers the command inside it.
+    fn hash(&mut self, entry: &Entry) -> u64 {
+        let hash = hash_entry(entry.kind, &entry.payload);
+        if let Some(command) = hash_inner_command(entry) {
+            self.inner_commands.insert(hash, command);
+        }
+        hash
+    }
+
+    /// Returns true if the entry of `link` is, or contains, the command with this hash.
+    pub(super) fn has_command(&self, link: Link, command: u64) -> bool {
+        link.hash == command || self.inner_commands.get(&link.hash) == Some(&command)
+    }
+
     /// Records an entry. Returns `false` if a different entry or log prefix was observed at the
     /// same index and term.
     pub(super) fn note(&mut self, index: LogIndex, link: Link) -> bool {

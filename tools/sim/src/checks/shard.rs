@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{EntryKind, Readmission, Role, VotingStatus};
+use coracle_engine::versions::scope;
 use coracle_engine::{LogIndex, NodeId, ShardId, Term};
 
-use super::chain::Chain;
+use super::chain::{Chain, TIMER_HASH};
 use super::members::{Members, Place, decides};
 use super::replica::{Mirror, Registry, Replica};
 use super::violation::{Checked, Invariant, Violation, fail};
@@ -50,7 +51,11 @@ pub(super) struct ShardTruth {
     /// The last observed state of each node's replica.
     pub(super) mirrors: BTreeMap<NodeId, Mirror>,
     applied: BTreeMap<LogIndex, Applied>,
+    /// The entries that have changed the state without a command: the steps of typed machines.
+    pub(super) steps: BTreeSet<LogIndex>,
     digests: BTreeMap<(LogIndex, u32), (NodeId, u64)>,
+    /// The hash of the sessions at an applied index, and the first node that had it.
+    sessions: BTreeMap<LogIndex, (NodeId, u64)>,
     /// The states that migrations made of restored states, whose index is unknown.
     pub(super) migrated: Vec<u64>,
 }
@@ -316,7 +321,7 @@ impl ShardTruth {
             return fail(Violation::new(Invariant::ApplyOrder, expected, seen).index(index));
         }
         mirror.applied_last = index;
-        mirror.applied_new.push((index, term, hash));
+        mirror.applied_new.push((index, term, if scope::is_timer() { TIMER_HASH } else { hash }));
         let first =
             self.applied.entry(index).or_insert(Applied { term, hash, by: node, reply: None });
         if (first.term, first.hash) != (term, hash) {
@@ -340,7 +345,9 @@ impl ShardTruth {
         let Some(mirror) = self.mirrors.get_mut(&node) else { return Ok(()) };
         for (index, term, hash) in mirror.applied_new.drain(..) {
             let committed = self.committed.at(index).filter(|_| index.0 > 0);
-            if committed.is_none_or(|link| (link.term, link.hash) != (term, hash)) {
+            let is_committed =
+                committed.is_some_and(|it| it.term == term && self.registry.has_command(it, hash));
+            if !is_committed {
                 let expected = format!("{}, as it is committed", self.committed.describe(index));
                 let seen = format!("an entry of term {term} (hash {hash:016x}) applied");
                 let violation = Violation::new(Invariant::StateMachineSafety, expected, seen);
@@ -363,6 +370,17 @@ impl ShardTruth {
         fail(Violation::new(Invariant::Convergence, expected, seen).index(applied))
     }
 
+    /// Checks that all replicas have the same sessions at the index `applied`.
+    pub(super) fn note_sessions(&mut self, node: NodeId, applied: LogIndex, hash: u64) -> Checked {
+        let (other, known) = *self.sessions.entry(applied).or_insert((node, hash));
+        if known == hash {
+            return Ok(());
+        }
+        let expected = format!("the sessions of node {other} ({known:016x})");
+        let seen = format!("other sessions ({hash:016x})");
+        fail(Violation::new(Invariant::Convergence, expected, seen).index(applied))
+    }
+
     /// Checks that a state restored from a snapshot was previously observed on some replica.
     pub(super) fn check_restored(&self, digest: u64) -> Checked {
         if self.digests.values().any(|(_, known)| *known == digest)
@@ -380,7 +398,9 @@ impl ShardTruth {
 
     /// Returns the last index before `index` that any state machine has applied.
     pub(super) fn applied_before(&self, index: LogIndex) -> LogIndex {
-        self.applied.range(..index).next_back().map_or(LogIndex(0), |(index, _)| *index)
+        let command = self.applied.range(..index).next_back().map(|(index, _)| index);
+        let step = self.steps.range(..index).next_back();
+        command.max(step).copied().unwrap_or(LogIndex(0))
     }
 
     /// Returns true if a replica has detected damage since the last check.
@@ -422,7 +442,7 @@ impl ShardTruth {
         mirror.check_cursors(replica)?;
         mirror.check_windows(replica)?;
         let before = mirror.log.last();
-        let first = mirror.follow(replica, &self.registry, &self.committed)?;
+        let first = mirror.follow(replica, &mut self.registry, &self.committed)?;
         mirror.remember(replica);
         let state = replica.hard_state();
         self.check_matching(node, first)?;

@@ -17,7 +17,8 @@ use coracle_engine::{
 };
 use coracle_wal::AlignedBuf;
 
-use super::{Checked, Checker, Clocks, Violation, hash_bytes};
+use super::image::Image;
+use super::{Checked, Checker, Clocks, Violation};
 use crate::forward::forward;
 use crate::program::apply_each;
 
@@ -30,6 +31,8 @@ struct Inner {
     /// Nodes whose state machines receive many entries per call, through `apply_run`. The others
     /// receive single entries, so that their replies can be compared.
     takes_runs: RefCell<BTreeSet<NodeId>>,
+    /// The replicas that have applied a command in this turn, and have not begun a restore since.
+    advanced: RefCell<BTreeSet<(NodeId, ShardId)>>,
     clocks: OnceCell<Rc<Clocks>>,
 }
 
@@ -42,8 +45,8 @@ impl Watch {
     #[must_use]
     pub fn new(checker: Checker, chunk_bytes: usize) -> Self {
         let (checker, violation) = (RefCell::new(checker), RefCell::new(None));
-        let (takes_runs, clocks) = Default::default();
-        Self(Rc::new(Inner { checker, violation, chunk_bytes, takes_runs, clocks }))
+        let (takes_runs, advanced, clocks) = Default::default();
+        Self(Rc::new(Inner { checker, violation, chunk_bytes, takes_runs, advanced, clocks }))
     }
 
     /// Has `clocks` check the time of each call of a hook.
@@ -132,6 +135,13 @@ impl Watch {
 impl Observer for Watch {
     fn after_turn(&mut self, core: &CoreView<'_>) {
         self.feed(|checker| checker.after_turn(core));
+        // The sessions belong to the kind, so they are not in the state that `Watched` compares.
+        for replica in core.touched() {
+            let has_advanced = self.0.advanced.borrow_mut().remove(&(core.node, replica.id()));
+            if has_advanced && replica.halted().is_none() && replica.suspended().is_none() {
+                self.feed(|checker| checker.sessions(core.node, replica));
+            }
+        }
     }
 }
 
@@ -166,16 +176,16 @@ impl Watched {
         }
         let mut stream = self.inner.snapshot().ok()?;
         let buf = self.buf.get_or_insert_with(|| AlignedBuf::zeroed(SNAPSHOT_CHUNK_BYTES_MAX));
-        let mut image = Vec::new();
+        let mut image = Image::default();
         loop {
             let mut chunk = ChunkSink::new(buf);
             let more = stream.fill(&mut chunk).ok()?;
-            image.extend_from_slice(chunk.bytes());
+            image.add(chunk.bytes());
             if !more {
                 break;
             }
         }
-        Some(hash_bytes(&image))
+        Some(image.hash())
     }
 
     /// Records a digest of the state after `index`.
@@ -197,6 +207,7 @@ impl Watched {
 
     fn after_apply(&mut self, last: LogIndex) {
         self.applied = Some(last);
+        self.watch.0.advanced.borrow_mut().insert((self.node, self.shard));
         if last.0.is_multiple_of(IMAGE_EVERY) {
             self.note_digest(last);
         }
@@ -236,7 +247,11 @@ impl StateMachine for Watched {
     }
 
     fn serve_upgrade(&mut self, request: Request<'_>) -> Answer {
-        self.migrated |= matches!(request, Request::Apply { .. });
+        if let Request::Apply { index, .. } = request {
+            self.before_apply(index);
+            self.watch.checker_mut().stepped(self.shard, index);
+            self.applied = Some(index);
+        }
         self.inner.serve_upgrade(request)
     }
 
@@ -262,13 +277,14 @@ impl StateMachine for Watched {
         let (watch, node) = (self.watch.clone(), self.node);
         let at = self.applied.map(|index| (self.shard, index));
         let buf = AlignedBuf::arbitrary(SNAPSHOT_CHUNK_BYTES_MAX);
-        let image = Vec::new();
+        let image = Image::default();
         Ok(Box::new(WatchedStream { watch, node, at, inner, image, buf, _alive: alive }))
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         let ends = matches!(part, Restore::End);
         (self.applied, self.migrated) = (None, false);
+        self.watch.0.advanced.borrow_mut().remove(&(self.node, self.shard));
         self.inner.restore(part)?;
         if ends {
             self.restored = true;
@@ -307,7 +323,7 @@ struct WatchedStream {
     /// applied since.
     at: Option<(ShardId, LogIndex)>,
     inner: Box<dyn SnapshotStream>,
-    image: Vec<u8>,
+    image: Image,
     buf: AlignedBuf,
     _alive: Rc<()>,
 }
@@ -317,9 +333,9 @@ impl SnapshotStream for WatchedStream {
         let mut small = ChunkSink::with_target(&mut self.buf, self.watch.0.chunk_bytes);
         let more = self.inner.fill(&mut small)?;
         chunk.put(small.bytes())?;
-        self.image.extend_from_slice(chunk.bytes());
+        self.image.add(chunk.bytes());
         if let (false, Some((shard, index))) = (more, self.at) {
-            let digest = hash_bytes(&self.image);
+            let digest = self.image.hash();
             self.watch.feed(|checker| checker.digest(self.node, shard, index, digest));
         }
         Ok(more)
@@ -329,6 +345,6 @@ impl SnapshotStream for WatchedStream {
     /// states would be too small for a snapshot ever to throttle writes.
     fn is_behind(&self) -> bool {
         let is_chosen = self.at.is_some_and(|(_, index)| index.0.is_multiple_of(4));
-        self.inner.is_behind() || is_chosen && self.image.len() < 2 * self.watch.0.chunk_bytes
+        self.inner.is_behind() || is_chosen && self.image.bytes < 2 * self.watch.0.chunk_bytes
     }
 }

@@ -30,6 +30,7 @@ use super::plan::Plan;
 use super::program::Programs;
 use super::run::{Report, run_on_host};
 use super::sessions::WithSessions;
+use super::workload::Workload;
 use super::world::World;
 
 pub use plan::draw;

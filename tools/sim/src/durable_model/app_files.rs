@@ -50,17 +50,20 @@ impl AppFiles {
     }
 
     /// Returns the index from which a restart continues.
+    #[cfg(feature = "server")]
     pub(crate) fn applied(&self) -> LogIndex {
         self.lock().records.applied
     }
 
     /// Removes all data. A machine that was made earlier may still open the empty files.
+    #[cfg(feature = "server")]
     pub(crate) fn erase(&self) {
         let mut files = self.lock();
         (files.chunks, files.records, files.feed) = Default::default();
     }
 
     /// Loses some unsynced changes to the feed, and returns the names of the effects.
+    #[cfg(feature = "server")]
     pub(crate) fn cut_power(&self) -> Vec<&'static str> {
         let Files { feed, rng, .. } = &mut *self.lock();
         feed.cut_power(rng)

@@ -13,7 +13,6 @@
 //! | `ledger.rs` | the history of each shard, against which states and replies are checked |
 //! | `app_files.rs` | the files of an application's own machines |
 
-#[cfg(feature = "server")]
 mod app_files;
 mod files;
 mod host;
@@ -25,7 +24,6 @@ mod machine;
 mod model;
 mod node_files;
 
-#[cfg(feature = "server")]
 pub(crate) use app_files::AppFiles;
 pub(crate) use host::Host;
 pub(crate) use ledger::WriteId;

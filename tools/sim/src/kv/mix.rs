@@ -33,7 +33,7 @@ pub enum Action {
     Expire,
     Persist,
     ExpireTime,
-    /// Advances the log time, as the server does when keys are due to expire.
+    /// Advances the log time.
     Tick,
 }
 

@@ -1,34 +1,32 @@
-//! The built-in workload: clients of the server's key-value state machine.
+//! The default workload: clients of a typed machine that keeps keys and values in a table.
 //!
 //! Each key is used in one way (`Kind`). Every written value is unique and carries its own name, so
 //! a read shows which write it saw. The histories of all keys are checked at the end
 //! ([`Recorder`]). Errors that need no history are detected immediately: impossible replies, values
 //! that were never written, and duplicated values.
 
+mod machine;
 mod mix;
-mod reply;
+mod timers;
 mod values;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle::Machine;
 use coracle_engine::{ShardId, StateMachine};
-use coracle_server::Kv;
-use coracle_server::kv::TIME_MUST_ADVANCE;
-use coracle_server::kv::op::{
-    Encoder, Expiry, Head, Op, Payload, Read, SetIf, SetReply, TtlForm, Write,
-};
 use coracle_testkit::history::{
     Call, Deadline, Entry, LogTime, OperationId, Recorder, Reply, Times,
 };
 use fastrand::Rng;
 
+use self::machine::{Answer, Expiry, Keys, Op, Read, Write};
 use self::mix::{Action, Kind, Mix};
+pub use self::timers::WithTimers;
 use self::values::Values;
 use super::sessions::WithSessions;
 use super::settings::Settings;
-use super::timers::WithTimers;
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
 
@@ -39,12 +37,11 @@ const ROW_BYTES_MAX: usize = 1000;
 /// true speed.
 const CLOCK_SLOWNESS_MAX: f64 = 1.12;
 
-/// Clients of the key-value server.
+/// Clients that read and write keys.
 pub struct KvWorkload {
     world: World,
     mix: Mix,
     shards: u32,
-    encoder: Encoder,
     values: Values,
     history: Recorder,
     /// Bounds on the log time of each shard.
@@ -66,7 +63,7 @@ struct Pending {
     clock: u64,
     request: Request,
     /// Progress of the tick that the client proposes when a read gets the reply
-    /// `TIME_MUST_ADVANCE`. The read is retried after the tick.
+    /// [`Answer::TimeMustAdvance`]. The read is retried after the tick.
     advance: Advance,
 }
 
@@ -84,7 +81,6 @@ impl KvWorkload {
             world: world.clone(),
             mix: Mix::draw(&mut world.rng_for("kv"), settings),
             shards: settings.shards,
-            encoder: Encoder::default(),
             values: Values::default(),
             history: Recorder::default(),
             log_times: vec![LogTime::default(); settings.shards as usize],
@@ -119,12 +115,10 @@ impl KvWorkload {
     ) -> Begun {
         let Ask { client, unix_ms: clock, now, rng, .. } = ask;
         self.note_moment(now);
-        let stale = staleness.is_some();
-        self.encoder.set_head(Head { protocol: Default::default(), stale, now_ms: clock });
         let shard = self.shard_of(key);
         let log_time = self.log_time(shard).low();
         let name = key_name(key);
-        let (mut words, payload, call) = self.encode(key, &name, action, clock.max(log_time), rng);
+        let (mut words, op, call) = self.draw(key, action, clock, clock.max(log_time), rng);
         if in_log {
             words += " in order";
         }
@@ -147,7 +141,7 @@ impl KvWorkload {
             }
             id
         });
-        let request = Request { shard, payload, write, staleness };
+        let request = Request { shard, payload: op.encode(), write, staleness };
         let advance = Advance::NotYet;
         let pending = Pending { key, action, id, clock, request: request.clone(), advance };
         self.pending.insert(client, pending);
@@ -161,104 +155,89 @@ impl KvWorkload {
         self.moments.range(since..).next().map_or(self.history.now(), |(_, moment)| *moment)
     }
 
-    /// Returns the description, payload and history entry for an action. `now` is the latest known
-    /// time.
-    fn encode(
+    /// Returns the description, request and history entry for an action. `clock_ms` is the client's
+    /// clock, and `now` the latest known time.
+    fn draw(
         &mut self,
         key: u32,
-        name: &Bytes,
         action: Action,
+        clock_ms: u64,
         now: u64,
         rng: &mut Rng,
-    ) -> (String, Bytes, Option<Call>) {
-        let words = String::from_utf8_lossy(name).into_owned();
-        match action {
-            Action::Get => (
-                format!("GET {words}"),
-                self.encoder.read(&Read::Get { key: name }),
-                Some(Call::Get),
-            ),
+    ) -> (String, Op, Option<Call>) {
+        let name = key_text(key);
+        let read = |read| Op::Read { key, clock_ms, read };
+        let write = |write| Op::Write { key, clock_ms, write };
+        let (words, op, call) = match action {
+            Action::Tick => return (format!("TICK to {now}"), Op::Tick { clock_ms }, None),
+            Action::Get => (format!("GET {name}"), read(Read::Value), Call::Get),
             Action::ExpireTime => {
-                let read = Read::Ttl { key: name, form: TtlForm::AtMillis };
-                let payload = self.encoder.read(&read);
-                (format!("PEXPIRETIME {words}"), payload, Some(Call::ExpireTime))
+                (format!("PEXPIRETIME {name}"), read(Read::Deadline), Call::ExpireTime)
             }
-            Action::Tick => (format!("TICK to {now}"), self.encoder.tick(), None),
-            Action::Del => {
-                let payload = self.encoder.del([&name[..]].into_iter());
-                (format!("DEL {words}"), payload, Some(Call::Del))
-            }
+            Action::Del => (format!("DEL {name}"), write(Write::Delete), Call::Del),
             Action::Incr => {
                 // The sum reveals how many increments of each size were applied.
                 let by = if rng.u32(..8) == 0 { 10_000 } else { 1 };
-                let payload = self.encoder.write(&Write::IncrBy { key: name, delta: by });
-                (format!("INCRBY {words} {by}"), payload, Some(Call::Incr(by)))
+                (format!("INCRBY {name} {by}"), write(Write::Add(by)), Call::Incr(by))
             }
-            Action::Persist => {
-                let payload = self.encoder.write(&Write::Persist { key: name });
-                (format!("PERSIST {words}"), payload, Some(Call::Persist))
-            }
+            Action::Persist => (format!("PERSIST {name}"), write(Write::Persist), Call::Persist),
             Action::Expire => {
                 let (deadline, expiry) = self.deadline(now, rng);
-                let write = Write::Expire { key: name, expiry, conditions: 0 };
-                let payload = self.encoder.write(&write);
-                (format!("PEXPIRE {words} {deadline:?}"), payload, Some(Call::Expire(deadline)))
+                let words = format!("PEXPIRE {name} {deadline:?}");
+                (words, write(Write::Expire(expiry)), Call::Expire(deadline))
             }
             Action::Append => {
                 if self.rows.get(&key).is_some_and(|bytes| *bytes > ROW_BYTES_MAX) {
                     self.rows.remove(&key);
-                    return self.encode(key, name, Action::Set, now, rng);
+                    return self.draw(key, Action::Set, clock_ms, now, rng);
                 }
                 let (part, value) = self.value(key, rng);
-                let payload = self.encoder.write(&Write::Append { key: name, value: &value });
-                (format!("APPEND {words} {part}"), payload, Some(Call::Append(value)))
+                let call = Call::Append(value.clone().into());
+                (format!("APPEND {name} {part}"), write(Write::Append(value)), call)
             }
             Action::Set | Action::SetNx | Action::SetMortal => {
                 let (id, value) = self.value(key, rng);
-                let (when, label) = match action {
-                    Action::SetNx => (SetIf::Absent, "SETNX"),
-                    _ => (SetIf::Always, "SET"),
-                };
-                let mortal = (action == Action::SetMortal).then(|| self.deadline(now, rng));
-                let payload = self.encoder.write(&Write::Set {
-                    key: name,
-                    value: &value,
-                    expiry: mortal.map_or(Expiry::Never, |(_, expiry)| expiry),
-                    when,
-                    reply: SetReply::Status,
-                });
-                let deadline = mortal.map(|(deadline, _)| deadline);
-                let words = match deadline {
-                    Some(deadline) => format!("{label} {words} {id} {deadline:?}"),
-                    None => format!("{label} {words} {id}"),
-                };
                 // Appended values are recorded in full, because later reads are matched against
                 // their concatenation.
-                let kept = if self.mix.kind(key) == Kind::Row { value } else { id.into() };
-                let call = match when {
-                    SetIf::Absent => Call::SetNx(kept),
-                    _ => Call::Set(kept, deadline),
-                };
-                (words, payload, Some(call))
+                let kept = if self.mix.kind(key) == Kind::Row { &value } else { &id };
+                let kept = Bytes::from(kept.clone());
+                match action {
+                    Action::SetNx => {
+                        let op = write(Write::SetIfAbsent(value));
+                        (format!("SETNX {name} {id}"), op, Call::SetNx(kept))
+                    }
+                    Action::SetMortal => {
+                        let (deadline, expiry) = self.deadline(now, rng);
+                        let op = write(Write::Set(value, Some(expiry)));
+                        let call = Call::Set(kept, Some(deadline));
+                        (format!("SET {name} {id} {deadline:?}"), op, call)
+                    }
+                    _ => {
+                        let op = write(Write::Set(value, None));
+                        (format!("SET {name} {id}"), op, Call::Set(kept, None))
+                    }
+                }
             }
-        }
+        };
+        (words, op, Some(call))
     }
 
     /// Returns the name and content of a new value.
-    fn value(&mut self, key: u32, rng: &mut Rng) -> (String, Bytes) {
+    fn value(&mut self, key: u32, rng: &mut Rng) -> (String, String) {
         let bytes = self.mix.value_bytes(rng, key);
         let (name, value) = self.values.issue(key, bytes);
-        (String::from_utf8_lossy(&name).into_owned(), value)
+        let text = |bytes: Bytes| String::from_utf8_lossy(&bytes).into_owned();
+        (text(name), text(value))
     }
 
     fn deadline(&self, now: u64, rng: &mut Rng) -> (Deadline, Expiry) {
         let ttl = self.mix.ttl_ms(rng);
         if rng.bool() {
-            return (Deadline::After(ttl), Expiry::After(ttl as i64));
+            return (Deadline::After(ttl), Expiry::After(ttl));
         }
         // Sometimes use a deadline in the past.
         let at = if rng.u32(..8) == 0 { now.saturating_sub(ttl) } else { now + ttl };
-        (Deadline::At(at), Expiry::At(at as i64))
+        (Deadline::At(at), Expiry::At(at))
     }
 
     /// Handles a reply and returns the client's next step.
@@ -269,9 +248,10 @@ impl KvWorkload {
         reply: &Bytes,
     ) -> Result<Then, String> {
         let shard = pending.request.shard;
+        let answer = Answer::decode(reply)?;
         if pending.advance == Advance::Ticking {
             self.log_time(shard).end(pending.clock, Entry::Applied);
-            if reply::decode(reply)? != Reply::Ok {
+            if answer != Answer::Done {
                 return Err(unfit(&pending, reply));
             }
             pending.advance = Advance::Ticked;
@@ -279,7 +259,7 @@ impl KvWorkload {
             self.pending.insert(client, pending);
             return Ok(Then::Ask(request));
         }
-        if reply == TIME_MUST_ADVANCE {
+        if answer == Answer::TimeMustAdvance {
             let Request { write, staleness, .. } = pending.request;
             if write || staleness.is_some() || pending.advance == Advance::Ticked {
                 return Err(format!(
@@ -291,9 +271,7 @@ impl KvWorkload {
             pending.advance = Advance::Ticking;
             self.world.count("kv.time_must_advance");
             self.log_time(shard).begin(pending.clock);
-            let now_ms = pending.clock;
-            self.encoder.set_head(Head { protocol: Default::default(), stale: false, now_ms });
-            let payload = self.encoder.tick();
+            let payload = Op::Tick { clock_ms: pending.clock }.encode();
             self.pending.insert(client, pending);
             return Ok(Then::Ask(Request::write(shard, payload)));
         }
@@ -303,8 +281,7 @@ impl KvWorkload {
             let entry = if pending.action.reads() { Entry::Unknown } else { Entry::Applied };
             self.log_time(shard).end(pending.clock, entry);
         }
-        let seen =
-            self.judge(&pending, reply::decode(reply)?).ok_or_else(|| unfit(&pending, reply))??;
+        let seen = self.judge(&pending, answer).ok_or_else(|| unfit(&pending, reply))??;
         if let Some(id) = &pending.id {
             let high = match self.mix.kind(pending.key) {
                 Kind::Mortal => self.log_time(shard).high(),
@@ -317,7 +294,14 @@ impl KvWorkload {
 
     /// Converts a reply for the history. Returns `None` if the action can never have this reply,
     /// and an error if the value is wrong.
-    fn judge(&mut self, pending: &Pending, reply: Reply) -> Option<Result<Reply, String>> {
+    fn judge(&mut self, pending: &Pending, answer: Answer) -> Option<Result<Reply, String>> {
+        let reply = match answer {
+            Answer::Done => Reply::Ok,
+            Answer::Absent => Reply::Nil,
+            Answer::Value(value) => Reply::Value(value.into()),
+            Answer::Number(number) => Reply::Int(number),
+            Answer::TimeMustAdvance | Answer::TimerSet { .. } | Answer::Rang { .. } => return None,
+        };
         let (key, kind) = (pending.key, self.mix.kind(pending.key));
         let fits = match (pending.action, &reply) {
             (Action::Set | Action::SetMortal | Action::Tick, Reply::Ok)
@@ -366,8 +350,8 @@ fn unfit(pending: &Pending, reply: &Bytes) -> String {
     format!("{:?} of {} is answered {reply}", pending.action, key_text(pending.key))
 }
 
-impl WithSessions<WithTimers<KvWorkload>> {
-    /// Creates clients of the key-value server, some of which set timers.
+impl WithSessions<WithTimers> {
+    /// Creates the clients of the default run, some of which set timers.
     pub fn make(settings: &Settings, world: &World) -> Self {
         let inner = WithTimers::over(KvWorkload::make(settings, world), settings, world);
         Self::over(inner, settings, world)
@@ -376,7 +360,15 @@ impl WithSessions<WithTimers<KvWorkload>> {
 
 impl Workload for KvWorkload {
     fn machine(&self, _shard: ShardId) -> Box<dyn StateMachine> {
-        Box::new(Kv::new())
+        unreachable!("the kind makes the machines")
+    }
+
+    fn kind(&self) -> Option<coracle::Kind> {
+        Some(coracle::Kind::of::<Keys>())
+    }
+
+    fn has_sessions(&self) -> bool {
+        true
     }
 
     fn next(&mut self, ask: Ask<'_>) -> (String, Request) {
@@ -408,7 +400,11 @@ impl Workload for KvWorkload {
     }
 
     fn changes_nothing(&self, payload: &Bytes) -> bool {
-        matches!(Payload::decode(payload), Some(Payload { op: Op::Read(_), .. }))
+        matches!(Op::decode(payload), Some(Op::Read { .. }))
+    }
+
+    fn frees_space(&self, _: ShardId, payload: &Bytes) -> bool {
+        Op::decode(payload).is_some_and(|command| Keys::frees_space(&command))
     }
 
     fn final_read(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)> {

@@ -224,16 +224,14 @@ impl Entry {
     }
 }
 
-/// Encodes an [`Entry::Request`] from a borrowed payload.
-pub(crate) fn encode_request(
-    session: SessionId,
-    request: RequestId,
-    first: RequestId,
-    payload: &[u8],
-) -> Bytes {
-    let mut out = BytesMut::new();
-    put_request(&mut out, kind::REQUEST, session, request, first, payload);
-    out.freeze()
+/// The result of a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Answer {
+    /// The state machine's reply, or `None` if the request was applied earlier and its reply was
+    /// too large to cache.
+    pub reply: Option<Bytes>,
+    /// Whether an earlier copy of the request was applied instead of this one.
+    pub is_duplicate: bool,
 }
 
 /// Consumes the session id, the request id and the first request id from the front of `rest`.
@@ -313,10 +311,10 @@ impl SessionReply {
     #[doc(hidden)]
     #[inline]
     #[must_use]
-    pub fn into_answer(mut reply: Bytes) -> super::Answer {
+    pub fn into_answer(mut reply: Bytes) -> Answer {
         let status = reply.try_get_u8().map_or(status::REPLY_GONE, |byte| byte & !VERSION);
         let is_duplicate = status != status::APPLIED;
-        super::Answer { reply: (status != status::REPLY_GONE).then_some(reply), is_duplicate }
+        Answer { reply: (status != status::REPLY_GONE).then_some(reply), is_duplicate }
     }
 
     /// Appends the encoded reply to `out`.
