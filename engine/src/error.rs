@@ -353,11 +353,8 @@ pub enum AdminError {
     /// The request needs the balancer, which is off.
     #[error("the balancer is off: switch it on first")]
     BalancerOff,
-    /// Not all members are known to support the balancer.
-    #[error(
-        "the balancer is not available until the cluster has formed and all of its members have \
-         been upgraded"
-    )]
+    /// This node does not belong to a cluster yet.
+    #[error("the balancer is not available until the cluster has formed")]
     BalancerUnavailable,
     /// No majority of the members responded.
     #[error(

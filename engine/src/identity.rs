@@ -11,17 +11,13 @@
 //! | [`Founding`](Phase::Founding): the UUID exists, and shards may be empty on all nodes | may belong to a new cluster, if all other voters confirm it | blank nodes adopt the identity |
 //! | [`Formed`](Phase::Formed): this node's shards hold data | has lost its data, or is joining | blank nodes adopt the identity |
 //!
-//! Version 5 of the peer protocol has no identities. A node whose data directory was written by
-//! that version generates a **provisional** identity. When two provisional identities meet, the
-//! smaller wins, so all nodes converge. The identity is **settled** once every member has shown
-//! that it has it. Until then, version 5 nodes are admitted by cluster name, as in that version;
-//! afterwards none remain. A settled identity replaces a provisional one.
+//! The first release had no identities. A node whose data directory was written by that release
+//! generates a **provisional** identity. When two provisional identities meet, the smaller wins, so
+//! all nodes converge. The identity is **settled** once every member has shown that it has it. A
+//! settled identity replaces a provisional one.
 
 use std::fmt;
 use std::str::FromStr;
-
-/// The first peer protocol version in which nodes send their cluster identity.
-pub(crate) const IDENTITY_SINCE: u8 = 6;
 
 /// The unique id of a cluster, formatted as a standard UUID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -94,8 +90,7 @@ pub struct ClusterIdentity {
     /// The bootstrap phase, which decides whether a replica without stored state may belong to a
     /// new cluster.
     pub phase: Phase,
-    /// Whether all members have this UUID. Until then it may change, and peers without one are
-    /// admitted.
+    /// Whether all members have this UUID. Until then it may change.
     pub settled: bool,
 }
 

@@ -408,56 +408,58 @@ fn long_texts_in_greetings_are_cut_at_a_character() {
 }
 
 #[test]
-fn greetings_carry_the_upgrade_stage_from_version_7_on() {
-    use coracle_engine::transport::members::UpgradeStage::{Committed, Complete, Reversible};
-    for (version, stage, flags, heard) in [
-        (7, Reversible, 0, Reversible),
-        (7, Committed, 1, Committed),
-        (7, Complete, 2, Complete),
-        (6, Complete, 0, Reversible),
-    ] {
-        let (mut out, mut pieces) = (OutBuf::speaking(version), Vec::new());
-        out.set_stage(stage);
-        out.push_introduction(&golden_hello()).unwrap();
-        out.push_members(None, [].iter()).unwrap();
-        out.take(&mut pieces);
-        let (mut bytes, mut decoder) = (BytesMut::from(&pieces.concat()[..]), FrameDecoder::new());
-        assert_eq!(bytes[4..8], [flags, 0, 0, 0]);
-        assert!(matches!(decoder.decode(&mut bytes), Ok(Some(Frame::Introduction(_)))));
-        assert_eq!(decoder.stage(), heard);
-        assert_eq!(bytes[4..8], [0; 4], "other frames have no flags");
-    }
-}
-
-#[test]
 fn greetings_carry_as_much_of_the_floor_as_their_version_knows() {
     for (version, sent, flags, heard) in [
-        (8, (6, 6), [0, 0], (6, 6)),
-        (8, (7, 7), [1, 1], (7, 7)),
-        (8, (8, 6), [2, 0], (8, 6)),
-        (8, (8, 7), [2, 1], (8, 7)),
-        (8, (8, 8), [2, 2], (8, 8)),
-        (7, (8, 6), [1, 0], (7, 6)),
-        (7, (8, 8), [2, 0], (7, 7)),
+        (9, (9, 9), [3, 3], (9, 9)),
+        (9, (10, 10), [3, 3], (9, 9)),
+        (10, (9, 9), [3, 3], (9, 9)),
+        (10, (10, 9), [4, 3], (10, 9)),
+        (10, (10, 10), [4, 4], (10, 10)),
     ] {
         let (mut out, mut pieces) = (OutBuf::speaking(version), Vec::new());
         out.set_floor(Floor::new(sent.0, sent.1));
         out.push_hello(&golden_hello()).unwrap();
+        out.push_members(None, [].iter()).unwrap();
         out.take(&mut pieces);
         let (mut bytes, mut decoder) = (BytesMut::from(&pieces.concat()[..]), FrameDecoder::new());
         assert_eq!(bytes[4..6], flags);
         decoder.decode(&mut bytes).unwrap();
         assert_eq!(decoder.floor(), Floor::new(heard.0, heard.1));
+        assert_eq!(bytes[4..8], [0; 4], "other frames have no flags");
+    }
+}
+
+/// Returns a greeting whose header has this version and these flags.
+fn greeting_with(version: u8, flags: [u8; 2]) -> Vec<u8> {
+    let mut bytes = encode_in(version.max(VERSION_MIN), &[Frame::Hello(golden_hello())]).concat();
+    bytes[2] = version;
+    bytes[4..6].copy_from_slice(&flags);
+    let checksum = crc32fast::hash(&bytes[..20]);
+    bytes[20..24].copy_from_slice(&checksum.to_le_bytes());
+    bytes
+}
+
+/// A node of Coracle 0.4 reports such floors while it has no data.
+#[test]
+fn a_floor_below_the_lowest_counts_as_the_lowest() {
+    for flags in [[0, 0], [2, 1], [3, 0]] {
+        let mut decoder = FrameDecoder::new();
+        decoder.decode(&mut BytesMut::from(&greeting_with(9, flags)[..])).unwrap();
+        assert_eq!(decoder.floor(), Floor::new(9, 9));
     }
 }
 
 #[test]
+fn an_outdated_peer_is_refused_with_advice() {
+    let error = decode(&greeting_with(8, [0, 0]), &[1000]).unwrap_err();
+    assert_eq!(error, WireError::Outdated(8));
+    assert!(error.to_string().contains("upgrade all nodes to 0.4 first"), "{error}");
+}
+
+#[test]
 fn an_impossible_floor_is_refused() {
-    for (version, flags) in [(8, [1, 2]), (8, [3, 0]), (8, [255, 255]), (7, [1, 1]), (6, [1, 0])] {
-        let mut bytes = encode_in(version, &[Frame::Hello(golden_hello())]).concat();
-        bytes[4..6].copy_from_slice(&flags);
-        let checksum = crc32fast::hash(&bytes[..20]);
-        bytes[20..24].copy_from_slice(&checksum.to_le_bytes());
+    for (version, flags) in [(9, [1, 2]), (9, [4, 0]), (10, [5, 4]), (10, [255, 255])] {
+        let bytes = greeting_with(version, flags);
         let found = decode(&bytes, &[1000]);
         assert!(matches!(found, Err(WireError::Flags(_))), "{version} {flags:?}: {found:?}");
     }
@@ -662,8 +664,7 @@ fn the_formats_are_the_documented_ones() {
 /// Returns the frame as a peer of protocol `version` would decode it.
 fn as_said_in(version: u8, frame: Frame) -> Frame {
     let hello = |hello: Hello| match version {
-        5 => Hello { identity: None, starts: StartHistory::default(), protocol: 5, ..hello },
-        6..10 => Hello { starts: StartHistory::default(), protocol: version, ..hello },
+        9 => Hello { starts: StartHistory::default(), protocol: version, ..hello },
         _ => Hello { protocol: version, ..hello },
     };
     match frame {
@@ -672,20 +673,6 @@ fn as_said_in(version: u8, frame: Frame) -> Frame {
         Frame::SnapshotHello(own) => Frame::SnapshotHello(hello(own)),
         Frame::HelloReply(HelloReply::Accepted(own)) => {
             Frame::HelloReply(HelloReply::Accepted(hello(own)))
-        }
-        Frame::Raft { shard, message: Message::Vote(vote) } if version == 5 => {
-            let vote = Vote { candidacy: None, early: false, ..vote };
-            Frame::Raft { shard, message: Message::Vote(vote) }
-        }
-        Frame::Raft { shard, message: Message::VoteReply(reply) } if version == 5 => {
-            let reply = VoteReply { candidacy: None, ..reply };
-            Frame::Raft { shard, message: Message::VoteReply(reply) }
-        }
-        NodeHeartbeatFrame(heartbeat) if version == 5 => {
-            NodeHeartbeatFrame(NodeHeartbeat { lacks_space: false, ..heartbeat })
-        }
-        Frame::Members(list) if version == 5 => {
-            Frame::Members(MemberList { identity: None, ..list })
         }
         frame => frame,
     }
@@ -699,12 +686,8 @@ fn check_golden_file(version: u8) {
         assert_eq!(decode(&bytes, &[1000]).unwrap(), [as_said_in(version, frame)]);
         encoded.push((name, bytes));
     }
-    if version >= 7 {
-        encoded.push((
-            "NodeHeartbeat with memory room",
-            heartbeat_with_room(version, Some(0x2122_2324)),
-        ));
-    }
+    encoded
+        .push(("NodeHeartbeat with memory room", heartbeat_with_room(version, Some(0x2122_2324))));
     if version >= 10 {
         encoded.extend(clock_frames(version));
     }
@@ -756,20 +739,20 @@ fn heartbeat_with_room(version: u8, room: Option<u64>) -> Vec<u8> {
 }
 
 #[test]
-fn heartbeats_carry_the_memory_room_from_version_7_on() {
+fn heartbeats_carry_the_memory_room() {
     for version in VERSION_MIN..=VERSION {
         let mut decoder = FrameDecoder::new();
         for room in [Some(0), Some(u64::MAX), None] {
             let mut received = BytesMut::from(&heartbeat_with_room(version, room)[..]);
             let frame = decoder.decode(&mut received).unwrap();
             assert_eq!(frame, Some(NodeHeartbeatFrame(NodeHeartbeat::default())));
-            assert_eq!(decoder.memory_room(), room.filter(|_| version >= 7));
+            assert_eq!(decoder.memory_room(), room);
         }
     }
 }
 
 #[test]
-fn heartbeats_carry_the_reserves_from_version_9_on() {
+fn heartbeats_carry_the_reserves() {
     let mut reserves = Reserves::default();
     (reserves.memory, reserves.has_disk) = ([7, 9], true);
     for version in VERSION_MIN..=VERSION {
@@ -778,7 +761,7 @@ fn heartbeats_carry_the_reserves_from_version_9_on() {
         out.take(&mut pieces);
         let mut decoder = FrameDecoder::new();
         decoder.decode(&mut BytesMut::from(&pieces.concat()[..])).unwrap();
-        assert_eq!(decoder.reserves(), if version >= 9 { reserves } else { Reserves::default() });
+        assert_eq!(decoder.reserves(), reserves);
     }
 }
 

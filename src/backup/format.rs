@@ -69,9 +69,6 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// The lowest value of [`Self::protocol`].
-    pub(crate) const PROTOCOL_MIN: u8 = 9;
-
     /// The lowest value of [`Self::protocol`] with which states may have the rules of Coracle 0.5.
     pub(super) const PROTOCOL_RULES: u8 = 10;
 }

@@ -203,8 +203,8 @@ pub(crate) struct NodeReport {
     pub(crate) is_open: bool,
     /// The member that it would allow to begin the catalog. `None` if one may exist.
     pub(crate) founder: Option<u64>,
-    /// The highest machine version that it knows a shard of each kind to have reached. `None` until
-    /// all nodes can store [`Plan::version`].
+    /// The highest machine version that it knows a shard of each kind to have reached. A node of
+    /// Coracle 0.4 omits it until it has learned its cluster's floor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) versions: Option<BTreeMap<String, u32>>,
 }

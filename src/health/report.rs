@@ -288,7 +288,6 @@ pub enum Wait {
         node: u64,
         shard: u32,
     },
-    OldCoracle,
     Silent {
         node: u64,
     },

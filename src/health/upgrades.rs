@@ -67,7 +67,6 @@ fn describe(wait: Wait, names: &Names) -> Option<String> {
         Wait::Unusable { node, shard } => {
             format!("{}, which does not serve on node {node}", name(shard))
         }
-        Wait::OldCoracle => "all nodes to run Coracle 0.4".to_owned(),
         Wait::Silent { node } => format!("node {node}, which does not answer"),
         Wait::OldProgram { node } => format!("node {node}, which runs an older program"),
         Wait::OtherBuild { node, other } => {

@@ -35,9 +35,6 @@ use crate::catalog::messages::Command;
 use crate::client::ClientError;
 use crate::io::credentials::Secret;
 
-/// The first version of the peer protocol with messages between shards.
-const MESSAGES_SINCE: u8 = 9;
-
 /// The state that all backup connections of a node share.
 #[derive(Debug)]
 pub(super) struct BackupService {
@@ -195,13 +192,12 @@ impl Session<'_> {
             members.map(|it| (it.id.0, format!("{}:{}", it.peer_host, it.peer_port), it.admin));
         let (name, kinds) = (node.cluster_id().to_owned(), service.kinds.clone());
         let core = node.0.cores[0].capacity().await.ok_or_else(|| not_yet("it is busy"))?;
-        let protocol = core.protocol.filter(|it| *it >= Cluster::PROTOCOL_MIN);
+        let protocol = core.protocol;
         Ok(Description {
             cluster: Cluster { name, uuid, fixed_shards: node.shards(), kinds, protocol },
             has_catalog: service.has_catalog,
             is_redis_server: service.is_redis_server,
-            has_senders: core.protocol >= Some(MESSAGES_SINCE)
-                && (service.app.sends() || service.switchboard.has_moved()),
+            has_senders: service.app.sends() || service.switchboard.has_moved(),
             members: members.collect(),
         })
     }

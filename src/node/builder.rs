@@ -384,7 +384,7 @@ impl NodeBuilder {
             client,
             page,
         });
-        let mut node = start_cores(&shared, membership_queue.clone(), workers)?;
+        let mut node = start_cores(&shared, &mut membership, membership_queue.clone(), workers)?;
         node._cpus = held_cpus;
         if let Some(listener) = monitor {
             let log = admin_options.log.clone();

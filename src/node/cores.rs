@@ -149,6 +149,7 @@ pub(super) fn choose_cpus(
 /// Starts all cores, and returns once each of them has read its log.
 pub(super) fn start_cores(
     shared: &Arc<CoreStart>,
+    membership: &mut MembershipHandle,
     membership_queue: MembershipQueue,
     workers: Option<Pool>,
 ) -> Result<Node, StartError> {
@@ -213,8 +214,12 @@ pub(super) fn start_cores(
     // whose drop waits for their threads.
     let outcomes: Vec<_> =
         node.threads.iter().map(|_| started.recv().unwrap_or_else(exited)).collect();
-    let opened = outcomes.into_iter().collect::<Result<_, _>>()?;
-    let layers = record_layers(shared, opened)?;
+    let opened = outcomes.into_iter().collect::<Result<Vec<_>, _>>()?;
+    let layers = record_layers(shared, &opened)?;
+    membership.raise_old_format(&shared.config)?;
+    for core in opened {
+        let _ = core.recorded.send(());
+    }
     node.handle.0.layers.get_or_init(|| layers);
     Ok(node)
 }
@@ -229,7 +234,7 @@ struct OpenedCore {
 
 /// Records and returns the layers of all cores. Must run only after every core has accepted its
 /// data, because a core with empty shards accepts any layers.
-fn record_layers(shared: &CoreStart, cores: Vec<OpenedCore>) -> Result<LayerMap, StartError> {
+fn record_layers(shared: &CoreStart, cores: &[OpenedCore]) -> Result<LayerMap, StartError> {
     let record: LayerMap = cores.iter().flat_map(|core| core.layers.record.iter()).collect();
     let current: LayerMap = cores.iter().flat_map(|core| core.layers.current.iter()).collect();
     let created = cores.iter().flat_map(|core| core.layers.created.iter());
@@ -243,9 +248,6 @@ fn record_layers(shared: &CoreStart, cores: Vec<OpenedCore>) -> Result<LayerMap,
     let (old, is_whole) = &shared.recorded;
     if record != *old || !is_whole {
         layer_record::write(shared.data_dir.path(), shared.data_dir.identity(), &record)?;
-    }
-    for core in cores {
-        let _ = core.recorded.send(());
     }
     Ok(current)
 }

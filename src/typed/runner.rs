@@ -23,8 +23,8 @@ use crate::{
     Apply, ApplyRun, Gauges, LogIndex, Machine, ShardId, Term, digests, effects, inspection,
 };
 
-pub(super) const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
-pub(super) const NEEDS_TEXT: &str = "its encoding needs Coracle 0.4 on all nodes";
+const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
+const NEEDS_TEXT: &str = "its encoding needs Coracle 0.4 on all nodes";
 
 /// A typed machine. `F` holds its fields.
 pub(crate) struct Runner<F> {

@@ -30,9 +30,8 @@ use futures_channel::oneshot;
 use super::format::{self, Checked, Encoding, NoStack, Stepped, Unchecked};
 use super::machine::Machine;
 use super::release::FitFields;
-use super::runner::{NEEDS_TEXT, NEEDS_UPGRADE};
 use crate::snapshot::{BufferedSnapshot, ChunkSink, SnapshotError, SnapshotStream};
-use crate::versions::{self, scope};
+use crate::versions;
 
 /// How often a core looks for the result of a check. It is short compared to storing a snapshot.
 const CHECK_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -117,7 +116,7 @@ impl<M: Machine> Shared<M> {
         &self,
         fit: Option<FitFields>,
     ) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        Ok(Box::new(accept::<M>(fitted(format::encode_state::<M>(self), fit), Readable::now())?))
+        Ok(Box::new(accept::<M>(fitted(format::encode_state::<M>(self), fit))?))
     }
 
     /// Does the first step of a snapshot. `spawn` runs a job on another thread.
@@ -130,24 +129,16 @@ impl<M: Machine> Shared<M> {
             return self.snapshot_at_once(fit);
         }
         let state = self.lend();
-        let (version, readable) = (versions::in_effect(), Readable::now());
+        let version = versions::in_effect();
         let mut encoding = Encoding::new(state).map_err(abandon::<M>)?;
         if let Some(encoded) = encoding.step() {
             let checked = encoded.and_then(|encoded| encoded.check::<M>()?);
-            return Ok(Box::new(accept::<M>(fitted(checked, fit), readable)?));
+            return Ok(Box::new(accept::<M>(fitted(checked, fit))?));
         }
         let stage = Rc::new(RefCell::new(Stage::Encoding(encoding)));
         self.snapshot = Rc::downgrade(&stage);
         let (spawn, needs_core) = (Box::new(spawn), self.needs_core.clone());
-        Ok(Box::new(Stream::<M> {
-            stage,
-            spawn,
-            needs_core,
-            version,
-            readable,
-            fit,
-            machine: PhantomData,
-        }))
+        Ok(Box::new(Stream::<M> { stage, spawn, needs_core, version, fit, machine: PhantomData }))
     }
 
     #[inline]
@@ -192,7 +183,6 @@ struct Stream<M> {
     needs_core: Rc<Cell<bool>>,
     /// The version in effect at the snapshot's index.
     version: u32,
-    readable: Readable,
     fit: Option<FitFields>,
     machine: PhantomData<M>,
 }
@@ -222,7 +212,7 @@ impl<M: Machine> SnapshotStream for Stream<M> {
                 Ok(Some(checked)) => {
                     let checked = checked.map_err(|no_stack| abandon::<M>(no_stack.into()))?;
                     self.needs_core.set(checked.is_err());
-                    Stage::Writing(accept::<M>(checked, self.readable)?)
+                    Stage::Writing(accept::<M>(checked)?)
                 }
                 Ok(None) => {
                     chunk.request_pause(CHECK_POLL_INTERVAL);
@@ -250,34 +240,14 @@ impl<M: Machine> SnapshotStream for Stream<M> {
     }
 }
 
-/// The format versions that all nodes can read.
-#[derive(Clone, Copy)]
-struct Readable {
-    extended: bool,
-    text: bool,
-}
-
-impl Readable {
-    fn now() -> Self {
-        Self { extended: scope::is_upgraded(), text: scope::allows_text() }
-    }
-}
-
 fn fitted(checked: Checked, fit: Option<FitFields>) -> Checked {
     let mut bytes = checked?;
     fit.map_or(Ok(()), |fit| fit(&mut bytes)).map(|()| bytes)
 }
 
-/// Returns the stream of a checked encoding, if all nodes can read it.
-fn accept<M>(checked: Checked, readable: Readable) -> Result<BufferedSnapshot, SnapshotError> {
-    let bytes = checked.map_err(abandon::<M>)?;
-    if format::needs_upgrade(&bytes) && !readable.extended {
-        return Err(abandon::<M>(NEEDS_UPGRADE.into()));
-    }
-    if format::needs_text(&bytes) && !readable.text {
-        return Err(abandon::<M>(NEEDS_TEXT.into()));
-    }
-    Ok(BufferedSnapshot::new(bytes))
+/// Returns the stream of an encoding that has passed its check.
+fn accept<M>(checked: Checked) -> Result<BufferedSnapshot, SnapshotError> {
+    checked.map(BufferedSnapshot::new).map_err(abandon::<M>)
 }
 
 fn abandon<M>(reason: String) -> SnapshotError {

@@ -116,13 +116,13 @@ fn finish_upgrade(configs: &[Config]) {
     }
 }
 
-/// Gives a data directory the format and the version floor of release 0.2.
-fn undo_upgrade(dir: &Path) {
+/// Gives a data directory an earlier `format`, and the version floor that belongs to it.
+fn undo_upgrade(dir: &Path, format: u32) {
     for name in ["coracle.toml", "cluster.toml", "members.toml"] {
         let text = std::fs::read_to_string(dir.join(name)).unwrap();
         let (_seal, text) = text.split_once('\n').unwrap();
-        let text =
-            text.replace("format = 5", "format = 2").replace("protocol = 10", "protocol = 7");
+        let text = text.replace("format = 5", &format!("format = {format}"));
+        let text = text.replace("protocol = 10", &format!("protocol = {}", format + 5));
         std::fs::write(dir.join(name), text).unwrap();
     }
 }
@@ -130,11 +130,12 @@ fn undo_upgrade(dir: &Path) {
 /// Core 0 announced the new release to its peers while another core could still refuse the start.
 #[test]
 fn a_refused_start_raises_the_format_of_no_node() {
-    for nodes in [1, 2] {
+    // A peer with an older format would raise its own, because its start is not refused.
+    for (nodes, old_format) in [(1, 2), (1, 4), (2, 4)] {
         let (configs, _cluster) = configs(nodes);
         let format = |config: &Config| StoredNode::read(&config.data_dir).unwrap().format();
         finish_upgrade(&configs);
-        configs.iter().for_each(|config| undo_upgrade(&config.data_dir));
+        configs.iter().for_each(|config| undo_upgrade(&config.data_dir, old_format));
 
         let peer = configs.get(1).map(|it| try_start(it, plain_counter()).unwrap());
         assert_refused(&configs[0], counter(), "written by a machine in memory, without sessions");
@@ -148,7 +149,7 @@ fn a_refused_start_raises_the_format_of_no_node() {
         assert!(try_start(&configs[0], failing.without_sessions()).is_err());
         drop(peer);
         for config in &configs {
-            assert_eq!(format(config), 2, "node {}", config.id);
+            assert_eq!(format(config), old_format, "node {}", config.id);
         }
 
         finish_upgrade(&configs);
@@ -167,7 +168,7 @@ fn a_program_that_cannot_read_a_snapshot_does_not_complete_an_upgrade() {
     });
     node.handle().snapshot(SHARD).wait().unwrap();
     node.stop();
-    undo_upgrade(&configs[0].data_dir);
+    undo_upgrade(&configs[0].data_dir, 2);
     let error = try_start(&configs[0], Kind::of::<v1::Account>()).err().unwrap().to_string();
     assert!(error.contains("missing field `balance`"), "{error}");
     assert_eq!(StoredNode::read(&configs[0].data_dir).unwrap().format(), 2);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use super::wire::{BALANCER_SINCE, Body, Request, Shared};
+use super::wire::{Body, Request, Shared};
 use super::{Balancer, Host};
 use crate::env::{Env, StreamReader as _, StreamWriter as _};
 use crate::identity::ClusterUuid;
@@ -16,10 +16,9 @@ use crate::transport::wire::client::{AnyRequest, Response};
 use crate::{AdminError, NodeId};
 
 impl<E: Env, H: Host> Balancer<E, H> {
-    /// Returns the cluster's UUID, once all members understand the balancer's requests.
+    /// Returns the cluster's UUID, once this node has found its cluster.
     pub(super) fn cluster_uuid(&self) -> Result<ClusterUuid, AdminError> {
         let identity = self.first.commands().cluster.identity.get();
-        let identity = identity.filter(|_| self.first.view().all_support(BALANCER_SINCE));
         identity.map(|identity| identity.uuid).ok_or(AdminError::BalancerUnavailable)
     }
 

@@ -12,9 +12,6 @@ use crate::placement::{Action, Directives, NodeRole, Settings, Shard, Zone};
 use crate::raft::membership::NodeSet;
 use crate::{NodeId, ShardId, Term};
 
-/// The version of the peer protocol whose nodes have a balancer.
-pub(super) const BALANCER_SINCE: u8 = 7;
-
 const VERSION: u8 = 1;
 
 /// Maximum length of a list of nodes.

@@ -319,8 +319,6 @@ pub enum UpgradeWait {
     Failed(NodeId, ShardId),
     /// This replica is suspended or stopped, or did not start.
     Unusable(NodeId, ShardId),
-    /// Some nodes run a release of Coracle that cannot rehearse.
-    OldCoracle,
     /// This node does not answer.
     Silent(NodeId),
     /// This node's program has an older version.

@@ -189,10 +189,8 @@ impl<E: Env> ReplicaSet<E> {
         !self.created.is_empty() || self.failed.has_created()
     }
 
-    /// Sets which [markers](Marker) all nodes support.
-    pub(crate) fn allow_markers(&self, view: &ClusterView) {
-        self.scratch.allows_markers.set(view.all_support(Marker::SINCE));
-        self.scratch.allows_all_markers.set(view.all_support(Marker::ALL_SINCE));
+    /// Records whether all nodes support [`Marker::Rules`].
+    pub(crate) fn allow_rules(&self, view: &ClusterView) {
         self.scratch.allows_rules.set(view.all_support(Marker::RULES_SINCE));
     }
 

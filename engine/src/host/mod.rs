@@ -505,11 +505,11 @@ mod tests {
     }
 
     #[test]
-    fn checks_may_use_the_text_form_after_an_upgrade_and_entries_after_its_marker() {
+    fn checks_may_use_the_text_form_at_once_and_entries_after_its_marker() {
         let machine = HostedMachine::new(Box::<Fragile>::default());
         let check = |_: &[u8]| scope::allows_text().then_some(1).ok_or(String::new());
         machine.mirror(&Schema::new(1).check(check), InEffect::INITIAL, Steps::None);
-        assert_eq!([8, 9].map(|it| machine.check(&Bytes::new(), it).is_ok()), [false, true]);
+        assert!(machine.check(&Bytes::new()).is_ok());
         let allowed = [Marker::Checked, Marker::Text, Marker::Checked].map(|marker| {
             let (shard, index, term) = (ShardId(0), LogIndex(1), Term(1));
             machine.apply_noop(Apply { shard, index, term, payload: &marker.encode() }).unwrap();
@@ -589,7 +589,7 @@ mod tests {
         assert_eq!(machine.query(&nothing, &mut reply), Err(Unanswered::Stopped(stopped.clone())));
         assert_eq!(machine.apply(entry(&nothing), true, &mut reply), Err(stopped.clone()));
         assert_eq!(machine.restore(Restore::Begin).unwrap_err(), stopped);
-        assert!(machine.snapshot(0).is_err() && !machine.has_hook());
+        assert!(machine.snapshot().is_err() && !machine.has_hook());
         assert_eq!(calls.get(), 2, "none of its code runs any more");
         assert!(reply.is_empty());
     }

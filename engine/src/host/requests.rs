@@ -22,10 +22,16 @@ pub(crate) enum Unanswered {
 }
 
 impl HostedMachine {
-    /// Returns the scope of a request, which may use the formats of `protocol`.
+    /// Returns the scope of a request.
     #[inline]
-    fn request_scope(&self, protocol: u8) -> Scope {
-        Scope { in_effect: self.applier().in_effect, protocol, takes_findings: false }
+    fn request_scope(&self) -> Scope {
+        Scope { takes_findings: false, ..Scope::new(self.applier().in_effect) }
+    }
+
+    /// Returns the scope of a check of new commands.
+    #[inline]
+    fn check_scope(&self) -> Scope {
+        Scope { follows_log: false, ..self.request_scope() }
     }
 
     pub(super) fn serve<T>(
@@ -34,8 +40,7 @@ impl HostedMachine {
         code: impl FnOnce(&MemoryApplier) -> T,
     ) -> Result<T, Unanswered> {
         self.check_running().map_err(Unanswered::Stopped)?;
-        let result =
-            self.request_scope(0).run(|| contain_request(method, || code(&self.applier())));
+        let result = self.request_scope().run(|| contain_request(method, || code(&self.applier())));
         result.map_err(Unanswered::Panicked)
     }
 
@@ -97,11 +102,11 @@ impl HostedMachine {
         self.0.is_left_behind.set(is_left_behind);
     }
 
-    /// Decides whether `command` may enter the log. It may use the formats of `protocol`.
-    pub(crate) fn check(&self, command: &Bytes, protocol: u8) -> Result<(), Refusal> {
+    /// Decides whether `command` may enter the log.
+    pub(crate) fn check(&self, command: &Bytes) -> Result<(), Refusal> {
         if is_mail(command) && self.schema().is_typed() {
             let inner = mail::Entry::command_in(command).map(|it| command.slice_ref(it));
-            let check = |it| scope::as_timer(|| self.check_command(&it, protocol));
+            let check = |it| scope::as_timer(|| self.check_command(&it));
             scope::IS_LEFT_BEHIND.set(self.0.is_left_behind.get());
             let checked = inner.map_or(Ok(()), check);
             scope::IS_LEFT_BEHIND.set(false);
@@ -109,11 +114,11 @@ impl HostedMachine {
         } else if is_reserved(command) && self.offers_feed() {
             return Ok(());
         }
-        self.check_command(command, protocol)
+        self.check_command(command)
     }
 
-    fn check_command(&self, command: &Bytes, protocol: u8) -> Result<(), Refusal> {
-        let scope = self.request_scope(protocol);
+    fn check_command(&self, command: &Bytes) -> Result<(), Refusal> {
+        let scope = self.check_scope();
         let in_effect = self.version_in_effect();
         match scope.run(|| self.schema().version_of(command)).map_err(Refusal::Unreadable)? {
             needed if needed > in_effect => Err(Refusal::NeedsVersion { needed, in_effect }),
@@ -122,8 +127,8 @@ impl HostedMachine {
     }
 
     /// Returns true if all `commands` pass the [check](Self::check).
-    pub(crate) fn accepts_all(&self, commands: &Payloads, protocol: u8) -> bool {
-        let scope = self.request_scope(protocol);
+    pub(crate) fn accepts_all(&self, commands: &Payloads) -> bool {
+        let scope = self.check_scope();
         let accepts = || self.schema().accepts_all(commands, self.version_in_effect());
         scope.run(|| contain_request("check", accepts)).unwrap_or(false)
     }

@@ -59,12 +59,9 @@ impl HostedMachine {
         Ok(result)
     }
 
-    /// Starts a snapshot, which may use the formats of `protocol`.
-    pub(crate) fn snapshot(
-        &self,
-        protocol: u8,
-    ) -> Result<Result<MachineStream, SnapshotError>, Stopped> {
-        let scope = Scope { protocol, ..Scope::new(self.applier().in_effect) };
+    /// Starts a snapshot.
+    pub(crate) fn snapshot(&self) -> Result<Result<MachineStream, SnapshotError>, Stopped> {
+        let scope = Scope { follows_log: false, ..Scope::new(self.applier().in_effect) };
         let mark = SnapshotMark::new();
         let stream = self.call("began a snapshot", |applier| scope.run(|| applier.snapshot()))?;
         Ok(stream.map(|stream| {

@@ -48,8 +48,8 @@ pub use memory::{Eviction, Memory};
 pub use place::{Place, Stretch, Trail};
 pub use records::{LogRecord, ReplayError, decode_record, decode_records};
 pub(crate) use records::{
-    RUN_RECORDS_SINCE, base_head, base_record, copy_run, hard_state_head, hard_state_record,
-    run_head, run_of, run_record, run_record_bytes, single_record,
+    base_head, base_record, copy_run, hard_state_head, hard_state_record, run_head, run_of,
+    run_record, run_record_bytes, single_record,
 };
 pub use recovery::{Recovered, RecoveredShard, Recovery, ShardError, Unusable};
 pub use runs::{Run, Runs};

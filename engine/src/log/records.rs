@@ -44,10 +44,6 @@ pub(crate) const HARD_STATE_BYTES: usize = 33;
 const HARD_STATE_BYTES_OLD: usize = 24;
 const BASE_BYTES: usize = 17;
 
-/// The first version of the peer protocol whose nodes can read run records, which hold several
-/// entries each.
-pub(crate) const RUN_RECORDS_SINCE: u8 = 7;
-
 /// The fixed-size header of a record that holds one entry or a run of entries.
 pub(crate) struct RunHead {
     bytes: [u8; RUN_HEAD_BYTES],

@@ -115,8 +115,6 @@ pub struct Storage<D: Disk> {
     is_rewrite_refused: bool,
     /// Work that waits for the log to become durable up to a position, ordered by that position.
     pending_syncs: VecDeque<(Lsn, PendingSync)>,
-    /// Whether several consecutive entries may be written as one record.
-    writes_runs: bool,
     bookkeeping: Bookkeeping,
     limits: Limits,
 }
@@ -139,7 +137,6 @@ impl<D: Disk> Storage<D> {
             is_rewrite_refused: false,
             lacks_space: false,
             pending_syncs: VecDeque::new(),
-            writes_runs: false,
             bookkeeping,
             limits,
         }
@@ -201,21 +198,14 @@ impl<D: Disk> Storage<D> {
         self.take_with_runs((shard, &mut LogSlots::default()), runs, ready);
     }
 
-    /// Sets whether several consecutive entries are written as one record. Older releases cannot
-    /// read such records, so by default each entry gets its own.
-    pub(crate) fn allow_run_records(&mut self, is_allowed: bool) {
-        self.writes_runs = is_allowed;
-    }
-
     /// Like [`Storage::take`], with `runs` in place of [`Ready::entries`].
     #[inline]
     pub(crate) fn take_with_runs(
         &mut self,
         (shard, slots): (ShardId, &mut LogSlots),
-        mut runs: Runs,
+        runs: Runs,
         ready: &mut Ready,
     ) {
-        self.make_writable(&mut runs);
         let (base, hard_state) = (ready.base.take(), ready.hard_state.take());
         let writes = base.is_some() || hard_state.is_some() || !runs.is_empty();
         if !writes && ready.after_durable.is_empty() {
@@ -258,14 +248,6 @@ impl<D: Disk> Storage<D> {
         all.filter(|promise| promise.shard == shard).for_each(|promise| promise.messages.clear());
     }
 
-    /// Splits `runs` as needed, so that each item becomes one record.
-    #[inline]
-    fn make_writable(&self, runs: &mut Runs) {
-        if !self.writes_runs && runs.iter().any(|run| run.len() > 1) {
-            *runs = runs.iter().flat_map(EntryRun::entries).map(EntryRun::from).collect();
-        }
-    }
-
     /// Rewrites, unchanged, records whose segment is about to be freed. They overtake waiting
     /// groups, because the rewrite may be what frees space for those groups. Returns `false` if the
     /// log has no room.
@@ -275,8 +257,7 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Like [`Storage::write_again`], for runs of entries.
-    pub(crate) fn rewrite(&mut self, shard: ShardId, mut runs: Runs) -> bool {
-        self.make_writable(&mut runs);
+    pub(crate) fn rewrite(&mut self, shard: ShardId, runs: Runs) -> bool {
         self.append_again(shard, None, None, runs)
     }
 

@@ -319,10 +319,8 @@ impl Replica {
         let (before, unix_ms) = (self.raft.last_index(), self.unix_ms());
         self.append_rules();
         self.append_expiry();
-        // The timers may come from a time when some node lacked the reserved rows.
-        if self.allows_all_markers() {
-            self.append_time();
-        }
+        // The timers may come from a log that has no reserved rows yet.
+        self.append_time();
         if sweeps {
             self.append_marker(Marker::Sweep(unix_ms)).ok()?;
         }

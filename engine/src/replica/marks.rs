@@ -96,7 +96,7 @@ impl Replica {
 
     /// Returns true if a question about the feed should wait for a name.
     pub(super) fn lacks_name(&self) -> bool {
-        self.scratch.allows_all_markers.get() && self.machine.offers_feed() && !self.feed_state().1
+        self.machine.offers_feed() && !self.feed_state().1
     }
 
     fn follows_restore(&self) -> bool {
@@ -127,7 +127,7 @@ impl Replica {
         if !self.has_time() {
             return None;
         }
-        if !self.scratch.allows_all_markers.get() || (deadline_ms == u64::MAX && !is_uncertain) {
+        if deadline_ms == u64::MAX && !is_uncertain {
             return None;
         }
         let state @ (_, now_ms, _) = (self.raft.term(), self.unix_ms(), deadline_ms);

@@ -58,11 +58,7 @@ pub(crate) struct Buffers {
     proposals: RefCell<BytesMut>,
     /// Spare buffers for Raft's outputs. The most recently used one is last.
     outputs: RefCell<Vec<visits::Outputs>>,
-    /// Whether all nodes support [markers](crate::versions::Marker).
-    pub(crate) allows_markers: Cell<bool>,
-    /// Whether they also support those for names, expiry and the text form.
-    pub(crate) allows_all_markers: Cell<bool>,
-    /// Whether they also support the rules of Coracle 0.5.
+    /// Whether all nodes support the rules of Coracle 0.5.
     pub(crate) allows_rules: Cell<bool>,
     /// Reads the milliseconds since the Unix epoch.
     pub(crate) wall_clock: OnceCell<Box<dyn Fn() -> u64>>,

@@ -373,13 +373,12 @@ impl Replica {
             return;
         }
         if !self.append_leading_markers() {
-            let what = if self.has_time() {
-                "the time, events, messages and request ids need the newer Coracle on all nodes"
+            let error = if self.has_time() {
+                TOO_MUCH_UNCOMMITTED // a marker did not fit
             } else {
                 sometimes!(time_unknown);
-                TIME_UNKNOWN
+                ProposeError::Overloaded(TIME_UNKNOWN)
             };
-            let error = ProposeError::Overloaded(what);
             return self.refuse_incoming(&error, Spared::Nothing, counters);
         }
         self.mark_for_proposals();

@@ -273,7 +273,7 @@ impl Replica {
                 batch.queries.into_iter().for_each(|query| query.refuse(self.redirect()));
                 continue;
             }
-            let may_repeat = !batch.needs.expiry && self.scratch.allows_all_markers.get();
+            let may_repeat = !batch.needs.expiry;
             for query in batch.queries {
                 match query {
                     Query::State(payload, answer) => self.push_due(payload, answer, may_repeat),

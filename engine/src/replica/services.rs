@@ -69,18 +69,8 @@ impl Replica {
         changes_events = changes_events
             && self.machine.offers_feed()
             && !self.machine.layers().contains(&Layer::Log);
-        if needs_rows && !(self.allows_all_markers() && self.append_new_time()) {
+        if (needs_rows || NEEDS_TIME.get()) && !self.append_new_time() {
             return false;
-        }
-        if NEEDS_TIME.get() && !(self.allows_markers() && self.append_new_time()) {
-            return false;
-        }
-        if !self.allows_markers() {
-            // A shard of an earlier release starts to use the time only with its next version.
-            // A node that has joined since got all its entries after it started.
-            let is_old =
-                self.wants_switch() && (self.markers.has_earlier_entries() || !self.is_unused());
-            return !changes_events && (is_old || !self.machine.schema().uses_time());
         }
         self.append_time() && (!changes_events || self.append_marker(Marker::Feed).is_ok())
     }
@@ -95,10 +85,9 @@ impl Replica {
         if !self.has_time() {
             return false;
         }
-        let marker = if self.allows_all_markers() { Marker::Rows } else { Marker::Time };
-        let now @ (_, marker) = (self.raft.term(), Some(marker(self.unix_ms())));
-        let is_current = *self.markers.last_time() == now
-            || marker.is_some_and(|marker| self.append_marker(marker).is_ok());
+        let marker = Marker::Rows(self.unix_ms());
+        let now = (self.raft.term(), Some(marker));
+        let is_current = *self.markers.last_time() == now || self.append_marker(marker).is_ok();
         if is_current {
             *self.markers.last_time() = now;
         }
@@ -215,7 +204,6 @@ impl Replica {
     pub(crate) fn lacks_label(&self) -> bool {
         self.machine.schema().uses_name()
             && self.raft.role() == Role::Leader
-            && self.allows_all_markers()
             && self.mail_usage().named != Some(self.id)
             && self.markers.labelled_term() != self.raft.term()
     }
@@ -234,7 +222,7 @@ impl Replica {
     /// Returns what this replica needs from the couriers of its core.
     #[inline]
     pub(crate) fn errand(&self) -> Option<Errand> {
-        if !(self.machine.schema().is_typed() && self.allows_all_markers()) {
+        if !self.machine.schema().is_typed() {
             return None;
         }
         let (MailUsage { turns, has_senders, .. }, lacks_name) =
@@ -335,6 +323,6 @@ impl Replica {
             layers.first().is_some_and(|it| it.is_sessions()) && *payload == Entry::Open.encode();
         PAUSES_FEED.set(false);
         !layers.contains(&Layer::Log)
-            && (opens || self.machine.check(payload, self.protocol()).is_ok() && PAUSES_FEED.get())
+            && (opens || self.machine.check(payload).is_ok() && PAUSES_FEED.get())
     }
 }

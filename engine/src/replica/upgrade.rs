@@ -219,7 +219,6 @@ impl Replica {
     fn awaits_label(&self) -> bool {
         self.machine.schema().uses_name()
             && self.raft.role() == Role::Leader
-            && self.allows_all_markers()
             && self.mail_usage().named != Some(self.id)
     }
 
@@ -538,12 +537,8 @@ impl Replica {
 
     fn append_switch(&mut self, lead: &mut Lead, switch: Switch, trial: Trial, step: &[u8]) {
         let Trial { target: version, after: tried, unix_ms } = trial;
-        let appended = if self.allows_all_markers() {
-            self.append_with_step(Marker::SwitchAfter { version, tried, unix_ms }, step).ok()
-        } else {
-            self.append_time().then(|| self.append_marker(Marker::Switch(version)).ok()).flatten()
-        };
-        let Some(index) = appended else { return };
+        let marker = Marker::SwitchAfter { version, tried, unix_ms };
+        let Ok(index) = self.append_with_step(marker, step) else { return };
         if switch.permit.is_some()
             && let Some(count) = count_for_log(&mut self.pacer().switched)
         {
@@ -560,7 +555,7 @@ impl Replica {
     /// Steps before a switch add rows, and those after it mostly remove some.
     fn may_step(&self, room: Room) -> bool {
         let fits = room == Room::Enough || room == Room::Short && !self.machine.is_ahead();
-        fits && self.allows_all_markers() && !self.raft.holds_clients()
+        fits && !self.raft.holds_clients()
     }
 
     /// Returns true if steps towards a switch wait for room, which they may have taken themselves.

@@ -49,11 +49,6 @@ impl Markers {
         self.led.as_deref().copied().unwrap_or_default()
     }
 
-    /// Returns true if the replica had entries when it started.
-    pub(super) fn has_earlier_entries(&self) -> bool {
-        self.replayed > LogIndex(0)
-    }
-
     pub(super) fn last_time(&mut self) -> &mut (Term, Option<Marker>) {
         &mut self.led.get_or_insert_default().time
     }
@@ -100,7 +95,7 @@ impl Replica {
         self.raft.holds_clients()
             || self.waits_for_snapshot()
             || self.lacks_label()
-            || self.wants_switch() && self.allows_markers() && !is_settled()
+            || self.wants_switch() && !is_settled()
     }
 
     /// Returns true if the program has read all the data that this replica started with.
@@ -111,16 +106,6 @@ impl Replica {
     /// Returns true if this replica began in this process.
     pub(crate) fn is_new(&self) -> bool {
         self.markers.replayed == LogIndex(0)
-    }
-
-    /// Returns true once all nodes support markers.
-    pub(crate) fn allows_markers(&self) -> bool {
-        self.scratch.allows_markers.get()
-    }
-
-    /// Returns true once all nodes support [all of them](Marker::ALL_SINCE).
-    pub(crate) fn allows_all_markers(&self) -> bool {
-        self.scratch.allows_all_markers.get()
     }
 
     /// Returns true once all nodes support [`Marker::Rules`].
@@ -149,7 +134,7 @@ impl Replica {
         max.saturating_sub(self.raft.status().uncommitted_bytes)
     }
 
-    /// Appends a marker, and returns its index. All nodes must support markers.
+    /// Appends a marker, and returns its index.
     pub(crate) fn append_marker(&mut self, marker: Marker) -> Result<LogIndex, ProposeError> {
         self.append_with_step(marker, &[])
     }
@@ -207,20 +192,8 @@ impl Replica {
         }
     }
 
-    /// Returns the newest peer protocol version that all nodes support, of those that gave machines
-    /// new formats.
-    pub(crate) fn protocol(&self) -> u8 {
-        match (self.allows_all_markers(), self.allows_markers()) {
-            _ if self.allows_rules() => Marker::RULES_SINCE,
-            (true, _) => Marker::ALL_SINCE,
-            (false, true) => Marker::SINCE,
-            (false, false) => 0,
-        }
-    }
-
     fn check_marker(&self) -> Marker {
-        let has_text = self.allows_all_markers() && self.machine.schema().is_typed();
-        if has_text { Marker::Text } else { Marker::Checked }
+        if self.machine.schema().is_typed() { Marker::Text } else { Marker::Checked }
     }
 
     /// Returns true if this replica leads a fixed shard whose log does not describe the types of its
@@ -231,7 +204,6 @@ impl Replica {
             && !self.machine.was_checked()
             && self.machine.schema().is_typed()
             && !self.machine.is_ahead()
-            && self.allows_all_markers()
             && self.hook_term().is_some()
             && self.markers.led().checked != Some((self.raft.term(), Marker::Text))
     }
@@ -242,7 +214,7 @@ impl Replica {
         let checked = Some((self.raft.term(), marker));
         let rules = if self.allows_rules() { Rules::V05 } else { self.machine.rules() };
         if (led.checked, led.checked_rules) == (checked, Some(rules)) && !self.machine.is_ahead()
-            || !(self.machine.schema().is_rechecked() && self.allows_markers())
+            || !self.machine.schema().is_rechecked()
         {
             return Ok(());
         }
@@ -259,7 +231,7 @@ impl Replica {
 
     fn refusal_of(&self, incoming: &Incoming) -> Option<ProposeError> {
         let check = |command: &_, position| {
-            let refusal = self.machine.check(command, self.protocol()).err()?;
+            let refusal = self.machine.check(command).err()?;
             Some(ProposeError::refused(self.id, refusal, position))
         };
         // The schema sees one entry at a time, so it cannot know whether a round precedes it.
@@ -274,7 +246,7 @@ impl Replica {
             Incoming::Proposal { payload, .. } => check(payload, None),
             Incoming::Batch { batch: SealedBatch { commands, .. }, .. }
             | Incoming::Round(Round { commands, .. })
-                if self.machine.accepts_all(commands, self.protocol()) =>
+                if self.machine.accepts_all(commands) =>
             {
                 None
             }

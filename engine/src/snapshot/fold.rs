@@ -94,7 +94,7 @@ impl FoldTask {
             Step::Fill(mut buf) => {
                 let stream = match stream {
                     Some(stream) => stream,
-                    None => stream.insert(machine.snapshot(0)??),
+                    None => stream.insert(machine.snapshot()??),
                 };
                 let mut sink = ChunkSink::new(&mut buf);
                 let (more, len) = (stream.fill(&mut sink)??, sink.len());

@@ -151,15 +151,7 @@ impl Manifest {
     /// Encodes the manifest for storage or transfer, tagged with `log_id`.
     #[must_use]
     pub fn encode(&self, log_id: &[u8; 16]) -> Vec<u8> {
-        self.encode_as_of(self.cluster, log_id)
-    }
-
-    /// Encodes the manifest as version 1 or 2, for programs that do not support cluster identities.
-    pub(crate) fn encode_without_cluster(&self, log_id: &[u8; 16]) -> Vec<u8> {
-        self.encode_as_of(None, log_id)
-    }
-
-    fn encode_as_of(&self, cluster: Option<ClusterUuid>, log_id: &[u8; 16]) -> Vec<u8> {
+        let cluster = self.cluster;
         let sets = sets_of(&self.configuration);
         let nodes: usize = sets.iter().map(|set| set.len()).sum();
         let head = HEADER_BYTES + cluster.map_or(0, |_| CLUSTER_BYTES);
@@ -468,10 +460,8 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_knows_no_identities_gets_an_older_version() {
-        assert_eq!(named().encode_without_cluster(&LOG_ID), GOLDEN_JOINT);
+    fn a_manifest_without_a_joint_configuration_keeps_its_cluster() {
         let plain = Manifest { cluster: named().cluster, ..golden() };
-        assert_eq!(plain.encode_without_cluster(&LOG_ID), GOLDEN);
         assert_eq!(Manifest::decode(&plain.encode(&LOG_ID)), Ok((plain, LOG_ID)));
     }
 

@@ -40,9 +40,9 @@ use crate::transport::cluster::Cluster;
 use crate::transport::members::MemberTable;
 use crate::transport::waiting::WaitingShards;
 use crate::transport::wire::{
-    ACKS_SINCE, AnyFrame, CANDIDACY_SINCE, CLOCKS_SINCE, EncodeError, Frame, FrameDecoder,
-    HEADER_BYTES, Item, LEADERS_SINCE, LeaderAnnouncement, LeaderReport, Leadership, NodeHeartbeat,
-    NodeHeartbeatFrame, Note, OutBuf, Reserves,
+    AnyFrame, CLOCKS_SINCE, EncodeError, Frame, FrameDecoder, HEADER_BYTES, Item,
+    LeaderAnnouncement, LeaderReport, Leadership, NodeHeartbeat, NodeHeartbeatFrame, Note, OutBuf,
+    Reserves,
 };
 use crate::{CoreId, NodeId, ShardId};
 
@@ -233,14 +233,8 @@ impl PeerConnection {
         if !self.has_room(if runs.is_empty() { LINK_RESERVE_BYTES } else { 0 }) {
             return false;
         }
-        if let Message::Vote(vote) = message
-            && vote.needs_candidacy()
-            && self.protocol < CANDIDACY_SINCE
-        {
-            return true; // this peer would ignore the candidacy; the request is repeated later
-        }
         let mut out = self.out.borrow_mut();
-        let reply = Expected::of(message, runs).filter(|_| self.protocol >= ACKS_SINCE);
+        let reply = Expected::of(message, runs);
         let number = reply.and_then(|reply| self.outstanding.borrow_mut().number(shard, reply));
         match out.push_numbered(shard, message, runs, number) {
             Ok(()) => true,
@@ -324,10 +318,10 @@ impl PeerConnection {
         self.send_leader_frame(|out| out.push_leader_announcement(announcement))
     }
 
-    /// Queues a frame, or returns `false` if the peer does not support it or the buffer is full.
+    /// Queues a frame, or returns `false` if the connection is closed or its buffer is full.
     /// Queries are repeated, so a dropped query or report is harmless.
     fn send_leader_frame(&self, push: impl FnOnce(&mut OutBuf) -> Result<(), EncodeError>) -> bool {
-        let has_room = self.protocol >= LEADERS_SINCE && !self.is_closed() && !self.is_full();
+        let has_room = !self.is_closed() && !self.is_full();
         if has_room && let Err(error) = push(&mut self.out.borrow_mut()) {
             crate::log_error!(peer = %self.peer, "frame about leaders not sent: {error}");
         }
@@ -357,7 +351,7 @@ impl PeerConnection {
 
     /// Adds a note to the frame that [`Self::flush_notes`] sends, if the peer supports it.
     pub(crate) fn send_note(&self, note: Note) {
-        if self.protocol < note.topic.since() {
+        if !note.topic.is_known_to(self.protocol) {
             return;
         }
         self.notes_out.borrow_mut().push(note);

@@ -163,8 +163,7 @@ pub enum MemberTableError {
 /// A member table as sent from one node to another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberList {
-    /// The cluster that the members belong to. `None` if the sender has no cluster yet or uses
-    /// protocol version 5.
+    /// The cluster that the members belong to. `None` if the sender has no cluster yet.
     pub identity: Option<ClusterIdentity>,
     /// One record per node, ordered by id.
     pub records: Vec<MemberRecord>,
@@ -182,17 +181,6 @@ pub struct MemberTable {
 }
 
 impl MemberTable {
-    /// Returns this node's upgrade stage.
-    #[must_use]
-    pub fn stage(&self) -> UpgradeStage {
-        self.floor.stage()
-    }
-
-    /// Sets this node's upgrade stage. Cores must only be given a stage that has been persisted.
-    pub fn set_stage(&mut self, stage: UpgradeStage) {
-        self.floor = stage.into();
-    }
-
     /// Returns this node's version floor.
     #[must_use]
     pub fn floor(&self) -> Floor {
@@ -347,5 +335,5 @@ pub(crate) use service::Observed;
 pub use service::{Alone, Knowledge, MembershipService, PeerReport, Start, Waiting};
 pub(crate) use starts::STARTS_SINCE;
 pub use starts::{KnownStart, StartHistory, Starts};
+pub use upgrade::Floor;
 pub(crate) use upgrade::Greeting;
-pub use upgrade::{FLOOR_VERSION, Floor, UpgradeStage};

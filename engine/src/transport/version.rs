@@ -3,6 +3,6 @@
 /// Version of the peer protocol.
 pub const VERSION: u8 = 10;
 
-/// The oldest supported protocol version. Nodes of earlier releases run alongside this one during a
+/// The oldest supported protocol version. Nodes of Coracle 0.4 run alongside this one during a
 /// rolling upgrade.
-pub const VERSION_MIN: u8 = 5;
+pub const VERSION_MIN: u8 = 9;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::identity::ClusterIdentity;
 use crate::raft::membership::NodeSet;
-use crate::transport::members::{FLOOR_VERSION, Floor, MemberRecord, MemberTable};
+use crate::transport::members::{Floor, MemberRecord, MemberTable};
 use crate::{CoreId, NodeId, ShardId, Term};
 
 /// A member of the cluster, as one core sees it.
@@ -132,20 +132,13 @@ impl ClusterView {
         moved
     }
 
-    /// Records that all members support cluster identities, including members that are down.
-    pub(crate) fn note_upgraded(&mut self) {
-        for member in &mut self.members {
-            member.protocol = member.protocol.max(Some(crate::identity::IDENTITY_SINCE));
-        }
-    }
-
     /// Records this node's version floor. In [`ClusterView::all_support`], this node counts as
     /// supporting exactly the complete version, and the other members at least that version.
     pub(crate) fn note_floor(&mut self, floor: Floor) {
         for member in &mut self.members {
             if member.id == self.node {
                 member.protocol = Some(floor.complete());
-            } else if floor.complete() >= FLOOR_VERSION {
+            } else {
                 member.protocol = member.protocol.max(Some(floor.complete()));
             }
         }
@@ -155,8 +148,8 @@ impl ClusterView {
     /// of log entry or snapshot may be written only once this holds for the version that introduced
     /// it.
     ///
-    /// From version 7 on, it becomes true once no member can go back to an older release. It then
-    /// stays true across restarts, while members are down, and when members are added.
+    /// It becomes true once no member can go back to an older release. It then stays true
+    /// across restarts, while members are down, and when members are added.
     pub fn all_support(&self, version: u8) -> bool {
         self.members.iter().all(|member| match member.protocol {
             Some(protocol) => protocol >= version,
@@ -268,13 +261,13 @@ mod tests {
 
     #[test]
     fn new_entries_depend_on_the_floor_and_not_on_greetings() {
-        for (committed, complete) in [(6, 6), (7, 6), (8, 6), (7, 7), (8, 7), (8, 8)] {
+        for (committed, complete) in [(9, 9), (10, 9), (10, 10)] {
             let (mut greeted, mut restarted) = (view_of_three(), view_of_three());
-            greeted.members.iter_mut().for_each(|member| member.protocol = Some(8));
+            greeted.members.iter_mut().for_each(|member| member.protocol = Some(10));
             greeted.note_floor(Floor::new(committed, complete));
             assert!(greeted.all_support(complete) && !greeted.all_support(complete + 1));
             restarted.note_floor(Floor::new(committed, complete));
-            assert_eq!(restarted.all_support(complete), complete >= FLOOR_VERSION);
+            assert!(restarted.all_support(complete));
             assert!(!restarted.all_support(complete + 1));
         }
     }

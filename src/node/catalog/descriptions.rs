@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use coracle_engine::join_all;
 
-use super::{Service, VERSIONS_SINCE};
+use super::Service;
 use crate::catalog::messages::Question;
 use crate::client::ClientEnv;
 use crate::digests::Digest;
@@ -40,8 +40,7 @@ async fn borrow_for<E: ClientEnv>(service: &Service<E>, kind: String, mut known:
     // on through a rolling restart.
     let mut unasked = Some(known.oldest_version());
     loop {
-        if service.first.view().all_support(VERSIONS_SINCE)
-            && let awaited = known.take_awaited()
+        if let awaited = known.take_awaited()
             && let Some(version) = awaited.or_else(|| unasked.take())
             && known.lacks(version)
             && let Some(members) = service.members().await

@@ -49,12 +49,6 @@ use crate::limits::{
     FOUNDING_TIMEOUTS,
 };
 
-/// The first version of the peer protocol whose nodes know created shards.
-const CATALOG_SINCE: u8 = 7;
-
-/// The first version of the peer protocol whose nodes store the version at which a shard starts.
-const VERSIONS_SINCE: u8 = 9;
-
 /// The node services that the catalog's task requires.
 pub trait CatalogHost: 'static {
     /// Returns the node's zone.
@@ -136,11 +130,16 @@ pub fn run_catalog<E: ClientEnv>(
 
 impl<E: ClientEnv> Service<E> {
     async fn run(&self) {
-        let is_upgraded = || self.first.view().all_support(CATALOG_SINCE);
-        while !is_upgraded() || self.client.connect(self.deadline(1)).await.is_err() {
+        // A node without a cluster may not know the other members, and must not begin a catalog.
+        while !self.has_cluster().await || self.client.connect(self.deadline(1)).await.is_err() {
             self.env.sleep(self.election_timeout / 10).await;
         }
         join(self.maintain(), descriptions::borrow(self)).await;
+    }
+
+    async fn has_cluster(&self) -> bool {
+        let report = self.cores[0].status_of(Some(Vec::new())).await;
+        report.is_some_and(|report| report.status.identity.is_some())
     }
 
     async fn maintain(&self) {
@@ -339,7 +338,7 @@ impl<E: ClientEnv> Service<E> {
             replicas: balancer.and_then(|(settings, _)| settings.replicas),
             is_open,
             founder: first_member.filter(|_| !may_exist),
-            versions: self.first.view().all_support(VERSIONS_SINCE).then_some(versions),
+            versions: Some(versions),
         })
     }
 }

@@ -48,8 +48,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_engine::CoreId;
-use coracle_engine::transport::members::Floor;
-use coracle_engine::transport::wire::VERSION;
+use coracle_engine::transport::wire::{VERSION, VERSION_MIN};
 use coracle_wal::limits::BLOCK_BYTES;
 use thiserror::Error;
 
@@ -66,12 +65,16 @@ use crate::node::config::Config;
 /// needs peer protocol version 7, format 3 needs version 8, and so on.
 pub const FORMAT: u32 = format_for(VERSION);
 
-/// The format of a node that has no version floor yet. All releases can open it.
-const REVERSIBLE_FORMAT: u32 = 1;
+/// The oldest format in which a node runs, and that of a new directory. An older directory is raised
+/// to it once the node has accepted its data.
+pub(crate) const FORMAT_MIN: u32 = format_for(VERSION_MIN);
+
+/// The format of Coracle 0.1.
+const FIRST_FORMAT: u32 = 1;
 
 /// Returns the format of a node that has committed this version of the peer protocol.
 pub(crate) const fn format_for(committed: u8) -> u32 {
-    REVERSIBLE_FORMAT + (committed - Floor::BASE) as u32
+    committed as u32 - 5
 }
 
 pub(crate) const IDENTITY_FILE: &str = "coracle.toml";
@@ -488,7 +491,7 @@ pub(crate) fn owner(path: &Path) -> Option<(String, crate::NodeId)> {
 
 fn new_identity(config: &Config) -> io::Result<Identity> {
     Ok(Identity {
-        format: REVERSIBLE_FORMAT,
+        format: FORMAT_MIN,
         cluster_id: config.cluster_id.clone(),
         node: config.id.0,
         cores: config.cores,
@@ -524,7 +527,7 @@ fn check(path: &Path, identity: &Identity, config: &Config) -> Result<(), DataDi
         return Err(foreign("node", &identity.node, &config.id));
     }
     // Older releases would not notice a change of the number of cores that was interrupted.
-    if identity.format == REVERSIBLE_FORMAT {
+    if identity.format == FIRST_FORMAT {
         check_cores(path, identity, config)?;
     }
     if identity.shards != config.shards {
@@ -599,12 +602,14 @@ mod tests {
         };
         other(|c| c.id = NodeId(2));
         other(|c| c.cluster_id = "other".into());
-        other(|c| c.cores = 2);
         other(|c| c.shards = 4);
 
         let (identity, copy) = files(temp.path());
         let text = by_hand(&fs::read_to_string(&identity).unwrap());
-        fs::write(&identity, text.replace("format = 1", "format = 99\nnew = 1")).unwrap();
+        // Only the first format fixes the number of cores.
+        fs::write(&identity, text.replace("format = 4", "format = 1")).unwrap();
+        other(|c| c.cores = 2);
+        fs::write(&identity, text.replace("format = 4", "format = 99\nnew = 1")).unwrap();
         assert!(matches!(refused(&ours), DataDirError::Newer { found: 99, .. }));
         fs::write(&identity, "format = ").unwrap();
         fs::remove_file(&copy).unwrap();

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! # comment
-//! format = 1
+//! format = 4
 //! voters = [1, 2, 3]          voters of every shard before its first entry, as of the first start
 //!
 //! [[member]]                  once for each record, in the order of the ids
@@ -20,12 +20,12 @@
 //! `cluster.toml` holds the cluster identity:
 //!
 //! ```text
-//! format = 1
+//! format = 4
 //! uuid = "0f3a...-..."        as soon as the node has found a cluster, or founded one
 //! founding = true             until no replica of the node is blank
 //! provisional = true          until all members are known to have the same
 //! join = "10.0.0.1:8001"      where the node asks for the members, until it knows some
-//! protocol = 8                once no member can go back to an older protocol
+//! protocol = 9                the version that all members have committed
 //! ```
 //!
 //! Both files carry the directory's format (`data_dir.rs`), which is raised when the node commits
@@ -48,7 +48,7 @@ use coracle_engine::NodeId;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::limits::{HOST_BYTES_MAX, MEMBER_RECORDS_MAX};
 use coracle_engine::transport::members::{Floor, Knowledge, MemberRecord, MemberTable};
-use coracle_engine::transport::wire::VERSION;
+use coracle_engine::transport::wire::{VERSION, VERSION_MIN};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -98,7 +98,7 @@ impl Cluster {
             founding: identity.is_some_and(|own| own.phase == Phase::Founding),
             provisional: identity.is_some_and(|own| !own.settled),
             join: knowledge.join.clone(),
-            protocol: (complete > Floor::BASE).then_some(complete),
+            protocol: Some(complete),
         }
     }
 
@@ -219,7 +219,7 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
             let phase = Phase::Founding;
             let identity = uuid.map(|uuid| ClusterIdentity { uuid, phase, settled: false });
             is_drawn = found.seal.is_none();
-            let value = (identity, found.value.join.clone(), Floor::BASE);
+            let value = (identity, found.value.join.clone(), VERSION_MIN);
             (found, Found { value, seal: None, whole: false })
         }
         (found, Ok(Some(cluster))) => {
@@ -240,8 +240,9 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
     };
     let (identity, join, complete) = cluster.value;
     let mut knowledge = Knowledge { identity, join, ..found.value };
-    let committed = (Floor::BASE..=VERSION).rfind(|version| format_for(*version) <= owner.format);
-    let floor = Floor::new(committed.unwrap_or(Floor::BASE), complete);
+    // An older directory gets the lowest floor. It is not whole, because its files do not say so yet.
+    let committed = (VERSION_MIN..=VERSION).rfind(|version| format_for(*version) <= owner.format);
+    let floor = Floor::new(committed.unwrap_or(VERSION_MIN), complete);
     knowledge.member_table_mut().set_floor(floor);
     // A seal can stand in for a lost identity file, so it must have the current number of cores.
     let is_current = |seal: &Seal| seal.owner.cores == owner.cores;
@@ -290,7 +291,7 @@ fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
 /// Returns the identity, the join address, and the complete version of the floor.
 fn parse_cluster(text: &str) -> Result<(Option<ClusterIdentity>, Option<String>, u8), String> {
     let cluster: Cluster = parse_toml(text)?;
-    Ok((cluster.identity()?, cluster.join, cluster.protocol.unwrap_or(Floor::BASE)))
+    Ok((cluster.identity()?, cluster.join, cluster.protocol.unwrap_or(VERSION_MIN)))
 }
 
 fn parse(text: &str) -> Result<Knowledge, String> {
@@ -401,7 +402,7 @@ mod tests {
 
     fn owner(node: u64, number: u128) -> Identity {
         let text = format!(
-            "format = 1\ncluster_id = 'c'\nnode = {node}\ncores = 1\nshards = 4\nincarnation = '{number:032x}'"
+            "format = 4\ncluster_id = 'c'\nnode = {node}\ncores = 1\nshards = 4\nincarnation = '{number:032x}'"
         );
         toml::from_str(&text).unwrap()
     }
@@ -454,13 +455,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         write_identity(dir.path(), &owner(1, OWN)).unwrap();
         let mut before = None;
-        for (floor, format) in [
-            (Floor::new(6, 6), 1),
-            (Floor::new(7, 6), 2),
-            (Floor::new(7, 7), 2),
-            (Floor::new(8, 7), 3),
-            (Floor::new(8, 8), 3),
-        ] {
+        for (floor, format) in
+            [(Floor::new(9, 9), 4), (Floor::new(10, 9), 5), (Floor::new(10, 10), 5)]
+        {
             let mut now = stored();
             now.member_table_mut().set_floor(floor);
             put(dir.path(), before.as_ref(), &now);
@@ -478,13 +475,24 @@ mod tests {
     #[test]
     fn a_crash_after_raising_the_format_leaves_the_node_committed() {
         let dir = tempfile::tempdir().unwrap();
-        for (format, committed, complete) in [(2, 7, 6), (3, 8, 6), (3, 8, 7)] {
-            let mut before = stored();
-            before.member_table_mut().set_floor(Floor::new(complete, complete));
-            put(dir.path(), None, &before);
-            let found = read(dir.path(), &Identity { format, ..owner(1, OWN) }).unwrap().unwrap();
-            assert_eq!(found.knowledge.identity, stored().identity);
-            assert_eq!(found.knowledge.member_table().floor(), Floor::new(committed, complete));
+        put(dir.path(), None, &stored());
+        let found = read(dir.path(), &Identity { format: 5, ..owner(1, OWN) }).unwrap().unwrap();
+        assert_eq!(found.knowledge.identity, stored().identity);
+        assert_eq!(found.knowledge.member_table().floor(), Floor::new(10, 9));
+    }
+
+    #[test]
+    fn an_old_format_is_read_with_the_lowest_floor_and_raised_by_the_next_write() {
+        for format in 1..=3 {
+            let dir = tempfile::tempdir().unwrap();
+            let old = Identity { format, ..owner(1, OWN) };
+            put(dir.path(), None, &stored());
+            write_identity(dir.path(), &old).unwrap();
+            let found = read(dir.path(), &old).unwrap().unwrap();
+            assert!(!found.whole && found.knowledge == stored(), "{found:?}");
+            write((dir.path(), &old), None, &found.knowledge).unwrap();
+            let (raised, _) = crate::node::data_dir::read_identity(dir.path()).unwrap().unwrap();
+            assert_eq!(raised, owner(1, OWN));
         }
     }
 
@@ -585,7 +593,7 @@ mod tests {
             message
         };
         assert!(
-            refused(text.replace("format = 1", "format = 99\nmore = 1").into())
+            refused(text.replace("format = 4", "format = 99\nmore = 1").into())
                 .contains("format 99")
         );
         refused(text.replace("id = 2", "id = 1").into());

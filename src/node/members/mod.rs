@@ -48,7 +48,9 @@ use crate::limits::{
 use crate::node::StartError;
 use crate::node::config::{Config, host_port};
 use crate::node::data_dir::sealed::Identity;
-use crate::node::data_dir::{DataDir, DataDirError, io_error, random_u128, start_record};
+use crate::node::data_dir::{
+    DataDir, DataDirError, FORMAT_MIN, io_error, random_u128, start_record,
+};
 
 use merge::Merged;
 pub(super) use merge::check;
@@ -60,8 +62,10 @@ pub(crate) struct MembershipHandle {
     dir: PathBuf,
     owner: Identity,
     service: MembershipService,
-    /// The state that is on disk.
+    /// The state that is on disk, or that [`Self::raise_old_format`] will write.
     stored: Knowledge,
+    /// See [`flags::replaced_versions`].
+    replaced: Vec<(u64, u64)>,
     names: Names,
     events: MembershipEvents,
     mailboxes: Vec<Mailbox>,
@@ -135,6 +139,7 @@ impl MembershipHandle {
             dir,
             owner,
             stored: service.knowledge().clone(),
+            replaced,
             service,
             names: Names::default(),
             events,
@@ -148,22 +153,61 @@ impl MembershipHandle {
             reported: None,
             found: None,
         };
-        let before = found.as_ref().filter(|_| whole);
-        if let Err(error) = file::write((&handle.dir, &handle.owner), before, &handle.stored) {
-            // The disk may be full. Continue with the stored state and write the changes later.
-            let Some(found) = found.filter(|found| {
-                !is_drawn && found.identity.is_some() && found.identity == handle.stored.identity
-            }) else {
-                return Err(error.into());
-            };
-            crate::log_warn!("changes to the member table are not stored yet: {error}");
-            handle.stored = found;
-        } else {
-            flags::remember(config, &handle.dir, replaced);
+        // The files of an old directory stay as they are while the start can still be refused.
+        if !handle.has_old_format() {
+            handle.store_at_start(config, found, whole, is_drawn)?;
         }
         handle.add_start(data_dir.incarnation())?;
         handle.update = Arc::new(handle.current());
         Ok((handle, queue))
+    }
+
+    fn has_old_format(&self) -> bool {
+        self.owner.format < FORMAT_MIN
+    }
+
+    /// Stores the state that was merged from the configuration and the files that were `found`.
+    fn store_at_start(
+        &mut self,
+        config: &Config,
+        found: Option<Knowledge>,
+        whole: bool,
+        is_drawn: bool,
+    ) -> Result<(), DataDirError> {
+        let before = found.as_ref().filter(|_| whole);
+        if let Err(error) = file::write((&self.dir, &self.owner), before, &self.stored) {
+            // The disk may be full. Continue with the stored state and write the changes later.
+            let Some(found) = found.filter(|found| {
+                !is_drawn && found.identity.is_some() && found.identity == self.stored.identity
+            }) else {
+                return Err(error);
+            };
+            crate::log_warn!("changes to the member table are not stored yet: {error}");
+            self.stored = found;
+        } else {
+            flags::remember(config, &self.dir, self.replaced.clone());
+        }
+        Ok(())
+    }
+
+    /// Raises an old directory to [`FORMAT_MIN`]. Call it after all cores have accepted their data,
+    /// and before any of them runs: they write entries that releases before 0.4 would misread.
+    ///
+    /// # Errors
+    /// Fails if the files cannot be written. The node must not run then.
+    pub(crate) fn raise_old_format(&mut self, config: &Config) -> Result<(), DataDirError> {
+        if !self.has_old_format() {
+            return Ok(());
+        }
+        file::write((&self.dir, &self.owner), None, &self.stored)?;
+        flags::remember(config, &self.dir, self.replaced.clone());
+        tracing::info!(
+            "raised the data directory from format {} to {FORMAT_MIN}; releases before Coracle 0.4 \
+             can no longer open it",
+            self.owner.format
+        );
+        self.owner.format = FORMAT_MIN;
+        Ok(())
     }
 
     /// Stores this start, so that peers can tell the directory from an old copy.
@@ -255,9 +299,7 @@ impl MembershipHandle {
                 Poll::Ready(MembershipEvent::Stop) => return,
                 Poll::Ready(MembershipEvent::Heard { from, protocol, list }) => {
                     let now = self.began.elapsed();
-                    self.decide(|service, random| {
-                        service.hear(now, (from, protocol), list, || random);
-                    });
+                    self.decide(|service, _| service.hear(now, (from, protocol), list));
                 }
                 Poll::Ready(MembershipEvent::Formed(core)) => {
                     self.formed.insert(core);

@@ -185,7 +185,6 @@ fn upgrade(sample: &Sample) -> Upgrade {
         wait: sample.cores().filter_map(|core| core.upgrade_wait).min().map(|wait| match wait {
             UpgradeWait::Failed(node, shard) => Wait::Failed { node: node.0, shard: shard.0 },
             UpgradeWait::Unusable(node, shard) => Wait::Unusable { node: node.0, shard: shard.0 },
-            UpgradeWait::OldCoracle => Wait::OldCoracle,
             UpgradeWait::Silent(node) => Wait::Silent { node: node.0 },
             UpgradeWait::OldProgram(node) => Wait::OldProgram { node: node.0 },
             UpgradeWait::OtherBuild(node, other) => {

@@ -175,7 +175,7 @@ fn no_step_ends_inside_a_name_that_is_written_under_a_lock() {
 }
 
 #[test]
-fn a_large_state_gets_the_text_form_once_all_nodes_read_it() {
+fn a_large_state_gets_the_text_form() {
     #[derive(Serialize, Deserialize)]
     #[serde(untagged)]
     enum Peer {
@@ -184,5 +184,5 @@ fn a_large_state_gets_the_text_form_once_all_nodes_read_it() {
     let mut state = large(Some(Peer::Address([192, 0, 2, 1].into())));
     let chunks = chunks_in_steps(&mut state).unwrap();
     assert!(chunks == chunks_at_once(&state));
-    assert!(accept::<()>(Ok(chunks.concat()), Readable { extended: true, text: false }).is_err());
+    assert!(format::needs_text(&chunks.concat()));
 }

@@ -3,7 +3,6 @@
 
 use std::path::PathBuf;
 use std::thread;
-use std::time::Duration;
 
 use bytes::Bytes;
 use coracle::store::{KeyRange, Store, StoreClient, WriteBatch};
@@ -116,21 +115,15 @@ fn keys_are_kept_if_the_node_is_killed_while_they_move_between_cores() {
     assert_nothing_is_set_aside(&dir);
 }
 
+/// The third node stays down. It can return only with a release that knows these commands.
 #[test]
-fn new_commands_wait_until_all_nodes_are_upgraded() {
+fn revisions_need_only_a_majority_of_the_old_nodes() {
     let build = |config| Node::for_app(config, &app().store_memory_mib(4));
     let mut cluster = unpack("store");
     (0..2).for_each(|at| cluster.start(at, build));
-    let client = cluster.client();
-    let store = StoreClient::open(client.clone()).wait().unwrap();
-    let hasty = StoreClient::new(client.with_timeout(Duration::from_millis(500)));
-    let change = WriteBatch::new().if_revision("key", 1).put("key", "new");
+    let store = StoreClient::open(cluster.client()).wait().unwrap();
     store.put("key", "first").wait().unwrap();
-    wait::until("the leader's refusal", SOON, || {
-        let error = hasty.commit(WriteBatch::new().if_revision("key", 1)).wait().unwrap_err();
-        error.to_string().contains("on all nodes").then_some(()).ok_or(error.to_string())
-    });
-    store.put("key", "second").wait().unwrap();
-    cluster.start(2, build);
-    assert_eq!(store.commit(change).wait(), Ok(Some(2)));
+    let revision = store.commit(WriteBatch::new().put("key", "second")).wait().unwrap().unwrap();
+    let change = WriteBatch::new().if_revision("key", revision).put("key", "new");
+    assert!(store.commit(change).wait().unwrap() > Some(revision));
 }

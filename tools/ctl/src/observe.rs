@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use coracle::admin::protocol::{Answer, FailureKind, FollowerState, ReplicaInfo, Request};
+use coracle::admin::protocol::{Answer, FollowerState, ReplicaInfo, Request};
 use coracle::health::{CoreReport, Link, Observation, Replicas, Report, State};
 use coracle::limits::{HEALTH_REPORT_TIMEOUT, MONITOR_ANSWER_TIMEOUT};
 use coracle::{NodeId, ShardId};
@@ -46,11 +46,8 @@ fn overview(
     let (ms, left) = (time.as_millis() as u64, || time + session.left());
     let wait = left().min(time + 2 * (MONITOR_ANSWER_TIMEOUT + HEALTH_REPORT_TIMEOUT));
     if !lists_all {
-        match session.connect_for(node, left())?.call_extension("summary", &json!({"ms": ms}), wait)
-        {
-            Err(error) if error.kind() == FailureKind::Invalid => {} // an older node
-            summary => return summary,
-        }
+        let mut client = session.connect_for(node, left())?;
+        return client.call_extension("summary", &json!({"ms": ms}), wait);
     }
     match session.connect_for(node, left())?.call(Request::Overview { ms }, wait)? {
         Answer::Overview(overview) => Ok(overview),

@@ -35,7 +35,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Listing<'a> {
     Nothing,
-    /// The replicas of the fixed shards and of these others. Older nodes list all.
+    /// The replicas of the fixed shards and of these others.
     FixedAnd(&'a [u32]),
     All,
 }
@@ -509,18 +509,12 @@ fn hear(
     limit: Option<Limit>,
 ) -> Result<Said, CallError> {
     let mut client =
-        AdminClient::connect_until(address, recipient.clone(), limit.map(Limit::first_reply_by))?;
+        AdminClient::connect_until(address, recipient, limit.map(Limit::first_reply_by))?;
     let status = client.call(Request::Status, LOOK_WAIT)?;
     client.end = limit.map(Limit::end);
     let replicas: Vec<ReplicaInfo> = match listing {
         Listing::Nothing => Vec::new(),
-        Listing::FixedAnd(ids) => match client.call_extension("replicas", &ids, LOOK_WAIT) {
-            // An older node does not know the request, and has closed the connection.
-            Err(error) if error.kind() == FailureKind::Invalid => {
-                return hear(address, recipient, Listing::All, limit);
-            }
-            replicas => replicas?,
-        },
+        Listing::FixedAnd(ids) => client.call_extension("replicas", &ids, LOOK_WAIT)?,
         Listing::All => match client.call(Request::Shards, LOOK_WAIT)? {
             Answer::Shards(replicas) => replicas,
             _ => return Err(unexpected(address)),

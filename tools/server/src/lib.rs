@@ -25,7 +25,6 @@
 //! | `CLUSTERDOWN ...` | no leader is known, or the node is stopping | retry, also on other nodes |
 //! | `TRYAGAIN ...` | a limit was reached; nothing was done | retry later |
 //! | `UNKNOWN ...` | the write was in flight when leadership was lost | check before retrying; with `ONCE`, just retry |
-//! | `UPGRADE ...` | a member could not apply the entry; nothing was done | upgrade all nodes |
 //! | `NOSPACE ...` | the disk is full; nothing was written | delete keys or free disk space; reads still work |
 //! | `OOM ...` | a replica has reached `maxmemory`; nothing was written | delete keys or raise the limit; reads still work |
 //! | `IOERR ...` | the core's log failed | repair the disk, then restart the node |
@@ -60,7 +59,6 @@ mod refusal;
 pub mod resp;
 mod settings;
 mod state;
-mod upgrade;
 mod usage;
 mod waiter;
 mod watch;

@@ -216,8 +216,8 @@ impl Cluster {
         }
     }
 
-    /// Keeps all cores in the middle of an upgrade until `time`, so that they write records of the
-    /// old format first.
+    /// Keeps all cores in the middle of an upgrade until `time`, so that they follow the rules of
+    /// the last release first.
     pub fn upgrade_at(&mut self, time: Duration) {
         self.upgrade_at = time;
     }

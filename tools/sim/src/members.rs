@@ -92,7 +92,7 @@ pub fn update(service: &MembershipService, is_upgrading: bool) -> MemberUpdate {
     let members = others.chain([own]).map(view).collect();
     let mut table = table.clone();
     if is_upgrading {
-        table.set_floor(Floor::new(table.floor().committed(), Floor::BASE));
+        table.set_floor(Floor::new(table.floor().committed(), Floor::default().complete()));
     }
     MemberUpdate::new(*identity, Arc::new(table), members)
 }
@@ -121,7 +121,7 @@ pub async fn keep(
         std::iter::from_fn(|| events.next_report()).for_each(|report| service.report(report));
         match event {
             Some(MembershipEvent::Heard { from, protocol, list }) => {
-                service.hear(now, (from, protocol), list, random);
+                service.hear(now, (from, protocol), list);
             }
             Some(MembershipEvent::Formed(core)) => {
                 formed.insert(core);

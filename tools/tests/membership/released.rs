@@ -148,6 +148,21 @@ fn three_nodes_of_cb73e9d() {
     opens_whole(CB73E9D, "three-nodes", 3, 1);
 }
 
+/// Nothing holds back the entries that releases before 0.4 would misread, so a node must lock those
+/// releases out without waiting for its peers.
+#[test]
+fn a_node_raises_an_old_format_before_it_runs() {
+    for release in [F53D008, CB73E9D] {
+        let mut nodes = Nodes::prepare(SHARDS);
+        unpack_nodes(release, "three-nodes", &nodes, 3);
+        nodes.start_with(1, &arguments(&nodes, 3, 1));
+        wait::until("the format to be raised", SOON, || {
+            let text = std::fs::read_to_string(nodes.data_dir(1).join("coracle.toml")).unwrap();
+            if text.contains("\nformat = 4\n") { Ok(()) } else { Err(text) }
+        });
+    }
+}
+
 #[test]
 fn one_node_of_893dc4a0() {
     opens_whole("893dc4a0", "server", 1, 2);

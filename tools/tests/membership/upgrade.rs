@@ -1,4 +1,4 @@
-//! Rolling upgrades from released versions, while clients write and read.
+//! Rolling upgrades from the last release, while clients write and read.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,6 +9,11 @@ use crate::nodes::Nodes;
 use crate::support::released;
 use crate::support::traffic::Traffic;
 use crate::support::wait::{self, SOON};
+
+const LAST_RELEASE: &str = "5491e23c";
+
+/// The peer protocol version of that release.
+const LAST_PROTOCOL: u8 = 9;
 
 /// Number of shards, enough for each node to lead one.
 const SHARDS: usize = 3;
@@ -35,7 +40,8 @@ struct Upgrade {
 
 impl Upgrade {
     /// Starts three nodes of the released version, and the clients.
-    fn begin(old: PathBuf) -> Self {
+    fn begin() -> Self {
+        let old = released::program(LAST_RELEASE);
         let mut nodes = Nodes::prepare(SHARDS);
         nodes.run_program(Some(old.clone()));
         for id in 1..=NODES {
@@ -132,14 +138,14 @@ impl Upgrade {
 
     /// Waits until every node has stored `floor` as the version that all members support.
     #[track_caller]
-    fn wait_for_stored_floor(&self, floor: Option<u8>) {
+    fn wait_for_stored_floor(&self, floor: u8) {
         for id in 1..=NODES {
             let file = self.nodes.data_dir(id).join("cluster.toml");
-            wait::until(&format!("node {id} to have the floor {floor:?}"), SOON, || {
+            wait::until(&format!("node {id} to have the floor {floor}"), SOON, || {
                 let text = std::fs::read_to_string(&file).unwrap_or_default();
                 let found: Option<u8> =
                     text.lines().find_map(|it| it.strip_prefix("protocol = ")?.parse().ok());
-                if found == floor { Ok(()) } else { Err(text) }
+                if found == Some(floor) { Ok(()) } else { Err(text) }
             });
         }
     }
@@ -175,52 +181,31 @@ impl Upgrade {
     }
 }
 
-/// Upgrades two nodes, rolls one of them back, and then upgrades all. `floor` is the version that
-/// the nodes of `release` complete among themselves, if any.
-fn upgrade_with_a_rollback(release: &str, floor: Option<u8>) {
-    let old = released::program(release);
-    let mut upgrade = Upgrade::begin(old);
+/// Upgrades two nodes, rolls one of them back, and then upgrades all.
+#[test]
+#[ignore = "needs .ci/build-releases"]
+fn from_5491e23c_node_by_node() {
+    let mut upgrade = Upgrade::begin();
     for id in [2, 1] {
         upgrade.replace(id);
         upgrade.transfer_between_all();
     }
-    upgrade.wait_for_stored_floor(floor);
-    if release != "f53d008" {
-        upgrade.back_up_from_both_releases();
-    }
+    upgrade.wait_for_stored_floor(LAST_PROTOCOL);
+    upgrade.back_up_from_both_releases();
     upgrade.roll_back(2);
     upgrade.replace(2);
-    upgrade.wait_for_stored_floor(floor);
+    upgrade.wait_for_stored_floor(LAST_PROTOCOL);
     upgrade.replace(3);
     upgrade.transfer_between_all();
     upgrade.end();
     upgrade.assert_no_way_back();
 }
 
+/// A node that starts without data agrees on the floor with the nodes of the other release.
 #[test]
 #[ignore = "needs .ci/build-releases"]
-fn from_5491e23c_node_by_node() {
-    upgrade_with_a_rollback("5491e23c", Some(9));
-}
-
-#[test]
-#[ignore = "needs .ci/build-releases"]
-fn from_c51c58ff_node_by_node() {
-    upgrade_with_a_rollback("c51c58ff", Some(8));
-}
-
-#[test]
-#[ignore = "needs .ci/build-releases"]
-fn from_893dc4a0_node_by_node() {
-    upgrade_with_a_rollback("893dc4a0", Some(7));
-}
-
-/// A node that starts without data takes on the floor of the old nodes, and they take on its floor.
-#[test]
-#[ignore = "needs .ci/build-releases"]
-fn disks_lost_beside_893dc4a0_heal() {
-    let old = released::program("893dc4a0");
-    let mut upgrade = Upgrade::begin(old);
+fn disks_lost_beside_old_nodes_heal() {
+    let mut upgrade = Upgrade::begin();
     upgrade.lose_disk(1);
     upgrade.wait_until_whole();
     upgrade.replace(2);
@@ -228,27 +213,15 @@ fn disks_lost_beside_893dc4a0_heal() {
     upgrade.nodes.wipe(3);
     upgrade.start(3, true);
     upgrade.wait_until_whole();
-    upgrade.wait_for_stored_floor(Some(7));
+    upgrade.wait_for_stored_floor(LAST_PROTOCOL);
     upgrade.replace(3);
     upgrade.end();
 }
 
 #[test]
 #[ignore = "needs .ci/build-releases"]
-fn from_cb73e9d_node_by_node() {
-    upgrade_with_a_rollback("cb73e9d", None);
-}
-
-#[test]
-#[ignore = "needs .ci/build-releases"]
-fn from_f53d008_node_by_node() {
-    upgrade_with_a_rollback("f53d008", None);
-}
-
-#[test]
-#[ignore = "needs .ci/build-releases"]
 fn a_single_node_cannot_go_back() {
-    let old = released::program("cb73e9d");
+    let old = released::program(LAST_RELEASE);
     let mut nodes = Nodes::prepare(SHARDS);
     for program in [Some(old.clone()), None] {
         let is_upgrade = program.is_none();
@@ -270,8 +243,7 @@ fn a_single_node_cannot_go_back() {
 #[test]
 #[ignore = "needs .ci/build-releases"]
 fn disks_lost_in_the_middle_of_an_upgrade_heal() {
-    let old = released::program("f53d008");
-    let mut upgrade = Upgrade::begin(old);
+    let mut upgrade = Upgrade::begin();
     upgrade.replace(1);
     upgrade.lose_disk(1);
     upgrade.wait_until_whole();

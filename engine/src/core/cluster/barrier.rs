@@ -153,7 +153,6 @@ impl Barrier {
         let mut awaited = BTreeMap::from([(config.node, Stages::new())]);
         for connection in peers.connections() {
             if peers.is_responsive(connection.peer)
-                && connection.protocol >= topic.since()
                 && awaited.insert(connection.peer.node, Stages::new()).is_none()
             {
                 connection.send_note(Note { shard: ShardId(0), version: 0, topic });

@@ -217,9 +217,7 @@ impl Comparisons {
     ) {
         let is_busy =
             self.requests.len() >= VERIFICATIONS_MAX || self.requests.contains_key(&replica.id);
-        let appended = if !replica.allows_markers() {
-            Err(AdminError::CannotCompare)
-        } else if is_busy {
+        let appended = if is_busy {
             Err(AdminError::Overloaded("other comparisons of replicas are running"))
         } else {
             replica.append_marker(Marker::Verify).map_err(AdminError::of_comparison)

@@ -34,7 +34,6 @@ use crate::transport::connection::PeerConnection;
 use crate::transport::manager::ConnectionManager;
 use crate::transport::members::MemberRecord;
 use crate::transport::view::{MemberStatus, MemberUpdate};
-use crate::transport::wire::LEADERS_SINCE;
 use crate::{CoreId, NodeId, QueryError, ShardId};
 
 fn is_founding(identity: Option<ClusterIdentity>) -> bool {
@@ -121,9 +120,6 @@ impl<E: Env> Membership<E> {
             }
         }
         let moved = self.cluster.view.borrow_mut().take_members(members);
-        if identity.is_some_and(|own| own.settled) {
-            self.cluster.view.borrow_mut().note_upgraded();
-        }
         self.cluster.publish_floor();
         if known.floor() != table.floor() {
             self.manager.floor_changed();
@@ -249,9 +245,9 @@ impl<E: Env> Membership<E> {
             return None;
         }
         sometimes!(old_read_refused);
-        // Leaders do not announce themselves to a removed node, or before the upgrade, so any member
-        // has to do. Otherwise do not guess: replicas that have left could name each other.
-        let may_guess = removed || !self.cluster.view.borrow().all_support(LEADERS_SINCE);
+        // Leaders do not announce themselves to a node that was removed or has no cluster yet, so any
+        // member has to do. Otherwise do not guess: replicas that have left could name each other.
+        let may_guess = removed || self.cluster.identity.get().is_none();
         let table = self.cluster.member_table.borrow();
         let is_member =
             |node: &NodeId| *node != own && table.get(*node).is_some_and(|record| !record.removed);

@@ -30,7 +30,7 @@ use crate::transport::connection::{PeerConnection, PeerCore};
 use crate::transport::detector::DetectorFactory;
 use crate::transport::liveness::{Connections, Found, Liveness, Sleepers};
 use crate::transport::view::ClusterView;
-use crate::transport::wire::{ACKS_SINCE, LeaderReport, Note, Topic};
+use crate::transport::wire::{LeaderReport, Note, Topic};
 use crate::{CoreId, NodeId, ShardId, Term};
 
 /// The established connections of a core.
@@ -268,13 +268,11 @@ impl<E: Env> Peers<E> {
         });
     }
 
-    /// Sends a leader's commit index to the followers that lack it. Those of older releases get it
-    /// with the next heartbeat.
+    /// Sends a leader's commit index to the followers that lack it.
     pub(crate) fn announce_commit(&self, shard: &mut Replica, counters: &mut CoreCounters) {
         let (view, id) = (self.cluster.view.borrow(), shard.id);
         shard.raft.announce_commit(|to, message| {
-            let connection = connection_to(&self.connections, &view, to, id);
-            if let Some(connection) = connection.filter(|it| it.protocol >= ACKS_SINCE) {
+            if let Some(connection) = connection_to(&self.connections, &view, to, id) {
                 count(connection.send(id, &message, &[]), counters);
             }
         });
@@ -286,7 +284,6 @@ impl<E: Env> Peers<E> {
         if let Some(connection) =
             connection_to(&self.connections, &self.cluster.view.borrow(), to, shard)
         {
-            let topic = topic.comparable(&replica.machine().schema(), connection.protocol);
             connection.send_note(Note { shard, version, topic });
         }
     }

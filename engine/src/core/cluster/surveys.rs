@@ -146,7 +146,7 @@ impl<E: Env> Surveys<'_, E> {
             self.peers.send_note(node, replica, Topic::VersionQuery { round: round.id });
         }
         // Proposals wait for the first round, in which new replicas may not have started yet.
-        let is_urgent = replica.allows_markers() && !replica.has_surveyed();
+        let is_urgent = !replica.has_surveyed();
         let soon = self.now + replica.raft.config().heartbeat_interval / 4;
         round.due = if is_urgent { soon } else { round.ends };
         self.state.schedule.insert((round.due, replica.id));
@@ -204,10 +204,7 @@ impl<E: Env> Surveys<'_, E> {
             |node| !is_over && round.reply_of(node).is_none() && self.peers.reaches(node);
         let is_ready =
             replica.hook_term().is_some() && !(replica.is_switching() || replica.lacks_label());
-        if !replica.allows_markers() {
-            round.wait = Some(UpgradeWait::OldCoracle);
-            return Decision::Hold;
-        } else if !replica.wants_switch() || !is_ready || members.iter().any(is_awaited) {
+        if !replica.wants_switch() || !is_ready || members.iter().any(is_awaited) {
             return Decision::Hold;
         }
         let lowest = members.iter().map(|node| round.reply_of(node).unwrap_or(assumed)).min();
@@ -229,8 +226,7 @@ impl<E: Env> Surveys<'_, E> {
         let is_open = is_final || verdict.is_some_and(|it| it.is_open || is_unused && is_alone(it));
         // The barrier vouches for the members' rehearsals only until the version is final.
         let rehearsing = round.rehearsing.filter(|_| is_final && !is_unused);
-        let is_supported =
-            lowest == newest && rehearsing.is_none() && (is_unused || replica.allows_all_markers());
+        let is_supported = lowest == newest && rehearsing.is_none();
         let has_passed = is_unused || stage == Some(Stage::Passed);
         if !is_final && harmless < newest {
             barrier.want(is_supported && has_passed, now + 2 * timeout);
@@ -244,9 +240,7 @@ impl<E: Env> Surveys<'_, E> {
             }
             Some(version) => (version < newest).then_some(UpgradeWait::OldProgram(node)),
         });
-        let old = (!replica.allows_all_markers()).then_some(UpgradeWait::OldCoracle);
-        round.wait =
-            missing.chain(old).chain(verdict.and_then(|it| it.wait).filter(|_| !is_open)).min();
+        round.wait = missing.chain(verdict.and_then(|it| it.wait).filter(|_| !is_open)).min();
 
         if is_over && members.iter().all(|node| round.reply_of(node).is_some()) {
             // The replies have grown old. The next round renews them.
@@ -268,7 +262,7 @@ impl<E: Env> Surveys<'_, E> {
             return Decision::Hold;
         }
         // Without the old program's types, the first command could store what that cannot read.
-        let is_typed = replica.allows_all_markers() && self.shards.borrows_types(replica.id);
+        let is_typed = self.shards.borrows_types(replica.id);
         let seems_blank = is_typed && replica.seems_blank();
         // A shard whose definition has a version is younger than Coracle 0.2.
         let definition = self.shards.directory.get(replica.id).filter(|it| !it.is_restored());

@@ -280,7 +280,7 @@ impl<E: Env> Core<E> {
                     self.peers.send_note(from, replica, Topic::State(index, None));
                 }
                 Topic::VersionQuery { round } => {
-                    connection.send_note(self.survey_reply(slot, round, connection.protocol));
+                    connection.send_note(self.survey_reply(slot, round));
                     has_replies = true;
                 }
                 Topic::VersionReply { round } | Topic::RehearsingReply { round } => {
@@ -294,7 +294,6 @@ impl<E: Env> Core<E> {
                 Topic::RebuildRequest => self.healing().on_request(slot, from),
                 Topic::RebuildPermit => self.healing().on_permit(slot, from),
                 topic @ Topic::State(..) => {
-                    let topic = topic.comparable(&replica.machine().schema(), connection.protocol);
                     self.comparisons.receive(replica, (from, note.version), topic, now);
                     self.comparisons.advance(self.config.node, &self.replicas, &self.peers, now);
                     self.peers.flush_notes();

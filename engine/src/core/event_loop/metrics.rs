@@ -65,7 +65,7 @@ impl<E: Env> Core<E> {
         let mut metrics = self.inspect().metrics(meter, parts, env.now(), is_drained);
         metrics.needed_nodes = removals.last_copies.needed(replicas);
         metrics.unreleased_replicas =
-            removals.unreleased(replicas, &self.peers, |it| leader_hints.is_excluded_from(it));
+            removals.unreleased(replicas, |it| leader_hints.is_excluded_from(it));
         self.scrub.iter().for_each(|scrub| scrub.add_metrics(&mut metrics));
         metrics
     }

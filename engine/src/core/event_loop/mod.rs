@@ -51,7 +51,6 @@ use crate::core::storage::snapshots::Snapshots;
 use crate::core::wake_gate::{WakeGate, Waking};
 use crate::env::Env;
 use crate::limits::{APPLY_TURN_MAX, EVENTS_PER_SHARD_OF_TURN, QUICK_APPLY_MAX};
-use crate::log::RUN_RECORDS_SINCE;
 use crate::raft::Envelope;
 use crate::replica::hook::Room;
 use crate::replica::round::Round;
@@ -441,9 +440,7 @@ impl<E: Env> Core<E> {
         // time.
         let now = self.env.now();
         self.memory.collect_rooms(now, &self.config, &self.cluster, &self.peers);
-        let allows_runs = self.cluster.view.borrow().all_support(RUN_RECORDS_SINCE);
-        self.log.storage.allow_run_records(allows_runs);
-        self.replicas.allow_markers(&self.cluster.view.borrow());
+        self.replicas.allow_rules(&self.cluster.view.borrow());
         // Shards that are touched from here on wait for the next turn.
         let done = self.replicas.touched().len();
         // Split the time budget so that slow state machines delay neither heartbeats nor other

@@ -15,7 +15,6 @@ use crate::core::cluster::stages::machine_id;
 use crate::core::cluster::surveys::{Surveys, UNREHEARSED};
 use crate::env::Env;
 use crate::limits::{MACHINE_ISSUES_MAX, REHEARSALS_MAX};
-use crate::machine::versions::Marker;
 use crate::transport::wire::{Note, Stage, Stages, Topic};
 use crate::{AdminError, ShardId};
 
@@ -33,14 +32,12 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Returns a replica's reply in this `round` of a survey, for a leader that has this `protocol`.
-    pub(super) fn survey_reply(&self, slot: usize, round: u64, protocol: u8) -> Note {
+    /// Returns a replica's reply in this `round` of a survey.
+    pub(super) fn survey_reply(&self, slot: usize, round: u64) -> Note {
         let (replica, mut topic) = (&self.replicas[slot], Topic::VersionReply { round });
         let (shard, version) = (replica.id, replica.machine().supported_version());
         let version = match replica.stage() {
             _ if replica.is_unused() => version,
-            // A leader with Coracle 0.3 would switch without a rehearsal.
-            _ if protocol < Marker::ALL_SINCE => replica.machine().version_in_effect(),
             Some(Stage::Failed) => UNREHEARSED,
             // The barrier does not wait for it.
             Some(Stage::Rehearsing) if self.stages.exclusions.contains(shard, Some(version)) => {

@@ -17,7 +17,7 @@ use crate::raft::Role;
 use crate::replica::Replica;
 use crate::transport::connection::{PeerConnection, PeerCore};
 use crate::transport::view::ClusterView;
-use crate::transport::wire::{LEADERS_SINCE, LeaderAnnouncement, Leadership};
+use crate::transport::wire::{LeaderAnnouncement, Leadership};
 
 /// The announcements of a core, for each connected peer core that supports them.
 #[derive(Debug, Default)]
@@ -34,12 +34,9 @@ impl LeaderAnnouncer {
         replicas: &[Replica],
     ) {
         let peer = connection.peer;
-        self.outboxes.remove(&peer);
-        if connection.protocol >= LEADERS_SINCE {
-            let due = replicas.iter().filter(|replica| leads_without(replica, peer, view));
-            let pending = due.map(|replica| replica.id).collect();
-            self.outboxes.insert(peer, Outbox { pending, ..Outbox::default() });
-        }
+        let due = replicas.iter().filter(|replica| leads_without(replica, peer, view));
+        let pending = due.map(|replica| replica.id).collect();
+        self.outboxes.insert(peer, Outbox { pending, ..Outbox::default() });
     }
 
     /// Schedules the announcements for a replica whose role or members have changed.

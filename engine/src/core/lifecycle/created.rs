@@ -139,9 +139,7 @@ impl<E: Env> Lifecycle<'_, E> {
     /// Starts a replica from a backup. Returns false if the shard is not known yet.
     pub(crate) fn import(&mut self, import: Import) -> Result<bool, String> {
         let (shard, directory) = (import.seed.id.shard, &self.state.shards.directory);
-        if !self.replicas.scratch().allows_markers.get() {
-            return Err("some nodes run an older release: finish the upgrade first".to_owned());
-        } else if shard >= directory.next() {
+        if shard >= directory.next() {
             return Ok(false);
         }
         let own = Founder::new(self.config.node, Some(Founder::ticket(import.ticket)));

@@ -223,7 +223,7 @@ fn first_view(config: &CoreConfig) -> ClusterView {
             member.up = true;
         }
     }
-    let mut view = ClusterView {
+    ClusterView {
         cluster_id: config.cluster_id.clone(),
         node: config.node,
         core: config.core,
@@ -231,9 +231,5 @@ fn first_view(config: &CoreConfig) -> ClusterView {
         replicas: Replicas::on_all(config.shards, &members),
         members,
         leaders: vec![(Term(0), None); config.shards as usize],
-    };
-    if config.identity.is_some_and(|own| own.settled) {
-        view.note_upgraded();
     }
-    view
 }

@@ -31,9 +31,6 @@ use crate::raft::{CommitMark, Message, REMOVAL_ID};
 use crate::replica::Replica;
 use crate::{LogIndex, NodeId, ShardId, StateMachine};
 
-/// The first version of the peer protocol whose nodes know removal queries and freed replicas.
-const FREEING_SINCE: u8 = 7;
-
 /// The progress of freeing the replicas of a core.
 #[derive(Default)]
 pub(crate) struct RemovalState {
@@ -68,12 +65,8 @@ impl RemovalState {
     pub(crate) fn unreleased<E: Env>(
         &self,
         replicas: &ReplicaSet<E>,
-        peers: &Peers<E>,
         is_excluded: impl Fn(ShardId) -> bool,
     ) -> usize {
-        if !peers.cluster.view.borrow().all_support(FREEING_SINCE) {
-            return 0;
-        }
         let waits = |slot: &usize| {
             let replica @ Replica { id, raft, .. } = &replicas[*slot];
             let may_be_needed = match raft.configuration().is_member(raft.config().id) {
@@ -117,13 +110,9 @@ impl<E: Env> Removals<'_, E> {
     pub(crate) fn on_tick(&mut self, now: Duration) {
         self.end_deletions(now);
         self.begin_deletions(now);
-        if now >= self.state.next_round.0 && self.is_supported() {
+        if now >= self.state.next_round.0 {
             self.send_queries(now);
         }
-    }
-
-    fn is_supported(&self) -> bool {
-        self.peers.cluster.view.borrow().all_support(FREEING_SINCE)
     }
 
     /// Sends the queries of the replicas that know no leader. They go to all nodes, because every
@@ -213,7 +202,6 @@ impl<E: Env> Removals<'_, E> {
             && !self.snapshots.is_busy(replica.id)
             && !log.failed
             && log.storage.is_accepting()
-            && self.is_supported()
     }
 
     /// Returns an empty state machine for `replica`, if the factory may be called again.

@@ -253,7 +253,7 @@ impl<E: Env> Snapshots<E> {
             return Ok(());
         }
         let abandoned = |stopped: Stopped| Err(SnapshotError::Abandoned(stopped.to_string()));
-        let begun = replica.machine().snapshot(replica.protocol()).unwrap_or_else(abandoned);
+        let begun = replica.machine().snapshot().unwrap_or_else(abandoned);
         match begun {
             Ok(stream) => {
                 let id = SnapshotId { shard, index, term };

@@ -21,9 +21,8 @@ pub(super) fn limit_logs<E: Env>(
     budget: u64,
     config: &CoreConfig,
 ) {
-    // A leader with an earlier release would take the report for a willingness to lead.
-    let reports = |replica: &Replica| replica.suspended().is_some() && replica.allows_all_markers();
-    let suspended = replicas.iter().enumerate().filter(|(_, replica)| reports(replica));
+    let suspended =
+        replicas.iter().enumerate().filter(|(_, replica)| replica.suspended().is_some());
     let sizes = Vec::from_iter(suspended.map(|(slot, it)| (slot, unapplied_bytes(it, index))));
     let limit = (budget / SUSPENDED_DISK_PARTS)
         .min(SUSPENDED_LOG_FACTOR * config.limits.uncommitted_bytes_max as u64);

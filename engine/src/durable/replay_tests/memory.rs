@@ -5,7 +5,7 @@ use coracle_wal::AlignedBuf;
 
 use super::generator::{Logged, Setup, payloads_of, runs_of};
 use super::mixer::Mixer;
-use super::transcript::{PROTOCOL, Part, Transcript, queries};
+use super::transcript::{Part, Transcript, queries};
 use super::{Driver, SHARD};
 use crate::apply::EntryFormat;
 use crate::host::HostedMachine;
@@ -75,7 +75,7 @@ impl MemoryDriver {
     }
 
     fn snapshot(&self) -> Vec<Vec<u8>> {
-        let mut stream = self.machine.snapshot(PROTOCOL).unwrap().unwrap();
+        let mut stream = self.machine.snapshot().unwrap().unwrap();
         let (mut buffer, mut chunks) =
             (AlignedBuf::arbitrary(SNAPSHOT_CHUNK_BYTES_MAX), Vec::new());
         loop {

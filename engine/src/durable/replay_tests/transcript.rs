@@ -16,9 +16,6 @@ use crate::hook::{HookCall, HookTimes};
 use crate::host::HostedMachine;
 use crate::services::DueTimers;
 
-/// The peer protocol whose formats checks and snapshots may use.
-pub(super) const PROTOCOL: u8 = 9;
-
 /// Returns a query for the machine, and two for its feed.
 pub(super) fn queries() -> Vec<Bytes> {
     vec!["query".into(), Question::Info.encode(), Question::Locate(Start::Last).encode()]
@@ -81,8 +78,7 @@ impl Transcript {
     /// Adds the answers that decide whether `payloads` may enter the log.
     pub(super) fn add_admission(&mut self, machine: &HostedMachine, payloads: &[Bytes]) {
         for it in payloads {
-            let answers =
-                (machine.check(it, PROTOCOL), machine.frees_space(it), machine.memory_growth(it));
+            let answers = (machine.check(it), machine.frees_space(it), machine.memory_growth(it));
             self.add_value("admission", &answers);
         }
     }

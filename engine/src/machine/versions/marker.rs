@@ -6,17 +6,17 @@ use bytes::{Buf, Bytes};
 
 use crate::{HistoryId, LogIndex, ShardId, Term};
 
-/// The payload of a no-op entry. Leaders append markers only once all nodes support them.
+/// The payload of a no-op entry. Leaders append a new kind of marker only once all nodes support it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Marker {
     /// The leader has checked all later commands of this term.
     Checked,
-    /// This version takes effect, unless it or a higher one already has.
+    /// This version takes effect, unless it or a higher one already has. Only old logs have it.
     Switch(u32),
     /// Each replica reports a digest of its state.
     Verify,
-    /// The leader's wall clock, in milliseconds since the Unix epoch.
+    /// The leader's wall clock, in milliseconds since the Unix epoch. Only old logs have it.
     Time(u64),
     /// Like `Time`, and the earliest timer fires if it is due.
     Fire(u64),
@@ -70,12 +70,6 @@ pub enum Rules {
 const NO_TIME: u64 = u64::MAX;
 
 impl Marker {
-    /// The first peer protocol version with markers.
-    pub(crate) const SINCE: u8 = 8;
-
-    /// The first peer protocol version with the markers from [`Marker::Name`] to [`Marker::Label`].
-    pub(crate) const ALL_SINCE: u8 = 9;
-
     /// The first peer protocol version with [`Marker::Rules`].
     pub(crate) const RULES_SINCE: u8 = 10;
 

@@ -5,13 +5,13 @@
 
 use std::cell::{Cell, RefCell};
 
-use super::marker::{InEffect, Marker, Rules};
+use super::marker::{InEffect, Rules};
 use crate::machine::digests::Sample;
 use crate::{LogIndex, ShardId, Term};
 
 thread_local! {
     static CURRENT: Cell<Scope> = const {
-        Cell::new(Scope { in_effect: InEffect::INITIAL, protocol: u8::MAX, takes_findings: false })
+        Cell::new(Scope { in_effect: InEffect::INITIAL, follows_log: false, takes_findings: false })
     };
     static FINDINGS: RefCell<Vec<Finding>> = const { RefCell::new(Vec::new()) };
     /// Whether `FINDINGS` has any. This is cheaper to read, because it has no destructor.
@@ -50,9 +50,9 @@ pub enum Source {
 #[derive(Clone, Copy)]
 pub(crate) struct Scope {
     pub(crate) in_effect: InEffect,
-    /// A peer protocol version that all nodes support. It is 0 while entries are applied, because
-    /// nodes learn it at different times.
-    pub(crate) protocol: u8,
+    /// Whether the log alone decides which formats the machine may use, so that old entries replay
+    /// as they first did. Checks and snapshots always use the current formats.
+    pub(crate) follows_log: bool,
     /// Whether the caller will call [`take_findings`].
     pub(crate) takes_findings: bool,
 }
@@ -77,7 +77,7 @@ impl Scope {
     /// Returns the scope of a call whose caller takes the findings.
     #[inline]
     pub(crate) fn new(in_effect: InEffect) -> Self {
-        Self { in_effect, protocol: 0, takes_findings: true }
+        Self { in_effect, follows_log: true, takes_findings: true }
     }
 
     #[inline]
@@ -211,12 +211,12 @@ pub fn note_feed_pause() {
     PAUSES_FEED.set(true);
 }
 
-/// Returns true if all nodes can read the formats of Coracle 0.3.
+/// Returns true if a machine may use the formats of Coracle 0.3.
 #[inline]
 #[must_use]
 pub fn is_upgraded() -> bool {
     let scope = Scope::current();
-    scope.protocol >= Marker::SINCE || scope.in_effect != InEffect::INITIAL
+    !scope.follows_log || scope.in_effect != InEffect::INITIAL
 }
 
 /// Returns true if a typed machine may use the formats of Coracle 0.4.
@@ -224,7 +224,7 @@ pub fn is_upgraded() -> bool {
 #[must_use]
 pub fn allows_text() -> bool {
     let scope = Scope::current();
-    scope.in_effect.allows_text || scope.protocol >= Marker::ALL_SINCE
+    scope.in_effect.allows_text || !scope.follows_log
 }
 
 /// Returns the rules that hold in the shard that is being called. All replicas agree on them at each entry.

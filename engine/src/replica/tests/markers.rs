@@ -38,8 +38,6 @@ fn leader() -> (Replica, Rc<Cell<usize>>) {
     let (fired, clock) = (Rc::new(Cell::new(0)), Cell::new(0));
     let mut leader = shard_with(config, Vec::new(), Alarms(fired.clone()));
     leader.scratch.wall_clock.get_or_init(|| Box::new(move || clock.replace(clock.get() + 1)));
-    leader.scratch.allows_markers.set(true);
-    leader.scratch.allows_all_markers.set(true);
     elect(&mut leader, secs(2));
     commit(&mut leader);
     (leader, fired)

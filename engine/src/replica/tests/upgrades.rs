@@ -108,8 +108,6 @@ impl Leader {
         // No two readings are equal.
         let read = move || wall_clock.replace(wall_clock.get() + 1);
         shard.scratch.wall_clock.get_or_init(|| Box::new(read));
-        shard.scratch.allows_markers.set(true);
-        shard.scratch.allows_all_markers.set(true);
         shard.end_survey();
         let mut leader = Self { shard, script, now, snapshots: 0 };
         assert_eq!(leader.command()[..2], ["description", "command 1"]);
@@ -267,19 +265,6 @@ fn steps_after_a_switch_need_little_room_but_wait_for_a_slow_follower() {
     }
     leader.settle(Room::Short);
     assert!(leader.script.borrow().steps == 0 && !leader.shard.is_upgrading());
-}
-
-/// A node that joined during an upgrade from Coracle 0.2 refused all writes while it led.
-#[test]
-fn a_new_leader_of_an_old_shard_takes_writes_before_it_can_append_the_time() {
-    let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
-    shard.machine = HostedMachine::new(Box::new(Fake(Rc::default())));
-    let (term, prev_index, prev_term, commit) = (Term(1), LogIndex(0), Term(0), LogIndex(1));
-    let append = Append { term, prev_index, prev_term, commit, entries: vec![entry(1)] };
-    shard.message(FRIEND, Message::Append(append));
-    store(&mut shard);
-    elect(&mut shard, secs(9));
-    assert_eq!((propose(&mut shard).try_recv(), shard.proposals()), (Ok(None), 1));
 }
 
 /// A follower would otherwise agree to the next fill, although its build has failed the last one.

@@ -41,7 +41,6 @@ use futures_util::stream::{FuturesOrdered, StreamExt};
 
 use crate::ShardId;
 use crate::env::{Env, StreamReader, StreamWriter};
-use crate::identity::IDENTITY_SINCE;
 use crate::snapshot::transfer::budget::TransferBudget;
 use crate::snapshot::transfer::limits::{
     CHUNKS_READ_AHEAD_MAX, CONNECTIONS_SERVED_MAX, IDLE_MAX, PIECE_BYTES, PIN_GRACE, SILENCE_MAX,
@@ -52,7 +51,6 @@ use crate::snapshot::transfer::stream::{Incoming, beside};
 use crate::snapshot::{Manifest, Pin, ReadError, Reader, SnapshotId, SnapshotStore};
 use crate::task::race::within;
 use crate::transport::manager::ServeSnapshots;
-use crate::transport::wire::VERSION;
 
 /// The limits of a snapshot service.
 #[derive(Clone, Copy, Debug)]
@@ -212,25 +210,9 @@ impl<D: Disk> SnapshotService<D> {
     pub async fn serve<E, R, W>(
         self: Rc<Self>,
         env: E,
-        stream: (R, W),
-        early: BytesMut,
-        from: String,
-    ) where
-        E: Env<Disk = D>,
-        R: StreamReader,
-        W: StreamWriter,
-    {
-        self.serve_peer(env, stream, early, (from, VERSION)).await;
-    }
-
-    /// Serves a peer with the given peer protocol version, using a manifest format that this
-    /// version can read.
-    async fn serve_peer<E, R, W>(
-        self: Rc<Self>,
-        env: E,
         (reader, mut writer): (R, W),
         early: BytesMut,
-        (from, protocol): (String, u8),
+        from: String,
     ) where
         E: Env<Disk = D>,
         R: StreamReader,
@@ -255,8 +237,7 @@ impl<D: Disk> SnapshotService<D> {
         let mut held = None;
         let reason = {
             let receiving = pin!(requests.receive(&mut incoming));
-            let answering =
-                pin!(self.answer_all(&env, protocol, &requests, &mut writer, &mut held));
+            let answering = pin!(self.answer_all(&env, &requests, &mut writer, &mut held));
             match select(receiving, answering).await {
                 Either::Left((end, _)) => end.to_string(),
                 Either::Right((reason, _)) => reason,
@@ -273,7 +254,6 @@ impl<D: Disk> SnapshotService<D> {
     async fn answer_all<E, W>(
         self: &Rc<Self>,
         env: &E,
-        protocol: u8,
         requests: &Requests,
         writer: &mut W,
         held: &mut Option<Rc<Held<D>>>,
@@ -290,7 +270,7 @@ impl<D: Disk> SnapshotService<D> {
                 && let Some(request) = requests.pop()
             {
                 match self.hold(env, request.snapshot, held).await {
-                    Ok(held) => reads.push_back(Box::pin(self.read(held, request, protocol))),
+                    Ok(held) => reads.push_back(Box::pin(self.read(held, request))),
                     Err(status) => {
                         let without = Answer::without(request.part, status);
                         reads.push_back(Box::pin(async move { (without, Bytes::new()) }));
@@ -360,16 +340,13 @@ impl<D: Disk> SnapshotService<D> {
     }
 
     /// Reads the requested part and builds the response.
-    async fn read(&self, held: Rc<Held<D>>, request: Request, protocol: u8) -> Outgoing {
+    async fn read(&self, held: Rc<Held<D>>, request: Request) -> Outgoing {
         let part = request.part;
         let number = match part {
             Part::Manifest => {
                 // The log id only applies to this core's files and means nothing to the peer.
                 let (manifest, log_id) = (held.reader.manifest(), [0; 16]);
-                let body = Bytes::from(match protocol < IDENTITY_SINCE {
-                    true => manifest.encode_without_cluster(&log_id),
-                    false => manifest.encode(&log_id),
-                });
+                let body = Bytes::from(manifest.encode(&log_id));
                 return (Answer::with_body(part, &body, crc32fast::hash(&body)), body);
             }
             Part::Chunk(number) => number,
@@ -528,8 +505,8 @@ where
         env: E,
         stream: (E::Reader, E::Writer),
         received: BytesMut,
-        peer: (String, u8),
+        peer: String,
     ) {
-        self.serve_peer(env, stream, received, peer).await;
+        SnapshotService::serve(self, env, stream, received, peer).await;
     }
 }

@@ -9,7 +9,6 @@ use futures_util::future::{join, select};
 use super::state::{ConnectionManager, Purpose};
 use super::warnings::Cause;
 use crate::env::{Env, Listener, StreamReader, StreamWriter};
-use crate::identity::IDENTITY_SINCE;
 use crate::limits::DIAL_PAUSE_MAX;
 use crate::transport::connection::PeerCore;
 use crate::transport::handshake::{DialError, read_greeting, read_member_table, write};
@@ -18,14 +17,14 @@ use crate::transport::wire::{Frame, Hello, HelloReply, OutBuf, RefuseReason, VER
 
 /// Serves snapshots to peers on request.
 pub(crate) trait ServeSnapshots<E: Env>: 'static {
-    /// Serves requests until the connection ends. `peer` is the peer's name and protocol version.
+    /// Serves requests until the connection ends. `peer` is the peer's name.
     /// `received` holds bytes that arrived with the handshake.
     fn serve(
         self: Rc<Self>,
         env: E,
         stream: (E::Reader, E::Writer),
         received: BytesMut,
-        peer: (String, u8),
+        peer: String,
     ) -> impl Future<Output = ()>;
 }
 
@@ -131,7 +130,7 @@ async fn greet<E: Env>(
         Err(DialError::Client(received)) => {
             return clients.serve(env, (reader, writer), received).await;
         }
-        Err(DialError::Wire(error @ WireError::Version { .. })) => {
+        Err(DialError::Wire(error @ (WireError::Version { .. } | WireError::Outdated(_)))) => {
             // The peer's protocol version is unsupported. The rejection's header shows this node's
             // version, which the peer may be able to use instead.
             let why = (RefuseReason::Version, error.to_string());
@@ -208,7 +207,7 @@ async fn greet<E: Env>(
     }
     if let Some(service) = service {
         let peer = PeerCore { node: hello.node, core: hello.core }.to_string();
-        let serving = pin!(service.serve(env, (reader, writer), received, (peer, hello.protocol)));
+        let serving = pin!(service.serve(env, (reader, writer), received, peer));
         // Stop serving snapshots when the core closes its peer connections.
         select(serving, pin!(manager.closing.cancelled())).await;
         return;
@@ -244,10 +243,8 @@ async fn read_claim<E: Env>(
     received: BytesMut,
 ) {
     let (own, cluster) = (&manager.own, &manager.endpoint.cluster);
-    let is_foreign = cluster.identity.get().is_some_and(|ours| match from.identity {
-        Some(theirs) => theirs.uuid != ours.uuid,
-        None => from.protocol < IDENTITY_SINCE,
-    });
+    let identities = cluster.identity.get().zip(from.identity);
+    let is_foreign = identities.is_some_and(|(ours, theirs)| ours.uuid != theirs.uuid);
     if !is_foreign || from.cluster_id != own.cluster_id || from.shards != own.shards {
         return;
     }

@@ -18,7 +18,7 @@ use crate::transport::connection::PeerCore;
 use crate::transport::handshake::{DialError, read_frame, read_member_table, write};
 use crate::transport::manager::state::{ConnectionManager, Peer, Purpose};
 use crate::transport::wire::{
-    Fingerprint, Frame, Hello, HelloReply, OutBuf, RefuseReason, VERSION,
+    Fingerprint, Frame, Hello, HelloReply, OutBuf, RefuseReason, VERSION, WireError,
 };
 use crate::{CoreId, NodeId, ShardId};
 
@@ -147,7 +147,7 @@ async fn dial<E: Env>(
 pub(crate) fn report(peer: &impl fmt::Display, error: &DialError, reported: &mut String) {
     let text = error.to_string();
     if *reported != text {
-        if matches!(error, DialError::Refused { .. }) {
+        if matches!(error, DialError::Refused { .. } | DialError::Wire(WireError::Outdated(_))) {
             crate::log_error!("cannot join {peer}: {text}");
         } else {
             tracing::info!("cannot reach {peer} yet: {text}");

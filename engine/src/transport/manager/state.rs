@@ -10,18 +10,17 @@ use coracle_wal::Notifier;
 
 use super::warnings::Warnings;
 use crate::env::{Env, StreamReader};
-use crate::identity::{self, ClusterIdentity, Comparison, IDENTITY_SINCE};
+use crate::identity::{self, ClusterIdentity, Comparison};
 use crate::limits::{
     REFUSALS_REMEMBERED_MAX, ROUND_TRIPS_MIN, ROUND_TRIPS_WANTED, SILENCE_TIMEOUTS,
 };
 use crate::task::cancel::Cancel;
 use crate::transport::connection::{self, Endpoint, PeerConnection, PeerCore};
 use crate::transport::handshake::DialError;
-use crate::transport::members::{FLOOR_VERSION, Floor, Greeting, Observed};
+use crate::transport::members::{Floor, Greeting, Observed};
 use crate::transport::snapshot_dial::{self, ConnectError};
 use crate::transport::wire::{
     EncodeError, Fingerprint, Hello, HelloReply, OutBuf, Property, RefuseReason, VERSION,
-    VERSION_MIN,
 };
 use crate::{CoreId, NodeId, ShardId};
 
@@ -63,8 +62,7 @@ pub(super) struct Peer {
     pub(super) meet: Notifier,
     /// Set when the member is removed, which ends the tasks that dial it.
     pub(super) gone: Cell<bool>,
-    /// Whether the member has reported the same cluster identity, or uses a protocol version
-    /// without identities.
+    /// Whether the member has reported the same cluster identity.
     pub(super) agrees: Cell<bool>,
     acceptance: Cell<Acceptance>,
 }
@@ -183,8 +181,7 @@ impl ConnectionManager {
         }
         // A node without a cluster does not know the members yet, so it accepts an unknown peer
         // that has a cluster and can supply them.
-        let may_teach = self.endpoint.cluster.identity.get().is_none()
-            && (hello.identity.is_some() || hello.protocol < IDENTITY_SINCE);
+        let may_teach = self.endpoint.cluster.identity.get().is_none() && hello.identity.is_some();
         if !may_teach && !self.peers.borrow().contains_key(&hello.node) {
             return Some(self.stranger(hello.node));
         }
@@ -208,15 +205,6 @@ impl ConnectionManager {
     /// reason to reject it, if any.
     fn other_cluster(&self, hello: &Hello, purpose: Purpose) -> Option<(RefuseReason, String)> {
         let ours = self.endpoint.cluster.identity.get();
-        if hello.protocol < IDENTITY_SINCE {
-            let uuid = ours.filter(|ours| ours.settled)?.uuid;
-            let text = format!(
-                "node {} can't tell whether it belongs to this cluster ({uuid}): it runs an older \
-                 version of Coracle than all members; upgrade it",
-                hello.node
-            );
-            return Some((RefuseReason::Version, text));
-        }
         match identity::compare(ours, hello.identity) {
             Comparison::Same => None,
             Comparison::Foreign => {
@@ -317,12 +305,11 @@ impl ConnectionManager {
         self.endpoint.cluster.publish_floor(); // it may have been raised during the handshake
         let ours = self.endpoint.cluster.identity.get();
         let same = identity::compare(ours, hello.identity) == Comparison::Same;
-        let agrees = same || hello.protocol < IDENTITY_SINCE && ours.is_some();
         if let Some(peer) = self.peers.borrow().get(&hello.node) {
             // Keep repeating the handshake until all members have committed the same version as
             // this node.
             let floor = self.endpoint.cluster.floor();
-            peer.agrees.set(agrees && floor.complete() == floor.committed());
+            peer.agrees.set(same && floor.complete() == floor.committed());
         }
         self.endpoint.cluster.hear_identity(hello);
         let table = self.endpoint.cluster.member_table.borrow();
@@ -512,10 +499,7 @@ impl ConnectionManager {
 impl ConnectionManager {
     /// Returns the oldest protocol version that this node accepts.
     pub(super) fn version_min(&self) -> u8 {
-        match self.endpoint.cluster.floor().committed() {
-            Floor::BASE => VERSION_MIN,
-            committed => committed,
-        }
+        self.endpoint.cluster.floor().committed()
     }
 
     /// Closes connections to peers that are now too old, and repeats the handshake with all members
@@ -553,7 +537,7 @@ impl ConnectionManager {
     /// can no longer fall back to an older one.
     pub(super) fn explain_refusal(&self, reason: RefuseReason, text: String) -> String {
         let version_min = self.version_min();
-        if reason != RefuseReason::Version || version_min < FLOOR_VERSION {
+        if reason != RefuseReason::Version {
             return text;
         }
         format!(

@@ -16,7 +16,6 @@
 //! |---|---|
 //! | a node with an identity lists this node as a member | adopts the identity: this node lost its data or is joining |
 //! | the same, while that cluster is being founded | takes part in the founding, unless it is the only initial voter, in which case it lost its data |
-//! | a node with protocol version 5, which has no identities | generates a provisional identity ([`identity`](crate::identity)) |
 //! | all nodes in the startup configuration are blank too | the initial voter with the lowest id founds the cluster |
 //! | no contact, and no other node is configured | depends on [`Alone`] |
 //!
@@ -39,7 +38,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::NodeId;
-use crate::identity::{ClusterIdentity, ClusterUuid, Comparison, IDENTITY_SINCE, Phase, compare};
+use crate::identity::{ClusterIdentity, ClusterUuid, Comparison, Phase, compare};
 use crate::transport::members::upgrade::{Greeting, Greetings};
 use crate::transport::members::{
     Fence, MemberList, MemberRecord, MemberTable, MemberTableError, StartHistory, Starts,
@@ -268,20 +267,12 @@ impl MembershipService {
         self.knowledge = knowledge;
     }
 
-    /// Processes another node's cluster identity and its member table, if included. `random`
-    /// returns 128 random bits.
-    pub fn hear(
-        &mut self,
-        now: Duration,
-        (from, protocol): (NodeId, u8),
-        list: MemberList,
-        random: impl FnOnce() -> u128,
-    ) {
+    /// Processes another node's cluster identity and its member table, if included.
+    pub fn hear(&mut self, now: Duration, (from, protocol): (NodeId, u8), list: MemberList) {
         self.greetings.note_protocol(from, protocol, self.knowledge.member_table());
         match self.knowledge.identity {
-            None => self.find_cluster(now, (from, protocol), list, random),
+            None => self.find_cluster(now, from, list),
             Some(own) => {
-                let old = protocol < IDENTITY_SINCE;
                 match (compare(Some(own), list.identity), list.identity) {
                     (Comparison::Same, theirs) => {
                         self.agreeing.insert(from);
@@ -303,7 +294,6 @@ impl MembershipService {
                         }
                         self.knowledge.identity = Some(agreed);
                     }
-                    (Comparison::Unsettled, None) if old && !own.settled => {}
                     (Comparison::Unsettled, _) => return,
                 }
                 self.merge_table(from, list.records);
@@ -405,43 +395,21 @@ impl MembershipService {
     }
 
     /// Processes another node's report while this node has no identity.
-    fn find_cluster(
-        &mut self,
-        now: Duration,
-        (from, protocol): (NodeId, u8),
-        list: MemberList,
-        random: impl FnOnce() -> u128,
-    ) {
-        let own = self.start.own.id;
-        let votes_first = self.knowledge.voters.contains(&own);
-        let identity = match list.identity {
-            Some(theirs) => {
-                let known = list.records.iter().find(|record| record.id == own);
-                if known.is_none_or(|record| record.removed) {
-                    return; // the sender sent no table, or does not list this node as a member
-                }
-                // A node that is the only initial voter always founds the cluster itself. If it
-                // learns the cluster's identity from another node, it must have lost its data.
-                let lost = self.knowledge.voters == [own];
-                ClusterIdentity { phase: if lost { Phase::Formed } else { theirs.phase }, ..theirs }
-            }
-            None if protocol >= IDENTITY_SINCE => {
-                self.blank.insert(from, now);
-                return;
-            }
-            // Wait for the sender's member table. Without it, this node would consider itself the
-            // only member.
-            None if list.records.is_empty() && !self.is_member(from) => return,
-            // The sender is too old to have a cluster identity, so generate a provisional one. The
-            // `Founding` phase lets each replica ask the other voters whether the cluster is new,
-            // which is possible only if this node is one of several initial voters.
-            None => {
-                let asks = votes_first && self.knowledge.voters.len() > 1;
-                let phase = if asks { Phase::Founding } else { Phase::Formed };
-                ClusterIdentity { uuid: ClusterUuid::from_random(random()), phase, settled: false }
-            }
+    fn find_cluster(&mut self, now: Duration, from: NodeId, list: MemberList) {
+        let Some(theirs) = list.identity else {
+            self.blank.insert(from, now);
+            return;
         };
-        self.knowledge.identity = Some(identity);
+        let own = self.start.own.id;
+        let known = list.records.iter().find(|record| record.id == own);
+        if known.is_none_or(|record| record.removed) {
+            return; // the sender sent no table, or does not list this node as a member
+        }
+        // A node that is the only initial voter always founds the cluster itself. If it learns the
+        // cluster's identity from another node, it must have lost its data.
+        let has_lost_data = self.knowledge.voters == [own];
+        let phase = if has_lost_data { Phase::Formed } else { theirs.phase };
+        self.knowledge.identity = Some(ClusterIdentity { phase, ..theirs });
         self.merge_table(from, list.records);
     }
 

@@ -13,10 +13,11 @@
 //! A handshake counts for the middle column only together with that member's table, which may list
 //! members that this node has missed.
 //!
-//! A node that joins later or has lost its disk starts without a floor. It opens no connection to
-//! a node that has completed a version until it has committed that version too.
+//! A node that joins later or has lost its disk starts with the lowest floor. It opens no connection
+//! to a node that has completed a version until it has committed that version too.
 //!
-//! The floor rises up to [`VERSION`], so a release raises it by changing that constant.
+//! The floor rises from [`VERSION_MIN`] to [`VERSION`], so a release raises it by changing that
+//! constant. The lowest floor needs no agreement, because no node with an older protocol can connect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,25 +25,7 @@ use crate::NodeId;
 use crate::identity::ClusterUuid;
 use crate::limits::MEMBER_RECORDS_MAX;
 use crate::transport::members::MemberTable;
-use crate::transport::version::VERSION;
-
-/// The peer protocol version that a node requires of its peers once its [`UpgradeStage`] is
-/// `Committed`. Later upgrades raise the requirement further.
-pub const FLOOR_VERSION: u8 = 7;
-
-/// A node's progress in dropping compatibility with releases older than [`FLOOR_VERSION`]. It never
-/// decreases.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
-pub enum UpgradeStage {
-    /// The node accepts older peers, and an older program can open its data directory.
-    #[default]
-    Reversible,
-    /// The node rejects older peers, and older programs refuse to open its data directory.
-    Committed,
-    /// All members have reached `Committed`, so new kinds of entries and snapshots may be written.
-    Complete,
-}
+use crate::transport::version::{VERSION, VERSION_MIN};
 
 /// A node's progress in dropping compatibility with older releases, as two peer protocol versions.
 /// Neither ever decreases.
@@ -53,17 +36,14 @@ pub struct Floor {
 }
 
 impl Floor {
-    /// The version that stands for a step that was never taken. It locks out no release.
-    pub const BASE: u8 = FLOOR_VERSION - 1;
-
     /// The floor of a cluster that has finished its upgrade to this release.
     pub const NEWEST: Self = Self { committed: VERSION, complete: VERSION };
 
-    /// Creates a floor, limited to the versions that this release knows. A complete version also
+    /// Creates a floor, limited to the versions that this release supports. A complete version also
     /// counts as committed.
     #[must_use]
     pub fn new(committed: u8, complete: u8) -> Self {
-        let complete = complete.clamp(Self::BASE, VERSION);
+        let complete = complete.clamp(VERSION_MIN, VERSION);
         Self { committed: committed.clamp(complete, VERSION), complete }
     }
 
@@ -81,17 +61,6 @@ impl Floor {
         self.complete
     }
 
-    /// Returns the stage of the upgrade to [`FLOOR_VERSION`].
-    pub(crate) fn stage(self) -> UpgradeStage {
-        if self.complete >= FLOOR_VERSION {
-            UpgradeStage::Complete
-        } else if self.committed >= FLOOR_VERSION {
-            UpgradeStage::Committed
-        } else {
-            UpgradeStage::Reversible
-        }
-    }
-
     pub(super) fn raised_to(self, other: Self) -> Self {
         Self::new(self.committed.max(other.committed), self.complete.max(other.complete))
     }
@@ -99,17 +68,7 @@ impl Floor {
 
 impl Default for Floor {
     fn default() -> Self {
-        Self { committed: Self::BASE, complete: Self::BASE }
-    }
-}
-
-impl From<UpgradeStage> for Floor {
-    fn from(stage: UpgradeStage) -> Self {
-        match stage {
-            UpgradeStage::Reversible => Self::default(),
-            UpgradeStage::Committed => Self::new(FLOOR_VERSION, Self::BASE),
-            UpgradeStage::Complete => Self::new(FLOOR_VERSION, FLOOR_VERSION),
-        }
+        Self { committed: VERSION_MIN, complete: VERSION_MIN }
     }
 }
 

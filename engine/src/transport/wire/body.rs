@@ -24,10 +24,6 @@ const APPEND_FIXED_BYTES: usize = 40;
 /// Length of one table row in an append's body.
 const ENTRY_LINE_BYTES: usize = 16;
 
-/// The first protocol version in which vote requests and replies carry a random id of the election
-/// attempt.
-pub(crate) const CANDIDACY_SINCE: u8 = 6;
-
 const ACCEPTED: u8 = 0;
 const REJECTED: u8 = 1;
 
@@ -65,7 +61,7 @@ pub(crate) fn kind_of(message: &Message) -> FrameKind {
 }
 
 /// Writes a message except for the payloads of an append, which follow it.
-pub(crate) fn encode_fixed(version: u8, message: &Message, out: &mut BytesMut) {
+pub(crate) fn encode_fixed(message: &Message, out: &mut BytesMut) {
     match message {
         Message::PreVote(m) => {
             encode_question(m.term, m.last_index, m.last_term, out);
@@ -75,10 +71,8 @@ pub(crate) fn encode_fixed(version: u8, message: &Message, out: &mut BytesMut) {
             encode_question(m.term, m.last_index, m.last_term, out);
             out.put_u8(u8::from(m.transfer));
             encode_mark(m.committed, out);
-            if version >= CANDIDACY_SINCE {
-                encode_candidacy(m.candidacy, out);
-                out.put_u8(u8::from(m.early));
-            }
+            encode_candidacy(m.candidacy, out);
+            out.put_u8(u8::from(m.early));
         }
         Message::PreVoteReply(m) => {
             encode_answer(m.term, m.granted, out);
@@ -87,9 +81,7 @@ pub(crate) fn encode_fixed(version: u8, message: &Message, out: &mut BytesMut) {
         Message::VoteReply(m) => {
             encode_answer(m.term, m.granted, out);
             encode_mark(m.committed, out);
-            if version >= CANDIDACY_SINCE {
-                encode_candidacy(m.candidacy, out);
-            }
+            encode_candidacy(m.candidacy, out);
         }
         Message::Append(m) => encode_append(m, out),
         Message::AppendReply(m) => encode_append_reply(m, out),
@@ -158,10 +150,7 @@ fn encode_candidacy(candidacy: Option<NonZeroU64>, out: &mut BytesMut) {
     out.put_u64_le(candidacy.map_or(0, NonZeroU64::get));
 }
 
-fn decode_candidacy(version: u8, body: &mut Bytes) -> Result<Option<NonZeroU64>, Problem> {
-    if version < CANDIDACY_SINCE {
-        return Ok(None);
-    }
+fn decode_candidacy(body: &mut Bytes) -> Result<Option<NonZeroU64>, Problem> {
     get_u64(body).map(NonZeroU64::new)
 }
 
@@ -230,11 +219,7 @@ fn encode_voting_status(status: VotingStatus, out: &mut BytesMut) {
 }
 
 /// Decodes the body of a Raft frame. Returns `None` if `kind` is not a Raft message.
-pub(crate) fn decode(
-    version: u8,
-    kind: FrameKind,
-    mut body: Bytes,
-) -> Result<Option<Message>, Problem> {
+pub(crate) fn decode(kind: FrameKind, mut body: Bytes) -> Result<Option<Message>, Problem> {
     let b = &mut body;
     let message = match kind {
         FrameKind::Hello
@@ -259,8 +244,8 @@ pub(crate) fn decode(
             let (term, last_index, last_term) = decode_question(b)?;
             let transfer = decode_bool(b)?;
             let committed = decode_mark(b)?;
-            let candidacy = decode_candidacy(version, b)?;
-            let early = version >= CANDIDACY_SINCE && decode_bool(b)?;
+            let candidacy = decode_candidacy(b)?;
+            let early = decode_bool(b)?;
             let vote = Vote { term, last_index, last_term, transfer, committed, candidacy, early };
             Message::Vote(vote)
         }
@@ -270,7 +255,7 @@ pub(crate) fn decode(
         }
         FrameKind::VoteReply => {
             let (term, granted) = decode_answer(b)?;
-            let (committed, candidacy) = (decode_mark(b)?, decode_candidacy(version, b)?);
+            let (committed, candidacy) = (decode_mark(b)?, decode_candidacy(b)?);
             Message::VoteReply(VoteReply { term, granted, committed, candidacy })
         }
         FrameKind::Append => Message::Append(decode_append(b)?),

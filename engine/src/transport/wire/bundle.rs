@@ -20,15 +20,10 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::collections::payloads::Payloads;
 use crate::limits::{PAYLOAD_BYTES_MAX, RUN_COST_BYTES_MAX, SUMMED_RUN_BYTES_MIN, TERM_MAX};
 use crate::raft::{Append, EntryKind, EntryRun, Envelope, Message, Runs};
+use crate::transport::version::VERSION_MIN;
 use crate::transport::wire::body::{self, Problem, begun_term, get_u8, get_u32, get_u64};
 use crate::transport::wire::header::FrameKind;
 use crate::{LogIndex, ShardId, Term};
-
-/// The first protocol version with bundles: frames that carry the messages of many shards.
-pub(crate) const BUNDLES_SINCE: u8 = 7;
-
-/// The first protocol version with shared acknowledgements, and with read index replies in bundles.
-pub(crate) const ACKS_SINCE: u8 = 8;
 
 pub(super) const NUMBERS: u8 = 12;
 pub(super) const ACK: u8 = 13;
@@ -76,20 +71,20 @@ impl Bundle {
             .filter_map(|item| if let Item::Ack(it) = item { Some(it.clone()) } else { None })
     }
 
-    pub(super) fn decode(version: u8, frame: &Bytes) -> Result<Self, Problem> {
+    pub(super) fn decode(frame: &Bytes) -> Result<Self, Problem> {
         let (mut items, rest) =
             (Vec::with_capacity((frame.len() / 256).clamp(1, 32)), &mut &frame[..]);
         let mut numbers = 0..0;
         loop {
             match (get_u8(rest)?, get_u32(rest)?) {
-                (NUMBERS, 0) if version >= ACKS_SINCE => numbers = get_u64(rest)?..u64::MAX,
-                (ACK, count) if version >= ACKS_SINCE => {
+                (NUMBERS, 0) => numbers = get_u64(rest)?..u64::MAX,
+                (ACK, count) => {
                     let first = get_u64(rest)?;
                     items.push(Item::Ack(first..first.saturating_add(count.into())));
                 }
                 (kind, shard) => {
                     let mut runs = Runs::new();
-                    let message = decode_message(version, kind, frame, rest, &mut runs)?;
+                    let message = decode_message(kind, frame, rest, &mut runs)?;
                     if message.term().0 > TERM_MAX {
                         return Err(Problem::TERM);
                     }
@@ -130,35 +125,31 @@ impl Bundle {
 
 #[inline]
 fn decode_message(
-    version: u8,
     kind: u8,
     frame: &Bytes,
     rest: &mut &[u8],
     runs: &mut Runs,
 ) -> Result<Message, Problem> {
-    Ok(match FrameKind::from_number(kind, version) {
+    Ok(match FrameKind::from_number(kind, VERSION_MIN) {
         Some(FrameKind::Append) => Message::Append(decode_append(frame, rest, runs)?),
         Some(FrameKind::AppendReply) => Message::AppendReply(body::decode_append_reply(rest)?),
         Some(FrameKind::Heartbeat) => Message::Heartbeat(body::decode_heartbeat(rest)?),
         Some(FrameKind::HeartbeatReply) => {
             Message::HeartbeatReply(body::decode_heartbeat_reply(rest)?)
         }
-        Some(FrameKind::ReadIndexReply) if version >= ACKS_SINCE => {
-            Message::ReadIndexReply(body::decode_read_reply(rest)?)
-        }
+        Some(FrameKind::ReadIndexReply) => Message::ReadIndexReply(body::decode_read_reply(rest)?),
         _ => return Err(Problem("this type of message is not sent in bundles")),
     })
 }
 
 /// Returns true for the frequent messages, which are sent in bundles.
 #[inline]
-pub(super) fn carries(version: u8, message: &Message) -> bool {
+pub(super) fn carries(message: &Message) -> bool {
     use Message::{Append, AppendReply, Heartbeat, HeartbeatReply, ReadIndexReply};
-    match message {
-        Append(_) | AppendReply(_) | Heartbeat(_) | HeartbeatReply(_) => version >= BUNDLES_SINCE,
-        ReadIndexReply(_) => version >= ACKS_SINCE,
-        _ => false,
-    }
+    matches!(
+        message,
+        Append(_) | AppendReply(_) | Heartbeat(_) | HeartbeatReply(_) | ReadIndexReply(_)
+    )
 }
 
 /// Encodes an item of type [`NUMBERS`] or [`ACK`].
@@ -194,7 +185,7 @@ pub(super) fn encode_head(
     }
     let Message::Append(append) = message else {
         out.extend_from_slice(&head[..MESSAGE_HEAD_BYTES]);
-        return body::encode_fixed(BUNDLES_SINCE, message, out);
+        return body::encode_fixed(message, out);
     };
     debug_assert!(append.entries.is_empty(), "the entries are in the runs");
     for number in [append.term.0, append.prev_index.0, append.prev_term.0, append.commit.0] {
@@ -269,8 +260,8 @@ mod tests {
         vec![run, Message::AppendReply(reply).into(), Message::Heartbeat(heartbeat).into()]
     }
 
-    fn encode(version: u8, envelopes: &[Envelope]) -> Vec<u8> {
-        let (mut out, mut pieces) = (OutBuf::speaking(version), Vec::new());
+    fn encode(envelopes: &[Envelope]) -> Vec<u8> {
+        let (mut out, mut pieces) = (OutBuf::speaking(VERSION_MIN), Vec::new());
         for (Envelope { message, runs }, shard) in envelopes.iter().zip(1..) {
             out.push_with_runs(ShardId(shard), message, runs).unwrap();
         }
@@ -297,7 +288,7 @@ mod tests {
     }
 
     fn encode_items(items: &[Item]) -> Vec<u8> {
-        let (mut out, mut pieces) = (OutBuf::speaking(ACKS_SINCE), Vec::new());
+        let (mut out, mut pieces) = (OutBuf::speaking(VERSION_MIN), Vec::new());
         for item in items {
             match item {
                 Item::Message(shard, it, number) => {
@@ -318,8 +309,8 @@ mod tests {
 
     #[test]
     fn a_bundle_matches_the_golden_file() {
-        let text = hex(&encode(BUNDLES_SINCE, &frequent()));
-        assert_eq!(text, include_str!("../../../testdata/wire/v7-bundle.txt"));
+        let text = hex(&encode(&frequent()));
+        assert_eq!(text, include_str!("../../../testdata/wire/v9-bundle.txt"));
     }
 
     #[test]
@@ -328,7 +319,7 @@ mod tests {
         let text = hex(&encode_items(
             &[&appends[..], &[Item::Ack(0x70..0x72), Item::Ack(0x72..0x73)]].concat(),
         ));
-        assert_eq!(text, include_str!("../../../testdata/wire/v8-bundle.txt"));
+        assert_eq!(text, include_str!("../../../testdata/wire/v9-acks.txt"));
     }
 
     #[test]
@@ -363,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_arrive_in_order_and_older_peers_get_no_bundles() {
+    fn messages_arrive_in_order() {
         let mut envelopes = frequent();
         envelopes.push(Message::TimeoutNow(TimeoutNow { term: TERM }).into());
         envelopes.push(append(Bytes::from(vec![1; GATHER_BYTES_MIN]).into()));
@@ -373,22 +364,18 @@ mod tests {
             (ShardId(shard), envelope.message)
         };
         let expected: Vec<_> = envelopes.iter().cloned().zip(1..).map(unpack).collect();
-        for (version, bundles_expected) in [(BUNDLES_SINCE - 1, 0), (BUNDLES_SINCE, 4)] {
-            let mut received = BytesMut::from(&encode(version, &envelopes)[..]);
-            let (mut decoder, mut messages, mut bundles) = (FrameDecoder::new(), Vec::new(), 0);
-            while let Some(frame) = decoder.decode_any(&mut received).unwrap() {
-                match frame {
-                    AnyFrame::Basic(Frame::Raft { shard, message }) => {
-                        messages.push((shard, message))
-                    }
-                    AnyFrame::Bundle(bundle) => {
-                        messages.extend(bundle.into_messages());
-                        bundles += 1;
-                    }
-                    other => panic!("{other:?}"),
+        let mut received = BytesMut::from(&encode(&envelopes)[..]);
+        let (mut decoder, mut messages, mut bundles) = (FrameDecoder::new(), Vec::new(), 0);
+        while let Some(frame) = decoder.decode_any(&mut received).unwrap() {
+            match frame {
+                AnyFrame::Basic(Frame::Raft { shard, message }) => messages.push((shard, message)),
+                AnyFrame::Bundle(bundle) => {
+                    messages.extend(bundle.into_messages());
+                    bundles += 1;
                 }
+                other => panic!("{other:?}"),
             }
-            assert_eq!((bundles, &messages), (bundles_expected, &expected));
         }
+        assert_eq!((bundles, &messages), (4, &expected));
     }
 }

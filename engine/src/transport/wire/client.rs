@@ -33,8 +33,6 @@ use crate::{CoreId, LogIndex, NodeId, ShardId, Term};
 
 pub(crate) const MAGIC: [u8; 2] = [0xC0, 0xAF];
 const VERSION: u8 = 1;
-/// The peer protocol version whose member encoding a [`Description`] uses.
-const MEMBERS_VERSION: u8 = 6;
 /// Maximum length of a body's fields, excluding its payload or reply.
 const FIELDS_BYTES_MAX: usize = 16;
 
@@ -304,7 +302,7 @@ impl Description {
         out.put_u16_le(self.cores);
         out.put_u32_le(self.shards);
         out.put_u64_le(micros(self.election_timeout));
-        members::encode(MEMBERS_VERSION, self.members.identity, self.members.records.iter(), out);
+        members::encode(self.members.identity, self.members.records.iter(), out);
     }
 
     fn decode(mut body: Bytes) -> Result<Self, Problem> {
@@ -315,7 +313,7 @@ impl Description {
         if core.0 >= cores || election_timeout.is_zero() {
             return Err(Problem("no election timeout, or a core beyond the core count"));
         }
-        let members = members::decode(MEMBERS_VERSION, body)?;
+        let members = members::decode(body)?;
         Ok(Self { node, core, cores, shards, election_timeout, members })
     }
 }

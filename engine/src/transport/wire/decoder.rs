@@ -3,7 +3,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::raft::Message;
-use crate::transport::members::{Floor, MemberList, UpgradeStage};
+use crate::transport::members::{Floor, MemberList};
 use crate::transport::wire::announcement::LeaderAnnouncement;
 use crate::transport::wire::body::{self, Problem};
 use crate::transport::wire::bundle::Bundle;
@@ -87,7 +87,7 @@ pub struct FrameDecoder {
     header: Option<Header>,
     /// The memory headroom and the reserves in the latest node heartbeat.
     room: (Option<u64>, Reserves),
-    floor: Floor,
+    floor: Option<Floor>,
     fingerprint: Fingerprint,
 }
 
@@ -194,16 +194,10 @@ impl FrameDecoder {
         self.room.1
     }
 
-    /// Returns the sender's upgrade stage, if the last frame was a handshake.
-    #[must_use]
-    pub fn stage(&self) -> UpgradeStage {
-        self.floor.stage()
-    }
-
     /// Returns the sender's version floor, if the last frame was a handshake.
     #[must_use]
     pub fn floor(&self) -> Floor {
-        self.floor
+        self.floor.unwrap_or_default()
     }
 
     /// Returns the fingerprint in the last greeting.
@@ -258,13 +252,11 @@ fn decode_body(
         FrameKind::SnapshotHelloReply => {
             hello::decode_reply(version, body).map(Frame::SnapshotHelloReply)
         }
-        FrameKind::Members => members::decode(version, body).map(Frame::Members),
-        FrameKind::NodeHeartbeat => {
-            NodeHeartbeat::decode(version, body).map(|(heartbeat, reported)| {
-                *room = reported;
-                NodeHeartbeatFrame(heartbeat)
-            })
-        }
+        FrameKind::Members => members::decode(body).map(Frame::Members),
+        FrameKind::NodeHeartbeat => NodeHeartbeat::decode(body).map(|(heartbeat, reported)| {
+            *room = reported;
+            NodeHeartbeatFrame(heartbeat)
+        }),
         FrameKind::LeaderQuery => return leaders::decode_query(body).map(AnyFrame::LeaderQuery),
         FrameKind::LeaderReport => return LeaderReport::decode(body).map(AnyFrame::LeaderReport),
         FrameKind::LeaderAnnouncement => {
@@ -273,8 +265,8 @@ fn decode_body(
         FrameKind::MachineNotes => return machines::decode(body).map(AnyFrame::MachineNotes),
         FrameKind::ClockQuery => return ClockQuery::decode(body).map(AnyFrame::ClockQuery),
         FrameKind::ClockReply => return ClockReply::decode(body).map(AnyFrame::ClockReply),
-        FrameKind::Bundle => return Bundle::decode(version, &body).map(AnyFrame::Bundle),
-        _ => match body::decode(version, kind, body)? {
+        FrameKind::Bundle => return Bundle::decode(&body).map(AnyFrame::Bundle),
+        _ => match body::decode(kind, body)? {
             Some(message) => Ok(Frame::Raft { shard, message }),
             None => Err(Problem("not a Raft message")),
         },

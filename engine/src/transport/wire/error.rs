@@ -23,6 +23,12 @@ pub enum WireError {
         /// The expected version.
         expected: u8,
     },
+    /// The peer uses this protocol version, which is no longer supported.
+    #[error(
+        "the peer runs a release before Coracle 0.4 (protocol {0}); upgrade all nodes to 0.4 \
+         first, or stop all nodes and upgrade them together"
+    )]
+    Outdated(u8),
     /// The header was corrupted in transit.
     #[error("damaged frame header: checksum {found:08x}, computed {computed:08x}")]
     HeaderChecksum {

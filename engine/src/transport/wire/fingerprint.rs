@@ -5,9 +5,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::limits::FINGERPRINT_PROPERTIES_MAX;
 use crate::transport::wire::body::{Problem, get_u32};
 
-/// The first protocol version whose greetings have a fingerprint.
-const FINGERPRINTS_SINCE: u8 = 9;
-
 /// The name of the property that lists the fixed shards whose clients could set timers.
 pub(crate) const CLIENT_TIMERS_PROPERTY: &str = "the timers of clients in";
 
@@ -48,17 +45,17 @@ impl Fingerprint {
         })
     }
 
-    pub(super) fn encode(&self, version: u8, out: &mut BytesMut) {
-        for (name, value) in self.0.iter().filter(|_| version >= FINGERPRINTS_SINCE) {
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        for (name, value) in &self.0 {
             out.put_u32_le(*name);
             out.put_u32_le(*value);
         }
     }
 
     /// Consumes the fingerprint at the end of a greeting.
-    pub(super) fn decode(version: u8, rest: &mut Bytes) -> Result<Self, Problem> {
+    pub(super) fn decode(rest: &mut Bytes) -> Result<Self, Problem> {
         let mut all = Vec::new();
-        while version >= FINGERPRINTS_SINCE && !rest.is_empty() {
+        while !rest.is_empty() {
             all.push((get_u32(rest)?, get_u32(rest)?));
         }
         Ok(Self(all))
@@ -93,12 +90,10 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_stable_and_older_nodes_get_nothing() {
+    fn the_format_is_stable() {
         let (fingerprint, mut out) = (Fingerprint::of(&[property("a", "b")]), BytesMut::new());
-        fingerprint.encode(8, &mut out);
-        assert!(out.is_empty());
-        fingerprint.encode(9, &mut out);
+        fingerprint.encode(&mut out);
         assert_eq!(format!("{out:x}"), "43beb7e8f9efbe71");
-        assert_eq!(Fingerprint::decode(9, &mut out.freeze()).ok(), Some(fingerprint));
+        assert_eq!(Fingerprint::decode(&mut out.freeze()).ok(), Some(fingerprint));
     }
 }

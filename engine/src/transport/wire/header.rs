@@ -2,16 +2,13 @@
 
 use crate::ShardId;
 use crate::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX, MEMBERS_BYTES_MAX};
-use crate::machine::versions::Marker;
 use crate::transport::members::Floor;
 use crate::transport::version::{VERSION, VERSION_MIN};
 use crate::transport::wire::announcement::ANNOUNCEMENT_BYTES_MAX;
-use crate::transport::wire::bundle::BUNDLES_SINCE;
 use crate::transport::wire::clocks::CLOCKS_SINCE;
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::fingerprint::FINGERPRINT_BYTES_MAX;
-use crate::transport::wire::hello::{floor_flags, floor_of};
-use crate::transport::wire::leaders::{LEADERS_SINCE, QUERY_BYTES, REPORT_BYTES_MAX};
+use crate::transport::wire::leaders::{QUERY_BYTES, REPORT_BYTES_MAX};
 use crate::transport::wire::machines::NOTES_BYTES_MAX;
 
 /// Maximum body length of a node heartbeat.
@@ -24,6 +21,9 @@ const MAGIC: [u8; 2] = [0xC0, 0xAC];
 
 /// Bytes that the header checksum covers.
 const CHECKED_BYTES: usize = 20;
+
+/// The flags of a handshake hold the two versions of its sender's floor, less this number.
+const FLOOR_OFFSET: u8 = 6;
 
 numbered! {
     /// The frame type. The numeric values are part of the wire format. Values from 34 up are
@@ -65,15 +65,14 @@ numbered! {
 impl FrameKind {
     #[inline]
     pub(super) fn from_number(number: u8, version: u8) -> Option<Self> {
-        Self::from_repr(number).filter(|kind| match kind {
-            Self::LeaderQuery | Self::LeaderReport | Self::LeaderAnnouncement => {
-                version >= LEADERS_SINCE
-            }
-            Self::ClockQuery | Self::ClockReply => version >= CLOCKS_SINCE,
-            Self::Bundle => version >= BUNDLES_SINCE,
-            Self::MachineNotes => version >= Marker::SINCE,
-            _ => true,
-        })
+        match Self::from_repr(number)? {
+            Self::ClockQuery | Self::ClockReply if version < CLOCKS_SINCE => None,
+            kind => Some(kind),
+        }
+    }
+
+    fn carries_floor(self) -> bool {
+        matches!(self, Self::Hello | Self::HelloReply | Self::Introduction)
     }
 
     /// Returns the maximum body length for this type.
@@ -98,8 +97,8 @@ pub(crate) struct Header {
     /// The protocol version of the frame.
     pub(crate) version: u8,
     pub(crate) kind: FrameKind,
-    /// The sender's version floor. Only handshake frames carry it.
-    pub(crate) floor: Floor,
+    /// The sender's version floor. Only handshake frames can carry it.
+    pub(crate) floor: Option<Floor>,
     pub(crate) shard: ShardId,
     pub(crate) length: usize,
     pub(crate) body_checksum: u32,
@@ -112,7 +111,12 @@ impl Header {
         bytes[0..2].copy_from_slice(&MAGIC);
         bytes[2] = self.version;
         bytes[3] = self.kind as u8;
-        bytes[4..6].copy_from_slice(&floor_flags(self.version, self.kind, self.floor));
+        if let Some(floor) = self.floor
+            && self.kind.carries_floor()
+        {
+            bytes[4] = floor.committed().min(self.version) - FLOOR_OFFSET;
+            bytes[5] = floor.complete().min(self.version) - FLOOR_OFFSET;
+        }
         bytes[8..12].copy_from_slice(&self.shard.0.to_le_bytes());
         bytes[12..16].copy_from_slice(&length.to_le_bytes());
         bytes[16..20].copy_from_slice(&self.body_checksum.to_le_bytes());
@@ -135,13 +139,15 @@ impl Header {
         if found != computed {
             return Err(WireError::HeaderChecksum { found, computed });
         }
-        if !(VERSION_MIN..=VERSION).contains(&bytes[2]) {
+        if bytes[2] < VERSION_MIN {
+            return Err(WireError::Outdated(bytes[2]));
+        }
+        if bytes[2] > VERSION {
             return Err(WireError::Version { found: bytes[2], expected: VERSION });
         }
         let kind =
             FrameKind::from_number(bytes[3], bytes[2]).ok_or(WireError::UnknownType(bytes[3]))?;
-        let flags = number_at(bytes, 4);
-        let floor = floor_of(bytes[2], kind, flags).ok_or(WireError::Flags(flags))?;
+        let floor = floor_of(bytes[2], kind, number_at(bytes, 4))?;
         let (length, max) = (number_at(bytes, 12) as usize, kind.body_bytes_max());
         if length > max {
             return Err(WireError::TooLong { kind: kind as u8, bytes: length, max });
@@ -149,6 +155,20 @@ impl Header {
         let shard = ShardId(number_at(bytes, 8));
         let body_checksum = number_at(bytes, 16);
         Ok(Self { version: bytes[2], kind, floor, shard, length, body_checksum })
+    }
+}
+
+/// Returns the floor that the flags of a header encode, if they are not zero.
+fn floor_of(version: u8, kind: FrameKind, flags: u32) -> Result<Option<Floor>, WireError> {
+    let highest = version - FLOOR_OFFSET;
+    match flags.to_le_bytes() {
+        [0, 0, 0, 0] => Ok(None),
+        [committed, complete, 0, 0]
+            if kind.carries_floor() && complete <= committed && committed <= highest =>
+        {
+            Ok(Some(Floor::new(FLOOR_OFFSET + committed, FLOOR_OFFSET + complete)))
+        }
+        _ => Err(WireError::Flags(flags)),
     }
 }
 
@@ -166,7 +186,7 @@ mod tests {
         Header {
             version: VERSION,
             kind: FrameKind::Append,
-            floor: Floor::default(),
+            floor: None,
             shard: ShardId(7),
             length: 1000,
             body_checksum: 0xDEAD_BEEF,
@@ -210,6 +230,7 @@ mod tests {
         };
         assert!(matches!(change(0, b'G'), WireError::Magic { .. }));
         assert!(matches!(change(2, 99), WireError::Version { found: 99, expected: VERSION }));
+        assert_eq!(change(2, VERSION_MIN - 1), WireError::Outdated(VERSION_MIN - 1));
         assert!(matches!(change(3, 99), WireError::UnknownType(99)));
         assert!(matches!(change(4, 1), WireError::Flags(1)));
         assert!(matches!(change(7, 1), WireError::Flags(0x0100_0000)));

@@ -16,15 +16,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::transport::wire::body::{self, Problem};
 use crate::{ShardId, Term};
 
-/// The first version whose heartbeats report low space.
-const SPACE_SINCE: u8 = 6;
-
-/// The first version whose heartbeats may carry the memory headroom of the sender's node.
-const MEMORY_SINCE: u8 = 7;
-
-/// The first version whose heartbeats carry the sender's [`Reserves`].
-const RESERVES_SINCE: u8 = 9;
-
 /// The room that a node has for timers and messages, beyond that for other writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -61,40 +52,29 @@ impl NodeHeartbeat {
 
     pub(crate) fn encode(
         &self,
-        version: u8,
         (memory_room, reserves): (Option<u64>, Reserves),
         out: &mut BytesMut,
     ) {
         out.put_u32_le(self.count);
         out.put_u64_le(self.hash);
-        if version >= SPACE_SINCE {
-            out.put_u8(u8::from(self.lacks_space));
-        }
-        if version >= RESERVES_SINCE {
-            out.put_u8(u8::from(reserves.has_disk));
-            reserves.memory.into_iter().for_each(|bytes| out.put_u64_le(bytes));
-        }
-        if let Some(room) = memory_room.filter(|_| version >= MEMORY_SINCE) {
+        out.put_u8(u8::from(self.lacks_space));
+        out.put_u8(u8::from(reserves.has_disk));
+        reserves.memory.into_iter().for_each(|bytes| out.put_u64_le(bytes));
+        if let Some(room) = memory_room {
             out.put_u64_le(room);
         }
     }
 
     /// Decodes a heartbeat, and the memory headroom and the reserves that it carries.
-    pub(crate) fn decode(
-        version: u8,
-        mut bytes: Bytes,
-    ) -> Result<(Self, (Option<u64>, Reserves)), Problem> {
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<(Self, (Option<u64>, Reserves)), Problem> {
         let (count, hash) = (body::get_u32(&mut bytes)?, body::get_u64(&mut bytes)?);
-        let lacks_space = version >= SPACE_SINCE && body::decode_bool(&mut bytes)?;
-        let mut reserves = Reserves::default();
-        if version >= RESERVES_SINCE {
-            reserves.has_disk = body::decode_bool(&mut bytes)?;
-            reserves.memory = [body::get_u64(&mut bytes)?, body::get_u64(&mut bytes)?];
-        }
-        let has_room = version >= MEMORY_SINCE && !bytes.is_empty();
+        let lacks_space = body::decode_bool(&mut bytes)?;
+        let has_disk = body::decode_bool(&mut bytes)?;
+        let memory = [body::get_u64(&mut bytes)?, body::get_u64(&mut bytes)?];
+        let has_room = !bytes.is_empty();
         let memory_room = has_room.then(|| body::get_u64(&mut bytes)).transpose()?;
         body::finish(&bytes)?;
-        Ok((Self { count, hash, lacks_space }, (memory_room, reserves)))
+        Ok((Self { count, hash, lacks_space }, (memory_room, Reserves { memory, has_disk })))
     }
 }
 

@@ -2,12 +2,11 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::identity::{ClusterIdentity, ClusterUuid, IDENTITY_SINCE, Phase};
+use crate::identity::{ClusterIdentity, ClusterUuid, Phase};
 use crate::limits::{CLUSTER_ID_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, STARTS_KEPT};
-use crate::transport::members::{FLOOR_VERSION, Floor, STARTS_SINCE, StartHistory, UpgradeStage};
+use crate::transport::members::{STARTS_SINCE, StartHistory};
 use crate::transport::wire::body::{Problem, finish, get_u16, get_u32, get_u64};
 use crate::transport::wire::fingerprint::Fingerprint;
-use crate::transport::wire::header::FrameKind;
 use crate::{CoreId, NodeId};
 
 /// A core's description of itself in a handshake.
@@ -26,7 +25,7 @@ pub struct Hello {
     /// A random value chosen at each process start. It distinguishes a restarted node from a second
     /// node with the same id.
     pub instance: u128,
-    /// The node's cluster, if it has one. Protocol version 5 does not carry it.
+    /// The node's cluster, if it has one.
     pub identity: Option<ClusterIdentity>,
     /// The node's recent starts. Protocol versions before 10 do not carry them.
     pub starts: StartHistory,
@@ -82,9 +81,7 @@ pub(crate) fn encode_hello(version: u8, hello: &Hello, out: &mut BytesMut) {
     out.put_u16_le(hello.cores);
     out.put_u16_le(hello.core.0);
     encode_text(&hello.cluster_id, CLUSTER_ID_BYTES_MAX, out);
-    if version >= IDENTITY_SINCE {
-        encode_identity(hello.identity, out);
-    }
+    encode_identity(hello.identity, out);
     if version >= STARTS_SINCE {
         encode_starts(&hello.starts, out);
     }
@@ -116,11 +113,11 @@ pub(crate) fn decode_hello(
     let cores = get_u16(&mut body)?;
     let core = CoreId(get_u16(&mut body)?);
     let cluster_id = decode_text(&mut body, CLUSTER_ID_BYTES_MAX)?;
-    let identity = if version >= IDENTITY_SINCE { decode_identity(&mut body)? } else { None };
+    let identity = decode_identity(&mut body)?;
     let starts =
         if version >= STARTS_SINCE { decode_starts(&mut body)? } else { StartHistory::default() };
     if let Some(fingerprint) = fingerprint {
-        *fingerprint = Fingerprint::decode(version, &mut body)?;
+        *fingerprint = Fingerprint::decode(&mut body)?;
     }
     finish(&body)?;
     if node.0 == 0 {
@@ -154,39 +151,6 @@ pub(crate) fn decode_reply(version: u8, mut body: Bytes) -> Result<HelloReply, P
             Ok(HelloReply::Refused { reason, text })
         }
         _ => Err(Problem("neither accepted nor refused")),
-    }
-}
-
-fn carries_floor(version: u8, kind: FrameKind) -> bool {
-    version >= FLOOR_VERSION
-        && matches!(kind, FrameKind::Hello | FrameKind::HelloReply | FrameKind::Introduction)
-}
-
-/// Returns the header flags of a frame whose sender has `floor`.
-pub(super) fn floor_flags(version: u8, kind: FrameKind, floor: Floor) -> [u8; 2] {
-    if !carries_floor(version, kind) {
-        return [0, 0];
-    }
-    match (version, floor.stage()) {
-        (FLOOR_VERSION, UpgradeStage::Committed) => [1, 0],
-        (FLOOR_VERSION, UpgradeStage::Complete) => [2, 0],
-        _ => [floor.committed(), floor.complete()].map(|step| step.min(version) - Floor::BASE),
-    }
-}
-
-/// Returns the floor that the header flags encode, or `None` if the flags are invalid for this
-/// frame.
-pub(super) fn floor_of(version: u8, kind: FrameKind, flags: u32) -> Option<Floor> {
-    match (version, flags.to_le_bytes()) {
-        _ if flags == 0 => Some(Floor::default()),
-        _ if !carries_floor(version, kind) => None,
-        (FLOOR_VERSION, [1, 0, 0, 0]) => Some(UpgradeStage::Committed.into()),
-        (FLOOR_VERSION, [2, 0, 0, 0]) => Some(UpgradeStage::Complete.into()),
-        (_, [committed, complete, 0, 0]) if version > FLOOR_VERSION => {
-            let is_valid = complete <= committed && committed <= version - Floor::BASE;
-            is_valid.then(|| Floor::new(Floor::BASE + committed, Floor::BASE + complete))
-        }
-        _ => None,
     }
 }
 

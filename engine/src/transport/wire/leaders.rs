@@ -6,9 +6,6 @@ use crate::limits::{REPORTED_LEADERS_MAX, TERM_MAX};
 use crate::transport::wire::body::{self, Problem};
 use crate::{NodeId, ShardId, Term};
 
-/// The first protocol version with leader queries, reports and announcements.
-pub(crate) const LEADERS_SINCE: u8 = 7;
-
 /// Size of the body of a query.
 pub(super) const QUERY_BYTES: usize = 8;
 
@@ -66,9 +63,8 @@ mod tests {
     use std::fmt::Write as _;
 
     use super::*;
-    use crate::transport::wire::{
-        AnyFrame, FrameDecoder, LeaderAnnouncement, Leadership, OutBuf, WireError,
-    };
+    use crate::transport::version::VERSION_MIN;
+    use crate::transport::wire::{AnyFrame, FrameDecoder, LeaderAnnouncement, Leadership, OutBuf};
 
     fn announcement() -> AnyFrame {
         let members = [1, 2, 0x0304].map(NodeId).into_iter().collect();
@@ -82,8 +78,8 @@ mod tests {
         LeaderReport { node: NodeId(3), cores: 2, shards }
     }
 
-    fn encode(version: u8, frame: &AnyFrame) -> BytesMut {
-        let (mut out, mut pieces) = (OutBuf::speaking(version), Vec::new());
+    fn encode(frame: &AnyFrame) -> BytesMut {
+        let (mut out, mut pieces) = (OutBuf::speaking(VERSION_MIN), Vec::new());
         match frame {
             AnyFrame::LeaderQuery(node) => out.push_leader_query(*node).unwrap(),
             AnyFrame::LeaderReport(report) => out.push_leader_report(report).unwrap(),
@@ -102,7 +98,7 @@ mod tests {
             ("LeaderReport", AnyFrame::LeaderReport(report())),
             ("LeaderAnnouncement", announcement()),
         ] {
-            let mut bytes = encode(LEADERS_SINCE, &frame);
+            let mut bytes = encode(&frame);
             writeln!(text, "{name}").unwrap();
             for (number, line) in bytes.chunks(16).enumerate() {
                 let hex: Vec<String> = line.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -110,15 +106,7 @@ mod tests {
             }
             assert_eq!(FrameDecoder::new().decode_any(&mut bytes), Ok(Some(frame)));
         }
-        assert_eq!(text, include_str!("../../../testdata/wire/v7-leaders.txt"));
-    }
-
-    #[test]
-    fn older_versions_do_not_have_the_frames() {
-        let mut bytes = encode(LEADERS_SINCE - 1, &AnyFrame::LeaderQuery(NodeId(3)));
-        assert_eq!(FrameDecoder::new().decode_any(&mut bytes), Err(WireError::UnknownType(7)));
-        let mut bytes = encode(LEADERS_SINCE - 1, &announcement());
-        assert_eq!(FrameDecoder::new().decode_any(&mut bytes), Err(WireError::UnknownType(10)));
+        assert_eq!(text, include_str!("../../../testdata/wire/v9-leaders.txt"));
     }
 
     #[test]
@@ -141,7 +129,7 @@ mod tests {
     fn the_largest_report_fits_a_frame() {
         let shards = vec![(ShardId(0), Term(1)); REPORTED_LEADERS_MAX];
         let frame = AnyFrame::LeaderReport(LeaderReport { shards, ..report() });
-        let mut bytes = encode(LEADERS_SINCE, &frame);
+        let mut bytes = encode(&frame);
         assert_eq!(FrameDecoder::new().decode_any(&mut bytes), Ok(Some(frame)));
     }
 }

@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::limits::MACHINE_NOTES_PER_FRAME_MAX;
 use crate::machine::digests::{Digest, Sample};
-use crate::machine::versions::{Marker, Schema};
+use crate::machine::versions::Marker;
 use crate::transport::wire::body::{Problem, get_u16, get_u32, get_u64};
 use crate::{LogIndex, NodeId, ShardId};
 
@@ -107,26 +107,11 @@ impl Stage {
 }
 
 impl Topic {
-    /// Returns the first peer protocol version with this topic.
-    pub(crate) fn since(self) -> u8 {
+    /// Returns true if a peer with this `protocol` knows the topic.
+    pub(crate) fn is_known_to(self, protocol: u8) -> bool {
         match self {
-            Self::StepApplied(_)
-            | Self::BarrierQuery { .. }
-            | Self::BarrierFact { .. }
-            | Self::RehearsingReply { .. } => Marker::ALL_SINCE,
-            Self::Sample(_, Sample::Outcome { .. }) => Marker::RULES_SINCE,
-            _ => Marker::SINCE,
-        }
-    }
-
-    /// Drops a digest that cannot be compared over a connection with this `protocol`. Coracle 0.3
-    /// hashes the rows and timers of a typed machine as bytes.
-    pub(crate) fn comparable(self, schema: &Schema, protocol: u8) -> Self {
-        match self {
-            Self::State(index, _) if schema.is_typed() && protocol < Marker::ALL_SINCE => {
-                Self::State(index, None)
-            }
-            _ => self,
+            Self::Sample(_, Sample::Outcome { .. }) => protocol >= Marker::RULES_SINCE,
+            _ => true,
         }
     }
 }
@@ -203,15 +188,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn typed_states_are_not_compared_with_those_of_earlier_releases() {
-        let (plain, typed) =
-            (Schema::new(1), Schema::new(1).typed(std::sync::Arc::new(|it: &[u8]| Digest::of(it))));
-        let state = Topic::State(LogIndex(1), Some(Digest(2)));
-        assert_eq!([state.comparable(&plain, 8), state.comparable(&typed, 9)], [state; 2]);
-        assert_eq!(state.comparable(&typed, 8), Topic::State(LogIndex(1), None));
-    }
-
-    #[test]
     fn the_notes_match_the_golden_file() {
         let (index, digest) = (LogIndex(0x0304), Digest(0x0506));
         let topics = [
@@ -225,7 +201,7 @@ mod tests {
             Topic::RebuildRequest,
             Topic::RebuildPermit,
         ];
-        assert_encoding(topics, include_str!("../../../testdata/wire/v8-machines.txt"));
+        assert_encoding(topics, include_str!("../../../testdata/wire/v9-machines.txt"));
     }
 
     #[test]

@@ -7,13 +7,13 @@
 //! ```
 //!
 //! Hosts are length-prefixed strings. Flag 1 marks a removed member, flag 2 the presence of an
-//! incarnation, and flag 4 the presence of an admin address. Absent fields are zero or empty. From
-//! version 6 on, the body starts with the cluster identity, encoded as in a handshake.
+//! incarnation, and flag 4 the presence of an admin address. Absent fields are zero or empty. The
+//! body starts with the cluster identity, encoded as in a handshake.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::NodeId;
-use crate::identity::{ClusterIdentity, IDENTITY_SINCE};
+use crate::identity::ClusterIdentity;
 use crate::limits::{HOST_BYTES_MAX, MEMBER_RECORDS_MAX};
 use crate::transport::members::{MemberList, MemberRecord};
 use crate::transport::wire::body::{Problem, finish, get_u16, get_u64};
@@ -24,14 +24,11 @@ const INCARNATION: u8 = 2;
 const ADMIN: u8 = 4;
 
 pub(crate) fn encode<'a>(
-    version: u8,
     identity: Option<ClusterIdentity>,
     records: impl ExactSizeIterator<Item = &'a MemberRecord>,
     out: &mut BytesMut,
 ) {
-    if version >= IDENTITY_SINCE {
-        encode_identity(identity, out);
-    }
+    encode_identity(identity, out);
     // If the count overflows, the body is too long and is rejected anyway.
     out.put_u16_le(u16::try_from(records.len()).unwrap_or(u16::MAX));
     for record in records {
@@ -52,8 +49,8 @@ pub(crate) fn encode<'a>(
     }
 }
 
-pub(crate) fn decode(version: u8, mut body: Bytes) -> Result<MemberList, Problem> {
-    let identity = if version >= IDENTITY_SINCE { decode_identity(&mut body)? } else { None };
+pub(crate) fn decode(mut body: Bytes) -> Result<MemberList, Problem> {
+    let identity = decode_identity(&mut body)?;
     let count = usize::from(get_u16(&mut body)?);
     if count > MEMBER_RECORDS_MAX {
         return Err(Problem("more members than a member table holds"));

@@ -9,7 +9,7 @@ use crate::collections::recycler::Recycler;
 use crate::identity::ClusterIdentity;
 use crate::limits::{BUNDLE_BYTES_MAX, GATHER_BYTES_MIN, OUT_BYTES_KEPT, RECEIVE_CHUNK_BYTES};
 use crate::raft::{Append, EntryRun, Message};
-use crate::transport::members::{Floor, MemberRecord, UpgradeStage};
+use crate::transport::members::{Floor, MemberRecord};
 use crate::transport::version::{VERSION, VERSION_MIN};
 use crate::transport::wire::announcement::LeaderAnnouncement;
 use crate::transport::wire::body::{append_bytes, encode_fixed, kind_of};
@@ -33,7 +33,7 @@ pub struct OutBuf {
     /// The receiver's protocol version.
     version: u8,
     /// The version floor to report in handshakes.
-    floor: Floor,
+    floor: Option<Floor>,
     fingerprint: Fingerprint,
     pieces: Vec<Bytes>,
     /// The newest bytes, which are sent after all of `pieces`.
@@ -66,10 +66,9 @@ impl OutBuf {
     #[must_use]
     pub fn speaking(version: u8) -> Self {
         assert!((VERSION_MIN..=VERSION).contains(&version), "version {version}");
-        let floor = Floor::default();
         Self {
             version,
-            floor,
+            floor: None,
             fingerprint: Fingerprint::default(),
             pieces: Vec::new(),
             tail: BytesMut::new(),
@@ -81,14 +80,9 @@ impl OutBuf {
         }
     }
 
-    /// Sets the upgrade stage to report in later handshakes.
-    pub fn set_stage(&mut self, stage: UpgradeStage) {
-        self.floor = stage.into();
-    }
-
     /// Sets the version floor to report in later handshakes.
     pub fn set_floor(&mut self, floor: Floor) {
-        self.floor = floor;
+        self.floor = Some(floor);
     }
 
     /// Sets the fingerprint to send in later greetings.
@@ -135,7 +129,7 @@ impl OutBuf {
     pub fn push_hello(&mut self, hello: &Hello) -> Result<(), EncodeError> {
         let start = self.begin();
         hello::encode_hello(self.version, hello, &mut self.tail);
-        self.fingerprint.encode(self.version, &mut self.tail);
+        self.fingerprint.encode(&mut self.tail);
         self.finish(start, FrameKind::Hello, ShardId(0))
     }
 
@@ -147,7 +141,7 @@ impl OutBuf {
     pub fn push_introduction(&mut self, hello: &Hello) -> Result<(), EncodeError> {
         let start = self.begin();
         hello::encode_hello(self.version, hello, &mut self.tail);
-        self.fingerprint.encode(self.version, &mut self.tail);
+        self.fingerprint.encode(&mut self.tail);
         self.finish(start, FrameKind::Introduction, ShardId(0))
     }
 
@@ -204,7 +198,7 @@ impl OutBuf {
         reserves: Reserves,
     ) -> Result<(), EncodeError> {
         let start = self.begin();
-        heartbeat.encode(self.version, (memory_room, reserves), &mut self.tail);
+        heartbeat.encode((memory_room, reserves), &mut self.tail);
         self.finish(start, FrameKind::NodeHeartbeat, ShardId(0))
     }
 
@@ -231,7 +225,7 @@ impl OutBuf {
         records: impl ExactSizeIterator<Item = &'a MemberRecord>,
     ) -> Result<(), EncodeError> {
         let start = self.begin();
-        members::encode(self.version, identity, records, &mut self.tail);
+        members::encode(identity, records, &mut self.tail);
         self.finish(start, FrameKind::Members, ShardId(0))
     }
 
@@ -291,7 +285,7 @@ impl OutBuf {
             return self.push_append(shard, message, append);
         }
         let start = self.begin();
-        encode_fixed(self.version, message, &mut self.tail);
+        encode_fixed(message, &mut self.tail);
         self.finish(start, kind_of(message), shard)
     }
 
@@ -323,7 +317,7 @@ impl OutBuf {
         runs: &[EntryRun],
         number: Option<u64>,
     ) -> Result<(), EncodeError> {
-        if !bundle::carries(self.version, message) {
+        if !bundle::carries(message) {
             let mut message = message.clone();
             message.attach(runs);
             return self.push_message(shard, &message);
@@ -440,11 +434,11 @@ impl OutBuf {
         if payloads().all(|payload| payload.len() < GATHER_BYTES_MIN) {
             // The whole frame is contiguous, so the checksum takes a single fast pass.
             self.tail.reserve(length);
-            encode_fixed(self.version, message, &mut self.tail);
+            encode_fixed(message, &mut self.tail);
             payloads().for_each(|payload| self.tail.put_slice(payload));
             return self.finish(start, FrameKind::Append, shard);
         }
-        encode_fixed(self.version, message, &mut self.tail);
+        encode_fixed(message, &mut self.tail);
         let mut checksum = crc32fast::Hasher::new();
         checksum.update(&self.tail[start + HEADER_BYTES..]);
         payloads().for_each(|payload| checksum.update(payload));

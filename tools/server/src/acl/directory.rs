@@ -66,13 +66,7 @@ impl Users {
 /// A job for the directory thread. It does not implement `Debug` because rules contain passwords.
 pub(crate) enum Job {
     Read,
-    Set {
-        name: Vec<u8>,
-        rules: Vec<Vec<u8>>,
-        /// `Ok` if all members are known to support storing users in shard 0. This matters only
-        /// when the first user is stored.
-        may_be_first: Result<(), Box<AclError>>,
-    },
+    Set { name: Vec<u8>, rules: Vec<Vec<u8>> },
     Delete(Vec<Vec<u8>>),
 }
 
@@ -225,10 +219,7 @@ impl Store {
             let (mut table, version) = (Table::clone(&self.table), self.content.version + 1);
             let count = match job {
                 Job::Read => 0,
-                Job::Set { may_be_first: Err(refusal), .. } if version == 1 => {
-                    return Err(*refusal.clone());
-                }
-                Job::Set { name, rules, .. } => table.set(name, rules, version).map(|()| 1)?,
+                Job::Set { name, rules } => table.set(name, rules, version).map(|()| 1)?,
                 Job::Delete(names) => names.iter().filter(|name| table.remove(name)).count(),
             };
             if table == *self.table {

@@ -2,8 +2,7 @@
 //! release `cb73e9d` does not have them.
 //!
 //! Rules are checked against a list, because a misspelt denial would otherwise leave a command
-//! allowed. A name stays on the list when Coracle gains the command: older nodes still cannot read
-//! a stored user that mentions it.
+//! allowed.
 
 /// Commands and subcommands of Redis 7.0 to 8.8 and Valkey 9.1.
 const COMMANDS: &str = "\
@@ -66,10 +65,4 @@ pub(super) fn contains(target: &str) -> bool {
     };
     PREFIXES.split(' ').any(|prefix| target.strip_prefix(prefix).is_some_and(is_plain))
         || names().any(|name| name == target)
-}
-
-/// Returns whether `rule` grants or denies such a name.
-pub(crate) fn is_foreign_rule(rule: &[u8]) -> bool {
-    matches!(rule, [b'+' | b'-', target @ ..]
-        if str::from_utf8(target).is_ok_and(|target| contains(&target.to_ascii_lowercase())))
 }

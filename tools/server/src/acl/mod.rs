@@ -26,7 +26,6 @@ mod user;
 mod tests;
 
 pub(super) use directory::{Directory, Job, Users};
-pub(super) use foreign::is_foreign_rule;
 pub(super) use log::{Denial, Log, Reason};
 pub(super) use login::Login;
 pub(super) use rights::{CATEGORIES, Operation};

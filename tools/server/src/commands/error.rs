@@ -1,6 +1,5 @@
 //! Errors that reject a command before it reaches a shard. The messages match those of Redis.
 
-use coracle::NodeId;
 use thiserror::Error;
 
 use super::acl_error::AclError;
@@ -185,11 +184,6 @@ pub enum CommandError {
         "ERR the commands of the transaction take more than {0} bytes in the log; make smaller transactions"
     )]
     TransactionTooLarge(usize),
-    /// All members have been upgraded, but not all have persisted that the upgrade is complete.
-    #[error(
-        "UPGRADE nothing was done: the nodes are still finishing their upgrade; try again in a moment"
-    )]
-    UpgradeUnfinished,
     /// A transaction has too many commands with potentially long replies, such as `CLIENT LIST`.
     #[error(
         "ERR a transaction may have at most {0} commands that list clients, commands, nodes or slow commands"
@@ -203,17 +197,6 @@ pub enum CommandError {
     /// The key is too long. The limit for values may be higher.
     #[error("ERR a key has {0} bytes; keys may have at most {BULK_BYTES_MAX}")]
     KeyTooLong(usize),
-    /// A member runs a version that could not apply a new kind of log entry.
-    #[error(
-        "UPGRADE nothing was done: node {0} runs a version without this command; upgrade all nodes first"
-    )]
-    OldMember(NodeId),
-    /// A member's version is unknown.
-    #[error(
-        "UPGRADE nothing was done: node {0} has not said yet which version it runs; start it, or remove it from \
-         the cluster"
-    )]
-    UnknownMember(NodeId),
     /// There is no configuration file to write settings to.
     #[error("ERR The server is running without a config file")]
     NoConfigFile,

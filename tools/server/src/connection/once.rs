@@ -26,9 +26,6 @@ use crate::refusal;
 use crate::resp::{Args, Protocol, Writer, encode, parse_i64};
 use crate::state::Shared;
 
-/// Version of the peer protocol that introduced sessions with owners.
-const OWNERS_SINCE: u8 = 7;
-
 /// A session ID in the form that clients use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Name {
@@ -89,22 +86,15 @@ impl Once {
     }
 
     /// Wraps the write's payload in the session entry to propose to `shard`.
-    ///
-    /// Set `in_turn` if all members support the newer request type, which a full session still
-    /// accepts if it is the client's oldest unanswered request.
     pub(super) fn entry(
         self,
         shard: ShardId,
         payload: Bytes,
-        in_turn: bool,
         owner: Owner,
     ) -> Result<Bytes, CommandError> {
         let Self { name, request, first } = self;
         let session = name.of(shard)?;
-        let entry = match in_turn {
-            true => Entry::RequestInTurn { session, request, first, payload },
-            false => Entry::Request { session, request, first, payload },
-        };
+        let entry = Entry::RequestInTurn { session, request, first, payload };
         Ok(entry.encode_as(owner, session))
     }
 }
@@ -141,10 +131,7 @@ impl SessionCommand {
             (Sub::SessionClose, Some(session)) => {
                 Entry::Close { session }.encode_as(owner, session)
             }
-            _ if server.core.view().all_support(OWNERS_SINCE) => {
-                Entry::Open.encode_as(owner, SessionId::owned(server.env.random()))
-            }
-            _ => Entry::Open.encode(),
+            _ => Entry::Open.encode_as(owner, SessionId::owned(server.env.random())),
         })
     }
 }

@@ -22,7 +22,6 @@ use crate::machine::note_long_payload;
 use crate::order::Path;
 use crate::refusal;
 use crate::resp::{Args, next_get};
-use crate::upgrade::new_entries_allowed;
 
 /// The shard and slot that serve a command with keys.
 #[derive(Clone, Copy, Debug)]
@@ -135,13 +134,10 @@ impl Router {
             cx.server.watches.touch(place.shard, &payload);
         }
         let (payload, kind) = match once {
-            Some(once) => {
-                let in_turn = new_entries_allowed(&cx.server.core.view()).is_ok();
-                (
-                    once.entry(place.shard, payload, in_turn, cx.client.login.owner())?,
-                    RouteKind::InSession { sets_expiry },
-                )
-            }
+            Some(once) => (
+                once.entry(place.shard, payload, cx.client.login.owner())?,
+                RouteKind::InSession { sets_expiry },
+            ),
             None if writes => (payload, RouteKind::Write { sets_expiry }),
             None if in_order => (payload, RouteKind::LoggedRead),
             None => (payload, RouteKind::Read),
@@ -255,13 +251,6 @@ impl Router {
         if kind.sets_expiry() && !cx.has_time {
             let why = "no other node has confirmed the clock of this one, which an expiry needs";
             return cx.push_refusal(refusal::overloaded(why));
-        }
-        let writes = matches!(kind, RouteKind::Write { .. } | RouteKind::InSession { .. });
-        if writes && payload.len() > PAYLOAD_BYTES_MAX {
-            let allowed = new_entries_allowed(&cx.server.core.view());
-            if let Err(refused) = allowed {
-                return cx.refuse(&refused);
-            }
         }
         self.submit(cx, payload, place, kind, reply_bytes_max);
     }
@@ -381,16 +370,10 @@ pub(super) fn admits_query<E: Env>(cx: &Context<E>, place: Place) -> bool {
     cx.client.lanes.admits(place.shard, Path::Query(cx.server.consistency(place.stale)))
 }
 
-/// Returns the maximum size of a value. The default limit applies until all members support
-/// long values.
+/// Returns the maximum size of a value.
 pub(super) fn value_bytes_max<E: Env>(cx: &Context<E>) -> usize {
     let settings = &cx.server.settings;
-    match settings.takes_long_values() {
-        true if new_entries_allowed(&cx.server.core.view()).is_ok() => {
-            settings.value_bytes_max.get()
-        }
-        _ => BULK_BYTES_MAX,
-    }
+    if settings.takes_long_values() { settings.value_bytes_max.get() } else { BULK_BYTES_MAX }
 }
 
 /// Proposes a payload, in several entries if it is too long for one.

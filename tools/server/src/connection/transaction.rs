@@ -11,7 +11,6 @@
 //! | invalid arguments | `QUEUED` | the error for that command; the others run, as in Redis |
 //! | commands with different slots | `QUEUED` | `CROSSSLOT`, nothing is done |
 //! | a watched key was written to, or a `WATCH` has failed | | null, nothing is done |
-//! | a member of the cluster could not apply the entry | | `UPGRADE`, nothing is done |
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -31,7 +30,6 @@ use crate::limits::{
 };
 use crate::refusal;
 use crate::resp::{Args, OwnedArgs, Protocol, Writer};
-use crate::upgrade::{encode_transaction, new_entries_allowed};
 use crate::watch::Watching;
 
 /// Memory overhead charged for each queued local command, in addition to its arguments.
@@ -373,17 +371,12 @@ impl Multi {
             Some((shard, ..)) if shard != place.shard => return Err(CommandError::CrossSlot),
             Some((.., fence)) => fence,
         };
-        if writes {
-            new_entries_allowed(&cx.server.core.view())?;
-        }
         let steps = &transaction.steps;
         router.set_head(cx, place);
         router.encoder.set_short(!writes);
         let (payload, kind) = match writes {
             true => {
-                let (view, limit) =
-                    (cx.server.core.view(), cx.server.settings.value_bytes_max.get());
-                let payload = encode_transaction(&mut router.encoder, &view, fence, steps, limit)?;
+                let payload = router.encoder.exec_atomic(fence, steps);
                 cx.server.watches.touch(place.shard, &payload);
                 (payload, RouteKind::Write { sets_expiry: transaction.sets_expiry })
             }

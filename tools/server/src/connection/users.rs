@@ -7,11 +7,10 @@ use coracle::service::Env;
 
 use super::context::{CommandResult, Context, Step};
 use super::denials;
-use crate::acl::{CATEGORIES, DEFAULT, Job, Operation, User, Users, is_foreign_rule};
+use crate::acl::{CATEGORIES, DEFAULT, Job, Operation, User, Users};
 use crate::commands::{self, AclError, CommandError, Sub, quoted};
 use crate::limits::USER_BYTES_MAX;
 use crate::resp::{Args, Writer};
-use crate::upgrade::{foreign_rules_allowed, new_entries_allowed};
 
 /// Returns the most recent users available, or `None` if they must be read first.
 pub(super) fn read_users<E: Env>(cx: &Context<E>) -> Result<Option<Users>, AclError> {
@@ -119,18 +118,9 @@ pub(super) fn change<E: Env>(cx: &mut Context<E>, sub: Sub, args: Args<'_>) -> C
     if !sets {
         return Ok(Step::Users(Job::Delete(names().map(Vec::from).collect())));
     }
-    if let Err(refusal) = foreign_rules_allowed(&cx.server.core.view())
-        && let Some(at) = args.from(3).iter().position(is_foreign_rule)
-    {
-        let hint = format!("older versions cannot read ACL rule {}", at + 1);
-        return Err(AclError::Upgrade(format!("{refusal} ({hint})")).into());
-    }
-    let may_be_first = new_entries_allowed(&cx.server.core.view())
-        .map_err(|refusal| AclError::Upgrade(refusal.to_string()));
     Ok(Step::Users(Job::Set {
         name: args[2].into(),
         rules: args.from(3).iter().map(Vec::from).collect(),
-        may_be_first: may_be_first.map_err(Box::new),
     }))
 }
 

@@ -11,10 +11,7 @@ use std::collections::HashMap;
 
 use super::op::{Read, SetIf, SetReply, Step, Write};
 use super::write::up_to;
-use crate::limits::{
-    BULK_BYTES_MAX, TRANSACTION_COPIED_BYTES_MAX, TRANSACTION_MOVED_BYTES_MAX,
-    TRANSACTION_REPLY_BYTES_MAX,
-};
+use crate::limits::{BULK_BYTES_MAX, TRANSACTION_COPIED_BYTES_MAX, TRANSACTION_REPLY_BYTES_MAX};
 
 /// Maximum size of a number, status or error reply. It also covers the framing of one value.
 const STEP_REPLY_BYTES: u64 = 64;
@@ -56,11 +53,6 @@ impl Bound {
         Self { bytes: value.len() as u64, is_ordinary, is_paid: false }
     }
 
-    /// Describes any value of up to `bytes` bytes.
-    pub(super) fn any(bytes: usize) -> Self {
-        Self { bytes: bytes as u64, is_ordinary: false, is_paid: false }
-    }
-
     /// Describes a value that may be either `self` or `other`.
     fn or(self, other: Self) -> Self {
         let is_ordinary = self.is_ordinary && other.is_ordinary;
@@ -75,12 +67,6 @@ pub(super) struct Cost {
     pub(super) reply_bytes: u64,
     /// Bytes of values that are copied, or filled with zeros.
     pub(super) copied_bytes: u64,
-    /// Bytes that a node with peer protocol 6 would copy, whether or not it counts them against its
-    /// limit.
-    legacy_moved_bytes: u64,
-    /// Length of the longest value that `GETRANGE` reads. A node with peer protocol 6 reserves
-    /// reply space for the whole value.
-    legacy_range_bytes: u64,
 }
 
 impl Cost {
@@ -116,15 +102,6 @@ impl Cost {
         } else {
             None
         }
-    }
-
-    /// Returns whether the transaction is within the limits, and a node with protocol 6 would run
-    /// all of its steps.
-    pub(super) fn fits_legacy(&self) -> bool {
-        let reply_bytes = self.reply_bytes + self.legacy_range_bytes + 2 * STEP_REPLY_BYTES;
-        self.refusal().is_none()
-            && reply_bytes <= TRANSACTION_REPLY_BYTES_MAX as u64
-            && self.legacy_moved_bytes <= TRANSACTION_MOVED_BYTES_MAX as u64
     }
 }
 
@@ -165,7 +142,6 @@ impl<'a, F: Fn(&[u8]) -> Bound> Estimate<'a, F> {
         let old = self.get(key);
         // An offset beyond the size limit makes the step fail, so it adds no cost.
         let offset = if offset <= bytes_max as u64 { offset } else { 0 };
-        self.cost.legacy_moved_bytes += old.bytes.max(offset);
         self.edit(key, old, old.bytes.max(offset + part.len() as u64));
     }
 
@@ -176,7 +152,6 @@ impl<'a, F: Fn(&[u8]) -> Bound> Estimate<'a, F> {
             Read::MGet { keys } => keys.iter().map(|key| self.get(key).bytes + ELEMENT_BYTES).sum(),
             Read::GetRange { key, start, end } => {
                 let bytes = self.get(key).bytes;
-                self.cost.legacy_range_bytes = self.cost.legacy_range_bytes.max(bytes);
                 match (start < 0) == (end < 0) {
                     true => bytes.min(start.abs_diff(end) + 1),
                     false => bytes,
@@ -213,7 +188,6 @@ impl<'a, F: Fn(&[u8]) -> Bound> Estimate<'a, F> {
             Write::Expire { key, .. } => _ = self.release(key),
             Write::Append { key, value } | Write::AppendUpTo { key, value, .. } => {
                 let old = self.get(key);
-                self.cost.legacy_moved_bytes += old.bytes;
                 self.edit(key, old, old.bytes + value.len() as u64);
             }
             Write::SetRange { key, offset, value } => {
@@ -233,7 +207,6 @@ impl<'a, F: Fn(&[u8]) -> Bound> Estimate<'a, F> {
             }
             Write::Rename { from, to, only_if_absent } => {
                 let value = self.release(from);
-                self.cost.legacy_moved_bytes += value.bytes;
                 self.set(from, Bound::ABSENT, !only_if_absent);
                 self.set(to, value, false);
             }

@@ -7,8 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::op::code::*;
 use super::op::{
-    Expiry, FLAG_RESP3, FLAG_SHORT, FLAG_STALE, Fence, Fields, HEAD_BYTES, Head, Read, Step,
-    VERSION, Write,
+    Expiry, FLAG_RESP3, FLAG_SHORT, FLAG_STALE, Fence, HEAD_BYTES, Head, Read, VERSION, Write,
 };
 use crate::resp::Protocol;
 
@@ -250,13 +249,13 @@ impl Encoder {
         self.list(FIRSTDEADLINE, None, keys)
     }
 
-    /// Encodes a legacy transaction, which skips the steps that exceed a limit. Needs peer
-    /// protocol 6.
+    /// Encodes a legacy transaction, which skips the steps that exceed a limit. Only old logs
+    /// have it; this encoder serves the tests of their replay.
     pub fn exec(&mut self, fence: Fence, steps: &Steps) -> Bytes {
         self.transaction(EXEC, fence, steps)
     }
 
-    /// Encodes a transaction that runs completely or not at all. Needs peer protocol 7.
+    /// Encodes a transaction that runs completely or not at all.
     pub fn exec_atomic(&mut self, fence: Fence, steps: &Steps) -> Bytes {
         self.transaction(EXECATOMIC, fence, steps)
     }
@@ -331,9 +330,10 @@ impl Steps {
         self.encoded.put_slice(reply);
     }
 
-    pub(super) fn decoded(&self) -> impl Iterator<Item = Step<'_>> {
-        let mut fields = Fields(&self.encoded);
-        std::iter::from_fn(move || fields.bytes()).filter_map(Step::decode)
+    #[cfg(test)]
+    pub(super) fn decoded(&self) -> impl Iterator<Item = super::op::Step<'_>> {
+        let mut fields = super::op::Fields(&self.encoded);
+        std::iter::from_fn(move || fields.bytes()).filter_map(super::op::Step::decode)
     }
 
     fn put(&self, out: &mut BytesMut) {

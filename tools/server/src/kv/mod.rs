@@ -68,7 +68,6 @@ pub use self::read::{FirstDeadline, GLOB_ANY, ScanPage, long_reply_bytes};
 pub(super) use self::registry::key_count;
 pub use self::snapshot::Item;
 pub(super) use self::snapshot::Loading;
-pub(super) use self::transaction::fits_legacy;
 
 /// The answer to a query that cannot be answered until the log time reaches the reader's clock.
 /// Every other answer is longer.

@@ -3,12 +3,11 @@
 //! There are two opcodes with the same fields. An **atomic** transaction is checked against its
 //! limits first ([`Cost`]), and then runs completely or not at all. A **legacy** transaction skips
 //! the steps that exceed a limit. Old logs hold such entries, and they must replay with their
-//! original result. New ones are written only during an upgrade, and only if they cannot reach a
-//! limit.
+//! original result. No new ones are written.
 
 use super::cost::{Bound, Cost};
 use super::keyspace::Keyspace;
-use super::op::{List, Step, Steps};
+use super::op::{List, Step};
 use super::read::{self, Moment};
 use super::{Replies, write};
 use crate::limits::{TRANSACTION_MOVED_BYTES_MAX, TRANSACTION_REPLY_BYTES_MAX};
@@ -75,10 +74,4 @@ fn apply_step(
         Step::Read(read) => read::execute(keys, Moment::at_log_time(now_ms), read, out),
         Step::Reply(reply) => out.raw(reply),
     }
-}
-
-/// Returns whether `steps` run completely and cheaply as a legacy transaction, in any state whose
-/// values have at most `value_bytes_max` bytes.
-pub(crate) fn fits_legacy(steps: &Steps, value_bytes_max: usize) -> bool {
-    Cost::of(steps.decoded(), |_| Bound::any(value_bytes_max)).fits_legacy()
 }

@@ -7,14 +7,12 @@ use coracle::snapshot::{restore_chunks, snapshot_chunks};
 use coracle::{Apply, LogIndex, ShardId, StateMachine, Term};
 use proptest::prelude::*;
 
+use super::Kv;
 use super::cost::{Bound, Cost};
 use super::op::{Encoder, Fence, Head, Payload, Steps};
-use super::{Kv, fits_legacy};
 use crate::KvSessions;
 use crate::commands::{self, Handler, Parse};
 use crate::resp::Decoder;
-
-const MIB: usize = 1 << 20;
 
 fn encoder() -> Encoder {
     let mut encoder = Encoder::default();
@@ -181,28 +179,6 @@ fn followers_do_not_build_long_replies() {
         assert!(image(&mut leader) == image(&mut follower));
     }
     assert_eq!(run(&mut follower, "GET long"), "$1\r\nv\r\n", "the follower replies once it leads");
-}
-
-#[test]
-fn only_transactions_that_cannot_be_cut_off_fit_the_legacy_opcode() {
-    for (lines, most) in [
-        (&["GET long"][..], 15),
-        (&["APPEND long y"], 255),
-        (&["COPY long #"], 64),
-        (&["RENAME long #"], 1),
-        (&["SET # v", "GET #", "INCR n"], 5000),
-    ] {
-        assert!(fits_legacy(&transfer_around(lines, most), MIB), "{lines:?}");
-    }
-    for (lines, count) in [
-        (&["GET long"][..], 16),
-        (&["APPEND long y"], 256),
-        (&["COPY long #"], 65),
-        (&["RENAME long other", "RENAME other long"], 129),
-        (&["GET long", "GETRANGE long 0 0"], 15),
-    ] {
-        assert!(!fits_legacy(&transfer_around(lines, count), MIB), "{lines:?}");
-    }
 }
 
 #[test]

@@ -1,9 +1,6 @@
 //! Limits on what one command or transaction may cost, as clients see them.
 
-use coracle_engine::core::testing::change_view;
-
 use super::world::{World, command, request, view};
-use crate::kv::op::is_atomic_exec;
 use crate::limits::{NAMES_MAX, PATTERN_BYTES_MAX};
 
 /// Sends a transaction with `count` copies of `line` between two increments. Returns the reply to
@@ -22,35 +19,19 @@ fn ask(world: &mut World, line: &str) -> String {
     String::from_utf8(world.received_by(&client)).unwrap()
 }
 
-fn world_with_long_value(protocol: u8) -> World {
+fn world_with_long_value() -> World {
     let mut world = World::new(view(1, 1));
-    change_view(&world.core, |view| view.members[2].protocol = Some(protocol));
     ask(&mut world, "SETRANGE k 999999 x");
     world
 }
 
 #[test]
 fn a_transaction_is_never_cut_off() {
-    let mut world = world_with_long_value(7);
+    let mut world = world_with_long_value();
     assert!(exec(&mut world, "APPEND k y", 300).ends_with(":1000300\r\n:1\r\n"));
     assert!(exec(&mut world, "GET k", 20).starts_with("-EXECABORT "));
     assert!(exec(&mut world, "COPY k {k}copy REPLACE", 4000).starts_with("-EXECABORT "));
     assert_eq!(ask(&mut world, "MGET {k}a {k}b"), "*2\r\n$1\r\n1\r\n$1\r\n1\r\n");
-}
-
-#[test]
-fn during_an_upgrade_only_harmless_transactions_are_written() {
-    let mut world = world_with_long_value(6);
-    for (line, count) in [("APPEND k y", 300), ("GET k", 20), ("COPY k {k}copy", 4000)] {
-        let reply = exec(&mut world, line, count);
-        assert!(reply.starts_with("-UPGRADE nothing was done: node 3 "), "{line}: {reply:.80}");
-    }
-    assert_eq!(world.log.len(), 1);
-    for (line, count) in [("APPEND k y", 100), ("GET k", 2), ("SET {k}x v", 1000)] {
-        assert!(exec(&mut world, line, count).starts_with('*'), "{line}");
-    }
-    assert!(!world.log.iter().any(|(_, payload)| is_atomic_exec(payload)));
-    assert_eq!(ask(&mut world, "MGET {k}a {k}b"), "*2\r\n$1\r\n3\r\n$1\r\n3\r\n");
 }
 
 #[test]

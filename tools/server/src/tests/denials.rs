@@ -1,8 +1,6 @@
-//! Tests of `ACL LOG`, and of the rules that are refused during an upgrade.
+//! Tests of `ACL LOG`.
 
 use std::time::Duration;
-
-use coracle_engine::core::testing::change_view;
 
 use super::world::{START_MS, TestClient, World, command, pipeline, view};
 use crate::acl::{Directory, Table};
@@ -122,25 +120,5 @@ fn the_log_is_bounded_and_takes_a_count() {
         let reply = world.ask(&root, &command(line));
         assert!(reply.starts_with(expected), "{line}: {reply}");
         assert!(reply.len() < ACL_LOG_ENTRIES_MAX * 1024, "{line}: {} bytes", reply.len());
-    }
-}
-
-#[test]
-fn rules_that_an_older_member_cannot_read_are_not_stored() {
-    let (mut world, root) = World::with_client(view(1, 1));
-    for (protocol, rule, is_refused) in [
-        (Some(6), "-DEBUG", true),
-        (Some(6), "+acl|log", true),
-        (Some(6), "-@json", true),
-        (None, "-debug", true),
-        (Some(6), "-flushall", false),
-        (Some(7), "-debug", false),
-    ] {
-        change_view(&world.core, |view| view.members[2].protocol = protocol);
-        let reply = world.ask(&root, &command(&format!("ACL SETUSER bob on {rule}")));
-        // Other rules reach the directory, which has no shard 0 to write to in this test.
-        let expected = if is_refused { "cannot read ACL rule 2" } else { "runs without a node" };
-        assert!(reply.contains(expected), "{rule}: {reply}");
-        assert_eq!(reply.starts_with("-UPGRADE"), is_refused, "{rule}: {reply}");
     }
 }

@@ -1,6 +1,5 @@
 //! Tests of values longer than a log entry, on servers that allow them.
 
-use coracle_engine::core::testing::change_view;
 use coracle_engine::wrappers::long;
 use proptest::prelude::*;
 
@@ -76,23 +75,6 @@ fn keys_stay_short_and_errors_name_the_limit() {
     let refused = world.ask(&client, b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$2097153\r\n");
     let why = "an argument takes 2097153 bytes, at most 2097152 are allowed (proto-max-bulk-len; `coracle serve --value-mib`";
     assert!(refused.contains(why), "{refused}");
-}
-
-/// An older node would reject the parts, and its state would diverge.
-#[test]
-fn nothing_long_is_written_while_a_member_could_not_apply_it() {
-    let mut world = world_with(LONG_VALUE_BYTES_MAX);
-    let client = world.connect();
-    let value = vec![b'v'; 3 << 20];
-    ask(&mut world, &client, &[b"SET", b"full", &vec![b'v'; BULK_BYTES_MAX]]);
-    change_view(&world.core, |view| view.members[2].protocol = Some(5));
-    let refused = String::from_utf8(ask(&mut world, &client, &[b"SET", b"k", &value])).unwrap();
-    assert!(refused.starts_with("-UPGRADE nothing was done: node 3 "), "{refused}");
-    let grown = ask(&mut world, &client, &[b"APPEND", b"full", b"x"]);
-    assert!(grown.starts_with(b"-ERR string exceeds maximum allowed size"));
-    change_view(&world.core, |view| view.members[2].protocol = Some(6));
-    assert_eq!(ask(&mut world, &client, &[b"SET", b"k", &value]), b"+OK\r\n");
-    assert_eq!(ask(&mut world, &client, &[b"APPEND", b"full", b"x"]), b":1048577\r\n");
 }
 
 proptest! {

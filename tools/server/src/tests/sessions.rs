@@ -78,21 +78,18 @@ fn sessions_have_an_end_and_limits() {
 /// forever.
 #[test]
 fn the_request_that_is_waited_for_longest_is_always_done() {
-    for (protocol, expected) in [(Some(6), "*2\r\n:1\r\n:0\r\n"), (Some(5), "-SESSIONFULL ")] {
-        let mut world = World::new(view(1, 1));
-        change_view(&world.core, |view| view.members[1].protocol = protocol);
-        let client = world.connect();
-        let id = open(&mut world, &client, "k");
-        ask(&mut world, &client, &format!("SET k {}", "x".repeat(16_000)));
-        for request in 2..=18 {
-            let reply = ask(&mut world, &client, &format!("ONCE {id} {request} 1 GETEX k"));
-            assert!(reply.starts_with("*2\r\n$16000\r\n"), "{request}: {reply:.80}");
-        }
-        let reply = ask(&mut world, &client, &format!("ONCE {id} 19 1 INCR n{{k}}"));
-        assert!(reply.starts_with("-SESSIONFULL "), "{reply}");
-        let reply = ask(&mut world, &client, &format!("ONCE {id} 1 1 INCR n{{k}}"));
-        assert!(reply.starts_with(expected), "{reply}");
+    let mut world = World::new(view(1, 1));
+    let client = world.connect();
+    let id = open(&mut world, &client, "k");
+    ask(&mut world, &client, &format!("SET k {}", "x".repeat(16_000)));
+    for request in 2..=18 {
+        let reply = ask(&mut world, &client, &format!("ONCE {id} {request} 1 GETEX k"));
+        assert!(reply.starts_with("*2\r\n$16000\r\n"), "{request}: {reply:.80}");
     }
+    let reply = ask(&mut world, &client, &format!("ONCE {id} 19 1 INCR n{{k}}"));
+    assert!(reply.starts_with("-SESSIONFULL "), "{reply}");
+    let reply = ask(&mut world, &client, &format!("ONCE {id} 1 1 INCR n{{k}}"));
+    assert_eq!(reply, "*2\r\n:1\r\n:0\r\n");
 }
 
 #[test]
@@ -185,12 +182,9 @@ fn the_keys_of_a_wrapped_command_are_found() {
 
 /// A restored cluster reuses the original's log indexes, so they are not safe as session IDs.
 #[test]
-fn ids_do_not_follow_the_log_once_all_nodes_support_owners() {
-    let first_id = |protocol, random| {
+fn ids_do_not_follow_the_log() {
+    let first_id = |random| {
         let mut world = World::new(view(1, 1));
-        change_view(&world.core, |view| {
-            view.members.iter_mut().for_each(|m| m.protocol = protocol)
-        });
         world.clock.random.set(random);
         let client = world.connect();
         let id = open(&mut world, &client, "k");
@@ -200,8 +194,7 @@ fn ids_do_not_follow_the_log_once_all_nodes_support_owners() {
         );
         id
     };
-    assert_eq!(first_id(Some(6), 1), "0-1");
-    assert_ne!(first_id(Some(7), 1), first_id(Some(7), 2));
+    assert_ne!(first_id(1), first_id(2));
 }
 
 /// A read that was piggybacked on a session entry saw the time of the last write.

@@ -288,20 +288,6 @@ fn a_change_of_leaders_ends_what_was_watched() {
 }
 
 #[test]
-fn no_transaction_is_written_while_a_member_could_not_apply_it() {
-    let (mut world, client) = World::with_client(view(1, 1));
-    for (protocol, why) in [(Some(5), "runs a version without"), (None, "has not said yet")] {
-        change_view(&world.core, |view| view.members[2].protocol = protocol);
-        let reply = ask(&mut world, &client, &["MULTI", "SET k v", "EXEC", "GET k"]);
-        let (begin, end) = ("+OK\r\n+QUEUED\r\n-UPGRADE nothing was done: node 3 ", "\r\n$-1\r\n");
-        assert!(reply.starts_with(begin) && reply.contains(why) && reply.ends_with(end), "{reply}");
-        let reply = ask(&mut world, &client, &["MULTI", "GET k", "EXEC"]);
-        assert!(reply.ends_with("*1\r\n$-1\r\n"), "a read-only transaction is not affected");
-    }
-    assert!(world.log.is_empty());
-}
-
-#[test]
 fn a_transaction_whose_outcome_is_unknown_says_so() {
     let (mut world, client) = World::with_client(view(1, 1));
     world.refuses_proposals = Some(ProposeError::OutcomeUnknown { shard: ShardId(0) });

@@ -312,7 +312,7 @@ pub(super) fn view(shards: u32, cores: u16) -> ClusterView {
         peer_host: format!("10.0.0.{id}"),
         peer_port: 8000,
         cores: Some(cores),
-        protocol: Some(7),
+        protocol: Some(9),
         up: true,
     };
     let members: Vec<MemberView> = (1..=3).map(member).collect();

@@ -2,8 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::transport::members::{FLOOR_VERSION, Floor};
-use crate::transport::wire::VERSION;
+use crate::transport::members::Floor;
+use crate::transport::wire::{VERSION, VERSION_MIN};
 
 const SOON: Duration = Duration::from_secs(2);
 
@@ -26,9 +26,9 @@ fn blank(id: u64, named: &[u64], voters: &[u64], alone: Alone) -> MembershipServ
 fn meet(now: Duration, from: &mut MembershipService, to: &mut MembershipService) {
     for _ in 0..2 {
         let list = said(from);
-        to.hear(now, (from.own().id, VERSION), list, || 100);
+        to.hear(now, (from.own().id, VERSION), list);
         let list = said(to);
-        from.hear(now, (to.own().id, VERSION), list, || 101);
+        from.hear(now, (to.own().id, VERSION), list);
     }
 }
 
@@ -167,13 +167,9 @@ fn a_cluster_that_is_upgraded_takes_on_one_identity() {
     meet(SOON, &mut one, &mut two);
     assert!(
         !identity(&one).settled && !identity(&two).settled,
-        "node 3 may still run the old version"
+        "node 3 may have a smaller identity"
     );
     assert_eq!(identity(&one).uuid, identity(&two).uuid);
-    // Node 3 reports in, still running the old version.
-    let old = MemberList { identity: None, records: vec![record(3)] };
-    one.hear(SOON, (NodeId(3), IDENTITY_SINCE - 1), old, || 9);
-    assert!(!identity(&one).settled);
     for _ in 0..2 {
         meet(SOON, &mut three, &mut one);
         meet(SOON, &mut two, &mut three);
@@ -242,7 +238,7 @@ fn what_only_a_node_itself_knows_is_taken_from_its_word() {
     own.peer_host = "as it sees itself".to_owned();
     list.identity = one.knowledge().identity;
     assert!(!one.knowledge().member_table().covers(NodeId(2), &list.records));
-    one.hear(SOON, (NodeId(2), VERSION), list.clone(), || 0);
+    one.hear(SOON, (NodeId(2), VERSION), list.clone());
     let known = one.knowledge().member_table().get(NodeId(2)).unwrap();
     assert_eq!(known.admin.as_deref(), Some("a:9"));
     assert_eq!(known.peer_host, "a", "how others reach it, their configuration says");
@@ -262,7 +258,7 @@ fn greet_in(protocol: u8, from: &MembershipService, to: &mut MembershipService) 
     let cluster = from.knowledge().identity.map(|identity| identity.uuid);
     let greeting = Greeting { cluster, protocol, floor: floor(from) };
     to.report(PeerReport { from: from.own().id, observed: Observed::Greeting(greeting) });
-    to.hear(SOON, (from.own().id, protocol), said(from), || 100);
+    to.hear(SOON, (from.own().id, protocol), said(from));
     to.advance_upgrade();
     floor(to)
 }
@@ -271,10 +267,10 @@ fn greet_in(protocol: u8, from: &MembershipService, to: &mut MembershipService) 
 fn an_upgrade_completes_only_after_every_member_has_committed() {
     let [mut one, mut two, mut three] = [1, 2, 3].map(|id| upgraded(id, &[1, 2, 3], 5));
     assert_eq!(greet(&two, &mut one), Floor::default(), "node 3 may be old");
-    assert_eq!(greet(&three, &mut one), Floor::new(VERSION, Floor::BASE));
-    assert_eq!(greet(&one, &mut two), Floor::new(VERSION, Floor::BASE));
-    assert_eq!(greet(&two, &mut one), Floor::new(VERSION, Floor::BASE), "node 3 can still go back");
-    assert_eq!(greet(&one, &mut three), Floor::new(VERSION, Floor::BASE));
+    assert_eq!(greet(&three, &mut one), Floor::new(VERSION, VERSION_MIN));
+    assert_eq!(greet(&one, &mut two), Floor::new(VERSION, VERSION_MIN));
+    assert_eq!(greet(&two, &mut one), Floor::new(VERSION, VERSION_MIN), "node 3 can still go back");
+    assert_eq!(greet(&one, &mut three), Floor::new(VERSION, VERSION_MIN));
     assert_eq!(greet(&three, &mut one), Floor::NEWEST);
     assert_eq!(greet(&one, &mut two), Floor::NEWEST);
 
@@ -292,17 +288,14 @@ fn an_upgrade_completes_only_after_every_member_has_committed() {
 fn the_floor_stops_at_the_oldest_member_and_later_rises_in_two_steps_again() {
     let [mut one, mut two, mut three] = [1, 2, 3].map(|id| upgraded(id, &[1, 2, 3], 5));
     greet(&two, &mut one);
-    assert_eq!(greet_in(7, &three, &mut one), Floor::new(7, Floor::BASE));
-    greet(&one, &mut two);
-    greet_in(7, &one, &mut three);
-    greet(&two, &mut one);
-    assert_eq!(greet_in(7, &three, &mut one), Floor::new(7, 7));
+    assert_eq!(greet_in(VERSION_MIN, &three, &mut one), Floor::default());
 
-    greet_in(7, &two, &mut one);
-    assert_eq!(greet(&three, &mut one), Floor::new(7, 7), "node 2 went back");
-    assert_eq!(greet(&two, &mut one), Floor::new(VERSION, 7));
-    assert_eq!(greet(&one, &mut two), Floor::new(VERSION, 7));
-    assert_eq!(greet(&two, &mut one), Floor::new(VERSION, 7), "node 3 can still go back");
+    greet_in(VERSION_MIN, &two, &mut one);
+    assert_eq!(greet(&three, &mut one), Floor::default(), "node 2 went back");
+    let committed = Floor::new(VERSION, VERSION_MIN);
+    assert_eq!(greet(&two, &mut one), committed);
+    assert_eq!(greet(&one, &mut two), committed);
+    assert_eq!(greet(&two, &mut one), committed, "node 3 can still go back");
     greet(&one, &mut three);
     assert_eq!(greet(&three, &mut one), Floor::NEWEST);
 }
@@ -311,11 +304,11 @@ fn the_floor_stops_at_the_oldest_member_and_later_rises_in_two_steps_again() {
 fn a_member_that_went_back_holds_the_upgrade_until_it_is_removed() {
     let [mut one, two, three] = [1, 2, 3].map(|id| upgraded(id, &[1, 2, 3], 5));
     greet(&two, &mut one);
-    one.hear(SOON, (NodeId(2), FLOOR_VERSION - 1), said(&two), || 0);
+    one.hear(SOON, (NodeId(2), VERSION_MIN), said(&two));
     assert_eq!(greet(&three, &mut one), Floor::default());
     one.remove(NodeId(2)).unwrap();
     one.advance_upgrade();
-    assert_eq!(floor(&one), Floor::new(VERSION, Floor::BASE));
+    assert_eq!(floor(&one), Floor::new(VERSION, VERSION_MIN));
 }
 
 #[test]
@@ -326,11 +319,9 @@ fn a_single_node_and_a_new_cluster_of_new_nodes_are_complete_at_once() {
     let mut without_table = upgraded(1, &[], 5);
     without_table.advance_upgrade();
     assert_eq!(floor(&without_table), Floor::default(), "it only seems to be alone");
-    for (protocol, expected) in
-        [(VERSION, Floor::NEWEST), (7, Floor::new(7, 7)), (FLOOR_VERSION - 1, Floor::default())]
-    {
+    for (protocol, expected) in [(VERSION, Floor::NEWEST), (VERSION_MIN, Floor::default())] {
         let [mut one, two] = [1, 2].map(|id| blank(id, &[1, 2], &[1, 2], Alone::Waits));
-        one.hear(SOON, (NodeId(2), protocol), said(&two), || 0);
+        one.hear(SOON, (NodeId(2), protocol), said(&two));
         one.look(SOON, || 7);
         one.advance_upgrade();
         assert_eq!(floor(&one), expected);
@@ -380,16 +371,4 @@ fn of_two_processes_with_one_id_only_the_one_at_a_new_address_is_fenced() {
     let mut copy = MembershipService::new(Some(original.knowledge().clone()), Vec::new(), start);
     assert!(is_fenced_by(&mut copy, Observed::Duplicate));
     assert!(!is_fenced_by(&mut original, Observed::Duplicate));
-}
-
-#[test]
-fn a_node_that_joins_an_old_cluster_does_not_complete_the_upgrade() {
-    let mut joins = blank(2, &[2], &[], Alone::Waits);
-    for records in [Vec::new(), vec![record(1), record(2)]] {
-        let list = MemberList { identity: None, records };
-        joins.hear(SOON, (NodeId(1), IDENTITY_SINCE - 1), list, || 7);
-        joins.advance_upgrade();
-        assert_eq!(floor(&joins), Floor::default());
-    }
-    assert!(!identity(&joins).settled);
 }
