@@ -125,7 +125,7 @@ fn failed(path: &Path, error: &dyn Display) -> FlameError {
 
 /// Serializes tests, because a process can run only one profile at a time.
 #[cfg(test)]
-pub static ALONE: std::sync::Mutex<()> = std::sync::Mutex::new(());
+static ALONE: std::sync::Mutex<()> = std::sync::Mutex::new(());
 
 #[cfg(test)]
 mod tests {

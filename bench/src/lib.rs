@@ -30,54 +30,28 @@
 //! Child processes run your `main` again with other arguments, so do nothing before the call that
 //! must happen only once.
 //!
-//! Add this crate with `--no-default-features`. Its default feature `program` is the
-//! `coracle-bench` command, which needs the key-value server.
+//! The three names at the top of this crate are supported. Its modules are public for the program
+//! `coracle-bench`, and may change in any release.
 
-#![cfg_attr(
-    not(feature = "program"),
-    allow(dead_code, unused_imports, reason = "the program uses the rest of the shared modules")
-)]
-
-#[cfg(feature = "program")]
-mod apps;
-mod busy;
-#[cfg(feature = "program")]
-mod cli;
-mod compare;
-mod driver;
-#[cfg(feature = "program")]
-mod embedded;
-mod environment;
-mod files;
-mod flame;
-mod frame;
-mod harness;
-mod interrupt;
-mod latency;
-#[cfg(feature = "program")]
-mod load;
-#[cfg(feature = "program")]
-mod log;
-mod nodes;
+pub mod busy;
+pub mod compare;
+pub mod driver;
+pub mod environment;
+pub mod files;
+pub mod flame;
+pub mod frame;
+pub mod harness;
+pub mod interrupt;
+pub mod latency;
+pub mod nodes;
 mod output;
-mod page;
-mod report;
-#[cfg(feature = "program")]
-mod scenarios;
-mod scratch;
-#[cfg(feature = "program")]
-mod suite;
-#[cfg(test)]
-mod testing;
-mod tls;
-mod usage;
-mod wait;
+pub mod page;
+pub mod report;
+pub mod scratch;
+pub mod testing;
+pub mod tls;
+pub mod usage;
+pub mod wait;
 
-#[cfg(feature = "program")]
-pub use cli::main as run_tool;
 pub use harness::program::{run, run_app};
 pub use harness::workload::Next;
-// For the criterion benches.
-#[cfg(feature = "program")]
-pub use apps::{Application, bank::Bank, shop::Shop};
-pub use flame::{FlameError, Profile};

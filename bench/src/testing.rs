@@ -1,4 +1,4 @@
-//! Parses options and runs commands for the unit tests.
+//! Parses options and runs commands for the unit tests, also those of the program.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,5 +1,5 @@
-//! The options for connecting with TLS. They are those of `coraclectl`, whose definition needs the
-//! feature `server`.
+//! The options for connecting with TLS. They repeat those of `coraclectl`, whose crate needs the
+//! server.
 
 use std::path::{Path, PathBuf};
 

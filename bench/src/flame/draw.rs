@@ -84,7 +84,7 @@ fn colour_of(name: &str) -> Color {
         (150, 195, 240)
     } else if is_in(&["coracle::", "coracle_resp::", "coracle_server::"]) {
         (205, 175, 235)
-    } else if is_in(&["coracle_bench::"]) || name == LOAD_GENERATOR {
+    } else if is_in(&["coracle_bench::", "coracle_scenarios::"]) || name == LOAD_GENERATOR {
         (245, 225, 120)
     } else {
         (215, 215, 215)

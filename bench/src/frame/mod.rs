@@ -157,7 +157,6 @@ pub fn record(results: &impl Serialize) {
 }
 
 /// Returns the results that were last recorded.
-#[cfg(test)]
 pub fn recorded() -> Value {
     STATE.with_borrow_mut(|state| state.results.take()).unwrap_or_default()
 }

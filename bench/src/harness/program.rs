@@ -244,7 +244,6 @@ fn load(
     }))
 }
 
-#[cfg(feature = "program")]
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -252,13 +251,31 @@ mod tests {
 
     use bytes::{Bytes, BytesMut};
     use coracle::limits::PAYLOAD_BYTES_MAX;
-    use coracle::{Apply, Kind, Log, Store};
+    use coracle::{Apply, Context, Kind, Log, Machine, Store, Tables};
 
     use super::*;
     use crate::driver::{Mark, Stats};
-    use crate::embedded::counter::Counter;
     use crate::harness::measure::measure;
     use crate::testing::parse;
+
+    #[derive(Default, serde::Serialize, serde::Deserialize)]
+    struct Counter(u64);
+
+    impl Machine for Counter {
+        type Command = u64;
+        type Query = ();
+        type Reply = u64;
+        type Error = String;
+
+        fn apply(&mut self, _: &mut Context<Self>, amount: u64) -> Result<u64, String> {
+            self.0 += amount;
+            Ok(self.0)
+        }
+
+        fn query(&self, _: &Tables, (): ()) -> Result<u64, String> {
+            Ok(self.0)
+        }
+    }
 
     type Applied = Arc<Mutex<Vec<Bytes>>>;
 

@@ -7,18 +7,13 @@ use std::time::Duration;
 use clap::Args;
 use coracle::config::{ConfigError, LogFormat};
 use coracle::{ConfigFile, Node};
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::cluster::Define;
 use crate::frame::{self, Fallible};
 use crate::interrupt;
-
-#[cfg(feature = "program")]
-type Filter = tracing_subscriber::EnvFilter;
-/// It cannot select by span, and so needs no regular expressions.
-#[cfg(not(feature = "program"))]
-type Filter = tracing_subscriber::filter::Targets;
 
 /// Options of `serve`.
 #[derive(Args, Clone, Debug)]
@@ -63,7 +58,7 @@ pub fn run(args: &ServeArgs, app: Define<'_>) -> Fallible {
 
 /// Takes the log settings out of `file`, unless the caller has set up logging already.
 fn start_logging(file: &mut ConfigFile) -> Result<(), ConfigError> {
-    let filter = file.log.as_deref().unwrap_or("warn").parse::<Filter>();
+    let filter = file.log.as_deref().unwrap_or("warn").parse::<Targets>();
     let filter = filter.map_err(|error| file.error_at("log", error))?;
     let filtered = tracing_subscriber::registry().with(filter);
     let lines = tracing_subscriber::fmt::layer().with_writer(io::stderr);

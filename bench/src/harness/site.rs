@@ -54,7 +54,6 @@ impl Site {
     }
 
     /// Starts one node with one shard and a small log in this process.
-    #[cfg(test)]
     pub fn small(dir: &Path, app: Define<'_>) -> Self {
         let cluster = Cluster::start_with(dir, (1, 1, 1), |node| node.segment_mib = 16, app);
         Self::InProcess(cluster.expect("the node starts"))

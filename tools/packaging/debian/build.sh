@@ -13,7 +13,7 @@ command -v dpkg-shlibdeps >/dev/null || { echo "dpkg-shlibdeps is missing: apt-g
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 # Without its default features, coracle-tools has only coraclectl.
-crates=(-p coracle-server -p coracle-tools -p coracle-bench --no-default-features --features coracle/default)
+crates=(-p coracle-server -p coracle-tools -p coracle-server-bench --no-default-features --features coracle/default)
 [ -n "${BIN:-}" ] || cargo build --locked --profile dist "${crates[@]}"
 bin=${BIN:-$target/dist}
 version=$("$bin/coracle" --version | cut -d' ' -f2)-${REVISION:-1}

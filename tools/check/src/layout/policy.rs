@@ -88,16 +88,29 @@ pub const CRATES: &[Crate] = &[
             "coracle-testkit",
         ],
     },
+    // Applications depend on this library, so it must not bring the server.
     Crate {
         dir: "bench",
         package: "coracle-bench",
+        may_use: &["coracle-engine", "coracle", "coracle-process"],
+    },
+    // Only the criterion benchmarks of this package use the server.
+    Crate {
+        dir: "bench/scenarios",
+        package: "coracle-scenarios",
+        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-bench", "coracle-server"],
+    },
+    Crate {
+        dir: "tools/server/bench",
+        package: "coracle-server-bench",
         may_use: &[
             "coracle-wal",
-            "coracle-engine",
             "coracle",
-            "coracle-server",
-            "coracle-resp",
+            "coracle-bench",
             "coracle-process",
+            "coracle-resp",
+            "coracle-scenarios",
+            "coracle-server",
         ],
     },
     Crate { dir: ORACLE, package: "coracle-oracle", may_use: &["coracle-engine"] },

@@ -1,5 +1,0 @@
-//! The `coracle-bench` program.
-
-fn main() -> std::process::ExitCode {
-    coracle_bench::run_tool()
-}
