@@ -455,6 +455,8 @@ pub mod administration {
     /// A `pthread_atfork` handler releases the child's copies of a node's locks and ports, so the
     /// parent can restart its node while the child runs.
     pub mod process {
+        pub use coracle_engine::core::is_panic_contained;
+
         #[doc(inline)]
         pub use crate::io::tuning::{release_freed_memory, tune_process};
         #[doc(inline)]

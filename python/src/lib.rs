@@ -249,12 +249,11 @@ impl Node {
         kinds: Vec<(String, app::Description)>,
     ) -> PyResult<Self> {
         let file = ConfigFile::parse(config).map_err(raise_for_setting)?;
-        let config = file.config.clone();
+        let config = file.to_config().map_err(raise_for_setting)?;
         config.validate().map_err(raise_invalid)?;
         let address = config.own_member().map(|own| format!("{}:{}", own.peer_host, own.peer_port));
         let app = app::build(py, fixed, kinds)?;
         let builder = coracle::Node::for_app(config, &app);
-        let builder = file.apply_to(builder).map_err(raise_for_setting)?;
         let filter = EnvFilter::try_from_env("CORACLE_LOG").unwrap_or_else(|_| "warn".into());
         // Ignore the error, which means that an earlier node has already set up logging.
         let _ = tracing_subscriber::fmt()

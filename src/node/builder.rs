@@ -8,7 +8,7 @@ use coracle_engine::core::{CoreConfig, DetectorFactory, FailureDetector, Mailbox
 use coracle_engine::placement::Zone;
 use coracle_engine::{CoreId, MemoryLimit, NodeId};
 
-use super::admin::{self, AdminOptions};
+use super::admin::{self, AdminAddress, AdminOptions};
 use super::catalog::NodeKinds;
 use super::config::{Config, ConfigError, ConfigFile};
 use super::cores::{CoreStart, choose_cpus, core_config, start_cores};
@@ -28,7 +28,7 @@ use crate::client::{Client, ClientBuilder};
 use crate::durable::Pool;
 use crate::io::runtime;
 use crate::io::{stderr, volatile};
-use crate::limits::{FOUND_AFTER, SCRUB_MIB_PER_S, SCRUB_PAUSE};
+use crate::limits::FOUND_AFTER;
 
 impl Node {
     /// Returns a builder for a node that runs `app`. The application's fixed shards replace
@@ -43,76 +43,54 @@ impl ConfigFile {
     /// Returns a builder for a node on which every setting of the file takes effect.
     ///
     /// `make` creates the builder, for example with [`Node::for_app`], and adds any service
-    /// and default admin port. The file's `zone`, `maxmemory`, `scrub_mib_per_s` and `admin` are
-    /// applied afterwards.
-    /// The node warns if it has `maxmemory` and a machine lacks [`StateMachine::memory_bytes`](crate::StateMachine::memory_bytes).
+    /// and default admin port. The file's `admin`, `zone` and `scrub_mib_per_s` take precedence over
+    /// what `make` sets.
     ///
     /// # Errors
-    /// Names a setting that cannot take effect: a [server setting](Config#server-settings) other
-    /// than `admin` on another kind of node, a setting for a port that the node lacks, `maxmemory`
-    /// if all machines are durable, the placeholder for a password, or [`log`](Self::log) or
-    /// [`log_format`](Self::log_format) if you have not taken them.
+    /// Names a setting that cannot take effect: a setting for a port that the node lacks, `maxmemory`
+    /// if all machines are durable, or [`log`](Self::log) or [`log_format`](Self::log_format) if you
+    /// have not taken them.
     pub fn into_builder(
         self,
         make: impl FnOnce(Config) -> NodeBuilder,
     ) -> Result<NodeBuilder, ConfigError> {
-        let node = self.apply_to(make(self.config.clone()))?;
+        let mut node = make(self.to_config()?);
+        if !self.config.admin.is_default() {
+            node.config.admin = self.config.admin.clone();
+        }
+        if self.config.zone.is_some() {
+            node.config.zone = self.config.zone.clone();
+        }
+        if self.has_key("scrub_mib_per_s") {
+            node.config.scrub_mib_per_s = self.config.scrub_mib_per_s;
+        }
+
         let is_set_by_app = node.app.fixed_shards() == 0 || !node.app.fixed_kinds().is_empty();
         if is_set_by_app && self.has_key("shards") && self.config.shards != node.config.shards {
             return Err(self.no_effect("shards", "the application defines its shards; remove it"));
         }
-        let ignored =
-            node.config.ignored_settings(node.admin.as_deref(), node.service.is_some()).next();
-        ignored.map_or(Ok(node), |(key, reason)| Err(self.no_effect(key, reason)))
-    }
-
-    /// Applies the settings to `node`, which was created from [`config`](Self::config). Unused
-    /// fields of `Config` only cause a warning, as the users of Coracle's own programs expect.
-    #[doc(hidden)]
-    pub fn apply_to(&self, mut node: NodeBuilder) -> Result<NodeBuilder, ConfigError> {
-        self.check_password()?;
-        if let Some(key) =
-            self.log.as_ref().map(|_| "log").or(self.log_format.map(|_| "log_format"))
-        {
-            return Err(self.no_effect(key, "the program sets up its own logging; remove it"));
+        match ignored_settings(&node.config, &node.app, node.service.is_some()).first() {
+            Some((key, reason)) => Err(self.no_effect(key, reason)),
+            None => Ok(node),
         }
-        if !node.app.may_use_memory() && self.maxmemory.is_some_and(|bytes| bytes > 0) {
-            return Err(self.no_effect("maxmemory", "all state machines are durable; remove it"));
-        }
-        if let Some(bytes) = self.maxmemory {
-            // The program may hold a clone of its limit.
-            node.memory_limit.get_or_insert_default().set_bytes(bytes);
-        }
-        node.scrub_mib_per_s = self.scrub_mib_per_s.unwrap_or(node.scrub_mib_per_s);
-        node.zone = self.zone.clone().or(node.zone);
-        if !self.config.admin.is_default() {
-            node.admin = self.config.admin_address();
-        }
-        Ok(node)
-    }
-
-    fn no_effect(&self, key: &str, reason: &str) -> ConfigError {
-        self.error_at(key, format_args!("has no effect on this node: {reason}"))
     }
 }
 
 /// A builder for a node, created by [`Node::for_app`].
+///
+/// It holds the options that are not plain values, such as services. The methods for plain settings
+/// set a field of the [`Config`].
 #[must_use = "a builder does nothing until it is started"]
 pub struct NodeBuilder {
     config: Config,
     pub(crate) app: App,
     service: Option<ServiceFactory>,
     service_metrics: Option<Arc<dyn Fn() -> ServiceMetrics + Send + Sync>>,
-    admin: Option<String>,
     admin_options: AdminOptions,
     memory_limit: Option<MemoryLimit>,
     /// The nodes that share the memory of this process.
     nodes_in_process: u16,
     detectors: Option<DetectorFactory>,
-    folds_snapshots: bool,
-    scrub_mib_per_s: u64,
-    scrub_pause: Duration,
-    zone: Option<Zone>,
     before_serving: Option<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -123,15 +101,10 @@ impl NodeBuilder {
             app,
             service: None,
             service_metrics: None,
-            admin: None,
             admin_options: AdminOptions::default(),
             memory_limit: None,
             nodes_in_process: 1,
             detectors: None,
-            folds_snapshots: false,
-            scrub_mib_per_s: SCRUB_MIB_PER_S,
-            scrub_pause: SCRUB_PAUSE,
-            zone: None,
             before_serving: None,
         }
     }
@@ -140,7 +113,7 @@ impl NodeBuilder {
     /// logged. [`Config::tls`] and [`Config::admin_token_file`] protect it. By default there is no
     /// admin port.
     pub fn admin(mut self, address: impl Into<String>) -> Self {
-        self.admin = Some(address.into());
+        self.config.admin = AdminAddress::At(address.into());
         self
     }
 
@@ -152,7 +125,8 @@ impl NodeBuilder {
 
     /// Limits the memory of the node's state machines, which report their size with
     /// [`StateMachine::memory_bytes`](crate::StateMachine::memory_bytes). Keep a clone of `limit` to read the usage or to change the
-    /// limit. A limit of 0 means none.
+    /// limit. A limit of 0 means none. If [`Config::maxmemory`] is set, it becomes the value of
+    /// `limit` at the start.
     ///
     /// By default, the node [derives](crate::memory::default_limit) its limit from its cgroup, its
     /// resource limits and its host. It then also measures its process, which covers machines that do
@@ -168,10 +142,9 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the node's zone, such as a rack or an availability zone. The
-    /// [balancer](crate::placement) keeps the replicas of a shard in different zones.
+    /// Sets [`Config::zone`], such as a rack or an availability zone.
     pub fn zone(mut self, zone: Zone) -> Self {
-        self.zone = Some(zone);
+        self.config.zone = Some(zone);
         self
     }
 
@@ -184,21 +157,19 @@ impl NodeBuilder {
     /// state or have side effects. [Durable](crate::durable) state machines take no such snapshots,
     /// and ignore this option.
     pub fn fold_snapshots(mut self) -> Self {
-        self.folds_snapshots = true;
+        self.config.fold_snapshots = true;
         self
     }
 
-    /// Sets the rate at which each core reads its snapshots, tables and feeds in search of damage.
-    /// The default is 4 MiB per second, and 0 turns this scrub off.
+    /// Sets [`Config::scrub_mib_per_s`], the rate at which each core searches its data for damage.
     pub fn scrub_mib_per_s(mut self, mib: u64) -> Self {
-        self.scrub_mib_per_s = mib;
+        self.config.scrub_mib_per_s = mib;
         self
     }
 
-    /// Sets the pause between two passes of the scrub. The default is one minute. After a start, the
-    /// scrub waits this long or ten seconds, whichever is shorter.
+    /// Sets [`Config::scrub_pause`], the pause between two passes of the scrub.
     pub fn scrub_pause(mut self, pause: Duration) -> Self {
-        self.scrub_pause = pause;
+        self.config.scrub_pause = pause;
         self
     }
 
@@ -267,7 +238,7 @@ impl NodeBuilder {
 
     /// Validates the configuration and the files that it refers to, without touching the data
     /// directory or any port. Like [`NodeBuilder::start`], it logs a warning for each
-    /// [server setting](Config#server-settings) that the node would ignore.
+    /// setting that the node would ignore.
     /// [`NodeBuilder::dry_run`] checks more.
     ///
     /// # Errors
@@ -275,7 +246,7 @@ impl NodeBuilder {
     /// return.
     pub fn check(self) -> Result<(), StartError> {
         let _warnings = stderr::enable_for_call();
-        prepare(&self.config, &self.app, self.admin.as_deref(), self.service).map(drop)
+        prepare(&self.config, &self.app, self.service).map(drop)
     }
 
     /// Checks whether the node would start on this machine, as this user. In addition to what
@@ -293,9 +264,8 @@ impl NodeBuilder {
     /// The [`StartError`] that starting the node would return.
     pub fn dry_run(self) -> Result<(), StartError> {
         let _warnings = stderr::enable_for_call();
-        let (_, _, service) =
-            prepare(&self.config, &self.app, self.admin.as_deref(), self.service)?;
-        dry_run::run(&self.config, self.admin.as_deref(), service.is_some())
+        let (_, _, service) = prepare(&self.config, &self.app, self.service)?;
+        dry_run::run(&self.config, self.config.admin_address(), service.is_some())
     }
 
     /// Starts the node. Returns once all cores have read their logs and are listening and running.
@@ -308,21 +278,20 @@ impl NodeBuilder {
             mut config,
             app,
             service,
-            admin,
             admin_options,
-            memory_limit,
+            mut memory_limit,
             nodes_in_process,
             detectors,
             service_metrics,
-            folds_snapshots,
-            scrub_mib_per_s,
-            scrub_pause,
-            zone,
             before_serving,
         } = self;
-        let (security, client, service) = prepare(&config, &app, admin.as_deref(), service)?;
+        let (security, client, service) = prepare(&config, &app, service)?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
         let data_dir = Arc::new(core_count::open(&config)?);
+        if let Some(bytes) = config.maxmemory {
+            // The program may hold a clone of its limit.
+            memory_limit.get_or_insert_default().set_bytes(bytes);
+        }
         let memory = NodeMemory::plan(
             &config,
             app.store_use(),
@@ -338,11 +307,11 @@ impl NodeBuilder {
         kind_record::check(data_dir.path(), &app).or_else(|error| {
             stored::is_blank(data_dir.path(), data_dir.identity()).then_some(()).ok_or(error)
         })?;
-        let given = admin.clone().unwrap_or_default();
+        let given = config.admin_address().unwrap_or_default();
         let bind = |addresses: &[_]| AdminListener::bind(addresses);
-        let [admin, monitor] = listen_beside_cores(&config, admin.as_deref(), bind)?;
+        let [admin, monitor] = listen_beside_cores(&config, config.admin_address(), bind)?;
         let admin_address =
-            admin.as_ref().and_then(|listener| advertised(&config, &given, listener));
+            admin.as_ref().and_then(|listener| advertised(&config, given, listener));
         let metrics = config.metrics.clone().unwrap_or_default();
         let no_metrics = |source| StartError::Metrics { address: metrics.clone(), source };
         let page = monitor.as_ref().and_then(|listener| advertised(&config, &metrics, listener));
@@ -359,7 +328,7 @@ impl NodeBuilder {
                 refused(format!("cannot start a thread for the state machines: {error}"))
             })?;
         let queues = workers.as_ref().map(Pool::queues).unwrap_or_default();
-        let kinds = NodeKinds::open(app, (&config, zone.clone()), data_dir.clone(), queues)?;
+        let kinds = NodeKinds::open(app, &config, data_dir.clone(), queues)?;
         let core_config = core_config(&config, &membership, membership_queue.clone(), mailboxes)?;
         let shared = Arc::new(CoreStart {
             ports,
@@ -375,10 +344,6 @@ impl NodeBuilder {
             service,
             is_redis_server: service_metrics.is_some(),
             detectors,
-            folds_snapshots,
-            scrub_mib_per_s,
-            scrub_pause,
-            zone,
             before_serving,
             security,
             client,
@@ -418,13 +383,13 @@ impl NodeBuilder {
 fn prepare(
     config: &Config,
     app: &App,
-    admin: Option<&str>,
     service: Option<ServiceFactory>,
 ) -> Result<(Security, ClientBuilder, Option<Service>), StartError> {
     config.validate()?;
-    for (name, reason) in config.ignored_settings(admin, service.is_some()) {
+    for (name, reason) in ignored_settings(config, app, service.is_some()) {
         crate::log_warn!("the setting `{name}` has no effect on this node: {reason}");
     }
+    let admin = config.admin_address();
     let security = Security::load(config, admin)?;
     let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?;
     if service.is_some() {
@@ -439,6 +404,29 @@ fn prepare(
     exposure::check(config, admin, login)?;
     app.check().map_err(refused)?;
     Ok((security, client, service))
+}
+
+/// Returns the name of each setting that has no effect on the node, together with the reason.
+fn ignored_settings(
+    config: &Config,
+    app: &App,
+    has_service: bool,
+) -> Vec<(&'static str, &'static str)> {
+    let mut ignored = Vec::new();
+    if !app.may_use_memory() && config.maxmemory.is_some_and(|bytes| bytes > 0) {
+        ignored.push(("maxmemory", "all state machines are durable; remove it"));
+    }
+    if !has_service && config.replica_read_staleness_ms != 0 {
+        let reason = "only a service can use it; query with `Consistency::Bounded` instead";
+        ignored.push(("replica_read_staleness_ms", reason));
+    }
+    if config.admin_address().is_none() && config.admin_token_file.is_some() {
+        ignored.push(("admin_token_file", "the node has no admin port"));
+    }
+    if !has_service && config.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()) {
+        ignored.push(("tls.client_ca", "the node has no service, and so no client port"));
+    }
+    ignored
 }
 
 fn refused(reason: String) -> StartError {

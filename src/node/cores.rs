@@ -63,13 +63,9 @@ pub(super) struct CoreStart {
     pub(super) created_layers: Arc<LayerMap>,
     /// The balancer's stored directives.
     pub(super) directives: Directives,
-    pub(super) zone: Option<Zone>,
     pub(super) service: Option<Service>,
     pub(super) is_redis_server: bool,
     pub(super) detectors: Option<DetectorFactory>,
-    pub(super) folds_snapshots: bool,
-    pub(super) scrub_mib_per_s: u64,
-    pub(super) scrub_pause: Duration,
     pub(super) before_serving: Option<Box<dyn Fn() + Send + Sync>>,
     pub(super) security: Security,
     pub(super) client: ClientBuilder,
@@ -315,10 +311,10 @@ pub(super) async fn open_disk(
 /// Continues the scrub where the last process left it. The core does not serve yet, so this may block.
 fn start_scrub(opened: &mut Core<AnyEnv>, shared: &CoreStart, core: CoreId, env: GlommioEnv) {
     let (data_dir, bytes_per_s) =
-        (shared.data_dir.clone(), shared.scrub_mib_per_s.saturating_mul(1 << 20));
+        (shared.data_dir.clone(), shared.config.scrub_mib_per_s.saturating_mul(1 << 20));
     let progress = scrub_record::read(&data_dir.core_dir(core)).unwrap_or_default();
     let jobs = Arc::new(());
-    opened.scrub(bytes_per_s, shared.scrub_pause, progress, move |progress| {
+    opened.scrub(bytes_per_s, shared.config.scrub_pause, progress, move |progress| {
         // Jobs must not pile up on a stalled disk.
         let Some(job) = (Arc::strong_count(&jobs) == 1).then(|| jobs.clone()) else { return };
         env.spawn(data_dir.clone().run_job(move |dir| {
@@ -397,7 +393,7 @@ async fn open_core(
         let host = host.clone();
         move |shard| host.make_in_memory(shard)
     };
-    if shared.folds_snapshots {
+    if shared.config.fold_snapshots {
         let factory = factory.clone();
         opened.fold_snapshots_with(move |task| {
             let factory = factory.clone();
@@ -419,7 +415,7 @@ async fn open_core(
         (shared.kinds.host().app.clone(), shared.kinds.switchboard()),
     );
     if core == CoreId(0) {
-        let host = NodeHost { zone: shared.zone.clone(), data_dir: shared.data_dir.clone() };
+        let host = NodeHost { zone: shared.config.zone.clone(), data_dir: shared.data_dir.clone() };
         opened.run_balancer(host, shared.directives.clone());
         if has_kinds {
             run_catalog(&mut opened, &shared.core_config, peers, shared.kinds.clone());

@@ -68,12 +68,14 @@ pub(super) fn check(
 }
 
 impl Config {
-    /// Checks that a service may begin to serve clients without a password, as its reloaded files can permit.
+    /// Checks that a service with [`Login::Required`] may begin to serve clients without a password,
+    /// as its reloaded files can permit.
     ///
     /// # Errors
     /// [`ConfigError::OpenPorts`], unless the node is [`insecure`](Self::insecure).
     pub fn check_anonymous_clients(&self) -> Result<(), ConfigError> {
-        let mut open = open_ports(self, None, Some(Login::Anonymous));
+        // The service has a credential, so not even loopback may be open.
+        let mut open = lacking_protection(ports(self, None, Some(Login::Anonymous)), true);
         open.retain(|port| port.role == Role::Client);
         refuse_or_warn(self, open)
     }
@@ -91,8 +93,12 @@ fn refuse_or_warn(config: &Config, open: Vec<OpenPort>) -> Result<(), ConfigErro
 
 fn open_ports(config: &Config, admin: Option<&str>, service: Option<Login>) -> Vec<OpenPort> {
     let has_credential = has_credential(config) || service == Some(Login::Required);
+    lacking_protection(ports(config, admin, service), has_credential)
+}
+
+fn lacking_protection(ports: Vec<Port<'_>>, has_credential: bool) -> Vec<OpenPort> {
     let mut open = Vec::new();
-    for port in ports(config, admin, service) {
+    for port in ports {
         let is_on_network = !is_loopback(port.host);
         let mut report = |gap| open.push(OpenPort { role: port.role, host: port.host.into(), gap });
         let lacks_tls = is_on_network && !port.requires_tls;
@@ -135,13 +141,10 @@ fn ports<'a>(config: &'a Config, admin: Option<&'a str>, service: Option<Login>)
     ports
 }
 
-/// Returns true if the configuration shows the intent to protect the node. A password counts even
-/// on a node that has no use for it.
+/// Returns true if the configuration shows the intent to protect the node.
 fn has_credential(config: &Config) -> bool {
     let uses_tls = |tls: &TlsConfig| [tls.peers, tls.clients, tls.admin] != [TlsMode::Off; 3];
-    config.tls.as_ref().is_some_and(uses_tls)
-        || config.admin_token_file.is_some()
-        || config.has_users()
+    config.tls.as_ref().is_some_and(uses_tls) || config.admin_token_file.is_some()
 }
 
 fn is_loopback(host: &str) -> bool {
@@ -225,9 +228,6 @@ mod tests {
             (&[ALL, TLS, TOKEN, "tls.admin = 'off'"], far, None, &[(Admin, Plain)]),
             // Any credential closes all ports, on loopback too.
             (&[], near, Some(Required), &[(Peer, Bare), (Admin, Bare)]),
-            (&["requirepass = 'p'"], None, None, &[(Peer, Bare)]),
-            (&["requirepass_file = 'p'"], None, None, &[(Peer, Bare)]),
-            (&["acl_file = 'p'"], None, None, &[(Peer, Bare)]),
             (&[TOKEN], near, Some(Anonymous), &[(Peer, Bare), (Client, Bare)]),
             (&[TLS], near, Some(Anonymous), &[(Client, Bare)]),
             (&[TLS, "tls.peers = 'accept'"], near, None, &[(Peer, Bare)]),
@@ -245,6 +245,14 @@ mod tests {
             config.insecure = true;
             assert_eq!(check(&config, admin, service), Ok(()));
         }
+    }
+
+    #[test]
+    fn a_service_with_a_login_cannot_open_its_port_on_loopback() {
+        let mut config = node("127.0.0.1", "127.0.0.1", &[]);
+        assert!(matches!(config.check_anonymous_clients(), Err(ConfigError::OpenPorts(_))));
+        config.insecure = true;
+        assert_eq!(config.check_anonymous_clients(), Ok(()));
     }
 
     #[test]

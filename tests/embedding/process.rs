@@ -51,6 +51,12 @@ fn config(dir: &Path) -> Config {
     config
 }
 
+fn pinned(dir: &Path, pin: Pin) -> Config {
+    let mut config = config(dir);
+    config.pin = pin;
+    config
+}
+
 /// Starts a node with an admin port, and checks that it commits.
 fn start(config: &Config, admin_port: u16) -> (Node, Client) {
     let app = App::new().fixed("echo", Kind::bytes(|_| Echo).without_sessions(), 1);
@@ -247,7 +253,7 @@ fn process_wide_settings_change_only_on_request() {
 fn disk_threads_are_not_confined_to_the_cpu_of_their_core() {
     assert!(!has_one_cpu());
     with_each_io(|dir| {
-        let config = Config { pin: Pin::Always, ..config(dir) };
+        let config = pinned(dir, Pin::Always);
         let (node, client) = start(&config, 0);
         let core = coracle::runtime::allowed_cpus()[0].to_string();
         assert!(cpus_of("coracle-1-0").contains(&core));
@@ -293,12 +299,12 @@ fn a_node_in_a_container_without_sysfs_runs_unpinned() {
     child::main(|()| {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let (node, _client) = start(&Config { pin: Pin::Auto, ..config(dir) }, 0);
+        let (node, _client) = start(&pinned(dir, Pin::Auto), 0);
         let cores = cpus_of("coracle-1-0");
         assert!(!cores.is_empty());
         assert!(has_one_cpu() || cores.iter().all(|cpus| cpus.contains([',', '-'])), "{cores:?}");
         node.stop();
-        start(&Config { pin: Pin::Always, ..config(&dir.join("pinned")) }, 0).0.stop();
+        start(&pinned(&dir.join("pinned"), Pin::Always), 0).0.stop();
     });
     let (test, mut container) = (child::command(&()), Command::new("unshare"));
     container.args(["--user", "--map-root-user", "--net", "--mount", "sh", "-c"]);

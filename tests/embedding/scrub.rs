@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle::membership::Change;
-use coracle::{App, ConfigFile, Context, Kind, Log, Machine, Node, ShardId, Store, Tables};
+use coracle::{App, Context, Kind, Log, Machine, Node, ShardId, Store, Tables};
 use coracle_engine::core::{CoreMetrics, MachineIssue};
 use futures_executor::block_on;
 
@@ -81,10 +81,7 @@ impl Site {
         };
         let app = App::new().fixed("data", kind, 1);
         self.cluster.start_all(|config| {
-            let mut file =
-                ConfigFile::parse(&format!("scrub_mib_per_s = {scrub_mib_per_s}")).unwrap();
-            file.config = config;
-            let node = file.into_builder(|config| Node::for_app(config, &app)).unwrap();
+            let node = Node::for_app(config, &app).scrub_mib_per_s(scrub_mib_per_s);
             node.scrub_pause(Duration::from_millis(200))
         })
     }

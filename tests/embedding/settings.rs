@@ -93,11 +93,9 @@ fn maxmemory_limits_a_typed_machine_and_warns_of_a_machine_without_a_size() {
         let start = |kind: Kind| {
             let app = App::new().fixed("limited", kind, 2);
             let (mut cluster, limit) = (Cluster::new(1, 2), MemoryLimit::default());
-            let client = cluster.start_all(|config| {
-                let mut file = ConfigFile::parse("maxmemory = '2mb'").unwrap();
-                file.config = config;
-                let make = |config| Node::for_app(config, &app).memory_limit(limit.clone());
-                file.into_builder(make).unwrap()
+            let client = cluster.start_all(|mut config| {
+                config.maxmemory = Some(2 << 20);
+                Node::for_app(config, &app).memory_limit(limit.clone())
             });
             (cluster, client, limit)
         };

@@ -126,7 +126,10 @@ impl Place {
     fn start(&self, nodes: u16, build: impl Fn(Config) -> NodeBuilder) -> (LocalCluster, Client) {
         let (port, data_dir) = (self.port, self.dir.clone());
         let layout = LocalClusterConfig { nodes, cores: 1, shards: 1, port, data_dir };
-        let build = |config| build(Config { segment_mib: 16, pin: Pin::Never, ..config });
+        let build = |mut config: Config| {
+            (config.segment_mib, config.pin) = (16, Pin::Never);
+            build(config)
+        };
         let cluster = LocalCluster::start_with(&layout, build).unwrap();
         let client = cluster.client().timeout(Duration::from_secs(300)).connect().wait().unwrap();
         (cluster, client)
@@ -183,7 +186,10 @@ fn a_node_in_a_cgroup_is_filled_refuses_writes_and_starts_again() {
         fs::write(cgroup.join("cgroup.procs"), std::process::id().to_string()).unwrap();
         let app = App::new().fixed("memory", Kind::of::<Site>(), 1);
         let app = app.fixed("disk", Kind::on_disk::<Site>(), 1);
-        let build = |config| Node::for_app(Config { log_disk_mib: 2048, ..config }, &app);
+        let build = |mut config: Config| {
+            config.log_disk_mib = 2048;
+            Node::for_app(config, &app)
+        };
         let (cluster, client) = place.start(1, build);
         let [in_memory, on_disk] = [0, 1].map(|shard| open::<Site>(&client, ShardId(shard)));
         if phase == Phase::Fill {
@@ -236,7 +242,10 @@ fn a_node_whose_data_exceeds_its_default_limit_serves_reads_repetitions_and_dele
         limit_data(960);
         let app = App::new().fixed("site", Kind::of::<Site>(), 1);
         // Such a log leaves the least limit, which is an eighth of the memory.
-        let node = |config| Node::for_app(Config { log_memory_mib: 640, ..config }, &app);
+        let node = |mut config: Config| {
+            config.log_memory_mib = 640;
+            Node::for_app(config, &app)
+        };
         let pages = 104 * PAGES_PER_MIB;
         {
             let unlimited = |config| node(config).memory_limit(MemoryLimit::new(0));

@@ -32,7 +32,7 @@ pub fn run(args: &ServeArgs, app: Define<'_>) -> Fallible {
         let builder = ConfigFile::read(&args.config)
             .and_then(|mut file| {
                 start_logging(&mut file)?;
-                file.apply_to(Node::for_app(file.config.clone(), &app(file.config.shards)))
+                Ok(Node::for_app(file.to_config()?, &app(file.config.shards)))
             })
             .map_err(|mut error| {
                 // The message below names the file.

@@ -78,7 +78,9 @@ impl Secret {
         Self(self.0.trim().to_owned())
     }
 
-    pub(crate) fn is_valid(&self) -> bool {
+    /// Returns true if the secret is one line of 1 to 1024 bytes.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
         (1..=SECRET_BYTES_MAX).contains(&self.0.len()) && !self.0.contains('\n')
     }
 }

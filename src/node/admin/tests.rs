@@ -334,12 +334,12 @@ fn an_admin_address_is_a_host_with_a_port_or_off() {
     let read = |text: &str| text.parse::<AdminAddress>();
     assert_eq!(read("off"), Ok(AdminAddress::Off));
     assert_eq!(read("[::1]:0"), Ok(AdminAddress::At("[::1]:0".to_owned())));
-    let mut config = LocalClusterConfig::on_free_ports("data").unwrap().nodes().remove(0);
-    config.members[0].client_port = 7001;
-    assert_eq!(config.admin_address().as_deref(), Some("127.0.0.1:9001"), "by default");
+    let config = LocalClusterConfig::on_free_ports("data").unwrap().nodes().remove(0);
+    assert_eq!(config.admin_address(), None, "by default");
     let file = |admin| {
         let text = format!("id = 1\ndata_dir = 'd'\nmembers = []\nadmin = '{admin}'");
-        crate::ConfigFile::parse(&text).map(|file| file.config.admin_address()).map_err(drop)
+        let file = crate::ConfigFile::parse(&text).map_err(drop)?;
+        Ok::<_, ()>(file.config.admin_address().map(str::to_owned))
     };
     assert_eq!(file("off"), Ok(None));
     assert_eq!(file("10.0.0.1:9001"), Ok(Some("10.0.0.1:9001".to_owned())));

@@ -46,7 +46,7 @@ impl NodeKinds {
     /// Reads the node's copy of the catalog. Blocking.
     pub(in crate::node) fn open(
         app: App,
-        (config, zone): (&Config, Option<Zone>),
+        config: &Config,
         data_dir: Arc<DataDir>,
         workers: Vec<Queue>,
     ) -> Result<Self, DataDirError> {
@@ -64,7 +64,7 @@ impl NodeKinds {
         Ok(Self(Arc::new(Shared {
             host,
             switchboard,
-            zone,
+            zone: config.zone.clone(),
             address,
             workers,
             copy,

@@ -4,15 +4,16 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Default offset of the admin port from the client port of core 0. Peer ports are usually 1000
+/// The usual offset of the admin port from the client port of core 0. Peer ports are usually 1000
 /// above the client ports.
 pub const ADMIN_PORT_OFFSET: u16 = 2000;
 
-/// The address of the server's admin port.
+/// The address of a node's admin port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(try_from = "String", into = "String")]
+#[non_exhaustive]
 pub enum AdminAddress {
-    /// Listens on 127.0.0.1, at the client port of core 0 plus 2000.
+    /// Leaves the choice to the program. There is no admin port unless the program opens one.
     #[default]
     Default,
     /// Disables the admin port.
@@ -39,7 +40,7 @@ impl FromStr for AdminAddress {
 }
 
 impl AdminAddress {
-    /// Returns true if the address is derived from the client port.
+    /// Returns true if the choice is left to the program.
     pub(crate) fn is_default(&self) -> bool {
         *self == Self::Default
     }

@@ -6,16 +6,13 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use coracle_engine::AdminError;
-use coracle_engine::placement::Zone;
-use serde::{Deserialize as _, Serialize, de};
+use serde::de::{self, DeserializeOwned};
+use serde::{Deserialize, Serialize};
 use toml::de::{DeTable, DeValue, Deserializer};
 
-use super::ConfigError;
-use super::{Config, HIDDEN};
+use super::{Config, ConfigError};
 use crate::io::credentials::decode_text;
 use crate::limits::CONFIG_FILE_BYTES_MAX;
-use crate::node::memory::parse_size;
 
 /// All settings of a configuration file. The default is that of an empty file.
 ///
@@ -33,14 +30,8 @@ use crate::node::memory::parse_size;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ConfigFile {
-    /// The settings that have no field of their own below.
+    /// The settings of the node.
     pub config: Config,
-    /// The [memory limit](crate::NodeBuilder::memory_limit) in bytes. 0 means no limit.
-    pub maxmemory: Option<u64>,
-    /// The node's [zone](crate::NodeBuilder::zone).
-    pub zone: Option<Zone>,
-    /// The [rate of the scrub](crate::NodeBuilder::scrub_mib_per_s). 0 turns it off.
-    pub scrub_mib_per_s: Option<u64>,
     /// The filter for log messages, such as `info`. The library does not set up logging, so
     /// [take](Option::take) the value and apply it yourself.
     pub log: Option<String>,
@@ -49,7 +40,6 @@ pub struct ConfigFile {
     path: Option<PathBuf>,
     /// The line of each top-level key.
     lines: BTreeMap<String, usize>,
-    has_placeholder: bool,
 }
 
 /// The format of log messages.
@@ -89,35 +79,47 @@ impl Default for ConfigFile {
     fn default() -> Self {
         Self {
             config: Config::unset(),
-            maxmemory: None,
-            zone: None,
-            scrub_mib_per_s: None,
             log: None,
             log_format: None,
             path: None,
             lines: BTreeMap::new(),
-            has_placeholder: false,
         }
     }
 }
 
+/// The settings of a program that has none of its own.
+#[derive(Deserialize)]
+struct NoSettings {}
+
 impl ConfigFile {
     /// The keys for which [`Config`] has no field.
-    const EXTRA_KEYS: [&str; 5] = ["log", "log_format", "maxmemory", "scrub_mib_per_s", "zone"];
+    const LOG_KEYS: [&str; 2] = ["log", "log_format"];
 
     /// Reads a file of up to 1 MiB in UTF-8, or in UTF-16 with a byte-order mark. Blocking.
     ///
     /// # Errors
     /// Fails if the file cannot be read or [parsed](Self::parse).
     pub fn read(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
+        let (file, NoSettings {}) = Self::read_with(path)?;
+        Ok(file)
+    }
+
+    /// Like [`read`](Self::read), for a file that also has settings of your program; see
+    /// [`parse_with`](Self::parse_with).
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or parsed.
+    pub fn read_with<T: DeserializeOwned>(
+        path: impl AsRef<Path>,
+    ) -> Result<(Self, T), ConfigError> {
         let mut bytes = Vec::new();
         let parsed = File::open(&path)
             .and_then(|file| file.take(CONFIG_FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
             .map_err(ConfigError::of_file)
-            .and_then(|_| Self::parse(&decode(&bytes).map_err(ConfigError::of_file)?));
+            .and_then(|_| Self::parse_with(&decode(&bytes).map_err(ConfigError::of_file)?));
         let path = Some(path.as_ref().to_owned());
         match parsed {
-            Ok(file) => Ok(Self { path, ..file }),
+            Ok((file, own)) => Ok((Self { path, ..file }, own)),
             Err(ConfigError::File { line, reason, .. }) => {
                 Err(ConfigError::File { path, line, reason })
             }
@@ -131,67 +133,90 @@ impl ConfigFile {
     /// Fails on invalid TOML, an unknown key or a malformed value. [`Config::validate`] checks
     /// ranges and consistency when the node starts.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
-        // Some editors begin a file with a byte-order mark.
-        let text = text.trim_start_matches('\u{feff}');
-        let of_toml = |error| ConfigError::of_toml(error, text);
-        let mut table = DeTable::parse(text).map_err(of_toml)?;
-        let mut file = Self::default();
-        for (key, value) in std::mem::take(table.get_mut()) {
-            let name: &str = key.get_ref();
-            file.lines.insert(name.to_owned(), line_at(text, key.span().start));
-            if !file.consume(name, value.get_ref()).map_err(|why| file.error_at(name, why))? {
-                table.get_mut().insert(key, value);
-            }
-        }
-        file.config = Config::deserialize(Deserializer::from(table)).map_err(of_toml)?;
-        if file.has_placeholder && file.config.requirepass_file.is_none() {
-            // An empty password is invalid, so `config` alone cannot start an unprotected server.
-            file.config.requirepass = Some(String::new().into());
-        }
+        let (file, NoSettings {}) = Self::parse_with(text)?;
         Ok(file)
     }
 
-    /// Stores a setting, or returns false if it is left to [`Config`].
-    fn consume(&mut self, key: &str, value: &DeValue<'_>) -> Result<bool, String> {
-        match key {
-            "log" => self.log = Some(log_filter(value)?),
-            "log_format" => self.log_format = Some(log_format(value)?),
-            "maxmemory" => self.maxmemory = Some(size(value)?),
-            "scrub_mib_per_s" => self.scrub_mib_per_s = Some(rate(value)?),
-            "zone" => self.zone = Some(zone(value)?),
-            "requirepass" if value.as_str() == Some(HIDDEN) => self.has_placeholder = true,
-            _ if config_keys().contains(&key) => return Ok(false),
-            _ => {
-                let known = [config_keys(), &Self::EXTRA_KEYS].concat().join("`, `");
-                return Err(format!("unknown field, expected one of `{known}`"));
+    /// Like [`parse`](Self::parse), for a document that also has settings of your program. `T` is
+    /// a struct without flattened fields, and gets the keys that are named after its fields.
+    ///
+    /// ```
+    /// #[derive(serde::Deserialize)]
+    /// struct Shop {
+    ///     currency: String,
+    /// }
+    ///
+    /// let (file, shop) = coracle::ConfigFile::parse_with::<Shop>("cores = 2\ncurrency = 'EUR'")?;
+    /// assert_eq!((file.config.cores, shop.currency.as_str()), (2, "EUR"));
+    /// # Ok::<(), coracle::config::ConfigError>(())
+    /// ```
+    ///
+    /// # Errors
+    /// As [`parse`](Self::parse).
+    pub fn parse_with<T: DeserializeOwned>(text: &str) -> Result<(Self, T), ConfigError> {
+        // Some editors begin a file with a byte-order mark.
+        let text = text.trim_start_matches('\u{feff}');
+        let of_toml = |error| ConfigError::of_toml(error, text);
+        let mut node_table = DeTable::parse(text).map_err(of_toml)?;
+        let entries = std::mem::take(node_table.get_mut());
+        let mut own_table = node_table.clone();
+        let (node_keys, own_keys) = (keys_of::<Config>(), keys_of::<T>());
+
+        let mut file = Self::default();
+        for (key, value) in entries {
+            let name: &str = key.get_ref();
+            file.lines.insert(name.to_owned(), line_at(text, key.span().start));
+            if own_keys.contains(&name) {
+                own_table.get_mut().insert(key, value);
+            } else if node_keys.contains(&name) {
+                node_table.get_mut().insert(key, value);
+            } else if name == "log" {
+                let filter = log_filter(value.get_ref()).map_err(|why| file.error_at(name, why))?;
+                file.log = Some(filter);
+            } else if name == "log_format" {
+                let format = log_format(value.get_ref()).map_err(|why| file.error_at(name, why))?;
+                file.log_format = Some(format);
+            } else {
+                let known = [node_keys, own_keys, &Self::LOG_KEYS].concat().join("`, `");
+                return Err(
+                    file.error_at(name, format!("unknown field, expected one of `{known}`"))
+                );
             }
         }
-        Ok(true)
+        file.config = Config::deserialize(Deserializer::from(node_table)).map_err(of_toml)?;
+        let own = T::deserialize(Deserializer::from(own_table)).map_err(of_toml)?;
+        Ok((file, own))
     }
 
-    /// Returns the text of a file with these settings, with a placeholder for the password. To start
-    /// a node from that file, replace [`Config::requirepass`].
+    /// Returns the text of a file with these settings. Further top-level keys can go before it.
     ///
     /// # Errors
     /// Fails if a path is not UTF-8, which TOML cannot express.
     pub fn to_toml(&self) -> Result<String, ConfigError> {
         #[derive(Serialize)]
-        struct Extra<'a> {
-            maxmemory: Option<u64>,
-            zone: Option<String>,
-            scrub_mib_per_s: Option<u64>,
+        struct Log<'a> {
             log: Option<&'a str>,
             log_format: Option<LogFormat>,
         }
-        let extra = Extra {
-            maxmemory: self.maxmemory,
-            zone: self.zone.as_ref().map(Zone::to_string),
-            scrub_mib_per_s: self.scrub_mib_per_s,
-            log: self.log.as_deref(),
-            log_format: self.log_format,
-        };
-        let parts = [toml::to_string(&extra), toml::to_string(&self.config)];
+        let log = Log { log: self.log.as_deref(), log_format: self.log_format };
+        let parts = [toml::to_string(&log), toml::to_string(&self.config)];
         parts.into_iter().map(|part| part.map_err(ConfigError::of_file)).collect()
+    }
+
+    /// Returns the settings of the node. Unlike with [`into_builder`](Self::into_builder), a setting
+    /// that the node has no use for only causes a warning at the start.
+    ///
+    /// # Errors
+    /// Fails if you have not taken [`log`](Self::log) or [`log_format`](Self::log_format).
+    pub fn to_config(&self) -> Result<Config, ConfigError> {
+        let reason = "the program sets up its own logging; remove it";
+        if self.log.is_some() {
+            return Err(self.no_effect("log", reason));
+        }
+        if self.log_format.is_some() {
+            return Err(self.no_effect("log_format", reason));
+        }
+        Ok(self.config.clone())
     }
 
     /// Returns an error that names the setting `key` with its file and line. Use it to refuse a
@@ -202,33 +227,17 @@ impl ConfigFile {
         ConfigError::File { path: self.path.clone(), line, reason: format!("{key}: {reason}") }
     }
 
+    pub(crate) fn no_effect(&self, key: &str, reason: &str) -> ConfigError {
+        self.error_at(key, format_args!("has no effect on this node: {reason}"))
+    }
+
     pub(crate) fn has_key(&self, key: &str) -> bool {
         self.lines.contains_key(key)
     }
-
-    /// Fails if the file has the placeholder for a password, and nothing has replaced it.
-    pub(crate) fn check_password(&self) -> Result<(), ConfigError> {
-        let Config { requirepass, requirepass_file, .. } = &self.config;
-        let has_password = requirepass.as_ref().is_some_and(|it| !it.expose().is_empty());
-        if !self.has_placeholder || has_password || requirepass_file.is_some() {
-            return Ok(());
-        }
-        let reason = format!(
-            "{HIDDEN} is a placeholder: replace it with the password, or run `coracle serve` with \
-             CORACLE_REQUIREPASS or --requirepass-file"
-        );
-        Err(self.error_at("requirepass", reason))
-    }
 }
 
-fn rate(value: &DeValue<'_>) -> Result<u64, String> {
-    let number =
-        value.as_integer().and_then(|it| u32::from_str_radix(it.as_str(), it.radix()).ok());
-    number.map(u64::from).ok_or_else(|| "expected a whole number of MiB, or 0 for none".to_owned())
-}
-
-/// Returns the names of the fields of [`Config`], which serde reveals only to a deserializer.
-fn config_keys() -> &'static [&'static str] {
+/// Returns the names of the fields of `T`, which serde reveals only to a deserializer.
+fn keys_of<T: DeserializeOwned>() -> &'static [&'static str] {
     struct Fields(&'static [&'static str]);
 
     impl<'de> de::Deserializer<'de> for &mut Fields {
@@ -255,7 +264,7 @@ fn config_keys() -> &'static [&'static str] {
     }
 
     let mut fields = Fields(&[]);
-    let _ = Config::deserialize(&mut fields);
+    let _ = T::deserialize(&mut fields);
     fields.0
 }
 
@@ -272,20 +281,6 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
 /// Returns the number of the line that contains the byte at `offset`.
 fn line_at(text: &str, offset: usize) -> usize {
     text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
-}
-
-fn size(value: &DeValue<'_>) -> Result<u64, String> {
-    let text = match value {
-        DeValue::String(size) => size,
-        DeValue::Integer(number) if number.radix() == 10 => number.as_str(),
-        _ => "",
-    };
-    parse_size(text).map_err(|error| error.to_string())
-}
-
-fn zone(value: &DeValue<'_>) -> Result<Zone, String> {
-    let name = value.as_str().ok_or("expected a name in quotes")?;
-    name.parse().map_err(|error: AdminError| error.to_string())
 }
 
 fn log_filter(value: &DeValue<'_>) -> Result<String, &'static str> {
@@ -313,8 +308,9 @@ mod tests {
             ("maxmemory = 1_000 # bytes", Some(1000)),
             ("'maxmemory' = \"2mb\"", Some(2 << 20)),
         ] {
-            let file = ConfigFile::parse(&format!("cores = 2\n{line}\nshards = 3")).unwrap();
-            assert_eq!((file.config.cores, file.config.shards, file.maxmemory), (2, 3, bytes));
+            let config =
+                ConfigFile::parse(&format!("cores = 2\n{line}\nshards = 3")).unwrap().config;
+            assert_eq!((config.cores, config.shards, config.maxmemory), (2, 3, bytes));
         }
     }
 
@@ -322,7 +318,9 @@ mod tests {
     fn errors_name_the_key_or_the_line() {
         let error = |text| ConfigFile::parse(text).unwrap_err().to_string();
         for bad in ["maxmemory = -1", "maxmemory = 'much'", "[maxmemory]", "maxmemory.a = 1"] {
-            assert!(error(bad).starts_with("maxmemory: expected"), "{bad}");
+            let error = error(bad);
+            assert!(error.starts_with("expected"), "{error}");
+            assert!(error.ends_with("in `maxmemory` (line 1)"), "{error}");
         }
         assert!(error("maxmemory = 1\nshardz = 4").contains("line 2"));
         assert!(error("maxmemory = 1\nmaxmemory = 2").contains("duplicate"));
@@ -330,7 +328,7 @@ mod tests {
             ("\nlog = 3", "log: expected a filter"),
             ("\n[log]\nlevel = 'info'", "log: expected a filter"),
             ("log = 'info'\nlog_format = 'xml'", "log_format: expected \"text\" or \"json\""),
-            ("\r\nmaxmemory = true", "maxmemory: expected"),
+            ("\r\nmaxmemory = true", "expected"),
         ] {
             let error = error(bad);
             assert!(error.starts_with(start) && error.ends_with("(line 2)"), "{error}");
@@ -347,36 +345,28 @@ mod tests {
     }
 
     #[test]
-    fn errors_never_show_the_password() {
-        for text in [
-            "\nrequirepass = 271828",
-            "\nrequirepass = '271828",
-            "\nrequirepas = '271828'",
-            "requirepass = \"\"\"\n271828\\q\"\"\"",
-            "requirepass = 'a'\nrequirepass = '271828'",
-        ] {
-            let error = ConfigFile::parse(text).unwrap_err();
-            assert!(!format!("{error} {error:?}").contains("271828"), "{error}");
-            assert!(matches!(error, ConfigError::File { line: Some(2), .. }), "{error}");
+    fn a_program_gets_its_own_keys() {
+        #[derive(Debug, Deserialize)]
+        struct Own {
+            port: u16,
         }
+        let (file, own) = ConfigFile::parse_with::<Own>("cores = 2\nport = 80").unwrap();
+        assert_eq!((file.config.cores, own.port), (2, 80));
+        let error = |text| ConfigFile::parse_with::<Own>(text).unwrap_err().to_string();
+        assert!(error("\nport = 'a'").ends_with("in `port` (line 2)"));
+        assert!(error("prot = 80").contains("`port`"));
+        assert!(ConfigFile::parse("port = 80").is_err());
     }
 
     #[test]
-    fn a_printed_file_reads_back_without_the_password() {
+    fn a_printed_file_reads_back() {
         let text = "log = 'warn,a[{b=\"c\"}]=debug'\nlog_format = 'json'\nmaxmemory = '1kb'\n\
-                    zone = 'eu-1a'\n\
-                    requirepass = 's3cret'\nid = 18446744073709551615\n[tls]\ncert = 'a'";
+                    zone = 'eu-1a'\nid = 18446744073709551615\n[tls]\ncert = 'a'";
         let file = ConfigFile::parse(text).unwrap();
-        let printed = file.to_toml().unwrap();
-        assert!(!printed.contains("s3cret"), "{printed}");
-        let mut read = ConfigFile::parse(&printed).unwrap();
-        assert!(read.check_password().is_err());
-        assert!(!read.config.requirepass.as_ref().unwrap().is_valid());
-        read.config.requirepass.clone_from(&file.config.requirepass);
-        read.check_password().unwrap();
-        assert_eq!((read.zone, read.maxmemory), ("eu-1a".parse().ok(), Some(1024)));
-        assert_eq!((read.log, read.log_format), (file.log, Some(LogFormat::Json)));
+        let read = ConfigFile::parse(&file.to_toml().unwrap()).unwrap();
         assert_eq!(format!("{:?}", read.config), format!("{:?}", file.config));
+        assert_eq!((read.config.zone, read.config.maxmemory), ("eu-1a".parse().ok(), Some(1024)));
+        assert_eq!((read.log, read.log_format), (file.log, Some(LogFormat::Json)));
     }
 
     #[test]

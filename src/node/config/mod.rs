@@ -1,7 +1,8 @@
-//! Node configuration: [`Config`] for settings made in code, and [`ConfigFile`] for a TOML file.
+//! Node configuration: [`Config`] has the settings, and [`ConfigFile`] reads them from a TOML file.
 
 pub(super) mod admin_address;
 mod file;
+mod values;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,12 +14,13 @@ use std::time::Duration;
 use coracle_engine::core::{DISK_SEGMENTS_MIN, Detection};
 pub use coracle_engine::core::{Setting, Settings, TierConfig};
 use coracle_engine::limits::{PRIORITY_MAX, VOTERS_MAX};
+use coracle_engine::placement::Zone;
 use coracle_engine::transport::members::MemberRecord;
 use coracle_engine::{NodeId, ShardId};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use self::admin_address::{ADMIN_PORT_OFFSET, AdminAddress};
+use self::admin_address::AdminAddress;
 pub use self::file::{ConfigFile, LogFormat};
 pub use super::exposure::OpenPort;
 pub use crate::io::credentials::{Secret, read_text};
@@ -27,7 +29,9 @@ pub use crate::io::runtime::host_port;
 use crate::io::tls::TlsConfig;
 #[doc(inline)]
 pub use crate::io::uring::SyncMethod;
-use crate::limits::{CORES_MAX, LOG_MEMORY_MIB, MEMBERS_MAX, SHARDS_MAX};
+use crate::limits::{
+    CORES_MAX, LOG_MEMORY_MIB, MEMBERS_MAX, SCRUB_MIB_PER_S, SCRUB_PAUSE, SHARDS_MAX,
+};
 
 /// A cluster member and its addresses.
 ///
@@ -37,6 +41,7 @@ use crate::limits::{CORES_MAX, LOG_MEMORY_MIB, MEMBERS_MAX, SHARDS_MAX};
 /// peer address.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(try_from = "String", into = "String")]
+#[non_exhaustive]
 pub struct Member {
     /// The node ID, at least 1.
     pub id: NodeId,
@@ -56,6 +61,12 @@ impl Member {
     pub fn at(id: NodeId, host: &str, port: u16) -> Self {
         let (client_host, peer_host) = (host.to_owned(), host.to_owned());
         Self { id, client_host, client_port: port, peer_host, peer_port: port }
+    }
+
+    /// Sets the client address, which a node with a service needs.
+    #[must_use]
+    pub fn with_client_address(self, host: &str, port: u16) -> Self {
+        Self { client_host: host.to_owned(), client_port: port, ..self }
     }
 
     fn has_client_address(&self) -> bool {
@@ -118,6 +129,7 @@ impl TryFrom<String> for Member {
 /// Policy for pinning cores to CPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum Pin {
     /// Pins each core to its own CPU if the machine has enough CPUs for all cores, including those
     /// of other members on the same host. Otherwise leaves placement to the kernel.
@@ -134,6 +146,7 @@ pub enum Pin {
 /// To use your own, implement [`FailureDetector`](crate::detector::FailureDetector).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum DetectorKind {
     /// Phi accrual detection, which adapts to how regularly the node's heartbeats have arrived.
     /// Never waits longer than the election timeout.
@@ -154,21 +167,17 @@ impl From<DetectorKind> for Detection {
 
 /// A node's configuration.
 ///
-/// [`Config::new`] fills in the defaults. In a TOML file, any key with a default may be omitted,
+/// Start from [`Config::new`], which fills in the defaults, and change the fields that you need.
+///
+/// In a TOML file, each key has the name of its field. Any key with a default may be omitted,
 /// and unknown keys are an error. Nodes can share a file that omits `id` and `data_dir`, which are
 /// then set per node. [`ConfigFile`] reads such a file.
-///
-/// # Server settings
-///
-/// The fields marked *server only* belong to the key-value server, and are here for its
-/// configuration file. `coracle_server::builder` reads them; a program sets them in a
-/// `coracle_server::ServerConfig`. Any other node ignores them, and logs a warning for each one that is
-/// set.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(default = "Config::unset", deny_unknown_fields)]
+#[non_exhaustive]
 pub struct Config {
     /// This node's ID, which must appear in `members`.
-    #[serde(deserialize_with = "node_id", serialize_with = "node_number")]
+    #[serde(with = "values::node_id")]
     pub id: NodeId,
     /// The data directory. It is created if missing, and belongs to exactly one node and one
     /// process.
@@ -233,6 +242,10 @@ pub struct Config {
     /// Balances leadership, a few shards at a time, until all nodes lead about the same number of
     /// shards. A restarted node soon regains its share. Balancing can also undo manual transfers.
     pub spread_leaders: bool,
+    /// The node's zone, such as a rack or an availability zone. The [balancer](crate::placement)
+    /// keeps the replicas of a shard in different zones.
+    #[serde(skip_serializing_if = "Option::is_none", with = "values::zone")]
+    pub zone: Option<Zone>,
     /// Maximum staleness of follower reads in milliseconds, for connections that have sent
     /// `READONLY`. A follower that cannot prove that its state is recent enough asks the leader
     /// and, failing that, redirects the client there. 0 means no limit.
@@ -247,6 +260,14 @@ pub struct Config {
     pub sync_method: SyncMethod,
     /// Size of a log segment in MiB.
     pub segment_mib: u32,
+    /// The [memory limit](crate::NodeBuilder::memory_limit) of the state machines in bytes. 0 means
+    /// no limit. A file may also give a size with a unit, such as `"4gb"`. By default, the node
+    /// [derives](crate::memory::default_limit) its limit.
+    ///
+    /// The node warns if this is set and a machine lacks
+    /// [`StateMachine::memory_bytes`](crate::StateMachine::memory_bytes).
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "values::size")]
+    pub maxmemory: Option<u64>,
     /// Memory for the log in MiB, for the whole node, divided equally among the cores. Three
     /// quarters hold the newest entries, and older entries are only on disk. The rest is for read,
     /// write and send buffers. Must be at least 1 per core. The default, 0, means an eighth of the
@@ -277,40 +298,29 @@ pub struct Config {
     pub archive: bool,
     /// Policy for pinning cores to CPUs.
     pub pin: Pin,
-    /// *Server only.* The admin address: `HOST:PORT` or `off`. Defaults to 127.0.0.1, at the client
-    /// port of this node's core 0 plus 2000. Other nodes use
-    /// [`NodeBuilder::admin`](crate::NodeBuilder::admin).
+    /// Takes snapshots on another thread; see
+    /// [`NodeBuilder::fold_snapshots`](crate::NodeBuilder::fold_snapshots). A file cannot set it,
+    /// because only the program knows whether its machines allow it.
+    #[serde(skip)]
+    pub fold_snapshots: bool,
+    /// Rate at which each core reads its snapshots, tables and feeds in search of damage, in MiB
+    /// per second. The default is 4, and 0 turns this scrub off.
+    pub scrub_mib_per_s: u64,
+    /// Pause between two passes of the scrub. The default is one minute. After a start, the scrub
+    /// waits this long or ten seconds, whichever is shorter. A file cannot set it.
+    #[serde(skip)]
+    pub scrub_pause: Duration,
+    /// The address of the [admin port](crate::admin): `HOST:PORT` or `off`. By default there is no
+    /// admin port, unless the program [opens one](crate::NodeBuilder::admin).
     #[serde(skip_serializing_if = "AdminAddress::is_default")]
     pub admin: AdminAddress,
     /// `HOST:PORT` of the HTTP port for metrics, health checks and the live page. Disabled by
     /// default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<String>,
-    /// *Server only.* Maximum number of concurrent client connections per core.
-    pub clients_max: usize,
-    /// *Server only.* Idle time in seconds before TCP keepalive probes a client. 0 disables
-    /// keepalive.
-    pub tcp_keepalive_s: u64,
-    /// *Server only.* Time in seconds after which an idle client is disconnected. 0 disables the
-    /// timeout.
-    pub client_timeout_s: u64,
-    /// *Server only.* Maximum size of a stored value in MiB, from 1 to 16. Use the same value on
-    /// all nodes.
-    pub value_mib: u64,
     /// Starts even if the log is damaged before a position known to be durable. The damaged data is
     /// lost on this node, so use this only if the peers have the data or you accept the loss.
     pub start_on_damage: bool,
-    /// *Server only.* The password of the server's default user. It is serialized as a placeholder.
-    #[serde(
-        skip_serializing_if = "Option::is_none",
-        serialize_with = "hidden",
-        deserialize_with = "password"
-    )]
-    pub requirepass: Option<Secret>,
-    /// *Server only.* A file that contains the password, as an alternative to `requirepass`.
-    pub requirepass_file: Option<PathBuf>,
-    /// *Server only.* A file that defines the server's users, in the ACL syntax of Redis.
-    pub acl_file: Option<PathBuf>,
     /// A file with the token that grants access to the admin port.
     pub admin_token_file: Option<PathBuf>,
     /// Lets the node start with open ports, through which anyone can read and change all data.
@@ -325,41 +335,12 @@ pub struct Config {
     pub tls: Option<TlsConfig>,
 }
 
-/// Placeholder for the password in a serialized configuration.
-const HIDDEN: &str = "<hidden>";
-
-fn hidden<S: Serializer>(_: &Option<Secret>, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(HIDDEN)
-}
-fn password<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Secret>, D::Error> {
-    // Replace serde's error, which would quote the value.
-    let password =
-        Secret::deserialize(deserializer).ok().filter(|password| password.expose() != HIDDEN);
-    password
-        .map(Some)
-        .ok_or_else(|| serde::de::Error::custom("requirepass: expected the password, in quotes"))
-}
-fn node_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NodeId, D::Error> {
-    u64::deserialize(deserializer).map(NodeId)
-}
-fn node_number<S: Serializer>(id: &NodeId, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_u64(id.0)
-}
-fn default_clients_max() -> usize {
-    10_000
-}
-fn default_tcp_keepalive_s() -> u64 {
-    300
-}
-fn default_value_mib() -> u64 {
-    1
-}
-
 /// An invalid configuration. The message says what to change.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// A configuration file cannot be read or used. The error never contains the password.
+    /// A configuration file cannot be read or used. The error does not quote the line, which may
+    /// contain a password.
     #[error("{}", file::describe(.path, .line, .reason))]
     #[non_exhaustive]
     File {
@@ -472,7 +453,7 @@ pub enum ConfigError {
     /// The cluster ID is invalid.
     #[error("the cluster id must have 1 to 64 characters from a-z A-Z 0-9 - _ .")]
     ClusterId,
-    /// The TLS or password settings are inconsistent.
+    /// The settings for TLS or credentials are inconsistent.
     #[error("{0}")]
     Security(&'static str),
     /// Ports lack protection, and the node is not [`insecure`](Config::insecure).
@@ -482,9 +463,6 @@ pub enum ConfigError {
         OpenPort::list(.0)
     )]
     OpenPorts(Vec<OpenPort>),
-    /// The file is not valid TOML, or has an invalid or unknown key.
-    #[error("{0}")]
-    Toml(String),
 }
 
 impl Config {
@@ -506,10 +484,12 @@ impl Config {
             lease_drift_ppm: None,
             priority: 0,
             spread_leaders: false,
+            zone: None,
             replica_read_staleness_ms: 0,
             failure_detector: DetectorKind::default(),
             sync_method: SyncMethod::default(),
             segment_mib: 64,
+            maxmemory: None,
             log_memory_mib: 0,
             log_disk_mib: 0,
             snapshot_log_mib: 64,
@@ -519,16 +499,12 @@ impl Config {
             transfer_mib_per_s: 0,
             archive: false,
             pin: Pin::default(),
+            fold_snapshots: false,
+            scrub_mib_per_s: SCRUB_MIB_PER_S,
+            scrub_pause: SCRUB_PAUSE,
             admin: AdminAddress::default(),
             metrics: None,
-            clients_max: default_clients_max(),
-            tcp_keepalive_s: default_tcp_keepalive_s(),
-            client_timeout_s: 0,
-            value_mib: default_value_mib(),
             start_on_damage: false,
-            requirepass: None,
-            requirepass_file: None,
-            acl_file: None,
             admin_token_file: None,
             insecure: false,
             tls: None,
@@ -567,11 +543,6 @@ impl Config {
         range("priority (absolute value)", self.priority.unsigned_abs().into(), 0, priority_max)?;
         range("replica_read_staleness_ms", self.replica_read_staleness_ms, 0, STALENESS_MS_MAX)?;
         range("segment_mib", self.segment_mib.into(), 16, 4096)?;
-        range("clients_max", self.clients_max as u64, 1, 1_000_000)?;
-        // 32,767 seconds is the longest keepalive idle time that Linux accepts.
-        range("tcp_keepalive_s", self.tcp_keepalive_s, 0, 32_767)?;
-        range("client_timeout_s", self.client_timeout_s, 0, i32::MAX as u64)?;
-        range("value_mib", self.value_mib, 1, 16)?;
         self.validate_tiers()?;
         self.validate_security()?;
         if (1..u32::from(self.cores)).contains(&self.shards) {
@@ -585,15 +556,7 @@ impl Config {
     }
 
     fn validate_security(&self) -> Result<(), ConfigError> {
-        let flaw = match &self.requirepass {
-            Some(_) if self.requirepass_file.is_some() => {
-                Some("set requirepass or requirepass_file, not both")
-            }
-            Some(password) if !password.is_valid() => {
-                Some("requirepass must be one line of 1 to 1024 bytes of UTF-8")
-            }
-            _ => self.tls.as_ref().and_then(|tls| tls.flaw(self.admin_token_file.is_some())),
-        };
+        let flaw = self.tls.as_ref().and_then(|tls| tls.flaw(self.admin_token_file.is_some()));
         flaw.map_or(Ok(()), |flaw| Err(ConfigError::Security(flaw)))
     }
 
@@ -675,23 +638,12 @@ impl Config {
         }
     }
 
-    /// Returns the admin address, or `None` if the port is disabled. A default port above 65535
-    /// fails at startup like any other address that cannot be bound.
-    pub fn admin_address(&self) -> Option<String> {
+    /// Returns the address of the admin port, if the node has one.
+    pub fn admin_address(&self) -> Option<&str> {
         match &self.admin {
-            AdminAddress::Off => None,
-            AdminAddress::At(address) => Some(address.clone()),
-            AdminAddress::Default => {
-                let client_port = u32::from(self.own_member()?.client_port);
-                Some(format!("127.0.0.1:{}", client_port + u32::from(ADMIN_PORT_OFFSET)))
-            }
+            AdminAddress::Default | AdminAddress::Off => None,
+            AdminAddress::At(address) => Some(address),
         }
-    }
-
-    /// Returns true if a password or an ACL file is set.
-    #[must_use]
-    pub fn has_users(&self) -> bool {
-        self.requirepass.is_some() || self.requirepass_file.is_some() || self.acl_file.is_some()
     }
 
     /// Returns this node's entry in `members`.
@@ -732,40 +684,6 @@ impl Config {
     pub(crate) fn replica_read_staleness(&self) -> Option<Duration> {
         let ms = self.replica_read_staleness_ms;
         (ms != 0).then(|| Duration::from_millis(ms))
-    }
-
-    /// Returns the name of each setting that has no effect on a node with the admin port `admin`,
-    /// together with the reason. The server resets its own settings before it creates the node.
-    pub(super) fn ignored_settings(
-        &self,
-        admin: Option<&str>,
-        has_service: bool,
-    ) -> impl Iterator<Item = (&'static str, &'static str)> {
-        const SERVER: &str = "it belongs to the key-value server; remove it, or pass it to \
-                              `coracle_server` in a `ServerConfig`";
-        const ADMIN: &str = "set the admin address with `NodeBuilder::admin`";
-        const SERVICE: &str =
-            "only a service can use it; query with `Consistency::Bounded` instead";
-        const NO_ADMIN: &str = "the node has no admin port";
-        const NO_SERVICE: &str = "the node has no service, and so no client port";
-        let other_admin = !self.admin.is_default() && self.admin_address().as_deref() != admin;
-        let unused_staleness = self.replica_read_staleness_ms != 0 && !has_service;
-        let has_client_ca = self.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some());
-        [
-            (other_admin, "admin", ADMIN),
-            (self.clients_max != default_clients_max(), "clients_max", SERVER),
-            (self.tcp_keepalive_s != default_tcp_keepalive_s(), "tcp_keepalive_s", SERVER),
-            (self.client_timeout_s != 0, "client_timeout_s", SERVER),
-            (self.value_mib != default_value_mib(), "value_mib", SERVER),
-            (self.requirepass.is_some(), "requirepass", SERVER),
-            (self.requirepass_file.is_some(), "requirepass_file", SERVER),
-            (self.acl_file.is_some(), "acl_file", SERVER),
-            (unused_staleness, "replica_read_staleness_ms", SERVICE),
-            (self.admin_token_file.is_some() && admin.is_none(), "admin_token_file", NO_ADMIN),
-            (has_client_ca && !has_service, "tls.client_ca", NO_SERVICE),
-        ]
-        .into_iter()
-        .filter_map(|(is_ignored, name, reason)| is_ignored.then_some((name, reason)))
     }
 
     /// Returns the IDs of all shards in the cluster.
@@ -859,9 +777,11 @@ mod tests {
         let mut config = parse(FILE).unwrap();
         config.admin = "off".parse().unwrap();
         config.voters = Some(vec![2]);
+        (config.zone, config.maxmemory) = ("eu-1a".parse().ok(), Some(4 << 30));
         let text = toml::to_string(&config).unwrap();
         let read = parse(&text).unwrap();
         assert_eq!(toml::to_string(&read).unwrap(), text);
+        assert_eq!((read.zone, read.maxmemory), (config.zone, config.maxmemory));
         assert_eq!((read.members, read.admin), (config.members, config.admin));
         let text = toml::to_string(&Config::new(NodeId(1), "data", Vec::new())).unwrap();
         assert!(!text.contains("admin"), "{text}");

@@ -78,10 +78,9 @@ fn with_little_memory(config: Config) -> NodeBuilder {
 fn keys_are_kept_if_the_node_is_killed_while_they_move_between_cores() {
     child::main(|(data_dir, port, cores): (PathBuf, u16, u16)| {
         let all = LocalClusterConfig { nodes: 3, cores, shards: 3, port, data_dir: PathBuf::new() };
-        let _node =
-            with_little_memory(Config { data_dir, segment_mib: 16, ..all.nodes().remove(0) })
-                .start()
-                .unwrap();
+        let mut config = all.nodes().remove(0);
+        (config.data_dir, config.segment_mib) = (data_dir, 16);
+        let _node = with_little_memory(config).start().unwrap();
         println!("all keys have moved");
         loop {
             thread::park();

@@ -90,8 +90,8 @@ fn assert_suspended(node: Node, cause: &str) {
 fn change_releases(replays: bool, builder: fn(Config, Release) -> NodeBuilder) {
     let cluster = Cluster::new(1, 1);
     let start_in = |name: &str, release| {
-        let config =
-            Config { data_dir: cluster.dir.path().join(name), ..cluster.configs[0].clone() };
+        let mut config = cluster.configs[0].clone();
+        config.data_dir = cluster.dir.path().join(name);
         builder(config, release).start().unwrap()
     };
     assert_eq!(propose(&start_in("new", NEW), "3"), Ok(3));

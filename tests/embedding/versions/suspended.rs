@@ -50,9 +50,9 @@ impl StateMachine for Count {
 fn fill_up_and_recover(kind: fn(bool) -> Kind) {
     let small_disk = |it: &mut Config| (it.segment_mib, it.log_disk_mib) = (16, DISK_MIB);
     let mut cluster = Cluster::new(3, 2).with(quick_elections).with(small_disk);
-    let node = |config: Config, is_old: bool| {
-        let priority = -i8::from(is_old);
-        Node::for_app(Config { priority, ..config }, &App::new().fixed("count", kind(is_old), 2))
+    let node = |mut config: Config, is_old: bool| {
+        config.priority = -i8::from(is_old);
+        Node::for_app(config, &App::new().fixed("count", kind(is_old), 2))
     };
     (0..3).for_each(|at| cluster.start(at, |config| node(config, at == 2)));
     let client = cluster.client();

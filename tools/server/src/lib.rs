@@ -40,6 +40,7 @@ mod clock;
 pub mod cluster;
 mod command_stats;
 pub mod commands;
+mod config;
 mod connection;
 pub mod dump;
 mod expiry;
@@ -68,9 +69,9 @@ mod tests;
 
 #[doc(inline)]
 pub use cluster::{node_id, shard_of_slot, slot_of, slots_of_shard};
+pub use config::ServerConfig;
 #[doc(inline)]
 pub use kv::Kv;
 pub use listen::{ServeError, Server, ServerOptions};
 pub use machine::KvSessions;
 pub use node::{builder, builder_with, start};
-pub use settings::ServerConfig;

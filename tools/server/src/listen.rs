@@ -6,13 +6,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle::Config;
 use coracle::service::{CoreHandle, Env, Listener, StreamWriter};
 use futures_util::future::{Either, select};
 use thiserror::Error;
 use tracing::{debug, info};
 
 use super::client::Client;
+use super::config::ServerConfig;
 use super::connection::{self, Registration};
 use super::limits::{ACCEPT_RETRY, CLIENTS_PER_CORE_MAX, DRAIN_MAX};
 use super::state::{NodeHandles, Shared, add};
@@ -20,6 +20,7 @@ use super::{housekeeping, refusal};
 
 /// Options for a core's server.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct ServerOptions {
     /// Host to listen on. Defaults to the member's client host.
     pub bind_host: Option<String>,
@@ -35,6 +36,7 @@ impl Default for ServerOptions {
 
 /// The server could not start.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum ServeError {
     /// The node is missing from its own member list, so its address is unknown.
     #[error("node {0} is not in its own list of members; add it with --member")]
@@ -105,7 +107,7 @@ impl<E: Env> Server<E> {
     }
 
     /// Applies the client settings from a validated configuration.
-    pub(super) fn configured(self, config: &Config) -> Self {
+    pub(super) fn configured(self, config: &ServerConfig) -> Self {
         let settings = &self.shared.settings;
         settings.value_bytes_max.set((config.value_mib as usize) << 20);
         settings.keep_alive_s.set(config.tcp_keepalive_s);
@@ -131,7 +133,7 @@ impl<E: Env> Server<E> {
                 Err(error) => {
                     // Accepting fails, for example, when no file descriptors are left. Retry,
                     // because a disconnecting client will free one.
-                    coracle_wal::log_warn!(%error, "cannot accept a client, retrying");
+                    tracing::warn!(%error, "cannot accept a client, retrying");
                     shared.env.sleep(ACCEPT_RETRY).await;
                 }
             }
@@ -193,10 +195,7 @@ async fn drain<E: Env>(shared: &Rc<Shared<E>>) {
     let deadline = shared.env.sleep(DRAIN_MAX);
     if let Either::Right(_) = select(pin!(all_left), pin!(deadline)).await {
         let left = shared.clients.borrow().len();
-        coracle_wal::log_warn!(
-            left,
-            "closing clients that did not read their last replies in time"
-        );
+        tracing::warn!(left, "closing clients that did not read their last replies in time");
     }
     // Killing the remaining clients also ends tasks that wait for an answer that will never come.
     let left: Vec<_> = shared.clients.borrow().values().cloned().collect();

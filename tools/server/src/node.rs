@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use coracle::admin::AdminAddress;
+use coracle::admin::limits::ADMIN_PORT_OFFSET;
 use coracle::error::{ConfigError, StartError};
 use coracle::limits::SHARDS_MAX;
 use coracle::memory::{MemoryLimit, default_limit};
@@ -16,60 +18,51 @@ use super::metrics::{self, CoreMetrics};
 use super::state::NodeHandles;
 use super::{KvSessions, Server, ServerConfig, ServerOptions};
 
-/// Like [`builder_with`], but takes the [server settings](Config#server-settings) from `config`, as
-/// in a configuration file.
-pub fn builder(mut config: Config) -> NodeBuilder {
-    let server = ServerConfig::take_from(&mut config);
-    builder_with(config, server)
+/// Like [`builder_with`], with the default [`ServerConfig`].
+pub fn builder(config: Config) -> NodeBuilder {
+    builder_with(config, ServerConfig::default())
 }
 
-/// Returns a builder for a node that serves Redis clients and the configured admin port. The
-/// builder can be customized further before it is started.
+/// Returns a builder for a node that serves Redis clients. The builder can be customized further
+/// before it is started.
 ///
-/// The [server settings](Config#server-settings) come from `server`. Any that are set in `config`
-/// are ignored with a warning. So that the server is never left open by mistake, the password and
-/// users of `config` do apply if `server` has neither.
-///
-/// The node uses the [default memory limit](default_limit) unless [`NodeBuilder::memory_limit`]
-/// sets another.
-pub fn builder_with(mut config: Config, mut server: ServerConfig) -> NodeBuilder {
-    if server.requirepass.is_none()
-        && server.requirepass_file.is_none()
-        && server.acl_file.is_none()
+/// Unless [`Config::admin`] says otherwise, the admin port is on 127.0.0.1, at the client port of
+/// core 0 plus 2000. The node uses the [default memory limit](default_limit) unless
+/// [`Config::maxmemory`] or [`NodeBuilder::memory_limit`] sets another.
+pub fn builder_with(mut config: Config, server: ServerConfig) -> NodeBuilder {
+    if config.admin == AdminAddress::Default
+        && let Some(own) = config.own_member()
     {
-        server.swap_credentials(&mut config);
+        // A port above 65535 fails at the start, like any other address that cannot be bound.
+        let port = u32::from(own.client_port) + u32::from(ADMIN_PORT_OFFSET);
+        config.admin = AdminAddress::At(format!("127.0.0.1:{port}"));
     }
-    let merged = server.merged_with(&config);
-    let admin = merged.admin_address();
     let limit = MemoryLimit::new(default_limit(&config));
     let cores: Arc<[Arc<CoreMetrics>]> = (0..config.cores).map(|_| Arc::default()).collect();
     let published = cores.clone();
     let app = App::new().fixed("", Kind::bytes(KvSessions::of).without_sessions(), config.shards);
     // The directory refuses an ACL file that lets clients in without a password.
-    let login = if merged.has_users() { Login::Required } else { Login::Anonymous };
-    let node = Node::for_app(config, &app).service_with(login, move |setup| {
-        merged.validate()?;
+    let login = if server.has_users() { Login::Required } else { Login::Anonymous };
+    let node = Node::for_app(config.clone(), &app).service_with(login, move |setup| {
+        server.validate()?;
         // Clients are redirected to every member.
-        merged.members.iter().try_for_each(Member::check_client_address)?;
+        config.members.iter().try_for_each(Member::check_client_address)?;
         // The server keeps all keys in fixed shards.
-        if merged.shards == 0 {
+        if config.shards == 0 {
             let max = SHARDS_MAX.into();
             return Err(ConfigError::Range { what: "shards", value: 0, min: 1, max }.into());
         }
-        let directory = Directory::start(&merged, setup)?;
+        let directory = Directory::start(&config, &server, setup)?;
+        let core_count = u64::from(config.cores);
         let acl_log = Arc::<acl::Log>::default();
         Ok(move |context: ServiceContext| {
             let metrics = cores[usize::from(context.core.view().core.0)].clone();
             let handles =
                 NodeHandles { directory: directory.clone(), acl_log: acl_log.clone(), metrics };
-            serve_core(context, merged.clone(), handles)
+            serve_core(context, server.clone(), core_count, handles)
         })
     });
-    let node = node.memory_limit(limit).service_metrics(move || metrics::total(&published));
-    match admin {
-        Some(address) => node.admin(address),
-        None => node,
-    }
+    node.memory_limit(limit).service_metrics(move || metrics::total(&published))
 }
 
 /// Starts a node that serves Redis clients.
@@ -80,13 +73,18 @@ pub fn start(config: Config) -> Result<Node, StartError> {
     builder(config).start()
 }
 
-async fn serve_core(context: ServiceContext, config: Config, handles: NodeHandles) {
-    let (clients_max, cores) = (config.clients_max, config.cores.into());
+async fn serve_core(
+    context: ServiceContext,
+    config: ServerConfig,
+    cores: u64,
+    handles: NodeHandles,
+) {
+    let clients_max = config.clients_max;
     let ServiceContext { env, core, listener } = context;
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let most = clients_of_files(files, cores);
     if most < clients_max {
-        coracle_wal::log_warn!(
+        tracing::warn!(
             "{most} clients per core instead of {clients_max}: the open file limit is {files} \
              (ulimit -Hn)"
         );

@@ -286,7 +286,9 @@ fn what_a_node_remembers_of_its_members_survives_and_binds_it() {
     let mut world = World::new();
     let first = world.start(1, None);
     add(&first, &world.member(2));
-    add(&first, &Member { id: NodeId(3), ..world.member(3) });
+    let mut third = world.member(3);
+    third.id = NodeId(3);
+    add(&first, &third);
     let removed = block_on(first.remove_member(NodeId(3), true)).unwrap();
     assert_eq!((removed.version, removed.removed), (2, true));
     let invalid = MemberRecord::new(NodeId(4), ("a b", 1), ("a", 1));

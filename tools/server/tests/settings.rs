@@ -1,11 +1,11 @@
-//! The server's settings, which any other node ignores or refuses.
+//! The settings of the server, and those that a node without a service ignores or refuses.
 
 use std::fs;
 use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
 
-use coracle::admin::AdminAddress;
+use coracle::admin::limits::ADMIN_PORT_OFFSET;
 use coracle::error::{ConfigError, StartError};
 use coracle::{
     App, Config, ConfigFile, LocalClusterConfig, Log, Member, Node, NodeBuilder, NodeId,
@@ -44,46 +44,47 @@ fn warnings(builder: NodeBuilder) -> Vec<String> {
 fn a_node_warns_about_each_setting_that_it_ignores() {
     let library = |settings: &str| Node::for_app(config(settings), &app());
     let dir = tempfile::tempdir().unwrap();
-    let file = |name: &str, text: &str| {
-        let path = dir.path().join(name);
-        fs::write(&path, text).unwrap();
-        format!("'{}'", path.display())
-    };
+    let token = dir.path().join("token");
+    fs::write(&token, "a token that is long enough").unwrap();
     for (name, value) in [
-        ("admin", "'127.0.0.1:9001'"),
-        ("clients_max", "5"),
-        ("tcp_keepalive_s", "0"),
-        ("client_timeout_s", "5"),
-        ("value_mib", "2"),
-        ("requirepass", &format!("'{PASSWORD}'")),
-        ("requirepass_file", &file("password", PASSWORD)),
-        ("acl_file", &file("users", "user default on nopass ~* +@all")),
         ("replica_read_staleness_ms", "100"),
-        ("admin_token_file", &file("token", "a token that is long enough")),
+        ("admin_token_file", &format!("'{}'", token.display())),
     ] {
         let setting = format!("{name} = {value}");
         assert_eq!(warnings(library(&setting)), [name]);
         assert_eq!(warnings(coracle_server::builder(config(&setting))), [""; 0], "{name}");
     }
 
-    let two = "clients_max = 5\nvalue_mib = 2";
-    assert_eq!(warnings(library(two)), ["clients_max", "value_mib"]);
-    let server = coracle_server::builder_with(config(two), ServerConfig::default());
-    assert_eq!(warnings(server), ["clients_max", "value_mib"]);
-
     assert_eq!(warnings(library("")), [""; 0]);
     assert_eq!(warnings(library("admin = 'off'")), [""; 0]);
-    assert_eq!(warnings(library("admin = '127.0.0.1:9001'").admin("127.0.0.1:9001")), [""; 0]);
+    assert_eq!(warnings(library("admin = '127.0.0.1:9001'")), [""; 0]);
 }
 
 #[test]
-fn server_settings_move_out_of_a_configuration() {
-    let mut read = config(&format!("admin = 'off'\nvalue_mib = 2\nrequirepass = '{PASSWORD}'"));
-    let server = ServerConfig::take_from(&mut read);
-    assert!(!format!("{server:?}").contains(PASSWORD));
-    assert_eq!((server.admin, server.value_mib), (AdminAddress::Off, 2));
-    assert_eq!(server.requirepass.unwrap().expose(), PASSWORD);
-    assert_eq!(format!("{read:?}"), format!("{:?}", config("")));
+fn only_the_server_reads_a_file_with_its_settings() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str, text: &str| {
+        let path = dir.path().join(name);
+        fs::write(&path, text).unwrap();
+        format!("'{}'", path.display())
+    };
+    for (key, value) in [
+        ("clients_max", "5"),
+        ("tcp_keepalive_s", "0"),
+        ("client_timeout_s", "5"),
+        ("value_mib", "2"),
+        ("requirepass", &format!("'{PASSWORD}'")),
+        ("requirepass_file", &file("password", PASSWORD)),
+        ("acl_file", &file("users", &format!("user default on >{PASSWORD} ~* +@all"))),
+    ] {
+        let text = format!("id = 1\n{key} = {value}");
+        let (_, server) = ConfigFile::parse_with(&text).unwrap();
+        assert_eq!(warnings(coracle_server::builder_with(config(""), server)), [""; 0], "{key}");
+
+        let error = ConfigFile::parse(&text).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("{key}: ")) && error.ends_with("(line 2)"), "{error}");
+        assert!(!error.contains(PASSWORD), "{error}");
+    }
 }
 
 #[test]
@@ -95,26 +96,10 @@ fn server_settings_are_validated() {
 }
 
 #[test]
-fn a_password_in_the_configuration_applies_if_the_server_settings_have_none() {
-    let protected = || config(&format!("requirepass = '{PASSWORD}'"));
-    assert_eq!(
-        warnings(coracle_server::builder_with(protected(), ServerConfig::default())),
-        [""; 0]
-    );
-
-    let mut server = ServerConfig::default();
-    server.requirepass = protected().requirepass;
-    assert_eq!(warnings(coracle_server::builder_with(protected(), server)), ["requirepass"]);
-}
-
-#[test]
 fn a_setting_of_a_file_that_cannot_take_effect_is_refused() {
     for (key, value, suits_server) in [
         ("maxmemory", "'1gb'", true),
-        ("clients_max", "5", true),
-        ("requirepass", &format!("'{PASSWORD}'"), true),
         ("replica_read_staleness_ms", "100", true),
-        ("requirepass", "'<hidden>'", false),
         ("log", "'info'", false),
         ("log_format", "'json'", false),
     ] {
@@ -127,7 +112,6 @@ fn a_setting_of_a_file_that_cannot_take_effect_is_refused() {
         let refused = file.into_builder(|config| Node::for_app(config, &app()));
         let error = refused.err().unwrap().to_string();
         assert!(error.starts_with(&format!("{key}: ")) && error.ends_with("(line 2)"), "{error}");
-        assert!(!error.contains(PASSWORD), "{error}");
     }
 }
 
@@ -140,14 +124,15 @@ fn key_value_server(config: Config, password_file: &Path) -> NodeBuilder {
 #[test]
 fn the_server_reads_its_own_settings() {
     let dir = tempfile::tempdir().unwrap();
-    let config = LocalClusterConfig::on_free_ports(dir.path()).unwrap().nodes().remove(0);
+    let mut config = LocalClusterConfig::on_free_ports(dir.path()).unwrap().nodes().remove(0);
     let file = dir.path().join("password");
     let missing = key_value_server(config.clone(), &file).check();
     assert!(matches!(missing, Err(StartError::Credentials(error)) if error.path == file));
     std::fs::write(&file, "s3cret").unwrap();
     let open = key_value_server(config.clone(), &file).check();
     assert!(matches!(open, Err(StartError::Config(ConfigError::OpenPorts(_)))));
-    key_value_server(Config { insecure: true, ..config }, &file).check().unwrap();
+    config.insecure = true;
+    key_value_server(config, &file).check().unwrap();
 }
 
 #[test]
@@ -156,9 +141,10 @@ fn a_file_turns_off_the_admin_port_that_the_program_gives_a_server() {
     let ports = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
     let mut config = LocalClusterConfig { nodes: 1, shards: 1, ..ports }.nodes().remove(0);
     config.segment_mib = 16;
-    let admin = config.admin_address().unwrap();
+    let admin = format!("127.0.0.1:{}", config.members[0].client_port + ADMIN_PORT_OFFSET);
     let mut file = ConfigFile::parse("admin = 'off'").unwrap();
-    file.config = Config { admin: file.config.admin, ..config };
+    config.admin = file.config.admin;
+    file.config = config;
     let builder = file.into_builder(|config| coracle_server::builder(config).admin(&admin));
     let _node = builder.unwrap().start().unwrap();
     assert!(TcpStream::connect(admin).is_err());

@@ -1,6 +1,7 @@
 //! Fuzzes configuration files with arbitrary text.
 
 use coracle::ConfigFile;
+use coracle_server::ServerConfig;
 
 use crate::{Memory, Seed, Target};
 
@@ -19,15 +20,16 @@ pub(super) const TARGET: Target = Target {
 
 fn run(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    let mut file = match ConfigFile::parse(text) {
-        Ok(file) => file,
+    let (file, server) = match ConfigFile::parse_with::<ServerConfig>(text) {
+        Ok(parsed) => parsed,
         Err(error) => {
             assert!(!error.to_string().is_empty());
             return;
         }
     };
-    // The password is never written.
-    file.config.requirepass = None;
+    if let Err(error) = server.validate() {
+        assert!(!error.to_string().is_empty());
+    }
     let written = file.to_toml().expect("a parsed file can be written");
     let again = ConfigFile::parse(&written).expect("the decoded value round-trips");
     assert_eq!(settings(&again), settings(&file), "the round trip preserves the value");
@@ -43,17 +45,7 @@ fn run(data: &[u8]) {
 
 /// Describes the settings of `file`, without their positions in the text.
 fn settings(file: &ConfigFile) -> String {
-    format!(
-        "{:?}",
-        (
-            &file.config,
-            file.maxmemory,
-            file.scrub_mib_per_s,
-            &file.zone,
-            &file.log,
-            file.log_format
-        )
-    )
+    format!("{:?}", (&file.config, &file.log, file.log_format))
 }
 
 fn seeds() -> Vec<Seed> {

@@ -20,6 +20,7 @@ use futures_channel::oneshot;
 use super::table::Table;
 use super::user::User;
 use crate::commands::AclError;
+use crate::config::ServerConfig;
 use crate::limits::{USER_JOBS_MAX, USERS_CHANGE_TIMEOUT, USERS_POLL_INTERVAL, USERS_READ_TIMEOUT};
 
 const SHARD: ShardId = ShardId(0);
@@ -100,10 +101,14 @@ impl Directory {
         }
     }
 
-    pub(crate) fn start(config: &Config, setup: &ServiceSetup) -> Result<Self, StartError> {
-        let files = config.acl_file.iter().chain(&config.requirepass_file).cloned().collect();
-        let owned = config.clone();
-        let configured = setup.watch(files, move || load_configured(&owned))?;
+    pub(crate) fn start(
+        config: &Config,
+        server: &ServerConfig,
+        setup: &ServiceSetup,
+    ) -> Result<Self, StartError> {
+        let files = server.acl_file.iter().chain(&server.requirepass_file).cloned().collect();
+        let (own_config, own_server) = (config.clone(), server.clone());
+        let configured = setup.watch(files, move || load_configured(&own_config, &own_server))?;
         let (stored, (jobs, queue)) = (Arc::default(), mpsc::sync_channel(USER_JOBS_MAX));
         let store = Store {
             cluster: setup.client(),
@@ -131,12 +136,12 @@ impl Directory {
 }
 
 /// Reads the configured users, at the start and at each reload.
-fn load_configured(config: &Config) -> Result<Table, CredentialsError> {
-    let path = config.acl_file.as_deref();
+fn load_configured(config: &Config, server: &ServerConfig) -> Result<Table, CredentialsError> {
+    let path = server.acl_file.as_deref();
     let invalid = |reason: String| CredentialsError::new(path.unwrap_or("".as_ref()), reason);
     let text = path.map(read_text).transpose()?;
-    let password = config.requirepass_file.as_deref().map(Secret::read).transpose()?;
-    let password = password.as_ref().or(config.requirepass.as_ref());
+    let password = server.requirepass_file.as_deref().map(Secret::read).transpose()?;
+    let password = password.as_ref().or(server.requirepass.as_ref());
     let table = Table::configured(text.as_deref(), password).map_err(invalid)?;
     if path.is_some() && table.anonymous().is_some() {
         config.check_anonymous_clients().map_err(|error| invalid(error.to_string()))?;

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use coracle::admin::limits::ADMIN_PORT_OFFSET;
 use coracle::admin::{AdminAddress, AdminOptions};
 use coracle::{LocalCluster, LocalClusterConfig};
+use coracle_server::ServerConfig;
 
 use super::security::SecurityArgs;
 use super::signals::{Request, StopSignals};
@@ -61,11 +62,12 @@ pub fn run(args: &Args, admin: &AdminOptions) -> Result<(), Box<dyn Error>> {
             node.admin = AdminAddress::Off;
         }
         node.metrics = args.metrics.clone().filter(|_| node.id.0 == 1);
-        args.security.clone().apply(&mut node);
+        let mut server = ServerConfig::default();
+        args.security.clone().apply(&mut node, &mut server);
         // The nodes share the memory of this process.
         let limit = limits[node.id.0 as usize - 1].clone();
         limit.set_bytes(coracle::memory::default_limit(&node) / u64::from(args.nodes));
-        coracle_server::builder(node)
+        coracle_server::builder_with(node, server)
             .admin_options(admin.clone())
             .before_serving(signals.on_serving())
             .memory_limit(limit)

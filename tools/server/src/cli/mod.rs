@@ -19,7 +19,8 @@ use clap::{Parser, Subcommand};
 use coracle::ConfigFile;
 use coracle::admin::AdminOptions;
 use coracle::error::{ConfigError, StartError};
-use coracle_engine::core::is_panic_contained;
+use coracle::process::is_panic_contained;
+use coracle_server::ServerConfig;
 use coracle_server::manual::Generate;
 
 #[derive(Parser)]
@@ -51,8 +52,8 @@ pub fn run() -> ExitCode {
         Command::Serve(args) => args.config.as_deref(),
         Command::Dev(_) | Command::Generate(_) => None,
     };
-    let mut file = match path.map(ConfigFile::read).transpose() {
-        Ok(file) => file.unwrap_or_default(),
+    let (mut file, server) = match path.map(ConfigFile::read_with::<ServerConfig>).transpose() {
+        Ok(read) => read.unwrap_or_default(),
         Err(error) => return fail(&error.to_string()),
     };
     let logging = match cli.log.or_take_from(&mut file) {
@@ -76,7 +77,7 @@ pub fn run() -> ExitCode {
     let admin = AdminOptions { log: Some(Arc::new(log)) };
     let result = match cli.command {
         Command::Dev(args) => dev::run(&args, &admin),
-        Command::Serve(args) => serve::run(*args, file, &logging, admin),
+        Command::Serve(args) => serve::run(*args, file, server, &logging, admin),
         Command::Generate(what) => what.run::<Cli>().map_err(Into::into),
     };
     log::flush();

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::builder::BoolishValueParser;
 use coracle::Config;
 use coracle::tls::{TlsConfig, TlsMode};
+use coracle_server::ServerConfig;
 
 use super::set;
 
@@ -82,16 +83,16 @@ impl From<Mode> for TlsMode {
 }
 
 impl SecurityArgs {
-    /// Applies the flags to `config`. Flags override the environment, which overrides the file.
-    pub fn apply(self, config: &mut Config) {
+    /// Applies the flags. Flags override the environment, which overrides the file.
+    pub fn apply(self, config: &mut Config, server: &mut ServerConfig) {
         if let Some(file) = self.requirepass_file {
-            (config.requirepass, config.requirepass_file) = (None, Some(file));
+            (server.requirepass, server.requirepass_file) = (None, Some(file));
         } else if let Some(password) = std::env::var_os("CORACLE_REQUIREPASS") {
             // A non-UTF-8 password becomes empty, and is rejected later.
-            config.requirepass = Some(password.into_string().unwrap_or_default().into());
-            config.requirepass_file = None;
+            server.requirepass = Some(password.into_string().unwrap_or_default().into());
+            server.requirepass_file = None;
         }
-        config.acl_file = self.acl_file.or(config.acl_file.take());
+        server.acl_file = self.acl_file.or(server.acl_file.take());
         config.admin_token_file = self.admin_token_file.or(config.admin_token_file.take());
         set(&mut config.insecure, self.insecure);
 

@@ -11,6 +11,7 @@ use coracle::admin::{AdminAddress, AdminOptions};
 use coracle::config::{Config, ConfigFile, DetectorKind, Member, Pin, SyncMethod, host_port};
 use coracle::memory::{MemoryLimit, default_limit, parse_size};
 use coracle::placement::Zone;
+use coracle_server::ServerConfig;
 
 use super::notify::notify;
 use super::security::SecurityArgs;
@@ -218,11 +219,10 @@ fn parse_detector(text: &str) -> Result<DetectorKind, String> {
 
 impl Args {
     /// Applies the flags on top of the configuration file.
-    fn apply(self, file: &mut ConfigFile) -> Result<(), Box<dyn Error>> {
-        set(&mut file.maxmemory, self.maxmemory.map(Some));
-        set(&mut file.zone, self.zone.map(Some));
-        set(&mut file.scrub_mib_per_s, self.scrub_mib_per_s.map(|mib| Some(mib.into())));
-        let config = &mut file.config;
+    fn apply(self, config: &mut Config, server: &mut ServerConfig) -> Result<(), Box<dyn Error>> {
+        set(&mut config.maxmemory, self.maxmemory.map(Some));
+        set(&mut config.zone, self.zone.map(Some));
+        set(&mut config.scrub_mib_per_s, self.scrub_mib_per_s.map(u64::from));
         set(&mut config.id, self.id.map(NodeId));
         set(&mut config.data_dir, self.data_dir);
         set(&mut config.cores, self.cores);
@@ -239,7 +239,8 @@ impl Args {
                 config.listen = Some(client_host);
                 (client_host, peer_host) = (host.clone(), host);
             }
-            let own = Member { id, client_host, client_port, peer_host, peer_port };
+            let own = Member::at(id, &peer_host, peer_port)
+                .with_client_address(&client_host, client_port);
             config.members.retain(|member| member.id != id);
             config.members.push(own);
         }
@@ -256,15 +257,15 @@ impl Args {
         set(&mut config.failure_detector, self.failure_detector);
         set(&mut config.sync_method, self.sync_method);
         set(&mut config.segment_mib, self.segment_mib);
-        self.security.apply(config);
+        self.security.apply(config, server);
         self.tiers.apply(config);
         set(&mut config.pin, self.pin);
         set(&mut config.admin, self.no_admin.then_some(AdminAddress::Off).or(self.admin));
         config.metrics = self.metrics.or(config.metrics.take());
-        set(&mut config.clients_max, self.clients_max);
-        set(&mut config.tcp_keepalive_s, self.tcp_keepalive_s);
-        set(&mut config.client_timeout_s, self.client_timeout_s);
-        set(&mut config.value_mib, self.value_mib);
+        set(&mut server.clients_max, self.clients_max);
+        set(&mut server.tcp_keepalive_s, self.tcp_keepalive_s);
+        set(&mut server.client_timeout_s, self.client_timeout_s);
+        set(&mut server.value_mib, self.value_mib);
         config.start_on_damage |= self.start_on_damage;
         Ok(())
     }
@@ -275,18 +276,20 @@ impl Args {
 pub fn run(
     args: Args,
     mut file: ConfigFile,
+    mut server: ServerConfig,
     logging: &log::Settings,
     admin: AdminOptions,
 ) -> Result<(), Box<dyn Error>> {
     let signals = StopSignals::watch()?;
     let only_check = args.check;
-    args.apply(&mut file)?;
-    let builder = file.apply_to(coracle_server::builder(file.config.clone()))?;
+    args.apply(&mut file.config, &mut server)?;
+    let builder = coracle_server::builder_with(file.config.clone(), server.clone());
     if only_check {
         builder.dry_run()?;
-        return print(file, logging);
+        return print(file, &server, logging);
     }
-    let limit = MemoryLimit::new(file.maxmemory.unwrap_or_else(|| default_limit(&file.config)));
+    let limit =
+        MemoryLimit::new(file.config.maxmemory.unwrap_or_else(|| default_limit(&file.config)));
     let began = Instant::now();
     let Config { id, cores, .. } = file.config;
     let node = builder
@@ -317,15 +320,19 @@ pub fn run(
 }
 
 /// Prints the settings in effect as a configuration file.
-fn print(mut file: ConfigFile, logging: &log::Settings) -> Result<(), Box<dyn Error>> {
+fn print(
+    mut file: ConfigFile,
+    server: &ServerConfig,
+    logging: &log::Settings,
+) -> Result<(), Box<dyn Error>> {
     (file.log, file.log_format) = (Some(logging.log.clone()), Some(logging.log_format));
-    let comment = match file.maxmemory {
+    let comment = match file.config.maxmemory {
         Some(_) => String::new(),
         None => {
             format!("# maxmemory = {} (the default on this machine)\n", default_limit(&file.config))
         }
     };
-    match file.to_toml() {
+    match to_toml(&file, server) {
         Ok(text) => match io::stdout().write_all((comment + &text).as_bytes()) {
             // The reader may stop early, as `head` does.
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
@@ -337,4 +344,9 @@ fn print(mut file: ConfigFile, logging: &log::Settings) -> Result<(), Box<dyn Er
         Err(error) => tracing::warn!("the configuration is valid, but has no TOML form: {error}"),
     }
     Ok(())
+}
+
+fn to_toml(file: &ConfigFile, server: &ServerConfig) -> Result<String, Box<dyn Error>> {
+    // The node's settings come last, because they may end with the table `[tls]`.
+    Ok(toml::to_string(server)? + &file.to_toml()?)
 }

@@ -278,9 +278,8 @@ fn free_elsewhere(pages: Vec<Vec<Record>>) {
         Some(sender)
     });
     // A forked child has no background thread, so it frees the pages itself.
-    static ORIGIN: LazyLock<coracle_engine::origin::Origin> =
-        LazyLock::new(coracle_engine::origin::Origin::current);
-    if !ORIGIN.is_inherited()
+    static OWNER: LazyLock<u32> = LazyLock::new(std::process::id);
+    if *OWNER == std::process::id()
         && let Some(freer) = &*FREER
     {
         match freer.try_send(pages) {

@@ -364,8 +364,9 @@ fn a_server_with_tls_and_a_password_is_measured() {
         node.segment_mib = 16;
         node.admin = coracle::admin::AdminAddress::Off;
         node.tls = Some(coracle::tls::TlsConfig::new(&pem, &pem, &pem));
-        node.requirepass_file = Some(password.clone());
-        coracle_server::builder(node)
+        let mut server = coracle_server::ServerConfig::default();
+        server.requirepass_file = Some(password.clone());
+        coracle_server::builder_with(node, server)
     })
     .unwrap();
     let setup = |options: &str| {
