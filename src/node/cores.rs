@@ -3,7 +3,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, mpsc};
-use std::time::Duration;
 
 use coracle_engine::core::{
     CheckedOpenError, Core, CoreConfig, CoreLayers, CreatedShards, DetectorFactory, FixedMachines,
@@ -12,7 +11,7 @@ use coracle_engine::core::{
 use coracle_engine::env::Env;
 use coracle_engine::layers::LayerMap;
 use coracle_engine::limits::Limits;
-use coracle_engine::placement::{Directives, Zone};
+use coracle_engine::placement::Directives;
 use coracle_engine::raft::{self, LeaseConfig};
 use coracle_engine::{CoreId, MemoryLimit};
 use futures_channel::oneshot;

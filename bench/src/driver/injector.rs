@@ -44,7 +44,9 @@ pub struct Injected {
     node: Option<u16>,
     /// The second after which the fault was injected.
     pub second: u64,
+    /// The start of the outage.
     pub outage_from: f64,
+    /// The end of the outage.
     pub outage_to: f64,
     /// The length of the longest stall between this fault and the next.
     outage_seconds: f64,

@@ -29,6 +29,7 @@ enum Phase {
 /// The clock, the schedule and the statistics of one sender.
 #[derive(Debug)]
 pub struct Meter {
+    /// The times at which the sender's requests are due.
     pub schedule: Schedule,
     /// The statistics since the last interval.
     pub stats: Box<Stats>,

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! To the [`Driver`], a target with its workload is a function that follows a [`Plan`] and reports
-//! [`Mark`]s. The driver calls it once, or once for each step of a [`sweep`]. The function is a
+//! [`Mark`]s. The driver calls it once, or once for each step of a sweep. The function is a
 //! *sender*: a loop that asks its [`Meter`] which requests are due, and reports their outcomes to
 //! it. [`calls`] and [`clients`] are senders for futures, and [`parallel`] combines several senders.
 
@@ -55,6 +55,7 @@ pub type Load<'a> = &'a mut dyn FnMut(&Plan, OnMark<'_>) -> Fallible;
 /// The options that every run has besides its [`PaceArgs`].
 #[derive(Args, Clone, Debug)]
 pub struct DriverArgs {
+    /// The options of the search for the highest rate.
     #[command(flatten)]
     pub sweep: SweepArgs,
     #[command(flatten)]
@@ -65,6 +66,7 @@ pub struct DriverArgs {
 }
 
 impl DriverArgs {
+    /// Returns true if the run searches for a rate or injects faults.
     pub fn has_sweep_or_faults(&self) -> bool {
         self.sweep.is_on() || !self.faults.list().is_empty()
     }
@@ -91,6 +93,7 @@ pub struct Driver<'a> {
 }
 
 impl<'a> Driver<'a> {
+    /// Creates a driver, and the interval log if the options ask for one.
     pub fn new(args: &'a DriverArgs) -> Fallible<Self> {
         let log = LatencyLog::create(args.hdr_log.as_deref())?;
         Ok(Self { args, name: "requests".to_owned(), log, plotted: 0 })

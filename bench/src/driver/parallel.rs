@@ -8,6 +8,7 @@ use crate::frame::Fallible;
 
 /// One sender's part of a load.
 pub struct Job {
+    /// This sender's part of the load.
     pub plan: Plan,
     marks: mpsc::Sender<Fallible<Mark>>,
 }

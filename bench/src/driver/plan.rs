@@ -129,10 +129,12 @@ impl Plan {
 pub struct Stop(Arc<AtomicBool>);
 
 impl Stop {
+    /// Asks the load to end early.
     pub fn request(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
+    /// Returns true if the load was asked to end.
     pub fn is_requested(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }

@@ -30,22 +30,36 @@ pub struct Generator {
 pub struct Results {
     /// The requested rate of an open loop.
     pub rate: Option<f64>,
+    /// The length of the measurement.
     pub seconds: f64,
+    /// See [`Stats::ok`].
     pub ok: u64,
+    /// See [`Stats::reads`].
     pub reads: u64,
+    /// See [`Stats::late`].
     pub late: u64,
+    /// See [`Stats::failed`].
     pub failed: u64,
+    /// The rate of successful requests.
     pub per_second: f64,
+    /// The latencies of writes and reads together.
     pub latency: LatencySummary,
     /// Absent, as is `read_latency`, unless the load has both writes and reads.
     write_latency: Option<LatencySummary>,
     read_latency: Option<LatencySummary>,
+    /// The length of the longest stall.
     pub longest_pause_ms: f64,
+    /// See [`Stats::errors`].
     pub errors: Counts,
+    /// See [`Stats::retries`].
     pub retries: Counts,
+    /// How busy the load generator was.
     pub generator: Generator,
+    /// The figures of each second.
     pub progress: Vec<Second>,
+    /// The injected faults and their effects.
     pub faults: Vec<Injected>,
+    /// The steps and the outcome of the sweep, if there was one.
     pub sweep: Option<Sweep>,
     /// The load that the figures describe.
     #[serde(skip)]

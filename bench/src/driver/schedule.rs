@@ -32,6 +32,7 @@ impl Schedule {
         }
     }
 
+    /// Returns true if requests are due at a set rate, regardless of the answers.
     pub fn is_open_loop(&self) -> bool {
         self.step.is_some()
     }

@@ -18,7 +18,9 @@ const OUTAGE_NS_MIN: Nanos = 1_000_000_000;
 /// The kind of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
+    /// A request that changes the state.
     Write,
+    /// A request that only reads it.
     Read,
 }
 
@@ -112,6 +114,7 @@ pub struct Stats {
     pub acknowledged: u64,
     /// Writes that were not acknowledged, but may have been applied.
     pub unknown: u64,
+    /// The latencies of the requests.
     pub latencies: Latencies,
     /// Failed requests.
     pub errors: Counts,
@@ -129,6 +132,7 @@ pub struct Stats {
     pub waiting: Duration,
 
     // Only `Mark::Rest` has the following figures, which cover the whole measurement.
+    /// The length of the measurement.
     pub elapsed: Duration,
     /// How long the busiest sender had work.
     pub busy: Duration,

@@ -17,6 +17,7 @@ use crate::report::grouped;
 /// Throughput and its cost.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Rate {
+    /// The rate of successful commands.
     pub commits_per_second: f64,
     /// Processor time per command, summed over all nodes and the load generator.
     pub cpu_us_per_commit: Option<f64>,
@@ -56,6 +57,7 @@ pub struct Outcome {
     in_flight: u32,
     batch: Option<u32>,
     read_percent: u8,
+    /// The figures that all runs have.
     #[serde(flatten)]
     pub results: Results,
     /// Processor time per request, summed over all nodes and the load generator.

@@ -22,6 +22,7 @@ const CLUSTER_CORES_MAX: u16 = 10;
 /// The cluster and the load of a run.
 #[derive(Args, Clone, Debug)]
 pub struct RunArgs {
+    /// The rate and the length of the load.
     #[command(flatten)]
     pub pace: PaceArgs,
     /// Percentage of requests that are reads (queries); the others are writes
@@ -62,6 +63,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', help_heading = "Cluster")]
     #[arg(conflicts_with_all = ["nodes", "cores", "shards", "dir", "processes"])]
     pub addr: Vec<String>,
+    /// The sweep, the faults and the interval log.
     #[command(flatten)]
     pub driver: DriverArgs,
     #[command(flatten)]
@@ -107,6 +109,7 @@ impl RunArgs {
         Duration::from_millis(self.timeout_ms)
     }
 
+    /// Returns the plan of the load that these options describe.
     pub fn plan(&self) -> Plan {
         Plan { timeout: self.timeout(), ..self.pace.plan(self.in_flight, 1.0) }
     }

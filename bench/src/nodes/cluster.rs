@@ -65,6 +65,7 @@ impl Cluster {
         self.nodes[usize::from(id) - 1].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the description of this cluster.
     pub fn spec(&self) -> &Spec {
         &self.spec
     }
@@ -99,6 +100,7 @@ impl Cluster {
         client_of(&self.members[..1])
     }
 
+    /// Returns the data directory of node `id`.
     pub fn data_dir(&self, id: u16) -> PathBuf {
         self.node(id).dir.clone()
     }

@@ -11,19 +11,54 @@ use crate::interrupt::Interrupted;
 /// The reason that the nodes cannot be started or used.
 #[derive(Debug, Error)]
 pub enum ClusterError {
+    /// The memory limit of a node cannot be set.
     #[error(
         "cannot limit memory with {}: {source}; run as root, or pass a cgroup that you own and \
          that has the memory controller with --cgroup-parent", path.display()
     )]
-    Cgroup { path: PathBuf, source: io::Error },
+    Cgroup {
+        /// The file or directory of the cgroup.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// An operation on this machine has failed.
     #[error("cannot {action}: {source}")]
-    Io { action: &'static str, source: io::Error },
+    Io {
+        /// The operation that failed.
+        action: &'static str,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The process of a node has failed.
     #[error("node {id} {problem}; from its output:\n{output}")]
-    Node { id: u16, problem: String, output: String },
+    Node {
+        /// The node.
+        id: u16,
+        /// What happened to the node.
+        problem: String,
+        /// The relevant part of its output.
+        output: String,
+    },
+    /// A node has not answered a request.
     #[error("a request to node {id} failed: {source}")]
-    Request { id: u16, source: io::Error },
+    Request {
+        /// The node.
+        id: u16,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The cluster has not reached a condition in time.
     #[error("waited {bound:?} for {what}; last: {last}")]
-    Timeout { what: String, bound: Duration, last: String },
+    Timeout {
+        /// The condition.
+        what: String,
+        /// The time that was allowed.
+        bound: Duration,
+        /// The last observation.
+        last: String,
+    },
+    /// The user has interrupted the run.
     #[error(transparent)]
     Interrupted(#[from] Interrupted),
 }

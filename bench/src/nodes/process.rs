@@ -40,6 +40,7 @@ pub struct NodeProcess {
 /// The activity of one node during a phase, and its size at the end.
 #[derive(Debug, Serialize)]
 pub struct Activity {
+    /// The number of elections that its replicas have won.
     pub elections_won: u64,
     /// An upper bound of its cores' turns at the 99.9th percentile: a power of two.
     pub turn_p999_us: f64,

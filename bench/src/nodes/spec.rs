@@ -15,13 +15,17 @@ pub struct Spec {
     pub server: Option<PathBuf>,
     /// The subcommand that runs a node, and its own options.
     pub arguments: Vec<String>,
+    /// The number of nodes.
     pub nodes: u16,
+    /// The number of cores of each node.
     pub cores: u16,
+    /// The number of fixed shards.
     pub shards: u32,
     /// Whether the process of node 1 runs all nodes.
     pub is_one_process: bool,
     /// The memory limit of each node, including its page cache.
     pub cgroup_mib: Option<u64>,
+    /// The cgroup under which the nodes get their own.
     pub cgroup_parent: Option<PathBuf>,
 }
 

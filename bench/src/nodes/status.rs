@@ -60,9 +60,11 @@ pub struct Status {
     pub failure: Option<String>,
     /// The number of its replicas that follow each leader, or 0 for none.
     pub leaders: BTreeMap<u64, usize>,
+    /// The number of elections that its replicas have won.
     pub elections_won: u64,
     /// The buckets of [`CoreMetrics::turn`].
     pub turns: [u64; Histogram::BUCKETS],
+    /// The figures of its last start.
     pub recovery: Recovery,
     /// The stage of its slowest replica.
     pub stage: Stage,
@@ -77,6 +79,7 @@ pub enum Stage {
     Filling,
     /// It applies the steps after the switch.
     Rewriting,
+    /// It runs that version.
     #[default]
     Done,
 }

@@ -3,9 +3,7 @@
 use std::cell::RefCell;
 
 use coracle::{Kind, Shard};
-use coracle_scenarios::apps::Application;
-use coracle_scenarios::apps::bank::Bank;
-use coracle_scenarios::apps::shop::Shop;
+use coracle_scenarios::apps::{Application, Bank, Shop};
 use criterion::Criterion;
 use fastrand::Rng;
 

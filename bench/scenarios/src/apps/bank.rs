@@ -53,6 +53,7 @@ pub enum Column {
     Transfers,
 }
 
+/// The state machine of the bank. Its accounts and transfers are in tables.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Bank {
     has_feed: bool,

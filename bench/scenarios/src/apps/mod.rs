@@ -1,11 +1,11 @@
-//! Two applications that keep their state in tables: a [`bank`] and a [`shop`].
+//! Two applications that keep their state in tables: a [`Bank`] and a [`Shop`].
 //!
 //! A [`workload`] loads and verifies one of them, for the [`command`] `app` and for scenarios.
 
-pub mod bank;
+mod bank;
 pub mod command;
 pub mod options;
-pub mod shop;
+mod shop;
 pub mod workload;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use coracle::{Emits, Shard};
 use coracle_bench::frame::Fallible;
 use fastrand::Rng;
+
+pub use self::bank::Bank;
+pub use self::shop::Shop;
 
 /// Rows that one query of an audit reads.
 const PAGE_ROWS: usize = 1000;

@@ -10,6 +10,7 @@ use super::NO_PREFETCH;
 use super::bank::Bank;
 use super::shop::Shop;
 
+/// The choice of an application.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Name {
     /// Transfers between accounts, with integer keys and rising ids
@@ -19,6 +20,7 @@ pub enum Name {
 }
 
 impl Name {
+    /// Returns the name as it is on the command line.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Bank => "bank",

@@ -94,6 +94,7 @@ pub struct Totals {
     indexed: u64,
 }
 
+/// The state machine of the shop. Its customers and orders are in tables.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Shop {
     has_feed: bool,

@@ -1,14 +1,14 @@
 //! `coracle-bench embedded`: measures commits through the embedding API, without RESP, and compares
 //! them with the limits of the machine.
 //!
-//! The [harness](coracle_bench::harness) runs the load; this module adds the state machine, the check of the
-//! applied commands, and the baselines.
+//! The [harness](coracle_bench::harness) runs the load; this module adds the state machine,
+//! the check of the applied commands, and the baselines.
 
-pub mod baseline;
+pub(crate) mod baseline;
 mod cores;
-pub mod counter;
+pub(crate) mod counter;
 mod floor;
-pub mod machine;
+pub(crate) mod machine;
 mod outcome;
 mod produce;
 pub mod remote;

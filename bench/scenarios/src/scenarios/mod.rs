@@ -8,18 +8,21 @@ mod heartbeat;
 mod payments;
 mod reads;
 mod recovery;
-pub mod ring;
+mod ring;
 mod shards;
 mod storage;
 mod store;
 mod tenants;
-pub mod transfer;
+mod transfer;
 mod upgrade;
 mod wal;
 
 use clap::Subcommand;
 use coracle_bench::frame::Fallible;
 use coracle_bench::nodes::ChildArgs;
+
+pub use self::ring::fill_with_pattern;
+pub use self::transfer::raw::loopback;
 
 /// The scenarios of the machine and of the library.
 #[derive(Subcommand)]

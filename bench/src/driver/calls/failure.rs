@@ -8,7 +8,9 @@ pub const SHUT_DOWN: &str = "the cluster stopped during the run";
 
 /// The future of a call in flight.
 pub trait Answer: Future<Output = Result<Self::Reply, Self::Error>> + Unpin {
+    /// The reply to a successful call.
     type Reply;
+    /// The error of a failed call.
     type Error: Into<Failure> + ToString;
 }
 

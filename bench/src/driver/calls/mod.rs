@@ -1,8 +1,8 @@
 //! A sender for calls that each shard answers in order: proposals, batches, reads and appends.
 //!
 //! The sender shares the processors with the cluster, so it does little per call:
-//! - Only the oldest call to each replica is polled; see [`lanes`].
-//! - The clock is read once per [`COMMANDS_PER_READING`] commands: after their answers are taken,
+//! - Only the oldest call to each replica is polled; see `lanes.rs`.
+//! - The clock is read once per `COMMANDS_PER_READING` commands: after their answers are taken,
 //!   and before the calls that replace them are made. A latency can come out a few microseconds too
 //!   long, but never too short.
 

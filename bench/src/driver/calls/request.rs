@@ -29,9 +29,12 @@ impl Shape {
 pub struct Request {
     /// The node to ask, counting from 0.
     pub node: usize,
+    /// The shard to call.
     pub shard: ShardId,
     /// The position of the shard in [`Shape::shards`].
     pub index: usize,
+    /// Whether the call writes or reads.
     pub kind: Kind,
+    /// The number of commands in the call.
     pub commands: usize,
 }

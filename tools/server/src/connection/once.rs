@@ -11,7 +11,7 @@
 //! shard. Its ID has the form `shard-number`. The number is random, so that a restored cluster does
 //! not issue it again. Only the user who opened the session can use it. The client numbers its
 //! requests from 1, and sends with each the `first` request whose reply it is still waiting for.
-//! See [`session`](coracle_engine::layers::session) for the possible outcomes of a request.
+//! See [`sessions`](coracle::sessions) for the possible outcomes of a request.
 //!
 //! A duplicate request gets the original reply, byte for byte, in the protocol (RESP2 or RESP3) of
 //! the original connection.

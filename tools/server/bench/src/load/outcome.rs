@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use coracle_bench::driver::{Counts, Results};
+use coracle_bench::driver::Results;
 use coracle_bench::frame::Fallible;
 use coracle_bench::latency::LatencySummary;
 use coracle_bench::report::grouped;

@@ -13,8 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use coracle_bench::interrupt::check_interrupt;
-use coracle_scenarios::scenarios::ring::fill_with_pattern;
-use coracle_scenarios::scenarios::transfer::raw::loopback;
+use coracle_scenarios::scenarios::{fill_with_pattern, loopback};
 use coracle_wal::AlignedBuf;
 use serde::Serialize;
 use tempfile::TempDir;
