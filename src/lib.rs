@@ -302,7 +302,7 @@ pub mod on_bytes {
     /// | limit | default | maximum | when it is reached |
     /// |---|---|---|---|
     /// | sessions per shard | 4,096 | 16,384 | the least recently used one is dropped |
-    /// | window: requests from `first` on | 64 | 1,024 | *window full*. A `Client` has its own window of 4,096. That drops to 1,024 during an upgrade from 0.2, and while the shard's replies exceed a quarter of their limit |
+    /// | window: requests from `first` on | 64 | 1,024 | *window full*. A `Client` has its own window of 4,096. That drops to 1,024 while the shard's replies exceed a quarter of their limit |
     /// | size of one reply | 16 KiB | 1 MiB | the reply is not kept: duplicates get *reply gone* |
     /// | replies of one session | 256 KiB | 1 GiB | *replies full*. A `Client` limits its calls in flight so that their replies fit, so raise this limit if replies are large |
     /// | replies of all sessions of a shard | 8 MiB | 1 GiB | new replies are not kept. An idle `Client` frees its replies after 100 ms, unless they are small. Those of a client that has crashed stay until its session is dropped |

@@ -65,8 +65,7 @@ pub enum ClientError {
         /// Number of shards in the cluster.
         shards: u32,
     },
-    /// The state machine does not use sessions. If the node runs an older version, the state
-    /// machine has received the request to open a session as an ordinary payload.
+    /// The state machine does not use sessions.
     #[error(
         "shard {0} has no sessions: replace `without_sessions` with `Kind::sessions_since`, or use \
          `propose` or `propose_batch`"
@@ -78,7 +77,7 @@ pub enum ClientError {
     /// It is also the error once another cluster has replaced the client's, as after a restore.
     #[error("{0}")]
     Rejected(String),
-    /// Batches and producers are unavailable while any node runs an older release. Nothing was
+    /// Batches and producers are unavailable until an upgrade of the cluster has finished. Nothing was
     /// proposed.
     #[error(
         "batches and producers need all nodes to run this release: finish the upgrade of the cluster, or use \

@@ -197,7 +197,7 @@ impl Client {
     /// # Errors
     /// [`ClientError`]; [`ClientError::OutcomeUnknown`] as soon as a leader or a connection is lost
     /// with the proposal in flight. This client's next linearizable query then either shows the
-    /// proposal, or ensures that it is never applied, unless a node still runs an earlier release.
+    /// proposal, or ensures that it is never applied.
     pub fn propose(
         &self,
         shard: ShardId,

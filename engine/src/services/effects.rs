@@ -370,7 +370,7 @@ pub fn number_of(index: LogIndex) -> u64 {
 ///
 /// # Errors
 /// The command exceeds 64 KiB, or the shard has no room for another timer. A machine with files of its own
-/// has 256 MiB for them, and any has only 65,536 timers or 16 MiB while a node runs Coracle 0.3.
+/// has 256 MiB for them.
 pub fn after(delay: Duration, command: &[u8]) -> Result<TimerId, EffectError> {
     EffectError::check_size("a timer's command", command.len(), TIMER_PAYLOAD_BYTES_MAX as usize)?;
     now().ok_or(EffectError::NoTime)?;
