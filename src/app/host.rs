@@ -63,7 +63,7 @@ impl AppHost {
         workers: &dyn Fn() -> Option<Rc<dyn Workers>>,
     ) -> Result<Blueprint, String> {
         if shard == ShardId::CATALOG {
-            return Ok(Blueprint::InMemory(crate::catalog::machine()));
+            return Ok(Blueprint::bare(crate::catalog::machine()));
         }
         let (name, parameters) = definition.map_or(("", &[][..]), |it| (&it.kind, &it.parameters));
         let place = |durable: &Durable| {
@@ -79,10 +79,8 @@ impl AppHost {
     /// Makes another instance of the state machine of a fixed shard in memory.
     pub(crate) fn make_in_memory(&self, shard: ShardId) -> Result<Box<dyn StateMachine>, String> {
         match self.make(shard, None, &|| None)? {
-            Blueprint::InMemory(machine)
-            | Blueprint::WithFeed(machine, _)
-            | Blueprint::WithSessions { machine, .. } => Ok(machine),
-            _ => Err(ON_DISK.to_owned()),
+            Blueprint::InMemory(machine, _) => Ok(machine),
+            Blueprint::Durable(_) => Err(ON_DISK.to_owned()),
         }
     }
 

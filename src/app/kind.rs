@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use arc_swap::ArcSwap;
-use coracle_engine::core::{Blueprint, contain_panic};
+use coracle_engine::core::{Blueprint, MemoryOptions, SessionPlan, contain_panic};
 use coracle_engine::durable::DurableShards;
 
 use super::App;
@@ -60,14 +60,6 @@ enum Recipe {
     InMemory(Arc<Make>),
     OnDisk(Durable),
     ByParameters { choose: Arc<Choose>, may_use_memory: bool },
-}
-
-/// When the sessions of a shard start.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum SessionPlan {
-    Always,
-    Since(u32),
-    Never,
 }
 
 impl Kind {
@@ -254,13 +246,8 @@ impl Kind {
         let offers_feed = sessions != SessionPlan::Never || self.retention.is_some();
         match &self.state {
             Recipe::InMemory(make) => {
-                let (machine, retention) = (make(shard, parameters)?, self.retention);
-                let since = self.first_version_with_sessions();
-                Ok(match sessions {
-                    SessionPlan::Never if offers_feed => Blueprint::WithFeed(machine, retention),
-                    SessionPlan::Never => Blueprint::InMemory(machine),
-                    _ => Blueprint::WithSessions { machine, since, retention },
-                })
+                let options = MemoryOptions { sessions, offers_feed, retention: self.retention };
+                Ok(Blueprint::InMemory(make(shard, parameters)?, options))
             }
             Recipe::OnDisk(durable) => {
                 let durable = match sessions {

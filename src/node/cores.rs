@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, mpsc};
 
 use coracle_engine::core::{
-    CheckedOpenError, Core, CoreConfig, CoreLayers, CreatedShards, DetectorFactory, FixedMachines,
-    Mailbox, MembershipQueue, OpenError, RemoteCore, applications_of_members,
+    CheckedOpenError, Core, CoreConfig, CoreLayers, CreatedShards, DetectorFactory, Mailbox,
+    MembershipQueue, OpenError, RemoteCore, applications_of_members,
 };
 use coracle_engine::env::Env;
 use coracle_engine::layers::LayerMap;
@@ -369,7 +369,7 @@ async fn open_core(
         let members = applications_of_members(&peers, &core_config).await;
         host.app.compare(&members).map_err(|reason| StartError::Core { core, reason })?;
     }
-    let fixed = FixedMachines::Mixed(&|shard| shared.kinds.blueprint(shard, None));
+    let fixed = &|shard| shared.kinds.blueprint(shard, None);
     // This also lets an operator override the record of a created shard.
     let recorded = Some(&shared.recorded.0);
     let opened = Core::open_with(peers.clone(), disk, core_config, fixed, recorded, created).await;

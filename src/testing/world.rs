@@ -16,8 +16,8 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use coracle_engine::core::{
-    Core, CoreConfig, CoreMetrics, Detection, FixedMachines, MachineIssue, Mailbox, MemberView,
-    RemoteCore, TierConfig,
+    Core, CoreConfig, CoreMetrics, Detection, MachineIssue, Mailbox, MemberView, RemoteCore,
+    TierConfig,
 };
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
 use coracle_engine::layers::LayerMap;
@@ -404,7 +404,7 @@ async fn open_core(
 ) -> Result<Core<AnyEnv>, String> {
     let recorded = LayerMap::from_iter(host.stored.borrow().layers.clone());
     let created = host.machines.app.describe_in(host.created_shards(&config));
-    let fixed = FixedMachines::Mixed(&|shard| host.blueprint(shard, None));
+    let fixed = &|shard| host.blueprint(shard, None);
     let opened =
         Core::open_with(env.clone(), disk, config.clone(), fixed, Some(&recorded), created);
     let (mut core, layers) = opened.await.map_err(|error| error.to_string())?;

@@ -77,11 +77,11 @@ pub use crate::transport::view::{MemberStatus, MemberUpdate};
 pub use config::{CoreConfig, OpenError};
 pub use event_loop::Core;
 pub use inspect::observe::{CoreView, Observer, Queues, ShardView};
-pub use lifecycle::blueprint::Blueprint;
+pub use lifecycle::blueprint::{Blueprint, Factory, MemoryOptions, SessionPlan};
 pub use lifecycle::kind_check::CoreLayers;
 pub use lifecycle::kind_check::{Admitted, LayerHost, NewReplica};
 pub use lifecycle::kinds::{CreatedShards, Kinds};
-pub use lifecycle::machines::{CheckedOpenError, FixedMachines, TryMachine};
+pub use lifecycle::machines::{CheckedOpenError, TryMachine};
 pub use lifecycle::open::applications_of_members;
 pub use storage::scrub::ScrubProgress;
 

@@ -84,6 +84,7 @@ struct Faults {
 }
 
 impl HostedMachine {
+    #[cfg(test)]
     pub(crate) fn new(machine: Box<dyn StateMachine>) -> Self {
         Self::with_format(machine, EntryFormat::default(), &[])
     }

@@ -76,9 +76,8 @@ fn a_node_that_is_starting_does_not_deny_its_kinds() {
     let mut world = World::new(vec![node], &app, Arc::default());
     let env = world.env(Host::Node(node), &world.clients);
     let config = world.config(node, Mailbox::with_capacity(MAILBOX_COMMANDS));
-    let (disk, fixed) =
-        (AnyDisk::Memory(MemDisk::default()), FixedMachines::Mixed(&|_| unreachable!()));
-    let opening = Core::open_with(env, disk, config, fixed, None, Default::default());
+    let disk = AnyDisk::Memory(MemDisk::default());
+    let opening = Core::open_with(env, disk, config, &|_| unreachable!(), None, Default::default());
     let (core, _) = world.wait(opening).unwrap().unwrap();
     let client = world.connect(Host::Client, &[node]).unwrap();
     // The client's timeout is in real time, so it can outlast several waits.

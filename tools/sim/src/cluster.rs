@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use coracle_engine::core::{
-    Blueprint, CheckedOpenError, Core, CoreConfig, CoreHandle, CreatedShards, FixedMachines,
-    Mailbox, MembershipEvents, MembershipQueue, Observer, OpenError, RemoteCore, ScrubProgress,
+    Blueprint, CheckedOpenError, Core, CoreConfig, CoreHandle, CreatedShards, Mailbox,
+    MembershipEvents, MembershipQueue, Observer, OpenError, RemoteCore, ScrubProgress,
 };
 use coracle_engine::env::Env;
 use coracle_engine::transport::members::MembershipService;
@@ -423,15 +423,12 @@ impl Cluster {
                 let (own_env, own_config) = (env.clone(), config.clone());
                 let created = created_shards.describe(&config).unwrap_or_default();
                 let of_app = created_shards.fixed_machines(id);
-                let make = |shard| match &of_app {
-                    Some(make) => make(shard),
-                    None => machines.make(id, shard),
+                let make = |shard| match (&durable, &of_app) {
+                    (Some(durable), _) => Ok(Blueprint::Durable(durable.clone())),
+                    (None, Some(make)) => make(shard),
+                    (None, None) => machines.make(id, shard),
                 };
-                let fixed = match &durable {
-                    Some(durable) => FixedMachines::Durable(durable),
-                    None => FixedMachines::Mixed(&make),
-                };
-                match Core::open_with(own_env, disk, own_config, fixed, None, created).await {
+                match Core::open_with(own_env, disk, own_config, &make, None, created).await {
                     Ok((mut opened, _)) => {
                         let observer =
                             created_shards.on_open((&mut opened, &config, &env), checks.observer());

@@ -84,26 +84,19 @@ impl Machines {
         let made = self.app.make_simulated(shard, None, &files, &workers);
         MAKING.set(None);
 
-        let instrument = |machine| (self.instrument)(node, shard, machine);
         match made? {
-            Blueprint::InMemory(machine) => Ok(Blueprint::InMemory(instrument(machine))),
-            Blueprint::WithFeed(machine, retention) => {
-                Ok(Blueprint::WithFeed(instrument(machine), retention))
+            Blueprint::InMemory(machine, options) => {
+                Ok(Blueprint::InMemory((self.instrument)(node, shard, machine), options))
             }
-            Blueprint::WithSessions { machine, since, retention } => {
-                Ok(Blueprint::WithSessions { machine: instrument(machine), since, retention })
-            }
-            _ => Err(ON_DISK.to_owned()),
+            Blueprint::Durable(_) => Err(ON_DISK.to_owned()),
         }
     }
 
     /// Makes the state machine that replaces the one of a removed replica.
     pub(crate) fn make_replacement(&self, node: NodeId, shard: ShardId) -> Result<Machine, String> {
         match self.make(node, shard)? {
-            Blueprint::InMemory(machine)
-            | Blueprint::WithFeed(machine, _)
-            | Blueprint::WithSessions { machine, .. } => Ok(machine),
-            _ => Err(ON_DISK.to_owned()),
+            Blueprint::InMemory(machine, _) => Ok(machine),
+            Blueprint::Durable(_) => Err(ON_DISK.to_owned()),
         }
     }
 }

@@ -33,11 +33,12 @@ use crate::core::leadership::drain::Drain;
 use crate::core::leadership::hang_detector::HangDetector;
 use crate::core::leadership::hints::LeaderHints;
 use crate::core::leadership::stall_detector::StallDetector;
+use crate::core::lifecycle::blueprint::Factory;
 use crate::core::lifecycle::created::LifecycleState;
 use crate::core::lifecycle::healing::HealingState;
 use crate::core::lifecycle::kind_check::{CoreLayers, KindCheck};
 use crate::core::lifecycle::kinds::CreatedShards;
-use crate::core::lifecycle::machines::{CheckedOpenError, FixedMachines, Machines};
+use crate::core::lifecycle::machines::{CheckedOpenError, Machines};
 use crate::core::lifecycle::open;
 use crate::core::lifecycle::removals::RemovalState;
 use crate::core::lifecycle::start::Startup;
@@ -77,7 +78,7 @@ impl<E: Env> Core<E> {
         env: E,
         disk: E::Disk,
         config: CoreConfig,
-        fixed: FixedMachines<'_>,
+        fixed: &Factory<'_>,
         recorded: Option<&LayerMap>,
         mut created: CreatedShards,
     ) -> Result<(Self, CoreLayers), CheckedOpenError> {
@@ -144,12 +145,11 @@ impl<E: Env> Core<E> {
         let unreadable = std::mem::take(&mut started.unreadable);
         let snapshots = Snapshots::new(&env, &config.tiers, store, unreadable, &events, &manager);
         started.durable.iter().for_each(|shard| snapshots.service.serve_export(*shard, None));
-        let layers = (!fixed.is_opaque()).then_some(&check.fixed);
         let clients = ClientService::new(
             handle,
             config.cores,
             config.election_timeout,
-            layers,
+            Some(&check.fixed),
             &created.description,
         );
         manager.start(&env, listener, Some(snapshots.service.clone()), clients);

@@ -13,30 +13,55 @@ use crate::legacy::stored_timers::StoredTimers;
 use crate::machine::layers::Layer;
 use crate::{ShardId, StateMachine};
 
+/// Makes the state machine of a fixed shard. The error is the reason why the core cannot start.
+pub type Factory<'a> = dyn Fn(ShardId) -> Result<Blueprint, String> + 'a;
+
 /// The state machine of a replica.
-#[non_exhaustive]
 pub enum Blueprint {
-    /// An empty state machine in memory.
-    InMemory(Box<dyn StateMachine>),
+    /// An empty state machine in memory, and what the core adds to it.
+    InMemory(Box<dyn StateMachine>, MemoryOptions),
     /// The description of a state machine on disk.
     Durable(DurableShards),
-    /// Like `InMemory`, and clients can follow its events, which have this retention or the default.
-    WithFeed(Box<dyn StateMachine>, Option<Retention>),
-    /// Like `WithFeed`, with sessions from the machine version `since`, or from the first entry.
-    WithSessions {
-        machine: Box<dyn StateMachine>,
-        since: Option<u32>,
-        retention: Option<Retention>,
-    },
+}
+
+/// What a core adds to a state machine in memory. The default is nothing.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MemoryOptions {
+    /// When its sessions start.
+    pub sessions: SessionPlan,
+    /// Whether clients can follow its feed before that has an event.
+    pub offers_feed: bool,
+    /// The retention of an offered feed, unless it is the default.
+    pub retention: Option<Retention>,
+}
+
+/// When the sessions of a shard start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SessionPlan {
+    /// The shard has no sessions.
+    #[default]
+    Never,
+    /// With the first entry.
+    Always,
+    /// When this machine version takes effect.
+    Since(u32),
+}
+
+impl SessionPlan {
+    fn entry_format(self) -> EntryFormat {
+        match self {
+            Self::Never => EntryFormat::default(),
+            Self::Always => EntryFormat::sessions(None),
+            Self::Since(version) => EntryFormat::sessions(Some(version.max(1))),
+        }
+    }
 }
 
 impl Blueprint {
-    /// Makes a durable machine count its reads together with those of the core's other shards.
-    pub(super) fn sharing(mut self, reads: &Arc<ReadQueue>) -> Self {
-        if let Self::Durable(host) = &mut self {
-            host.reads = reads.clone();
-        }
-        self
+    /// Describes a state machine in memory that gets its entries as they are.
+    #[must_use]
+    pub fn bare(machine: Box<dyn StateMachine>) -> Self {
+        Self::InMemory(machine, MemoryOptions::default())
     }
 }
 
@@ -53,35 +78,37 @@ impl Made {
     /// Calls `factory`, and hosts its machine. The worker is not open yet.
     ///
     /// `stored` has the layers that wrote the shard's data, as far as they are known. The machine gets
-    /// their timers. The caller compares the other layers.
+    /// their timers. The caller compares the other layers. A machine on disk queues its `reads`
+    /// together with those of the core's other shards.
     pub(crate) fn new(
         config: &CoreConfig,
         shard: ShardId,
         stored: &[Layer],
+        reads: &Arc<ReadQueue>,
         factory: impl FnOnce() -> Result<Blueprint, String>,
     ) -> Result<Self, String> {
         let (blueprint, wrappers) = run_factory(factory)?;
         // The record does not show where timers go among the factory's own wrappers.
         let timers = StoredTimers::find(stored).filter(|_| wrappers.is_empty());
-        let (machine, format, feed) = match blueprint {
-            Blueprint::InMemory(machine) => (machine, EntryFormat::default(), None),
-            Blueprint::WithFeed(machine, kept) => (machine, EntryFormat::default(), Some(kept)),
-            Blueprint::WithSessions { machine, since, retention } => {
-                (machine, EntryFormat::sessions(since), Some(retention))
-            }
+        let (machine, options) = match blueprint {
+            Blueprint::InMemory(machine, options) => (machine, options),
             Blueprint::Durable(mut host) => {
                 host.layers.extend(timers.map(|timers| timers.layer));
+                host.reads = reads.clone();
                 let worker = Worker::new(&Rc::new(host), shard, config.wal.log_id);
                 return Ok(Self { machine: worker.machine().clone(), worker: Some(worker) });
             }
         };
+        let format = options.sessions.entry_format();
         let machine = match timers {
             Some(timers) => {
                 HostedMachine::wrapped(machine, timers.wrap(), format, &timers.layers())
             }
             None => HostedMachine::with_format(machine, format, &wrappers),
         };
-        feed.into_iter().for_each(|retention| machine.offer_feed(retention));
+        if options.offers_feed {
+            machine.offer_feed(options.retention);
+        }
         Ok(Self { machine, worker: None })
     }
 }

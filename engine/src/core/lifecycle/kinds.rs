@@ -160,8 +160,8 @@ impl CreatedShards {
             "this node's copy of the catalog does not have its shard, so that copy was damaged or \
              lost; restart the node after it has reached the catalog",
         )?;
-        let factory = || Ok(kinds.make(shard, definition)?.sharing(&self.reads));
-        Made::new(config, shard, stored, factory).map_err(|cause| not_made(&cause))
+        let factory = || kinds.make(shard, definition);
+        Made::new(config, shard, stored, &self.reads, factory).map_err(|cause| not_made(&cause))
     }
 }
 

@@ -6,59 +6,15 @@ use std::sync::Arc;
 use thiserror::Error;
 
 use crate::core::config::{CoreConfig, OpenError};
-use crate::core::lifecycle::blueprint::{Blueprint, Made};
+use crate::core::lifecycle::blueprint::{Factory, Made};
 use crate::core::lifecycle::kind_check::{self, KindCheck};
-use crate::durable::{DurableShards, Failure, ReadQueue};
-use crate::host::HostedMachine;
+use crate::durable::{Failure, ReadQueue};
 use crate::machine::layers::{Layer, stack};
 use crate::task::join::join_all;
 use crate::{ShardId, StateMachine};
 
 /// A fallible factory for the state machine of a shard.
 pub type TryMachine<'a> = dyn Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + 'a;
-
-/// The state machines of a core's fixed shards.
-#[derive(Clone, Copy)]
-#[non_exhaustive]
-pub enum FixedMachines<'a> {
-    /// They are in memory, and this factory makes them.
-    InMemory(&'a TryMachine<'a>),
-    /// They keep their state on disk.
-    Durable(&'a DurableShards),
-    /// They are in memory, and the core knows nothing of their layers. The factory is called after
-    /// the log is opened, and its panics are not caught.
-    Opaque(&'a dyn Fn(ShardId) -> Box<dyn StateMachine>),
-    /// Each is in memory or on disk, as this factory decides.
-    Mixed(&'a dyn Fn(ShardId) -> Result<Blueprint, String>),
-}
-
-impl FixedMachines<'_> {
-    fn make(
-        self,
-        config: &CoreConfig,
-        shard: ShardId,
-        stored: &[Layer],
-        reads: &Arc<ReadQueue>,
-    ) -> Result<Made, CheckedOpenError> {
-        let made = match self {
-            Self::InMemory(factory) => {
-                Made::new(config, shard, stored, || factory(shard).map(Blueprint::InMemory))
-            }
-            Self::Durable(host) => {
-                Made::new(config, shard, stored, || Ok(Blueprint::Durable(host.clone())))
-            }
-            Self::Mixed(factory) => {
-                Made::new(config, shard, stored, || Ok(factory(shard)?.sharing(reads)))
-            }
-            Self::Opaque(factory) => {
-                Ok(Made { machine: HostedMachine::new(factory(shard)), worker: None })
-            }
-        };
-        made.map_err(|reason| CheckedOpenError::Factory { shard, reason })
-    }
-}
-
-opaque_debug!(FixedMachines<'_>);
 
 /// Why [`Core::open_with`](crate::core::Core::open_with) failed. The stored entries and snapshots
 /// are unchanged.
@@ -99,7 +55,7 @@ pub enum CheckedOpenError {
 
 /// The state machines of the fixed shards of a core that is starting.
 pub(crate) struct Machines<'a> {
-    fixed: FixedMachines<'a>,
+    factory: &'a Factory<'a>,
     /// The machines that no replica has taken yet.
     made: BTreeMap<ShardId, Made>,
     /// Why the files of some could not be opened, although the core can start.
@@ -111,16 +67,17 @@ impl<'a> Machines<'a> {
     /// Makes and checks the state machines, and then opens the files of those that are durable.
     pub(crate) async fn open(
         config: &CoreConfig,
-        fixed: FixedMachines<'a>,
+        factory: &'a Factory<'a>,
         check: &mut KindCheck,
     ) -> Result<Self, CheckedOpenError> {
-        let mut all =
-            Self { fixed, made: BTreeMap::new(), unopened: BTreeMap::new(), reads: Arc::default() };
-        if all.is_opaque() {
-            return Ok(all);
-        }
+        let mut all = Self {
+            factory,
+            made: BTreeMap::new(),
+            unopened: BTreeMap::new(),
+            reads: Arc::default(),
+        };
         for shard in config.hosted_shards() {
-            let made = fixed.make(config, shard, check.stored(shard), &all.reads)?;
+            let made = all.make(config, shard, check.stored(shard))?;
             check.machine(shard, None, &made, None).await?;
             all.made.insert(shard, made);
         }
@@ -149,12 +106,17 @@ impl<'a> Machines<'a> {
     ) -> Result<Made, CheckedOpenError> {
         match self.made.remove(&shard) {
             Some(made) => Ok(made),
-            None => self.fixed.make(config, shard, stored, &self.reads),
+            None => self.make(config, shard, stored),
         }
     }
 
-    /// Returns true if the layers of the machines are unknown.
-    pub(crate) fn is_opaque(&self) -> bool {
-        matches!(self.fixed, FixedMachines::Opaque(_))
+    fn make(
+        &self,
+        config: &CoreConfig,
+        shard: ShardId,
+        stored: &[Layer],
+    ) -> Result<Made, CheckedOpenError> {
+        let made = Made::new(config, shard, stored, &self.reads, || (self.factory)(shard));
+        made.map_err(|reason| CheckedOpenError::Factory { shard, reason })
     }
 }

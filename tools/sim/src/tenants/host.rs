@@ -91,9 +91,9 @@ impl Kinds for TenantHost {
         }
         let ledger = Ledger::new(&self.tenants.ledgers, (self.node, shard));
         match &*definition.kind {
-            _ if shard == ShardId::CATALOG => Ok(Blueprint::InMemory(coracle::catalog_machine())),
+            _ if shard == ShardId::CATALOG => Ok(Blueprint::bare(coracle::catalog_machine())),
             _ if !definition.parameters.is_empty() => Err(BAD_PARAMETERS.to_owned()),
-            "memory" => Ok(Blueprint::InMemory(ledger.in_memory())),
+            "memory" => Ok(Blueprint::bare(ledger.in_memory())),
             _ => {
                 Ok(Blueprint::Durable(DurableShards::new(Arc::new(ledger), Rc::new(self.clone()))))
             }
