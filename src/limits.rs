@@ -130,9 +130,9 @@ pub(crate) const CLIENT_LOG_CALL_BYTES: usize = 4 << 10;
 /// A link counts as slow once it has been in the middle of a message for this long.
 pub(crate) const CLIENT_SLOW_LINK: Duration = Duration::from_millis(50);
 
-/// Interval at which a client checks whether an upgrade has finished, so that it can send ordered
-/// entries.
-pub const CLIENT_UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a client asks again that its session records indexes. Each request halts its writes
+/// to the shard for a round trip.
+pub(crate) const CLIENT_INDEXES_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Default limit on the number of unacknowledged commands of a [`Producer`](crate::Producer).
 pub const PRODUCER_IN_FLIGHT: usize = 64 << 10;

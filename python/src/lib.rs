@@ -54,7 +54,7 @@ fn connect(mut builder: ClientBuilder, timeout: Option<f64>) -> PyResult<Call> {
     Ok(Call::new(async { Ok(Value::Client(Client(pending.await.map_err(raise)?))) }))
 }
 
-/// Returns `None` if the node is too old to report its layers.
+/// Returns `None` if the node does not know its layers.
 async fn has_sessions(client: &coracle::Client, shard: ShardId) -> PyResult<Option<bool>> {
     let layers = client.layers(shard).await.map_err(raise)?;
     Ok(layers.map(|layers| layers.iter().any(|layer| layer.is_sessions())))

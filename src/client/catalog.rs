@@ -156,8 +156,6 @@ impl<E: ClientEnv> CatalogClient<E> {
     pub(super) async fn was_created(&self, shard: ShardId, deadline: Instant) -> Option<bool> {
         let soon = self.soon(1, deadline);
         let ask = |node: NodeId| async move {
-            // An older node would close the connection, which other requests share.
-            self.router.confirms_upgrade(node, soon).await.then_some(())?;
             let (replica, report) =
                 join(self.inspect(node, shard, soon), self.describe(node, soon)).await;
             Some((node, replica, report?.is_open))
@@ -227,7 +225,6 @@ impl<E: ClientEnv> CatalogClient<E> {
         if self.is_open.get() {
             return Ok(true);
         }
-        Route::new(self.router.clone(), ShardId::CATALOG).wait_for_batches(deadline).await?;
         let (mut rejected, mut backoff) = (None, Backoff::default());
         while self.now() < deadline {
             let survey = self.survey(rejected, deadline).await;
@@ -395,9 +392,7 @@ impl<E: ClientEnv> CatalogClient<E> {
         loop {
             let query = Query::ListSince { from, prefixes: Vec::new() };
             let Reply::Since(page, next, has_more) = self.query(&query, deadline).await? else {
-                // The catalog's leader runs an older release.
-                let shards = self.list("", usize::MAX, deadline).await?;
-                return Ok(Some(NewShards { shards, next: 0 }));
+                return Err(mismatch());
             };
             unfinished = unfinished.or(page.iter().find(|it| !it.is_ready).map(|it| it.id));
             let ready = page.into_iter().filter(|it| it.is_ready).inspect(|it| self.note(it));
@@ -419,7 +414,7 @@ impl<E: ClientEnv> CatalogClient<E> {
         let query = Query::DeletedOfKind { ids, kind, prefixes: Vec::new() };
         match self.query(&query, deadline).await {
             Ok(Reply::Ids(ids)) => Ok(ids.into_iter().map(ShardId).collect()),
-            // The catalog's leader runs an older release, or that refuses what it cannot read.
+            // The catalog's leader runs Coracle 0.4, whose guard also refuses what it cannot read.
             Ok(_) | Err(ClientError::Rejected(_)) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
@@ -458,12 +453,10 @@ impl<E: ClientEnv> CatalogClient<E> {
     /// Fails if deleting a shard may lose messages that it has sent. Returns true if it has closed an outbox.
     async fn close_outbox(&self, record: &Record, deadline: Instant) -> Result<bool, ClientError> {
         let route = Route::new(self.router.clone(), ShardId(record.id));
-        // Messages start only once no member runs an older release.
-        let settles: HasName = |app, kind| app.is_none_or(|it| it.kinds.contains_key(kind));
-        let found = self.application((&record.plan.kind, settles), deadline).await?;
-        let Some(app) = found.app else { return Ok(false) };
+        let has_kind: HasName = |app, kind| app.kinds.contains_key(kind);
+        let found = self.application((&record.plan.kind, has_kind), deadline).await?;
         let soon = self.soon(OUTBOX_CHECK_TIMEOUTS, deadline);
-        let kind = match app.kinds.get(&record.plan.kind) {
+        let kind = match found.app.kinds.get(&record.plan.kind) {
             Some(kind) if kind.sends.is_some() => Ok(Some(kind.clone())),
             None if !found.is_in_doubt => Ok(None),
             // The machine depends on the shard's parameters, or only silent nodes may have it.
@@ -636,9 +629,9 @@ impl<E: ClientEnv> CatalogClient<E> {
         if spec.kind != group.name {
             return Ok(Some(ClientError::InvalidShard(reserved)));
         }
-        let has_group: HasName = |app, name| app.is_some_and(|it| it.groups.contains_key(name));
+        let has_group: HasName = |app, name| app.groups.contains_key(name);
         let found = self.application((group.name, has_group), deadline).await?;
-        Ok(match found.app.as_ref().and_then(|app| app.groups.get(group.name)) {
+        Ok(match found.app.groups.get(group.name) {
             Some((size, _)) if *size == group.size => None,
             None if found.is_in_doubt => Some(found.missing(|_| reserved)),
             _ => Some(ClientError::InvalidShard(reserved)),

@@ -39,8 +39,6 @@ pub(super) struct Connection<E: ClientEnv> {
     unanswered: Cell<u32>,
     /// A question about a created shard holds one of these. Only tasks of one thread wait here.
     pub(super) inspections: Vec<Mutex<()>>,
-    /// Whether the node is known to understand request ids.
-    pub(super) takes_ids: Cell<bool>,
     /// Whether all nodes are known to have [gates](coracle_engine::gate).
     pub(super) has_gates: Cell<bool>,
 }
@@ -67,11 +65,8 @@ impl<E: ClientEnv> Connection<E> {
             before(env, env.instant() + CONNECT_TIMEOUT, greet(&mut reader, &mut writer, behind))
                 .await;
         let peer = match greeted.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(AnyResponse::Basic(Response::Description(peer))) => peer,
-            Ok(AnyResponse::Basic(Response::Failed { text, .. })) => {
-                return Err(io::Error::other(text));
-            }
-            Ok(_) => return Err(io::Error::other("unexpected handshake response")),
+            Ok(Greeting::Accepted(peer)) => peer,
+            Ok(Greeting::Refused(text)) => return Err(io::Error::other(text)),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
             Err(error) => {
                 let text = format!(
@@ -91,7 +86,6 @@ impl<E: ClientEnv> Connection<E> {
             address,
             stream: Cell::new(None),
             requests: Requests::new(),
-            takes_ids: Cell::new(false),
             has_gates: Cell::new(false),
             unanswered: Cell::new(0),
             inspections: (0..CLIENT_INSPECTIONS_MAX).map(|_| Mutex::default()).collect(),
@@ -196,16 +190,42 @@ impl<E: ClientEnv> Connection<E> {
     }
 }
 
+/// The outcome of a handshake.
+enum Greeting {
+    Accepted(Box<Description>),
+    Refused(String),
+}
+
 async fn greet(
     reader: &mut impl StreamReader,
     writer: &mut impl StreamWriter,
     behind: Option<CoreId>,
-) -> io::Result<AnyResponse> {
+) -> io::Result<Greeting> {
     let mut greeting = BytesMut::new();
     let request = behind.map_or(AnyRequest::Basic(Request::Describe), AnyRequest::Relay);
     request.encode(request.id(DESCRIBE), &mut greeting);
+    // A node that cannot describe its application would misread our writes. A relay must be requested
+    // alone, and its node has passed this check on the connection to core 0.
+    let checks_release = behind.is_none();
+    if checks_release {
+        AnyRequest::Application.encode(AnyRequest::Application.id(1), &mut greeting);
+    }
     writer.write_all(&mut vec![greeting.freeze()]).await?;
-    Ok(next_response(reader, &mut BytesMut::new(), &mut |_, _| {}).await?.1)
+
+    let mut received = BytesMut::new();
+    let peer = match next_response(reader, &mut received, &mut |_, _| {}).await?.1 {
+        AnyResponse::Basic(Response::Description(peer)) => peer,
+        AnyResponse::Basic(Response::Failed { text, .. }) => return Ok(Greeting::Refused(text)),
+        _ => return Ok(Greeting::Refused("unexpected handshake response".to_owned())),
+    };
+    if checks_release {
+        let (_, response) = next_response(reader, &mut received, &mut |_, _| {}).await?;
+        if response.application().is_none() {
+            let text = "this node runs a release before Coracle 0.4: upgrade it";
+            return Ok(Greeting::Refused(text.to_owned()));
+        }
+    }
+    Ok(Greeting::Accepted(peer))
 }
 
 /// After each read, tells `on_bytes` its size, and whether it continued a message.
@@ -286,7 +306,7 @@ mod tests {
             let (connection, mut arrived) = (connection(&env), BytesMut::new());
             let call = connection.requests.start(&AnyRequest::Basic(Request::Describe));
             let answer = Response::Answer("done".into());
-            answer.encode(1, &mut arrived);
+            answer.encode(2, &mut arrived);
             connection.exchange(Arrived(arrived), Broken, |_| Ok(())).await;
             assert_eq!(call.finish()[0].1, AnyResponse::Basic(answer));
         };
@@ -298,7 +318,7 @@ mod tests {
         let test = |env: GlommioEnv| async move {
             let connection = connection(&env);
             let mut arrived = BytesMut::new();
-            let calls = [1, 2].map(|id| {
+            let calls = [2, 3].map(|id| {
                 Response::Answer(vec![0; CLIENT_TURN_BYTES].into()).encode(id, &mut arrived);
                 connection.requests.start(&AnyRequest::Basic(Request::Describe))
             });

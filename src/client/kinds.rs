@@ -14,7 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use super::ClientError;
 use super::connection::Connection;
 use super::env::{ClientEnv, before};
-use super::route::Backoff;
+use super::route::{Backoff, MISMATCH};
 use super::router::Router;
 use crate::catalog::messages::decode;
 use crate::limits::CLIENT_CHECKED_HANDLES_MAX;
@@ -25,7 +25,7 @@ use crate::shards::Calls;
 /// The state that the clones of a client share.
 #[derive(Debug)]
 pub(crate) struct KnownKinds {
-    /// The report of the node that the client connected to. It is empty if that node is too old.
+    /// The report of the node that the client connected to.
     pub(crate) app: AppReport,
     /// The types of handles that a request has shown to fit.
     checked: Mutex<BTreeSet<(ShardId, TypeId)>>,
@@ -44,7 +44,6 @@ impl KnownKinds {
             let connection = router.bootstrap(deadline).await?;
             let text = match application(&connection, deadline).await {
                 Ok(app) => {
-                    let app = app.unwrap_or_default();
                     return Ok(Self { app, checked: Mutex::default(), shared: Mutex::default() });
                 }
                 Err(text) => text,
@@ -99,14 +98,14 @@ impl KnownKinds {
     }
 }
 
-/// Decides whether a member's application has something of a name. The member may be too old to describe it.
-pub(crate) type HasName = fn(Option<&AppReport>, &str) -> bool;
+/// Decides whether a member's application has something of a name.
+pub(crate) type HasName = fn(&AppReport, &str) -> bool;
 
 /// The result of searching the members' applications for a name. They differ during a rollout.
 #[derive(Debug)]
 pub(crate) struct FoundApp {
-    /// An application that has the name, or else any. It is `None` for a member that is too old.
-    pub(crate) app: Option<AppReport>,
+    /// An application that has the name, or else any.
+    pub(crate) app: AppReport,
     /// Whether a member that has not answered may have the name.
     pub(super) is_in_doubt: bool,
 }
@@ -134,10 +133,10 @@ impl FoundApp {
         let mut answers: FuturesUnordered<_> = router.members().into_iter().map(ask).collect();
         let (mut until, mut unanswered, mut other) = (deadline, answers.len(), None);
         while let Some(app) = before(env, until, answers.next()).await.flatten().flatten() {
-            if has(app.as_ref(), name) {
+            if has(&app, name) {
                 return Ok(Self { app, is_in_doubt: false });
             }
-            (other, unanswered) = (Some(app.or(other.flatten())), unanswered - 1);
+            (other, unanswered) = (Some(app), unanswered - 1);
             let left = deadline.saturating_duration_since(env.instant());
             until = until.min(env.instant() + router.election_timeout().min(left / 2));
         }
@@ -147,25 +146,26 @@ impl FoundApp {
 
     /// Returns the error for a name that was not found. It is final only if all members lack the name.
     pub(crate) fn missing(&self, explain: impl FnOnce(&AppReport) -> String) -> ClientError {
-        match self.app.as_ref().map(explain) {
-            None => ClientError::Unavailable(
-                "the responding nodes run an older release of Coracle; upgrade them".to_owned(),
-            ),
-            Some(text) if self.is_in_doubt => ClientError::Unavailable(format!(
+        let text = explain(&self.app);
+        match self.is_in_doubt {
+            true => ClientError::Unavailable(format!(
                 "some nodes do not respond, and on the others {text}"
             )),
-            Some(text) => ClientError::Rejected(text),
+            false => ClientError::Rejected(text),
         }
     }
 }
 
-/// Asks a node about its application. Returns `None` if the node is too old.
+/// Asks a node about its application.
 pub(super) async fn application(
     connection: &Connection<impl ClientEnv>,
     deadline: Instant,
-) -> Result<Option<AppReport>, String> {
+) -> Result<AppReport, String> {
     match connection.call(&AnyRequest::Application, deadline).await {
         AnyResponse::Basic(Response::Failed { text, .. }) => Err(text),
-        response => Ok(response.application().map(|it| decode(&it).unwrap_or_default())),
+        response => match response.application() {
+            Some(description) => Ok(decode(&description).unwrap_or_default()),
+            None => Err(MISMATCH.to_owned()),
+        },
     }
 }

@@ -9,7 +9,7 @@
 //! | any other, with a [`Stamp`] | repeated. The shard applies at most one copy, and none after another client's change |
 //! | any other, without one | not repeated |
 //!
-//! A change has no stamp during an upgrade from Coracle 0.3. If its only copy meets a conflict, it is
+//! A change has no stamp until the shard has named its history. If its only copy meets a conflict, it is
 //! sent again with the current count.
 
 use std::cell::Cell;
@@ -88,14 +88,9 @@ pub(super) async fn serve(
 /// Returns whether the shard offers a feed of events. Unlike other requests, a read never reaches the
 /// state machine.
 async fn has_events(route: &Route<impl ClientEnv>, deadline: Instant) -> Result<bool, ClientError> {
-    let probe = async {
-        route.wait_for_batches(deadline).await?;
-        route.read_log(Read::new(LogIndex(u64::MAX), 0, Duration::ZERO), &[], deadline).await
-    };
-    match probe.await {
-        Err(ClientError::Rejected(_) | ClientError::UpgradeUnfinished) if !route.is_replaced() => {
-            Ok(false)
-        }
+    let read = Read::new(LogIndex(u64::MAX), 0, Duration::ZERO);
+    match route.read_log(read, &[], deadline).await {
+        Err(ClientError::Rejected(_)) if !route.is_replaced() => Ok(false),
         other => other.map(|_| true),
     }
 }

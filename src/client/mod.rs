@@ -215,8 +215,7 @@ impl Client {
     /// need that.
     ///
     /// # Errors
-    /// [`BatchError`], caused by the errors of [`Client::propose`] or by
-    /// [`ClientError::UpgradeUnfinished`].
+    /// [`BatchError`], caused by the errors of [`Client::propose`].
     pub fn propose_batch(
         &self,
         shard: ShardId,
@@ -255,14 +254,14 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Rejected`] if the state machine provides no digest, and
-    /// [`ClientError::Unavailable`] without a leader or while a node runs an older release of
-    /// Coracle. Replicas that differ are a result, and not an error.
+    /// [`ClientError::Unavailable`] without a leader. Replicas that differ are a result, and not an
+    /// error.
     pub fn verify(&self, shard: ShardId) -> Pending<Verification, ClientError> {
         self.submit(shard, |answer| RequestKind::Unordered(Request::Verify(answer)))
     }
 
     /// Returns the layers of the state machine of `shard`, outermost first, or `None` if the
-    /// responding node's version is too old to report them.
+    /// responding node does not know them.
     ///
     /// # Errors
     /// [`ClientError`].

@@ -5,7 +5,6 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use coracle_engine::identified::Identified;
 use coracle_engine::round::Responder;
 use coracle_engine::transport::wire::client::{AnyResponse, Response};
 use coracle_engine::{CommittedBatch, LogIndex, Payloads, Term};
@@ -71,12 +70,6 @@ impl Piece {
 
     pub(super) fn calls(&self) -> usize {
         self.group.as_ref().map_or(self.payloads.len(), |(_, members)| members.len())
-    }
-
-    /// Returns true if its calls have request ids.
-    pub(super) fn has_ids(&self) -> bool {
-        let first = self.payloads.iter().next().filter(|_| self.is_tagged);
-        first.is_some_and(|it| Identified::is_in(&it[1..]))
     }
 
     /// Returns the payloads without their tags.

@@ -357,7 +357,7 @@ impl<K> Producer<K> {
     ///
     /// Returns `None` if the command is not in the last 4,096 acknowledged batches. If a reply
     /// is lost, the producer asks the shard for the indexes. They are also `None` if the shard does not
-    /// answer that within the timeout, or if an upgrade from 0.2 is unfinished.
+    /// answer that within the timeout.
     #[must_use]
     pub fn index_of(&self, position: u64) -> Option<u64> {
         if self.origin.is_inherited() {

@@ -11,6 +11,7 @@ use coracle_engine::layers::session::SessionId;
 use coracle_engine::mail::{Question, Refused, Wire};
 use futures_util::FutureExt;
 
+use super::route::MISMATCH;
 use super::{Client, ClientError};
 
 /// Turns a machine's reply to a refused command into text.
@@ -131,8 +132,7 @@ impl Inquiry {
         match Option::<Refused>::decode(reply) {
             Some(Some(refused)) => self.answers.push(refused),
             Some(None) => return Err(ClientError::UnreadableReply(FORGOTTEN.to_owned())),
-            // A leader with Coracle 0.3 keeps no record.
-            None => self.answers.push(Refused::default()),
+            None => return Err(ClientError::Unavailable(MISMATCH.into())),
         }
         Ok(())
     }

@@ -31,8 +31,6 @@ pub(super) struct Requests {
     writes: Cell<usize>,
     /// The reason that the connection closed, if it has.
     ended: RefCell<Option<String>>,
-    has_rounds: Cell<bool>,
-    is_asking_for_rounds: Cell<bool>,
     heartbeats_sent: Cell<u64>,
     heartbeats_answered: Cell<u64>,
     /// When a message was last seen to cross slowly, and the interval between heartbeats.
@@ -60,7 +58,8 @@ struct Waiting {
 impl Requests {
     pub(super) fn new() -> Rc<Self> {
         let requests = Rc::new(Self::default());
-        requests.ask_for_rounds();
+        // It makes the node report slow requests. The response has no meaning.
+        drop(requests.start(&AnyRequest::HasRounds));
         requests
     }
 
@@ -71,17 +70,6 @@ impl Requests {
     /// See [`CLIENT_BUSY_ROUNDS`].
     pub(super) fn is_busy(&self) -> bool {
         self.writes.get() >= CLIENT_BUSY_ROUNDS
-    }
-
-    /// Returns true if all nodes are known to support rounds.
-    pub(super) fn has_rounds(&self) -> bool {
-        self.has_rounds.get()
-    }
-
-    pub(super) fn ask_for_rounds(&self) {
-        if !self.has_rounds() && !self.is_asking_for_rounds.replace(true) {
-            self.push(AnyRequest::HasRounds.id(0), &AnyRequest::HasRounds);
-        }
     }
 
     /// Queues a request to be sent after all earlier ones.
@@ -109,7 +97,7 @@ impl Requests {
         call
     }
 
-    /// Queues a copy of `each` for every payload, in one message if the node supports that.
+    /// Queues a copy of `each` for every payload, in one message.
     pub(super) fn start_round(
         self: &Rc<Self>,
         pass: Option<Pass>,
@@ -120,19 +108,18 @@ impl Requests {
         if call.is_refused() {
             return call;
         }
-        if payloads.len() > 1 && self.has_rounds() {
-            call.is_read = !matches!(each, Request::Propose(..));
-            self.push_through(pass, call.id, &AnyRequest::Round(each.clone(), payloads.clone()));
-            return call;
-        }
-        if payloads.len() > 1 {
-            self.ask_for_rounds();
-        }
-        for (payload, id) in payloads.iter_shared().zip(call.id..) {
-            let mut request = each.clone();
-            *request.payload_mut().expect("a round has proposals or queries") = payload;
-            self.push_through(pass, id, &AnyRequest::Basic(request));
-        }
+        let request = match payloads.iter_shared().next() {
+            Some(only) if payloads.len() == 1 => {
+                let mut request = each.clone();
+                *request.payload_mut().expect("a round has proposals or queries") = only;
+                AnyRequest::Basic(request)
+            }
+            _ => {
+                call.is_read = !matches!(each, Request::Propose(..));
+                AnyRequest::Round(each.clone(), payloads.clone())
+            }
+        };
+        self.push_through(pass, call.id, &request);
         call
     }
 
@@ -185,7 +172,6 @@ impl Requests {
     pub(super) fn send_heartbeat(&self) {
         self.heartbeats_sent.update(|sent| sent + 1);
         self.push(DESCRIBE, &AnyRequest::Basic(Request::Describe));
-        self.ask_for_rounds();
     }
 
     /// Takes the bytes to send.
@@ -202,9 +188,6 @@ impl Requests {
     pub(super) fn receive(&self, id: u64, response: AnyResponse) {
         if id == DESCRIBE {
             return self.heartbeats_answered.update(|answered| answered + 1);
-        } else if id == AnyRequest::HasRounds.id(0) {
-            self.is_asking_for_rounds.set(false);
-            return self.has_rounds.set(response == AnyResponse::HAS_ROUNDS);
         }
         let mut all = self.waiting.borrow_mut();
         let Some((first, waiting)) = all.range_mut(..=id).next_back() else { return };
@@ -325,11 +308,7 @@ impl Call {
     fn leave(&self) {
         let requests = &self.requests;
         let Some(waiting) = requests.waiting.borrow_mut().remove(&self.id) else { return };
-        if self.is_read
-            && waiting.answered < waiting.count
-            && requests.has_rounds()
-            && requests.is_open()
-        {
+        if self.is_read && waiting.answered < waiting.count && requests.is_open() {
             requests.push(self.id, &AnyRequest::Cancel);
         }
     }

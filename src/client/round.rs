@@ -33,7 +33,7 @@ impl Method {
     pub(super) const LANES: usize = 6;
 
     /// Returns the queue that such rounds use. A stale query must not wait behind one for a leader,
-    /// nor a proposal behind batches that wait for an upgrade.
+    /// nor a proposal behind batches that fill the window.
     pub(super) fn lane(self) -> usize {
         match self {
             Self::Query(Consistency::Linearizable) => 0,

@@ -25,7 +25,7 @@ use coracle_engine::layers::LayerMap;
 use coracle_engine::transport::wire::client::{
     AnyRequest, AnyResponse, Cause, Detail, Request, Response,
 };
-use coracle_engine::{AdminError, NodeId, Payloads, Replies, SealedBatch, ShardId};
+use coracle_engine::{NodeId, Payloads, Replies, SealedBatch, ShardId};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use futures_util::lock::Mutex;
@@ -130,12 +130,6 @@ impl<E: ClientEnv> Route<E> {
         self.shard
     }
 
-    /// Returns true if no member still runs the first release of Coracle, which does not support
-    /// `RequestInTurn` entries.
-    pub(super) fn is_upgraded(&self) -> bool {
-        self.router.identity.get().is_some_and(|identity| identity.settled)
-    }
-
     /// Returns the UUID of the connected cluster. It can change while the cluster's identity is
     /// provisional.
     pub(super) fn cluster(&self) -> Option<ClusterUuid> {
@@ -169,7 +163,7 @@ impl<E: ClientEnv> Route<E> {
             if let Some(connection) = self.router.reach_node(node, soon).await
                 && let Ok(app) = super::kinds::application(&connection, soon).await
             {
-                return Ok(app.and_then(|it| it.fixed_kind(self.shard).cloned()));
+                return Ok(app.fixed_kind(self.shard).cloned());
             }
             node = self.router.member_after(node);
             backoff.pause(self.env(), deadline).await;
@@ -326,7 +320,7 @@ impl<E: ClientEnv> Route<E> {
     }
 
     /// Reads the shard's log. The time that a node holds the request does not count towards the
-    /// deadline. The reply may also have events that the `filter` does not select.
+    /// deadline.
     pub(super) async fn read_log(
         &self,
         read: Read,
@@ -335,10 +329,7 @@ impl<E: ClientEnv> Route<E> {
     ) -> Result<Bytes, ClientError> {
         let latest = deadline + read.wait;
         let target = if read.prefers_leader { &self.leader } else { &self.replica };
-        let with = |filter: &[u8]| {
-            AnyRequest::ReadLog(self.shard, [&read.encode()[..], filter].concat().into())
-        };
-        let (mut request, mut has_filter) = (with(filter), !filter.is_empty());
+        let request = AnyRequest::ReadLog(self.shard, [&read.encode()[..], filter].concat().into());
         let mut backoff = self.backoff();
         loop {
             let node = target.node.get();
@@ -349,17 +340,12 @@ impl<E: ClientEnv> Route<E> {
                 Err(text) => failed(Cause::Elsewhere, &text),
             };
             deadline = latest.min(deadline + (self.env().instant() - sent));
-            match self.review(target, node, response, false) {
-                Ok(Some(AnyResponse::Basic(Response::Answer(reply)))) => return Ok(reply),
-                Ok(Some(_)) => return Err(ClientError::Unavailable(MISMATCH.into())),
-                // An older node rejects every filter.
-                Err(ClientError::Rejected(_)) if std::mem::take(&mut has_filter) => {
-                    request = with(&[]);
-                }
-                Err(error) => return Err(error),
-                // An older node refuses every sequel, and another one lacks the reads before it.
-                Ok(None) if read.skipped_reads > 0 => return Err(self.unavailable()),
-                Ok(None) => backoff.pause(self.env(), deadline).await,
+            match self.review(target, node, response, false)? {
+                Some(AnyResponse::Basic(Response::Answer(reply))) => return Ok(reply),
+                Some(_) => return Err(ClientError::Unavailable(MISMATCH.into())),
+                // A sequel continues the reads before it, which a retry would no longer follow.
+                None if read.skipped_reads > 0 => return Err(self.unavailable()),
+                None => backoff.pause(self.env(), deadline).await,
             }
         }
     }
@@ -369,46 +355,15 @@ impl<E: ClientEnv> Route<E> {
         let mut backoff = self.backoff();
         loop {
             let connection = self.connect_to_leader(deadline).await?;
-            // An older node would close the connection, which other requests share.
-            let mut response = connection.call(&AnyRequest::CanVerify, deadline).await;
-            if response == AnyResponse::CAN_VERIFY {
-                // Leave time for a result that names the slow replicas.
-                let wait = deadline.saturating_duration_since(self.env().instant()) * 9 / 10;
-                response = connection.call(&AnyRequest::Verify(self.shard, wait), deadline).await;
-            }
+            // Leave time for a result that names the slow replicas.
+            let wait = deadline.saturating_duration_since(self.env().instant()) * 9 / 10;
+            let response = connection.call(&AnyRequest::Verify(self.shard, wait), deadline).await;
             match self.review(&self.leader, connection.peer.node, response, false)? {
                 Some(AnyResponse::Verified(result)) => return Ok(*result),
-                Some(_) => {
-                    return Err(ClientError::Unavailable(AdminError::CannotCompare.to_string()));
-                }
+                Some(_) => return Err(ClientError::Unavailable(MISMATCH.into())),
                 None => backoff.pause(self.env(), deadline).await,
             }
         }
-    }
-
-    /// Returns whether all nodes support batches and ordered session entries, or `None` if the
-    /// responding node's version is too old to report it. Once true, it stays true for that
-    /// cluster.
-    pub(super) async fn has_batches(&self, deadline: Instant) -> Result<Option<bool>, ClientError> {
-        if self.cluster().is_some() && self.router.has_batches.get() == self.cluster() {
-            return Ok(Some(true));
-        }
-        let response = self.call_any(None, &self.leader, &AnyRequest::IsUpgraded, deadline).await?;
-        if response.is_upgraded() == Some(true) {
-            self.router.has_batches.set(self.cluster());
-        }
-        Ok(response.is_upgraded())
-    }
-
-    /// Waits until [`has_batches`](Self::has_batches) is true. The nodes need a moment to agree
-    /// after the last one is upgraded.
-    pub(super) async fn wait_for_batches(&self, deadline: Instant) -> Result<(), ClientError> {
-        let (mut answer, mut backoff) = (self.has_batches(deadline).await?, Backoff::default());
-        while answer == Some(false) {
-            backoff.pause(self.env(), deadline).await;
-            answer = self.has_batches(deadline).await.unwrap_or(None);
-        }
-        answer.map(drop).ok_or(ClientError::UpgradeUnfinished)
     }
 
     /// Connects to the presumed leader, or to the next member that can be reached.
@@ -503,12 +458,12 @@ impl<E: ClientEnv> Route<E> {
             return Err(ClientError::Rejected(text.to_owned()));
         }
         let AnyResponse::Basic(Response::Failed { cause, leader, text }) = response else {
-            // Any node answers `IsUpgraded`, so a response of that form proves nothing.
-            let is_from_shard = match &response {
-                AnyResponse::Basic(Response::Answer(answer)) => answer.len() != 1,
-                AnyResponse::Committed(_) => true,
-                _ => is_proposal,
-            };
+            let is_from_shard = is_proposal
+                || matches!(
+                    response,
+                    AnyResponse::Basic(Response::Answer(_)) | AnyResponse::Committed(_)
+                );
+            // Any node names the layers of a fixed shard, so that does not show that the shard works.
             let names_layers =
                 || matches!(&response, AnyResponse::Basic(it) if it.layers().is_some());
             if is_from_shard && self.failure.borrow_mut().take_if(|_| !names_layers()).is_some() {

@@ -93,8 +93,6 @@ pub(super) struct Router<E: ClientEnv> {
     pub(super) shards: Cell<u32>,
     /// The highest id that a shard is known to have had. Ids are assigned in order.
     newest: Cell<ShardId>,
-    /// UUID of the cluster, once it is known to support batches.
-    pub(super) has_batches: Cell<Option<ClusterUuid>>,
     /// The election timeout of the node that responded last.
     election_timeout: Cell<Duration>,
     /// The shards that are known to be deleted, and whose routes are not dropped yet.
@@ -103,7 +101,7 @@ pub(super) struct Router<E: ClientEnv> {
 
 impl<E: ClientEnv> Router<E> {
     pub(super) fn new(env: E, seeds: Vec<Address>) -> Rc<Self> {
-        let (identity, members, dials, has_batches) = Default::default();
+        let (identity, members, dials) = Default::default();
         let entrances = seeds.iter().map(|seed| (seed.clone(), Entrance::default())).collect();
         Rc::new(Self {
             env,
@@ -119,7 +117,6 @@ impl<E: ClientEnv> Router<E> {
             members,
             nearest: Cell::new(NodeId(0)),
             dials,
-            has_batches,
             election_timeout: Cell::default(),
         })
     }
@@ -454,12 +451,6 @@ impl<E: ClientEnv> Router<E> {
     /// Returns true if `shard` is fixed, or is known to have been created.
     pub(super) fn knows_shard(&self, shard: ShardId) -> bool {
         shard <= self.newest.get()
-    }
-
-    /// Returns true if `node` confirms by the deadline that no member runs an older release.
-    pub(super) async fn confirms_upgrade(self: &Rc<Self>, node: NodeId, deadline: Instant) -> bool {
-        let Some(connection) = self.reach_node(node, deadline).await else { return false };
-        connection.call(&AnyRequest::IsUpgraded, deadline).await.is_upgraded() == Some(true)
     }
 
     pub(super) fn member_count(&self) -> usize {

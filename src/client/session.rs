@@ -173,15 +173,13 @@ impl Session {
         last: u64,
         deadline: Instant,
     ) -> Result<(), ClientError> {
+        // Unlike a keep-alive, a cancellation is accepted by a log that is full.
+        let entry = Cancellation::encode(self.id, RequestId(last), RequestId(last), [0; 8]);
         let mut backoff = Backoff::default();
         while self.is_valid(route) {
-            // A log that is full accepts only a cancellation, which older releases do not know.
-            let entry = if route.connect_to_leader(deadline).await?.requests.has_rounds() {
-                Cancellation::encode(self.id, RequestId(last), RequestId(last), [0; 8])
-            } else {
-                Entry::KeepAlive { session: self.id, first: RequestId(last + 1) }.encode()
+            let Err(error) = route.propose(self.cluster, entry.clone(), deadline).await else {
+                break;
             };
-            let Err(error) = route.propose(self.cluster, entry, deadline).await else { break };
             let may_succeed = error.is_retryable() || error.outcome_is_unknown();
             backoff.pause(route.env(), deadline).await;
             if !may_succeed || route.env().instant() >= deadline {

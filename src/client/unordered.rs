@@ -79,10 +79,6 @@ async fn deliver(route: &Route<impl ClientEnv>, round: Piece, mut turn: Option<T
     if let Some(earlier) = turn.as_mut().and_then(|turn| turn.earlier.take()) {
         before(route.env(), deadline, earlier).await;
     }
-    if is_batch && let Err(error) = Box::pin(route.wait_for_batches(deadline)).await {
-        round.fail(error);
-        return load;
-    }
     // The round is closed, so none of its queries has begun after a write that fails later.
     if round.method == Method::Query(Consistency::Linearizable)
         && let Err(error) = route.settle_writes(deadline).await

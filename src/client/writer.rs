@@ -71,7 +71,6 @@ pub(super) async fn run(
         in_flight: VecDeque::new(),
         load: Load::default(),
         is_halted: true,
-        needs_ids: false,
         expires_at: None,
         alarm: Alarm::new(route.env().clone()),
         producer,
@@ -79,7 +78,6 @@ pub(super) async fn run(
         refusal: None,
         unlocated_end: None,
         unlocated_calls: Vec::new(),
-        applied_end: 0,
         doubt_end: 0,
         reply_cost: FIRST_REPLY_COST_BYTES,
         replied_bytes: 0,
@@ -103,8 +101,6 @@ struct Writer<'a, E: ClientEnv> {
     in_flight: VecDeque<Attempt>,
     load: Load,
     is_halted: bool,
-    /// Whether it has halted to find out if the node knows request ids.
-    needs_ids: bool,
     /// No attempt in flight expires earlier.
     expires_at: Option<Instant>,
     alarm: Alarm<E>,
@@ -116,8 +112,6 @@ struct Writer<'a, E: ClientEnv> {
     unlocated_end: Option<u64>,
     /// Calls that have their replies, and wait for their indexes.
     unlocated_calls: Vec<LocalBoxFuture<'a, (Vec<Answered>, Option<KnownIndexes>)>>,
-    /// No call of the session at or after this number may be applied.
-    applied_end: u64,
     /// No attempt at or after this number has had an unknown outcome.
     doubt_end: u64,
     /// Estimate of the bytes that one stored reply counts towards the session's limit.
@@ -233,10 +227,8 @@ impl<E: ClientEnv> Writer<'_, E> {
     async fn resume(&mut self) -> Result<(), ClientError> {
         let oldest = self.backlog.front().and_then(|piece| piece.deadline);
         let deadline = oldest.unwrap_or(self.producer_deadline);
-        let is_clean = self.applied_end <= self.backlog.first();
-        let needs_ids = std::mem::take(&mut self.needs_ids);
         let resumed = {
-            let mut resume = pin!(self.link.resume(deadline, is_clean, needs_ids));
+            let mut resume = pin!(self.link.resume(deadline));
             poll_fn(|cx| {
                 self.backlog.poll(cx, Some(deadline));
                 resume.poll_unpin(cx)
@@ -246,7 +238,7 @@ impl<E: ClientEnv> Writer<'_, E> {
         match resumed {
             Ok(true) => {
                 // The oldest call is then not applied, so the session has accepted no later number.
-                if self.doubt_end <= self.backlog.first() && self.link.unordered_until.is_none() {
+                if self.doubt_end <= self.backlog.first() {
                     self.backlog.number_from(self.backlog.first());
                 }
                 self.is_halted = false;
@@ -257,7 +249,7 @@ impl<E: ClientEnv> Writer<'_, E> {
                     self.route.abandoned.clear_calls();
                 }
                 self.backlog.renumber(&EXPIRED);
-                (self.applied_end, self.doubt_end) = (0, 0);
+                self.doubt_end = 0;
             }
             Err(error) if self.producer.is_some() => return Err(error),
             Err(error) => self.fail_oldest(error),
@@ -308,8 +300,7 @@ impl<E: ClientEnv> Writer<'_, E> {
             }
             Some(_) => (PRODUCER_BATCHES_MAX, usize::MAX),
         };
-        let unordered_until = self.link.unordered_until;
-        self.is_halted = self.is_halted || self.link.is_outdated();
+        self.is_halted = self.is_halted || self.link.are_indexes_due();
         if self.is_halted
             || self.in_flight.len() >= attempts_max
             || self.load.bytes >= CLIENT_ORDERED_BYTES_MAX
@@ -320,7 +311,7 @@ impl<E: ClientEnv> Writer<'_, E> {
         let first = self.in_flight.front().map_or(next, |oldest| oldest.piece.number);
         let follows_gap = self.in_flight.back().is_some_and(|last| last.piece.end() != next);
         let room = window.saturating_sub(next - first);
-        if room <= window / 8 || (follows_gap && unordered_until.is_none()) {
+        if room <= window / 8 || follows_gap {
             return None;
         }
         let is_busy = enough < CLIENT_BUSY_CALLS
@@ -329,10 +320,6 @@ impl<E: ClientEnv> Writer<'_, E> {
             && self.link.connection.as_ref().is_some_and(|it| it.requests.is_busy());
         let enough = if is_busy { CLIENT_BUSY_CALLS } else { enough };
         let piece = match self.backlog.poll_front(cx, enough, is_busy)? {
-            front if front.has_ids() && !self.link.takes_ids() => {
-                (self.is_halted, self.needs_ids) = (true, true);
-                return None;
-            }
             front if front.payloads.len() as u64 > room => front.split_to(room as usize),
             _ => self.backlog.pieces.pop_front()?,
         };
@@ -394,7 +381,6 @@ impl<E: ClientEnv> Writer<'_, E> {
                     if !std::mem::replace(&mut piece.is_in_doubt, true) {
                         self.replied_bytes += self.reply_cost * piece.payloads.len() as u64;
                     }
-                    self.applied_end = self.applied_end.max(piece.end());
                     self.doubt_end = self.doubt_end.max(piece.end());
                     piece.cancel.iter_mut().for_each(|cancel| cancel.is_in_doubt = true);
                     return self.retry(piece);
@@ -402,7 +388,7 @@ impl<E: ClientEnv> Writer<'_, E> {
                 // This attempt was rejected, but the earlier one may still be applied.
                 Err(error) if error.is_retryable() && piece.is_in_doubt => {
                     use ClientError::{LogFull, NoSpace, OutOfMemory};
-                    if matches!(error, NoSpace | OutOfMemory | LogFull) && self.link.has_rounds() {
+                    if matches!(error, NoSpace | OutOfMemory | LogFull) {
                         let token = self.route.env().random().to_le_bytes();
                         let cancel = Cancel { token, refusal: error, is_in_doubt: false };
                         piece.cancel.get_or_insert(Box::new(cancel));
@@ -410,8 +396,6 @@ impl<E: ClientEnv> Writer<'_, E> {
                     return self.retry(piece);
                 }
                 Err(error) => {
-                    // After some errors, such as a reply that is too large, the session has the call.
-                    self.applied_end = self.applied_end.max(piece.end());
                     self.link.backoff = Backoff::default();
                     return self.backlog.fail(piece, error);
                 }
@@ -481,7 +465,6 @@ impl<E: ClientEnv> Writer<'_, E> {
         // One byte more leaves room for replies that grow.
         self.reply_cost = (7 * self.reply_cost + bytes + count).div_ceil(7 + count);
         self.replied_bytes += bytes;
-        self.applied_end = self.applied_end.max(piece.end());
         self.link.backoff = Backoff::default();
         if let Some(cancel) = piece.cancel.take() {
             let reply = replies.iter_shared().next().unwrap_or_default();

@@ -62,15 +62,15 @@ impl<K: Protocol> ShardGroup<K> {
     fn open(client: Client, name: String, creates: bool) -> Call<Self, Error<K::Refusal>> {
         // The group may be newer than the client's connection.
         let found = client.application(&name, |app, name| {
-            app.is_some_and(|it| it.fixed_named(name).is_some() || it.groups.contains_key(name))
+            app.fixed_named(name).is_some() || app.groups.contains_key(name)
         });
         Call::new(async move {
             let found = found.await?;
-            let app = found.app.as_ref();
-            let (ids, kind) = if let Some((ids, kind)) = app.and_then(|it| it.fixed_named(&name)) {
+            let app = &found.app;
+            let (ids, kind) = if let Some((ids, kind)) = app.fixed_named(&name) {
                 let checked = ids.clone().map(ShardId).map(|id| client.check(id).map(|()| id));
                 (checked.collect::<Result<Vec<_>, _>>()?, kind)
-            } else if let Some((size, kind)) = app.and_then(|it| it.groups.get(&name)) {
+            } else if let Some((size, kind)) = app.groups.get(&name) {
                 (members(&client, GroupName { name: &name, size: *size }, creates).await?, kind)
             } else {
                 return Err(found.missing(|app| app.lacks_group(&name)).into());

@@ -242,11 +242,9 @@ async fn fixed_shards<K: Protocol>(
     client: &Client,
     kind: &str,
 ) -> Result<(Names, bool), ClientError> {
-    let found = client
-        .application(kind, |app, kind| app.is_some_and(|it| it.kind_named(kind).is_some()))
-        .await?;
-    let Some((app, report)) = found.app.as_ref().and_then(|it| Some((it, it.kind_named(kind)?)))
-    else {
+    let found = client.application(kind, |app, kind| app.kind_named(kind).is_some()).await?;
+    let app = &found.app;
+    let Some(report) = app.kind_named(kind) else {
         return Err(found.missing(|app| {
             let known =
                 Vec::from_iter(app.fixed.iter().map(|it| &it.1.name).chain(app.kinds.keys()));

@@ -171,17 +171,17 @@ fn scripted_as(
     script: Vec<Option<Response>>,
     identity: fn(usize) -> ClusterIdentity,
 ) -> (Client, mpsc::Receiver<Bytes>) {
-    let (address, payloads) = scripted_node(script.into_iter(), identity, Formats::Plain);
+    let (address, payloads) = scripted_node(script.into_iter(), identity, Serves::Calls);
     (impatient(&address.to_string()), payloads)
 }
 
-/// The newest entries that a fake node claims to support.
+/// The requests that a fake node serves.
 #[derive(Clone, Copy, PartialEq)]
-enum Formats {
-    Plain,
-    Ordered,
-    /// The node still answers only single calls.
-    Rounds,
+enum Serves {
+    /// Only the description of itself, like a release before 0.4.
+    Descriptions,
+    /// Proposals. It answers each call of a round by itself.
+    Calls,
     /// As before, and its shard keeps a log.
     Log,
     /// As before, and the script also answers queries and reads. Sequels are reported and refused.
@@ -192,7 +192,7 @@ enum Formats {
 fn scripted_node(
     mut script: impl Iterator<Item = Option<Response>> + Send + 'static,
     identity: fn(usize) -> ClusterIdentity,
-    formats: Formats,
+    serves: Serves,
 ) -> (SocketAddr, mpsc::Receiver<Bytes>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -214,7 +214,11 @@ fn scripted_node(
             let (mut received, mut buffer) = (BytesMut::new(), [0; 1024]);
             while let Ok(count @ 1..) = stream.read(&mut buffer) {
                 received.put_slice(&buffer[..count]);
+                let mut requests = Vec::new();
                 while let Some((id, request)) = AnyRequest::decode(&mut received).unwrap() {
+                    requests.extend((id..).zip(separate(request)));
+                }
+                for (id, request) in requests {
                     let response = match request {
                         AnyRequest::Basic(Request::Propose(_, payload)) => {
                             drop(seen.send(payload));
@@ -226,23 +230,18 @@ fn scripted_node(
                             drop(seen.send(read));
                             AnyResponse::Basic(failed(Cause::Overloaded).unwrap())
                         }
-                        AnyRequest::Basic(Request::Query(..)) if formats == Formats::PlainReads => {
+                        AnyRequest::Basic(Request::Query(..)) if serves == Serves::PlainReads => {
                             let located = [1_u64; 3].map(u64::to_le_bytes).concat();
                             AnyResponse::Basic(Response::Answer(located.into()))
                         }
-                        AnyRequest::ReadLog(..) if formats == Formats::PlainReads => {
+                        AnyRequest::ReadLog(..) if serves == Serves::PlainReads => {
                             AnyResponse::Basic(script.next().flatten().unwrap())
                         }
-                        AnyRequest::IsUpgraded if formats != Formats::Plain => {
-                            AnyResponse::upgraded(true)
-                        }
-                        AnyRequest::HasRounds
-                            if matches!(formats, Formats::Rounds | Formats::Log) =>
-                        {
-                            AnyResponse::HAS_ROUNDS
+                        AnyRequest::Application if serves != Serves::Descriptions => {
+                            AnyResponse::Basic(Response::Answer(Bytes::from_static(&[5])))
                         }
                         AnyRequest::Basic(Request::Describe)
-                            if id != 0 && matches!(formats, Formats::Log | Formats::PlainReads) =>
+                            if id != 0 && matches!(serves, Serves::Log | Serves::PlainReads) =>
                         {
                             let layers =
                                 LayerMap::new([(0..=0, vec![Layer::Sessions, Layer::Log])]);
@@ -260,8 +259,30 @@ fn scripted_node(
     (address, payloads)
 }
 
+/// Returns the requests that a round of proposals stands for.
+fn separate(request: AnyRequest) -> Vec<AnyRequest> {
+    match request {
+        AnyRequest::Round(Request::Propose(shard, _), payloads) => payloads
+            .iter_shared()
+            .map(|payload| AnyRequest::Basic(Request::Propose(shard, payload)))
+            .collect(),
+        other => vec![other],
+    }
+}
+
 fn failed(cause: Cause) -> Option<Response> {
     Some(Response::Failed { cause, leader: None, text: "scripted".into() })
+}
+
+#[test]
+fn a_node_of_a_release_before_0_4_is_refused() {
+    let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
+    let (address, _) = scripted_node(std::iter::empty(), identity, Serves::Descriptions);
+    let builder = Client::builder([address]).timeout(Duration::from_millis(200));
+    wait::until("the reason", SOON, || {
+        let error = builder.clone().connect().wait().unwrap_err().to_string();
+        if error.contains("before Coracle 0.4: upgrade it") { Ok(()) } else { Err(error) }
+    });
 }
 
 #[test]
@@ -274,7 +295,7 @@ fn a_plain_proposal_is_repeated_only_after_refusals() {
 }
 
 #[test]
-fn a_follower_does_not_repeat_the_sequels_that_an_older_node_refuses() {
+fn a_follower_does_not_repeat_the_sequels_that_a_node_refuses() {
     let record = |index: u64| {
         let command = vec![7; 1 << 20];
         [&[0; 4][..], &(command.len() as u32).to_le_bytes(), &index.to_le_bytes(), &command]
@@ -283,7 +304,7 @@ fn a_follower_does_not_repeat_the_sequels_that_an_older_node_refuses() {
     let script = (1..).map(record);
     let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
     let answers = script.map(|answer| Some(Response::Answer(answer.into())));
-    let (address, sequels) = scripted_node(answers, identity, Formats::PlainReads);
+    let (address, sequels) = scripted_node(answers, identity, Serves::PlainReads);
     let client = impatient(&address.to_string()).with_timeout(SOON);
     let mut follower = open::<Log>(&client, SHARD).follow(Start::End).wait().unwrap();
     let mut refused = std::collections::BTreeSet::new();
@@ -327,8 +348,9 @@ fn a_refusal_after_a_lost_response_leaves_the_outcome_unknown() {
     let shard = open::<Bytes>(&client, SHARD);
     let error = shard.write("x").wait().unwrap_err();
     assert!(matches!(error, Error::Unknown(_)), "{error}");
-    let copies: Vec<_> = payloads.try_iter().skip(1).collect();
-    assert!(copies.len() > 1 && copies.iter().all(|copy| *copy == copies[0]), "{copies:?}");
+    let sent: Vec<_> = payloads.try_iter().skip(1).collect();
+    assert_eq!(sent[0], sent[1], "the retry is a copy");
+    assert!(sent[2..].iter().all(|entry| Cancellation::decode(entry).is_some()), "{sent:?}");
 }
 
 fn session_reply(reply: SessionReply) -> Option<Response> {
@@ -366,7 +388,7 @@ fn after_an_eviction_a_call_is_sent_again_only_if_it_cannot_have_been_applied() 
 fn requests_around_a_refusal(script: Vec<Option<Response>>) -> Vec<(u64, u64)> {
     let (release, responses) = mpsc::channel();
     let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
-    let (address, payloads) = scripted_node(responses.into_iter(), identity, Formats::Ordered);
+    let (address, payloads) = scripted_node(responses.into_iter(), identity, Serves::Calls);
     let client = Client::builder([address]).timeout(SOON).connect().wait().unwrap();
     let shard = open::<Bytes>(&client, SHARD);
     // The session opens only after all calls are queued, so they are in flight together.
@@ -378,7 +400,7 @@ fn requests_around_a_refusal(script: Vec<Option<Response>>) -> Vec<(u64, u64)> {
         [None, Some(Error::NotApplied(ClientError::NoSpace)), None]
     );
     let numbers = |payload| match OrderedEntry::decode(&payload) {
-        Ok(OrderedEntry::Request { request, first, .. }) => (request.0, first.0),
+        Ok(OrderedEntry::Call { request, first, .. }) => (request.0, first.0),
         other => panic!("{other:?}"),
     };
     payloads.try_iter().skip(1).map(numbers).collect()
@@ -409,7 +431,7 @@ fn a_call_in_doubt_is_cancelled_if_its_retry_finds_no_room() {
 
     let (release, responses) = mpsc::channel();
     let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
-    let (address, payloads) = scripted_node(responses.into_iter(), identity, Formats::Rounds);
+    let (address, payloads) = scripted_node(responses.into_iter(), identity, Serves::Calls);
     let client = Client::builder([address]).timeout(SOON).connect().wait().unwrap();
     let shard = open::<Bytes>(&client, SHARD);
     let next = || payloads.recv_timeout(SOON).unwrap();
@@ -455,7 +477,7 @@ pub fn forgetful_log() -> Client {
         [None, duplicate(), session_reply(SessionReply::UnknownSession)],
     ];
     let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
-    let (address, _) = scripted_node(script.into_iter().flatten(), identity, Formats::Log);
+    let (address, _) = scripted_node(script.into_iter().flatten(), identity, Serves::Log);
     Client::builder([address]).timeout(SOON).connect().wait().unwrap()
 }
 

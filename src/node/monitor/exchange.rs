@@ -159,17 +159,17 @@ fn ask(
     request.encode(request.id(1), &mut buffer);
     stream.write_all(&buffer.split())?;
     stream.flush()?;
-    let (too_old, mut piece) = (|| io::Error::other("it may run an older version"), Vec::new());
+    let (unreadable, mut piece) = (|| io::Error::other("it sent no readable report"), Vec::new());
     while receive(&mut stream, &mut piece)? {
         buffer.extend(piece.drain(..));
         match Response::decode(&mut buffer).map_err(io::Error::other)? {
             None => {}
             Some((_, Response::Answer(json))) => {
-                return serde_json::from_slice(&json).map_err(|_| too_old());
+                return serde_json::from_slice(&json).map_err(|_| unreadable());
             }
             Some((_, Response::Failed { text, .. })) => return Err(io::Error::other(text)),
             Some(_) => break,
         }
     }
-    Err(too_old())
+    Err(unreadable())
 }

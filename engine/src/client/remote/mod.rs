@@ -51,9 +51,6 @@ use crate::transport::wire::client::{
 };
 use crate::{Payloads, QueryError, Replies, ShardId};
 
-/// The first peer protocol version in which nodes accept rounds and sessions accept calls.
-const ROUNDS_SINCE: u8 = 8;
-
 /// The first peer protocol version in which nodes have [gates](crate::gate).
 const GATES_SINCE: u8 = 10;
 
@@ -70,10 +67,6 @@ const WRITE_BYTES_MIN: usize = 256 << 10;
 /// each write waits for a turn.
 const WRITE_BYTES_MAX: usize = LARGE_REPLIES_MAX * READ_BYTES_MAX;
 const QUICK_WRITE: Duration = Duration::from_millis(100);
-
-/// The first peer protocol version in which nodes accept client batches and sessions accept ordered
-/// entries.
-const BATCHES_SINCE: u8 = 7;
 
 /// The service for the remote clients of one core.
 pub(crate) struct ClientService {
@@ -300,16 +293,9 @@ impl ClientService {
             }
             AnyRequest::HasRounds => {
                 window.wants_progress = true;
-                let response = match self.core.view().all_support(ROUNDS_SINCE) {
-                    true => AnyResponse::HAS_ROUNDS,
-                    false => AnyResponse::upgraded(false),
-                };
-                return response.encode(id, out);
+                return AnyResponse::HAS_ROUNDS.encode(id, out);
             }
-            AnyRequest::IsUpgraded => {
-                let is_upgraded = self.core.view().all_support(BATCHES_SINCE);
-                return AnyResponse::upgraded(is_upgraded).encode(id, out);
-            }
+            AnyRequest::IsUpgraded => return AnyResponse::upgraded(true).encode(id, out),
             AnyRequest::HealthReports { relay } => {
                 let Some(reporter) = &*self.core.commands().health_reporter.borrow() else {
                     return failed(Cause::Elsewhere, None, &"it has no health report")

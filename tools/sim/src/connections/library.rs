@@ -108,7 +108,7 @@ fn append(users: &Users, shard: ShardId, connection: Option<u32>) -> (WriteId, C
 /// Checks the error returned for the writes `ids`, which were not acknowledged.
 fn failed(users: &Users, ids: impl Iterator<Item = WriteId>, error: &ClientError) {
     let mut history = users.history.borrow_mut();
-    if error.is_retryable() || *error == ClientError::UpgradeUnfinished {
+    if error.is_retryable() {
         ids.for_each(|id| history.refused(id));
     } else if !error.outcome_is_unknown() {
         history.fail("reply", format!("a batch failed: {error}"));
