@@ -58,6 +58,17 @@ pub const REMOTE_QUERIES_MAX: usize = 64;
 /// outcome, and one more costs each other client a retry.
 pub(crate) const REVOKED_PASSES_MAX: usize = 256;
 
+/// The first pause between two checks whether the proposals before a revocation are applied. They
+/// usually need one more commit.
+pub(crate) const REVOCATION_PAUSE_MIN: Duration = Duration::from_millis(2);
+
+/// The longest such pause. It delays the read that waits for the revocation.
+pub(crate) const REVOCATION_PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// The time after which the client has to ask for a revocation again. It then waits for later entries
+/// too, so a short time would never suffice on a busy shard.
+pub(crate) const REVOCATION_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Maximum questions about created shards, and comparisons of replicas, of one remote client on a core.
 pub(crate) const REMOTE_SLOW_REQUESTS_MAX: usize = 4096;
 

@@ -6,7 +6,7 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse};
+use coracle_engine::transport::wire::client::{self, Response};
 use serde_json::{Value, json};
 
 use super::BackupError;
@@ -159,16 +159,16 @@ impl Connection {
 
     fn enter_peer_port(&mut self) -> Result<(), Setback> {
         let mut buffer = BytesMut::new();
-        AnyRequest::Backup.encode(AnyRequest::Backup.id(0), &mut buffer);
+        client::Request::Backup.encode(0, &mut buffer);
         self.write(&[&buffer.split()])?;
         loop {
             let mut byte = [0];
             self.stream.read_exact(&mut byte)?;
             buffer.extend_from_slice(&byte);
-            return match AnyResponse::decode(&mut buffer).map_err(io::Error::other)? {
+            return match Response::decode(&mut buffer).map_err(io::Error::other)? {
                 None => continue,
-                Some((_, response)) if response == AnyResponse::SERVES_BACKUPS => Ok(()),
-                Some((_, AnyResponse::Basic(it))) if it.rejection().is_some() => {
+                Some((_, Response::ServesBackups)) => Ok(()),
+                Some((_, it)) if it.rejection().is_some() => {
                     Err(BackupError::Denied(it.rejection().unwrap_or_default().to_owned()).into())
                 }
                 Some((0, _)) => Err(Setback::Passing("it has too many clients".to_owned())),

@@ -88,7 +88,7 @@ impl Abandoned {
         if calls_end > 0 {
             self.revoke_calls(route, deadline).await?;
         }
-        route.revoke_lost_passes(deadline).await.map_err(explain)?;
+        route.passes.revoke_lost(route, deadline).await.map_err(explain)?;
         for (session, end) in producers {
             session.revoke(route, end, deadline).await.map_err(explain)?;
             self.remove_producer(session);

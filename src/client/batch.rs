@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use coracle_engine::core::Pending;
 use coracle_engine::round::Responder;
-use coracle_engine::transport::wire::client::{AnyResponse, Cause};
+use coracle_engine::transport::wire::client::{Cause, Response};
 use coracle_engine::{Batch, BatchError, CommittedBatch, LogIndex, Payloads, ShardId, Term};
 use futures_channel::oneshot;
 
@@ -48,16 +48,16 @@ impl Client {
 }
 
 /// Reports the leader's response to the batch in `piece`.
-pub(super) fn settle(piece: Piece, response: AnyResponse) {
+pub(super) fn settle(piece: Piece, response: Response) {
     match response {
-        AnyResponse::Committed(applied) => drop(piece.succeed(applied)),
-        AnyResponse::Interrupted(applied, Cause::OutcomeUnknown, text) => {
+        Response::BatchCommitted(applied) => drop(piece.succeed(applied)),
+        Response::BatchInterrupted(applied, Cause::OutcomeUnknown, text) => {
             piece.fail_after(applied, ClientError::OutcomeUnknown(text.into()));
         }
-        AnyResponse::Interrupted(applied, _, text) => {
+        Response::BatchInterrupted(applied, _, text) => {
             piece.fail_after(applied, ClientError::Unavailable(text));
         }
-        AnyResponse::Dropped(position, reason) => {
+        Response::BatchDropped(position, reason) => {
             let before =
                 CommittedBatch::new(Term(0), LogIndex(0), position as usize, Payloads::default());
             piece.fail_after(before, ClientError::Rejected(reason));
@@ -113,18 +113,18 @@ mod tests {
             }));
             result.try_recv().unwrap().unwrap()
         };
-        let after = |response: AnyResponse| result(&|piece| settle(piece, response.clone()));
+        let after = |response: Response| result(&|piece| settle(piece, response.clone()));
         let applied = |count| CommittedBatch::new(Term(1), LogIndex(5), count, Payloads::default());
-        assert_eq!(after(AnyResponse::Committed(applied(2))), Ok(applied(2)));
+        assert_eq!(after(Response::BatchCommitted(applied(2))), Ok(applied(2)));
         for (reported, cause) in [
             (Cause::OutcomeUnknown, ClientError::OutcomeUnknown("why".into())),
             (Cause::Elsewhere, ClientError::Unavailable("why".into())),
         ] {
-            let found = after(AnyResponse::Interrupted(applied(1), reported, "why".into()));
+            let found = after(Response::BatchInterrupted(applied(1), reported, "why".into()));
             assert_eq!(found, Err(BatchError::Interrupted { applied: applied(1), cause }));
         }
         let dropped = BatchError::Rejected { position: 0, reason: "why".into() };
-        assert_eq!(after(AnyResponse::Dropped(0, "why".into())), Err(dropped));
+        assert_eq!(after(Response::BatchDropped(0, "why".into())), Err(dropped));
         let refusal = || ClientError::Rejected("why".into());
         assert_eq!(result(&|piece| piece.fail(refusal())), Err(BatchError::Failed(refusal())));
     }

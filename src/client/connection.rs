@@ -12,9 +12,7 @@ use bytes::BytesMut;
 use coracle_engine::CoreId;
 use coracle_engine::env::{StreamReader, StreamWriter};
 use coracle_engine::limits::{CONNECT_TIMEOUT, SILENCE_TIMEOUTS};
-use coracle_engine::transport::wire::client::{
-    AnyRequest, AnyResponse, Description, RECEIVING_ID, Request, Response, reserve_for_read,
-};
+use coracle_engine::transport::wire::client::{Description, Request, Response, reserve_for_read};
 use coracle_engine::transport::wire::is_tls;
 use futures_util::future::try_join3;
 use futures_util::lock::Mutex;
@@ -98,7 +96,7 @@ impl<E: ClientEnv> Connection<E> {
 
     /// Sends a request and waits for its response. Connection failures are also returned as
     /// responses.
-    pub(super) async fn call(&self, request: &AnyRequest, deadline: Instant) -> AnyResponse {
+    pub(super) async fn call(&self, request: &Request, deadline: Instant) -> Response {
         let mut call = self.requests.start(request);
         self.wait(&mut call, deadline).await;
         call.finish().swap_remove(0).1
@@ -164,10 +162,8 @@ impl<E: ClientEnv> Connection<E> {
         loop {
             let (id, response) = next_response(&mut reader, &mut received, &mut on_bytes).await?;
             match (id, &response) {
-                (DESCRIBE, AnyResponse::Basic(Response::Description(peer))) => {
-                    learn(peer).map_err(io::Error::other)?
-                }
-                (RECEIVING_ID, _) => note_progress(self.env.instant()),
+                (DESCRIBE, Response::Description(peer)) => learn(peer).map_err(io::Error::other)?,
+                (_, Response::Progress) => note_progress(self.env.instant()),
                 _ => {}
             }
             self.requests.receive(id, response);
@@ -202,25 +198,25 @@ async fn greet(
     behind: Option<CoreId>,
 ) -> io::Result<Greeting> {
     let mut greeting = BytesMut::new();
-    let request = behind.map_or(AnyRequest::Basic(Request::Describe), AnyRequest::Relay);
-    request.encode(request.id(DESCRIBE), &mut greeting);
+    let request = behind.map_or(Request::Describe, Request::Relay);
+    request.encode(DESCRIBE, &mut greeting);
     // A node that cannot describe its application would misread our writes. A relay must be requested
     // alone, and its node has passed this check on the connection to core 0.
     let checks_release = behind.is_none();
     if checks_release {
-        AnyRequest::Application.encode(AnyRequest::Application.id(1), &mut greeting);
+        Request::Application.encode(1, &mut greeting);
     }
     writer.write_all(&mut vec![greeting.freeze()]).await?;
 
     let mut received = BytesMut::new();
     let peer = match next_response(reader, &mut received, &mut |_, _| {}).await?.1 {
-        AnyResponse::Basic(Response::Description(peer)) => peer,
-        AnyResponse::Basic(Response::Failed { text, .. }) => return Ok(Greeting::Refused(text)),
+        Response::Description(peer) => peer,
+        Response::Failed { text, .. } => return Ok(Greeting::Refused(text)),
         _ => return Ok(Greeting::Refused("unexpected handshake response".to_owned())),
     };
     if checks_release {
         let (_, response) = next_response(reader, &mut received, &mut |_, _| {}).await?;
-        if response.application().is_none() {
+        if !matches!(response, Response::Application(_)) {
             let text = "this node runs a release before Coracle 0.4: upgrade it";
             return Ok(Greeting::Refused(text.to_owned()));
         }
@@ -233,7 +229,7 @@ async fn next_response(
     reader: &mut impl StreamReader,
     received: &mut BytesMut,
     on_bytes: &mut dyn FnMut(usize, bool),
-) -> io::Result<(u64, AnyResponse)> {
+) -> io::Result<(u64, Response)> {
     loop {
         if is_tls(received) {
             return Err(io::Error::new(
@@ -241,7 +237,7 @@ async fn next_response(
                 "this port requires TLS: configure a client certificate",
             ));
         }
-        if let Some(response) = AnyResponse::decode(received).map_err(io::Error::other)? {
+        if let Some(response) = Response::decode(received).map_err(io::Error::other)? {
             return Ok(response);
         }
         let continues = !received.is_empty();
@@ -304,11 +300,11 @@ mod tests {
     fn a_failed_write_does_not_drop_a_response_that_has_arrived() {
         let test = |env: GlommioEnv| async move {
             let (connection, mut arrived) = (connection(&env), BytesMut::new());
-            let call = connection.requests.start(&AnyRequest::Basic(Request::Describe));
+            let call = connection.requests.start(&Request::Layers);
             let answer = Response::Answer("done".into());
             answer.encode(2, &mut arrived);
             connection.exchange(Arrived(arrived), Broken, |_| Ok(())).await;
-            assert_eq!(call.finish()[0].1, AnyResponse::Basic(answer));
+            assert_eq!(call.finish()[0].1, answer);
         };
         spawn_core(CoreSpec::new("test"), test).unwrap().join().unwrap();
     }
@@ -320,7 +316,7 @@ mod tests {
             let mut arrived = BytesMut::new();
             let calls = [2, 3].map(|id| {
                 Response::Answer(vec![0; CLIENT_TURN_BYTES].into()).encode(id, &mut arrived);
-                connection.requests.start(&AnyRequest::Basic(Request::Describe))
+                connection.requests.start(&Request::Layers)
             });
             assert!(connection.receive(Arrived(arrived), |_| Ok(())).now_or_never().is_none());
             assert_eq!(calls.map(|call| call.now_or_never().is_some()), [true, false]);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use coracle_engine::ShardId;
-use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Response};
+use coracle_engine::transport::wire::client::{Request, Response};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
@@ -161,11 +161,9 @@ pub(super) async fn application(
     connection: &Connection<impl ClientEnv>,
     deadline: Instant,
 ) -> Result<AppReport, String> {
-    match connection.call(&AnyRequest::Application, deadline).await {
-        AnyResponse::Basic(Response::Failed { text, .. }) => Err(text),
-        response => match response.application() {
-            Some(description) => Ok(decode(&description).unwrap_or_default()),
-            None => Err(MISMATCH.to_owned()),
-        },
+    match connection.call(&Request::Application, deadline).await {
+        Response::Failed { text, .. } => Err(text),
+        Response::Application(description) => Ok(decode(&description).unwrap_or_default()),
+        _ => Err(MISMATCH.to_owned()),
     }
 }

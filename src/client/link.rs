@@ -9,7 +9,7 @@ use coracle_engine::identified::Identified;
 use coracle_engine::layers::session::{Cancellation, OrderedEntry, RequestId, RoundHeader};
 use coracle_engine::layers::timers;
 use coracle_engine::limits::{SESSION_CALLS_MAX, SESSION_WINDOW_MAX};
-use coracle_engine::transport::wire::client::{AnyRequest, Request};
+use coracle_engine::transport::wire::client::{Operation, Request};
 use coracle_engine::{Replies, SealedBatch};
 
 use super::ClientError;
@@ -122,20 +122,20 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         if let Some(cancel) = &piece.cancel {
             let encode = |call| Cancellation::encode(session, RequestId(call), first, cancel.token);
             let entries = (*number..piece.end()).map(encode).collect();
-            return requests.start_round(None, &Request::Propose(shard, Bytes::new()), &entries);
+            return requests.start_round(None, shard, Operation::Propose, &entries);
         }
         // At its memory limit, a leader admits a retry only if it can read each entry's number.
         let may_be_round = piece.is_tagged && !piece.is_in_doubt && !has_timers;
         if may_be_round && payloads.len() > 1 {
             let (request, first) = match self.is_producer {
                 true => (
-                    AnyRequest::Batch(
+                    Request::Batch(
                         shard,
                         SealedBatch::from_sealed(payloads.clone(), Replies::Last),
                     ),
                     RequestId(*number),
                 ),
-                false => (AnyRequest::Calls(shard, payloads.clone()), first),
+                false => (Request::Calls(shard, payloads.clone()), first),
             };
             let header = RoundHeader::new(payloads.len() as u32, session, *number, first);
             return requests.start_with_header(&header.encode(), &request);
@@ -146,11 +146,11 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         };
         if self.is_producer {
             let commands = OrderedEntry::encode_commands(session, *number, payloads).expect(FITS);
-            return requests.start(&AnyRequest::Batch(shard, commands));
+            return requests.start(&Request::Batch(shard, commands));
         }
         let entries =
             OrderedEntry::encode_calls(session, RequestId(*number), first, payloads).expect(FITS);
-        requests.start_round(None, &Request::Propose(shard, Bytes::new()), &entries)
+        requests.start_round(None, shard, Operation::Propose, &entries)
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use coracle_engine::round::Responder;
-use coracle_engine::transport::wire::client::{AnyResponse, Response};
+use coracle_engine::transport::wire::client::Response;
 use coracle_engine::{CommittedBatch, LogIndex, Payloads, Term};
 
 use super::ClientError;
@@ -163,14 +163,14 @@ fn pack(prefix: &[u8], replies: &[Bytes]) -> Payloads {
 }
 
 /// Returns a reply for each payload of `piece`, or `None` if the response does not match it.
-pub(super) fn replies_to(piece: &Piece, response: AnyResponse) -> Option<CommittedBatch> {
+pub(super) fn replies_to(piece: &Piece, response: Response) -> Option<CommittedBatch> {
     let applied = match (response, piece.method) {
-        (AnyResponse::Committed(applied), _) => applied,
-        (AnyResponse::Basic(Response::Answer(reply)), Method::Query(_)) => {
+        (Response::BatchCommitted(applied), _) => applied,
+        (Response::Answer(reply), Method::Query(_)) => {
             CommittedBatch::new(Term(0), LogIndex(0), 1, reply.into())
         }
         (_, Method::Query(_)) => return None,
-        (AnyResponse::Basic(Response::Committed(term, index, reply)), _) => {
+        (Response::Committed(term, index, reply), _) => {
             CommittedBatch::new(term, index, 1, reply.into())
         }
         _ => return None,

@@ -8,14 +8,14 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::Payloads;
 use coracle_engine::gate::Pass;
 use coracle_engine::limits::GATHER_BYTES_MIN;
-use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Cause, Request, Response};
+use coracle_engine::transport::wire::client::{Cause, Operation, Request, Response};
+use coracle_engine::{Payloads, ShardId};
 
 use crate::limits::{CLIENT_BUSY_ROUNDS, CLIENT_SLOW_LINK, CLIENT_UNSENT_BYTES_MAX};
 
-/// The request id of the handshake and of heartbeats.
+/// The request number of the handshake and of heartbeats.
 pub(super) const DESCRIBE: u64 = 0;
 
 /// Heartbeat intervals without progress after which an extended call fails.
@@ -51,15 +51,15 @@ struct Waiting {
     count: usize,
     answered: usize,
     /// Each response with the position and the number of the requests that it answers.
-    responses: Vec<(usize, usize, AnyResponse)>,
+    responses: Vec<(usize, usize, Response)>,
     caller: Option<Waker>,
 }
 
 impl Requests {
     pub(super) fn new() -> Rc<Self> {
         let requests = Rc::new(Self::default());
-        // It makes the node report slow requests. The response has no meaning.
-        drop(requests.start(&AnyRequest::HasRounds));
+        // The response does not matter. A node of Coracle 0.4 reports progress whatever it answers.
+        drop(requests.start(&Request::ReportProgress));
         requests
     }
 
@@ -73,13 +73,13 @@ impl Requests {
     }
 
     /// Queues a request to be sent after all earlier ones.
-    pub(super) fn start(self: &Rc<Self>, request: &AnyRequest) -> Call {
+    pub(super) fn start(self: &Rc<Self>, request: &Request) -> Call {
         self.start_with_header(&[], request)
     }
 
     /// Like [`start`](Self::start), for a proposal that is applied only while its `pass` is valid.
-    pub(super) fn start_through(self: &Rc<Self>, pass: Option<Pass>, request: &AnyRequest) -> Call {
-        let call = self.register(request.id(self.last_id.get() + 1), 1);
+    pub(super) fn start_through(self: &Rc<Self>, pass: Option<Pass>, request: &Request) -> Call {
+        let call = self.register(1);
         if !call.is_refused() {
             self.push_through(pass, call.id, request);
         }
@@ -87,43 +87,42 @@ impl Requests {
     }
 
     /// Like [`start`](Self::start), and puts `header` before the first of the request's payloads.
-    pub(super) fn start_with_header(self: &Rc<Self>, header: &[u8], request: &AnyRequest) -> Call {
-        let count = if let AnyRequest::Calls(_, calls) = request { calls.len() } else { 1 };
-        let mut call = self.register(request.id(self.last_id.get() + 1), count);
-        call.is_read = matches!(request, AnyRequest::ReadLog(..));
+    pub(super) fn start_with_header(self: &Rc<Self>, header: &[u8], request: &Request) -> Call {
+        let count = if let Request::Calls(_, calls) = request { calls.len() } else { 1 };
+        let mut call = self.register(count);
+        call.is_read = matches!(request, Request::ReadLog(..));
         if !call.is_refused() {
             self.push_with_header(call.id, header, request);
         }
         call
     }
 
-    /// Queues a copy of `each` for every payload, in one message.
+    /// Queues one request for each payload, in one message.
     pub(super) fn start_round(
         self: &Rc<Self>,
         pass: Option<Pass>,
-        each: &Request,
+        shard: ShardId,
+        operation: Operation,
         payloads: &Payloads,
     ) -> Call {
-        let mut call = self.register(self.last_id.get() + 1, payloads.len());
+        let mut call = self.register(payloads.len());
         if call.is_refused() {
             return call;
         }
         let request = match payloads.iter_shared().next() {
-            Some(only) if payloads.len() == 1 => {
-                let mut request = each.clone();
-                *request.payload_mut().expect("a round has proposals or queries") = only;
-                AnyRequest::Basic(request)
-            }
+            Some(only) if payloads.len() == 1 => operation.request(shard, only),
             _ => {
-                call.is_read = !matches!(each, Request::Propose(..));
-                AnyRequest::Round(each.clone(), payloads.clone())
+                call.is_read = operation != Operation::Propose;
+                Request::Round(shard, operation, payloads.clone())
             }
         };
         self.push_through(pass, call.id, &request);
         call
     }
 
-    fn register(self: &Rc<Self>, id: u64, count: usize) -> Call {
+    /// Assigns ids to `count` requests, and begins to wait for their responses.
+    fn register(self: &Rc<Self>, count: usize) -> Call {
+        let id = self.last_id.get() + 1;
         let unsent = self.unsent.borrow();
         let refusal = match &*self.ended.borrow() {
             Some(reason) => Some(failed(Cause::Elsewhere, reason)),
@@ -146,18 +145,18 @@ impl Requests {
         }
     }
 
-    fn push(&self, id: u64, request: &AnyRequest) {
+    fn push(&self, id: u64, request: &Request) {
         self.push_with_header(id, &[], request);
     }
 
-    fn push_through(&self, pass: Option<Pass>, id: u64, request: &AnyRequest) {
+    fn push_through(&self, pass: Option<Pass>, id: u64, request: &Request) {
         if let Some(pass) = pass {
-            self.push(id, &AnyRequest::Through(pass));
+            self.push(id, &Request::Through(pass));
         }
         self.push(id, request);
     }
 
-    fn push_with_header(&self, id: u64, header: &[u8], request: &AnyRequest) {
+    fn push_with_header(&self, id: u64, header: &[u8], request: &Request) {
         let unsent = &mut *self.unsent.borrow_mut();
         let rest = request.encode_start(id, header, &mut unsent.tail);
         if rest.len() < GATHER_BYTES_MIN {
@@ -171,7 +170,7 @@ impl Requests {
 
     pub(super) fn send_heartbeat(&self) {
         self.heartbeats_sent.update(|sent| sent + 1);
-        self.push(DESCRIBE, &AnyRequest::Basic(Request::Describe));
+        self.push(DESCRIBE, &Request::Describe);
     }
 
     /// Takes the bytes to send.
@@ -185,7 +184,7 @@ impl Requests {
         Poll::Ready(buffers)
     }
 
-    pub(super) fn receive(&self, id: u64, response: AnyResponse) {
+    pub(super) fn receive(&self, id: u64, response: Response) {
         if id == DESCRIBE {
             return self.heartbeats_answered.update(|answered| answered + 1);
         }
@@ -196,12 +195,12 @@ impl Requests {
             return;
         }
         let count = match &response {
-            AnyResponse::Committed(applied) => applied.count.clamp(1, waiting.count - at),
+            Response::BatchCommitted(applied) => applied.count.clamp(1, waiting.count - at),
             _ => 1,
         };
         match waiting.responses.last_mut() {
             // Calls that fail for the same reason are retried together.
-            Some((from, equal, last @ AnyResponse::Basic(Response::Failed { .. })))
+            Some((from, equal, last @ Response::Failed { .. }))
                 if *from + *equal == at && *last == response =>
             {
                 *equal += 1
@@ -285,7 +284,7 @@ impl Call {
 
     /// Ends the call, and returns its responses in order, each with the number of requests that it answers. A
     /// failure takes the place of those that are missing.
-    pub(super) fn finish(self) -> Vec<(usize, AnyResponse)> {
+    pub(super) fn finish(self) -> Vec<(usize, Response)> {
         let mut calls = self.requests.waiting.borrow_mut();
         let waiting = calls.get_mut(&self.id).expect("a call waits until it is dropped");
         let (count, mut responses) = (waiting.count, std::mem::take(&mut waiting.responses));
@@ -309,7 +308,7 @@ impl Call {
         let requests = &self.requests;
         let Some(waiting) = requests.waiting.borrow_mut().remove(&self.id) else { return };
         if self.is_read && waiting.answered < waiting.count && requests.is_open() {
-            requests.push(self.id, &AnyRequest::Cancel);
+            requests.push(self.id, &Request::Cancel);
         }
     }
 }
@@ -336,8 +335,8 @@ impl Drop for Call {
 }
 
 /// Wraps a failure detected by the client in a response.
-pub(super) fn failed(cause: Cause, text: &str) -> AnyResponse {
-    AnyResponse::Basic(Response::Failed { cause, leader: None, text: text.to_owned() })
+pub(super) fn failed(cause: Cause, text: &str) -> Response {
+    Response::Failed { cause, leader: None, text: text.to_owned() }
 }
 
 #[cfg(test)]
@@ -347,7 +346,7 @@ mod tests {
     #[test]
     fn only_unfinished_writes_make_a_connection_busy() {
         let requests = Requests::new();
-        let start = || requests.start(&AnyRequest::IsUpgraded);
+        let start = || requests.start(&Request::Layers);
         let _writes = Vec::from_iter((1..CLIENT_BUSY_ROUNDS).map(|_| start().counted()));
         let other = start();
         assert!(!requests.is_busy());
@@ -361,7 +360,7 @@ mod tests {
     #[test]
     fn a_slow_link_extends_a_deadline_until_heartbeats_overtake_the_call() {
         let (requests, now) = (Requests::new(), Instant::now());
-        let mut call = requests.start(&AnyRequest::IsUpgraded);
+        let mut call = requests.start(&Request::Layers);
         assert_eq!(call.extend(now), None);
         requests.note_progress(now, CLIENT_SLOW_LINK);
         // The first five have queued behind the request.
@@ -370,7 +369,7 @@ mod tests {
             assert_eq!(call.extend(now + EXTENSION_INTERVALS * CLIENT_SLOW_LINK), None);
             for _ in 0..heartbeats {
                 requests.send_heartbeat();
-                requests.receive(DESCRIBE, AnyResponse::upgraded(true));
+                requests.receive(DESCRIBE, Response::Answer(Bytes::new()));
             }
         }
         assert_eq!(call.extend(now), None);

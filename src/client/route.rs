@@ -19,12 +19,11 @@ use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency};
 use coracle_engine::digests::Verification;
 use coracle_engine::durable::history::Read;
+use coracle_engine::gate::Pass;
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::Layer;
 use coracle_engine::layers::LayerMap;
-use coracle_engine::transport::wire::client::{
-    AnyRequest, AnyResponse, Cause, Detail, Request, Response,
-};
+use coracle_engine::transport::wire::client::{Cause, Detail, Operation, Request, Response};
 use coracle_engine::{NodeId, Payloads, Replies, SealedBatch, ShardId};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
@@ -41,6 +40,9 @@ use super::router::Router;
 use crate::catalog::messages::ReplicaReport;
 use crate::limits::{CLIENT_PAUSE_MAX, CLIENT_PAUSE_MIN};
 use crate::shards::KindReport;
+
+/// A connection, and the pass for proposals on it. There is none until all nodes know gates.
+type Entrance<E> = (Rc<Connection<E>>, Option<Pass>);
 
 /// The node to try next for one kind of request.
 pub(super) struct Target<E: ClientEnv> {
@@ -146,7 +148,7 @@ impl<E: ClientEnv> Route<E> {
         deadline: Instant,
     ) -> Result<Option<Vec<Layer>>, ClientError> {
         let layers = match self.shard.is_fixed() {
-            true => self.call(None, &self.leader, Request::Describe, deadline).await?.layers(),
+            true => self.call(None, &self.leader, &Request::Layers, deadline).await?.layers(),
             false => self.inspect(deadline).await?.0,
         };
         Ok(layers.and_then(|map| map.get(self.shard).map(<[_]>::to_vec)))
@@ -231,7 +233,7 @@ impl<E: ClientEnv> Route<E> {
         deadline: Instant,
     ) -> Result<Committed, ClientError> {
         let request = Request::Propose(self.shard, payload);
-        match self.call(cluster, &self.leader, request, deadline).await? {
+        match self.call(cluster, &self.leader, &request, deadline).await? {
             Response::Committed(term, index, reply) => Ok(Committed { term, index, reply }),
             _ => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
         }
@@ -243,13 +245,12 @@ impl<E: ClientEnv> Route<E> {
         commands: Payloads,
         deadline: Instant,
     ) -> Result<Bytes, ClientError> {
-        let request =
-            AnyRequest::Batch(self.shard, SealedBatch::from_sealed(commands, Replies::Last));
-        match self.call_any(None, &self.leader, &request, deadline).await? {
-            AnyResponse::Committed(batch) => {
+        let request = Request::Batch(self.shard, SealedBatch::from_sealed(commands, Replies::Last));
+        match self.call(None, &self.leader, &request, deadline).await? {
+            Response::BatchCommitted(batch) => {
                 Ok(batch.replies.iter_shared().last().unwrap_or_default())
             }
-            AnyResponse::Interrupted(_, _, text) => Err(ClientError::OutcomeUnknown(text.into())),
+            Response::BatchInterrupted(_, _, text) => Err(ClientError::OutcomeUnknown(text.into())),
             _ => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
         }
     }
@@ -287,22 +288,18 @@ impl<E: ClientEnv> Route<E> {
         holder: u64,
         deadline: Instant,
     ) -> Result<(), ClientError> {
-        let request = AnyRequest::Revoke(self.shard, holder);
-        self.call_any(self.cluster(), &self.leader, &request, deadline).await.map(drop)
+        let request = Request::Revoke(self.shard, holder);
+        self.call(self.cluster(), &self.leader, &request, deadline).await.map(drop)
     }
 
-    /// Returns the request for a query, and where to send it.
-    pub(super) fn query_request(
-        &self,
-        payload: Bytes,
-        consistency: Consistency,
-    ) -> (&Target<E>, Request) {
+    /// Returns where to send queries of this `consistency`, and as which operation.
+    pub(super) fn query_operation(&self, consistency: Consistency) -> (&Target<E>, Operation) {
         match consistency {
-            Consistency::Linearizable => (&self.leader, Request::Query(self.shard, payload)),
+            Consistency::Linearizable => (&self.leader, Operation::Query),
             Consistency::Bounded { staleness } => {
-                (&self.replica, Request::QueryReplica(self.shard, payload, Some(staleness)))
+                (&self.replica, Operation::QueryReplica(Some(staleness)))
             }
-            Consistency::Stale => (&self.replica, Request::QueryReplica(self.shard, payload, None)),
+            Consistency::Stale => (&self.replica, Operation::QueryReplica(None)),
         }
     }
 
@@ -312,8 +309,8 @@ impl<E: ClientEnv> Route<E> {
         consistency: Consistency,
         deadline: Instant,
     ) -> Result<Bytes, ClientError> {
-        let (target, request) = self.query_request(payload, consistency);
-        match self.call(None, target, request, deadline).await? {
+        let (target, operation) = self.query_operation(consistency);
+        match self.call(None, target, &operation.request(self.shard, payload), deadline).await? {
             Response::Answer(reply) => Ok(reply),
             _ => Err(ClientError::Unavailable(MISMATCH.into())),
         }
@@ -329,7 +326,7 @@ impl<E: ClientEnv> Route<E> {
     ) -> Result<Bytes, ClientError> {
         let latest = deadline + read.wait;
         let target = if read.prefers_leader { &self.leader } else { &self.replica };
-        let request = AnyRequest::ReadLog(self.shard, [&read.encode()[..], filter].concat().into());
+        let request = Request::ReadLog(self.shard, [&read.encode()[..], filter].concat().into());
         let mut backoff = self.backoff();
         loop {
             let node = target.node.get();
@@ -341,7 +338,7 @@ impl<E: ClientEnv> Route<E> {
             };
             deadline = latest.min(deadline + (self.env().instant() - sent));
             match self.review(target, node, response, false)? {
-                Some(AnyResponse::Basic(Response::Answer(reply))) => return Ok(reply),
+                Some(Response::Answer(reply)) => return Ok(reply),
                 Some(_) => return Err(ClientError::Unavailable(MISMATCH.into())),
                 // A sequel continues the reads before it, which a retry would no longer follow.
                 None if read.skipped_reads > 0 => return Err(self.unavailable()),
@@ -357,9 +354,9 @@ impl<E: ClientEnv> Route<E> {
             let connection = self.connect_to_leader(deadline).await?;
             // Leave time for a result that names the slow replicas.
             let wait = deadline.saturating_duration_since(self.env().instant()) * 9 / 10;
-            let response = connection.call(&AnyRequest::Verify(self.shard, wait), deadline).await;
+            let response = connection.call(&Request::Verify(self.shard, wait), deadline).await;
             match self.review(&self.leader, connection.peer.node, response, false)? {
-                Some(AnyResponse::Verified(result)) => return Ok(*result),
+                Some(Response::Verified(result)) => return Ok(*result),
                 Some(_) => return Err(ClientError::Unavailable(MISMATCH.into())),
                 None => backoff.pause(self.env(), deadline).await,
             }
@@ -390,8 +387,8 @@ impl<E: ClientEnv> Route<E> {
     pub(super) fn review_proposal(
         &self,
         node: NodeId,
-        response: AnyResponse,
-    ) -> Result<Option<AnyResponse>, ClientError> {
+        response: Response,
+    ) -> Result<Option<Response>, ClientError> {
         self.review(&self.leader, node, response, true)
     }
 
@@ -399,24 +396,9 @@ impl<E: ClientEnv> Route<E> {
         &self,
         cluster: Option<ClusterUuid>,
         target: &Target<E>,
-        request: Request,
+        request: &Request,
         deadline: Instant,
     ) -> Result<Response, ClientError> {
-        let request = AnyRequest::Basic(request);
-        match self.call_any(cluster, target, &request, deadline).await? {
-            AnyResponse::Basic(response) => Ok(response),
-            _ if request.is_proposal() => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
-            _ => Err(ClientError::Unavailable(MISMATCH.into())),
-        }
-    }
-
-    async fn call_any(
-        &self,
-        cluster: Option<ClusterUuid>,
-        target: &Target<E>,
-        request: &AnyRequest,
-        deadline: Instant,
-    ) -> Result<AnyResponse, ClientError> {
         // The proposals to other shards that come this way are not a caller's writes.
         let needs_gate = self.shard == ShardId::CATALOG && request.is_proposal();
         let mut backoff = self.backoff();
@@ -431,7 +413,7 @@ impl<E: ClientEnv> Route<E> {
                     let mut call = connection.requests.start_through(pass, request);
                     connection.wait(&mut call, deadline).await;
                     let (_, response) = call.finish().swap_remove(0);
-                    self.note_passage(pass, &response);
+                    self.passes.note_response(pass, &response);
                     response
                 }
                 Some(Err(refusal)) => refusal,
@@ -449,23 +431,17 @@ impl<E: ClientEnv> Route<E> {
         &self,
         target: &Target<E>,
         node: NodeId,
-        response: AnyResponse,
+        response: Response,
         is_proposal: bool,
-    ) -> Result<Option<AnyResponse>, ClientError> {
-        if let AnyResponse::Basic(response) = &response
-            && let Some(text) = response.rejection()
-        {
+    ) -> Result<Option<Response>, ClientError> {
+        if let Some(text) = response.rejection() {
             return Err(ClientError::Rejected(text.to_owned()));
         }
-        let AnyResponse::Basic(Response::Failed { cause, leader, text }) = response else {
+        let Response::Failed { cause, leader, text } = response else {
             let is_from_shard = is_proposal
-                || matches!(
-                    response,
-                    AnyResponse::Basic(Response::Answer(_)) | AnyResponse::Committed(_)
-                );
+                || matches!(response, Response::Answer(_) | Response::BatchCommitted(_));
             // Any node names the layers of a fixed shard, so that does not show that the shard works.
-            let names_layers =
-                || matches!(&response, AnyResponse::Basic(it) if it.layers().is_some());
+            let names_layers = || response.layers().is_some();
             if is_from_shard && self.failure.borrow_mut().take_if(|_| !names_layers()).is_some() {
                 self.unreached.borrow_mut().clear();
             }
@@ -501,9 +477,29 @@ impl<E: ClientEnv> Route<E> {
         }
     }
 
+    /// Connects to `node`, and gets its gate if the request `needs_gate`. Returns `None` once the
+    /// deadline has passed. A failure is a response that says that the request was not sent.
+    pub(super) async fn entrance(
+        &self,
+        target: &Target<E>,
+        node: NodeId,
+        needs_gate: bool,
+        deadline: Instant,
+    ) -> Option<Result<Entrance<E>, Response>> {
+        let connection = match self.connection(target, node, deadline).await? {
+            Ok(connection) => connection,
+            Err(text) => return Some(Err(failed(Cause::Elsewhere, &text))),
+        };
+        if !needs_gate {
+            return Some(Ok((connection, None)));
+        }
+        let pass = self.passes.get(self, &connection, deadline).await;
+        Some(pass.map(|pass| (connection, pass)))
+    }
+
     /// Returns a connection to `node`, or `None` once the deadline has passed. The caller passes
     /// the text of a failure to [`review`](Self::review), unchanged.
-    pub(super) async fn connection(
+    async fn connection(
         &self,
         target: &Target<E>,
         node: NodeId,

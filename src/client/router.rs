@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_engine::identity::{self, ClusterIdentity, ClusterUuid, Comparison};
 use coracle_engine::transport::members::MemberTable;
-use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Description, Response};
+use coracle_engine::transport::wire::client::{Description, Request, Response};
 use coracle_engine::{CoreId, NodeId, ShardId};
 use futures_channel::oneshot;
 use futures_util::FutureExt;
@@ -475,8 +475,8 @@ impl<E: ClientEnv> Router<E> {
         deadline: Instant,
     ) -> Option<Bytes> {
         let connection = self.reach_node(node, deadline).await?;
-        match connection.call(&AnyRequest::Catalog(encode(&question)), deadline).await {
-            AnyResponse::Basic(Response::Answer(answer)) => Some(answer),
+        match connection.call(&Request::Catalog(encode(&question)), deadline).await {
+            Response::Answer(answer) => Some(answer),
             _ => None,
         }
     }
@@ -495,11 +495,10 @@ impl<E: ClientEnv> Router<E> {
         // Leave half of the time for the other members.
         let halfway = deadline - deadline.saturating_duration_since(self.env.instant()) / 2;
         let _turn = before(&self.env, soon().max(halfway), place.lock()).await?;
-        let question = AnyRequest::Catalog(encode(&Question::Inspect(shard.0)));
+        let question = Request::Catalog(encode(&Question::Inspect(shard.0)));
         match connection.call(&question, soon()).await {
-            AnyResponse::Basic(Response::Answer(answer)) => decode(&answer),
-            AnyResponse::Basic(other) => Some(ReplicaReport::Rejected(other.rejection()?.into())),
-            _ => None,
+            Response::Answer(answer) => decode(&answer),
+            other => Some(ReplicaReport::Rejected(other.rejection()?.into())),
         }
     }
 

@@ -4,12 +4,11 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
-use bytes::Bytes;
 use coracle_engine::SealedBatch;
 use coracle_engine::core::Consistency;
 use coracle_engine::gate::Gate;
 use coracle_engine::limits::SESSION_CALLS_MAX;
-use coracle_engine::transport::wire::client::{AnyRequest, Request};
+use coracle_engine::transport::wire::client::{Operation, Request};
 use futures_channel::{mpsc, oneshot};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -70,9 +69,9 @@ impl Turn {
 /// Sends a round, and retries the calls that are known to have had no effect.
 async fn deliver(route: &Route<impl ClientEnv>, round: Piece, mut turn: Option<Turn>) -> Load {
     let (load, deadline) = (Load::of(&round), round.deadline.expect("only producers have none"));
-    let (target, each) = match round.method {
-        Method::Query(consistency) => route.query_request(Bytes::new(), consistency),
-        _ => (&route.leader, Request::Propose(route.shard(), Bytes::new())),
+    let (target, operation) = match round.method {
+        Method::Query(consistency) => route.query_operation(consistency),
+        _ => (&route.leader, Operation::Propose),
     };
     let is_proposal = !matches!(round.method, Method::Query(_));
     let is_batch = matches!(round.method, Method::Batch(_));
@@ -97,10 +96,18 @@ async fn deliver(route: &Route<impl ClientEnv>, round: Piece, mut turn: Option<T
                 let start = |it: Piece| match it.method {
                     Method::Batch(replies) => {
                         let batch = SealedBatch::from_sealed(it.payloads.clone(), replies);
-                        let request = AnyRequest::Batch(route.shard(), batch);
+                        let request = Request::Batch(route.shard(), batch);
                         (connection.requests.start_through(pass, &request), it)
                     }
-                    _ => (connection.requests.start_round(pass, &each, &it.payloads), it),
+                    _ => (
+                        connection.requests.start_round(
+                            pass,
+                            route.shard(),
+                            operation,
+                            &it.payloads,
+                        ),
+                        it,
+                    ),
                 };
                 let calls = Vec::from_iter(pieces.drain(..).map(start));
                 // A node that does not lead sends these back, and later ones must not get to the leader first.
@@ -111,7 +118,7 @@ async fn deliver(route: &Route<impl ClientEnv>, round: Piece, mut turn: Option<T
                 for (mut call, mut piece) in calls {
                     connection.wait(&mut call, deadline).await;
                     for (count, response) in call.finish() {
-                        route.note_passage(pass, &response);
+                        route.passes.note_response(pass, &response);
                         let count = if is_batch { usize::MAX } else { count };
                         outcomes.push((piece.split_to(count), response));
                     }

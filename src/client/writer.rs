@@ -30,7 +30,7 @@ use bytes::Bytes;
 use coracle_engine::layers::session::{KnownIndexes, RequestId, SessionReply};
 use coracle_engine::layers::timers::TimerReply;
 use coracle_engine::limits::SESSION_REPLY_COST_BYTES;
-use coracle_engine::transport::wire::client::AnyResponse;
+use coracle_engine::transport::wire::client::Response;
 use coracle_engine::{CommittedBatch, LogIndex, NodeId, Payloads, Term};
 use futures_channel::mpsc;
 use futures_util::FutureExt;
@@ -133,7 +133,7 @@ struct Attempt {
 type Answered = (Piece, Payloads);
 
 /// `Ok(None)` means that an attempt had no effect, and should be repeated.
-type Outcome = Result<Option<AnyResponse>, ClientError>;
+type Outcome = Result<Option<Response>, ClientError>;
 
 impl<E: ClientEnv> Writer<'_, E> {
     /// Returns the error that stops a producer.
@@ -485,7 +485,7 @@ impl<E: ClientEnv> Writer<'_, E> {
 
     fn settle_commands(&mut self, mut piece: Piece, outcome: Outcome) {
         match outcome {
-            Ok(Some(AnyResponse::Committed(applied))) => {
+            Ok(Some(Response::BatchCommitted(applied))) => {
                 match applied.replies.iter_shared().next().map(|it| SessionReply::decode(&it)) {
                     // A reply is missing only if it was too large to send. Only the state machine
                     // produces such replies, so the command was applied.
@@ -497,10 +497,10 @@ impl<E: ClientEnv> Writer<'_, E> {
                     Some(_) => self.refusal = Some(mismatch()),
                 }
             }
-            Ok(Some(AnyResponse::Interrupted(..))) | Err(ClientError::OutcomeUnknown(_)) => {
+            Ok(Some(Response::BatchInterrupted(..))) | Err(ClientError::OutcomeUnknown(_)) => {
                 piece.is_in_doubt = true;
             }
-            Ok(Some(AnyResponse::Dropped(_, reason))) => {
+            Ok(Some(Response::BatchDropped(_, reason))) => {
                 self.refusal = Some(ClientError::Rejected(reason))
             }
             Ok(Some(_)) => self.refusal = Some(mismatch()),

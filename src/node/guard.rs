@@ -16,7 +16,7 @@ use coracle_engine::core::{Decision, Guard};
 use coracle_engine::durable::history::Inspection;
 use coracle_engine::limits::CREATED_SHARDS_MAX;
 use coracle_engine::mail::{self, is_mail};
-use coracle_engine::transport::wire::client::{AnyRequest, Request};
+use coracle_engine::transport::wire::client::{Operation, Request};
 use futures_util::future::LocalBoxFuture;
 
 use crate::app::App;
@@ -44,27 +44,27 @@ enum Target {
 
 /// Returns what `request` needs, or `None` if it is for operators and nodes only. Narrows a query of
 /// the catalog to the names that `rights` cover.
-fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target)> {
+fn needs(rights: Rights<'_>, request: &mut Request) -> Option<(Action, Target)> {
     const CATALOG: ShardId = ShardId::CATALOG;
     let of_shard = |action, shard| (shard != CATALOG).then_some((action, Target::Shard(shard)));
     let managed = |id| (Action::Manage, Target::Shard(ShardId(id)));
     match request {
-        AnyRequest::Basic(Request::Describe)
-        | AnyRequest::IsUpgraded
-        | AnyRequest::HasRounds
-        | AnyRequest::CanVerify
-        | AnyRequest::HasGates
-        | AnyRequest::Gate(CATALOG)
-        | AnyRequest::Through(_)
-        | AnyRequest::Application
-        | AnyRequest::Cancel => Some((Action::Read, Target::Cluster)),
-        AnyRequest::Catalog(question) => match decode(question)? {
+        Request::Describe
+        | Request::Layers
+        | Request::ReportProgress
+        | Request::Probe(_)
+        | Request::HasGates
+        | Request::Gate(CATALOG)
+        | Request::Through(_)
+        | Request::Application
+        | Request::Cancel => Some((Action::Read, Target::Cluster)),
+        Request::Catalog(question) => match decode(question)? {
             Question::Describe => Some((Action::Read, Target::Cluster)),
             Question::Inspect(id) => of_shard(Action::Read, ShardId(id)),
             Question::AwaitLeader(id) | Question::AwaitDeletion(id) => Some(managed(id)),
             Question::Types { .. } => None,
         },
-        AnyRequest::Basic(Request::Propose(CATALOG, command)) => match decode(command)? {
+        Request::Propose(CATALOG, command) => match decode(command)? {
             Command::Create { name, plan } => {
                 let is_reserved =
                     GroupName::of_member(&name).is_some_and(|it| it.name != plan.kind);
@@ -77,39 +77,38 @@ fn needs(rights: Rights<'_>, request: &mut AnyRequest) -> Option<(Action, Target
             | Command::DeleteClosed { id, .. } => Some(managed(id)),
             Command::Open | Command::Adopt { .. } | Command::Cancel(_) => None,
         },
-        AnyRequest::Basic(
-            Request::Query(CATALOG, query) | Request::QueryReplica(CATALOG, query, _),
-        ) => Some((Action::Read, narrow(rights, query)?)),
-        AnyRequest::Basic(Request::Propose(shard, entry))
+        Request::Query(CATALOG, query) | Request::QueryReplica(CATALOG, query, _) => {
+            Some((Action::Read, narrow(rights, query)?))
+        }
+        Request::Propose(shard, entry)
             if is_mail(entry) && *entry == mail::Entry::Close.to_payload() =>
         {
             of_shard(Action::Manage, *shard)
         }
-        AnyRequest::Basic(Request::Query(shard, query))
+        Request::Query(shard, query)
             if is_mail(query) && *query == mail::Question::Summary.to_payload() =>
         {
             of_shard(Action::Manage, *shard)
         }
         // Only couriers and operators may speak for a shard's messages.
-        AnyRequest::Basic(Request::Propose(shard, entry)) => {
+        Request::Propose(shard, entry) => {
             of_shard(Action::Write, *shard).filter(|_| !is_mail(entry))
         }
-        AnyRequest::Round(Request::Propose(shard, _), entries)
-        | AnyRequest::Calls(shard, entries) => {
+        Request::Round(shard, Operation::Propose, entries) | Request::Calls(shard, entries) => {
             of_shard(Action::Write, *shard).filter(|_| !entries.iter().any(is_mail))
         }
-        AnyRequest::Batch(shard, batch) => {
+        Request::Batch(shard, batch) => {
             of_shard(Action::Write, *shard).filter(|_| !batch.commands().iter().any(is_mail))
         }
-        AnyRequest::Basic(
-            Request::Query(shard, query) | Request::QueryReplica(shard, query, _),
-        ) => of_shard(Action::Read, *shard).filter(|_| is_for_applications(query)),
-        AnyRequest::Round(Request::Query(shard, _) | Request::QueryReplica(shard, ..), queries) => {
+        Request::Query(shard, query) | Request::QueryReplica(shard, query, _) => {
+            of_shard(Action::Read, *shard).filter(|_| is_for_applications(query))
+        }
+        Request::Round(shard, Operation::Query | Operation::QueryReplica(_), queries) => {
             of_shard(Action::Read, *shard).filter(|_| queries.iter().all(is_for_applications))
         }
-        AnyRequest::Revoke(CATALOG, _) => Some((Action::Manage, Target::Cluster)),
-        AnyRequest::Gate(shard) | AnyRequest::Revoke(shard, _) => of_shard(Action::Write, *shard),
-        AnyRequest::ReadLog(shard, _) => of_shard(Action::Read, *shard),
+        Request::Revoke(CATALOG, _) => Some((Action::Manage, Target::Cluster)),
+        Request::Gate(shard) | Request::Revoke(shard, _) => of_shard(Action::Write, *shard),
+        Request::ReadLog(shard, _) => of_shard(Action::Read, *shard),
         _ => None,
     }
 }
@@ -151,7 +150,7 @@ struct Known {
 /// The created shards that have been looked up. A deleted one is `None`.
 type Names = HashMap<ShardId, Option<Known>>;
 
-fn decide(rights: Rights<'_>, request: &mut AnyRequest, names: &Names) -> Decision {
+fn decide(rights: Rights<'_>, request: &mut Request, names: &Names) -> Decision {
     let deny = |why: &str| Decision::Deny(format!("permission denied: this certificate {why}"));
     let Some((action, target)) = needs(rights, request) else {
         return deny("is an application's, and this request is for operators and nodes");
@@ -161,8 +160,7 @@ fn decide(rights: Rights<'_>, request: &mut AnyRequest, names: &Names) -> Decisi
         Target::Cluster
             if !matches!(
                 request,
-                AnyRequest::Basic(Request::Query(..) | Request::QueryReplica(..))
-                    | AnyRequest::Revoke(..)
+                Request::Query(..) | Request::QueryReplica(..) | Request::Revoke(..)
             ) =>
         {
             return Decision::Allow;
@@ -222,7 +220,7 @@ impl<E: ClientEnv> CoreGuard<E> {
 }
 
 impl<E: ClientEnv> Guard for CoreGuard<E> {
-    fn check(&self, rights: &[u8], request: &mut AnyRequest) -> Decision {
+    fn check(&self, rights: &[u8], request: &mut Request) -> Decision {
         let rights = Rights(rights);
         let decision = decide(rights, request, &self.names.borrow());
         if let Decision::Deny(reason) = &decision {

@@ -20,9 +20,7 @@ use coracle::{
 use coracle_engine::layers::session::{Cancellation, OrderedEntry};
 use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::transport::wire::MemberList;
-use coracle_engine::transport::wire::client::{
-    AnyRequest, AnyResponse, Cause, Description, Request, Response,
-};
+use coracle_engine::transport::wire::client::{Cause, Description, Operation, Request, Response};
 
 use crate::embedding::cluster::{Fixture, open};
 use crate::embedding::machines::{counter, plain_counter};
@@ -215,39 +213,37 @@ fn scripted_node(
             while let Ok(count @ 1..) = stream.read(&mut buffer) {
                 received.put_slice(&buffer[..count]);
                 let mut requests = Vec::new();
-                while let Some((id, request)) = AnyRequest::decode(&mut received).unwrap() {
+                while let Some((id, request)) = Request::decode(&mut received).unwrap() {
                     requests.extend((id..).zip(separate(request)));
                 }
                 for (id, request) in requests {
                     let response = match request {
-                        AnyRequest::Basic(Request::Propose(_, payload)) => {
+                        Request::Propose(_, payload) => {
                             drop(seen.send(payload));
                             let response = script.next().unwrap_or(failed(Cause::Overloaded));
                             let Some(response) = response else { continue 'accept };
-                            AnyResponse::Basic(response)
+                            response
                         }
-                        AnyRequest::ReadLog(_, read) if read.last() > Some(&1) => {
+                        Request::ReadLog(_, read) if read.last() > Some(&1) => {
                             drop(seen.send(read));
-                            AnyResponse::Basic(failed(Cause::Overloaded).unwrap())
+                            failed(Cause::Overloaded).unwrap()
                         }
-                        AnyRequest::Basic(Request::Query(..)) if serves == Serves::PlainReads => {
+                        Request::Query(..) if serves == Serves::PlainReads => {
                             let located = [1_u64; 3].map(u64::to_le_bytes).concat();
-                            AnyResponse::Basic(Response::Answer(located.into()))
+                            Response::Answer(located.into())
                         }
-                        AnyRequest::ReadLog(..) if serves == Serves::PlainReads => {
-                            AnyResponse::Basic(script.next().flatten().unwrap())
+                        Request::ReadLog(..) if serves == Serves::PlainReads => {
+                            script.next().flatten().unwrap()
                         }
-                        AnyRequest::Application if serves != Serves::Descriptions => {
-                            AnyResponse::Basic(Response::Answer(Bytes::from_static(&[5])))
+                        Request::Application if serves != Serves::Descriptions => {
+                            Response::Application(Bytes::new())
                         }
-                        AnyRequest::Basic(Request::Describe)
-                            if id != 0 && matches!(serves, Serves::Log | Serves::PlainReads) =>
-                        {
+                        Request::Layers if matches!(serves, Serves::Log | Serves::PlainReads) => {
                             let layers =
                                 LayerMap::new([(0..=0, vec![Layer::Sessions, Layer::Log])]);
-                            AnyResponse::Basic(Response::Answer(layers.unwrap().encode()))
+                            Response::Answer(layers.unwrap().encode())
                         }
-                        _ => AnyResponse::Basic(description(connection)),
+                        _ => description(connection),
                     };
                     let mut out = BytesMut::new();
                     response.encode(id, &mut out);
@@ -260,12 +256,11 @@ fn scripted_node(
 }
 
 /// Returns the requests that a round of proposals stands for.
-fn separate(request: AnyRequest) -> Vec<AnyRequest> {
+fn separate(request: Request) -> Vec<Request> {
     match request {
-        AnyRequest::Round(Request::Propose(shard, _), payloads) => payloads
-            .iter_shared()
-            .map(|payload| AnyRequest::Basic(Request::Propose(shard, payload)))
-            .collect(),
+        Request::Round(shard, Operation::Propose, payloads) => {
+            payloads.iter_shared().map(|payload| Request::Propose(shard, payload)).collect()
+        }
         other => vec![other],
     }
 }

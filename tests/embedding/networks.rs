@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use coracle::error::ClientError;
 use coracle::logs::Start;
 use coracle::{App, Client, Consistency, Error, ShardId};
-use coracle_engine::transport::wire::client::{AnyResponse, Response};
+use coracle_engine::transport::wire::client::Response;
 
 use crate::embedding::cluster::{Cluster, Fixture, open, quick_elections, until};
 use crate::embedding::machines::counter;
@@ -96,8 +96,8 @@ fn relay(mut near: &TcpStream, mut far: &TcpStream, base: u16) {
         while let Ok(count @ 1..) = far.read(&mut buffer) {
             received.extend_from_slice(&buffer[..count]);
             let mut out = BytesMut::new();
-            while let Some((id, mut response)) = AnyResponse::decode(&mut received).unwrap() {
-                if let AnyResponse::Basic(Response::Description(peer)) = &mut response {
+            while let Some((id, mut response)) = Response::decode(&mut received).unwrap() {
+                if let Response::Description(peer) = &mut response {
                     for record in &mut peer.members.records {
                         record.peer_port = base + 3 * record.id.0 as u16 + 6;
                     }

@@ -12,7 +12,7 @@ use crate::identity::ClusterUuid;
 use crate::limits::RECEIVE_CHUNK_BYTES;
 use crate::task::join::join_all;
 use crate::task::race::within;
-use crate::transport::wire::client::{AnyRequest, Response};
+use crate::transport::wire::client::{self, Response};
 use crate::{AdminError, NodeId};
 
 impl<E: Env, H: Host> Balancer<E, H> {
@@ -63,8 +63,8 @@ impl<E: Env, H: Host> Balancer<E, H> {
 
 async fn call(env: &impl Env, address: &str, request: Bytes, timeout: Duration) -> Option<Bytes> {
     let (mut reader, mut writer) = env.connect(address, timeout).await.ok()?;
-    let (request, mut buffer) = (AnyRequest::Balancer(request), BytesMut::new());
-    request.encode(request.id(1), &mut buffer);
+    let mut buffer = BytesMut::new();
+    client::Request::Balancer(request).encode(1, &mut buffer);
     writer.write_all(&mut vec![buffer.split().freeze()]).await.ok()?;
     loop {
         match Response::decode(&mut buffer).ok()? {

@@ -132,7 +132,7 @@ impl Request {
 }
 
 /// Produces the answer to
-/// [`HealthReports`](crate::transport::wire::client::AnyRequest::HealthReports), given its `relay`
+/// [`HealthReports`](crate::transport::wire::client::Request::HealthReports), given its `relay`
 /// flag.
 pub(crate) struct HealthReporter(pub(crate) Box<dyn Fn(bool) -> HealthReports>);
 

@@ -54,7 +54,7 @@ pub struct Capacity {
     pub protocol: Option<u8>,
 }
 
-/// Answers [`AnyRequest::Catalog`](crate::transport::wire::client::AnyRequest::Catalog). The reply
+/// Answers [`Request::Catalog`](crate::transport::wire::client::Request::Catalog). The reply
 /// is `None` if the node is too busy.
 pub(crate) struct CatalogPort(pub(crate) Box<dyn Fn(Bytes) -> CatalogReply>);
 

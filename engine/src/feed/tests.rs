@@ -23,7 +23,7 @@ use crate::machine::durable::{MachineError, StateView};
 use crate::machine::feed_sync::FeedSync;
 use crate::machine::sink::ChunkSink;
 use crate::machine::versions::{Rules, scope};
-use crate::transport::wire::client::{AnyResponse, Response};
+use crate::transport::wire::client::Response;
 
 type Contents = BTreeMap<u64, Vec<u8>>;
 
@@ -744,10 +744,8 @@ fn damage_in_records_that_are_sent_as_stored_misleads_no_reader() {
             let read = cache.read(&files, retained, from, 230, Verify::Ends);
             let Some((sent, _)) = read.now_or_never().unwrap() else { continue };
             let mut wire = BytesMut::new();
-            AnyResponse::Records(sent.clone()).encode(1, &mut wire);
-            let Ok(Some((1, AnyResponse::Basic(Response::Answer(received))))) =
-                AnyResponse::decode(&mut wire)
-            else {
+            Response::Records(sent.clone()).encode(1, &mut wire);
+            let Ok(Some((1, Response::Answer(received)))) = Response::decode(&mut wire) else {
                 panic!("bit {bit} is not decoded");
             };
             truncated += usize::from(received != sent);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use coracle_engine::core::MemberStatus;
 use coracle_engine::transport::members::MemberRecord;
-use coracle_engine::transport::wire::client::{AnyRequest, Response};
+use coracle_engine::transport::wire::client::{Request, Response};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 
@@ -155,8 +155,8 @@ fn ask(
     socket.set_nodelay(true)?;
     socket.set_write_timeout(Some(left()))?;
     let mut stream = Stream::connect(Timed { stream: &socket, deadline }, tls, host)?;
-    let (request, mut buffer) = (AnyRequest::HealthReports { relay }, BytesMut::new());
-    request.encode(request.id(1), &mut buffer);
+    let (request, mut buffer) = (Request::HealthReports { relay }, BytesMut::new());
+    request.encode(1, &mut buffer);
     stream.write_all(&buffer.split())?;
     stream.flush()?;
     let (unreadable, mut piece) = (|| io::Error::other("it sent no readable report"), Vec::new());

@@ -9,7 +9,7 @@ use coracle::backup::BackupError;
 use coracle::tls::Stream;
 use coracle::{Client, CoreId, Node, NodeId, ShardId, Start};
 use coracle_engine::durable::history::{Inspection, Read};
-use coracle_engine::transport::wire::client::{AnyRequest, AnyResponse, Request};
+use coracle_engine::transport::wire::client::{Operation, Probe, Request, Response};
 use coracle_engine::transport::wire::{Hello, OutBuf, VERSION};
 use coracle_engine::{Payloads, Replies, SealedBatch};
 use serde_json::{Value, json};
@@ -65,10 +65,10 @@ fn dial(site: &Site, address: SocketAddr, role: char) -> Stream<TcpStream> {
 }
 
 /// Sends a request, and returns its response.
-fn call(stream: &mut Stream<TcpStream>, request: &AnyRequest) -> AnyResponse {
+fn call(stream: &mut Stream<TcpStream>, request: &Request) -> Response {
     let mut buffer = BytesMut::new();
-    request.encode(request.id(0), &mut buffer);
-    if matches!(request, AnyRequest::Cancel | AnyRequest::Restrict(_)) {
+    request.encode(1, &mut buffer);
+    if matches!(request, Request::Cancel | Request::Restrict(_)) {
         // These have no response if they succeed.
         Request::Describe.encode(0, &mut buffer);
     }
@@ -77,7 +77,7 @@ fn call(stream: &mut Stream<TcpStream>, request: &AnyRequest) -> AnyResponse {
         let mut byte = [0];
         stream.read_exact(&mut byte).unwrap();
         buffer.extend_from_slice(&byte);
-        if let Some((_, response)) = AnyResponse::decode(&mut buffer).unwrap() {
+        if let Some((_, response)) = Response::decode(&mut buffer).unwrap() {
             return response;
         }
     }
@@ -90,36 +90,37 @@ fn cbor(message: &Value) -> Bytes {
 }
 
 /// Returns each request with the roles that may send it.
-fn requests(covered: ShardId, foreign: ShardId) -> Vec<(AnyRequest, &'static str)> {
-    use AnyRequest::{Basic, Round};
+fn requests(covered: ShardId, foreign: ShardId) -> Vec<(Request, &'static str)> {
+    use Request::Round;
     let (catalog, none) = (ShardId::CATALOG, Bytes::new);
     let (query, inspection) = (Bytes::from_static(b"?"), Inspection::Timers(0).encode());
     let one = |payload: &Bytes| Payloads::from_iter([payload]);
     let read = Read::new(Read::FIRST, 0, Duration::ZERO).encode();
     let mut all = vec![
-        (Basic(Request::Describe), ROLES),
-        (AnyRequest::IsUpgraded, ROLES),
-        (AnyRequest::HasRounds, ROLES),
-        (AnyRequest::CanVerify, ROLES),
-        (AnyRequest::HasGates, ROLES),
-        (AnyRequest::Gate(catalog), ROLES),
-        (AnyRequest::Gate(foreign), "oam"),
-        (AnyRequest::Revoke(covered, 1), "oampq"),
-        (AnyRequest::Revoke(foreign, 1), "oam"),
-        (AnyRequest::Revoke(catalog, 1), "omq"),
-        (AnyRequest::Application, ROLES),
-        (AnyRequest::Cancel, ROLES),
-        (AnyRequest::Catalog(cbor(&json!("Describe"))), ROLES),
-        (AnyRequest::Catalog(cbor(&json!({"Types": {"kind": 1, "version": 1}}))), "o"),
-        (AnyRequest::Catalog(cbor(&json!("FromALaterRelease"))), "o"),
-        (AnyRequest::HealthReports { relay: false }, "o"),
-        (AnyRequest::HealthReports { relay: true }, "o"),
-        (AnyRequest::Balancer(none()), "o"),
-        (AnyRequest::Backup, "o"),
-        (AnyRequest::Restrict(Bytes::from_static(&[2])), "o"),
-        (AnyRequest::Verify(covered, Duration::ZERO), "o"),
-        (Basic(Request::Query(covered, inspection.clone())), "o"),
-        (Round(Request::QueryReplica(covered, none(), None), one(&inspection)), "o"),
+        (Request::Describe, ROLES),
+        (Request::Layers, ROLES),
+        (Request::Probe(Probe::IsUpgraded), ROLES),
+        (Request::ReportProgress, ROLES),
+        (Request::Probe(Probe::CanVerify), ROLES),
+        (Request::HasGates, ROLES),
+        (Request::Gate(catalog), ROLES),
+        (Request::Gate(foreign), "oam"),
+        (Request::Revoke(covered, 1), "oampq"),
+        (Request::Revoke(foreign, 1), "oam"),
+        (Request::Revoke(catalog, 1), "omq"),
+        (Request::Application, ROLES),
+        (Request::Cancel, ROLES),
+        (Request::Catalog(cbor(&json!("Describe"))), ROLES),
+        (Request::Catalog(cbor(&json!({"Types": {"kind": 1, "version": 1}}))), "o"),
+        (Request::Catalog(cbor(&json!("FromALaterRelease"))), "o"),
+        (Request::HealthReports { relay: false }, "o"),
+        (Request::HealthReports { relay: true }, "o"),
+        (Request::Balancer(none()), "o"),
+        (Request::Backup, "o"),
+        (Request::Restrict(Bytes::from_static(&[2])), "o"),
+        (Request::Verify(covered, Duration::ZERO), "o"),
+        (Request::Query(covered, inspection.clone()), "o"),
+        (Round(covered, Operation::QueryReplica(None), one(&inspection)), "o"),
     ];
     for (shard, readers, writers) in [
         (covered, "oarmpq", "oampq"),
@@ -129,19 +130,19 @@ fn requests(covered: ShardId, foreign: ShardId) -> Vec<(AnyRequest, &'static str
     ] {
         let batch = SealedBatch::from_sealed(one(&query), Replies::All);
         all.extend([
-            (Basic(Request::Query(shard, query.clone())), readers),
-            (Basic(Request::QueryReplica(shard, query.clone(), None)), readers),
-            (Round(Request::Query(shard, none()), one(&query)), readers),
-            (AnyRequest::ReadLog(shard, read.clone()), readers),
-            (AnyRequest::Catalog(cbor(&json!({"Inspect": shard.0}))), readers),
-            (Basic(Request::Propose(shard, query.clone())), writers),
-            (Round(Request::Propose(shard, none()), one(&query)), writers),
-            (AnyRequest::Calls(shard, one(&query)), writers),
-            (AnyRequest::Batch(shard, batch), writers),
+            (Request::Query(shard, query.clone()), readers),
+            (Request::QueryReplica(shard, query.clone(), None), readers),
+            (Round(shard, Operation::Query, one(&query)), readers),
+            (Request::ReadLog(shard, read.clone()), readers),
+            (Request::Catalog(cbor(&json!({"Inspect": shard.0}))), readers),
+            (Request::Propose(shard, query.clone()), writers),
+            (Round(shard, Operation::Propose, one(&query)), writers),
+            (Request::Calls(shard, one(&query)), writers),
+            (Request::Batch(shard, batch), writers),
         ]);
     }
-    let ask = |query: Value| Basic(Request::Query(catalog, cbor(&query)));
-    let change = |command: Value| Basic(Request::Propose(catalog, cbor(&command)));
+    let ask = |query: Value| Request::Query(catalog, cbor(&query));
+    let change = |command: Value| Request::Propose(catalog, cbor(&command));
     let plan = json!({"kind": "disk", "parameters": [], "replicas": null, "founders": []});
     for (name, shard, readers, managers) in
         [("eu/1", covered, "oarmpq", "omq"), ("us/1", foreign, "oarm", "om")]
@@ -151,7 +152,7 @@ fn requests(covered: ShardId, foreign: ShardId) -> Vec<(AnyRequest, &'static str
             (change(json!({"Create": {"name": name, "plan": plan}})), managers),
             (change(json!({"Activate": shard.0})), managers),
             (change(json!({"Abandon": shard.0})), managers),
-            (AnyRequest::Catalog(cbor(&json!({"AwaitLeader": shard.0}))), managers),
+            (Request::Catalog(cbor(&json!({"AwaitLeader": shard.0}))), managers),
         ]);
     }
     all.extend([
@@ -162,7 +163,7 @@ fn requests(covered: ShardId, foreign: ShardId) -> Vec<(AnyRequest, &'static str
         (ask(json!("Unfinished")), "o"),
         (change(json!("Open")), "o"),
         (change(json!({"Adopt": {"id": 1, "shard": null}})), "o"),
-        (AnyRequest::Catalog(cbor(&json!({"AwaitDeletion": 1}))), "om"),
+        (Request::Catalog(cbor(&json!({"AwaitDeletion": 1}))), "om"),
         (change(json!({"Delete": foreign.0})), "om"),
         (change(json!({"Delete": covered.0})), "omq"),
     ]);
@@ -179,7 +180,7 @@ fn each_request_is_denied_unless_a_role_has_it() {
         for (is_relayed, role) in ROLES.chars().rev().flat_map(|it| [(true, it), (false, it)]) {
             let stream = &mut dial(&site, site.peer_address(1), role);
             if is_relayed {
-                call(stream, &AnyRequest::Relay(CoreId(0)));
+                call(stream, &Request::Relay(CoreId(0)));
             }
             let response = format!("{:?}", call(stream, &request));
             let is_denied = response.contains("permission denied");
@@ -210,7 +211,6 @@ fn each_request_is_denied_unless_a_role_has_it() {
         "set",
         "add_member",
         "remove_member",
-        "copy",
         "overview",
         "trace",
         "balancer",

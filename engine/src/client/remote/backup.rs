@@ -10,7 +10,7 @@ use crate::client::backup::{BackupPort, Channel};
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::limits::BACKUP_STALL_MAX;
 use crate::task::race::within;
-use crate::transport::wire::client::AnyResponse;
+use crate::transport::wire::client::Response;
 
 pub(super) async fn run<E: Env>(
     env: &E,
@@ -19,7 +19,7 @@ pub(super) async fn run<E: Env>(
     writer: &mut E::Writer,
 ) -> io::Result<()> {
     let mut consent = BytesMut::new();
-    AnyResponse::SERVES_BACKUPS.encode(0, &mut consent);
+    Response::ServesBackups.encode(0, &mut consent);
     send(env, writer, &mut consent).await?;
     port.serve(&mut Connection { env, reader, writer }).await
 }

@@ -11,7 +11,7 @@ use super::refuse;
 use super::responses::failed;
 use crate::env::Env;
 use crate::task::race::within;
-use crate::transport::wire::client::{AnyRequest, Cause};
+use crate::transport::wire::client::{Cause, Request};
 use crate::{NodeId, ShardId};
 
 /// After a lookup has timed out, a connection waits for no other for this many times as long.
@@ -20,7 +20,7 @@ const LOOKUP_PAUSES: u32 = 8;
 /// The node's policy for such clients.
 pub trait Guard: std::fmt::Debug {
     /// Decides on a request of a client with these `rights`, and may narrow the request.
-    fn check(&self, rights: &[u8], request: &mut AnyRequest) -> Decision;
+    fn check(&self, rights: &[u8], request: &mut Request) -> Decision;
 
     /// Tries to learn the name of a shard.
     fn look_up(&self, shard: ShardId) -> LocalBoxFuture<'_, ()>;
@@ -52,7 +52,7 @@ impl Checks {
     pub(super) async fn filter(
         &mut self,
         env: &impl Env,
-        requests: &mut VecDeque<(u64, AnyRequest)>,
+        requests: &mut VecDeque<(u64, Request)>,
         out: &mut BytesMut,
     ) {
         for (id, mut request) in std::mem::take(requests) {

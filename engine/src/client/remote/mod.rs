@@ -47,7 +47,7 @@ use crate::transport::manager::ServeClients;
 use crate::transport::members::MemberList;
 use crate::transport::wire::HEADER_BYTES;
 use crate::transport::wire::client::{
-    AnyRequest, AnyResponse, Cause, Description, RECEIVING_ID, Request, Response, reserve_for_read,
+    Cause, Description, Operation, Request, Response, reserve_for_read,
 };
 use crate::{Payloads, QueryError, Replies, ShardId};
 
@@ -76,8 +76,8 @@ pub(crate) struct ClientService {
     /// The encoded state machine layers (such as sessions and timers) of the core's shards, if
     /// known.
     layers: Option<Bytes>,
-    /// The response to [`AnyRequest::Application`].
-    application: AnyResponse,
+    /// The encoded description of the application.
+    application: Bytes,
     connections: Cell<usize>,
     reads: Permits<READS_PER_CORE_MAX>,
 }
@@ -115,7 +115,7 @@ impl ClientService {
         description: &[u8],
     ) -> Rc<Self> {
         let layers = layers.map(LayerMap::encode);
-        let application = AnyResponse::of_application(description);
+        let application = Bytes::copy_from_slice(description);
         Rc::new(Self {
             core,
             cores,
@@ -138,21 +138,21 @@ impl ClientService {
         while received.len() < HEADER_BYTES {
             read_more(&mut reader, &mut received).await?;
         }
-        while rights.is_none() && AnyRequest::is_restriction(&received) {
-            match AnyRequest::decode(&mut received).map_err(io::Error::other)? {
-                Some((_, AnyRequest::Restrict(relayed))) => {
+        while rights.is_none() && Request::is_restriction(&received) {
+            match Request::decode(&mut received).map_err(io::Error::other)? {
+                Some((_, Request::Restrict(relayed))) => {
                     return self.exchange(env, (reader, Some(relayed)), writer, received).await;
                 }
                 _ => read_more(&mut reader, &mut received).await?,
             }
         }
         let is_alone = received.len() == HEADER_BYTES;
-        match AnyRequest::decode(&mut received[..HEADER_BYTES].into()) {
-            Ok(Some((_, AnyRequest::Backup))) if rights.is_none() => {
+        match Request::decode(&mut received[..HEADER_BYTES].into()) {
+            Ok(Some((_, Request::Backup))) if rights.is_none() => {
                 let port = self.core.commands().backups.borrow().clone().filter(|_| is_alone);
                 backup::run(env, &*port.ok_or(io::ErrorKind::InvalidInput)?, reader, writer).await
             }
-            Ok(Some((_, AnyRequest::Relay(core)))) => {
+            Ok(Some((_, Request::Relay(core)))) => {
                 let address = self.core.commands().cluster.address(self.core.view().node, core);
                 let address = address.filter(|_| core.0 < self.cores && is_alone);
                 relay::run(env, &address.ok_or(io::ErrorKind::InvalidInput)?, reader, writer).await
@@ -249,7 +249,7 @@ impl ClientService {
                 receiving_since = None;
             } else if env.now() >= *receiving_since.get_or_insert(env.now()) + RECEIVING_INTERVAL {
                 receiving_since = Some(env.now());
-                Response::Answer(Bytes::new()).encode(RECEIVING_ID, &mut out);
+                Response::Progress.encode(0, &mut out);
             }
         }
     }
@@ -258,86 +258,58 @@ impl ClientService {
         &self,
         env: &impl Env,
         id: u64,
-        request: AnyRequest,
+        request: Request,
         window: &mut Window,
         out: &mut BytesMut,
     ) {
         let pass = window.next_pass.take().filter(|(of, _)| *of == id).map(|(_, pass)| pass);
-        let (request, round) = match request {
-            AnyRequest::Basic(request) => (request, None),
-            AnyRequest::Round(each, payloads) => (each, Some(payloads)),
-            AnyRequest::Calls(shard, calls) => {
-                return self.propose_round((id, shard), calls, true, pass, window);
-            }
-            AnyRequest::HasGates => {
-                let response = match self.core.view().all_support(GATES_SINCE) {
-                    true => AnyResponse::HAS_GATES,
-                    false => AnyResponse::upgraded(false),
-                };
-                return response.encode(id, out);
-            }
-            AnyRequest::Gate(shard) => {
-                return window.push_query(id, shard, self.core.gate(shard, None));
-            }
-            AnyRequest::Through(pass) => return window.next_pass = Some((id, pass)),
-            AnyRequest::Revoke(shard, holder) => {
-                let (core, node) = (self.core.clone(), window.node);
-                let revoked = gates::revoke(core, env.clone(), (shard, holder));
-                let response = revoked.map(move |it| (id, AnyResponse::Basic(of_query(it, node))));
-                return window.push(shard, Load::QUERY, response.into_stream().boxed_local());
-            }
-            AnyRequest::Cancel => return window.cancel(id),
-            AnyRequest::Relay(_) | AnyRequest::Backup | AnyRequest::Restrict(_) => {
-                return failed(Cause::Elsewhere, None, &"this request must begin its connection")
-                    .encode(id, out);
-            }
-            AnyRequest::HasRounds => {
+        match request {
+            Request::Describe => Response::Description(Box::new(self.describe())).encode(id, out),
+            Request::Layers => match &self.layers {
+                Some(layers) => Response::Answer(layers.clone()).encode(id, out),
+                None => Response::Description(Box::new(self.describe())).encode(id, out),
+            },
+            Request::Application => Response::Application(self.application.clone()).encode(id, out),
+            Request::Probe(probe) => probe.response().encode(id, out),
+            Request::ReportProgress => {
                 window.wants_progress = true;
-                return AnyResponse::HAS_ROUNDS.encode(id, out);
+                Response::ReportsProgress.encode(id, out);
             }
-            AnyRequest::IsUpgraded => return AnyResponse::upgraded(true).encode(id, out),
-            AnyRequest::HealthReports { relay } => {
-                let Some(reporter) = &*self.core.commands().health_reporter.borrow() else {
-                    return failed(Cause::Elsewhere, None, &"it has no health report")
-                        .encode(id, out);
-                };
-                return window.node_request = Some((id, reporter.0(relay)));
+            Request::Propose(shard, payload) if pass.is_none() => {
+                window.push_proposal(id, shard, self.core.propose_here(shard, payload));
             }
-            AnyRequest::Balancer(message) => {
-                let Some(balancer) = self.core.commands().balancer() else {
-                    return failed(Cause::Elsewhere, None, &"it has no balancer").encode(id, out);
-                };
-                return window.node_request = Some((id, balancer.answer(message)));
+            Request::Propose(shard, payload) => {
+                self.propose_round((id, shard), payload.into(), false, pass, window);
             }
-            AnyRequest::Catalog(message) => {
-                let commands = self.core.commands();
-                let Some(catalog) = &*commands.catalog.borrow() else {
-                    // An empty answer says that the node has no kinds, which only a running core knows.
-                    if commands.is_starting.get() || commands.stop.is_cancelled() {
-                        return failed(Cause::Overloaded, None, &"it is starting or stopping")
-                            .encode(id, out);
-                    }
-                    return Response::Answer(Bytes::new()).encode(id, out);
-                };
-                let busy = QueryError::Overloaded("too many requests about created shards");
-                if window.slow.len() >= REMOTE_SLOW_REQUESTS_MAX {
-                    return of_query(Err(busy), window.node).encode(id, out);
-                }
-                let reply = catalog.0(message).map(move |reply| reply.ok_or(busy));
-                return window.push_slow(id, reply);
+            Request::Query(shard, query) => {
+                let reply = self.core.query_here(shard, query, Consistency::Linearizable);
+                window.push_query(id, shard, reply);
             }
-            AnyRequest::Application => return self.application.encode(id, out),
-            AnyRequest::CanVerify => return AnyResponse::CAN_VERIFY.encode(id, out),
-            AnyRequest::Verify(shard, wait) => {
-                if window.slow.len() >= REMOTE_SLOW_REQUESTS_MAX {
-                    let text = "this connection has too many slow requests";
-                    return failed(Cause::Overloaded, None, &text).encode(id, out);
-                }
-                let (outcome, node) = (self.core.verify(shard, wait), window.node);
-                let response = outcome.map(move |outcome| (id, of_verification(outcome, node)));
-                return window.slow.push(response.boxed_local());
+            Request::QueryReplica(shard, query, staleness) => {
+                let reply = self.core.query_here(shard, query, of_replica(staleness));
+                window.push_query(id, shard, reply);
             }
-            AnyRequest::ReadLog(shard, read) => {
+            Request::Round(shard, Operation::Propose, commands) => {
+                self.propose_round((id, shard), commands, false, pass, window);
+            }
+            Request::Round(shard, Operation::Query, queries) => {
+                self.query_round((id, shard), queries, Consistency::Linearizable, window);
+            }
+            Request::Round(shard, Operation::QueryReplica(staleness), queries) => {
+                self.query_round((id, shard), queries, of_replica(staleness), window);
+            }
+            Request::Calls(shard, calls) => {
+                self.propose_round((id, shard), calls, true, pass, window);
+            }
+            Request::Batch(shard, batch) => {
+                let (bytes, node) = (batch.commands().packed_bytes(), window.node);
+                let answered_batches = usize::from(batch.replies() == Replies::All);
+                let outcome = self.core.propose_sealed(shard, batch, pass);
+                let response = outcome.map(move |outcome| (id, of_batch(outcome, node)));
+                let load = Load { bytes, answered_batches, ..Load::PROPOSAL };
+                window.push(shard, load, response.into_stream().boxed_local());
+            }
+            Request::ReadLog(shard, read) => {
                 let refusal = match Read::decode_filtered(&read) {
                     None => failed(Cause::Overloaded, Some(window.node), &"the read is malformed"),
                     // Waiting for room would hold up the other requests for as long as reads wait.
@@ -352,41 +324,72 @@ impl ClientService {
                         }
                     },
                 };
-                return refusal.encode(id, out);
+                refusal.encode(id, out);
             }
-            AnyRequest::Batch(shard, batch) => {
-                let (bytes, node) = (batch.commands().packed_bytes(), window.node);
-                let answered_batches = usize::from(batch.replies() == Replies::All);
-                let outcome = self.core.propose_sealed(shard, batch, pass);
-                let response = outcome.map(move |outcome| (id, of_batch(outcome, node)));
-                let load = Load { bytes, answered_batches, ..Load::PROPOSAL };
-                return window.push(shard, load, response.into_stream().boxed_local());
+            Request::Cancel => window.cancel(id),
+            Request::HasGates => {
+                Response::HasGates(self.core.view().all_support(GATES_SINCE)).encode(id, out);
             }
-        };
-        let (shard, payload, consistency) = match request {
-            Request::Describe => {
-                let response = match &self.layers {
-                    Some(layers) if id != 0 => Response::Answer(layers.clone()),
-                    _ => Response::Description(Box::new(self.describe())),
-                };
-                return response.encode(id, out);
+            Request::Gate(shard) => window.push_query(id, shard, self.core.gate(shard, None)),
+            Request::Through(pass) => window.next_pass = Some((id, pass)),
+            Request::Revoke(shard, holder) => {
+                let (core, node) = (self.core.clone(), window.node);
+                let revoked = gates::revoke(core, env.clone(), (shard, holder));
+                let response = revoked.map(move |outcome| (id, of_query(outcome, node)));
+                window.push(shard, Load::QUERY, response.into_stream().boxed_local());
             }
-            Request::Propose(shard, payload) => {
-                if round.is_none() && pass.is_none() {
-                    return window.push_proposal(id, shard, self.core.propose_here(shard, payload));
+            Request::Verify(shard, wait) => {
+                if window.slow.len() >= REMOTE_SLOW_REQUESTS_MAX {
+                    let text = "this connection has too many slow requests";
+                    return failed(Cause::Overloaded, None, &text).encode(id, out);
                 }
-                let commands = round.unwrap_or_else(|| payload.into());
-                return self.propose_round((id, shard), commands, false, pass, window);
+                let (outcome, node) = (self.core.verify(shard, wait), window.node);
+                let response = outcome.map(move |outcome| (id, of_verification(outcome, node)));
+                window.slow.push(response.boxed_local());
             }
-            Request::Query(shard, payload) => (shard, payload, Consistency::Linearizable),
-            Request::QueryReplica(shard, payload, None) => (shard, payload, Consistency::Stale),
-            Request::QueryReplica(shard, payload, Some(staleness)) => {
-                (shard, payload, Consistency::Bounded { staleness })
+            Request::Catalog(message) => {
+                let commands = self.core.commands();
+                let Some(catalog) = &*commands.catalog.borrow() else {
+                    // An empty answer says that the node has no kinds, which only a running core knows.
+                    if commands.is_starting.get() || commands.stop.is_cancelled() {
+                        return failed(Cause::Overloaded, None, &"it is starting or stopping")
+                            .encode(id, out);
+                    }
+                    return Response::Answer(Bytes::new()).encode(id, out);
+                };
+                let busy = QueryError::Overloaded("too many requests about created shards");
+                if window.slow.len() >= REMOTE_SLOW_REQUESTS_MAX {
+                    return of_query(Err(busy), window.node).encode(id, out);
+                }
+                let reply = catalog.0(message).map(move |reply| reply.ok_or(busy));
+                window.push_slow(id, reply);
             }
-        };
-        let Some(queries) = round else {
-            return window.push_query(id, shard, self.core.query_here(shard, payload, consistency));
-        };
+            Request::Balancer(message) => match self.core.commands().balancer() {
+                Some(balancer) => window.node_request = Some((id, balancer.answer(message))),
+                None => failed(Cause::Elsewhere, None, &"it has no balancer").encode(id, out),
+            },
+            Request::HealthReports { relay } => {
+                match &*self.core.commands().health_reporter.borrow() {
+                    Some(reporter) => window.node_request = Some((id, reporter.0(relay))),
+                    None => {
+                        failed(Cause::Elsewhere, None, &"it has no health report").encode(id, out)
+                    }
+                }
+            }
+            Request::Relay(_) | Request::Backup | Request::Restrict(_) => {
+                let text = "this request must begin its connection";
+                failed(Cause::Elsewhere, None, &text).encode(id, out);
+            }
+        }
+    }
+
+    fn query_round(
+        &self,
+        (id, shard): (u64, ShardId),
+        queries: Payloads,
+        consistency: Consistency,
+        window: &mut Window,
+    ) {
         let (core, clock) = (self.core.clone(), window.clock.clone());
         window.push_queries(Queries { core, clock, id, shard, rest: queries, consistency });
     }
@@ -418,40 +421,43 @@ impl ClientService {
     }
 }
 
-/// Sends one request with this `number` to the core at `address`. Returns `None` if that core is down
-/// or slow.
+/// Sends one request to the core at `address`. Returns `None` if that core is down or slow.
 pub(crate) async fn ask_once<E: Env>(
     env: &E,
     address: &str,
-    request: &AnyRequest,
-    number: u64,
-) -> Option<AnyResponse> {
+    request: &Request,
+) -> Option<Response> {
     let ask = async {
         let (mut reader, mut writer) = env.connect(address, LAYER_QUERY_TIMEOUT).await.ok()?;
         let mut buffer = BytesMut::new();
-        request.encode(request.id(number), &mut buffer);
+        request.encode(1, &mut buffer);
         send(env, &mut writer, &mut buffer).await.ok()?;
         loop {
             buffer.reserve(RECEIVE_CHUNK_BYTES);
             reader.read(&mut buffer).await.ok().filter(|bytes| *bytes > 0)?;
             if let Some((_, response)) = Response::decode(&mut buffer).ok()? {
-                return Some(AnyResponse::Basic(response));
+                return Some(response);
             }
         }
     };
     within(env, LAYER_QUERY_TIMEOUT, pin!(ask)).await?
 }
 
-fn calls_in(request: &AnyRequest) -> u64 {
+/// Returns the consistency of a query to any replica.
+fn of_replica(staleness: Option<Duration>) -> Consistency {
+    staleness.map_or(Consistency::Stale, |staleness| Consistency::Bounded { staleness })
+}
+
+fn calls_in(request: &Request) -> u64 {
     match request {
-        AnyRequest::Round(_, all) | AnyRequest::Calls(_, all) => all.len() as u64,
-        AnyRequest::Through(_) => 0,
+        Request::Round(_, _, all) | Request::Calls(_, all) => all.len() as u64,
+        Request::Through(_) => 0,
         _ => 1,
     }
 }
 
 /// Answers a request, or each request of a round, with `refusal`.
-fn refuse(id: u64, request: &AnyRequest, refusal: &Response, out: &mut BytesMut) {
+fn refuse(id: u64, request: &Request, refusal: &Response, out: &mut BytesMut) {
     (0..calls_in(request)).for_each(|at| refusal.encode(id.wrapping_add(at), out));
 }
 
@@ -464,7 +470,7 @@ async fn read_more(reader: &mut impl StreamReader, received: &mut BytesMut) -> i
 }
 
 /// The requests that one read has completed, and whether the next one has begun to arrive.
-type Arrival = (VecDeque<(u64, AnyRequest)>, bool);
+type Arrival = (VecDeque<(u64, Request)>, bool);
 
 /// Returns a stream of a connection's requests. Unlike a read, waiting for an item is cancel safe.
 fn receive(
@@ -479,7 +485,7 @@ fn receive(
             }
         }
         let mut requests = VecDeque::new();
-        while let Some(request) = AnyRequest::decode(&mut received).map_err(io::Error::other)? {
+        while let Some(request) = Request::decode(&mut received).map_err(io::Error::other)? {
             requests.push_back(request);
         }
         Ok(Some(((requests, !received.is_empty()), (reader, received, false))))

@@ -9,7 +9,7 @@ use futures_util::future::select;
 use super::send;
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::limits::{CONNECT_TIMEOUT, RECEIVE_CHUNK_BYTES};
-use crate::transport::wire::client::{AnyRequest, Request};
+use crate::transport::wire::client::Request;
 
 /// Copies bytes between the client and the core at `address`, until either side closes.
 pub(super) async fn run<E: Env>(
@@ -23,7 +23,7 @@ pub(super) async fn run<E: Env>(
     // a peer, from asking for another relay, and from using more than its own rights.
     let mut greeting = BytesMut::new();
     if let Some(rights) = from_client.rights() {
-        AnyRequest::Restrict(rights).encode(0, &mut greeting);
+        Request::Restrict(rights).encode(0, &mut greeting);
     }
     Request::Describe.encode(0, &mut greeting);
     send(env, &mut to_core, &mut greeting).await?;

@@ -4,32 +4,29 @@ use bytes::Bytes;
 
 use crate::client::command::Committed;
 use crate::machine::digests::Verification;
-use crate::transport::wire::client::{AnyResponse, Cause, Detail, Response};
+use crate::transport::wire::client::{Cause, Detail, Response};
 use crate::{AdminError, BatchError, CommittedBatch, NodeId, ProposeError, QueryError};
 
-pub(super) fn of_batch(outcome: Result<CommittedBatch, BatchError>, node: NodeId) -> AnyResponse {
+pub(super) fn of_batch(outcome: Result<CommittedBatch, BatchError>, node: NodeId) -> Response {
     match outcome {
-        Ok(applied) => AnyResponse::Committed(applied),
-        Err(BatchError::Failed(error)) => AnyResponse::Basic(of_proposal(Err(error), node)),
+        Ok(applied) => Response::BatchCommitted(applied),
+        Err(BatchError::Failed(error)) => of_proposal(Err(error), node),
         Err(BatchError::Interrupted { applied, cause: error }) => {
             let cause =
                 if error.outcome_is_unknown() { Cause::OutcomeUnknown } else { Cause::Elsewhere };
-            AnyResponse::Interrupted(applied, cause, error.to_string())
+            Response::BatchInterrupted(applied, cause, error.to_string())
         }
         Err(BatchError::Rejected { position, reason }) => {
-            AnyResponse::Dropped(position as u32, reason)
+            Response::BatchDropped(position as u32, reason)
         }
         // The batch exceeds a limit. `OutcomeUnknown` with a node id encodes a rejection.
-        Err(error) => AnyResponse::Basic(failed(Cause::OutcomeUnknown, Some(node), &error)),
+        Err(error) => failed(Cause::OutcomeUnknown, Some(node), &error),
     }
 }
 
-pub(super) fn of_verification(
-    outcome: Result<Verification, AdminError>,
-    node: NodeId,
-) -> AnyResponse {
-    AnyResponse::Basic(match outcome {
-        Ok(result) => return AnyResponse::Verified(Box::new(result)),
+pub(super) fn of_verification(outcome: Result<Verification, AdminError>, node: NodeId) -> Response {
+    match outcome {
+        Ok(result) => Response::Verified(Box::new(result)),
         Err(AdminError::NotCompared(error)) => of_proposal(Err(error), node),
         // The nodes need a moment to agree after the last one has started.
         Err(error @ AdminError::CannotCompare) => failed(Cause::Overloaded, None, &error),
@@ -40,13 +37,13 @@ pub(super) fn of_verification(
         }
         Err(error @ AdminError::Overloaded(_)) => failed(Cause::Overloaded, None, &error),
         Err(error) => failed(Cause::Elsewhere, None, &error),
-    })
+    }
 }
 
 pub(super) fn of_proposal(outcome: Result<Committed, ProposeError>, node: NodeId) -> Response {
     match outcome {
         Ok(Committed { term, index, reply }) => Response::Committed(term, index, reply),
-        // Encode a rejection so that older clients return the error and its text without retrying.
+        // Encode a rejection as `Response::rejection` describes.
         Err(error @ ProposeError::Rejected { .. }) => {
             failed(Cause::OutcomeUnknown, Some(node), &error)
         }
@@ -66,8 +63,7 @@ pub(super) fn of_proposal(outcome: Result<Committed, ProposeError>, node: NodeId
 pub(super) fn of_query(outcome: Result<Bytes, QueryError>, node: NodeId) -> Response {
     match outcome {
         Ok(reply) => Response::Answer(reply),
-        // Encode a rejection so that older clients retry the query on this node with backoff, and
-        // report the error text when they time out.
+        // Encode a rejection as `Response::rejection` describes.
         Err(error @ QueryError::Rejected { .. }) => failed(Cause::Overloaded, Some(node), &error),
         Err(
             error @ (QueryError::NotLeader { leader, .. } | QueryError::TooStale { leader, .. }),

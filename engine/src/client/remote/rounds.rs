@@ -18,11 +18,11 @@ use crate::host::{HostedMachine, take_reply};
 use crate::limits::{QUERY_STEP_BYTES, QUERY_STEP_TIME, REMOTE_QUERIES_MAX};
 use crate::machine::replies::RunReplies;
 use crate::machine::run::Pace;
-use crate::transport::wire::client::{AnyResponse, Response};
+use crate::transport::wire::client::Response;
 use crate::{CommittedBatch, LogIndex, NodeId, Payloads, QueryError, ShardId, Term};
 
 /// Responses with their ids.
-pub(super) type Responses = LocalBoxStream<'static, (u64, AnyResponse)>;
+pub(super) type Responses = LocalBoxStream<'static, (u64, Response)>;
 
 pub(super) fn propose(
     core: &CoreHandle,
@@ -37,16 +37,11 @@ pub(super) fn propose(
         move |Part { at, count, result }| {
             let (response, copies) = match result {
                 // Only a single reply can be too large to send.
-                Ok(CommittedBatch { term, first_index, count: 1, replies }) => (
-                    AnyResponse::Basic(Response::Committed(
-                        term,
-                        first_index,
-                        replies.into_parts().1,
-                    )),
-                    1,
-                ),
-                Ok(applied) => (AnyResponse::Committed(applied), 1),
-                Err(error) => (AnyResponse::Basic(of_proposal(Err(error), node)), count),
+                Ok(CommittedBatch { term, first_index, count: 1, replies }) => {
+                    (Response::Committed(term, first_index, replies.into_parts().1), 1)
+                }
+                Ok(applied) => (Response::BatchCommitted(applied), 1),
+                Err(error) => (of_proposal(Err(error), node), count),
             };
             let ids = (at as u64..).map(move |at| id.wrapping_add(at));
             stream::iter(ids.zip(std::iter::repeat_n(response, copies)))
@@ -84,7 +79,7 @@ impl Queries {
     }
 
     /// Returns `None` if no query is left.
-    async fn step(&mut self) -> Option<Vec<(u64, AnyResponse)>> {
+    async fn step(&mut self) -> Option<Vec<(u64, Response)>> {
         let Self { id, shard, consistency, .. } = *self;
         let rounds = Rc::strong_count(&self.clock).max(2) - 1;
         let (share, time) = (REMOTE_QUERIES_MAX.div_ceil(rounds), QUERY_STEP_TIME / rounds as u32);
@@ -136,7 +131,7 @@ struct Answers {
     /// The id of the next query.
     id: u64,
     small: RunReplies,
-    responses: Vec<(u64, AnyResponse)>,
+    responses: Vec<(u64, Response)>,
 }
 
 impl Answers {
@@ -172,7 +167,7 @@ impl Answers {
     fn push(&mut self, outcome: Result<Bytes, QueryError>) {
         if !outcome.as_ref().is_ok_and(|reply| self.push_small(reply)) {
             self.flush();
-            self.responses.push((self.id, AnyResponse::Basic(of_query(outcome, self.node))));
+            self.responses.push((self.id, of_query(outcome, self.node)));
             self.id = self.id.wrapping_add(1);
         }
     }
@@ -191,11 +186,11 @@ impl Answers {
         if let Some(replies) = self.small.take() {
             let all = CommittedBatch::new(Term(0), LogIndex(0), replies.len(), replies);
             self.responses
-                .push((self.id.wrapping_sub(all.count as u64), AnyResponse::Committed(all)));
+                .push((self.id.wrapping_sub(all.count as u64), Response::BatchCommitted(all)));
         }
     }
 
-    fn finish(mut self) -> Vec<(u64, AnyResponse)> {
+    fn finish(mut self) -> Vec<(u64, Response)> {
         self.flush();
         self.responses
     }

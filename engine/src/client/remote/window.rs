@@ -31,7 +31,7 @@ use crate::limits::{
     REMOTE_STUCK_AFTER,
 };
 use crate::task::permits::Permit;
-use crate::transport::wire::client::{AnyRequest, AnyResponse, Cause, Request, Response};
+use crate::transport::wire::client::{Cause, Request, Response};
 use crate::{NodeId, ProposeError, QueryError, ShardId};
 
 /// The amounts that count towards the limits of a connection.
@@ -88,12 +88,12 @@ struct Busy {
 
 type Calls<T, E> = FuturesUnordered<Tagged<(u64, ShardId), CorePending<T, E>>>;
 
-type Slow = LocalBoxFuture<'static, (u64, AnyResponse)>;
+type Slow = LocalBoxFuture<'static, (u64, Response)>;
 
 pub(super) struct Window {
     pub(super) node: NodeId,
     pub(super) now: Duration,
-    /// Whether the client understands reports that its requests are arriving slowly.
+    /// Whether the client has asked for reports that its requests are arriving slowly.
     pub(super) wants_progress: bool,
     /// The pass for the next request, if that has this id.
     pub(super) next_pass: Option<(u64, Pass)>,
@@ -147,7 +147,7 @@ impl Window {
     }
 
     /// Decides what happens to the next request.
-    pub(super) fn decide(&mut self, request: &AnyRequest) -> Verdict {
+    pub(super) fn decide(&mut self, request: &Request) -> Verdict {
         if self.node_request.is_some() {
             return Verdict::Wait;
         }
@@ -232,9 +232,9 @@ impl Window {
         };
         let response = reply.map(move |reply| match reply {
             Ok(reply) if verify == Verify::Ends && Reply::has_records(&reply) => {
-                (id, AnyResponse::Records(reply))
+                (id, Response::Records(reply))
             }
-            reply => (id, AnyResponse::Basic(of_query(reply, node))),
+            reply => (id, of_query(reply, node)),
         });
         *self.reads_by_shard.entry(shard).or_default() += 1;
         self.reads.push(Tagged(shard, response.boxed_local()));
@@ -260,7 +260,7 @@ impl Window {
         reply: impl Future<Output = Result<Bytes, QueryError>> + 'static,
     ) {
         let node = self.node;
-        let response = reply.map(move |reply| (id, AnyResponse::Basic(of_query(reply, node))));
+        let response = reply.map(move |reply| (id, of_query(reply, node)));
         self.slow.push(response.boxed_local());
     }
 
@@ -270,32 +270,32 @@ impl Window {
             return;
         };
         match &response {
-            AnyResponse::Basic(Response::Committed(.., reply) | Response::Answer(reply))
+            Response::Committed(.., reply) | Response::Answer(reply)
                 if reply.len() > REMOTE_REPLY_BYTES_MAX =>
             {
                 failed(Cause::ReplyTooLarge, None, &"the reply is too large").encode(id, out);
             }
-            AnyResponse::Basic(Response::Answer(reply)) if reply.len() >= RECEIVE_CHUNK_BYTES => {
+            Response::Answer(reply) if reply.len() >= RECEIVE_CHUNK_BYTES => {
                 Response::encode_answer_start(reply, id, out);
                 self.unsent.push([std::mem::take(out).freeze(), reply.clone()]);
             }
-            AnyResponse::Records(records) if records.len() >= RECEIVE_CHUNK_BYTES => {
-                AnyResponse::encode_records_start(records, id, out);
+            Response::Records(records) if records.len() >= RECEIVE_CHUNK_BYTES => {
+                Response::encode_records_start(records, id, out);
                 self.unsent.push([std::mem::take(out).freeze(), records.clone()]);
             }
             _ => response.encode(id, out),
         }
     }
 
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<(u64, AnyResponse)>> {
-        let basic = |id, response| Poll::Ready(Some((id, AnyResponse::Basic(response))));
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<(u64, Response)>> {
+        let ready = |id, response| Poll::Ready(Some((id, response)));
         if let Poll::Ready(((id, shard), outcome)) = poll_any(&mut self.proposals, cx) {
             self.end(shard, Load::PROPOSAL);
-            return basic(id, of_proposal(outcome, self.node));
+            return ready(id, of_proposal(outcome, self.node));
         }
         if let Poll::Ready(((id, shard), outcome)) = poll_any(&mut self.queries, cx) {
             self.end(shard, Load::QUERY);
-            return basic(id, of_query(outcome, self.node));
+            return ready(id, of_query(outcome, self.node));
         }
         if let Poll::Ready(((load, shard), (response, rest))) = poll_any(&mut self.groups, cx) {
             self.end(shard, load);
@@ -309,7 +309,7 @@ impl Window {
         {
             self.node_request = None;
             let busy = || failed(Cause::Overloaded, None, &"it cannot answer now");
-            return basic(id, reports.map_or_else(busy, Response::Answer));
+            return ready(id, reports.map_or_else(busy, Response::Answer));
         }
         if let Poll::Ready(response) = poll_any(&mut self.slow, cx) {
             return Poll::Ready(Some(response));
@@ -324,18 +324,16 @@ impl Window {
 }
 
 /// Returns the shard of a request that counts towards the [`Load`].
-fn shard_of(request: &AnyRequest) -> Option<ShardId> {
+fn shard_of(request: &Request) -> Option<ShardId> {
     match request {
-        AnyRequest::Basic(request) | AnyRequest::Round(request, _) => match request {
-            Request::Describe => None,
-            Request::Propose(it, _) | Request::Query(it, _) | Request::QueryReplica(it, ..) => {
-                Some(*it)
-            }
-        },
-        AnyRequest::Batch(shard, _)
-        | AnyRequest::Calls(shard, _)
-        | AnyRequest::Gate(shard)
-        | AnyRequest::Revoke(shard, _) => Some(*shard),
+        Request::Propose(shard, _)
+        | Request::Query(shard, _)
+        | Request::QueryReplica(shard, ..)
+        | Request::Round(shard, ..)
+        | Request::Batch(shard, _)
+        | Request::Calls(shard, _)
+        | Request::Gate(shard)
+        | Request::Revoke(shard, _) => Some(*shard),
         _ => None,
     }
 }

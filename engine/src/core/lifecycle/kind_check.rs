@@ -30,7 +30,7 @@ use crate::machine::panics::contain_panic;
 use crate::raft::StartError;
 use crate::snapshot::SnapshotStore;
 use crate::transport::wire::Property;
-use crate::transport::wire::client::{AnyRequest, AnyResponse, Request};
+use crate::transport::wire::client::Request;
 use crate::wrappers::observe::observe;
 use crate::{CoreId, NodeId, ShardId};
 
@@ -205,9 +205,8 @@ impl KindCheck {
         // The first cores of two nodes always have fixed shards in common. The peer port is open by
         // now, so of two nodes that start together at least one sees the other.
         if found.is_none() && self.core == CoreId(0) && fixed().next().is_some() {
-            let members = ask_members(env, config, &AnyRequest::Basic(Request::Describe)).await;
+            let members = ask_members(env, config, &Request::Layers).await;
             found = members.into_iter().find_map(|(address, response)| {
-                let AnyResponse::Basic(response) = response else { return None };
                 let (map, source) = (response.layers()?, format!("the member at {address} has"));
                 fixed().find_map(|(&id, ours)| Some((id, conflict(&source, map.get(id)?, ours)?)))
             });

@@ -19,14 +19,19 @@ use crate::transport::cluster::Cluster;
 use crate::transport::connection::Endpoint;
 use crate::transport::manager::ConnectionManager;
 use crate::transport::view::{ClusterView, Replicas};
-use crate::transport::wire::client::{AnyRequest, AnyResponse, Request, Response};
+use crate::transport::wire::client::{Request, Response};
 use crate::transport::wire::{Hello, Property, VERSION};
 use crate::{CoreId, Term};
 
 /// Returns the address of each other member that responds, with the description of its application.
 pub async fn applications_of_members(env: &impl Env, config: &CoreConfig) -> Vec<(String, Bytes)> {
-    let responses = ask_members(env, config, &AnyRequest::Application).await.into_iter();
-    responses.filter_map(|(address, it)| Some((address, it.application()?))).collect()
+    let mut applications = Vec::new();
+    for (address, response) in ask_members(env, config, &Request::Application).await {
+        if let Response::Application(description) = response {
+            applications.push((address, description));
+        }
+    }
+    applications
 }
 
 /// Sends `request` to core 0 of the other members, and returns the addresses of those that respond in
@@ -34,10 +39,10 @@ pub async fn applications_of_members(env: &impl Env, config: &CoreConfig) -> Vec
 pub(super) async fn ask_members(
     env: &impl Env,
     config: &CoreConfig,
-    request: &AnyRequest,
-) -> Vec<(String, AnyResponse)> {
+    request: &Request,
+) -> Vec<(String, Response)> {
     let ask = async |address: String| {
-        let response = ask_once(env, &address, request, 1).await?;
+        let response = ask_once(env, &address, request).await?;
         Some((address, response))
     };
     join_all(member_addresses(config).into_iter().map(ask)).await.into_iter().flatten().collect()
@@ -45,25 +50,15 @@ pub(super) async fn ask_members(
 
 /// Returns the layers of the fixed shards of each core of the other members that responds in time.
 pub(super) async fn layers_of_members(env: &impl Env, config: &CoreConfig) -> Vec<LayerMap> {
-    let describe = async |address: &str, id| match ask_once(
-        env,
-        address,
-        &AnyRequest::Basic(Request::Describe),
-        id,
-    )
-    .await?
-    {
-        AnyResponse::Basic(response) => Some(response),
-        _ => None,
-    };
     let of_member = async |address: String| {
-        // The id 0 asks for the node's description, and any other for the core's layers.
-        let Response::Description(node) = describe(&address, 0).await? else { return None };
+        let Response::Description(node) = ask_once(env, &address, &Request::Describe).await? else {
+            return None;
+        };
         let (host, first_port) = address.rsplit_once(':')?;
         let first_port: u16 = first_port.parse().ok()?;
         let of_core = async |core| {
             let port = first_port.checked_add(core)?;
-            describe(&format!("{host}:{port}"), 1).await?.layers()
+            ask_once(env, &format!("{host}:{port}"), &Request::Layers).await?.layers()
         };
         Some(join_all((0..node.cores).map(of_core)).await)
     };

@@ -6,30 +6,32 @@
 //!  | C0 AF | version | kind | length | id | body crc | head crc | body ...
 //! ```
 //!
-//! The client assigns an id to each [`Request`], and the [`Response`] repeats it. Responses may
-//! arrive in any order. A core recognizes a client by the first two bytes of the connection. See
-//! `docs/wire-format.md` for the layout of each body.
+//! The client numbers its [`Request`]s, and each [`Response`] repeats the id that carries the number.
+//! Responses may arrive in any order. A core recognizes a client by the first two bytes of the
+//! connection. See `docs/wire-format.md` for the layout of each body.
 
-mod batch;
+mod ids;
+mod request;
+mod response;
 mod sentences;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
-pub use self::batch::{AnyRequest, AnyResponse, RECEIVING_ID};
+pub use self::ids::Probe;
+pub use self::request::{Operation, Request};
+pub use self::response::Response;
 pub use self::sentences::{Detail, decode_refusal};
 use crate::call::batch::Buffer;
-use crate::limits::{
-    PAYLOAD_BYTES_MAX, RECEIVE_CHUNK_BYTES, REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX,
-};
-use crate::machine::layers::LayerMap;
+use crate::limits::RECEIVE_CHUNK_BYTES;
 use crate::transport::members::MemberList;
-use crate::transport::wire::body::{Problem, finish, get_u16, get_u32, get_u64};
-use crate::transport::wire::hello::{decode_text, encode_text};
+use crate::transport::wire::body::{Problem, get_u16, get_u32, get_u64};
 use crate::transport::wire::{HEADER_BYTES, members};
-use crate::{CoreId, LogIndex, NodeId, ShardId, Term};
+use crate::{CoreId, NodeId};
 
 pub(crate) const MAGIC: [u8; 2] = [0xC0, 0xAF];
 const VERSION: u8 = 1;
@@ -64,43 +66,6 @@ mod kind {
     pub(super) const RECORDS: u8 = 137;
 }
 
-/// A client request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Request {
-    /// With id 0, requests a [`Description`]. Clients repeat it as their heartbeat.
-    ///
-    /// With any other id, asks which state machine layers (such as sessions) the core's shards
-    /// have. See [`Response::layers`].
-    Describe,
-    /// Proposes a payload to a shard.
-    Propose(ShardId, Bytes),
-    /// A linearizable query to the leader of a shard.
-    Query(ShardId, Bytes),
-    /// A query to any replica, with a maximum staleness. `None` accepts any staleness.
-    QueryReplica(ShardId, Bytes, Option<Duration>),
-}
-
-/// A core's response to a client request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Response {
-    /// The response to [`Request::Describe`].
-    Description(Box<Description>),
-    /// The position of an applied proposal, and the reply of the state machine.
-    Committed(Term, LogIndex, Bytes),
-    /// The reply of the state machine to a query.
-    Answer(Bytes),
-    /// The request failed.
-    Failed {
-        /// The machine-readable cause.
-        cause: Cause,
-        /// The leader of the shard, if it is known to be another node. See also
-        /// [`Response::rejection`].
-        leader: Option<NodeId>,
-        /// A human-readable message.
-        text: String,
-    },
-}
-
 /// A description of a core and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
@@ -129,7 +94,8 @@ numbered! {
         NoSpace = 3,
         /// The proposal may or may not be applied.
         OutcomeUnknown = 4,
-        /// The request was executed, but the reply exceeds [`REMOTE_REPLY_BYTES_MAX`].
+        /// The request was executed, but the reply exceeds
+        /// [`REMOTE_REPLY_BYTES_MAX`](crate::limits::REMOTE_REPLY_BYTES_MAX).
         ReplyTooLarge = 5,
     }
 }
@@ -148,150 +114,6 @@ pub struct InvalidMessage(&'static str);
 impl From<Problem> for InvalidMessage {
     fn from(Problem(text): Problem) -> Self {
         Self(text)
-    }
-}
-
-impl Request {
-    /// Appends this request to `out`. Its payload must not exceed [`PAYLOAD_BYTES_MAX`].
-    pub fn encode(&self, id: u64, out: &mut BytesMut) {
-        put_message(id, out, |out| self.put_body(out));
-    }
-
-    /// Returns the payload of a proposal or a query.
-    pub fn payload_mut(&mut self) -> Option<&mut Bytes> {
-        match self {
-            Self::Describe => None,
-            Self::Propose(_, it) | Self::Query(_, it) | Self::QueryReplica(_, it, _) => Some(it),
-        }
-    }
-
-    /// Appends the body, and returns its kind.
-    fn put_body(&self, out: &mut BytesMut) -> u8 {
-        let (kind, shard, payload) = match self {
-            Self::Describe => return kind::DESCRIBE,
-            Self::Propose(shard, payload) => (kind::PROPOSE, shard, payload),
-            Self::Query(shard, payload) => (kind::QUERY, shard, payload),
-            Self::QueryReplica(shard, payload, staleness) => {
-                out.put_u64_le(staleness.map_or(u64::MAX, micros));
-                (kind::QUERY_REPLICA, shard, payload)
-            }
-        };
-        out.put_u32_le(shard.0);
-        out.put_slice(payload);
-        kind
-    }
-
-    /// Consumes the next request and its id from `received`. Returns `None` if the request is
-    /// incomplete.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`InvalidMessage`] if the bytes violate the protocol.
-    pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
-        let message = take_message(received, |_| PAYLOAD_BYTES_MAX)?;
-        message.map(|(id, kind, body)| Ok((id, Self::from_body(kind, body)?))).transpose()
-    }
-
-    fn from_body(kind: u8, mut body: Bytes) -> Result<Self, InvalidMessage> {
-        Ok(match kind {
-            kind::DESCRIBE => finish(&body).map(|()| Self::Describe)?,
-            kind::PROPOSE => Self::Propose(ShardId(get_u32(&mut body)?), body),
-            kind::QUERY => Self::Query(ShardId(get_u32(&mut body)?), body),
-            kind::QUERY_REPLICA => {
-                let micros = get_u64(&mut body)?;
-                let staleness = (micros != u64::MAX).then(|| Duration::from_micros(micros));
-                Self::QueryReplica(ShardId(get_u32(&mut body)?), body, staleness)
-            }
-            _ => return Err(InvalidMessage("unknown kind of request")),
-        })
-    }
-}
-
-impl Response {
-    /// Returns the reason if the state machine rejected the request, in which case retrying does
-    /// not help.
-    ///
-    /// Older clients close the connection on an unknown cause. A rejection is therefore sent as
-    /// `Overloaded` or `OutcomeUnknown`, which they handle safely, and is marked by setting
-    /// `leader` to the responding node. These two causes do not otherwise use `leader`.
-    #[must_use]
-    pub fn rejection(&self) -> Option<&str> {
-        match self {
-            Self::Failed {
-                cause: Cause::Overloaded | Cause::OutcomeUnknown,
-                leader: Some(_),
-                text,
-            } => Some(text),
-            _ => None,
-        }
-    }
-
-    /// Decodes the response to a [`Request::Describe`] whose id is not 0. Returns `None` for an
-    /// older node, which sends a [`Description`] instead.
-    #[must_use]
-    pub fn layers(&self) -> Option<LayerMap> {
-        let Self::Answer(map) = self else { return None };
-        LayerMap::decode(map)
-    }
-
-    /// Appends this response to `out`. Its reply must not exceed [`REMOTE_REPLY_BYTES_MAX`].
-    pub fn encode(&self, id: u64, out: &mut BytesMut) {
-        put_message(id, out, |out| match self {
-            Self::Description(description) => {
-                description.encode(out);
-                kind::DESCRIPTION
-            }
-            Self::Committed(term, index, reply) => {
-                out.put_u64_le(term.0);
-                out.put_u64_le(index.0);
-                out.put_slice(reply);
-                kind::COMMITTED
-            }
-            Self::Answer(reply) => {
-                out.put_slice(reply);
-                kind::ANSWER
-            }
-            Self::Failed { cause, leader, text } => {
-                out.put_u16_le(*cause as u16);
-                out.put_u64_le(leader.map_or(0, |leader| leader.0));
-                encode_text(text, REFUSAL_TEXT_BYTES_MAX, out);
-                kind::FAILED
-            }
-        });
-    }
-
-    /// Appends a [`Response::Answer`] without its `reply`, which the caller sends next.
-    pub(crate) fn encode_answer_start(reply: &[u8], id: u64, out: &mut BytesMut) {
-        put_start(id, out, |_| kind::ANSWER, reply);
-    }
-
-    /// Consumes the next response and its id from `received`. Returns `None` if the response is
-    /// incomplete.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`InvalidMessage`] if the bytes violate the protocol.
-    pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
-        let message = take_message(received, |_| REMOTE_REPLY_BYTES_MAX)?;
-        message.map(|(id, kind, body)| Ok((id, Self::from_body(kind, body)?))).transpose()
-    }
-
-    fn from_body(kind: u8, mut body: Bytes) -> Result<Self, InvalidMessage> {
-        Ok(match kind {
-            kind::DESCRIPTION => Self::Description(Box::new(Description::decode(body)?)),
-            kind::COMMITTED => {
-                Self::Committed(Term(get_u64(&mut body)?), LogIndex(get_u64(&mut body)?), body)
-            }
-            kind::ANSWER => Self::Answer(body),
-            kind::FAILED => {
-                let cause = Cause::take(&mut body)?;
-                let leader = Some(NodeId(get_u64(&mut body)?)).filter(|leader| leader.0 != 0);
-                let text = decode_text(&mut body, REFUSAL_TEXT_BYTES_MAX)?;
-                finish(&body)?;
-                Self::Failed { cause, leader, text }
-            }
-            _ => return Err(InvalidMessage("unknown kind of response")),
-        })
     }
 }
 
@@ -420,98 +242,4 @@ fn take_message(
     let body = Bytes::copy_from_slice(body);
     received.advance(HEADER_BYTES + length);
     Ok(Some((id, kind, body)))
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::transport::members::MemberRecord;
-
-    const HI: Bytes = Bytes::from_static(b"hi");
-
-    fn encoded(encode: impl FnOnce(&mut BytesMut)) -> BytesMut {
-        let mut out = BytesMut::new();
-        encode(&mut out);
-        out
-    }
-
-    #[test]
-    fn messages_match_the_golden_file_and_decode_again() {
-        let mut golden = include_str!("../../../testdata/wire/client-v1.txt").lines();
-        let mut compare = |bytes: &[u8]| {
-            let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-            assert_eq!(golden.next().unwrap().split_once(' ').unwrap().1, hex);
-        };
-        for request in [
-            Request::Describe,
-            Request::Propose(ShardId(3), HI),
-            Request::Query(ShardId(3), HI),
-            Request::QueryReplica(ShardId(3), HI, Some(Duration::from_millis(5))),
-            Request::QueryReplica(ShardId(3), HI, None),
-        ] {
-            let mut bytes = encoded(|out| request.encode(7, out));
-            compare(&bytes);
-            assert_eq!(Request::decode(&mut bytes), Ok(Some((7, request))));
-        }
-        let records = vec![MemberRecord::new(NodeId(2), ("a", 7001), ("b", 8001))];
-        let description = Description {
-            node: NodeId(2),
-            core: CoreId(1),
-            cores: 4,
-            shards: 16,
-            election_timeout: Duration::from_millis(500),
-            members: MemberList { identity: None, records },
-        };
-        for response in [
-            Response::Description(Box::new(description)),
-            Response::Committed(Term(5), LogIndex(9), HI),
-            Response::Answer(HI),
-            Response::Failed {
-                cause: Cause::Elsewhere,
-                leader: Some(NodeId(2)),
-                text: "hi".into(),
-            },
-        ] {
-            let mut bytes = encoded(|out| response.encode(7, out));
-            compare(&bytes);
-            assert_eq!(Response::decode(&mut bytes), Ok(Some((7, response))));
-        }
-    }
-
-    #[test]
-    fn prefixes_wait_and_flipped_bits_are_refused() {
-        let good = encoded(|out| Request::Propose(ShardId(3), HI).encode(7, out));
-        for length in 0..good.len() {
-            assert_eq!(Request::decode(&mut good[..length].into()), Ok(None));
-        }
-        for bit in 0..good.len() * 8 {
-            let mut bad = good.clone();
-            bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(Request::decode(&mut bad).is_err(), "bit {bit}");
-        }
-    }
-
-    #[test]
-    fn a_long_body_is_refused_by_its_header() {
-        let request = Request::Propose(ShardId(0), vec![0; 2 * PAYLOAD_BYTES_MAX].into());
-        let mut header = encoded(|out| request.encode(1, out)).split_to(HEADER_BYTES);
-        assert!(Request::decode(&mut header).is_err());
-    }
-
-    proptest! {
-        #[test]
-        fn any_body_is_refused_or_encodes_the_same(kind in 0_u8..6, body: Vec<u8>) {
-            let message = |kind| encoded(|out| put_message(1, out, |out| { out.put_slice(&body); kind }));
-            if let Ok(request) = Request::decode(&mut message(kind)) {
-                prop_assert_eq!(encoded(|out| request.unwrap().1.encode(1, out)), message(kind));
-            }
-            if let Ok(response) = Response::decode(&mut message(kind + 128)) {
-                prop_assert_eq!(encoded(|out| response.unwrap().1.encode(1, out)), message(kind + 128));
-            }
-        }
-    }
 }

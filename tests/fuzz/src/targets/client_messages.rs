@@ -4,10 +4,10 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use coracle_engine::limits::REMOTE_REPLY_BYTES_MAX;
 use coracle_engine::transport::wire::client::{
-    AnyRequest, AnyResponse, Cause, Description, InvalidMessage, Request, Response,
+    Cause, Description, InvalidMessage, Probe, Request, Response,
 };
 use coracle_engine::{Batch, CommittedBatch, CoreId, LogIndex, NodeId, Replies, ShardId, Term};
 
@@ -27,9 +27,10 @@ pub(super) const TARGET: Target = Target {
     },
 };
 
-/// The kind of [`AnyResponse::Records`], which has no checksum of its body and is decoded as an answer.
+/// The kind of [`Response::Records`], which has no checksum of its body and is decoded as an answer.
 const RECORDS: u8 = 137;
 const KIND_OFFSET: usize = 3;
+const ID_OFFSET: usize = 8;
 
 fn mend(data: &mut [u8]) {
     frames::mend_with_length_at(4, data);
@@ -71,35 +72,37 @@ fn check<T: Debug + PartialEq>(data: &[u8], decode: Decode<T>, encode: fn(&T, u6
         "splitting the input does not change the result"
     );
     let mut encoded = BytesMut::new();
-    for (id, message) in &whole.0 {
+    for (_, message) in &whole.0 {
         if data.get(encoded.len() + KIND_OFFSET) == Some(&RECORDS) {
             break;
         }
-        encode(message, *id, &mut encoded);
+        // A response is decoded with only a part of its id.
+        let id = (&data[encoded.len() + ID_OFFSET..]).get_u64_le();
+        encode(message, id, &mut encoded);
     }
     assert!(data.starts_with(&encoded), "every message can be written in one way only");
 }
 
 fn run(data: &[u8]) {
-    check(data, AnyRequest::decode, AnyRequest::encode);
-    check(data, AnyResponse::decode, AnyResponse::encode);
+    check(data, Request::decode, Request::encode);
+    check(data, Response::decode, Response::encode);
 }
 
-fn requests() -> Vec<(&'static str, AnyRequest)> {
+fn requests() -> Vec<(&'static str, Request)> {
     let (shard, payload) = (ShardId(3), || Bytes::from_static(b"hello"));
     let batch = ["one", "", "three"].into_iter().collect::<Batch>().with_replies(Replies::Last);
     let staleness = Some(Duration::from_millis(5));
     vec![
-        ("describe", AnyRequest::Basic(Request::Describe)),
-        ("is-upgraded", AnyRequest::IsUpgraded),
-        ("propose", AnyRequest::Basic(Request::Propose(shard, payload()))),
-        ("query", AnyRequest::Basic(Request::Query(shard, payload()))),
-        ("query-replica", AnyRequest::Basic(Request::QueryReplica(shard, payload(), staleness))),
-        ("batch", AnyRequest::Batch(shard, batch.seal().expect("it is small"))),
+        ("describe", Request::Layers),
+        ("is-upgraded", Request::Probe(Probe::IsUpgraded)),
+        ("propose", Request::Propose(shard, payload())),
+        ("query", Request::Query(shard, payload())),
+        ("query-replica", Request::QueryReplica(shard, payload(), staleness)),
+        ("batch", Request::Batch(shard, batch.seal().expect("it is small"))),
     ]
 }
 
-fn responses() -> Vec<(&'static str, AnyResponse)> {
+fn responses() -> Vec<(&'static str, Response)> {
     let (term, index, text) = (Term(7), LogIndex(11), || "why".to_owned());
     let description = Description {
         node: NodeId(3),
@@ -115,21 +118,21 @@ fn responses() -> Vec<(&'static str, AnyResponse)> {
     let command = [&5_u32.to_le_bytes()[..], &index.0.to_le_bytes(), b"hello"].concat();
     let record = [&crc32fast::hash(&command).to_le_bytes()[..], &command].concat();
     vec![
-        ("records", AnyResponse::Records(record.repeat(2).into())),
-        ("description", AnyResponse::Basic(Response::Description(Box::new(description)))),
-        ("committed", AnyResponse::Basic(Response::Committed(term, index, "reply".into()))),
-        ("answer", AnyResponse::Basic(Response::Answer("reply".into()))),
-        ("failed", AnyResponse::Basic(failed)),
-        ("batch-committed", AnyResponse::Committed(applied.clone())),
-        ("batch-interrupted", AnyResponse::Interrupted(applied, Cause::OutcomeUnknown, text())),
-        ("batch-dropped", AnyResponse::Dropped(1, text())),
+        ("records", Response::Records(record.repeat(2).into())),
+        ("description", Response::Description(Box::new(description))),
+        ("committed", Response::Committed(term, index, "reply".into())),
+        ("answer", Response::Answer("reply".into())),
+        ("failed", failed),
+        ("batch-committed", Response::BatchCommitted(applied.clone())),
+        ("batch-interrupted", Response::BatchInterrupted(applied, Cause::OutcomeUnknown, text())),
+        ("batch-dropped", Response::BatchDropped(1, text())),
     ]
 }
 
 fn seeds() -> Vec<Seed> {
     let (mut seeds, mut out) = (Vec::new(), BytesMut::new());
     for (name, request) in requests() {
-        request.encode(request.id(7), &mut out);
+        request.encode(7, &mut out);
         seeds.push(Seed::new(name, out.split()));
     }
     for (name, response) in responses() {

@@ -109,9 +109,7 @@ pub enum Entry {
         payload: Bytes,
     },
     /// Like `Request`, but exempt from the session's limit on cached replies if `request` equals
-    /// `first`, so the client's oldest request can always make progress. Nodes of version 0.1 with
-    /// peer protocol 5 reject this entry as malformed, so it must not be proposed while the cluster
-    /// has such a node.
+    /// `first`, so the client's oldest request can always make progress.
     RequestInTurn {
         /// The session.
         session: SessionId,

@@ -24,8 +24,7 @@ use crate::{Payloads, Replies, SealedBatch};
 /// accepts these in addition to [`Entry`](super::Entry).
 ///
 /// An entry that would leave a gap gets the reply [`WindowFull`](super::SessionReply::WindowFull).
-/// Nodes with a peer protocol older than 7 reject these entries, so all nodes must be upgraded
-/// before one is proposed. Owned sessions do not accept them.
+/// Owned sessions do not accept them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OrderedEntry {
@@ -40,7 +39,7 @@ pub enum OrderedEntry {
         payload: Bytes,
     },
     /// A request whose predecessor must be applied or acknowledged. Its reply is cached like that
-    /// of any other request.
+    /// of any other request. Only clients of Coracle 0.4 and earlier propose it.
     Request {
         /// The session.
         session: SessionId,
@@ -51,8 +50,7 @@ pub enum OrderedEntry {
         /// The payload for the state machine.
         payload: Bytes,
     },
-    /// Like `Request`, with a window of [`SESSION_CALLS_MAX`](crate::limits::SESSION_CALLS_MAX). All
-    /// nodes must have peer protocol 8.
+    /// Like `Request`, with a window of [`SESSION_CALLS_MAX`](crate::limits::SESSION_CALLS_MAX).
     #[non_exhaustive]
     Call {
         /// The session.

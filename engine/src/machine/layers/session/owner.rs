@@ -44,8 +44,7 @@ impl Entry {
     /// Encodes an entry that opens, uses or closes `session` on behalf of `owner`. If `session` is
     /// not an [owned](SessionId::owned) id, this is the same as [`Entry::encode`].
     ///
-    /// Nodes with a peer protocol older than 7 reject these entries, so all nodes must be upgraded
-    /// before an owned session is opened. Propose the entry that opens it only once.
+    /// Propose the entry that opens an owned session only once.
     #[must_use]
     pub fn encode_as(&self, owner: Owner, session: SessionId) -> Bytes {
         let mut out = BytesMut::new();

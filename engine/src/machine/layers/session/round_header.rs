@@ -6,7 +6,7 @@ use crate::machine::layers::session::codec::{ROUND_BYTE, ROUND_CALL_BYTE, ROUND_
 use crate::machine::layers::session::{RequestId, SessionId};
 use crate::machine::layers::varint;
 
-/// The header that the entries of a round share. All nodes must have peer protocol 8.
+/// The header that the entries of a round share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RoundHeader {
