@@ -47,8 +47,6 @@ pub struct Nodes {
 pub enum Setback {
     /// Another node or a later attempt may succeed.
     Passing(String),
-    /// The node's release has no backup service.
-    OldRelease,
     /// The operation cannot continue.
     Final(BackupError),
 }
@@ -58,9 +56,6 @@ impl Setback {
     pub(super) fn reason(self, node: u64) -> Result<String, BackupError> {
         match self {
             Self::Passing(reason) => Ok(format!("node {node}: {reason}")),
-            Self::OldRelease => {
-                Ok(format!("node {node} runs an older release: upgrade or drain it"))
-            }
             Self::Final(error) => Err(error),
         }
     }
@@ -150,8 +145,6 @@ impl Connection {
         let reply: Value = serde_json::from_slice(&line).map_err(io::Error::from)?;
         let Some(message) = reply["error"]["message"].as_str() else { return Ok(()) };
         Err(match reply["error"]["kind"] == "invalid" {
-            // Released nodes have no other way to say so.
-            true if message.starts_with("this is no request") => Setback::OldRelease,
             true => BackupError::Denied(message.to_owned()).into(),
             false => Setback::Passing(message.to_owned()),
         })
@@ -165,14 +158,17 @@ impl Connection {
             let mut byte = [0];
             self.stream.read_exact(&mut byte)?;
             buffer.extend_from_slice(&byte);
-            return match Response::decode(&mut buffer).map_err(io::Error::other)? {
-                None => continue,
-                Some((_, Response::ServesBackups)) => Ok(()),
-                Some((_, it)) if it.rejection().is_some() => {
-                    Err(BackupError::Denied(it.rejection().unwrap_or_default().to_owned()).into())
-                }
-                Some((0, _)) => Err(Setback::Passing("it has too many clients".to_owned())),
-                Some(_) => Err(Setback::OldRelease),
+            let Some((_, response)) = Response::decode(&mut buffer).map_err(io::Error::other)?
+            else {
+                continue;
+            };
+            if let Some(reason) = response.rejection() {
+                return Err(BackupError::Denied(reason.to_owned()).into());
+            }
+            return match response {
+                Response::ServesBackups => Ok(()),
+                Response::Failed { text, .. } => Err(Setback::Passing(text)),
+                _ => Err(malformed().into()),
             };
         }
     }

@@ -37,11 +37,6 @@ pub trait Sink {
 
     /// Handles a step.
     fn accept(&mut self, shard: u32, event: Event<'_>) -> Result<(), Setback>;
-
-    /// Copies `shard` from the node with this id and address, which has no backup service.
-    fn copy_from_old_release(&mut self, _node: (u64, &str), _shard: u32) -> Result<(), Setback> {
-        Err(Setback::OldRelease)
-    }
 }
 
 /// One thread's connections to the nodes.
@@ -86,40 +81,33 @@ impl<'a> Fetcher<'a> {
         }
     }
 
-    /// Returns whether the cluster is a Redis server, or `None` if its release is too old to say.
+    /// Returns true if the cluster is a Redis server.
     #[cfg(feature = "internals")]
-    pub fn is_redis_server(&mut self) -> Result<Option<bool>, BackupError> {
-        Ok(self.describe()?.map(|(_, description)| description.is_redis_server))
-    }
-
-    /// Like [`Self::describe`], for a cluster that must have the backup service.
-    pub(super) fn require_service(&mut self) -> Result<(u64, Description), BackupError> {
-        let old = "the nodes run a release without online backups: upgrade them first";
-        self.describe()?.ok_or_else(|| BackupError::Refused(old.to_owned()))
+    pub fn is_redis_server(&mut self) -> Result<bool, BackupError> {
+        Ok(self.describe()?.1.is_redis_server)
     }
 
     fn connect(&mut self, node: u64) -> Result<(Connection, Description), Setback> {
         self.nodes.connect(node).inspect(|(_, it)| self.has_met_senders |= it.has_senders)
     }
 
-    /// Returns a node and its description. Returns `None` if only older releases respond.
-    fn describe(&mut self) -> Result<Option<(u64, Description)>, BackupError> {
+    /// Returns a node and its description.
+    pub(super) fn describe(&mut self) -> Result<(u64, Description), BackupError> {
         self.deadline = None;
         loop {
-            let (mut found, mut has_old, mut denial) = (None, false, None);
+            let (mut found, mut denial) = (None, None);
             for node in self.order() {
                 match self.connect(node) {
                     Ok((_, it)) if it.has_catalog || it.is_redis_server => {
-                        return Ok(Some((node, it)));
+                        return Ok((node, it));
                     }
                     // Another node may have kinds that this one lacks.
                     Ok((_, description)) => found = Some((node, description)),
-                    Err(Setback::OldRelease) => has_old = true,
                     Err(Setback::Final(error @ BackupError::Denied(_))) => denial = Some(error),
                     Err(setback) => self.note(node, setback)?,
                 }
             }
-            if found.is_some() || has_old {
+            if let Some(found) = found {
                 return Ok(found);
             }
             denial.map_or(Ok(()), Err)?;
@@ -242,16 +230,9 @@ impl<'a> Fetcher<'a> {
         left: &mut BTreeSet<u32>,
         sink: &mut impl Sink,
     ) -> Result<(), Setback> {
-        let open = self.connections.remove(&node);
-        let mut connection = match open.map_or_else(|| Ok(self.connect(node)?.0), Ok) {
-            Err(Setback::OldRelease) => {
-                while let Some(&shard) = left.last() {
-                    sink.copy_from_old_release((node, &self.nodes.addresses[&node]), shard)?;
-                    left.remove(&shard);
-                }
-                return Ok(());
-            }
-            connected => connected?,
+        let mut connection = match self.connections.remove(&node) {
+            Some(open) => open,
+            None => self.connect(node)?.0,
         };
         let mut unasked = left.clone();
         while !unasked.is_empty() {

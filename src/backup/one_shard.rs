@@ -43,7 +43,7 @@ pub fn restore_shard(
     repository.verify(std::slice::from_ref(state), &Meter::new(&Backups::new("")))?;
 
     let mut fetcher = Fetcher::new(nodes, meter);
-    let (contact, target) = fetcher.require_service()?;
+    let (contact, target) = fetcher.describe()?;
     if backup.manifest.cluster.protocol > target.cluster.protocol {
         let advice =
             "the backup is from a newer release than some nodes run: finish the upgrade first";
@@ -170,10 +170,5 @@ fn is_done(
 }
 
 fn failed(node: u64, setback: impl Into<Setback>) -> BackupError {
-    match setback.into() {
-        Setback::OldRelease => {
-            BackupError::Refused(format!("node {node} runs an older release: upgrade it first"))
-        }
-        other => other.reason(node).map_or_else(|error| error, BackupError::Unavailable),
-    }
+    setback.into().reason(node).map_or_else(|error| error, BackupError::Unavailable)
 }

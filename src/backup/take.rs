@@ -74,7 +74,7 @@ fn attempt(
 ) -> Result<Option<BackupInfo>, BackupError> {
     let began_unix_ms = unix_ms();
     let mut fetcher = Fetcher::new(nodes, meter);
-    let (_, description) = fetcher.require_service()?;
+    let (_, description) = fetcher.describe()?;
     if description.is_redis_server {
         let advice = "the Redis server has a backup format of its own: use coraclectl backup";
         return Err(BackupError::Refused(advice.to_owned()));
@@ -111,7 +111,7 @@ fn attempt(
 
     // An upgrade may have finished meanwhile.
     if cluster.protocol < Some(Cluster::PROTOCOL_RULES) || !is_cut {
-        let described = Fetcher::new(nodes, meter).require_service()?.1;
+        let described = Fetcher::new(nodes, meter).describe()?.1;
         cluster.protocol = cluster.protocol.max(described.cluster.protocol);
         history.has_senders |= described.has_senders;
     }

@@ -1,6 +1,6 @@
 //! [`NodeHandle`] gives access to a node from any thread and any runtime.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
@@ -449,12 +449,6 @@ impl NodeHandle {
 
     pub(crate) fn cores(&self) -> &[RemoteCore] {
         &self.0.cores
-    }
-
-    /// Returns the directory that holds the log and snapshots of `shard`, which must exist.
-    pub(crate) fn dir_of(&self, shard: ShardId) -> &Path {
-        let dirs = &self.0.core_dirs;
-        &dirs[usize::from(CoreId::hosting(shard, self.0.shards, dirs.len() as u16).0)]
     }
 
     pub(super) fn vitals(&self) -> &Vitals {

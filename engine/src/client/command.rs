@@ -24,7 +24,6 @@ use crate::directory::Update;
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use crate::machine::digests::Verification;
 use crate::raft::membership::{NodeSet, Reconfiguration};
-use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::transport::wire::Stages;
 use crate::{
@@ -135,8 +134,6 @@ pub(crate) enum Command {
     Snapshot { shard: ShardId, answer: oneshot::Sender<Result<LogIndex, AdminError>> },
     /// Sends the shard's current or a later state.
     Copy { shard: ShardId, parts: mpsc::Sender<Part> },
-    /// Reports that the files of a snapshot are damaged.
-    SnapshotDamaged(SnapshotId),
     /// Transfers leadership to node `to`, or to any node if `None`, and returns the new leader.
     Transfer { shard: ShardId, to: Option<NodeId>, answer: TransferAnswer },
     // Commands for the whole core.
@@ -233,7 +230,6 @@ impl Command {
             | Self::Metrics { .. }
             | Self::Trace { .. }
             | Self::Copy { .. }
-            | Self::SnapshotDamaged(_)
             | Self::CheckMachines
             | Self::Label { .. }
             | Self::Members(_)

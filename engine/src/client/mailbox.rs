@@ -35,7 +35,6 @@ use crate::limits::{Limits, MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
 use crate::machine::digests::Verification;
 use crate::placement::{Change, Settings, Status};
 use crate::raft::membership::Reconfiguration;
-use crate::snapshot::SnapshotId;
 use crate::task::origin::Origin;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::transport::wire::Stages;
@@ -292,12 +291,6 @@ impl RemoteCore {
     /// Like [`CoreHandle::verify`](crate::core::CoreHandle::verify).
     pub fn verify(&self, shard: ShardId, timeout: Duration) -> Pending<Verification, AdminError> {
         self.call(AdminError::ShuttingDown, |answer| Command::Verify { shard, timeout, answer })
-    }
-
-    /// Reports that the files of a snapshot are damaged, so that the core replaces it with a new
-    /// one. The report is dropped if the mailbox is full.
-    pub fn report_damaged_snapshot(&self, id: SnapshotId) {
-        drop(self.0.post(Command::SnapshotDamaged(id)));
     }
 
     /// Like [`CoreHandle::transfer_leadership`](crate::core::CoreHandle::transfer_leadership).

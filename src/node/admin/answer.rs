@@ -10,7 +10,6 @@ use coracle_engine::raft::{self, FollowerStatus, ReconfigureRefusal, TransferRef
 use coracle_engine::{AdminError, NodeId, ShardId, join_all};
 
 use super::AdminOptions;
-use super::copy::SnapshotCopy;
 use super::limits::{CHANGES_MAX, WAIT_DEFAULT, WAIT_MAX};
 use super::protocol::{
     Answer, CoreInfo, Envelope, Failure, FailureKind, FollowerInfo, FollowerState, MemberChange,
@@ -30,23 +29,21 @@ pub(super) struct Administered {
 }
 
 impl Administered {
-    /// Executes a request and waits a bounded time for the outcome. Stores any data to send after
-    /// the reply in `follows`.
-    pub(super) fn answer(&self, envelope: Envelope, follows: &mut Option<SnapshotCopy>) -> Reply {
-        let result = self.admit(&envelope);
-        let result =
-            result.and_then(|deadline| self.carry_out(envelope.request, deadline, follows));
+    /// Executes a request and waits a bounded time for the outcome.
+    pub(super) fn answer(&self, envelope: Envelope) -> Reply {
+        let admitted = self.admit(&envelope);
+        let result = admitted.and_then(|deadline| self.carry_out(envelope.request, deadline));
         result.map_or_else(Reply::Error, Reply::Ok)
     }
 
     /// Checks that a request is meant for this node, and returns its deadline.
-    pub(super) fn admit(&self, envelope: &Envelope) -> Result<Instant, Failure> {
+    fn admit(&self, envelope: &Envelope) -> Result<Instant, Failure> {
         let wait = envelope.wait_ms.map_or(WAIT_DEFAULT, Duration::from_millis).min(WAIT_MAX);
         let deadline = Instant::now() + wait;
         self.check_recipient(envelope, deadline).map(|()| deadline)
     }
 
-    pub(super) fn undrain(&self, deadline: Instant) -> Result<(), Failure> {
+    fn undrain(&self, deadline: Instant) -> Result<(), Failure> {
         match within(deadline, self.handle.undrain())? {
             true => Ok(()),
             false => Err(not_yet(
@@ -84,18 +81,18 @@ impl Administered {
         Ok(())
     }
 
-    fn carry_out(
-        &self,
-        request: Request,
-        deadline: Instant,
-        follows: &mut Option<SnapshotCopy>,
-    ) -> Result<Answer, Failure> {
+    fn carry_out(&self, request: Request, deadline: Instant) -> Result<Answer, Failure> {
         let at_most =
             |ms| Duration::from_millis(ms).min(deadline.saturating_duration_since(Instant::now()));
+        let measure = |ms, detail| monitor::measure(&self.handle, at_most(ms), detail, deadline);
         match request {
             Request::Status => Ok(Answer::Status(Box::new(self.status(deadline)?))),
             Request::Members => Ok(Answer::Members(self.members(deadline)?)),
             Request::Shards => Ok(Answer::Shards(self.replicas(None, deadline)?)),
+            Request::Replicas(others) => {
+                let ids = Vec::from_iter((0..self.handle.shards()).chain(others).map(ShardId));
+                Ok(Answer::Replicas(self.replicas(Some(&ids), deadline)?))
+            }
             Request::Reconfigure { shard, changes } => self.reconfigure(shard, &changes, deadline),
             Request::Transfer { shard, to } => {
                 let done = self.handle.transfer_leadership(ShardId(shard), to.map(NodeId));
@@ -114,6 +111,7 @@ impl Administered {
                 let kept = reports.iter().flat_map(|report| &report.kept);
                 Ok(Answer::Drained { handed_over, kept: kept.map(|shard| shard.0).collect() })
             }
+            Request::Undrain {} => self.undrain(deadline).map(Answer::Undrain),
             Request::Snapshot { shard } => {
                 let taken = within(deadline, self.handle.snapshot(ShardId(shard)))?;
                 let index = taken.map_err(|error| self.failure(&error, deadline))?;
@@ -128,15 +126,18 @@ impl Administered {
                 self.add_member(&member, deadline)
             }
             Request::RemoveMember { id } => self.remove_member(NodeId(id), deadline),
-            Request::Copy { shard } => {
-                Ok(follows.insert(self.copy(ShardId(shard), deadline)?).answer())
+            Request::Balancer(request) => {
+                Ok(Answer::Balancer(Box::new(self.balance(&request, deadline)?)))
             }
-            Request::Overview { ms } => Ok(Answer::Overview(monitor::measure(
-                &self.handle,
-                at_most(ms),
-                monitor::Detail::Full,
-                deadline,
-            ))),
+            Request::Catalog(request) => self.use_catalog(request, deadline).map(Answer::Catalog),
+            Request::Verify(shards) => self.verify(&shards, deadline).map(Answer::Verify),
+            Request::Versions {} => self.versions(deadline).map(Answer::Versions),
+            Request::Exclude { shards, version } => {
+                self.exclude(shards, version, deadline).map(Answer::Exclude)
+            }
+            Request::Backup {} => Ok(Answer::Backup(())),
+            Request::Overview { ms } => Ok(Answer::Overview(measure(ms, monitor::Detail::Full))),
+            Request::Summary { ms } => Ok(Answer::Summary(measure(ms, monitor::Detail::Summary))),
             Request::Trace { ms, min_us } => self.trace(at_most(ms), Duration::from_micros(min_us)),
         }
     }
@@ -151,7 +152,7 @@ impl Administered {
         Ok(within(deadline, join_all(each))?.into_iter().flatten().collect())
     }
 
-    pub(super) fn replicas(
+    fn replicas(
         &self,
         only: Option<&[ShardId]>,
         deadline: Instant,
@@ -161,12 +162,6 @@ impl Administered {
             all.extend(status.shards.iter().map(|shard| replica_info(status.core.0, shard)));
         }
         Ok(all)
-    }
-
-    pub(super) fn summary(&self, ms: u64, deadline: Instant) -> serde_json::Value {
-        let time =
-            Duration::from_millis(ms).min(deadline.saturating_duration_since(Instant::now()));
-        monitor::measure(&self.handle, time, monitor::Detail::Summary, deadline)
     }
 
     fn status(&self, deadline: Instant) -> Result<NodeStatus, Failure> {

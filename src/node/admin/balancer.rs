@@ -1,5 +1,4 @@
-//! The admin request for the [balancer](crate::placement). It is separate from
-//! [`Request`](super::protocol::Request), which cannot gain a variant.
+//! The admin request for the [balancer](crate::placement).
 //!
 //! ```text
 //! {"protocol":1,"request":{"balancer":{"enabled":true,"replicas":3}}}

@@ -1,5 +1,4 @@
-//! The admin request for the shards that are [created at run time](crate::shards). It is separate
-//! from [`Request`](super::protocol::Request), which cannot gain a variant.
+//! The admin request for the shards that are [created at run time](crate::shards).
 //!
 //! ```text
 //! {"protocol":1,"request":{"catalog":{"create":{"name":"orders","kind":"topic"}}}}

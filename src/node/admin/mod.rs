@@ -13,7 +13,6 @@
 mod answer;
 pub mod balancer;
 pub mod catalog;
-mod copy;
 pub mod limits;
 mod members;
 pub mod protocol;
@@ -26,9 +25,6 @@ pub mod verify;
 use std::fmt;
 use std::sync::Arc;
 
-#[cfg(feature = "internals")]
-#[doc(hidden)]
-pub use server::parse_request;
 pub(crate) use server::start;
 pub use settings::SETTINGS;
 

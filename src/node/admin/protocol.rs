@@ -19,6 +19,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::balancer::{BalancerInfo, BalancerRequest};
+use super::catalog::{CatalogRequest, NamedShard};
+use super::verify::Comparison;
 use crate::io::credentials::Secret;
 
 /// The protocol version. Requests with any other version are rejected.
@@ -34,8 +37,7 @@ pub struct Envelope {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
     /// UUID of the intended cluster ([`NodeStatus::cluster_uuid`]). Nodes of other clusters reject
-    /// the request, even if the name matches. A node whose status has no UUID does not recognize
-    /// this field.
+    /// the request, even if the name matches.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_uuid: Option<String>,
     /// ID of the intended node. Other nodes reject the request.
@@ -77,6 +79,8 @@ pub enum Request {
     Members,
     /// Lists the node's replicas as [`ReplicaInfo`].
     Shards,
+    /// Like [`Request::Shards`], for the fixed shards and these others.
+    Replicas(Vec<u32>),
     /// Atomically changes the membership of a shard that the node leads.
     Reconfigure {
         /// The shard.
@@ -93,8 +97,10 @@ pub enum Request {
         to: Option<u64>,
     },
     /// Transfers leadership of all shards away from the node, which then declines to lead until it
-    /// restarts or gets the request `{"undrain":{}}`.
+    /// restarts or gets [`Request::Undrain`].
     Drain,
+    /// Lets a drained node lead again.
+    Undrain {},
     /// Takes a snapshot of the node's replica of a shard.
     Snapshot {
         /// The shard.
@@ -119,13 +125,30 @@ pub enum Request {
         /// The member's node ID.
         id: u64,
     },
-    /// Takes a snapshot of a shard that the node leads and sends it with [`Answer::Copy`].
-    Copy {
-        /// The shard.
-        shard: u32,
+    /// Changes the settings of the balancer, or asks for its plan.
+    Balancer(BalancerRequest),
+    /// Finds, creates or deletes shards by name.
+    Catalog(CatalogRequest),
+    /// Compares the replicas of these shards.
+    Verify(Vec<u32>),
+    /// Lists the node's running replicas with the newest versions of their machines.
+    Versions {},
+    /// Sets the machine version whose switch does not wait for some shards.
+    Exclude {
+        /// The shards.
+        shards: Vec<u32>,
+        /// The version. `None` makes a switch wait for them again.
+        version: Option<u32>,
     },
+    /// Switches the connection to the protocol of backups.
+    Backup {},
     /// Samples metrics over an interval and returns [`Answer::Overview`].
     Overview {
+        /// Length of the interval in milliseconds, capped at the envelope's wait time.
+        ms: u64,
+    },
+    /// Like [`Request::Overview`], with a limited list of shards.
+    Summary {
         /// Length of the interval in milliseconds, capped at the envelope's wait time.
         ms: u64,
     },
@@ -170,6 +193,8 @@ pub enum Answer {
     Members(Vec<MemberInfo>),
     /// Response to [`Request::Shards`].
     Shards(Vec<ReplicaInfo>),
+    /// Response to [`Request::Replicas`].
+    Replicas(Vec<ReplicaInfo>),
     /// Response to [`Request::Reconfigure`]: the log entry that made the change.
     Reconfigured {
         /// The entry's term.
@@ -189,6 +214,8 @@ pub enum Answer {
         /// Shards that the node still leads because no other node could take over in time.
         kept: Vec<u32>,
     },
+    /// Response to [`Request::Undrain`].
+    Undrain(()),
     /// Response to [`Request::Snapshot`].
     Snapshot {
         /// Index of the last entry in the snapshot.
@@ -198,15 +225,22 @@ pub enum Answer {
     Settings(BTreeMap<String, String>),
     /// The request succeeded and returns no data.
     Done,
-    /// Response to [`Request::Copy`]. The raw chunk bytes follow the reply line.
-    Copy {
-        /// Index of the last entry in the snapshot.
-        index: u64,
-        /// The length and the CRC-32 of each chunk.
-        chunks: Vec<(u32, u32)>,
-    },
+    /// Response to [`Request::Balancer`].
+    Balancer(Box<BalancerInfo>),
+    /// Response to [`Request::Catalog`]: the shards that were found, created or deleted.
+    Catalog(Vec<NamedShard>),
+    /// Response to [`Request::Verify`].
+    Verify(Vec<Comparison>),
+    /// Response to [`Request::Versions`]: pairs of a shard and a version.
+    Versions(Vec<(u32, u32)>),
+    /// Response to [`Request::Exclude`].
+    Exclude(()),
+    /// Response to [`Request::Backup`]. It is the last line on its connection.
+    Backup(()),
     /// The data shown on the live page, with a single history sample.
     Overview(serde_json::Value),
+    /// Response to [`Request::Summary`].
+    Summary(serde_json::Value),
     /// Response to [`Request::Trace`].
     Trace {
         /// The spans of all cores.

@@ -17,17 +17,11 @@ use std::time::Instant;
 use bytes::{Bytes, BytesMut};
 use coracle_engine::backup::Channel;
 use futures_util::future::LocalBoxFuture;
-use serde::Deserialize;
-use serde::Serialize;
-use serde_json::{Value, json};
 
 use super::AdminOptions;
 use super::answer::Administered;
-use super::balancer::BalancerRequest;
-use super::catalog::CatalogRequest;
-use super::limits::{CONNECTIONS_MAX, IDLE_MAX, LOGIN_MAX, REQUEST_BYTES_MAX, WAIT_MAX, WRITE_MAX};
-use super::protocol::{Envelope, Failure, FailureKind, Reply, Request};
-use crate::ShardId;
+use super::limits::{CONNECTIONS_MAX, IDLE_MAX, LOGIN_MAX, REQUEST_BYTES_MAX, WAIT_MAX};
+use super::protocol::{Answer, Envelope, Failure, FailureKind, Reply};
 use crate::io::acceptor::{Acceptor, Timed, receive};
 use crate::io::refusals::Refusals;
 use crate::io::tls::{HANDSHAKE, Stream};
@@ -95,8 +89,8 @@ fn serve(
                 )));
             }
         };
-        let (envelope, extension) = match parse(&line) {
-            Ok(request) => request,
+        let envelope: Envelope = match serde_json::from_slice(&line) {
+            Ok(envelope) => envelope,
             Err(error) => {
                 return connection.reply(&Reply::Error(Failure::malformed(error)));
             }
@@ -113,104 +107,18 @@ fn serve(
             }
             _ => is_admitted = true,
         }
-        let mut follows = None;
-        let reply = match extension {
-            None => node.answer(envelope, &mut follows),
-            Some(request) => {
-                let is_backup = matches!(request, Extension::Backup {});
-                let answer = node.admit(&envelope).and_then(|end| match request {
-                    Extension::Balancer(it) => Ok(json!({"balancer": node.balance(&it, end)?})),
-                    Extension::Catalog(it) => Ok(json!({"catalog": node.use_catalog(it, end)?})),
-                    Extension::Verify(it) => Ok(json!({"verify": node.verify(&it, end)?})),
-                    Extension::Summary { ms } => {
-                        Ok(Value::from_iter([("summary", node.summary(ms, end))]))
-                    }
-                    Extension::Replicas(ids) => {
-                        let ids = Vec::from_iter((0..node.handle.shards()).chain(ids).map(ShardId));
-                        Ok(json!({"replicas": node.replicas(Some(&ids), end)?}))
-                    }
-                    Extension::Versions {} => Ok(json!({"versions": node.versions(end)?})),
-                    Extension::Exclude { shards, version } => {
-                        node.exclude(shards, version, end).map(|()| json!({"exclude": null}))
-                    }
-                    Extension::Backup {} => Ok(json!({"backup": null})),
-                    Extension::Undrain {} => node.undrain(end).map(|()| json!({"undrain": null})),
-                });
-                match answer {
-                    Err(failure) => Reply::Error(failure),
-                    Ok(answer) => {
-                        connection.reply(&Value::from_iter([("ok", answer)]))?;
-                        if is_backup {
-                            // The client may have a rate limit, or write to a slow pipe.
-                            connection.stream.socket().stream.set_write_timeout(Some(WAIT_MAX))?;
-                            return wait(backup::serve(&node.handle, connection, |_| Ok(())));
-                        }
-                        continue;
-                    }
-                }
-            }
-        };
+        let reply = node.answer(envelope);
         connection.reply(&reply)?;
-        if let Some(copy) = follows {
-            // The client may pass the copy on to a slow pipe.
-            connection.stream.socket().stream.set_write_timeout(Some(WAIT_MAX))?;
-            copy.send(&mut connection.stream)?;
-            connection.stream.socket().stream.set_write_timeout(Some(WRITE_MAX))?;
-        }
-        if matches!(&reply, Reply::Error(failure) if failure.kind == FailureKind::Invalid) {
-            return Ok(());
+        match reply {
+            Reply::Ok(Answer::Backup(())) => {
+                // The client may have a rate limit, or write to a slow pipe.
+                connection.stream.socket().stream.set_write_timeout(Some(WAIT_MAX))?;
+                return wait(backup::serve(&node.handle, connection, |_| Ok(())));
+            }
+            Reply::Error(Failure { kind: FailureKind::Invalid, .. }) => return Ok(()),
+            _ => {}
         }
     }
-}
-
-/// A request that is not a variant of [`Request`].
-#[derive(Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Extension {
-    Balancer(BalancerRequest),
-    Catalog(CatalogRequest),
-    Verify(Vec<u32>),
-    Undrain {},
-    Versions {},
-    Exclude {
-        shards: Vec<u32>,
-        version: Option<u32>,
-    },
-    /// Switches the connection to the protocol of backups.
-    Backup {},
-    /// Like [`Request::Overview`], with a limited list of shards.
-    Summary {
-        ms: u64,
-    },
-    /// Like [`Request::Shards`], for the fixed shards and these others.
-    Replicas(Vec<u32>),
-}
-
-/// Parses a request. An extension is returned beside an envelope whose own request is a placeholder.
-fn parse(line: &[u8]) -> serde_json::Result<(Envelope, Option<Extension>)> {
-    let error = match serde_json::from_slice(line) {
-        Ok(envelope) => return Ok((envelope, None)),
-        Err(error) => error,
-    };
-    let Ok(mut document) = serde_json::from_slice::<Value>(line) else { return Err(error) };
-    let is_extension = |it: &&mut Value| {
-        [
-            "balancer", "catalog", "verify", "undrain", "summary", "replicas", "backup",
-            "versions", "exclude",
-        ]
-        .iter()
-        .any(|name| it.get(name).is_some())
-    };
-    let request = document.get_mut("request").filter(is_extension).ok_or(error)?;
-    let request = std::mem::replace(request, json!(Request::Status));
-    Ok((serde_json::from_value(document)?, Some(serde_json::from_value(request)?)))
-}
-
-/// Parses a request for the fuzz targets.
-#[cfg(feature = "internals")]
-#[must_use]
-pub fn parse_request(line: &[u8]) -> Option<Envelope> {
-    parse(line).ok().map(|(envelope, _)| envelope)
 }
 
 enum Line {
@@ -272,7 +180,7 @@ impl<'a> Connection<'a> {
         }
     }
 
-    fn reply(&mut self, reply: &impl Serialize) -> io::Result<()> {
+    fn reply(&mut self, reply: &Reply) -> io::Result<()> {
         self.stream.write_all(&encode(reply)?)?;
         self.stream.flush()
     }
@@ -297,7 +205,7 @@ impl Channel for Connection<'_> {
     }
 }
 
-fn encode(reply: &impl Serialize) -> io::Result<Vec<u8>> {
+fn encode(reply: &Reply) -> io::Result<Vec<u8>> {
     let mut line = serde_json::to_vec(reply)?;
     line.push(b'\n');
     Ok(line)

@@ -97,6 +97,33 @@ fn set(name: &str, value: &str) -> Request {
     Request::Set { name: name.to_owned(), value: value.to_owned() }
 }
 
+/// Released tools send these lines, and look up the answers by the names of their requests.
+#[test]
+fn requests_with_answers_of_the_same_name_keep_their_json() {
+    let fixture = Fixture::start();
+    let mut stream = fixture.connect();
+    let mut ask = |request: &str| {
+        let line = format!("{{\"protocol\":1,\"request\":{request}}}\n");
+        stream.get_mut().write_all(line.as_bytes()).unwrap();
+        let mut answer = String::new();
+        stream.read_line(&mut answer).unwrap();
+        answer
+    };
+    for (request, start) in [
+        (r#"{"undrain":{}}"#, r#"{"ok":{"undrain":null}}"#),
+        (r#"{"replicas":[]}"#, r#"{"ok":{"replicas":[{"#),
+        (r#"{"versions":{}}"#, r#"{"ok":{"versions":["#),
+        (r#"{"exclude":{"shards":[],"version":null}}"#, r#"{"ok":{"exclude":null}}"#),
+        (r#"{"balancer":{"only_if_enabled":true}}"#, r#"{"ok":{"balancer":{"#),
+        (r#"{"verify":[]}"#, r#"{"ok":{"verify":[]}}"#),
+        (r#"{"summary":{"ms":0}}"#, r#"{"ok":{"summary":{"#),
+        (r#"{"backup":{}}"#, r#"{"ok":{"backup":null}}"#),
+    ] {
+        let answer = ask(request);
+        assert!(answer.starts_with(start), "{request}: {answer}");
+    }
+}
+
 #[test]
 fn it_says_how_the_node_is() {
     let fixture = Fixture::start();

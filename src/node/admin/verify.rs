@@ -1,5 +1,4 @@
-//! The admin request that [compares the replicas](crate::digests) of shards. Any node answers it. It
-//! is separate from [`Request`](super::protocol::Request), which cannot gain a variant.
+//! The admin request that [compares the replicas](crate::digests) of shards. Any node answers it.
 //!
 //! ```text
 //! {"protocol":1,"request":{"verify":[0,1]}}

@@ -141,7 +141,7 @@ fn call(
     loop {
         let wait = session.left().min(ATTEMPT_WAIT);
         let admin = session.connect_in_time(node);
-        let error = match admin.and_then(|mut it| it.call_extension("catalog", request, wait)) {
+        let error = match admin.and_then(|mut it| it.catalog(request, wait)) {
             Ok(shards) => return Ok(shards),
             Err(error) => error,
         };

@@ -1,20 +1,16 @@
 //! A client for one admin port.
 
-use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use coracle::NodeId;
+use coracle::admin::balancer::{BalancerInfo, BalancerRequest};
+use coracle::admin::catalog::{CatalogRequest, NamedShard};
 use coracle::admin::limits::{LOGIN_MAX, REPLY_BYTES_MAX, WAIT_MAX};
-use coracle::admin::protocol::{Answer, Envelope, Failure, FailureKind, Request};
+use coracle::admin::protocol::{Answer, Envelope, Failure, FailureKind, Reply, Request};
 use coracle::config::Secret;
 use coracle::tls::{Connector, Stream};
-use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use thiserror::Error;
 
 /// Connect timeout. It is short because a reachable node accepts immediately.
@@ -60,14 +56,6 @@ impl CallError {
             Self::Failed(failure) => failure.kind,
         }
     }
-}
-
-/// A [reply](coracle::admin::protocol::Reply) with any kind of answer.
-#[derive(Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Reply<T> {
-    Ok(T),
-    Error(Failure),
 }
 
 /// The intended recipient of the requests on a connection.
@@ -164,35 +152,13 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`CallError`]. After [`CallError::Broken`] the connection is unusable.
     pub fn call(&mut self, request: Request, wait: Duration) -> Result<Answer, CallError> {
-        self.send(&request, wait)
-    }
-
-    /// Like [`AdminClient::call`], for a request that is not a [`Request`]. Its answer has the same
-    /// `name`.
-    pub(super) fn call_extension<T: DeserializeOwned>(
-        &mut self,
-        name: &str,
-        request: &impl serde::Serialize,
-        wait: Duration,
-    ) -> Result<T, CallError> {
-        let mut answer: BTreeMap<String, _> = self.send(&json!({name: request}), wait)?;
-        answer.remove(name).ok_or_else(|| unexpected(&self.address))
-    }
-
-    fn send<T: DeserializeOwned>(
-        &mut self,
-        request: &impl Serialize,
-        wait: Duration,
-    ) -> Result<T, CallError> {
         let wait = wait.min(WAIT_MAX);
-        let mut envelope = Envelope::new(Request::Status);
+        let mut envelope = Envelope::new(request);
         envelope.cluster.clone_from(&self.recipient.cluster);
         envelope.cluster_uuid.clone_from(&self.recipient.cluster_uuid);
         envelope.token.clone_from(&self.recipient.credentials.token);
         envelope.node = self.recipient.node.map(|node| node.0);
         envelope.wait_ms = u64::try_from(wait.as_millis()).ok();
-        let mut envelope = json!(envelope);
-        envelope["request"] = json!(request);
         match self.exchange(&envelope, wait + ANSWER_MARGIN) {
             Ok(Reply::Ok(answer)) => Ok(answer),
             Ok(Reply::Error(mut failure)) => {
@@ -208,16 +174,33 @@ impl AdminClient {
         }
     }
 
-    /// Reads the next of the chunks listed in an [`Answer::Copy`].
-    pub(super) fn chunk(&mut self, bytes: u32, checksum: u32) -> Result<Bytes, CallError> {
-        let mut chunk = vec![0; (bytes as usize).min(SNAPSHOT_CHUNK_BYTES_MAX)];
-        self.stream.read_exact(&mut chunk).map_err(|error| self.broken(&error))?;
-        if crc32fast::hash(&chunk) != checksum {
-            return Err(self.broken(&io::Error::other(
-                "its snapshot is damaged; check its disk, and transfer the leadership",
-            )));
+    /// Sends a request to the balancer.
+    pub(super) fn balancer(
+        &mut self,
+        request: &BalancerRequest,
+        wait: Duration,
+    ) -> Result<BalancerInfo, CallError> {
+        match self.call(Request::Balancer(request.clone()), wait)? {
+            Answer::Balancer(info) => Ok(*info),
+            _ => Err(self.unexpected()),
         }
-        Ok(chunk.into())
+    }
+
+    /// Sends a request to the catalog of shards.
+    pub(super) fn catalog(
+        &mut self,
+        request: &CatalogRequest,
+        wait: Duration,
+    ) -> Result<Vec<NamedShard>, CallError> {
+        match self.call(Request::Catalog(request.clone()), wait)? {
+            Answer::Catalog(shards) => Ok(shards),
+            _ => Err(self.unexpected()),
+        }
+    }
+
+    /// Returns the error for an answer that does not match its request.
+    pub(super) fn unexpected(&self) -> CallError {
+        unexpected(&self.address)
     }
 
     fn broken(&self, error: &io::Error) -> CallError {
@@ -228,11 +211,7 @@ impl AdminClient {
         CallError::Broken { address: self.address.clone(), reason }
     }
 
-    fn exchange<T: DeserializeOwned>(
-        &mut self,
-        envelope: &Value,
-        timeout: Duration,
-    ) -> io::Result<Reply<T>> {
+    fn exchange(&mut self, envelope: &Envelope, timeout: Duration) -> io::Result<Reply> {
         let mut line = serde_json::to_vec(envelope)?;
         line.push(b'\n');
         let (stream, timeout) = (self.stream.get_mut(), within(timeout, self.end)?);

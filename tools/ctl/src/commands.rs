@@ -682,9 +682,7 @@ fn drain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
 fn undrain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
     let cluster = session.look_at(Listing::Nothing)?;
     check_answers(&cluster, node)?;
-    let send = || {
-        session.connect_in_time(node)?.call_extension::<()>("undrain", &json!({}), session.left())
-    };
+    let send = || session.connect_in_time(node)?.call(Request::Undrain {}, session.left());
     while let Err(error) = send() {
         retry(session, &error)?;
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use coracle::NodeId;
 use coracle::admin::limits::{REQUEST_BYTES_MAX, WAIT_DEFAULT};
+use coracle::admin::protocol::{Answer, Request};
 use coracle::health::text;
 use serde_json::json;
 
@@ -22,8 +23,10 @@ pub(super) fn run(session: &mut Session, args: &ExcludeArgs) -> Result<Done, Ctl
     let (mut nodes, mut newest) = (Vec::new(), BTreeMap::<u32, u32>::new());
     for node in observation.members.keys().copied().map(NodeId) {
         let mut admin = session.connect(node).map_err(silent(node))?;
-        let versions: Vec<(u32, u32)> =
-            admin.call_extension("versions", &json!({}), WAIT_DEFAULT).map_err(silent(node))?;
+        let answer = admin.call(Request::Versions {}, WAIT_DEFAULT).map_err(silent(node))?;
+        let Answer::Versions(versions) = answer else {
+            return Err(silent(node)(admin.unexpected()));
+        };
         for (shard, version) in versions {
             newest.entry(shard).and_modify(|it| *it = version.max(*it)).or_insert(version);
         }
@@ -54,13 +57,10 @@ pub(super) fn run(session: &mut Session, args: &ExcludeArgs) -> Result<Done, Ctl
 }
 
 fn store(admin: &mut AdminClient, shards: &[u32], version: Option<u32>) -> Result<(), CallError> {
-    shards.chunks(SHARDS_PER_REQUEST).try_for_each(|shards| {
-        admin.call_extension(
-            "exclude",
-            &json!({"shards": shards, "version": version}),
-            WAIT_DEFAULT,
-        )
-    })
+    for shards in shards.chunks(SHARDS_PER_REQUEST) {
+        admin.call(Request::Exclude { shards: shards.to_vec(), version }, WAIT_DEFAULT)?;
+    }
+    Ok(())
 }
 
 fn silent(node: NodeId) -> impl Fn(CallError) -> CtlError {

@@ -20,7 +20,7 @@ pub(super) fn ask(
     wait: Duration,
 ) -> Result<Vec<NamedShard>, CallError> {
     let wait = wait.min(session.left());
-    session.connect_for(node, wait)?.call_extension("catalog", request, wait)
+    session.connect_for(node, wait)?.catalog(request, wait)
 }
 
 /// Returns a function that asks `node` for names. It omits the names that are not found in time.

@@ -10,7 +10,7 @@ use coracle::admin::protocol::{Answer, FollowerState, ReplicaInfo, Request};
 use coracle::health::{CoreReport, Link, Observation, Replicas, Report, State};
 use coracle::limits::{HEALTH_REPORT_TIMEOUT, MONITOR_ANSWER_TIMEOUT};
 use coracle::{NodeId, ShardId};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::CtlError;
 use super::client::{CallError, unexpected};
@@ -45,12 +45,9 @@ fn overview(
 ) -> Result<Value, CallError> {
     let (ms, left) = (time.as_millis() as u64, || time + session.left());
     let wait = left().min(time + 2 * (MONITOR_ANSWER_TIMEOUT + HEALTH_REPORT_TIMEOUT));
-    if !lists_all {
-        let mut client = session.connect_for(node, left())?;
-        return client.call_extension("summary", &json!({"ms": ms}), wait);
-    }
-    match session.connect_for(node, left())?.call(Request::Overview { ms }, wait)? {
-        Answer::Overview(overview) => Ok(overview),
+    let request = if lists_all { Request::Overview { ms } } else { Request::Summary { ms } };
+    match session.connect_for(node, left())?.call(request, wait)? {
+        Answer::Overview(overview) | Answer::Summary(overview) => Ok(overview),
         _ => Err(unexpected("the node")),
     }
 }

@@ -365,7 +365,7 @@ impl Session {
         Ok((cluster, nodes))
     }
 
-    pub(super) fn recipient(&self, node: NodeId) -> Recipient {
+    fn recipient(&self, node: NodeId) -> Recipient {
         let cluster_uuid = self.uuids.get(&node).cloned();
         Recipient {
             cluster: self.cluster.clone(),
@@ -514,7 +514,10 @@ fn hear(
     client.end = limit.map(Limit::end);
     let replicas: Vec<ReplicaInfo> = match listing {
         Listing::Nothing => Vec::new(),
-        Listing::FixedAnd(ids) => client.call_extension("replicas", &ids, LOOK_WAIT)?,
+        Listing::FixedAnd(ids) => match client.call(Request::Replicas(ids.to_vec()), LOOK_WAIT)? {
+            Answer::Replicas(replicas) => replicas,
+            _ => return Err(unexpected(address)),
+        },
         Listing::All => match client.call(Request::Shards, LOOK_WAIT)? {
             Answer::Shards(replicas) => replicas,
             _ => return Err(unexpected(address)),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use coracle::admin::limits::WAIT_MAX;
-use coracle::admin::protocol::FailureKind;
+use coracle::admin::protocol::{Answer, FailureKind, Request};
 use coracle::admin::verify::{Comparison, Verdict};
 use coracle::health::{NameMap, Names, Observation, assess, text};
 use coracle::{NodeId, ShardId};
@@ -76,8 +76,9 @@ fn compare(
     let progress = ProgressBar::new(shards.len() as u64);
     for group in shards.chunks(parallel) {
         let began = Instant::now();
-        let answers: Vec<Comparison> = match admin.call_extension("verify", &group, wait) {
-            Ok(answers) => answers,
+        let answers = match admin.call(Request::Verify(group.to_vec()), wait) {
+            Ok(Answer::Verify(answers)) => answers,
+            Ok(_) => return Err(silent(admin.unexpected().to_string())),
             Err(error) if error.kind() == FailureKind::Invalid => {
                 return Err(CtlError::Refused(error.to_string()));
             }

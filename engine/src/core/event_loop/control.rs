@@ -79,9 +79,8 @@ impl<E: Env> Core<E> {
                     Err(error) => drop(answer.send(Err(AdminError::of_comparison(error)))),
                 }
             }
-            Command::Copy { .. } | Command::SnapshotDamaged(_) if self.log.failed => {}
+            Command::Copy { .. } if self.log.failed => {}
             Command::Copy { shard, parts } => self.snapshots.copy(shard, parts, &mut self.replicas),
-            Command::SnapshotDamaged(id) => self.snapshots.on_damaged(id, &mut self.replicas),
             Command::Label { shard, name } => {
                 if let Ok(slot) = self.admission().admit_own_entry(shard) {
                     self.replicas.touch(slot);

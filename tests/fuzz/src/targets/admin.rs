@@ -1,6 +1,6 @@
 //! Fuzzes the requests of the admin port, which are parsed before the client is authenticated.
 
-use coracle::admin::parse_request;
+use coracle::admin::protocol::Envelope;
 use serde_json::{Value, json};
 
 use crate::{Memory, Seed, Target};
@@ -16,6 +16,10 @@ pub(super) const TARGET: Target = Target {
         reason: "each JSON object takes a tree node",
     },
 };
+
+fn parse_request(line: &[u8]) -> Option<Envelope> {
+    serde_json::from_slice(line).ok()
+}
 
 fn run(data: &[u8]) {
     let reencode = |line: &[u8]| serde_json::to_vec(&parse_request(line)?).ok();

@@ -3,23 +3,18 @@
 use std::fs::File;
 
 use bytes::Bytes;
-use coracle::NodeId;
-use coracle::admin::protocol::{Answer, FailureKind, Request};
 use coracle::backup::BackupError;
 use coracle::backup::internals::{Event, Fetcher, Meter, Nodes, Setback, Sink};
 use coracle_server::dump::Dump;
 
 use super::{FORMAT, Manifest, checksum_of};
-use crate::client::{AdminClient, CallError, unexpected};
 use crate::cluster::Cluster;
 use crate::date::unix_ms;
-use crate::session::Session;
 use crate::stdio::Output;
 use crate::{CtlError, rdb};
 
-/// Exports all keys to `output`. The session's timeout applies to each shard.
+/// Exports all keys to `output`. The timeout of `nodes` applies to each shard.
 pub(super) fn write(
-    session: &Session,
     (cluster, nodes): (Cluster, Nodes),
     meter: &Meter,
     output: Output,
@@ -42,8 +37,7 @@ pub(super) fn write(
     meter.expect(cluster.shard_count as usize);
     for shard in 0..cluster.shard_count {
         let (start, writer, manifest) = (writer.mark(), &mut writer, &mut manifest);
-        let mut export =
-            Export { session, meter, output: &output, writer, manifest, shard, start, copy: None };
+        let mut export = Export { output: &output, writer, manifest, shard, start, copy: None };
         fetcher.fetch(&[shard], &mut export)?;
         meter.add_shard();
     }
@@ -54,8 +48,6 @@ pub(super) fn write(
 
 /// The export of one shard.
 struct Export<'a, 'f> {
-    session: &'a Session,
-    meter: &'a Meter,
     output: &'a Output,
     writer: &'a mut rdb::Writer<&'f File>,
     manifest: &'a mut Manifest,
@@ -110,33 +102,6 @@ impl Sink for Export<'_, '_> {
             Event::Unchanged | Event::Deleted => unreachable!("the shard is fixed and not known"),
         }
     }
-
-    fn copy_from_old_release(
-        &mut self,
-        (node, address): (u64, &str),
-        shard: u32,
-    ) -> Result<(), Setback> {
-        let mut client = AdminClient::connect(address, self.session.recipient(NodeId(node)))?;
-        let answer = client.call(Request::Copy { shard }, self.session.timeout())?;
-        let Answer::Copy { index, chunks } = answer else {
-            return Err(unexpected(&format!("node {node}")).into());
-        };
-        self.begin(index)?;
-        for (bytes, checksum) in chunks {
-            self.add(&client.chunk(bytes, checksum)?)?;
-            self.meter.add_bytes(bytes as usize)?;
-        }
-        self.end()
-    }
-}
-
-impl From<CallError> for Setback {
-    fn from(error: CallError) -> Self {
-        match error.kind() {
-            FailureKind::Refused | FailureKind::Invalid => refused(error),
-            _ => Self::Passing(error.to_string()),
-        }
-    }
 }
 
 fn refused(reason: impl ToString) -> Setback {
@@ -147,6 +112,6 @@ fn refused(reason: impl ToString) -> Setback {
 fn foreign(shard: u32, error: impl std::fmt::Display) -> Setback {
     refused(format!(
         "shard {shard} does not hold the keys of a Coracle server: {error}; other state machines \
-         need `coraclectl backup`, and nodes of release 0.3 or later"
+         need `coraclectl backup`"
     ))
 }

@@ -101,7 +101,7 @@ pub(super) fn export(session: &mut Session, path: &Path) -> Result<Done, CtlErro
     let output = Output::binary(path)?;
     let name = output.name().to_owned();
     let (found, meter) = (session.backup_nodes()?, Meter::new(&embedded::open(path, None)));
-    let Manifest { keys, .. } = export::write(session, found, &meter, output)?;
+    let Manifest { keys, .. } = export::write(found, &meter, output)?;
     Ok(Done::new(
         format!("exported {} to {}", count_of(keys, "key"), name.display()),
         json!({"keys": keys}),
@@ -115,9 +115,7 @@ pub(super) fn backup(
 ) -> Result<Done, CtlError> {
     let ((cluster, nodes), backups) = (session.backup_nodes()?, embedded::open(dir, rate_mib));
     let meter = Meter::new(&backups);
-    // An older release does not say what it runs, and can be backed up only if it is the server.
-    let is_server = Fetcher::new(nodes.clone(), &meter).is_redis_server()?;
-    if !is_server.unwrap_or(cluster.shard_count > 0) {
+    if !Fetcher::new(nodes.clone(), &meter).is_redis_server()? {
         if dir.join(MANIFEST).exists() {
             return Err(CtlError::file(
                 dir,
@@ -128,8 +126,7 @@ pub(super) fn backup(
     }
     create_dir(dir).map_err(|error| CtlError::file(dir, error))?;
     let file = NewFile::create(&dir.join(MANIFEST))?;
-    let manifest =
-        export::write(session, (cluster, nodes), &meter, Output::binary(&dir.join(KEYS))?)?;
+    let manifest = export::write((cluster, nodes), &meter, Output::binary(&dir.join(KEYS))?)?;
     file.finish(format!("{:#}\n", json!(manifest)).as_bytes())?;
     Ok(summary("backed up", &manifest, 0))
 }

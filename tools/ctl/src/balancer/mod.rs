@@ -162,13 +162,11 @@ fn call(session: &mut Session, request: &BalancerRequest) -> Result<BalancerInfo
         let rank = |node: &&NodeId| (request.shrink.contains(&node.0), **node != cluster.contact);
         let node = answering.min_by_key(rank).copied().unwrap_or(cluster.contact);
         let wait = if is_long { session.left() } else { LOOK_WAIT };
-        let error = match session
-            .connect_in_time(node)
-            .and_then(|mut it| it.call_extension("balancer", request, wait))
-        {
-            Ok(info) => return Ok(info),
-            Err(error) => error,
-        };
+        let error =
+            match session.connect_in_time(node).and_then(|mut it| it.balancer(request, wait)) {
+                Ok(info) => return Ok(info),
+                Err(error) => error,
+            };
         match (&error, error.kind()) {
             (_, FailureKind::Refused | FailureKind::Invalid) => {
                 return Err(CtlError::Refused(error.to_string()));
@@ -187,11 +185,11 @@ fn call(session: &mut Session, request: &BalancerRequest) -> Result<BalancerInfo
     }
 }
 
-/// Returns the balancer's status if it is on. A node that is too old to tell has no balancer.
+/// Returns the balancer's status if it is on.
 fn look(admin: Result<AdminClient, CallError>, wait: Duration) -> Option<BalancerInfo> {
     let mut request = BalancerRequest::default();
     request.only_if_enabled = true;
-    let info = admin.ok()?.call_extension("balancer", &request, wait);
+    let info = admin.ok()?.balancer(&request, wait);
     info.ok().filter(|info: &BalancerInfo| info.enabled)
 }
 
