@@ -24,9 +24,9 @@ use coracle_engine::raft::{
 };
 use coracle_engine::transport::members::{Floor, MemberRecord, StartHistory};
 use coracle_engine::transport::wire::{
-    AnyFrame, ClockQuery, ClockReply, EncodeError, Frame, FrameDecoder, HEADER_BYTES, Hello,
-    HelloReply, MemberList, NodeHeartbeat, NodeHeartbeatFrame, OutBuf, RefuseReason, Reserves,
-    VERSION, VERSION_MIN, WireError,
+    ClockQuery, ClockReply, EncodeError, Frame, FrameDecoder, HEADER_BYTES, Hello, HelloReply,
+    MemberList, NodeHeartbeat, NodeHeartbeatFrame, OutBuf, RefuseReason, Reserves, VERSION,
+    VERSION_MIN, WireError,
 };
 use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, Term};
 use proptest::collection::vec;
@@ -48,6 +48,7 @@ fn encode_in(version: u8, frames: &[Frame]) -> Vec<Bytes> {
             Frame::Members(list) => out.push_members(list.identity, list.records.iter()).unwrap(),
             NodeHeartbeatFrame(heartbeat) => out.push_node_heartbeat(heartbeat).unwrap(),
             Frame::Raft { shard, message } => out.push_message(*shard, message).unwrap(),
+            other => panic!("this frame has a test of its own: {other:?}"),
         }
     }
     let mut pieces = Vec::new();
@@ -710,22 +711,22 @@ fn clock_frames(version: u8) -> [(&'static str, Vec<u8>); 3] {
     let query = ClockQuery { asked_ms: 0x1112_1314 };
     let reply = ClockReply { query, wall_ms: 0x2122_2324_2526, agreed_ms: Some(0x3132_3334_3536) };
     let frames = [
-        ("ClockQuery", AnyFrame::ClockQuery(query)),
-        ("ClockReply", AnyFrame::ClockReply(reply)),
+        ("ClockQuery", Frame::ClockQuery(query)),
+        ("ClockReply", Frame::ClockReply(reply)),
         (
             "ClockReply without an agreed time",
-            AnyFrame::ClockReply(ClockReply { agreed_ms: None, ..reply }),
+            Frame::ClockReply(ClockReply { agreed_ms: None, ..reply }),
         ),
     ];
     frames.map(|(name, frame)| {
         let (mut out, mut pieces) = (OutBuf::speaking(version), Vec::new());
         match frame {
-            AnyFrame::ClockReply(reply) => out.push_clock_reply(reply).unwrap(),
+            Frame::ClockReply(reply) => out.push_clock_reply(reply).unwrap(),
             _ => out.push_clock_query(query).unwrap(),
         }
         out.take(&mut pieces);
         let bytes = pieces.concat();
-        let decoded = FrameDecoder::new().decode_any(&mut BytesMut::from(&bytes[..]));
+        let decoded = FrameDecoder::new().decode(&mut BytesMut::from(&bytes[..]));
         assert_eq!(decoded.unwrap(), Some(frame));
         (name, bytes)
     })

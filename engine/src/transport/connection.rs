@@ -40,9 +40,8 @@ use crate::transport::cluster::Cluster;
 use crate::transport::members::MemberTable;
 use crate::transport::waiting::WaitingShards;
 use crate::transport::wire::{
-    AnyFrame, CLOCKS_SINCE, EncodeError, Frame, FrameDecoder, HEADER_BYTES, Item,
-    LeaderAnnouncement, LeaderReport, Leadership, NodeHeartbeat, NodeHeartbeatFrame, Note, OutBuf,
-    Reserves,
+    CLOCKS_SINCE, EncodeError, Frame, FrameDecoder, HEADER_BYTES, Item, LeaderAnnouncement,
+    LeaderReport, Leadership, NodeHeartbeat, NodeHeartbeatFrame, Note, OutBuf, Reserves,
 };
 use crate::{CoreId, NodeId, ShardId};
 
@@ -470,7 +469,7 @@ async fn receive<E: Env>(
     let mut decoder = FrameDecoder::new();
     loop {
         loop {
-            let mut decoded = decoder.decode_any(&mut buf);
+            let mut decoded = decoder.decode(&mut buf);
             if let (Ok(None), Some(bytes @ DIRECT_RECEIVE_BYTES_MIN..)) =
                 (&decoded, decoder.pending_body_bytes())
             {
@@ -484,7 +483,7 @@ async fn receive<E: Env>(
             match decoded {
                 Ok(Some(frame)) => {
                     connection.frames_in.set(connection.frames_in.get() + 1);
-                    if let AnyFrame::Basic(NodeHeartbeatFrame(_)) = frame {
+                    if let NodeHeartbeatFrame(_) = frame {
                         connection.memory_room.set(Some(decoder.memory_room()));
                         connection.reserves.set(decoder.reserves());
                     }
@@ -541,55 +540,9 @@ async fn accept(
     env: &impl Env,
     own: &Endpoint,
     connection: &Rc<PeerConnection>,
-    frame: AnyFrame,
+    frame: Frame,
 ) -> Option<String> {
     let is_member = |node| own.cluster.view.borrow().member(node).is_some();
-    let frame = match frame {
-        AnyFrame::Basic(frame) => frame,
-        AnyFrame::Bundle(bundle) => {
-            queue(own, connection, bundle.0).await;
-            return None;
-        }
-        AnyFrame::MachineNotes(notes) => {
-            let mut queued = connection.notes_in.borrow_mut();
-            if queued.is_empty() && !notes.0.is_empty() {
-                own.inbound.put(PeerEvent::Notes(connection.clone()));
-            }
-            let room = MACHINE_NOTES_QUEUED_MAX - queued.len();
-            queued.extend(notes.0.into_iter().take(room));
-            return None;
-        }
-        AnyFrame::ClockQuery(query) => {
-            let reply = own.cluster.clock.reply(query, OwnClocks::read(env));
-            connection.send_clock_frame(|out| out.push_clock_reply(reply));
-            return None;
-        }
-        AnyFrame::ClockReply(reply) => {
-            let (from, members) = (connection.peer.node, own.cluster.view.borrow().members.len());
-            if is_member(from) {
-                own.cluster.clock.record(from, reply, OwnClocks::read(env), members);
-            }
-            return None;
-        }
-        AnyFrame::LeaderQuery(node) => {
-            if is_member(node) {
-                connection.leader_inbox.borrow_mut().queries.insert(node);
-            }
-            return None;
-        }
-        AnyFrame::LeaderReport(report) => {
-            if is_member(report.node) {
-                connection.leader_inbox.borrow_mut().reports.insert(report.node, report);
-            }
-            return None;
-        }
-        AnyFrame::LeaderAnnouncement(announcement) => {
-            let view = own.cluster.view.borrow();
-            let local = announcement.0.into_iter().filter(|(shard, _)| view.is_local(*shard));
-            connection.leader_inbox.borrow_mut().announced.extend(local);
-            return None;
-        }
-    };
     match frame {
         Frame::Raft { shard, message } => {
             queue(own, connection, vec![Item::Message(shard, message.into(), None)]).await
@@ -602,6 +555,40 @@ async fn accept(
         NodeHeartbeatFrame(heartbeat) => {
             note_space(connection, heartbeat.lacks_space);
             connection.heartbeat.set(Some((heartbeat, connection.heard_at.get())));
+        }
+        Frame::Bundle(bundle) => queue(own, connection, bundle.0).await,
+        Frame::MachineNotes(notes) => {
+            let mut queued = connection.notes_in.borrow_mut();
+            if queued.is_empty() && !notes.0.is_empty() {
+                own.inbound.put(PeerEvent::Notes(connection.clone()));
+            }
+            let room = MACHINE_NOTES_QUEUED_MAX - queued.len();
+            queued.extend(notes.0.into_iter().take(room));
+        }
+        Frame::ClockQuery(query) => {
+            let reply = own.cluster.clock.reply(query, OwnClocks::read(env));
+            connection.send_clock_frame(|out| out.push_clock_reply(reply));
+        }
+        Frame::ClockReply(reply) => {
+            let (from, members) = (connection.peer.node, own.cluster.view.borrow().members.len());
+            if is_member(from) {
+                own.cluster.clock.record(from, reply, OwnClocks::read(env), members);
+            }
+        }
+        Frame::LeaderQuery(node) => {
+            if is_member(node) {
+                connection.leader_inbox.borrow_mut().queries.insert(node);
+            }
+        }
+        Frame::LeaderReport(report) => {
+            if is_member(report.node) {
+                connection.leader_inbox.borrow_mut().reports.insert(report.node, report);
+            }
+        }
+        Frame::LeaderAnnouncement(announcement) => {
+            let view = own.cluster.view.borrow();
+            let local = announcement.0.into_iter().filter(|(shard, _)| view.is_local(*shard));
+            connection.leader_inbox.borrow_mut().announced.extend(local);
         }
         Frame::Hello(_)
         | Frame::HelloReply(_)

@@ -241,7 +241,7 @@ mod tests {
     use super::*;
     use crate::limits::{BUNDLE_BYTES_MAX, GATHER_BYTES_MIN};
     use crate::raft::{AppendOutcome, AppendReply, Heartbeat, TimeoutNow, VotingStatus};
-    use crate::transport::wire::{AnyFrame, Frame, FrameDecoder, OutBuf, WireError};
+    use crate::transport::wire::{Frame, FrameDecoder, OutBuf, WireError};
 
     const TERM: Term = Term(7);
 
@@ -281,7 +281,7 @@ mod tests {
     fn items(stream: &[u8]) -> Result<Vec<Item>, WireError> {
         let (mut received, mut decoder, mut items) =
             (BytesMut::from(stream), FrameDecoder::new(), Vec::new());
-        while let Some(AnyFrame::Bundle(bundle)) = decoder.decode_any(&mut received)? {
+        while let Some(Frame::Bundle(bundle)) = decoder.decode(&mut received)? {
             items.extend(bundle.0);
         }
         Ok(items)
@@ -366,10 +366,10 @@ mod tests {
         let expected: Vec<_> = envelopes.iter().cloned().zip(1..).map(unpack).collect();
         let mut received = BytesMut::from(&encode(&envelopes)[..]);
         let (mut decoder, mut messages, mut bundles) = (FrameDecoder::new(), Vec::new(), 0);
-        while let Some(frame) = decoder.decode_any(&mut received).unwrap() {
+        while let Some(frame) = decoder.decode(&mut received).unwrap() {
             match frame {
-                AnyFrame::Basic(Frame::Raft { shard, message }) => messages.push((shard, message)),
-                AnyFrame::Bundle(bundle) => {
+                Frame::Raft { shard, message } => messages.push((shard, message)),
+                Frame::Bundle(bundle) => {
                     messages.extend(bundle.into_messages());
                     bundles += 1;
                 }

@@ -18,29 +18,7 @@ use crate::transport::wire::machines::{self, MachineNotes};
 use crate::transport::wire::members;
 use crate::{NodeId, ShardId};
 
-/// A valid frame of any version of the protocol.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum AnyFrame {
-    /// A frame of a type that all supported versions have.
-    Basic(Frame),
-    /// Asks which shards the given node leads, because the sender cannot reach that node.
-    LeaderQuery(NodeId),
-    /// The response to a leader query.
-    LeaderReport(LeaderReport),
-    /// Raft messages of any number of shards.
-    Bundle(Bundle),
-    /// The shards that the sender leads and that the receiver is not a member of.
-    LeaderAnnouncement(LeaderAnnouncement),
-    /// The versions and digests of state machines.
-    MachineNotes(MachineNotes),
-    /// Asks for the receiver's time.
-    ClockQuery(ClockQuery),
-    /// The sender's time.
-    ClockReply(ClockReply),
-}
-
-/// A valid frame of a type that all supported versions have.
+/// A valid frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
     /// The handshake of the connecting side.
@@ -64,6 +42,20 @@ pub enum Frame {
         /// The message. Payloads of entries are slices of the receive buffer.
         message: Message,
     },
+    /// Asks which shards the given node leads, because the sender cannot reach that node.
+    LeaderQuery(NodeId),
+    /// The response to a leader query.
+    LeaderReport(LeaderReport),
+    /// Raft messages of any number of shards.
+    Bundle(Bundle),
+    /// The shards that the sender leads and that the receiver is not a member of.
+    LeaderAnnouncement(LeaderAnnouncement),
+    /// The versions and digests of state machines.
+    MachineNotes(MachineNotes),
+    /// Asks for the receiver's time.
+    ClockQuery(ClockQuery),
+    /// The sender's time.
+    ClockReply(ClockReply),
 }
 
 /// The [`Frame`] variant that carries a [`NodeHeartbeat`].
@@ -98,26 +90,6 @@ impl FrameDecoder {
         Self::default()
     }
 
-    /// Like [`decode_any`](Self::decode_any), for the types that [`Frame`] can represent.
-    ///
-    /// # Errors
-    ///
-    /// Fails like `decode_any`, and with [`WireError::UnknownType`] for other types.
-    pub fn decode(&mut self, received: &mut BytesMut) -> Result<Option<Frame>, WireError> {
-        let unknown = |kind: FrameKind| Err(WireError::UnknownType(kind as u8));
-        match self.decode_any(received)? {
-            None => Ok(None),
-            Some(AnyFrame::Basic(frame)) => Ok(Some(frame)),
-            Some(AnyFrame::LeaderQuery(_)) => unknown(FrameKind::LeaderQuery),
-            Some(AnyFrame::LeaderReport(_)) => unknown(FrameKind::LeaderReport),
-            Some(AnyFrame::LeaderAnnouncement(_)) => unknown(FrameKind::LeaderAnnouncement),
-            Some(AnyFrame::MachineNotes(_)) => unknown(FrameKind::MachineNotes),
-            Some(AnyFrame::ClockQuery(_)) => unknown(FrameKind::ClockQuery),
-            Some(AnyFrame::ClockReply(_)) => unknown(FrameKind::ClockReply),
-            Some(AnyFrame::Bundle(_)) => unknown(FrameKind::Bundle),
-        }
-    }
-
     /// Consumes the next frame from the front of `received`. Returns `None` if the frame is
     /// incomplete. In that case, receive at least [`missing`](Self::missing) more bytes and call
     /// this again.
@@ -126,7 +98,7 @@ impl FrameDecoder {
     ///
     /// Returns a [`WireError`] if the stream is not a sequence of valid frames. Close the
     /// connection, because the remaining bytes cannot be trusted.
-    pub fn decode_any(&mut self, received: &mut BytesMut) -> Result<Option<AnyFrame>, WireError> {
+    pub fn decode(&mut self, received: &mut BytesMut) -> Result<Option<Frame>, WireError> {
         let header = match self.header {
             Some(header) => header,
             None => match received.first_chunk() {
@@ -152,11 +124,11 @@ impl FrameDecoder {
     }
 
     /// Decodes the pending frame from a body that was received into a separate buffer.
-    pub(crate) fn decode_pending(&mut self, body: Bytes) -> Result<Option<AnyFrame>, WireError> {
+    pub(crate) fn decode_pending(&mut self, body: Bytes) -> Result<Option<Frame>, WireError> {
         self.header.map(|header| self.finish(header, body)).transpose()
     }
 
-    fn finish(&mut self, header: Header, body: Bytes) -> Result<AnyFrame, WireError> {
+    fn finish(&mut self, header: Header, body: Bytes) -> Result<Frame, WireError> {
         self.header = None;
         self.floor = header.floor;
         let Header { version, kind, shard, .. } = header;
@@ -164,7 +136,7 @@ impl FrameDecoder {
         let mut frame =
             decode_body(version, kind, shard, body.clone(), &mut room, &mut self.fingerprint);
         let computed = match &mut frame {
-            Ok(AnyFrame::Bundle(bundle)) => bundle.checksum(&body),
+            Ok(Frame::Bundle(bundle)) => bundle.checksum(&body),
             _ => crc32fast::hash(&body),
         };
         if computed != header.body_checksum {
@@ -221,8 +193,8 @@ fn decode_body(
     body: Bytes,
     room: &mut (Option<u64>, Reserves),
     fingerprint: &mut Fingerprint,
-) -> Result<AnyFrame, Problem> {
-    let basic = match kind {
+) -> Result<Frame, Problem> {
+    match kind {
         FrameKind::Hello
         | FrameKind::HelloReply
         | FrameKind::Introduction
@@ -257,19 +229,18 @@ fn decode_body(
             *room = reported;
             NodeHeartbeatFrame(heartbeat)
         }),
-        FrameKind::LeaderQuery => return leaders::decode_query(body).map(AnyFrame::LeaderQuery),
-        FrameKind::LeaderReport => return LeaderReport::decode(body).map(AnyFrame::LeaderReport),
+        FrameKind::LeaderQuery => leaders::decode_query(body).map(Frame::LeaderQuery),
+        FrameKind::LeaderReport => LeaderReport::decode(body).map(Frame::LeaderReport),
         FrameKind::LeaderAnnouncement => {
-            return LeaderAnnouncement::decode(body).map(AnyFrame::LeaderAnnouncement);
+            LeaderAnnouncement::decode(body).map(Frame::LeaderAnnouncement)
         }
-        FrameKind::MachineNotes => return machines::decode(body).map(AnyFrame::MachineNotes),
-        FrameKind::ClockQuery => return ClockQuery::decode(body).map(AnyFrame::ClockQuery),
-        FrameKind::ClockReply => return ClockReply::decode(body).map(AnyFrame::ClockReply),
-        FrameKind::Bundle => return Bundle::decode(&body).map(AnyFrame::Bundle),
+        FrameKind::MachineNotes => machines::decode(body).map(Frame::MachineNotes),
+        FrameKind::ClockQuery => ClockQuery::decode(body).map(Frame::ClockQuery),
+        FrameKind::ClockReply => ClockReply::decode(body).map(Frame::ClockReply),
+        FrameKind::Bundle => Bundle::decode(&body).map(Frame::Bundle),
         _ => match body::decode(kind, body)? {
             Some(message) => Ok(Frame::Raft { shard, message }),
             None => Err(Problem("not a Raft message")),
         },
-    };
-    basic.map(AnyFrame::Basic)
+    }
 }

@@ -64,13 +64,13 @@ mod tests {
 
     use super::*;
     use crate::transport::version::VERSION_MIN;
-    use crate::transport::wire::{AnyFrame, FrameDecoder, LeaderAnnouncement, Leadership, OutBuf};
+    use crate::transport::wire::{Frame, FrameDecoder, LeaderAnnouncement, Leadership, OutBuf};
 
-    fn announcement() -> AnyFrame {
+    fn announcement() -> Frame {
         let members = [1, 2, 0x0304].map(NodeId).into_iter().collect();
         let leadership = Leadership { term: Term(5), members };
         let shards = vec![(ShardId(0x0A0B), Some(leadership)), (ShardId(0x0A0C), None)];
-        AnyFrame::LeaderAnnouncement(LeaderAnnouncement(shards))
+        Frame::LeaderAnnouncement(LeaderAnnouncement(shards))
     }
 
     fn report() -> LeaderReport {
@@ -78,12 +78,12 @@ mod tests {
         LeaderReport { node: NodeId(3), cores: 2, shards }
     }
 
-    fn encode(frame: &AnyFrame) -> BytesMut {
+    fn encode(frame: &Frame) -> BytesMut {
         let (mut out, mut pieces) = (OutBuf::speaking(VERSION_MIN), Vec::new());
         match frame {
-            AnyFrame::LeaderQuery(node) => out.push_leader_query(*node).unwrap(),
-            AnyFrame::LeaderReport(report) => out.push_leader_report(report).unwrap(),
-            AnyFrame::LeaderAnnouncement(shards) => out.push_leader_announcement(shards).unwrap(),
+            Frame::LeaderQuery(node) => out.push_leader_query(*node).unwrap(),
+            Frame::LeaderReport(report) => out.push_leader_report(report).unwrap(),
+            Frame::LeaderAnnouncement(shards) => out.push_leader_announcement(shards).unwrap(),
             _ => unreachable!(),
         }
         out.take(&mut pieces);
@@ -94,8 +94,8 @@ mod tests {
     fn the_frames_match_the_golden_file() {
         let mut text = String::new();
         for (name, frame) in [
-            ("LeaderQuery", AnyFrame::LeaderQuery(NodeId(3))),
-            ("LeaderReport", AnyFrame::LeaderReport(report())),
+            ("LeaderQuery", Frame::LeaderQuery(NodeId(3))),
+            ("LeaderReport", Frame::LeaderReport(report())),
             ("LeaderAnnouncement", announcement()),
         ] {
             let mut bytes = encode(&frame);
@@ -104,7 +104,7 @@ mod tests {
                 let hex: Vec<String> = line.iter().map(|byte| format!("{byte:02x}")).collect();
                 writeln!(text, "  {:04x}  {}", number * 16, hex.join(" ")).unwrap();
             }
-            assert_eq!(FrameDecoder::new().decode_any(&mut bytes), Ok(Some(frame)));
+            assert_eq!(FrameDecoder::new().decode(&mut bytes), Ok(Some(frame)));
         }
         assert_eq!(text, include_str!("../../../testdata/wire/v9-leaders.txt"));
     }
@@ -128,8 +128,8 @@ mod tests {
     #[test]
     fn the_largest_report_fits_a_frame() {
         let shards = vec![(ShardId(0), Term(1)); REPORTED_LEADERS_MAX];
-        let frame = AnyFrame::LeaderReport(LeaderReport { shards, ..report() });
+        let frame = Frame::LeaderReport(LeaderReport { shards, ..report() });
         let mut bytes = encode(&frame);
-        assert_eq!(FrameDecoder::new().decode_any(&mut bytes), Ok(Some(frame)));
+        assert_eq!(FrameDecoder::new().decode(&mut bytes), Ok(Some(frame)));
     }
 }

@@ -48,7 +48,7 @@ pub use bundle::Bundle;
 pub(crate) use bundle::Item;
 pub(crate) use clocks::CLOCKS_SINCE;
 pub use clocks::{ClockQuery, ClockReply};
-pub use decoder::{AnyFrame, Frame, FrameDecoder, NodeHeartbeatFrame};
+pub use decoder::{Frame, FrameDecoder, NodeHeartbeatFrame};
 pub use error::{EncodeError, WireError};
 pub use fingerprint::Fingerprint;
 pub(crate) use fingerprint::{CLIENT_TIMERS_PROPERTY, Property};

@@ -3,7 +3,7 @@
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::raft::{Append, Entry, EntryKind, EntryRun, Message};
-use coracle_engine::transport::wire::{AnyFrame, Frame, FrameDecoder, OutBuf};
+use coracle_engine::transport::wire::{Frame, FrameDecoder, OutBuf};
 use coracle_engine::{LogIndex, ShardId, Term};
 
 use super::frames;
@@ -27,8 +27,8 @@ type Messages = Vec<(ShardId, Message)>;
 fn decode(stream: &[u8]) -> Messages {
     let (mut decoder, mut received) = (FrameDecoder::new(), BytesMut::from(stream));
     let mut messages = Messages::new();
-    while let Ok(Some(frame)) = decoder.decode_any(&mut received) {
-        if let AnyFrame::Bundle(bundle) = frame {
+    while let Ok(Some(frame)) = decoder.decode(&mut received) {
+        if let Frame::Bundle(bundle) = frame {
             messages.extend(bundle.into_messages());
         }
     }

@@ -33,6 +33,7 @@ pub(super) const TARGET: Target = Target {
 };
 
 /// Decodes all frames of `stream`, fed to the decoder in pieces whose sizes come from `steps`.
+/// Stops at a frame that [`encode`] does not write.
 pub(super) fn decode(
     stream: &[u8],
     mut steps: impl Iterator<Item = usize>,
@@ -42,6 +43,15 @@ pub(super) fn decode(
     loop {
         match decoder.decode(&mut received) {
             Err(error) => return (frames, Some(error)),
+            Ok(Some(
+                Frame::Bundle(_)
+                | Frame::LeaderQuery(_)
+                | Frame::LeaderReport(_)
+                | Frame::LeaderAnnouncement(_)
+                | Frame::MachineNotes(_)
+                | Frame::ClockQuery(_)
+                | Frame::ClockReply(_),
+            )) => return (frames, None),
             Ok(Some(frame)) => frames.push(frame),
             Ok(None) => {
                 let missing = decoder.missing(&received);
@@ -90,6 +100,7 @@ pub(super) fn encode_like(data: &[u8], frames: &[Frame]) -> Vec<u8> {
                 let (room, reserves) = (decoder.memory_room(), decoder.reserves());
                 out.push_heartbeat_with_reserves(heartbeat, room, reserves)
             }
+            other => panic!("`decode` does not return this frame: {other:?}"),
         };
         pushed.expect("a decoded frame can be encoded");
     }

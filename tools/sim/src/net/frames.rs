@@ -7,7 +7,7 @@ use coracle_engine::raft::{
     AppendOutcome, BootstrapProbeMessage, BootstrapProbeReplyMessage, Message,
 };
 use coracle_engine::transport::wire::{
-    AnyFrame, Bundle, Frame, FrameDecoder, HEADER_BYTES, HelloReply, WireError,
+    Bundle, Frame, FrameDecoder, HEADER_BYTES, HelloReply, WireError,
 };
 
 use super::{HostId, NumberedAppends};
@@ -95,8 +95,7 @@ impl SentFrame {
     /// Returns the Raft messages that the frame carries, including those in a bundle.
     ///
     /// # Errors
-    /// A description of the problem if the frame is invalid, or of a type that the simulator does
-    /// not know.
+    /// A description of the problem if the frame is invalid.
     pub fn messages(&self) -> Result<Vec<(ShardId, Message)>, String> {
         self.messages_with(|bundle| Ok(bundle.into_messages().collect()))
     }
@@ -117,19 +116,24 @@ impl SentFrame {
         &self,
         unpack: impl FnOnce(Bundle) -> Result<Vec<(ShardId, Message)>, String>,
     ) -> Result<Vec<(ShardId, Message)>, String> {
-        match decode_any(&self.bytes).map_err(|error| error.to_string())? {
-            Some(AnyFrame::Basic(Frame::Raft { shard, message })) => Ok(vec![(shard, message)]),
-            Some(AnyFrame::Bundle(bundle)) => unpack(bundle),
+        match decode(&self.bytes).map_err(|error| error.to_string())? {
+            Some(Frame::Raft { shard, message }) => Ok(vec![(shard, message)]),
+            Some(Frame::Bundle(bundle)) => unpack(bundle),
             Some(
-                AnyFrame::Basic(_)
-                | AnyFrame::LeaderQuery(_)
-                | AnyFrame::LeaderReport(_)
-                | AnyFrame::LeaderAnnouncement(_)
-                | AnyFrame::ClockQuery(_)
-                | AnyFrame::ClockReply(_)
-                | AnyFrame::MachineNotes(_),
+                Frame::Hello(_)
+                | Frame::HelloReply(_)
+                | Frame::Introduction(_)
+                | Frame::SnapshotHello(_)
+                | Frame::SnapshotHelloReply(_)
+                | Frame::Members(_)
+                | Frame::Pulse(_)
+                | Frame::LeaderQuery(_)
+                | Frame::LeaderReport(_)
+                | Frame::LeaderAnnouncement(_)
+                | Frame::ClockQuery(_)
+                | Frame::ClockReply(_)
+                | Frame::MachineNotes(_),
             ) => Ok(Vec::new()),
-            Some(other) => Err(format!("the simulator does not know this frame: {other:?}")),
             None => Err(format!("an incomplete frame of {} bytes", self.bytes.len())),
         }
     }
@@ -137,10 +141,6 @@ impl SentFrame {
 
 pub(super) fn decode(bytes: &Bytes) -> Result<Option<Frame>, WireError> {
     FrameDecoder::new().decode(&mut BytesMut::from(&bytes[..]))
-}
-
-fn decode_any(bytes: &Bytes) -> Result<Option<AnyFrame>, WireError> {
-    FrameDecoder::new().decode_any(&mut BytesMut::from(&bytes[..]))
 }
 
 pub(super) fn is_raft(frame: &[u8]) -> bool {
@@ -156,9 +156,8 @@ fn u32_at(bytes: &[u8], place: usize) -> u32 {
 
 /// Describes a frame in one line, without payloads.
 pub(super) fn describe(bytes: &Bytes) -> String {
-    let decoded = match decode_any(bytes) {
-        Ok(Some(AnyFrame::Basic(frame))) => Ok(Some(frame)),
-        Ok(Some(AnyFrame::Bundle(bundle))) => {
+    let (shard, message) = match decode(bytes) {
+        Ok(Some(Frame::Bundle(bundle))) => {
             let acks: Vec<_> =
                 bundle.acknowledged().map(|numbers| format!("Ack #{numbers:x?}")).collect();
             let lines = bundle.into_numbered().map(|(shard, message, number)| {
@@ -167,10 +166,6 @@ pub(super) fn describe(bytes: &Bytes) -> String {
             });
             return lines.chain(acks).collect::<Vec<_>>().join("; ");
         }
-        Ok(Some(other)) => return format!("{other:?}"),
-        other => other.map(|_| None),
-    };
-    let (shard, message) = match decoded {
         Ok(Some(Frame::Raft { shard, message })) => (shard, message),
         Ok(Some(Frame::Hello(hello))) => return format!("Hello core={}", hello.core),
         Ok(Some(Frame::Introduction(hello))) => return format!("Introduction core={}", hello.core),
