@@ -19,7 +19,7 @@ pub(crate) fn settles_outcome(entry: &[u8]) -> bool {
     Cancellation::decode(entry).is_some() || KnownIndexes::decode_request(entry).is_some()
 }
 
-/// Takes the place of a call. All nodes must have peer protocol 8.
+/// Takes the place of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cancellation {

@@ -28,7 +28,7 @@ const PREFIX: [u8; 2] = [CANCEL_BYTE, 0];
 pub struct KnownIndexes(Vec<[u64; 2]>);
 
 impl KnownIndexes {
-    /// Returns the entry that asks for the indexes. All nodes must have peer protocol 8.
+    /// Returns the entry that asks for the indexes.
     #[must_use]
     pub fn request(session: SessionId) -> Bytes {
         let mut out = PREFIX.to_vec();
