@@ -4,11 +4,13 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use coracle_engine::layers::session::strip_applied;
+use coracle_engine::pending::{peek_index, peek_reply};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use crate::error::ClientError;
-use crate::sessions::{Answer, SessionReply};
+use crate::sessions::Answer;
 use crate::{LogIndex, Pending};
 
 /// The result of a call. Await it on any runtime, or call [`wait`](Self::wait).
@@ -46,8 +48,8 @@ impl Request {
     #[inline]
     pub(crate) fn peek(&self) -> Option<&[u8]> {
         match self {
-            Self::Write(call) => SessionReply::strip_applied(call.peek_reply()?),
-            Self::Read(call) => call.peek_reply(),
+            Self::Write(call) => strip_applied(peek_reply(call)?),
+            Self::Read(call) => peek_reply(call),
         }
     }
 
@@ -113,7 +115,7 @@ impl<T, E> Future for Call<T, E> {
         match &mut self.0 {
             State::Request(request, decode) => request.poll(cx, *decode),
             State::Indexed(write, decode) => {
-                write.poll_unpin(cx).map(|answer| decode(answer, write.peek_index()))
+                write.poll_unpin(cx).map(|answer| decode(answer, peek_index(write)))
             }
             State::Steps(future) => future.as_mut().poll(cx),
         }

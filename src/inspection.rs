@@ -3,9 +3,12 @@
 //! A request is a byte for its kind and a list of fields, and a reply is a status byte and such a list.
 //! `docs/feed-format.md` specifies them.
 
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_engine::durable::history::Inspection;
 use coracle_engine::limits::INSPECTED_BYTES_MAX;
+
+use crate::client::{Client, ClientError, LogRequest};
+use crate::{Consistency, ShardId};
 
 const TABLES: u8 = 0;
 const ROWS: u8 = 1;
@@ -90,69 +93,57 @@ fn take_field<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     rest.split_off(..len as usize)
 }
 
-#[cfg(feature = "internals")]
-pub use self::client::Page;
+/// The reply to a [`Request`].
+#[derive(Clone, Debug)]
+pub struct Page {
+    /// The pairs.
+    pub pairs: Vec<(Bytes, Bytes)>,
+    /// Whether further pairs follow.
+    pub is_partial: bool,
+}
 
-/// The side of `coraclectl`.
-#[cfg(feature = "internals")]
-mod client {
-    use bytes::Bytes;
-
-    use super::*;
-    use crate::client::{ClientError, LogRequest};
-    use crate::{Client, Consistency, ShardId};
-
-    /// The reply to a [`Request`].
-    #[derive(Clone, Debug)]
-    pub struct Page {
-        /// The pairs.
-        pub pairs: Vec<(Bytes, Bytes)>,
-        /// Whether further pairs follow.
-        pub is_partial: bool,
-    }
-
-    impl Page {
-        /// Decodes a reply.
-        ///
-        /// # Errors
-        /// Returns why the shard cannot show its rows.
-        pub fn decode(reply: &Bytes) -> Result<Self, String> {
-            let unknown = || "its reply has an unknown format".to_owned();
-            let (status, mut rest) = reply.split_first().ok_or_else(unknown)?;
-            match *status {
-                FAILED => return Err(String::from_utf8_lossy(rest).into_owned()),
-                COMPLETE | PARTIAL => {}
-                _ => return Err(unknown()),
-            }
-            let mut pairs = Vec::new();
-            while !rest.is_empty() {
-                let mut next = || take_field(&mut rest).map(|it| reply.slice_ref(it));
-                pairs.push(next().zip(next()).ok_or_else(unknown)?);
-            }
-            Ok(Self { pairs, is_partial: *status == PARTIAL })
+impl Page {
+    /// Decodes a reply.
+    ///
+    /// # Errors
+    /// Returns why the shard cannot show its rows.
+    pub fn decode(reply: &Bytes) -> Result<Self, String> {
+        let unknown = || "its reply has an unknown format".to_owned();
+        let (status, mut rest) = reply.split_first().ok_or_else(unknown)?;
+        match *status {
+            FAILED => return Err(String::from_utf8_lossy(rest).into_owned()),
+            COMPLETE | PARTIAL => {}
+            _ => return Err(unknown()),
         }
-    }
-
-    impl Request {
-        /// Returns the bytes for [`Inspection::Rows`].
-        #[must_use]
-        pub fn encode(&self) -> Vec<u8> {
-            let Self::Rows { table: TableName { name, keys }, start, limit } = self else {
-                return vec![TABLES];
-            };
-            let mut out = vec![ROWS];
-            for field in [name.as_bytes(), keys.as_bytes(), start, &limit.to_le_bytes()] {
-                put_field(field, &mut out);
-            }
-            out
+        let mut pairs = Vec::new();
+        while !rest.is_empty() {
+            let mut next = || take_field(&mut rest).map(|it| reply.slice_ref(it));
+            pairs.push(next().zip(next()).ok_or_else(unknown)?);
         }
+        Ok(Self { pairs, is_partial: *status == PARTIAL })
     }
+}
 
-    impl Client {
-        /// Sends an inspection to the leader of `shard`, and waits for the reply.
-        #[doc(hidden)]
-        pub fn inspect(&self, shard: ShardId, what: Inspection<'_>) -> Result<Bytes, ClientError> {
-            self.call_log(shard, LogRequest::Ask(what.encode(), Consistency::Linearizable)).wait()
+impl Request {
+    /// Returns the bytes for [`Inspection::Rows`].
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let Self::Rows { table: TableName { name, keys }, start, limit } = self else {
+            return vec![TABLES];
+        };
+        let mut out = vec![ROWS];
+        for field in [name.as_bytes(), keys.as_bytes(), start, &limit.to_le_bytes()] {
+            put_field(field, &mut out);
         }
+        out
     }
+}
+
+/// Sends an inspection to the leader of `shard`, and waits for the reply.
+pub fn inspect(
+    client: &Client,
+    shard: ShardId,
+    what: Inspection<'_>,
+) -> Result<Bytes, ClientError> {
+    client.call_log(shard, LogRequest::Ask(what.encode(), Consistency::Linearizable)).wait()
 }

@@ -62,7 +62,8 @@
 
 #![cfg_attr(
     not(feature = "internals"),
-    allow(deprecated, reason = "internal items are deprecated for other crates only")
+    allow(deprecated, reason = "internal items are deprecated for other crates only"),
+    allow(dead_code, unused_imports, reason = "some items are reachable only through `internals`")
 )]
 
 mod app;
@@ -75,12 +76,10 @@ mod handle;
 #[doc(hidden)]
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod health;
+mod inspection;
 #[cfg(feature = "internals")]
 #[doc(hidden)]
-pub mod inspection;
-#[cfg(not(feature = "internals"))]
-#[allow(unreachable_pub, reason = "for coraclectl")]
-mod inspection;
+pub mod internals;
 mod io;
 pub mod limits;
 pub mod logs;
@@ -226,8 +225,7 @@ pub mod on_bytes {
     pub use ::glommio;
     pub use coracle_engine::core::{Committed, Pending, Position};
     pub use coracle_engine::{
-        Apply, ApplyRun, Batch, CommittedBatch, LogIndex, StateMachine, Term, digests, effects,
-        hook, versions,
+        Apply, ApplyRun, Batch, CommittedBatch, LogIndex, StateMachine, Term, hook,
     };
 
     #[doc(inline)]
@@ -241,6 +239,32 @@ pub mod on_bytes {
     /// A batch returns no replies unless [`Batch::with_replies`] asks for them.
     pub mod batch {
         pub use coracle_engine::{PayloadIter, Payloads, Replies};
+    }
+
+    /// Detecting replicas that differ, which a state machine that is not deterministic causes.
+    ///
+    /// Replicas continuously exchange digests of a sample of their results, and compare whole states
+    /// on request. Typed machines and the store do both. Any other machine opts in by calling
+    /// [`sample`](digests::sample) in `apply`, and by implementing `digest`.
+    ///
+    /// The bytes of results and states differ between releases, so they are compared only between programs
+    /// with the same [version](crate::versions). All replicas compare whether a session has admitted a
+    /// command, and whether a typed machine has refused it or sent messages.
+    pub mod digests {
+        pub use coracle_engine::digests::{Digest, Verification, sample};
+    }
+
+    /// The time, timers and events of a state machine that works on bytes.
+    ///
+    /// Call these functions from `apply` or `migrate`, on the thread that called that method. A typed
+    /// machine has them in its context. Their effects are replicated state, like the machine's own.
+    ///
+    /// A shard pays for them only once it uses them. If a later release of your program starts to, it
+    /// must do so from a new [version](crate::versions) on.
+    pub mod effects {
+        pub use coracle_engine::effects::{
+            EffectError, TimerId, after, cancel, emit, history, now, number_of,
+        };
     }
 
     /// Per-core interfaces for serving your own protocol.
@@ -332,6 +356,21 @@ pub mod on_bytes {
             restore_chunks, snapshot_chunks,
         };
     }
+
+    /// Changing a state machine between releases of a program.
+    ///
+    /// A machine declares its version and the commands that it can read in a [`Schema`](versions::Schema). Each shard has
+    /// a version [in effect](versions::in_effect), which starts at 1. Once the programs of all members support a
+    /// higher one, and all shards have passed a rehearsal, the leader appends an entry that switches to
+    /// it. Every replica migrates its state at that entry, so a replay gives the results of the first
+    /// run.
+    ///
+    /// A replica is *suspended* when it reaches a version, a command or a snapshot that its program
+    /// cannot read. It keeps storing entries and voting, but applies nothing, serves nothing and hands
+    /// leadership on. It deletes nothing, and continues when it is started with a suitable program.
+    pub mod versions {
+        pub use coracle_engine::versions::{Refusal, Schema, in_effect, unreadable, with_version};
+    }
 }
 
 /// Configuring, observing and changing a cluster.
@@ -391,7 +430,9 @@ pub mod administration {
     /// # Ok::<(), coracle::membership::ChangeError>(())
     /// ```
     pub mod membership {
-        pub use coracle_engine::raft::membership::*;
+        pub use coracle_engine::raft::membership::{
+            Change, ChangeError, Configuration, NodeSet, Parts, Reconfiguration, Transition,
+        };
         pub use coracle_engine::raft::quorum::VoteResult;
         pub use coracle_engine::raft::{Membership, Readiness};
         pub use coracle_engine::transport::members::MemberRecord;
@@ -501,14 +542,6 @@ pub mod guide {
 
 // Internals for the programs of this workspace.
 
-#[cfg(feature = "internals")]
-#[doc(hidden)]
-pub use self::{
-    catalog::machine as catalog_machine,
-    client::{ClientEnv, LocalClient},
-    durable::stand_in::{SimulatedFiles, StandIn},
-    node::{CatalogHost, Switchboard, run_catalog, run_couriers},
-};
 #[doc(hidden)]
 pub use self::{
     io::{runtime, uring},
@@ -518,14 +551,5 @@ pub use self::{
 /// The items that this crate's macros expand to.
 #[doc(hidden)]
 pub mod for_macros {
-    pub use crate::typed::{AnyTable, EventsOf, Newtype, NoEvents};
-}
-
-/// The private parsers, for the fuzz targets.
-#[cfg(feature = "internals")]
-#[doc(hidden)]
-pub mod fuzzing {
-    pub use crate::io::credentials::decode_text;
-    pub use crate::node::fuzzing::*;
-    pub use crate::typed::fuzzing::*;
+    pub use crate::typed::{AnyTable, EventsOf, Newtype, NoEvents, table_list};
 }

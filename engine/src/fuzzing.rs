@@ -9,7 +9,8 @@ use crate::Apply;
 use crate::apply::{Applier, EntryFormat};
 pub use crate::balancer::wire::reencode as reencode_balancer_message;
 use crate::feed::{HistoryFiles, Read, Retained, Retention};
-use crate::machine::durable::{DurableMachine, MachineError, StateView};
+use crate::machine::durable::{MachineError, StateView};
+use crate::machine::extended::ExtendedMachine;
 use crate::machine::versions::InEffect;
 use crate::machine::versions::scope::Scope;
 use crate::services::Services;
@@ -23,7 +24,7 @@ pub fn is_snapshot_header(bytes: &[u8]) -> bool {
 }
 
 /// The applier of one shard, with its timers and its feed in memory.
-pub struct ShardApplier(Applier<Box<dyn DurableMachine>>);
+pub struct ShardApplier(Applier<Box<dyn ExtendedMachine>>);
 
 impl ShardApplier {
     /// Applies a proposed entry, or a no-op. Returns its reply.
@@ -37,7 +38,7 @@ impl ShardApplier {
     }
 
     /// Returns the machine.
-    pub fn machine(&mut self) -> &mut dyn DurableMachine {
+    pub fn machine(&mut self) -> &mut dyn ExtendedMachine {
         &mut *self.0.state
     }
 
@@ -82,7 +83,7 @@ impl ShardApplier {
 
     /// Loads the chunks of a view into an empty `machine`.
     pub fn load<'a>(
-        mut machine: Box<dyn DurableMachine>,
+        mut machine: Box<dyn ExtendedMachine>,
         chunks: impl IntoIterator<Item = &'a [u8]>,
     ) -> Result<Self, MachineError> {
         let mut services = Box::new(Services::in_memory(Retention::default()));

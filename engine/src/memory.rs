@@ -43,7 +43,7 @@ thread_local! {
 /// The snapshots of states in memory that this process is taking.
 static OPEN_SNAPSHOTS: AtomicU64 = AtomicU64::new(0);
 
-/// Counts a snapshot for [`MemoryLimit::is_taking_snapshot`] until it is dropped.
+/// Counts a snapshot for [`is_taking_snapshot`] until it is dropped.
 pub(crate) struct SnapshotMark(());
 
 impl SnapshotMark {
@@ -88,27 +88,7 @@ struct Counters {
 }
 
 impl MemoryLimit {
-    /// The copies that a snapshot makes of a machine's fields: their encoding, and its decoded check.
-    #[doc(hidden)]
-    pub const SNAPSHOT_COPIES: u64 = 2;
-
-    /// Returns true while a snapshot in this process may hold such copies.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_taking_snapshot() -> bool {
-        OPEN_SNAPSHOTS.load(Ordering::Relaxed) > 0
-    }
-
-    /// Returns `bytes`, and notes that a snapshot does not copy this part of a reported size.
-    #[doc(hidden)]
-    #[inline]
-    #[must_use]
-    pub fn streamed(bytes: u64) -> u64 {
-        STREAMED_BYTES.set(STREAMED_BYTES.get().wrapping_add(bytes));
-        bytes
-    }
-
-    /// Returns the result of `size`, and the part of it that is [streamed](Self::streamed).
+    /// Returns the result of `size`, and the part of it that is [streamed].
     pub(crate) fn with_streamed<T>(size: impl FnOnce() -> T) -> (T, u64) {
         STREAMED_BYTES.set(0);
         (size(), STREAMED_BYTES.get())
@@ -127,34 +107,12 @@ impl MemoryLimit {
         Self(Arc::new(Counters { limit: bytes.into(), ..Counters::default() }))
     }
 
-    /// Creates the default limit of a node that [measures](Self::set_measured_bytes) its process.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn derived(bytes: u64) -> Self {
-        let limit = Self::new(bytes);
-        limit.0.is_derived.store(true, Ordering::Relaxed);
-        limit
-    }
-
-    /// Returns true for a [derived](Self::derived) limit that has not been changed.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_derived(&self) -> bool {
-        self.0.is_derived.load(Ordering::Relaxed)
-    }
-
-    /// Sets the least usage of a derived limit, whatever the state machines report.
-    #[doc(hidden)]
-    pub fn set_measured_bytes(&self, bytes: u64) {
-        self.0.measured.store(bytes, Ordering::Relaxed);
-    }
-
     fn measured_bytes(&self) -> u64 {
-        if !self.is_derived() {
+        if !is_derived(self) {
             return 0;
         }
         let copies = self.0.copies.load(Ordering::Relaxed);
-        self.0.measured.load(Ordering::Relaxed).max(self.reported_bytes().saturating_add(copies))
+        self.0.measured.load(Ordering::Relaxed).max(reported_bytes(self).saturating_add(copies))
     }
 
     /// Returns the limit in bytes, or 0 if there is none.
@@ -174,22 +132,7 @@ impl MemoryLimit {
     /// the usage includes room for snapshots, and is higher if the process has less room left.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
-        self.reported_bytes().max(self.measured_bytes())
-    }
-
-    /// Like [`MemoryLimit::used_bytes`], without regard to the process.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn reported_bytes(&self) -> u64 {
-        let outboxes = self.0.outboxes.load(Ordering::Relaxed);
-        self.0.used.load(Ordering::Relaxed).saturating_add(outboxes)
-    }
-
-    /// Returns true once a state machine in memory has had an [unknown size](Self::unknown_size).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn has_unknown_size(&self) -> bool {
-        self.0.has_unknown_size.load(Ordering::Relaxed)
+        reported_bytes(self).max(self.measured_bytes())
     }
 
     pub(crate) fn record_unknown_size(&self) {
@@ -201,22 +144,6 @@ impl MemoryLimit {
     #[must_use]
     pub fn take_peak_bytes(&self) -> u64 {
         self.0.peak.swap(0, Ordering::Relaxed).max(self.used_bytes())
-    }
-
-    /// Returns the size that is counted for a state machine that does not report one.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn unknown_size() -> u64 {
-        SIZE_IS_UNKNOWN.set(true);
-        0
-    }
-
-    /// Returns the result of `size`, and whether it includes an [unknown size](Self::unknown_size).
-    #[doc(hidden)]
-    #[inline]
-    pub fn measure<T>(size: impl FnOnce() -> T) -> (T, bool) {
-        let outer = SIZE_IS_UNKNOWN.replace(false);
-        (size(), SIZE_IS_UNKNOWN.replace(outer))
     }
 
     /// Records that one contribution to the memory usage has changed from `before` to `after`
@@ -266,6 +193,69 @@ impl MemoryLimit {
         });
         Some(Headroom { bytes, reserves })
     }
+}
+
+/// The copies that a snapshot makes of a machine's fields: their encoding, and its decoded check.
+pub const SNAPSHOT_COPIES: u64 = 2;
+
+/// Returns true while a snapshot in this process may hold such copies.
+#[must_use]
+pub fn is_taking_snapshot() -> bool {
+    OPEN_SNAPSHOTS.load(Ordering::Relaxed) > 0
+}
+
+/// Returns `bytes`, and notes that a snapshot does not copy this part of a reported size.
+#[inline]
+#[must_use]
+pub fn streamed(bytes: u64) -> u64 {
+    STREAMED_BYTES.set(STREAMED_BYTES.get().wrapping_add(bytes));
+    bytes
+}
+
+/// Creates the default limit of a node that [measures](set_measured_bytes) its process.
+#[must_use]
+pub fn derived_limit(bytes: u64) -> MemoryLimit {
+    let limit = MemoryLimit::new(bytes);
+    limit.0.is_derived.store(true, Ordering::Relaxed);
+    limit
+}
+
+/// Returns true for a [derived](derived_limit) limit that has not been changed.
+#[must_use]
+pub fn is_derived(limit: &MemoryLimit) -> bool {
+    limit.0.is_derived.load(Ordering::Relaxed)
+}
+
+/// Sets the least usage of a derived limit, whatever the state machines report.
+pub fn set_measured_bytes(limit: &MemoryLimit, bytes: u64) {
+    limit.0.measured.store(bytes, Ordering::Relaxed);
+}
+
+/// Like [`MemoryLimit::used_bytes`], without regard to the process.
+#[must_use]
+pub fn reported_bytes(limit: &MemoryLimit) -> u64 {
+    let outboxes = limit.0.outboxes.load(Ordering::Relaxed);
+    limit.0.used.load(Ordering::Relaxed).saturating_add(outboxes)
+}
+
+/// Returns true once a state machine in memory has had an [unknown size](unknown_size).
+#[must_use]
+pub fn has_unknown_size(limit: &MemoryLimit) -> bool {
+    limit.0.has_unknown_size.load(Ordering::Relaxed)
+}
+
+/// Returns the size that is counted for a state machine that does not report one.
+#[must_use]
+pub fn unknown_size() -> u64 {
+    SIZE_IS_UNKNOWN.set(true);
+    0
+}
+
+/// Returns the result of `size`, and whether it includes an [unknown size](unknown_size).
+#[inline]
+pub fn measure<T>(size: impl FnOnce() -> T) -> (T, bool) {
+    let outer = SIZE_IS_UNKNOWN.replace(false);
+    (size(), SIZE_IS_UNKNOWN.replace(outer))
 }
 
 /// The memory that a node's state machines may still add.
@@ -479,9 +469,9 @@ mod tests {
 
     #[test]
     fn the_process_counts_until_the_program_sets_a_limit() {
-        let limit = MemoryLimit::derived(MIB);
+        let limit = derived_limit(MIB);
         limit.record(0, 100);
-        limit.set_measured_bytes(MIB);
+        set_measured_bytes(&limit, MIB);
         assert_eq!((limit.used_bytes(), limit.room().map(|room| room.bytes)), (MIB, Some(0)));
         limit.set_bytes(MIB);
         assert_eq!(limit.used_bytes(), 100);
@@ -489,7 +479,7 @@ mod tests {
 
     #[test]
     fn only_a_derived_limit_keeps_room_for_the_copies_of_a_snapshot() {
-        for (limit, used) in [(MemoryLimit::derived(300), 300), (MemoryLimit::new(300), 100)] {
+        for (limit, used) in [(derived_limit(300), 300), (MemoryLimit::new(300), 100)] {
             limit.record(0, 100);
             limit.record_copies(0, 200);
             assert_eq!(limit.used_bytes(), used);

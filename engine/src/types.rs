@@ -77,25 +77,23 @@ impl ShardId {
 pub struct HistoryId(pub u64);
 
 impl HistoryId {
-    /// Returns the id of a history that begins at `unix_ms`. Ids rise by 2^20 per millisecond, which is
-    /// faster than any counter of writes, and fit an `i64`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn new(unix_ms: u64, random: u64) -> Self {
-        Self((unix_ms.clamp(1, (1 << 43) - 1) << 20) | (random % (1 << 20)))
-    }
-
     /// Returns the time at which the history began.
     pub(crate) fn unix_ms(self) -> u64 {
         self.0 >> 20
     }
+}
 
-    /// Returns true for 0 and for the id of a shard, which first histories have in every cluster.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_unnamed(self) -> bool {
-        u32::try_from(self.0).is_ok()
-    }
+/// Returns the id of a history that begins at `unix_ms`. Ids rise by 2^20 per millisecond, which is
+/// faster than any counter of writes, and fit an `i64`.
+#[must_use]
+pub fn new_history(unix_ms: u64, random: u64) -> HistoryId {
+    HistoryId((unix_ms.clamp(1, (1 << 43) - 1) << 20) | (random % (1 << 20)))
+}
+
+/// Returns true for 0 and for the id of a shard, which first histories have in every cluster.
+#[must_use]
+pub fn is_unnamed(history: HistoryId) -> bool {
+    u32::try_from(history.0).is_ok()
 }
 
 impl CoreId {

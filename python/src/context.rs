@@ -5,6 +5,7 @@ use std::time::UNIX_EPOCH;
 
 use coracle::LogIndex;
 use coracle::effects::{self, EffectError, TimerId};
+use coracle_engine::effects::check_size;
 use pyo3::prelude::*;
 
 use crate::buffer::bytes_of;
@@ -53,8 +54,7 @@ fn raise(error: EffectError) -> PyErr {
 fn spend<T>(bytes: usize, effect: impl FnOnce() -> Result<T, EffectError>) -> PyResult<T> {
     let command = current()?;
     let effect_bytes = command.effect_bytes + bytes + EFFECT_OVERHEAD_BYTES;
-    EffectError::check_size("the sum of a command's effects", effect_bytes, EFFECT_BYTES_MAX)
-        .map_err(raise)?;
+    check_size("the sum of a command's effects", effect_bytes, EFFECT_BYTES_MAX).map_err(raise)?;
     let result = effect().map_err(raise)?;
     COMMAND.set(Some(Command { effect_bytes, ..command }));
     Ok(result)

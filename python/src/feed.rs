@@ -6,6 +6,7 @@ use coracle::bytes::Bytes;
 use coracle::logs::limits::NAME_BYTES_MAX;
 use coracle::logs::{FeedPosition, HistoryId, Info, Retention, Start, WhenFull};
 use coracle::{Error, LogIndex, Shard};
+use coracle_engine::durable::history::implicit_retention;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
@@ -23,7 +24,7 @@ type StartArgument<'py> = (String, Bound<'py, PyAny>);
 pub(crate) fn retention(
     (max_bytes, max_age, refuses, spares_unread): Limits,
 ) -> PyResult<Retention> {
-    let mut retention = if spares_unread { Retention::implicit(0) } else { Retention::new() };
+    let mut retention = if spares_unread { implicit_retention(0) } else { Retention::new() };
     retention.max_bytes = max_bytes;
     retention.max_age = max_age.map(duration).transpose()?;
     Ok(if refuses { retention.when_full(WhenFull::Refuse) } else { retention })

@@ -21,6 +21,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use coracle::bytes::Bytes;
+use coracle::internals::{checked_producer, layers_of, unchecked_shard};
 use coracle::tls::Connector;
 use coracle::{ClientBuilder, ConfigFile, Consistency, Log, NodeHandle, Protocol, Shard, ShardId};
 use pyo3::exceptions::PyValueError;
@@ -56,7 +57,7 @@ fn connect(mut builder: ClientBuilder, timeout: Option<f64>) -> PyResult<Call> {
 
 /// Returns `None` if the node does not know its layers.
 async fn has_sessions(client: &coracle::Client, shard: ShardId) -> PyResult<Option<bool>> {
-    let layers = client.layers(shard).await.map_err(raise)?;
+    let layers = layers_of(&client, shard).await.map_err(raise)?;
     Ok(layers.map(|layers| layers.iter().any(|layer| layer.is_sessions())))
 }
 
@@ -66,7 +67,7 @@ struct Client(coracle::Client);
 impl Client {
     /// Returns a handle to a shard that has passed [`Self::protocol`].
     fn handle<K: Protocol>(&self, shard: u32) -> Shard<K> {
-        Shard::unchecked(self.0.clone(), ShardId(shard))
+        unchecked_shard(self.0.clone(), ShardId(shard))
     }
 }
 
@@ -122,7 +123,7 @@ impl Client {
                         ))
                     })?,
                 None => {
-                    let layers = client.layers(ShardId(shard)).await.map_err(raise)?;
+                    let layers = layers_of(&client, ShardId(shard)).await.map_err(raise)?;
                     let layers = layers.unwrap_or_default();
                     let names = Vec::from_iter(layers.iter().map(|layer| layer.name()));
                     match &names[..] {
@@ -211,7 +212,7 @@ impl Client {
     }
 
     fn producer(&self, shard: u32, max_in_flight: usize) -> batch::Producer {
-        let producer = self.handle::<Bytes>(shard).checked_producer(reply::refusal);
+        let producer = checked_producer(&self.handle::<Bytes>(shard), reply::refusal);
         let producer = producer.max_in_flight(max_in_flight);
         batch::Producer(Mutex::new(producer).into())
     }

@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex};
 
 use coracle::bytes::{Bytes, BytesMut};
 use coracle::digests::{self, Digest};
-use coracle::effects::{self, Savepoint};
-use coracle::memory::MemoryLimit;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
-use coracle::versions::{self, Schema};
 use coracle::{Apply, Gauges, StateMachine};
+use coracle_engine::effects::{self, Savepoint};
+use coracle_engine::memory;
+use coracle_engine::versions::{self, Schema};
 use pyo3::exceptions::{PyNotImplementedError, PyValueError};
 use pyo3::prelude::*;
 
@@ -41,7 +41,7 @@ pub(crate) fn version_in_effect() -> u32 {
 
 #[pyfunction]
 pub(crate) fn unknown_size() -> u64 {
-    MemoryLimit::unknown_size()
+    memory::unknown_size()
 }
 
 /// Counts a non-fatal exception. Returns true for the 1st, 2nd, 4th, and so on in this process.

@@ -10,20 +10,17 @@ use super::App;
 use crate::ShardId;
 use crate::durable::stand_in::SimulatedFiles;
 
-#[doc(hidden)]
-impl App {
-    /// Makes the state machine of a simulated replica. A fixed shard has no `definition`.
-    pub fn make_simulated(
-        &self,
-        shard: ShardId,
-        definition: Option<&Definition>,
-        files: &dyn SimulatedFiles,
-        workers: &Rc<dyn Workers>,
-    ) -> Result<Blueprint, String> {
-        let (name, parameters) = definition.map_or(("", &[][..]), |it| (&it.kind, &it.parameters));
-        self.introduce_kinds();
-        self.kind_of(shard, name)?
-            .make(shard, parameters, &|durable| Ok(durable.simulated(files, workers.clone())?))
-            .map_err(|error| error.to_string())
-    }
+/// Makes the state machine of a simulated replica. A fixed shard has no `definition`.
+pub fn make_simulated(
+    app: &App,
+    shard: ShardId,
+    definition: Option<&Definition>,
+    files: &dyn SimulatedFiles,
+    workers: &Rc<dyn Workers>,
+) -> Result<Blueprint, String> {
+    let (name, parameters) = definition.map_or(("", &[][..]), |it| (&it.kind, &it.parameters));
+    app.introduce_kinds();
+    app.kind_of(shard, name)?
+        .make(shard, parameters, &|durable| Ok(durable.simulated(files, workers.clone())?))
+        .map_err(|error| error.to_string())
 }

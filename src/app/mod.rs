@@ -2,10 +2,9 @@
 
 mod commitments;
 mod host;
-#[cfg(feature = "internals")]
-mod internals;
+pub(crate) mod internals;
 mod kind;
-mod reports;
+pub(crate) mod reports;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -9,33 +9,6 @@ use crate::catalog::messages::{decode, encode};
 use crate::shards::{AppReport, Calls, KindReport, ShardSpec};
 
 impl App {
-    /// Makes a core describe this application, and refuse peers that contradict it.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn describe_in(&self, shards: CreatedShards) -> CreatedShards {
-        let fixed = self
-            .named_fixed()
-            .map(|(ids, name, kind)| (ids.clone(), self.report(name, kind, Some(&[]))));
-        let groups = self.groups.iter().filter_map(|(name, size)| {
-            Some((name.clone(), (*size, self.report(name, self.kinds.get(name)?, Some(&[])))))
-        });
-        let report = AppReport {
-            fixed: fixed.collect(),
-            commitments: Commitments::of(self).0,
-            groups: groups.collect(),
-            kinds: self
-                .kinds
-                .iter()
-                .map(|(name, it)| (name.clone(), self.report(name, it, None)))
-                .collect(),
-        };
-        let versions = self.kinds.iter().filter_map(|(name, it)| Some((name.clone(), it.version?)));
-        shards
-            .with_versions(versions.collect())
-            .with_fixed_kinds(self.fixed_kinds())
-            .with_application(Commitments::listed(self), encode(&report))
-    }
-
     /// Returns true if this program would let a created shard send messages.
     pub(crate) fn sends_from(&self, spec: &ShardSpec) -> bool {
         let kind = self.kinds.get(&spec.kind).and_then(|kind| kind.resolve(&spec.parameters));
@@ -74,4 +47,29 @@ impl App {
         }
         result
     }
+}
+
+/// Makes a core describe this application, and refuse peers that contradict it.
+#[must_use]
+pub fn describe_in(app: &App, shards: CreatedShards) -> CreatedShards {
+    let fixed =
+        app.named_fixed().map(|(ids, name, kind)| (ids.clone(), app.report(name, kind, Some(&[]))));
+    let groups = app.groups.iter().filter_map(|(name, size)| {
+        Some((name.clone(), (*size, app.report(name, app.kinds.get(name)?, Some(&[])))))
+    });
+    let report = AppReport {
+        fixed: fixed.collect(),
+        commitments: Commitments::of(app).0,
+        groups: groups.collect(),
+        kinds: app
+            .kinds
+            .iter()
+            .map(|(name, it)| (name.clone(), app.report(name, it, None)))
+            .collect(),
+    };
+    let versions = app.kinds.iter().filter_map(|(name, it)| Some((name.clone(), it.version?)));
+    shards
+        .with_versions(versions.collect())
+        .with_fixed_kinds(app.fixed_kinds())
+        .with_application(Commitments::listed(app), encode(&report))
 }

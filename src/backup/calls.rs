@@ -2,8 +2,8 @@
 
 use std::thread;
 
-use coracle_engine::ShardId;
 use coracle_engine::core::Pending;
+use coracle_engine::{ShardId, pending};
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 
@@ -51,7 +51,7 @@ impl Client {
         work: impl FnOnce(Nodes, &Backups, &Meter) -> Result<T, BackupError> + Send + 'static,
     ) -> Pending<T, BackupError> {
         let gone = BackupError::Unavailable("the thread of the operation has ended".to_owned());
-        let (mut answer, pending) = Pending::channel(gone);
+        let (mut answer, pending) = pending::channel(gone);
         let (client, meter) = (self.clone(), Meter::new(&backups));
         let supervise = move || {
             thread::scope(|scope| {

@@ -19,7 +19,6 @@ use crate::io::tls::{Connector, Stream};
 #[derive(Clone, Copy, Debug)]
 pub enum Port {
     /// The admin port.
-    #[cfg_attr(not(feature = "internals"), expect(dead_code, reason = "for coraclectl"))]
     Admin,
     /// The peer port of the first core.
     Peer,

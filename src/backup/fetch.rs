@@ -82,7 +82,6 @@ impl<'a> Fetcher<'a> {
     }
 
     /// Returns true if the cluster is a Redis server.
-    #[cfg(feature = "internals")]
     pub fn is_redis_server(&mut self) -> Result<bool, BackupError> {
         Ok(self.describe()?.1.is_redis_server)
     }
@@ -118,7 +117,6 @@ impl<'a> Fetcher<'a> {
     }
 
     /// Passes each of `shards` to `sink`, with every write that was acknowledged before the call.
-    #[cfg(feature = "internals")]
     pub fn fetch(&mut self, shards: &[u32], sink: &mut impl Sink) -> Result<(), BackupError> {
         let failures = self.fetch_all(shards.iter().copied().collect(), sink)?;
         failures.into_values().next().map_or(Ok(()), Err)

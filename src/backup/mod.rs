@@ -25,21 +25,21 @@
 
 mod base;
 mod calls;
-mod connection;
+pub(crate) mod connection;
 mod cut;
 mod delta;
 mod error;
-mod fetch;
+pub(crate) mod fetch;
 pub(crate) mod files;
 pub(crate) mod format;
 pub(crate) mod limits;
 mod new_cluster;
-mod one_shard;
+pub(crate) mod one_shard;
 mod pack;
 pub(crate) mod progress;
 pub(crate) mod protocol;
 pub(crate) mod repository;
-mod take;
+pub(crate) mod take;
 #[cfg(test)]
 mod tests;
 
@@ -54,25 +54,6 @@ use self::progress::{Meter, Observer};
 use self::repository::Repository;
 pub(crate) use self::take::unix_ms;
 use crate::io::credentials::Secret;
-
-/// The parts that `coraclectl` and the fuzz targets use.
-#[cfg(feature = "internals")]
-#[doc(hidden)]
-pub mod internals {
-    pub use super::connection::{Nodes, Port, Setback};
-    pub use super::fetch::{Event, Fetcher, Sink};
-    pub use super::files::create_dir;
-    pub use super::one_shard::restore_shard;
-    pub use super::progress::Meter;
-    pub use super::protocol::decode_any;
-    pub use super::take::take;
-
-    /// Describes the selected backup.
-    pub fn describe(backups: &super::Backups) -> Result<super::BackupInfo, super::BackupError> {
-        let repository = super::Repository::read(&backups.dir)?;
-        Ok(repository.manifest(repository.select(backups.number)?)?.info())
-    }
-}
 
 /// A directory of backups, and the options for working with it.
 ///

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::limits::{MEMBERS_MAX, VOTERS_MAX};
-use coracle_engine::{HistoryId, NodeId};
+use coracle_engine::{HistoryId, NodeId, new_history};
 
 use super::BackupError;
 use super::format::{Manifest, State};
@@ -81,7 +81,7 @@ impl NewCluster {
     /// Returns the history that the shards of the cluster with this identity begin.
     pub(crate) fn history(identity: ClusterUuid) -> HistoryId {
         let bits = identity.to_bits();
-        HistoryId::new((bits >> 80) as u64, (bits >> 32) as u64)
+        new_history((bits >> 80) as u64, (bits >> 32) as u64)
     }
 
     /// Returns a random number of further shard ids that the cluster with this identity skips. A restore cannot

@@ -10,7 +10,7 @@
 use std::time::Instant;
 
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
-use coracle_engine::{HistoryId, ShardId};
+use coracle_engine::{HistoryId, ShardId, new_history};
 
 use super::connection::{Connection, Nodes, Setback};
 use super::fetch::Fetcher;
@@ -108,7 +108,7 @@ impl Restore<'_> {
         (repository, state): (&Repository, &State),
     ) -> Result<(), BackupError> {
         let head = Head { shard: id, ..state.head.clone() };
-        let HistoryId(history) = HistoryId::new(unix_ms(), fastrand::u64(..));
+        let HistoryId(history) = new_history(unix_ms(), fastrand::u64(..));
         let import =
             Request::Import { head, ticket: self.ticket, history, origin: state.head.shard };
         let (mut all, deadline) = (Vec::new(), Instant::now() + self.nodes.timeout);

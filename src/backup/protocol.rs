@@ -192,7 +192,6 @@ impl Known {
 }
 
 /// Decodes `bytes` as each kind of input from the network, for fuzzing.
-#[cfg(feature = "internals")]
 pub fn decode_any(bytes: &[u8]) {
     drop((decode::<Request>(bytes), decode::<Reply>(bytes)));
     Known::decode(bytes).find(bytes, Fingerprint::of(bytes));

@@ -25,7 +25,7 @@ use super::files::{create_dir, lock, names, publish, remove, sync_names};
 use super::format::{self, Chunk, Flaw, Index, Manifest, PackId, Piece, State, TRAILER_BYTES};
 use super::limits::{PART_BYTES_MAX, PART_SHARDS_MAX, UNFINISHED_AGE_MAX};
 use super::progress::Meter;
-use super::{BackupError, Pruned};
+use super::{BackupError, BackupInfo, Backups, Pruned};
 use crate::io::fork::LockedFile;
 
 const PACKS: &str = "packs";
@@ -323,4 +323,10 @@ fn read_sealed<T: DeserializeOwned>(path: &Path) -> Result<(T, u64), BackupError
     let mut bytes = vec![0; (size - start) as usize];
     file.read_exact_at(&mut bytes, start).map_err(failed)?;
     Ok((format::unseal(&bytes).map_err(flawed)?, start))
+}
+
+/// Describes the backup that `backups` selects.
+pub fn describe(backups: &Backups) -> Result<BackupInfo, BackupError> {
+    let repository = Repository::read(&backups.dir)?;
+    Ok(repository.manifest(repository.select(backups.number)?)?.info())
 }

@@ -13,7 +13,7 @@
 pub(crate) mod founders;
 pub(crate) mod messages;
 pub(crate) mod page;
-#[cfg(all(feature = "internals", feature = "store"))]
+#[cfg(feature = "store")]
 pub(crate) mod salvage;
 mod snapshot;
 mod state;

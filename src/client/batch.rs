@@ -5,10 +5,13 @@
 
 use std::time::Instant;
 
+use coracle_engine::batch::seal;
 use coracle_engine::core::Pending;
 use coracle_engine::round::Responder;
 use coracle_engine::transport::wire::client::{Cause, Response};
-use coracle_engine::{Batch, BatchError, CommittedBatch, LogIndex, Payloads, ShardId, Term};
+use coracle_engine::{
+    Batch, BatchError, CommittedBatch, LogIndex, Payloads, ShardId, Term, pending,
+};
 use futures_channel::oneshot;
 
 use super::piece::Piece;
@@ -25,8 +28,7 @@ impl Client {
         batch: Batch,
     ) -> Pending<CommittedBatch, BatchError<ClientError>> {
         let bytes = batch.bytes();
-        let sealed = batch
-            .seal()
+        let sealed = seal(batch)
             .map_err(|error| error.map_cause(|cause| ClientError::Rejected(cause.to_string())));
         let admit = |batch| Ok((batch, self.admit(shard, bytes).map_err(BatchError::Failed)?));
         let (batch, permit) = match sealed.and_then(admit) {
@@ -34,7 +36,7 @@ impl Client {
             Err(error) => return Pending::ready(Err(error)),
         };
         let gone = BatchError::Failed(ClientError::OutcomeUnknown(THREAD_ENDED.into()));
-        let (answer, pending) = Pending::channel(gone);
+        let (answer, pending) = pending::channel(gone);
         let round = Round {
             buffer: Buffer::full(batch.commands().clone(), permit),
             method: Method::Batch(batch.replies()),

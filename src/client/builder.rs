@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use coracle_engine::core::Pending;
+use coracle_engine::pending;
 
 use super::{Client, ClientError, THREAD_ENDED, run};
 use crate::io::any::AnyEnv;
@@ -54,7 +55,7 @@ impl ClientBuilder {
         let seeds =
             addresses.into_iter().map(|text| host_port(&text).ok_or(ClientError::Address(text)));
         let seeds = seeds.collect::<Result<_, _>>()?;
-        let (answer, pending) = Pending::channel(ClientError::Start(THREAD_ENDED.to_owned()));
+        let (answer, pending) = pending::channel(ClientError::Start(THREAD_ENDED.to_owned()));
         let started = runtime::spawn_client(move |env| {
             run(AnyEnv::Real(env.with_tls(None, tls)), seeds, timeout, answer)
         });

@@ -9,10 +9,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency, Pending};
 use coracle_engine::identified::Identified;
-use coracle_engine::layers::session::{Answer, RoundHeader, SessionReply};
+use coracle_engine::layers::session::{Answer, RoundHeader, into_answer};
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::round::{CALLS_MAX, Completion};
-use coracle_engine::{Batch, ShardId};
+use coracle_engine::{Batch, ShardId, pending};
 
 use super::room::{Permit, Room};
 use super::round::{self, Buffer, Capacity, Grouping, Method, Round, Times};
@@ -127,7 +127,7 @@ impl Client {
 
     /// Proposes a command in a session.
     pub(crate) fn call_once(&self, call: Call<'_>) -> Pending<Answer, ClientError> {
-        let convert = |committed: Committed| SessionReply::into_answer(committed.reply);
+        let convert = |committed: Committed| into_answer(committed.reply);
         self.gather(call, Method::ProposeOnce, |tails| &mut tails.once, convert)
     }
 
@@ -199,7 +199,7 @@ impl Client {
                 && let Some(completion) = tail.completion.upgrade()
                 && let Some(at) = tail.buffer.join(call.payload)
             {
-                return Pending::in_round(completion, at);
+                return pending::in_round(completion, at);
             }
             let permit = match room.reserve(round::cost(1, bytes)) {
                 Ok(permit) => permit,
@@ -229,7 +229,7 @@ impl Client {
             let round =
                 Round { buffer, method, grouping: call.grouping, times: Some(times), responder };
             self.send(call.shard, Job::Round(round));
-            Pending::in_round(completion, 0)
+            pending::in_round(completion, 0)
         })
     }
 }

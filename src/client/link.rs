@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::identified::Identified;
-use coracle_engine::layers::session::{Cancellation, OrderedEntry, RequestId, RoundHeader};
+use coracle_engine::layers::session::{
+    Cancellation, RequestId, RoundHeader, encode_calls, encode_commands,
+};
 use coracle_engine::layers::timers;
 use coracle_engine::limits::{SESSION_CALLS_MAX, SESSION_WINDOW_MAX};
 use coracle_engine::transport::wire::client::{Operation, Request};
@@ -145,11 +147,10 @@ impl<'a, E: ClientEnv> Link<'a, E> {
             false => piece.untagged(),
         };
         if self.is_producer {
-            let commands = OrderedEntry::encode_commands(session, *number, payloads).expect(FITS);
+            let commands = encode_commands(session, *number, payloads).expect(FITS);
             return requests.start(&Request::Batch(shard, commands));
         }
-        let entries =
-            OrderedEntry::encode_calls(session, RequestId(*number), first, payloads).expect(FITS);
+        let entries = encode_calls(session, RequestId(*number), first, payloads).expect(FITS);
         requests.start_round(None, shard, Operation::Propose, &entries)
     }
 }

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use coracle_engine::ShardId;
 use coracle_engine::core::Pending;
 use coracle_engine::layers::session::Answer;
+use coracle_engine::{ShardId, pending};
 
 use super::env::ClientEnv;
 use super::{Client, ClientError, THREAD_ENDED, run};
@@ -20,7 +20,7 @@ impl LocalClient {
         seeds: Vec<(String, u16)>,
         timeout: Duration,
     ) -> Result<Self, ClientError> {
-        let (answer, pending) = Pending::channel(ClientError::Start(THREAD_ENDED.to_owned()));
+        let (answer, pending) = pending::channel(ClientError::Start(THREAD_ENDED.to_owned()));
         env.spawn(run(env.clone(), seeds, timeout, answer));
         Ok(Self(pending.await?))
     }

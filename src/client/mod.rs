@@ -26,7 +26,6 @@ mod gates;
 mod gather;
 mod kinds;
 mod link;
-#[cfg(feature = "internals")]
 mod local;
 mod log;
 mod piece;
@@ -57,7 +56,7 @@ use coracle_engine::core::{Committed, Consistency, Pending};
 use coracle_engine::digests::Verification;
 use coracle_engine::layers::Layer;
 use coracle_engine::origin::Origin;
-use coracle_engine::{Batch, BatchError, CommittedBatch, ShardId};
+use coracle_engine::{Batch, BatchError, CommittedBatch, ShardId, pending};
 use futures_channel::{mpsc, oneshot};
 
 pub use self::builder::ClientBuilder;
@@ -67,7 +66,6 @@ pub use self::env::ClientEnv;
 pub use self::error::ClientError;
 use self::gather::Call;
 use self::kinds::{FoundApp, HasName, KnownKinds};
-#[cfg(feature = "internals")]
 pub use self::local::LocalClient;
 pub(crate) use self::log::LogRequest;
 pub(crate) use self::producer::TypedShard;
@@ -260,16 +258,6 @@ impl Client {
         self.submit(shard, |answer| RequestKind::Unordered(Request::Verify(answer)))
     }
 
-    /// Returns the layers of the state machine of `shard`, outermost first, or `None` if the
-    /// responding node does not know them.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    #[doc(hidden)]
-    pub fn layers(&self, shard: ShardId) -> Pending<Option<Vec<Layer>>, ClientError> {
-        self.submit(shard, |answer| RequestKind::Unordered(Request::Layers(answer)))
-    }
-
     /// Returns the kind of `shard`, unless the node that was asked does not report it.
     pub(crate) fn kind_of(&self, shard: ShardId) -> Pending<Option<KindReport>, ClientError> {
         match shard.is_fixed() && self.kinds.app.fixed_kind(shard).is_none() {
@@ -333,7 +321,7 @@ impl Client {
             Ok(permit) => permit,
             Err(error) => return Pending::ready(Err(error)),
         };
-        let (answer, pending) = Pending::channel(ClientError::OutcomeUnknown(THREAD_ENDED.into()));
+        let (answer, pending) = pending::channel(ClientError::OutcomeUnknown(THREAD_ENDED.into()));
         self.enqueue(self.now(), shard, kind(answer), permit);
         pending
     }
@@ -346,6 +334,15 @@ impl Client {
         // If the thread has exited, the job is dropped, which reports the failure to the caller.
         drop(self.jobs.unbounded_send((shard, job)));
     }
+}
+
+/// Returns the layers of the state machine of `shard`, outermost first, or `None` if the
+/// responding node does not know them.
+///
+/// # Errors
+/// [`ClientError`].
+pub fn layers_of(client: &Client, shard: ShardId) -> Pending<Option<Vec<Layer>>, ClientError> {
+    client.submit(shard, |answer| RequestKind::Unordered(Request::Layers(answer)))
 }
 
 type Reply<T> = oneshot::Sender<Result<T, ClientError>>;

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use coracle_engine::payloads::{from_packed, packed_bytes};
 use coracle_engine::round::Responder;
 use coracle_engine::transport::wire::client::Response;
 use coracle_engine::{CommittedBatch, LogIndex, Payloads, Term};
@@ -142,11 +143,7 @@ impl Piece {
 /// Returns the `replies` at the end of `whole`, without copying them.
 fn packed_in(whole: &Bytes, replies: &[Bytes]) -> Option<Payloads> {
     let bytes = replies.iter().map(|reply| size_of::<u32>() + reply.len()).sum();
-    Payloads::from_packed(
-        replies.len() as u32,
-        whole.slice(whole.len().checked_sub(bytes)?..),
-        bytes,
-    )
+    from_packed(replies.len() as u32, whole.slice(whole.len().checked_sub(bytes)?..), bytes)
 }
 
 /// Packs `replies`, each after `prefix`.
@@ -158,8 +155,7 @@ fn pack(prefix: &[u8], replies: &[Bytes]) -> Payloads {
         packed.extend_from_slice(prefix);
         packed.extend_from_slice(reply);
     }
-    Payloads::from_packed(replies.len() as u32, packed.into(), bytes)
-        .expect("the lengths are right")
+    from_packed(replies.len() as u32, packed.into(), bytes).expect("the lengths are right")
 }
 
 /// Returns a reply for each payload of `piece`, or `None` if the response does not match it.
@@ -190,7 +186,7 @@ impl Load {
         match piece.method {
             // The caller chooses the size of its batches, so only their number is limited.
             Method::Batch(_) => Self::default(),
-            _ => Self { calls: piece.calls(), bytes: piece.payloads.packed_bytes() },
+            _ => Self { calls: piece.calls(), bytes: packed_bytes(&piece.payloads) },
         }
     }
 

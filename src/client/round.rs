@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_engine::core::Consistency;
 use coracle_engine::round::Responder;
-use coracle_engine::{Batch, Payloads, Replies};
+use coracle_engine::{Batch, Payloads, Replies, batch};
 
 use super::ClientError;
 use super::room::Permit;
@@ -137,7 +137,7 @@ impl Buffer {
         capacity: Capacity,
         permit: Option<Permit>,
     ) -> Arc<Self> {
-        calls.push_tagged(tag, first);
+        batch::push_tagged(&mut calls, tag, first);
         let capacity = Some(capacity).filter(|max| max.calls > 1 && calls.bytes() < max.bytes);
         let state = State { calls, sealed: None, capacity, permit, taker: None };
         Arc::new(Self { tag, state: Mutex::new(state) })
@@ -165,7 +165,7 @@ impl Buffer {
         {
             return None;
         }
-        state.calls.push_tagged(self.tag, payload);
+        batch::push_tagged(&mut state.calls, self.tag, payload);
         if at + 1 == max.calls {
             state.capacity = None;
             wake_taker(state);
@@ -193,7 +193,7 @@ impl Buffer {
     /// Closes the round, which must happen only once, and returns its payloads.
     pub(super) fn close(&self) -> (Payloads, Option<Permit>) {
         let State { calls, sealed, permit, .. } = std::mem::take(&mut *self.lock());
-        let seal = || calls.seal().expect("a round is within the limits of a batch");
+        let seal = || batch::seal(calls).expect("a round is within the limits of a batch");
         (sealed.unwrap_or_else(|| seal().commands().clone()), permit)
     }
 }

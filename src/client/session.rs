@@ -7,6 +7,7 @@ use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::Layer;
 use coracle_engine::layers::session::{
     Cancellation, Entry, KnownIndexes, RequestId, SessionId, SessionLimits, SessionReply,
+    strip_applied,
 };
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 
@@ -124,7 +125,7 @@ impl Session {
                 Err(error) if error.outcome_is_unknown() => continue,
                 answered => answered?.reply,
             };
-            return Ok(SessionReply::strip_applied(&reply).and_then(KnownIndexes::decode));
+            return Ok(strip_applied(&reply).and_then(KnownIndexes::decode));
         }
     }
 

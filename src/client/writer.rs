@@ -27,7 +27,9 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_engine::layers::session::{KnownIndexes, RequestId, SessionReply};
+use coracle_engine::layers::session::{
+    KnownIndexes, RequestId, SessionReply, into_answer, is_applied, strip_applied,
+};
 use coracle_engine::layers::timers::TimerReply;
 use coracle_engine::limits::SESSION_REPLY_COST_BYTES;
 use coracle_engine::transport::wire::client::Response;
@@ -403,10 +405,10 @@ impl<E: ClientEnv> Writer<'_, E> {
         // Each cancellation has its own outcome.
         let together = if piece.cancel.is_some() { 1 } else { usize::MAX };
         let mut duplicates = Vec::new();
-        let is_new = |reply: &[u8]| SessionReply::strip_applied(reply).is_some();
+        let is_new = |reply: &[u8]| strip_applied(reply).is_some();
         while !replies.is_empty() {
             let are_new = replies.iter().next().is_some_and(is_new);
-            let is_alike = |it: &&[u8]| SessionReply::is_applied(it) && is_new(it) == are_new;
+            let is_alike = |it: &&[u8]| is_applied(it) && is_new(it) == are_new;
             if let count @ 1.. = replies.iter().take(together).take_while(is_alike).count() {
                 self.acknowledged_bytes = self.acknowledged_bytes.max(acknowledged_bytes);
                 let index = LogIndex(end.wrapping_sub(replies.len() as u64));
@@ -468,7 +470,7 @@ impl<E: ClientEnv> Writer<'_, E> {
         self.link.backoff = Backoff::default();
         if let Some(cancel) = piece.cancel.take() {
             let reply = replies.iter_shared().next().unwrap_or_default();
-            let reply = SessionReply::into_answer(reply).reply;
+            let reply = into_answer(reply).reply;
             // Without its reply, the entry that took the number may have been a cancellation.
             piece.is_in_doubt = reply.is_none() && cancel.is_in_doubt;
             if piece.is_in_doubt || reply.is_some_and(|it| it == cancel.token[..]) {

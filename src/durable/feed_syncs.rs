@@ -2,13 +2,13 @@
 
 use std::{io, thread};
 
-use coracle_engine::durable::FeedSync;
+use coracle_engine::durable::{FeedSync, sync_with};
 
 use crate::limits::{FEED_SYNCS_MAX, FEEDS_PER_SYNC_THREAD};
 
 /// Like [`FeedSync::sync`], on several threads if there are many feeds.
 pub(crate) fn sync_feeds(feeds: &FeedSync) -> io::Result<()> {
-    feeds.sync_with(&|count, work| {
+    sync_with(feeds, &|count, work| {
         thread::scope(|scope| {
             for _ in 1..FEED_SYNCS_MAX.min(count / FEEDS_PER_SYNC_THREAD) {
                 // If a thread cannot start, the others do its part.

@@ -17,14 +17,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use coracle_engine::ShardId;
-use coracle_engine::durable::{DurableMachine, MachineError};
+use coracle_engine::durable::{ExtendedMachine, MachineError};
 
 use super::damage::{DAMAGED, marker};
 
 /// The directory, within a data directory, of the machines' files.
 pub(crate) const STATE_DIR: &str = "state";
 
-pub(super) type Opened = Result<Box<dyn DurableMachine>, MachineError>;
+pub(super) type Opened = Result<Box<dyn ExtendedMachine>, MachineError>;
 
 /// Records that a created shard uses the store. Fails if the shard's state is in the other place, where
 /// it would seem to be lost.

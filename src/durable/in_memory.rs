@@ -15,7 +15,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::{Buf, Bytes, BytesMut};
 use coracle_engine::digests::Digest;
 use coracle_engine::durable::{
-    Commit, Cursor, DiskUse, DurableMachine, MachineError, StateView, StoredFiles, version_in,
+    Commit, Cursor, DiskUse, DurableMachine, ExtendedMachine, MachineError, StateView, StoredFiles,
+    cured_by_flush, version_in,
 };
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
@@ -160,7 +161,7 @@ impl<'a> Checkpoint<'a> {
     }
 
     /// Returns true if `path` starts like a checkpoint. An application may use the same name.
-    #[cfg(all(feature = "internals", feature = "store"))]
+    #[cfg(feature = "store")]
     pub(super) fn is_at(path: &Path) -> bool {
         let mut start = [0; 8 + MAGIC.len()];
         File::open(path).and_then(|mut it| it.read_exact(&mut start)).is_ok()
@@ -204,7 +205,7 @@ impl StoredFiles for StoredCheckpoint {
     fn check(&self, cursor: &mut Cursor) -> Result<bool, MachineError> {
         self.check_part(cursor).map_err(|error| {
             self.is_damaged.fetch_or(error.is_damage(), Ordering::SeqCst);
-            if error.is_damage() { error.cured_by_flush() } else { error }
+            if error.is_damage() { cured_by_flush(error) } else { error }
         })
     }
 }
@@ -295,16 +296,6 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
         Ok(())
     }
 
-    fn apply_borrowed(
-        &mut self,
-        run: &ApplyRun<'_>,
-        payload: &[u8],
-        reply: &mut BytesMut,
-    ) -> Result<(), MachineError> {
-        self.machine.apply_borrowed(run, payload, reply);
-        Ok(())
-    }
-
     fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
         if std::mem::take(&mut self.is_restoring) {
             restore(&mut self.machine, Restore::End)?;
@@ -335,7 +326,7 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
                 .map_err(|error| {
                     // Any later attempt starts with a new file.
                     let _ = fs::remove_file(&new);
-                    error.cured_by_flush()
+                    cured_by_flush(error)
                 })?;
             fs::rename(&new, &self.path).map_err(cannot("rename", &new))?;
             sync_once(&dir, &self.path)?;
@@ -377,11 +368,6 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
         restore(&mut self.machine, part)
     }
 
-    fn stored_files(&self) -> Option<Arc<dyn StoredFiles>> {
-        let (path, is_damaged) = (self.path.clone(), self.is_damaged.clone());
-        Some(Arc::new(StoredCheckpoint { path, is_damaged }))
-    }
-
     fn disk_use(&self) -> DiskUse {
         DiskUse::new(self.file_bytes, self.file_bytes)
     }
@@ -395,10 +381,6 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
         Ok(())
     }
 
-    fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
-        Ok(self.machine.serve_upgrade(request))
-    }
-
     fn gauges(&self, gauges: &mut Gauges) {
         self.machine.gauges(gauges);
     }
@@ -407,12 +389,33 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
         false
     }
 
+    fn durable_index(&self) -> LogIndex {
+        self.flushed
+    }
+}
+
+impl<M: StateMachine + Send> ExtendedMachine for InMemory<M> {
+    fn apply_borrowed(
+        &mut self,
+        run: &ApplyRun<'_>,
+        payload: &[u8],
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        self.machine.apply_borrowed(run, payload, reply);
+        Ok(())
+    }
+
+    fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
+        Ok(self.machine.serve_upgrade(request))
+    }
+
     fn runs_on_core(&self) -> bool {
         self.runs_on_core
     }
 
-    fn durable_index(&self) -> LogIndex {
-        self.flushed
+    fn stored_files(&self) -> Option<Arc<dyn StoredFiles>> {
+        let (path, is_damaged) = (self.path.clone(), self.is_damaged.clone());
+        Some(Arc::new(StoredCheckpoint { path, is_damaged }))
     }
 }
 

@@ -13,10 +13,9 @@ mod in_memory;
 mod log_files;
 mod log_ring;
 mod pool;
-#[cfg(all(feature = "internals", feature = "store"))]
+#[cfg(feature = "store")]
 pub(crate) mod salvage;
 mod site;
-#[cfg(feature = "internals")]
 pub(crate) mod stand_in;
 mod voters;
 mod wakeup;
@@ -24,6 +23,7 @@ mod wakeup;
 use std::path::Path;
 use std::sync::Arc;
 
+use coracle_engine::durable::Plain;
 use coracle_engine::durable::history::Retention;
 pub use coracle_engine::durable::{
     Commit, DiskUse, DurableMachine, FeedSync, MachineError, StateView,
@@ -42,7 +42,7 @@ pub(crate) use self::log_ring::share_ring_with_feeds;
 pub(crate) use self::pool::{Pool, Queue};
 pub(crate) use self::site::{NodeFacts, OpenFiles, SharedFiles, Site};
 pub(crate) use self::voters::Voters;
-#[cfg(all(feature = "internals", feature = "store"))]
+#[cfg(feature = "store")]
 pub(crate) use self::{in_memory::Chunks, stand_in::StandIn};
 
 /// Opens a shard's machine in a place of type `P`.
@@ -68,7 +68,6 @@ pub struct Durable {
     /// Whether the feed holds the commands instead of events.
     keeps_commands: bool,
     retention: Retention,
-    #[cfg(feature = "internals")]
     stand_in: Option<stand_in::StandIn>,
 }
 
@@ -86,7 +85,7 @@ impl Durable {
         open: impl Fn(ShardId, &Path) -> Result<M, MachineError> + Send + Sync + 'static,
     ) -> Self {
         Self::opened_by(Open::InDirectory(Arc::new(move |shard, dir| {
-            Ok(Box::new(open(shard, dir)?))
+            Ok(Box::new(Plain(open(shard, dir)?)))
         })))
     }
 
@@ -100,7 +99,6 @@ impl Durable {
             store_memory_mib: None,
             keeps_commands: false,
             retention: Retention::new(),
-            #[cfg(feature = "internals")]
             stand_in: None,
         }
     }
@@ -118,21 +116,18 @@ impl Durable {
         Self::in_memory_with(make, false)
     }
 
-    /// Like [`Durable::in_memory`]. See [`DurableMachine::runs_on_core`].
+    /// Like [`Durable::in_memory`]. See `ExtendedMachine::runs_on_core`.
     pub(crate) fn in_memory_with<M: StateMachine + Send>(
         make: impl Fn(ShardId) -> M + Send + Sync + 'static,
         runs_on_core: bool,
     ) -> Self {
         let make = Arc::new(make);
-        #[cfg(feature = "internals")]
         let stand_in = stand_in::in_memory(make.clone(), runs_on_core);
-        let durable = Self::new(move |shard, dir| {
+        let open = move |shard, dir: &Path| -> Opened {
             let make = make.clone();
-            Ok(InMemory::open(Arc::new(move || make(shard)), dir)?.on_core(runs_on_core))
-        });
-        #[cfg(feature = "internals")]
-        let durable = durable.with_stand_in(stand_in);
-        durable
+            Ok(Box::new(InMemory::open(Arc::new(move || make(shard)), dir)?.on_core(runs_on_core)))
+        };
+        Self::opened_by(Open::InDirectory(Arc::new(open))).with_stand_in(stand_in)
     }
 
     /// Sets the function that recognizes payloads that shrink the state, such as deletes. A node

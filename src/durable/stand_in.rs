@@ -5,16 +5,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use coracle_engine::durable::history::HistoryFiles;
-use coracle_engine::durable::{DurableShards, MachineFiles, Workers};
+use coracle_engine::durable::{DurableShards, ExtendedMachine, MachineFiles, Workers};
 
 use super::in_memory::InMemory;
-use super::{Durable, DurableMachine, MachineError};
+use super::{Durable, MachineError};
 use crate::{ShardId, StateMachine};
 
 /// Makes an empty machine that has no files. The caller stores its views and records, and must not
 /// call `flush` or `clear`.
 pub type StandIn =
-    Arc<dyn Fn(ShardId) -> Result<Box<dyn DurableMachine>, MachineError> + Send + Sync>;
+    Arc<dyn Fn(ShardId) -> Result<Box<dyn ExtendedMachine>, MachineError> + Send + Sync>;
 
 /// The simulated files of one replica.
 pub trait SimulatedFiles {

@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{FutureExt, Stream, StreamExt};
 
-use super::{Error, Event, EventBatch, Events, HasEvents, KindPosition, Protocol, Shard};
+use super::{Error, Event, EventBatch, Events, HasEvents, KindPosition, Protocol, unchecked_shard};
 use crate::ShardId;
 use crate::call::Call;
 use crate::client::{Client, ClientError, NewShards};
@@ -217,7 +217,7 @@ impl Client {
                 return Err(ClientError::Unavailable(text).into());
             }
             let ends = stream::iter(names.into_keys()).map(move |shard| {
-                let end = Shard::<K>::unchecked(client.clone(), shard).feed().end();
+                let end = unchecked_shard::<K>(client.clone(), shard).feed().end();
                 end.map(move |end| (shard, end))
             });
             let (mut ends, mut all) =
@@ -377,7 +377,7 @@ impl<K: HasEvents> KindEvents<K> {
             let batch = match events.next_batch_of_feed().await {
                 Some(Ok(batch)) => Some(Ok(batch)),
                 Some(Err(error)) => {
-                    let feed = Shard::<K>::unchecked(client, shard).feed();
+                    let feed = unchecked_shard::<K>(client, shard).feed();
                     Some(Err(Failure::examine(feed, error).await))
                 }
                 None => None,
@@ -462,7 +462,7 @@ impl<K: HasEvents> KindEvents<K> {
         while self.opening.len() < KIND_OPENINGS_MAX
             && let Some((shard, start)) = self.unopened.pop_front()
         {
-            let feed = Shard::<K>::unchecked(self.client.clone(), shard).feed();
+            let feed = unchecked_shard::<K>(self.client.clone(), shard).feed();
             let follower = feed.follow(start.clone());
             self.opening.push(Box::pin(async move {
                 let events = match follower.await {

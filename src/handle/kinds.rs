@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use super::rollout::Sent;
 use super::{Error, Shard};
 use crate::call::{Call, Request};
-use crate::client::{Client, ClientError, Producer};
+use crate::client::{Client, ClientError, Producer, layers_of};
 use crate::logs::{Log, Pure};
 use crate::shards::{Calls, Signature};
 use crate::typed::format;
@@ -23,7 +23,6 @@ pub trait Protocol: 'static {
     type Refusal: 'static;
 
     /// The version of the machine that the types of the requests belong to.
-    #[doc(hidden)]
     const REQUEST_VERSION: u32 = 1;
 
     /// Returns the machine that these calls are for, or `None` if any will do.
@@ -147,7 +146,7 @@ impl Protocol for Log {
     }
 
     fn fits(client: &Client, shard: ShardId) -> Call<bool, ClientError> {
-        let layers = client.layers(shard);
+        let layers = layers_of(client, shard);
         Call::new(async move { Ok(layers.await?.is_some_and(|it| it.contains(&Layer::Log))) })
     }
 }

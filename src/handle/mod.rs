@@ -7,12 +7,14 @@ mod ids;
 mod kind_feed;
 mod kind_position;
 mod kinds;
-mod producer;
+pub(crate) mod producer;
 mod rollout;
 
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
+
+use coracle_engine::digests::Verification;
 
 pub use self::error::Error;
 pub use self::feed::{Event, EventBatch, Events};
@@ -25,8 +27,7 @@ pub use self::kinds::{HasEvents, Protocol};
 pub use self::producer::Refusals;
 use self::rollout::Rollout;
 use crate::call::{Call, Request};
-use crate::client::{Client, ClientError};
-use crate::digests::Verification;
+use crate::client::{Client, ClientError, layers_of};
 use crate::limits::ID_LIFETIME;
 pub use crate::shards::reference::ShardRef;
 use crate::shards::{KindReport, ShardSpec, Signature};
@@ -64,6 +65,19 @@ pub struct Shard<K> {
 }
 
 impl Client {
+    /// Returns true if `shard` has [sessions](crate::sessions). A payload for [`Client::propose`] must
+    /// then be an [`Entry`](crate::sessions::Entry).
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn has_sessions(&self, shard: ShardId) -> Call<bool, ClientError> {
+        let layers = layers_of(self, shard);
+        Call::new(async move {
+            let layers = layers.await?.unwrap_or_default();
+            Ok(layers.first().is_some_and(|layer| layer.is_sessions()))
+        })
+    }
+
     /// Returns a handle to the shard with this name or number. A name is looked up once, so keep the
     /// handle. A number needs a request at most the first time.
     ///
@@ -111,23 +125,6 @@ impl Client {
 }
 
 impl<K: Protocol> Shard<K> {
-    /// Returns a handle to a shard that `K` is known to fit.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn unchecked(client: Client, id: ShardId) -> Self {
-        let rollout = (K::REQUEST_VERSION > 1 && client.check(id).is_ok())
-            .then(|| client.kinds.shared::<K, _>(id, || Rollout::new(id, K::REQUEST_VERSION)));
-        let (consistency, id_lifetime) = (Consistency::Linearizable, ID_LIFETIME);
-        Self { client, id, consistency, id_lifetime, rollout, kind: PhantomData }
-    }
-
-    /// Returns false if the shard has yet to say which form its requests must have.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn knows_form(&self) -> bool {
-        self.rollout.as_ref().is_none_or(|it| it.is_known())
-    }
-
     /// Returns a handle unless `K` does not fit the shard, which might take its writes for others.
     fn checked(client: Client, id: ShardId) -> Call<Self, Error<K::Refusal>> {
         let check = client.check(id).map(|()| {
@@ -163,7 +160,7 @@ impl<K: Protocol> Shard<K> {
 
     /// Returns a handle to a shard that `K` fits, once that has had a chance to name its form.
     async fn opened(client: Client, id: ShardId) -> Self {
-        let shard = Self::unchecked(client, id);
+        let shard = unchecked_shard::<K>(client, id);
         if let Some(rollout) = &shard.rollout {
             rollout.learn(&shard.client).await;
         }
@@ -206,6 +203,21 @@ impl<K: Protocol> Shard<K> {
     fn start_read(&self, query: &[u8]) -> Request {
         Request::Read(self.client.call_query(self.client.call(self.id, query), self.consistency))
     }
+}
+
+/// Returns a handle to a shard that `K` is known to fit.
+#[must_use]
+pub fn unchecked_shard<K: Protocol>(client: Client, id: ShardId) -> Shard<K> {
+    let rollout = (K::REQUEST_VERSION > 1 && client.check(id).is_ok())
+        .then(|| client.kinds.shared::<K, _>(id, || Rollout::new(id, K::REQUEST_VERSION)));
+    let (consistency, id_lifetime) = (Consistency::Linearizable, ID_LIFETIME);
+    Shard { client, id, consistency, id_lifetime, rollout, kind: PhantomData }
+}
+
+/// Returns false if the shard has yet to say which form its requests must have.
+#[must_use]
+pub fn knows_form<K: Protocol>(shard: &Shard<K>) -> bool {
+    shard.rollout.as_ref().is_none_or(|it| it.is_known())
 }
 
 impl<K> Clone for Shard<K> {

@@ -37,16 +37,13 @@ impl<M: Machine> Shard<M> {
     }
 }
 
-impl Shard<Bytes> {
-    /// Like `producer`, for the machines of the Python package, which report their refusals. `describe`
-    /// turns the reply to such a command into text.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn checked_producer(&self, describe: fn(&[u8]) -> Option<String>) -> Producer {
-        let mut producer = self.producer();
-        producer.check_refusals(self.client.clone(), self.id, describe);
-        producer
-    }
+/// Like `producer`, for the machines of the Python package, which report their refusals. `describe`
+/// turns the reply to such a command into text.
+#[must_use]
+pub fn checked_producer(shard: &Shard<Bytes>, describe: fn(&[u8]) -> Option<String>) -> Producer {
+    let mut producer = shard.producer();
+    producer.check_refusals(shard.client.clone(), shard.id, describe);
+    producer
 }
 
 fn error_in<M: Machine>(reply: &[u8]) -> Option<M::Error> {

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_engine::durable::history::{
-    Change, FeedPosition, Lineage, Located, Question, Read, Reply,
+    Change, FeedPosition, Lineage, Located, Question, Read, Reply, decode_info,
 };
+use coracle_engine::is_unnamed;
 
 use super::limits::NAME_BYTES_MAX;
 use super::{Entries, Error, Follower, HistoryId, Info, Retention, Start};
@@ -53,7 +54,7 @@ impl Feed {
                 Call::new(async move {
                     let (Located { from, .. }, history) = located.await?;
                     // A feed without events is named only when its leader is asked.
-                    match history.is_unnamed() && log.consistency != Consistency::Linearizable {
+                    match is_unnamed(history) && log.consistency != Consistency::Linearizable {
                         true => Ok((from, log.history().await?)),
                         false => Ok((from, history)),
                     }
@@ -77,11 +78,11 @@ impl Feed {
     }
 
     pub(crate) fn info(&self) -> Pending<Info> {
-        let (feed, exact) = (self.clone(), self.ask(&Question::ExactInfo, Info::decode));
+        let (feed, exact) = (self.clone(), self.ask(&Question::ExactInfo, decode_info));
         Call::new(async move {
             match exact.await {
                 // The node runs Coracle 0.4.
-                Err(Error::UnknownReply(_)) => feed.ask(&Question::Info, Info::decode).await,
+                Err(Error::UnknownReply(_)) => feed.ask(&Question::Info, decode_info).await,
                 reply => reply,
             }
         })

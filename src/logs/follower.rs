@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use coracle_engine::durable::history::{Located, Read};
+use coracle_engine::is_unnamed;
 use futures_util::{FutureExt, Stream};
 
 use super::budget::{Room, StreamBudget};
@@ -155,7 +156,7 @@ impl Follower {
     fn check_name(&mut self) {
         if let Some(located) = self.naming.as_mut().and_then(FutureExt::now_or_never) {
             (self.history, self.naming) = (located.map_or(self.history, |it| it.1), None);
-        } else if self.history.is_unnamed() && self.naming.is_none() {
+        } else if is_unnamed(self.history) && self.naming.is_none() {
             self.naming = (self.naming_pause == 0).then(|| self.log.locate(Start::End));
             self.naming_pause = self.naming_pause.checked_sub(1).unwrap_or(LOG_NAME_CHECK_READS);
         }

@@ -33,6 +33,7 @@ use super::security::Security;
 use super::service::{LocalFuture, Service, ServiceContext};
 use super::{Node, NodeHandle, StartError};
 use crate::app::Commitments;
+use crate::app::reports::describe_in;
 use crate::client::ClientBuilder;
 use crate::durable::Pool;
 use crate::io::any::{AnyDisk, AnyEnv};
@@ -363,7 +364,7 @@ async fn open_core(
     };
     let (host, has_kinds) = (shared.kinds.host(), !shared.kinds.kinds().is_empty());
     let created = if has_kinds { created(&shared.kinds) } else { CreatedShards::default() };
-    let created = host.app.describe_in(created);
+    let created = describe_in(&host.app, created);
     // The members would refuse this node anyway, but by then it would have recorded its kinds.
     if core_config.identity.is_none() && Commitments::of(&host.app) != Commitments::default() {
         let members = applications_of_members(&peers, &core_config).await;

@@ -81,14 +81,6 @@ impl NodeHandle {
         self.0.shards
     }
 
-    /// Returns the layers of the state machine of `shard`, outermost first, or `None` unless it
-    /// is one of the fixed shards.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn layers(&self, shard: ShardId) -> Option<&[Layer]> {
-        self.0.layers.get()?.get(shard)
-    }
-
     /// Returns the minimum time without a leader before an election.
     #[must_use]
     pub fn election_timeout(&self) -> Duration {
@@ -466,6 +458,13 @@ impl NodeHandle {
         }
         self.0.cores.get(usize::from(CoreId::hosting(shard, self.0.shards, cores).0))
     }
+}
+
+/// Returns the layers of the state machine of `shard` on `node`, outermost first, or `None` unless it
+/// is one of the fixed shards.
+#[must_use]
+pub fn layers_on(node: &NodeHandle, shard: ShardId) -> Option<&[Layer]> {
+    node.0.layers.get()?.get(shard)
 }
 
 /// A stream of a node's events; see [`NodeHandle::subscribe`].

@@ -1,7 +1,7 @@
 //! [`StoredNode`] gives offline access to a node's data directory, for tools that inspect it or
 //! derive a new one from it.
 
-#[cfg(all(feature = "internals", feature = "store"))]
+#[cfg(feature = "store")]
 mod state;
 
 use std::fs::{self, File, TryLockError};
@@ -16,9 +16,9 @@ use coracle_engine::transport::members::{Floor, Knowledge, MemberRecord, MemberT
 use coracle_engine::{CoreId, NodeId};
 use thiserror::Error;
 
-#[cfg(all(feature = "internals", feature = "store"))]
+#[cfg(feature = "store")]
 pub use self::state::{Inherited, StateFiles, StoredState};
-#[cfg(all(feature = "internals", feature = "store"))]
+#[cfg(feature = "store")]
 pub use crate::catalog::salvage::{CatalogReplay, Listed, Listing};
 use crate::durable::{STATE_DIR, copy_state};
 use crate::io::fork::LockedFile;

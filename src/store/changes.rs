@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use coracle_engine::durable::history::KeyFilter;
+use coracle_engine::effects;
 
 use super::codec::{EXTENDED, take_field, take_number};
 use super::error::Refusal;
 use super::keys::KeyRange;
 use super::limits::WATCHED_RANGES_MAX;
-use crate::effects;
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
@@ -29,16 +29,12 @@ pub struct Change {
     pub is_expired: bool,
 }
 
-#[cfg(feature = "internals")]
-impl Change {
-    /// Decodes an event of a store's feed, unless it is not a change.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn of_event(event: &Bytes) -> Option<Self> {
-        match Event::decode(event) {
-            Ok(Event::Change(change)) => Some(change),
-            _ => None,
-        }
+/// Decodes an event of a store's feed, unless it is not a change.
+#[must_use]
+pub fn change_of_event(event: &Bytes) -> Option<Change> {
+    match Event::decode(event) {
+        Ok(Event::Change(change)) => Some(change),
+        _ => None,
     }
 }
 

@@ -17,7 +17,7 @@ use std::ops::{Range, RangeInclusive};
 use std::path::Path;
 
 use bytes::BufMut;
-use coracle_engine::durable::{Cursor, MachineError, StoredFiles};
+use coracle_engine::durable::{Cursor, MachineError, StoredFiles, losing};
 use lsm_tree::coding::Decode;
 use lsm_tree::file::CURRENT_VERSION_FILE;
 use lsm_tree::table::KeyedBlockHandle;
@@ -77,7 +77,7 @@ impl StoredFiles for ShardTables {
                 let (error, lost) = (failed(error), lost_shards(&table, cursor));
                 let is_readable = error.is_damage() && lost.is_none();
                 if !(is_readable && mend_table(tree, &table).map_err(|it| tree.error(it))?) {
-                    return Err(error.losing(lost));
+                    return Err(losing(error, lost));
                 }
                 crate::log_error!("replaced a damaged table, whose items were intact: {error}");
                 cursor.leave(table.id());

@@ -36,7 +36,7 @@ impl StoreClient {
     }
 
     /// Returns a client that uses the store's boundaries, or hashes if it has none.
-    pub fn open(client: Client) -> Pending<Self> {
+    pub fn open(client: Client) -> Call<Self, Error> {
         Call::new(async move {
             Ok(Self { placement: Placement::open(&client).await?, ..Self::new(client) })
         })
@@ -54,7 +54,7 @@ impl StoreClient {
     pub fn create_ranged(
         client: Client,
         boundaries: impl IntoIterator<Item = impl AsRef<[u8]>>,
-    ) -> Pending<Self> {
+    ) -> Call<Self, Error> {
         let boundaries =
             boundaries.into_iter().map(|it| Bytes::copy_from_slice(it.as_ref())).collect();
         Call::new(async move {
@@ -83,7 +83,7 @@ impl StoreClient {
         shard: ShardId,
         range: KeyRange,
         limit: usize,
-    ) -> Pending<Vec<(Bytes, Bytes)>> {
+    ) -> Call<Vec<(Bytes, Bytes)>, Error> {
         let target = Target { placement: Cow::Owned(Placement::One(shard)), ..self.target() };
         Scan::new(&target, range).limit(limit).into_vec()
     }
@@ -93,7 +93,3 @@ impl StoreClient {
         Target { client: &self.client, placement, consistency: self.consistency }
     }
 }
-
-/// The result of a [`StoreClient`]'s call.
-#[doc(hidden)]
-pub type Pending<T> = Call<T, Error>;

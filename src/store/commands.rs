@@ -145,7 +145,9 @@ fn run_control(
     match control {
         Control::DeleteRange(range) => delete_range(&range, keys, reply)?,
         Control::Place(range, boundaries) => place(range, boundaries, keys)?,
-        Control::Watch(_) if !crate::effects::takes_events() => return Err(Refusal::NoFeed.into()),
+        Control::Watch(_) if !coracle_engine::effects::takes_events() => {
+            return Err(Refusal::NoFeed.into());
+        }
         Control::Watch(range) if range.is_empty() => {}
         Control::Watch(range) => {
             if let Some(key) = range.only_key() {

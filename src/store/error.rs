@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::{fmt, io};
 
+use coracle_engine::durable::in_shared_files;
 use thiserror::Error;
 
 use super::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX};
@@ -272,7 +273,7 @@ pub(super) fn lack_of_descriptors(error: &io::Error) -> Option<i32> {
 impl From<StorageError> for MachineError {
     fn from(error: StorageError) -> Self {
         match error.cause {
-            Cause::Damage => Self::damaged(error).in_shared_files(),
+            Cause::Damage => in_shared_files(Self::damaged(error)),
             Cause::DiskFull => io::Error::new(io::ErrorKind::StorageFull, error).into(),
             Cause::NoDescriptor(code) => io::Error::from_raw_os_error(code).into(),
             Cause::Other => Self::failed(error),

@@ -14,6 +14,7 @@ mod tests;
 
 use std::time::Duration;
 
+use coracle_engine::effects;
 use lsm_tree::Slice;
 
 use super::codec::EXPIRE;
@@ -23,7 +24,6 @@ use super::limits::{EXPIRY_STEP_MS, REMOVAL_BYTES, REMOVAL_KEYS};
 use super::logic::Transaction;
 use super::metadata::now_ms;
 use crate::durable::MachineError;
-use crate::effects;
 
 /// The last millisecond of the year 9998. Later times overflow in clocks and calendars.
 const DEADLINE_MS_MAX: u64 = 253_370_764_799_999;

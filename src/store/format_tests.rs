@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::effects::TimerId;
 
 use super::codec::{self, Control};
 use super::keys::{Order, Space};
 use super::metadata::{Metadata, Stamp};
 use super::*;
-use crate::effects::TimerId;
 use crate::{Apply, LogIndex, ShardId, Term};
 
 /// Each command, its encoding after the prefix, and whether a full disk accepts it.

@@ -7,7 +7,9 @@ use std::panic::{self, AssertUnwindSafe};
 use std::{fmt, mem};
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::digests::Digest;
 use coracle_engine::durable::RowChange;
+use coracle_engine::versions::Schema;
 use lsm_tree::{KvPair, Slice};
 
 use super::buffer::{self, Item, Writes};
@@ -19,10 +21,8 @@ use super::limits::{PREFETCH_ROWS_MAX, TRANSACTION_BYTES_MAX};
 use super::metadata::{self, Head, Metadata, Stamp};
 use super::shard::ShardKeys;
 use crate::Apply;
-use crate::digests::Digest;
 use crate::durable::MachineError;
 use crate::row_map::{Undo, UndoMark, Value};
-use crate::versions::Schema;
 
 /// The application's commands and queries over the keys of a shard. See
 /// [`Store::with_logic`](super::Store::with_logic).
@@ -75,7 +75,6 @@ pub trait Logic: Send + Sync + 'static {
     }
 
     /// Returns true if the logic may emit other events than the changes of watched keys.
-    #[doc(hidden)]
     fn has_own_events(&self) -> bool {
         true
     }
@@ -440,7 +439,8 @@ impl Transaction {
         if self.metadata().has_revisions() && !mem::replace(&mut self.has_revision, true) {
             // Revisions are fencing tokens, so they must exceed those that a rollback has undone.
             let head = self.head_mut();
-            head.revision = head.revision.saturating_add(1).max(crate::effects::history().0);
+            head.revision =
+                head.revision.saturating_add(1).max(coracle_engine::effects::history().0);
         }
         self.metadata().head.revision
     }

@@ -6,7 +6,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::durable::{FeedSync, ID_ROWS, StoredFiles, StoredRows, applied_in, version_in};
+use coracle_engine::digests::Digest;
+use coracle_engine::durable::{
+    ExtendedMachine, FeedSync, ID_ROWS, StoredFiles, StoredRows, applied_in, rows_of, version_in,
+};
+use coracle_engine::versions::upgrade::{Answer, Request};
+use coracle_engine::versions::{Schema, scope, with_version};
 use lsm_tree::Slice;
 
 use super::buffer::Writes;
@@ -23,11 +28,8 @@ use super::shard::ShardKeys;
 use super::tables::Tables;
 use super::trees::{Found, Home};
 use super::{codec, expiry};
-use crate::digests::Digest;
 use crate::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::snapshot::ChunkSink;
-use crate::versions::upgrade::{Answer, Request};
-use crate::versions::{Schema, scope, with_version};
 use crate::{Apply, Gauges, LogIndex, ShardId};
 
 pub(super) struct StoreMachine<R = Arc<dyn Logic>> {
@@ -114,18 +116,6 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         self.rules.apply(entry, &mut self.transaction, reply)
     }
 
-    fn wants_prefetch(&self) -> bool {
-        R::HAS_PREFETCH
-    }
-
-    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
-        let (takes_all, mut random) =
-            (self.shard.database.lookup.needs_device(), fastrand::Rng::new());
-        let mut chosen =
-            commands.filter(|_| takes_all || random.u32(..PREFETCH_SAMPLE_ONE_IN) == 0);
-        self.rules.prefetch(&mut chosen, &self.transaction);
-    }
-
     fn schema(&self) -> Schema {
         self.rules.schema()
     }
@@ -133,23 +123,6 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
     fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
         self.transaction.begin();
         self.rules.migrate(version, &mut self.transaction)
-    }
-
-    fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
-        self.transaction.begin();
-        self.rules.serve_upgrade(request, &mut self.transaction)
-    }
-
-    fn deadline_ms(&self) -> Option<u64> {
-        self.rules.has_expiry().then(|| expiry::next_ms(&self.transaction))
-    }
-
-    fn expire(&mut self) -> Result<(), MachineError> {
-        expiry::hide_due(&mut self.transaction)
-    }
-
-    fn is_feed_paused(&self) -> bool {
-        !self.rules.emits() && self.transaction.metadata().watched.is_empty()
     }
 
     fn gauges(&self, gauges: &mut Gauges) {
@@ -170,10 +143,10 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         for (number, value) in &commit.records {
             self.transaction.store(&Space::Records.key(&number.to_be_bytes()), value.as_deref());
         }
-        self.transaction.store_reserved(&commit.rows);
+        self.transaction.store_reserved(rows_of(commit));
         self.written = self.transaction.commit(|writes| self.shard.write(writes))?;
         // The tree does not see what was written in place.
-        let ids = commit.rows.iter().filter_map(|row| row.key().strip_prefix(&[ID_ROWS]));
+        let ids = rows_of(commit).iter().filter_map(|row| row.key().strip_prefix(&[ID_ROWS]));
         self.shard.database.recent_ids.add(self.shard.id, ids);
         self.commits.retain(|(generation, _)| *generation != self.written);
         self.commits.push_back((self.written, commit.applied));
@@ -190,11 +163,6 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
 
     fn flush(&mut self) -> Result<(), MachineError> {
         Ok(self.shard.database.flush(self.written)?)
-    }
-
-    fn start_flush(&mut self, index: LogIndex) -> bool {
-        let covering = self.commits.iter().find(|(_, applied)| *applied >= index);
-        covering.is_some_and(|(generation, _)| self.shard.database.start_flush(*generation))
     }
 
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
@@ -256,18 +224,6 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         }
     }
 
-    fn check(&self) -> Result<(), MachineError> {
-        Ok(self.shard.database.check()?)
-    }
-
-    fn stored_files(&self) -> Option<Arc<dyn StoredFiles>> {
-        Some(Arc::new(ShardTables(self.shard.clone())))
-    }
-
-    fn reserved_rows(&self) -> Option<Box<dyn StoredRows>> {
-        Some(Box::new(ReservedRows::new(self.shard.clone())))
-    }
-
     fn feed_sync(&self) -> Option<FeedSync> {
         Some(self.shard.database.feeds.clone())
     }
@@ -290,6 +246,54 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         let flushed = self.shard.database.state().flushed;
         let durable = self.commits.iter().rfind(|(generation, _)| *generation <= flushed);
         durable.map_or(LogIndex(0), |(_, applied)| *applied)
+    }
+}
+
+impl<R: Rules> ExtendedMachine for StoreMachine<R> {
+    fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
+        self.transaction.begin();
+        self.rules.serve_upgrade(request, &mut self.transaction)
+    }
+
+    fn wants_prefetch(&self) -> bool {
+        R::HAS_PREFETCH
+    }
+
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
+        let (takes_all, mut random) =
+            (self.shard.database.lookup.needs_device(), fastrand::Rng::new());
+        let mut chosen =
+            commands.filter(|_| takes_all || random.u32(..PREFETCH_SAMPLE_ONE_IN) == 0);
+        self.rules.prefetch(&mut chosen, &self.transaction);
+    }
+
+    fn deadline_ms(&self) -> Option<u64> {
+        self.rules.has_expiry().then(|| expiry::next_ms(&self.transaction))
+    }
+
+    fn expire(&mut self) -> Result<(), MachineError> {
+        expiry::hide_due(&mut self.transaction)
+    }
+
+    fn is_feed_paused(&self) -> bool {
+        !self.rules.emits() && self.transaction.metadata().watched.is_empty()
+    }
+
+    fn start_flush(&mut self, index: LogIndex) -> bool {
+        let covering = self.commits.iter().find(|(_, applied)| *applied >= index);
+        covering.is_some_and(|(generation, _)| self.shard.database.start_flush(*generation))
+    }
+
+    fn stored_files(&self) -> Option<Arc<dyn StoredFiles>> {
+        Some(Arc::new(ShardTables(self.shard.clone())))
+    }
+
+    fn reserved_rows(&self) -> Option<Box<dyn StoredRows>> {
+        Some(Box::new(ReservedRows::new(self.shard.clone())))
+    }
+
+    fn check(&self) -> Result<(), MachineError> {
+        Ok(self.shard.database.check()?)
     }
 }
 

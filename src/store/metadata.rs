@@ -9,15 +9,15 @@
 
 use std::time::UNIX_EPOCH;
 
+use coracle_engine::digests::Digest;
+use coracle_engine::effects::{self, TimerId};
+use coracle_engine::versions::scope;
 use lsm_tree::Slice;
 
 use super::codec::{self, take_number};
 use super::error::Refusal;
 use super::keys::{KeyRange, Space, join, prefix};
 use crate::Apply;
-use crate::digests::Digest;
-use crate::effects::{self, TimerId};
-use crate::versions::scope;
 
 const ALL_PREFIXES: [u64; 2] = [0, u64::MAX];
 

@@ -69,7 +69,7 @@ mod blocks;
 mod buffer;
 mod bulk;
 mod calls;
-mod changes;
+pub(crate) mod changes;
 mod check;
 mod client;
 mod codec;
@@ -82,9 +82,7 @@ mod files;
 mod flushed;
 #[cfg(test)]
 mod format_tests;
-#[cfg(feature = "internals")]
-#[doc(hidden)]
-pub mod fuzzing;
+pub(crate) mod fuzzing;
 mod gaps;
 mod garbage;
 mod gate;
@@ -109,14 +107,12 @@ mod removal;
 mod rescue;
 mod reserved;
 mod rules;
-#[cfg(feature = "internals")]
 pub(crate) mod salvage;
 mod scan;
 mod seen;
 mod shard;
 mod sizes;
-#[cfg(feature = "internals")]
-mod stand_in;
+pub(crate) mod stand_in;
 mod survey;
 mod table_list;
 mod tables;
@@ -131,14 +127,16 @@ mod word_filter;
 mod write_back;
 mod write_buffer;
 
-use coracle_engine::layers::Layer;
 use std::sync::Arc;
+
+use coracle_engine::durable::history::implicit_retention;
+use coracle_engine::layers::Layer;
 
 pub use self::applied::Applied;
 pub use self::batch::WriteBatch;
 pub use self::calls::Item;
 pub use self::changes::Change;
-pub use self::client::{Pending, StoreClient};
+pub use self::client::StoreClient;
 pub use self::commands::Commands;
 pub use self::error::{Error, LogicError, Refusal, StorageError};
 pub use self::keys::KeyRange;
@@ -146,9 +144,6 @@ pub use self::logic::{Logic, Reader, Transaction};
 use self::machine::StoreMachine;
 use self::rules::Rules;
 pub use self::scan::Scan;
-#[cfg(feature = "internals")]
-#[doc(hidden)]
-pub use self::stand_in::in_memory;
 use self::trees::Home;
 pub(crate) use self::trees::{Trees, metrics};
 use self::typed::StoredFields;
@@ -178,7 +173,7 @@ impl Store {
             is_built_in: true,
             sessions: Some(Layer::SessionsOverOldLog),
             frees_space: Commands::frees_space,
-            retention: Some(Retention::implicit(limits::WATCH_HISTORY_BYTES)),
+            retention: Some(implicit_retention(limits::WATCH_HISTORY_BYTES)),
             ..Self::with_logic(Commands)
         }
     }
@@ -273,17 +268,14 @@ fn with_rules<R: Rules>(
     memory_mib: Option<u64>,
 ) -> Durable {
     let rules = Arc::new(rules);
-    #[cfg(feature = "internals")]
     let stand_in = stand_in::of(rules.clone());
-    let durable = Durable::in_store(
+    Durable::in_store(
         Arc::new(move |shard, files| {
             let trees =
                 Arc::downcast(files.clone()).expect("only `Trees` implements `SharedFiles`");
             Ok(Box::new(StoreMachine::open(Home { trees, memory_mib }, shard, rules())?))
         }),
         memory_mib,
-    );
-    #[cfg(feature = "internals")]
-    let durable = durable.with_stand_in(stand_in);
-    durable
+    )
+    .with_stand_in(stand_in)
 }

@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::core::contain_panic;
+use coracle_engine::digests::{self, Digest};
+use coracle_engine::effects::Savepoint;
+use coracle_engine::versions::upgrade::{Answer, Request};
+use coracle_engine::versions::{self, Schema, schema, scope};
 use lsm_tree::Slice;
 
 use super::error::LogicError;
 use super::keys::{KeyRange, Space, contents};
 use super::logic::{Logic, Transaction};
 use super::{codec, expiry};
-use crate::digests::{self, Digest};
 use crate::durable::MachineError;
-use crate::effects::Savepoint;
-use crate::versions::upgrade::{Answer, Request};
-use crate::versions::{self, Schema, scope};
 use crate::{Apply, Gauges, inspection};
 
 /// Adds a key and its value to a digest.
@@ -156,7 +156,7 @@ impl Rules for Arc<dyn Logic> {
     }
 
     fn schema(&self) -> Schema {
-        (**self).schema().with_time_for(announce).of_store()
+        schema::of_store(schema::with_time_for((**self).schema(), announce))
     }
 
     fn has_expiry(&self) -> bool {

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::durable::ExtendedMachine;
+use coracle_engine::versions::upgrade::{Answer, Request};
+use coracle_engine::versions::{Schema, scope};
 
 use super::codec;
 use super::expiry;
@@ -11,8 +14,6 @@ use super::logic::{Reader, Transaction};
 use super::rules::{Compared, Rules};
 use crate::Apply;
 use crate::durable::{Chunks, Commit, DiskUse, DurableMachine, MachineError, StandIn, StateView};
-use crate::versions::upgrade::{Answer, Request};
-use crate::versions::{Schema, scope};
 
 /// Small enough that the transfer of a simulated state has several chunks.
 const CHUNK_BYTES: usize = 256;
@@ -26,7 +27,7 @@ pub(super) fn of<R: Rules>(rules: Arc<impl Fn() -> R + Send + Sync + 'static>) -
 
 /// Returns an empty shard with the built-in commands, for the fuzz targets.
 #[must_use]
-pub fn in_memory() -> Box<dyn DurableMachine> {
+pub fn in_memory() -> Box<dyn ExtendedMachine> {
     let rules: Arc<dyn super::Logic> = Arc::new(super::Commands);
     Box::new(StandInMachine { rules, keys: Transaction::new(Reader::new(None)), is_loading: false })
 }
@@ -45,14 +46,6 @@ impl<R: Rules> DurableMachine for StandInMachine<R> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
         self.keys.begin();
         self.rules.apply(entry, &mut self.keys, reply)
-    }
-
-    fn wants_prefetch(&self) -> bool {
-        R::HAS_PREFETCH
-    }
-
-    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
-        self.rules.prefetch(commands, &self.keys);
     }
 
     fn commit(&mut self, _: &Commit) -> Result<(), MachineError> {
@@ -108,18 +101,6 @@ impl<R: Rules> DurableMachine for StandInMachine<R> {
         Ok(())
     }
 
-    fn deadline_ms(&self) -> Option<u64> {
-        self.rules.has_expiry().then(|| expiry::next_ms(&self.keys))
-    }
-
-    fn expire(&mut self) -> Result<(), MachineError> {
-        expiry::hide_due(&mut self.keys)
-    }
-
-    fn is_feed_paused(&self) -> bool {
-        !self.rules.emits() && self.keys.metadata().watched.is_empty()
-    }
-
     fn disk_use(&self) -> DiskUse {
         DiskUse::default()
     }
@@ -132,9 +113,31 @@ impl<R: Rules> DurableMachine for StandInMachine<R> {
         self.keys.begin();
         self.rules.migrate(version, &mut self.keys)
     }
+}
 
+impl<R: Rules> ExtendedMachine for StandInMachine<R> {
     fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
         self.keys.begin();
         self.rules.serve_upgrade(request, &mut self.keys)
+    }
+
+    fn wants_prefetch(&self) -> bool {
+        R::HAS_PREFETCH
+    }
+
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
+        self.rules.prefetch(commands, &self.keys);
+    }
+
+    fn deadline_ms(&self) -> Option<u64> {
+        self.rules.has_expiry().then(|| expiry::next_ms(&self.keys))
+    }
+
+    fn expire(&mut self) -> Result<(), MachineError> {
+        expiry::hide_due(&mut self.keys)
+    }
+
+    fn is_feed_paused(&self) -> bool {
+        !self.rules.emits() && self.keys.metadata().watched.is_empty()
     }
 }

@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::durable::ExtendedMachine;
 use coracle_wal::AlignedBuf;
 use lsm_tree::AbstractTree;
 
@@ -61,7 +62,7 @@ fn write(machine: &mut StoreMachine, batch: WriteBatch) -> Result<bool, Error> {
     Ok(codec::decode_reply(apply(machine, &batch.encode().unwrap()).unwrap())?.0)
 }
 
-fn commit(machine: &mut dyn DurableMachine, index: u64) -> Result<(), MachineError> {
+fn commit(machine: &mut dyn ExtendedMachine, index: u64) -> Result<(), MachineError> {
     machine.commit(&Commit::new(LogIndex(index), vec![(index, Some(vec![7])), (index - 1, None)]))
 }
 

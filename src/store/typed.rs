@@ -7,20 +7,20 @@ use std::any::type_name;
 use std::ops::{Deref, DerefMut};
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::digests::Digest;
+use coracle_engine::versions::upgrade::{Answer, Request};
+use coracle_engine::versions::{self, Schema, scope};
 use lsm_tree::KvPair;
 
 use super::keys::{KeyRange, Order, Space};
 use super::limits::{self, FIELD_PIECE_BYTES, FIELDS_WARNING_BYTES};
 use super::logic::Transaction;
 use super::rules::{Compared, Rules};
-use crate::digests::Digest;
 use crate::durable::MachineError;
 use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
 use crate::typed::{
     BorrowedEntry, DESCRIPTIONS_KEY, Part, Rows, Runner, Scan, decode_fields, format,
 };
-use crate::versions::upgrade::{Answer, Request};
-use crate::versions::{self, Schema, scope};
 use crate::{Apply, Gauges, Machine, Prefetch};
 
 const _: () = assert!(

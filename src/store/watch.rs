@@ -17,7 +17,7 @@ use super::codec::{self, Control, Query, VERSION};
 use super::error::{Error, Refusal};
 use super::keys::KeyRange;
 use crate::call::Call;
-use crate::client::LogRequest;
+use crate::client::{LogRequest, layers_of};
 use crate::logs::HistoryId;
 use crate::{Client, Consistency, FeedPosition, Retention, ShardId, handle};
 
@@ -122,7 +122,7 @@ pub(super) fn keep_changes<E: CallError>(
     let client = target.client.clone();
     let set = in_turns(target.placement.shards_of(&client, &KeyRange::all()), move |shard| {
         let handle = client.shard::<Bytes>(shard);
-        let layers = client.layers(ShardId(shard));
+        let layers = layers_of(&client, ShardId(shard));
         // A full feed would refuse a command.
         let is_store =
             query(&client, ShardId(shard), &Query::Boundaries, Consistency::Linearizable);

@@ -72,12 +72,12 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use coracle_engine::digests::Verification;
 use coracle_engine::limits::VOTERS_MAX;
 
 pub use self::error::{Error, ShardFailure};
 pub use self::rehearsal::{RehearsalError, rehearse};
 use self::world::{Job, World};
-use crate::digests::Verification;
 use crate::io::runtime::core_thread;
 use crate::limits::{MEMORY_CALL_TIMEOUT, SHARDS_MAX};
 use crate::status::{MachineIssue, ShardStatus};

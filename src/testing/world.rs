@@ -19,6 +19,7 @@ use coracle_engine::core::{
     Core, CoreConfig, CoreMetrics, Detection, MachineIssue, Mailbox, MemberView, RemoteCore,
     TierConfig,
 };
+use coracle_engine::digests::Verification;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
 use coracle_engine::layers::LayerMap;
 use coracle_engine::limits::Limits;
@@ -30,8 +31,8 @@ use tempfile::TempDir;
 
 use super::Error;
 use super::host::{NodeHost, Stored};
+use crate::app::reports::describe_in;
 use crate::app::{App, AppHost};
-use crate::digests::Verification;
 use crate::durable::{NodeFacts, OpenFiles};
 use crate::io::any::{AnyDisk, AnyEnv};
 use crate::io::memory::MemoryEnv;
@@ -403,7 +404,7 @@ async fn open_core(
     host: NodeHost,
 ) -> Result<Core<AnyEnv>, String> {
     let recorded = LayerMap::from_iter(host.stored.borrow().layers.clone());
-    let created = host.machines.app.describe_in(host.created_shards(&config));
+    let created = describe_in(&host.machines.app, host.created_shards(&config));
     let fixed = &|shard| host.blueprint(shard, None);
     let opened =
         Core::open_with(env.clone(), disk, config.clone(), fixed, Some(&recorded), created);

@@ -6,6 +6,9 @@ use std::marker::PhantomData;
 use std::ops::Deref;
 use std::time::{Duration, SystemTime};
 
+use coracle_engine::effects::{self, EffectError, Savepoint, TimerId, check_size};
+use coracle_engine::versions;
+use coracle_engine::versions::scope::Source;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -17,11 +20,9 @@ use super::release::{OpenTable, OpenTables, Part};
 use super::rows::Rows;
 use super::scratch::Scratch;
 use super::tables::{Access, Table, Tables};
-use crate::effects::{self, EffectError, Savepoint, TimerId};
 use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
 use crate::shards::check_name;
-use crate::versions::scope::Source;
-use crate::{LogIndex, ShardId, versions};
+use crate::{LogIndex, ShardId};
 
 /// Identifies a timer within its shard. Keep it in the state to [cancel](Context::cancel) the timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -270,12 +271,12 @@ impl<M: Machine> Context<'_, M> {
         mut value: Option<&mut Vec<u8>>,
     ) -> Result<(), EffectError> {
         let (open, is_ahead) = (self.tables.open, M::VERSION > 1 && table.is_ahead);
-        EffectError::check_size("a key with its table's name", key.len(), ROW_KEY_BYTES_MAX)?;
+        check_size("a key with its table's name", key.len(), ROW_KEY_BYTES_MAX)?;
         if is_ahead && let Some(value) = &mut value {
             self.or_fail(open.fit(self.rows(), table, key, value));
         }
         let value_bytes = value.as_deref().map_or(0, Vec::len);
-        EffectError::check_size("a value", value_bytes, ROW_VALUE_BYTES_MAX)?;
+        check_size("a value", value_bytes, ROW_VALUE_BYTES_MAX)?;
         self.spend(key.len() + value_bytes)?;
         if let Access::Command(rows, _) = &mut self.tables.access {
             if is_ahead {
@@ -302,7 +303,7 @@ impl<M: Machine> Context<'_, M> {
     /// Accounts for an effect that is about to happen.
     fn spend(&mut self, bytes: usize) -> Result<(), EffectError> {
         let bytes = self.bytes + bytes + ROW_OVERHEAD_BYTES;
-        EffectError::check_size("the sum of a command's effects", bytes, EFFECT_BYTES_MAX)?;
+        check_size("the sum of a command's effects", bytes, EFFECT_BYTES_MAX)?;
         self.bytes = bytes;
         self.savepoint.get_or_insert_with(Savepoint::here);
         Ok(())

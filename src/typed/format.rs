@@ -32,6 +32,7 @@ use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::{BufMut, BytesMut};
+use coracle_engine::versions::scope;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
@@ -55,7 +56,6 @@ use self::stack::{catch_no_stack, has_stack, on_state_stack, resume_no_stack, wi
 pub(super) use self::steps::Encoding;
 pub(crate) use self::stored::{digest_stored, digest_stored_as};
 use crate::client::ClientError;
-use crate::versions::scope;
 
 /// The format version that every release reads.
 const PLAIN: u8 = 1;
@@ -145,7 +145,6 @@ where
     })?
 }
 
-#[cfg(any(test, feature = "internals"))]
 pub(crate) fn encode_request<T: Serialize + DeserializeOwned>(
     value: &T,
 ) -> Result<Vec<u8>, String> {

@@ -6,18 +6,19 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::digests::Digest;
+use coracle_engine::memory;
+use coracle_engine::versions::scope::LongCall;
+use coracle_engine::versions::upgrade::{Answer, Request};
+use coracle_engine::versions::{self, Schema, scope};
 
 use super::format::{self, Stepped};
 use super::memory_rows::MemoryRows;
 use super::release::{Descriptions, FitFields, Part};
 use super::runner::{BorrowedEntry, Runner, decode_fields};
 use super::snapshot::Shared;
-use crate::digests::Digest;
 use crate::io::executor;
 use crate::snapshot::{ChunkSink, Restore, SnapshotError, SnapshotStream};
-use crate::versions::scope::LongCall;
-use crate::versions::upgrade::{Answer, Request};
-use crate::versions::{self, Schema, scope};
 use crate::{Apply, ApplyRun, Gauges, Machine, StateMachine};
 
 /// Starts the chunk of a snapshot that holds the shard's descriptions.
@@ -195,7 +196,7 @@ impl<M: Machine> StateMachine for InMemory<M> {
     }
 
     fn memory_bytes(&self) -> u64 {
-        let rows = coracle_engine::MemoryLimit::streamed(self.rows.memory_bytes() as u64);
+        let rows = memory::streamed(self.rows.memory_bytes() as u64);
         self.runner.fields.memory_bytes().saturating_add(rows)
     }
 

@@ -8,16 +8,18 @@ use memchr::memchr2;
 #[diagnostic::on_unimplemented(
     note = "a key is an integer of a fixed size, `bool`, `String`, `Vec<u8>`, `[u8; N]`, a tuple of them, or a type in `newtype_key!`"
 )]
-pub trait Key: Encode + Sized {
+pub trait Key: Decode {}
+
+/// The methods of a [`Key`]. Other crates cannot name this trait, which seals `Key`.
+pub trait Decode: Encode + Sized {
     /// Appends a description of the encoding, without any zero byte.
-    #[doc(hidden)]
     fn describe(out: &mut Vec<u8>);
 
-    #[doc(hidden)]
+    /// Takes a key from the start of `rest`.
     fn decode(rest: &mut &[u8]) -> Option<Self>;
 }
 
-/// A key or its borrowed form. Other crates cannot name this trait, which seals [`Key`].
+/// A key or its borrowed form.
 pub trait Encode {
     /// Appends the encoding. No encoding is a prefix of another one of the same type.
     fn encode(&self, out: &mut Vec<u8>);
@@ -33,7 +35,9 @@ macro_rules! integers {
             }
         }
 
-        impl Key for $type {
+        impl Key for $type {}
+
+        impl Decode for $type {
             #[inline]
             fn describe(out: &mut Vec<u8>) {
                 out.push($letter);
@@ -58,7 +62,9 @@ impl Encode for bool {
     }
 }
 
-impl Key for bool {
+impl Key for bool {}
+
+impl Decode for bool {
     #[inline]
     fn describe(out: &mut Vec<u8>) {
         out.push(b'?');
@@ -92,7 +98,9 @@ impl Encode for Vec<u8> {
     }
 }
 
-impl Key for Vec<u8> {
+impl Key for Vec<u8> {}
+
+impl Decode for Vec<u8> {
     #[inline]
     fn describe(out: &mut Vec<u8>) {
         out.push(b'v');
@@ -118,7 +126,9 @@ impl<const N: usize> Encode for [u8; N] {
     }
 }
 
-impl<const N: usize> Key for [u8; N] {
+impl<const N: usize> Key for [u8; N] {}
+
+impl<const N: usize> Decode for [u8; N] {
     #[inline]
     fn describe(out: &mut Vec<u8>) {
         out.push(b'a');
@@ -146,7 +156,9 @@ impl Encode for String {
     }
 }
 
-impl Key for String {
+impl Key for String {}
+
+impl Decode for String {
     #[inline]
     fn describe(out: &mut Vec<u8>) {
         out.push(b's');
@@ -167,7 +179,9 @@ macro_rules! tuple {
             }
         }
 
-        impl<$($part: Key),*> Key for ($($part,)*) {
+        impl<$($part: Key),*> Key for ($($part,)*) {}
+
+        impl<$($part: Key),*> Decode for ($($part,)*) {
             #[inline]
             fn describe(out: &mut Vec<u8>) {
                 $($part::describe(out);)*
@@ -234,7 +248,10 @@ impl<T: Newtype> Encode for T {
 }
 
 #[diagnostic::do_not_recommend]
-impl<T: Newtype> Key for T {
+impl<T: Newtype> Key for T {}
+
+#[diagnostic::do_not_recommend]
+impl<T: Newtype> Decode for T {
     #[inline]
     fn describe(out: &mut Vec<u8>) {
         T::Inner::describe(out);
@@ -266,7 +283,7 @@ mod tests {
         #[test]
         fn the_encoding_keeps_keys_and_their_order(one in keys(), other in keys()) {
             prop_assert_eq!(encoded(&one).cmp(&encoded(&other)), one.cmp(&other));
-            prop_assert_eq!(Key::decode(&mut &encoded(&one)[..]), Some(one));
+            prop_assert_eq!(Decode::decode(&mut &encoded(&one)[..]), Some(one));
         }
     }
 
@@ -278,7 +295,7 @@ mod tests {
 
         let key = (Name("a".to_owned()), 7_u8);
         assert_eq!(encoded(&key), encoded(&("a".to_owned(), 7_u8)));
-        assert_eq!(Key::decode(&mut &encoded(&key)[..]), Some(key));
+        assert_eq!(Decode::decode(&mut &encoded(&key)[..]), Some(key));
         let mut description = Vec::new();
         <(Name, u8)>::describe(&mut description);
         assert_eq!(description, b"sB");

@@ -1,12 +1,12 @@
 //! The [`Machine`] and [`Emits`] traits.
 
-use coracle_engine::MemoryLimit;
+use coracle_engine::effects::EffectError;
+use coracle_engine::memory;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Context, Prefetch, Returned, TableChanges, TableList, Tables};
 use crate::Gauges;
-use crate::effects::EffectError;
 
 /// The state of one shard, and the operations on it, with serde types.
 ///
@@ -215,7 +215,7 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// any memory. New timers of such a machine
     /// also wait while the disk is full.
     fn memory_bytes(&self) -> u64 {
-        if std::mem::needs_drop::<Self>() { MemoryLimit::unknown_size() } else { 0 }
+        if std::mem::needs_drop::<Self>() { memory::unknown_size() } else { 0 }
     }
 
     /// Returns true if `command` only removes data, so that it is accepted while memory or the disk

@@ -7,10 +7,10 @@ use std::cell::{Ref, RefCell};
 use std::rc::{Rc, Weak};
 
 use bytes::Buf;
+use coracle_engine::digests::Digest;
 
 use super::release::RowDigests;
 use super::rows::{Order, Rows, Scan};
-use crate::digests::Digest;
 use crate::limits::{
     DIGEST_STEP_BYTES, OLD_ROWS_BYTES_MIN, OLD_ROWS_ONE_IN, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES,
     SNAPSHOT_STEP_ROWS_MAX,

@@ -31,10 +31,9 @@
 
 mod context;
 pub(crate) mod format;
-#[cfg(feature = "internals")]
 pub mod fuzzing;
 mod in_memory;
-mod key;
+pub(crate) mod key;
 pub(crate) mod machine;
 mod memory_rows;
 mod messages;
@@ -53,7 +52,7 @@ pub use self::key::Key;
 pub use self::key::Newtype;
 pub use self::messages::{Address, Group, ReturnCause, Returned};
 pub use self::prefetch::Prefetch;
-pub use self::release::{AnyTable, EventsOf, NoEvents};
+pub use self::release::{AnyTable, EventsOf, NoEvents, table_list};
 pub(crate) use self::release::{Descriptions, KindId};
 pub use self::release::{TableChanges, TableList, VersionChanges};
 pub use self::tables::{Table, Tables};

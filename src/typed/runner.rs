@@ -7,21 +7,20 @@ use std::ops::DerefMut;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::digests::{self, Digest};
+use coracle_engine::effects;
 use coracle_engine::mail::{self, Wire};
+use coracle_engine::versions::scope::Source;
+use coracle_engine::versions::upgrade::{Answer, Request};
+use coracle_engine::versions::{self, Schema, schema, scope};
 
 use super::format::Form;
 use super::release::{Descriptions, OpenTables, Requests};
 use super::rows::Rows;
 use super::tables::{Access, Tables};
 use super::{Context, Returned, format};
-use crate::digests::Digest;
 use crate::limits::LOGGED_ERROR_BYTES_MAX;
-use crate::versions::scope::Source;
-use crate::versions::upgrade::{Answer, Request};
-use crate::versions::{self, Schema, scope};
-use crate::{
-    Apply, ApplyRun, Gauges, LogIndex, Machine, ShardId, Term, digests, effects, inspection,
-};
+use crate::{Apply, ApplyRun, Gauges, LogIndex, Machine, ShardId, Term, inspection};
 
 const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
 const NEEDS_TEXT: &str = "its encoding needs Coracle 0.4 on all nodes";
@@ -252,10 +251,10 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         let fingerprint_of = Self::fingerprint_of;
         let requests =
             Arc::new(Requests { descriptions, in_effect, check_growth, digest, fingerprint_of });
-        let schema = Schema::new(M::VERSION).typed(requests.clone());
-        let schema = schema.check(move |it| Self::check(&requests, it)).rechecked_by_apply();
+        let schema = schema::typed(Schema::new(M::VERSION), requests.clone());
+        let schema = schema::rechecked_by_apply(schema.check(move |it| Self::check(&requests, it)));
         match M::USES_TIME {
-            _ if M::SENDS || M::USES_NAME => schema.with_rows(M::USES_NAME),
+            _ if M::SENDS || M::USES_NAME => schema::with_rows(schema, M::USES_NAME),
             true => schema.with_time(),
             false => schema,
         }

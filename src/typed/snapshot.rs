@@ -23,15 +23,15 @@ use std::rc::{Rc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use coracle_engine::MemoryLimit;
 use coracle_engine::core::contain_panic;
+use coracle_engine::memory;
+use coracle_engine::versions;
 use futures_channel::oneshot;
 
 use super::format::{self, Checked, Encoding, NoStack, Stepped, Unchecked};
 use super::machine::Machine;
 use super::release::FitFields;
 use crate::snapshot::{BufferedSnapshot, ChunkSink, SnapshotError, SnapshotStream};
-use crate::versions;
 
 /// How often a core looks for the result of a check. It is short compared to storing a snapshot.
 const CHECK_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -86,14 +86,14 @@ impl<M: Machine> Shared<M> {
         match self.size {
             _ if !self.is_encoding() => self.state.memory_bytes(),
             (bytes, false) => bytes,
-            (bytes, true) => bytes + MemoryLimit::unknown_size(),
+            (bytes, true) => bytes + memory::unknown_size(),
         }
     }
 
     /// Returns the state for a new encoding, during which it cannot be asked for its size.
     fn lend(&mut self) -> Rc<M> {
         self.complete_encoding();
-        self.size = MemoryLimit::measure(|| self.state.memory_bytes());
+        self.size = memory::measure(|| self.state.memory_bytes());
         self.state.clone()
     }
 

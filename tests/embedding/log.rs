@@ -12,7 +12,7 @@ use coracle::{
     App, Client, Config, Consistency, Error, Event, Events, Kind, LogIndex, Node, NodeBuilder,
     NodeHandle, Shard, ShardId,
 };
-use coracle_engine::durable::history::{Change, Question};
+use coracle_engine::durable::history::{Change, Question, decode_info};
 use futures_util::FutureExt;
 
 use crate::embedding::cluster::{Cluster, open, short_log};
@@ -81,7 +81,7 @@ fn read(log: &Shard<Log>, start: impl Into<Start>) -> Result<Vec<Bytes>, Error> 
 /// answer.
 fn own_info(node: &NodeHandle, consistency: Consistency) -> Result<Info, String> {
     let reply = node.query(SHARD, Question::Info.encode(), consistency).wait();
-    Info::decode(&reply.map_err(|it| it.to_string())?).ok_or_else(|| "no answer".to_owned())
+    decode_info(&reply.map_err(|it| it.to_string())?).ok_or_else(|| "no answer".to_owned())
 }
 
 /// Waits until the log of shard 0 on `node` has caught up, and returns a handle that reads there.

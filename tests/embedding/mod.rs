@@ -42,7 +42,6 @@ mod store;
 mod store_faults;
 mod stored_timers;
 mod typed;
-#[cfg(feature = "internals")]
 mod typed_bytes;
 #[cfg(feature = "store")]
 mod upgrade;

@@ -24,7 +24,7 @@ use crate::embedding::versions::{bonus, deposit, interest};
 
 /// Returns the state of an empty shard of `Kind::of::<M>()`.
 fn shard_of<M: Machine>() -> Box<dyn StateMachine> {
-    Box::new(Sessions::new(coracle::fuzzing::in_memory::<M>()))
+    Box::new(Sessions::new(coracle::internals::fuzzing::in_memory::<M>()))
 }
 
 /// Applies an encoded command outside a session, and returns the encoded reply.

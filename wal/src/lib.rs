@@ -101,4 +101,4 @@ pub use recovery::Recovery;
 pub use retry::{RetryState, is_unreadable, patiently, system_code};
 pub use stored::StoredLog;
 pub use types::{Appended, Lsn, Record, RecordView, Replay, SegmentInfo, Stats};
-pub use writer::{DurableBeyond, Wal};
+pub use writer::{DurableBeyond, Wal, append_summed};

@@ -233,7 +233,6 @@ impl<D: Disk> LogReader<D> {
     }
 
     /// Reads ahead no further than `position`. Later batches can still be read.
-    #[doc(hidden)]
     #[must_use]
     pub fn until(mut self, position: Lsn) -> Self {
         self.until = position;

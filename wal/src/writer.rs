@@ -37,21 +37,7 @@ impl<D: Disk> Wal<D> {
     /// # Errors
     /// [`AppendError`]; nothing is appended in that case.
     pub fn append(&self, records: &[Record<'_>]) -> Result<Appended, AppendError> {
-        self.append_summed(records, |_| None)
-    }
-
-    /// Like [`Wal::append`]. `sum` returns the CRC-32 of the body of the record at a position, if it
-    /// is known. A wrong value makes the record unreadable.
-    ///
-    /// # Errors
-    /// As for `append`.
-    #[doc(hidden)]
-    pub fn append_summed(
-        &self,
-        records: &[Record<'_>],
-        sum: impl Fn(usize) -> Option<u32>,
-    ) -> Result<Appended, AppendError> {
-        self.state.borrow_mut().append(records, sum)
+        append_summed(self, records, |_| None)
     }
 
     /// Returns the durable position. Every record up to it survives any crash.
@@ -133,7 +119,6 @@ impl<D: Disk> Wal<D> {
 
     /// Returns whether the disk has rejected a batch or the file of the current segment, so that nothing more
     /// becomes durable until it has space.
-    #[doc(hidden)]
     pub fn is_stalled(&self) -> bool {
         self.state.borrow().is_stalled()
     }
@@ -252,6 +237,19 @@ impl<D: Disk> Wal<D> {
         })
         .await;
     }
+}
+
+/// Like [`Wal::append`]. `sum` returns the CRC-32 of the body of the record at a position, if it
+/// is known. A wrong value makes the record unreadable.
+///
+/// # Errors
+/// As for `append`.
+pub fn append_summed<D: Disk>(
+    wal: &Wal<D>,
+    records: &[Record<'_>],
+    sum: impl Fn(usize) -> Option<u32>,
+) -> Result<Appended, AppendError> {
+    wal.state.borrow_mut().append(records, sum)
 }
 
 impl<F: Clone> State<F> {

@@ -115,9 +115,7 @@ impl Site {
     /// # Errors
     /// Fails if no node answers.
     pub fn has_sessions(&self) -> Fallible<bool> {
-        let layers =
-            answer("read a shard", self.client()?.with_timeout(LEADERS_WITHIN).layers(ShardId(0)))?;
-        Ok(layers.unwrap_or_default().first().is_some_and(|layer| layer.is_sessions()))
+        answer("read a shard", self.client()?.with_timeout(LEADERS_WITHIN).has_sessions(ShardId(0)))
     }
 
     /// Returns the child processes, if the nodes run in any.

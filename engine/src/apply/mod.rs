@@ -28,7 +28,7 @@ use bytes::BytesMut;
 pub(crate) use self::state::{Journal, MachineState, StandIn};
 use self::upgrade::Steps;
 use crate::feed::limits::MEMORY_FEED_BYTES;
-use crate::feed::{Retention, StoredFeed, is_reserved};
+use crate::feed::{Retention, StoredFeed, implicit_retention, is_reserved};
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
 use crate::machine::durable::MachineError;
 use crate::machine::layers::Layer;
@@ -141,7 +141,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     }
 
     fn unused_services(retention: Option<&Retention>) -> Box<Services> {
-        let default = Retention::implicit(MEMORY_FEED_BYTES);
+        let default = implicit_retention(MEMORY_FEED_BYTES);
         Box::new(Services::in_memory(retention.copied().unwrap_or(default)))
     }
 

@@ -3,7 +3,6 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{Applier, Journal, MachineState};
-use crate::StateMachine;
 use crate::feed::{INSPECTION, is_reserved};
 use crate::limits::ROW_COST_BYTES;
 use crate::machine::digests::Digest;
@@ -11,9 +10,10 @@ use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::identified::Identified;
 use crate::machine::versions::{Schema, scope};
-use crate::memory::{Fullness, MemoryLimit};
+use crate::memory::Fullness;
 use crate::services::DueTimers;
 use crate::services::mail::{self, is_mail};
+use crate::{StateMachine, memory};
 
 impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Returns the state's schema, with a check that takes whole entries.
@@ -154,7 +154,7 @@ impl<M: StateMachine> Applier<M> {
     pub(crate) fn memory_bytes(&self) -> u64 {
         let replies = self.sessions.as_ref().map_or(0, |it| it.table.kept_bytes());
         let services = self.services.as_ref().map_or(0, |it| it.bytes());
-        self.state.memory_bytes().saturating_add(MemoryLimit::streamed(replies + services))
+        self.state.memory_bytes().saturating_add(memory::streamed(replies + services))
     }
 }
 

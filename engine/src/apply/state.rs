@@ -4,7 +4,8 @@ use bytes::{Bytes, BytesMut};
 
 use super::{Applier, EntryFormat};
 use crate::feed::limits::BATCH_BYTES_MAX;
-use crate::machine::durable::{DurableMachine, MachineError};
+use crate::machine::durable::MachineError;
+use crate::machine::extended::ExtendedMachine;
 use crate::machine::hook::LeaderHook;
 use crate::machine::replies::RunReplies;
 use crate::machine::versions::upgrade::{Answer, Request};
@@ -110,7 +111,7 @@ impl<M: StateMachine> MachineState for M {
     }
 }
 
-impl MachineState for Box<dyn DurableMachine> {
+impl MachineState for Box<dyn ExtendedMachine> {
     const CAN_EXPIRE: bool = true;
 
     fn apply(&mut self, entry: Apply<'_>, _: bool, reply: &mut BytesMut) -> Fallible {

@@ -1,8 +1,8 @@
 //! The caller's side of a request: how commands are grouped, and how their results come back.
 
 pub(crate) mod answer;
-pub(crate) mod batch;
+pub mod batch;
 pub(crate) mod committed;
 pub mod gate;
-pub(crate) mod pending;
+pub mod pending;
 pub mod round;

@@ -31,39 +31,35 @@ impl<T, E> Pending<T, E> {
         Self(State::Ready(Some(result)))
     }
 
-    /// Creates a sender and its future. The future fails with `gone` if the sender is dropped.
-    #[doc(hidden)]
-    pub fn channel(gone: E) -> (oneshot::Sender<Result<T, E>>, Self) {
-        let (sender, answer) = oneshot::channel();
-        (sender, Self::waiting(answer, gone))
-    }
-
-    /// Creates the future of the call at position `at` of a round.
-    #[doc(hidden)]
-    #[inline]
-    pub fn in_round(completion: Arc<Completion<T, E>>, at: usize) -> Self {
-        Self(State::InRound(Ticket::new(completion, at)))
-    }
-
-    /// Returns the undecoded reply to a call of a round that has succeeded.
-    #[doc(hidden)]
-    #[inline]
-    pub fn peek_reply(&self) -> Option<&[u8]> {
-        let State::InRound(ticket) = &self.0 else { return None };
-        ticket.reply()
-    }
-
-    /// Returns the log index of a call of a round that has succeeded.
-    #[doc(hidden)]
-    pub fn peek_index(&self) -> Option<LogIndex> {
-        let State::InRound(ticket) = &self.0 else { return None };
-        ticket.index()
-    }
-
     /// Creates a future that waits for `answer`, and fails with `gone` if the sender is dropped.
     pub(crate) fn waiting(answer: oneshot::Receiver<Result<T, E>>, gone: E) -> Self {
         Self(State::Waiting { answer, gone: Some(gone), origin: Origin::current() })
     }
+}
+
+/// Creates a sender and its future. The future fails with `gone` if the sender is dropped.
+pub fn channel<T, E>(gone: E) -> (oneshot::Sender<Result<T, E>>, Pending<T, E>) {
+    let (sender, answer) = oneshot::channel();
+    (sender, Pending::waiting(answer, gone))
+}
+
+/// Creates the future of the call at position `at` of a round.
+#[inline]
+pub fn in_round<T, E>(completion: Arc<Completion<T, E>>, at: usize) -> Pending<T, E> {
+    Pending(State::InRound(Ticket::new(completion, at)))
+}
+
+/// Returns the undecoded reply to a call of a round that has succeeded.
+#[inline]
+pub fn peek_reply<T, E>(pending: &Pending<T, E>) -> Option<&[u8]> {
+    let State::InRound(ticket) = &pending.0 else { return None };
+    ticket.reply()
+}
+
+/// Returns the log index of a call of a round that has succeeded.
+pub fn peek_index<T, E>(pending: &Pending<T, E>) -> Option<LogIndex> {
+    let State::InRound(ticket) = &pending.0 else { return None };
+    ticket.index()
 }
 
 impl<T, E> Pending<T, E> {
@@ -77,7 +73,7 @@ impl<T, E> Pending<T, E> {
     /// Panics on a thread that runs an executor of the `futures` crate. On a core's thread it would
     /// block forever.
     pub fn wait(mut self) -> Result<T, E> {
-        if self.peek_reply().is_some()
+        if peek_reply(&self).is_some()
             && let Poll::Ready(result) =
                 Pin::new(&mut self).poll(&mut Context::from_waker(Waker::noop()))
         {

@@ -73,36 +73,33 @@ impl Errands {
     }
 }
 
-#[doc(hidden)]
-impl CoreHandle {
-    /// Waits until the errand of a shard has changed or ended, and returns it. Only one task may call this.
-    pub async fn next_errand(&self) -> (ShardId, Option<Errand>) {
-        let errands = &self.commands().errands;
-        loop {
-            if let Some(shard) = errands.changed.borrow_mut().pop_first() {
-                return (shard, self.errand(shard));
-            }
-            errands.signal.wait().await;
+/// Waits until the errand of a shard has changed or ended, and returns it. Only one task may call this.
+pub async fn next_errand(core: &CoreHandle) -> (ShardId, Option<Errand>) {
+    let errands = &core.commands().errands;
+    loop {
+        if let Some(shard) = errands.changed.borrow_mut().pop_first() {
+            return (shard, errand_of(core, shard));
         }
+        errands.signal.wait().await;
     }
+}
 
-    /// Returns the current errand of `shard`.
-    #[must_use]
-    pub fn errand(&self, shard: ShardId) -> Option<Errand> {
-        self.commands().errands.all.borrow().get(&shard).cloned()
-    }
+/// Returns the current errand of `shard`.
+#[must_use]
+pub fn errand_of(core: &CoreHandle, shard: ShardId) -> Option<Errand> {
+    core.commands().errands.all.borrow().get(&shard).cloned()
+}
 
-    /// Says why the messages of a turn do not get through, or that they do.
-    pub fn report_trouble(&self, shard: ShardId, turn: u64, trouble: Option<String>) {
-        let mut troubles = self.commands().errands.troubles.borrow_mut();
-        match trouble {
-            Some(trouble) => troubles.insert((shard, turn), trouble),
-            None => troubles.remove(&(shard, turn)),
-        };
-    }
+/// Says why the messages of a turn do not get through, or that they do.
+pub fn report_trouble(core: &CoreHandle, shard: ShardId, turn: u64, trouble: Option<String>) {
+    let mut troubles = core.commands().errands.troubles.borrow_mut();
+    match trouble {
+        Some(trouble) => troubles.insert((shard, turn), trouble),
+        None => troubles.remove(&(shard, turn)),
+    };
+}
 
-    /// Tells the leader of `shard` its name. The errand changes if that has worked.
-    pub fn label(&self, shard: ShardId, name: String) {
-        let _ = self.commands().submit(Request::Command(Command::Label { shard, name }));
-    }
+/// Tells the leader of `shard` its name. The errand changes if that has worked.
+pub fn label(core: &CoreHandle, shard: ShardId, name: String) {
+    let _ = core.commands().submit(Request::Command(Command::Label { shard, name }));
 }

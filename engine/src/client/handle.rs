@@ -8,7 +8,9 @@ use bytes::Bytes;
 use futures_channel::{mpsc, oneshot};
 
 use crate::call::answer::Sender;
+use crate::call::batch::seal;
 use crate::call::gate::Pass;
+use crate::call::pending;
 use crate::call::pending::{CorePending, Pending};
 use crate::call::round::{Part, Responder};
 use crate::client::command::{Command, Committed, Consistency, Position, Refused, check_size};
@@ -48,7 +50,7 @@ impl CoreHandle {
         gone: E,
         make: impl FnOnce(oneshot::Sender<Result<T, E>>) -> Command,
     ) -> Pending<T, E> {
-        let (answer, pending) = Pending::channel(gone);
+        let (answer, pending) = pending::channel(gone);
         match self.0.submit(Request::Command(make(answer))) {
             Ok(()) => pending,
             Err(refused) => Pending::ready(Err(refused.into())),
@@ -83,7 +85,7 @@ impl CoreHandle {
         shard: ShardId,
         batch: Batch,
     ) -> Pending<CommittedBatch, BatchError> {
-        match batch.seal() {
+        match seal(batch) {
             Ok(batch) => self.propose_sealed(shard, batch, None),
             Err(error) => Pending::ready(Err(error)),
         }
@@ -206,7 +208,7 @@ impl CoreHandle {
 
     /// Returns the feed of `shard`, unless a remote client should send `read` elsewhere.
     pub(crate) fn feed(&self, shard: ShardId, read: Read) -> Pending<FeedSource, QueryError> {
-        let (answer, pending) = Pending::channel(QueryError::ShuttingDown);
+        let (answer, pending) = pending::channel(QueryError::ShuttingDown);
         match self.0.submit(Request::Feed { shard, read, answer }) {
             Ok(()) => pending,
             Err(refused) => Pending::ready(Err(refused.into())),

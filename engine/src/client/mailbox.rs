@@ -17,6 +17,8 @@ use crossbeam_queue::ArrayQueue;
 use futures_channel::{mpsc, oneshot};
 use futures_util::task::AtomicWaker;
 
+use crate::call::batch::seal;
+use crate::call::pending;
 use crate::call::pending::Pending;
 use crate::client::backup::{Import, Part};
 use crate::client::balancer::{BalancerCall, CorePlacement};
@@ -217,7 +219,7 @@ impl RemoteCore {
     #[inline(always)]
     pub fn propose(&self, shard: ShardId, payload: Bytes) -> Pending<Committed, ProposeError> {
         match self.gather(shard, &payload) {
-            Some((round, at)) => Pending::in_round(round, at),
+            Some((round, at)) => pending::in_round(round, at),
             None => self.propose_alone(shard, payload),
         }
     }
@@ -249,7 +251,7 @@ impl RemoteCore {
         batch: Batch,
     ) -> Pending<CommittedBatch, BatchError> {
         let gone = BatchError::Failed(ProposeError::OutcomeUnknown { shard });
-        match batch.seal() {
+        match seal(batch) {
             Ok(batch) => {
                 self.call(gone, |answer| Command::ProposeBatch { shard, batch, pass: None, answer })
             }
@@ -443,7 +445,7 @@ impl RemoteCore {
         gone: E,
         make: impl FnOnce(oneshot::Sender<Result<T, E>>) -> Command,
     ) -> Pending<T, E> {
-        let (answer, pending) = Pending::channel(gone);
+        let (answer, pending) = pending::channel(gone);
         let Err(command) = self.0.post(make(answer)) else { return pending };
         command.refuse(FULL); // a proposal may have a second reply channel
         Pending::ready(Err(FULL.into()))

@@ -154,14 +154,11 @@ pub struct CoreMetrics {
     /// has, or is off.
     pub scrub_finished_unix_ms: Option<u64>,
     /// The shards with the most calls, time and bytes, each with its kind. They may be listed repeatedly.
-    #[doc(hidden)]
     pub top_shards: Vec<(ShardMetrics, String)>,
     /// The nodes that have left a shard whose only voter is here and has not read its data yet. The
     /// value is true if that has failed.
-    #[doc(hidden)]
     pub needed_nodes: BTreeMap<NodeId, bool>,
     /// The number of removed replicas here that an only voter may still need.
-    #[doc(hidden)]
     pub unreleased_replicas: usize,
 }
 
@@ -374,9 +371,7 @@ pub enum ReplicaState {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct ShardMetrics {
-    /// The deadline and the id of its next timer, and the id of its newest one.
-    #[doc(hidden)]
-    pub next_timer: Option<[u64; 3]>,
+    pub(crate) next_timer: Option<[u64; 3]>,
     /// The shard.
     pub shard: ShardId,
     /// The current term.
@@ -410,9 +405,19 @@ pub struct ShardMetrics {
     pub busy_per_minute: Duration,
     /// An estimate of the size of its state, including its feed.
     pub state_bytes: u64,
-    /// Whether it has applied commands that a leader has checked.
-    #[doc(hidden)]
-    pub was_checked: bool,
+    pub(crate) was_checked: bool,
+}
+
+/// Returns the deadline and the id of a replica's next timer, and the id of its newest one.
+#[must_use]
+pub fn next_timer(replica: &ShardMetrics) -> Option<[u64; 3]> {
+    replica.next_timer
+}
+
+/// Returns true if a replica has applied commands that a leader has checked.
+#[must_use]
+pub fn was_checked(replica: &ShardMetrics) -> bool {
+    replica.was_checked
 }
 
 #[cfg(test)]

@@ -22,15 +22,7 @@ pub struct Payloads {
 }
 
 impl Payloads {
-    /// Reads `count` payloads in the packed form. Returns `None` unless they fill `packed` exactly
-    /// and none is longer than `payload_bytes_max`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn from_packed(count: u32, packed: Bytes, payload_bytes_max: usize) -> Option<Self> {
-        is_packed(count, &packed, payload_bytes_max).then(|| Self::from_valid(count, packed))
-    }
-
-    /// Like [`Payloads::from_packed`], for bytes that are known to be valid.
+    /// Like [`from_packed`], for bytes that are known to be valid.
     #[inline]
     pub(crate) fn from_valid(count: u32, mut packed: Bytes) -> Self {
         if count == 1 {
@@ -70,7 +62,6 @@ impl Payloads {
     }
 
     /// Removes the first `count` payloads, or all if there are fewer, and returns them.
-    #[doc(hidden)]
     #[must_use]
     pub fn split_to(&mut self, count: usize) -> Self {
         if count >= self.len() {
@@ -84,19 +75,6 @@ impl Payloads {
         front
     }
 
-    /// Returns the length of the packed form.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn packed_bytes(&self) -> usize {
-        self.bytes.len() + if self.count == 1 { LENGTH_BYTES } else { 0 }
-    }
-
-    /// Appends the packed form to `out`.
-    #[doc(hidden)]
-    pub fn put_packed(&self, out: &mut BytesMut) {
-        if self.count == 1 { pack(&self.bytes, out) } else { out.put_slice(&self.bytes) }
-    }
-
     /// Returns the sum of [`Entry::cost`](crate::raft::Entry::cost) over entries with these
     /// payloads.
     #[inline]
@@ -107,6 +85,24 @@ impl Payloads {
     pub(crate) fn buffer(&self) -> &Bytes {
         &self.bytes
     }
+}
+
+/// Reads `count` payloads in the packed form. Returns `None` unless they fill `packed` exactly
+/// and none is longer than `payload_bytes_max`.
+#[must_use]
+pub fn from_packed(count: u32, packed: Bytes, payload_bytes_max: usize) -> Option<Payloads> {
+    is_packed(count, &packed, payload_bytes_max).then(|| Payloads::from_valid(count, packed))
+}
+
+/// Returns the length of the packed form.
+#[must_use]
+pub fn packed_bytes(payloads: &Payloads) -> usize {
+    payloads.bytes.len() + if payloads.count == 1 { LENGTH_BYTES } else { 0 }
+}
+
+/// Appends the packed form to `out`.
+pub fn put_packed(payloads: &Payloads, out: &mut BytesMut) {
+    if payloads.count == 1 { pack(&payloads.bytes, out) } else { out.put_slice(&payloads.bytes) }
 }
 
 impl From<Bytes> for Payloads {
@@ -236,15 +232,15 @@ mod tests {
             prop_assert_eq!(payloads.cost(), cost);
 
             let mut packed = BytesMut::new();
-            payloads.put_packed(&mut packed);
-            prop_assert_eq!(packed.len(), payloads.packed_bytes());
+            put_packed(&payloads, &mut packed);
+            prop_assert_eq!(packed.len(), packed_bytes(&payloads));
             let (count, packed) = (items.len() as u32, packed.freeze());
-            prop_assert_eq!(Payloads::from_packed(count + 1, packed.clone(), usize::MAX), None);
+            prop_assert_eq!(from_packed(count + 1, packed.clone(), usize::MAX), None);
             if let Some(longest) = items.iter().map(Vec::len).max().filter(|bytes| *bytes > 0) {
-                prop_assert_eq!(Payloads::from_packed(count - 1, packed.clone(), usize::MAX), None);
-                prop_assert_eq!(Payloads::from_packed(count, packed.clone(), longest - 1), None);
+                prop_assert_eq!(from_packed(count - 1, packed.clone(), usize::MAX), None);
+                prop_assert_eq!(from_packed(count, packed.clone(), longest - 1), None);
             }
-            prop_assert_eq!(Payloads::from_packed(count, packed, usize::MAX), Some(payloads));
+            prop_assert_eq!(from_packed(count, packed, usize::MAX), Some(payloads));
         }
     }
 }

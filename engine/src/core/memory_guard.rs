@@ -21,7 +21,7 @@ use crate::memory::{Budget, Fullness, Growth, Headroom, MemoryLimit, Size};
 use crate::raft::Role;
 use crate::replica::Replica;
 use crate::transport::cluster::Cluster;
-use crate::{CoreId, LogIndex, NodeId, ShardId};
+use crate::{CoreId, LogIndex, NodeId, ShardId, memory};
 
 /// The state of the memory limit on one core.
 #[derive(Debug, Default)]
@@ -171,7 +171,7 @@ impl MemoryGuard {
             let before = std::mem::replace(&mut self.published_outboxes, self.outboxes);
             limit.record_outboxes(before, self.outboxes);
             let copied = self.most_copied.map_or(0, |(_, bytes)| bytes);
-            let copies = copied.saturating_mul(MemoryLimit::SNAPSHOT_COPIES);
+            let copies = copied.saturating_mul(memory::SNAPSHOT_COPIES);
             limit.record_copies(std::mem::replace(&mut self.published_copies, copies), copies);
         }
     }
@@ -252,7 +252,7 @@ impl MemoryGuard {
     pub(crate) fn measure(&mut self, slot: usize, shard: &Replica) {
         let Some(size) = self.sizes.get_mut(slot) else { return };
         let (reported, streamed) =
-            MemoryLimit::with_streamed(|| MemoryLimit::measure(|| shard.memory_bytes()));
+            MemoryLimit::with_streamed(|| memory::measure(|| shard.memory_bytes()));
         let (Some(after), is_unknown) = reported else { return };
         let copied = after.saturating_sub(streamed);
         if self.most_copied.is_none_or(|(id, most)| id == shard.id || copied > most) {
@@ -280,7 +280,7 @@ impl MemoryGuard {
         self.has_unknown_size = true;
         limit.record_unknown_size();
         // A derived limit covers the machine by measuring the process.
-        if !limit.is_derived() {
+        if !memory::is_derived(limit) {
             crate::log_warn!(shard = %shard.id, "the memory limit (`maxmemory`) does not cover this \
                 state machine: implement `memory_bytes`");
         }
@@ -353,7 +353,7 @@ impl MemoryGuard {
         if shard.durable.is_some() {
             return Some(Growth::default());
         }
-        if !self.limit.as_ref().is_some_and(MemoryLimit::is_derived) {
+        if !self.limit.as_ref().is_some_and(memory::is_derived) {
             return None;
         }
         let bytes = shard.incoming_bytes() as u64;

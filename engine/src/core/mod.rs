@@ -56,7 +56,7 @@ pub use crate::client::handle::CoreHandle;
 pub use crate::client::mailbox::{Mailbox, RemoteCore};
 pub use crate::client::metrics::{
     CoreMetrics, Histogram, KindMetrics, MachineIssue, ReplicaGroup, ReplicaState, ShardMetrics,
-    UpgradeState, UpgradeWait,
+    UpgradeState, UpgradeWait, next_timer, was_checked,
 };
 pub use crate::client::remote::guard::{Decision, Guard};
 pub use crate::client::settings::{Setting, Settings};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::worker::{Worker, panicked};
 use crate::ShardId;
 use crate::limits::CHECK_TRIES;
-use crate::machine::durable::MachineError;
+use crate::machine::durable::{MachineError, in_shared_files};
 use crate::machine::panics::contain_panic;
 use crate::machine::stored_files::{Cursor, StoredFiles};
 
@@ -157,7 +157,7 @@ impl Worker {
         let Some(finding) = self.finding.take() else { return };
         let [marked, cause] = [(); 2].map(|()| {
             let error = MachineError::damaged(finding.reason.clone());
-            if finding.extent == Extent::Own { error } else { error.in_shared_files() }
+            if finding.extent == Extent::Own { error } else { in_shared_files(error) }
         });
         drop(self.run(move || Err::<(), _>(marked)));
         self.stop(&cause);

@@ -11,7 +11,8 @@ use crossbeam_queue::SegQueue;
 use crate::ShardId;
 use crate::feed::limits::READ_THREADS_MAX;
 use crate::feed::{HistoryFiles, Retention};
-use crate::machine::durable::{DurableMachine, MachineError};
+use crate::machine::durable::MachineError;
+use crate::machine::extended::ExtendedMachine;
 use crate::machine::layers::Layer;
 
 /// Threads that run blocking jobs for a core.
@@ -43,13 +44,13 @@ pub trait MachineFiles: Send + Sync + 'static {
     /// # Errors
     /// The core then fails to start. To have damaged files rebuilt instead, set them aside and
     /// return an empty machine. A running core retries after damage or a full disk.
-    fn open(&self, shard: ShardId) -> Result<Box<dyn DurableMachine>, MachineError>;
+    fn open(&self, shard: ShardId) -> Result<Box<dyn ExtendedMachine>, MachineError>;
 
     /// Records that a shard's files are [damaged](MachineError::damaged), so that the next
     /// [`open`](Self::open) does not use them.
     fn mark_damaged(&self, shard: ShardId);
 
-    /// Like [`mark_damaged`](Self::mark_damaged), for [shared files](MachineError::in_shared_files).
+    /// Like [`mark_damaged`](Self::mark_damaged), for [shared files](super::in_shared_files).
     fn mark_shared_damage(&self, shard: ShardId) {
         self.mark_damaged(shard);
     }

@@ -49,8 +49,11 @@ pub(crate) mod tests;
 mod worker;
 
 pub use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
-pub use crate::machine::durable::{ID_ROWS, RowChange, StoredRows};
-pub use crate::machine::feed_sync::FeedSync;
+pub use crate::machine::durable::{
+    ID_ROWS, RowChange, StoredRows, cured_by_flush, in_shared_files, losing, rows_of, rows_of_mut,
+};
+pub use crate::machine::extended::{ExtendedMachine, Plain};
+pub use crate::machine::feed_sync::{FeedSync, sync_with};
 pub use crate::machine::stored_files::{Cursor, StoredFiles};
 pub(crate) use check::{Extent, Files};
 pub(crate) use export::Export;
@@ -77,6 +80,8 @@ pub mod history {
         Change, Entries, Entry, FeedPosition, HistoryFiles, Info, IntoIter, Located, Question,
         Read, Reply, Retention, Start, WhenFull, limits,
     };
-    pub use crate::feed::{CoreFiles, KeyFilter, Lineage, Stamp, Started};
+    pub use crate::feed::{
+        CoreFiles, KeyFilter, Lineage, Stamp, Started, decode_info, implicit_retention,
+    };
     pub use crate::machine::versions::schema::Encoding;
 }

@@ -11,7 +11,8 @@ use super::records::{Item, Progress, Records, Stored, seal, unseal};
 use crate::apply::{Applier, Journal, StandIn};
 use crate::feed::{self, Durability, HistoryFiles, Retention, StoredFeed};
 use crate::limits::JOB_REPLY_BYTES;
-use crate::machine::durable::{DiskUse, DurableMachine, MachineError};
+use crate::machine::durable::{DiskUse, MachineError};
+use crate::machine::extended::ExtendedMachine;
 use crate::machine::panics::contain_request;
 use crate::machine::stored_files::StoredFiles;
 use crate::machine::versions::{InEffect, scope};
@@ -20,7 +21,7 @@ use crate::{
     Apply, BufferedSnapshot, Gauges, LogIndex, Restore, ShardId, SnapshotError, snapshot_chunks,
 };
 
-pub(super) type DiskApplier = Applier<Box<dyn DurableMachine>, OnDisk>;
+pub(super) type DiskApplier = Applier<Box<dyn ExtendedMachine>, OnDisk>;
 
 /// The state of a machine's files.
 #[derive(Default)]
@@ -48,7 +49,7 @@ pub(crate) struct Status {
     pub(crate) usage: Usage,
     /// The replies, timers and reserved rows that the engine keeps in memory for the machine.
     pub(crate) memory_bytes: u64,
-    /// See [`DurableMachine::deadline_ms`].
+    /// See [`ExtendedMachine::deadline_ms`].
     pub(crate) deadline_ms: Option<u64>,
     /// Whether a flush has failed since `flushed` was reached.
     pub(super) has_failed_flush: bool,

@@ -22,6 +22,7 @@ use super::{
 };
 use crate::apply::EntryFormat;
 use crate::limits::JOB_PREFETCH_COMMANDS;
+use crate::machine::extended::ExtendedMachine;
 use crate::machine::layers::Layer;
 use crate::machine::layers::session::{
     self, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply,
@@ -82,11 +83,6 @@ impl DurableMachine for Counter {
         Err(io::Error::from(io::ErrorKind::StorageFull).into())
     }
 
-    fn start_flush(&mut self, index: LogIndex) -> bool {
-        self.started.push(index);
-        true
-    }
-
     fn durable_index(&self) -> LogIndex {
         self.started.get(2).copied().unwrap_or_default()
     }
@@ -107,7 +103,9 @@ impl DurableMachine for Counter {
     fn disk_use(&self) -> DiskUse {
         DiskUse::default()
     }
+}
 
+impl ExtendedMachine for Counter {
     fn wants_prefetch(&self) -> bool {
         self.hints.is_some()
     }
@@ -119,6 +117,11 @@ impl DurableMachine for Counter {
     }
 
     fn runs_on_core(&self) -> bool {
+        true
+    }
+
+    fn start_flush(&mut self, index: LogIndex) -> bool {
+        self.started.push(index);
         true
     }
 }
@@ -345,7 +348,7 @@ fn the_head_record_keeps_its_format() {
 struct Cached(Arc<std::sync::Mutex<Counter>>);
 
 impl MachineFiles for Cached {
-    fn open(&self, _: ShardId) -> Result<Box<dyn DurableMachine>, MachineError> {
+    fn open(&self, _: ShardId) -> Result<Box<dyn ExtendedMachine>, MachineError> {
         Ok(Box::new(Counter { full_disk: Some(self.clone()), ..self.0.lock().unwrap().clone() }))
     }
 

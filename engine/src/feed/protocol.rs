@@ -257,16 +257,15 @@ impl Info {
         self.retention.put(out);
         put_positions(out, &self.positions);
     }
+}
 
-    /// Decodes the reply to [`Question::Info`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn decode(mut reply: &[u8]) -> Option<Self> {
-        let rest = &mut reply;
-        let (first, end, bytes) = (take_index(rest)?, take_index(rest)?, take_number(rest)?);
-        let retention = Retention::take(rest)?;
-        Some(Self { first, end, bytes, retention, positions: decode_positions(rest)? })
-    }
+/// Decodes the reply to [`Question::Info`].
+#[must_use]
+pub fn decode_info(mut reply: &[u8]) -> Option<Info> {
+    let rest = &mut reply;
+    let (first, end, bytes) = (take_index(rest)?, take_index(rest)?, take_number(rest)?);
+    let retention = Retention::take(rest)?;
+    Some(Info { first, end, bytes, retention, positions: decode_positions(rest)? })
 }
 
 /// A request for the commands from an index on.

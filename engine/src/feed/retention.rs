@@ -47,12 +47,6 @@ impl Retention {
         Self::default()
     }
 
-    /// Creates the retention of a kind that has set none. It keeps `bytes`, and all that a stored position holds.
-    #[doc(hidden)]
-    pub fn implicit(bytes: u64) -> Self {
-        Self { spares_unread: true, ..Self::new().max_bytes(bytes) }
-    }
-
     /// Returns true for a kind's default, under which stored positions hold their events beyond the size limit.
     /// It keeps that property if it is read from a shard, changed, and set again.
     #[must_use]
@@ -134,4 +128,9 @@ impl Retention {
             _ => None,
         }
     }
+}
+
+/// Creates the retention of a kind that has set none. It keeps `bytes`, and all that a stored position holds.
+pub fn implicit_retention(bytes: u64) -> Retention {
+    Retention { spares_unread: true, ..Retention::new().max_bytes(bytes) }
 }

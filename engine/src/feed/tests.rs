@@ -18,6 +18,7 @@ use super::format::TABLE_BYTES;
 use super::limits::{POSITIONS_MAX, SEGMENT_BYTES_MIN, UNREAD_LIMIT_FACTOR};
 use super::*;
 use crate::LogIndex;
+use crate::durable::sync_with;
 use crate::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::feed_sync::FeedSync;
@@ -204,7 +205,7 @@ impl Shard {
     }
 
     fn info(&self) -> Info {
-        Info::decode(&self.ask(&Question::Info)).unwrap()
+        decode_info(&self.ask(&Question::Info)).unwrap()
     }
 
     fn locate_ms(&self, ms: u64) -> LogIndex {
@@ -572,7 +573,7 @@ const IMPLICIT_BYTES: u64 = 100_000;
 /// Returns a feed whose kind has set no retention, after the first tick of a leader under `rules`.
 fn with_implicit_retention(rules: Rules) -> Shard {
     let mut shard = Shard::new();
-    let retention = Retention::implicit(IMPLICIT_BYTES);
+    let retention = implicit_retention(IMPLICIT_BYTES);
     shard.feed = StoredFeed::new(shard.files.clone(), retention, Durability::Copied);
     scope::with_rules(rules, || {
         let tick = shard.feed.tick(1000).unwrap();
@@ -614,7 +615,7 @@ fn without_a_retention_the_lowest_position_holds_its_events_until_writes_are_ref
 fn a_position_still_holds_its_events_once_the_reported_retention_is_set_again() {
     let mut shard = with_implicit_retention(Rules::V05);
     assert!(!shard.info().retention.spares_unread(), "Coracle 0.4 could not read that");
-    let Info { retention, .. } = Info::decode(&shard.ask(&Question::ExactInfo)).unwrap();
+    let Info { retention, .. } = decode_info(&shard.ask(&Question::ExactInfo)).unwrap();
     let unread = shard.append(10_000);
     scope::with_rules(Rules::V05, || {
         assert!(shard.change(&position("reader", unread)));
@@ -631,7 +632,7 @@ fn a_position_still_holds_its_events_once_the_reported_retention_is_set_again() 
 fn a_position_holds_nothing_under_the_old_rules_or_with_a_retention() {
     let (mut old, mut limited) =
         (with_implicit_retention(Rules::V04), with_implicit_retention(Rules::V05));
-    assert!(!old.change(&Change::Tick(2000, Retention::implicit(1))), "Coracle 0.4 refuses this");
+    assert!(!old.change(&Change::Tick(2000, implicit_retention(1))), "Coracle 0.4 refuses this");
     assert!(
         limited.change(&Change::SetRetention(Some(Retention::new().max_bytes(IMPLICIT_BYTES))))
     );
@@ -796,7 +797,7 @@ fn threads_that_share_a_sync_cover_all_feeds() {
         shard.append(1000);
         shard.commit();
     }
-    let synced = feed_sync.sync_with(&|feeds, work| {
+    let synced = sync_with(&feed_sync, &|feeds, work| {
         assert_eq!(feeds, 5);
         std::thread::scope(|scope| (0..2).for_each(|_| drop(scope.spawn(work))));
     });

@@ -453,7 +453,7 @@ mod tests {
     use crate::limits::PANIC_TEXT_BYTES_MAX;
     use crate::machine::panics::{is_panic_contained, is_request_panic};
     use crate::services::effects;
-    use crate::{HistoryId, LogIndex, Payloads, Restore, ShardId, Term};
+    use crate::{LogIndex, Payloads, Restore, ShardId, Term};
 
     /// A state machine that panics on request, and counts its calls.
     #[derive(Default)]
@@ -566,7 +566,7 @@ mod tests {
             }
         };
         apply(1, 1);
-        let payload = &Marker::Name(HistoryId::new(1, 1), shard).encode();
+        let payload = &Marker::Name(crate::types::new_history(1, 1), shard).encode();
         machine.apply_noop(Apply { shard, index: LogIndex(2), term, payload }).unwrap();
         apply(3, 2);
         assert_eq!(counts.take(), [65, 63, 63]);

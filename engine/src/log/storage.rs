@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::task::Context;
 
-use coracle_wal::{AppendError, Disk, Lsn, Record, Wal};
+use coracle_wal::{AppendError, Disk, Lsn, Record, Wal, append_summed};
 use smallvec::SmallVec;
 
 use crate::collections::on_demand::give_back;
@@ -516,7 +516,7 @@ fn append_run<D: Disk>(
     bookkeeping: &mut Bookkeeping,
 ) -> bool {
     let head = run_head(run);
-    let result = wal.append_summed(&[run_record(shard, &head, run, false)], |_| run.checksum());
+    let result = append_summed(wal, &[run_record(shard, &head, run, false)], |_| run.checksum());
     let Ok(coracle_wal::Appended { batch, end }) = result else { return false };
     (bookkeeping.appended, bookkeeping.found_no_space) = (end, false);
     bookkeeping.index_run((shard, &mut slots.index), run, Place { batch, end }, false);
@@ -584,7 +584,7 @@ fn write_records<D: Disk>(
     records.extend(state.as_ref().map(|head| hard_state_record(shard, head)));
     let others = records.len();
     records.extend(runs.iter().zip(&heads).map(|(run, head)| run_record(shard, head, run, kept)));
-    wal.append_summed(&records, |at| runs[at.checked_sub(others)?].checksum())
+    append_summed(wal, &records, |at| runs[at.checked_sub(others)?].checksum())
 }
 
 /// Returns `state` with the voting status that is `stored`, if it makes the replica a member again.

@@ -27,7 +27,7 @@ use crate::machine::replies::RunReplies;
 use crate::machine::run::ApplyRun;
 use crate::machine::sink::{ChunkFull, ChunkSink};
 use crate::machine::versions::{Schema, scope, upgrade};
-use crate::{LogIndex, ShardId, Term};
+use crate::{LogIndex, ShardId, Term, memory};
 
 /// One committed entry, as it is given to [`StateMachine::apply`].
 #[derive(Clone, Copy, Debug)]
@@ -303,7 +303,7 @@ pub trait StateMachine: 'static {
     /// total. Without it, a node with the default limit measures its process instead, and a node with
     /// another limit warns.
     fn memory_bytes(&self) -> u64 {
-        crate::MemoryLimit::unknown_size()
+        memory::unknown_size()
     }
 
     /// Returns an upper bound on the bytes that applying `payload` adds to

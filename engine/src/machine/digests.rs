@@ -1,12 +1,6 @@
 //! Detecting replicas that differ, which a state machine that is not deterministic causes.
 //!
-//! Replicas continuously exchange digests of a [sample] of their results, and compare whole states
-//! on request. Typed machines and the store do both. Any other machine opts in by calling
-//! [`sample`] in `apply`, and by implementing `digest`.
-//!
-//! The bytes of results and states differ between releases, so they are compared only between programs
-//! with the same [version](crate::versions). All replicas compare whether a session has admitted a
-//! command, and whether a typed machine has refused it or sent messages.
+//! The module `coracle::digests` shows the public part, and says what is compared.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -67,7 +61,6 @@ pub fn sample(index: LogIndex, digest: impl FnOnce() -> Digest) {
 
 /// Like [`sample`]. `digests` returns that of the outcome, which must be the same in all releases of the
 /// program, and that of the result.
-#[doc(hidden)]
 #[inline]
 pub fn sample_with_outcome(index: LogIndex, digests: impl FnOnce() -> (Digest, Digest)) {
     // Multiples of the golden ratio have small gaps, but no period that a workload could share.
@@ -114,9 +107,12 @@ pub struct Verification {
 
 impl Verification {
     /// Creates a result that was received from another process.
-    #[doc(hidden)]
     #[must_use]
-    pub fn new(shard: ShardId, index: LogIndex, [equal, odd, missing]: [Vec<NodeId>; 3]) -> Self {
+    pub(crate) fn new(
+        shard: ShardId,
+        index: LogIndex,
+        [equal, odd, missing]: [Vec<NodeId>; 3],
+    ) -> Self {
         Self { shard, index, equal, odd, missing }
     }
 

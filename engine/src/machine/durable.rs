@@ -2,7 +2,6 @@
 
 use std::error::Error as StdError;
 use std::ops::{Range, RangeInclusive};
-use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
@@ -12,9 +11,8 @@ use crate::machine::feed_sync::FeedSync;
 use crate::machine::gauges::Gauges;
 use crate::machine::sink::ChunkSink;
 use crate::machine::small_bytes::SmallBytes;
-use crate::machine::stored_files::StoredFiles;
-use crate::machine::versions::{Schema, upgrade};
-use crate::{Apply, ApplyRun, LogIndex, ShardId};
+use crate::machine::versions::Schema;
+use crate::{Apply, LogIndex, ShardId};
 
 /// The state of one shard, kept in the application's own files.
 ///
@@ -113,12 +111,6 @@ pub trait DurableMachine: Send + 'static {
         Ok(())
     }
 
-    /// Takes part in the rehearsal of a switch, and in the work around it.
-    #[doc(hidden)]
-    fn serve_upgrade(&mut self, _: upgrade::Request<'_>) -> Result<upgrade::Answer, MachineError> {
-        Ok(upgrade::Answer::Done)
-    }
-
     /// Reports numbers for the node's metrics. Called after each batch, so it must be cheap.
     fn gauges(&self, gauges: &mut Gauges) {
         let _ = gauges;
@@ -147,91 +139,10 @@ pub trait DurableMachine: Send + 'static {
         None
     }
 
-    /// Like [`apply`](Self::apply), for the `payload` that was just taken from `run`.
-    #[doc(hidden)]
-    fn apply_borrowed(
-        &mut self,
-        run: &ApplyRun<'_>,
-        payload: &[u8],
-        reply: &mut BytesMut,
-    ) -> Result<(), MachineError> {
-        let (shard, term, index) = (run.shard(), run.term(), run.next_index().prev());
-        self.apply(Apply { shard, index, term, payload: &run.share(payload) }, reply)
-    }
-
-    /// Returns true if the next batch would gain from calls of [`prefetch`](Self::prefetch).
-    #[doc(hidden)]
-    fn wants_prefetch(&self) -> bool {
-        false
-    }
-
-    /// Starts to read what these commands will need. They may be invalid, or never be applied. It
-    /// must not change the state, and its panics are ignored.
-    #[doc(hidden)]
-    fn prefetch(&self, _commands: &mut dyn Iterator<Item = &[u8]>) {}
-
-    /// Returns true if applying, committing and querying are quick, never block and emit nothing, so
-    /// that the core can do them.
-    #[doc(hidden)]
-    fn runs_on_core(&self) -> bool {
-        false
-    }
-
-    /// Returns the time from which the leader must have [`expire`](Self::expire) called before it
-    /// appends commands. It is `u64::MAX` while nothing has a deadline, and `None` if nothing can.
-    #[doc(hidden)]
-    fn deadline_ms(&self) -> Option<u64> {
-        None
-    }
-
-    /// Makes the data expire that is due at the shard's time. It is called like `apply`.
-    #[doc(hidden)]
-    fn expire(&mut self) -> Result<(), MachineError> {
-        Ok(())
-    }
-
-    /// Returns true if commands emit no events at present, so that a full feed need not refuse them.
-    #[doc(hidden)]
-    fn is_feed_paused(&self) -> bool {
-        false
-    }
-
     /// Returns [`Commit::applied`] of a commit that is known to be durable. A machine that flushes
     /// on its own saves calls of [`flush`](Self::flush) by reporting it. The default is 0.
     fn durable_index(&self) -> LogIndex {
         LogIndex(0)
-    }
-
-    /// Starts to make the commit that covers `index` durable, without waiting for that. It is called
-    /// again until [`durable_index`](Self::durable_index) gets there. After `false`, which is the
-    /// default, [`flush`](Self::flush) is called instead.
-    #[doc(hidden)]
-    fn start_flush(&mut self, _index: LogIndex) -> bool {
-        false
-    }
-
-    /// Returns the files that the scrub reads. Called when the machine is opened, and after each
-    /// [`clear`](Self::clear).
-    #[doc(hidden)]
-    fn stored_files(&self) -> Option<Arc<dyn StoredFiles>> {
-        None
-    }
-
-    /// Returns a reader of the reserved rows, if the machine stores [`Commit::rows`] and has them in its
-    /// views. Called when the machine is opened, and after each [`clear`](Self::clear).
-    #[doc(hidden)]
-    fn reserved_rows(&self) -> Option<Box<dyn StoredRows>> {
-        None
-    }
-
-    /// Fails if files that this machine shares with others have become unusable. Called before each
-    /// batch, and on all machines of a node after one has found damage or a full disk.
-    ///
-    /// # Errors
-    /// The files must be opened again.
-    #[doc(hidden)]
-    fn check(&self) -> Result<(), MachineError> {
-        Ok(())
     }
 }
 
@@ -269,9 +180,18 @@ pub struct Commit {
     /// timers. Store each value under its number, and remove the number if the value is `None`. A
     /// number occurs at most once, and a value has at most about 2 MiB.
     pub records: Vec<(u64, Option<Vec<u8>>)>,
-    /// Changes to the rows that [`DurableMachine::reserved_rows`] reads.
-    #[doc(hidden)]
-    pub rows: Vec<RowChange>,
+    pub(crate) rows: Vec<RowChange>,
+}
+
+/// Returns the changes that `commit` makes to the rows that [`StoredRows`] reads.
+#[must_use]
+pub fn rows_of(commit: &Commit) -> &[RowChange] {
+    &commit.rows
+}
+
+/// Like [`rows_of`], for changing them.
+pub fn rows_of_mut(commit: &mut Commit) -> &mut Vec<RowChange> {
+    &mut commit.rows
 }
 
 /// The first byte in the keys of the reserved rows that hold request ids.
@@ -417,30 +337,27 @@ impl MachineError {
             .filter_map(|it| it.downcast_ref())
     }
 
-    /// Says that the damage is in files that other shards use too, so this shard may be intact.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn in_shared_files(self) -> Self {
-        Self { is_in_shared_files: true, ..self }
-    }
-
-    /// Names the shards that a repair of this damage in shared files may drop.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn losing(self, lost_shards: Option<RangeInclusive<ShardId>>) -> Self {
-        Self { lost_shards, ..self }
-    }
-
-    /// Says that the data is still in memory, and that the next flush writes it to a new file.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn cured_by_flush(self) -> Self {
-        Self { is_cured_by_flush: true, ..self }
-    }
-
     pub(crate) fn in_flush(self) -> Self {
         Self { is_from_flush: true, ..self }
     }
+}
+
+/// Says that the damage is in files that other shards use too, so this shard may be intact.
+#[must_use]
+pub fn in_shared_files(error: MachineError) -> MachineError {
+    MachineError { is_in_shared_files: true, ..error }
+}
+
+/// Names the shards that a repair of this damage in shared files may drop.
+#[must_use]
+pub fn losing(error: MachineError, lost_shards: Option<RangeInclusive<ShardId>>) -> MachineError {
+    MachineError { lost_shards, ..error }
+}
+
+/// Says that the data is still in memory, and that the next flush writes it to a new file.
+#[must_use]
+pub fn cured_by_flush(error: MachineError) -> MachineError {
+    MachineError { is_cured_by_flush: true, ..error }
 }
 
 impl fmt::Display for MachineError {

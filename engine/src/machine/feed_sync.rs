@@ -39,34 +39,33 @@ impl FeedSync {
     /// The files cannot be written. The commits must then not become durable, and all later calls
     /// fail too.
     pub fn sync(&self) -> io::Result<()> {
-        self.sync_with(&|_, _| {})
+        sync_with(self, &|_, _| {})
     }
+}
 
-    /// Like [`sync`](Self::sync), with help. `share` gets the number of feeds, and work that it may
-    /// run on any number of threads at once.
-    #[doc(hidden)]
-    pub fn sync_with(&self, share: &dyn Fn(usize, SharedWork<'_>)) -> io::Result<()> {
-        let Shared { pending, failure } = &*self.0;
-        if let Some(kind) = failure.get() {
-            return Err(io::Error::new(*kind, "an earlier sync of a feed has failed"));
-        }
-        // Feeds that are added from here on wait for the next call.
-        let feeds = Vec::from_iter((0..pending.len()).filter_map(|_| pending.pop()));
-        let (next, first_error) = (AtomicUsize::new(0), OnceLock::new());
-        let work = || {
-            while first_error.get().is_none()
-                && let Some(feed) = feeds.get(next.fetch_add(1, Ordering::Relaxed))
-            {
-                if let Err(error) = feed.sync() {
-                    drop(first_error.set(error));
-                }
-            }
-        };
-        share(feeds.len(), &work);
-        work();
-        let synced = first_error.into_inner().map_or(Ok(()), Err);
-        synced.inspect_err(|error| _ = failure.set(error.kind()))
+/// Like [`FeedSync::sync`], with help. `share` gets the number of feeds, and work that it may
+/// run on any number of threads at once.
+pub fn sync_with(sync: &FeedSync, share: &dyn Fn(usize, SharedWork<'_>)) -> io::Result<()> {
+    let Shared { pending, failure } = &*sync.0;
+    if let Some(kind) = failure.get() {
+        return Err(io::Error::new(*kind, "an earlier sync of a feed has failed"));
     }
+    // Feeds that are added from here on wait for the next call.
+    let feeds = Vec::from_iter((0..pending.len()).filter_map(|_| pending.pop()));
+    let (next, first_error) = (AtomicUsize::new(0), OnceLock::new());
+    let work = || {
+        while first_error.get().is_none()
+            && let Some(feed) = feeds.get(next.fetch_add(1, Ordering::Relaxed))
+        {
+            if let Err(error) = feed.sync() {
+                drop(first_error.set(error));
+            }
+        }
+    };
+    share(feeds.len(), &work);
+    work();
+    let synced = first_error.into_inner().map_or(Ok(()), Err);
+    synced.inspect_err(|error| _ = failure.set(error.kind()))
 }
 
 opaque_debug!(FeedSync);

@@ -4,6 +4,7 @@ pub(crate) mod buffered;
 pub(crate) mod contract;
 pub mod digests;
 pub(crate) mod durable;
+pub(crate) mod extended;
 pub(crate) mod feed_sync;
 pub(crate) mod gauges;
 pub mod hook;

@@ -104,13 +104,11 @@ impl<'a> ChunkSink<'a> {
     }
 
     /// Asks the core to wait before the next chunk, because the stream waits for another thread.
-    #[doc(hidden)]
     pub fn request_pause(&mut self, pause: Duration) {
         self.pause = Some(pause);
     }
 
     /// Returns the pause that the stream has requested.
-    #[doc(hidden)]
     #[must_use]
     pub fn pause(&self) -> Option<Duration> {
         self.pause

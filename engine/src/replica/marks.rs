@@ -14,6 +14,7 @@
 use super::Replica;
 use crate::directory::FIRST_AFTER_RESTORE;
 use crate::machine::versions::{Marker, Rules, scope};
+use crate::types::new_history;
 use crate::{HistoryId, LogIndex, ShardId, Term};
 
 /// The longest log that counts as that of a new shard. Before its first command, only elections and moves
@@ -81,7 +82,7 @@ impl Replica {
 
     fn new_history(&self) -> HistoryId {
         let random = self.scratch.random.get().map_or(0, |draw| draw());
-        HistoryId::new(self.unix_ms(), random)
+        new_history(self.unix_ms(), random)
     }
 
     /// Returns whether the shard has a feed, and whether it has applied a name.

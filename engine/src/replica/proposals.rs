@@ -12,16 +12,16 @@ use super::{ProposeAnswer, Replica, Scratch};
 use crate::call::gate::{Gate, Pass, Revocations};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
-use crate::collections::payloads::{self, LENGTH_BYTES, Payloads};
+use crate::collections::payloads::{self, LENGTH_BYTES, Payloads, packed_bytes};
 use crate::host::HostedMachine;
 use crate::limits::{
     COLLECTED_BYTES_MAX, ENTRY_COST_BYTES, GATHER_BYTES_MIN, MARKER_RESERVE_BYTES,
     MERGE_BUFFER_BYTES, PIGGYBACKED_READ_BYTES_MAX,
 };
-use crate::memory::{Budget, Growth, MemoryLimit, Verdict};
+use crate::memory::{Budget, Growth, Verdict};
 use crate::raft::{Refusal, Role};
 use crate::services::mail::{self, is_mail};
-use crate::{BatchError, LogIndex, ProposeError, SealedBatch, ShardId};
+use crate::{BatchError, LogIndex, ProposeError, SealedBatch, ShardId, memory};
 
 pub(super) const TOO_MUCH_UNCOMMITTED: ProposeError =
     ProposeError::Overloaded("too many uncommitted bytes in this shard");
@@ -409,7 +409,7 @@ impl Replica {
                     let first = Position { index: position.index.next(), ..position };
                     let round = PendingRound::new(first, commands.len(), responder);
                     position.index = LogIndex(position.index.0 + commands.len() as u64);
-                    if admitted.accepted > 1 && commands.packed_bytes() < GATHER_BYTES_MIN {
+                    if admitted.accepted > 1 && packed_bytes(&commands) < GATHER_BYTES_MIN {
                         commands.iter().for_each(|payload| merger.copy(payload));
                     } else {
                         merger.push(commands);
@@ -486,7 +486,7 @@ impl Replica {
 
     /// Like [`Replica::memory_bytes`], but also `None` if the machine does not report its whole size.
     pub(crate) fn known_bytes(&self) -> Option<u64> {
-        let (bytes, is_unknown) = MemoryLimit::measure(|| self.memory_bytes());
+        let (bytes, is_unknown) = memory::measure(|| self.memory_bytes());
         bytes.filter(|_| !is_unknown)
     }
 

@@ -1,10 +1,6 @@
 //! The time, timers and events of a state machine that works on bytes.
 //!
-//! Call these functions from `apply` or `migrate`, on the thread that called that method. A typed
-//! machine has them in its context. Their effects are replicated state, like the machine's own.
-//!
-//! A shard pays for them only once it uses them. If a later release of your program starts to, it
-//! must do so from a new [version](crate::versions) on.
+//! The module `coracle::effects` shows the public part, and says where to call it.
 #![allow(clippy::disallowed_types, reason = "the time comes from the log, and no clock is read")]
 
 use std::cell::{Cell, RefCell};
@@ -184,12 +180,9 @@ pub enum EffectError {
     NoMessages,
 }
 
-impl EffectError {
-    /// Fails if `what` has more than `max` bytes.
-    #[doc(hidden)]
-    pub fn check_size(what: &'static str, bytes: usize, max: usize) -> Result<(), Self> {
-        if bytes > max { Err(Self::TooLarge { what, bytes, max }) } else { Ok(()) }
-    }
+/// Fails if `what` has more than `max` bytes.
+pub fn check_size(what: &'static str, bytes: usize, max: usize) -> Result<(), EffectError> {
+    if bytes > max { Err(EffectError::TooLarge { what, bytes, max }) } else { Ok(()) }
 }
 
 impl From<EffectError> for String {
@@ -214,14 +207,12 @@ pub(crate) fn with_rows<T>(work: impl FnOnce(&mut Rows, u64) -> T) -> Option<T> 
 }
 
 /// Returns the shard's name, once it has been told.
-#[doc(hidden)]
 #[must_use]
 pub fn name() -> Option<String> {
     with_rows(|rows, _| rows.read(&Table::Name.key(&[])))?
 }
 
 /// Returns the number of messages that the shard has ever sent.
-#[doc(hidden)]
 #[must_use]
 pub fn sent() -> u64 {
     with_rows(|rows, _| rows.totals.sent).unwrap_or(0)
@@ -229,13 +220,12 @@ pub fn sent() -> u64 {
 
 /// Adds a message for the shard named `target` to the outbox. `machine` is a hash of the machine that it
 /// should run, and a function that describes it.
-#[doc(hidden)]
 pub fn send(
     target: &str,
     machine: (u64, &dyn Fn() -> Bytes),
     command: &[u8],
 ) -> Result<(), EffectError> {
-    EffectError::check_size("a message", command.len(), MESSAGE_BYTES_MAX)?;
+    check_size("a message", command.len(), MESSAGE_BYTES_MAX)?;
     match with_rows(|rows, _| outbox::send(rows, target, machine, command)) {
         None => Err(EffectError::NoMessages),
         Some(Err(obstacle)) => Err(note_obstacle(obstacle, target)),
@@ -264,7 +254,6 @@ fn note_obstacle(obstacle: Obstacle, target: &str) -> EffectError {
 }
 
 /// Reports that a typed machine has refused the command at `index`. `reply` encodes the error.
-#[doc(hidden)]
 #[cold]
 pub fn note_refusal(index: LogIndex, reply: &dyn Fn() -> Bytes) {
     let Source::Producer(session) = scope::source() else { return IS_REFUSED.set(true) };
@@ -275,7 +264,6 @@ pub fn note_refusal(index: LogIndex, reply: &dyn Fn() -> Bytes) {
 }
 
 /// Reports that a machine on bytes has refused the command at `index`, in case it is a producer's.
-#[doc(hidden)]
 #[cold]
 pub fn note_refusal_of_bytes(index: LogIndex, reply: &[u8]) {
     if let Source::Producer(session) = scope::source()
@@ -307,7 +295,6 @@ pub(crate) fn is_refused<E>(
 }
 
 /// Returns true if the command of the current timer has found the outbox full or closed.
-#[doc(hidden)]
 #[must_use]
 pub fn is_outbox_busy() -> bool {
     IS_OUTBOX_BUSY.get()
@@ -347,7 +334,6 @@ pub fn history() -> HistoryId {
 }
 
 /// Like [`history`], but 0 as long as a replica with Coracle 0.3 may apply the entry.
-#[doc(hidden)]
 #[must_use]
 pub fn named_history() -> HistoryId {
     let state = STATE.get();
@@ -372,7 +358,7 @@ pub fn number_of(index: LogIndex) -> u64 {
 /// The command exceeds 64 KiB, or the shard has no room for another timer. A machine with files of its own
 /// has 256 MiB for them.
 pub fn after(delay: Duration, command: &[u8]) -> Result<TimerId, EffectError> {
-    EffectError::check_size("a timer's command", command.len(), TIMER_PAYLOAD_BYTES_MAX as usize)?;
+    check_size("a timer's command", command.len(), TIMER_PAYLOAD_BYTES_MAX as usize)?;
     now().ok_or(EffectError::NoTime)?;
     let delay_ms = delay.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX);
     let set =
@@ -396,25 +382,23 @@ pub fn cancel(timer: TimerId) -> bool {
 /// feed, the events and timers of one command must also stay within 64 MiB.
 pub fn emit(event: impl Into<Vec<u8>>) -> Result<(), EffectError> {
     let event = event.into();
-    EffectError::check_size("an event", event.len(), EVENT_BYTES_MAX)?;
+    check_size("an event", event.len(), EVENT_BYTES_MAX)?;
     if let EffectState { is_limited: true, bytes, command_start, .. } = STATE.get() {
         let bytes = (bytes - command_start) as usize + event.len();
-        EffectError::check_size("the sum of a command's effects", bytes, COMMAND_EFFECT_BYTES_MAX)?;
+        check_size("the sum of a command's effects", bytes, COMMAND_EFFECT_BYTES_MAX)?;
     }
     emit_large(event)
 }
 
 /// Returns false if [`emit`] fails with [`EffectError::NoFeed`].
-#[doc(hidden)]
 #[must_use]
 pub fn takes_events() -> bool {
     STATE.get().takes_events
 }
 
 /// Like [`emit`], but the event may be as large as a record of a log.
-#[doc(hidden)]
 pub fn emit_large(event: Vec<u8>) -> Result<(), EffectError> {
-    EffectError::check_size("an event", event.len(), PAYLOAD_BYTES_MAX)?;
+    check_size("an event", event.len(), PAYLOAD_BYTES_MAX)?;
     if !takes_events() {
         return Err(EffectError::NoFeed);
     }
@@ -424,7 +408,6 @@ pub fn emit_large(event: Vec<u8>) -> Result<(), EffectError> {
 }
 
 /// A point in the current call, to which its effects can be undone.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Savepoint {
     events: usize,

@@ -94,6 +94,7 @@ mod tests {
     use super::*;
     use crate::machine::digests::Digest;
     use crate::machine::versions::TypedSchema;
+    use crate::machine::versions::schema::typed;
 
     /// A program that ignores the case of a command, and whose hashes depend on its version.
     struct Program(u32);
@@ -110,7 +111,7 @@ mod tests {
 
     /// Stores `first` with the first version under `rules`, and sends `second` with `version`.
     fn repeats(rules: Rules, first: &str, version: u32, second: &str) -> bool {
-        let schema = |version| Schema::new(version).typed(Arc::new(Program(version)));
+        let schema = |version| typed(Schema::new(version), Arc::new(Program(version)));
         let mut row = Vec::new();
         scope::with_rules(rules, || put_original(&schema(1), first.as_bytes(), &mut row));
         row.extend_from_slice(b"\0reply");

@@ -13,6 +13,7 @@ use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, TIMERS_MAX};
 use crate::machine::durable::StateView;
 use crate::machine::sink::ChunkSink;
 use crate::machine::versions::{Marker, Rules};
+use crate::types::new_history;
 
 fn at(now_ms: u64) -> Services {
     let mut services = Services::in_memory(Retention::new());
@@ -219,26 +220,26 @@ fn a_timer_of_a_lost_history_cancels_none_of_the_next() {
     };
     let lost = set(&mut at(1000), Rules::V05);
     let services = &mut at(1000);
-    services.begin_history(HistoryId::new(5_000_000_000, 1), crate::ShardId(0));
+    services.begin_history(new_history(5_000_000_000, 1), crate::ShardId(0));
     let new = set(services, Rules::V05);
     assert_eq!([lost, new].map(|id| run(services, || effects::cancel(id))), [false, true]);
 
     let services = &mut at(1000);
-    services.begin_history(HistoryId::new(5_000_000_000, 1), crate::ShardId(0));
+    services.begin_history(new_history(5_000_000_000, 1), crate::ShardId(0));
     assert_eq!(set(services, Rules::V04), lost, "old entries replay as before");
 }
 
 #[test]
 fn numbers_rise_at_a_restore_whatever_its_clock_says() {
-    let created = HistoryId::new(5_000_000_000, 1);
+    let created = new_history(5_000_000_000, 1);
     let after_restore_at = |unix_ms| {
-        let (services, history) = (&mut at(0), HistoryId::new(unix_ms, 1));
+        let (services, history) = (&mut at(0), new_history(unix_ms, 1));
         services.count_from(created);
         services.skip_lost_numbers(history);
         services.begin_history(history, crate::ShardId(0));
         run(services, effects::history)
     };
-    assert_eq!(after_restore_at(5_000_001_000), HistoryId::new(5_000_001_000, 1));
+    assert_eq!(after_restore_at(5_000_001_000), new_history(5_000_001_000, 1));
     let [first, second] = [1000, 2000].map(after_restore_at);
     assert!(first.0 > created.0 + BLIND_JUMP && second.0 > first.0 + 1_000_000);
 }
@@ -256,7 +257,7 @@ fn a_restored_feed_keeps_its_events_for_another_period_unless_an_earlier_release
         };
         run(services, || effects::emit(b"paid".to_vec())).unwrap();
         assert!(is_kept_at(services, 1000));
-        services.begin_history(HistoryId::new(5_000_000, 1), crate::ShardId(0));
+        services.begin_history(new_history(5_000_000, 1), crate::ShardId(0));
         if is_named {
             services.name_history(HistoryId(7), crate::ShardId(0));
         }
@@ -277,7 +278,7 @@ fn a_restored_feed_drops_expired_events_only_as_far_as_new_ones_need_the_room() 
     };
     (0..100).for_each(|_| run(services, || effects::emit(vec![0; 1000])).unwrap());
     assert_eq!(room_at(services, 1000), 0);
-    services.begin_history(HistoryId::new(5_000_000, 1), crate::ShardId(0));
+    services.begin_history(new_history(5_000_000, 1), crate::ShardId(0));
     services.name_history(HistoryId(7), crate::ShardId(0));
     assert_eq!([5000, 5050, 5100].map(|now_s| room_at(services, now_s)), [1, 1, 10]);
 }

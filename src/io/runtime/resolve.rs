@@ -37,7 +37,6 @@ pub fn host_port(text: &str) -> Option<(String, u16)> {
 ///
 /// # Errors
 /// See [`ResolveError`].
-#[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub fn resolve(address: &str) -> Result<Vec<SocketAddr>, ResolveError> {
     let found: Vec<_> = address
         .to_socket_addrs()

@@ -171,7 +171,6 @@ pub struct SyncChoice {
 /// | unknown | any | linked | correct on every device |
 ///
 /// In the third case, small writes still use dsync for as long as that proves faster.
-#[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub fn choose_sync_method(asked: SyncMethod, facts: &DeviceFacts) -> SyncChoice {
     let (method, why) = match (asked, facts.write_cache, facts.fua) {
         (SyncMethod::Auto, Some(WriteCache::WriteThrough), _) => {

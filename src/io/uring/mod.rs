@@ -32,7 +32,6 @@ pub use device::{
 pub(crate) use disk::{LOCKS_NEEDED, Tuning, on as disk_error};
 pub use disk::{UringDisk, UringFile, UringOptions};
 /// The underlying crate, for a probe that measures the device without any Coracle code in between.
-#[doc(hidden)]
 pub use io_uring as bare;
 
 #[cfg(test)]

@@ -309,7 +309,6 @@ fn choose_io(
 ///
 /// # Errors
 /// Returns the first problem found, but only if `CORACLE_IO=uring` requires io_uring.
-#[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub fn prepare(cores: usize, io_memory_bytes: usize) -> Result<(), PreflightError> {
     if IO.get().is_none() {
         let io = find_io(cores, io_memory_bytes)?;

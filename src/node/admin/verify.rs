@@ -7,6 +7,7 @@
 
 use std::time::Instant;
 
+use coracle_engine::digests::Verification;
 use coracle_engine::join_all;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,6 @@ use super::answer::{Administered, not_yet, refused, within};
 use super::limits::VERIFY_SHARDS_MAX;
 use super::protocol::Failure;
 use crate::client::ClientError;
-use crate::digests::Verification;
 use crate::{NodeId, ShardId};
 
 /// The result for one shard.

@@ -13,12 +13,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use coracle_engine::core::was_checked;
+use coracle_engine::digests::Digest;
 use coracle_engine::join_all;
 
 use super::Service;
 use crate::catalog::messages::Question;
 use crate::client::ClientEnv;
-use crate::digests::Digest;
 use crate::typed::Descriptions;
 
 /// Starts the answer of a node without data of the kind. Its offer follows.
@@ -100,7 +101,7 @@ pub(super) async fn lend<E: ClientEnv>(
             for replica in all.iter().filter(|it| is_of_kind(it.shard)) {
                 let running = metrics.get(&replica.shard).filter(|_| replica.halted.is_none());
                 is_reading |= running.is_some_and(|it| !it.is_caught_up);
-                has_data |= running.is_none_or(|it| it.was_checked);
+                has_data |= running.copied().is_none_or(was_checked);
             }
         }
     }

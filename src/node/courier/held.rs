@@ -7,6 +7,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use coracle_engine::courier::{errand_of, report_trouble};
 use coracle_engine::mail::{Entry, Question, Retried, Summary};
 use coracle_engine::{ShardId, join_all};
 
@@ -63,7 +64,8 @@ pub(super) async fn offer(couriers: Rc<Couriers<impl ClientEnv>>, shard: ShardId
             if held == 0 {
                 // A message that is held after this answer has a newer turn. That turn may have
                 // found this task running, and then has started no other.
-                let has_newer_turn = core.errand(shard).is_some_and(|errand| errand.turns > turns);
+                let has_newer_turn =
+                    errand_of(core, shard).is_some_and(|errand| errand.turns > turns);
                 if !has_newer_turn {
                     return;
                 }
@@ -113,7 +115,7 @@ impl<E: ClientEnv> Offers<E> {
             )),
             _ => None,
         };
-        self.couriers.core.report_trouble(self.shard, TROUBLE_TURN, text);
+        report_trouble(&self.couriers.core, self.shard, TROUBLE_TURN, text);
     }
 }
 

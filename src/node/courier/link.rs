@@ -15,6 +15,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_engine::courier::errand_of;
 use coracle_engine::limits::{MAIL_BATCH_MESSAGES, MAIL_PAGE};
 use coracle_engine::mail::{
     ActiveLink, Cause, Entry, Envelope, Link, Message, Position, Progress, Question, Receipt,
@@ -480,7 +481,8 @@ impl<'a, E: ClientEnv> Courier<'a, E> {
         let Stage { epoch, settled, .. } = self.link.stage;
         let sender = self.links.shard;
         let dropped_senders = batch.dropped_senders;
-        let is_urgent = core.errand(sender).is_some_and(|errand| errand.is_urgent(env.unix_ms()));
+        let is_urgent =
+            errand_of(core, sender).is_some_and(|errand| errand.is_urgent(env.unix_ms()));
 
         let to_payload = |(number, message): (u64, &Message)| {
             let envelope = Envelope { sender, epoch, number, settled, confirmed, dropped_senders };

@@ -65,7 +65,7 @@ use std::time::Duration;
 
 use coracle_engine::Permits;
 use coracle_engine::core::{Consistency, Core, CoreConfig, CoreHandle};
-use coracle_engine::courier::Errand;
+use coracle_engine::courier::{Errand, next_errand};
 use coracle_engine::env::Env;
 use coracle_engine::mail::{Entry, Question, Wire};
 use coracle_engine::{ShardId, Term};
@@ -128,7 +128,7 @@ pub fn run_couriers<E: ClientEnv>(
     env.spawn(async move {
         let work = async {
             // Most cores never have an errand. Waiting for the first one spares them all timers.
-            let (shard, errand) = couriers.core.next_errand().await;
+            let (shard, errand) = next_errand(&couriers.core).await;
             let dispatch = couriers.dispatch(shard, errand);
             let probes = outages::probe_all(&couriers, probe_queue);
             let searches = deleted::forget_deleted(&couriers);
@@ -206,7 +206,7 @@ impl<E: ClientEnv> Couriers<E> {
                 // The shard is no longer led here, or only receives messages.
                 tasks.remove(&shard);
             }
-            (shard, errand) = self.core.next_errand().await;
+            (shard, errand) = next_errand(&self.core).await;
         }
     }
 

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use coracle_engine::ShardId;
+use coracle_engine::courier::{errand_of, label};
 use coracle_engine::mail::{Entry, Outbox, Question, Summary};
 use futures_channel::mpsc;
 use futures_util::StreamExt;
@@ -54,7 +55,7 @@ impl<E: ClientEnv> Sender<E> {
     async fn run(mut self, mut changes: mpsc::Receiver<()>) {
         let mut failures = 0;
         loop {
-            let next_check = match self.couriers.core.errand(self.shard) {
+            let next_check = match errand_of(&self.couriers.core, self.shard) {
                 Some(errand) if errand.lacks_name => {
                     self.give_name().await;
                     // Only a change of the errand shows that this has worked.
@@ -85,7 +86,7 @@ impl<E: ClientEnv> Sender<E> {
     async fn give_name(&self) {
         let _permit = self.couriers.questions.take().await;
         if let Ok(Some(name)) = self.couriers.carrier.name_of(self.shard).await {
-            self.couriers.core.label(self.shard, name);
+            label(&self.couriers.core, self.shard, name);
         }
     }
 

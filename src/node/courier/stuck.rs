@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use coracle_engine::ShardId;
 use coracle_engine::core::CoreHandle;
+use coracle_engine::courier::report_trouble;
 use coracle_engine::mail::ActiveLink;
 
 use crate::limits::STUCK_LINKS_MAX;
@@ -82,7 +83,7 @@ impl StuckLinks {
             return;
         }
         stuck.is_reported = true;
-        self.core.report_trouble(self.shard, turn, Some(hindrance.describe(name)));
+        report_trouble(&self.core, self.shard, turn, Some(hindrance.describe(name)));
     }
 
     /// Returns the oldest turn whose link is recorded, but not yet reported.
@@ -94,7 +95,7 @@ impl StuckLinks {
     /// Records that the link with this `turn` has moved or ended.
     pub(super) fn clear(&mut self, turn: u64) {
         if self.by_turn.remove(&turn).is_some() {
-            self.core.report_trouble(self.shard, turn, None);
+            report_trouble(&self.core, self.shard, turn, None);
         }
     }
 
@@ -115,7 +116,7 @@ impl Drop for StuckLinks {
     fn drop(&mut self) {
         // The core outlives this leader, and would keep the reports.
         for turn in self.by_turn.keys() {
-            self.core.report_trouble(self.shard, *turn, None);
+            report_trouble(&self.core, self.shard, *turn, None);
         }
     }
 }

@@ -83,7 +83,6 @@ pub(crate) const MEMBERS_FILE: &str = "members.toml";
 pub(crate) const FENCE_FILE: &str = "FENCED";
 pub(crate) const LOCK_FILE: &str = "LOCK";
 /// Describes the recovery that has written the directory, until a node starts on it.
-#[doc(hidden)]
 pub const RECOVERY_FILE: &str = "recovery.json";
 pub(crate) const CORE_PREFIX: &str = "core-";
 
@@ -186,7 +185,6 @@ pub(crate) fn io_error(
 
 /// An open, locked data directory. Dropping it releases the lock.
 #[derive(Debug)]
-#[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub struct DataDir {
     path: PathBuf,
     identity: Identity,

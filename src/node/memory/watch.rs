@@ -11,14 +11,14 @@ use std::sync::Weak;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use coracle_engine::MemoryLimit;
+use coracle_engine::{MemoryLimit, memory};
 
 use super::budgets::Budgets;
 use super::kib_field;
 use crate::io::tuning::release_freed_memory;
 use crate::node::data_dir::DataDir;
 
-const COPIES: u64 = MemoryLimit::SNAPSHOT_COPIES;
+const COPIES: u64 = memory::SNAPSHOT_COPIES;
 
 /// The process leaves one of this many parts to the kernel, and to writes in flight.
 const SPARE_PARTS: u64 = 8;
@@ -97,7 +97,7 @@ pub(super) fn start(
     let (limit_bytes, buffer_bytes) = (budgets.state_bytes, budgets.buffer_bytes);
     let Some(earlier_bytes) = resident_bytes() else { return Ok(MemoryLimit::new(limit_bytes)) };
     let share = Share { nodes, available_bytes, limit_bytes, buffer_bytes, earlier_bytes };
-    let limit = MemoryLimit::derived(limit_bytes);
+    let limit = memory::derived_limit(limit_bytes);
     let watched = limit.clone();
     let thread = thread::Builder::new().name("memory-watch".to_owned());
     thread.spawn(move || run(&watched, share, &data_dir))?;
@@ -108,14 +108,14 @@ pub(super) fn start(
 fn run(limit: &MemoryLimit, share: Share, data_dir: &Weak<DataDir>) {
     let mut next_release = Instant::now();
     let mut hidden = Hidden::default();
-    while data_dir.strong_count() > 0 && limit.is_derived() {
+    while data_dir.strong_count() > 0 && memory::is_derived(&limit) {
         if let Some(resident) = resident_bytes() {
-            if limit.has_unknown_size() {
-                let bytes = share.hidden(resident, limit.reported_bytes());
-                hidden = hidden.next(bytes, MemoryLimit::is_taking_snapshot());
+            if memory::has_unknown_size(&limit) {
+                let bytes = share.hidden(resident, memory::reported_bytes(&limit));
+                hidden = hidden.next(bytes, memory::is_taking_snapshot());
             }
             let usage = share.usage(resident, hidden);
-            limit.set_measured_bytes(usage);
+            memory::set_measured_bytes(&limit, usage);
             // The allocator keeps freed memory, so deletes alone would not end the refusals.
             let now = Instant::now();
             if usage >= share.limit_bytes && now >= next_release {

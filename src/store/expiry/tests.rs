@@ -5,6 +5,7 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::durable::ExtendedMachine;
 use coracle_engine::fuzzing::ShardApplier;
 use coracle_engine::versions::Marker;
 
@@ -19,17 +20,13 @@ use crate::{Apply, LogIndex, ShardId, Term};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Applies commands to keys that the test can see. The second field serves the other methods.
-struct SharedKeys(Arc<Mutex<Transaction>>, Box<dyn DurableMachine>);
+struct SharedKeys(Arc<Mutex<Transaction>>, Box<dyn ExtendedMachine>);
 
 impl DurableMachine for SharedKeys {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
         let keys = &mut *self.0.lock().unwrap();
         keys.begin();
         Rules::apply(&mut (Arc::new(Commands) as Arc<dyn Logic>), entry, keys, reply)
-    }
-
-    fn expire(&mut self) -> Result<(), MachineError> {
-        hide_due(&mut self.0.lock().unwrap())
     }
 
     coracle_engine::delegate! {
@@ -42,6 +39,12 @@ impl DurableMachine for SharedKeys {
         fn clear(&mut self) -> Result<(), MachineError>;
         fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError>;
         fn disk_use(&self) -> DiskUse;
+    }
+}
+
+impl ExtendedMachine for SharedKeys {
+    fn expire(&mut self) -> Result<(), MachineError> {
+        hide_due(&mut self.0.lock().unwrap())
     }
 }
 

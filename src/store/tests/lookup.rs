@@ -1,6 +1,6 @@
 //! Tests of gets in compacted tables, below the cache of values.
 
-use coracle_engine::durable::{Cursor, ID_ROWS, RowChange, StoredFiles};
+use coracle_engine::durable::{Cursor, ID_ROWS, RowChange, StoredFiles, rows_of_mut};
 use lsm_tree::compaction::PullDown;
 
 use super::*;
@@ -83,7 +83,8 @@ fn the_filter_of_recent_ids_hides_no_row_and_spares_new_ids_the_latest_runs() {
             commit(&mut machine, 1).unwrap();
             shard.get(b"any").unwrap();
             let mut batch = Commit::new(LogIndex(1), Vec::new());
-            batch.rows.extend(changes.iter().map(|(key, it)| RowChange::new(key, it.as_deref())));
+            rows_of_mut(&mut batch)
+                .extend(changes.iter().map(|(key, it)| RowChange::new(key, it.as_deref())));
             machine.commit(&batch).unwrap();
         }
         model.extend(changes);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_engine::core::{CoreMetrics, MachineIssue};
+use coracle_engine::core::{CoreMetrics, MachineIssue, next_timer};
 use coracle_engine::env::Env;
 
 use super::{Error, Host, SETTLE_TIME, WAIT_MAX, World};
@@ -33,7 +33,7 @@ impl World {
         let mut all = BTreeMap::new();
         for node in self.running() {
             let led = self.metrics(node)?.shards.into_iter().filter(|it| it.leader == Some(node));
-            all.extend(led.filter_map(|it| Some((it.shard, it.next_timer?))));
+            all.extend(led.filter_map(|it| Some((it.shard, next_timer(&it)?))));
         }
         Ok(all)
     }

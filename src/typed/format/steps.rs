@@ -10,6 +10,7 @@ use std::rc::Rc;
 
 use ciborium_ll::Header;
 use coracle_engine::core::contain_panic;
+use coracle_engine::versions;
 use corosensei::{Coroutine, CoroutineResult, Yielder};
 use serde::Serialize;
 
@@ -20,7 +21,6 @@ use super::limits::{
 };
 use super::stack::{new_stack, on_new_stack};
 use super::{Encoded, PLAIN, Reason, Unchecked};
-use crate::versions;
 
 /// The next action of a suspended encoder.
 #[derive(Clone, Copy, PartialEq)]

@@ -1,6 +1,7 @@
 //! The digest of a row's value or a timer's command.
 
 use ciborium_ll::Header;
+use coracle_engine::digests::Digest;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -11,7 +12,6 @@ use super::hash::Hasher;
 use super::limits::{Level, REQUEST_DEPTH_MAX};
 use super::stack::descend;
 use super::{ORDERED, Reason, read_exact, split_version};
-use crate::digests::Digest;
 
 /// Hashes an encoded value. It ignores the order within maps, and within arrays that may be sets.
 pub(crate) fn digest_stored(bytes: &[u8]) -> Digest {

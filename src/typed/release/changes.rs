@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use coracle_engine::core::contain_panic;
+use coracle_engine::effects::check_size;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::declaration::AnyTable;
 use super::layout::HIDDEN_PREFIX_BYTES_MAX;
-use crate::effects::EffectError;
 use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
 use crate::typed::format::{self, Form, Readers};
 use crate::typed::{Key, Table};
@@ -183,7 +183,7 @@ fn call<T>(function: impl FnOnce() -> T) -> Result<T, String> {
 fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::with_capacity(ROW_OVERHEAD_BYTES);
     format::put_effect(value, Form::Compact, Readers::Replicas, &mut bytes)?;
-    EffectError::check_size("the new value", bytes.len(), ROW_VALUE_BYTES_MAX)?;
+    check_size("the new value", bytes.len(), ROW_VALUE_BYTES_MAX)?;
     Ok(bytes)
 }
 
@@ -197,8 +197,8 @@ fn encode_rows<K: Key, V: Serialize + DeserializeOwned>(
         key.encode(&mut row);
         let key_bytes = prefix_bytes + row.len();
         sum += key_bytes + value.len() + ROW_OVERHEAD_BYTES;
-        EffectError::check_size("a key with its table's name", key_bytes, ROW_KEY_BYTES_MAX)?;
-        EffectError::check_size("the result for one row", sum, EFFECT_BYTES_MAX)?;
+        check_size("a key with its table's name", key_bytes, ROW_KEY_BYTES_MAX)?;
+        check_size("the result for one row", sum, EFFECT_BYTES_MAX)?;
         encoded.insert(row, value);
     }
     Ok(encoded)

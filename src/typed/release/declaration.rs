@@ -3,16 +3,16 @@
 use std::any::type_name;
 use std::marker::PhantomData;
 
+use coracle_engine::digests::Digest;
+use coracle_engine::versions::EventCheck;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::layout::TableId;
-use crate::digests::Digest;
 use crate::limits::DECLARED_TABLES_MAX;
 use crate::typed::format::{self, Shape};
 use crate::typed::machine::Emits;
 use crate::typed::{Key, Table};
-use crate::versions::EventCheck;
 
 /// Lists the tables of a machine, for [`Machine::TABLES`](crate::Machine::TABLES). Use it only there,
 /// because it also looks up the type of the machine's events.
@@ -58,7 +58,7 @@ macro_rules! tables {
     ($($table:expr),* $(,)?) => {{
         #[allow(unused_imports)]
         use $crate::for_macros::NoEvents as _;
-        $crate::TableList::new(
+        $crate::for_macros::table_list(
             const { &[$($crate::for_macros::AnyTable::of($table)),*] },
             $crate::for_macros::EventsOf::<Self>::EVENTS,
         )
@@ -77,18 +77,6 @@ pub struct TableList {
 impl TableList {
     pub(crate) const UNDECLARED: Self = Self { tables: None, events: None };
 
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn new(tables: &'static [AnyTable], events: Option<AnyEvent>) -> Self {
-        assert!(tables.len() <= DECLARED_TABLES_MAX, "a machine declares at most 256 tables");
-        assert!(
-            have_distinct_names(tables),
-            "two tables in `TABLES` have the same name: rename one, or name the table of an older \
-             version only in `change_tables`"
-        );
-        Self { tables: Some(tables), events }
-    }
-
     /// Stops the compilation of a machine that writes to a table without having a list.
     pub(crate) const fn require(self) {
         assert!(
@@ -97,6 +85,18 @@ impl TableList {
              tables![FIRST, SECOND];` to it, and keep its `VERSION`"
         );
     }
+}
+
+/// Creates the list that [`tables!`](crate::tables) expands to.
+#[must_use]
+pub const fn table_list(tables: &'static [AnyTable], events: Option<AnyEvent>) -> TableList {
+    assert!(tables.len() <= DECLARED_TABLES_MAX, "a machine declares at most 256 tables");
+    assert!(
+        have_distinct_names(tables),
+        "two tables in `TABLES` have the same name: rename one, or name the table of an older \
+         version only in `change_tables`"
+    );
+    TableList { tables: Some(tables), events }
 }
 
 /// Iterators and `==` on strings are not available in constants.

@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::{Bytes, BytesMut};
-use coracle_engine::versions::Rules;
+use coracle_engine::digests::Digest;
+use coracle_engine::versions::{self, EventCheck, Rules, TypedSchema};
 use serde::{Deserialize, Serialize};
 
 use super::changes::Action;
@@ -23,11 +24,9 @@ use super::program::Program;
 use super::steps::Step;
 use super::targets::{self, KindId, Target};
 use crate::Machine;
-use crate::digests::Digest;
 use crate::io::executor;
 use crate::limits::{DESCRIBED_ROWS_BYTES_MAX, SHARED_DESCRIPTIONS_MAX};
 use crate::typed::format::{self, Shape};
-use crate::versions::{self, EventCheck, TypedSchema};
 
 /// The types of the program that has `version`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

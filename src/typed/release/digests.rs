@@ -6,9 +6,9 @@
 
 use super::layout::{generation_of, without_generation};
 use super::open::OpenTables;
-use crate::digests::Digest;
 use crate::typed::format;
-use crate::versions;
+use coracle_engine::digests::Digest;
+use coracle_engine::versions;
 
 /// Can hash the rows of a shard on any thread, as long as its tables do not change.
 pub(crate) struct RowDigests {

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::iter;
 
 use bytes::BytesMut;
+use coracle_engine::versions;
 
 use super::OpenTables;
 use super::layout::TableId;
 use crate::inspection::{Request, TableName, put_failure, put_page};
 use crate::limits::INSPECTED_TABLES_MAX;
 use crate::typed::rows::{Order, Rows, first_row, past};
-use crate::versions;
 
 impl OpenTables {
     #[cold]

@@ -45,7 +45,7 @@ mod targets;
 mod tests;
 
 pub use self::changes::{TableChanges, VersionChanges};
-pub use self::declaration::{AnyTable, EventsOf, NoEvents, TableList};
+pub use self::declaration::{AnyTable, EventsOf, NoEvents, TableList, table_list};
 pub(crate) use self::description::{Descriptions, Part};
 pub(super) use self::description::{FitFields, Requests};
 pub(super) use self::digests::RowDigests;

@@ -6,6 +6,7 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::{iter, ptr};
 
+use coracle_engine::versions;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -18,9 +19,9 @@ use super::layout::{
 };
 use super::program::{Declared, Program};
 use super::rehearsal::Rehearsal;
+use crate::LogIndex;
 use crate::typed::rows::{Order, Rows, first_row, past};
 use crate::typed::{Key, Table};
-use crate::{LogIndex, versions};
 
 /// A replica's knowledge of its tables.
 pub(crate) struct OpenTables {

@@ -4,6 +4,8 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashSet;
 
 use coracle_engine::core::contain_panic;
+use coracle_engine::versions;
+use coracle_engine::versions::upgrade::Answer;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::changes::Action;
@@ -19,8 +21,7 @@ use crate::typed::overlay::Overlay;
 use crate::typed::rows::{Order, Rows, first_row, past};
 use crate::typed::runner::decode_fields;
 use crate::typed::{Context, format};
-use crate::versions::upgrade::Answer;
-use crate::{LogIndex, Machine, versions};
+use crate::{LogIndex, Machine};
 
 /// The keys of all rows lie between these. No name of a table starts with the byte 255.
 const ALL_ROWS: [&[u8]; 2] = [&[1], &[u8::MAX; 2]];

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_engine::versions;
 use serde::{Deserialize, Serialize};
 
 use super::changes::Action;
@@ -21,7 +22,6 @@ use crate::limits::{
 };
 use crate::typed::format;
 use crate::typed::rows::{Order, Rows};
-use crate::versions;
 
 const FILL_HAS_FAILED: &str = "a row could not be copied into a new table";
 

@@ -5,20 +5,20 @@ use std::assert_matches;
 use std::collections::BTreeMap;
 
 use bytes::BytesMut;
+use coracle_engine::effects::EffectError;
+use coracle_engine::versions::upgrade::{Answer, Request};
+use coracle_engine::versions::{in_effect, with_version};
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::layout::{Layout, TableId, TaskKind, encode_record};
 use super::steps::{Piece, Step};
 use super::*;
-use crate::effects::EffectError;
 use crate::snapshot::{Restore, snapshot_chunks};
 use crate::typed::memory_rows::MemoryRows;
 use crate::typed::overlay::Overlay;
 use crate::typed::rows::{Order, Rows};
 use crate::typed::{InMemory, format};
-use crate::versions::upgrade::{Answer, Request};
-use crate::versions::{in_effect, with_version};
 use crate::{
     Apply, Context, LogIndex, Machine, ShardId, StateMachine, Table, Tables, Term, tables,
 };

@@ -4,6 +4,7 @@
 use std::mem::needs_drop;
 use std::sync::{Mutex, mpsc};
 
+use coracle_engine::memory;
 use coracle_wal::AlignedBuf;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
@@ -35,7 +36,7 @@ impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for State<T> {
 
     fn memory_bytes(&self) -> u64 {
         // Only the numbers are counted.
-        let last = if needs_drop::<T>() { MemoryLimit::unknown_size() } else { 0 };
+        let last = if needs_drop::<T>() { memory::unknown_size() } else { 0 };
         self.numbers.try_lock().unwrap().len() as u64 + last
     }
 }
@@ -81,7 +82,7 @@ fn an_encoding_does_not_change_what_is_known_of_the_size() {
     fn size_while_encoding(mut state: Shared<impl Machine>) -> (u64, bool) {
         let _stream = state.snapshot_in_steps(None, on_thread).unwrap();
         assert!(state.is_encoding());
-        MemoryLimit::measure(|| state.memory_bytes())
+        memory::measure(|| state.memory_bytes())
     }
     assert_eq!(size_while_encoding(large(0_u8)), (20_000, false));
     assert_eq!(size_while_encoding(large(String::new())), (20_000, true));

@@ -3,6 +3,7 @@
 use std::assert_matches;
 use std::time::Duration;
 
+use coracle::internals::unchecked_shard;
 use coracle::logs::WhenFull;
 use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
@@ -87,7 +88,7 @@ fn a_batch_reports_each_unreadable_event_with_its_number() {
     let cluster = MemoryCluster::for_app(&app()).unwrap();
     let log = cluster.client().shard::<Log>(0).wait().unwrap();
     let numbers = Vec::from_iter(fill(&log).iter().map(|it| it.0));
-    let misread = Shard::<super::ledger::Ledger>::unchecked(cluster.client(), log.id());
+    let misread = unchecked_shard::<super::ledger::Ledger>(cluster.client(), log.id());
     let batch = misread.read_batch(Start::First, usize::MAX).wait().unwrap();
     let reported = batch.map(|event| match event {
         Err(coracle::Error::UnreadableEvent { number, .. }) => number,

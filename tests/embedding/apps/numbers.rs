@@ -3,8 +3,8 @@
 use std::assert_matches;
 use std::time::Duration;
 
-use coracle::backup::internals::{Meter, Nodes, Port, take};
 use coracle::backup::{BackupError, Backups, NewCluster};
+use coracle::internals::backup::{Meter, Nodes, Port, take};
 use coracle::store::WriteBatch;
 use coracle::testing::MemoryCluster;
 use coracle::{

@@ -6,6 +6,7 @@ use std::fs;
 use bytes::Bytes;
 use coracle::backup::{Backups, NewCluster};
 use coracle::durable::Durable;
+use coracle::internals::{layers_of, layers_on};
 use coracle::{App, Client, Kind, Node, ShardId};
 use coracle_engine::layers::Layer;
 use coracle_engine::layers::timers::Entry;
@@ -107,7 +108,7 @@ fn a_node_that_could_ask_no_member_is_refused_until_it_starts_anew() {
     for at in [2, 1, 0] {
         cluster.start(at, |config| Node::for_app(config, &app(plain())));
     }
-    assert_eq!(cluster.node(2).layers(FIXED[0]), Some(&[Layer::Sessions][..]));
+    assert_eq!(layers_on(&cluster.node(2), FIXED[0]), Some(&[Layer::Sessions][..]));
     let client = cluster.client();
     for shard in FIXED {
         write(&client, shard, "new");
@@ -127,7 +128,7 @@ fn a_new_shard_has_no_timers_and_takes_the_same_calls() {
     let (cluster, shards) = upgraded(1);
     let client = cluster.client();
     let new = create(&client, "new", "created");
-    assert_eq!(client.layers(new).wait(), Ok(Some(vec![Layer::Sessions])));
+    assert_eq!(layers_of(&client, new).wait(), Ok(Some(vec![Layer::Sessions])));
     for (shard, before) in [(shards[2], "old\n"), (new, "")] {
         let handle = open::<Bytes>(&client, shard);
         let calls = ["a", "b", "c"].map(|line| handle.write(line));

@@ -7,10 +7,10 @@ use coracle::bytes::{Bytes, BytesMut};
 use coracle::durable::Durable;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::status::{UpgradeState, UpgradeWait};
-use coracle::versions::upgrade::{Answer, Request};
 use coracle::versions::{self, Schema};
 use coracle::{App, Apply, Kind, Node, NodeId, ShardId, ShardSpec, StateMachine};
 use coracle_engine::core::CoreMetrics;
+use coracle_engine::versions::upgrade::{Answer, Request};
 use futures_executor::block_on;
 
 use crate::embedding::cluster::{Cluster, open, quick_elections, until};

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use coracle::NodeId;
 use coracle::admin::limits::ADMIN_PORT_OFFSET;
 use coracle::admin::protocol::{Answer, FailureKind, MemberInfo, NodeStatus, ReplicaInfo, Request};
-use coracle::backup::internals::{Nodes, Port};
+use coracle::internals::backup::{Nodes, Port};
 
 use super::CtlError;
 use super::client::{AdminClient, CallError, Credentials, Recipient, unexpected};

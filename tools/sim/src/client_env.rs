@@ -5,8 +5,9 @@ use std::io;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use coracle::Client;
 use coracle::error::ClientError;
-use coracle::{Client, ClientEnv, LocalClient};
+use coracle::internals::{ClientEnv, LocalClient};
 use coracle_engine::env::Env;
 
 use super::env::SimEnv;

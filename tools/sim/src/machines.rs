@@ -6,6 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use coracle::internals::make_simulated;
 use coracle::{App, Kind};
 use coracle_engine::core::Blueprint;
 use coracle_engine::durable::Workers;
@@ -81,7 +82,7 @@ impl Machines {
         let files = AppFiles::new(Rng::with_seed(0));
         let workers: Rc<dyn Workers> = Rc::new(Inline);
         MAKING.set(Some((node, self.on_bytes.clone())));
-        let made = self.app.make_simulated(shard, None, &files, &workers);
+        let made = make_simulated(&self.app, shard, None, &files, &workers);
         MAKING.set(None);
 
         match made? {

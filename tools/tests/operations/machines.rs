@@ -4,6 +4,7 @@ use coracle::bytes::{Bytes, BytesMut};
 use coracle::config::ConfigFile;
 use coracle::effects::EffectError;
 use coracle::{App, Apply, Context, Kind, Machine, Node, StateMachine, Tables};
+use coracle_engine::effects::check_size;
 use serde_json::{Value, json};
 
 use crate::operations::assert_has;
@@ -28,7 +29,7 @@ impl<const VERSION: u32, const FACTOR: u64> Machine for Cell<VERSION, FACTOR> {
     }
 
     fn migrate(&mut self, _: &mut Context<'_, Self>, _: u32) -> Result<(), EffectError> {
-        EffectError::check_size("the cell", self.0 as usize, 100)
+        check_size("the cell", self.0 as usize, 100)
     }
 
     fn query(&self, _: &Tables<'_>, (): ()) -> Result<u64, ()> {

@@ -3,6 +3,8 @@
 use std::hint::black_box;
 
 use bytes::BytesMut;
+use coracle_engine::batch::seal;
+use coracle_engine::payloads::put_packed;
 use coracle_engine::{Batch, Replies, SealedBatch};
 use criterion::{BenchmarkId, Criterion, Throughput};
 
@@ -12,7 +14,7 @@ const COMMAND_BYTES: [usize; 3] = [16, 128, 1024];
 fn batch_of(command: &[u8]) -> SealedBatch {
     let mut batch = Batch::with_capacity(COMMANDS, COMMANDS * command.len());
     (0..COMMANDS).for_each(|_| batch.push(black_box(command)));
-    batch.seal().expect("within the limits")
+    seal(batch).expect("within the limits")
 }
 
 /// Measures allocating, filling, sealing and dropping a batch.
@@ -36,7 +38,7 @@ pub fn decode(criterion: &mut Criterion) {
     for bytes in COMMAND_BYTES {
         benchmarks.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
             let mut packed = BytesMut::new();
-            batch_of(&vec![7; bytes]).commands().put_packed(&mut packed);
+            put_packed(batch_of(&vec![7; bytes]).commands(), &mut packed);
             let packed = packed.freeze();
             let decode = || {
                 let packed = black_box(packed.clone());

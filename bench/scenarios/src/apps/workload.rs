@@ -156,7 +156,7 @@ impl<A: Application> Workload for Load<A> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use coracle::App;
-    use coracle::fuzzing::reencode;
+    use coracle::internals::fuzzing::reencode;
     use coracle::testing::MemoryCluster;
 
     use super::*;

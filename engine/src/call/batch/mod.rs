@@ -5,7 +5,7 @@ mod buffer;
 use thiserror::Error;
 
 pub(crate) use self::buffer::{Buffer, release_unused};
-use crate::collections::payloads::{LENGTH_BYTES, Payloads};
+use crate::collections::payloads::{LENGTH_BYTES, Payloads, from_packed};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, PAYLOAD_BYTES_MAX};
 use crate::{LogIndex, ProposeError, Term};
 
@@ -79,21 +79,7 @@ impl Batch {
     /// limit. Use [`has_room_for`](Self::has_room_for) to fill batches up to their limits.
     #[inline]
     pub fn push(&mut self, command: impl AsRef<[u8]>) {
-        self.push_tagged(None, command.as_ref());
-    }
-
-    /// Like [`push`](Self::push), and puts `tag` before the command.
-    #[doc(hidden)]
-    #[inline]
-    pub fn push_tagged(&mut self, tag: Option<u8>, command: &[u8]) {
-        let length = tag.iter().len() + command.len();
-        if self.has_room_for(length) {
-            self.packed.pack(tag, command);
-        } else if length > PAYLOAD_BYTES_MAX {
-            self.oversized.get_or_insert((self.count, length));
-        }
-        self.count += 1;
-        self.bytes = self.bytes.saturating_add(LENGTH_BYTES + length);
+        push_tagged(self, None, command.as_ref());
     }
 
     /// Returns true if the batch stays within its limits after a command of `bytes` bytes is
@@ -124,17 +110,29 @@ impl Batch {
     pub fn bytes(&self) -> usize {
         self.bytes
     }
+}
 
-    /// Checks the limits and converts the batch to its wire form.
-    #[doc(hidden)]
-    pub fn seal(self) -> Result<SealedBatch, BatchError> {
-        if let Some((position, bytes)) = self.oversized {
-            return Err(BatchError::CommandTooLarge { position, bytes, max: PAYLOAD_BYTES_MAX });
-        }
-        check_size(self.count, self.bytes)?;
-        let commands = Payloads::from_valid(self.count as u32, self.packed.freeze());
-        Ok(SealedBatch { commands, replies: self.replies })
+/// Like [`Batch::push`], and puts `tag` before the command.
+#[inline]
+pub fn push_tagged(batch: &mut Batch, tag: Option<u8>, command: &[u8]) {
+    let length = tag.iter().len() + command.len();
+    if batch.has_room_for(length) {
+        batch.packed.pack(tag, command);
+    } else if length > PAYLOAD_BYTES_MAX {
+        batch.oversized.get_or_insert((batch.count, length));
     }
+    batch.count += 1;
+    batch.bytes = batch.bytes.saturating_add(LENGTH_BYTES + length);
+}
+
+/// Checks the limits and converts the batch to its wire form.
+pub fn seal(batch: Batch) -> Result<SealedBatch, BatchError> {
+    if let Some((position, bytes)) = batch.oversized {
+        return Err(BatchError::CommandTooLarge { position, bytes, max: PAYLOAD_BYTES_MAX });
+    }
+    check_size(batch.count, batch.bytes)?;
+    let commands = Payloads::from_valid(batch.count as u32, batch.packed.freeze());
+    Ok(SealedBatch { commands, replies: batch.replies })
 }
 
 impl<C: AsRef<[u8]>> Extend<C> for Batch {
@@ -174,7 +172,7 @@ impl SealedBatch {
     #[must_use]
     pub fn from_packed(count: u32, packed: bytes::Bytes, replies: Replies) -> Option<Self> {
         check_size(count as usize, packed.len()).ok()?;
-        Some(Self { commands: Payloads::from_packed(count, packed, PAYLOAD_BYTES_MAX)?, replies })
+        Some(Self { commands: from_packed(count, packed, PAYLOAD_BYTES_MAX)?, replies })
     }
 
     /// Takes `commands` that come from a sealed batch.
@@ -335,32 +333,33 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
+    use crate::collections::payloads::packed_bytes;
 
     #[test]
     fn a_batch_at_its_limits_is_valid() {
         let mut many: Batch = std::iter::repeat_n(b"", BATCH_COMMANDS_MAX).collect();
-        assert_eq!(many.clone().seal().unwrap().commands.len(), BATCH_COMMANDS_MAX);
+        assert_eq!(seal(many.clone()).unwrap().commands.len(), BATCH_COMMANDS_MAX);
         assert!(!many.has_room_for(0));
         many.push(b"");
         let (commands, bytes) = (BATCH_COMMANDS_MAX + 1, many.bytes());
-        assert_eq!(many.seal(), Err(BatchError::TooLarge { commands, bytes }));
+        assert_eq!(seal(many), Err(BatchError::TooLarge { commands, bytes }));
 
         let mut large: Batch = std::iter::repeat_n(vec![0; (1 << 20) - LENGTH_BYTES], 4).collect();
-        assert_eq!(large.clone().seal().unwrap().commands.packed_bytes(), BATCH_BYTES_MAX);
+        assert_eq!(packed_bytes(&seal(large.clone()).unwrap().commands), BATCH_BYTES_MAX);
         large.push(b"x");
         let stored = large.packed.as_ref().len();
         assert_eq!(stored, BATCH_BYTES_MAX, "commands beyond the limit take no memory");
         assert_eq!(
-            large.seal(),
+            seal(large),
             Err(BatchError::TooLarge { commands: 5, bytes: BATCH_BYTES_MAX + 5 })
         );
     }
 
     #[test]
     fn errors_name_the_cause() {
-        assert_eq!(Batch::new().seal(), Err(BatchError::Empty));
+        assert_eq!(seal(Batch::new()), Err(BatchError::Empty));
         let (max, bytes) = (PAYLOAD_BYTES_MAX, PAYLOAD_BYTES_MAX + 1);
         let batch: Batch = [vec![1], vec![0; bytes], vec![2]].into_iter().collect();
-        assert_eq!(batch.seal(), Err(BatchError::CommandTooLarge { position: 1, bytes, max }));
+        assert_eq!(seal(batch), Err(BatchError::CommandTooLarge { position: 1, bytes, max }));
     }
 }

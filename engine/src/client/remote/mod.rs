@@ -33,6 +33,7 @@ use self::window::{Load, Verdict, Window};
 use crate::call::gate::Pass;
 use crate::client::command::Consistency;
 use crate::client::handle::CoreHandle;
+use crate::collections::payloads::packed_bytes;
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::feed::Read;
 use crate::feed::limits::{READ_BYTES_MAX, READS_PER_CORE_MAX};
@@ -302,7 +303,7 @@ impl ClientService {
                 self.propose_round((id, shard), calls, true, pass, window);
             }
             Request::Batch(shard, batch) => {
-                let (bytes, node) = (batch.commands().packed_bytes(), window.node);
+                let (bytes, node) = (packed_bytes(batch.commands()), window.node);
                 let answered_batches = usize::from(batch.replies() == Replies::All);
                 let outcome = self.core.propose_sealed(shard, batch, pass);
                 let response = outcome.map(move |outcome| (id, of_batch(outcome, node)));
@@ -402,7 +403,7 @@ impl ClientService {
         pass: Option<Pass>,
         window: &mut Window,
     ) {
-        let load = Load { calls: commands.len(), bytes: commands.packed_bytes(), ..Load::PROPOSAL };
+        let load = Load { calls: commands.len(), bytes: packed_bytes(&commands), ..Load::PROPOSAL };
         let responses = rounds::propose(&self.core, id, shard, commands, shares_header, pass);
         window.push(shard, load, responses);
     }

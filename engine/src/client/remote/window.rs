@@ -21,6 +21,7 @@ use super::rounds::{Clock, Queries, Responses};
 use crate::call::gate::Pass;
 use crate::call::pending::{CorePending, Pending};
 use crate::client::command::Committed;
+use crate::collections::payloads::packed_bytes;
 use crate::durable::{FeedSource, Lanes};
 use crate::env::Env;
 use crate::feed::limits::READS_PER_CONNECTION_MAX;
@@ -245,7 +246,7 @@ impl Window {
         let (wanted, cancelled) = oneshot::channel();
         self.wanted_queries.retain(|(_, wanted)| !wanted.is_canceled());
         self.wanted_queries.push((queries.id, wanted));
-        let load = Load { bytes: queries.rest.packed_bytes(), ..Load::QUERY };
+        let load = Load { bytes: packed_bytes(&queries.rest), ..Load::QUERY };
         self.push(queries.shard, load, queries.run(cancelled));
     }
 

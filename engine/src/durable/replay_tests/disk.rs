@@ -18,6 +18,7 @@ use crate::durable::{
     MachineFiles, StateView, Worker, Workers,
 };
 use crate::feed::{HistoryFiles, MemoryFiles};
+use crate::machine::extended::ExtendedMachine;
 use crate::machine::sink::ChunkSink;
 use crate::raft::EntryRun;
 use crate::versions::Schema;
@@ -150,7 +151,7 @@ impl LastCommit {
 struct MixerFiles(Arc<AtomicRefCell<LastCommit>>);
 
 impl MachineFiles for MixerFiles {
-    fn open(&self, _: ShardId) -> Result<Box<dyn DurableMachine>, MachineError> {
+    fn open(&self, _: ShardId) -> Result<Box<dyn ExtendedMachine>, MachineError> {
         let mixer = self.0.borrow().mixer;
         Ok(Box::new(DurableMixer { mixer, files: self.0.clone(), uncommitted: 0 }))
     }
@@ -230,7 +231,9 @@ impl DurableMachine for DurableMixer {
     fn stores_unflushed_commits(&self) -> bool {
         !self.runs_on_core()
     }
+}
 
+impl ExtendedMachine for DurableMixer {
     fn runs_on_core(&self) -> bool {
         self.mixer.setup.runs_on_core
     }

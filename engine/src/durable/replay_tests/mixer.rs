@@ -9,6 +9,7 @@ use super::saw;
 use crate::digests::Digest;
 use crate::effects::{self, Savepoint, TimerId};
 use crate::hook::{HookCall, HookTimes, LeaderHook};
+use crate::machine::versions::schema::rechecked_by_apply;
 use crate::versions::{self, Schema, scope};
 use crate::{Apply, BufferedSnapshot, Restore, SnapshotError, SnapshotStream, StateMachine};
 
@@ -163,7 +164,7 @@ impl StateMachine for Mixer {
         let schema = match self.setup.check {
             Check::Never => Schema::new(4),
             Check::BeforeApply => Schema::new(4).check(check),
-            Check::InApply => Schema::new(4).check(check).rechecked_by_apply(),
+            Check::InApply => rechecked_by_apply(Schema::new(4).check(check)),
         };
         if self.setup.uses_services { schema.with_time() } else { schema }
     }

@@ -1,28 +1,15 @@
 //! Changing a state machine between releases of a program.
 //!
-//! A machine declares its version and the commands that it can read in a [`Schema`]. Each shard has
-//! a version [in effect](in_effect), which starts at 1. Once the programs of all members support a
-//! higher one, and all shards have passed a rehearsal, the leader appends an entry that switches to
-//! it. Every replica migrates its state at that entry, so a replay gives the results of the first
-//! run.
-//!
-//! A replica is *suspended* when it reaches a version, a command or a snapshot that its program
-//! cannot read. It keeps storing entries and voting, but applies nothing, serves nothing and hands
-//! leadership on. It deletes nothing, and continues when it is started with a suitable program.
+//! The module `coracle::versions` shows the public part, and explains switches.
 
 mod marker;
-pub(crate) mod schema;
-#[doc(hidden)]
+pub mod schema;
 pub mod scope;
-#[doc(hidden)]
 pub mod upgrade;
 
 pub(crate) use marker::InEffect;
-#[doc(hidden)]
 pub use marker::{Marker, Rules};
-pub use schema::Schema;
-#[doc(hidden)]
-pub use schema::{EventCheck, TypedSchema};
+pub use schema::{EventCheck, Schema, TypedSchema};
 
 pub use crate::error::Refusal;
 

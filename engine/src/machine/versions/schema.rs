@@ -15,7 +15,6 @@ use crate::{LogIndex, Payloads};
 type Check = dyn Fn(&Bytes, &[u8]) -> Result<u32, String> + Send + Sync;
 
 /// The parts of a typed machine's schema that the engine needs without a call of the machine.
-#[doc(hidden)]
 pub trait TypedSchema: Send + Sync {
     /// Hashes a command. Equal commands may have different bytes.
     fn digest(&self, command: &[u8]) -> Digest;
@@ -76,7 +75,6 @@ impl<F: Fn(&[u8]) -> Digest + Send + Sync> TypedSchema for F {
 }
 
 /// Returns the reason why a program cannot read an event.
-#[doc(hidden)]
 pub type EventCheck = fn(&[u8]) -> Result<(), String>;
 
 /// The version of a state machine, and the commands that it can read. The default has version 1 and
@@ -159,27 +157,6 @@ impl Schema {
         Self { uses_time: true, ..self }
     }
 
-    /// Like [`with_time`](Self::with_time), but the leader appends its clock only before the commands
-    /// that `needs_time` accepts. It refuses those until all nodes support the time.
-    #[doc(hidden)]
-    pub fn with_time_for(self, needs_time: fn(&[u8]) -> bool) -> Self {
-        let inner = self.check;
-        let check = move |buffer: &Bytes, command: &[u8]| {
-            if needs_time(command) {
-                super::scope::NEEDS_TIME.set(true);
-            }
-            inner.as_ref().map_or(Ok(1), |inner| inner(buffer, command))
-        };
-        Self { check: Some(Arc::new(check)), ..self }
-    }
-
-    /// Like [`with_time`](Self::with_time), for a machine whose newest version needs reserved rows. If it
-    /// `uses_name`, commands wait until the shard has been told that.
-    #[doc(hidden)]
-    pub fn with_rows(self, uses_name: bool) -> Self {
-        Self { uses_rows: true, uses_name, ..self.with_time() }
-    }
-
     #[inline]
     pub(crate) fn uses_rows(&self) -> bool {
         self.uses_rows
@@ -224,26 +201,8 @@ impl Schema {
         self.version
     }
 
-    /// Saves the second check, because `apply` calls [`unreadable`](super::unreadable) itself.
-    #[doc(hidden)]
-    pub fn rechecked_by_apply(self) -> Self {
-        Self { recheck: Recheck::InApply, ..self }
-    }
-
-    /// Declares a typed machine.
-    #[doc(hidden)]
-    pub fn typed(self, typed: Arc<dyn TypedSchema>) -> Self {
-        Self { typed: Some(typed), ..self }
-    }
-
     pub(crate) fn machine(&self) -> &str {
         self.typed.as_ref().map_or("", |typed| typed.machine())
-    }
-
-    /// Marks the schema of a store, which answers inspections of its keys.
-    #[doc(hidden)]
-    pub fn of_store(self) -> Self {
-        Self { is_store: true, ..self }
     }
 
     pub(crate) fn encoding(&self) -> Encoding {
@@ -302,7 +261,6 @@ impl Schema {
 
     /// Returns the schema of a layer around this machine. `unwrap` returns the command that an entry
     /// holds for the machine, if any, or the reason why the layer would drop the entry.
-    #[doc(hidden)]
     pub fn inside(
         self,
         unwrap: impl Fn(&Bytes) -> Result<Option<Bytes>, &'static str> + Send + Sync + 'static,
@@ -364,6 +322,40 @@ impl Schema {
             format!("it needs machine version {version}, but this program has version {own}")
         })
     }
+}
+
+/// Like [`Schema::with_time`], but the leader appends its clock only before the commands
+/// that `needs_time` accepts. It refuses those until all nodes support the time.
+pub fn with_time_for(schema: Schema, needs_time: fn(&[u8]) -> bool) -> Schema {
+    let inner = schema.check;
+    let check = move |buffer: &Bytes, command: &[u8]| {
+        if needs_time(command) {
+            super::scope::NEEDS_TIME.set(true);
+        }
+        inner.as_ref().map_or(Ok(1), |inner| inner(buffer, command))
+    };
+    Schema { check: Some(Arc::new(check)), ..schema }
+}
+
+/// Like [`Schema::with_time`], for a machine whose newest version needs reserved rows. If it
+/// `uses_name`, commands wait until the shard has been told that.
+pub fn with_rows(schema: Schema, uses_name: bool) -> Schema {
+    Schema { uses_rows: true, uses_name, ..schema.with_time() }
+}
+
+/// Saves the second check, because `apply` calls [`unreadable`](super::unreadable) itself.
+pub fn rechecked_by_apply(schema: Schema) -> Schema {
+    Schema { recheck: Recheck::InApply, ..schema }
+}
+
+/// Declares a typed machine.
+pub fn typed(schema: Schema, typed: Arc<dyn TypedSchema>) -> Schema {
+    Schema { typed: Some(typed), ..schema }
+}
+
+/// Marks the schema of a store, which answers inspections of its keys.
+pub fn of_store(schema: Schema) -> Schema {
+    Schema { is_store: true, ..schema }
 }
 
 impl Default for Schema {

@@ -17,7 +17,7 @@ thread_local! {
     /// Whether `FINDINGS` has any. This is cheaper to read, because it has no destructor.
     static HAS_FINDINGS: Cell<bool> = const { Cell::new(false) };
     pub(crate) static SWITCHED_AT: Cell<LogIndex> = const { Cell::new(LogIndex(0)) };
-    /// Whether a check has met a command that [needs the time](super::Schema::with_time_for).
+    /// Whether a check has met a command that [needs the time](super::schema::with_time_for).
     pub(crate) static NEEDS_TIME: Cell<bool> = const { Cell::new(false) };
     /// The earliest deadline that a query or a check has [met](note_deadline).
     pub(crate) static DEADLINE_MS: Cell<Option<u64>> = const { Cell::new(None) };

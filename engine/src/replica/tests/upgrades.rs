@@ -9,6 +9,7 @@ use crate::client::metrics::UpgradeState;
 use crate::effects;
 use crate::limits::{LAST_STEPS_PER_SNAPSHOT, REHEARSAL_PIECE_BYTES, STEPS_AHEAD};
 use crate::machine::digests::Digest;
+use crate::machine::versions::schema::typed;
 use crate::replica::hook::Room;
 use crate::versions::upgrade::{Answer, Request};
 use crate::versions::{self, EventCheck, Marker, Schema, TypedSchema, scope};
@@ -63,7 +64,7 @@ impl StateMachine for Fake {
     fn query(&self, _: &Bytes, _: &mut BytesMut) {}
 
     fn schema(&self) -> Schema {
-        Schema::new(2).check(|it| readable(it).map(|()| 1)).typed(Arc::new(Types)).with_time()
+        typed(Schema::new(2).check(|it| readable(it).map(|()| 1)), Arc::new(Types)).with_time()
     }
 
     fn migrate(&mut self, _: u32) {

@@ -17,7 +17,7 @@ use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::collections::payloads::Payloads;
+use crate::collections::payloads::from_packed;
 use crate::limits::{PAYLOAD_BYTES_MAX, RUN_COST_BYTES_MAX, SUMMED_RUN_BYTES_MIN, TERM_MAX};
 use crate::raft::{Append, EntryKind, EntryRun, Envelope, Message, Runs};
 use crate::transport::version::VERSION_MIN;
@@ -223,7 +223,7 @@ fn decode_append(frame: &Bytes, rest: &mut &[u8], runs: &mut Runs) -> Result<App
         let run = match count {
             0 => return Err(Problem("a run without entries")),
             1 => body::checked_entry(term, last.next(), kind, buffer)?.into(),
-            _ => Payloads::from_packed(count, buffer, PAYLOAD_BYTES_MAX)
+            _ => from_packed(count, buffer, PAYLOAD_BYTES_MAX)
                 .filter(|it| kind == EntryKind::Normal && it.cost() <= RUN_COST_BYTES_MAX)
                 .map(|payloads| EntryRun::new(term, last.next(), payloads))
                 .ok_or(Problem("a run is too long, or its lengths do not add up"))?,
@@ -239,6 +239,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
+    use crate::Payloads;
     use crate::limits::{BUNDLE_BYTES_MAX, GATHER_BYTES_MIN};
     use crate::raft::{AppendOutcome, AppendReply, Heartbeat, TimeoutNow, VotingStatus};
     use crate::transport::wire::{Frame, FrameDecoder, OutBuf, WireError};

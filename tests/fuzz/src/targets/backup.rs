@@ -4,7 +4,8 @@
 
 use std::fs;
 
-use coracle::backup::{BackupError, Backups, internals};
+use coracle::backup::{BackupError, Backups};
+use coracle::internals::backup::decode_any;
 
 use super::u32_at;
 use crate::{Memory, Seed, Target};
@@ -31,7 +32,7 @@ const FILES: [(&str, &[u8]); 2] =
     [golden!("00000001.backup"), golden!("packs/00000001-00000000000000ab.pack")];
 
 fn run(data: &[u8]) {
-    internals::decode_any(data);
+    decode_any(data);
     for (replaced, original) in FILES {
         let dir = tempfile::tempdir().expect("a temporary directory");
         fs::create_dir(dir.path().join("packs")).expect("it is writable");

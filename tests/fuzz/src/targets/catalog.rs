@@ -26,14 +26,14 @@ const RESTORE: u8 = 2;
 
 fn run(data: &[u8]) {
     let Some(chunks) = snapshot_after(data) else { return };
-    let mut copy = coracle::catalog_machine();
+    let mut copy = coracle::internals::catalog_machine();
     restore_chunks(&mut *copy, &chunks).expect("the catalog restores its own snapshot");
     assert_eq!(copy.snapshot().and_then(snapshot_chunks).ok(), Some(chunks));
 }
 
 /// Returns `None` if the script has a snapshot that is refused.
 fn snapshot_after(script: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (mut catalog, reply) = (coracle::catalog_machine(), &mut BytesMut::new());
+    let (mut catalog, reply) = (coracle::internals::catalog_machine(), &mut BytesMut::new());
     for ((kind, ref payload), index) in steps(script).zip((1..).map(LogIndex)) {
         reply.clear();
         match kind % 3 {

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use coracle_engine::batch::seal;
 use coracle_engine::limits::REMOTE_REPLY_BYTES_MAX;
 use coracle_engine::transport::wire::client::{
     Cause, Description, InvalidMessage, Probe, Request, Response,
@@ -98,7 +99,7 @@ fn requests() -> Vec<(&'static str, Request)> {
         ("propose", Request::Propose(shard, payload())),
         ("query", Request::Query(shard, payload())),
         ("query-replica", Request::QueryReplica(shard, payload(), staleness)),
-        ("batch", Request::Batch(shard, batch.seal().expect("it is small"))),
+        ("batch", Request::Batch(shard, seal(batch).expect("it is small"))),
     ]
 }
 

@@ -1,7 +1,7 @@
 //! A shard of the store in memory, with its timers and the feed of its watches.
 
 use bytes::Bytes;
-use coracle_engine::durable::history::{Entries, Info, Question, Read, Reply};
+use coracle_engine::durable::history::{Entries, Question, Read, Reply, decode_info};
 use coracle_engine::durable::{Commit, MachineError};
 use coracle_engine::fuzzing::ShardApplier;
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
@@ -36,7 +36,7 @@ impl Shard {
     pub(super) fn load<'a>(
         chunks: impl IntoIterator<Item = &'a [u8]>,
     ) -> Result<Self, MachineError> {
-        let mut applier = ShardApplier::load(coracle::store::in_memory(), chunks)?;
+        let mut applier = ShardApplier::load(coracle::internals::store::in_memory(), chunks)?;
         applier.machine().commit(&Commit::new(LogIndex(0), Vec::new()))?;
         Ok(Self { applier })
     }
@@ -61,7 +61,7 @@ impl Shard {
     }
 
     pub(super) fn read(&self, request: &[u8]) -> Result<Option<Entries>, MachineError> {
-        let info = Info::decode(&self.applier.query(&Question::Info.encode())?);
+        let info = decode_info(&self.applier.query(&Question::Info.encode())?);
         let info = info.expect("a feed describes itself");
         let records = self.applier.read(request, info.first..info.end)?;
         Ok(match records.and_then(|records| Reply::decode(records, Read::FIRST)) {

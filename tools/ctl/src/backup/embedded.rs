@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use coracle::NodeId;
-use coracle::backup::internals::{self, Meter, Nodes};
 use coracle::backup::{BackupError, BackupInfo, Backups, MissingShard, NewCluster};
+use coracle::internals::backup::{self as internals, Meter, Nodes};
 use coracle::status::ClusterUuid;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use serde_json::json;

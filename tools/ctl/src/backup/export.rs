@@ -4,7 +4,7 @@ use std::fs::File;
 
 use bytes::Bytes;
 use coracle::backup::BackupError;
-use coracle::backup::internals::{Event, Fetcher, Meter, Nodes, Setback, Sink};
+use coracle::internals::backup::{Event, Fetcher, Meter, Nodes, Setback, Sink};
 use coracle_server::dump::Dump;
 
 use super::{FORMAT, Manifest, checksum_of};

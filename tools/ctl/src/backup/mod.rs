@@ -26,7 +26,7 @@ use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
-use coracle::backup::internals::{Fetcher, Meter, create_dir};
+use coracle::internals::backup::{Fetcher, Meter, create_dir};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

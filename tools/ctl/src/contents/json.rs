@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use ciborium::Value as Cbor;
-use coracle::store::Change;
+use coracle::internals::store::change_of_event;
 use coracle_engine::durable::history::Encoding;
 use serde_json::{Value, json};
 
@@ -37,7 +37,7 @@ pub(super) fn of_value(encoding: Encoding, bytes: &[u8]) -> Value {
 pub(crate) fn of_event(encoding: Encoding, event: &[u8]) -> Option<Value> {
     match encoding {
         Encoding::Typed => of_typed(event),
-        Encoding::Store => Change::of_event(&Bytes::copy_from_slice(event)).map(|change| {
+        Encoding::Store => change_of_event(&Bytes::copy_from_slice(event)).map(|change| {
             json!({
                 "key": of_bytes(&change.key),
                 "value": change.value.as_deref().map(of_bytes),

@@ -9,7 +9,7 @@ use std::io::{self, Write};
 use bytes::Bytes;
 use clap::Subcommand;
 use coracle::error::ClientError;
-use coracle::inspection::{Page, Request, TableName};
+use coracle::internals::inspection::{Page, Request, TableName, inspect};
 use coracle::logs::Info;
 use coracle::{Client, Error, Shard, ShardId};
 use coracle_engine::durable::history::{Encoding, Inspection, Timers};
@@ -127,7 +127,7 @@ impl Contents<'_> {
     }
 
     fn ask(&self, what: Inspection<'_>) -> Result<Bytes, CtlError> {
-        self.client.inspect(self.shard, what).map_err(|error| match error {
+        inspect(self.client, self.shard, what).map_err(|error| match error {
             ClientError::NoLog(_) => self.fail("its state machine has no tables, timers or feed"),
             other => self.fail(other),
         })

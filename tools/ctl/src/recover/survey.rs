@@ -6,7 +6,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
-use coracle::logs::HistoryId;
 use coracle::membership::{Configuration, NodeSet};
 use coracle::stored_node::{
     Listing, StateFiles, StoredNode, StoredNodeLock, StoredState, random_cluster_uuid,
@@ -15,6 +14,7 @@ use coracle::{CoreId, LogIndex, ShardId};
 use coracle_engine::durable::Applied;
 use coracle_engine::layers::Layer;
 use coracle_engine::log::ShardError;
+use coracle_engine::new_history;
 use coracle_engine::raft::VotingStatus;
 use coracle_engine::snapshot::{Manifest, SnapshotId};
 use coracle_engine::stored::{Depth, StoredCore, StoredEntry, StoredShard};
@@ -330,7 +330,7 @@ impl Survivor {
             created: node.directory().into(),
         };
         let random = random_cluster_uuid()?.to_bits();
-        let history = HistoryId::new(UNIX_EPOCH.elapsed()?.as_millis() as u64, random as u64).0;
+        let history = new_history(UNIX_EPOCH.elapsed()?.as_millis() as u64, random as u64).0;
         let (version, directory) = (env!("CARGO_PKG_VERSION").to_owned(), node.path().to_owned());
         Ok(Survey { version, directory, random, history, problems, contents })
     }

@@ -8,10 +8,11 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
-use coracle::{SimulatedFiles, StandIn};
+use coracle::internals::{SimulatedFiles, StandIn};
 use coracle_engine::durable::history::HistoryFiles;
 use coracle_engine::durable::{
-    Commit, DiskUse, DurableMachine, MachineError, MachineFiles, StateView, version_in,
+    Commit, DiskUse, DurableMachine, ExtendedMachine, MachineError, MachineFiles, StateView,
+    version_in,
 };
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
@@ -112,7 +113,7 @@ impl HistoryFiles for AppFiles {
 struct Opener(AppFiles, StandIn);
 
 impl MachineFiles for Opener {
-    fn open(&self, shard: ShardId) -> Result<Box<dyn DurableMachine>, MachineError> {
+    fn open(&self, shard: ShardId) -> Result<Box<dyn ExtendedMachine>, MachineError> {
         let Files { chunks, records, .. } = &*self.0.lock();
         let (files, make, records) = (self.0.clone(), self.1.clone(), records.clone());
         let mut inner = make(shard)?;
@@ -137,7 +138,7 @@ struct Machine {
     shard: ShardId,
     files: AppFiles,
     make: StandIn,
-    inner: Box<dyn DurableMachine>,
+    inner: Box<dyn ExtendedMachine>,
     records: Records,
     /// Whether it has had a commit since its last flush.
     is_changed: bool,
@@ -212,15 +213,17 @@ impl DurableMachine for Machine {
         self.inner.migrate(version)
     }
 
+    fn stores_unflushed_commits(&self) -> bool {
+        self.inner.stores_unflushed_commits()
+    }
+}
+
+impl ExtendedMachine for Machine {
     fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
         self.inner.serve_upgrade(request)
     }
 
     fn runs_on_core(&self) -> bool {
         self.inner.runs_on_core()
-    }
-
-    fn stores_unflushed_commits(&self) -> bool {
-        self.inner.stores_unflushed_commits()
     }
 }

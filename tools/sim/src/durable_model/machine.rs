@@ -6,7 +6,8 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use coracle_engine::digests::{self, Digest};
 use coracle_engine::durable::{
-    Commit, Cursor, DiskUse, DurableMachine, FeedSync, MachineError, StateView, StoredFiles,
+    Commit, Cursor, DiskUse, DurableMachine, ExtendedMachine, FeedSync, MachineError, StateView,
+    StoredFiles,
 };
 use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::versions::{self, Schema};
@@ -264,17 +265,6 @@ impl DurableMachine for Machine {
         Ok(())
     }
 
-    fn check(&self) -> Result<(), MachineError> {
-        self.model.lock().check(self.place.0)
-    }
-
-    /// The other shards are like those of an application with files of its own.
-    fn stored_files(&self) -> Option<Arc<dyn StoredFiles>> {
-        let tables =
-            Tables { model: self.model.clone(), place: self.place, _user: self.user.clone() };
-        self.place.1.0.is_multiple_of(2).then(|| Arc::new(tables) as _)
-    }
-
     fn disk_use(&self) -> DiskUse {
         DiskUse::new(DISK_BYTES, DISK_BYTES)
     }
@@ -287,16 +277,18 @@ impl DurableMachine for Machine {
         self.feed_sync.clone()
     }
 
+    fn durable_index(&self) -> LogIndex {
+        let mut model = self.model.lock();
+        if model.own_flushes > 0.0 { model.files(self.place).durable_index() } else { LogIndex(0) }
+    }
+}
+
+impl ExtendedMachine for Machine {
     fn runs_on_core(&self) -> bool {
         // Only the jobs on threads have flaws, and record damage at once.
         let is_damaged =
             self.model.lock().traps.get(&self.place.0).is_some_and(|it| it.harm == Harm::Damage);
         !self.is_flawed && !is_damaged && !self.model.lock().may_block
-    }
-
-    fn durable_index(&self) -> LogIndex {
-        let mut model = self.model.lock();
-        if model.own_flushes > 0.0 { model.files(self.place).durable_index() } else { LogIndex(0) }
     }
 
     /// Some of the machines that flush on their own take several calls for it.
@@ -309,6 +301,17 @@ impl DurableMachine for Machine {
         let has_ended = model.rng.bool();
         drop(model);
         !has_ended || self.store().is_ok()
+    }
+
+    /// The other shards are like those of an application with files of its own.
+    fn stored_files(&self) -> Option<Arc<dyn StoredFiles>> {
+        let tables =
+            Tables { model: self.model.clone(), place: self.place, _user: self.user.clone() };
+        self.place.1.0.is_multiple_of(2).then(|| Arc::new(tables) as _)
+    }
+
+    fn check(&self) -> Result<(), MachineError> {
+        self.model.lock().check(self.place.0)
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use coracle_engine::durable::MachineError;
+use coracle_engine::durable::{MachineError, in_shared_files};
 use coracle_engine::{LogIndex, NodeId, ShardId};
 use fastrand::Rng;
 
@@ -78,7 +78,7 @@ pub(super) fn disk_full() -> io::Error {
 }
 
 pub(super) fn shared_damage() -> MachineError {
-    MachineError::damaged(INJECTED).in_shared_files()
+    in_shared_files(MachineError::damaged(INJECTED))
 }
 
 /// Everything that the machines of a run share.

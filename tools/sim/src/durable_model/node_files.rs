@@ -1,6 +1,6 @@
 //! Opens the machines of a node, and replaces their damaged files in each way that a real node does.
 
-use coracle_engine::durable::{DurableMachine, MachineError, MachineFiles};
+use coracle_engine::durable::{ExtendedMachine, MachineError, MachineFiles};
 use coracle_engine::{NodeId, ShardId};
 
 use super::files::Mark;
@@ -50,7 +50,7 @@ impl NodeFiles {
 }
 
 impl MachineFiles for NodeFiles {
-    fn open(&self, shard: ShardId) -> Result<Box<dyn DurableMachine>, MachineError> {
+    fn open(&self, shard: ShardId) -> Result<Box<dyn ExtendedMachine>, MachineError> {
         let (mut model, place) = (self.model.lock(), (self.node, shard));
         self.repair(&mut model, shard);
         let user = model.begin_use(place);

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use coracle_engine::core::{Pending, Position};
 use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, Transition};
-use coracle_engine::{AdminError, NodeId, ShardId};
+use coracle_engine::{AdminError, NodeId, ShardId, pending};
 
 use crate::checks::decides;
 use crate::cluster::{CLIENTS, Cluster};
@@ -194,7 +194,7 @@ impl Operators {
         let asked =
             self.ask_with(shard, change, |_| Some(core.reconfigure(shard, change.clone())))?;
         let ((answer, pending), change) =
-            (Pending::channel(AdminError::ShuttingDown), change.clone());
+            (pending::channel(AdminError::ShuttingDown), change.clone());
         self.world.clone().spawn(CLIENTS, async move {
             drop(answer.send(self.end_of(shard, &change, asked).await));
         });

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle::App;
-use coracle::{CatalogHost, Switchboard};
+use coracle::internals::{CatalogHost, Switchboard, describe_in, make_simulated};
 use coracle_engine::core::{Blueprint, CoreConfig, CreatedShards, Kinds};
 use coracle_engine::directory::{Definition, Directory, Update};
 use coracle_engine::durable::{DurableShards, Workers};
@@ -51,7 +51,7 @@ impl TenantHost {
     pub(super) fn shards(&self, config: &CoreConfig) -> CreatedShards {
         let shards = CreatedShards::new(config, self.clone(), &self.stored());
         match self.app() {
-            Some(app) => app.describe_in(shards),
+            Some(app) => describe_in(app, shards),
             None => shards,
         }
     }
@@ -69,7 +69,7 @@ impl TenantHost {
         let (all, place) = (&mut *self.tenants.app_files.borrow_mut(), (self.node, shard));
         let empty = || AppFiles::new(self.tenants.rng.borrow_mut().fork());
         let files = all.get(&place).cloned().unwrap_or_else(empty);
-        let made = app.make_simulated(shard, definition, &files, &(Rc::new(self.clone()) as _));
+        let made = make_simulated(app, shard, definition, &files, &(Rc::new(self.clone()) as _));
         if let Ok(Blueprint::Durable(_)) = made {
             all.insert(place, files);
         }
@@ -91,7 +91,9 @@ impl Kinds for TenantHost {
         }
         let ledger = Ledger::new(&self.tenants.ledgers, (self.node, shard));
         match &*definition.kind {
-            _ if shard == ShardId::CATALOG => Ok(Blueprint::bare(coracle::catalog_machine())),
+            _ if shard == ShardId::CATALOG => {
+                Ok(Blueprint::bare(coracle::internals::catalog_machine()))
+            }
             _ if !definition.parameters.is_empty() => Err(BAD_PARAMETERS.to_owned()),
             "memory" => Ok(Blueprint::bare(ledger.in_memory())),
             _ => {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::durable::{
-    Commit, DiskUse, DurableMachine, MachineError, MachineFiles, StateView,
+    Commit, DiskUse, DurableMachine, ExtendedMachine, MachineError, MachineFiles, StateView,
 };
 use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::{
@@ -118,7 +118,7 @@ impl StateMachine for InMemory {
 }
 
 impl MachineFiles for Ledger {
-    fn open(&self, _: ShardId) -> Result<Box<dyn DurableMachine>, MachineError> {
+    fn open(&self, _: ShardId) -> Result<Box<dyn ExtendedMachine>, MachineError> {
         let files = &mut self.ledgers.lock().files;
         let images = files.entry(self.place).or_insert_with(|| vec![Image::default()]);
         Ok(Box::new(Self { image: images[images.len() - 1].clone(), ..self.clone() }))
@@ -176,6 +176,8 @@ impl DurableMachine for Ledger {
         DiskUse::default()
     }
 }
+
+impl ExtendedMachine for Ledger {}
 
 impl StateView for Image {
     fn read(&self, _: &[u8], chunk: &mut ChunkSink<'_>) -> Result<Option<Vec<u8>>, MachineError> {

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use coracle::{CatalogHost, run_catalog, run_couriers};
+use coracle::internals::{CatalogHost, run_catalog, run_couriers};
 use coracle_engine::core::{Core, CoreConfig, CoreView, CreatedShards, Observer};
 use coracle_engine::{CoreId, LogIndex, NodeId, ShardId};
 

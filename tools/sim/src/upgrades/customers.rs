@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use coracle::error::ClientError;
+use coracle::internals::knows_form;
 use coracle::{Consistency, Error, Shard, ShardSpec};
 use coracle_engine::ShardId;
 use coracle_engine::core::UpgradeState;
@@ -293,7 +294,7 @@ impl Branch {
             self.sent.borrow_mut().insert(id, (order.clone(), note.marks()));
             shard.write(&Command { id, order, note, text: String::new() })
         };
-        let (has_new_field, knows_form) = (note.marks()[1..] != [0, 0], shard.knows_form());
+        let (has_new_field, knows_form) = (note.marks()[1..] != [0, 0], knows_form(&shard));
         match self.writes.make(write).await {
             Err(Error::Refused(reason)) if reason == LINK_IS_FULL => {
                 user.world.count("upgrades.link_full");

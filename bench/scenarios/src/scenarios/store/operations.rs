@@ -4,7 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle::store::{KeyRange, Pending, StoreClient, WriteBatch};
+use coracle::Call;
+use coracle::store::{self, KeyRange, StoreClient, WriteBatch};
 use coracle_bench::driver::Kind;
 use coracle_bench::frame::Fallible;
 
@@ -110,7 +111,7 @@ impl Operations {
         check(record, self.store.get(key(record)).await?.as_deref())
     }
 
-    fn put(&self, record: u64) -> Pending<()> {
+    fn put(&self, record: u64) -> Call<(), store::Error> {
         self.with_value(record, |value| self.store.put(key(record), value))
     }
 

@@ -142,10 +142,6 @@ pub enum Entry {
 }
 
 impl Entry {
-    /// The byte that precedes the payload of an [`Entry::Plain`].
-    #[doc(hidden)]
-    pub const PLAIN_PREFIX: u8 = VERSION | kind::PLAIN;
-
     /// Returns `true` if the first byte marks `bytes` as a session entry. The rest is not
     /// validated.
     #[must_use]
@@ -287,34 +283,6 @@ pub enum SessionReply {
 }
 
 impl SessionReply {
-    /// Returns true if an encoded reply says that its request is applied, by this or an earlier entry.
-    #[doc(hidden)]
-    #[inline]
-    #[must_use]
-    pub fn is_applied(reply: &[u8]) -> bool {
-        reply
-            .first()
-            .is_some_and(|byte| (APPLIED_BYTE..=VERSION | status::REPLY_GONE).contains(byte))
-    }
-
-    /// Returns the state machine's part of an encoded [`SessionReply::Applied`].
-    #[doc(hidden)]
-    #[inline]
-    #[must_use]
-    pub fn strip_applied(reply: &[u8]) -> Option<&[u8]> {
-        reply.strip_prefix(&[APPLIED_BYTE])
-    }
-
-    /// Decodes a reply that [is applied](Self::is_applied).
-    #[doc(hidden)]
-    #[inline]
-    #[must_use]
-    pub fn into_answer(mut reply: Bytes) -> Answer {
-        let status = reply.try_get_u8().map_or(status::REPLY_GONE, |byte| byte & !VERSION);
-        let is_duplicate = status != status::APPLIED;
-        Answer { reply: (status != status::REPLY_GONE).then_some(reply), is_duplicate }
-    }
-
     /// Appends the encoded reply to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
         let status = match self {
@@ -366,6 +334,29 @@ impl SessionReply {
         ended(rest)?;
         Ok(reply)
     }
+}
+
+/// Returns true if an encoded reply says that its request is applied, by this or an earlier entry.
+#[inline]
+#[must_use]
+pub fn is_applied(reply: &[u8]) -> bool {
+    reply.first().is_some_and(|byte| (APPLIED_BYTE..=VERSION | status::REPLY_GONE).contains(byte))
+}
+
+/// Returns the state machine's part of an encoded [`SessionReply::Applied`].
+#[inline]
+#[must_use]
+pub fn strip_applied(reply: &[u8]) -> Option<&[u8]> {
+    reply.strip_prefix(&[APPLIED_BYTE])
+}
+
+/// Decodes a reply that [is applied](is_applied).
+#[inline]
+#[must_use]
+pub fn into_answer(mut reply: Bytes) -> Answer {
+    let status = reply.try_get_u8().map_or(status::REPLY_GONE, |byte| byte & !VERSION);
+    let is_duplicate = status != status::APPLIED;
+    Answer { reply: (status != status::REPLY_GONE).then_some(reply), is_duplicate }
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::call::batch::Buffer;
+use crate::collections::payloads::packed_bytes;
 use crate::limits::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, PAYLOAD_BYTES_MAX};
 use crate::machine::layers::fields::{Malformed, positive};
 use crate::machine::layers::session::codec::{
@@ -144,37 +145,31 @@ impl OrderedEntry {
             None => entry.get(Header::decode(entry)?.bytes()..),
         }
     }
+}
 
-    /// Encodes `payloads` as commands of `session`, numbered from `sequence`, in a batch that
-    /// requests only the last reply. Returns `None` if they exceed the batch limits.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn encode_commands(
-        session: SessionId,
-        sequence: u64,
-        payloads: &Payloads,
-    ) -> Option<SealedBatch> {
-        let prefix = prefix(COMMAND_BYTE, session);
-        let commands = with_headers(&prefix, |at| (sequence + at).to_le_bytes(), payloads)?;
-        Some(SealedBatch { commands, replies: Replies::Last })
-    }
+/// Encodes `payloads` as commands of `session`, numbered from `sequence`, in a batch that
+/// requests only the last reply. Returns `None` if they exceed the batch limits.
+#[must_use]
+pub fn encode_commands(
+    session: SessionId,
+    sequence: u64,
+    payloads: &Payloads,
+) -> Option<SealedBatch> {
+    let prefix = prefix(COMMAND_BYTE, session);
+    let commands = with_headers(&prefix, |at| (sequence + at).to_le_bytes(), payloads)?;
+    Some(SealedBatch { commands, replies: Replies::Last })
+}
 
-    /// Encodes `payloads` as calls of `session`, numbered from `request`. They must be within the
-    /// window that starts at `first`. Returns `None` if they exceed the batch limits.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn encode_calls(
-        session: SessionId,
-        request: RequestId,
-        first: RequestId,
-        payloads: &Payloads,
-    ) -> Option<Payloads> {
-        with_headers(
-            &prefix(CALL_BYTE, session),
-            |at| call_numbers(request.0 + at, first),
-            payloads,
-        )
-    }
+/// Encodes `payloads` as calls of `session`, numbered from `request`. They must be within the
+/// window that starts at `first`. Returns `None` if they exceed the batch limits.
+#[must_use]
+pub fn encode_calls(
+    session: SessionId,
+    request: RequestId,
+    first: RequestId,
+    payloads: &Payloads,
+) -> Option<Payloads> {
+    with_headers(&prefix(CALL_BYTE, session), |at| call_numbers(request.0 + at, first), payloads)
 }
 
 fn prefix(kind: u8, session: SessionId) -> Vec<u8> {
@@ -198,7 +193,7 @@ fn with_headers<const N: usize>(
     numbers: impl Fn(u64) -> [u8; N],
     payloads: &Payloads,
 ) -> Option<Payloads> {
-    let bytes = payloads.packed_bytes() + payloads.len() * (prefix.len() + N);
+    let bytes = packed_bytes(payloads) + payloads.len() * (prefix.len() + N);
     if bytes > BATCH_BYTES_MAX || !(1..=BATCH_COMMANDS_MAX).contains(&payloads.len()) {
         return None;
     }

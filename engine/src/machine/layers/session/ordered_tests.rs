@@ -11,6 +11,7 @@ use super::{
     Entry, KnownIndexes, OrderedEntry, Owner, RequestId, RoundHeader, SessionId, SessionLimits,
     SessionReply, separate,
 };
+use crate::layers::session::{encode_calls, encode_commands};
 use crate::limits::{
     SESSION_CALLS_MAX, SESSION_INDEXES_MAX, SESSION_REPLY_COST_BYTES, SESSION_WINDOW_MAX,
     SESSIONS_SWEPT_MAX,
@@ -144,7 +145,7 @@ fn the_format_is_stable() {
     for entry in [command(session, 0, ""), command(session, u64::MAX, "")] {
         assert_eq!(Shard::with_session().apply(entry), Malformed);
     }
-    let batch = OrderedEntry::encode_commands(session, 7, &["a", ""].into_iter().collect());
+    let batch = encode_commands(session, 7, &["a", ""].into_iter().collect());
     let expected = [command(session, 7, "a"), command(session, 8, "")];
     assert!(batch.unwrap().commands().iter_shared().eq(expected));
 }
@@ -206,7 +207,7 @@ fn a_session_knows_where_its_latest_commands_were_applied() {
 #[test]
 fn consecutive_commands_reach_the_machine_as_one_run() {
     let mut shard = Shard::with_session();
-    let batch = OrderedEntry::encode_commands(SESSION, 1, &["x"; 100].into_iter().collect());
+    let batch = encode_commands(SESSION, 1, &["x"; 100].into_iter().collect());
     shard.apply_run(batch.as_ref().unwrap().commands());
     shard.apply_run(batch.as_ref().unwrap().commands());
     let journal = shard.machine.machine();
@@ -254,7 +255,7 @@ fn the_large_window_takes_no_memory_beyond_the_limit_of_the_shard() {
 
 fn calls(session: SessionId, request: u64, first: u64, count: usize) -> Payloads {
     let payloads = std::iter::repeat_n("x", count).collect();
-    OrderedEntry::encode_calls(session, RequestId(request), RequestId(first), &payloads).unwrap()
+    encode_calls(session, RequestId(request), RequestId(first), &payloads).unwrap()
 }
 
 #[test]
@@ -293,7 +294,7 @@ fn fill_windows(reply_bytes: usize) -> (Vec<u64>, u64) {
     for count in [SESSION_CALLS_MAX, 2000, 3000, 1500] {
         shard.apply(Entry::Open.encode());
         let payloads = std::iter::repeat_n(payload.clone(), count as usize).collect();
-        let calls = OrderedEntry::encode_calls(SessionId(shard.index), first, first, &payloads);
+        let calls = encode_calls(SessionId(shard.index), first, first, &payloads);
         shard.apply_run(&calls.unwrap());
     }
     for request in (1..=limits.window).map(RequestId) {

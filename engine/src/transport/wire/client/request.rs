@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{InvalidMessage, Probe, ids, kind, micros, put_message, put_start, take_message};
 use crate::call::gate::{Gate, Pass};
-use crate::collections::payloads::LENGTH_BYTES;
+use crate::collections::payloads::{LENGTH_BYTES, from_packed};
 use crate::limits::{BATCH_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use crate::transport::wire::body::{finish, get_u16, get_u32, get_u64};
 use crate::{CoreId, Payloads, Replies, SealedBatch, ShardId};
@@ -357,5 +357,5 @@ fn take_members(mut body: Bytes) -> Result<Payloads, InvalidMessage> {
     if !(1..=crate::call::round::CALLS_MAX).contains(&(count as usize)) {
         return Err(MALFORMED_ROUND);
     }
-    Payloads::from_packed(count, body, PAYLOAD_BYTES_MAX).ok_or(MALFORMED_ROUND)
+    from_packed(count, body, PAYLOAD_BYTES_MAX).ok_or(MALFORMED_ROUND)
 }

@@ -3,6 +3,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{Cause, Description, InvalidMessage, ids, kind, put_message, put_start, take_message};
+use crate::collections::payloads::{from_packed, put_packed};
 use crate::limits::{
     BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX,
 };
@@ -208,7 +209,7 @@ impl Response {
 
 fn put_payloads(payloads: &Payloads, out: &mut BytesMut) {
     out.put_u32_le(payloads.len() as u32);
-    payloads.put_packed(out);
+    put_packed(payloads, out);
 }
 
 fn put_applied(applied: &CommittedBatch, out: &mut BytesMut) {
@@ -225,7 +226,7 @@ fn take_applied(mut body: Bytes) -> Result<CommittedBatch, InvalidMessage> {
         return Err(InvalidMessage("too many commands or replies"));
     }
     let bytes = body.remaining();
-    let replies = Payloads::from_packed(replies, body, bytes);
+    let replies = from_packed(replies, body, bytes);
     let replies = replies.ok_or(InvalidMessage("malformed replies"))?;
     Ok(CommittedBatch::new(term, first_index, count as usize, replies))
 }

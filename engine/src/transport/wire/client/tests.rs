@@ -4,6 +4,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::call::batch::seal;
 use crate::call::gate::{Gate, Pass};
 use crate::limits::PAYLOAD_BYTES_MAX;
 use crate::machine::digests::Verification;
@@ -20,7 +21,7 @@ fn encoded(encode: impl FnOnce(&mut BytesMut)) -> BytesMut {
 }
 
 fn batch(batch: Batch) -> Request {
-    Request::Batch(SHARD, batch.with_replies(Replies::All).seal().unwrap())
+    Request::Batch(SHARD, seal(batch.with_replies(Replies::All)).unwrap())
 }
 
 /// The messages of a golden file that have not been compared yet.

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use coracle::fuzzing::has_roles_and_layers;
+use coracle::internals::fuzzing::has_roles_and_layers;
 use coracle::stored_node::StoredNode;
 use coracle_engine::directory::FIRST_CREATED;
 use serde_json::json;

@@ -1,9 +1,9 @@
 //! The replies that clients decode, and the positions that they save.
 
 use bytes::Bytes;
+use coracle::internals::store::{is_change, is_page};
 use coracle::store::WatchPosition;
-use coracle::store::fuzzing::{is_change, is_page};
-use coracle_engine::durable::history::{Info, Located, Question, Read, Reply};
+use coracle_engine::durable::history::{Located, Question, Read, Reply, decode_info};
 use coracle_engine::layers::{Layer, LayerMap};
 
 use super::{Format, numbers};
@@ -11,7 +11,7 @@ use crate::targets::store_shard::{Shard, field, watched_writes};
 
 pub(super) const FEED: Format = Format {
     name: "feed-reply",
-    parse: |data| Info::decode(data).is_some() | Located::with_lineage(data).is_some() | read(data),
+    parse: |data| decode_info(data).is_some() | Located::with_lineage(data).is_some() | read(data),
     examples: || {
         let info = Shard::after(&watched_writes()).applier.query(&Question::Info.encode());
         vec![

@@ -127,7 +127,7 @@ pub(super) const TREE: Format = Format {
     parse: |data| {
         let file = tempfile::NamedTempFile::new().expect("a temporary file");
         std::fs::write(&file, data).expect("it is writable");
-        coracle::store::fuzzing::is_part_of_tree(file.path()).expect("damage is no I/O error")
+        coracle::internals::store::is_part_of_tree(file.path()).expect("damage is no I/O error")
     },
     examples: || vec![[&[1, 1, 1][..], &[0; 36]].concat(), [&b"TOC!"[..], &[0; 42]].concat()],
 };

@@ -4,7 +4,7 @@ use std::fmt::{Debug, Display};
 use std::str::FromStr;
 
 use coracle::error::ClientError;
-use coracle::fuzzing::http_response;
+use coracle::internals::fuzzing::http_response;
 use coracle::status::ClusterUuid;
 use coracle::{FeedPosition, Member};
 use coracle_ctl::recover::describe_plan;
@@ -16,7 +16,9 @@ use super::Format;
 pub(super) const ACL: Format = Format {
     name: "acl",
     parse: |data| {
-        let file = coracle::fuzzing::decode_text(data).ok().and_then(|text| encode_acl_file(&text));
+        let file = coracle::internals::fuzzing::decode_text(data)
+            .ok()
+            .and_then(|text| encode_acl_file(&text));
         let Some(stored) = file.or_else(|| reencode_users(data)) else { return false };
         assert_eq!(reencode_users(stored.as_bytes()), Some(stored));
         true

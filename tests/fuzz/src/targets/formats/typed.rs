@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BytesMut;
-use coracle::fuzzing::{decode_leniently, in_memory, reencode};
+use coracle::internals::fuzzing::{decode_leniently, in_memory, reencode};
 use coracle::{Context, Machine, StateMachine, Table, TableList, Tables, tables};
 use coracle_engine::{restore_chunks, snapshot_chunks};
 use serde::{Deserialize, Serialize};
