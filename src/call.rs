@@ -4,14 +4,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use coracle_engine::layers::session::strip_applied;
-use coracle_engine::pending::{peek_index, peek_reply};
+use coracle_base::LogIndex;
+use coracle_engine::call::pending::{peek_index, peek_reply};
+use coracle_engine::core::Pending;
+use coracle_shard::machine::layers::session::{Answer, strip_applied};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use crate::error::ClientError;
-use crate::sessions::Answer;
-use crate::{LogIndex, Pending};
+use crate::client::ClientError;
 
 /// The result of a call. Await it on any runtime, or call [`wait`](Self::wait).
 ///
@@ -122,4 +122,4 @@ impl<T, E> Future for Call<T, E> {
     }
 }
 
-coracle_engine::opaque_debug!(Call<T, E>);
+coracle_base::opaque_debug!(Call<T, E>);

@@ -4,11 +4,12 @@
 //! `docs/feed-format.md` specifies them.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle_engine::durable::history::Inspection;
-use coracle_engine::limits::INSPECTED_BYTES_MAX;
+use coracle_base::ShardId;
+use coracle_engine::core::Consistency;
+use coracle_shard::apply::inspection::Inspection;
+use coracle_shard::limits::INSPECTED_BYTES_MAX;
 
 use crate::client::{Client, ClientError, LogRequest};
-use crate::{Consistency, ShardId};
 
 const TABLES: u8 = 0;
 const ROWS: u8 = 1;

@@ -1,5 +1,7 @@
 //! The items that the tools and tests of this workspace need. They may change in any release.
 
+pub use coracle_codec::key::Decode;
+
 pub use crate::app::internals::make_simulated;
 pub use crate::app::reports::describe_in;
 pub use crate::catalog::machine as catalog_machine;
@@ -7,8 +9,9 @@ pub use crate::client::{ClientEnv, LocalClient, layers_of};
 pub use crate::durable::stand_in::{SimulatedFiles, StandIn};
 pub use crate::handle::producer::checked_producer;
 pub use crate::handle::{knows_form, unchecked_shard};
-pub use crate::node::{CatalogHost, Switchboard, layers_on, run_catalog, run_couriers};
-pub use crate::typed::key::Decode;
+pub use crate::node::{
+    CatalogHost, Switchboard, data_dir, layers_on, run_catalog, run_couriers, stored_node,
+};
 
 /// The parts of backups, for `coraclectl`.
 pub mod backup {
@@ -24,7 +27,8 @@ pub mod backup {
 
 /// The private parsers, for the fuzz targets.
 pub mod fuzzing {
-    pub use crate::io::credentials::decode_text;
+    pub use coracle_io::credentials::decode_text;
+
     pub use crate::node::fuzzing::*;
     pub use crate::typed::fuzzing::*;
 }

@@ -2,6 +2,13 @@
 
 use std::time::Duration;
 
+pub use coracle_health::limits::{DISK_WARNING_PERCENT, MEMORY_WARNING_PERCENT};
+pub use coracle_io::limits::{
+    CREDENTIALS_FILE_BYTES_MAX, CREDENTIALS_RELOAD_INTERVAL, SECRET_BYTES_MAX, TLS_BATCH_BYTES,
+    TLS_HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_TIMEOUT_CROWDED, TLS_HANDSHAKES_MAX,
+    TLS_RECEIVE_BYTES_MIN, TLS_REPORT_INTERVAL,
+};
+
 /// Maximum number of cores per node, bounded by available ports and realistic machine sizes.
 pub const CORES_MAX: u16 = 256;
 
@@ -13,9 +20,9 @@ pub(crate) const CORE_COPY_SPACE_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of shards in a cluster. Each needs its own range of Redis Cluster slots.
 pub const SHARDS_MAX: u32 = 16_384;
 
-pub use coracle_engine::limits::{
-    BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, MEMBERS_MAX, PAYLOAD_BYTES_MAX,
-};
+pub use coracle_base::limits::{BATCH_BYTES_MAX, PAYLOAD_BYTES_MAX};
+pub use coracle_engine::limits::{BATCH_REPLY_BYTES_MAX, MEMBERS_MAX};
+pub use coracle_shard::limits::{BATCH_COMMANDS_MAX, LONG_ENTRY_BYTES_MAX};
 
 /// Interval at which member host names are resolved again, since their addresses may change.
 pub const MEMBERS_RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -243,10 +250,6 @@ pub(crate) const LOG_WRITEBACK_BYTES: u64 = 512 << 10;
 /// the older ones. Writes reuse their pages, which costs far less than getting fresh ones.
 pub(crate) const LOG_CACHED_BYTES: u64 = 32 << 20;
 
-/// Maximum unread bytes in one direction of a [`MemoryCluster`](crate::testing::MemoryCluster)'s
-/// connection before the sender waits.
-pub(crate) const MEMORY_STREAM_BYTES_MAX: usize = 1 << 20;
-
 /// Real time after which a call fails if its [`MemoryCluster`](crate::testing::MemoryCluster) stands
 /// still. Only a state machine that blocks should take this long.
 pub(crate) const MEMORY_CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -280,15 +283,8 @@ pub(crate) const REMOVAL_SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of health reports that a core prepares at once for other nodes: one for each.
 pub const HEALTH_REQUESTS_MAX: usize = MEMBERS_MAX;
 
-/// Maximum length of each list about state machines in a health report, and of the list of diverged
-/// shards in the metrics. Neither may grow with the number of shards.
-pub(crate) const HEALTH_MACHINE_ITEMS_MAX: usize = 64;
-
 /// Maximum length of a state machine's error in a health report. The error may quote its input.
 pub(crate) const HEALTH_REASON_BYTES_MAX: usize = 600;
-
-/// Disk usage of a core, as a percentage of its limit, at which a warning is raised.
-pub const DISK_WARNING_PERCENT: u8 = 85;
 
 /// Default memory of a node's log on a large host, in MiB.
 pub(crate) const LOG_MEMORY_MIB: u64 = 256;
@@ -298,9 +294,6 @@ pub(crate) const STORE_MIB: u64 = 128;
 
 /// The same for each core of a larger node. Less would make its tables small.
 pub(crate) const STORE_CORE_MIB: u64 = 32;
-
-/// Memory usage of a node's data, as a percentage of its limit, at which a warning is raised.
-pub const MEMORY_WARNING_PERCENT: u8 = 90;
 
 /// Time for which the live page waits for the names of shards, before it shows only their numbers.
 pub(crate) const MONITOR_NAMES_TIMEOUT: Duration = Duration::from_secs(1);
@@ -320,41 +313,6 @@ pub const MONITOR_HEADERS_MAX: usize = 100;
 
 /// Maximum size of a configuration file, far more than the longest list of members needs.
 pub(crate) const CONFIG_FILE_BYTES_MAX: u64 = 1 << 20;
-
-/// Maximum size of a certificate or user file. The bundle of all public CAs is a quarter of this
-/// size.
-pub const CREDENTIALS_FILE_BYTES_MAX: u64 = 1 << 20;
-
-/// Polling interval for credential files. A change takes effect after two polls.
-pub const CREDENTIALS_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Maximum length of a password or token.
-pub const SECRET_BYTES_MAX: usize = 1024;
-
-/// Maximum number of concurrent TLS handshakes per port. Their file descriptors are reserved
-/// separately and do not count toward the limit on clients.
-pub const TLS_HANDSHAKES_MAX: usize = 128;
-
-/// Timeout for a TLS handshake.
-pub const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Timeout for a TLS handshake while other connections are waiting for a slot.
-pub const TLS_HANDSHAKE_TIMEOUT_CROWDED: Duration = Duration::from_secs(2);
-
-/// Minimum interval between warnings about connections that one port refuses for the same reason.
-pub const TLS_REPORT_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Maximum number of reasons for refusals that one port warns about per [`TLS_REPORT_INTERVAL`].
-pub(crate) const TLS_REPORTS_MAX: usize = 8;
-
-/// Time before the expiry of a certificate at which warnings begin. It allows for a manual renewal.
-pub(crate) const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-
-/// Maximum number of bytes that a connection encrypts per send or reads per receive.
-pub const TLS_BATCH_BYTES: usize = 64 << 10;
-
-/// Minimum size of the receive buffer for TLS records.
-pub const TLS_RECEIVE_BYTES_MIN: usize = 4 << 10;
 
 /// Maximum number of threads that run the [durable](crate::durable) state machines of one core. It
 /// is enough to keep a fast disk busy. If more of its shards block at once, the others wait.
@@ -435,9 +393,6 @@ pub(crate) const ADMISSION_QUESTION_TIMEOUTS: u32 = 8;
 pub(crate) const FOUNDING_PAUSES: (Duration, Duration) =
     (Duration::from_micros(200), Duration::from_millis(20));
 
-/// Maximum threads that the clients of a process share, if it has that many CPUs.
-pub(crate) const CLIENT_THREADS_MAX: usize = 16;
-
 /// Time that a client waits for an advertised address before it also searches behind its seeds.
 pub(crate) const CLIENT_SEARCH_DELAY: Duration = Duration::from_millis(50);
 
@@ -489,7 +444,7 @@ pub(crate) const EFFECT_BYTES_MAX: usize = 8 << 20;
 
 // The messages of any command fit into an empty outbox, or its timer would hold up the others for ever.
 const _: () = assert!(
-    (EFFECT_BYTES_MAX / ROW_OVERHEAD_BYTES) as u64 <= coracle_engine::limits::LINK_UNITS_MAX
+    (EFFECT_BYTES_MAX / ROW_OVERHEAD_BYTES) as u64 <= coracle_shard::limits::LINK_UNITS_MAX
 );
 
 /// Most tables that a machine declares. With `TABLE_CHANGES_MAX`, it keeps their layout within a row.

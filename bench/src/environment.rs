@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use coracle::uring::DeviceFacts;
+use coracle_io::uring::DeviceFacts;
 use serde::{Deserialize, Serialize};
 
 /// The replacement for a password.

@@ -5,7 +5,7 @@ use std::time::UNIX_EPOCH;
 
 use coracle::LogIndex;
 use coracle::effects::{self, EffectError, TimerId};
-use coracle_engine::effects::check_size;
+use coracle_shard::services::effects::check_size;
 use pyo3::prelude::*;
 
 use crate::buffer::bytes_of;

@@ -6,7 +6,7 @@ use coracle::bytes::Bytes;
 use coracle::logs::limits::NAME_BYTES_MAX;
 use coracle::logs::{FeedPosition, HistoryId, Info, Retention, Start, WhenFull};
 use coracle::{Error, LogIndex, Shard};
-use coracle_engine::durable::history::implicit_retention;
+use coracle_shard::feed::implicit_retention;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 

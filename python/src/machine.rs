@@ -9,9 +9,11 @@ use coracle::bytes::{Bytes, BytesMut};
 use coracle::digests::{self, Digest};
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::{Apply, Gauges, StateMachine};
-use coracle_engine::effects::{self, Savepoint};
-use coracle_engine::memory;
-use coracle_engine::versions::{self, Schema};
+use coracle_shard::machine::versions;
+use coracle_shard::machine::versions::Schema;
+use coracle_shard::memory;
+use coracle_shard::services::effects;
+use coracle_shard::services::effects::Savepoint;
 use pyo3::exceptions::{PyNotImplementedError, PyValueError};
 use pyo3::prelude::*;
 

@@ -9,15 +9,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
+use coracle_base::ShardId;
 use coracle_engine::core::Blueprint;
-use coracle_engine::directory::{Definition, Directory};
 use coracle_engine::durable::Workers;
+use coracle_shard::StateMachine;
+use coracle_shard::directory::{Definition, Directory};
 
 use super::App;
 use crate::durable::{
     Durable, NodeFacts, OpenFiles, SharedFiles, Site, is_in_store, shards_with_files,
 };
-use crate::{ShardId, StateMachine};
 
 pub(crate) struct AppHost {
     pub(crate) app: App,
@@ -89,7 +90,7 @@ impl AppHost {
         let Some(&first) = shards.first() else { return true };
         let Err(error) = self.site.remove(&shards) else { return true };
         if self.last_unremoved.swap(first.0, Relaxed) != first.0 {
-            crate::log_warn!(shard = %first, "the files of a shard cannot be removed yet: {error}");
+            coracle_wal::log_warn!(shard = %first, "the files of a shard cannot be removed yet: {error}");
         }
         false
     }

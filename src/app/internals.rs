@@ -2,12 +2,12 @@
 
 use std::rc::Rc;
 
+use coracle_base::ShardId;
 use coracle_engine::core::Blueprint;
-use coracle_engine::directory::Definition;
 use coracle_engine::durable::Workers;
+use coracle_shard::directory::Definition;
 
 use super::App;
-use crate::ShardId;
 use crate::durable::stand_in::SimulatedFiles;
 
 /// Makes the state machine of a simulated replica. A fixed shard has no `definition`.

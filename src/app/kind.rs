@@ -8,21 +8,26 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use arc_swap::ArcSwap;
-use coracle_engine::core::{Blueprint, MemoryOptions, SessionPlan, contain_panic};
+use coracle_base::ShardId;
+use coracle_base::panics::contain_panic;
+use coracle_engine::core::{Blueprint, MemoryOptions, SessionPlan};
 use coracle_engine::durable::DurableShards;
+use coracle_shard::StateMachine;
+use coracle_shard::feed::Retention;
+use coracle_shard::machine::durable::{DurableMachine, MachineError};
 
 use super::App;
-use crate::durable::{Durable, DurableMachine, MachineError};
-use crate::logs::{Log, Retention};
+use crate::durable::Durable;
+use crate::logs::Log;
 use crate::shards::{Calls, Signature};
+use crate::typed::machine::Machine;
 use crate::typed::{Descriptions, InMemory, KindId};
-use crate::{Machine, ShardId, StateMachine};
 
 type Made<T> = Result<T, Box<dyn Error + Send + Sync>>;
 type Make = dyn Fn(ShardId, &[u8]) -> Made<Box<dyn StateMachine>> + Send + Sync;
 type Choose = dyn Fn(&[u8]) -> Made<Kind> + Send + Sync;
 
-pub(crate) type FitCommand = fn(&mut Vec<u8>, &crate::typed::format::Shape);
+pub(crate) type FitCommand = fn(&mut Vec<u8>, &coracle_codec::format::Shape);
 
 /// A kind of shard: its state machine, and where that keeps its state.
 ///
@@ -85,7 +90,7 @@ impl Kind {
             descriptions: Some(descriptions.clone()),
             version: Some(M::VERSION.max(1)),
             sends: Arc::new(M::SENDS.into()),
-            fit_command: Some(crate::typed::format::fit_request::<M::Command>),
+            fit_command: Some(coracle_codec::format::fit_request::<M::Command>),
             ..make(descriptions)
         }
     }
@@ -318,4 +323,4 @@ impl From<crate::store::Store> for Kind {
     }
 }
 
-coracle_engine::opaque_debug!(Kind);
+coracle_base::opaque_debug!(Kind);

@@ -9,11 +9,12 @@ pub(crate) mod reports;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use coracle_base::ShardId;
+
 pub(crate) use self::commitments::Commitments;
 pub(crate) use self::host::AppHost;
 pub(crate) use self::kind::FitCommand;
 pub use self::kind::Kind;
-use crate::ShardId;
 use crate::client::slots::{shard_of_slot, slot_of};
 use crate::shards::{GroupName, check_name};
 use crate::typed::Descriptions;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use coracle_engine::core::CreatedShards;
-use coracle_engine::directory::Definition;
+use coracle_shard::directory::Definition;
 
 use super::{App, Commitments, Kind};
 use crate::catalog::messages::{decode, encode};

@@ -150,7 +150,7 @@ pub(super) fn is_intact(
 pub(super) fn unless_damaged<T>(result: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
     match result {
         Err(BackupError::Damaged { path, reason }) => {
-            crate::log_warn!("{}: {reason}; the new backup does not use it", path.display());
+            coracle_wal::log_warn!("{}: {reason}; the new backup does not use it", path.display());
             Ok(None)
         }
         result => result.map(Some),

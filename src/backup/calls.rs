@@ -2,8 +2,10 @@
 
 use std::thread;
 
+use coracle_base::ShardId;
+use coracle_engine::call::pending;
 use coracle_engine::core::Pending;
-use coracle_engine::{ShardId, pending};
+use coracle_io::wait::wait;
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 
@@ -12,7 +14,6 @@ use super::limits::CLIENT_TIMEOUT_MIN;
 use super::progress::Meter;
 use super::{BackupError, BackupInfo, Backups, one_shard, take};
 use crate::client::{Client, Contacts};
-use crate::io::wait::wait;
 
 impl Client {
     /// Adds a [backup](crate::backup) of the cluster to a directory of this machine. Pass its path, or

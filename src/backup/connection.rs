@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use coracle_engine::transport::wire::client::{self, Response};
+use coracle_io::credentials::Secret;
+use coracle_io::tls::{Connector, Stream};
 use serde_json::{Value, json};
 
 use super::BackupError;
 use super::limits::{CONNECT_TIMEOUT, FRAME_BYTES_MAX, HELLO_BYTES_MAX};
 use super::protocol::{Description, HEADER_BYTES, Header, Reply, Request, frame, malformed};
-use crate::io::credentials::Secret;
-use crate::io::tls::{Connector, Stream};
 
 /// The port on which nodes are reached.
 #[derive(Clone, Copy, Debug)]

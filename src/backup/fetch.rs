@@ -286,7 +286,7 @@ impl<'a> Fetcher<'a> {
                 Reply::Unchanged if sink.known(shard).0.is_some() => {
                     return Ok(Some(Event::Unchanged));
                 }
-                Reply::Deleted if shard > coracle_engine::ShardId::CATALOG.0 => {
+                Reply::Deleted if shard > coracle_base::ShardId::CATALOG.0 => {
                     return Ok(Some(Event::Deleted));
                 }
                 Reply::Elsewhere => return Ok(None),

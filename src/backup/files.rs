@@ -6,11 +6,11 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+use coracle_io::directory::sync_parents;
+use coracle_io::fork::LockedFile;
 use tempfile::NamedTempFile;
 
 use super::BackupError;
-use crate::io::directory::sync_parents;
-use crate::io::fork::LockedFile;
 
 /// Returns true for the errors with which file systems refuse an operation that they lack.
 fn is_unsupported(error: &io::Error) -> bool {

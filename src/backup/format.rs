@@ -3,13 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use coracle_engine::directory::FIRST_CREATED;
-use coracle_engine::layers::Layer;
-use coracle_engine::limits::{
-    SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNKS_MAX, SNAPSHOT_INDEX_MAX, TERM_MAX,
-};
+use coracle_base::{LogIndex, ShardId, Term};
+use coracle_engine::limits::{SNAPSHOT_CHUNKS_MAX, TERM_MAX};
 use coracle_engine::snapshot::SnapshotId;
-use coracle_engine::{LogIndex, ShardId, Term};
+use coracle_shard::directory::FIRST_CREATED;
+use coracle_shard::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_INDEX_MAX};
+use coracle_shard::machine::layers::Layer;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

@@ -47,13 +47,14 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_io::credentials::Secret;
+
 pub use self::error::BackupError;
 pub use self::new_cluster::NewCluster;
 pub use self::progress::Progress;
 use self::progress::{Meter, Observer};
 use self::repository::Repository;
 pub(crate) use self::take::unix_ms;
-use crate::io::credentials::Secret;
 
 /// A directory of backups, and the options for working with it.
 ///
@@ -192,7 +193,7 @@ impl From<&Backups> for Backups {
     }
 }
 
-coracle_engine::opaque_debug!(Backups, dir);
+coracle_base::opaque_debug!(Backups, dir);
 
 /// The description of a finished backup.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
@@ -234,7 +235,7 @@ impl fmt::Display for MissingShard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.name {
             Some(name) => write!(f, "shard {name:?}")?,
-            None if self.id == crate::ShardId::CATALOG.0 => write!(f, "the list of shards")?,
+            None if self.id == coracle_base::ShardId::CATALOG.0 => write!(f, "the list of shards")?,
             None => write!(f, "shard {}", self.id)?,
         }
         let copy = if self.copied_unix_ms.is_some() { "is an older copy" } else { "is missing" };

@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
+use coracle_base::limits::VOTERS_MAX;
+use coracle_base::{HistoryId, NodeId, new_history};
 use coracle_engine::identity::ClusterUuid;
-use coracle_engine::limits::{MEMBERS_MAX, VOTERS_MAX};
-use coracle_engine::{HistoryId, NodeId, new_history};
+use coracle_engine::limits::MEMBERS_MAX;
 
 use super::BackupError;
 use super::format::{Manifest, State};

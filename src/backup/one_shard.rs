@@ -9,8 +9,8 @@
 
 use std::time::Instant;
 
-use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
-use coracle_engine::{HistoryId, ShardId, new_history};
+use coracle_base::{HistoryId, ShardId, new_history};
+use coracle_shard::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 
 use super::connection::{Connection, Nodes, Setback};
 use super::fetch::Fetcher;

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::{Buf, BufMut, Bytes};
+use coracle_io::credentials::Secret;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::format::{Chunk, Cluster, Created, Fingerprint, Head};
 use super::limits::{MESSAGE_BYTES_MAX, PIECES_MAX, PREFIX_TRIES_MAX};
 use crate::catalog::messages::{decode, encode};
-use crate::io::credentials::Secret;
 
 pub(crate) const HEADER_BYTES: usize = 16;
 

@@ -17,7 +17,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
+use coracle_io::fork::LockedFile;
+use coracle_shard::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use serde::de::DeserializeOwned;
 use tempfile::NamedTempFile;
 
@@ -26,7 +27,6 @@ use super::format::{self, Chunk, Flaw, Index, Manifest, PackId, Piece, State, TR
 use super::limits::{PART_BYTES_MAX, PART_SHARDS_MAX, UNFINISHED_AGE_MAX};
 use super::progress::Meter;
 use super::{BackupError, BackupInfo, Backups, Pruned};
-use crate::io::fork::LockedFile;
 
 const PACKS: &str = "packs";
 const UNFINISHED: &str = "unfinished-";
@@ -142,7 +142,7 @@ impl Repository {
             && let Err(cause) = File::create_new(&marker).and_then(|it| it.sync_all())
         {
             let advice = "the next backup must be a full one";
-            crate::log_warn!("cannot create {} ({cause}): {advice}", marker.display());
+            coracle_wal::log_warn!("cannot create {} ({cause}): {advice}", marker.display());
         }
         error
     }

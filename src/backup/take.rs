@@ -17,8 +17,8 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use coracle_engine::ShardId;
-use coracle_engine::directory::FIRST_CREATED;
+use coracle_base::ShardId;
+use coracle_shard::directory::FIRST_CREATED;
 
 use super::base::{self, Base, Stored, unless_damaged};
 use super::connection::{Connection, Nodes, Setback};

@@ -4,12 +4,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use coracle_base::NodeId;
+
 use super::format::{Chunk, Cluster, Created, Fingerprint, Head, Manifest, PackId, State};
 use super::pack::{Packer, Part};
 use super::protocol::Known;
 use super::repository::Repository;
 use super::{BackupError, Backups, NewCluster, base, take};
-use crate::NodeId;
 
 const UUID: &str = "01234567-89ab-4def-8123-456789abcdef";
 const FILES: [&str; 2] = ["00000001.backup", "packs/00000001-00000000000000ab.pack"];

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use coracle_engine::NodeId;
-use coracle_engine::directory::Definition;
+use coracle_base::NodeId;
+use coracle_shard::directory::Definition;
 
 use super::messages::NodeReport;
 use crate::limits::DEFAULT_REPLICAS;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use coracle_engine::directory::{Definition, Founder};
-use coracle_engine::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
+use coracle_shard::directory::{Definition, Founder};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -161,7 +161,7 @@ pub(crate) enum Reply {
     Invalid,
 }
 
-/// The stored form of an [`Update`](coracle_engine::directory::Update). See `page.rs`.
+/// The stored form of an [`Update`](coracle_shard::directory::Update). See `page.rs`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Page {
     pub(super) next: u32,
@@ -219,7 +219,7 @@ pub(crate) enum ReplicaReport {
     #[serde(skip)]
     Rejected(String),
     Running {
-        /// An encoded [`LayerMap`](coracle_engine::layers::LayerMap).
+        /// An encoded [`LayerMap`](coracle_shard::machine::layers::LayerMap).
         layers: Vec<u8>,
         is_established: bool,
         /// `None` from a node of Coracle 0.3 or older.

@@ -18,7 +18,7 @@ pub(crate) mod salvage;
 mod snapshot;
 mod state;
 
-use coracle_engine::StateMachine;
+use coracle_shard::StateMachine;
 
 pub(crate) use self::snapshot::Listing;
 

@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use coracle_engine::ShardId;
-use coracle_engine::directory::{Definition, Directory, Update};
+use coracle_base::ShardId;
+use coracle_shard::directory::{Definition, Directory, Update};
 
 use super::messages::{Page, Plan, Reply};
 use crate::limits::CATALOG_DEFINITIONS_SHARED;

@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_engine::directory::SKIPPED_IDS;
-use coracle_engine::directory::{Directory, FIRST_CREATED, Update};
-use coracle_engine::{NodeId, Restore, ShardId, SnapshotError, StateMachine};
+use coracle_base::{NodeId, ShardId};
+use coracle_shard::directory::{Directory, FIRST_CREATED, SKIPPED_IDS, Update};
+use coracle_shard::{Restore, SnapshotError, StateMachine};
 use serde::{Deserialize, Serialize};
 
 use super::messages::{Command, Plan, decode, encode};

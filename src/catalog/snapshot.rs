@@ -5,8 +5,8 @@ use std::num::NonZero;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::snapshot::ChunkSink;
-use coracle_engine::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
+use coracle_shard::machine::sink::ChunkSink;
+use coracle_shard::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
 use serde::{Deserialize, Serialize};
 
 use super::messages::{Command, Plan, Record, Reply, decode, encode};

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 
-use coracle_engine::directory::{FIRST_CREATED, SKIPPED_IDS};
-use coracle_engine::limits::{CREATED_SHARDS_MAX, VOTERS_MAX};
+use coracle_base::limits::VOTERS_MAX;
+use coracle_engine::limits::CREATED_SHARDS_MAX;
+use coracle_shard::directory::{FIRST_CREATED, SKIPPED_IDS};
 
 use super::messages::{Command, Page, Plan, Query, Record, Reply};
 use super::page::{Recent, position_in};

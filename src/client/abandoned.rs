@@ -8,7 +8,7 @@
 //! | a call in a session | [revoking](Session::revoke) its number, once all earlier calls are finished |
 //! | a producer's commands | closing its session, or else revoking all its numbers |
 //! | a write whose session has ended | nothing, because only that session would apply it |
-//! | a proposal without a session | revoking its [pass](coracle_engine::gate) |
+//! | a proposal without a session | revoking its [pass](coracle_engine::call::gate) |
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;

@@ -5,13 +5,13 @@
 
 use std::time::Instant;
 
-use coracle_engine::batch::seal;
+use coracle_base::{LogIndex, Payloads, ShardId, Term};
+use coracle_engine::call::batch::seal;
+use coracle_engine::call::pending;
+use coracle_engine::call::round::Responder;
 use coracle_engine::core::Pending;
-use coracle_engine::round::Responder;
 use coracle_engine::transport::wire::client::{Cause, Response};
-use coracle_engine::{
-    Batch, BatchError, CommittedBatch, LogIndex, Payloads, ShardId, Term, pending,
-};
+use coracle_engine::{Batch, BatchError, CommittedBatch};
 use futures_channel::oneshot;
 
 use super::piece::Piece;

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use coracle_engine::call::pending;
 use coracle_engine::core::Pending;
-use coracle_engine::pending;
+use coracle_io::any::AnyEnv;
+use coracle_io::runtime::{self, host_port, with_tls};
+use coracle_io::tls::Connector;
 
 use super::{Client, ClientError, THREAD_ENDED, run};
-use crate::io::any::AnyEnv;
-use crate::io::runtime::{self, host_port};
-use crate::io::tls::Connector;
 use crate::limits::{CLIENT_TIMEOUT, CLIENT_TIMEOUT_MAX};
 
 /// A builder for a [`Client`], created by [`Client::builder`].
@@ -57,7 +57,7 @@ impl ClientBuilder {
         let seeds = seeds.collect::<Result<_, _>>()?;
         let (answer, pending) = pending::channel(ClientError::Start(THREAD_ENDED.to_owned()));
         let started = runtime::spawn_client(move |env| {
-            run(AnyEnv::Real(env.with_tls(None, tls)), seeds, timeout, answer)
+            run(AnyEnv::Real(with_tls(&env, None, tls)), seeds, timeout, answer)
         });
         started.map(|()| pending).map_err(|error| ClientError::Start(error.to_string()))
     }

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use coracle_base::{Payloads, ShardId};
 use coracle_engine::core::Consistency;
-use coracle_engine::{Payloads, ShardId};
 
 use super::catalog::CatalogClient;
 use super::env::ClientEnv;

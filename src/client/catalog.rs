@@ -14,10 +14,11 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use coracle_base::{NodeId, ShardId, join_all};
 use coracle_engine::core::Consistency;
-use coracle_engine::directory::{Founder, SKIPPED_IDS};
-use coracle_engine::mail::{self, Wire};
-use coracle_engine::{NodeId, ShardId, join_all};
+use coracle_shard::directory::{Founder, SKIPPED_IDS};
+use coracle_shard::services::mail;
+use coracle_shard::services::mail::Wire;
 use futures_util::StreamExt;
 use futures_util::future::join;
 use futures_util::lock::Mutex;

@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::BytesMut;
-use coracle_engine::CoreId;
-use coracle_engine::env::{StreamReader, StreamWriter};
+use coracle_base::CoreId;
+use coracle_base::env::{StreamReader, StreamWriter};
 use coracle_engine::limits::{CONNECT_TIMEOUT, SILENCE_TIMEOUTS};
 use coracle_engine::transport::wire::client::{Description, Request, Response, reserve_for_read};
 use coracle_engine::transport::wire::is_tls;
@@ -37,7 +37,7 @@ pub(super) struct Connection<E: ClientEnv> {
     unanswered: Cell<u32>,
     /// A question about a created shard holds one of these. Only tasks of one thread wait here.
     pub(super) inspections: Vec<Mutex<()>>,
-    /// Whether all nodes are known to have [gates](coracle_engine::gate).
+    /// Whether all nodes are known to have [gates](coracle_engine::call::gate).
     pub(super) has_gates: Cell<bool>,
 }
 
@@ -253,14 +253,14 @@ async fn next_response(
 #[allow(clippy::unwrap_used)]
 mod tests {
     use bytes::Bytes;
-    use coracle_engine::NodeId;
+    use coracle_base::NodeId;
     use coracle_engine::transport::wire::MemberList;
+    use coracle_io::any::AnyEnv;
+    use coracle_io::runtime::{CoreSpec, GlommioEnv, spawn_core};
     use futures_util::FutureExt;
 
     use super::*;
     use crate::client::Scoped;
-    use crate::io::any::AnyEnv;
-    use crate::io::runtime::{CoreSpec, GlommioEnv, spawn_core};
 
     /// A socket in which all bytes have arrived.
     struct Arrived(BytesMut);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 use coracle_engine::limits::CREATED_SHARDS_MAX;
 
 use super::ClientError;

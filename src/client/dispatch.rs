@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Instant;
 
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 

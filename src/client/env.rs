@@ -6,13 +6,13 @@ use std::pin::pin;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use coracle_engine::env::Env;
-use coracle_engine::unless;
+use coracle_base::env::Env;
+use coracle_base::unless;
+use coracle_io::any::AnyEnv;
+use coracle_io::runtime;
+use coracle_io::runtime::GlommioEnv;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
-
-use crate::io::any::AnyEnv;
-use crate::io::runtime::{self, GlommioEnv};
 
 /// An [`Env`] that also has a clock for deadlines and resolves names.
 #[allow(async_fn_in_trait)] // the futures stay on the thread of the client
@@ -59,7 +59,7 @@ impl ClientEnv for AnyEnv {
         }
         let addresses = match name.parse::<SocketAddr>() {
             Ok(address) => Ok(vec![address]),
-            Err(_) => crate::io::executor::unblock(move || runtime::resolve(&name)).await,
+            Err(_) => coracle_io::executor::unblock(move || runtime::resolve(&name)).await,
         };
         let addresses = addresses.map_err(io::Error::other)?;
         Ok(addresses.iter().map(|address| format!("{host}/{address}")).collect())

@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
+use coracle_codec::format;
 use coracle_engine::limits::{CREATED_SHARDS_MAX, REMOTE_REPLY_BYTES_MAX};
 use coracle_engine::transport::wire::client::decode_refusal;
-use coracle_engine::versions::Refusal;
+use coracle_shard::machine::versions::Refusal;
 use thiserror::Error;
 
 use crate::shards::ShardSpec;
@@ -77,13 +78,6 @@ pub enum ClientError {
     /// It is also the error once another cluster has replaced the client's, as after a restore.
     #[error("{0}")]
     Rejected(String),
-    /// Batches and producers are unavailable until an upgrade of the cluster has finished. Nothing was
-    /// proposed.
-    #[error(
-        "batches and producers need all nodes to run this release: finish the upgrade of the cluster, or use \
-         `Shard::write` or `propose` until then"
-    )]
-    UpgradeUnfinished,
     /// The shard's feed has reached the size at which its [retention](crate::logs::Retention) refuses
     /// proposals, or a stored position holds too many events.
     #[error(
@@ -242,5 +236,20 @@ impl ClientError {
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
         matches!(self, Self::OutcomeUnknown(_))
+    }
+}
+
+impl From<format::Unencodable> for ClientError {
+    fn from(format::Unencodable(reason): format::Unencodable) -> Self {
+        Self::Unencodable(reason)
+    }
+}
+
+impl From<format::NoResult> for ClientError {
+    fn from(error: format::NoResult) -> Self {
+        match error {
+            format::NoResult::Undecodable(reason) => Self::Undecodable(reason),
+            format::NoResult::UnreadableReply(reason) => Self::UnreadableReply(reason),
+        }
     }
 }

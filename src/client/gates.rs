@@ -1,12 +1,12 @@
-//! Sends proposals without a session through the leader's [gate](coracle_engine::gate).
+//! Sends proposals without a session through the leader's [gate](coracle_engine::call::gate).
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use coracle_engine::gate::{Gate, Pass};
+use coracle_base::{NodeId, ShardId};
+use coracle_engine::call::gate::{Gate, Pass};
 use coracle_engine::transport::wire::client::{Cause, Request, Response};
-use coracle_engine::{NodeId, ShardId};
 
 use super::ClientError;
 use super::connection::Connection;

@@ -7,12 +7,14 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
+use coracle_base::ShardId;
+use coracle_base::limits::PAYLOAD_BYTES_MAX;
+use coracle_engine::Batch;
+use coracle_engine::call::pending;
+use coracle_engine::call::round::{CALLS_MAX, Completion};
 use coracle_engine::core::{Committed, Consistency, Pending};
-use coracle_engine::identified::Identified;
-use coracle_engine::layers::session::{Answer, RoundHeader, into_answer};
-use coracle_engine::limits::PAYLOAD_BYTES_MAX;
-use coracle_engine::round::{CALLS_MAX, Completion};
-use coracle_engine::{Batch, ShardId, pending};
+use coracle_shard::machine::identified::Identified;
+use coracle_shard::machine::layers::session::{Answer, RoundHeader, into_answer};
 
 use super::room::{Permit, Room};
 use super::round::{self, Buffer, Capacity, Grouping, Method, Round, Times};
@@ -88,7 +90,7 @@ impl Call<'_> {
     }
 }
 
-coracle_engine::opaque_debug!(Shards, used_bytes);
+coracle_base::opaque_debug!(Shards, used_bytes);
 
 impl Shards {
     /// Returns false if there are too few rounds to make a connection [busy](CLIENT_BUSY_ROUNDS).

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 use coracle_engine::transport::wire::client::{Request, Response};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

@@ -5,14 +5,14 @@ use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_engine::identified::Identified;
-use coracle_engine::layers::session::{
-    Cancellation, RequestId, RoundHeader, encode_calls, encode_commands,
-};
-use coracle_engine::layers::timers;
-use coracle_engine::limits::{SESSION_CALLS_MAX, SESSION_WINDOW_MAX};
 use coracle_engine::transport::wire::client::{Operation, Request};
 use coracle_engine::{Replies, SealedBatch};
+use coracle_shard::limits::{SESSION_CALLS_MAX, SESSION_WINDOW_MAX};
+use coracle_shard::machine::identified::Identified;
+use coracle_shard::machine::layers::session::{
+    Cancellation, RequestId, RoundHeader, encode_calls, encode_commands,
+};
+use coracle_shard::machine::layers::timers;
 
 use super::ClientError;
 use super::connection::Connection;
@@ -148,7 +148,8 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         };
         if self.is_producer {
             let commands = encode_commands(session, *number, payloads).expect(FITS);
-            return requests.start(&Request::Batch(shard, commands));
+            let batch = SealedBatch::from_sealed(commands, Replies::Last);
+            return requests.start(&Request::Batch(shard, batch));
         }
         let entries = encode_calls(session, RequestId(*number), first, payloads).expect(FITS);
         requests.start_round(None, shard, Operation::Propose, &entries)

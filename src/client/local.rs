@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use coracle_base::ShardId;
+use coracle_engine::call::pending;
 use coracle_engine::core::Pending;
-use coracle_engine::layers::session::Answer;
-use coracle_engine::{ShardId, pending};
+use coracle_shard::machine::layers::session::Answer;
 
 use super::env::ClientEnv;
 use super::{Client, ClientError, THREAD_ENDED, run};

@@ -17,15 +17,15 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_engine::LogIndex;
-use coracle_engine::core::Consistency;
-use coracle_engine::durable::history::{Change, Located, Question, Read, Stamp, Start};
-use coracle_engine::layers::Layer;
+use coracle_base::LogIndex;
+use coracle_engine::core::{Consistency, Pending};
+use coracle_shard::feed::{Change, Located, Question, Read, Stamp, Start};
+use coracle_shard::machine::layers::Layer;
 use futures_util::future::{Either, select};
 
 use super::env::ClientEnv;
 use super::route::{Backoff, MISMATCH, Route};
-use super::{Call, Client, ClientError, Pending, Reply};
+use super::{Call, Client, ClientError, Reply};
 
 /// A request to a shard's log.
 #[derive(Clone, Debug)]

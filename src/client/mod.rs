@@ -52,11 +52,13 @@ use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_base::ShardId;
+use coracle_base::task::origin::Origin;
+use coracle_engine::call::pending;
 use coracle_engine::core::{Committed, Consistency, Pending};
-use coracle_engine::digests::Verification;
-use coracle_engine::layers::Layer;
-use coracle_engine::origin::Origin;
-use coracle_engine::{Batch, BatchError, CommittedBatch, ShardId, pending};
+use coracle_engine::{Batch, BatchError, CommittedBatch};
+use coracle_shard::machine::digests::Verification;
+use coracle_shard::machine::layers::Layer;
 use futures_channel::{mpsc, oneshot};
 
 pub use self::builder::ClientBuilder;
@@ -366,7 +368,7 @@ enum Job {
 struct Rest(futures_util::future::BoxFuture<'static, ()>);
 
 #[cfg(feature = "store")]
-coracle_engine::opaque_debug!(Rest);
+coracle_base::opaque_debug!(Rest);
 
 #[derive(Debug)]
 enum RequestKind {

@@ -5,10 +5,11 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use coracle_engine::payloads::{from_packed, packed_bytes};
-use coracle_engine::round::Responder;
+use coracle_base::collections::payloads::{from_packed, packed_bytes};
+use coracle_base::{LogIndex, Payloads, Term};
+use coracle_engine::CommittedBatch;
+use coracle_engine::call::round::Responder;
 use coracle_engine::transport::wire::client::Response;
-use coracle_engine::{CommittedBatch, LogIndex, Payloads, Term};
 
 use super::ClientError;
 use super::room::Permit;
@@ -38,7 +39,7 @@ pub(super) struct Piece {
     round: Rc<(Option<Permit>, RefCell<Responder<ClientError>>)>,
 }
 
-/// The state of calls that are being [cancelled](coracle_engine::layers::session::Cancellation).
+/// The state of calls that are being [cancelled](coracle_shard::machine::layers::session::Cancellation).
 #[derive(Clone)]
 pub(super) struct Cancel {
     pub(super) token: [u8; 8],

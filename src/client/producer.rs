@@ -13,11 +13,12 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use coracle_engine::layers::session::{RoundHeader, SessionId};
-use coracle_engine::mail::Refused;
-use coracle_engine::origin::Origin;
-use coracle_engine::round::{Part, Responder};
-use coracle_engine::{Batch, ShardId};
+use coracle_base::ShardId;
+use coracle_base::task::origin::Origin;
+use coracle_engine::Batch;
+use coracle_engine::call::round::{Part, Responder};
+use coracle_shard::machine::layers::session::{RoundHeader, SessionId};
+use coracle_shard::services::mail::Refused;
 use futures_channel::mpsc;
 use futures_util::task::AtomicWaker;
 use thiserror::Error;
@@ -397,7 +398,8 @@ mod tests {
 
     use std::task::{Wake, Waker};
 
-    use coracle_engine::{CommittedBatch, LogIndex, Payloads, Term};
+    use coracle_base::{LogIndex, Payloads, Term};
+    use coracle_engine::CommittedBatch;
 
     use super::*;
 

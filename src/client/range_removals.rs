@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 
 use super::Client;
 

@@ -5,10 +5,10 @@
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 use coracle_engine::core::{Consistency, Pending};
-use coracle_engine::layers::session::SessionId;
-use coracle_engine::mail::{Question, Refused, Wire};
+use coracle_shard::machine::layers::session::SessionId;
+use coracle_shard::services::mail::{Question, Refused, Wire};
 use futures_util::FutureExt;
 
 use super::route::MISMATCH;
@@ -32,7 +32,7 @@ pub(super) struct RefusalCheck {
     inquiry: Option<Inquiry>,
 }
 
-coracle_engine::opaque_debug!(RefusalCheck, shard);
+coracle_base::opaque_debug!(RefusalCheck, shard);
 
 /// The questions about the sessions that may have new refusals. A producer has a new one after each eviction.
 struct Inquiry {

@@ -8,10 +8,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::gate::Pass;
+use coracle_base::{Payloads, ShardId};
+use coracle_engine::call::gate::Pass;
 use coracle_engine::limits::GATHER_BYTES_MIN;
 use coracle_engine::transport::wire::client::{Cause, Operation, Request, Response};
-use coracle_engine::{Payloads, ShardId};
 
 use crate::limits::{CLIENT_BUSY_ROUNDS, CLIENT_SLOW_LINK, CLIENT_UNSENT_BYTES_MAX};
 

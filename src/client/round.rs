@@ -9,9 +9,11 @@ use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_base::Payloads;
+use coracle_engine::call::batch;
+use coracle_engine::call::round::Responder;
 use coracle_engine::core::Consistency;
-use coracle_engine::round::Responder;
-use coracle_engine::{Batch, Payloads, Replies, batch};
+use coracle_engine::{Batch, Replies};
 
 use super::ClientError;
 use super::room::Permit;

@@ -16,15 +16,15 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_base::{NodeId, Payloads, ShardId};
+use coracle_engine::call::gate::Pass;
 use coracle_engine::core::{Committed, Consistency};
-use coracle_engine::digests::Verification;
-use coracle_engine::durable::history::Read;
-use coracle_engine::gate::Pass;
 use coracle_engine::identity::ClusterUuid;
-use coracle_engine::layers::Layer;
-use coracle_engine::layers::LayerMap;
 use coracle_engine::transport::wire::client::{Cause, Detail, Operation, Request, Response};
-use coracle_engine::{NodeId, Payloads, Replies, SealedBatch, ShardId};
+use coracle_engine::{Replies, SealedBatch};
+use coracle_shard::feed::Read;
+use coracle_shard::machine::digests::Verification;
+use coracle_shard::machine::layers::{Layer, LayerMap};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use futures_util::lock::Mutex;
@@ -576,10 +576,11 @@ impl Backoff {
 
 #[cfg(test)]
 mod tests {
+    use coracle_io::any::AnyEnv;
+    use coracle_io::runtime::{CoreSpec, GlommioEnv, spawn_core};
+
     use super::*;
     use crate::client::Scoped;
-    use crate::io::any::AnyEnv;
-    use crate::io::runtime::{CoreSpec, GlommioEnv, spawn_core};
 
     #[test]
     fn calls_with_short_timeouts_get_past_a_long_pause() {

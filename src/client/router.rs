@@ -22,10 +22,12 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_base::{CoreId, NodeId, ShardId};
 use coracle_engine::identity::{self, ClusterIdentity, ClusterUuid, Comparison};
 use coracle_engine::transport::members::MemberTable;
 use coracle_engine::transport::wire::client::{Description, Request, Response};
-use coracle_engine::{CoreId, NodeId, ShardId};
+use coracle_io::runtime::connector_of;
+use coracle_io::tls::Connector;
 use futures_channel::oneshot;
 use futures_util::FutureExt;
 use futures_util::future::{Either, LocalBoxFuture, Shared, select, select_ok};
@@ -36,7 +38,6 @@ use super::env::{ClientEnv, before};
 use super::route::Backoff;
 use super::strangers::Strangers;
 use crate::catalog::messages::{Question, ReplicaReport, decode, encode};
-use crate::io::tls::Connector;
 use crate::limits::{
     CLIENT_PAUSE_MAX, CLIENT_RELAY_DELAY, CLIENT_SEARCH_DELAY, CLIENT_SEARCH_DIALS_MAX,
     CLIENT_SEARCH_DIALS_MIN, CLIENT_SEARCH_DIALS_PER_MEMBER, CLIENT_SEARCH_PAUSE_MAX, SHARDS_MAX,
@@ -137,7 +138,7 @@ impl<E: ClientEnv> Router<E> {
         Some(Contacts {
             addresses: addresses.collect(),
             cluster,
-            tls: self.env.real()?.connector(),
+            tls: connector_of(self.env.real()?),
         })
     }
 

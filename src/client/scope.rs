@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use coracle_engine::env::Env;
+use coracle_base::env::Env;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 
@@ -122,7 +122,7 @@ impl<E: Env> Env for Scoped<E> {
         self.env.listen(address).await
     }
 
-    coracle_engine::delegate! {
+    coracle_base::delegate! {
         to self.env;
         fn now(&self) -> Duration;
         fn unix_ms(&self) -> u64;
@@ -131,7 +131,7 @@ impl<E: Env> Env for Scoped<E> {
 }
 
 impl<E: ClientEnv> ClientEnv for Scoped<E> {
-    fn real(&self) -> Option<&crate::io::runtime::GlommioEnv> {
+    fn real(&self) -> Option<&coracle_io::runtime::GlommioEnv> {
         self.env.real()
     }
 

@@ -2,14 +2,14 @@
 
 use std::time::Instant;
 
-use coracle_engine::identified::Identified;
+use coracle_base::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::identity::ClusterUuid;
-use coracle_engine::layers::Layer;
-use coracle_engine::layers::session::{
+use coracle_shard::machine::identified::Identified;
+use coracle_shard::machine::layers::Layer;
+use coracle_shard::machine::layers::session::{
     Cancellation, Entry, KnownIndexes, RequestId, SessionId, SessionLimits, SessionReply,
     strip_applied,
 };
-use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 
 use super::ClientError;
 use super::env::ClientEnv;

@@ -1,6 +1,6 @@
 //! The methods of [`Client`] for the shards that are [created at run time](crate::shards).
 
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 use coracle_engine::core::Pending;
 
 use super::{CatalogCall, Client, ClientError, FoundApp, HasName, NewShards, Reply, RequestKind};

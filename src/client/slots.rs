@@ -1,7 +1,7 @@
 //! Hash slots. A key's slot is the CRC16 of the key (or of its hash tag) modulo 16,384, and each
 //! shard owns a range of slots.
 
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 
 /// Number of hash slots in Redis Cluster.
 pub const SLOTS: u16 = 16_384;

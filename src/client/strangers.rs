@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_engine::NodeId;
+use coracle_base::NodeId;
 use coracle_engine::identity::ClusterUuid;
 
 use crate::limits::CLIENT_REPLACED_AFTER;

@@ -5,10 +5,10 @@ use std::future::poll_fn;
 use std::task::Poll;
 
 use coracle_engine::SealedBatch;
+use coracle_engine::call::gate::Gate;
 use coracle_engine::core::Consistency;
-use coracle_engine::gate::Gate;
-use coracle_engine::limits::SESSION_CALLS_MAX;
 use coracle_engine::transport::wire::client::{Operation, Request};
+use coracle_shard::limits::SESSION_CALLS_MAX;
 use futures_channel::{mpsc, oneshot};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

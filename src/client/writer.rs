@@ -27,13 +27,14 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_engine::layers::session::{
+use coracle_base::{LogIndex, NodeId, Payloads, Term};
+use coracle_engine::CommittedBatch;
+use coracle_engine::transport::wire::client::Response;
+use coracle_shard::limits::SESSION_REPLY_COST_BYTES;
+use coracle_shard::machine::layers::session::{
     KnownIndexes, RequestId, SessionReply, into_answer, is_applied, strip_applied,
 };
-use coracle_engine::layers::timers::TimerReply;
-use coracle_engine::limits::SESSION_REPLY_COST_BYTES;
-use coracle_engine::transport::wire::client::Response;
-use coracle_engine::{CommittedBatch, LogIndex, NodeId, Payloads, Term};
+use coracle_shard::machine::layers::timers::TimerReply;
 use futures_channel::mpsc;
 use futures_util::FutureExt;
 use futures_util::future::{Either, LocalBoxFuture, select};

@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use coracle_engine::durable::MachineError;
+use coracle_shard::machine::durable::MachineError;
 
 use super::files::{cannot, create, sync_name, unless_missing};
 
@@ -52,7 +52,7 @@ pub(crate) fn open_shared<T>(
             return Ok(true);
         }
         let keep = |why: &dyn fmt::Display| {
-            crate::log_error!(
+            coracle_wal::log_error!(
                 "the damaged files in {} stay in place, because shards that this node must keep \
                  cannot be moved to new files: {why}",
                 dir.display()
@@ -63,7 +63,10 @@ pub(crate) fn open_shared<T>(
         match fill() {
             Err(error) if must_stay(error.is_disk_full()) => return keep(&error),
             Err(error) if error.is_damage() || error.is_disk_full() => {
-                crate::log_warn!("none of the shards in {} can be kept: {error}", dir.display());
+                coracle_wal::log_warn!(
+                    "none of the shards in {} can be kept: {error}",
+                    dir.display()
+                );
                 return set_aside(dir, cause).map(|()| true);
             }
             copied => copied?,
@@ -135,7 +138,7 @@ pub(crate) fn mark(dir: &Path) {
 
 /// Like [`mark`], for shared files in which `shard` has found the damage.
 #[cfg(feature = "store")]
-pub(crate) fn mark_shard(dir: &Path, shard: crate::ShardId) {
+pub(crate) fn mark_shard(dir: &Path, shard: coracle_base::ShardId) {
     if !marked(dir).contains(&shard) {
         append_to_marker(dir, &format!("{}\n", shard.0));
     }
@@ -147,9 +150,9 @@ pub(crate) fn is_marked(dir: &Path) -> bool {
 
 /// Returns the shards that were passed to [`mark_shard`].
 #[cfg(feature = "store")]
-pub(crate) fn marked(dir: &Path) -> Vec<crate::ShardId> {
+pub(crate) fn marked(dir: &Path) -> Vec<coracle_base::ShardId> {
     let lines = fs::read_to_string(marker(dir)).unwrap_or_default();
-    lines.lines().filter_map(|line| line.parse().ok().map(crate::ShardId)).collect()
+    lines.lines().filter_map(|line| line.parse().ok().map(coracle_base::ShardId)).collect()
 }
 
 fn append_to_marker(dir: &Path, text: &str) {
@@ -157,7 +160,7 @@ fn append_to_marker(dir: &Path, text: &str) {
     let marked =
         file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
     if let Err(error) = marked.and_then(|()| sync_name(dir)) {
-        crate::log_error!(
+        coracle_wal::log_error!(
             "cannot record that the files in {} are damaged: {error}; to rebuild them from the other \
              replicas, stop the node and move that directory away",
             dir.display()
@@ -179,7 +182,7 @@ pub(crate) fn set_aside(dir: &Path, cause: &dyn fmt::Display) -> Result<(), Mach
 }
 
 fn report(dir: &Path, aside: &Path, cause: &dyn fmt::Display) {
-    crate::log_error!(
+    coracle_wal::log_error!(
         "the files in {} are damaged ({cause}), and were moved to {}; delete that once any shards \
          that have lost their state are rebuilt from the other replicas",
         dir.display(),

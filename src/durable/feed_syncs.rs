@@ -2,7 +2,7 @@
 
 use std::{io, thread};
 
-use coracle_engine::durable::{FeedSync, sync_with};
+use coracle_shard::machine::feed_sync::{FeedSync, sync_with};
 
 use crate::limits::{FEED_SYNCS_MAX, FEEDS_PER_SYNC_THREAD};
 

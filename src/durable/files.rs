@@ -16,8 +16,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use coracle_engine::ShardId;
-use coracle_engine::durable::{ExtendedMachine, MachineError};
+use coracle_base::ShardId;
+use coracle_shard::machine::durable::MachineError;
+use coracle_shard::machine::extended::ExtendedMachine;
 
 use super::damage::{DAMAGED, marker};
 
@@ -111,7 +112,7 @@ pub(super) fn keys_file(root: &Path, shard: ShardId) -> PathBuf {
 }
 
 pub(crate) fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
-    crate::io::directory::if_found(removed).map(drop)
+    coracle_io::directory::if_found(removed).map(drop)
 }
 
 /// Copies the machines' files from the data directory of a stopped node to a new one, durably.
@@ -142,7 +143,7 @@ pub(super) fn copy(from: &Path, to: &Path, wanted: fn(&Path) -> bool) -> io::Res
 
 /// Creates `dir` unless it exists, and makes its name durable.
 pub(super) fn create(dir: &Path) -> io::Result<()> {
-    crate::io::private::create_dir(dir)?;
+    coracle_io::private::create_dir(dir)?;
     sync_name(dir)
 }
 

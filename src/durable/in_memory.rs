@@ -13,22 +13,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf, Bytes, BytesMut};
-use coracle_engine::digests::Digest;
-use coracle_engine::durable::{
-    Commit, Cursor, DiskUse, DurableMachine, ExtendedMachine, MachineError, StateView, StoredFiles,
-    cured_by_flush, version_in,
+use coracle_base::LogIndex;
+use coracle_io::uncached::Uncached;
+use coracle_shard::limits::SNAPSHOT_CHUNK_BYTES_MAX;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::durable::{
+    Commit, DiskUse, DurableMachine, MachineError, StateView, cured_by_flush,
 };
-use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
-use coracle_engine::snapshot::ChunkSink;
-use coracle_engine::versions::upgrade::{Answer, Request};
-use coracle_engine::versions::{Schema, scope, with_version};
-use coracle_engine::{
-    Apply, ApplyRun, Gauges, LogIndex, Restore, SnapshotError, StateMachine, snapshot_chunks,
+use coracle_shard::machine::extended::ExtendedMachine;
+use coracle_shard::machine::sink::ChunkSink;
+use coracle_shard::machine::stored_files::{Cursor, StoredFiles};
+use coracle_shard::machine::versions::upgrade::{Answer, Request};
+use coracle_shard::machine::versions::{Schema, scope, with_version};
+use coracle_shard::on_disk::version_in;
+use coracle_shard::{
+    Apply, ApplyRun, Gauges, Restore, SnapshotError, StateMachine, snapshot_chunks,
 };
 use coracle_wal::AlignedBuf;
 
 use super::files::{cannot, sync_name};
-use crate::io::uncached::Uncached;
 
 pub(super) const CHECKPOINT: &str = "checkpoint";
 /// Starts the header, and is the first chunk of a transfer.

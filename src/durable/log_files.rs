@@ -13,14 +13,14 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use coracle_engine::durable::history::{CoreFiles, HistoryFiles};
+use coracle_io::executor::is_core;
+use coracle_io::uncached::Uncached;
+use coracle_shard::feed::{CoreFiles, HistoryFiles};
 use rustix::fs::Advice;
 use rustix::process::{Resource, getrlimit};
 
 use super::files::create;
 use super::log_ring;
-use crate::io::executor::is_core;
-use crate::io::uncached::Uncached;
 use crate::limits::{FEED_DESCRIPTORS_ONE_IN, LOG_WRITEBACK_BYTES};
 
 /// The number of digits in a file's name.

@@ -14,15 +14,15 @@ use std::task::{Context, Poll};
 use std::{io, iter};
 
 use bytes::Bytes;
-use coracle_engine::durable::history::{CoreFiles, Started, buffers};
+use coracle_io::executor;
+use coracle_io::uring::{CachedFile, CoreRing, UringDisk};
+use coracle_shard::feed::{CoreFiles, Started, buffers};
 use coracle_wal::limits::BLOCK_BYTES;
 use futures_channel::oneshot;
 use futures_util::FutureExt;
 use futures_util::future::{LocalBoxFuture, join_all};
 
 use super::log_files::{Kept, LogFiles, cannot, completed_part};
-use crate::io::executor;
-use crate::io::uring::{CachedFile, CoreRing, UringDisk};
 use crate::limits::{
     FEED_FILE_IDLE, FEED_JOBS_MAX, FEED_READS_MAX, FEED_SYNCS_MAX, FEED_WRITES_MAX,
     LOG_CACHED_BYTES,

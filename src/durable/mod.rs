@@ -23,13 +23,15 @@ mod wakeup;
 use std::path::Path;
 use std::sync::Arc;
 
-use coracle_engine::durable::Plain;
-use coracle_engine::durable::history::Retention;
-pub use coracle_engine::durable::{
-    Commit, DiskUse, DurableMachine, FeedSync, MachineError, StateView,
+use coracle_base::ShardId;
+use coracle_shard::StateMachine;
+use coracle_shard::feed::Retention;
+pub use coracle_shard::machine::durable::{
+    Commit, DiskUse, DurableMachine, MachineError, StateView,
 };
-use coracle_engine::layers::Layer;
-use coracle_engine::{ShardId, StateMachine};
+use coracle_shard::machine::extended::Plain;
+pub use coracle_shard::machine::feed_sync::FeedSync;
+use coracle_shard::machine::layers::Layer;
 
 #[cfg(feature = "store")]
 pub(crate) use self::feed_syncs::sync_feeds;
@@ -193,4 +195,4 @@ impl Durable {
     }
 }
 
-coracle_engine::opaque_debug!(Durable);
+coracle_base::opaque_debug!(Durable);

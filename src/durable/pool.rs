@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use coracle_engine::durable::Workers;
+use coracle_io::affinity;
 use crossbeam_channel::{Receiver, Sender};
 use crossbeam_queue::SegQueue;
 use rustix::process::{getpriority_process, setpriority_process};
 
 use super::wakeup::Wakeup;
-use crate::io::affinity;
 use crate::limits::{WORKER_NICENESS, WORKERS_MAX};
 
 /// Owns the threads of all cores. Dropping it waits for all queued jobs.

@@ -8,9 +8,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use coracle_engine::ShardId;
-use coracle_engine::durable::history::HistoryFiles;
-use coracle_engine::durable::{MachineError, verify_feed};
+use coracle_base::ShardId;
+use coracle_shard::feed::HistoryFiles;
+use coracle_shard::machine::durable::MachineError;
+use coracle_shard::on_disk::verify_feed;
 
 use super::damage::marker;
 use super::files::{copy, directory, unless_missing};

@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use coracle_engine::ShardId;
-use coracle_engine::durable::history::HistoryFiles;
-use coracle_engine::durable::{DurableShards, KeptLog, MachineError, MachineFiles, Workers};
+use coracle_base::ShardId;
+use coracle_engine::durable::{DurableShards, KeptLog, Workers};
+use coracle_shard::feed::HistoryFiles;
+use coracle_shard::machine::durable::MachineError;
+use coracle_shard::on_disk::MachineFiles;
 
 use super::files::{self, Opened, STATE_DIR, is_in_store, remove_shards};
 use super::log_files::LogFiles;

@@ -4,12 +4,16 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use coracle_engine::durable::history::HistoryFiles;
-use coracle_engine::durable::{DurableShards, ExtendedMachine, MachineFiles, Workers};
+use coracle_base::ShardId;
+use coracle_engine::durable::{DurableShards, Workers};
+use coracle_shard::StateMachine;
+use coracle_shard::feed::HistoryFiles;
+use coracle_shard::machine::durable::MachineError;
+use coracle_shard::machine::extended::ExtendedMachine;
+use coracle_shard::on_disk::MachineFiles;
 
+use super::Durable;
 use super::in_memory::InMemory;
-use super::{Durable, MachineError};
-use crate::{ShardId, StateMachine};
 
 /// Makes an empty machine that has no files. The caller stores its views and records, and must not
 /// call `flush` or `clear`.

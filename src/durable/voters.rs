@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 
 use super::files::{create, sync_name, unless_missing};
 

@@ -7,15 +7,15 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use coracle_base::{HistoryId, LogIndex};
+use coracle_shard::feed::limits::READ_BYTES;
+use coracle_shard::feed::{Entries, Entry, FeedPosition, Info, IntoIter, Retention, Start};
 use futures_util::{Stream, StreamExt, TryFutureExt};
 
 use super::{Error, HasEvents, Protocol, Shard};
-use crate::LogIndex;
 use crate::call::Call;
-use crate::logs::limits::READ_BYTES;
-use crate::logs::{
-    self, Entries, Entry, Feed, FeedPosition, Follower, HistoryId, Info, IntoIter, Retention, Start,
-};
+use crate::logs;
+use crate::logs::{Feed, Follower};
 
 /// An event in the feed of a shard, or a record in a [`Log`](crate::Log).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -275,4 +275,4 @@ impl<K: HasEvents> Stream for Events<K> {
     }
 }
 
-coracle_engine::opaque_debug!(Events<K>);
+coracle_base::opaque_debug!(Events<K>);

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_base::ShardId;
+use coracle_engine::core::{Consistency, Pending};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{Error, Protocol, Shard};
@@ -11,7 +13,6 @@ use crate::client::slots::{shard_of_slot, slot_of};
 use crate::client::{Client, ClientError};
 use crate::limits::GROUP_OPENINGS_MAX;
 use crate::shards::{GroupName, ShardInfo, ShardSpec};
-use crate::{Consistency, Pending, ShardId};
 
 /// Handles to the [fixed](crate::App::fixed) shards of one kind, or to a [group](crate::App::group) of
 /// created ones, from [`Client::group`]. It is cheap to clone.
@@ -200,4 +201,4 @@ impl<K> Clone for ShardGroup<K> {
     }
 }
 
-coracle_engine::opaque_debug!(ShardGroup<K>, shards);
+coracle_base::opaque_debug!(ShardGroup<K>, shards);

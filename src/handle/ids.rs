@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::identified::{IdReply, Identified};
-use coracle_engine::limits::{ID_BYTES_MAX, ID_LIFETIME_MAX};
+use coracle_base::LogIndex;
+use coracle_codec::format;
+use coracle_shard::limits::{ID_BYTES_MAX, ID_LIFETIME_MAX};
+use coracle_shard::machine::identified::{IdReply, Identified};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::kinds::decode_typed;
@@ -13,8 +15,7 @@ use super::{Error, Protocol, Shard};
 use crate::call::{Call, Request};
 use crate::client::ClientError;
 use crate::logs::Log;
-use crate::typed::format;
-use crate::{LogIndex, Machine};
+use crate::typed::machine::Machine;
 
 impl<K: Protocol> Shard<K> {
     /// Returns a clone whose request ids are remembered for this long: at least a millisecond, and at most 366
@@ -82,7 +83,7 @@ impl<M: Machine> Shard<M> {
             self.fit::<M::Command>(Sent::Command, bytes);
             self.start_identified(id.as_ref(), format::fingerprint(command), bytes)
         });
-        Call::request(request.unwrap_or_else(Request::failed), |reply| {
+        Call::request(request.unwrap_or_else(|error| Request::failed(error.into())), |reply| {
             decode_typed::<M>(first_result(reply).map(|(_, reply)| reply))
         })
     }

@@ -9,17 +9,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use coracle_engine::durable::history::Lineage;
+use coracle_base::{HistoryId, ShardId};
+use coracle_shard::feed::{FeedPosition, Lineage, Start};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{FutureExt, Stream, StreamExt};
 
 use super::{Error, Event, EventBatch, Events, HasEvents, KindPosition, Protocol, unchecked_shard};
-use crate::ShardId;
 use crate::call::Call;
 use crate::client::{Client, ClientError, NewShards};
 use crate::limits::KIND_OPENINGS_MAX;
-use crate::logs::{self, Feed, FeedPosition, HistoryId, Start};
+use crate::logs;
+use crate::logs::Feed;
 
 /// An event of one of the shards of a kind.
 #[derive(Clone, Debug, PartialEq, Eq)]

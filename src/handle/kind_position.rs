@@ -5,11 +5,9 @@ use std::fmt;
 use std::num::ParseIntError;
 use std::str::FromStr;
 
-use coracle_engine::durable::history::Lineage;
+use coracle_base::ShardId;
+use coracle_shard::feed::{FeedPosition, Lineage};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
-
-use crate::ShardId;
-use crate::logs::FeedPosition;
 
 /// A position in the feed of each shard of a kind. A shard without one is read from its first event, so the
 /// default stands for the very beginning.

@@ -3,7 +3,10 @@
 use std::convert::Infallible;
 
 use bytes::Bytes;
-use coracle_engine::layers::Layer;
+use coracle_base::ShardId;
+use coracle_codec::format;
+use coracle_engine::core::Consistency;
+use coracle_shard::machine::layers::Layer;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -13,8 +16,7 @@ use crate::call::{Call, Request};
 use crate::client::{Client, ClientError, Producer, layers_of};
 use crate::logs::{Log, Pure};
 use crate::shards::{Calls, Signature};
-use crate::typed::format;
-use crate::{Consistency, Emits, Machine, ShardId};
+use crate::typed::machine::{Emits, Machine};
 
 /// The types that a [`Shard`] can have.
 #[diagnostic::on_unimplemented(note = "a shard is a `Machine`, `Store`, `Log` or `Bytes`")]
@@ -56,7 +58,10 @@ impl<M: Machine> Protocol for M {
 
     fn fits(client: &Client, shard: ShardId) -> Call<bool, ClientError> {
         Call::request(Request::Read(client.query(shard, "", Consistency::Stale)), |reply| {
-            Ok(matches!(format::decode_reply::<(), ()>(reply?), Err(ClientError::Undecodable(_))))
+            Ok(matches!(
+                format::decode_reply::<(), ()>(reply?),
+                Err(format::NoResult::Undecodable(_))
+            ))
         })
     }
 }
@@ -76,7 +81,10 @@ impl<M: Machine> Shard<M> {
             self.fit::<M::Command>(Sent::Command, bytes);
             self.start_write(bytes)
         });
-        Call::request(request.unwrap_or_else(Request::failed), decode_typed::<M>)
+        Call::request(
+            request.unwrap_or_else(|error| Request::failed(error.into())),
+            decode_typed::<M>,
+        )
     }
 
     /// Returns the machine's answer to `query`.
@@ -85,7 +93,10 @@ impl<M: Machine> Shard<M> {
             self.fit::<M::Query>(Sent::Query, bytes);
             self.start_read(bytes)
         });
-        Call::request(request.unwrap_or_else(Request::failed), decode_typed::<M>)
+        Call::request(
+            request.unwrap_or_else(|error| Request::failed(error.into())),
+            decode_typed::<M>,
+        )
     }
 
     #[inline]
@@ -101,7 +112,8 @@ impl<M: Machine> Shard<M> {
 pub(super) fn decode_typed<M: Machine>(
     reply: Result<&[u8], ClientError>,
 ) -> Result<M::Reply, Error<M::Error>> {
-    format::decode_reply(reply?)?.map_err(Error::Refused)
+    let result = format::decode_reply(reply?).map_err(ClientError::from)?;
+    result.map_err(Error::Refused)
 }
 
 impl Protocol for Bytes {

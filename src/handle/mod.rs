@@ -14,7 +14,9 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_engine::digests::Verification;
+use coracle_base::ShardId;
+use coracle_engine::core::Consistency;
+use coracle_shard::machine::digests::Verification;
 
 pub use self::error::Error;
 pub use self::feed::{Event, EventBatch, Events};
@@ -31,7 +33,6 @@ use crate::client::{Client, ClientError, layers_of};
 use crate::limits::ID_LIFETIME;
 pub use crate::shards::reference::ShardRef;
 use crate::shards::{KindReport, ShardSpec, Signature};
-use crate::{Consistency, ShardId};
 
 /// A handle to one shard, from [`Client::shard`] or [`Client::create`]. It works from any process,
 /// thread or async runtime, and finds the shard's leader. It is cheap to clone.
@@ -226,4 +227,4 @@ impl<K> Clone for Shard<K> {
     }
 }
 
-coracle_engine::opaque_debug!(Shard<K>, id);
+coracle_base::opaque_debug!(Shard<K>, id);

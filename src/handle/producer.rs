@@ -4,13 +4,14 @@ use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use coracle_engine::mail::Refused;
+use coracle_base::LogIndex;
+use coracle_codec::format;
+use coracle_shard::services::mail::Refused;
 
 use super::rollout::Sent;
 use super::{Error, Shard};
 use crate::client::{Producer, ProducerError, TypedShard};
-use crate::typed::format;
-use crate::{LogIndex, Machine};
+use crate::typed::machine::Machine;
 
 /// The commands of a [`Producer`] that the machine has refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,6 +114,6 @@ impl<M: Machine> Producer<M> {
             }
             self.poll_send(cx, bytes)
         };
-        format::with_request(command, send).map_err(|it| self.error(it))?
+        format::with_request(command, send).map_err(|it| self.error(it.into()))?
     }
 }

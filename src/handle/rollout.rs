@@ -10,7 +10,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
+use coracle_codec::format;
+use coracle_codec::format::Shape;
 use coracle_engine::core::{Consistency, Pending};
 use futures_util::FutureExt;
 use serde::Serialize;
@@ -18,7 +20,6 @@ use serde::de::DeserializeOwned;
 
 use crate::client::{Client, ClientError};
 use crate::limits::{CLIENT_SHAPES_INTERVAL, CLIENT_SHAPES_TIMEOUT};
-use crate::typed::format::{self, Shape};
 
 /// A client's knowledge of the version in effect on one shard.
 pub(super) struct Rollout {
@@ -126,4 +127,4 @@ impl Rollout {
     }
 }
 
-coracle_engine::opaque_debug!(Rollout, in_effect);
+coracle_base::opaque_debug!(Rollout, in_effect);

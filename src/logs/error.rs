@@ -1,8 +1,8 @@
 //! The errors of the requests to a feed.
 
-use coracle_engine::{LogIndex, ShardId};
+use coracle_base::{LogIndex, ShardId};
+use coracle_shard::feed::limits::{NAME_BYTES_MAX, POSITIONS_MAX};
 
-use super::limits::{NAME_BYTES_MAX, POSITIONS_MAX};
 use crate::client::ClientError;
 
 /// An error from a request to a feed. A [`Shard`](crate::Shard) turns it into a [`crate::Error`].

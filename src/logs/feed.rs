@@ -3,17 +3,18 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::durable::history::{
-    Change, FeedPosition, Lineage, Located, Question, Read, Reply, decode_info,
+use coracle_base::{HistoryId, LogIndex, ShardId, is_unnamed};
+use coracle_engine::core::Consistency;
+use coracle_shard::feed::limits::NAME_BYTES_MAX;
+use coracle_shard::feed::{
+    Change, Entries, FeedPosition, Info, Lineage, Located, Question, Read, Reply, Retention, Start,
+    decode_info,
 };
-use coracle_engine::is_unnamed;
 
-use super::limits::NAME_BYTES_MAX;
-use super::{Entries, Error, Follower, HistoryId, Info, Retention, Start};
+use super::{Error, Follower};
 use crate::call::Call;
-use crate::client::LogRequest;
+use crate::client::{Client, LogRequest};
 use crate::limits::{LOG_CATCH_UP_TRIES, LOG_CATCH_UP_WAIT, LOG_LEADER_WAIT};
-use crate::{Client, Consistency, LogIndex, ShardId};
 
 pub(super) type Pending<T> = Call<T, Error>;
 

@@ -10,15 +10,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use coracle_engine::durable::history::{Located, Read};
-use coracle_engine::is_unnamed;
+use coracle_base::{HistoryId, LogIndex, is_unnamed};
+use coracle_shard::feed::limits::{READ_BYTES, READ_BYTES_MAX, READ_WAIT_MAX, READ_WAIT_MIN};
+use coracle_shard::feed::{Entries, Located, Read, Start};
 use futures_util::{FutureExt, Stream};
 
+use super::Error;
 use super::budget::{Room, StreamBudget};
 use super::feed::{Feed, Pending};
-use super::limits::{READ_BYTES, READ_BYTES_MAX, READ_WAIT_MAX, READ_WAIT_MIN};
-use super::{Entries, Error, HistoryId, Start};
-use crate::LogIndex;
 use crate::limits::{
     BACKLOG_REPLY_BYTES, CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX, FIRST_SEQUELS, LOG_NAME_CHECK_READS,
     SEQUEL_PAUSE_READS, SMALL_STREAM_READ_BYTES,

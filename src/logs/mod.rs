@@ -31,17 +31,15 @@ mod feed;
 mod follower;
 mod pure;
 
-pub use coracle_engine::HistoryId;
-pub(crate) use coracle_engine::durable::history::{Entries, Entry, IntoIter};
-pub use coracle_engine::durable::history::{
-    FeedPosition, Info, Retention, Start, WhenFull, limits,
-};
+pub use coracle_base::HistoryId;
+pub use coracle_shard::feed::{FeedPosition, Info, Retention, Start, WhenFull, limits};
+use coracle_shard::machine::layers::Layer;
 
+pub(crate) use self::error::Error;
 pub(crate) use self::feed::Feed;
+pub(crate) use self::follower::Follower;
 pub(crate) use self::pure::Pure;
-pub(crate) use self::{error::Error, follower::Follower};
 use crate::durable::Durable;
-use coracle_engine::layers::Layer;
 
 /// The [kind](crate::Kind) of shard whose feed holds all its commands, on disk.
 ///

@@ -1,11 +1,11 @@
 //! [`Pure`]: the state machine of a shard that is only a log.
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::digests::Digest;
-use coracle_engine::layers::session::Answer;
-use coracle_engine::{
-    Apply, ApplyRun, BufferedSnapshot, LogIndex, Restore, SnapshotError, SnapshotStream,
-    StateMachine,
+use coracle_base::LogIndex;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::layers::session::Answer;
+use coracle_shard::{
+    Apply, ApplyRun, BufferedSnapshot, Restore, SnapshotError, SnapshotStream, StateMachine,
 };
 
 /// Starts a reply, to tell it from that of another state machine.

@@ -10,10 +10,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::backup::{BackupPort, Channel, Import, Part, Seed};
+use coracle_base::{HistoryId, ShardId, join_all};
+use coracle_engine::QueryError;
 use coracle_engine::core::{Consistency, Presence, RemoteCore};
-use coracle_engine::mail::{Question, Summary, Wire};
-use coracle_engine::{HistoryId, QueryError, ShardId, join_all};
+use coracle_engine::intake::backup::{BackupPort, Channel, Import, Part, Seed};
+use coracle_io::credentials::Secret;
+use coracle_shard::services::mail::{Question, Summary, Wire};
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 use futures_util::future::{LocalBoxFuture, poll_fn};
@@ -33,7 +35,6 @@ use crate::backup::protocol::{
 use crate::backup::unix_ms;
 use crate::catalog::messages::Command;
 use crate::client::ClientError;
-use crate::io::credentials::Secret;
 
 /// The state that all backup connections of a node share.
 #[derive(Debug)]

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
+use coracle_base::NodeId;
+use coracle_engine::AdminError;
 use coracle_engine::balancer::Host;
 use coracle_engine::core::{Pending, RemoteCore};
 use coracle_engine::placement::{
     Change, Directives, Liveness, NodeLoad, NodeRole, Settings, Status, Zone,
 };
 use coracle_engine::transport::members::MemberRecord;
-use coracle_engine::{AdminError, NodeId};
+use coracle_io::executor::spawn_blocking_or_drop;
 
 use super::NodeHandle;
 use super::data_dir::{DataDir, balancer_record};
-use crate::io::executor::spawn_blocking_or_drop;
 
 /// A handle to the cluster's balancer, from [`NodeHandle::balancer`]. It works on any member.
 ///

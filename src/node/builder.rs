@@ -4,9 +4,11 @@ use std::net::TcpListener as AdminListener;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_base::{CoreId, NodeId};
 use coracle_engine::core::{CoreConfig, DetectorFactory, FailureDetector, Mailbox};
 use coracle_engine::placement::Zone;
-use coracle_engine::{CoreId, MemoryLimit, NodeId};
+use coracle_io::{runtime, stderr, volatile};
+use coracle_shard::MemoryLimit;
 
 use super::admin::{self, AdminAddress, AdminOptions};
 use super::catalog::NodeKinds;
@@ -26,8 +28,6 @@ use super::{Node, StartError, core_count, dry_run};
 use crate::app::App;
 use crate::client::{Client, ClientBuilder};
 use crate::durable::Pool;
-use crate::io::runtime;
-use crate::io::{stderr, volatile};
 use crate::limits::FOUND_AFTER;
 
 impl Node {
@@ -387,7 +387,7 @@ fn prepare(
 ) -> Result<(Security, ClientBuilder, Option<Service>), StartError> {
     config.validate()?;
     for (name, reason) in ignored_settings(config, app, service.is_some()) {
-        crate::log_warn!("the setting `{name}` has no effect on this node: {reason}");
+        coracle_wal::log_warn!("the setting `{name}` has no effect on this node: {reason}");
     }
     let admin = config.admin_address();
     let security = Security::load(config, admin)?;

@@ -10,19 +10,19 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Instant;
 
-use coracle_engine::CoreId;
+use coracle_base::env::Env;
+use coracle_base::{CoreId, unless};
 use coracle_engine::core::DISK_SEGMENTS_MIN;
-use coracle_engine::directory::Directory;
-use coracle_engine::env::Env;
 use coracle_engine::stored::Redistribution;
-use coracle_engine::unless;
+use coracle_io::any::AnyDisk;
+use coracle_io::runtime;
+use coracle_io::runtime::{CoreSpec, GlommioEnv};
+use coracle_shard::directory::Directory;
 use coracle_wal::{Disk, Driver, Wal};
 
 use super::config::Config;
 use super::cores::{open_disk, wal_options};
 use super::data_dir::{DataDir, DataDirError, catalog_copy, core_dir, io_error, new_cores};
-use crate::io::any::AnyDisk;
-use crate::io::runtime::{self, CoreSpec, GlommioEnv};
 use crate::limits::{CORE_COPY_SPACE_PAUSE, CORE_COPY_SPACE_RETRIES};
 
 type Failure = Box<dyn Error + Send + Sync>;
@@ -37,7 +37,7 @@ pub(super) fn open(config: &Config) -> Result<DataDir, DataDirError> {
     if old == new {
         return Ok(dir);
     }
-    crate::log_warn!(
+    coracle_wal::log_warn!(
         "changing the number of cores from {old} to {new}: copying logs and snapshots"
     );
     let committed = replace_cores(&dir, config);
@@ -122,8 +122,9 @@ pub(super) async fn until_disk_is_full(env: &GlommioEnv, logs: Vec<Wal<AnyDisk>>
 
 #[cfg(test)]
 mod tests {
+    use coracle_base::NodeId;
+
     use super::*;
-    use crate::NodeId;
 
     #[test]
     fn only_added_cores_need_room_for_their_logs() {

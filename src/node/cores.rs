@@ -4,16 +4,23 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, mpsc};
 
+use coracle_base::CoreId;
+use coracle_base::env::Env;
 use coracle_engine::core::{
     CheckedOpenError, Core, CoreConfig, CoreLayers, CreatedShards, DetectorFactory, Mailbox,
     MembershipQueue, OpenError, RemoteCore, applications_of_members,
 };
-use coracle_engine::env::Env;
-use coracle_engine::layers::LayerMap;
 use coracle_engine::limits::Limits;
 use coracle_engine::placement::Directives;
-use coracle_engine::raft::{self, LeaseConfig};
-use coracle_engine::{CoreId, MemoryLimit};
+use coracle_io::any::{AnyDisk, AnyEnv};
+use coracle_io::executor::spawn_blocking_or_drop;
+use coracle_io::fork::ProcessLocal;
+use coracle_io::runtime::{self, CoreSpec, GlommioEnv, listen_as, with_tls};
+use coracle_io::uring::{SyncMethod, Tuning, UringDisk, UringOptions, open_tuned};
+use coracle_raft as raft;
+use coracle_raft::LeaseConfig;
+use coracle_shard::MemoryLimit;
+use coracle_shard::machine::layers::LayerMap;
 use futures_channel::oneshot;
 use futures_util::future::select;
 
@@ -36,11 +43,6 @@ use crate::app::Commitments;
 use crate::app::reports::describe_in;
 use crate::client::ClientBuilder;
 use crate::durable::Pool;
-use crate::io::any::{AnyDisk, AnyEnv};
-use crate::io::executor::spawn_blocking_or_drop;
-use crate::io::fork::ProcessLocal;
-use crate::io::runtime::{self, CoreSpec, GlommioEnv};
-use crate::io::uring::{SyncMethod, Tuning, UringDisk, UringOptions};
 use crate::limits::{DRAIN_TIMEOUT, EARLIER_WRITES_WAITS};
 
 /// The reply to a plain-text connection on a client port that requires TLS.
@@ -296,11 +298,11 @@ pub(super) async fn open_disk(
     core_cpus: &[usize],
 ) -> io::Result<UringDisk> {
     let options = UringOptions { sync_method, ..UringOptions::default() };
-    let open = || UringDisk::open_tuned(dir, options, Tuning { core_cpus, ..Tuning::default() });
+    let open = || open_tuned(dir, options, Tuning { core_cpus, ..Tuning::default() });
     for _ in 1..EARLIER_WRITES_WAITS {
         match open().await {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                crate::log_warn!(dir = %dir.display(), "waiting for the disk to finish the writes of a process that was killed");
+                coracle_wal::log_warn!(dir = %dir.display(), "waiting for the disk to finish the writes of a process that was killed");
             }
             opened => return opened,
         }
@@ -351,12 +353,12 @@ async fn open_core(
         None => None,
         Some(service) => Some((
             service,
-            env.listen_as(&client, tls.clients, CLIENT_REFUSAL)
+            listen_as(env, &client, tls.clients, CLIENT_REFUSAL)
                 .await
                 .map_err(|source| StartError::Listen { core, address: client.clone(), source })?,
         )),
     };
-    let peers = AnyEnv::Real(env.with_tls(tls.peers, tls.connector));
+    let peers = AnyEnv::Real(with_tls(env, tls.peers, tls.connector));
     let created = |kinds: &NodeKinds| {
         let admission = Admission::new(peers.clone(), &core_config, kinds.clone());
         CreatedShards::new(&core_config, kinds.clone(), &kinds.stored())

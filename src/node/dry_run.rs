@@ -10,8 +10,10 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 
-use coracle_engine::CoreId;
+use coracle_base::CoreId;
 use coracle_engine::core::OpenError;
+use coracle_io::runtime;
+use coracle_io::uring::disk_error;
 use coracle_wal::OpenError as WalError;
 
 use super::config::Config;
@@ -19,8 +21,6 @@ use super::data_dir::lock_file::Holder;
 use super::data_dir::{self, Inspected, access, created_layers, layer_record};
 use super::ports::{self, CorePorts};
 use super::{StartError, members};
-use crate::io::runtime;
-use crate::io::uring::disk_error;
 
 /// Checks the machine, the data directory and the ports for a validated configuration. Blocking.
 pub(super) fn run(
@@ -77,7 +77,7 @@ fn try_bind(addresses: &[SocketAddr], holder: Option<&Holder>) -> io::Result<()>
     let Some(Holder { addresses: held }) = holder else { return Err(error) };
     for address in addresses.iter().filter(is_in_use) {
         if held.is_empty() {
-            crate::log_warn!("{address} is in use; assuming that the running node uses it");
+            coracle_wal::log_warn!("{address} is in use; assuming that the running node uses it");
             return Ok(());
         }
         if held.iter().any(|held| ports::collide(*held, *address)) {

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
-use coracle_engine::CoreId;
+use coracle_base::CoreId;
 use coracle_engine::core::OpenError;
+use coracle_io::credentials::CredentialsError;
+use coracle_io::runtime;
 use thiserror::Error;
 
 use super::config::ConfigError;
 use super::data_dir::DataDirError;
-use crate::io::credentials::CredentialsError;
-use crate::io::runtime;
 
 /// The reason that a node failed to start. Anything that had already started has been stopped.
 #[derive(Debug, Error)]

@@ -13,8 +13,9 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use coracle_io::tls::{TlsConfig, TlsMode};
+
 use super::config::{Config, ConfigError};
-use crate::io::tls::{TlsConfig, TlsMode};
 
 /// How the service on the client port treats a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +87,7 @@ fn refuse_or_warn(config: &Config, open: Vec<OpenPort>) -> Result<(), ConfigErro
         return Err(ConfigError::OpenPorts(open));
     }
     for port in open {
-        crate::log_warn!("this node is `insecure`: {port}");
+        coracle_wal::log_warn!("this node is `insecure`: {port}");
     }
     Ok(())
 }
@@ -183,7 +184,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::ConfigFile;
+    use crate::node::config::ConfigFile;
 
     const TLS: &str = "tls.cert = 'c'\ntls.key = 'k'\ntls.ca = 'a'\n";
     const TOKEN: &str = "admin_token_file = 't'\n";

@@ -11,19 +11,20 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 use coracle_engine::core::{Decision, Guard};
-use coracle_engine::durable::history::Inspection;
 use coracle_engine::limits::CREATED_SHARDS_MAX;
-use coracle_engine::mail::{self, is_mail};
 use coracle_engine::transport::wire::client::{Operation, Request};
+use coracle_io::refusals::Refusals;
+use coracle_io::tls::{Denials, Rights};
+use coracle_shard::apply::inspection::Inspection;
+use coracle_shard::services::mail;
+use coracle_shard::services::mail::is_mail;
 use futures_util::future::LocalBoxFuture;
 
 use crate::app::App;
 use crate::catalog::messages::{Command, Query, Question, decode, encode};
 use crate::client::{CatalogClient, ClientEnv, Fate, Scoped};
-use crate::io::refusals::Refusals;
-use crate::io::tls::{Denials, Rights};
 use crate::limits::GUARD_LOOKUP_TIMEOUT;
 use crate::shards::GroupName;
 

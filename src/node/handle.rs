@@ -7,26 +7,24 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_base::{CoreId, LogIndex, NodeId, ShardId};
 use coracle_engine::core::{
     ClusterEvent, ClusterEvents, Committed, Consistency, CoreMetrics, CoreStatus, DrainReport,
     MemberStatus, MembershipQueue, Pending, Position, Presence, RemoteCore, Setting, ShardStatus,
 };
 use coracle_engine::identity::ClusterUuid;
-use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::limits::SUBSCRIBERS_MAX;
-use coracle_engine::raft::membership::Reconfiguration;
 use coracle_engine::transport::members::{MemberRecord, Waiting};
-use coracle_engine::{
-    AdminError, Batch, BatchError, CommittedBatch, CoreId, LogIndex, NodeId, ProposeError,
-    QueryError, ShardId,
-};
+use coracle_engine::{AdminError, Batch, BatchError, CommittedBatch, ProposeError, QueryError};
+use coracle_raft::membership::Reconfiguration;
+use coracle_shard::machine::digests::Verification;
+use coracle_shard::machine::layers::{Layer, LayerMap};
 use futures_util::Stream;
 
 use super::Balancer;
 use super::backup::BackupService;
 use super::monitor::Vitals;
 use crate::client::{ClientBuilder, slots};
-use crate::digests::Verification;
 
 /// A handle for using a node from any thread and any runtime. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -5,7 +5,7 @@ mod ports;
 use std::io;
 use std::path::PathBuf;
 
-use coracle_engine::{CoreId, NodeId};
+use coracle_base::{CoreId, NodeId};
 
 use crate::app::App;
 use crate::client::{Client, ClientBuilder};
@@ -137,12 +137,13 @@ pub(crate) mod tests {
     #![allow(clippy::unwrap_used)]
 
     use bytes::{Bytes, BytesMut};
-
-    use coracle_engine::core::ClusterEvent;
+    use coracle_base::ShardId;
+    use coracle_engine::core::{ClusterEvent, Consistency};
+    use coracle_engine::{ProposeError, QueryError};
+    use coracle_shard::{Apply, StateMachine};
 
     use super::*;
-    use crate::error::{ProposeError, QueryError};
-    use crate::{Apply, Consistency, Kind, ShardId, StateMachine};
+    use crate::app::Kind;
 
     /// Returns the configuration of a cluster with two shards, on free ports.
     pub(crate) fn two_shards(dir: &tempfile::TempDir, nodes: u16) -> LocalClusterConfig {
@@ -164,7 +165,7 @@ pub(crate) mod tests {
     }
 
     fn wait<T: Send + 'static>(answer: impl Future<Output = T> + Send + 'static) -> T {
-        crate::io::wal::run(|_| answer).unwrap()
+        coracle_io::wal::run(|_| answer).unwrap()
     }
 
     /// Transfers leadership of `shard` as soon as possible, and returns the new leader.

@@ -9,12 +9,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use coracle_engine::MemoryLimit;
+pub use coracle_shard::MemoryLimit;
 use rustix::process::{Resource, getrlimit};
 
-use super::config::ConfigError;
-
 use self::budgets::Budgets;
+use super::config::ConfigError;
 use crate::app::StoreUse;
 use crate::node::config::Config;
 use crate::node::data_dir::DataDir;
@@ -63,7 +62,9 @@ impl NodeMemory {
             return Ok(Self { budgets, limit });
         }
         let Some(available) = available else {
-            crate::log_warn!("the node has no memory limit, because `/proc` is missing: set one");
+            coracle_wal::log_warn!(
+                "the node has no memory limit, because `/proc` is missing: set one"
+            );
             return Ok(Self { budgets, limit: MemoryLimit::new(0) });
         };
         let limit = watch::start(&budgets, available, nodes, Arc::downgrade(data_dir))?;

@@ -2,7 +2,7 @@
 
 use std::process::abort;
 
-use coracle_engine::core::{is_panic_contained, is_request_panic};
+use coracle_base::panics::{is_panic_contained, is_request_panic};
 
 /// Installs a panic hook that reports a panic on any thread and then aborts the process. A panic in
 /// a [`StateMachine`](crate::StateMachine) is exempt and only halts its shard on this node.

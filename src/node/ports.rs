@@ -4,11 +4,11 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::time::Instant;
 use std::{io, thread};
 
-use coracle_engine::CoreId;
+use coracle_base::CoreId;
+use coracle_io::runtime::{PORT_RELEASE_MAX, PORT_RETRY};
 
 use super::config::{Config, ConfigError};
 use super::{StartError, members};
-use crate::io::runtime::{PORT_RELEASE_MAX, PORT_RETRY};
 
 /// The client and peer addresses of a node's cores.
 pub(super) struct CorePorts {

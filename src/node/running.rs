@@ -3,15 +3,17 @@
 use std::sync::Arc;
 
 use coracle_engine::core::Mailbox;
+use coracle_io::acceptor::Acceptor;
+use coracle_io::fork::ProcessLocal;
+use coracle_io::runtime;
+use coracle_io::runtime::CoreHandle as CoreThread;
+use coracle_io::runtime::is_inherited;
 
 use super::NodeHandle;
 use super::data_dir::DataDir;
 use super::members::MembershipThread;
 use super::monitor::Monitor;
 use crate::durable::{OpenFiles, Pool};
-use crate::io::acceptor::Acceptor;
-use crate::io::fork::ProcessLocal;
-use crate::io::runtime::{self, CoreHandle as CoreThread};
 
 /// A running node. Dropping it also stops it, but only [`Node::stop`] transfers leadership first.
 pub struct Node {
@@ -54,7 +56,7 @@ impl Node {
     }
 
     fn stop_cores(&mut self, stop: fn(&Mailbox) -> bool) {
-        if self.threads.iter().any(CoreThread::is_inherited) {
+        if self.threads.iter().any(is_inherited) {
             // This process is a forked child. Dropping these handles would wait for threads that
             // exist only in the parent.
             std::mem::forget((self.membership.take(), self.admin.take(), self.monitor.take()));
@@ -71,7 +73,7 @@ impl Node {
         }
         for thread in self.threads.drain(..) {
             if let Err(error) = thread.join() {
-                crate::log_error!("{error}");
+                coracle_wal::log_error!("{error}");
             }
         }
         self.data_dir.wait_for_jobs();
@@ -81,6 +83,6 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.stop_cores(Mailbox::stop);
-        crate::io::stderr::flush();
+        coracle_io::stderr::flush();
     }
 }

@@ -1,7 +1,9 @@
 //! Loads the credentials of a node's ports at startup.
 
-use crate::io::credentials::{self, CredentialsError, Rejection, Reloaded, Secret};
-use crate::io::tls::{Hosts, NodeTls, Port};
+use coracle_io::credentials;
+use coracle_io::credentials::{CredentialsError, Rejection, Reloaded, Secret};
+use coracle_io::tls::{Hosts, NodeTls, Port};
+
 use crate::node::config::Config;
 
 #[derive(Clone, Debug, Default)]
@@ -26,7 +28,7 @@ impl Security {
         let Some(files) = &config.tls else { return Ok(security) };
         security.tls = NodeTls::load(files, hosts(config, admin), security.admin_token.is_some())?;
         if files.client_ca.is_some() && files.client_ca == files.ca {
-            crate::log_warn!(
+            coracle_wal::log_warn!(
                 "clients and nodes share a certificate authority, so any client has full access: \
                  use a separate authority for clients"
             );

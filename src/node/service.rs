@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use coracle_engine::core::CoreHandle;
+use coracle_io::credentials;
+use coracle_io::credentials::{CredentialsError, Rejection};
+use coracle_io::runtime::{GlommioEnv, TcpListener};
 
 use super::StartError;
 use super::exposure::Login;
 use crate::client::ClientBuilder;
-use crate::io::credentials::{self, CredentialsError, Rejection};
-use crate::io::runtime::{GlommioEnv, TcpListener};
 
 /// The context passed to a service on each core.
 pub struct ServiceContext {

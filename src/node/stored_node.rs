@@ -9,11 +9,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coracle_engine::directory::Directory;
+use coracle_base::{CoreId, NodeId};
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
-use coracle_engine::layers::Layer;
 use coracle_engine::transport::members::{Floor, Knowledge, MemberRecord, MemberTable};
-use coracle_engine::{CoreId, NodeId};
+use coracle_io::fork::LockedFile;
+use coracle_io::private;
+use coracle_shard::directory::Directory;
+use coracle_shard::machine::layers::Layer;
 use thiserror::Error;
 
 #[cfg(feature = "store")]
@@ -21,8 +23,6 @@ pub use self::state::{Inherited, StateFiles, StoredState};
 #[cfg(feature = "store")]
 pub use crate::catalog::salvage::{CatalogReplay, Listed, Listing};
 use crate::durable::{STATE_DIR, copy_state};
-use crate::io::fork::LockedFile;
-use crate::io::private;
 use crate::node::data_dir::sealed::Identity;
 use crate::node::data_dir::{
     CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, catalog_copy, core_dir, io_error,

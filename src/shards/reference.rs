@@ -1,6 +1,6 @@
 //! [`ShardRef`]: the name or the number of a shard.
 
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 
 /// The name or the number of a shard. Strings, numbers and [`ShardId`]s convert into it.
 #[derive(Clone, Debug, PartialEq, Eq)]

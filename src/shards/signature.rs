@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
+use coracle_base::ShardId;
 use serde::{Deserialize, Serialize};
 
 use super::GroupName;
-use crate::ShardId;
 
 /// The requests that a machine understands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -3,8 +3,9 @@
 use std::fmt;
 
 use bytes::Bytes;
-use coracle_engine::ShardId;
-use coracle_engine::limits::{SHARD_NAME_BYTES_MAX, SHARD_PARAMETER_BYTES_MAX, VOTERS_MAX};
+use coracle_base::ShardId;
+use coracle_base::limits::VOTERS_MAX;
+use coracle_engine::limits::{SHARD_NAME_BYTES_MAX, SHARD_PARAMETER_BYTES_MAX};
 
 /// The settings of a shard, for [`Client::create`](crate::Client::create). They never
 /// change.

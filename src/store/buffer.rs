@@ -19,15 +19,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use std::{iter, mem, thread};
 
+use coracle_tables::row_map::{Order, Undo, UndoMark, Value};
 use lsm_tree::Slice;
 
 use super::flushed::Flushed;
-use super::keys::Order;
 use super::limits::{SCAN_POLL_INTERVAL, SCAN_WAIT_MAX, WRITE_OVERHEAD_BYTES};
 use super::values::Owner;
 pub(super) use super::write_buffer::{Item, Writes};
 use super::write_buffer::{Size, WriteBuffer};
-use crate::row_map::{Undo, UndoMark, Value};
 
 /// The keys of a shard that are in memory.
 #[derive(Default)]

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use bytes::{Buf, Bytes};
+use coracle_base::ShardId;
+use coracle_engine::core::{Consistency, Pending};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{TryFutureExt, TryStreamExt};
 
@@ -17,10 +19,8 @@ use super::keys::KeyRange;
 use super::limits::{GET_KEYS_AT_ONCE, SCAN_SHARDS_AT_ONCE};
 use super::placement::Placement;
 use crate::call::{Call, Decode, Request};
-use crate::client::Grouping;
-use crate::error::ClientError;
+use crate::client::{Client, ClientError, Grouping};
 use crate::shards::Calls;
-use crate::{Client, Consistency, Pending, ShardId};
 
 /// A value with its revision and its deadline.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -385,7 +385,7 @@ macro_rules! common_calls {
         /// error, because only some shards may have the new setting.
         pub fn keep_changes(
             &self,
-            retention: impl Into<Option<crate::Retention>>,
+            retention: impl Into<Option<coracle_shard::feed::Retention>>,
         ) -> Call<(), $error> {
             super::watch::keep_changes(&self.target(), retention.into())
         }

@@ -1,8 +1,8 @@
 //! [`Change`]: the events that a shard puts in its feed for the keys that are watched.
 
 use bytes::Bytes;
-use coracle_engine::durable::history::KeyFilter;
-use coracle_engine::effects;
+use coracle_shard::feed::KeyFilter;
+use coracle_shard::services::effects;
 
 use super::codec::{EXTENDED, take_field, take_number};
 use super::error::Refusal;

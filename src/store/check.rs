@@ -17,7 +17,10 @@ use std::ops::{Range, RangeInclusive};
 use std::path::Path;
 
 use bytes::BufMut;
-use coracle_engine::durable::{Cursor, MachineError, StoredFiles, losing};
+use coracle_base::ShardId;
+use coracle_io::uncached::Uncached;
+use coracle_shard::machine::durable::{MachineError, losing};
+use coracle_shard::machine::stored_files::{Cursor, StoredFiles};
 use lsm_tree::coding::Decode;
 use lsm_tree::file::CURRENT_VERSION_FILE;
 use lsm_tree::table::KeyedBlockHandle;
@@ -32,8 +35,6 @@ use super::shard::ShardKeys;
 use super::table_list::{CHECKSUM_TYPE, checksum_of};
 use super::tree::Tree;
 use super::{blocks, garbage, tables};
-use crate::ShardId;
-use crate::io::uncached::Uncached;
 
 /// The byte before a table's metadata.
 const TABLE_VERSION: u8 = 3;
@@ -79,7 +80,9 @@ impl StoredFiles for ShardTables {
                 if !(is_readable && mend_table(tree, &table).map_err(|it| tree.error(it))?) {
                     return Err(losing(error, lost));
                 }
-                crate::log_error!("replaced a damaged table, whose items were intact: {error}");
+                coracle_wal::log_error!(
+                    "replaced a damaged table, whose items were intact: {error}"
+                );
                 cursor.leave(table.id());
             }
         }
@@ -132,7 +135,7 @@ fn mend_table(tree: &Tree, table: &Table) -> lsm_tree::Result<bool> {
 fn mend_list(tree: &Tree) -> Result<(), StorageError> {
     match check_list(&tree.path).map_err(|error| tree.read_error(error.into())) {
         Err(error) if error.is_damage() && tree.make_room(0).unwrap_or(false) => {
-            crate::log_error!("replacing the list of tables from memory: {error}");
+            coracle_wal::log_error!("replacing the list of tables from memory: {error}");
             let _flushes = tree.pause_flushes();
             let written =
                 tree.update_list(|lsm| lsm.register_tables(&[], None, None, &[], SeqNo::MAX));

@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use coracle_base::ShardId;
+use coracle_engine::core::Consistency;
 
 use super::batch::WriteBatch;
 use super::calls::{Target, common_calls};
@@ -11,7 +13,7 @@ use super::keys::KeyRange;
 use super::placement::Placement;
 use super::scan::Scan;
 use crate::call::Call;
-use crate::{Client, Consistency, ShardId};
+use crate::client::Client;
 
 /// Spreads keys over the fixed shards, which must all be [stores](super::Store::new), by their hash
 /// or [by range](Self::create_ranged). It works from any process, thread or async runtime, finds the

@@ -5,12 +5,14 @@
 use std::iter;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle_engine::layers::timers::TimerReply;
+use coracle_shard::machine::layers::timers::TimerReply;
+use coracle_tables::row_map::Order;
 use lsm_tree::Slice;
 
 use super::error::{Error, Refusal};
 use super::features::Shared;
-use super::keys::{self, KeyRange, Order, Space};
+use super::keys;
+use super::keys::{KeyRange, Space};
 use super::limits::KEY_BYTES_MAX;
 use crate::client::Grouping;
 

@@ -1,15 +1,16 @@
 //! The built-in commands, as a [`Logic`].
 
 use bytes::{BufMut, Bytes, BytesMut};
+use coracle_shard::Apply;
+use coracle_tables::row_map::Order;
 
 use super::codec::{self, Action, Control, EXTENDED, NO, Operation, Query, SKIPPED, YES, YES_AT};
 use super::error::{LogicError, Refusal};
-use super::keys::{KeyRange, Order, Space};
+use super::keys::{KeyRange, Space};
 use super::limits::{REMOVAL_BYTES, REMOVAL_KEYS, SCAN_REPLY_BYTES, SCAN_SKIPPED_BYTES};
 use super::logic::{Logic, Reader, Transaction};
 use super::metadata::{self, Metadata};
 use super::{buffer, changes, expiry};
-use crate::Apply;
 
 /// The commands and queries that a [`StoreClient`](super::StoreClient) sends. They all start with
 /// the byte 1. Your own [`Logic`] can pass those on to this one, and handle the others itself.
@@ -145,7 +146,7 @@ fn run_control(
     match control {
         Control::DeleteRange(range) => delete_range(&range, keys, reply)?,
         Control::Place(range, boundaries) => place(range, boundaries, keys)?,
-        Control::Watch(_) if !coracle_engine::effects::takes_events() => {
+        Control::Watch(_) if !coracle_shard::services::effects::takes_events() => {
             return Err(Refusal::NoFeed.into());
         }
         Control::Watch(range) if range.is_empty() => {}

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use coracle_io::fork::LockedFile;
 use crossbeam_channel::{Sender, TrySendError};
 use lsm_tree::Slice;
 
-use super::bulk;
 use super::error::StorageError;
 use super::garbage::{Collector, Urgency};
 use super::levels::{self, Step};
@@ -21,8 +21,7 @@ use super::limits::{
 use super::options::Options;
 use super::tables::Tables;
 use super::tree::{State, Totals, Tree};
-use super::{files, rescue};
-use crate::io::fork::LockedFile;
+use super::{bulk, files, rescue};
 
 /// Dropping it waits for the threads, and does not flush: the Raft log has the recent writes.
 pub(super) struct Database {
@@ -140,12 +139,12 @@ fn run(tree: &Tree, work: impl FnOnce(&Tree) -> lsm_tree::Result<()>) {
     let Err(error) = tree.check() else { return };
     tree.fail(error.clone());
     if has_failed {
-        crate::log_error!(%error, "the store has stopped");
+        coracle_wal::log_error!(%error, "the store has stopped");
     }
     // All shards report the error, and the operator may have to delete or restore these.
     if has_failed && error.is_damage() {
         for shard in rescue::unreadable(&tree.tables(), || !tree.state().is_closing) {
-            crate::log_error!(%shard, "the damage is in the keys of this shard");
+            coracle_wal::log_error!(%shard, "the damage is in the keys of this shard");
         }
     }
 }
@@ -156,7 +155,7 @@ fn flush(tree: &Tree) -> lsm_tree::Result<()> {
         let sealed = tree.seal();
         while !tree.make_room(sealed.bytes)? {
             if !tree.update(|state| mem::replace(&mut state.cannot_flush, true)) {
-                crate::log_warn!(path = %tree.path.display(), "the store is waiting for disk space");
+                coracle_wal::log_warn!(path = %tree.path.display(), "the store is waiting for disk space");
             }
             if !sleep(tree, POLL_INTERVAL) {
                 return Ok(());

@@ -3,13 +3,12 @@
 use std::path::Path;
 use std::{fmt, io};
 
-use coracle_engine::durable::in_shared_files;
+use coracle_base::ShardId;
+use coracle_shard::machine::durable::{MachineError, in_shared_files};
 use thiserror::Error;
 
 use super::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::ShardId;
-use crate::durable::MachineError;
-use crate::error::ClientError;
+use crate::client::ClientError;
 
 /// A call of a [`StoreClient`](super::StoreClient) failed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]

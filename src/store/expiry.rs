@@ -14,16 +14,17 @@ mod tests;
 
 use std::time::Duration;
 
-use coracle_engine::effects;
+use coracle_shard::machine::durable::MachineError;
+use coracle_shard::services::effects;
+use coracle_tables::row_map::Order;
 use lsm_tree::Slice;
 
 use super::codec::EXPIRE;
 use super::error::{LogicError, Refusal};
-use super::keys::{KeyRange, Order, Space};
+use super::keys::{KeyRange, Space};
 use super::limits::{EXPIRY_STEP_MS, REMOVAL_BYTES, REMOVAL_KEYS};
 use super::logic::Transaction;
 use super::metadata::now_ms;
-use crate::durable::MachineError;
 
 /// The last millisecond of the year 9998. Later times overflow in clocks and calendars.
 const DEADLINE_MS_MAX: u64 = 253_370_764_799_999;

@@ -1,13 +1,14 @@
 //! Locks and opens the files of the tree.
 
 use std::fs::{self, File, TryLockError};
-use std::io;
 use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread;
 use std::time::Instant;
+use std::{io, thread};
 
+use coracle_io::fork::LockedFile;
+use coracle_io::uring::files::available_bytes;
 use lsm_tree::config::{
     BlockSizePolicy, BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry,
     PinningPolicy, RestartIntervalPolicy,
@@ -27,8 +28,6 @@ use super::limits::{
 use super::options::Options;
 use super::write_back::WriteBack;
 use super::{integrity, table_list};
-use crate::io::fork::LockedFile;
-use crate::io::uring::files::available_bytes;
 use crate::limits::CORES_MAX;
 
 /// Returns the name of a tree's directory.

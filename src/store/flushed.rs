@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use coracle_tables::row_map::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::limits::FLUSHED_FILTER_ONE_IN;
 use super::word_filter;
 use super::write_buffer::Writes;
-use crate::row_map::Value;
 
 pub(super) struct Flushed {
     writes: Arc<Writes>,

@@ -6,13 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::effects::TimerId;
+use coracle_base::{LogIndex, ShardId, Term};
+use coracle_shard::Apply;
+use coracle_shard::services::effects::TimerId;
+use coracle_tables::row_map::Order;
 
 use super::codec::{self, Control};
-use super::keys::{Order, Space};
+use super::keys::Space;
 use super::metadata::{Metadata, Stamp};
 use super::*;
-use crate::{Apply, LogIndex, ShardId, Term};
 
 /// Each command, its encoding after the prefix, and whether a full disk accepts it.
 fn extended_commands() -> [(Bytes, &'static [u8], bool); 6] {

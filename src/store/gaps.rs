@@ -9,10 +9,10 @@ use std::iter;
 use std::ops::Bound::{Included, Unbounded};
 use std::ops::Range;
 
+use coracle_tables::row_map::Order;
 use lsm_tree::{KvPair, Slice};
 
 use super::buffer::{Item, cost};
-use super::keys::Order;
 use super::limits::{GAP_KEYS_MIN, GAP_SPLITS_MAX, GAPS_BYTES};
 
 /// Disjoint ranges without a live key. Forgetting one is always safe.

@@ -146,7 +146,7 @@ impl CompactionFilter for Merge {
         if self.gate.pass().is_err()
             && (cfg!(panic = "unwind") || self.gate.has_failed_update.load(SeqCst))
         {
-            crate::log_warn!(path = %self.gate.path.display(), "the store has failed during a compaction");
+            coracle_wal::log_warn!(path = %self.gate.path.display(), "the store has failed during a compaction");
             panic::resume_unwind(Box::new(()));
         }
     }

@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use coracle_base::ShardId;
+use coracle_engine::core::Consistency;
 
 use super::calls::{Target, call, common_calls, revision_of};
 use super::codec::{NO, Query, fingerprint};
@@ -10,10 +12,9 @@ use super::error::{self, Refusal};
 use super::placement::Placement;
 use super::{KeyRange, Store, WriteBatch};
 use crate::call::Call;
-use crate::error::ClientError;
+use crate::client::{Client, ClientError};
 use crate::handle::{Error, Protocol, Shard, first_result};
 use crate::shards::{Calls, Signature};
-use crate::{Client, Consistency, ShardId};
 
 impl Protocol for Store {
     type Refusal = Refusal;

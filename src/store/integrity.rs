@@ -5,12 +5,12 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use coracle_io::directory::if_found;
 use coracle_wal::is_unreadable;
 use lsm_tree::file::TABLES_FOLDER;
 
 use super::error::StorageError;
 use super::table_list;
-use crate::io::directory::if_found;
 
 /// The size of the trailer that ends a table.
 pub(super) const TRAILER_BYTES: u64 = 38;

@@ -1,14 +1,12 @@
 //! Ranges of keys, and the place of each shard's keys in the tree.
 
-use std::cmp::Ordering;
 use std::ops::Range;
 
+use coracle_base::ShardId;
 use lsm_tree::{Builder, Slice};
 
 use super::features::{Build, Shared};
 use super::limits::KEY_BYTES_MAX;
-use crate::ShardId;
-pub(super) use crate::row_map::Order;
 
 /// A range of keys, which are ordered byte by byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,24 +74,6 @@ impl KeyRange {
 
     pub(super) fn is_empty(&self) -> bool {
         !self.contains(&self.start)
-    }
-}
-
-impl Order {
-    /// Returns `Less` if a scan reaches `first` before `second`.
-    pub fn compare(self, first: &[u8], second: &[u8]) -> Ordering {
-        match self {
-            Self::Ascending => first.cmp(second),
-            Self::Descending => second.cmp(first),
-        }
-    }
-
-    /// Takes the next item from this order's end of `items`.
-    pub fn next<I: DoubleEndedIterator>(self, items: &mut I) -> Option<I::Item> {
-        match self {
-            Self::Ascending => items.next(),
-            Self::Descending => items.next_back(),
-        }
     }
 }
 

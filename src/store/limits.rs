@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::limits::PAYLOAD_BYTES_MAX;
+use coracle_base::limits::PAYLOAD_BYTES_MAX;
 
 /// Longest key. Keys are repeated in indexes, which compete with the data for the cache.
 pub const KEY_BYTES_MAX: usize = 4 << 10;

@@ -7,22 +7,21 @@ use std::panic::{self, AssertUnwindSafe};
 use std::{fmt, mem};
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::digests::Digest;
-use coracle_engine::durable::RowChange;
-use coracle_engine::versions::Schema;
+use coracle_shard::Apply;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::durable::{MachineError, RowChange};
+use coracle_shard::machine::versions::Schema;
+use coracle_tables::row_map::{Order, Undo, UndoMark, Value};
 use lsm_tree::{KvPair, Slice};
 
 use super::buffer::{self, Item, Writes};
 use super::changes;
 use super::error::{LogicError, Refusal, StorageError};
 use super::gaps::{Gaps, live_pairs};
-use super::keys::{KeyRange, Order, Space, in_tree};
+use super::keys::{KeyRange, Space, in_tree};
 use super::limits::{PREFETCH_ROWS_MAX, TRANSACTION_BYTES_MAX};
 use super::metadata::{self, Head, Metadata, Stamp};
 use super::shard::ShardKeys;
-use crate::Apply;
-use crate::durable::MachineError;
-use crate::row_map::{Undo, UndoMark, Value};
 
 /// The application's commands and queries over the keys of a shard. See
 /// [`Store::with_logic`](super::Store::with_logic).
@@ -440,7 +439,7 @@ impl Transaction {
             // Revisions are fencing tokens, so they must exceed those that a rollback has undone.
             let head = self.head_mut();
             head.revision =
-                head.revision.saturating_add(1).max(coracle_engine::effects::history().0);
+                head.revision.saturating_add(1).max(coracle_shard::services::effects::history().0);
         }
         self.metadata().head.revision
     }

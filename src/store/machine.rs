@@ -6,19 +6,27 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::digests::Digest;
-use coracle_engine::durable::{
-    ExtendedMachine, FeedSync, ID_ROWS, StoredFiles, StoredRows, applied_in, rows_of, version_in,
+use coracle_base::{LogIndex, ShardId};
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::durable::{
+    Commit, DiskUse, DurableMachine, ID_ROWS, MachineError, StateView, StoredRows, rows_of,
 };
-use coracle_engine::versions::upgrade::{Answer, Request};
-use coracle_engine::versions::{Schema, scope, with_version};
+use coracle_shard::machine::extended::ExtendedMachine;
+use coracle_shard::machine::feed_sync::FeedSync;
+use coracle_shard::machine::sink::ChunkSink;
+use coracle_shard::machine::stored_files::StoredFiles;
+use coracle_shard::machine::versions::upgrade::{Answer, Request};
+use coracle_shard::machine::versions::{Schema, scope, with_version};
+use coracle_shard::on_disk::{applied_in, version_in};
+use coracle_shard::{Apply, Gauges};
+use coracle_tables::row_map::Order;
 use lsm_tree::Slice;
 
 use super::buffer::Writes;
 use super::check::ShardTables;
 use super::database::Database;
 use super::error::StorageError;
-use super::keys::{KeyRange, Order, Space, contents, from_tree, join, range_in_tree};
+use super::keys::{KeyRange, Space, contents, from_tree, join, range_in_tree};
 use super::limits::{CLEAR_KEYS_AT_ONCE, LOAD_BATCH_BYTES, PREFETCH_SAMPLE_ONE_IN};
 use super::loader::Loader;
 use super::logic::{Logic, Reader, Transaction};
@@ -28,9 +36,6 @@ use super::shard::ShardKeys;
 use super::tables::Tables;
 use super::trees::{Found, Home};
 use super::{codec, expiry};
-use crate::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
-use crate::snapshot::ChunkSink;
-use crate::{Apply, Gauges, LogIndex, ShardId};
 
 pub(super) struct StoreMachine<R = Arc<dyn Logic>> {
     shard: ShardKeys,

@@ -9,15 +9,16 @@
 
 use std::time::UNIX_EPOCH;
 
-use coracle_engine::digests::Digest;
-use coracle_engine::effects::{self, TimerId};
-use coracle_engine::versions::scope;
+use coracle_shard::Apply;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::versions::scope;
+use coracle_shard::services::effects;
+use coracle_shard::services::effects::TimerId;
 use lsm_tree::Slice;
 
 use super::codec::{self, take_number};
 use super::error::Refusal;
 use super::keys::{KeyRange, Space, join, prefix};
-use crate::Apply;
 
 const ALL_PREFIXES: [u64; 2] = [0, u64::MAX];
 

@@ -22,6 +22,9 @@ use std::sync::Arc;
 use std::time::Instant;
 use std::{mem, panic, thread};
 
+use coracle_base::ShardId;
+use coracle_io::directory::if_found;
+use coracle_shard::machine::durable::MachineError;
 use lsm_tree::Slice;
 
 use super::buffer::{Writes, cost};
@@ -32,9 +35,7 @@ use super::limits::POLL_INTERVAL;
 use super::shard::ShardKeys;
 use super::trees::Trees;
 use super::{files, rescue};
-use crate::ShardId;
-use crate::durable::{MachineError, damage, sync_name, unless_missing};
-use crate::io::directory::if_found;
+use crate::durable::{damage, sync_name, unless_missing};
 
 /// Puts each shard into the tree of its core, and returns the number of trees. That is `count`,
 /// unless an only copy is found to be damaged.
@@ -61,7 +62,7 @@ pub(super) fn run(node: &Trees, count: u16, memory_mib: Option<u64>) -> Result<u
                 return Err(error);
             };
             if old != count {
-                crate::log_error!(
+                coracle_wal::log_error!(
                     trees = old,
                     "the cores share the store's trees until the damaged shard is deleted and the \
                      node is restarted: {error}"

@@ -129,8 +129,10 @@ mod write_buffer;
 
 use std::sync::Arc;
 
-use coracle_engine::durable::history::implicit_retention;
-use coracle_engine::layers::Layer;
+use coracle_base::ShardId;
+use coracle_shard::feed::{Retention, implicit_retention};
+use coracle_shard::machine::durable::{DurableMachine, MachineError};
+use coracle_shard::machine::layers::Layer;
 
 pub use self::applied::Applied;
 pub use self::batch::WriteBatch;
@@ -148,9 +150,7 @@ use self::trees::Home;
 pub(crate) use self::trees::{Trees, metrics};
 use self::typed::StoredFields;
 pub use self::watch::{Watch, WatchPosition};
-use crate::ShardId;
-use crate::durable::{Durable, DurableMachine, MachineError, SharedFiles};
-use crate::logs::Retention;
+use crate::durable::{Durable, SharedFiles};
 use crate::typed::{Descriptions, Runner};
 
 /// The [kind](crate::Kind) of shard that holds ordered keys and values on disk.
@@ -211,7 +211,7 @@ impl Default for Store {
     }
 }
 
-coracle_engine::opaque_debug!(Store, memory_mib);
+coracle_base::opaque_debug!(Store, memory_mib);
 
 impl From<Store> for Durable {
     fn from(store: Store) -> Self {
@@ -225,7 +225,9 @@ impl From<Store> for Durable {
 }
 
 /// Describes typed machines whose tables are in the store.
-pub(crate) fn typed<M: crate::Machine + Send>(descriptions: Descriptions) -> Durable {
+pub(crate) fn typed<M: crate::typed::machine::Machine + Send>(
+    descriptions: Descriptions,
+) -> Durable {
     with_rules(move || Runner::<StoredFields<M>>::new(descriptions.clone()), None)
         .frees_space(typed::frees_space::<M>)
 }

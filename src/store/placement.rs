@@ -8,13 +8,15 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_base::ShardId;
+use coracle_engine::core::Consistency;
 
 use super::calls::{control, in_turns};
 use super::codec::{self, Control, Query};
 use super::error::{Error, Refusal};
 use super::keys::KeyRange;
 use super::limits::KEY_BYTES_MAX;
-use crate::{Client, Consistency, ShardId};
+use crate::client::Client;
 
 #[derive(Clone, Debug)]
 pub(super) enum Placement {

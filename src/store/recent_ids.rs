@@ -13,7 +13,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use arc_swap::ArcSwap;
-use coracle_engine::durable::ID_ROWS;
+use coracle_base::ShardId;
+use coracle_shard::machine::durable::ID_ROWS;
 use lsm_tree::TableId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -22,7 +23,6 @@ use super::limits::{COVERED_TABLES_MAX, ID_FILTER_BITS};
 use super::tables::Tables;
 use super::tree::lock;
 use super::word_filter;
-use crate::ShardId;
 
 /// The start of the keys of ids in a shard.
 pub(super) const PREFIX: [u8; 2] = [Space::Reserved as u8, ID_ROWS];

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Buf;
+use coracle_base::ShardId;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
@@ -13,9 +14,7 @@ use super::codec::{self, Control};
 use super::error::Error;
 use super::keys::KeyRange;
 use crate::call::Call;
-use crate::client::RangeRemoval;
-use crate::error::ClientError;
-use crate::{Client, ShardId};
+use crate::client::{Client, ClientError, RangeRemoval};
 
 /// Starts to remove `range`. The result is the number of keys.
 pub(super) fn start<E: CallError>(target: &Target<'_>, range: KeyRange) -> Call<u64, E> {
@@ -89,7 +88,9 @@ impl Drop for Removing {
         let Some(steps) = self.steps.take() else { return };
         self.removal.finish_alone(async move {
             if let Err(error) = steps.await {
-                crate::log_warn!("a `delete_range` that was not awaited has left keys: {error}");
+                coracle_wal::log_warn!(
+                    "a `delete_range` that was not awaited has left keys: {error}"
+                );
             }
         });
     }

@@ -13,6 +13,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use coracle_base::ShardId;
 use lsm_tree::file::TABLES_FOLDER;
 use lsm_tree::table::Writer;
 use lsm_tree::{Slice, Table};
@@ -25,7 +26,6 @@ use super::options::Options;
 use super::table_list::{self, Levels, checksum_of};
 use super::tables::{self, Tables};
 use super::{blocks, bulk};
-use crate::ShardId;
 
 /// Creates a durable tree in `to` with each shard that can be read completely, unless it is `marked`.
 /// Fails if one of the `required` shards would be left out. Sets `room` to the space that it needs.

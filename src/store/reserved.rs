@@ -3,12 +3,12 @@
 use std::cell::RefCell;
 use std::ops::Range;
 
-use coracle_engine::durable::StoredRows;
+use coracle_shard::machine::durable::{MachineError, StoredRows};
+use coracle_tables::row_map::Order;
 
 use super::gaps::{Gaps, live_pairs};
-use super::keys::{Order, Space};
+use super::keys::Space;
 use super::shard::ShardKeys;
-use crate::durable::MachineError;
 
 pub(super) struct ReservedRows {
     shard: ShardKeys,

@@ -4,19 +4,21 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::core::contain_panic;
-use coracle_engine::digests::{self, Digest};
-use coracle_engine::effects::Savepoint;
-use coracle_engine::versions::upgrade::{Answer, Request};
-use coracle_engine::versions::{self, Schema, schema, scope};
+use coracle_base::panics::contain_panic;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::durable::MachineError;
+use coracle_shard::machine::versions::upgrade::{Answer, Request};
+use coracle_shard::machine::versions::{Schema, schema, scope};
+use coracle_shard::machine::{digests, versions};
+use coracle_shard::services::effects::Savepoint;
+use coracle_shard::{Apply, Gauges};
 use lsm_tree::Slice;
 
 use super::error::LogicError;
 use super::keys::{KeyRange, Space, contents};
 use super::logic::{Logic, Transaction};
 use super::{codec, expiry};
-use crate::durable::MachineError;
-use crate::{Apply, Gauges, inspection};
+use crate::inspection;
 
 /// Adds a key and its value to a digest.
 type AddPair = dyn Fn(Digest, &[u8], &[u8]) -> Digest + Send + Sync;

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io, mem};
 
+use coracle_base::{CoreId, ShardId};
+use coracle_shard::machine::durable::MachineError;
 use lsm_tree::{KvPair, Slice};
 use tempfile::TempDir;
 
@@ -22,9 +24,8 @@ use super::keys::{KeyRange, Space, from_tree, range_in_tree};
 use super::options::Options;
 use super::shard::ShardKeys;
 use super::tree::Tree;
-use crate::durable::{MachineError, sync_name};
+use crate::durable::sync_name;
 use crate::limits::STORE_CORE_MIB;
-use crate::{CoreId, ShardId};
 
 /// All methods block.
 pub(crate) struct StoredTrees {

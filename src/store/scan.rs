@@ -11,17 +11,19 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
+use coracle_base::ShardId;
+use coracle_engine::core::{Consistency, Pending};
+use coracle_tables::row_map::Order;
 use futures_util::{FutureExt, Stream, StreamExt};
 
 use super::calls::{self, Target};
 use super::codec::{self, Query};
 use super::error::Error;
-use super::keys::{KeyRange, Order};
+use super::keys::KeyRange;
 use super::limits::{SCAN_FIRST_PAIRS, SCAN_SHARDS_AT_ONCE};
 use super::placement::Placement;
 use crate::call::Call;
-use crate::error::ClientError;
-use crate::{Client, Consistency, Pending, ShardId};
+use crate::client::{Client, ClientError};
 
 type Pair = (Bytes, Bytes);
 
@@ -237,7 +239,7 @@ impl<E: From<Error> + Send + 'static> Stream for Scan<E> {
     }
 }
 
-coracle_engine::opaque_debug!(Scan<E>, order);
+coracle_base::opaque_debug!(Scan<E>, order);
 
 /// The greatest page has the scan's next key.
 impl Ord for Page {

@@ -4,17 +4,17 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::{iter, mem};
 
+use coracle_base::ShardId;
+use coracle_tables::row_map::{Order, Undo, UndoMark, Value};
 use lsm_tree::{KvPair, Slice};
 
 use super::buffer::{Buffers, Item, Writes};
 use super::database::Database;
 use super::error::StorageError;
-use super::keys::{Order, range_in_tree, shared_from_tree, with_in_tree};
+use super::keys::{range_in_tree, shared_from_tree, with_in_tree};
 use super::recent_ids;
 use super::tables::Tables;
 use super::values::Owner;
-use crate::ShardId;
-use crate::row_map::{Undo, UndoMark, Value};
 
 /// Reads and writes keys that were made by [`Space`](super::keys::Space).
 #[derive(Clone)]

@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use coracle_base::ShardId;
 use lsm_tree::{Slice, Table, TableId};
 
 use super::blocks;
 use super::keys::{contents, range_in_tree};
 use super::tables::{self, Tables, first_key, last_key};
-use crate::ShardId;
 
 /// The bytes of each shard in one table, ordered by shard.
 type Parts = Vec<(u32, u64)>;

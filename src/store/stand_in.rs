@@ -3,17 +3,18 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::durable::ExtendedMachine;
-use coracle_engine::versions::upgrade::{Answer, Request};
-use coracle_engine::versions::{Schema, scope};
+use coracle_shard::Apply;
+use coracle_shard::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+use coracle_shard::machine::extended::ExtendedMachine;
+use coracle_shard::machine::versions::upgrade::{Answer, Request};
+use coracle_shard::machine::versions::{Schema, scope};
+use coracle_tables::row_map::Order;
 
-use super::codec;
-use super::expiry;
-use super::keys::{Order, Space, contents};
+use super::keys::{Space, contents};
 use super::logic::{Reader, Transaction};
 use super::rules::{Compared, Rules};
-use crate::Apply;
-use crate::durable::{Chunks, Commit, DiskUse, DurableMachine, MachineError, StandIn, StateView};
+use super::{codec, expiry};
+use crate::durable::{Chunks, StandIn};
 
 /// Small enough that the transfer of a simulated state has several chunks.
 const CHUNK_BYTES: usize = 256;

@@ -17,11 +17,11 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, TryGetError};
+use coracle_io::directory::if_found;
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER, rewrite_atomic};
 
 use super::tables::LAST_LEVEL;
-use crate::io::directory::if_found;
 
 /// The only type of checksum that `lsm-tree` has.
 pub(super) const CHECKSUM_TYPE: u8 = 0;
@@ -88,7 +88,7 @@ fn adopt_if_good(path: &Path, version: u64) -> io::Result<()> {
             return Ok(());
         }
     }
-    crate::log_warn!(path = %path.display(), "recovering the list of tables after a failed update");
+    coracle_wal::log_warn!(path = %path.display(), "recovering the list of tables after a failed update");
     // It may be only in the page cache.
     install(path, version, &list)
 }

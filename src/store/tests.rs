@@ -24,21 +24,22 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::durable::ExtendedMachine;
+use coracle_base::{LogIndex, ShardId, Term};
+use coracle_shard::Apply;
+use coracle_shard::machine::durable::{Commit, DurableMachine, MachineError, StateView};
+use coracle_shard::machine::extended::ExtendedMachine;
+use coracle_shard::machine::sink::ChunkSink;
+use coracle_tables::row_map::Order::Ascending;
 use coracle_wal::AlignedBuf;
 use lsm_tree::AbstractTree;
 
 use super::codec::{self, Query};
 use super::commands::Commands;
 use super::database::Database;
-use super::keys::Order::Ascending;
 use super::keys::Space;
 use super::limits::{GAP_KEYS_MIN, KEY_BYTES_MAX, VALUE_BYTES_MAX, WAIT_MAX};
 use super::options::Options;
 use super::*;
-use crate::durable::{Commit, DurableMachine, MachineError, StateView};
-use crate::snapshot::ChunkSink;
-use crate::{Apply, LogIndex, ShardId, Term};
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 

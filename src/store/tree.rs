@@ -17,7 +17,9 @@ use std::time::{Duration, Instant};
 use std::{io, iter, mem, thread};
 
 use arc_swap::ArcSwap;
-use coracle_engine::durable::FeedSync;
+use coracle_base::ShardId;
+use coracle_shard::machine::durable::DiskUse;
+use coracle_shard::machine::feed_sync::FeedSync;
 use lsm_tree::{
     AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, Slice, Table, TableId,
     ValueType,
@@ -45,8 +47,7 @@ use super::tables::{self, Tables};
 use super::values::ValueCache;
 use super::write_back::WriteBack;
 use super::write_buffer::Size;
-use crate::ShardId;
-use crate::durable::{DiskUse, sync_feeds};
+use crate::durable::sync_feeds;
 
 /// The disk use of all trees in a node. Only writing or removing a table changes it.
 #[derive(Default)]

@@ -11,6 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Instant;
 
+use coracle_base::{CoreId, ShardId};
+use coracle_shard::machine::durable::MachineError;
+
 use self::repair::Repairs;
 use super::database::Database;
 use super::error::StorageError;
@@ -18,9 +21,8 @@ use super::limits::{MEMORY_MIB_MAX, WAIT_MAX};
 use super::options::Options;
 use super::tree::{State, Totals, lock};
 use super::{files, migration};
-use crate::durable::{MachineError, NodeFacts, STATE_DIR};
+use crate::durable::{NodeFacts, STATE_DIR};
 use crate::limits::CORES_MAX;
-use crate::{CoreId, ShardId};
 
 /// The stores of this process by their data directories, for the metrics.
 static NODES: Mutex<BTreeMap<PathBuf, Weak<Trees>>> = Mutex::new(BTreeMap::new());

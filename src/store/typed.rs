@@ -7,21 +7,25 @@ use std::any::type_name;
 use std::ops::{Deref, DerefMut};
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::digests::Digest;
-use coracle_engine::versions::upgrade::{Answer, Request};
-use coracle_engine::versions::{self, Schema, scope};
+use coracle_codec::format;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::durable::MachineError;
+use coracle_shard::machine::versions;
+use coracle_shard::machine::versions::upgrade::{Answer, Request};
+use coracle_shard::machine::versions::{Schema, scope};
+use coracle_shard::{Apply, Gauges};
+use coracle_tables::row_map::Order;
 use lsm_tree::KvPair;
 
-use super::keys::{KeyRange, Order, Space};
+use super::keys::{KeyRange, Space};
 use super::limits::{self, FIELD_PIECE_BYTES, FIELDS_WARNING_BYTES};
 use super::logic::Transaction;
 use super::rules::{Compared, Rules};
-use crate::durable::MachineError;
 use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
+use crate::typed::machine::Machine;
 use crate::typed::{
-    BorrowedEntry, DESCRIPTIONS_KEY, Part, Rows, Runner, Scan, decode_fields, format,
+    BorrowedEntry, DESCRIPTIONS_KEY, Part, Prefetch, Rows, Runner, Scan, decode_fields,
 };
-use crate::{Apply, Gauges, Machine, Prefetch};
 
 const _: () = assert!(
     ROW_KEY_BYTES_MAX <= limits::KEY_BYTES_MAX
@@ -186,7 +190,7 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
             }
         }
         if saved.len() < FIELDS_WARNING_BYTES && bytes.len() >= FIELDS_WARNING_BYTES {
-            crate::log_warn!(
+            coracle_wal::log_warn!(
                 bytes = bytes.len(),
                 "the fields of `{name}` are encoded after each \
                 batch of commands: keep large data in a table"

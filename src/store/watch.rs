@@ -6,8 +6,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_engine::durable::history::{Located, Question, Start};
-use coracle_engine::layers::Layer;
+use coracle_base::{HistoryId, ShardId};
+use coracle_engine::core::Consistency;
+use coracle_shard::feed::{FeedPosition, Located, Question, Retention, Start};
+use coracle_shard::machine::layers::Layer;
 use futures_util::stream::{BoxStream, SelectAll};
 use futures_util::{Stream, StreamExt};
 
@@ -17,9 +19,8 @@ use super::codec::{self, Control, Query, VERSION};
 use super::error::{Error, Refusal};
 use super::keys::KeyRange;
 use crate::call::Call;
-use crate::client::{LogRequest, layers_of};
-use crate::logs::HistoryId;
-use crate::{Client, Consistency, FeedPosition, Retention, ShardId, handle};
+use crate::client::{Client, LogRequest, layers_of};
+use crate::handle;
 
 /// An item of a feed, with the number of its shard.
 type Received = (u32, Result<handle::Event<Bytes>, handle::Error>);
@@ -198,7 +199,7 @@ impl<E: From<Error>> Stream for Watch<E> {
     }
 }
 
-coracle_engine::opaque_debug!(Watch<E>, position);
+coracle_base::opaque_debug!(Watch<E>, position);
 
 impl WatchPosition {
     /// Encodes the position, so that it can be saved.

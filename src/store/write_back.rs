@@ -9,12 +9,12 @@ use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use coracle_io::page_cache;
 use lsm_tree::compaction::ItemAccessor;
 use lsm_tree::file::TABLES_FOLDER;
 use lsm_tree::{AnyTree, SequenceNumberCounter};
 
 use super::limits::{WRITE_BACK_BYTES, WRITE_BACK_SAMPLE_ONE_IN, WRITE_BACK_TABLES};
-use crate::io::page_cache;
 
 /// Each writer of tables uses its own clone.
 #[derive(Clone)]

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::{iter, mem};
 
 use bytes::{Buf, BufMut};
+use coracle_base::ShardId;
+use coracle_tables::row_map::RowMap;
 use coracle_wal::prefetch;
 use lsm_tree::{Builder, Slice};
 
 use super::features::{Build, Shared};
 use super::keys::{in_tree, prefix};
 use super::limits::{BLOCK_BYTES, BUFFERED_WRITE_OVERHEAD_BYTES, SHARED_KEY_BYTES};
-use crate::ShardId;
-use crate::row_map::RowMap;
 
 /// Keys of a shard with their new values. `None` deletes a key.
 pub(super) type Writes = RowMap;
@@ -151,14 +151,6 @@ impl Size {
     /// Estimates the memory that the writes take in a buffer, if they replace nothing.
     pub fn memory_bytes(self) -> usize {
         self.bytes + self.count * BUFFERED_WRITE_OVERHEAD_BYTES
-    }
-}
-
-impl FromIterator<Item> for Writes {
-    fn from_iter<I: IntoIterator<Item = Item>>(items: I) -> Self {
-        let mut writes = Self::default();
-        items.into_iter().for_each(|(key, value)| writes.insert(&key, value.as_deref()));
-        writes
     }
 }
 

@@ -2,8 +2,10 @@
 
 use std::fmt;
 
-use crate::error::{AdminError, ClientError};
-use crate::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
+use coracle_engine::AdminError;
+
+use crate::client::ClientError;
 
 /// An error from a [`MemoryCluster`](super::MemoryCluster).
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]

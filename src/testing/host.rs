@@ -6,18 +6,18 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use coracle_base::ShardId;
 use coracle_engine::core::{
     Admitted, Blueprint, CoreConfig, CreatedShards, Kinds, LayerHost, NewReplica,
 };
-use coracle_engine::directory::{Definition, Directory, Update};
 use coracle_engine::durable::Workers;
-use coracle_engine::layers::Layer;
 use coracle_engine::placement::Zone;
+use coracle_io::memory::executor::Spawner;
+use coracle_shard::directory::{Definition, Directory, Update};
+use coracle_shard::machine::layers::Layer;
 use futures_util::future::LocalBoxFuture;
 
-use crate::ShardId;
 use crate::app::{App, AppHost};
-use crate::io::memory::executor::Spawner;
 use crate::node::catalog::CatalogHost;
 use crate::node::courier::Switchboard;
 
@@ -44,7 +44,7 @@ impl NodeHost {
         definition: Option<&Definition>,
     ) -> Result<Blueprint, String> {
         self.machines.app.introduce_kinds();
-        self.machines.make(shard, definition, &|| Some(Rc::new(self.spawner.clone())))
+        self.machines.make(shard, definition, &|| Some(Rc::new(OwnThread(self.spawner.clone()))))
     }
 
     pub(super) fn created_shards(&self, config: &CoreConfig) -> CreatedShards {
@@ -58,9 +58,11 @@ impl NodeHost {
 }
 
 /// The jobs of machines on disk run on the cluster's thread, so its clock waits for them.
-impl Workers for Spawner {
+struct OwnThread(Spawner);
+
+impl Workers for OwnThread {
     fn run(&self, job: Box<dyn FnOnce() + Send>) {
-        self.spawn(async move { job() });
+        self.0.spawn(async move { job() });
     }
 
     fn is_awaited_by_clock(&self) -> bool {

@@ -72,16 +72,18 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use coracle_engine::digests::Verification;
-use coracle_engine::limits::VOTERS_MAX;
+use coracle_base::limits::VOTERS_MAX;
+use coracle_base::{NodeId, ShardId};
+use coracle_engine::core::{MachineIssue, ShardStatus};
+use coracle_io::runtime::core_thread;
+use coracle_shard::machine::digests::Verification;
 
 pub use self::error::{Error, ShardFailure};
 pub use self::rehearsal::{RehearsalError, rehearse};
 use self::world::{Job, World};
-use crate::io::runtime::core_thread;
+use crate::app::App;
+use crate::client::Client;
 use crate::limits::{MEMORY_CALL_TIMEOUT, SHARDS_MAX};
-use crate::status::{MachineIssue, ShardStatus};
-use crate::{App, Client, NodeId, ShardId};
 
 /// A builder for a [`MemoryCluster`], created by [`MemoryCluster::builder`].
 #[derive(Clone, Debug)]
@@ -112,7 +114,7 @@ impl MemoryClusterBuilder {
                 return Err(Error::OutOfRange { setting, value, max });
             }
         }
-        crate::io::stderr::enable();
+        coracle_io::stderr::enable();
         let nodes: Vec<NodeId> = (1..=nodes.into()).map(NodeId).collect();
         let ((jobs, queue), ids) = (mpsc::channel(), nodes.clone());
         let rounds = Arc::<AtomicU64>::default();
@@ -387,6 +389,6 @@ impl Drop for WorldThread {
         if responds {
             drop(self.handle.take().map(JoinHandle::join));
         }
-        crate::io::stderr::flush();
+        coracle_io::stderr::flush();
     }
 }

@@ -15,17 +15,20 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
+use coracle_base::{LogIndex, ShardId};
+use coracle_engine::core::{MachineIssue, UpgradeState};
+use coracle_io::wait::wait;
 use tempfile::TempDir;
 
 use super::ShardFailure;
+use crate::app::App;
 use crate::backup::format::State;
 use crate::backup::limits::{REHEARSAL_STALL_MAX, RETRY_PAUSE};
 use crate::backup::repository::{Backup, Repository};
 use crate::backup::{BackupError, BackupInfo, Backups, NewCluster};
-use crate::io::wait::wait;
+use crate::node::Node;
 use crate::node::config::Pin;
-use crate::status::{MachineIssue, UpgradeState};
-use crate::{App, LocalClusterConfig, LogIndex, Node, ShardId};
+use crate::node::local_cluster::LocalClusterConfig;
 
 /// The size of a log segment and of the log's memory. The log gets only the steps of the upgrade.
 const LOG_MIB: u32 = 16;

@@ -15,16 +15,21 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
+use coracle_base::{CoreId, NodeId, ShardId};
 use coracle_engine::core::{
     Core, CoreConfig, CoreMetrics, Detection, MachineIssue, Mailbox, MemberView, RemoteCore,
-    TierConfig,
+    ShardStatus, TierConfig,
 };
-use coracle_engine::digests::Verification;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
-use coracle_engine::layers::LayerMap;
 use coracle_engine::limits::Limits;
 use coracle_engine::transport::members::{MemberRecord, MemberTable};
 use coracle_engine::transport::wire::VERSION;
+use coracle_io::any::{AnyDisk, AnyEnv};
+use coracle_io::memory::MemoryEnv;
+use coracle_io::memory::executor::{Executor, Idle, Tasks};
+use coracle_io::memory::network::{Host, Network};
+use coracle_shard::machine::digests::Verification;
+use coracle_shard::machine::layers::LayerMap;
 use coracle_wal::mem::MemDisk;
 use futures_channel::oneshot;
 use tempfile::TempDir;
@@ -33,17 +38,13 @@ use super::Error;
 use super::host::{NodeHost, Stored};
 use crate::app::reports::describe_in;
 use crate::app::{App, AppHost};
+use crate::client;
+use crate::client::Client;
 use crate::durable::{NodeFacts, OpenFiles};
-use crate::io::any::{AnyDisk, AnyEnv};
-use crate::io::memory::MemoryEnv;
-use crate::io::memory::executor::{Executor, Idle, Tasks};
-use crate::io::memory::network::{Host, Network};
 use crate::limits::CLIENT_TIMEOUT;
 use crate::node::catalog::run_catalog;
 use crate::node::courier::run_couriers;
 use crate::node::members::view_of;
-use crate::status::ShardStatus;
-use crate::{Client, CoreId, NodeId, ShardId, client};
 
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(100);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);

@@ -6,14 +6,17 @@ use std::marker::PhantomData;
 use std::ops::Deref;
 use std::time::{Duration, SystemTime};
 
-use coracle_engine::effects::{self, EffectError, Savepoint, TimerId, check_size};
-use coracle_engine::versions;
-use coracle_engine::versions::scope::Source;
+use coracle_base::{LogIndex, ShardId};
+use coracle_codec::format;
+use coracle_codec::format::{Form, Readers};
+use coracle_codec::key::{Encode, Key};
+use coracle_shard::machine::versions;
+use coracle_shard::machine::versions::scope::Source;
+use coracle_shard::services::effects;
+use coracle_shard::services::effects::{EffectError, Savepoint, TimerId, check_size};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::format::{self, Form, Readers};
-use super::key::{Encode, Key};
 use super::machine::{Emits, Machine};
 use super::messages::Address;
 use super::release::{OpenTable, OpenTables, Part};
@@ -22,7 +25,6 @@ use super::scratch::Scratch;
 use super::tables::{Access, Table, Tables};
 use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
 use crate::shards::check_name;
-use crate::{LogIndex, ShardId};
 
 /// Identifies a timer within its shard. Keep it in the state to [cancel](Context::cancel) the timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -326,4 +328,4 @@ impl<'a, M> Deref for Context<'a, M> {
     }
 }
 
-coracle_engine::opaque_debug!(Context<'_, M>, index);
+coracle_base::opaque_debug!(Context<'_, M>, index);

@@ -1,11 +1,12 @@
 //! Gives the fuzz targets access to private parsers. This may change in any release.
 
+use coracle_codec::format;
+use coracle_shard::StateMachine;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::InMemory;
 use super::machine::Machine;
-use super::{InMemory, format};
-use crate::StateMachine;
 
 /// Decodes a command, and returns the encoding of the result.
 #[must_use]

@@ -6,20 +6,24 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::digests::Digest;
-use coracle_engine::memory;
-use coracle_engine::versions::scope::LongCall;
-use coracle_engine::versions::upgrade::{Answer, Request};
-use coracle_engine::versions::{self, Schema, scope};
+use coracle_codec::format;
+use coracle_codec::format::Stepped;
+use coracle_io::executor;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::sink::ChunkSink;
+use coracle_shard::machine::versions;
+use coracle_shard::machine::versions::scope::LongCall;
+use coracle_shard::machine::versions::upgrade::{Answer, Request};
+use coracle_shard::machine::versions::{Schema, scope};
+use coracle_shard::{
+    Apply, ApplyRun, Gauges, Restore, SnapshotError, SnapshotStream, StateMachine, memory,
+};
 
-use super::format::{self, Stepped};
 use super::memory_rows::MemoryRows;
 use super::release::{Descriptions, FitFields, Part};
 use super::runner::{BorrowedEntry, Runner, decode_fields};
 use super::snapshot::Shared;
-use crate::io::executor;
-use crate::snapshot::{ChunkSink, Restore, SnapshotError, SnapshotStream};
-use crate::{Apply, ApplyRun, Gauges, Machine, StateMachine};
+use crate::typed::machine::Machine;
 
 /// Starts the chunk of a snapshot that holds the shard's descriptions.
 const MAGIC: &[u8] = b"CTD1";
@@ -255,7 +259,7 @@ impl SnapshotStream for DescribedStream {
         }
     }
 
-    coracle_engine::delegate! {
+    coracle_base::delegate! {
         to self.rest;
         fn is_behind(&self) -> bool;
         fn holds_queries(&self) -> bool;
@@ -268,13 +272,13 @@ mod tests {
 
     use std::collections::HashMap;
 
+    use coracle_shard::snapshot_chunks;
     use serde::{Deserialize, Serialize};
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::snapshot::snapshot_chunks;
     use crate::typed::rows::Rows;
-    use crate::{Context, Tables};
+    use crate::typed::{Context, Tables};
 
     /// A value of JSON makes a restore encode the state again.
     #[derive(Default, Serialize, Deserialize)]

@@ -1,12 +1,11 @@
 //! The [`Machine`] and [`Emits`] traits.
 
-use coracle_engine::effects::EffectError;
-use coracle_engine::memory;
+use coracle_shard::services::effects::EffectError;
+use coracle_shard::{Gauges, memory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Context, Prefetch, Returned, TableChanges, TableList, Tables};
-use crate::Gauges;
 
 /// The state of one shard, and the operations on it, with serde types.
 ///

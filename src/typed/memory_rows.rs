@@ -7,16 +7,17 @@ use std::cell::{Ref, RefCell};
 use std::rc::{Rc, Weak};
 
 use bytes::Buf;
-use coracle_engine::digests::Digest;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::sink::ChunkSink;
+use coracle_shard::{SnapshotError, SnapshotStream};
+use coracle_tables::row_map::{Cursor, Order, RowMap, Undo, UndoMark, Value};
 
 use super::release::RowDigests;
-use super::rows::{Order, Rows, Scan};
+use super::rows::{Rows, Scan};
 use crate::limits::{
     DIGEST_STEP_BYTES, OLD_ROWS_BYTES_MIN, OLD_ROWS_ONE_IN, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES,
     SNAPSHOT_STEP_ROWS_MAX,
 };
-use crate::row_map::{Cursor, RowMap, Undo, UndoMark, Value};
-use crate::snapshot::{ChunkSink, SnapshotError, SnapshotStream};
 
 /// Starts each chunk of rows in a snapshot. The machine's fields start with another byte.
 const MAGIC: &[u8] = b"CTB1";
@@ -257,10 +258,10 @@ impl SnapshotStream for RowStream {
 
 #[cfg(test)]
 mod tests {
+    use coracle_shard::BufferedSnapshot;
     use coracle_wal::AlignedBuf;
 
     use super::*;
-    use crate::snapshot::BufferedSnapshot;
 
     #[test]
     fn a_snapshot_gets_past_a_table_that_grows_faster_than_it_is_read() {

@@ -3,9 +3,9 @@
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use coracle_engine::mail;
+use coracle_codec::format;
+use coracle_shard::services::mail;
 
-use super::format;
 use super::machine::Machine;
 use crate::client::slots::{shard_of_slot, slot_of};
 use crate::shards::{GroupName, Signature};
@@ -47,7 +47,7 @@ impl<M> Clone for Address<M> {
     }
 }
 
-coracle_engine::opaque_debug!(Address<M>, name);
+coracle_base::opaque_debug!(Address<M>, name);
 
 /// The name and the size of a [group](crate::App::group) or of a [fixed kind](crate::App::fixed) whose
 /// shards run the machine `M`. It lets a machine choose the target of a message by key.
@@ -104,7 +104,7 @@ impl<M> Clone for Group<M> {
 
 impl<M> Copy for Group<M> {}
 
-coracle_engine::opaque_debug!(Group<M>, name, size);
+coracle_base::opaque_debug!(Group<M>, name, size);
 
 /// A message that has come back to [its sender](Machine::returned).
 #[derive(Debug)]

@@ -30,10 +30,8 @@
 //! snapshots.
 
 mod context;
-pub(crate) mod format;
 pub mod fuzzing;
 mod in_memory;
-pub(crate) mod key;
 pub(crate) mod machine;
 mod memory_rows;
 mod messages;
@@ -48,13 +46,12 @@ mod tables;
 
 pub use self::context::{Context, Timer};
 pub(crate) use self::in_memory::InMemory;
-pub use self::key::Key;
-pub use self::key::Newtype;
 pub use self::messages::{Address, Group, ReturnCause, Returned};
 pub use self::prefetch::Prefetch;
-pub use self::release::{AnyTable, EventsOf, NoEvents, table_list};
+pub use self::release::{
+    AnyTable, EventsOf, NoEvents, TableChanges, TableList, VersionChanges, table_list,
+};
 pub(crate) use self::release::{Descriptions, KindId};
-pub use self::release::{TableChanges, TableList, VersionChanges};
 pub use self::tables::{Table, Tables};
 #[cfg(feature = "store")]
 pub(crate) use self::{

@@ -1,7 +1,8 @@
 //! [`Overlay`]: rows whose changes never reach the shard.
 
-use super::rows::{Order, Rows, Scan};
-use crate::row_map::{Cursor, RowMap};
+use coracle_tables::row_map::{Cursor, Order, RowMap};
+
+use super::rows::{Rows, Scan};
 
 /// It cannot undo a command, so it must be dropped after one has failed.
 pub(super) struct Overlay<'a> {

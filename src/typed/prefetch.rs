@@ -2,7 +2,8 @@
 
 use std::borrow::Borrow;
 
-use super::key::{Encode, Key};
+use coracle_codec::key::{Encode, Key};
+
 use super::release::Layout;
 use super::scratch::Scratch;
 use super::tables::Table;
@@ -34,4 +35,4 @@ impl Prefetch<'_> {
     }
 }
 
-coracle_engine::opaque_debug!(Prefetch<'_>);
+coracle_base::opaque_debug!(Prefetch<'_>);

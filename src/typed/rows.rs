@@ -1,6 +1,6 @@
 //! [`Rows`]: the ordered bytes under a machine's tables, in memory or in the store.
 
-pub(super) use crate::row_map::Order;
+use coracle_tables::row_map::Order;
 
 /// The rows of one shard. If they cannot be read, they seem absent, and the replica stops before
 /// any result is used.

@@ -7,20 +7,25 @@ use std::ops::DerefMut;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::digests::{self, Digest};
-use coracle_engine::effects;
-use coracle_engine::mail::{self, Wire};
-use coracle_engine::versions::scope::Source;
-use coracle_engine::versions::upgrade::{Answer, Request};
-use coracle_engine::versions::{self, Schema, schema, scope};
+use coracle_base::{LogIndex, ShardId, Term};
+use coracle_codec::format;
+use coracle_codec::format::Form;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::versions::scope::Source;
+use coracle_shard::machine::versions::upgrade::{Answer, Request};
+use coracle_shard::machine::versions::{Schema, schema, scope};
+use coracle_shard::machine::{digests, versions};
+use coracle_shard::services::mail::Wire;
+use coracle_shard::services::{effects, mail};
+use coracle_shard::{Apply, ApplyRun, Gauges};
 
-use super::format::Form;
 use super::release::{Descriptions, OpenTables, Requests};
 use super::rows::Rows;
 use super::tables::{Access, Tables};
-use super::{Context, Returned, format};
+use super::{Context, Returned};
+use crate::inspection;
 use crate::limits::LOGGED_ERROR_BYTES_MAX;
-use crate::{Apply, ApplyRun, Gauges, LogIndex, Machine, ShardId, Term, inspection};
+use crate::typed::machine::Machine;
 
 const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
 const NEEDS_TEXT: &str = "its encoding needs Coracle 0.4 on all nodes";
@@ -124,7 +129,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         if let (true, Err(error)) = (count.is_power_of_two(), result) {
             let mut error = serde_json::to_string(error).unwrap_or_else(|_| "(not JSON)".into());
             error.truncate(error.floor_char_boundary(LOGGED_ERROR_BYTES_MAX));
-            crate::log_warn!(
+            coracle_wal::log_warn!(
                 %shard, %index, failed = *count, %error,
                 "the command of a {what} failed; its effects are undone, and it is not repeated"
             );
@@ -162,7 +167,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     #[cold]
     fn decode_unchecked(&mut self, entry: BorrowedEntry<'_>) -> Result<M::Command, ()> {
         if !self.is_known.replace(true) {
-            crate::log_warn!(shard = %entry.shard, "commands are not checked: forward `schema`, \
+            coracle_wal::log_warn!(shard = %entry.shard, "commands are not checked: forward `schema`, \
                 `migrate` and `digest` in the wrapper of `{}`", type_name::<M>());
         }
         // Coracle 0.2 logs any command, and skips those that it cannot decode.
@@ -174,7 +179,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         let (BorrowedEntry { shard, index, .. }, reason) = (entry, Self::explain(reason));
         self.skipped += 1;
         if self.skipped.is_power_of_two() {
-            crate::log_warn!(
+            coracle_wal::log_warn!(
                 %shard, %index, skipped = self.skipped, ?reason,
                 "skipped an unreadable command that entered the log without a check"
             );

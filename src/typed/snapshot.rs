@@ -23,15 +23,16 @@ use std::rc::{Rc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use coracle_engine::core::contain_panic;
-use coracle_engine::memory;
-use coracle_engine::versions;
+use coracle_base::panics::contain_panic;
+use coracle_codec::format;
+use coracle_codec::format::{Checked, Encoding, NoStack, Stepped, Unchecked};
+use coracle_shard::machine::sink::ChunkSink;
+use coracle_shard::machine::versions;
+use coracle_shard::{BufferedSnapshot, SnapshotError, SnapshotStream, memory};
 use futures_channel::oneshot;
 
-use super::format::{self, Checked, Encoding, NoStack, Stepped, Unchecked};
 use super::machine::Machine;
 use super::release::FitFields;
-use crate::snapshot::{BufferedSnapshot, ChunkSink, SnapshotError, SnapshotStream};
 
 /// How often a core looks for the result of a check. It is short compared to storing a snapshot.
 const CHECK_POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -14,15 +14,16 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
 
+use coracle_base::LogIndex;
+use coracle_codec::format;
+use coracle_codec::key::{Encode, Key};
+use coracle_tables::row_map::Order;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::format;
-use super::key::{Encode, Key};
 use super::release::{OpenTable, OpenTables};
-use super::rows::{Order, Rows, move_past};
+use super::rows::{Rows, move_past};
 use super::scratch::Scratch;
-use crate::LogIndex;
 use crate::limits::ROW_KEY_BYTES_MAX;
 
 /// The name and the types of an ordered table. Each shard has its own rows, and starts with none.
@@ -283,4 +284,4 @@ impl<'a> Tables<'a> {
     }
 }
 
-coracle_engine::opaque_debug!(Tables<'_>);
+coracle_base::opaque_debug!(Tables<'_>);

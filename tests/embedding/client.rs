@@ -17,10 +17,10 @@ use coracle::{
     App, Apply, Client, Consistency, CoreId, Error, Kind, Log, LogIndex, Node, NodeId, ShardId,
     StateMachine, Term,
 };
-use coracle_engine::layers::session::{Cancellation, OrderedEntry};
-use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::transport::wire::MemberList;
 use coracle_engine::transport::wire::client::{Cause, Description, Operation, Request, Response};
+use coracle_shard::machine::layers::session::{Cancellation, OrderedEntry};
+use coracle_shard::machine::layers::{Layer, LayerMap};
 
 use crate::embedding::cluster::{Fixture, open};
 use crate::embedding::machines::{counter, plain_counter};

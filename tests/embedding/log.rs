@@ -12,7 +12,7 @@ use coracle::{
     App, Client, Config, Consistency, Error, Event, Events, Kind, LogIndex, Node, NodeBuilder,
     NodeHandle, Shard, ShardId,
 };
-use coracle_engine::durable::history::{Change, Question, decode_info};
+use coracle_shard::feed::{Change, Question, decode_info};
 use futures_util::FutureExt;
 
 use crate::embedding::cluster::{Cluster, open, short_log};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::error::{ClientError, StartError};
-use coracle::stored_node::{StoredNode, random_cluster_uuid};
+use coracle::internals::stored_node::{StoredNode, random_cluster_uuid};
 use coracle::{App, Apply, Client, Config, Consistency, Error, Kind, Node, StateMachine};
 
 use crate::embedding::client::SHARD;

@@ -117,7 +117,7 @@ fn cpus_of(prefix: &str) -> Vec<String> {
 }
 
 fn has_one_cpu() -> bool {
-    coracle::runtime::allowed_cpus().len() == 1
+    coracle_io::runtime::allowed_cpus().len() == 1
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn disk_threads_are_not_confined_to_the_cpu_of_their_core() {
     with_each_io(|dir| {
         let config = pinned(dir, Pin::Always);
         let (node, client) = start(&config, 0);
-        let core = coracle::runtime::allowed_cpus()[0].to_string();
+        let core = coracle_io::runtime::allowed_cpus()[0].to_string();
         assert!(cpus_of("coracle-1-0").contains(&core));
         let helpers = || [cpus_of("iou-wrk"), cpus_of("blocking")].concat();
         assert!(!helpers().is_empty());

@@ -1,12 +1,11 @@
 //! Tests of calls whose connection breaks, while other clients go on before the retry.
 
-use std::assert_matches;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
-use std::thread;
 use std::time::Duration;
+use std::{assert_matches, thread};
 
 use bytes::{Bytes, BytesMut};
 use coracle::error::ClientError;
@@ -16,7 +15,7 @@ use coracle::{
     App, Apply, Client, Config, Consistency, Error, Kind, LogIndex, Node, NodeId, Shard, ShardId,
     StateMachine,
 };
-use coracle_engine::durable::history::Change;
+use coracle_shard::feed::Change;
 use tempfile::TempDir;
 
 use crate::embedding::cluster::open;

@@ -22,9 +22,7 @@ use coracle::{
     App, Apply, Batch, Client, Config, Consistency, Error, Kind, LogIndex, Node, NodeBuilder,
     NodeHandle, Shard, ShardId, StateMachine, Store,
 };
-use coracle_engine::durable::history::limits::{
-    READ_WAIT_MAX, READ_WAIT_MIN, READS_PER_CONNECTION_MAX,
-};
+use coracle_shard::feed::limits::{READ_WAIT_MAX, READ_WAIT_MIN, READS_PER_CONNECTION_MAX};
 use futures_executor::block_on;
 use futures_util::future::{LocalBoxFuture, join_all, try_join_all};
 use futures_util::{FutureExt, TryFutureExt};

@@ -1,8 +1,7 @@
 //! Tests of a typed machine that is called with bytes which no leader has checked.
 
-use std::assert_matches;
 use std::cell::Cell;
-use std::fmt;
+use std::{assert_matches, fmt};
 
 use bytes::{Bytes, BytesMut};
 use coracle::error::ClientError;
@@ -13,7 +12,7 @@ use coracle::testing::MemoryCluster;
 use coracle::{
     App, Apply, Context, Error, Kind, LogIndex, Machine, NodeId, StateMachine, Tables, Term,
 };
-use coracle_engine::wrappers::Sessions;
+use coracle_shard::wrappers::Sessions;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 

@@ -14,35 +14,49 @@ mod guards;
 #[path = "src/violation.rs"]
 mod violation;
 
-const ENGINE: &str = "../../engine/src";
+const ENGINE: &str = "../../engine";
 
 fn main() -> io::Result<()> {
     let mut raft = String::new();
-    for line in read("raft/mod.rs")?.lines() {
+    for line in read("raft/src/lib.rs")?.lines() {
         match line.trim_start_matches("pub ").strip_prefix("mod ") {
-            Some(name) => raft += &state_module(&format!("raft/{}", name.replace(';', ".rs")))?,
+            // The checker has probes of its own.
+            _ if ["mod probe;", "pub use probe::probes;"].contains(&line) => {}
+            Some(name) => raft += &state_module(&format!("raft/src/{}", name.replace(';', ".rs")))?,
             None => raft += &format!("{line}\n"),
         }
     }
-    let limits = read("limits.rs")?;
-    let is_standalone = |it: &&str| !it.contains("coracle_wal::");
-    let limits: String = limits.split_inclusive(";\n").filter(is_standalone).collect();
-    let payloads = read("collections/payloads.rs")?;
+    // Of the limits of a core, the acknowledgements need only these.
+    let of_core = read("core/src/limits.rs")?;
+    let of_acks = of_core.split_inclusive(";\n").filter(|it| it.contains("const NUMBERED_APPEND"));
+    let limits = read("base/src/limits.rs")? + &String::from_iter(of_acks);
+    let payloads = "base/src/collections/payloads.rs";
     let collections =
-        state_module("collections/on_demand.rs")? + &module("collections/payloads.rs", &payloads)?;
+        state_module("base/src/collections/on_demand.rs")? + &module(payloads, &read(payloads)?)?;
     let root = [
         module("raft.rs", &raft)?,
         module("limits.rs", &limits)?,
         module("collections.rs", &collections)?,
-        module("types.rs", &read("types.rs")?)?,
-        state_module("transport/acks.rs")?,
+        module("ids.rs", &read("base/src/ids.rs")?)?,
+        state_module("core/src/transport/acks.rs")?,
     ];
     fs::write(output("engine.rs"), root.concat())
 }
 
+/// Returns a file of the engine, with the paths that its items have in this crate.
 fn read(file: &str) -> io::Result<String> {
     println!("cargo::rerun-if-changed={ENGINE}/{file}");
-    fs::read_to_string(Path::new(ENGINE).join(file))
+    let mut text = fs::read_to_string(Path::new(ENGINE).join(file))?;
+    if file.starts_with("raft/") {
+        text = text.replace("crate::", "crate::raft::");
+    }
+    // The macros for probes are in scope without an import.
+    let is_import_of_macros = |line: &&str| {
+        line.starts_with("use coracle_wal::")
+            && (line.contains("sometimes") || line.contains("often"))
+    };
+    let text = String::from_iter(text.split_inclusive('\n').filter(|it| !is_import_of_macros(it)));
+    Ok(text.replace("coracle_raft::", "crate::raft::").replace("coracle_base::", "crate::"))
 }
 
 fn output(file: &str) -> PathBuf {

@@ -2,11 +2,12 @@
 
 use crc32fast::Hasher;
 
+use crate::buf::AlignedBuf;
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, Chain, SegmentId};
 use crate::limits::{
     BATCH_BYTES_MAX, BLOCK_BYTES, BUFFER_BYTES_MIN, BUFFER_GROWTH, HUGE_PAGE_BYTES,
 };
-use crate::{AlignedBuf, Lsn, Record};
+use crate::types::{Lsn, Record};
 
 /// Record checksums are computed once this many bytes of records lack them, while those bytes are
 /// still in the L1 cache.

@@ -20,7 +20,7 @@
 
 use std::collections::VecDeque;
 
-use crate::Lsn;
+use crate::types::Lsn;
 
 /// One write in flight.
 #[derive(Debug)]
@@ -94,8 +94,9 @@ impl InflightWrites {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn completions_out_of_order_wait_for_the_first() {

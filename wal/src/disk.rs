@@ -21,7 +21,8 @@ use std::future::Future;
 use std::io;
 use std::rc::Rc;
 
-use crate::{AlignedBuf, Notifier};
+use crate::buf::AlignedBuf;
+use crate::notifier::Notifier;
 
 /// Whether [`Disk::open`] opens an existing file or creates a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -22,13 +22,15 @@ use std::task::{Context, Poll, Waker};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::error::{Fault, Trouble};
+use crate::buf::AlignedBuf;
+use crate::disk::Disk;
+use crate::error::{Fault, Trouble, WalFailure};
 use crate::format::SegmentId;
 use crate::retry::{is_refused, may_pass};
 use crate::segment::{self, FileName};
 use crate::state::{Refused, Task, Write};
 use crate::transfer::{self, Effort, Rest};
-use crate::{AlignedBuf, Disk, Wal, WalFailure};
+use crate::writer::Wal;
 
 /// A completed write.
 struct Written {
@@ -248,7 +250,7 @@ fn wake(woken: Vec<Waker>) {
 
 /// Writes a batch. If the disk rejects it for lack of space, retries at the next `Wal::retry_space`
 /// call, unless the log is closing.
-async fn run_write<F: crate::DiskFile>(
+async fn run_write<F: crate::disk::DiskFile>(
     write: Write<F>,
     refused: Refused,
     is_closing: impl Fn() -> bool,

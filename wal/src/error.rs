@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-use crate::Lsn;
 use crate::recovery::Extent;
+use crate::types::Lsn;
 
 /// An error from opening a log. No data is lost, because opening changes nothing until it has read
 /// everything.

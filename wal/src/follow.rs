@@ -20,7 +20,7 @@ use crate::format::{
 };
 use crate::limits::BLOCK_BYTES;
 use crate::segment::FileName;
-use crate::{Lsn, RecordView};
+use crate::types::{Lsn, RecordView};
 
 /// The durable content of a log's directory: what a power cut would leave now.
 pub trait DurableFiles {

@@ -18,7 +18,7 @@ use crate::limits::{
     BATCH_BYTES_MAX, BLOCK_BYTES, COPY_STEP_BYTES, POSITION_MAX, RECORD_HEADER_BYTES,
     SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SUMMARY_BYTES_MAX, SUMMARY_SHARE,
 };
-use crate::{Lsn, Record, RecordView};
+use crate::types::{Lsn, Record, RecordView};
 
 /// The format version that is written, and the newest that can be read.
 pub(crate) const FORMAT_VERSION: u32 = 1;

@@ -4,7 +4,7 @@
 use crate::batch::{Batch, Pool};
 use crate::format::{self, BatchHeader, Chain, SegmentHeader, SegmentId};
 use crate::limits::BATCH_BYTES_MAX;
-use crate::{Lsn, Record, RecordView};
+use crate::types::{Lsn, Record, RecordView};
 
 /// The identity against which a segment's batches are validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -31,13 +31,15 @@ use bytes::Bytes;
 use thiserror::Error;
 
 use self::window::Window;
+use crate::disk::{Disk, OpenMode};
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, Chain, FIRST_BATCH_OFFSET, Flaw};
 use crate::limits::{BATCH_BYTES_MAX, BLOCK_BYTES, READER_FILES_MAX, READS_IN_FLIGHT_MAX};
 use crate::recovery::Extent;
 use crate::retry::RetryState;
 use crate::segment::FileName;
 use crate::state::{Locate, Spot};
-use crate::{Disk, Lsn, OpenMode, Wal};
+use crate::types::Lsn;
+use crate::writer::Wal;
 
 /// An error from reading a batch.
 #[derive(Debug, Error)]

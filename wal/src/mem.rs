@@ -31,8 +31,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
+use crate::buf::AlignedBuf;
+use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::limits::BLOCK_BYTES;
-use crate::{AlignedBuf, Disk, DiskFile, OpenMode};
 
 /// Smallest unit in which a crash keeps or loses bytes.
 pub const SECTOR_BYTES: usize = 512;

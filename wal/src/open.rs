@@ -3,11 +3,16 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use crate::disk::Disk;
+use crate::driver::Driver;
+use crate::error::OpenError;
+use crate::options::Options;
 use crate::recovery::{Label, Recovery};
 use crate::scan::{Scan, survey};
 use crate::start::Found;
 use crate::state::State;
-use crate::{Disk, Driver, OpenError, Options, Replay, Wal};
+use crate::types::Replay;
+use crate::writer::Wal;
 
 impl<D: Disk> Wal<D> {
     /// Opens or creates the log in `disk`, and passes its content to `replay`, oldest first.

@@ -2,20 +2,44 @@
 //!
 //! `sometimes!(name)` increments a counter, and `sometimes!(name, condition)` does so only if the
 //! condition holds. A probe costs one relaxed increment and is always compiled in. Every probe is
-//! declared in the table below: an undeclared probe does not compile, and the compiler reports an
-//! unused one as dead code.
+//! declared in the module `probe` of its crate: an undeclared probe does not compile, and the
+//! simulator reports those that were never hit.
+
+/// Counts a hit of a probe, optionally only if a condition holds.
+#[expect(clippy::crate_in_macro_def, reason = "each crate has its own probes")]
+#[macro_export]
+macro_rules! sometimes {
+    ($name:ident) => {
+        crate::probe::$name::hit()
+    };
+    ($name:ident, $condition:expr) => {
+        if $condition {
+            crate::probe::$name::hit();
+        }
+    };
+}
+
+/// Like `sometimes!`, for a state that is common under load. All cores share the counter, so it counts
+/// only with debug assertions, as in the simulator.
+#[macro_export]
+macro_rules! often {
+    ($name:ident $(, $condition:expr)?) => {
+        $crate::sometimes!($name, cfg!(debug_assertions) $(&& $condition)?)
+    };
+}
 
 /// Declares a crate's probes: one module with a counter for each, and a `probes()` function that
-/// lists them.
+/// lists them. A probe is listed under its identifier, unless `as "name"` gives another name.
+#[macro_export]
 macro_rules! declare_probes {
-    ($($(#[doc = $what:literal])* $name:ident,)*) => {
+    ($($(#[doc = $what:literal])* $name:ident $(as $output:literal)?,)*) => {
         $(
             $(#[doc = $what])*
             pub(crate) mod $name {
                 pub(super) static COUNT: std::sync::atomic::AtomicU64 =
                     std::sync::atomic::AtomicU64::new(0);
 
-                /// Counts one visit.
+                /// Counts one hit.
                 #[cold]
                 pub(crate) fn hit() {
                     COUNT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -23,25 +47,14 @@ macro_rules! declare_probes {
             }
         )*
 
-        /// Returns the name of each probe in this crate and its count since the process started.
+        /// Returns the name of every probe in this crate, with its hit count since the process
+        /// started.
         pub fn probes() -> impl Iterator<Item = (&'static str, u64)> {
-            let counts = [$((stringify!($name), &$name::COUNT),)*];
+            let counts = [$(([$($output,)? stringify!($name)][0], &$name::COUNT),)*];
             let load = |count: &std::sync::atomic::AtomicU64| {
                 count.load(std::sync::atomic::Ordering::Relaxed)
             };
             counts.into_iter().map(move |(name, count)| (name, load(count)))
-        }
-    };
-}
-
-/// Counts a visit of a rare state; see [`crate::probe`].
-macro_rules! sometimes {
-    ($name:ident) => {
-        $crate::probe::$name::hit()
-    };
-    ($name:ident, $condition:expr) => {
-        if $condition {
-            $crate::probe::$name::hit();
         }
     };
 }

@@ -2,7 +2,8 @@
 
 use std::io;
 
-use crate::{AlignedBuf, Disk, DiskFile, OpenMode};
+use crate::buf::AlignedBuf;
+use crate::disk::{Disk, DiskFile, OpenMode};
 
 /// A view of the directory `D` that rejects writes, renames and removals.
 ///

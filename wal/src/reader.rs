@@ -11,10 +11,12 @@ use std::rc::Rc;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 
+use crate::buf::AlignedBuf;
+use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::Fault;
 use crate::limits::{BLOCK_BYTES, READ_BYTES_MAX, READS_IN_FLIGHT_MAX};
 use crate::retry::{is_unreadable, while_opening};
-use crate::{AlignedBuf, Disk, DiskFile, OpenMode, transfer};
+use crate::transfer;
 
 /// A part of a file to read.
 #[derive(Clone)]

@@ -26,7 +26,7 @@
 
 use std::fmt;
 
-use crate::Lsn;
+use crate::types::Lsn;
 
 /// The kind of files in the directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,7 +14,7 @@
 
 use std::io;
 
-use crate::Disk;
+use crate::disk::Disk;
 use crate::error::{Fault, Trouble};
 use crate::limits::OPENING_TRIES_MAX;
 

@@ -12,9 +12,10 @@
 mod in_use;
 mod skip;
 
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 
+use crate::buf::AlignedBuf;
+use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{Fault, OpenError};
 use crate::format::{
     self, BatchHeader, Chain, FIRST_BATCH_OFFSET, FLAG_CLOSE, FORMAT_VERSION, Flaw, SegmentHeader,
@@ -26,7 +27,8 @@ use crate::recovery::{Evidence, Extent, Files, Label, Later, Names, Recovery, St
 use crate::retry::{is_unreadable, while_opening};
 use crate::segment::{self, FileName, Tail};
 use crate::summary::Last;
-use crate::{AlignedBuf, Disk, DiskFile, Lsn, OpenMode, Replay, SegmentInfo, transfer};
+use crate::transfer;
+use crate::types::{Lsn, Replay, SegmentInfo};
 
 /// A segment, before its batches are read.
 pub(crate) struct Segment {

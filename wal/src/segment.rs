@@ -27,11 +27,12 @@
 
 use std::io;
 
+use crate::buf::AlignedBuf;
+use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{Fault, Trouble};
 use crate::format::{self, SegmentId};
 use crate::limits::{BLOCK_BYTES, FILL_BYTES, HUGE_PAGE_BYTES, POSITION_MAX};
 use crate::transfer;
-use crate::{AlignedBuf, Disk, DiskFile, OpenMode};
 
 /// The parsed name of a file in the log's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

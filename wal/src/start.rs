@@ -32,18 +32,22 @@ use std::collections::VecDeque;
 use std::io;
 
 use crate::batch::{Batch, Pool};
-use crate::error::{Fault, Trouble};
+use crate::buf::AlignedBuf;
+use crate::disk::{Disk, DiskFile, OpenMode};
+use crate::error::{Fault, OpenError, Trouble};
 use crate::format::{self, Chain, FIRST_BATCH_OFFSET, FLAG_CLOSE, FLAG_START, SegmentId};
 use crate::limits::{
     BLOCK_BYTES, FILL_BYTES, POSITION_MAX, REWRITTEN_BYTES_MAX, SEGMENT_BYTES_MIN, SEGMENT_SHRINK,
 };
+use crate::options::Options;
 use crate::reader::Reader;
 use crate::retry::{RetryState, is_no_room, step};
 use crate::scan::{Live, Newest, Segment, Survey, next_batch};
 use crate::segment::{self, Fill, Tail};
 use crate::state::Start;
 use crate::summary::Tally;
-use crate::{AlignedBuf, Disk, DiskFile, Lsn, OpenError, OpenMode, Options, Record, transfer};
+use crate::transfer;
+use crate::types::{Lsn, Record};
 
 /// The results of scanning a log.
 pub(crate) struct Found {

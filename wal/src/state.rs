@@ -22,21 +22,23 @@ mod space;
 use std::collections::VecDeque;
 use std::task::Waker;
 
-use crate::batch::{Batch, Pool, Sealed};
-use crate::commit::InflightWrites;
-use crate::format::{BATCH_HEADER_BYTES, FIRST_BATCH_OFFSET, FLAG_CLOSE, SegmentId, record_bytes};
-use crate::limits::{BLOCK_BYTES, MARK_RESERVE_BYTES, RECORD_HEADER_BYTES, REFUSALS_BEFORE_RETRY};
-use crate::scan::Live;
-use crate::segment::Tail;
-use crate::summary::Tally;
-use crate::transfer::Effort;
-use crate::waiters::Waiters;
-
 pub(crate) use self::place::{Locate, Spot};
 pub(crate) use self::refused::Refused;
 use self::sealed::SealedSegment;
 pub(crate) use self::space::Task;
-use crate::{AlignedBuf, AppendError, Appended, Lsn, Options, Record, Stats, WalFailure};
+use crate::batch::{Batch, Pool, Sealed};
+use crate::buf::AlignedBuf;
+use crate::commit::InflightWrites;
+use crate::error::{AppendError, WalFailure};
+use crate::format::{BATCH_HEADER_BYTES, FIRST_BATCH_OFFSET, FLAG_CLOSE, SegmentId, record_bytes};
+use crate::limits::{BLOCK_BYTES, MARK_RESERVE_BYTES, RECORD_HEADER_BYTES, REFUSALS_BEFORE_RETRY};
+use crate::options::Options;
+use crate::scan::Live;
+use crate::segment::Tail;
+use crate::summary::Tally;
+use crate::transfer::Effort;
+use crate::types::{Appended, Lsn, Record, Stats};
+use crate::waiters::Waiters;
 
 /// A durable write for the driver.
 pub(crate) struct Write<F> {

@@ -9,12 +9,16 @@
 //! then fails or reports spurious damage, and must be repeated. Use [`StoredLog::segments`] to
 //! check whether that may have happened.
 
+use crate::disk::Disk;
+use crate::error::OpenError;
 use crate::format::{self, FIRST_BATCH_OFFSET};
 use crate::limits::BLOCK_BYTES;
+use crate::options::Options;
+use crate::read_only::ReadOnly;
 use crate::reader::Reader;
 use crate::recovery::Recovery;
 use crate::scan::{Live, Scan, Survey, next_batch, survey};
-use crate::{Disk, Lsn, OpenError, Options, ReadOnly, RecordView, Replay};
+use crate::types::{Lsn, RecordView, Replay};
 
 /// A log that was read from its first batch to its last.
 pub struct StoredLog<D: Disk> {

@@ -20,11 +20,12 @@
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
+use crate::buf::AlignedBuf;
 use crate::format::{
     self, BatchHeader, Chain, FIRST_BATCH_OFFSET, FLAG_CLOSE, FLAGS_KNOWN, SegmentId,
 };
 use crate::limits::{BLOCK_BYTES, RECORD_HEADER_BYTES};
-use crate::{AlignedBuf, Lsn};
+use crate::types::Lsn;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"CWs1");
 

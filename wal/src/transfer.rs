@@ -3,9 +3,10 @@
 
 use std::io;
 
+use crate::buf::AlignedBuf;
+use crate::disk::DiskFile;
 use crate::limits::{BLOCK_BYTES, RESUBMITS_MAX};
 use crate::retry::is_refused;
-use crate::{AlignedBuf, DiskFile};
 
 /// Counts of the retries that a write needed.
 #[derive(Clone, Copy, Debug, Default)]

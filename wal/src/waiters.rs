@@ -2,7 +2,8 @@
 
 use std::task::{Context, Waker};
 
-use crate::{Lsn, notifier};
+use crate::notifier;
+use crate::types::Lsn;
 
 enum Slot {
     Free,

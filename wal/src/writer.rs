@@ -6,8 +6,10 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
+use crate::disk::Disk;
+use crate::error::{AppendError, WalFailure};
 use crate::state::State;
-use crate::{AppendError, Appended, Disk, Lsn, Record, SegmentInfo, Stats, WalFailure};
+use crate::types::{Appended, Lsn, Record, SegmentInfo, Stats};
 
 /// A handle to a write-ahead log. Clones refer to the same log, and all must stay on one thread.
 pub struct Wal<D: Disk> {

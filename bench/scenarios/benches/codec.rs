@@ -7,11 +7,9 @@ mod profiler;
 use std::hint::black_box;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::raft::{
-    Append, AppendOutcome, AppendReply, Entry, EntryKind, Message, VotingStatus,
-};
+use coracle_base::{LogIndex, ShardId, Term};
 use coracle_engine::transport::wire::{FrameDecoder, OutBuf};
-use coracle_engine::{LogIndex, ShardId, Term};
+use coracle_raft::{Append, AppendOutcome, AppendReply, Entry, EntryKind, Message, VotingStatus};
 use coracle_server::resp::Decoder;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 

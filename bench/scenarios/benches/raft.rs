@@ -11,10 +11,10 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::raft::membership::Configuration;
-use coracle_engine::raft::quorum::{majority, majority_committed};
-use coracle_engine::raft::{Config, Event, HardState, Message, Raft, RaftLog, Ready, Role};
-use coracle_engine::{LogIndex, NodeId};
+use coracle_base::{LogIndex, NodeId};
+use coracle_raft::membership::Configuration;
+use coracle_raft::quorum::{majority, majority_committed};
+use coracle_raft::{Config, Event, HardState, Message, Raft, RaftLog, Ready, Role};
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 
 const VOTERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];

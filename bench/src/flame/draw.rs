@@ -71,18 +71,24 @@ fn shares(graph: &Graph) -> String {
     roots.into_iter().map(share).collect::<Vec<_>>().join(", ")
 }
 
+/// The crates that replicate and apply entries.
+const ENGINE: [&str; 4] =
+    ["coracle_base::", "coracle_engine::", "coracle_raft::", "coracle_shard::"];
+
 /// Returns the colour that [`LEGEND`] describes.
 fn colour_of(name: &str) -> Color {
     let is_in = |modules: &[&str]| modules.iter().any(|module| path_of(name).starts_with(module));
-    let is_layer = is_in(&["coracle::", "coracle_engine::", "coracle_server::"]);
+    let is_layer = is_in(&ENGINE) || is_in(&["coracle::", "coracle_server::"]);
     let is_machine = is_state_machine(name) && !is_layer;
     let (red, green, blue) = if is_machine || is_in(&["coracle_server::kv::"]) {
         (140, 215, 140)
-    } else if is_in(&["coracle_engine::", "coracle::node::"]) || name == NODES {
+    } else if is_in(&ENGINE) || is_in(&["coracle::node::"]) || name == NODES {
         (250, 175, 110)
-    } else if is_in(&["coracle_wal::", "coracle::io::", "io_uring::", "mio::"]) {
+    } else if is_in(&["coracle_wal::", "coracle_io::", "io_uring::", "mio::"]) {
         (150, 195, 240)
-    } else if is_in(&["coracle::", "coracle_resp::", "coracle_server::"]) {
+    } else if is_in(&["coracle::", "coracle_codec::", "coracle_tables::"])
+        || is_in(&["coracle_resp::", "coracle_server::"])
+    {
         (205, 175, 235)
     } else if is_in(&["coracle_bench::", "coracle_scenarios::"]) || name == LOAD_GENERATOR {
         (245, 225, 120)

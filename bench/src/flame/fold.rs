@@ -41,12 +41,12 @@ const RUNTIME_PATHS: &[&str] = &[
     "std::thread::lifecycle::",
     "std::thread::local::",
     "std::thread::scoped::",
-    "coracle::io::runtime::core::",
+    "coracle_io::runtime::core::",
     // Panics.
     "std::panic::",
     "std::panicking::",
     "core::panic::unwind_safe::",
-    "coracle_engine::machine::panics::contain_panic",
+    "coracle_base::panics::contain_panic",
     // Closures, iterator adapters and futures.
     "core::iter::",
     "core::ops::function::",
@@ -62,13 +62,13 @@ const RUNTIME_PATHS: &[&str] = &[
     "glommio::",
     "glommio_ng::",
     "scoped_tls::",
-    "coracle::io::executor::Core",
-    "coracle::io::executor::drive",
-    "coracle::io::executor::host::",
-    "coracle::io::executor::run",
-    "coracle::io::executor::spawn_",
-    "coracle::io::executor::with_core",
-    "coracle::testing::executor::",
+    "coracle_io::executor::Core",
+    "coracle_io::executor::drive",
+    "coracle_io::executor::host::",
+    "coracle_io::executor::run",
+    "coracle_io::executor::spawn_",
+    "coracle_io::executor::with_core",
+    "coracle_io::memory::executor::",
     "coracle::testing::world::World::round",
     // The benchmark harness.
     "alloca::",
@@ -192,7 +192,7 @@ mod tests {
             "<alloc::boxed::Box<F,A> as core::ops::function::FnOnce<Args>>::call_once",
             "core::ops::function::FnOnce::call_once{{vtable.shim}}",
             "glommio::executor::LocalExecutor::run",
-            "coracle::io::executor::drive::{{closure}}",
+            "coracle_io::executor::drive::{{closure}}",
             "async_task::raw::RawTask<F,T,S,M>::run",
             "<core::pin::Pin<P> as core::future::future::Future>::poll",
             "<&mut F as core::future::future::Future>::poll",
@@ -215,7 +215,7 @@ mod tests {
             "<coracle_wal::writer::DurableBeyond<D> as core::future::future::Future>::poll",
             "<alloc::boxed::Box<T,A> as core::ops::drop::Drop>::drop",
             "<bytes::bytes::Bytes as core::clone::Clone>::clone",
-            "coracle::io::executor::poller::Poller::look",
+            "coracle_io::executor::poller::Poller::look",
             "std::thread::park",
             "epoll_wait",
         ];
@@ -247,7 +247,7 @@ mod tests {
         ] {
             let user = (apply, "/home/me/bank/src/main.rs");
             let names = fold(&[
-                frame(turn, &[("apply<E>", "/coracle/engine/src/core/event_loop.rs")]),
+                frame(turn, &[("apply<E>", "/coracle/engine/core/src/core/event_loop.rs")]),
                 frame(run, &[layer, user, ("insert<u64>", "/rustc/library/std/src/map.rs")]),
                 frame("malloc", &[]),
             ]);

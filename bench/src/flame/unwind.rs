@@ -8,7 +8,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use std::{io, iter};
 
-use coracle_engine::core::contain_panic;
+use coracle_base::panics::contain_panic;
 use framehop::{CacheNative, ExplicitModuleSectionInfo, Module, UnwinderNative};
 use object::{Object as _, ObjectSection as _};
 

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use coracle_engine::directory::{Directory, FIRST_CREATED, SKIPPED_IDS};
+use coracle_base::ShardId;
 use coracle_engine::limits::{SHARD_NAME_BYTES_MAX, SHARD_PARAMETER_BYTES_MAX};
-use coracle_engine::{ShardId, restore_chunks, snapshot_chunks};
+use coracle_shard::directory::{Directory, FIRST_CREATED, SKIPPED_IDS};
+use coracle_shard::{restore_chunks, snapshot_chunks};
 use proptest::prelude::*;
 
 use super::*;

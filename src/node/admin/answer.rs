@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use coracle_base::{NodeId, ShardId, join_all};
+use coracle_engine::AdminError;
 use coracle_engine::core::{PartialStatus, ShardStatus};
-use coracle_engine::raft::membership::{Change, NodeSet, Reconfiguration, Transition};
-use coracle_engine::raft::{self, FollowerStatus, ReconfigureRefusal, TransferRefusal};
-use coracle_engine::{AdminError, NodeId, ShardId, join_all};
+use coracle_io::wait::wait_until;
+use coracle_raft as raft;
+use coracle_raft::membership::{Change, NodeSet, Reconfiguration, Transition};
+use coracle_raft::{FollowerStatus, ReconfigureRefusal, TransferRefusal};
 
 use super::AdminOptions;
 use super::limits::{CHANGES_MAX, WAIT_DEFAULT, WAIT_MAX};
@@ -16,7 +19,6 @@ use super::protocol::{
     NodeStatus, PROTOCOL, ReplicaInfo, Reply, Request, Role,
 };
 use super::settings::{self, LOG};
-use crate::io::wait::wait_until;
 use crate::node::config::Member;
 use crate::node::{NodeHandle, monitor};
 

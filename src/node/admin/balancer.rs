@@ -8,8 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use coracle_base::NodeId;
+use coracle_engine::AdminError;
 use coracle_engine::placement::{Change, NodeLoad, NodeRole, Status, Step};
-use coracle_engine::{AdminError, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::answer::{Administered, not_yet, refused, within};

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-pub use crate::io::acceptor::{ACCEPT_RETRY, CONNECTIONS_MAX, WRITE_MAX};
+pub use coracle_io::acceptor::{ACCEPT_RETRY, CONNECTIONS_MAX, WRITE_MAX};
+
 pub use crate::node::config::admin_address::ADMIN_PORT_OFFSET;
 
 /// Maximum length of a request line. The largest membership change takes a few hundred bytes.

@@ -2,9 +2,10 @@
 
 use std::time::Instant;
 
+use coracle_base::NodeId;
+use coracle_engine::AdminError;
 use coracle_engine::core::MemberStatus;
 use coracle_engine::transport::members::MemberRecord;
-use coracle_engine::{AdminError, NodeId};
 
 use super::answer::{Administered, refused, within};
 use super::protocol::{Answer, Failure, MemberInfo};

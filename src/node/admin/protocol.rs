@@ -17,12 +17,12 @@
 
 use std::collections::BTreeMap;
 
+use coracle_io::credentials::Secret;
 use serde::{Deserialize, Serialize};
 
 use super::balancer::{BalancerInfo, BalancerRequest};
 use super::catalog::{CatalogRequest, NamedShard};
 use super::verify::Comparison;
-use crate::io::credentials::Secret;
 
 /// The protocol version. Requests with any other version are rejected.
 pub const PROTOCOL: u32 = 1;

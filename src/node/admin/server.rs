@@ -15,17 +15,18 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::backup::Channel;
+use coracle_engine::intake::backup::Channel;
+use coracle_io::acceptor::{Acceptor, CONNECTIONS_MAX, Timed, receive};
+use coracle_io::credentials::trimmed;
+use coracle_io::refusals::Refusals;
+use coracle_io::tls::{self, HANDSHAKE, Stream};
+use coracle_io::wait::wait;
 use futures_util::future::LocalBoxFuture;
 
 use super::AdminOptions;
 use super::answer::Administered;
-use super::limits::{CONNECTIONS_MAX, IDLE_MAX, LOGIN_MAX, REQUEST_BYTES_MAX, WAIT_MAX};
+use super::limits::{IDLE_MAX, LOGIN_MAX, REQUEST_BYTES_MAX, WAIT_MAX};
 use super::protocol::{Answer, Envelope, Failure, FailureKind, Reply};
-use crate::io::acceptor::{Acceptor, Timed, receive};
-use crate::io::refusals::Refusals;
-use crate::io::tls::{HANDSHAKE, Stream};
-use crate::io::wait::wait;
 use crate::node::security::Security;
 use crate::node::{NodeHandle, backup};
 
@@ -45,7 +46,7 @@ pub(crate) fn start(
     Acceptor::start(format!("admin-{id}"), listener, busy, move |socket| {
         let from = socket.peer_addr()?.to_string();
         let served = Connection::open(&socket, &security).and_then(|mut connection| {
-            serve(&mut connection, &security, &node).and(connection.stream.close())
+            serve(&mut connection, &security, &node).and(tls::close(&mut connection.stream))
         });
         match served {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -74,7 +75,7 @@ fn serve(
     node: &Administered,
 ) -> io::Result<()> {
     let invalid = |message| Reply::Error(Failure::new(FailureKind::Invalid, message));
-    let token = security.admin_token.as_ref().filter(|_| !connection.stream.is_certified());
+    let token = security.admin_token.as_ref().filter(|_| !tls::is_certified(&connection.stream));
     let mut is_admitted = token.is_none();
     loop {
         if is_admitted {
@@ -100,7 +101,7 @@ fn serve(
                 return connection.refuse("this port needs the admin token: pass --token-file");
             }
             (Some(ours), Some(theirs)) if **ours.load() != *theirs => {
-                return connection.refuse(match ours.load().trimmed() == theirs.trimmed() {
+                return connection.refuse(match trimmed(&ours.load()) == trimmed(&theirs) {
                     true => "the admin token is wrong: check for white space at its start or end",
                     false => "the admin token is wrong",
                 });
@@ -147,7 +148,7 @@ impl<'a> Connection<'a> {
         }
         let over = |stream| Self { stream, buffer: Vec::new() };
         match (port, first) {
-            (Some(port), [HANDSHAKE]) => Stream::accept(timed, port).map(over),
+            (Some(port), [HANDSHAKE]) => tls::accept(timed, port).map(over),
             (None, [HANDSHAKE]) => over(Stream::plain(timed)).refuse("this port does not use TLS"),
             (Some(port), _) if !port.takes_plain_text => over(Stream::plain(timed))
                 .refuse("this port requires TLS: give --tls-ca, and a certificate or the token"),

@@ -7,14 +7,17 @@ use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_base::ShardId;
+use coracle_io::acceptor::CONNECTIONS_MAX;
+use coracle_io::wait::wait_until;
 use tempfile::TempDir;
 
-use super::limits::{CONNECTIONS_MAX, REQUEST_BYTES_MAX};
+use super::limits::REQUEST_BYTES_MAX;
 use super::protocol::{Answer, Envelope, FailureKind, MemberChange, Reply, Request, Role};
 use super::{AdminAddress, AdminOptions, LogFilter, SETTINGS};
-use crate::io::wait::wait_until;
+use crate::node::Node;
+use crate::node::local_cluster::LocalClusterConfig;
 use crate::node::local_cluster::tests::{idle_node, two_shards};
-use crate::{LocalClusterConfig, Node, ShardId};
 
 /// Timeout for every wait. Generous, because the machine may be slow and busy.
 const SOON: Duration = Duration::from_secs(30);
@@ -365,7 +368,7 @@ fn an_admin_address_is_a_host_with_a_port_or_off() {
     assert_eq!(config.admin_address(), None, "by default");
     let file = |admin| {
         let text = format!("id = 1\ndata_dir = 'd'\nmembers = []\nadmin = '{admin}'");
-        let file = crate::ConfigFile::parse(&text).map_err(drop)?;
+        let file = crate::node::config::ConfigFile::parse(&text).map_err(drop)?;
         Ok::<_, ()>(file.config.admin_address().map(str::to_owned))
     };
     assert_eq!(file("off"), Ok(None));

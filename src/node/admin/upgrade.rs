@@ -9,11 +9,10 @@
 
 use std::time::Instant;
 
-use coracle_engine::join_all;
+use coracle_base::{ShardId, join_all};
 
 use super::answer::{Administered, not_yet, within};
 use super::protocol::Failure;
-use crate::ShardId;
 
 impl Administered {
     /// Returns the shard of each running replica, and the newest version of its machine.

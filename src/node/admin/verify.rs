@@ -7,15 +7,14 @@
 
 use std::time::Instant;
 
-use coracle_engine::digests::Verification;
-use coracle_engine::join_all;
+use coracle_base::{NodeId, ShardId, join_all};
+use coracle_shard::machine::digests::Verification;
 use serde::{Deserialize, Serialize};
 
 use super::answer::{Administered, not_yet, refused, within};
 use super::limits::VERIFY_SHARDS_MAX;
 use super::protocol::Failure;
 use crate::client::ClientError;
-use crate::{NodeId, ShardId};
 
 /// The result for one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

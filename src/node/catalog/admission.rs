@@ -14,10 +14,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_base::{NodeId, ShardId};
 use coracle_engine::core::{Admitted, CoreConfig, LayerHost, NewReplica};
-use coracle_engine::directory::{Definition, Founder};
-use coracle_engine::layers::{Layer, LayerMap};
-use coracle_engine::{NodeId, ShardId};
+use coracle_shard::directory::{Definition, Founder};
+use coracle_shard::machine::layers::{Layer, LayerMap};
 use futures_util::future::LocalBoxFuture;
 use futures_util::lock::Mutex;
 

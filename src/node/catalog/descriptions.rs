@@ -13,9 +13,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use coracle_base::join_all;
 use coracle_engine::core::was_checked;
-use coracle_engine::digests::Digest;
-use coracle_engine::join_all;
+use coracle_shard::machine::digests::Digest;
 
 use super::Service;
 use crate::catalog::messages::Question;
@@ -56,7 +56,7 @@ async fn borrow_for<E: ClientEnv>(service: &Service<E>, kind: String, mut known:
                     if answer != UNDESCRIBED
                         && let Err(reason) = known.load(answer)
                     {
-                        crate::log_warn!(
+                        coracle_wal::log_warn!(
                             "ignored a node's answer about the kind {kind:?}: {reason}"
                         );
                     }

@@ -4,18 +4,18 @@
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use coracle_base::{CoreId, ShardId};
 use coracle_engine::core::{Blueprint, Kinds};
-use coracle_engine::directory::{Definition, Directory, Update};
 use coracle_engine::placement::Zone;
-use coracle_engine::{CoreId, ShardId};
+use coracle_io::executor::unblock;
+use coracle_io::tuning::release_freed_memory;
+use coracle_shard::directory::{Definition, Directory, Update};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 
 use super::CatalogHost;
 use crate::app::{App, AppHost};
 use crate::durable::{NodeFacts, Queue};
-use crate::io::executor::unblock;
-use crate::io::tuning::release_freed_memory;
 use crate::node::config::Config;
 use crate::node::courier::Switchboard;
 use crate::node::data_dir::catalog_copy::{self, CatalogCopy};

@@ -1,7 +1,7 @@
 //! A node's part in the [catalog](crate::catalog). It runs as a task on the first core of each node
 //! that has kinds of shards.
 //!
-//! The node copies the catalog's changes to its [directory](coracle_engine::directory), stores them,
+//! The node copies the catalog's changes to its [directory](coracle_shard::directory), stores them,
 //! and passes them to its cores. It does so once per election timeout, and whenever a client waits
 //! for it. `upkeep` begins the catalog and maintains it.
 //!
@@ -26,12 +26,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_base::env::Env;
+use coracle_base::{CoreId, NodeId, ShardId, join_all};
 use coracle_engine::core::{Core, CoreConfig, CoreHandle, Presence, RemoteCore};
-use coracle_engine::directory::{Definition, Directory, Update};
-use coracle_engine::env::Env;
-use coracle_engine::layers::LayerMap;
 use coracle_engine::placement::{NodeRole, Zone};
-use coracle_engine::{CoreId, NodeId, ShardId, join_all};
+use coracle_shard::directory::{Definition, Directory, Update};
+use coracle_shard::machine::layers::LayerMap;
 use futures_channel::oneshot;
 use futures_util::future::{LocalBoxFuture, join, select};
 use futures_util::lock::Mutex;
@@ -198,7 +198,7 @@ impl<E: ClientEnv> Service<E> {
         }
         let update = Arc::new(update);
         if let Err(error) = self.host.store(update.clone()).await {
-            crate::log_warn!("cannot store this node's copy of the catalog: {error}");
+            coracle_wal::log_warn!("cannot store this node's copy of the catalog: {error}");
             // The disk may be full, and a deletion that is forgotten is learned again.
             let mut deletions = Update::default();
             deletions.deleted.clone_from(&update.deleted);

@@ -10,9 +10,9 @@
 
 use std::collections::BTreeSet;
 
+use coracle_base::{NodeId, ShardId, join_all};
 use coracle_engine::core::Presence;
-use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, Transition};
-use coracle_engine::{NodeId, ShardId, join_all};
+use coracle_raft::membership::{Change, Configuration, Reconfiguration, Transition};
 
 use super::Service;
 use crate::catalog::founders::Survey;

@@ -6,12 +6,12 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use coracle_io::credentials::decode_text;
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Serialize};
 use toml::de::{DeTable, DeValue, Deserializer};
 
 use super::{Config, ConfigError};
-use crate::io::credentials::decode_text;
 use crate::limits::CONFIG_FILE_BYTES_MAX;
 
 /// All settings of a configuration file. The default is that of an empty file.

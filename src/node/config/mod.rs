@@ -11,27 +11,27 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use coracle_base::limits::VOTERS_MAX;
+use coracle_base::{NodeId, ShardId};
 use coracle_engine::core::{DISK_SEGMENTS_MIN, Detection};
 pub use coracle_engine::core::{Setting, Settings, TierConfig};
-use coracle_engine::limits::{PRIORITY_MAX, VOTERS_MAX};
+use coracle_engine::limits::MEMBERS_MAX;
 use coracle_engine::placement::Zone;
 use coracle_engine::transport::members::MemberRecord;
-use coracle_engine::{NodeId, ShardId};
+pub use coracle_io::credentials::{Secret, read_text};
+#[doc(inline)]
+pub use coracle_io::runtime::host_port;
+use coracle_io::tls::{TlsConfig, config_flaw};
+#[doc(inline)]
+pub use coracle_io::uring::SyncMethod;
+use coracle_raft::limits::PRIORITY_MAX;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use self::admin_address::AdminAddress;
 pub use self::file::{ConfigFile, LogFormat};
 pub use super::exposure::OpenPort;
-pub use crate::io::credentials::{Secret, read_text};
-#[doc(inline)]
-pub use crate::io::runtime::host_port;
-use crate::io::tls::TlsConfig;
-#[doc(inline)]
-pub use crate::io::uring::SyncMethod;
-use crate::limits::{
-    CORES_MAX, LOG_MEMORY_MIB, MEMBERS_MAX, SCRUB_MIB_PER_S, SCRUB_PAUSE, SHARDS_MAX,
-};
+use crate::limits::{CORES_MAX, LOG_MEMORY_MIB, SCRUB_MIB_PER_S, SCRUB_PAUSE, SHARDS_MAX};
 
 /// A cluster member and its addresses.
 ///
@@ -556,7 +556,8 @@ impl Config {
     }
 
     fn validate_security(&self) -> Result<(), ConfigError> {
-        let flaw = self.tls.as_ref().and_then(|tls| tls.flaw(self.admin_token_file.is_some()));
+        let flaw =
+            self.tls.as_ref().and_then(|tls| config_flaw(tls, self.admin_token_file.is_some()));
         flaw.map_or(Ok(()), |flaw| Err(ConfigError::Security(flaw)))
     }
 

@@ -25,7 +25,7 @@ pub(super) fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<
 
 /// A node ID as a number.
 pub(super) mod node_id {
-    use coracle_engine::NodeId;
+    use coracle_base::NodeId;
     use serde::{Deserialize, Deserializer, Serializer};
 
     pub fn serialize<S: Serializer>(id: &NodeId, serializer: S) -> Result<S::Ok, S::Error> {

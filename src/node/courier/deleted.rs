@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use coracle_engine::ShardId;
-use coracle_engine::limits::MAIL_PAGE;
-use coracle_engine::mail::{Entry, Question, Target};
+use coracle_base::ShardId;
+use coracle_shard::limits::MAIL_PAGE;
+use coracle_shard::services::mail::{Entry, Question, Target};
 
 use super::Couriers;
 use crate::client::ClientEnv;

@@ -7,9 +7,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_engine::courier::{errand_of, report_trouble};
-use coracle_engine::mail::{Entry, Question, Retried, Summary};
-use coracle_engine::{ShardId, join_all};
+use coracle_base::{ShardId, join_all};
+use coracle_engine::intake::courier::{errand_of, report_trouble};
+use coracle_shard::services::mail::{Entry, Question, Retried, Summary};
 
 use super::Couriers;
 use crate::client::ClientEnv;

@@ -15,13 +15,15 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::courier::errand_of;
-use coracle_engine::limits::{MAIL_BATCH_MESSAGES, MAIL_PAGE};
-use coracle_engine::mail::{
+use coracle_base::{Payloads, ShardId, join_all, unless};
+use coracle_codec::format;
+use coracle_codec::format::Shape;
+use coracle_engine::intake::courier::errand_of;
+use coracle_shard::limits::{MAIL_BATCH_MESSAGES, MAIL_PAGE};
+use coracle_shard::services::mail::{
     ActiveLink, Cause, Entry, Envelope, Link, Message, Position, Progress, Question, Receipt,
     Report, Stage,
 };
-use coracle_engine::{Payloads, ShardId, join_all, unless};
 
 use super::links::{Found, Links};
 use super::outages::Destination;
@@ -32,7 +34,6 @@ use crate::app::FitCommand;
 use crate::client::{ClientEnv, ClientError};
 use crate::limits::{COURIER_RETRIES, COURIER_STEPS};
 use crate::shards::{Calls, KindReport, Signature};
-use crate::typed::format::{self, Shape};
 
 /// The state of the task that serves one turn of a link.
 pub(super) struct Courier<'a, E: ClientEnv> {

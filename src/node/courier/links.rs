@@ -17,9 +17,9 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_engine::ShardId;
-use coracle_engine::limits::MAIL_PAGE;
-use coracle_engine::mail::{ActiveLink, Outbox, Question};
+use coracle_base::ShardId;
+use coracle_shard::limits::MAIL_PAGE;
+use coracle_shard::services::mail::{ActiveLink, Outbox, Question};
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 use futures_util::future::select;

@@ -1,4 +1,4 @@
-//! The couriers of a core: tasks that carry the [messages](coracle_engine::mail) of the shards that
+//! The couriers of a core: tasks that carry the [messages](coracle_shard::services::mail) of the shards that
 //! it leads.
 //!
 //! # Protocol
@@ -63,19 +63,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_engine::Permits;
+use coracle_base::env::Env;
+use coracle_base::{Permits, ShardId, Term};
 use coracle_engine::core::{Consistency, Core, CoreConfig, CoreHandle};
-use coracle_engine::courier::{Errand, next_errand};
-use coracle_engine::env::Env;
-use coracle_engine::mail::{Entry, Question, Wire};
-use coracle_engine::{ShardId, Term};
+use coracle_engine::intake::courier::{Errand, next_errand};
+use coracle_shard::services::mail::{Entry, Question, Wire};
 use futures_channel::{mpsc, oneshot};
 use futures_util::future::{join3, select};
 
 use self::outages::{Outages, ProbeQueue};
 pub(super) use self::switchboard::Pause;
 pub use self::switchboard::Switchboard;
-use crate::App;
+use crate::app::App;
 use crate::client::{Carrier, ClientEnv};
 use crate::limits::{
     BUSY_COURIERS_MAX, COURIER_BATCHES_MAX, COURIER_PAGES_MAX, COURIER_QUESTIONS_MAX, COURIERS_MAX,

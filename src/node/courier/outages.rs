@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_engine::ShardId;
-use coracle_engine::mail::{Link, Question};
+use coracle_base::ShardId;
+use coracle_shard::services::mail::{Link, Question};
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 

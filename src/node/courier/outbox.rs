@@ -4,9 +4,9 @@
 use std::pin::pin;
 use std::rc::Rc;
 
-use coracle_engine::ShardId;
-use coracle_engine::courier::{errand_of, label};
-use coracle_engine::mail::{Entry, Outbox, Question, Summary};
+use coracle_base::ShardId;
+use coracle_engine::intake::courier::{errand_of, label};
+use coracle_shard::services::mail::{Entry, Outbox, Question, Summary};
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 use futures_util::future::select;

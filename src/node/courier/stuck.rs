@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 use coracle_engine::core::CoreHandle;
-use coracle_engine::courier::report_trouble;
-use coracle_engine::mail::ActiveLink;
+use coracle_engine::intake::courier::report_trouble;
+use coracle_shard::services::mail::ActiveLink;
 
 use crate::limits::STUCK_LINKS_MAX;
 

@@ -7,11 +7,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coracle_base::env::Env;
+use coracle_base::{CoreId, NodeId, ShardId};
 use coracle_engine::core::testing::{TestRequest, take_request};
 use coracle_engine::core::{ClusterView, CoreHandle, Replicas};
-use coracle_engine::env::Env;
-use coracle_engine::limits::MAIL_PAGE;
-use coracle_engine::mail::{ActiveLink, Link, Outbox, Stage, Summary};
+use coracle_io::memory::network::{Incoming, Stream};
+use coracle_shard::limits::MAIL_PAGE;
+use coracle_shard::services::mail::{ActiveLink, Link, Outbox, Stage, Summary};
 use coracle_wal::mem::MemDisk;
 use futures_executor::{LocalPool, LocalSpawner};
 use futures_util::task::LocalSpawnExt;
@@ -19,10 +21,9 @@ use futures_util::task::LocalSpawnExt;
 use super::Couriers;
 use super::links::{Links, Sweeper};
 use super::outages::Destination;
+use crate::app::App;
 use crate::client::ClientEnv;
-use crate::io::memory::network::{Incoming, Stream};
 use crate::limits::{COURIER_BATCHES_MAX, COURIERS_MAX};
-use crate::{App, CoreId, NodeId, ShardId};
 
 const SENDER: ShardId = ShardId(0);
 const TARGET: ShardId = ShardId(1);

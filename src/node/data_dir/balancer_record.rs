@@ -21,7 +21,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use coracle_engine::NodeId;
+use coracle_base::NodeId;
 use coracle_engine::placement::Directives;
 use serde::{Deserialize, Serialize};
 
@@ -62,7 +62,7 @@ pub(crate) fn read(dir: &Path) -> Result<Directives, DataDirError> {
         }
         Ok(None) => Ok(Directives::default()),
         Err(DataDirError::Damaged { path, reason }) => {
-            crate::log_warn!(
+            coracle_wal::log_warn!(
                 "{} is damaged ({reason}); the balancer's settings will be taken from other nodes",
                 path.display()
             );

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use coracle_engine::directory::{Directory, Update};
+use coracle_shard::directory::{Directory, Update};
 
 use super::record_file::{self, End};
 use super::{DataDirError, io_error};
@@ -39,7 +39,7 @@ pub(crate) fn read(dir: &Path) -> Result<Directory, DataDirError> {
     });
     match end.map_err(io_error(dir, "read its copy of the catalog"))? {
         End::Whole => {}
-        End::Damaged => crate::log_warn!(
+        End::Damaged => coracle_wal::log_warn!(
             "the end of {} is torn or damaged, and will be copied from the catalog again",
             path.display()
         ),
@@ -98,8 +98,8 @@ mod tests {
     use std::fs;
     use std::sync::Arc;
 
-    use coracle_engine::ShardId;
-    use coracle_engine::directory::FIRST_CREATED;
+    use coracle_base::ShardId;
+    use coracle_shard::directory::FIRST_CREATED;
 
     use super::*;
 

@@ -10,9 +10,9 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use coracle_engine::ShardId;
-use coracle_engine::layers::{Layer, LayerMap};
+use coracle_base::ShardId;
 use coracle_engine::limits::CREATED_SHARDS_MAX;
+use coracle_shard::machine::layers::{Layer, LayerMap};
 
 use super::kind_record::unless_full;
 use super::record_file::{self, End};
@@ -30,7 +30,7 @@ pub(crate) fn read(dir: &Path) -> Result<LayerMap, DataDirError> {
     let (stacks, end) = load(dir).map_err(io_error(dir, "read its kinds"))?;
     match end {
         End::Whole => {}
-        End::Damaged => crate::log_warn!(
+        End::Damaged => coracle_wal::log_warn!(
             "the end of {} is torn or damaged; the shards that it lacks are checked against their \
              data",
             dir.join(FILE).display()

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use coracle_io::executor::unblock;
+
 use super::DataDir;
-use crate::io::executor::unblock;
 
 const POLL_PAUSE: Duration = Duration::from_millis(1);
 

@@ -38,7 +38,9 @@ pub(crate) fn write(dir: &Path, commitments: &Commitments) -> Result<(), DataDir
 pub(super) fn unless_full(dir: &Path, written: io::Result<()>) -> Result<(), DataDirError> {
     match written {
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-            crate::log_warn!("the kinds of shards will be recorded at the next start: {error}");
+            coracle_wal::log_warn!(
+                "the kinds of shards will be recorded at the next start: {error}"
+            );
             Ok(())
         }
         written => written.map_err(io_error(dir, "record its kinds")),

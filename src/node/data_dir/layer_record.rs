@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use coracle_engine::layers::{Layer, LayerMap};
+use coracle_shard::machine::layers::{Layer, LayerMap};
 use serde::{Deserialize, Serialize};
 
 use super::DataDirError;
@@ -42,7 +42,10 @@ pub(crate) fn read(dir: &Path) -> Result<(LayerMap, bool), DataDirError> {
         }
         Ok(None) => Ok((LayerMap::default(), false)),
         Err(DataDirError::Damaged { path, reason }) => {
-            crate::log_warn!("{} is damaged ({reason}) and will be rewritten", path.display());
+            coracle_wal::log_warn!(
+                "{} is damaged ({reason}) and will be rewritten",
+                path.display()
+            );
             Ok((LayerMap::default(), false))
         }
         Err(error) => Err(error),
@@ -109,7 +112,7 @@ layers = ["sessions", "timers"]
     #[test]
     fn the_format_is_stable() {
         let map = parse(GOLDEN).unwrap().unwrap();
-        assert_eq!(map.get(crate::ShardId(3)).unwrap(), [Layer::Sessions, Layer::Timers]);
+        assert_eq!(map.get(coracle_base::ShardId(3)).unwrap(), [Layer::Sessions, Layer::Timers]);
         assert_eq!(toml::to_string(&record_of(&map)).unwrap(), GOLDEN);
         assert_eq!(parse("format = 2\nshards = 1"), Ok(Err(2)));
         assert!(parse(&GOLDEN.replace("first = 3", "first = 2")).is_err());

@@ -10,9 +10,10 @@ use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use coracle_io::fork::LockedFile;
+use coracle_io::uring::LOCKS_NEEDED;
+
 use super::{DataDirError, LOCK_FILE, access, io_error};
-use crate::io::fork::LockedFile;
-use crate::io::uring::LOCKS_NEEDED;
 
 /// Maximum number of bytes to read, more than the addresses of the largest node take.
 const BYTES_MAX: u64 = 64 << 10;

@@ -47,8 +47,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coracle_engine::CoreId;
+use coracle_base::CoreId;
 use coracle_engine::transport::wire::{VERSION, VERSION_MIN};
+use coracle_io::fork::LockedFile;
+use coracle_io::private;
 use coracle_wal::limits::BLOCK_BYTES;
 use thiserror::Error;
 
@@ -56,8 +58,6 @@ use self::lock_file::Holder;
 pub(crate) use self::lock_file::lock;
 use self::sealed::{Found, Identity, Seal, Text};
 use crate::durable::STATE_DIR;
-use crate::io::fork::LockedFile;
-use crate::io::private;
 use crate::node::config::Config;
 
 /// The newest supported data directory format. Later formats are rejected. All formats have the same
@@ -213,7 +213,7 @@ impl DataDir {
         let fail = |what| io_error(path.clone(), what);
         fs::create_dir_all(&path).map_err(fail("create it"))?;
         let lock = lock(&path)?;
-        crate::io::directory::sync_parents(&path).map_err(fail("sync its parent directories"))?;
+        coracle_io::directory::sync_parents(&path).map_err(fail("sync its parent directories"))?;
         let identity = match read_identity(&path)? {
             Some((identity, is_whole)) => {
                 // Repair the files only if the directory belongs to this node.
@@ -221,7 +221,9 @@ impl DataDir {
                     && check(&path, &identity, config).is_ok()
                     && let Err(error) = write_identity(&path, &identity)
                 {
-                    crate::log_warn!("cannot repair {IDENTITY_FILE} or its copy yet: {error}");
+                    coracle_wal::log_warn!(
+                        "cannot repair {IDENTITY_FILE} or its copy yet: {error}"
+                    );
                 }
                 identity
             }
@@ -304,7 +306,7 @@ pub(super) fn make_private(dir: &Path) {
     for path in entries.map(|entry| entry.path()).filter(is_wanted) {
         // Some file systems have no modes, and a mount point may belong to another user.
         if let Err(error) = private::restrict(&path) {
-            crate::log_warn!(
+            coracle_wal::log_warn!(
                 "cannot change the mode of {}, so other users may read it: {error}",
                 path.display()
             );
@@ -413,7 +415,7 @@ pub(crate) fn read_identity(path: &Path) -> Result<Option<(Identity, bool)>, Dat
     };
     let others = sealed::seals(path, &[CLUSTER_FILE, MEMBERS_FILE], u64::MAX - 1);
     if let Some(seal) = others.into_iter().find(|seal| agrees(&seal.owner)) {
-        crate::log_warn!(
+        coracle_wal::log_warn!(
             "{} and its copy are missing, damaged or from another node, and will be rewritten: the \
              data belongs to {}",
             path.join(IDENTITY_FILE).display(),
@@ -472,7 +474,7 @@ pub(super) fn log_id_in(mut segment: File) -> Option<[u8; 16]> {
 }
 
 /// Returns the cluster name and node ID of another node's data directory, if it is readable.
-pub(crate) fn owner(path: &Path) -> Option<(String, crate::NodeId)> {
+pub(crate) fn owner(path: &Path) -> Option<(String, coracle_base::NodeId)> {
     if !path.join(IDENTITY_FILE).is_file() {
         return None;
     }
@@ -484,7 +486,7 @@ pub(crate) fn owner(path: &Path) -> Option<(String, crate::NodeId)> {
     let agreeing = |text: &Text| parse(text).filter(|it| log.is_none() || it.number().ok() == log);
     let peek = |name| sealed::peek(path, name, IDENTITY_BYTES_MAX, agreeing);
     let identity = [IDENTITY_FILE, CLUSTER_FILE, MEMBERS_FILE].into_iter().find_map(peek)?;
-    Some((identity.cluster_id, crate::NodeId(identity.node)))
+    Some((identity.cluster_id, coracle_base::NodeId(identity.node)))
 }
 
 fn new_identity(config: &Config) -> io::Result<Identity> {
@@ -550,8 +552,9 @@ fn check_cores(path: &Path, identity: &Identity, config: &Config) -> Result<(), 
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use coracle_base::NodeId;
+
     use super::*;
-    use crate::NodeId;
 
     fn config(dir: &Path) -> Config {
         Config::new(NodeId(1), dir, vec!["1=a:1,a:100".parse().unwrap()])

@@ -13,11 +13,11 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use coracle_engine::CoreId;
+use coracle_base::CoreId;
+use coracle_io::directory::if_found;
 
 use super::sealed::Identity;
 use super::{core_dir, is_empty, write_identity};
-use crate::io::directory::if_found;
 use crate::limits::CORES_MAX;
 
 const DRAFT: &str = "new-cores.tmp";
@@ -126,8 +126,9 @@ fn sync(dir: &Path) -> io::Result<()> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use coracle_base::NodeId;
+
     use super::*;
-    use crate::NodeId;
     use crate::node::config::Config;
     use crate::node::data_dir::{DataDir, FORMAT, inspect};
 

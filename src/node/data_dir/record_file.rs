@@ -12,8 +12,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use bytes::{Buf, BufMut};
-
-use crate::io::directory::if_found;
+use coracle_io::directory::if_found;
 
 const FORMAT: u32 = 1;
 
@@ -74,7 +73,7 @@ pub(super) fn replace(path: &Path, magic: &[u8], body: &[u8]) -> io::Result<File
     bytes.put_u32_le(!FORMAT);
     put_record(body, &mut bytes);
     let draft = path.with_extension("new");
-    let mut file = crate::io::private::file().truncate(true).open(&draft)?;
+    let mut file = coracle_io::private::file().truncate(true).open(&draft)?;
     file.write_all(&bytes)?;
     file.sync_all()?;
     fs::rename(&draft, path)?;

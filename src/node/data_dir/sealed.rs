@@ -24,11 +24,11 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
+use coracle_io::directory::if_found;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{DataDirError, io_error};
-use crate::io::directory::if_found;
 
 const MARK: &str = "# seal ";
 const HINT: &str = "# To change this file by hand, stop the node and remove the line above.\n";
@@ -117,7 +117,7 @@ pub(crate) fn read<T>(
             Ok(Some(Found { value, seal: text.seal, whole }))
         }
         (_, Ok(Some((value, text)))) => {
-            crate::log_warn!(
+            coracle_wal::log_warn!(
                 "{} is missing, damaged or from another node: restoring it from its second copy",
                 path.display()
             );

@@ -21,7 +21,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::{Buf, BufMut};
-use coracle_engine::NodeId;
+use coracle_base::NodeId;
 use coracle_engine::identity::ClusterIdentity;
 use coracle_engine::limits::STARTS_KEPT;
 use coracle_engine::transport::members::{KnownStart, StartHistory, Starts};
@@ -67,7 +67,7 @@ pub(in crate::node) fn add_start(dir: Directory<'_>) -> io::Result<Starts> {
     let mut starts = stored.clone();
     starts.own.push(id);
     if let Err(error) = write(dir.path, dir.cluster, &starts) {
-        crate::log_warn!(
+        coracle_wal::log_warn!(
             "this start is not recorded in {}: {error}",
             dir.path.join(FILE).display()
         );

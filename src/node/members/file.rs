@@ -44,15 +44,15 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use coracle_engine::NodeId;
+use coracle_base::NodeId;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::limits::{HOST_BYTES_MAX, MEMBER_RECORDS_MAX};
 use coracle_engine::transport::members::{Floor, Knowledge, MemberRecord, MemberTable};
 use coracle_engine::transport::wire::{VERSION, VERSION_MIN};
+use coracle_io::runtime::host_port;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::node::config::host_port;
 use crate::node::data_dir::sealed::{self, Found, Identity, Seal, Text};
 use crate::node::data_dir::{
     CLUSTER_FILE, DataDirError, FENCE_FILE, FORMAT, IDENTITY_FILE, MEMBERS_FILE as FILE,
@@ -228,7 +228,7 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
                 let missing = DataDirError::Members { path: dir.join(FILE), reason: missing };
                 return Err(found.err().unwrap_or(missing));
             };
-            crate::log_warn!(
+            coracle_wal::log_warn!(
                 "{} and its copy are lost: the member table will be fetched from the other nodes",
                 dir.join(FILE).display()
             );

@@ -19,9 +19,10 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use coracle_engine::transport::members::{Knowledge, MemberRecord};
+use coracle_io::runtime::host_port;
 use serde::{Deserialize, Serialize};
 
-use crate::node::config::{Config, Member, host_port};
+use crate::node::config::{Config, Member};
 use crate::node::data_dir::DataDirError;
 
 const FILE: &str = "last-start.toml";
@@ -92,7 +93,7 @@ pub(super) fn members_to_obey(
                     ),
                 });
             }
-            crate::log_warn!(
+            coracle_wal::log_warn!(
                 "--join {join} has no effect: this node already belongs to the cluster with the members {others}. To \
                  join another cluster, start with an empty data directory"
             );
@@ -102,7 +103,7 @@ pub(super) fn members_to_obey(
     named.retain(|flag| {
         let Some(known) = table.get(flag.id).filter(|_| flag.id != config.id) else { return true };
         if known.removed {
-            crate::log_warn!(
+            coracle_wal::log_warn!(
                 "--member {flag} has no effect: that node was removed. Drop it from the configuration, or run \
                  `coraclectl add {flag}`"
             );
@@ -116,9 +117,9 @@ pub(super) fn members_to_obey(
         }
         let is_changed = last.as_ref().map_or(has_moved, |it| !it.names(flag));
         if is_changed {
-            crate::log_warn!("--member {flag} replaces the stored addresses {known}");
+            coracle_wal::log_warn!("--member {flag} replaces the stored addresses {known}");
         } else {
-            crate::log_warn!(
+            coracle_wal::log_warn!(
                 "--member {flag} is out of date: that node has since moved to {known}. Update the \
                  configuration"
             );
@@ -159,7 +160,7 @@ pub(super) fn remember(config: &Config, dir: &Path, replaced: Vec<(u64, u64)>) {
     if Flags::read(dir).as_ref() != Some(&flags)
         && let Err(error) = write()
     {
-        crate::log_warn!("cannot write {}: {error}", dir.join(FILE).display());
+        coracle_wal::log_warn!("cannot write {}: {error}", dir.join(FILE).display());
     }
 }
 
@@ -167,10 +168,10 @@ pub(super) fn remember(config: &Config, dir: &Path, replaced: Vec<(u64, u64)>) {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use coracle_base::NodeId;
     use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
 
     use super::*;
-    use crate::NodeId;
 
     /// Returns the configuration of node 1, given the hosts of nodes 1 and 2.
     fn config(own: &str, other: &str) -> Config {

@@ -30,7 +30,7 @@ pub(super) struct Prospects {
 
 /// Inspects the configuration and the siblings of the node's data directory. Blocking.
 pub(super) fn prospects(config: &Config, dir: &Path) -> Prospects {
-    let own = config.own_member().map(crate::Member::record);
+    let own = config.own_member().map(crate::node::config::Member::record);
     let neighbours = own.map(|own| neighbours(config, dir, &own)).unwrap_or_default();
     let is_local = config.members.iter().all(|member| is_loopback(&member.peer_host));
     let is_alone = config.members.len() == 1 && neighbours.is_empty();

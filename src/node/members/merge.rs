@@ -3,15 +3,16 @@
 use std::path::Path;
 use std::time::Duration;
 
-use coracle_engine::NodeId;
+use coracle_base::NodeId;
 use coracle_engine::transport::members::{
     Alone, Knowledge, MemberRecord, MembershipService, Start,
 };
+use coracle_io::runtime::host_port;
 
 use super::founding::{self, Prospects};
 use super::{file, flags, resolve};
 use crate::node::StartError;
-use crate::node::config::{Config, ConfigError, host_port};
+use crate::node::config::{Config, ConfigError};
 use crate::node::data_dir::sealed::Identity;
 use crate::node::data_dir::{CLUSTER_FILE, Inspected, access, io_error};
 
@@ -66,7 +67,7 @@ pub(super) fn merge(
         }
     };
     if config.new_cluster {
-        crate::log_warn!(
+        coracle_wal::log_warn!(
             "remove --new-cluster (`new_cluster`) {}: if this node loses its disk, that setting \
              makes it create a second, empty cluster",
             if is_blank { "after this start" } else { "now that the cluster exists" }
@@ -83,7 +84,7 @@ pub(super) fn merge(
     service.join_at(join.map(|(host, port)| format!("{host}:{port}")));
     replaced.iter().for_each(|(id, version)| service.prefer_configured(NodeId(*id), *version));
     if is_removed(service.knowledge(), config.id) {
-        crate::log_error!(
+        coracle_wal::log_error!(
             "this node, {}, was removed from the cluster; it is inactive until it is added \
                  again",
             config.id

@@ -25,12 +25,13 @@ pub(crate) mod stored;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use coracle_base::{CoreId, NodeId};
+use coracle_engine::AdminError;
 use coracle_engine::core::{
     Mailbox, MemberUpdate, MemberView, MembershipEvent, MembershipEvents, MembershipQueue,
 };
@@ -38,24 +39,23 @@ use coracle_engine::transport::members::{
     Knowledge, MemberRecord, MemberTable, MemberTableError, MembershipService, Waiting,
 };
 use coracle_engine::transport::wire::VERSION;
-use coracle_engine::{AdminError, CoreId, NodeId};
+use coracle_io::runtime::host_port;
+use coracle_io::wait::thread_waker;
+use merge::Merged;
+pub(super) use merge::check;
+pub(crate) use names::resolve_ip;
+use names::{Names, resolve};
 
-use crate::io::wait::thread_waker;
 use crate::limits::{
     FOUND_LOOK_INTERVAL, FOUND_REPORT_AFTER, MEMBERS_RESOLVE_INTERVAL, MEMBERS_RETRY_INTERVAL,
     MEMBERS_TELL_INTERVAL,
 };
 use crate::node::StartError;
-use crate::node::config::{Config, host_port};
+use crate::node::config::Config;
 use crate::node::data_dir::sealed::Identity;
 use crate::node::data_dir::{
     DataDir, DataDirError, FORMAT_MIN, io_error, random_u128, start_record,
 };
-
-use merge::Merged;
-pub(super) use merge::check;
-pub(crate) use names::resolve_ip;
-use names::{Names, resolve};
 
 /// The membership service and its I/O state, before the thread starts.
 pub(crate) struct MembershipHandle {
@@ -100,7 +100,7 @@ impl Drop for MembershipThread {
             thread::sleep(MEMBERS_TELL_INTERVAL); // the queue is full and being drained
         }
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            crate::log_error!("the membership thread panicked");
+            coracle_wal::log_error!("the membership thread panicked");
         }
     }
 }
@@ -182,7 +182,7 @@ impl MembershipHandle {
             }) else {
                 return Err(error);
             };
-            crate::log_warn!("changes to the member table are not stored yet: {error}");
+            coracle_wal::log_warn!("changes to the member table are not stored yet: {error}");
             self.stored = found;
         } else {
             flags::remember(config, &self.dir, self.replaced.clone());
@@ -242,7 +242,7 @@ impl MembershipHandle {
             Ok(address) if address == host => Some(format!("{address}:{port}")),
             Ok(address) => Some(format!("{host}/{address}:{port}")),
             Err(error) => {
-                crate::log_warn!("--join: {error}; contacting the known members instead");
+                coracle_wal::log_warn!("--join: {error}; contacting the known members instead");
                 None
             }
         }
@@ -374,7 +374,9 @@ impl MembershipHandle {
         if misknown && let Some(error) = self.service.announce() {
             // Announcements are rate-limited. Otherwise two processes with the same ID would
             // override each other in a tight loop.
-            crate::log_warn!("this node's addresses were not sent to the other nodes: {error:?}");
+            coracle_wal::log_warn!(
+                "this node's addresses were not sent to the other nodes: {error:?}"
+            );
         }
         self.save();
         self.tell();
@@ -385,7 +387,9 @@ impl MembershipHandle {
     fn decide(&mut self, decide: impl FnOnce(&mut MembershipService, u128)) {
         let random = match random_u128() {
             Ok(random) => random,
-            Err(error) => return crate::log_warn!("cannot generate a random identity: {error}"),
+            Err(error) => {
+                return coracle_wal::log_warn!("cannot generate a random identity: {error}");
+            }
         };
         let before = self.service.knowledge().clone();
         decide(&mut self.service, random);
@@ -416,7 +420,7 @@ impl MembershipHandle {
         }
         let id = self.service.own().id;
         match &waiting {
-            Some(Waiting::ForOrder) => crate::log_error!(
+            Some(Waiting::ForOrder) => coracle_wal::log_error!(
                 "node {id} has no data and knows no other node, so it cannot determine whether a \
                  cluster already exists. It serves no requests until another node contacts it. To \
                  create a new cluster, start it once with --new-cluster (`new_cluster`); to join \
@@ -424,7 +428,7 @@ impl MembershipHandle {
             ),
             Some(Waiting::ForOthers(missing)) => {
                 let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
-                crate::log_warn!(
+                coracle_wal::log_warn!(
                     "node {id} has no data. It founds a new cluster when all nodes that it knows \
                      are there and have no data either, and is still missing: {}. If there is no \
                      cluster and those nodes are not initial voters, start it once with \
@@ -432,7 +436,7 @@ impl MembershipHandle {
                     missing.join(", ")
                 );
             }
-            Some(Waiting::ForFounder(founder)) => crate::log_warn!(
+            Some(Waiting::ForFounder(founder)) => coracle_wal::log_warn!(
                 "node {id} has no data, and waits for node {founder} to create a new cluster, or \
                  for any node of an existing one"
             ),
@@ -458,7 +462,7 @@ impl MembershipHandle {
             }
         }
         if let (None, Some(fence)) = (before.member_table().fence(), now.member_table().fence()) {
-            crate::log_error!("this node stops serving: {fence}");
+            coracle_wal::log_error!("this node stops serving: {fence}");
         }
         let committed = |knowledge: &Knowledge| knowledge.member_table().floor().committed();
         if before.identity.is_some() && committed(before) < committed(now) {
@@ -484,7 +488,7 @@ impl MembershipHandle {
         };
         if id == self.service.own().id {
             if now.removed && was_member {
-                crate::log_error!(
+                coracle_wal::log_error!(
                     "this node, {id}, was removed from the cluster: the other nodes no longer \
                      communicate with it; stop it, or add it again"
                 );
@@ -496,7 +500,7 @@ impl MembershipHandle {
         } else if !was_member {
             tracing::info!("node {id} is a member of the cluster: {now}");
         } else if before.is_some_and(lost) {
-            crate::log_warn!(
+            coracle_wal::log_warn!(
                 "node {id} has another data directory than before: its data was lost or replaced; \
                  it will vote again once it has caught up"
             );
@@ -541,7 +545,7 @@ impl MembershipHandle {
         }
         let result = self.store();
         if let (Err(error), false) = (&result, self.failing) {
-            crate::log_warn!("changes to the member table are not stored yet: {error}");
+            coracle_wal::log_warn!("changes to the member table are not stored yet: {error}");
         }
         self.failing = result.is_err();
         result.is_ok()
@@ -554,7 +558,7 @@ impl MembershipHandle {
             let written = start_record::write(&self.dir, now.identity, starts);
             // The file only adds a check, so it must not hold up the others.
             if let Err(error) = written {
-                crate::log_warn!("the start of another node is not stored: {error}");
+                coracle_wal::log_warn!("the start of another node is not stored: {error}");
             }
         }
         file::write((&self.dir, &self.owner), Some(&self.stored), now)?;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use coracle_engine::transport::members::MemberRecord;
-
-use crate::io::runtime::{self, ResolveError};
+use coracle_io::runtime;
+use coracle_io::runtime::ResolveError;
 
 /// Host names and their last known addresses.
 #[derive(Default)]
@@ -33,7 +33,7 @@ impl Names {
             Err(error) => {
                 let name = self.known.entry(host.to_owned()).or_default();
                 if !std::mem::replace(&mut name.failing, true) {
-                    crate::log_warn!("{error}; it is tried again");
+                    coracle_wal::log_warn!("{error}; it is tried again");
                 }
                 name.address.clone().unwrap_or_else(|| host.to_owned())
             }
@@ -77,8 +77,9 @@ fn host_of(ip: IpAddr) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use coracle_base::NodeId;
+
     use super::*;
-    use crate::NodeId;
 
     fn record(host: &str) -> MemberRecord {
         MemberRecord::new(NodeId(1), (host, 1), (host, 2))

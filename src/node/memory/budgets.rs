@@ -8,7 +8,8 @@
 //! | the state in memory | two thirds of the rest |
 //! | snapshots, queues, reserves and fragmentation | the last third |
 
-use coracle_engine::limits::{FRAME_BYTES_MAX, LONG_ENTRY_BYTES_MAX, Limits};
+use coracle_engine::limits::{FRAME_BYTES_MAX, Limits};
+use coracle_shard::limits::LONG_ENTRY_BYTES_MAX;
 
 use crate::app::StoreUse;
 use crate::limits::{LOG_MEMORY_MIB, STORE_CORE_MIB, STORE_MIB};
@@ -99,8 +100,9 @@ fn queues_within(bytes: u64) -> Limits {
 
 #[cfg(test)]
 mod tests {
+    use coracle_base::NodeId;
+
     use super::*;
-    use crate::NodeId;
 
     fn config(cores: u16) -> Config {
         Config { cores, ..Config::new(NodeId(1), "data", Vec::new()) }

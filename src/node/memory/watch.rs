@@ -6,16 +6,15 @@
 //!
 //! Memory that a machine does not report counts three times, because a snapshot makes two copies of it.
 
-use std::io;
 use std::sync::Weak;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
-use coracle_engine::{MemoryLimit, memory};
+use coracle_io::tuning::release_freed_memory;
+use coracle_shard::{MemoryLimit, memory};
 
 use super::budgets::Budgets;
 use super::kib_field;
-use crate::io::tuning::release_freed_memory;
 use crate::node::data_dir::DataDir;
 
 const COPIES: u64 = memory::SNAPSHOT_COPIES;

@@ -13,15 +13,15 @@ use bytes::{Bytes, BytesMut};
 use coracle_engine::core::MemberStatus;
 use coracle_engine::transport::members::MemberRecord;
 use coracle_engine::transport::wire::client::{Request, Response};
+use coracle_health::{Link, Observation, Report};
+use coracle_io::acceptor::{Timed, receive};
+use coracle_io::executor::unblock;
+use coracle_io::tls::{Connector, Stream};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 
 use super::report::observe_locally;
 use super::sample::Sample;
-use crate::health::{Link, Observation, Report};
-use crate::io::acceptor::{Timed, receive};
-use crate::io::executor::unblock;
-use crate::io::tls::{Connector, Stream};
 use crate::limits::{HEALTH_REPORT_TIMEOUT, HEALTH_REQUESTS_MAX};
 use crate::node::NodeHandle;
 

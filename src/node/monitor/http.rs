@@ -5,7 +5,8 @@ use std::io::{self, Write as _};
 use std::net::TcpStream;
 use std::time::Instant;
 
-use crate::io::acceptor::{Timed, receive};
+use coracle_io::acceptor::{Timed, receive};
+
 use crate::limits::{MONITOR_HEADERS_MAX, MONITOR_REQUEST_BYTES_MAX, MONITOR_REQUEST_TIMEOUT};
 
 pub(super) const UNAVAILABLE: &str = "503 Service Unavailable";

@@ -3,12 +3,12 @@
 use std::thread;
 use std::time::Instant;
 
-use coracle_engine::NodeId;
+use coracle_base::NodeId;
+use coracle_health::Report;
 use futures_channel::oneshot;
 
 use super::exchange::observe_cluster;
 use super::sample::Sample;
-use crate::health::Report;
 use crate::limits::{REMOVAL_POLL_PAUSE_MAX, REMOVAL_SILENCE_MAX};
 use crate::node::NodeHandle;
 
@@ -91,8 +91,9 @@ fn decide(reports: &[Report], id: NodeId) -> Need {
 
 #[cfg(test)]
 mod tests {
+    use coracle_health::CoreReport;
+
     use super::*;
-    use crate::health::CoreReport;
 
     #[test]
     fn a_missing_report_holds_up_a_removal_only_if_a_copy_may_be_needed() {

@@ -14,11 +14,14 @@ mod prometheus;
 mod report;
 mod sample;
 
-use std::io;
 use std::net::TcpListener;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread;
+use std::{io, thread};
+
+use coracle_health as health;
+use coracle_health::{Observation, Report, Severity};
+use coracle_io::acceptor::Acceptor;
 
 pub(crate) use self::exchange::reporter;
 use self::http::Response;
@@ -27,8 +30,6 @@ use self::overview::RecentSamples;
 pub(crate) use self::overview::{Detail, measure};
 pub(crate) use self::report::Vitals;
 use self::sample::Sample;
-use crate::health::{self, Observation, Report, Severity};
-use crate::io::acceptor::Acceptor;
 use crate::limits::MONITOR_INTERVAL;
 use crate::node::NodeHandle;
 use crate::node::service::ServiceMetrics;

@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 
 use coracle_engine::core::{CoreMetrics, Histogram};
 use coracle_engine::placement::Activity;
+use coracle_health as health;
+use coracle_health::{
+    Assessment, NameMap, Names, NodeHealth, Observation, Problem, Report, Top, Usage,
+};
+use coracle_io::wait::wait_until;
 use serde_json::{Value, json};
 
 use super::exchange::observe_within;
 use super::sample::{LATENCIES, Sample, led_by};
-use crate::health::{
-    self, Assessment, NameMap, Names, NodeHealth, Observation, Problem, Report, Top, Usage,
-};
-use crate::io::wait::wait_until;
 use crate::limits::{
     HEALTH_REPORT_TIMEOUT, MONITOR_CREATED_SHARDS_MAX, MONITOR_HISTORY, MONITOR_INTERVAL,
     MONITOR_NAMES_TIMEOUT, MONITOR_TOP_SHARDS,
@@ -225,8 +226,9 @@ fn cluster(
 
 #[cfg(test)]
 mod tests {
+    use coracle_health::{Replicas, State};
+
     use super::*;
-    use crate::health::{Replicas, State};
 
     #[test]
     fn the_page_lists_the_worst_of_100_000_shards() {

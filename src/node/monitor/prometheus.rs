@@ -4,13 +4,14 @@ use std::fmt::{Arguments, Display, Write as _};
 
 use coracle_engine::core::{Histogram, KindMetrics, ShardMetrics, UpgradeState};
 use coracle_engine::placement::Activity;
+use coracle_health as health;
+use coracle_health::limits::HEALTH_MACHINE_ITEMS_MAX;
+use coracle_health::{Divergence, Health, Kind, MachineVersion, Observation, Problem, Report};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Sources;
 use super::exchange::observe_cluster;
 use super::sample::{LATENCIES, Reading, Sample, behind, led_by, suspended};
-use crate::health::{self, Divergence, Health, Kind, MachineVersion, Observation, Problem, Report};
-use crate::limits::HEALTH_MACHINE_ITEMS_MAX;
 use crate::node::NodeHandle;
 use crate::node::service::ServiceMetrics;
 

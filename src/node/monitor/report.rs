@@ -3,20 +3,22 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
+use coracle_base::ShardId;
 use coracle_engine::core::{
     ClockProblem, CoreMetrics, MachineIssue, MemberStatus, ReplicaGroup, ReplicaState,
     ShardMetrics, UpgradeState, UpgradeWait,
 };
 use coracle_engine::limits::TOP_SHARDS_MAX;
-use coracle_engine::raft::membership::NodeSet;
-use coracle_engine::{MemoryLimit, ShardId};
-
-use super::sample::Sample;
-use crate::health::{
+use coracle_health::limits::HEALTH_MACHINE_ITEMS_MAX;
+use coracle_health::{
     Certificate, CoreReport, Divergence, FailedRehearsal, Link, MachineVersion, Observation,
     Replicas, Report, ShardLoad, Skips, State, Top, Upgrade, Usage, Wait, text,
 };
-use crate::limits::{HEALTH_MACHINE_ITEMS_MAX, HEALTH_REASON_BYTES_MAX};
+use coracle_raft::membership::NodeSet;
+use coracle_shard::MemoryLimit;
+
+use super::sample::Sample;
+use crate::limits::HEALTH_REASON_BYTES_MAX;
 use crate::node::NodeHandle;
 use crate::node::security::Security;
 

@@ -2,17 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use coracle_engine::NodeId;
-use coracle_engine::core::{CoreMetrics, Histogram, MemberStatus, ReplicaState, ShardMetrics};
+use coracle_base::{NodeId, ShardId};
+use coracle_engine::core::{
+    Consistency, CoreMetrics, Histogram, MemberStatus, ReplicaState, ShardMetrics,
+};
 use coracle_engine::placement::Activity;
 use coracle_engine::transport::members::Waiting;
+use coracle_io::wait::wait_until;
 use futures_util::FutureExt as _;
 
 use crate::catalog::messages::{Query, Reply, decode, encode};
-use crate::io::wait::wait_until;
 use crate::limits::MONITOR_ANSWER_TIMEOUT;
 use crate::node::NodeHandle;
-use crate::{Consistency, ShardId};
 
 #[derive(Clone)]
 pub(super) struct Sample {

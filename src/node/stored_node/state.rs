@@ -6,10 +6,11 @@ use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
 
-use coracle_engine::directory::Directory;
-use coracle_engine::durable::{Applied, MachineError};
-use coracle_engine::layers::{Layer, LayerMap};
-use coracle_engine::{CoreId, ShardId};
+use coracle_base::{CoreId, ShardId};
+use coracle_shard::directory::Directory;
+use coracle_shard::machine::durable::MachineError;
+use coracle_shard::machine::layers::{Layer, LayerMap};
+use coracle_shard::on_disk::Applied;
 
 use super::{Listing, StoredNode, Successor};
 use crate::durable::salvage::{self, OwnFiles};

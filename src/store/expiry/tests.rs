@@ -5,17 +5,18 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::durable::ExtendedMachine;
+use coracle_base::{LogIndex, ShardId, Term};
 use coracle_engine::fuzzing::ShardApplier;
-use coracle_engine::versions::Marker;
+use coracle_shard::Apply;
+use coracle_shard::machine::durable::{Commit, DiskUse, DurableMachine, StateView};
+use coracle_shard::machine::extended::ExtendedMachine;
+use coracle_shard::machine::versions::Marker;
 
 use super::*;
-use crate::durable::{Commit, DiskUse, DurableMachine, StateView};
 use crate::store::codec::{self, NO, Query, SKIPPED, YES};
 use crate::store::limits::SCAN_SKIPPED_BYTES;
 use crate::store::rules::Rules;
 use crate::store::{Commands, Logic, Reader, WriteBatch};
-use crate::{Apply, LogIndex, ShardId, Term};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -29,7 +30,7 @@ impl DurableMachine for SharedKeys {
         Rules::apply(&mut (Arc::new(Commands) as Arc<dyn Logic>), entry, keys, reply)
     }
 
-    coracle_engine::delegate! {
+    coracle_base::delegate! {
         to self.1;
         fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError>;
         fn commit(&mut self, commit: &Commit) -> Result<(), MachineError>;

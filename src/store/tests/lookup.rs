@@ -1,6 +1,7 @@
 //! Tests of gets in compacted tables, below the cache of values.
 
-use coracle_engine::durable::{Cursor, ID_ROWS, RowChange, StoredFiles, rows_of_mut};
+use coracle_shard::machine::durable::{ID_ROWS, RowChange, rows_of_mut};
+use coracle_shard::machine::stored_files::{Cursor, StoredFiles};
 use lsm_tree::compaction::PullDown;
 
 use super::*;
@@ -195,7 +196,10 @@ fn compressed_tables_are_read_and_never_written() {
 }
 
 /// Finishes a check, and returns the bytes that it has read.
-fn check(shard: &ShardKeys, cursor: &mut Cursor) -> Result<u64, crate::durable::MachineError> {
+fn check(
+    shard: &ShardKeys,
+    cursor: &mut Cursor,
+) -> Result<u64, coracle_shard::machine::durable::MachineError> {
     while ShardTables(shard.clone()).check(cursor)? {}
     cursor.seek(None);
     Ok(std::mem::take(&mut cursor.bytes))

@@ -1,13 +1,15 @@
 //! Compares the tables of a typed machine with a model, in memory and on disk.
 
+use coracle_codec::format;
+use coracle_shard::{Restore, StateMachine};
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::*;
-use crate::snapshot::Restore;
 use crate::store::typed::StoredFields;
-use crate::typed::{Descriptions, InMemory, Runner, format};
-use crate::{Context, Machine, Prefetch, StateMachine, Table, TableList, Tables, tables};
+use crate::tables;
+use crate::typed::machine::Machine;
+use crate::typed::{Context, Descriptions, InMemory, Prefetch, Runner, Table, TableList, Tables};
 
 const TABLES: [Table<u16, String>; 2] = [Table::new("first"), Table::new("second")];
 const KEYS: u16 = 300;

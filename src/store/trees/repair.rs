@@ -12,9 +12,11 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, TryLockError};
 use std::time::Instant;
 
+use coracle_base::ShardId;
+use coracle_shard::machine::durable::MachineError;
+
 use super::{Layout, Trees};
-use crate::ShardId;
-use crate::durable::{MachineError, damage};
+use crate::durable::damage;
 use crate::store::database::Database;
 use crate::store::error::StorageError;
 use crate::store::limits::{FAILED_REPAIR_PAUSE, ROOM_MARGIN_BYTES};

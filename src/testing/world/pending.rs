@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_base::ShardId;
+use coracle_base::env::Env;
 use coracle_engine::core::{CoreMetrics, MachineIssue, next_timer};
-use coracle_engine::env::Env;
+use coracle_io::memory::network::Host;
 
-use super::{Error, Host, SETTLE_TIME, WAIT_MAX, World};
-use crate::ShardId;
+use super::{Error, SETTLE_TIME, WAIT_MAX, World};
 
 impl World {
     pub(in crate::testing) fn advance(&mut self, duration: Duration) -> Result<(), Error> {

@@ -8,9 +8,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::*;
-use crate::error::ClientError;
+use crate::app::Kind;
+use crate::client::ClientError;
+use crate::shards::ShardSpec;
+use crate::tables;
 use crate::testing::MemoryCluster;
-use crate::{Address, Context, Kind, Machine, ShardSpec, Table, TableList, Tables, tables};
+use crate::typed::machine::Machine;
+use crate::typed::{Address, Context, Table, TableList, Tables};
 
 #[derive(Default, Serialize, Deserialize)]
 struct Blob(String);

@@ -16,13 +16,14 @@ use std::path::Path;
 use std::rc::Rc;
 use std::{fs, io};
 
+use coracle_base::{NodeId, ShardId};
+use coracle_engine::core::{MachineIssue, ShardMetrics, ShardStatus, UpgradeState};
 use tempfile::TempDir;
 
 use super::{ELECTION_TIMEOUT, Node, SETTLE_TIME, WAIT_MAX, World};
 use crate::app::{App, Commitments};
-use crate::status::{MachineIssue, ShardMetrics, ShardStatus, UpgradeState};
+use crate::client::Client;
 use crate::testing::{Error, ShardFailure};
-use crate::{Client, NodeId, ShardId};
 
 /// The metrics of a node's replicas.
 type Replicas = BTreeMap<ShardId, ShardMetrics>;

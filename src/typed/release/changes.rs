@@ -2,16 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use coracle_engine::core::contain_panic;
-use coracle_engine::effects::check_size;
+use coracle_base::panics::contain_panic;
+use coracle_codec::format;
+use coracle_codec::format::{Form, Readers};
+use coracle_codec::key::Key;
+use coracle_shard::services::effects::check_size;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::declaration::AnyTable;
 use super::layout::HIDDEN_PREFIX_BYTES_MAX;
 use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
-use crate::typed::format::{self, Form, Readers};
-use crate::typed::{Key, Table};
+use crate::typed::Table;
 
 /// Collects the changes that each version makes to a machine's tables. See
 /// [`Machine::change_tables`](crate::Machine::change_tables).
@@ -204,5 +206,5 @@ fn encode_rows<K: Key, V: Serialize + DeserializeOwned>(
     Ok(encoded)
 }
 
-coracle_engine::opaque_debug!(TableChanges);
-coracle_engine::opaque_debug!(VersionChanges<'_>, version);
+coracle_base::opaque_debug!(TableChanges);
+coracle_base::opaque_debug!(VersionChanges<'_>, version);

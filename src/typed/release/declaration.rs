@@ -3,16 +3,18 @@
 use std::any::type_name;
 use std::marker::PhantomData;
 
-use coracle_engine::digests::Digest;
-use coracle_engine::versions::EventCheck;
+use coracle_codec::format;
+use coracle_codec::format::Shape;
+use coracle_codec::key::Key;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::versions::EventCheck;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::layout::TableId;
 use crate::limits::DECLARED_TABLES_MAX;
-use crate::typed::format::{self, Shape};
+use crate::typed::Table;
 use crate::typed::machine::Emits;
-use crate::typed::{Key, Table};
 
 /// Lists the tables of a machine, for [`Machine::TABLES`](crate::Machine::TABLES). Use it only there,
 /// because it also looks up the type of the machine's events.
@@ -204,4 +206,4 @@ pub trait NoEvents {
 
 impl<M> NoEvents for EventsOf<M> {}
 
-coracle_engine::opaque_debug!(TableList);
+coracle_base::opaque_debug!(TableList);

@@ -13,8 +13,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::{Bytes, BytesMut};
-use coracle_engine::digests::Digest;
-use coracle_engine::versions::{self, EventCheck, Rules, TypedSchema};
+use coracle_codec::format;
+use coracle_codec::format::Shape;
+use coracle_io::executor;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::versions;
+use coracle_shard::machine::versions::{EventCheck, Rules, TypedSchema};
 use serde::{Deserialize, Serialize};
 
 use super::changes::Action;
@@ -23,10 +27,8 @@ use super::layout::{ChangeId, TableId, encode_record};
 use super::program::Program;
 use super::steps::Step;
 use super::targets::{self, KindId, Target};
-use crate::Machine;
-use crate::io::executor;
 use crate::limits::{DESCRIBED_ROWS_BYTES_MAX, SHARED_DESCRIPTIONS_MAX};
-use crate::typed::format::{self, Shape};
+use crate::typed::machine::Machine;
 
 /// The types of the program that has `version`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -242,7 +244,7 @@ impl Descriptions {
         }
         let shared = known.unwrap_or_else(|| {
             if is_contradicted {
-                crate::log_warn!(
+                coracle_wal::log_warn!(
                     "the types of `{}` have changed without a new `VERSION`, so its replicas may \
                      differ, and the previous program may not read what this one stores",
                     self.program().machine

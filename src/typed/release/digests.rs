@@ -4,11 +4,12 @@
 //! were written during their rollout then differ in their bytes, but not in what a program reads. So a
 //! machine with several versions hashes its declared rows as it would encode them itself.
 
+use coracle_codec::format;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::versions;
+
 use super::layout::{generation_of, without_generation};
 use super::open::OpenTables;
-use crate::typed::format;
-use coracle_engine::digests::Digest;
-use coracle_engine::versions;
 
 /// Can hash the rows of a shard on any thread, as long as its tables do not change.
 pub(crate) struct RowDigests {

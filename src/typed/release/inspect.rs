@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::iter;
 
 use bytes::BytesMut;
-use coracle_engine::versions;
+use coracle_shard::machine::versions;
+use coracle_tables::row_map::Order;
 
 use super::OpenTables;
 use super::layout::TableId;
 use crate::inspection::{Request, TableName, put_failure, put_page};
 use crate::limits::INSPECTED_TABLES_MAX;
-use crate::typed::rows::{Order, Rows, first_row, past};
+use crate::typed::rows::{Rows, first_row, past};
 
 impl OpenTables {
     #[cold]

@@ -6,11 +6,12 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use coracle_codec::format;
+use coracle_tables::row_map::Order;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::TASK_END_BYTES_MAX;
-use crate::typed::format;
-use crate::typed::rows::{Order, Rows, first_row, move_past, past};
+use crate::typed::rows::{Rows, first_row, move_past, past};
 
 /// The keys of the hidden table 0.
 const LAYOUT_KEY: &[u8] = b"\x01#0\0L";

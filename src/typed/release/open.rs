@@ -6,7 +6,10 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::{iter, ptr};
 
-use coracle_engine::versions;
+use coracle_base::LogIndex;
+use coracle_codec::key::Key;
+use coracle_shard::machine::versions;
+use coracle_tables::row_map::Order;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -19,9 +22,8 @@ use super::layout::{
 };
 use super::program::{Declared, Program};
 use super::rehearsal::Rehearsal;
-use crate::LogIndex;
-use crate::typed::rows::{Order, Rows, first_row, past};
-use crate::typed::{Key, Table};
+use crate::typed::Table;
+use crate::typed::rows::{Rows, first_row, past};
 
 /// A replica's knowledge of its tables.
 pub(crate) struct OpenTables {

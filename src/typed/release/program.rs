@@ -11,8 +11,8 @@ use super::changes::{Action, ListedChange, TableChanges};
 use super::declaration::{AnyEvent, AnyTable, Fit};
 use super::description::Description;
 use super::layout::{ChangeId, TableId, encode_record};
-use crate::Machine;
 use crate::limits::TABLE_CHANGES_MAX;
+use crate::typed::machine::Machine;
 
 /// All that a machine's type says about its stored data.
 pub(super) struct Program {

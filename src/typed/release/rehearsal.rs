@@ -3,9 +3,12 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashSet;
 
-use coracle_engine::core::contain_panic;
-use coracle_engine::versions;
-use coracle_engine::versions::upgrade::Answer;
+use coracle_base::LogIndex;
+use coracle_base::panics::contain_panic;
+use coracle_codec::format;
+use coracle_shard::machine::versions;
+use coracle_shard::machine::versions::upgrade::Answer;
+use coracle_tables::row_map::Order;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::changes::Action;
@@ -17,11 +20,11 @@ use super::steps::{Step, lacks_version};
 use crate::limits::{
     REHEARSED_KEYS_MAX, RETRIED_FIELDS_BYTES_MAX, STEP_BYTES, STEP_ROWS_MAX, SWITCH_ROWS_MAX,
 };
+use crate::typed::Context;
+use crate::typed::machine::Machine;
 use crate::typed::overlay::Overlay;
-use crate::typed::rows::{Order, Rows, first_row, past};
+use crate::typed::rows::{Rows, first_row, past};
 use crate::typed::runner::decode_fields;
-use crate::typed::{Context, format};
-use crate::{LogIndex, Machine};
 
 /// The keys of all rows lie between these. No name of a table starts with the byte 255.
 const ALL_ROWS: [&[u8]; 2] = [&[1], &[u8::MAX; 2]];

@@ -7,7 +7,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_engine::versions;
+use coracle_codec::format;
+use coracle_shard::machine::versions;
+use coracle_tables::row_map::Order;
 use serde::{Deserialize, Serialize};
 
 use super::changes::Action;
@@ -20,8 +22,7 @@ use super::program::Change;
 use crate::limits::{
     REFILL_BYTES_MAX, ROW_OVERHEAD_BYTES, STEP_BYTES, STEP_ROWS_MAX, STEP_ROWS_MIN,
 };
-use crate::typed::format;
-use crate::typed::rows::{Order, Rows};
+use crate::typed::rows::Rows;
 
 const FILL_HAS_FAILED: &str = "a row could not be copied into a new table";
 
@@ -116,7 +117,7 @@ impl OpenTables {
                     // A step over that row would suspend all replicas, whereas no command may need it.
                     end => {
                         if let Some(Err(reason)) = end {
-                            crate::log_error!(
+                            coracle_wal::log_error!(
                                 "a conversion waits for a corrected program: {reason}"
                             );
                         }

@@ -7,11 +7,11 @@
 use std::any::TypeId;
 use std::collections::BTreeMap;
 
+use coracle_codec::format::Shape;
 use serde::{Deserialize, Serialize};
 
 use super::layout::encode_record;
 use crate::limits::DESCRIBED_MESSAGES_BYTES_MAX;
-use crate::typed::format::Shape;
 
 /// Identifies a kind in all releases, unlike the type of its machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -5,23 +5,25 @@ use std::assert_matches;
 use std::collections::BTreeMap;
 
 use bytes::BytesMut;
-use coracle_engine::effects::EffectError;
-use coracle_engine::versions::upgrade::{Answer, Request};
-use coracle_engine::versions::{in_effect, with_version};
+use coracle_base::{LogIndex, ShardId, Term};
+use coracle_codec::format;
+use coracle_shard::machine::versions::upgrade::{Answer, Request};
+use coracle_shard::machine::versions::{in_effect, with_version};
+use coracle_shard::services::effects::EffectError;
+use coracle_shard::{Apply, Restore, StateMachine, snapshot_chunks};
+use coracle_tables::row_map::Order;
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::layout::{Layout, TableId, TaskKind, encode_record};
 use super::steps::{Piece, Step};
 use super::*;
-use crate::snapshot::{Restore, snapshot_chunks};
+use crate::tables;
+use crate::typed::machine::Machine;
 use crate::typed::memory_rows::MemoryRows;
 use crate::typed::overlay::Overlay;
-use crate::typed::rows::{Order, Rows};
-use crate::typed::{InMemory, format};
-use crate::{
-    Apply, Context, LogIndex, Machine, ShardId, StateMachine, Table, Tables, Term, tables,
-};
+use crate::typed::rows::Rows;
+use crate::typed::{Context, InMemory, Table, Tables};
 
 const EUROS: Table<u16, u32> = Table::new("balances");
 const CENTS: Table<u16, u64> = Table::new("balances");

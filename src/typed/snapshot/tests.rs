@@ -4,14 +4,13 @@
 use std::mem::needs_drop;
 use std::sync::{Mutex, mpsc};
 
-use coracle_engine::memory;
+use coracle_shard::{memory, snapshot_chunks};
 use coracle_wal::AlignedBuf;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value as Json;
 
 use super::*;
-use crate::snapshot::snapshot_chunks;
 
 /// A state whose `Serialize` holds a lock for several steps, and then reaches `last`.
 #[derive(Default, Serialize, Deserialize)]
@@ -26,11 +25,11 @@ impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for State<T> {
     type Reply = ();
     type Error = ();
 
-    fn apply(&mut self, _: &mut crate::Context<Self>, (): ()) -> Result<(), ()> {
+    fn apply(&mut self, _: &mut crate::typed::Context<Self>, (): ()) -> Result<(), ()> {
         Ok(())
     }
 
-    fn query(&self, _: &crate::Tables, (): ()) -> Result<(), ()> {
+    fn query(&self, _: &crate::typed::Tables, (): ()) -> Result<(), ()> {
         Ok(())
     }
 

@@ -12,8 +12,8 @@ use coracle::{
     Address, App, Consistency, Context, Emits, Error, Kind, Log, Machine, Node, NodeId, Retention,
     Returned, Shard, ShardSpec, Tables,
 };
-use coracle_engine::limits::MAIL_PAGE;
-use coracle_engine::mail::{Entry, Question, Receipt, Target, Wire};
+use coracle_shard::limits::MAIL_PAGE;
+use coracle_shard::services::mail::{Entry, Question, Receipt, Target, Wire};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

@@ -109,7 +109,7 @@ fn commands_and_timers_are_kept() {
 
 #[test]
 fn sessions_that_a_wrapper_has_added_open_with_sessions_since() {
-    use coracle_engine::wrappers::Sessions;
+    use coracle_shard::wrappers::Sessions;
 
     let mut cluster = Cluster::new(1, 1);
     let app = |kind: Kind| App::new().fixed("lines", kind, 1);

@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use coracle::error::ClientError;
 use coracle::hook::{HookCall, HookTimes, LeaderHook};
 use coracle::{App, Apply, Consistency, Kind, NodeHandle, ShardId, StateMachine};
-use coracle_engine::layers::timers::{Entry, TimerReply};
+use coracle_shard::machine::layers::timers::{Entry, TimerReply};
 use futures_executor::block_on;
 
 use super::{record_alone, write_record};

@@ -8,9 +8,9 @@ use coracle::backup::{Backups, NewCluster};
 use coracle::durable::Durable;
 use coracle::internals::{layers_of, layers_on};
 use coracle::{App, Client, Kind, Node, ShardId};
-use coracle_engine::layers::Layer;
-use coracle_engine::layers::timers::Entry;
-use coracle_engine::legacy::Timers;
+use coracle_shard::machine::layers::Layer;
+use coracle_shard::machine::layers::timers::Entry;
+use coracle_shard::wrappers::Timers;
 
 use super::{record_alone, write_record};
 use crate::embedding::cluster::{Cluster, open, quick_elections};

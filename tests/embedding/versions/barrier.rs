@@ -10,7 +10,7 @@ use coracle::status::{UpgradeState, UpgradeWait};
 use coracle::versions::{self, Schema};
 use coracle::{App, Apply, Kind, Node, NodeId, ShardId, ShardSpec, StateMachine};
 use coracle_engine::core::CoreMetrics;
-use coracle_engine::versions::upgrade::{Answer, Request};
+use coracle_shard::machine::versions::upgrade::{Answer, Request};
 use futures_executor::block_on;
 
 use crate::embedding::cluster::{Cluster, open, quick_elections, until};

@@ -108,11 +108,11 @@ fn a_dependency_against_the_direction() {
 fn a_test_dependency_against_the_direction() {
     let fixture = Fixture::new();
     fixture.edit(
-        "engine/Cargo.toml",
+        "engine/core/Cargo.toml",
         "[dependencies]",
         "[dev-dependencies]\ncoracle.path = \"\"\n[dependencies]",
     );
-    fixture.caught(Rule::DependencyDirection, "engine/Cargo.toml", 2);
+    fixture.caught(Rule::DependencyDirection, "engine/core/Cargo.toml", 2);
 }
 
 #[test]
@@ -124,8 +124,9 @@ fn a_renamed_dependency_is_seen_through() {
 }
 
 #[test]
-fn a_runtime_dependency_outside_the_root_package() {
-    for (package, manifest) in [("glommio", "engine/Cargo.toml"), ("io-uring", "bench/Cargo.toml")]
+fn a_runtime_dependency_outside_its_owner() {
+    for (package, manifest) in
+        [("glommio", "engine/core/Cargo.toml"), ("io-uring", "bench/Cargo.toml")]
     {
         let fixture = Fixture::new();
         let added = format!("[target.'cfg(unix)'.dependencies]\n{package} = \"1\"\n[dependencies]");
@@ -163,8 +164,8 @@ fn a_crate_with_lints_of_its_own() {
 fn a_dependency_from_git() {
     let fixture = Fixture::new();
     let added = "[dependencies]\nbytes = { git = \"https://example.com/bytes\" }";
-    fixture.edit("engine/Cargo.toml", "[dependencies]", added);
-    fixture.caught(Rule::GitDependency, "engine/Cargo.toml", 6);
+    fixture.edit("engine/core/Cargo.toml", "[dependencies]", added);
+    fixture.caught(Rule::GitDependency, "engine/core/Cargo.toml", 6);
 }
 
 #[test]
@@ -185,10 +186,10 @@ fn a_manifest_that_is_not_toml() {
 #[test]
 fn a_file_without_a_head() {
     let fixture = Fixture::new();
-    fixture.write("engine/tests/a.rs", "// A comment is not a head.\n");
-    fixture.caught(Rule::FileHead, "engine/tests/a.rs", 1);
-    fixture.write("engine/tests/a.rs", "//!\n");
-    fixture.caught(Rule::FileHead, "engine/tests/a.rs", 1);
+    fixture.write("engine/core/tests/a.rs", "// A comment is not a head.\n");
+    fixture.caught(Rule::FileHead, "engine/core/tests/a.rs", 1);
+    fixture.write("engine/core/tests/a.rs", "//!\n");
+    fixture.caught(Rule::FileHead, "engine/core/tests/a.rs", 1);
 }
 
 #[test]
@@ -215,6 +216,17 @@ fn modules_that_import_each_other() {
         &format!("{HEAD}fn f() {{\n    crate::{{a::f(), c}};\n    crate::a::f();\n}}\n"),
     );
     fixture.caught(Rule::ImportCircle, "src/a.rs", 2);
+}
+
+#[test]
+fn an_import_through_the_root() {
+    let fixture = Fixture::new();
+    fixture.write("src/lib.rs", &format!("{HEAD}mod a;\nmod b;\npub use b::B;\n"));
+    fixture.write("src/b.rs", &format!("{HEAD}pub struct B;\n"));
+    fixture.write("src/a.rs", &format!("{HEAD}use crate::b::B;\n"));
+    assert_eq!(fixture.findings(), []);
+    fixture.write("src/a.rs", &format!("{HEAD}use crate::B;\n"));
+    fixture.caught(Rule::RootImport, "src/a.rs", 2);
 }
 
 #[test]
@@ -288,4 +300,21 @@ fn every_source_path_in_the_architecture_exists() {
     let paths = code_spans(&prose).filter(|span| tops.iter().any(|top| span.starts_with(top)));
     let missing: Vec<&str> = paths.filter(|path| !root.join(path).exists()).collect();
     assert!(missing.is_empty(), "{missing:#?}");
+}
+
+#[test]
+fn the_table_of_crates_in_the_architecture_is_true() {
+    let page = fs::read_to_string(layout::repository_root().join("docs/architecture.md")).unwrap();
+    for krate in policy::CRATES {
+        let dir = if krate.dir == "." { "src" } else { krate.dir };
+        let start = format!("| `{dir}/` | `{}` |", krate.package);
+        let row = page.lines().find(|row| row.starts_with(&start));
+        let row = row.unwrap_or_else(|| panic!("no row starts with {start}"));
+        // Only the rows of the engine list what they use.
+        if dir.starts_with("engine/") {
+            let listed = row.split(" | ").nth(2).unwrap().split(", ");
+            let used = krate.may_use.iter().filter(|name| !name.contains("test"));
+            assert!(used.map(|name| &name["coracle-".len()..]).eq(listed), "{row}");
+        }
+    }
 }

@@ -16,15 +16,14 @@ use super::args::{AnyCommand, Args, Command, CommandLine, Extras, Newcomer, OnNo
 use super::client::{CallError, Credentials, unexpected};
 use super::cluster::{Cluster, Shard};
 use super::drive::{Goals, Progress, carry_out, reach};
-use super::names;
 use super::plan::{self, Goal, Step, Want};
 use super::resolver::Resolver;
 use super::session::{Listing, Session};
 use super::shards::check_shards;
 use super::show::{self, count_of, shard_list};
 use super::{
-    CtlError, Done, backup, balancer, catalog, certs, contents, exclude, health, inspect, observe,
-    recover, shards, tail, top, trace, verify,
+    CtlError, Done, backup, balancer, catalog, certs, contents, exclude, health, inspect, names,
+    observe, recover, shards, tail, top, trace, verify,
 };
 
 /// Pause before a retry.
@@ -177,7 +176,7 @@ fn carry_out_command(session: &mut Session, command: Command) -> Result<Done, Ct
         Command::Status => {
             let (cluster, observation) = observe::now(session)?;
             let found =
-                coracle::health::examine(&observation, names::look_up(session, cluster.contact));
+                coracle_health::examine(&observation, names::look_up(session, cluster.contact));
             let (text, json) = (show::status_with, show::status_json_with);
             let mut done =
                 Done { text: text(&cluster, &found), json: json(&cluster, &found.health) };
@@ -776,9 +775,10 @@ fn settings(session: &mut Session, nodes: &[NodeId]) -> Result<Done, CtlError> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use coracle::admin::protocol::MemberInfo;
+
     use super::super::cluster::{Node, blank_status};
     use super::*;
-    use coracle::admin::protocol::MemberInfo;
 
     /// Returns a cluster with these members, none of which responds.
     fn cluster(members: &[u64]) -> Cluster {

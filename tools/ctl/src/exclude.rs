@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use coracle::NodeId;
 use coracle::admin::limits::{REQUEST_BYTES_MAX, WAIT_DEFAULT};
 use coracle::admin::protocol::{Answer, Request};
-use coracle::health::text;
+use coracle_health::text;
 use serde_json::json;
 
 use super::args::ExcludeArgs;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
 use coracle::NodeId;
-use coracle::health::{Health, NodeHealth, Status, Unsafe, check_stop_with_names, examine, text};
+use coracle_health::{Health, NodeHealth, Status, Unsafe, check_stop_with_names, examine, text};
 use serde_json::json;
 
 use super::session::Session;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle::NodeId;
 use coracle::admin::catalog::{CatalogRequest, NamedShard};
 use coracle::admin::limits::LOOKUP_SHARDS_MAX;
-use coracle::health::NameMap;
+use coracle_health::NameMap;
 
 use super::client::CallError;
 use super::session::Session;

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use coracle::admin::protocol::{Answer, FollowerState, ReplicaInfo, Request};
-use coracle::health::{CoreReport, Link, Observation, Replicas, Report, State};
 use coracle::limits::{HEALTH_REPORT_TIMEOUT, MONITOR_ANSWER_TIMEOUT};
 use coracle::{NodeId, ShardId};
+use coracle_health::{CoreReport, Link, Observation, Replicas, Report, State};
 use serde_json::Value;
 
 use super::CtlError;

@@ -32,7 +32,7 @@ use super::show::{printable, thousands};
 
 /// Maximum number of committed entries that a learner may lack when it is promoted. The leader
 /// enforces the same limit.
-const BEHIND_MAX: u64 = coracle_engine::limits::PROMOTION_ENTRIES_BEHIND_MAX;
+const BEHIND_MAX: u64 = coracle_raft::limits::PROMOTION_ENTRIES_BEHIND_MAX;
 
 /// The desired role of a node in a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

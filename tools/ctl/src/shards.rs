@@ -2,8 +2,8 @@
 
 use coracle::ShardId;
 use coracle::admin::limits::LOOKUP_SHARDS_MAX;
-use coracle::health::{NameMap, Names, ShardLoad, Top, examine};
 use coracle_engine::limits::TOP_SHARDS_MAX;
+use coracle_health::{NameMap, Names, ShardLoad, Top, examine};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-pub use coracle::health::text::{count_of, thousands};
-use coracle::health::{
+use coracle::{NodeId, ShardId};
+pub use coracle_health::text::{count_of, thousands};
+use coracle_health::{
     Assessment, Health, MachineVersion, NameMap, Names, Problem, Status, assess, examine, text,
 };
-use coracle::{NodeId, ShardId};
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, Node, Shard};

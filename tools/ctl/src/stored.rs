@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use coracle::stored_node::{CatalogReplay, Listing, StoredNode, StoredNodeError};
+use coracle::internals::stored_node::{CatalogReplay, Listing, StoredNode, StoredNodeError};
 use coracle::{CoreId, LogIndex, ShardId};
-use coracle_engine::raft::EntryKind;
 use coracle_engine::stored::{Depth, StoredCore, StoredError, StoredShard};
+use coracle_raft::EntryKind;
 use coracle_wal::mem::run_to_end;
 use coracle_wal::recovery::Label;
 

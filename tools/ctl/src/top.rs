@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use coracle::health::{Assessment, Names, examine, text};
+use coracle_health::{Assessment, Names, examine, text};
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;

@@ -6,8 +6,8 @@ use std::time::Instant;
 use coracle::admin::limits::WAIT_MAX;
 use coracle::admin::protocol::{Answer, FailureKind, Request};
 use coracle::admin::verify::{Comparison, Verdict};
-use coracle::health::{NameMap, Names, Observation, assess, text};
 use coracle::{NodeId, ShardId};
+use coracle_health::{NameMap, Names, Observation, assess, text};
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 

@@ -2,12 +2,12 @@
 
 use crate::NodeId;
 use crate::cluster::Fate;
-use crate::limits::LEAVING_BEATS;
 use crate::node::Input::{
     self, AskIfRemoved, Crash, Forget, Heartbeat, LoseDisk, Propose, Reconfigure, Timeout, Transfer,
 };
 use crate::node::Settings;
 use crate::raft::Message;
+use crate::raft::limits::LEAVING_BEATS;
 use crate::raft::membership::Change;
 use crate::scenario::{Ids, Scenario};
 

@@ -30,10 +30,11 @@ include!(concat!(env!("OUT_DIR"), "/engine.rs"));
 use std::process::ExitCode;
 use std::time::Instant;
 
+use collections::payloads::{PayloadIter, Payloads};
 use guards::Guard;
+use ids::{LogIndex, NodeId, ShardId, Term};
 use scenario::Scenario;
 use search::{Counterexample, Report};
-use types::{LogIndex, NodeId, ShardId, Term};
 use violation::Kind;
 
 const USAGE: &str = "\
@@ -91,7 +92,7 @@ fn run(arguments: &[&str], scenarios: &[Scenario]) -> Result<bool, String> {
             let guard = guards::ALL.iter().find(|guard| guard.name == name);
             let guard = guard.ok_or_else(|| format!("there is no guard `{name}`"))?;
             let Guard { file, code, without, .. } = guard;
-            println!("In engine/src/{file}, `{code}` becomes `{without}`. This should fail.");
+            println!("In engine/{file}, `{code}` becomes `{without}`. This should fail.");
             guards::remove(Some(guard));
             return Ok(check(&find(guard.scenario)?, Some(guard.prevents)));
         }

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use coracle::limits::PAYLOAD_BYTES_MAX;
-use coracle_engine::limits::LONG_ENTRY_BYTES_MAX;
+use coracle::limits::{LONG_ENTRY_BYTES_MAX, PAYLOAD_BYTES_MAX};
 
 /// Hash slots of a Redis Cluster; fixed by its specification.
 pub const SLOTS: u16 = coracle::service::SLOTS;

@@ -15,10 +15,10 @@ use coracle::digests::Digest;
 use coracle::hook::LeaderHook;
 use coracle::limits::PAYLOAD_BYTES_MAX;
 use coracle::snapshot::{Restore, SnapshotError, SnapshotStream};
+use coracle::wrappers::Sessions;
+use coracle::wrappers::long::{self, LongEntries};
+use coracle::wrappers::register::Register;
 use coracle::{Apply, ShardId, StateMachine};
-use coracle_engine::wrappers::Sessions;
-use coracle_engine::wrappers::long::{self, LongEntries};
-use coracle_engine::wrappers::register::Register;
 
 use super::kv::{Kv, Replies, op};
 use super::limits::PAYLOADS_PER_CORE_BYTES_MAX;
@@ -99,16 +99,39 @@ impl StateMachine for KvSessions {
         true
     }
 
-    coracle_engine::delegate! {
-        to self.0;
-        fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut);
-        fn read(&self, payload: &Bytes, reply: &mut BytesMut);
-        fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>);
-        fn frees_space(&self, payload: &Bytes) -> bool;
-        fn memory_bytes(&self) -> u64;
-        fn digest(&self) -> Option<Digest>;
-        fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError>;
-        fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError>;
-        fn hook(&self) -> Option<&dyn LeaderHook>;
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+        self.0.apply(entry, reply);
+    }
+
+    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
+        self.0.read(payload, reply);
+    }
+
+    fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
+        self.0.prefetch(payloads);
+    }
+
+    fn frees_space(&self, payload: &Bytes) -> bool {
+        self.0.frees_space(payload)
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.0.memory_bytes()
+    }
+
+    fn digest(&self) -> Option<Digest> {
+        self.0.digest()
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        self.0.snapshot()
+    }
+
+    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+        self.0.restore(part)
+    }
+
+    fn hook(&self) -> Option<&dyn LeaderHook> {
+        self.0.hook()
     }
 }

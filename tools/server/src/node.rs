@@ -16,7 +16,9 @@ use super::acl::{self, Directory};
 use super::limits::FILES_KEPT_PER_CORE;
 use super::metrics::{self, CoreMetrics};
 use super::state::NodeHandles;
-use super::{KvSessions, Server, ServerConfig, ServerOptions};
+use crate::config::ServerConfig;
+use crate::listen::{Server, ServerOptions};
+use crate::machine::KvSessions;
 
 /// Like [`builder_with`], with the default [`ServerConfig`].
 pub fn builder(config: Config) -> NodeBuilder {

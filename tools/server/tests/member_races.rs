@@ -1,16 +1,15 @@
 //! Tests that cluster membership and shard membership converge when they are changed concurrently
 //! or in the wrong order, on in-process nodes.
 
-use std::assert_matches;
-use std::thread;
 use std::time::Duration;
+use std::{assert_matches, thread};
 
 use coracle::error::{AdminError, QueryError};
 use coracle::membership::{Change, Configuration, Reconfiguration, Transition};
 use coracle::status::Subscription;
 use coracle::{Consistency, NodeHandle, NodeId, ShardId};
 use coracle_engine::core::ClusterEvent;
-use coracle_engine::raft::ReconfigureRefusal;
+use coracle_raft::ReconfigureRefusal;
 use futures_executor::block_on;
 use futures_util::FutureExt as _;
 

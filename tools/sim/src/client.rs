@@ -10,10 +10,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_base::{LogIndex, NodeId, ShardId};
 use coracle_engine::core::{Committed, Consistency, CoreHandle, Pending, RemoteCore, ShardStatus};
-use coracle_engine::raft::Role;
-use coracle_engine::versions::Refusal;
-use coracle_engine::{LogIndex, NodeId, ProposeError, QueryError, ShardId};
+use coracle_engine::{ProposeError, QueryError};
+use coracle_raft::Role;
+use coracle_shard::machine::versions::Refusal;
 use fastrand::Rng;
 use futures_util::future::{Either, select};
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use coracle::Client;
 use coracle::error::ClientError;
 use coracle::internals::{ClientEnv, LocalClient};
-use coracle_engine::env::Env;
+use coracle_base::env::Env;
 
 use super::env::SimEnv;
 use super::world::{WeakWorld, World};

@@ -5,13 +5,14 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use coracle_base::env::Env;
+use coracle_base::{CoreId, LogIndex, NodeId, ShardId};
 use coracle_engine::core::{
     Blueprint, CheckedOpenError, Core, CoreConfig, CoreHandle, CreatedShards, Mailbox,
     MembershipEvents, MembershipQueue, Observer, OpenError, RemoteCore, ScrubProgress,
 };
-use coracle_engine::env::Env;
 use coracle_engine::transport::members::MembershipService;
-use coracle_engine::{CoreId, LogIndex, MemoryLimit, NodeId, ShardId};
+use coracle_shard::MemoryLimit;
 use fastrand::Rng;
 
 use super::clock::HostClock;

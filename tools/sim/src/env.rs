@@ -6,7 +6,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_engine::env::Env;
+use coracle_base::env::Env;
 use fastrand::Rng;
 
 use super::clock::HostClock;

@@ -24,12 +24,12 @@ macro_rules! forward {
     (@snapshot $field:tt) => {
         fn snapshot(
             &mut self,
-        ) -> Result<Box<dyn coracle_engine::SnapshotStream>, coracle_engine::SnapshotError> {
+        ) -> Result<Box<dyn coracle_shard::SnapshotStream>, coracle_shard::SnapshotError> {
             self.$field.snapshot()
         }
     };
     (@schema $field:tt) => {
-        fn schema(&self) -> coracle_engine::versions::Schema {
+        fn schema(&self) -> coracle_shard::machine::versions::Schema {
             self.$field.schema()
         }
     };
@@ -41,23 +41,23 @@ macro_rules! forward {
     (@serve_upgrade $field:tt) => {
         fn serve_upgrade(
             &mut self,
-            request: coracle_engine::versions::upgrade::Request<'_>,
-        ) -> coracle_engine::versions::upgrade::Answer {
+            request: coracle_shard::machine::versions::upgrade::Request<'_>,
+        ) -> coracle_shard::machine::versions::upgrade::Answer {
             self.$field.serve_upgrade(request)
         }
     };
     (@prepare $field:tt) => {
-        fn prepare(&mut self, call: coracle_engine::versions::scope::LongCall) -> bool {
+        fn prepare(&mut self, call: coracle_shard::machine::versions::scope::LongCall) -> bool {
             self.$field.prepare(call)
         }
     };
     (@digest $field:tt) => {
-        fn digest(&self) -> Option<coracle_engine::digests::Digest> {
+        fn digest(&self) -> Option<coracle_shard::machine::digests::Digest> {
             self.$field.digest()
         }
     };
     (@hook $field:tt) => {
-        fn hook(&self) -> Option<&dyn coracle_engine::hook::LeaderHook> {
+        fn hook(&self) -> Option<&dyn coracle_shard::machine::hook::LeaderHook> {
             self.$field.hook()
         }
     };

@@ -21,13 +21,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_base::{LogIndex, NodeId, ShardId, Term};
 use coracle_engine::limits::{APPEND_GROUP_MARGIN_BYTES, Limits};
 use coracle_engine::log::{
-    Action, Again, Base, Budget, Compactor, Pressure, RecoveredShard, Recovery, Segment,
-    ShardState, ShardStates, Situation, Storage,
+    Action, Again, Budget, Compactor, Pressure, RecoveredShard, Recovery, Segment, ShardState,
+    ShardStates, Situation, Storage,
 };
-use coracle_engine::raft::{Entry, EntryKind, HardState, Ready, WriteMark};
-use coracle_engine::{LogIndex, NodeId, ShardId, Term};
+use coracle_raft::{Base, Entry, EntryKind, HardState, Ready, WriteMark};
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::{Lsn, Options, Wal};
 use fastrand::Rng;

@@ -8,9 +8,10 @@ use std::rc::Rc;
 
 use coracle::internals::make_simulated;
 use coracle::{App, Kind};
+use coracle_base::{NodeId, ShardId};
 use coracle_engine::core::Blueprint;
 use coracle_engine::durable::Workers;
-use coracle_engine::{NodeId, ShardId, StateMachine};
+use coracle_shard::StateMachine;
 use fastrand::Rng;
 
 use crate::durable_model::AppFiles;

@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::task::Context;
 use std::time::Duration;
 
+use coracle_base::NodeId;
+use coracle_base::env::Env;
+use coracle_engine::AdminError;
 use coracle_engine::core::{Mailbox, MemberUpdate, MemberView, MembershipEvent, MembershipEvents};
-use coracle_engine::env::Env;
 use coracle_engine::transport::members::{
     Alone, Floor, Knowledge, MemberRecord, MembershipService, Start,
 };
-use coracle_engine::{AdminError, NodeId};
 use futures_util::future::{Either, select};
 
 use super::env::SimEnv;

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use coracle_engine::NodeId;
+use coracle_base::NodeId;
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 

@@ -11,7 +11,8 @@ use std::panic::resume_unwind;
 use std::rc::Rc;
 
 use bytes::BytesMut;
-use coracle_engine::{Apply, ApplyRun, NodeId, Restore, SnapshotError, StateMachine};
+use coracle_base::NodeId;
+use coracle_shard::{Apply, ApplyRun, Restore, SnapshotError, StateMachine};
 use serde::{Deserialize, Serialize};
 
 use super::forward::forward;

@@ -47,8 +47,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_engine::{NodeId, ShardId};
+#[cfg(feature = "server")]
+pub(super) use balancing::run_balanced;
+use churn::Operators;
+use coracle_base::{NodeId, ShardId};
 use fastrand::Rng;
+pub(super) use machines::run_on_host;
 
 use super::checks::decides;
 use super::client::{Clients, Tally};
@@ -66,11 +70,6 @@ use super::wal_only::{self, Finding};
 use super::watch::{Checks, host_of};
 use super::workload::Workload;
 use super::world::{Step, World};
-use churn::Operators;
-
-#[cfg(feature = "server")]
-pub(super) use balancing::run_balanced;
-pub(super) use machines::run_on_host;
 
 /// A violation found in a run.
 #[derive(Clone, Debug, PartialEq, Eq)]

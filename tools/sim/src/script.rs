@@ -3,8 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use coracle_base::{ShardId, Term};
 use coracle_engine::core::CoreHandle;
-use coracle_engine::{ShardId, Term};
 
 use crate::batches::Batches;
 use crate::durable_model::Host;

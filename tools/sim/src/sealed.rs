@@ -3,8 +3,8 @@
 //! node can detect a mix-up only by their labels.
 
 use bytes::BytesMut;
-use coracle_engine::snapshot::ChunkSink;
-use coracle_engine::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
+use coracle_shard::machine::sink::ChunkSink;
+use coracle_shard::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 use super::forward::forward;
 

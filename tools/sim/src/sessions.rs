@@ -22,8 +22,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle::Kind;
-use coracle_engine::layers::session::{Entry, RequestId, SessionLimits, SessionReply};
-use coracle_engine::{ShardId, StateMachine};
+use coracle_base::ShardId;
+use coracle_shard::StateMachine;
+use coracle_shard::machine::layers::session::{Entry, RequestId, SessionLimits, SessionReply};
 use fastrand::Rng;
 
 use self::client::Session;

@@ -8,11 +8,12 @@
 
 use std::time::Duration;
 
-use coracle_engine::NodeId;
+use coracle_base::NodeId;
 use coracle_engine::core::{DISK_SEGMENTS_MIN, Detection, TRANSFER_BYTES_PER_S_MIN, TierConfig};
-use coracle_engine::limits::{APPEND_GROUP_MARGIN_BYTES, Limits, SNAPSHOT_CHUNK_TARGET_BYTES};
-use coracle_engine::raft::LeaseConfig;
-use coracle_engine::raft::membership::Configuration;
+use coracle_engine::limits::{APPEND_GROUP_MARGIN_BYTES, Limits};
+use coracle_raft::LeaseConfig;
+use coracle_raft::membership::Configuration;
+use coracle_shard::limits::SNAPSHOT_CHUNK_TARGET_BYTES;
 use coracle_wal::Options;
 use coracle_wal::limits::BESIDE_BYTES_MIN;
 use fastrand::Rng;

@@ -7,8 +7,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::versions::scope::LongCall;
-use coracle_engine::{Apply, ApplyRun, Restore, SnapshotError, StateMachine};
+use coracle_shard::machine::versions::scope::LongCall;
+use coracle_shard::{Apply, ApplyRun, Restore, SnapshotError, StateMachine};
 
 use super::forward::forward;
 use super::world::World;

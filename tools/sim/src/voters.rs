@@ -1,7 +1,7 @@
 //! The steps by which an operator gives a shard other voters.
 
-use coracle_engine::NodeId;
-use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, Transition};
+use coracle_base::NodeId;
+use coracle_raft::membership::{Change, Configuration, Reconfiguration, Transition};
 
 /// Returns the next change needed to make `voters` the voters, or `None` if they already are.
 pub(crate) fn next_step(now: &Configuration, voters: &[NodeId]) -> Option<Reconfiguration> {

@@ -5,11 +5,12 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use coracle_base::{CoreId, LogIndex, NodeId, ShardId};
 use coracle_engine::core::{CoreView, Observer};
-use coracle_engine::raft::Role;
-use coracle_engine::raft::membership::Configuration;
 use coracle_engine::transport::wire::Frame;
-use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, StateMachine};
+use coracle_raft::Role;
+use coracle_raft::membership::Configuration;
+use coracle_shard::StateMachine;
 use coracle_wal::follow::DurableFiles;
 
 use super::checks::{Change, Checker, Clocks, Contact, DurableView, Violation, Watch, is_failure};

@@ -103,7 +103,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle::Kind;
-use coracle_engine::{NodeId, ShardId, StateMachine};
+use coracle_base::{NodeId, ShardId};
+use coracle_shard::StateMachine;
 use fastrand::Rng;
 
 /// The context in which a client starts an operation.
@@ -177,7 +178,7 @@ pub trait Workload: 'static {
     }
 
     /// Returns true if the kind has sessions. Each write is then a [session
-    /// entry](coracle_engine::layers::session::Entry); see [`sessions`](crate::sessions).
+    /// entry](coracle_shard::machine::layers::session::Entry); see [`sessions`](crate::sessions).
     fn has_sessions(&self) -> bool {
         false
     }

@@ -234,6 +234,8 @@ fn summarise(total: &Total) {
     let probes = || {
         coracle_wal::probes()
             .map(|p| ("wal", p))
+            .chain(coracle_raft::probes().map(|p| ("raft", p)))
+            .chain(coracle_shard::probes().map(|p| ("shard", p)))
             .chain(coracle_engine::probes().map(|p| ("engine", p)))
     };
     println!("probes hit:");

@@ -21,11 +21,18 @@ const MODES: [&str; 7] = [
 ];
 
 /// The packages that can be built for a check, and their manifests.
-pub(super) const PACKAGES: [(&str, &str); 6] = [
+pub(super) const PACKAGES: [(&str, &str); 13] = [
     ("coracle", "Cargo.toml"),
-    ("coracle-engine", "engine/Cargo.toml"),
+    ("coracle-base", "engine/base/Cargo.toml"),
+    ("coracle-codec", "engine/codec/Cargo.toml"),
+    ("coracle-engine", "engine/core/Cargo.toml"),
+    ("coracle-health", "engine/health/Cargo.toml"),
+    ("coracle-io", "engine/io/Cargo.toml"),
+    ("coracle-raft", "engine/raft/Cargo.toml"),
     ("coracle-server", "tools/server/Cargo.toml"),
+    ("coracle-shard", "engine/shard/Cargo.toml"),
     ("coracle-sim", "tools/sim/Cargo.toml"),
+    ("coracle-tables", "engine/tables/Cargo.toml"),
     ("coracle-tools", "tools/Cargo.toml"),
     ("coracle-wal", "wal/Cargo.toml"),
 ];

@@ -53,7 +53,7 @@ pub struct Changed {
 pub enum Part {
     /// `wal/src`.
     Wal,
-    /// `engine/src`.
+    /// The crates in `engine`.
     Engine,
     /// `src`.
     Library,
@@ -67,7 +67,7 @@ impl Part {
     pub const fn dir(self) -> &'static str {
         match self {
             Self::Wal => "wal/src",
-            Self::Engine => "engine/src",
+            Self::Engine => "engine",
             Self::Library => "src",
             Self::Server => "tools/server/src",
         }

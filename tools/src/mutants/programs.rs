@@ -92,8 +92,8 @@ impl Programs {
         }
         if killers.iter().any(|killer| matches!(killer, Killer::Sim { .. })) {
             // Unlike the tests, the simulator runs long enough for optimisation to pay.
-            let hot = ["coracle-wal", "coracle-engine", "coracle-sim"];
-            let settings = hot.map(|package| format!("package.{package}.opt-level=1"));
+            let hot = ["wal", "base", "raft", "shard", "engine", "sim"];
+            let settings = hot.map(|name| format!("package.coracle-{name}.opt-level=1"));
             programs.simulator = cargo(&["build", "--bin", "sim"], &settings)?.simulator;
         }
         Ok(programs)

@@ -4,7 +4,7 @@ use coracle::bytes::{Bytes, BytesMut};
 use coracle::config::ConfigFile;
 use coracle::effects::EffectError;
 use coracle::{App, Apply, Context, Kind, Machine, Node, StateMachine, Tables};
-use coracle_engine::effects::check_size;
+use coracle_shard::services::effects::check_size;
 use serde_json::{Value, json};
 
 use crate::operations::assert_has;

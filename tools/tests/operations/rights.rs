@@ -8,10 +8,12 @@ use bytes::{Bytes, BytesMut};
 use coracle::backup::BackupError;
 use coracle::tls::Stream;
 use coracle::{Client, CoreId, Node, NodeId, ShardId, Start};
-use coracle_engine::durable::history::{Inspection, Read};
+use coracle_base::Payloads;
 use coracle_engine::transport::wire::client::{Operation, Probe, Request, Response};
 use coracle_engine::transport::wire::{Hello, OutBuf, VERSION};
-use coracle_engine::{Payloads, Replies, SealedBatch};
+use coracle_engine::{Replies, SealedBatch};
+use coracle_shard::apply::inspection::Inspection;
+use coracle_shard::feed::Read;
 use serde_json::{Value, json};
 
 use super::assert_has;

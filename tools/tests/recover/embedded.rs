@@ -1,9 +1,8 @@
 //! Recovery of an application with more nodes than replicas, and with every kind of shard.
 
-use std::assert_matches;
 use std::collections::BTreeMap;
-use std::fs;
 use std::time::Duration;
+use std::{assert_matches, fs};
 
 use bytes::{Buf, Bytes};
 use coracle::config::Pin;
@@ -187,7 +186,7 @@ fn survivors_recover_together_and_then_as_one_node() {
 
     // The lost nodes come back too, with a majority of the old shards.
     (1..=4).for_each(|id| nodes.start(id));
-    let stored = coracle::stored_node::StoredNode::read(one.as_ref()).unwrap();
+    let stored = coracle::internals::stored_node::StoredNode::read(one.as_ref()).unwrap();
     assert_eq!(Vec::from_iter(stored.member_table().members().map(|it| it.id.0)), [1, 2]);
     let client = nodes.client(1);
     let check = |client: &Client, count: u64| {

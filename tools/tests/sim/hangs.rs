@@ -1,8 +1,9 @@
 //! Scenarios in which a durable state machine stops responding.
 
 use bytes::Bytes;
+use coracle_base::ShardId;
 use coracle_engine::core::{Committed, Consistency, Pending};
-use coracle_engine::{ProposeError, QueryError, ShardId};
+use coracle_engine::{ProposeError, QueryError};
 use coracle_tools::sim::durable;
 use coracle_tools::sim::script::Script;
 use coracle_tools::sim::settings::{Settings, TierSettings};

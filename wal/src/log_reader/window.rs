@@ -18,8 +18,10 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 
+use crate::buf::AlignedBuf;
+use crate::disk::DiskFile;
 use crate::limits::{BLOCK_BYTES, READ_AHEAD, READ_BYTES_MAX, SEEK_READ_BYTES};
-use crate::{AlignedBuf, DiskFile, transfer};
+use crate::transfer;
 
 struct Chunk {
     offset: u64,

@@ -7,7 +7,7 @@
 //! permanently damaged.
 
 use super::{Halt, Place, Scan, next_batch};
-use crate::Disk;
+use crate::disk::Disk;
 use crate::error::Fault;
 use crate::reader::Reader;
 

@@ -7,11 +7,14 @@
 //! the segment is read.
 
 use super::{Place, Scan, Segment};
+use crate::buf::AlignedBuf;
+use crate::disk::{Disk, OpenMode};
 use crate::error::Fault;
 use crate::format::{Chain, FIRST_BATCH_OFFSET, SegmentId};
 use crate::limits::BLOCK_BYTES;
 use crate::summary::{self, Tally};
-use crate::{AlignedBuf, Disk, OpenMode, Replay, transfer};
+use crate::transfer;
+use crate::types::Replay;
 
 impl<D: Disk> Scan<'_, D> {
     /// Skips the segments from `here` on whose summaries `replay` accepts. Returns the place at

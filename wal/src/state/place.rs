@@ -1,10 +1,10 @@
 //! Maps log positions to segment files, for log readers.
 
 use super::State;
-use crate::Lsn;
 use crate::format::{FIRST_BATCH_OFFSET, SegmentId};
 use crate::recovery::Extent;
 use crate::segment::FileName;
+use crate::types::Lsn;
 
 /// The result of locating a position.
 pub(crate) enum Locate<F> {

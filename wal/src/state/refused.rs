@@ -9,7 +9,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::Notifier;
+use crate::notifier::Notifier;
 
 /// The set of rejected writes; see the module documentation. Clones share their state.
 #[derive(Clone, Default)]

@@ -10,7 +10,7 @@ use super::{State, Task};
 use crate::format::{BatchHeader, SegmentId};
 use crate::limits::SUMMARIES_WAITING_MAX;
 use crate::summary::{self, Tally};
-use crate::{Lsn, SegmentInfo};
+use crate::types::{Lsn, SegmentInfo};
 
 /// A segment that takes no more batches.
 pub(super) struct SealedSegment {

@@ -25,7 +25,7 @@
 use std::iter::successors;
 
 use super::State;
-use crate::AlignedBuf;
+use crate::buf::AlignedBuf;
 use crate::format::SegmentId;
 use crate::limits::{BUDGET_SEGMENTS_MIN, ROOM_RESERVE_BYTES, SPARES_KEPT_PER_READY};
 use crate::segment::{Fill, Tail};

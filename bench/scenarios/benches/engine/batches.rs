@@ -3,8 +3,8 @@
 use std::hint::black_box;
 
 use bytes::BytesMut;
-use coracle_engine::batch::seal;
-use coracle_engine::payloads::put_packed;
+use coracle_base::collections::payloads::put_packed;
+use coracle_engine::call::batch::seal;
 use coracle_engine::{Batch, Replies, SealedBatch};
 use criterion::{BenchmarkId, Criterion, Throughput};
 

@@ -5,8 +5,8 @@ use std::cell::LazyCell;
 use bytes::Bytes;
 use coracle::batch::Payloads;
 use coracle::sessions::{Entry, RequestId, SessionId, SessionReply};
-use coracle_engine::layers::session::RoundHeader;
-use coracle_engine::wrappers::Sessions;
+use coracle_shard::machine::layers::session::RoundHeader;
+use coracle_shard::wrappers::Sessions;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
 
 use crate::machines::{Applier, Counter, RUN, VALUE};

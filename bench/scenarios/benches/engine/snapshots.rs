@@ -4,8 +4,8 @@ use std::cell::LazyCell;
 
 use coracle::snapshot::{ChunkSink, Restore};
 use coracle::{LogIndex, NodeId, ShardId, StateMachine, Term};
-use coracle_engine::raft::membership::Configuration;
 use coracle_engine::snapshot::{SnapshotId, SnapshotStore};
+use coracle_raft::membership::Configuration;
 use coracle_server::KvSessions;
 use coracle_wal::mem::{MemDisk, run_to_end};
 use criterion::{BatchSize, Criterion, SamplingMode, Throughput};

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use coracle::runtime::preflight::{self, Io};
 use coracle::wal::{self, CoreSpec, CoreThread, RecordView, UringOptions, spawn_core};
+use coracle_io::runtime::preflight::{self, Io};
 use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput};
 use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use futures_util::StreamExt;

@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use clap::Args;
+use coracle_base::{LogIndex, ShardId, Term};
 use coracle_bench::interrupt::{self, check_interrupt};
 use coracle_bench::latency::{LatencySummary, latency_histogram};
 use coracle_bench::{frame, page, report};
-use coracle_engine::raft::{Append, Entry, EntryKind, Message};
 use coracle_engine::transport::wire::{FrameDecoder, NodeHeartbeat, NodeHeartbeatFrame, OutBuf};
-use coracle_engine::{LogIndex, ShardId, Term};
+use coracle_raft::{Append, Entry, EntryKind, Message};
 use serde::Serialize;
 use thiserror::Error;
 

@@ -11,15 +11,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use coracle::runtime::{CoreSpec, GlommioEnv, preflight, spawn_core};
-use coracle::uring::{UringDisk, UringOptions};
+use coracle_base::env::Env;
 use coracle_bench::files;
 use coracle_bench::flame::CORE_THREAD;
 use coracle_bench::frame::{self, Fallible};
 use coracle_bench::interrupt::interruptible;
 use coracle_bench::report::{self, Progress, Table};
 use coracle_bench::scratch::{FileArgs, scratch};
-use coracle_engine::env::Env;
+use coracle_io::runtime::{CoreSpec, GlommioEnv, preflight, spawn_core};
+use coracle_io::uring::{UringDisk, UringOptions};
 use coracle_wal::limits::BATCH_BYTES_MAX;
 use coracle_wal::{AppendError, Options, Record, RecordView, Replay, SegmentInfo, Wal};
 use serde::Serialize;
@@ -95,7 +95,7 @@ impl Replay for Visitor {
 /// Runs the scenario.
 pub fn run(args: &RecoveryArgs) -> Fallible {
     frame::begin_in(&args.files.dir)?;
-    preflight::prepare(1, coracle::runtime::IO_MEMORY_BYTES)?;
+    preflight::prepare(1, coracle_io::runtime::IO_MEMORY_BYTES)?;
     let scratch = scratch(&args.files.dir)?;
     let spec = || CoreSpec::new(CORE_THREAD).pinned_to(args.cpu);
     let (path, arguments) = (scratch.path().to_owned(), args.clone());

@@ -6,8 +6,8 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 
-use coracle::uring::bare::{IoUring, opcode, types};
 use coracle_bench::interrupt::check_interrupt;
+use coracle_io::uring::bare::{IoUring, opcode, types};
 use coracle_wal::AlignedBuf;
 
 /// Size of one read or write, the same as a chunk of a snapshot.

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use coracle::on_bytes::effects::EffectError;
-use coracle::on_bytes::versions;
-use coracle::{Client, Context, Machine, Shard, Table, TableChanges, TableList, Tables, tables};
+use coracle::effects::EffectError;
+use coracle::{
+    Client, Context, Machine, Shard, Table, TableChanges, TableList, Tables, tables, versions,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{LOCAL, Lines, NEW, Outcome, Part, Stage, all, eventually, lines, same};

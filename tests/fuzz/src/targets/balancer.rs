@@ -20,7 +20,7 @@ fn run(data: &[u8]) {
 }
 
 fn seeds() -> Vec<Seed> {
-    let golden = include_str!("../../../../engine/src/balancer/wire/messages.hex");
+    let golden = include_str!("../../../../engine/core/src/balancer/wire/messages.hex");
     let seed = |(line, name): (&str, &str)| {
         let byte = |at| u8::from_str_radix(&line[at..at + 2], 16).expect("the file is hexadecimal");
         let message: Bytes = (0..line.len()).step_by(2).map(byte).collect();

@@ -2,9 +2,9 @@
 //! runs.
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::raft::{Append, Entry, EntryKind, EntryRun, Message};
+use coracle_base::{LogIndex, ShardId, Term};
 use coracle_engine::transport::wire::{Frame, FrameDecoder, OutBuf};
-use coracle_engine::{LogIndex, ShardId, Term};
+use coracle_raft::{Append, Entry, EntryKind, EntryRun, Message};
 
 use super::frames;
 use crate::{Memory, Seed, Target};

@@ -1,8 +1,9 @@
 //! Fuzzes the commands, queries and snapshots of the catalog of shards.
 
 use bytes::BytesMut;
-use coracle_engine::directory::FIRST_CREATED;
-use coracle_engine::{Apply, LogIndex, ShardId, Term, restore_chunks, snapshot_chunks};
+use coracle_base::{LogIndex, ShardId, Term};
+use coracle_shard::directory::FIRST_CREATED;
+use coracle_shard::{Apply, restore_chunks, snapshot_chunks};
 use serde_json::{Value, json};
 
 use super::script::{step, steps};

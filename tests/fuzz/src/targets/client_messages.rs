@@ -5,12 +5,13 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use coracle_engine::batch::seal;
+use coracle_base::{CoreId, LogIndex, NodeId, ShardId, Term};
+use coracle_engine::call::batch::seal;
 use coracle_engine::limits::REMOTE_REPLY_BYTES_MAX;
 use coracle_engine::transport::wire::client::{
     Cause, Description, InvalidMessage, Probe, Request, Response,
 };
-use coracle_engine::{Batch, CommittedBatch, CoreId, LogIndex, NodeId, Replies, ShardId, Term};
+use coracle_engine::{Batch, CommittedBatch, Replies};
 
 use super::{frames, steps};
 use crate::{Memory, Seed, Target};

@@ -4,9 +4,10 @@
 //! one-byte length.
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::{
-    Apply, BufferedSnapshot, LogIndex, Restore, ShardId, SnapshotBuffer, SnapshotError,
-    SnapshotStream, StateMachine, Term, restore_chunks, snapshot_chunks,
+use coracle_base::{LogIndex, ShardId, Term};
+use coracle_shard::{
+    Apply, BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
+    restore_chunks, snapshot_chunks,
 };
 
 use crate::Seed;

@@ -1,20 +1,20 @@
 //! Fuzzes peer frames with arbitrary bytes, split into arbitrary pieces.
 
 use bytes::{Bytes, BytesMut};
+use coracle_base::{CoreId, LogIndex, NodeId, ShardId, Term};
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
 use coracle_engine::limits::FRAME_BYTES_MAX;
-use coracle_engine::raft::{
-    Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeMessage, BootstrapProbeReply,
-    BootstrapProbeReplyMessage, CommitMark, Entry, EntryKind, Heartbeat, HeartbeatReply, Message,
-    PreVote, PreVoteReply, Quiesce, Quiesced, ReadIndex, ReadIndexReply, SnapshotOffer, TimeoutNow,
-    Vote, VoteReply, VotingStatus,
-};
 use coracle_engine::transport::members::MemberRecord;
 use coracle_engine::transport::wire::{
     Frame, FrameDecoder, HEADER_BYTES, Hello, HelloReply, MemberList, NodeHeartbeat,
     NodeHeartbeatFrame, OutBuf, RefuseReason, VERSION, VERSION_MIN, WireError,
 };
-use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, Term};
+use coracle_raft::{
+    Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeMessage, BootstrapProbeReply,
+    BootstrapProbeReplyMessage, CommitMark, Entry, EntryKind, Heartbeat, HeartbeatReply, Message,
+    PreVote, PreVoteReply, Quiesce, Quiesced, ReadIndex, ReadIndexReply, SnapshotOffer, TimeoutNow,
+    Vote, VoteReply, VotingStatus,
+};
 
 use super::{steps, u32_at};
 use crate::{Memory, Seed, Target};

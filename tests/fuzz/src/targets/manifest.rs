@@ -1,9 +1,11 @@
 //! Fuzzes snapshot manifests, which come from a file or another node.
 
-use coracle_engine::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNKS_MAX};
-use coracle_engine::raft::membership::Configuration;
-use coracle_engine::snapshot::{Chunk, Manifest, SnapshotId};
-use coracle_engine::{LogIndex, NodeId, ShardId, Term};
+use coracle_base::{LogIndex, NodeId, ShardId, Term};
+use coracle_engine::limits::SNAPSHOT_CHUNKS_MAX;
+use coracle_engine::snapshot::{Manifest, SnapshotId};
+use coracle_raft::membership::Configuration;
+use coracle_shard::limits::SNAPSHOT_CHUNK_BYTES_MAX;
+use coracle_shard::machine::sink::Chunk;
 
 use crate::{Memory, Seed, Target};
 

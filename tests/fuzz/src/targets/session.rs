@@ -1,10 +1,10 @@
 //! Fuzzes client sessions, both their log entries and their snapshots.
 
 use bytes::Bytes;
-use coracle_engine::layers::session::{
+use coracle_shard::machine::layers::session::{
     Entry, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply,
 };
-use coracle_engine::wrappers::Sessions;
+use coracle_shard::wrappers::Sessions;
 
 use crate::targets::echo::{self, Echo};
 use crate::{Memory, Seed, Target};

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use coracle_engine::LogIndex;
-use coracle_engine::durable::history::{Change, Question, Retention, Start};
+use coracle_base::LogIndex;
+use coracle_shard::feed::{Change, Question, Retention, Start};
 
 use super::script::step;
 use super::store_shard::{

@@ -1,12 +1,13 @@
 //! A shard of the store in memory, with its timers and the feed of its watches.
 
 use bytes::Bytes;
-use coracle_engine::durable::history::{Entries, Question, Read, Reply, decode_info};
-use coracle_engine::durable::{Commit, MachineError};
+use coracle_base::{LogIndex, ShardId, Term};
 use coracle_engine::fuzzing::ShardApplier;
-use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
-use coracle_engine::snapshot::ChunkSink;
-use coracle_engine::{Apply, LogIndex, ShardId, Term};
+use coracle_shard::Apply;
+use coracle_shard::feed::{Entries, Question, Read, Reply, decode_info};
+use coracle_shard::limits::SNAPSHOT_CHUNK_BYTES_MAX;
+use coracle_shard::machine::durable::{Commit, MachineError};
+use coracle_shard::machine::sink::ChunkSink;
 use coracle_wal::AlignedBuf;
 
 use super::script::{self, step};

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use coracle_engine::durable::history::{Question, Start};
+use coracle_shard::feed::{Question, Start};
 
 use super::script::{step, steps};
 use super::store;

@@ -4,10 +4,10 @@
 use std::assert_matches;
 
 use bytes::Bytes;
-use coracle_engine::hook::{HookCall, LeaderHook};
-use coracle_engine::layers::timers::{Entry, TimerId, TimerReply};
-use coracle_engine::legacy::Timers;
-use coracle_engine::{ShardId, Term};
+use coracle_base::{ShardId, Term};
+use coracle_shard::machine::hook::{HookCall, LeaderHook};
+use coracle_shard::machine::layers::timers::{Entry, TimerId, TimerReply};
+use coracle_shard::wrappers::Timers;
 
 use crate::targets::echo::{self, Echo};
 use crate::{Memory, Seed, Target};

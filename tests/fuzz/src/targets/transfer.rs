@@ -4,12 +4,13 @@
 //! zeros.
 
 use bytes::Bytes;
-use coracle_engine::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_MANIFEST_BYTES_MAX};
+use coracle_base::{LogIndex, ShardId, Term};
+use coracle_engine::limits::SNAPSHOT_MANIFEST_BYTES_MAX;
 use coracle_engine::snapshot::SnapshotId;
 use coracle_engine::snapshot::transfer::message::{
     ANSWER_BYTES, Answer, Part, REQUEST_BYTES, Request, Status,
 };
-use coracle_engine::{LogIndex, ShardId, Term};
+use coracle_shard::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 
 use crate::{Memory, Seed, Target};
 

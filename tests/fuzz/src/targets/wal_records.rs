@@ -5,10 +5,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_base::{LogIndex, NodeId, ShardId, Term};
 use coracle_engine::core::testing::{entry_record, hard_state_record, replay};
 use coracle_engine::log::RecoveredShard;
-use coracle_engine::raft::{Config, Entry, EntryKind, Event, HardState, Raft, RaftLog, Ready};
-use coracle_engine::{LogIndex, NodeId, ShardId, Term};
+use coracle_raft::{Config, Entry, EntryKind, Event, HardState, Raft, RaftLog, Ready};
 use coracle_wal::{Lsn, RecordView};
 
 use crate::{Memory, Seed, Target};

@@ -2,8 +2,8 @@
 //! get the same input and are compared at each step, but only one's messages are delivered.
 //! Messages are lost, duplicated and reordered, disks are slow, and nodes crash.
 
-use coracle_engine::NodeId;
-use coracle_engine::raft::Message;
+use coracle_base::NodeId;
+use coracle_raft::Message;
 use proptest::prelude::*;
 
 use crate::case::{self, Case};

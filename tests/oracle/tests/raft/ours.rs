@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::raft::{
+use coracle_base::{LogIndex, NodeId};
+use coracle_raft::{
     CommitMark, Config, Entry, Event, HardState, Message, Raft, RaftLog, Ready, WriteMark,
 };
-use coracle_engine::{LogIndex, NodeId};
 
 use crate::known::{Known, note};
 use crate::theirs::View;
@@ -147,7 +147,7 @@ impl Ours {
             random_seed: self.config.random_seed ^ (self.starts << 32),
             ..self.config.clone()
         };
-        let log = RaftLog::in_memory(LogIndex(0), coracle_engine::Term(0), self.entries.clone())
+        let log = RaftLog::in_memory(LogIndex(0), coracle_base::Term(0), self.entries.clone())
             .map_err(|error| error.to_string())?;
         self.raft =
             Raft::new(config, self.hard_state, log, self.now).map_err(|error| error.to_string())?;

@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use coracle_engine::raft::{
+use coracle_base::{LogIndex, NodeId};
+use coracle_raft::{
     AppendOutcome, AppendReply, BootstrapProbeMessage, BootstrapProbeReplyMessage, Entry,
     HeartbeatReply, Message, PreVoteReply, Role, VoteReply,
 };
-use coracle_engine::{LogIndex, NodeId};
 
 use crate::known::{Known, note};
 use crate::ours::{self, Ours};

@@ -9,11 +9,11 @@
 
 use std::collections::BTreeMap;
 
-use coracle_engine::raft::{
+use coracle_base::{LogIndex, NodeId, Term};
+use coracle_raft::{
     Append, AppendOutcome, AppendReply, CommitMark, Entry, EntryKind, Heartbeat, HeartbeatReply,
     Message, PreVote, PreVoteReply, Role, Vote, VoteReply, VotingStatus,
 };
-use coracle_engine::{LogIndex, NodeId, Term};
 use proptest::prelude::*;
 
 use crate::case::{self, Case};

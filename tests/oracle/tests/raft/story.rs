@@ -1,6 +1,6 @@
 //! A step-by-step trace for diagnosing a difference.
 
-use coracle_engine::NodeId;
+use coracle_base::NodeId;
 
 use crate::pair::terms;
 use crate::theirs::View;

@@ -5,11 +5,11 @@
 //! never picks its own election timeout, and campaigns only on request.
 
 use bytes::Bytes;
-use coracle_engine::raft::{
+use coracle_base::{LogIndex, NodeId, Term};
+use coracle_raft::{
     Append, AppendOutcome, CommitMark, Entry, HeartbeatReply, Message, PreVote, PreVoteReply, Role,
     VotingStatus,
 };
-use coracle_engine::{LogIndex, NodeId, Term};
 use raft::eraftpb::{self, HardState};
 use raft::storage::MemStorage;
 use raft::{Config, ProgressState, RawNode, StateRole};

@@ -4,12 +4,12 @@
 //! printed.
 
 use bytes::Bytes;
-use coracle_engine::raft::{
+use coracle_base::{LogIndex, NodeId, Term};
+use coracle_raft::{
     Append, AppendOutcome, AppendReply, BootstrapProbeMessage, BootstrapProbeReplyMessage,
     CommitMark, Entry, EntryKind, Heartbeat, HeartbeatReply, Message, PreVote, PreVoteReply,
     TimeoutNow, Vote, VoteReply, VotingStatus,
 };
-use coracle_engine::{LogIndex, NodeId, Term};
 use raft::eraftpb;
 use raft::eraftpb::MessageType;
 

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use coracle_engine::raft::{Message, Role};
-use coracle_engine::{LogIndex, NodeId};
+use coracle_base::{LogIndex, NodeId};
+use coracle_raft::{Message, Role};
 use proptest::prelude::*;
 
 use crate::ours::{self, Ours};

@@ -59,6 +59,23 @@ impl Modules {
         }
         imports.report(findings);
     }
+
+    /// Adds one finding for each path that leads through a re-export of the root. Such a path hides
+    /// which module the file depends on.
+    pub(super) fn check_root_imports(&self, findings: &mut Vec<Finding>) {
+        for File { path, named, .. } in &self.files {
+            for NamedPath { segments, line, .. } in named {
+                if let [first, name, ..] = &segments[..]
+                    && first == "crate"
+                    && self.names.is_imported_by_root(name)
+                {
+                    let message = format!("import `{name}` from the module that defines it");
+                    let (path, line) = (path.clone(), *line);
+                    findings.push(Finding { path, line, rule: Rule::RootImport, message });
+                }
+            }
+        }
+    }
 }
 
 /// The imports among the top-level modules of a crate, each with the location of its first

@@ -114,17 +114,15 @@ impl Report<'_> {
         let ours = policy::CRATES.iter().any(|other| other.package == package);
         if ours && !krate.may_use.contains(&package) {
             let message = format!(
-                "{} must not depend on {package}: dependencies run wal <- engine <- coracle, \
-                 with tools and bench on top",
+                "{} must not depend on {package}: dependencies run one way, as the table in \
+                 docs/architecture.md shows",
                 krate.package
             );
             self.add(Rule::DependencyDirection, package, message);
         }
-        if policy::RUNTIME_PACKAGES.contains(&package) && krate.package != policy::RUNTIME_OWNER {
-            let message = format!(
-                "only {} depends on {package}; reach it through the root package",
-                policy::RUNTIME_OWNER
-            );
+        let is_owner = policy::RUNTIME_OWNERS.contains(&krate.package);
+        if policy::RUNTIME_PACKAGES.contains(&package) && !is_owner {
+            let message = format!("reach {package} through {}", policy::RUNTIME_OWNERS[0]);
             self.add(Rule::RuntimeOwner, package, message);
         }
     }

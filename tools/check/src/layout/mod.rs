@@ -29,7 +29,7 @@ use thiserror::Error;
 pub enum Rule {
     /// Dependencies between workspace crates go in one direction.
     DependencyDirection,
-    /// Only the root package depends on the runtime and on io_uring.
+    /// Only `coracle-io` uses the runtime and io_uring.
     RuntimeOwner,
     /// Every crate except the oracle is a default member of the workspace.
     DefaultMembers,
@@ -41,6 +41,8 @@ pub enum Rule {
     FileHead,
     /// The top-level modules of a crate have no import cycles.
     ImportCircle,
+    /// A module imports an item from where it is defined, and not through its crate's root.
+    RootImport,
     /// The code has no markers of unfinished work, and no test files that are never compiled.
     Unfinished,
     /// The file parses as Rust or TOML.
@@ -57,6 +59,7 @@ impl fmt::Display for Rule {
             Self::GitDependency => "git-dependency",
             Self::FileHead => "file-head",
             Self::ImportCircle => "import-circle",
+            Self::RootImport => "root-import",
             Self::Unfinished => "unfinished",
             Self::Syntax => "syntax",
         })
@@ -116,6 +119,7 @@ pub fn check(root: &Path) -> Result<Vec<Finding>, LayoutError> {
             }
         }
         modules.check(&mut findings);
+        modules.check_root_imports(&mut findings);
     }
     findings.sort();
     Ok(findings)

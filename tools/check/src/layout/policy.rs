@@ -12,8 +12,7 @@ pub struct Crate {
     pub may_use: &'static [&'static str],
 }
 
-/// All crates, lowest layer first: `wal <- engine <- root`, with tools, bench and fuzz targets on
-/// top.
+/// All crates, lowest layer first. `docs/architecture.md` says what each one holds.
 pub const CRATES: &[Crate] = &[
     Crate { dir: "wal", package: "coracle-wal", may_use: &["coracle-testkit"] },
     // The next five crates are independent of Coracle. No installed program may depend on the test
@@ -23,24 +22,82 @@ pub const CRATES: &[Crate] = &[
     Crate {
         dir: "tests/testkit",
         package: "coracle-testkit",
-        may_use: &["coracle-resp", "coracle-process"],
+        may_use: &["coracle-process", "coracle-resp"],
     },
     Crate { dir: "tests/features", package: "coracle-test-features", may_use: &[] },
     Crate { dir: "tests/support", package: "coracle-test-support", may_use: &["coracle-testkit"] },
     Crate {
-        dir: "engine",
-        package: "coracle-engine",
+        dir: "engine/base",
+        package: "coracle-base",
         may_use: &["coracle-wal", "coracle-test-features"],
+    },
+    Crate {
+        dir: "engine/raft",
+        package: "coracle-raft",
+        may_use: &["coracle-wal", "coracle-base", "coracle-test-features"],
+    },
+    Crate {
+        dir: "engine/shard",
+        package: "coracle-shard",
+        may_use: &["coracle-wal", "coracle-base", "coracle-raft", "coracle-test-features"],
+    },
+    Crate {
+        dir: "engine/codec",
+        package: "coracle-codec",
+        may_use: &[
+            "coracle-base",
+            "coracle-shard",
+            "coracle-test-features",
+            "coracle-test-support",
+        ],
+    },
+    Crate {
+        dir: "engine/tables",
+        package: "coracle-tables",
+        may_use: &["coracle-wal", "coracle-test-features"],
+    },
+    Crate {
+        dir: "engine/core",
+        package: "coracle-engine",
+        may_use: &[
+            "coracle-wal",
+            "coracle-base",
+            "coracle-raft",
+            "coracle-shard",
+            "coracle-test-features",
+        ],
+    },
+    Crate {
+        dir: "engine/io",
+        package: "coracle-io",
+        may_use: &["coracle-wal", "coracle-base", "coracle-test-features"],
+    },
+    Crate {
+        dir: "engine/health",
+        package: "coracle-health",
+        may_use: &["coracle-base", "coracle-test-features"],
     },
     Crate {
         dir: ".",
         package: "coracle",
-        may_use: &["coracle-wal", "coracle-engine", "coracle-test-support", "coracle-testkit"],
+        may_use: &[
+            "coracle-wal",
+            "coracle-base",
+            "coracle-raft",
+            "coracle-shard",
+            "coracle-codec",
+            "coracle-tables",
+            "coracle-engine",
+            "coracle-io",
+            "coracle-health",
+            "coracle-test-support",
+            "coracle-testkit",
+        ],
     },
     Crate {
         dir: "python",
         package: "coracle-python",
-        may_use: &["coracle", "coracle-test-features"],
+        may_use: &["coracle-shard", "coracle", "coracle-test-features"],
     },
     Crate { dir: "examples", package: "coracle-examples", may_use: &["coracle"] },
     Crate {
@@ -48,6 +105,7 @@ pub const CRATES: &[Crate] = &[
         package: "coracle-server",
         may_use: &[
             "coracle-wal",
+            "coracle-raft",
             "coracle-engine",
             "coracle",
             "coracle-test-support",
@@ -58,7 +116,18 @@ pub const CRATES: &[Crate] = &[
     Crate {
         dir: "tools/ctl",
         package: "coracle-ctl",
-        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-server", "coracle-resp"],
+        may_use: &[
+            "coracle-wal",
+            "coracle-base",
+            "coracle-raft",
+            "coracle-shard",
+            "coracle-codec",
+            "coracle-engine",
+            "coracle-health",
+            "coracle",
+            "coracle-resp",
+            "coracle-server",
+        ],
     },
     // With the feature `server`, simulated clients use the server's real state machine.
     Crate {
@@ -66,10 +135,13 @@ pub const CRATES: &[Crate] = &[
         package: "coracle-sim",
         may_use: &[
             "coracle-wal",
+            "coracle-base",
+            "coracle-raft",
+            "coracle-shard",
             "coracle-engine",
             "coracle",
-            "coracle-server",
             "coracle-resp",
+            "coracle-server",
             "coracle-testkit",
         ],
     },
@@ -79,6 +151,9 @@ pub const CRATES: &[Crate] = &[
         package: "coracle-tools",
         may_use: &[
             "coracle-wal",
+            "coracle-base",
+            "coracle-raft",
+            "coracle-shard",
             "coracle-engine",
             "coracle",
             "coracle-ctl",
@@ -92,13 +167,23 @@ pub const CRATES: &[Crate] = &[
     Crate {
         dir: "bench",
         package: "coracle-bench",
-        may_use: &["coracle-engine", "coracle", "coracle-process"],
+        may_use: &["coracle-base", "coracle-io", "coracle", "coracle-process"],
     },
     // Only the criterion benchmarks of this package use the server.
     Crate {
         dir: "bench/scenarios",
         package: "coracle-scenarios",
-        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-bench", "coracle-server"],
+        may_use: &[
+            "coracle-wal",
+            "coracle-base",
+            "coracle-raft",
+            "coracle-shard",
+            "coracle-engine",
+            "coracle-io",
+            "coracle",
+            "coracle-bench",
+            "coracle-server",
+        ],
     },
     Crate {
         dir: "tools/server/bench",
@@ -113,23 +198,33 @@ pub const CRATES: &[Crate] = &[
             "coracle-server",
         ],
     },
-    Crate { dir: ORACLE, package: "coracle-oracle", may_use: &["coracle-engine"] },
+    Crate { dir: ORACLE, package: "coracle-oracle", may_use: &["coracle-base", "coracle-raft"] },
     Crate {
         dir: "tests/fuzz",
         package: "coracle-fuzz",
-        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-server", "coracle-ctl"],
+        may_use: &[
+            "coracle-wal",
+            "coracle-base",
+            "coracle-raft",
+            "coracle-shard",
+            "coracle-engine",
+            "coracle-io",
+            "coracle",
+            "coracle-ctl",
+            "coracle-server",
+        ],
     },
 ];
 
 /// The comparison with another Raft implementation. Only `--workspace` builds that implementation.
 pub const ORACLE: &str = "tests/oracle";
 
-/// Packages that only the root package may depend on. The runtime and io_uring are details of one
+/// Packages that only the [`RUNTIME_OWNERS`] may depend on. The runtime and io_uring are details of one
 /// implementation of the I/O abstraction.
 pub const RUNTIME_PACKAGES: &[&str] = &["glommio", "glommio-ng", "io-uring"];
 
 /// The crate that has dependencies but no code. It needs its own lints to allow that.
 pub const WITHOUT_CODE: &str = "tests/features";
 
-/// The package that owns the runtime.
-pub const RUNTIME_OWNER: &str = "coracle";
+/// The package that owns the runtime, and the one that passes glommio on to its users.
+pub const RUNTIME_OWNERS: [&str; 2] = ["coracle-io", "coracle"];

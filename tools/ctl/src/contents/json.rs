@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use ciborium::Value as Cbor;
 use coracle::internals::store::change_of_event;
-use coracle_engine::durable::history::Encoding;
+use coracle_shard::machine::versions::schema::Encoding;
 use serde_json::{Value, json};
 
 /// The CBOR tags of integers beyond 64 bits.

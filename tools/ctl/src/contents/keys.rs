@@ -4,7 +4,7 @@
 use std::fmt;
 
 use coracle::Key;
-use coracle::internals::Decode;
+use coracle_codec::key::Decode;
 use serde_json::Value;
 
 use super::json::{of_bytes, of_integer};

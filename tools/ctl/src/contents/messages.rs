@@ -1,8 +1,8 @@
 //! `coraclectl messages`: shows the outbox of a shard, and carries out an operator's decisions on it.
 
 use coracle::Consistency;
-use coracle_engine::limits::MAIL_PAGE;
-use coracle_engine::mail::{ActiveLink, Decision, Entry, Outbox, Question, Summary, Wire};
+use coracle_shard::limits::MAIL_PAGE;
+use coracle_shard::services::mail::{ActiveLink, Decision, Entry, Outbox, Question, Summary, Wire};
 use serde_json::json;
 
 use super::Contents;

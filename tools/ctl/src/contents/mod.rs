@@ -12,7 +12,8 @@ use coracle::error::ClientError;
 use coracle::internals::inspection::{Page, Request, TableName, inspect};
 use coracle::logs::Info;
 use coracle::{Client, Error, Shard, ShardId};
-use coracle_engine::durable::history::{Encoding, Inspection, Timers};
+use coracle_shard::apply::inspection::{Inspection, Timers};
+use coracle_shard::machine::versions::schema::Encoding;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 

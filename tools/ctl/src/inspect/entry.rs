@@ -4,17 +4,16 @@
 use bytes::Bytes;
 use coracle::ShardId;
 use coracle::sessions::{Entry as SessionEntry, OrderedEntry};
-use coracle_engine::layers::session::RoundHeader;
-use coracle_engine::layers::session::{Cancellation, KnownIndexes};
-use coracle_engine::mail;
-use coracle_engine::raft::membership::Configuration;
-use coracle_engine::raft::{EntryKind, Readmission};
 use coracle_engine::stored::StoredEntry;
-use coracle_engine::versions::Marker;
-use coracle_engine::wrappers::{long, register};
+use coracle_raft::membership::Configuration;
+use coracle_raft::{EntryKind, Readmission};
 use coracle_server::kv::op::{
     Expiry, Fence, List, Op, Payload, Read, SetIf, SetReply, Step, Write, expire_if,
 };
+use coracle_shard::machine::layers::session::{Cancellation, KnownIndexes, RoundHeader};
+use coracle_shard::machine::versions::Marker;
+use coracle_shard::services::mail;
+use coracle_shard::wrappers::{long, register};
 
 /// Maximum bytes shown of a key or value.
 const SHOWN_BYTES_MAX: usize = 64;
@@ -315,7 +314,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use coracle::sessions::{RequestId, SessionId};
-    use coracle_engine::{LogIndex, Term};
+    use coracle_base::{LogIndex, Term};
     use coracle_server::kv::op::{Encoder, Head};
     use coracle_server::resp::Protocol;
 

@@ -3,8 +3,8 @@
 use coracle::membership::Configuration;
 use coracle::status::ClusterUuid;
 use coracle::{CoreId, LogIndex, NodeId, ShardId};
-use coracle_engine::raft::VotingStatus;
 use coracle_engine::stored::{StoredError, StoredShard};
+use coracle_raft::VotingStatus;
 use coracle_wal::recovery::{Extent, Label};
 use serde_json::{Value, json};
 

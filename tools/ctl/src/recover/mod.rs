@@ -27,16 +27,16 @@ use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _, Write};
 use std::path::{Path, PathBuf};
 
-use coracle::stored_node::StoredNode;
+use coracle::internals::stored_node::StoredNode;
 use coracle::{NodeId, ShardId};
+use place::Places;
+use plan::{Plan, ShardPlan};
 use serde_json::{Value, json};
+use survey::{Cluster, Contents, Survey, Survivor};
 
 use super::CtlError;
 use super::show::shard_list;
 use super::stdio::directory;
-use place::Places;
-use plan::{Plan, ShardPlan};
-use survey::{Cluster, Contents, Survey, Survivor};
 
 /// Maximum size of a survey. A shard takes less than 1 KiB, besides its parameters.
 const SURVEY_BYTES_MAX: u64 = 1 << 30;

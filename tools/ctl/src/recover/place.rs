@@ -14,8 +14,8 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use coracle::CoreId;
-use coracle::data_dir::RECOVERY_FILE;
-use coracle::stored_node::StoredNode;
+use coracle::internals::data_dir::RECOVERY_FILE;
+use coracle::internals::stored_node::StoredNode;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -14,9 +14,9 @@
 
 use std::collections::BTreeSet;
 
+use coracle::internals::stored_node::Listing;
 use coracle::logs::HistoryId;
 use coracle::status::ClusterUuid;
-use coracle::stored_node::Listing;
 use coracle::{LogIndex, NodeId, ShardId, Term};
 use coracle_engine::limits::{REBUILT_TERM_STEP, TERM_MAX};
 

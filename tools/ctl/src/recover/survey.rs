@@ -6,18 +6,18 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
-use coracle::membership::{Configuration, NodeSet};
-use coracle::stored_node::{
+use coracle::internals::stored_node::{
     Listing, StateFiles, StoredNode, StoredNodeLock, StoredState, random_cluster_uuid,
 };
+use coracle::membership::{Configuration, NodeSet};
 use coracle::{CoreId, LogIndex, ShardId};
-use coracle_engine::durable::Applied;
-use coracle_engine::layers::Layer;
+use coracle_base::new_history;
 use coracle_engine::log::ShardError;
-use coracle_engine::new_history;
-use coracle_engine::raft::VotingStatus;
 use coracle_engine::snapshot::{Manifest, SnapshotId};
 use coracle_engine::stored::{Depth, StoredCore, StoredEntry, StoredShard};
+use coracle_raft::VotingStatus;
+use coracle_shard::machine::layers::Layer;
+use coracle_shard::on_disk::Applied;
 use coracle_wal::mem::run_to_end;
 use serde::{Deserialize, Serialize};
 

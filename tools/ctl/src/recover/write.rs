@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::pin::pin;
 
+use coracle::internals::stored_node::{Inherited, StoredNode};
 use coracle::membership::Configuration;
-use coracle::stored_node::{Inherited, StoredNode};
 use coracle::{CoreId, LogIndex, NodeId, ShardId, Term};
-use coracle_engine::layers::Layer;
-use coracle_engine::raft::EntryKind;
 use coracle_engine::snapshot::SnapshotId;
 use coracle_engine::stored::{Rebuild, RebuildError, Start};
-use coracle_engine::versions::Marker;
+use coracle_raft::EntryKind;
+use coracle_shard::machine::layers::Layer;
+use coracle_shard::machine::versions::Marker;
 use coracle_wal::Options;
 use coracle_wal::mem::run_to_end;
 use futures_util::future::{Either, select};

@@ -10,7 +10,7 @@ use coracle::error::ClientError;
 use coracle::logs::limits::READ_BYTES;
 use coracle::logs::{FeedPosition, Start};
 use coracle::{Client, Error, EventBatch, LogIndex, Shard, ShardId};
-use coracle_engine::durable::history::Encoding;
+use coracle_shard::machine::versions::schema::Encoding;
 use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::json;
 

@@ -13,8 +13,8 @@ use arc_swap::ArcSwapOption;
 use coracle::config::{Secret, read_text};
 use coracle::error::{ClientError, CredentialsError, StartError};
 use coracle::service::{Reloaded, ServiceSetup};
+use coracle::wrappers::register::{Content, WRITTEN};
 use coracle::{Client, ClientBuilder, Config, Consistency, ShardId};
-use coracle_engine::wrappers::register::{Content, WRITTEN};
 use futures_channel::oneshot;
 
 use super::table::Table;

@@ -8,7 +8,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use coracle::error::{ProposeError, QueryError};
 use coracle::service::{Env, StreamWriter};
-use coracle_engine::wrappers::long;
+use coracle::wrappers::long;
 use futures_util::future::{Either, select};
 
 use super::once;

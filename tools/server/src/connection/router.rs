@@ -2,11 +2,10 @@
 
 use bytes::Bytes;
 use coracle::error::ProposeError;
-use coracle::limits::PAYLOAD_BYTES_MAX;
+use coracle::limits::{LONG_ENTRY_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use coracle::service::{CorePending, Env};
+use coracle::wrappers::long;
 use coracle::{Committed, ShardId};
-use coracle_engine::limits::LONG_ENTRY_BYTES_MAX;
-use coracle_engine::wrappers::long;
 
 use super::context::{CommandResult, Context, Step};
 use super::once::{Once, SessionCommand};

@@ -34,7 +34,7 @@ pub(crate) fn prefetch<'k>(keys: impl Iterator<Item = (ShardId, &'k [u8])>) -> u
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Kv;
+    use crate::kv::Kv;
 
     #[test]
     fn only_living_shards_of_this_core_are_touched_and_no_lookup_is_counted() {

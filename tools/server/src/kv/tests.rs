@@ -149,7 +149,7 @@ proptest! {
         let bytes: usize = keys.iter().map(|record| record.bytes()).sum();
         prop_assert_eq!(keys.bytes(), bytes as u64);
         let slots: BTreeSet<_> =
-            keys.iter().map(|record| crate::slot_of(record.key())).collect();
+            keys.iter().map(|record| crate::cluster::slot_of(record.key())).collect();
         let counted: usize = slots.iter().map(|slot| keys.in_slot(*slot)).sum();
         prop_assert_eq!(counted, keys.len());
     }

@@ -10,8 +10,8 @@ use proptest::prelude::*;
 use super::Kv;
 use super::cost::{Bound, Cost};
 use super::op::{Encoder, Fence, Head, Payload, Steps};
-use crate::KvSessions;
 use crate::commands::{self, Handler, Parse};
+use crate::machine::KvSessions;
 use crate::resp::Decoder;
 
 fn encoder() -> Encoder {

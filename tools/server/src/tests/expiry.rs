@@ -10,9 +10,8 @@ use coracle::{Apply, LogIndex, NodeId, ShardId, StateMachine, Term};
 use proptest::prelude::*;
 
 use super::world::{START_MS, World, command, view};
-use crate::Kv;
 use crate::kv::op::{Encoder, Expiry, Head, Op, Payload, Read, SetIf, SetReply, Write};
-use crate::kv::{ExpiryReport, TIME_MUST_ADVANCE};
+use crate::kv::{ExpiryReport, Kv, TIME_MUST_ADVANCE};
 use crate::limits::EXPIRED_PER_ENTRY_MAX;
 
 struct Replica {

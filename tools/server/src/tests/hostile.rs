@@ -5,11 +5,11 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::world::{World, command, request, view};
-use crate::ServerOptions;
 use crate::limits::{
     BULK_BYTES_MAX, LINGER_MAX, LINGER_TIME_MAX, PIPELINE_MAX, REPLIES_WAITING_BYTES_MAX,
     REQUEST_BYTES_MAX, REQUESTS_AHEAD_BYTES_MAX, SLOW_READER_MAX, STALL_MIN, STALLED_MAX,
 };
+use crate::listen::ServerOptions;
 
 #[test]
 fn protocol_errors_are_answered_and_end_the_connection() {

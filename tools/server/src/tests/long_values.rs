@@ -1,6 +1,6 @@
 //! Tests of values longer than a log entry, on servers that allow them.
 
-use coracle_engine::wrappers::long;
+use coracle::wrappers::long;
 use proptest::prelude::*;
 
 use super::world::{TestClient, World, command, request, view};

@@ -5,8 +5,9 @@ use coracle_engine::core::testing::change_view;
 
 use super::denials::with_ann;
 use super::world::{World, command, pipeline, view};
+use crate::cluster::slot_of;
 use crate::limits::{CLIENTS_PER_CORE_MAX, KEY_COUNT_INTERVAL};
-use crate::{metrics, slot_of};
+use crate::metrics;
 
 /// Makes node 2 the leader of `shard`. Of two shards, 0 holds the key `b` and 1 holds `a`.
 fn hand_over(world: &World, shard: usize) {

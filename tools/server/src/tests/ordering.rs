@@ -9,10 +9,10 @@ use coracle::{Consistency, NodeId, ShardId, Term};
 use coracle_engine::core::testing;
 
 use super::world::{TestClient, World, command, pipeline, view};
+use crate::cluster::slot_of;
 use crate::commands;
 use crate::kv::op::{Op, Payload};
 use crate::limits::{LEADER_WAIT_MAX, REPLY_DELAY_MAX};
-use crate::slot_of;
 
 fn reads_in_log(log: &[(ShardId, Bytes)]) -> usize {
     let is_read = |payload: &Bytes| matches!(Payload::decode(payload).unwrap().op, Op::Read(_));

@@ -140,9 +140,11 @@ fn clients_are_sent_to_the_leader_and_told_what_is_unknown() {
 
 #[test]
 fn a_shard_without_sessions_writes_what_it_wrote_before() {
-    use crate::{Kv, KvSessions};
     use coracle::StateMachine;
     use coracle::snapshot::snapshot_chunks;
+
+    use crate::kv::Kv;
+    use crate::machine::KvSessions;
 
     let (mut world, client) = World::with_client(view(1, 1));
     ask(&mut world, &client, "SET k v");

@@ -255,7 +255,7 @@ fn with_one_shard_keys_may_have_different_slots() {
     let reply = ask(&mut world, &client, &sent);
     assert!(reply.ends_with("*2\r\n:2\r\n*3\r\n$1\r\n2\r\n$-1\r\n$1\r\n2\r\n"), "{reply}");
     for (key, count) in [("b", 0), ("c", 1)] {
-        let line = format!("CLUSTER COUNTKEYSINSLOT {}", crate::slot_of(key.as_bytes()));
+        let line = format!("CLUSTER COUNTKEYSINSLOT {}", crate::cluster::slot_of(key.as_bytes()));
         assert_eq!(ask(&mut world, &client, &[&line]), format!(":{count}\r\n"));
     }
     assert_eq!(ask(&mut world, &client, &["DEL a b c"]), ":2\r\n");

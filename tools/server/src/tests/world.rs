@@ -23,8 +23,9 @@ use futures_executor::{LocalPool, LocalSpawner};
 use futures_util::task::LocalSpawnExt;
 
 use crate::kv::op::{Op, Payload};
+use crate::listen::{Server, ServerOptions};
+use crate::machine::KvSessions;
 use crate::state::NodeHandles;
-use crate::{KvSessions, Server, ServerOptions};
 
 /// Initial wall clock of every test: 2026-01-01.
 pub(super) const START_MS: u64 = 1_767_225_600_000;

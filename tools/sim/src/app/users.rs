@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use coracle::Client;
 use coracle::error::ClientError;
-use coracle_engine::{ShardId, StateMachine};
+use coracle_base::ShardId;
+use coracle_shard::StateMachine;
 use fastrand::Rng;
 use futures_util::future::{Either, select};
 

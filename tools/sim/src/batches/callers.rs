@@ -7,9 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_base::ShardId;
 use coracle_engine::core::{Committed, Consistency, CoreHandle, RemoteCore};
-use coracle_engine::layers::session::{Entry, SessionReply};
-use coracle_engine::{Batch, BatchError, CommittedBatch, ProposeError, Replies, ShardId};
+use coracle_engine::{Batch, BatchError, CommittedBatch, ProposeError, Replies};
+use coracle_shard::machine::layers::session::{Entry, SessionReply};
 use fastrand::Rng;
 use futures_util::FutureExt;
 use futures_util::future::{Either, LocalBoxFuture, join, join_all, select};

@@ -8,8 +8,9 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use coracle_engine::versions;
-use coracle_engine::{BatchError, CommittedBatch, LogIndex, ProposeError, Replies, ShardId, Term};
+use coracle_base::{LogIndex, ShardId, Term};
+use coracle_engine::{BatchError, CommittedBatch, ProposeError, Replies};
+use coracle_shard::machine::versions;
 
 use crate::checks::hash_bytes;
 use crate::releases::Feature;

@@ -4,10 +4,11 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::versions::Schema;
-use coracle_engine::{
-    Apply, ApplyRun, LogIndex, Restore, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream,
-    StateMachine, Term, digests,
+use coracle_base::{LogIndex, ShardId, Term};
+use coracle_shard::machine::digests;
+use coracle_shard::machine::versions::Schema;
+use coracle_shard::{
+    Apply, ApplyRun, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
 };
 use fastrand::Rng;
 

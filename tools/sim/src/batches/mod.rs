@@ -24,8 +24,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::{NodeId, ShardId, StateMachine};
+use coracle_base::{NodeId, ShardId};
+use coracle_shard::StateMachine;
 use fastrand::Rng;
+pub use plan::draw;
 
 use self::callers::Callers;
 use self::ledger::Ledger;
@@ -37,8 +39,6 @@ use super::run::{Report, ScopeClients, run_with_clients};
 use super::settings::Settings;
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
-
-pub use plan::draw;
 
 /// Name of the counter for batch runs.
 pub(super) const RUNS: &str = "batch.runs";

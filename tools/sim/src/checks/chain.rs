@@ -1,10 +1,10 @@
 //! Logs as hash chains. Two logs are equal up to an index if their chain hashes at that index are
 //! equal.
 
-use coracle_engine::layers::session;
-use coracle_engine::raft::{Entry, EntryKind};
-use coracle_engine::versions::Marker;
-use coracle_engine::{LogIndex, Term};
+use coracle_base::{LogIndex, Term};
+use coracle_raft::{Entry, EntryKind};
+use coracle_shard::machine::layers::session;
+use coracle_shard::machine::versions::Marker;
 
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 

@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use coracle_engine::hook::HookCall;
-use coracle_engine::raft::{EntryKind, Message};
-use coracle_engine::versions::Marker;
-use coracle_engine::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
+use coracle_raft::{EntryKind, Message};
+use coracle_shard::machine::hook::HookCall;
+use coracle_shard::machine::versions::Marker;
 
 use super::violation::{Checked, Invariant, Violation, fail};
 use crate::clock::UNIX_START_MS;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_engine::raft::HardState;
-use coracle_engine::raft::membership::Configuration;
-use coracle_engine::{NodeId, ShardId, Term};
+use coracle_base::{NodeId, ShardId, Term};
+use coracle_raft::HardState;
+use coracle_raft::membership::Configuration;
 
 use super::members::decides;
 use super::violation::{Checked, Invariant, Violation, fail};

@@ -16,11 +16,11 @@
 
 use std::collections::BTreeMap;
 
+use coracle_base::{LogIndex, NodeId, ShardId, Term};
 use coracle_engine::core::LogRecord;
 use coracle_engine::log::decode_records;
-use coracle_engine::raft::{EntryKind, HardState, Readmission, VotingStatus};
 use coracle_engine::snapshot::Manifest;
-use coracle_engine::{LogIndex, NodeId, ShardId, Term};
+use coracle_raft::{EntryKind, HardState, Readmission, VotingStatus};
 use coracle_wal::Lsn;
 use coracle_wal::follow::{DurableFiles, Follower};
 use coracle_wal::limits::BLOCK_BYTES;

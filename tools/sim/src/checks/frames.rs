@@ -16,12 +16,12 @@
 //! later term by then, the state promised in the earlier term may be gone, or may never have been
 //! written. This is safe because the sender will not act in the earlier term again.
 
-use coracle_engine::raft::{
+use coracle_base::{LogIndex, NodeId, ShardId, Term};
+use coracle_engine::transport::wire::Frame;
+use coracle_raft::{
     AppendOutcome, AppendReply, BootstrapProbeMessage, BootstrapProbeReplyMessage, CommitMark,
     Message, Vote,
 };
-use coracle_engine::transport::wire::Frame;
-use coracle_engine::{LogIndex, NodeId, ShardId, Term};
 
 use super::violation::{Checked, Invariant, Violation, fail};
 use super::{Checker, DurableShard};

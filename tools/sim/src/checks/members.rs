@@ -18,9 +18,9 @@
 
 use std::collections::BTreeMap;
 
-use coracle_engine::raft::membership::{Configuration, NodeSet};
-use coracle_engine::raft::quorum::majority;
-use coracle_engine::{LogIndex, NodeId, Term};
+use coracle_base::{LogIndex, NodeId, Term};
+use coracle_raft::membership::{Configuration, NodeSet};
+use coracle_raft::quorum::majority;
 
 use super::chain::Chain;
 use super::violation::{Checked, Invariant, Violation, fail};
@@ -163,7 +163,7 @@ fn disjoint(a: &Configuration, b: &Configuration) -> Option<NodeSet> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use coracle_engine::raft::membership::Change;
+    use coracle_raft::membership::Change;
 
     use super::*;
 

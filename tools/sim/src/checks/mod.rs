@@ -46,21 +46,21 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_engine::core::{CoreView, DELETED, Queues, REMOVED, ShardView};
-use coracle_engine::hook::HookCall;
-use coracle_engine::limits::{FRAME_BYTES_MAX, LINK_RESERVE_BYTES, Limits, MEMORY_GROUP_BYTES_MAX};
-use coracle_engine::raft::membership::Configuration;
-use coracle_engine::raft::{HardState, Role, VotingStatus};
-use coracle_engine::{Apply, CoreId, LogIndex, NodeId, ShardId, Term};
-use shard::ShardTruth;
-use violation::fail;
-
 pub use chain::{Chain, Link, hash_bytes, hash_entry};
 pub(crate) use clocks::Clocks;
 pub use contact::Contact;
+use coracle_base::{CoreId, LogIndex, NodeId, ShardId, Term};
+use coracle_engine::core::{CoreView, DELETED, Queues, REMOVED, ShardView};
+use coracle_engine::limits::{FRAME_BYTES_MAX, LINK_RESERVE_BYTES, Limits, MEMORY_GROUP_BYTES_MAX};
+use coracle_raft::membership::Configuration;
+use coracle_raft::{HardState, Role, VotingStatus};
+use coracle_shard::Apply;
+use coracle_shard::machine::hook::HookCall;
 pub use durable::{Change, DurableLog, DurableShard, DurableView, History};
 pub use members::decides;
 pub use replica::{Replica, Windows};
+use shard::ShardTruth;
+use violation::fail;
 pub use violation::{Checked, Invariant, Violation};
 pub use watch::Watch;
 
@@ -315,7 +315,7 @@ impl Checker {
 
     fn note_applied(&mut self, node: NodeId, entry: &Apply<'_>, reply: Option<u64>) -> Checked {
         let Some(truth) = self.shards.get_mut(entry.shard.0 as usize) else { return Ok(()) };
-        let hash = hash_entry(coracle_engine::raft::EntryKind::Normal, entry.payload);
+        let hash = hash_entry(coracle_raft::EntryKind::Normal, entry.payload);
         let place = (node, entry.index, entry.term);
         truth
             .note_applied(place, hash, reply)

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use coracle_base::limits::{ENTRY_COST_BYTES, VOTERS_MAX};
+use coracle_base::{LogIndex, NodeId, ShardId, Term};
 use coracle_engine::core::ShardView;
-use coracle_engine::limits::{ENTRY_COST_BYTES, LEARNERS_MAX, VOTERS_MAX};
-use coracle_engine::raft::membership::Configuration;
-use coracle_engine::raft::{
-    Entry, EntryKind, FollowerStatus, HardState, Readmission, Role, VotingStatus,
-};
-use coracle_engine::{LogIndex, NodeId, ShardId, Term};
+use coracle_raft::limits::LEARNERS_MAX;
+use coracle_raft::membership::Configuration;
+use coracle_raft::{Entry, EntryKind, FollowerStatus, HardState, Readmission, Role, VotingStatus};
 
 use super::chain::{Chain, Link, hash_entry, hash_inner_command};
 use super::members::{Members, Place};

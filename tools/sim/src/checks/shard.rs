@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_engine::raft::membership::Configuration;
-use coracle_engine::raft::{EntryKind, Readmission, Role, VotingStatus};
-use coracle_engine::versions::scope;
-use coracle_engine::{LogIndex, NodeId, ShardId, Term};
+use coracle_base::{LogIndex, NodeId, ShardId, Term};
+use coracle_raft::membership::Configuration;
+use coracle_raft::{EntryKind, Readmission, Role, VotingStatus};
+use coracle_shard::machine::versions::scope;
 
 use super::chain::{Chain, TIMER_HASH};
 use super::members::{Members, Place, decides};
@@ -360,7 +360,7 @@ impl ShardTruth {
     /// Checks a replica's state at `applied` against the state of other replicas at that index.
     pub(super) fn note_digest(&mut self, node: NodeId, applied: LogIndex, digest: u64) -> Checked {
         // A migration changes the state between two commands.
-        let key = (applied, coracle_engine::versions::in_effect());
+        let key = (applied, coracle_shard::machine::versions::in_effect());
         let (other, known) = *self.digests.entry(key).or_insert((node, digest));
         if known == digest {
             return Ok(());

@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_base::limits::ENTRY_COST_BYTES;
 use coracle_engine::core::LogRecord;
-use coracle_engine::limits::ENTRY_COST_BYTES;
-use coracle_engine::raft::{
+use coracle_engine::transport::wire::Frame;
+use coracle_raft::{
     Append, AppendOutcome, AppendReply, CommitMark, Entry, EntryKind, FollowerStatus, HardState,
     Heartbeat, HeartbeatReply, Membership, Message, Vote, VoteReply, VotingStatus,
 };
-use coracle_engine::transport::wire::Frame;
 use coracle_wal::follow::DurableFiles;
 use coracle_wal::mem::{MemDisk, run_to_end};
 use coracle_wal::{Disk as _, Lsn, Wal};

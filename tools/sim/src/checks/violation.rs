@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use coracle_engine::{LogIndex, NodeId, ShardId, Term};
+use coracle_base::{LogIndex, NodeId, ShardId, Term};
 use thiserror::Error;
 
 /// A property that must always hold.

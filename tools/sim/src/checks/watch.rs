@@ -5,16 +5,14 @@ use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 
 use bytes::{Bytes, BytesMut};
+use coracle_base::{LogIndex, NodeId, ShardId};
 use coracle_engine::core::{CoreView, Observer};
-use coracle_engine::hook::{HookCall, HookTimes, LeaderHook};
-use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
-use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::transport::wire::Frame;
-use coracle_engine::versions::upgrade::{Answer, Request};
-use coracle_engine::{
-    Apply, ApplyRun, LogIndex, NodeId, Restore, ShardId, SnapshotError, SnapshotStream,
-    StateMachine,
-};
+use coracle_shard::limits::SNAPSHOT_CHUNK_BYTES_MAX;
+use coracle_shard::machine::hook::{HookCall, HookTimes, LeaderHook};
+use coracle_shard::machine::sink::ChunkSink;
+use coracle_shard::machine::versions::upgrade::{Answer, Request};
+use coracle_shard::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 use coracle_wal::AlignedBuf;
 
 use super::image::Image;

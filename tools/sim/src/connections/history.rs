@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use coracle_engine::{LogIndex, ShardId};
+use coracle_base::{LogIndex, ShardId};
 
 use super::model::{Key, Reply, State, Step, WriteId, show};
 

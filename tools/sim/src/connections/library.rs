@@ -9,7 +9,7 @@ use coracle::batch::Replies;
 use coracle::error::{BatchError, ClientError};
 use coracle::internals::LocalClient;
 use coracle::{Batch, Client, Consistency};
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 use coracle_server::kv::op::{Read, Write};
 use fastrand::Rng;
 use futures_util::future::{Either, join, join_all, select};
@@ -156,7 +156,7 @@ async fn produce(
         let mut history = users.history.borrow_mut();
         history.acknowledged(*id);
         match producer.index_of(position) {
-            Some(index) => history.located(*id, coracle_engine::LogIndex(index)),
+            Some(index) => history.located(*id, coracle_base::LogIndex(index)),
             None => users.world.count("client.producer_index_unknown"),
         }
     }

@@ -26,8 +26,8 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use coracle_base::env::Env;
 use coracle_engine::core::CoreHandle;
-use coracle_engine::env::Env;
 use coracle_server::{Server, ServerOptions};
 use fastrand::Rng;
 

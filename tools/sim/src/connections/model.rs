@@ -4,7 +4,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 use coracle_server::{shard_of_slot, slot_of};
 
 /// A reply in RESP2.

@@ -8,8 +8,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use coracle_engine::ShardId;
-use coracle_engine::env::{Env, StreamReader, StreamWriter};
+use coracle_base::ShardId;
+use coracle_base::env::{Env, StreamReader, StreamWriter};
 use coracle_resp::resp::{encode_command, parse};
 use coracle_server::limits::REPLY_SHORT_BYTES_MAX;
 use fastrand::Rng;

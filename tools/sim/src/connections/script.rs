@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 use coracle_server::limits::REPLY_SHORT_BYTES_MAX;
 use fastrand::Rng;
 

@@ -7,10 +7,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use coracle_engine::{Apply, Restore, ShardId, SnapshotError, StateMachine};
+use coracle_base::ShardId;
 use coracle_server::KvSessions;
 use coracle_server::kv::ExpiryReport;
 use coracle_server::kv::op::{Encoder, Head, Read, TtlForm};
+use coracle_shard::{Apply, Restore, SnapshotError, StateMachine};
 
 use super::history::{Call, History};
 use super::model::{Key, Names, Reply, State, Step, Value, WriteId, decode};

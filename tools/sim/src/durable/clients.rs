@@ -6,8 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::layers::timers::{Entry, TimerReply};
-use coracle_engine::{ShardId, StateMachine};
+use coracle_base::ShardId;
+use coracle_shard::StateMachine;
+use coracle_shard::machine::layers::timers::{Entry, TimerReply};
 
 use crate::clock::UNIX_START_MS;
 use crate::durable_model::{Host, Shared, WriteId};

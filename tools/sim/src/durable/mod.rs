@@ -22,7 +22,8 @@ pub(crate) mod plan;
 #[cfg(feature = "server")]
 mod readers;
 
-use coracle_engine::layers::Layer;
+use coracle_shard::machine::layers::Layer;
+pub use plan::draw;
 
 use self::clients::Requests;
 use super::durable_model::Host;
@@ -32,8 +33,6 @@ use super::run::{Report, run_on_host};
 use super::sessions::WithSessions;
 use super::workload::Workload;
 use super::world::World;
-
-pub use plan::draw;
 
 /// Runs a plan, usually one from [`draw`]. If `story` is set, records a readable event log.
 #[must_use]

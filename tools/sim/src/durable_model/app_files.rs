@@ -9,16 +9,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use coracle::internals::{SimulatedFiles, StandIn};
-use coracle_engine::durable::history::HistoryFiles;
-use coracle_engine::durable::{
-    Commit, DiskUse, DurableMachine, ExtendedMachine, MachineError, MachineFiles, StateView,
-    version_in,
-};
-use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
-use coracle_engine::snapshot::ChunkSink;
-use coracle_engine::versions::upgrade::{Answer, Request};
-use coracle_engine::versions::{Schema, scope, with_version};
-use coracle_engine::{Apply, LogIndex, ShardId};
+use coracle_base::{LogIndex, ShardId};
+use coracle_shard::Apply;
+use coracle_shard::feed::HistoryFiles;
+use coracle_shard::limits::SNAPSHOT_CHUNK_BYTES_MAX;
+use coracle_shard::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+use coracle_shard::machine::extended::ExtendedMachine;
+use coracle_shard::machine::sink::ChunkSink;
+use coracle_shard::machine::versions::upgrade::{Answer, Request};
+use coracle_shard::machine::versions::{Schema, scope, with_version};
+use coracle_shard::on_disk::{MachineFiles, version_in};
 use coracle_wal::AlignedBuf;
 use fastrand::Rng;
 

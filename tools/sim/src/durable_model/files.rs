@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_engine::LogIndex;
+use coracle_base::LogIndex;
 use fastrand::Rng;
 
 use super::ledger::State;

@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_base::{LogIndex, NodeId, ShardId};
 use coracle_engine::durable::{DurableShards, KeptLog, Workers};
-use coracle_engine::layers::Layer;
-use coracle_engine::{LogIndex, NodeId, ShardId};
+use coracle_shard::machine::layers::Layer;
 
 use super::ledger::Wrong;
 use super::log::Logs;

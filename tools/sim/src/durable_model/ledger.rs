@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use coracle_engine::digests::Digest;
-use coracle_engine::{LogIndex, versions};
+use coracle_base::LogIndex;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::versions;
 
 use crate::checks::hash_bytes;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use coracle_engine::durable::history::Retention;
-use coracle_engine::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
+use coracle_shard::feed::Retention;
 use fastrand::Rng;
 
 use super::log_directory::Directory;

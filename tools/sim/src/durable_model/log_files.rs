@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use coracle_engine::durable::history::HistoryFiles;
-use coracle_engine::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
+use coracle_shard::feed::HistoryFiles;
 
 use super::log_directory::Directory;
 use super::model::{Call, INJECTED, Model, Rot, Shared, disk_full};

@@ -4,14 +4,16 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::digests::{self, Digest};
-use coracle_engine::durable::{
-    Commit, Cursor, DiskUse, DurableMachine, ExtendedMachine, FeedSync, MachineError, StateView,
-    StoredFiles,
-};
-use coracle_engine::snapshot::ChunkSink;
-use coracle_engine::versions::{self, Schema};
-use coracle_engine::{Apply, LogIndex, NodeId, ShardId};
+use coracle_base::{LogIndex, NodeId, ShardId};
+use coracle_shard::Apply;
+use coracle_shard::machine::digests::Digest;
+use coracle_shard::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+use coracle_shard::machine::extended::ExtendedMachine;
+use coracle_shard::machine::feed_sync::FeedSync;
+use coracle_shard::machine::sink::ChunkSink;
+use coracle_shard::machine::stored_files::{Cursor, StoredFiles};
+use coracle_shard::machine::versions::Schema;
+use coracle_shard::machine::{digests, versions};
 
 use super::ledger::{State, WriteId, Wrong};
 use super::model::{Call, Harm, INJECTED, Model, Rot, Shared, shared_damage};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use coracle_engine::durable::{MachineError, in_shared_files};
-use coracle_engine::{LogIndex, NodeId, ShardId};
+use coracle_base::{LogIndex, NodeId, ShardId};
+use coracle_shard::machine::durable::{MachineError, in_shared_files};
 use fastrand::Rng;
 
 use super::files::Files;

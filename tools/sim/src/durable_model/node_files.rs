@@ -1,7 +1,9 @@
 //! Opens the machines of a node, and replaces their damaged files in each way that a real node does.
 
-use coracle_engine::durable::{ExtendedMachine, MachineError, MachineFiles};
-use coracle_engine::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
+use coracle_shard::machine::durable::MachineError;
+use coracle_shard::machine::extended::ExtendedMachine;
+use coracle_shard::on_disk::MachineFiles;
 
 use super::files::Mark;
 use super::machine::Machine;

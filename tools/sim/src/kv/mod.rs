@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle::Machine;
-use coracle_engine::{ShardId, StateMachine};
+use coracle_base::ShardId;
+use coracle_shard::StateMachine;
 use coracle_testkit::history::{
     Call, Deadline, Entry, LogTime, OperationId, Recorder, Reply, Times,
 };

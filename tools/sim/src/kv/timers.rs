@@ -22,11 +22,10 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use coracle::Kind;
-use coracle_engine::hook::{HookCall, HookTimes, LeaderHook};
-use coracle_engine::versions::scope;
-use coracle_engine::{
-    Apply, ApplyRun, LogIndex, Restore, ShardId, SnapshotError, StateMachine, Term,
-};
+use coracle_base::{LogIndex, ShardId, Term};
+use coracle_shard::machine::hook::{HookCall, HookTimes, LeaderHook};
+use coracle_shard::machine::versions::scope;
+use coracle_shard::{Apply, ApplyRun, Restore, SnapshotError, StateMachine};
 use fastrand::Rng;
 
 use super::KvWorkload;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use coracle::error::ClientError;
 use coracle::{Consistency, Error, Log, Shard};
-use coracle_engine::mail::{Entry, Question, Receipt, Summary, Wire};
-use coracle_engine::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
+use coracle_shard::services::mail::{Entry, Question, Receipt, Summary, Wire};
 use fastrand::Rng;
 
 use super::office::{Command, Counts, KINDS, Office, Order};

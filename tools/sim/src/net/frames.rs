@@ -1,14 +1,12 @@
 //! Finds and describes frames in a byte stream, and defines their faults.
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 use coracle_engine::limits::FRAME_BYTES_MAX;
-use coracle_engine::raft::{
-    AppendOutcome, BootstrapProbeMessage, BootstrapProbeReplyMessage, Message,
-};
 use coracle_engine::transport::wire::{
     Bundle, Frame, FrameDecoder, HEADER_BYTES, HelloReply, WireError,
 };
+use coracle_raft::{AppendOutcome, BootstrapProbeMessage, BootstrapProbeReplyMessage, Message};
 
 use super::{HostId, NumberedAppends};
 use crate::world::ProcessId;

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use coracle_engine::raft::{AppendOutcome, AppendReply, Message, VotingStatus};
+use coracle_base::{LogIndex, ShardId, Term};
 use coracle_engine::transport::wire::Bundle;
-use coracle_engine::{LogIndex, ShardId, Term};
+use coracle_raft::{AppendOutcome, AppendReply, Message, VotingStatus};
 
 use super::HostId;
 

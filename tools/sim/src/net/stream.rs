@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::env::{Listener, StreamReader, StreamWriter};
+use coracle_base::env::{Listener, StreamReader, StreamWriter};
 
 use super::Net;
 use super::connection::Connection;

@@ -1,7 +1,8 @@
 //! One release of the application: the commands that it reads, and the calls that it may get.
 
-use coracle_engine::ShardId;
-use coracle_engine::versions::{self, Schema};
+use coracle_base::ShardId;
+use coracle_shard::machine::versions;
+use coracle_shard::machine::versions::Schema;
 
 use super::Wrong;
 

@@ -5,8 +5,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use coracle_base::{NodeId, ShardId};
 use coracle_engine::core::ShardView;
-use coracle_engine::{NodeId, ShardId};
 use fastrand::Rng;
 
 use super::plan::RELEASE_TIMES;

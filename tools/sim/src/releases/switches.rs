@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_base::{LogIndex, NodeId, ShardId, Term};
 use coracle_engine::core::{ShardView, UpgradeState};
-use coracle_engine::raft::{EntryKind, EntryRun, Role};
-use coracle_engine::versions::Marker;
-use coracle_engine::{LogIndex, NodeId, ShardId, Term};
+use coracle_raft::{EntryKind, EntryRun, Role};
+use coracle_shard::machine::versions::Marker;
 
 use super::program::UNKNOWN_FEATURE;
 use super::{Release, Wrong};

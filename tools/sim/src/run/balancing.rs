@@ -13,11 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use coracle_base::{NodeId, ShardId};
+use coracle_engine::AdminError;
 use coracle_engine::balancer::Host;
 use coracle_engine::core::{Core, Position, RemoteCore};
 use coracle_engine::placement::{Change, Directives, NodeRole, Zone};
-use coracle_engine::raft::membership::{self, Reconfiguration};
-use coracle_engine::{AdminError, NodeId, ShardId};
+use coracle_raft::membership;
+use coracle_raft::membership::Reconfiguration;
 use fastrand::Rng;
 
 use super::churn::Operators;

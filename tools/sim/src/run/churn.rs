@@ -11,9 +11,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use coracle_base::{NodeId, ShardId};
+use coracle_engine::AdminError;
+use coracle_engine::call::pending;
 use coracle_engine::core::{Pending, Position};
-use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, Transition};
-use coracle_engine::{AdminError, NodeId, ShardId, pending};
+use coracle_raft::membership::{Change, Configuration, Reconfiguration, Transition};
 
 use crate::checks::decides;
 use crate::cluster::{CLIENTS, Cluster};

@@ -12,8 +12,8 @@
 
 use std::time::Duration;
 
-use coracle_engine::raft::membership::Reconfiguration;
-use coracle_engine::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
+use coracle_raft::membership::Reconfiguration;
 
 use super::churn::change;
 use super::{Driver, Due, host};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_base::{NodeId, ShardId};
 use coracle_engine::core::Consistency;
-use coracle_engine::{NodeId, ShardId};
 
 use super::{Driver, Failure};
 use crate::workload::Workload;

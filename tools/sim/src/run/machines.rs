@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_engine::NodeId;
+use coracle_base::NodeId;
 
 use super::{Driver, Failure, Report, ScopeClients, new_world};
 use crate::durable_model::Host;

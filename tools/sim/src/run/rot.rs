@@ -1,6 +1,6 @@
 //! Flips a bit in the files of an idle cluster, and checks that the scrub has them replaced.
 
-use coracle_engine::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
 
 use super::{Driver, Failure};
 use crate::workload::Workload;

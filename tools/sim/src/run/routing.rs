@@ -1,7 +1,7 @@
 //! Checks that every core of a healthy cluster knows the leader and the members of every shard,
 //! including the shards that its node is not a member of.
 
-use coracle_engine::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
 
 use super::{Driver, Failure, Workload};
 

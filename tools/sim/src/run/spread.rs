@@ -10,9 +10,9 @@
 
 use std::collections::BTreeMap;
 
+use coracle_base::{CoreId, NodeId, ShardId};
 use coracle_engine::limits::BACK_OFF_TIMEOUTS_MAX;
-use coracle_engine::raft::membership::{Configuration, NodeSet};
-use coracle_engine::{CoreId, NodeId, ShardId};
+use coracle_raft::membership::{Configuration, NodeSet};
 
 use super::{Driver, Failure, Workload};
 

@@ -3,7 +3,7 @@
 //! Once the faults have ended, every shard that the catalog lists must be readable. Each undamaged
 //! node must then hold exactly the replicas of which it is a member, and no files of any other.
 
-use coracle_engine::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
 
 use super::{Driver, Failure};
 use crate::tenants::Tenants;

@@ -4,8 +4,8 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use coracle_base::{NodeId, ShardId};
 use coracle_engine::core::{Consistency, MachineIssue, RemoteCore};
-use coracle_engine::{NodeId, ShardId};
 
 use super::{Driver, Failure, Workload, list};
 use crate::cluster::CLIENTS;

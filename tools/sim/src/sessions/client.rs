@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coracle_engine::layers::session::{Entry, RequestId, SessionId, SessionReply};
+use coracle_shard::machine::layers::session::{Entry, RequestId, SessionId, SessionReply};
 
 /// Numbers the requests of a session, and keeps those that may have to be sent again.
 pub(super) struct Session {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use coracle::error::ClientError;
 use coracle::shards::ShardSpec;
 use coracle::{Client, Consistency, Error};
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 use fastrand::Rng;
 
 use super::Tenants;

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use coracle::App;
 use coracle::internals::{CatalogHost, Switchboard, describe_in, make_simulated};
+use coracle_base::{NodeId, ShardId};
 use coracle_engine::core::{Blueprint, CoreConfig, CreatedShards, Kinds};
-use coracle_engine::directory::{Definition, Directory, Update};
 use coracle_engine::durable::{DurableShards, Workers};
 use coracle_engine::placement::Zone;
-use coracle_engine::{NodeId, ShardId};
+use coracle_shard::directory::{Definition, Directory, Update};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 

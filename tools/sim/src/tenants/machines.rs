@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::durable::{
-    Commit, DiskUse, DurableMachine, ExtendedMachine, MachineError, MachineFiles, StateView,
-};
-use coracle_engine::snapshot::ChunkSink;
-use coracle_engine::{
-    Apply, NodeId, Restore, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
-};
+use coracle_base::{NodeId, ShardId};
+use coracle_shard::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+use coracle_shard::machine::extended::ExtendedMachine;
+use coracle_shard::machine::sink::ChunkSink;
+use coracle_shard::on_disk::MachineFiles;
+use coracle_shard::{Apply, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine};
 use fastrand::Rng;
 
 /// The state that the machines of a run share. All jobs run on one thread.

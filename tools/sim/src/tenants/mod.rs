@@ -21,8 +21,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use coracle::App;
-use coracle_engine::directory::Directory;
-use coracle_engine::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
+use coracle_shard::directory::Directory;
 use fastrand::Rng;
 
 use self::clients::History;

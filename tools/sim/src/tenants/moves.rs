@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::pin::pin;
 
-use coracle_engine::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
 use futures_util::future::select;
 
 use super::Tenants;

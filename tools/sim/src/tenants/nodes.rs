@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use coracle::internals::{CatalogHost, run_catalog, run_couriers};
+use coracle_base::{CoreId, LogIndex, NodeId, ShardId};
 use coracle_engine::core::{Core, CoreConfig, CoreView, CreatedShards, Observer};
-use coracle_engine::{CoreId, LogIndex, NodeId, ShardId};
 
 use super::Tenants;
 use super::host::TenantHost;

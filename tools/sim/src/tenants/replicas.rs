@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_base::{CoreId, LogIndex, NodeId, ShardId, Term};
 use coracle_engine::core::CoreView;
-use coracle_engine::raft::membership::Configuration;
-use coracle_engine::raft::{Role, VotingStatus};
-use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, Term};
+use coracle_raft::membership::Configuration;
+use coracle_raft::{Role, VotingStatus};
 
 use crate::checks::decides;
 

@@ -4,20 +4,20 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use coracle_base::env::{Env, StreamReader, StreamWriter};
+use coracle_base::task::cancel::Cancel;
+use coracle_base::{CoreId, NodeId};
 use coracle_engine::core::MemberView;
-use coracle_engine::env::{Env, StreamReader, StreamWriter};
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
 use coracle_engine::limits::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, PEER_PORT_WARNING_INTERVAL};
 use coracle_engine::snapshot::Manifest;
 use coracle_engine::snapshot::transfer::budget::TransferBudget;
-use coracle_engine::snapshot::transfer::cancel::Cancel;
 use coracle_engine::snapshot::transfer::dial::connect;
 use coracle_engine::snapshot::transfer::message::{ANSWER_BYTES, Answer, Part, Request, Status};
 use coracle_engine::snapshot::transfer::pull::{
     ConnectError, Pull, PullError, PullLimits, PullProgress,
 };
 use coracle_engine::transport::wire::{Frame, FrameDecoder, Hello, HelloReply, OutBuf, VERSION};
-use coracle_engine::{CoreId, NodeId};
 
 use super::rig::{self, ADDRESS, Rig, chunks_of, id};
 use crate::story::with_logs;

@@ -7,19 +7,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use coracle_base::env::{Env, Listener, StreamReader, StreamWriter};
+use coracle_base::task::cancel::Cancel;
+use coracle_base::{LogIndex, NodeId, ShardId, Term};
 use coracle_engine::core::MemberView;
 use coracle_engine::core::testing::accept_peers;
-use coracle_engine::env::{Env, Listener, StreamReader, StreamWriter};
-use coracle_engine::raft::membership::Configuration;
 use coracle_engine::snapshot::transfer::budget::TransferBudget;
-use coracle_engine::snapshot::transfer::cancel::Cancel;
 use coracle_engine::snapshot::transfer::pull::{
     ConnectError, Pull, PullError, PullLimits, PullProgress,
 };
 use coracle_engine::snapshot::transfer::serve::{ServeLimits, SnapshotService};
 use coracle_engine::snapshot::{Manifest, SnapshotId, SnapshotStore};
 use coracle_engine::transport::wire::Hello;
-use coracle_engine::{LogIndex, NodeId, ShardId, Term};
+use coracle_raft::membership::Configuration;
 use coracle_wal::AlignedBuf;
 
 use crate::clock::HostClock;

@@ -10,10 +10,10 @@ use std::rc::Rc;
 use coracle::error::ClientError;
 use coracle::internals::knows_form;
 use coracle::{Consistency, Error, Shard, ShardSpec};
-use coracle_engine::ShardId;
+use coracle_base::ShardId;
 use coracle_engine::core::UpgradeState;
-use coracle_engine::layers::session::{Entry, SessionLimits};
-use coracle_engine::mail;
+use coracle_shard::machine::layers::session::{Entry, SessionLimits};
+use coracle_shard::services::mail;
 use futures_util::future::join_all;
 
 use super::bank::{

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_engine::{NodeId, ShardId};
+use coracle_base::{NodeId, ShardId};
 use fastrand::Rng;
 use futures_util::future::{join4, select};
 

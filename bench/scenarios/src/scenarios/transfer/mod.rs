@@ -13,21 +13,21 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use clap::Args;
-use coracle::runtime::{CoreHandle, CoreSpec, GlommioEnv, preflight, spawn_core};
-use coracle::uring::{SyncMethod, UringDisk};
+use coracle_base::env::{Env, Listener};
+use coracle_base::task::cancel::Cancel;
+use coracle_base::{LogIndex, NodeId, ShardId, Term};
 use coracle_bench::flame::CORE_THREAD;
 use coracle_bench::frame::{self, Fallible};
 use coracle_bench::interrupt::interruptible;
 use coracle_bench::report::{self, Progress, Table};
 use coracle_bench::scratch::{FileArgs, scratch};
-use coracle_engine::env::{Env, Listener};
-use coracle_engine::raft::membership::Configuration;
 use coracle_engine::snapshot::transfer::budget::TransferBudget;
-use coracle_engine::snapshot::transfer::cancel::Cancel;
 use coracle_engine::snapshot::transfer::pull::{ConnectError, Pull, PullLimits, PullProgress};
 use coracle_engine::snapshot::transfer::serve::{ServeLimits, SnapshotService};
 use coracle_engine::snapshot::{SnapshotId, SnapshotStore};
-use coracle_engine::{LogIndex, NodeId, ShardId, Term};
+use coracle_io::runtime::{CoreHandle, CoreSpec, GlommioEnv, preflight, spawn_core};
+use coracle_io::uring::{SyncMethod, UringDisk};
+use coracle_raft::membership::Configuration;
 use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use futures_util::StreamExt;
 use serde::Serialize;
@@ -93,7 +93,7 @@ struct Report {
 /// Runs the scenario.
 pub fn run(args: &TransferArgs) -> Fallible {
     frame::begin_in(&args.files.dir)?;
-    preflight::prepare(2, coracle::runtime::IO_MEMORY_BYTES)?;
+    preflight::prepare(2, coracle_io::runtime::IO_MEMORY_BYTES)?;
     let from = scratch(&args.files.dir)?;
     let to = scratch(args.to.as_ref().unwrap_or(&args.files.dir))?;
     let mut rounds = Vec::new();

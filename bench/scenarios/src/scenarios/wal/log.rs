@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use coracle::runtime::GlommioEnv;
-use coracle::uring::{UringDisk, UringOptions};
+use coracle_base::env::Env;
 use coracle_bench::frame::Fallible;
-use coracle_engine::env::Env;
+use coracle_io::runtime::GlommioEnv;
+use coracle_io::uring::{UringDisk, UringOptions};
 use coracle_wal::{AppendError, Lsn, Options, Record, RecordView, Wal};
 
 use super::Sample;

@@ -16,15 +16,15 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use coracle::runtime::{CoreSpec, GlommioEnv, preflight, spawn_core};
-use coracle::uring::{DeviceFacts, SyncMethod, UringDisk, UringFile, UringOptions};
+use coracle_base::env::Env;
 use coracle_bench::flame::CORE_THREAD;
 use coracle_bench::frame::{self, Fallible};
 use coracle_bench::interrupt::interruptible;
 use coracle_bench::page;
 use coracle_bench::report::{self, Progress, Table};
 use coracle_bench::scratch::{FileArgs, scratch};
-use coracle_engine::env::Env;
+use coracle_io::runtime::{CoreSpec, GlommioEnv, preflight, spawn_core};
+use coracle_io::uring::{DeviceFacts, SyncMethod, UringDisk, UringFile, UringOptions};
 use coracle_wal::{Disk, DiskFile, OpenMode};
 use hdrhistogram::Histogram;
 use serde::Serialize;
@@ -223,7 +223,7 @@ struct Measured {
 /// Runs the scenario.
 pub fn run(args: &WalArgs) -> Fallible {
     frame::begin_in(&args.files.dir)?;
-    preflight::prepare(1, coracle::runtime::IO_MEMORY_BYTES)?;
+    preflight::prepare(1, coracle_io::runtime::IO_MEMORY_BYTES)?;
     let scratch = scratch(&args.files.dir)?;
     let device = DeviceFacts::of(scratch.path())?;
     let (spec, path) = (CoreSpec::new(CORE_THREAD).pinned_to(args.cpu), scratch.path().to_owned());

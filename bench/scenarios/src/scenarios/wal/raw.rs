@@ -13,8 +13,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coracle::uring::SyncMethod;
-use coracle::uring::bare::{IoUring, opcode, squeue::Flags, types};
+use coracle_io::uring::SyncMethod;
+use coracle_io::uring::bare::squeue::Flags;
+use coracle_io::uring::bare::{IoUring, opcode, types};
 use coracle_wal::AlignedBuf;
 use coracle_wal::limits::HUGE_PAGE_BYTES;
 

@@ -1,6 +1,6 @@
 //! Assesses how the disk handles flushes, and which sync methods are safe and fast on it.
 
-use coracle::uring::{DeviceFacts, SyncMethod, WriteCache, choose_sync_method};
+use coracle_io::uring::{DeviceFacts, SyncMethod, WriteCache, choose_sync_method};
 use serde::Serialize;
 
 /// Latency threshold for detecting that I/O completions wait for the kernel's timer tick: the

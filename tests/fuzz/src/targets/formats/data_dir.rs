@@ -4,8 +4,8 @@
 use std::fs;
 
 use coracle::internals::fuzzing::has_roles_and_layers;
-use coracle::stored_node::StoredNode;
-use coracle_engine::directory::FIRST_CREATED;
+use coracle::internals::stored_node::StoredNode;
+use coracle_shard::directory::FIRST_CREATED;
 use serde_json::json;
 
 use super::{Format, cbor, checksum};

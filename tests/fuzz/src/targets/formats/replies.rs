@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use coracle::internals::store::{is_change, is_page};
 use coracle::store::WatchPosition;
-use coracle_engine::durable::history::{Located, Question, Read, Reply, decode_info};
-use coracle_engine::layers::{Layer, LayerMap};
+use coracle_shard::feed::{Located, Question, Read, Reply, decode_info};
+use coracle_shard::machine::layers::{Layer, LayerMap};
 
 use super::{Format, numbers};
 use crate::targets::store_shard::{Shard, field, watched_writes};

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use coracle_engine::durable::{Applied, applied_in, version_in};
+use coracle_base::NodeId;
 use coracle_engine::fuzzing::is_snapshot_header;
 use coracle_engine::log::Recovery;
-use coracle_engine::raft::membership::Configuration;
-use coracle_engine::wrappers::long::LongEntries;
-use coracle_engine::wrappers::register::Register;
-use coracle_engine::{NodeId, StateMachine, restore_chunks, snapshot_chunks};
+use coracle_raft::membership::Configuration;
+use coracle_shard::on_disk::{Applied, applied_in, version_in};
+use coracle_shard::wrappers::long::LongEntries;
+use coracle_shard::wrappers::register::Register;
+use coracle_shard::{StateMachine, restore_chunks, snapshot_chunks};
 use coracle_wal::Lsn;
 use coracle_wal::fuzzing::{Segment, is_summary};
 

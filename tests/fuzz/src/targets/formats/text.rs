@@ -16,9 +16,8 @@ use super::Format;
 pub(super) const ACL: Format = Format {
     name: "acl",
     parse: |data| {
-        let file = coracle::internals::fuzzing::decode_text(data)
-            .ok()
-            .and_then(|text| encode_acl_file(&text));
+        let file =
+            coracle_io::credentials::decode_text(data).ok().and_then(|text| encode_acl_file(&text));
         let Some(stored) = file.or_else(|| reencode_users(data)) else { return false };
         assert_eq!(reencode_users(stored.as_bytes()), Some(stored));
         true

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::BytesMut;
 use coracle::internals::fuzzing::{decode_leniently, in_memory, reencode};
 use coracle::{Context, Machine, StateMachine, Table, TableList, Tables, tables};
-use coracle_engine::{restore_chunks, snapshot_chunks};
+use coracle_shard::{restore_chunks, snapshot_chunks};
 use serde::{Deserialize, Serialize};
 
 use super::{Format, cbor};

@@ -56,6 +56,12 @@ impl Names {
         }
     }
 
+    /// Returns true if the root has `name` from another module or crate.
+    pub(super) fn is_imported_by_root(&self, name: &str) -> bool {
+        let root = self.scopes.get(&Path::new());
+        root.is_some_and(|root| root.imports.contains_key(name)) && !self.with_files.contains(name)
+    }
+
     /// Returns the top-level module that `path` leads to when it is written in `module`.
     pub(super) fn top_module(&self, module: &[String], path: &[String]) -> Option<String> {
         let found = self.resolve(module, path, STEPS_MAX)?;

@@ -1,6 +1,6 @@
 //! Violates each membership change rule once.
 
-use coracle_engine::raft::Readmission;
+use coracle_raft::Readmission;
 
 use super::*;
 
@@ -106,7 +106,7 @@ fn a_leader_without_the_votes_of_a_quorum() {
 #[test]
 fn a_commit_by_one_half_of_a_joint_configuration() {
     let mut rig = Rig::committed(&fake(1, &[1]));
-    let parts = coracle_engine::raft::membership::Parts {
+    let parts = coracle_raft::membership::Parts {
         incoming: [A].into_iter().collect(),
         outgoing: VOTERS.into_iter().collect(),
         ..Default::default()

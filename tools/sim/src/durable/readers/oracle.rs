@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle::EventBatch;
 use coracle::logs::{Info, Retention};
-use coracle_engine::{LogIndex, ShardId};
+use coracle_base::{LogIndex, ShardId};
 
 use crate::durable_model::{Shared, WriteId};
 use crate::plan::{Fault, Plan};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle::logs::Start;
 use coracle::{Consistency, Error, EventBatch, Events, Shard};
-use coracle_engine::LogIndex;
+use coracle_base::LogIndex;
 use fastrand::Rng;
 use futures_util::future::{Either, select};
 

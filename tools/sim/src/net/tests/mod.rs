@@ -3,10 +3,10 @@
 #![allow(clippy::unwrap_used)]
 
 use bytes::BytesMut;
-use coracle_engine::env::{Listener, StreamReader, StreamWriter};
-use coracle_engine::raft::{HeartbeatReply, Message, VotingStatus};
+use coracle_base::env::{Listener, StreamReader, StreamWriter};
+use coracle_base::{ShardId, Term};
 use coracle_engine::transport::wire::{Frame, FrameDecoder, NodeHeartbeat, OutBuf};
-use coracle_engine::{ShardId, Term};
+use coracle_raft::{HeartbeatReply, Message, VotingStatus};
 use fastrand::Rng;
 
 use super::*;

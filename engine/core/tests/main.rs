@@ -1,0 +1,7 @@
+//! Black-box tests of snapshot files and the wire format.
+
+#![allow(clippy::unwrap_used)]
+
+mod snapshot;
+mod transfer;
+mod wire;

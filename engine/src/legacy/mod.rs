@@ -1,7 +1,0 @@
-//! Readers of the stored formats of earlier releases.
-
-pub(crate) mod detect;
-pub(crate) mod stored_timers;
-mod timers;
-
-pub use timers::Timers;

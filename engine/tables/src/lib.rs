@@ -1,0 +1,3 @@
+//! The rows of tables.
+
+pub mod row_map;

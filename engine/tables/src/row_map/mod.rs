@@ -1,0 +1,484 @@
+//! [`RowMap`]: an ordered map of bytes, which holds the tables in memory and the store's writes.
+//!
+//! It is a B+ tree whose [nodes](node) pack their rows, so a small row needs no allocation and is
+//! changed in place. A row that was used recently is found by one probe of the [shortcuts]. No
+//! operation moves more than a few nodes' rows, however large the map is.
+//!
+//! Only the root may be an empty leaf, and every other kind of node has at least two children. The
+//! key of a child is a lower bound of all keys below it, and above those of the previous child.
+
+mod node;
+mod nodes;
+mod shortcuts;
+#[cfg(test)]
+mod tests;
+mod undo;
+
+use slab::Slab;
+
+use self::node::{Body, NO_NODE, SLOTS, TreeNode, compare};
+use self::nodes::Nodes;
+use self::shortcuts::Shortcuts;
+pub use self::undo::{Undo, UndoMark};
+
+/// The value of a row. `None` records that an older row elsewhere is deleted.
+pub type Value<'a> = Option<&'a [u8]>;
+
+/// The order of a scan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Order {
+    /// From the lowest key to the highest.
+    Ascending,
+    /// From the highest key to the lowest.
+    Descending,
+}
+
+impl Order {
+    /// Returns `Less` if a scan reaches `first` before `second`.
+    pub fn compare(self, first: &[u8], second: &[u8]) -> std::cmp::Ordering {
+        match self {
+            Self::Ascending => first.cmp(second),
+            Self::Descending => second.cmp(first),
+        }
+    }
+
+    /// Takes the next item from this order's end of `items`.
+    pub fn next<I: DoubleEndedIterator>(self, items: &mut I) -> Option<I::Item> {
+        match self {
+            Self::Ascending => items.next(),
+            Self::Descending => items.next_back(),
+        }
+    }
+}
+
+/// Longest value that is packed into its node, and so is copied when that is split.
+const PACKED_VALUE_BYTES_MAX: usize = 256;
+
+/// Memory that a larger value takes beside its bytes.
+const LARGE_VALUE_OVERHEAD_BYTES: usize = 48;
+
+/// Number of rows whose leaves are loaded together. A processor can wait for little more.
+const ROWS_AT_ONCE: usize = 8;
+
+/// Keys must be shorter than 64 KiB.
+#[derive(Clone, Default)]
+pub struct RowMap {
+    nodes: Nodes,
+    root: Option<u32>,
+    large_values: Slab<Box<[u8]>>,
+    shortcuts: Shortcuts,
+    growing: Option<GrowingLeaf>,
+    /// The memory of the nodes' buffers and of the large values.
+    bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Place {
+    leaf: u32,
+    slot: usize,
+}
+
+/// The leaf that ascending keys have started last. The next ones need no search.
+#[derive(Clone)]
+struct GrowingLeaf {
+    leaf: u32,
+    /// The lower bound of the next leaf.
+    end: Option<Box<[u8]>>,
+}
+
+/// The rows that a scan has not returned yet. It is valid until its map changes.
+#[derive(Clone, Copy, Default)]
+pub struct Cursor {
+    start: Place,
+    end: Place,
+}
+
+/// Collects keys with their values. `None` deletes a key.
+impl<B: AsRef<[u8]>> FromIterator<(B, Option<B>)> for RowMap {
+    fn from_iter<I: IntoIterator<Item = (B, Option<B>)>>(items: I) -> Self {
+        let mut map = Self::default();
+        for (key, value) in items {
+            map.insert(key.as_ref(), value.as_ref().map(B::as_ref));
+        }
+        map
+    }
+}
+
+impl RowMap {
+    /// Returns the memory that the rows and the tree use.
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes + self.nodes.memory_bytes() + self.shortcuts.memory_bytes()
+    }
+
+    /// Returns true if there are no rows.
+    pub fn is_empty(&self) -> bool {
+        self.root.is_none_or(|root| self.node(root).len() == 0)
+    }
+
+    /// Returns the value of `key`.
+    #[inline]
+    pub fn get(&self, key: &[u8]) -> Option<Value<'_>> {
+        Some(self.value(self.find(self.root?, key).ok()?))
+    }
+
+    /// Sets the value of `key`, replacing any earlier one.
+    pub fn insert(&mut self, key: &[u8], value: Value<'_>) {
+        self.set(key, Some(value), |_| {});
+    }
+
+    /// Inserts the row of `key`, or removes it if `new` is `None`. First passes the old one to `note`.
+    #[inline]
+    pub fn set(&mut self, key: &[u8], new: Option<Value>, note: impl FnOnce(Option<Value>)) {
+        let root = self.ensure_root();
+        let found = self.find(root, key);
+        note(found.ok().map(|place| self.value(place)));
+        match (found, new) {
+            (Ok(place), Some(value)) => self.replace_at(place, key, value),
+            (Err(place), Some(value)) => self.insert_at(root, place, key, value),
+            (Ok(place), None) => self.remove_at(root, place, key),
+            (Err(_), None) => {}
+        }
+    }
+
+    /// Inserts `rows` that are unlikely to be used again soon, and first passes each old one to `note`. It
+    /// takes no shortcuts, and waits for the leaves of several rows at once.
+    pub fn insert_all<'a>(
+        &mut self,
+        mut rows: impl Iterator<Item = (impl AsRef<[u8]>, Value<'a>)>,
+        mut note: impl FnMut(&[u8], Option<Value>),
+    ) {
+        let mut group = Vec::with_capacity(ROWS_AT_ONCE);
+        while let Some(first) = rows.next() {
+            group.extend([first].into_iter().chain(rows.by_ref().take(ROWS_AT_ONCE - 1)));
+            if self.next_ascending(group[0].0.as_ref()).is_none() {
+                self.prefetch(group.iter().map(|(key, _)| key.as_ref()));
+            }
+            for (key, value) in group.drain(..) {
+                let (key, root) = (key.as_ref(), self.ensure_root());
+                let found = self.next_ascending(key).map_or_else(|| self.search(root, key), Err);
+                note(key, found.ok().map(|place| self.value(place)));
+                match found {
+                    Ok(place) => self.replace_at(place, key, value),
+                    Err(place) => self.insert_at(root, place, key, value),
+                }
+            }
+        }
+    }
+
+    /// Starts to load what the insertion of some `keys` needs, one level at a time.
+    fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone) {
+        let Some(root) = self.root else { return };
+        let mut nodes = [root; ROWS_AT_ONCE];
+        while !self.node(nodes[0]).is_leaf {
+            for (id, key) in nodes.iter_mut().zip(keys.clone()) {
+                *id = self.node(*id).child(self.node(*id).child_slot(key));
+                self.node(*id).prefetch();
+            }
+        }
+        nodes.iter().zip(keys).for_each(|(id, _)| self.node(*id).prefetch_room());
+    }
+
+    #[inline]
+    fn ensure_root(&mut self) -> u32 {
+        let root = self.root.unwrap_or_else(|| self.add_node(TreeNode::new(true)));
+        *self.root.insert(root)
+    }
+
+    /// Starts a scan of the rows at or after `start`, and before `end` if there is one.
+    pub fn cursor(&self, start: &[u8], end: Option<&[u8]>) -> Cursor {
+        let Some(root) = self.root.filter(|_| end.is_none_or(|end| start < end)) else {
+            return Cursor::default();
+        };
+        let place = |key| self.search(root, key).unwrap_or_else(|place| place);
+        let start = place(start);
+        let leaf = self.node(start.leaf);
+        // A short range often ends in the same leaf.
+        let end = end.map(|end| match leaf.search(end).unwrap_or_else(|slot| slot) {
+            slot if slot < leaf.len() => Place { slot, ..start },
+            _ => place(end),
+        });
+        let last = || {
+            let leaf = self.descend(root, |node| node.len() - 1);
+            Place { leaf, slot: self.node(leaf).len() }
+        };
+        Cursor { start, end: end.unwrap_or_else(last) }
+    }
+
+    /// Returns the next row of `cursor` in `order`, and moves past it.
+    #[inline]
+    pub fn step(&self, cursor: &mut Cursor, order: Order) -> Option<(&[u8], Value<'_>)> {
+        match order {
+            Order::Ascending => self.next(cursor),
+            Order::Descending => self.next_back(cursor),
+        }
+    }
+
+    /// Takes the first row of `cursor`.
+    #[inline]
+    pub fn next(&self, Cursor { start, end }: &mut Cursor) -> Option<(&[u8], Value<'_>)> {
+        while start != end {
+            let (place, leaf) = (*start, self.node(start.leaf));
+            if place.slot < leaf.len() {
+                start.slot += 1;
+                return Some((leaf.key(place.slot), self.value(place)));
+            }
+            *start = Place { leaf: leaf.next, slot: 0 };
+        }
+        None
+    }
+
+    /// Takes the last row of `cursor`.
+    fn next_back(&self, Cursor { start, end }: &mut Cursor) -> Option<(&[u8], Value<'_>)> {
+        while start != end {
+            let leaf = self.node(end.leaf);
+            if end.slot > 0 {
+                end.slot -= 1;
+                return Some((leaf.key(end.slot), self.value(*end)));
+            }
+            *end = Place { leaf: leaf.previous, slot: self.node(leaf.previous).len() };
+        }
+        None
+    }
+
+    /// Iterates over all rows in ascending order of their keys.
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], Value<'_>)> {
+        let mut cursor = self.cursor(&[], None);
+        std::iter::from_fn(move || self.next(&mut cursor))
+    }
+
+    /// Returns the highest key.
+    pub fn last_key(&self) -> Option<&[u8]> {
+        Some(self.next_back(&mut self.cursor(&[], None))?.0)
+    }
+
+    #[inline(always)]
+    fn node(&self, id: u32) -> &TreeNode {
+        &self.nodes[id]
+    }
+
+    #[inline(always)]
+    fn value(&self, Place { leaf, slot }: Place) -> Value<'_> {
+        match self.node(leaf).body(slot) {
+            Body::Value(value) => Some(value),
+            Body::Large(id) => Some(&self.large_values[u32::from_le_bytes(id) as usize]),
+            Body::Deleted | Body::Child(_) => None,
+        }
+    }
+
+    /// Returns the place for `key`, if that is at the end of the growing leaf.
+    #[inline(always)]
+    fn next_ascending(&self, key: &[u8]) -> Option<Place> {
+        let &GrowingLeaf { leaf, ref end } = self.growing.as_ref()?;
+        let slot = self.node(leaf).len();
+        let is_next = compare(self.node(leaf).key(slot - 1), key).is_lt()
+            && end.as_deref().is_none_or(|end| compare(key, end).is_lt());
+        is_next.then_some(Place { leaf, slot })
+    }
+
+    /// Like [`search`](Self::search), with a shortcut if there is one.
+    fn find(&self, root: u32, key: &[u8]) -> Result<Place, Place> {
+        if let Some(place) = self.next_ascending(key) {
+            return Err(place);
+        }
+        let Some(shortcut) = self.shortcuts.of(key) else { return self.search(root, key) };
+        if let Some(place) = shortcut.get()
+            && let Some(leaf) = self.nodes.get(place.leaf).filter(|node| node.is_leaf)
+        {
+            if leaf.has_at(place.slot, key) {
+                return Ok(place);
+            }
+            match leaf.search(key) {
+                Ok(slot) => {
+                    shortcut.set(Place { slot, ..place });
+                    return Ok(Place { slot, ..place });
+                }
+                // Beyond the leaf's keys, the place may be in a neighbour.
+                Err(slot) if slot > 0 && (slot < leaf.len() || leaf.next == NO_NODE) => {
+                    return Err(Place { slot, ..place });
+                }
+                Err(_) => {}
+            }
+        }
+        // A key that is missing is often inserted next. Its leaf is worth noting, but no slot is.
+        let found = self.search(root, key);
+        shortcut.set(found.unwrap_or_else(|place| Place { slot: SLOTS, ..place }));
+        found
+    }
+
+    /// Returns the place that has `key`, or the one that would.
+    fn search(&self, root: u32, key: &[u8]) -> Result<Place, Place> {
+        let leaf = self.descend(root, |node| node.child_slot(key));
+        let place = |slot| Place { leaf, slot };
+        self.node(leaf).search(key).map(place).map_err(place)
+    }
+
+    #[inline]
+    fn descend(&self, mut id: u32, choose: impl Fn(&TreeNode) -> usize) -> u32 {
+        while let node @ TreeNode { is_leaf: false, .. } = self.node(id) {
+            id = node.child(choose(node));
+            self.node(id).prefetch();
+        }
+        id
+    }
+
+    /// Returns the lower bound of the leaf after the one for `key`.
+    fn next_bound(&self, key: &[u8]) -> Option<&[u8]> {
+        let (mut node, mut bound) = (self.node(self.root?), None);
+        while !node.is_leaf {
+            let slot = node.child_slot(key);
+            bound = (slot + 1 < node.len()).then(|| node.key(slot + 1)).or(bound);
+            node = self.node(node.child(slot));
+        }
+        bound
+    }
+
+    /// Returns the parent of `child`, and the child's slot there. `key` must be in the child's range.
+    fn parent(&self, root: u32, child: u32, key: &[u8]) -> Option<(u32, usize)> {
+        let (mut id, mut parent) = (root, None);
+        while id != child {
+            let slot = self.node(id).child_slot(key);
+            (id, parent) = (self.node(id).child(slot), Some((id, slot)));
+        }
+        parent
+    }
+
+    #[inline]
+    fn replace_at(&mut self, place: Place, key: &[u8], value: Value<'_>) {
+        match (self.large_value_at(place), value) {
+            (Some(id), Some(value)) if self.large_values[id].len() == value.len() => {
+                return self.large_values[id].copy_from_slice(value);
+            }
+            (large, _) => self.free_value(large),
+        }
+        let body = self.body_for(value);
+        self.change(place.leaf, |leaf| leaf.replace(place.slot, key, body));
+    }
+
+    fn insert_at(&mut self, root: u32, place: Place, key: &[u8], value: Value<'_>) {
+        let body = self.body_for(value);
+        self.insert_record(root, (place.leaf, place.slot), key, body);
+    }
+
+    fn insert_record(&mut self, root: u32, (id, slot): (u32, usize), key: &[u8], body: Body<'_>) {
+        if self.node(id).len() < SLOTS {
+            return self.change(id, |node| node.insert(slot, key, body));
+        }
+        let (parent, own_slot) = self.parent(root, id, key).unwrap_or_else(|| {
+            let mut top = TreeNode::new(false);
+            top.insert(0, &[], Body::Child(id));
+            let top = self.add_node(top);
+            (*self.root.insert(top), 0)
+        });
+        let right = self.change(id, |node| node.split(slot, key, body));
+        let (bound, right) = (right.key(0).to_vec(), self.add_node(right));
+        if self.node(id).is_leaf {
+            self.link(right, self.node(id).next);
+            self.link(id, right);
+        }
+        self.insert_record(root, (parent, own_slot + 1), &bound, Body::Child(right));
+        self.growing.take_if(|growing| growing.leaf == id);
+        if slot == SLOTS && self.node(right).len() == 1 {
+            self.growing =
+                Some(GrowingLeaf { leaf: right, end: self.next_bound(key).map(Box::from) });
+        }
+        self.shortcuts.resize(self.nodes.len());
+    }
+
+    fn remove_at(&mut self, root: u32, place: Place, key: &[u8]) {
+        self.free_value(self.large_value_at(place));
+        let mut id = place.leaf;
+        self.change(id, |leaf| leaf.remove(place.slot));
+        while self.node(id).len() < SLOTS / 4
+            && let Some((parent, slot)) = self.parent(root, id, key)
+        {
+            self.balance(parent, slot.max(1));
+            id = parent;
+        }
+        match self.node(root) {
+            top if top.len() == 0 => *self = Self::default(),
+            top if top.len() == 1 && !top.is_leaf => {
+                self.root = Some(top.child(0));
+                self.take_node(root);
+            }
+            _ => {}
+        }
+    }
+
+    /// Merges a child into the previous one, or evens the two out if that would nearly fill it.
+    fn balance(&mut self, parent: u32, slot: usize) {
+        self.growing = None;
+        let left = self.node(parent).child(slot - 1);
+        let mut right = self.take_node(self.node(parent).child(slot));
+        self.change(parent, |parent| parent.remove(slot));
+        let (len, next) = (self.node(left).len() + right.len(), right.next);
+        let (kept, mut last) = (if len <= SLOTS * 3 / 4 { len } else { len / 2 }, left);
+        self.change(left, |left| left.share(&mut right, kept));
+        if kept < len {
+            let bound = right.key(0).to_vec();
+            last = self.add_node(right);
+            self.change(parent, |it| it.insert(slot, &bound, Body::Child(last)));
+        }
+        if self.node(left).is_leaf {
+            if last != left {
+                self.link(left, last);
+            }
+            self.link(last, next);
+        }
+        self.shortcuts.resize(self.nodes.len());
+    }
+
+    fn link(&mut self, left: u32, right: u32) {
+        self.nodes[left].next = right;
+        if right != NO_NODE {
+            self.nodes[right].previous = left;
+        }
+    }
+
+    /// Changes a node, and accounts for its memory.
+    #[inline]
+    fn change<T>(&mut self, id: u32, change: impl FnOnce(&mut TreeNode) -> T) -> T {
+        let node = &mut self.nodes[id];
+        let (before, result) = (node.buffer_bytes(), change(node));
+        self.bytes = self.bytes + node.buffer_bytes() - before;
+        result
+    }
+
+    fn add_node(&mut self, node: TreeNode) -> u32 {
+        self.bytes += node.buffer_bytes();
+        self.nodes.insert(node)
+    }
+
+    fn take_node(&mut self, id: u32) -> TreeNode {
+        self.bytes -= self.node(id).buffer_bytes();
+        self.nodes.remove(id)
+    }
+
+    #[inline]
+    fn body_for<'a>(&mut self, value: Value<'a>) -> Body<'a> {
+        match value {
+            Some(value) if value.len() > PACKED_VALUE_BYTES_MAX => {
+                self.bytes += value.len() + LARGE_VALUE_OVERHEAD_BYTES;
+                let id = u32::try_from(self.large_values.insert(value.into()));
+                Body::Large(id.expect("a map has less than a TiB of values").to_le_bytes())
+            }
+            value => value.map_or(Body::Deleted, Body::Value),
+        }
+    }
+
+    #[inline(always)]
+    fn large_value_at(&self, Place { leaf, slot }: Place) -> Option<usize> {
+        // Most maps have none, and need not look at the record.
+        if self.large_values.is_empty() {
+            return None;
+        }
+        let Body::Large(id) = self.node(leaf).body(slot) else { return None };
+        Some(u32::from_le_bytes(id) as usize)
+    }
+
+    #[inline]
+    fn free_value(&mut self, large: Option<usize>) {
+        if let Some(id) = large {
+            self.bytes -= self.large_values.remove(id).len() + LARGE_VALUE_OVERHEAD_BYTES;
+        }
+    }
+}
