@@ -205,6 +205,7 @@ async fn greet(
     let checks_release = behind.is_none();
     if checks_release {
         Request::Application.encode(1, &mut greeting);
+        Request::ReportProgress.encode(2, &mut greeting);
     }
     writer.write_all(&mut vec![greeting.freeze()]).await?;
 
@@ -219,6 +220,14 @@ async fn greet(
         if !matches!(response, Response::Application(_)) {
             let text = "this node runs a release before Coracle 0.4: upgrade it";
             return Ok(Greeting::Refused(text.to_owned()));
+        }
+        // A node of 0.4 gives another answer while it may have followers that would misread our writes.
+        // A new node does so until it has met its members, so this error is retried.
+        let (_, response) = next_response(reader, &mut received, &mut |_, _| {}).await?;
+        if !matches!(response, Response::ReportsProgress) {
+            return Err(io::Error::other(
+                "this node runs Coracle 0.4, and has not seen all members upgrade: finish that upgrade",
+            ));
         }
     }
     Ok(Greeting::Accepted(peer))

@@ -58,7 +58,7 @@ struct Waiting {
 impl Requests {
     pub(super) fn new() -> Rc<Self> {
         let requests = Rc::new(Self::default());
-        // The response does not matter. A node of Coracle 0.4 reports progress whatever it answers.
+        // The greeting of a relayed connection cannot ask for this. The response does not matter.
         drop(requests.start(&Request::ReportProgress));
         requests
     }

@@ -178,6 +178,8 @@ fn scripted_as(
 enum Serves {
     /// Only the description of itself, like a release before 0.4.
     Descriptions,
+    /// Also its application, like a node of 0.4 that has older members.
+    OldFollowers,
     /// Proposals. It answers each call of a round by itself.
     Calls,
     /// As before, and its shard keeps a log.
@@ -238,6 +240,9 @@ fn scripted_node(
                         Request::Application if serves != Serves::Descriptions => {
                             Response::Application(Bytes::new())
                         }
+                        Request::ReportProgress if serves != Serves::OldFollowers => {
+                            Response::ReportsProgress
+                        }
                         Request::Layers if matches!(serves, Serves::Log | Serves::PlainReads) => {
                             let layers =
                                 LayerMap::new([(0..=0, vec![Layer::Sessions, Layer::Log])]);
@@ -270,14 +275,19 @@ fn failed(cause: Cause) -> Option<Response> {
 }
 
 #[test]
-fn a_node_of_a_release_before_0_4_is_refused() {
+fn a_cluster_with_a_release_before_0_4_is_refused() {
     let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
-    let (address, _) = scripted_node(std::iter::empty(), identity, Serves::Descriptions);
-    let builder = Client::builder([address]).timeout(Duration::from_millis(200));
-    wait::until("the reason", SOON, || {
-        let error = builder.clone().connect().wait().unwrap_err().to_string();
-        if error.contains("before Coracle 0.4: upgrade it") { Ok(()) } else { Err(error) }
-    });
+    for (serves, reason) in [
+        (Serves::Descriptions, "before Coracle 0.4: upgrade it"),
+        (Serves::OldFollowers, "finish that upgrade"),
+    ] {
+        let (address, _) = scripted_node(std::iter::empty(), identity, serves);
+        let builder = Client::builder([address]).timeout(Duration::from_millis(200));
+        wait::until("the reason", SOON, || {
+            let error = builder.clone().connect().wait().unwrap_err().to_string();
+            if error.contains(reason) { Ok(()) } else { Err(error) }
+        });
+    }
 }
 
 #[test]
