@@ -138,7 +138,8 @@ impl ConfigFile {
     }
 
     /// Like [`parse`](Self::parse), for a document that also has settings of your program. `T` is
-    /// a struct without flattened fields, and gets the keys that are named after its fields.
+    /// a struct without flattened fields, and gets the keys that are named after its fields. The
+    /// node still gets those that are also its settings.
     ///
     /// ```
     /// #[derive(serde::Deserialize)]
@@ -166,10 +167,15 @@ impl ConfigFile {
         for (key, value) in entries {
             let name: &str = key.get_ref();
             file.lines.insert(name.to_owned(), line_at(text, key.span().start));
-            if own_keys.contains(&name) {
-                own_table.get_mut().insert(key, value);
-            } else if node_keys.contains(&name) {
+            let is_own = own_keys.contains(&name);
+            if is_own {
+                own_table.get_mut().insert(key.clone(), value.clone());
+            }
+            // The node gets a key that both have, or it could start without its `tls`.
+            if node_keys.contains(&name) {
                 node_table.get_mut().insert(key, value);
+            } else if is_own {
+                continue;
             } else if name == "log" {
                 let filter = log_filter(value.get_ref()).map_err(|why| file.error_at(name, why))?;
                 file.log = Some(filter);
@@ -312,6 +318,16 @@ mod tests {
                 ConfigFile::parse(&format!("cores = 2\n{line}\nshards = 3")).unwrap().config;
             assert_eq!((config.cores, config.shards, config.maxmemory), (2, 3, bytes));
         }
+    }
+
+    #[test]
+    fn the_node_keeps_a_setting_that_the_program_also_reads() {
+        #[derive(serde::Deserialize)]
+        struct Own {
+            cores: u16,
+        }
+        let (file, own) = ConfigFile::parse_with::<Own>("cores = 3").unwrap();
+        assert_eq!((file.config.cores, own.cores), (3, 3));
     }
 
     #[test]
