@@ -239,6 +239,8 @@ pub mod service {
     pub use coracle_engine::core::{ClusterView, CoreHandle, CorePending, MemberView, Replicas};
     pub use coracle_io::affinity::unpin_thread;
     pub use coracle_io::runtime::{GlommioEnv, TcpListener, TcpReader, TcpWriter};
+    /// Logs a warning like `tracing::warn!`, or to stderr if the program has no subscriber.
+    pub use coracle_wal::log_warn;
 
     #[doc(inline)]
     pub use crate::client::slots::{SLOTS, shard_of_slot, slot_of};

@@ -39,7 +39,10 @@ fn check_clock<E: Env>(server: &Shared<E>) {
         return;
     }
     if let Some(jump_ms) = server.clocks.jump_ms(server.env.unix_ms(), server.env.now()) {
-        tracing::warn!(jump_ms, "the clock of this machine has jumped; check what sets it");
+        coracle::service::log_warn!(
+            jump_ms,
+            "the clock of this machine has jumped; check what sets it"
+        );
     }
 }
 

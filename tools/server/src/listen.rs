@@ -133,7 +133,7 @@ impl<E: Env> Server<E> {
                 Err(error) => {
                     // Accepting fails, for example, when no file descriptors are left. Retry,
                     // because a disconnecting client will free one.
-                    tracing::warn!(%error, "cannot accept a client, retrying");
+                    coracle::service::log_warn!(%error, "cannot accept a client, retrying");
                     shared.env.sleep(ACCEPT_RETRY).await;
                 }
             }
@@ -195,7 +195,10 @@ async fn drain<E: Env>(shared: &Rc<Shared<E>>) {
     let deadline = shared.env.sleep(DRAIN_MAX);
     if let Either::Right(_) = select(pin!(all_left), pin!(deadline)).await {
         let left = shared.clients.borrow().len();
-        tracing::warn!(left, "closing clients that did not read their last replies in time");
+        coracle::service::log_warn!(
+            left,
+            "closing clients that did not read their last replies in time"
+        );
     }
     // Killing the remaining clients also ends tasks that wait for an answer that will never come.
     let left: Vec<_> = shared.clients.borrow().values().cloned().collect();

@@ -86,7 +86,7 @@ async fn serve_core(
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let most = clients_of_files(files, cores);
     if most < clients_max {
-        tracing::warn!(
+        coracle::service::log_warn!(
             "{most} clients per core instead of {clients_max}: the open file limit is {files} \
              (ulimit -Hn)"
         );

@@ -29,7 +29,9 @@ impl Table {
                 file::advice_on_quotes(&words),
             ) {
                 (Ok(()), None) => {}
-                (Ok(()), Some(advice)) => tracing::warn!("ACL file, {}", at_line(advice)),
+                (Ok(()), Some(advice)) => {
+                    coracle::service::log_warn!("ACL file, {}", at_line(advice))
+                }
                 (Err(reason), None) => return Err(at_line(&reason)),
                 (Err(reason), Some(advice)) => {
                     return Err(at_line(&format!("{reason} ({advice})")));

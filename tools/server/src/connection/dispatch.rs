@@ -281,7 +281,7 @@ impl<E: Env> Dispatcher<E> {
         if IS_REPORTED.swap(true, Ordering::Relaxed) {
             tracing::debug!(%client, "{text}");
         } else {
-            tracing::warn!(%client, "{text} to the Redis client port; this is logged only once");
+            coracle::service::log_warn!(%client, "{text} to the Redis client port; this is logged only once");
         }
         Ok(Step::Close)
     }
