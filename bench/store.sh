@@ -39,7 +39,7 @@ limited() { # a name for the cgroup, then the command
 }
 
 coracle() { # nodes, phases
-  checked 'has("error") | not' "$bin/coracle-bench" store --placement "${PLACEMENT:-range}" --nodes "$1" --phases "$2" --records "$records" \
+  checked 'has("error") | not' "$bin/coracle-bench" scenario store --placement "${PLACEMENT:-range}" --nodes "$1" --phases "$2" --records "$records" \
     --seconds "$seconds" --cgroup-mib "$limit_mib" --cgroup-parent "$parent" --dir "$dir/data" |
     jq '. + {workloads: .phases, disk_bytes: ([.phases[0].nodes[].store_bytes] | max)}'
 }

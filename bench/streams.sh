@@ -42,7 +42,7 @@ done
 scratch "${DIR:-.}"
 
 coracle() { # streams, messages in flight
-  checked '.phases[0].figures.verified > 0' "$bin/coracle-bench" follow --phases stream --shards "$1" --in-flight "$2" \
+  checked '.phases[0].figures.verified > 0' "$bin/coracle-bench" scenario follow --phases stream --shards "$1" --in-flight "$2" \
     --seconds "$seconds" --dir "$dir/data" | jq '.phases[0].figures'
 }
 

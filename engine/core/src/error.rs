@@ -504,7 +504,8 @@ impl AdminError {
         }
     }
 
-    /// Returns true if the call may have taken effect. Check the status to find out.
+    /// Returns true if the call may have taken effect. Check the status to find out. A change of the
+    /// balancer's settings may also take effect after `ShuttingDown`.
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
         matches!(

@@ -13,7 +13,7 @@
 //! use std::time::Duration;
 //!
 //! use bytes::{BufMut, Bytes, BytesMut};
-//! use coracle_engine::{Apply, ShardId, StateMachine};
+//! use coracle::{Apply, ShardId, StateMachine};
 //! use coracle_sim::{Ask, Campaign, Outcome, Request, Then, Workload};
 //!
 //! #[derive(Default)]

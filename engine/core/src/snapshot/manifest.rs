@@ -1,6 +1,6 @@
 //! [`Manifest`]: the description of a snapshot, and its encoding on disk and on the wire.
 //!
-//! The layout is specified in `docs/snapshot-format.md`, and `engine/testdata/snapshot/` has one
+//! The layout is specified in `docs/snapshot-format.md`, and `engine/core/testdata/snapshot/` has one
 //! manifest of each version. Decoding is strict: a manifest is accepted or rejected as a whole, and
 //! every length is checked against the input before memory is allocated for it.
 

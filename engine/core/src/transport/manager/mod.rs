@@ -34,7 +34,7 @@
 //! therefore introduces itself to every member that it has no connection to, even if that member is
 //! the dialing side, so that a node that lost its disk learns its identity from the others. A node
 //! without a cluster exchanges only introductions, which carry the member tables that it needs
-//! (`engine/src/transport/members/service.rs`).
+//! (`engine/core/src/transport/members/service.rs`).
 //!
 //! A connection for **snapshots** starts with its own handshake, `SnapshotHello`, which has the
 //! same content and is validated the same way. The connection is then passed to the
