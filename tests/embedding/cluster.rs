@@ -1,13 +1,17 @@
 //! The harness for clusters whose nodes run in the test's process.
+//!
+//! The tests of the tools include this file by its path. It cannot be a part of
+//! `coracle-test-support`, which the library's own tests use and which must not depend on it.
 
 use std::fmt::Debug;
+use std::path::PathBuf;
 
 use coracle::config::Pin;
 use coracle::error::StartError;
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::{
-    App, Client, Config, Consistency, Kind, LocalClusterConfig, Node, NodeBuilder, NodeHandle,
-    Protocol, Shard, ShardId,
+    App, Client, Config, Consistency, Kind, LocalClusterConfig, Member, Node, NodeBuilder,
+    NodeHandle, Protocol, Shard, ShardId,
 };
 use tempfile::TempDir;
 
@@ -46,7 +50,9 @@ impl Cluster {
 
     /// Changes the configuration of every node.
     pub fn with(mut self, change: fn(&mut Config)) -> Self {
-        self.configs.iter_mut().for_each(change);
+        for config in &mut self.configs {
+            change(config);
+        }
         self
     }
 
@@ -82,8 +88,16 @@ impl Cluster {
         self.start_all(|config| Node::for_app(config, app))
     }
 
+    /// Stops a node, if it runs, after it has handed over the shards that it leads.
     pub fn stop(&mut self, at: usize) {
-        self.nodes[at].take().into_iter().for_each(Node::stop);
+        if let Some(node) = self.nodes[at].take() {
+            node.stop();
+        }
+    }
+
+    /// Stops a node, if it runs, without a handover.
+    pub fn stop_abruptly(&mut self, at: usize) {
+        self.nodes[at] = None;
     }
 
     /// Stops the nodes in parallel and without handovers, so that none waits for one that is gone.
@@ -107,7 +121,7 @@ impl Cluster {
 
     #[track_caller]
     pub fn client(&self) -> Client {
-        self.handles()[0].client().timeout(SOON).connect().wait().unwrap()
+        connect(&self.handles()[0])
     }
 
     /// Waits until `shard` has a leader, and returns its position.
@@ -133,22 +147,33 @@ impl Drop for Cluster {
     }
 }
 
+/// Returns a new client that begins with `node`.
+#[track_caller]
+pub fn connect(node: &NodeHandle) -> Client {
+    node.client().timeout(SOON).connect().wait().unwrap()
+}
+
+/// Returns the configuration of node `id` of three, each of which has a process of its own. `port`
+/// is the first port of their cluster.
+pub fn child_config(id: u64, port: u16, data_dir: PathBuf, shards: u32) -> Config {
+    let layout = LocalClusterConfig { nodes: 3, cores: 1, shards, port, data_dir: PathBuf::new() };
+    let mut config = layout.nodes().remove(id as usize - 1);
+    (config.data_dir, config.segment_mib) = (data_dir, 16);
+    config
+}
+
+/// Runs a node in a child process of the test, until that process is killed.
+pub fn run_until_killed(builder: NodeBuilder) {
+    let _node = builder.start().unwrap();
+    loop {
+        std::thread::park();
+    }
+}
+
 /// Returns a handle to a shard that `K` must fit.
 #[track_caller]
 pub fn open<K: Protocol<Refusal: Debug>>(client: &Client, shard: ShardId) -> Shard<K> {
     client.shard::<K>(shard).wait().unwrap()
-}
-
-/// Sends the query `()` to a typed machine on `node` that replies with a number. A [`Shard`] would
-/// turn to another node if this one could not answer.
-pub fn own_number(
-    node: &NodeHandle,
-    shard: ShardId,
-    consistency: Consistency,
-) -> Result<u64, String> {
-    let reply = node.query(shard, &b"\x01\xf6"[..], consistency).wait();
-    let reply = reply.map_err(|error| error.to_string())?;
-    Ok(ciborium::from_reader(reply.strip_prefix(b"\x01\x00").unwrap()).unwrap())
 }
 
 /// Like [`wait::until`], for a condition that has no reason to report.
@@ -165,6 +190,13 @@ pub fn quick_elections(config: &mut Config) {
 /// For [`Cluster::with`]: keeps no entries that a snapshot covers.
 pub fn short_log(config: &mut Config) {
     (config.keep_log_mib, config.keep_log_s) = (0, 0);
+}
+
+/// For [`Cluster::with`]: gives the members only peer addresses, as most applications do.
+pub fn no_client_addresses(config: &mut Config) {
+    for member in &mut config.members {
+        *member = Member::at(member.id, &member.peer_host, member.peer_port);
+    }
 }
 
 /// A running cluster with six shards of one kind, and a client of it.

@@ -24,6 +24,7 @@ use coracle::{
 };
 
 use self::counter::Counter;
+use crate::embedding::cluster::run_until_killed;
 use crate::support::child;
 use crate::support::harness::Harness;
 use crate::support::http;
@@ -45,10 +46,7 @@ fn counter_node(id: &str, dir: &str, members: &[&str]) {
     let members = members.iter().map(|text| text.parse().unwrap()).collect();
     let config = Config::new(NodeId(id.parse().unwrap()), dir, members);
     let app = App::new().fixed("counter", Kind::of::<Counter>(), 16);
-    let _node = Node::for_app(config, &app).start().unwrap();
-    loop {
-        std::thread::park();
-    }
+    run_until_killed(Node::for_app(config, &app));
 }
 
 /// Starts node `id` of three. `command` is the example and its first arguments, one per line.

@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::snapshot::{Restore, SnapshotError, SnapshotStream};
 use coracle::{
-    App, Apply, Call, Client, Consistency, Context, Error, Kind, LocalClusterConfig, Machine, Node,
-    Producer, Shard, StateMachine, Tables,
+    App, Apply, Call, Client, Consistency, Context, Error, Kind, Machine, Node, Producer, Shard,
+    StateMachine, Tables,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::client::SHARD;
-use crate::embedding::cluster::{open, quick_elections};
+use crate::embedding::cluster::{child_config, open, quick_elections, run_until_killed};
 use crate::embedding::producer::Sequence;
 use crate::support::child;
 use crate::support::harness::Harness;
@@ -45,7 +45,7 @@ impl StateMachine for Signed {
     }
 }
 
-/// The id of a node, and the first port and the directory of its cluster.
+/// The id of a node, the first port of its cluster, and its data directory.
 type Place = (u64, u16, PathBuf);
 
 fn node(place: Place) {
@@ -55,18 +55,13 @@ fn node(place: Place) {
 }
 
 fn run_node((id, port, data_dir): Place, app: &App) {
-    let cluster = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir };
-    let mut config = cluster.nodes().remove(id as usize - 1);
-    config.segment_mib = 16;
+    let mut config = child_config(id, port, data_dir, 1);
     quick_elections(&mut config);
-    let _node = Node::for_app(config, app).start().unwrap();
-    loop {
-        std::thread::park();
-    }
+    run_until_killed(Node::for_app(config, app));
 }
 
 fn start(nodes: &mut Harness, id: u64) {
-    nodes.start_child(id, &(id, nodes.ports.base, nodes.path("")));
+    nodes.start_child(id, &(id, nodes.ports.base, nodes.data_dir(id)));
 }
 
 /// Connects a client whose stale reads go to node `id` first.

@@ -5,6 +5,7 @@ mod apps;
 mod backpressure;
 mod batches;
 mod client;
+#[allow(dead_code, reason = "the tests of the tools use the rest")]
 mod cluster;
 mod created_shards;
 mod digests;

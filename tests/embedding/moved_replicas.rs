@@ -15,7 +15,7 @@ use coracle::{
 };
 use futures_executor::block_on;
 
-use crate::embedding::cluster::{Cluster, open, own_number, quick_elections, short_log};
+use crate::embedding::cluster::{Cluster, open, quick_elections, short_log};
 use crate::embedding::log::replica;
 use crate::embedding::machines::counter;
 use crate::support::wait::{self, SOON};
@@ -25,6 +25,18 @@ const SHARD: ShardId = ShardId(0);
 const MOVED: NodeId = NodeId(3);
 /// Reads the state of the replica that is asked.
 const LOCAL: Consistency = Consistency::Bounded { staleness: Duration::ZERO };
+
+/// Sends the query `()` to a typed machine on `node` that replies with a number. A client would
+/// turn to another node if this one could not answer.
+pub fn own_number(
+    node: &NodeHandle,
+    shard: ShardId,
+    consistency: Consistency,
+) -> Result<u64, String> {
+    let reply = node.query(shard, &b"\x01\xf6"[..], consistency).wait();
+    let reply = reply.map_err(|error| error.to_string())?;
+    Ok(ciborium::from_reader(reply.strip_prefix(b"\x01\x00").unwrap()).unwrap())
+}
 
 impl Cluster {
     fn moved(&self) -> NodeHandle {

@@ -12,14 +12,11 @@ use coracle::error::ClientError;
 use coracle::logs::{Log, Retention, Start};
 use coracle::sessions::{Entry, SessionLimits};
 use coracle::{
-    App, Apply, Client, Config, Consistency, Error, Kind, LogIndex, Node, NodeId, Shard, ShardId,
-    StateMachine,
+    App, Apply, Client, Consistency, Error, Kind, LogIndex, Node, Shard, ShardId, StateMachine,
 };
 use coracle_shard::feed::Change;
-use tempfile::TempDir;
 
-use crate::embedding::cluster::open;
-use crate::support::ports::Ports;
+use crate::embedding::cluster::{Cluster, open};
 use crate::support::wait::{self, SOON};
 
 const SHARD: ShardId = ShardId(0);
@@ -56,10 +53,9 @@ type SharedTrap = Arc<Mutex<Option<Trap>>>;
 struct Relayed {
     /// The handle of another client, whose connection stays intact.
     other: Shard<Log>,
-    _node: Node,
+    _cluster: Cluster,
     trap: SharedTrap,
     address: String,
-    _held: (Ports, TempDir),
 }
 
 fn connect(address: &str) -> Client {
@@ -72,8 +68,13 @@ fn log(client: &Client) -> Shard<Log> {
 
 impl Relayed {
     fn start() -> Self {
-        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
-        let (port, trap) = (ports.peer(1), SharedTrap::default());
+        let mut cluster = Cluster::new(1, 2).with(|config| {
+            config.members[0].peer_host = "127.0.0.2".into();
+            config.listen = Some("127.0.0.1".into());
+            // A client must not give up a silenced connection before the test breaks it.
+            config.election_timeout_ms = 10_000;
+        });
+        let (port, trap) = (cluster.configs[0].members[0].peer_port, SharedTrap::default());
         let address = format!("127.0.0.2:{port}");
         let (listener, shared) = (TcpListener::bind(&address).unwrap(), Arc::downgrade(&trap));
         thread::spawn(move || {
@@ -82,19 +83,14 @@ impl Relayed {
                 thread::spawn(move || relay(client, port, || trap.upgrade()));
             }
         });
-        let member = format!("1=127.0.0.1:{},{address}", ports.client(1)).parse().unwrap();
-        let mut config = Config::new(NodeId(1), dir.path().join("node"), vec![member]);
-        (config.cores, config.segment_mib) = (1, 16);
-        // A client must not give up a silenced connection before the test breaks it.
-        (config.listen, config.election_timeout_ms) = (Some("127.0.0.1".into()), 10_000);
         let latest = Kind::bytes(|_| Latest::default()).without_sessions();
         let app = App::new()
             .fixed("log", Log::new(), 1)
             .fixed("latest", latest, 1)
             .kind("topic", Log::new());
-        let node = Node::for_app(config, &app).start().unwrap();
+        cluster.start(0, |config| Node::for_app(config, &app));
         log(&connect(&address)).write("old").wait().unwrap();
-        Self { other: log(&connect(&address)), _node: node, trap, address, _held: (ports, dir) }
+        Self { other: log(&connect(&address)), _cluster: cluster, trap, address }
     }
 
     fn client(&self) -> Client {

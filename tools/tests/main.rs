@@ -3,6 +3,9 @@
 #![allow(clippy::unwrap_used)]
 
 mod archive;
+#[allow(dead_code, reason = "the tests of the library use the rest")]
+#[path = "../../tests/embedding/cluster.rs"]
+mod in_process;
 mod membership;
 #[cfg(feature = "sim")]
 mod mutants;

@@ -8,13 +8,10 @@ use coracle::internals::backup::{Meter, Nodes, Port, take};
 use coracle::store::WriteBatch;
 use coracle::testing::MemoryCluster;
 use coracle::{
-    App, Client, Context, Kind, LocalClusterConfig, Log, Machine, Node, ShardRef, Store, TableList,
-    Tables, tables,
+    App, Client, Context, Kind, Log, Machine, ShardRef, Store, TableList, Tables, tables,
 };
-use tempfile::TempDir;
 
-use crate::embedding::cluster::until;
-use crate::support::wait::SOON;
+use crate::embedding::cluster::{Cluster, until};
 
 /// Replies with the index of each command.
 #[derive(Default, serde::Serialize, serde::Deserialize)]
@@ -55,32 +52,22 @@ fn app() -> App {
         .group("gates", Kind::of::<Tickets>(), 2)
 }
 
-/// The directories of clusters with one node, and of their backups.
-struct Site(TempDir);
+/// Starts the only node of `cluster` on the data in the directory `name`.
+fn start(cluster: &mut Cluster, name: &str) -> Client {
+    cluster.configs[0].data_dir = cluster.dir.path().join(name).join("node-1");
+    cluster.start_app(&app())
+}
 
-impl Site {
-    fn new() -> Self {
-        Self(tempfile::tempdir().unwrap())
-    }
+fn backups(cluster: &Cluster) -> Backups {
+    Backups::new(cluster.dir.path().join("backups"))
+}
 
-    fn start(&self, name: &str) -> (Node, Client) {
-        let layout = LocalClusterConfig::on_free_ports(self.0.path().join(name)).unwrap();
-        let mut config = LocalClusterConfig { nodes: 1, ..layout }.nodes().remove(0);
-        config.segment_mib = 16;
-        let node = Node::for_app(config, &app()).start().unwrap();
-        let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
-        (node, client)
-    }
-
-    fn backups(&self) -> Backups {
-        Backups::new(self.0.path().join("backups"))
-    }
-
-    fn restore(&self, name: &str) -> (Node, Client) {
-        let cluster = NewCluster::new(self.0.path().join(name), 1);
-        self.backups().allow_incomplete(true).restore(&cluster).unwrap();
-        self.start(name)
-    }
+/// Stops the node, restores the last backup into the directory `name`, and starts the node there.
+fn restore(cluster: &mut Cluster, name: &str) -> Client {
+    cluster.stop_all();
+    let new = NewCluster::new(cluster.dir.path().join(name), 1);
+    backups(cluster).allow_incomplete(true).restore(&new).unwrap();
+    start(cluster, name)
 }
 
 /// Returns the first and the last of some numbers, which are more than a new leader adds entries.
@@ -94,8 +81,8 @@ fn draw(client: &Client, shard: impl Into<ShardRef>) -> [u64; 2] {
 
 #[test]
 fn no_index_repeats_after_a_restore() {
-    let site = Site::new();
-    let (node, client) = site.start("old");
+    let mut cluster = Cluster::new(1, 1);
+    let client = start(&mut cluster, "old");
     for kind in ["memory", "disk"] {
         client.create::<Tickets>(kind, kind).wait().unwrap();
     }
@@ -105,17 +92,17 @@ fn no_index_repeats_after_a_restore() {
         assert!(new.iter().zip(old).all(|(new, old)| new[0] > old[1]), "{new:?} after {old:?}");
     };
     assert!(draw_all(&client)[0][1] < 1000, "a new fixed shard counts from 0");
-    client.backup(site.backups()).wait().unwrap();
+    client.backup(backups(&cluster)).wait().unwrap();
     let lost = draw_all(&client);
-    client.restore_shard(site.backups(), "disk", "copy").wait().unwrap();
+    client.restore_shard(backups(&cluster), "disk", "copy").wait().unwrap();
     assert!(draw(&client, "copy")[0] > lost[2][1]);
-    drop((client, node));
+    drop(client);
 
-    let (node, client) = site.restore("new");
+    let client = restore(&mut cluster, "new");
     let restored = draw_all(&client);
     assert_later(restored, lost);
-    drop((client, node));
-    let (_node, client) = site.start("new");
+    drop(client);
+    let client = start(&mut cluster, "new");
     let restarted = draw_all(&client);
     assert_later(restarted, restored);
     assert!(restarted[0][0] < restored[0][1] + 1000, "a restart is no restore");
@@ -123,16 +110,16 @@ fn no_index_repeats_after_a_restore() {
 
 #[test]
 fn two_restores_of_one_backup_give_out_different_shard_ids() {
-    let site = Site::new();
+    let mut cluster = Cluster::new(1, 1);
     let create = |client: &Client, name| client.create::<Log>(name, "log").wait().unwrap().id();
-    let (node, client) = site.start("old");
+    let client = start(&mut cluster, "old");
     create(&client, "kept");
-    client.backup(site.backups()).wait().unwrap();
+    client.backup(backups(&cluster)).wait().unwrap();
     let lost = create(&client, "lost");
-    drop((client, node));
+    drop(client);
 
     let [first, second] = ["first", "second"].map(|name| {
-        let (_node, client) = site.restore(name);
+        let client = restore(&mut cluster, name);
         create(&client, name)
     });
     assert!(first != second && first.min(second) > lost, "{first} and {second} after {lost}");
@@ -157,17 +144,17 @@ fn a_shard_that_replaces_a_deleted_one_continues_above_its_numbers() {
 
 #[test]
 fn a_group_that_a_restore_has_left_out_is_not_made_anew() {
-    let site = Site::new();
-    let (node, client) = site.start("old");
+    let mut cluster = Cluster::new(1, 1);
+    let client = start(&mut cluster, "old");
     for gate in client.create_group::<Tickets>("gates").wait().unwrap().shards() {
         drop(gate.write(&Command::Stop));
         until("the shard to stop", || {
-            let status = node.handle().shard_status(gate.id()).wait();
+            let status = cluster.node(0).shard_status(gate.id()).wait();
             status.err().filter(|error| error.to_string().contains("stops this shard"))
         });
     }
     // A client would wait a minute for the stopped shards.
-    let own = futures_executor::block_on(node.handle().members()).remove(0).record;
+    let own = futures_executor::block_on(cluster.node(0).members()).remove(0).record;
     let nodes = Nodes {
         port: Port::Peer,
         addresses: [(1, format!("{}:{}", own.peer_host, own.peer_port))].into(),
@@ -176,11 +163,11 @@ fn a_group_that_a_restore_has_left_out_is_not_made_anew() {
         token: None,
         timeout: Duration::from_secs(5),
     };
-    let backup = take(nodes, &site.backups(), &Meter::new(&site.backups()));
+    let backup = take(nodes, &backups(&cluster), &Meter::new(&backups(&cluster)));
     assert_matches!(backup, Err(BackupError::Incomplete(_)));
-    drop((client, node));
+    drop(client);
 
-    let (_node, client) = site.restore("new");
+    let client = restore(&mut cluster, "new");
     let error = client.create_group::<Tickets>("gates").wait().unwrap_err();
     assert!(error.to_string().contains("has left it out"), "{error}");
     for name in ["gates/0-of-2", "gates/1-of-2"] {
@@ -192,12 +179,12 @@ fn a_group_that_a_restore_has_left_out_is_not_made_anew() {
 /// Earlier releases have let any client take these names. An operator still can, by a restore.
 #[test]
 fn a_stored_shard_with_a_reserved_name_neither_blocks_a_group_nor_joins_it() {
-    let site = Site::new();
-    let (_node, client) = site.start("old");
+    let mut cluster = Cluster::new(1, 1);
+    let client = start(&mut cluster, "old");
     client.create::<Log>("log", "log").wait().unwrap();
-    client.backup(site.backups()).wait().unwrap();
+    client.backup(backups(&cluster)).wait().unwrap();
     for name in ["gates/0-of-1", "gates/1-of-2"] {
-        let stored = client.restore_shard(site.backups(), "log", name).wait().unwrap();
+        let stored = client.restore_shard(backups(&cluster), "log", name).wait().unwrap();
         assert_eq!(client.create::<Log>(name, "log").wait().unwrap().id(), stored);
     }
     let error = client.create_group::<Tickets>("gates").wait().unwrap_err();

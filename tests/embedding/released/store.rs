@@ -6,9 +6,10 @@ use std::thread;
 
 use bytes::Bytes;
 use coracle::store::{KeyRange, Store, StoreClient, WriteBatch};
-use coracle::{App, Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, ShardId};
+use coracle::{App, Client, Config, Consistency, Node, NodeBuilder, ShardId};
 
 use super::{LOCAL, Notes, assert_nothing_is_set_aside, open, open_with, padding, unpack, value};
+use crate::embedding::cluster::child_config;
 use crate::support::child;
 use crate::support::harness::Harness;
 use crate::support::wait::{self, SOON};
@@ -77,9 +78,8 @@ fn with_little_memory(config: Config) -> NodeBuilder {
 #[test]
 fn keys_are_kept_if_the_node_is_killed_while_they_move_between_cores() {
     child::main(|(data_dir, port, cores): (PathBuf, u16, u16)| {
-        let all = LocalClusterConfig { nodes: 3, cores, shards: 3, port, data_dir: PathBuf::new() };
-        let mut config = all.nodes().remove(0);
-        (config.data_dir, config.segment_mib) = (data_dir, 16);
+        let mut config = child_config(1, port, data_dir, 3);
+        config.cores = cores;
         let _node = with_little_memory(config).start().unwrap();
         println!("all keys have moved");
         loop {

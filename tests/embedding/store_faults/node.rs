@@ -9,10 +9,11 @@ use std::thread;
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::status::ReplicaState;
 use coracle::store::Store;
-use coracle::{App, Consistency, LocalClusterConfig, Node, NodeHandle, NodeId, ShardId};
+use coracle::{App, Consistency, Node, NodeHandle, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::logic::Numbered;
+use crate::embedding::cluster::{child_config, quick_elections, short_log};
 use crate::support::wait::SOON;
 
 pub const SHARDS: [ShardId; 2] = [ShardId(0), ShardId(1)];
@@ -116,11 +117,10 @@ pub fn run(Arguments { id, port, data_dir, commands, control }: Arguments) {
     tracing_subscriber::fmt().with_ansi(false).init();
 
     let shards = SHARDS.len() as u32;
-    let cluster = LocalClusterConfig { nodes: 3, cores: 1, shards, port, data_dir: PathBuf::new() };
-    let mut config = cluster.nodes().remove(id as usize - 1);
-    config.data_dir = data_dir;
-    (config.election_timeout_ms, config.heartbeat_interval_ms) = (400, 80);
-    (config.segment_mib, config.keep_log_mib, config.keep_log_s) = (SEGMENT_MIB, 0, 0);
+    let mut config = child_config(id, port, data_dir, shards);
+    quick_elections(&mut config);
+    short_log(&mut config);
+    config.segment_mib = SEGMENT_MIB;
     (config.snapshot_log_mib, config.snapshot_interval_s) = (1, 1);
     let store = match commands {
         Commands::BuiltIn => Store::new(),

@@ -7,26 +7,26 @@ use std::thread;
 use std::time::Duration;
 
 use coracle::status::ReplicaState;
-use coracle::{Client, Consistency, LocalClusterConfig, Node, Shard};
+use coracle::{Client, Consistency, Node, Shard};
 use futures_executor::block_on;
 
 use super::app;
 use super::releases::{v1, v2};
 use crate::embedding::client::SHARD;
-use crate::embedding::cluster::{open, own_number};
+use crate::embedding::cluster::{child_config, open, quick_elections, short_log};
+use crate::embedding::moved_replicas::own_number;
 use crate::support::child;
 use crate::support::harness::Harness;
 use crate::support::wait::{self, SOON};
 
 /// Runs a node, and prints the balance of its own replica whenever that is caught up.
-fn node((id, port, data_dir, version, compacts): (usize, u16, PathBuf, u32, bool)) {
+fn node((id, port, data_dir, version, compacts): (u64, u16, PathBuf, u32, bool)) {
     tracing_subscriber::fmt().with_ansi(false).init();
-    let site = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir: PathBuf::new() };
-    let mut config = site.nodes().remove(id - 1);
-    (config.data_dir, config.segment_mib) = (data_dir, 16);
-    (config.election_timeout_ms, config.heartbeat_interval_ms) = (400, 80);
+    let mut config = child_config(id, port, data_dir, 1);
+    quick_elections(&mut config);
     if compacts {
-        (config.snapshot_interval_s, config.keep_log_mib, config.keep_log_s) = (1, 0, 0);
+        config.snapshot_interval_s = 1;
+        short_log(&mut config);
     }
     let app = if version == 1 { app::<v1::Account>() } else { app::<v2::Account>() };
     let node = Node::for_app(config, &app).start().unwrap();

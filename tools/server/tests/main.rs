@@ -1,4 +1,4 @@
-//! Tests that run real server processes.
+//! Tests that run whole servers, most of them as real processes.
 
 #![allow(clippy::unwrap_used)]
 
@@ -18,6 +18,9 @@ mod faults;
 mod flush;
 mod hostile;
 mod idle;
+#[allow(dead_code, reason = "the tests of the library use the rest")]
+#[path = "../../../tests/embedding/cluster.rs"]
+mod in_process;
 mod many_starts;
 mod maxmemory;
 mod member_races;

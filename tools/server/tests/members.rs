@@ -2,58 +2,34 @@
 //! address, moving, removal and re-adding.
 
 use std::assert_matches;
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use coracle::config::Pin;
 use coracle::error::{AdminError, StartError};
 use coracle::membership::{Change, MemberRecord, Reconfiguration, Transition};
 use coracle::status::MemberStatus;
-use coracle::{Config, LocalClusterConfig, Member, Node, NodeHandle, NodeId, ShardId};
+use coracle::{Config, Member, NodeHandle, NodeId, ShardId};
 use futures_executor::block_on;
-use tempfile::TempDir;
 
+use crate::in_process::Cluster;
 use crate::support::Reply;
 use crate::support::client::Client;
 use crate::support::cluster::{REPLY_TIMEOUT, read_replica};
-use crate::support::ports::Ports;
-use crate::support::scratch;
 use crate::support::wait::{self, SOON};
 
 pub const SHARDS: u32 = 4;
 
 /// A cluster of servers, which are addressed by id. Nodes 1 to 3 can be its founders.
 pub struct World {
-    running: BTreeMap<u64, Node>,
-    configs: Vec<Config>,
+    cluster: Cluster,
     /// The current addresses of each node.
     members: Vec<Member>,
-    dir: TempDir,
-    _ports: Ports,
-}
-
-impl Drop for World {
-    /// Stops the nodes in parallel and without handovers, so that none waits for one that is gone.
-    fn drop(&mut self) {
-        std::thread::scope(|scope| {
-            for node in std::mem::take(&mut self.running).into_values() {
-                scope.spawn(|| drop(node));
-            }
-        });
-    }
 }
 
 impl World {
     fn new() -> Self {
-        let (ports, dir) = (Ports::reserve(), scratch::directory());
-        let (port, data_dir) = (ports.base, dir.path().into());
-        let mut configs =
-            LocalClusterConfig { nodes: 6, cores: 1, shards: SHARDS, port, data_dir }.nodes();
-        for config in &mut configs {
-            (config.segment_mib, config.pin) = (16, Pin::Never);
-        }
-        let members = configs[0].members.clone();
-        Self { running: BTreeMap::new(), configs, members, dir, _ports: ports }
+        let cluster = Cluster::new(6, SHARDS);
+        let members = cluster.configs[0].members.clone();
+        Self { cluster, members }
     }
 
     /// Starts three nodes that bootstrap a cluster together. Each is a voter in every shard.
@@ -72,7 +48,7 @@ impl World {
 
     /// Returns the handles of the running nodes.
     pub fn handles(&self) -> Vec<NodeHandle> {
-        self.running.values().map(Node::handle).collect()
+        self.cluster.handles()
     }
 
     pub fn member(&self, id: u64) -> Member {
@@ -82,7 +58,7 @@ impl World {
     /// Returns a configuration that lists only the node itself. `join` is the id of the node
     /// through which it joins.
     fn config(&self, id: u64, join: Option<u64>) -> Config {
-        let mut config = self.configs[id as usize - 1].clone();
+        let mut config = self.cluster.configs[id as usize - 1].clone();
         config.members = vec![self.member(id)];
         config.join = join.map(|at| {
             let Member { peer_host, peer_port, .. } = self.member(at);
@@ -96,14 +72,13 @@ impl World {
     }
 
     fn start_with(&mut self, id: u64, config: Config) -> NodeHandle {
-        let node = coracle_server::start(config).unwrap();
-        self.running.entry(id).insert_entry(node).get().handle()
+        let at = id as usize - 1;
+        self.cluster.start(at, |_| coracle_server::builder(config.clone()));
+        self.cluster.node(at)
     }
 
     pub fn stop(&mut self, id: u64) {
-        if let Some(node) = self.running.remove(&id) {
-            node.stop();
-        }
+        self.cluster.stop(id as usize - 1);
     }
 
     pub fn address(&self, id: u64) -> SocketAddr {
@@ -314,7 +289,7 @@ fn what_a_node_remembers_of_its_members_survives_and_binds_it() {
 
     world.stop(1);
     for name in ["members.toml", "members.copy", "cluster.toml", "cluster.copy"] {
-        let file = world.dir.path().join("node-1").join(name);
+        let file = world.cluster.dir.path().join("node-1").join(name);
         std::fs::write(&file, "format = 1").unwrap();
     }
     let refused = coracle_server::start(world.config(1, None)).err().unwrap().to_string();

@@ -11,13 +11,12 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicIsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use coracle::config::Pin;
-use coracle::{App, Kind, LocalClusterConfig, Node, NodeHandle, ShardId};
+use coracle::{App, Kind, Node, NodeHandle, ShardId};
 use coracle_server::KvSessions;
 use futures_executor::block_on;
 
-use crate::support::ports::Ports;
-use crate::support::{child, scratch, wait};
+use crate::in_process::Cluster;
+use crate::support::{child, wait};
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
@@ -95,23 +94,20 @@ fn compare_clusters() {
 
 /// Returns the bytes and buffers of a cluster with `shards` shards once all of them are quiescent.
 fn usage_asleep(shards: u32) -> (isize, isize) {
-    let (ports, dir) = (Ports::reserve(), scratch::directory());
-    let (port, data_dir) = (ports.base, dir.path().into());
-    let mut configs =
-        LocalClusterConfig { nodes: NODES as u16, cores: 1, shards, port, data_dir }.nodes();
-    for config in &mut configs {
-        (config.segment_mib, config.pin) = (16, Pin::Never);
+    let mut cluster = Cluster::new(NODES as u16, shards).with(|config| {
         // Every repeated election adds to the logs, so give a busy machine more time.
         config.election_timeout_ms *= 3;
         config.heartbeat_interval_ms *= 3;
-    }
+    });
     // The server's machine has sessions of its own.
     let keys = Kind::bytes(|_| KvSessions::default()).without_sessions();
     let app = App::new().fixed("keys", keys, shards);
     let (bytes, buffers) = (BYTES.load(Relaxed), BUFFERS.load(Relaxed));
-    let start = |config| Node::for_app(config, &app).start().unwrap();
-    let running = Vec::from_iter(configs.into_iter().map(start));
-    let nodes = Vec::from_iter(running.iter().map(Node::handle));
+    // Without a client, whose memory would count too.
+    for at in 0..NODES {
+        cluster.start(at, |config| Node::for_app(config, &app));
+    }
+    let nodes = cluster.handles();
     wait::until("all shards to quiesce", Duration::from_secs(120), || awake(&nodes));
     (settled_usage(&nodes) - bytes, BUFFERS.load(Relaxed) - buffers)
 }

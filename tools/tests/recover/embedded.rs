@@ -1,47 +1,33 @@
 //! Recovery of an application with more nodes than replicas, and with every kind of shard.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 use std::{assert_matches, fs};
 
 use bytes::{Buf, Bytes};
-use coracle::config::Pin;
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::store::{KeyRange, WatchPosition, WriteBatch};
 use coracle::{
-    App, Client, Config, Consistency, Error, LocalClusterConfig, Log, Member, Node, NodeId,
-    ShardId, Start, Store,
+    App, Client, Consistency, Error, Log, Node, NodeHandle, NodeId, ShardId, Start, Store,
 };
 use serde_json::json;
-use tempfile::TempDir;
 
 use super::tool::{self, digest, fails, text};
 use super::{by_shard, tally};
-use crate::support::ports::Ports;
-use crate::support::scratch;
+use crate::in_process::{Cluster, no_client_addresses};
 use crate::support::wait::{self, SOON};
 
-/// A cluster whose fixed shards 0 and 1 are stores.
+/// A cluster whose fixed shards 0 and 1 are stores. Its methods address the nodes by id.
 pub struct Embedded {
-    pub running: BTreeMap<u64, Node>,
-    pub configs: BTreeMap<u64, Config>,
-    pub root: TempDir,
-    _ports: Ports,
+    pub cluster: Cluster,
 }
 
 impl Embedded {
     pub fn new(nodes: u16, cores: u16) -> Self {
-        let (ports, root) = (Ports::reserve(), scratch::directory());
-        let layout = LocalClusterConfig {
-            nodes,
-            cores,
-            shards: 2,
-            port: ports.base,
-            data_dir: root.path().into(),
-        };
-        let configs = (1..).zip(layout.nodes()).collect();
-        let mut this = Self { running: BTreeMap::new(), configs, root, _ports: ports };
-        (1..=nodes.into()).for_each(|id| this.start(id));
+        let cluster = Cluster::with_cores(nodes, cores, 2).with(no_client_addresses);
+        let mut this = Self { cluster };
+        for id in 1..=nodes.into() {
+            this.start(id);
+        }
         // A recovery refuses a shard that has never had a leader.
         let all = Vec::from_iter(1..=nodes.into());
         for shard in [0, 1].map(ShardId) {
@@ -53,20 +39,24 @@ impl Embedded {
     pub fn start(&mut self, id: u64) {
         let app = App::new().fixed("keys", Store::new(), 2).kind("store", Store::new());
         let app = app.kind("topic", Log::new()).kind("tally", tally::tallies(|_| Ok(())));
-        let mut config = self.configs[&id].clone();
-        (config.segment_mib, config.pin) = (16, Pin::Never);
-        for member in &mut config.members {
-            *member = Member::at(member.id, &member.peer_host, member.peer_port);
-        }
-        self.running.insert(id, Node::for_app(config, &app).start().unwrap());
+        self.cluster.start(id as usize - 1, |config| Node::for_app(config, &app));
+    }
+
+    fn stop_abruptly(&mut self, id: u64) {
+        self.cluster.stop_abruptly(id as usize - 1);
+    }
+
+    #[track_caller]
+    pub fn node(&self, id: u64) -> NodeHandle {
+        self.cluster.node(id as usize - 1)
     }
 
     pub fn dir(&self, id: u64) -> String {
-        text(&self.configs[&id].data_dir).to_owned()
+        text(&self.cluster.configs[id as usize - 1].data_dir).to_owned()
     }
 
     pub fn client(&self, id: u64) -> Client {
-        let own = self.configs[&id].members.iter().filter(|it| it.id.0 == id);
+        let own = self.cluster.configs[0].members.iter().filter(|it| it.id.0 == id);
         let address = own.map(|it| format!("{}:{}", it.peer_host, it.peer_port));
         Client::builder(address).timeout(SOON).connect().wait().unwrap()
     }
@@ -74,9 +64,12 @@ impl Embedded {
     /// Makes `voters` the members of `shard`, and waits until they have all its writes.
     pub fn place(&self, shard: ShardId, voters: &[u64]) {
         wait::until("the shard's new voters", SOON, || {
-            let status =
-                |node: &Node| Some((node.handle(), node.handle().shard_status(shard).wait().ok()?));
-            let (leader, status) = self.running.values().find_map(status).ok_or("no leader")?;
+            let status = |node: NodeHandle| {
+                let status = node.shard_status(shard).wait().ok()?;
+                Some((node, status))
+            };
+            let running = self.cluster.handles();
+            let (leader, status) = running.into_iter().find_map(status).ok_or("no leader")?;
             let members = status.configuration;
             let change = match voters.iter().copied().map(NodeId).find(|it| !members.is_voter(*it))
             {
@@ -95,7 +88,7 @@ impl Embedded {
 
     fn catch_up(&self, shard: ShardId, nodes: &[u64]) -> Result<(), String> {
         let current = Consistency::Bounded { staleness: Duration::ZERO };
-        let query = |id| self.running[id].handle().query(shard, "", current).wait().map(drop);
+        let query = |id: &u64| self.node(*id).query(shard, "", current).wait().map(drop);
         nodes.iter().try_for_each(query).map_err(|error| error.to_string())
     }
 }
@@ -140,10 +133,10 @@ fn survivors_recover_together_and_then_as_one_node() {
     nodes.place(ShardId(1), &[1, 2, 3]);
     for shard in [files, votes] {
         nodes.place(shard, &[2, 3, 4]);
-        nodes.running[&2].handle().snapshot(shard).wait().unwrap();
+        nodes.node(2).snapshot(shard).wait().unwrap();
     }
 
-    nodes.running.remove(&1);
+    nodes.stop_abruptly(1);
     client.delete_shard("old").wait().unwrap();
     let late = create("late", "topic");
     append(&client, "late", "kept");
@@ -157,7 +150,7 @@ fn survivors_recover_together_and_then_as_one_node() {
     let token = put(&client, 0, "lost");
     watch.blocking().next().unwrap().unwrap();
     let watched = WatchPosition::from_bytes(&watch.position().to_bytes()).unwrap();
-    nodes.running.clear();
+    nodes.cluster.stop_all();
 
     let [one, two] = [1, 2].map(|id| nodes.dir(id));
     fails(&["recover", &one, "--yes"], "left of some shards");
@@ -214,17 +207,18 @@ fn survivors_recover_together_and_then_as_one_node() {
     client.delete_shard("next").wait().unwrap();
     let newest = client.shard::<Log>(orders.0).wait().unwrap().follow(within.next).wait().unwrap();
     let newest = newest.blocking().next().unwrap().unwrap().position();
-    nodes.running.retain(|id, _| *id <= 2);
+    nodes.stop_abruptly(3);
+    nodes.stop_abruptly(4);
     wait::until("the end of a reader of the old cluster", SOON, || {
         let error =
             log.with_timeout(Duration::from_millis(200)).read_feed(within).wait().unwrap_err();
         if error.is_retryable() { Err(error.to_string()) } else { Ok(()) }
     });
     [ShardId(0), ShardId(1), orders].into_iter().for_each(|shard| nodes.place(shard, &[1, 2]));
-    nodes.running.values().for_each(|it| {
-        it.handle().snapshot(orders).wait().unwrap();
-    });
-    nodes.running.clear();
+    for node in nodes.cluster.handles() {
+        node.snapshot(orders).wait().unwrap();
+    }
+    nodes.cluster.stop_all();
 
     assert_eq!(fs::read_dir(format!("{one}/state/voters")).unwrap().count(), 0);
 
@@ -238,11 +232,11 @@ fn survivors_recover_together_and_then_as_one_node() {
 
     // This feed has to come from the other node.
     fs::remove_dir_all(format!("{one}/state/log-{orders}")).unwrap();
-    let (clone, before) = (nodes.root.path().join("clone"), digest(two.as_ref()));
+    let (clone, before) = (nodes.cluster.dir.path().join("clone"), digest(two.as_ref()));
     let plan = tool::json(&["recover", &one, &two, "--to", text(&clone), "--yes"]);
     assert_eq!(by_shard(&plan)[&orders.0.into()]["from_node"], 2);
     assert_eq!(digest(two.as_ref()), before);
-    nodes.configs.get_mut(&1).unwrap().data_dir = clone;
+    nodes.cluster.configs[0].data_dir = clone;
     nodes.start(1);
     check(&nodes.client(1), 3);
     assert_eq!(records(&nodes.client(1), "orders", newest), Ok(Vec::new()));
@@ -251,28 +245,28 @@ fn survivors_recover_together_and_then_as_one_node() {
 #[test]
 fn a_log_outlives_its_checkpoint() {
     let mut nodes = Embedded::new(1, 1);
-    let dir = nodes.configs[&1].data_dir.clone();
+    let dir = nodes.cluster.configs[0].data_dir.clone();
     let client = nodes.client(1);
     let log = client.create::<Log>("orders", "topic").wait().unwrap();
     log.write("flushed").wait().unwrap();
     // The log of a restored shard begins at its checkpoint.
-    let backups = nodes.root.path().join("backups");
+    let backups = nodes.cluster.dir.path().join("backups");
     client.backup(&*backups).wait().unwrap();
     client.restore_shard(&*backups, "orders", "copy").wait().unwrap();
     let copy = client.shard::<Log>("copy").wait().unwrap();
-    nodes.running[&1].handle().snapshot(copy.id()).wait().unwrap();
+    nodes.node(1).snapshot(copy.id()).wait().unwrap();
     let checkpoint = dir.join(format!("state/shard-{}/checkpoint", copy.id()));
     let flushed = fs::read(&checkpoint).unwrap();
     copy.write("logged").wait().unwrap();
-    nodes.running.clear();
+    nodes.cluster.stop_all();
     fs::write(checkpoint, flushed).unwrap();
     let prefix = format!("core-000/snap-{:08x}", copy.id().0);
     let lost = digest(&dir).into_keys().filter(|name| text(name).starts_with(&prefix));
     assert_ne!(lost.inspect(|name| fs::remove_file(dir.join(name)).unwrap()).count(), 0);
 
-    let clone = nodes.root.path().join("clone");
+    let clone = nodes.cluster.dir.path().join("clone");
     tool::json(&["recover", text(&dir), "--to", text(&clone), "--yes"]);
-    nodes.configs.get_mut(&1).unwrap().data_dir = clone;
+    nodes.cluster.configs[0].data_dir = clone;
     nodes.start(1);
     assert_eq!(records(&nodes.client(1), "copy", Start::First).unwrap(), ["flushed", "logged"]);
 }
@@ -280,7 +274,7 @@ fn a_log_outlives_its_checkpoint() {
 #[test]
 fn files_outlive_their_log_and_a_checkpoint_alone_is_no_copy() {
     let mut nodes = Embedded::new(1, 1);
-    let (client, dir) = (nodes.client(1), nodes.configs[&1].data_dir.clone());
+    let (client, dir) = (nodes.client(1), nodes.cluster.configs[0].data_dir.clone());
     let log = client.create::<Log>("orders", "topic").wait().unwrap();
     put(&client, 0, "kept");
     log.write("lost").wait().unwrap();
@@ -288,9 +282,9 @@ fn files_outlive_their_log_and_a_checkpoint_alone_is_no_copy() {
     put(&client, 1, "kept");
     // Shard 0 gets no checkpoint, but shares the flush of shard 1.
     for shard in [ShardId(1), log.id(), ShardId::CATALOG] {
-        nodes.running[&1].handle().snapshot(shard).wait().unwrap();
+        nodes.node(1).snapshot(shard).wait().unwrap();
     }
-    nodes.running.clear();
+    nodes.cluster.stop_all();
     fs::remove_dir_all(dir.join(format!("state/shard-{}", log.id()))).unwrap();
     let segment = dir.join("core-000/seg-0000000000000001");
     let at = fs::read(&segment).unwrap().windows(4).position(|it| it == b"lost").unwrap();

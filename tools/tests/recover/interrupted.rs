@@ -26,10 +26,10 @@ fn a_recovery_can_be_repeated_after_a_kill_or_a_full_disk() {
     put(&client, 0, "kept");
     for shard in [ShardId(0), log.id()] {
         nodes.place(shard, &[1, 2]);
-        nodes.running[&1].handle().snapshot(shard).wait().unwrap();
+        nodes.node(1).snapshot(shard).wait().unwrap();
     }
-    nodes.running.clear();
-    let (dir, temp) = (nodes.configs[&1].data_dir.clone(), scratch::directory());
+    nodes.cluster.stop_all();
+    let (dir, temp) = (nodes.cluster.configs[0].data_dir.clone(), scratch::directory());
     let (aside, trace) = (dir.with_extension("before-recovery"), temp.path().join("trace"));
     let (before, names, recover) = (digest(&dir), beside(&dir), ["recover", text(&dir), "--yes"]);
     let traced = |expression: String| {
@@ -64,6 +64,6 @@ fn a_recovery_can_be_repeated_after_a_kill_or_a_full_disk() {
         let client = nodes.client(1);
         assert_eq!(get(&client, 0), "kept");
         assert_eq!(records(&client, "orders", Start::First).unwrap(), ["kept"]);
-        nodes.running.clear();
+        nodes.cluster.stop_all();
     }
 }

@@ -1,11 +1,9 @@
 //! The numbers that a shard hands out after `recover`.
 
-use coracle::{App, Config, Context, Kind, Machine, Node, TableList, Tables, tables};
+use coracle::{App, Context, Kind, Machine, TableList, Tables, tables};
 
-use super::durable::sole_node;
 use super::tool::{self, text};
-use crate::support::ports::Ports;
-use crate::support::wait::SOON;
+use crate::in_process::{Cluster, no_client_addresses};
 
 /// Replies with the index of each command.
 #[derive(Default, serde::Serialize, serde::Deserialize)]
@@ -28,27 +26,25 @@ impl Machine for Tickets {
 }
 
 /// Starts a node, and draws `count` numbers. Returns the last.
-fn draw(config: &Config, count: usize) -> u64 {
+fn draw(cluster: &mut Cluster, count: usize) -> u64 {
     let app = App::new().fixed("tickets", Kind::of::<Tickets>(), 1);
-    let node = Node::for_app(config.clone(), &app).start().unwrap();
-    let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
+    let client = cluster.start_app(&app);
     let tickets = client.shard::<Tickets>(0).wait().unwrap();
     let calls = Vec::from_iter((0..count).map(|_| tickets.write(&())));
     let last = calls.into_iter().map(|call| call.wait().unwrap()).max();
-    node.stop();
+    cluster.stop(0);
     last.unwrap()
 }
 
 #[test]
 fn no_index_repeats_after_a_recovery() {
-    let (ports, place) = (Ports::reserve(), tempfile::tempdir().unwrap());
-    let mut config = sole_node(&ports, place.path());
-    draw(&config, 1);
-    let recovered = place.path().join("recovered");
-    tool::json(&["recover", text(&config.data_dir), "--to", text(&recovered), "--yes"]);
+    let mut cluster = Cluster::new(1, 1).with(no_client_addresses);
+    draw(&mut cluster, 1);
+    let recovered = cluster.dir.path().join("recovered");
+    tool::json(&["recover", text(&cluster.configs[0].data_dir), "--to", text(&recovered), "--yes"]);
 
     // The recovered directory lacks these.
-    let lost = draw(&config, 300);
-    config.data_dir = recovered;
-    assert!(draw(&config, 1) > lost);
+    let lost = draw(&mut cluster, 300);
+    cluster.configs[0].data_dir = recovered;
+    assert!(draw(&mut cluster, 1) > lost);
 }

@@ -16,7 +16,7 @@ use coracle::{
 use serde::{Deserialize, Serialize};
 
 use super::{Calls, MIGRATED, Row, Typed, TypedV1, app};
-use crate::embedding::cluster::{Cluster, until};
+use crate::embedding::cluster::{Cluster, run_until_killed, until};
 use crate::support::child;
 use crate::support::process::Process;
 use crate::support::wait::{self, SOON};
@@ -100,10 +100,7 @@ fn move_replica(cluster: &Cluster, id: ShardId) {
 #[test]
 fn five_busy_nodes_are_restored_onto_three() {
     child::main(|config: String| {
-        let _node = build(ConfigFile::parse(&config).unwrap().config).start().unwrap();
-        loop {
-            std::thread::park();
-        }
+        run_until_killed(build(ConfigFile::parse(&config).unwrap().config));
     });
     let mut old = Cluster::new(5, 0);
     let command = child::command(&toml::to_string(&old.configs[4]).unwrap());
