@@ -101,11 +101,8 @@ impl Upgrade {
     /// Waits until every node has stored that all members support this peer protocol.
     #[track_caller]
     fn wait_for_floor(&mut self, protocol: u8) {
-        for file in NODES.map(|id| self.data_dir(id).join("cluster.toml")) {
-            self.wait("the version floor", |_| {
-                let text = fs::read_to_string(&file).unwrap_or_default();
-                if text.contains(&format!("protocol = {protocol}")) { Ok(()) } else { Err(text) }
-            });
+        for id in NODES {
+            self.wait("the version floor", |this| this.has_floor(id, protocol));
         }
         self.floor = protocol;
     }

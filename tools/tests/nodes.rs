@@ -17,9 +17,6 @@ pub const NODES: u64 = 6;
 /// Command timeout. It is generous because the machine may be slow and busy.
 const TIMEOUT_FLAG: &str = "--timeout-s 120";
 
-/// Size of a log segment: small, since no test here writes much.
-const SEGMENT_MIB: u64 = 16;
-
 /// A set of individually started nodes, with helpers to run `coraclectl` against them.
 pub struct Nodes {
     harness: Harness,
@@ -84,11 +81,7 @@ impl Nodes {
     /// Waits until node `id` has persisted the protocol version that allows the new entry kinds.
     #[track_caller]
     pub fn wait_for_floor(&self, id: u64) {
-        wait::until(&format!("node {id} to complete the upgrade"), SOON, || {
-            let file = self.data_dir(id).join("cluster.toml");
-            let text = std::fs::read_to_string(file).unwrap_or_default();
-            if text.contains("protocol = 10") { Ok(()) } else { Err(text) }
-        });
+        wait::until(&format!("node {id} to complete the upgrade"), SOON, || self.has_floor(id, 10));
     }
 
     /// Starts node `id` with only the address of `member`. A node that has been in the cluster
@@ -121,15 +114,7 @@ impl Nodes {
 
     /// Starts node `id` with the address arguments `addresses`.
     pub fn start_with(&mut self, id: u64, addresses: &[String]) {
-        let dir = self.data_dir(id);
-        let mut arguments = vec!["serve".to_owned()];
-        let mut option = |name: &str, value: String| arguments.extend([name.to_owned(), value]);
-        option("--id", id.to_string());
-        option("--data-dir", dir.to_str().unwrap().to_owned());
-        option("--shards", self.shards.to_string());
-        option("--segment-mib", SEGMENT_MIB.to_string());
-        option("--pin", "never".to_owned());
-        arguments.extend_from_slice(addresses);
+        let arguments = process::serve_arguments(id, &self.data_dir(id), self.shards, addresses);
         let (log, free) = (self.log(id), Confinement::default());
         let command = match &self.program {
             None => process::coracle(&arguments, &log, free),

@@ -12,7 +12,7 @@ pub use super::harness::REPLY_TIMEOUT;
 use super::harness::{Harness, extends_harness};
 use super::network::Network;
 use super::network::namespace::Namespaces;
-use super::process::{Ended, Process, temporary_directory};
+use super::process::{Ended, Process, serve_arguments, temporary_directory};
 use super::wait::{self, SOON};
 use super::{Connection, Reply};
 
@@ -108,26 +108,16 @@ impl Cluster {
 
     /// Returns the arguments of `coracle serve` for node `id`.
     pub fn arguments(&self, id: u64) -> Vec<String> {
-        let mut arguments = vec!["serve".to_owned()];
-        let mut option = |name: &str, value: String| arguments.extend([name.to_owned(), value]);
-        option("--id", id.to_string());
-        option("--data-dir", self.data_dir(id).to_str().unwrap().to_owned());
-        option("--cores", "1".to_owned());
-        option("--shards", SHARDS.to_string());
+        let mut more = vec!["--cores".to_owned(), "1".to_owned()];
         for member in 1..=self.nodes {
-            option("--member", self.member_seen_by(id, member));
-        }
-        for (name, value) in [("--segment-mib", "16"), ("--pin", "never")] {
-            if !self.settings.iter().any(|word| word == name) {
-                option(name, value.to_owned());
-            }
+            more.extend(["--member".to_owned(), self.member_seen_by(id, member)]);
         }
         if matches!(self.network, Network::Namespaces(_)) {
             // In separate namespaces, the nodes assume that they run on separate machines.
-            arguments.extend(["--no-admin", "--insecure"].map(str::to_owned));
+            more.extend(["--no-admin", "--insecure"].map(str::to_owned));
         }
-        arguments.extend(self.settings.iter().cloned());
-        arguments
+        more.extend(self.settings.iter().cloned());
+        serve_arguments(id, &self.data_dir(id), SHARDS.into(), more)
     }
 
     /// Returns the client addresses of all nodes.

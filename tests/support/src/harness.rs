@@ -186,6 +186,14 @@ impl Harness {
         }
     }
 
+    /// Succeeds if node `id` has stored `protocol` as the version that all members support.
+    pub fn has_floor(&self, id: u64, protocol: u8) -> Result<(), String> {
+        let file = self.data_dir(id).join("cluster.toml");
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        let line = format!("protocol = {protocol}");
+        if text.lines().any(|found| found == line) { Ok(()) } else { Err(text) }
+    }
+
     /// Waits until node `id` has logged `text` since its last start.
     #[track_caller]
     pub fn wait_for_output(&self, id: u64, text: &str) {

@@ -64,6 +64,11 @@ impl Ports {
         self.client(id) + ADMIN_STEP
     }
 
+    /// Returns a port for the monitoring pages of node `id` (from 1).
+    pub fn metrics(&self, id: u64) -> u16 {
+        self.admin(id) + 1
+    }
+
     /// Returns the first peer port of node `id` (from 1).
     pub fn peer(&self, id: u64) -> u16 {
         self.client(id) + PEER_STEP

@@ -92,6 +92,31 @@ impl Process {
     }
 }
 
+/// Returns the arguments of `coracle serve` for node `id`. They give it `shards` shards, small log
+/// segments and no pinning, unless the further arguments in `more` say otherwise.
+pub fn serve_arguments(
+    id: u64,
+    data_dir: &Path,
+    shards: usize,
+    more: impl IntoIterator<Item = impl ToString>,
+) -> Vec<String> {
+    let more: Vec<String> = more.into_iter().map(|word| word.to_string()).collect();
+    let mut arguments = vec!["serve".to_owned()];
+    for (name, value) in [
+        ("--id", id.to_string()),
+        ("--data-dir", data_dir.to_str().unwrap().to_owned()),
+        ("--shards", shards.to_string()),
+        ("--segment-mib", "16".to_owned()),
+        ("--pin", "never".to_owned()),
+    ] {
+        if !more.iter().any(|word| word == name) {
+            arguments.extend([name.to_owned(), value]);
+        }
+    }
+    arguments.extend(more);
+    arguments
+}
+
 /// Returns a command that runs `coracle` with `args`, for a process that logs to `log`. Its
 /// temporary files go to [`temporary_directory`].
 pub fn coracle(args: &[String], log: &Path, confinement: Confinement) -> Command {

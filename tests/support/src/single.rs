@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::confine::Confinement;
 use super::harness::Harness;
+use super::process::serve_arguments;
 use super::wait::{self, SOON};
 use super::{Connection, Reply};
 
@@ -16,19 +17,14 @@ pub struct Single {
 }
 
 impl Single {
-    /// Reserves ports without starting the node. `settings` holds extra arguments, each preceded by
-    /// a space.
+    /// Reserves ports without starting the node. `settings` holds extra arguments, separated by
+    /// spaces.
     pub fn new(data: &Path, settings: &str) -> Self {
         let harness = Harness::new();
-        let pin = if settings.contains("--pin") { "" } else { " --pin never" };
-        let text = format!(
-            "serve --id 1 --data-dir {} --shards 4 --segment-mib 16 --snapshot-log-mib 16 \
-             --client {} --peer {} --no-admin{pin}{settings}",
-            data.display(),
-            harness.address(1),
-            harness.peer_address(1)
-        );
-        Self { harness, arguments: text.split(' ').map(str::to_owned).collect() }
+        let (client, peer) = (harness.address(1), harness.peer_address(1));
+        let more =
+            format!("--snapshot-log-mib 16 --client {client} --peer {peer} --no-admin {settings}");
+        Self { harness, arguments: serve_arguments(1, data, 4, more.split_whitespace()) }
     }
 
     /// Returns the client address.

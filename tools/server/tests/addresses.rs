@@ -5,23 +5,18 @@ use std::time::Duration;
 
 use crate::support::cluster::Cluster;
 use crate::support::confine::Confinement;
+use crate::support::harness::Harness;
 use crate::support::network::rule::Rule;
-use crate::support::ports::Ports;
-use crate::support::process::Process;
+use crate::support::process::{Process, serve_arguments};
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};
 
-fn serve(name: &str, settings: &str) -> (tempfile::TempDir, Process) {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("data");
-    let text = format!(
-        "serve --id 1 --data-dir {} --shards 4 --segment-mib 16 --no-admin {settings}",
-        path.display()
-    );
-    let arguments: Vec<String> = text.split(' ').map(str::to_owned).collect();
-    let log = directory.path().join("node.log");
-    let process = Process::start(name, &arguments, &log, Confinement::default());
-    (directory, process)
+/// Starts node 1, with its addresses in `settings`.
+fn serve(nodes: &mut Harness, settings: &str) -> Process {
+    let more = format!("--pin auto --no-admin {settings}");
+    let arguments = serve_arguments(1, &nodes.data_dir(1), 4, more.split(' '));
+    nodes.start_coracle(1, &arguments, Confinement::default());
+    nodes.take(1)
 }
 
 /// Waits until the node at `address` serves its slots, and returns the first host in
@@ -45,26 +40,29 @@ fn first_text(reply: &Reply) -> Option<String> {
 
 #[test]
 fn a_node_listens_at_one_host_and_announces_another() {
-    let ports = Ports::reserve();
-    let (client, peer) = (ports.client(1), ports.peer(1));
+    let mut nodes = Harness::new();
+    let (client, peer) = (nodes.ports.client(1), nodes.ports.peer(1));
     let here = SocketAddr::from((Ipv4Addr::new(127, 0, 0, 2), client));
     let ways = [
         format!("--client 127.0.0.2:{client} --peer 127.0.0.2:{peer} --announce localhost"),
         format!("--member 1=localhost:{client},localhost:{peer} --listen 127.0.0.2"),
     ];
     for way in ways {
-        let (_directory, process) = serve("the node", &way);
+        let process = serve(&mut nodes, &way);
         assert_eq!(shown_host(here, &process), "localhost");
         let elsewhere = SocketAddr::from((Ipv4Addr::LOCALHOST, client));
         assert!(Connection::open(elsewhere, SOON).is_err(), "it listens at one host only");
+        process.kill();
+        nodes.wipe(1);
     }
 }
 
 #[test]
 fn an_address_of_all_interfaces_is_not_announced() {
+    let mut nodes = Harness::new();
     for host in ["0.0.0.0", "[::]"] {
         let settings = format!("--client {host}:7001 --peer {host}:8001");
-        let ended = serve("the node", &settings).1.wait_end(SOON);
+        let ended = serve(&mut nodes, &settings).wait_end(SOON);
         assert!(!ended.status.success());
         assert!(
             ended.output.contains(host) && ended.output.contains("--announce"),
@@ -76,30 +74,30 @@ fn an_address_of_all_interfaces_is_not_announced() {
 
 #[test]
 fn a_node_shows_the_configuration_that_would_run() {
-    let ports = Ports::reserve();
-    let (client, peer) = (ports.client(1), ports.peer(1));
+    let mut nodes = Harness::new();
+    let (client, peer) = (nodes.ports.client(1), nodes.ports.peer(1));
     let settings = format!(
         "--client 0.0.0.0:{client} --peer 0.0.0.0:{peer} --announce 10.0.0.7 --check --insecure"
     );
-    let (directory, process) = serve("the check", &settings);
+    let process = serve(&mut nodes, &settings);
     let ended = process.wait_end(SOON);
     assert!(ended.status.success(), "{}", ended.output);
     let members = format!("members = [\"1=10.0.0.7:{client},10.0.0.7:{peer}\"]");
     for line in ["id = 1", "listen = \"0.0.0.0\"", &members] {
         assert!(ended.output.contains(line), "{line}:\n{}", ended.output);
     }
-    assert!(!directory.path().join("data").exists(), "nothing was started");
+    assert!(!nodes.data_dir(1).exists(), "nothing was started");
 }
 
 /// This happens in Kubernetes, where a pod's name does not resolve while the pod is not running.
 #[test]
 fn a_member_whose_name_has_no_address_keeps_nobody_from_starting() {
-    let ports = Ports::reserve();
-    let (client, peer) = (ports.client(1), ports.peer(1));
+    let mut nodes = Harness::new();
+    let (client, peer) = (nodes.ports.client(1), nodes.ports.peer(1));
     let settings = format!(
         "--member 1=127.0.0.1:{client},127.0.0.1:{peer} --member 2=not..there:7001,not..there:8001 --voter 1"
     );
-    let (_directory, mut process) = serve("the node", &settings);
+    let mut process = serve(&mut nodes, &settings);
     wait::until("the node to say that it tries again", SOON, || {
         let output = process.output();
         let said = output.contains("not..there") && output.contains("tried again");
@@ -116,19 +114,19 @@ fn a_member_whose_name_has_no_address_keeps_nobody_from_starting() {
 #[test]
 #[ignore = "needs IPv6"]
 fn clients_get_ipv6_addresses_without_brackets() {
-    let ports = Ports::reserve();
-    let client = format!("[::1]:{}", ports.client(1));
-    let (_directory, node) =
-        serve("the node", &format!("--client {client} --peer [::1]:{}", ports.peer(1)));
+    let mut nodes = Harness::new();
+    let client = format!("[::1]:{}", nodes.ports.client(1));
+    let settings = format!("--client {client} --peer [::1]:{}", nodes.ports.peer(1));
+    let node = serve(&mut nodes, &settings);
     assert_eq!(shown_host(client.parse().unwrap(), &node), "::1");
 }
 
 #[test]
 fn the_kernel_probes_silent_clients() {
-    let ports = Ports::reserve();
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.client(1)));
-    let (_directory, node) =
-        serve("the node", &format!("--client {address} --peer 127.0.0.1:{}", ports.peer(1)));
+    let mut nodes = Harness::new();
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, nodes.ports.client(1)));
+    let settings = format!("--client {address} --peer 127.0.0.1:{}", nodes.ports.peer(1));
+    let node = serve(&mut nodes, &settings);
     shown_host(address, &node);
     let _silent = Connection::open(address, SOON).unwrap();
     wait::until("a keep-alive timer on the server's socket", SOON, || {
@@ -156,18 +154,17 @@ fn a_peer_that_is_too_far_away_is_named_with_the_setting_to_change() {
 
 #[test]
 fn a_shared_file_from_windows_is_checked_with_the_flags_of_one_node() {
-    let ports = Ports::reserve();
-    let (client, peer) = (ports.client(1), ports.peer(1));
-    let check = |cores: &str| {
+    let mut nodes = Harness::new();
+    let (client, peer) = (nodes.ports.client(1), nodes.ports.peer(1));
+    let mut check = |cores: &str| {
         let file = tempfile::NamedTempFile::new().unwrap();
         let text = format!(
             "\u{feff}members = [\"1=127.0.0.1:{client},127.0.0.1:{peer}\"]\r\ncores = {cores}\r\n"
         );
         std::fs::write(&file, text).unwrap();
-        let (directory, node) =
-            serve("the check", &format!("--check --config {}", file.path().display()));
+        let node = serve(&mut nodes, &format!("--check --config {}", file.path().display()));
         let ended = node.wait_end(SOON);
-        assert!(!directory.path().join("data").exists());
+        assert!(!nodes.data_dir(1).exists());
         (ended.status.success(), ended.output)
     };
     let (passed, output) = check("2");

@@ -5,9 +5,10 @@
 //! `CORACLE_DIFFERENTIAL_SEED` sets the seed.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use crate::support::cluster::Dev;
+use crate::support::process::Process;
 use crate::support::random::Random;
 use crate::support::single::Single;
 use crate::support::wait::{self, SOON};
@@ -137,16 +138,6 @@ const assert = require('assert');
 #[ignore = "needs Node.js and ioredis"]
 fn transactions_of_ioredis_work() {
     script(("node", "-e"), IOREDIS);
-}
-
-/// A Redis process that is killed on drop.
-struct Redis(Child);
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 /// Generates a random command on a few keys of one slot, with valid or nearly valid arguments.
@@ -285,7 +276,8 @@ fn the_same_commands_get_the_same_replies_as_from_redis() {
     let dev = one_node();
     let (port, bus) = (dev.address(4).port(), dev.peer_address(4).port());
     let directory = tempfile::tempdir().unwrap();
-    let started = Command::new("redis-server")
+    let mut command = Command::new("redis-server");
+    command
         .args([
             "--port",
             &port.to_string(),
@@ -297,10 +289,8 @@ fn the_same_commands_get_the_same_replies_as_from_redis() {
             "127.0.0.1",
         ])
         .args(["--cluster-enabled", "yes", "--proto-max-bulk-len", "1048576"])
-        .current_dir(directory.path())
-        .stdout(Stdio::null())
-        .spawn();
-    let _redis = Redis(started.expect("redis-server is installed"));
+        .current_dir(directory.path());
+    let _redis = Process::start_command("redis-server", command, &dev.path("redis.log"));
     let address: SocketAddr = (Ipv4Addr::LOCALHOST, port).into();
     let mut redis = wait::until("Redis serves all slots", SOON, || {
         let mut redis = Connection::open(address, SOON).map_err(|error| error.to_string())?;

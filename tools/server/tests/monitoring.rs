@@ -15,7 +15,7 @@ use crate::support::wait::{self, SOON};
 const ALERTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../monitoring/alerts.yml");
 
 pub fn port(cluster: &Cluster, id: u64) -> u16 {
-    cluster.admin_address(id).port() + 1
+    cluster.ports.metrics(id)
 }
 
 fn start_node(cluster: &mut Cluster, id: u64) {

@@ -142,10 +142,7 @@ impl Upgrade {
         for id in 1..=NODES {
             let file = self.nodes.data_dir(id).join("cluster.toml");
             wait::until(&format!("node {id} to have the floor {floor}"), SOON, || {
-                let text = std::fs::read_to_string(&file).unwrap_or_default();
-                let found: Option<u8> =
-                    text.lines().find_map(|it| it.strip_prefix("protocol = ")?.parse().ok());
-                if found == Some(floor) { Ok(()) } else { Err(text) }
+                self.nodes.has_floor(id, floor)
             });
         }
     }

@@ -9,6 +9,7 @@ use coracle::tls::{Connector, Stream};
 
 use crate::support::client::Client;
 use crate::support::harness::{Harness, extends_harness};
+use crate::support::process::serve_arguments;
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply, seccomp};
 
@@ -75,12 +76,10 @@ impl Site {
             |id| format!(" --member {id}={host}:{},{host}:{}", ports.client(id), ports.peer(id));
         let members: String = (1..=self.nodes).map(member).collect();
         let admin = ports.admin(id);
-        let shards = if flags.contains("--shards") { "" } else { "--shards 2" };
-        let line = format!(
-            "serve --id {id} --data-dir node-{id} --segment-mib 16 --pin never {shards} \
-             --admin {host}:{admin}{members} {flags}"
-        );
-        self.own("coracle", &line)
+        let more = format!("--admin {host}:{admin}{members} {flags}");
+        let dir = format!("node-{id}");
+        let arguments = serve_arguments(id, Path::new(&dir), 2, more.split_whitespace());
+        self.own("coracle", &arguments.join(" "))
     }
 
     /// Starts node `id`, first killing any running instance.
