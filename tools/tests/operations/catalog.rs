@@ -1,7 +1,6 @@
 //! `coraclectl catalog`, on an embedded node that has a kind of shard.
 
-use coracle::config::ConfigFile;
-use coracle::{App, Log, Node};
+use coracle::{App, Log};
 use serde_json::{Value, json};
 
 use crate::operations::assert_has;
@@ -10,14 +9,8 @@ use crate::operations::site::Site;
 #[test]
 fn shards_are_created_listed_inspected_and_deleted() {
     let site = Site::new(1);
-    let (member, dir) = (site.app_member(1), site.path("data"));
-    let config = format!(
-        "id = 1\nsegment_mib = 16\npin = 'never'\n\
-         members = [{member:?}]\ndata_dir = {dir:?}"
-    );
     let app = App::new().fixed("log", Log::new(), 2).kind("topic", Log::new());
-    let builder = Node::for_app(ConfigFile::parse(&config).unwrap().config, &app);
-    let node = builder.admin(site.admin_address(1).to_string()).start().unwrap();
+    let node = site.start_app(site.app_config(1, &site.path("data"), ""), &app).unwrap();
     let catalog = |arguments: &str| site.ctl(&format!("catalog {arguments}"));
 
     assert_has(catalog("list").unwrap(), "no created shards");

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use bytes::BytesMut;
 use coracle::tls::{Connector, Stream, TlsConfig};
-use coracle::{App, Client, Config, Node, NodeId, ShardId, Store};
+use coracle::{App, Client, Config, NodeId, ShardId, Store};
 use coracle_engine::transport::wire::client::Request;
 
 use super::assert_has;
@@ -51,8 +51,7 @@ fn an_application_gets_the_rights_that_were_asked_for() {
     let members = vec![site.app_member(1).parse().unwrap()];
     let mut config = Config::new(NodeId(1), site.data_dir(1), members);
     config.tls = Some(TlsConfig::from_dir(site.path("certs/db1")));
-    let builder = Node::for_app(config, &App::new().kind("store", Store::new()));
-    let _node = builder.admin(site.admin_address(1).to_string()).start().unwrap();
+    let _node = site.start_app(config, &App::new().kind("store", Store::new())).unwrap();
     let put = |holder: &str, shard: &str| -> Result<(), Box<dyn std::error::Error>> {
         let tls = Connector::from_dir(site.path("certs").join(holder))?;
         let builder = Client::builder([site.peer_address(1).to_string()]).timeout(SOON);
@@ -74,7 +73,7 @@ fn denials_are_counted_and_logged_once_with_the_name_of_the_certificate() {
     let mut site = Site::new(1);
     certs(&site, "--node db1 --app audit,read-only").unwrap();
     site.write("password", "s3cret");
-    let metrics = format!("--metrics 127.0.0.1:{}", site.ports.admin(1) + 1);
+    let metrics = format!("--metrics 127.0.0.1:{}", site.ports.metrics(1));
     site.start(1, &format!("--tls-dir certs/db1 --requirepass-file password {metrics}"));
     let connect = |own| {
         let socket = TcpStream::connect(site.peer_address(1)).unwrap();

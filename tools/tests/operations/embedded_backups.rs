@@ -4,7 +4,6 @@ use std::fs;
 use std::path::Path;
 
 use coracle::backup::{BackupError, Backups};
-use coracle::config::ConfigFile;
 use coracle::{App, Log, Node, Start};
 
 use super::assert_has;
@@ -14,13 +13,9 @@ use crate::support::small_disk::SmallDisk;
 use crate::support::wait::{self, SOON};
 
 fn start(site: &Site, dir: &Path, settings: &str) -> Node {
-    let member = site.app_member(1);
-    let config =
-        format!("id = 1\npin = 'never'\ndata_dir = {dir:?}\nmembers = [{member:?}]\n{settings}");
-    Node::for_app(ConfigFile::parse(&config).unwrap().config, &App::new().kind("log", Log::new()))
-        .admin(site.admin_address(1).to_string())
-        .start()
-        .unwrap()
+    let mut config = site.app_config(1, dir, settings);
+    config.segment_mib = 64;
+    site.start_app(config, &App::new().kind("log", Log::new())).unwrap()
 }
 
 fn append(node: &Node, record: &[u8]) {

@@ -21,7 +21,7 @@ fn health(site: &Site, flags: &str) -> String {
 }
 
 fn page_port(site: &Site, id: u64) -> u16 {
-    site.ports.admin(id) + 1
+    site.ports.metrics(id)
 }
 
 fn start(site: &mut Site, id: u64) {

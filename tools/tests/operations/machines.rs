@@ -1,16 +1,15 @@
 //! Machine versions, and replicas that are suspended or differ, in an embedded typed cluster.
 
 use coracle::bytes::{Bytes, BytesMut};
-use coracle::config::ConfigFile;
 use coracle::effects::EffectError;
 use coracle::{App, Apply, Context, Kind, Machine, Node, StateMachine, Tables};
 use coracle_shard::services::effects::check_size;
 use serde_json::{Value, json};
 
+use crate::in_process::connect;
 use crate::operations::assert_has;
 use crate::operations::site::{Site, until_has};
 use crate::support::http;
-use crate::support::wait::SOON;
 
 /// Stores its last command, multiplied by `FACTOR`.
 #[derive(Default, serde::Serialize, serde::Deserialize)]
@@ -46,19 +45,13 @@ impl StateMachine for NoDigest {
 }
 
 fn start<M: Machine>(site: &Site, id: u64) -> Node {
-    let (members, dir) =
-        ([1, 2, 3].map(|id| site.app_member(id)), site.path(&format!("node-{id}")));
-    let config = format!(
-        "id = {id}\nsegment_mib = 16\npin = 'never'\n\
-         members = {members:?}\ndata_dir = {dir:?}"
-    );
-    let mut config = ConfigFile::parse(&config).unwrap().config;
-    config.metrics = Some(format!("127.0.0.1:{}", site.ports.admin(id) + 1));
+    let mut config = site.monitored_app_config(id, &site.data_dir(id), "");
+    config.members = site.three_app_members();
     let app = App::new()
         .fixed("cell", Kind::of::<M>(), 2)
         .kind("cell", Kind::of::<M>())
         .kind("keys", Kind::bytes(|_| NoDigest));
-    Node::for_app(config, &app).admin(site.admin_address(id).to_string()).start().unwrap()
+    site.start_app(config, &app).unwrap()
 }
 
 #[test]
@@ -74,7 +67,7 @@ fn versions_suspensions_and_differences_are_shown() {
         serde_json::from_slice(&site.ctl_command(line).output().unwrap().stdout).unwrap()
     };
     let get = |path: &str| {
-        let response = http::request(site.ports.admin(3) + 1, &format!("GET {path}"), "");
+        let response = http::request(site.ports.metrics(3), &format!("GET {path}"), "");
         response.map_or_else(|error| error, |(status, body)| format!("{status} {body}"))
     };
 
@@ -94,7 +87,7 @@ fn versions_suspensions_and_differences_are_shown() {
     until_has("exit 0: equal: All replicas are equal in 3 of 3 shards.", || ctl("verify"));
     assert_has(ctl("verify 2"), "exit 1: coraclectl: there is no shard 2");
 
-    let client = nodes[0].handle().client().timeout(SOON).connect().wait().unwrap();
+    let client = connect(&nodes[0].handle());
     let cell = client.shard::<Cell<2, 1>>(1).wait().unwrap();
     until_has("node 3 differs from the majority", || {
         let writes = Vec::from_iter((0..100).map(|_| cell.write(&1)));
@@ -138,11 +131,11 @@ fn a_failed_rehearsal_is_shown_and_can_be_excluded() {
     let site = Site::new(3);
     let ctl = |line: &str| site.ctl(line).unwrap_or_else(|error| error);
     let get = |path: &str| {
-        format!("{:?}", http::request(site.ports.admin(1) + 1, &format!("GET {path}"), ""))
+        format!("{:?}", http::request(site.ports.metrics(1), &format!("GET {path}"), ""))
     };
     let [first, second, third] = [1, 2, 3].map(|id| start::<Cell<1, 1>>(&site, id));
     let write = |node: &Node, value| {
-        let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
+        let client = connect(&node.handle());
         client.create::<Cell<1, 1>>("large", "cell").wait().unwrap().write(&value).wait().unwrap();
     };
     let upgrade = |node: Node, id| {

@@ -1,7 +1,6 @@
 //! Tests of the commands for messages that are stuck between shards.
 
 use coracle::backup::{Backups, NewCluster};
-use coracle::config::ConfigFile;
 use coracle::tls::{Connector, TlsConfig};
 use coracle::{Address, App, Client, Context, Kind, Machine, Node, Returned, Shard, Tables};
 use serde::{Deserialize, Serialize};
@@ -54,16 +53,10 @@ impl Machine for Post {
 }
 
 fn start(site: &Site, dir: &str) -> (Node, Client) {
-    let (member, metrics, dir) = (site.app_member(1), site.ports.admin(1) + 1, site.path(dir));
-    let config = format!(
-        "id = 1\npin = 'never'\nsegment_mib = 16\ndata_dir = {dir:?}\nmembers = [{member:?}]\n\
-         metrics = '127.0.0.1:{metrics}'"
-    );
     let app = App::new()
         .group("post", Kind::on_disk::<Post>(), 2)
         .kind("office", Kind::on_disk::<Post>());
-    let builder = Node::for_app(ConfigFile::parse(&config).unwrap().config, &app);
-    let node = builder.admin(site.admin_address(1).to_string()).start().unwrap();
+    let node = site.start_app(site.monitored_app_config(1, &site.path(dir), ""), &app).unwrap();
     let client = connect(&node);
     (node, client)
 }

@@ -1,44 +1,33 @@
 //! A cluster whose shards are all created at run time.
 
-use coracle::config::ConfigFile;
 use coracle::error::ClientError;
 use coracle::{App, Client, Kind, Node, ShardId};
 
+use crate::in_process;
 use crate::operations::assert_has;
 use crate::operations::site::{Site, until_has};
 use crate::support::http;
-use crate::support::wait::SOON;
 
 pub(super) type Cell = super::machines::Cell<1, 1>;
 
 /// Starts a node. Nodes 1 to 3 found the cluster, and any other joins it.
 pub(super) fn start(site: &Site, id: u64, cores: u16) -> Node {
-    let cluster = match id {
-        1..=3 => format!("members = {:?}", [1, 2, 3].map(|id| site.app_member(id))),
-        _ => {
-            format!("members = [{:?}]\njoin = '{}'", site.app_member(id), site.peer_address(1))
-        }
-    };
-    let dir = site.path(&format!("node-{id}"));
-    let config = format!(
-        "id = {id}\ncores = {cores}\nsegment_mib = 16\npin = 'never'\n\
-         data_dir = {dir:?}\n{cluster}"
-    );
-    let mut config = ConfigFile::parse(&config).unwrap().config;
-    config.metrics = Some(format!("127.0.0.1:{}", site.ports.admin(id) + 1));
-    Node::for_app(config, &App::new().kind("cell", Kind::of::<Cell>()))
-        .admin(site.admin_address(id).to_string())
-        .start()
-        .unwrap()
+    let mut config = site.monitored_app_config(id, &site.data_dir(id), "");
+    config.cores = cores;
+    match id {
+        1..=3 => config.members = site.three_app_members(),
+        _ => config.join = Some(site.peer_address(1).to_string()),
+    }
+    site.start_app(config, &App::new().kind("cell", Kind::of::<Cell>())).unwrap()
 }
 
 pub(super) fn connect(node: &Node) -> Client {
-    node.handle().client().timeout(SOON).connect().wait().unwrap()
+    in_process::connect(&node.handle())
 }
 
 /// Returns a page of the monitoring port of node 1.
 pub(super) fn get(site: &Site, path: &str) -> String {
-    let response = http::request(site.ports.admin(1) + 1, &format!("GET {path}"), "");
+    let response = http::request(site.ports.metrics(1), &format!("GET {path}"), "");
     response.map_or_else(|error| error, |(_, body)| body)
 }
 

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use coracle::config::ConfigFile;
 use coracle::error::StartError;
 use coracle::{
     App, Client, Context, Emits, Kind, Log, Machine, Node, Shard, Store, Table, TableList, Tables,
@@ -87,19 +86,13 @@ pub fn start(site: &Site) -> Node {
     try_start(site, &site.data_dir(1), "").unwrap()
 }
 
-/// Starts node 1 with two fixed shards. Its monitoring port follows its admin port.
+/// Starts node 1 with two fixed shards. It has a monitoring port.
 pub fn try_start(site: &Site, dir: &Path, settings: &str) -> Result<Node, StartError> {
-    let (member, metrics) = (site.app_member(1), site.ports.admin(1) + 1);
-    let config = format!(
-        "id = 1\npin = 'never'\nsegment_mib = 16\ndata_dir = {dir:?}\nmembers = [{member:?}]\n\
-         metrics = '127.0.0.1:{metrics}'\n{settings}"
-    );
     let app = App::new()
         .fixed("fixed", Kind::of::<Shop>(), 2)
         .kind("memory", Kind::of::<Shop>())
         .kind("disk", Kind::on_disk::<Shop>())
         .kind("store", Store::new())
         .kind("log", Log::new());
-    let config = ConfigFile::parse(&config).unwrap().config;
-    Node::for_app(config, &app).admin(site.admin_address(1).to_string()).start()
+    site.start_app(site.monitored_app_config(1, dir, settings), &app)
 }

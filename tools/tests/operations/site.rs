@@ -5,7 +5,9 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
+use coracle::error::StartError;
 use coracle::tls::{Connector, Stream};
+use coracle::{App, Config, ConfigFile, Member, Node};
 
 use crate::support::client::Client;
 use crate::support::harness::{Harness, extends_harness};
@@ -68,6 +70,35 @@ impl Site {
     /// Returns node `id` as a member of an application, which needs no client address.
     pub fn app_member(&self, id: u64) -> String {
         format!("{id}={}", self.peer_address(id))
+    }
+
+    /// Returns the nodes 1 to 3 as members of an application.
+    pub fn three_app_members(&self) -> Vec<Member> {
+        [1, 2, 3].map(|id| self.app_member(id).parse().unwrap()).into()
+    }
+
+    /// Returns the configuration of an application's node `id`, which lists no other member.
+    /// `settings` are further lines of a configuration file.
+    pub fn app_config(&self, id: u64, dir: &Path, settings: &str) -> Config {
+        let member = self.app_member(id);
+        let text = format!(
+            "id = {id}\nsegment_mib = 16\npin = 'never'\ndata_dir = {dir:?}\n\
+             members = [{member:?}]\n{settings}"
+        );
+        ConfigFile::parse(&text).unwrap().config
+    }
+
+    /// As [`Site::app_config`], with a monitoring port.
+    pub fn monitored_app_config(&self, id: u64, dir: &Path, settings: &str) -> Config {
+        let mut config = self.app_config(id, dir, settings);
+        config.metrics = Some(format!("127.0.0.1:{}", self.ports.metrics(id)));
+        config
+    }
+
+    /// Starts an application's node in this process, with the admin port that `coraclectl` uses.
+    pub fn start_app(&self, config: Config, app: &App) -> Result<Node, StartError> {
+        let admin = self.admin_address(config.id.0).to_string();
+        Node::for_app(config, app).admin(admin).start()
     }
 
     pub fn serve(&self, id: u64, flags: &str) -> Command {

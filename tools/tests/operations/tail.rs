@@ -3,10 +3,10 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
-use coracle::config::ConfigFile;
-use coracle::{App, Log, Node};
+use coracle::{App, Log};
 use serde_json::{Value, json};
 
+use crate::in_process::connect;
 use crate::operations::assert_has;
 use crate::operations::authority::Authority;
 use crate::operations::site::Site;
@@ -18,15 +18,10 @@ fn tail_prints_and_follows_a_log() {
     let site = Site::new(1);
     Authority::new(&site, "ca").issue(&site, "node", site.host);
     let [dir, cert, key, ca] = ["data", "node.crt", "node.key", "ca.crt"].map(|it| site.path(it));
-    let file = ConfigFile::parse(&format!(
-        "id = 1\nsegment_mib = 16\npin = 'never'\nmembers = [{:?}]\ndata_dir = {dir:?}\n\
-         tls = {{ cert = {cert:?}, key = {key:?}, ca = {ca:?} }}",
-        site.app_member(1)
-    ));
-    let admin = site.admin_address(1).to_string();
+    let tls = format!("tls = {{ cert = {cert:?}, key = {key:?}, ca = {ca:?} }}");
     let app = App::new().fixed("log", Log::new(), 2);
-    let node = Node::for_app(file.unwrap().config, &app).admin(admin).start().unwrap();
-    let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
+    let node = site.start_app(site.app_config(1, &dir, &tls), &app).unwrap();
+    let client = connect(&node.handle());
     let log = client.shard::<Log>(1).wait().unwrap();
     let append = |command: &'static [u8]| log.write(command).wait().unwrap();
     let line = |arguments: &str| format!("tail {arguments} {}", flags("node"));
