@@ -3,14 +3,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle::LocalClusterConfig;
 use coracle_process::Process;
 use serde_json::Value;
 
-const TOOL: &str = env!("CARGO_BIN_EXE_coracle-bench");
+use crate::program::{self, TOOL, until};
 
 fn example() -> PathBuf {
     let path = Path::new(TOOL).with_file_name("examples").join("word_count");
@@ -26,22 +25,20 @@ struct Run<'a> {
 
 impl<'a> Run<'a> {
     fn start(program: impl AsRef<Path>, dir: &'a Path, line: &str) -> Self {
-        let mut command = Command::new(program.as_ref());
-        command.args(line.split_whitespace()).current_dir(dir);
-        let log = dir.join(if line.contains("serve") { "server.log" } else { "log" });
-        Self { process: Process::start(line, command, &log).unwrap(), dir }
+        let log = if line.contains("serve") { "server.log" } else { "log" };
+        Self { process: program::start(program, dir, line, log), dir }
     }
 
     fn wait_until<T>(&mut self, mut found: impl FnMut(&mut Process) -> Option<T>) -> T {
-        let deadline = Instant::now() + Duration::from_secs(180);
-        loop {
+        until("the condition", Duration::from_secs(180), || {
             let has_ended = self.process.ended().is_some();
-            if let Some(found) = found(&mut self.process) {
-                return found;
-            }
-            assert!(!has_ended && Instant::now() < deadline, "the condition was not met");
-            std::thread::sleep(Duration::from_millis(100));
-        }
+            let found = found(&mut self.process);
+            assert!(
+                found.is_some() || !has_ended,
+                "the program ended before the condition was met"
+            );
+            found
+        })
     }
 
     /// Waits for a progress line that has commits, of `second` or a later one.

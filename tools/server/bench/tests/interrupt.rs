@@ -2,29 +2,24 @@
 //! result. Signals and exit codes belong to a process, so the program runs as one.
 
 use std::fs;
-use std::net::{SocketAddr, TcpListener};
-use std::process::{Command, ExitStatus};
-use std::time::{Duration, Instant};
+use std::net::TcpListener;
+use std::process::ExitStatus;
+use std::time::Duration;
 
-use coracle::{LocalCluster, LocalClusterConfig};
 use coracle_process::Process;
 use coracle_resp::connection::Connection;
 use coracle_resp::resp::Reply;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::program::{self, TOOL};
+
 /// Timeout of every wait. An uninterrupted run would take much longer.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
-    loop {
-        if let Some(found) = poll() {
-            return found;
-        }
-        assert!(begun.elapsed() < TIMEOUT, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+#[track_caller]
+fn until<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
+    program::until(what, TIMEOUT, poll)
 }
 
 /// The program, running in a directory with an empty subdirectory `data`. With `--server /bin/sh`,
@@ -39,9 +34,7 @@ impl Run {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("data")).unwrap();
         fs::write(dir.path().join("serve"), ": >started; exec sleep 600").unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_coracle-bench"));
-        command.args(line.split(' ')).current_dir(&dir);
-        Self { process: Process::start(line, command, &dir.path().join("log")).unwrap(), dir }
+        Self { process: program::start(TOOL, dir.path(), line, "log"), dir }
     }
 
     fn wait_for_output(&self, text: &str) {
@@ -123,14 +116,7 @@ fn commands_with_server_processes_stop_while_the_nodes_start() {
 #[test]
 fn pauses_removes_its_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
-    let config = LocalClusterConfig { nodes: 1, cores: 1, shards: 1, ..free };
-    let server = LocalCluster::start_with(&config, |mut node| {
-        node.segment_mib = 16;
-        coracle_server::builder(node)
-    })
-    .unwrap();
-    let address = SocketAddr::from(([127, 0, 0, 1], config.port));
+    let (server, address) = program::start_server(dir.path());
     let call = |line| Connection::open(address, TIMEOUT).ok()?.command(line).ok();
     until("the server", || call("DEL key").filter(|reply| *reply == Reply::Integer(0)));
     let mut run = Run::start(&format!("scenario pauses --addr {address} --keys 1000 --json out"));

@@ -6,6 +6,7 @@ mod apps;
 mod harness;
 mod interrupt;
 mod load;
+mod program;
 mod report;
 mod store;
 mod via_client;
