@@ -21,7 +21,7 @@ use coracle::{
 use futures_executor::block_on;
 use futures_util::FutureExt;
 
-use crate::embedding::cluster::{Cluster, open, quick_elections};
+use crate::embedding::cluster::{Cluster, connect, open, quick_elections};
 use crate::embedding::machines::{Counter, counter, plain_counter};
 use crate::support::wait::{self, SOON};
 
@@ -437,7 +437,7 @@ fn the_balancer_moves_created_shards_and_the_catalog_off_leaving_nodes() {
         let held = [2, 3].map(|at| cluster.held(at).len());
         (held == [3, 3]).then_some(()).ok_or(format!("{held:?}"))
     });
-    let client = cluster.node(3).client().timeout(SOON).connect().wait().unwrap();
+    let client = connect(&cluster.node(3));
     shards.iter().for_each(|shard| assert_eq!(first_entry(&client, *shard), "paid"));
     assert_eq!(client.list_shards().wait().unwrap().len(), 4);
 }

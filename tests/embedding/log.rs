@@ -15,7 +15,7 @@ use coracle::{
 use coracle_shard::feed::{Change, Question, decode_info};
 use futures_util::FutureExt;
 
-use crate::embedding::cluster::{Cluster, open, short_log};
+use crate::embedding::cluster::{Cluster, connect, open, short_log};
 use crate::embedding::machines::Counter;
 use crate::support::wait::{self, SOON};
 
@@ -87,7 +87,7 @@ fn own_info(node: &NodeHandle, consistency: Consistency) -> Result<Info, String>
 /// Waits until the log of shard 0 on `node` has caught up, and returns a handle that reads there.
 pub fn replica(node: &NodeHandle) -> Shard<Log> {
     wait::until("the replica to catch up", 4 * SOON, || own_info(node, FRESH));
-    let client = node.client().timeout(SOON).connect().wait().unwrap();
+    let client = connect(node);
     open::<Log>(&client, SHARD).with_consistency(FRESH)
 }
 

@@ -11,7 +11,7 @@ use coracle::internals::stored_node::{StoredNode, random_cluster_uuid};
 use coracle::{App, Apply, Client, Config, Consistency, Error, Kind, Node, StateMachine};
 
 use crate::embedding::client::SHARD;
-use crate::embedding::cluster::{Cluster, Fixture, open};
+use crate::embedding::cluster::{Cluster, Fixture, connect, open};
 use crate::embedding::machines::{Counter, counter, plain_counter};
 use crate::embedding::typed::Stock;
 use crate::embedding::versions::releases::v1;
@@ -29,7 +29,7 @@ fn try_start(config: &Config, kind: Kind) -> Result<Node, StartError> {
 
 fn start(config: &Config, kind: Kind) -> (Node, Client) {
     let node = try_start(config, kind).unwrap();
-    let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
+    let client = connect(&node.handle());
     (node, client)
 }
 
@@ -106,7 +106,7 @@ fn a_start_reports_why_the_factory_failed() {
 fn finish_upgrade(configs: &[Config]) {
     let run = |config: &Config| try_start(config, plain_counter()).unwrap();
     let nodes: Vec<Node> = configs.iter().map(run).collect();
-    let client = nodes[0].handle().client().timeout(SOON).connect().wait().unwrap();
+    let client = connect(&nodes[0].handle());
     client.propose(SHARD, "+1").wait().unwrap();
     for config in configs {
         wait::until("the upgrade to complete", SOON, || {

@@ -10,7 +10,7 @@ use coracle::{App, Apply, Config, Error, Kind, Node, NodeBuilder, StateMachine};
 use futures_executor::block_on;
 
 use crate::embedding::client::SHARD;
-use crate::embedding::cluster::{Cluster, open};
+use crate::embedding::cluster::{Cluster, connect, open};
 use crate::support::wait::{self, SOON};
 
 /// A command is a digit, the version that it needs. It adds the version in effect to a total, which
@@ -72,7 +72,7 @@ impl StateMachine for Total {
 }
 
 fn propose(node: &Node, command: &'static str) -> Result<u32, Refusal> {
-    let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
+    let client = connect(&node.handle());
     match open::<Bytes>(&client, SHARD).write(command).wait() {
         Err(Error::NotApplied(cause)) => Err(cause.refusal().unwrap()),
         result => Ok(result.unwrap().get_u32()),

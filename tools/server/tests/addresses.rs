@@ -59,8 +59,8 @@ fn a_node_listens_at_one_host_and_announces_another() {
 
 #[test]
 fn an_address_of_all_interfaces_is_not_announced() {
-    let mut nodes = Harness::new();
     for host in ["0.0.0.0", "[::]"] {
+        let mut nodes = Harness::new();
         let settings = format!("--client {host}:7001 --peer {host}:8001");
         let ended = serve(&mut nodes, &settings).wait_end(SOON);
         assert!(!ended.status.success());

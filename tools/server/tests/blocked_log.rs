@@ -1,12 +1,13 @@
 //! Tests of log output that is never read, as with a stopped terminal or a pipe to a hung program.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
 
-use crate::support::ports::Ports;
+use crate::support::harness::Harness;
+use crate::support::process::serve_arguments;
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};
 
+/// A process that is killed on drop. The harness would send its output to a file.
 struct Ended(Child);
 
 impl Drop for Ended {
@@ -18,18 +19,13 @@ impl Drop for Ended {
 
 #[test]
 fn a_log_that_nobody_reads_holds_nobody_up() {
-    let (ports, directory) = (Ports::reserve(), tempfile::tempdir().unwrap());
-    let text = format!(
-        "--log trace serve --id 1 --data-dir {} --shards 4 --segment-mib 16 --no-admin --client 127.0.0.1:{} \
-         --peer 127.0.0.1:{}",
-        directory.path().join("data").display(),
-        ports.client(1),
-        ports.peer(1)
-    );
+    let nodes = Harness::new();
+    let (address, peer) = (nodes.address(1), nodes.peer_address(1));
+    let more = format!("--pin auto --no-admin --client {address} --peer {peer}");
+    let arguments = serve_arguments(1, &nodes.data_dir(1), 4, more.split(' '));
     let mut command = Command::new(env!("CARGO_BIN_EXE_coracle"));
-    command.args(text.split(' ')).stdout(Stdio::null()).stderr(Stdio::piped());
+    command.args(["--log", "trace"]).args(arguments).stdout(Stdio::null()).stderr(Stdio::piped());
     let node = Ended(command.spawn().unwrap());
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.client(1)));
     // Each connection logs a line of over 100 bytes, and the pipe holds 64 KiB.
     for number in 1..=1000 {
         let request = if number % 50 == 0 { "SET key value" } else { "PING" };

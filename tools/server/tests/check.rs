@@ -10,22 +10,23 @@ use std::time::SystemTime;
 use tempfile::TempDir;
 
 use crate::support::confine::Confinement;
-use crate::support::ports::Ports;
+use crate::support::harness::Harness;
 use crate::support::process::{Process, coracle};
 use crate::support::wait::{self, SOON};
 
 /// A directory with the configuration file and the data of a node.
 struct Site {
     dir: TempDir,
-    logs: TempDir,
-    ports: Ports,
+    /// Has the ports and the logs. The logs are apart, because a check must not change `dir`.
+    harness: Harness,
     confinement: Confinement,
 }
 
 impl Site {
     fn new() -> Self {
-        let (dir, logs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let site = Self { dir, logs, ports: Ports::reserve(), confinement: Confinement::default() };
+        let (dir, mut harness) = (tempfile::tempdir().unwrap(), Harness::new());
+        harness.use_disk();
+        let site = Self { dir, harness, confinement: Confinement::default() };
         site.set_mode(".", 0o777);
         site.configure("");
         site
@@ -39,7 +40,7 @@ impl Site {
     }
 
     fn with_ports(&self, text: &str) -> String {
-        let ports = &self.ports;
+        let ports = &self.harness.ports;
         [
             ("CLIENT", ports.client(1)),
             ("PEER", ports.peer(1)),
@@ -69,7 +70,8 @@ impl Site {
         let line = self.with_ports(&format!("serve --config node.toml {line}"));
         let (variables, arguments): (Vec<_>, Vec<_>) =
             line.split_whitespace().map(str::to_owned).partition(|w| w.starts_with("CORACLE_"));
-        let (_, log) = tempfile::NamedTempFile::new_in(&self.logs).unwrap().keep().unwrap();
+        let logs = self.harness.path("");
+        let (_, log) = tempfile::NamedTempFile::new_in(logs).unwrap().keep().unwrap();
         let deny_io_uring = line.contains("CORACLE_IO=uring");
         let confinement = Confinement { deny_io_uring, ..self.confinement };
         let mut command = coracle(&arguments, &log, confinement);

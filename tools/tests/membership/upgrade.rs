@@ -140,7 +140,6 @@ impl Upgrade {
     #[track_caller]
     fn wait_for_stored_floor(&self, floor: u8) {
         for id in 1..=NODES {
-            let file = self.nodes.data_dir(id).join("cluster.toml");
             wait::until(&format!("node {id} to have the floor {floor}"), SOON, || {
                 self.nodes.has_floor(id, floor)
             });
