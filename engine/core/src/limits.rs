@@ -427,6 +427,10 @@ pub const ROUND_TRIPS_WANTED: u32 = 10;
 /// Timeout of the HELLO handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time that a peer of protocol 9 has to report its layers. That peer may be waiting for the reply
+/// to its HELLO meanwhile, so this is less than [`HANDSHAKE_TIMEOUT`].
+pub(crate) const PEER_LAYERS_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Timeout for establishing a TCP connection, separate from request timeouts.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -2,6 +2,7 @@
 
 mod firing;
 mod new_replicas;
+mod protocol_9;
 
 use std::fs;
 

@@ -189,7 +189,8 @@ pub fn accept_peers<E: Env>(
         inbound: Rc::new(EventQueue::new(limits)),
         limits: Rc::new(limits),
     };
-    ConnectionManager::new(endpoint, Cancel::default(), hello, Vec::new(), silence_max)
+    let (properties, layers) = Default::default();
+    ConnectionManager::new(endpoint, Cancel::default(), hello, properties, layers, silence_max)
         .start(env, listener, snapshots, clients);
 }
 

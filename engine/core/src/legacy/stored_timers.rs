@@ -12,7 +12,8 @@
 //! | is imported | its backup |
 //!
 //! If no member responds, a node cannot tell a new cluster from one that is down, and starts without
-//! timers. Nodes therefore also compare a [`property`] when they connect.
+//! timers. Nodes therefore also compare a [`property`] when they connect. A peer of protocol 9 has no
+//! such property, and is asked for its layers instead (`transport/manager/protocol_9.rs`).
 
 use coracle_base::ShardId;
 use coracle_shard::StateMachine;

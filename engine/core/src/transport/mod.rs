@@ -17,6 +17,7 @@ pub(crate) mod liveness;
 pub(crate) mod manager;
 pub mod members;
 pub(crate) mod membership_queue;
+pub(crate) mod question;
 pub(crate) mod snapshot_dial;
 mod version;
 pub(crate) mod view;

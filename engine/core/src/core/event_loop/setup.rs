@@ -140,7 +140,7 @@ impl<E: Env> Core<E> {
         let mut started = startup.start(candidates, &mut found, damaged).await?;
 
         let (events, commands, manager) =
-            open::queues(&config, std::mem::take(&mut created.properties));
+            open::queues(&config, std::mem::take(&mut created.properties), check.fixed.clone());
         let (cluster, handle) = (commands.cluster.clone(), CoreHandle::new(commands.clone()));
         store.limit(disk_share.quota());
         let unreadable = std::mem::take(&mut started.unreadable);

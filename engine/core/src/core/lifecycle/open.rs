@@ -11,13 +11,14 @@ use coracle_wal::{Disk, Driver, Lsn, Recovery, Wal, patiently};
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::event_queue::EventQueue;
 use crate::intake::command_queue::CommandQueue;
-use crate::intake::remote::ask_once;
+use crate::limits::LAYER_QUERY_TIMEOUT;
 use crate::log;
 use crate::log::disk_share::{self, DiskShare};
 use crate::snapshot::{self, SnapshotStore};
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::Endpoint;
 use crate::transport::manager::ConnectionManager;
+use crate::transport::question::ask_once;
 use crate::transport::view::{ClusterView, Replicas};
 use crate::transport::wire::client::{Request, Response};
 use crate::transport::wire::{Hello, Property, VERSION};
@@ -41,7 +42,7 @@ pub(super) async fn ask_members(
     request: &Request,
 ) -> Vec<(String, Response)> {
     let ask = async |address: String| {
-        let response = ask_once(env, &address, request).await?;
+        let response = ask_once(env, &address, request, LAYER_QUERY_TIMEOUT).await?;
         Some((address, response))
     };
     join_all(member_addresses(config).into_iter().map(ask)).await.into_iter().flatten().collect()
@@ -50,14 +51,14 @@ pub(super) async fn ask_members(
 /// Returns the layers of the fixed shards of each core of the other members that responds in time.
 pub(super) async fn layers_of_members(env: &impl Env, config: &CoreConfig) -> Vec<LayerMap> {
     let of_member = async |address: String| {
-        let Response::Description(node) = ask_once(env, &address, &Request::Describe).await? else {
-            return None;
-        };
+        let response = ask_once(env, &address, &Request::Describe, LAYER_QUERY_TIMEOUT).await?;
+        let Response::Description(node) = response else { return None };
         let (host, first_port) = address.rsplit_once(':')?;
         let first_port: u16 = first_port.parse().ok()?;
         let of_core = async |core| {
             let port = first_port.checked_add(core)?;
-            ask_once(env, &format!("{host}:{port}"), &Request::Layers).await?.layers()
+            let address = format!("{host}:{port}");
+            ask_once(env, &address, &Request::Layers, LAYER_QUERY_TIMEOUT).await?.layers()
         };
         Some(join_all((0..node.cores).map(of_core)).await)
     };
@@ -180,6 +181,7 @@ pub(crate) async fn share_disk<E: Env>(
 pub(crate) fn queues(
     config: &CoreConfig,
     properties: Vec<Property>,
+    fixed_layers: LayerMap,
 ) -> (Rc<EventQueue>, Rc<CommandQueue>, Rc<ConnectionManager>) {
     let limits = config.limits;
     let cluster = Cluster::new(first_view(config), config.identity);
@@ -204,7 +206,14 @@ pub(crate) fn queues(
         protocol: VERSION,
     };
     let stop = commands.stop.clone();
-    let manager = ConnectionManager::new(endpoint, stop, hello, properties, config.silence_max());
+    let manager = ConnectionManager::new(
+        endpoint,
+        stop,
+        hello,
+        properties,
+        fixed_layers,
+        config.silence_max(),
+    );
     (events, commands, manager)
 }
 

@@ -44,8 +44,8 @@ use crate::error::QueryError;
 use crate::intake::command::Consistency;
 use crate::intake::handle::CoreHandle;
 use crate::limits::{
-    LAYER_QUERY_TIMEOUT, READS_PER_CORE_MAX, REMOTE_CLIENTS_MAX, REMOTE_KEEP_ALIVE,
-    REMOTE_SLOW_REQUESTS_MAX, REMOTE_STUCK_AFTER, REMOTE_WRITE_TIMEOUT,
+    READS_PER_CORE_MAX, REMOTE_CLIENTS_MAX, REMOTE_KEEP_ALIVE, REMOTE_SLOW_REQUESTS_MAX,
+    REMOTE_STUCK_AFTER, REMOTE_WRITE_TIMEOUT,
 };
 use crate::transport::manager::ServeClients;
 use crate::transport::members::MemberList;
@@ -422,28 +422,6 @@ impl ClientService {
             members: MemberList { identity: cluster.identity.get(), records },
         }
     }
-}
-
-/// Sends one request to the core at `address`. Returns `None` if that core is down or slow.
-pub(crate) async fn ask_once<E: Env>(
-    env: &E,
-    address: &str,
-    request: &Request,
-) -> Option<Response> {
-    let ask = async {
-        let (mut reader, mut writer) = env.connect(address, LAYER_QUERY_TIMEOUT).await.ok()?;
-        let mut buffer = BytesMut::new();
-        request.encode(1, &mut buffer);
-        send(env, &mut writer, &mut buffer).await.ok()?;
-        loop {
-            buffer.reserve(RECEIVE_CHUNK_BYTES);
-            reader.read(&mut buffer).await.ok().filter(|bytes| *bytes > 0)?;
-            if let Some((_, response)) = Response::decode(&mut buffer).ok()? {
-                return Some(response);
-            }
-        }
-    };
-    within(env, LAYER_QUERY_TIMEOUT, pin!(ask)).await?
 }
 
 /// Returns the consistency of a query to any replica.

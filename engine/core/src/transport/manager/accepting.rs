@@ -160,6 +160,9 @@ async fn greet<E: Env>(
         }
         return;
     }
+    if let Some(why) = manager.other_timers(&env, &hello, purpose).await {
+        return refuse(&env, &manager, &mut writer, &from, spoken, why).await;
+    }
     if let Some(text) = manager.note_floor(&hello, floor, purpose) {
         return refuse(&env, &manager, &mut writer, &from, spoken, (RefuseReason::Busy, text))
             .await;

@@ -225,6 +225,13 @@ async fn say_hello<E: Env>(
         let text = format!("{address} is node {} core {}", theirs.node, theirs.core);
         return Err(DialError::Refused { peer: address, reason: RefuseReason::WrongCore, text });
     }
+    match manager.other_timers(env, theirs, purpose).await {
+        None => {}
+        Some((RefuseReason::Busy, text)) => return Err(DialError::Busy(text)),
+        Some((reason, text)) => {
+            return Err(DialError::Refused { peer: "this node".to_owned(), reason, text });
+        }
+    }
     manager.note_member(theirs, purpose);
     Ok(greeted)
 }

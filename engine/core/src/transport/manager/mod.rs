@@ -15,6 +15,7 @@
 //! |---|---|
 //! | different cluster name, identity or shard count | it is a different cluster |
 //! | a property of the application, such as the order of its fixed kinds, has another value | it would misread the shards |
+//! | a regular connection with a core of [protocol 9](protocol_9) whose shards have other timers | the replicas would differ |
 //! | a regular connection while either node has no cluster yet, or the two have not agreed on its identity | temporary |
 //! | an older protocol version, once all members are known to support a newer one | it would misapply new entries |
 //! | a connection from a node that may write new kinds of entries, while this node can still be downgraded | temporary |
@@ -43,6 +44,7 @@
 mod accepting;
 mod dialling;
 mod joining;
+mod protocol_9;
 mod state;
 mod warnings;
 

@@ -9,6 +9,7 @@ use bytes::BytesMut;
 use coracle_base::env::{Env, StreamReader};
 use coracle_base::task::cancel::Cancel;
 use coracle_base::{CoreId, NodeId, ShardId};
+use coracle_shard::machine::layers::LayerMap;
 use coracle_wal::{Notifier, sometimes};
 
 use super::warnings::Warnings;
@@ -33,6 +34,8 @@ pub(crate) struct ConnectionManager {
     pub(super) own: Hello,
     /// The properties of the application that peers must not contradict.
     pub(super) properties: Vec<Property>,
+    /// The layers of this core's fixed shards.
+    pub(super) fixed_layers: LayerMap,
     pub(super) connections: RefCell<BTreeMap<PeerCore, Rc<PeerConnection>>>,
     /// All members except this node.
     pub(super) peers: RefCell<BTreeMap<NodeId, Rc<Peer>>>,
@@ -73,6 +76,7 @@ impl ConnectionManager {
         stop: Cancel,
         own: Hello,
         properties: Vec<Property>,
+        fixed_layers: LayerMap,
         silence_max: Duration,
     ) -> Rc<Self> {
         let members: Vec<NodeId> =
@@ -84,6 +88,7 @@ impl ConnectionManager {
             stop,
             own,
             properties,
+            fixed_layers,
             connections: RefCell::default(),
             peers: RefCell::new(peers),
             leaving: RefCell::default(),

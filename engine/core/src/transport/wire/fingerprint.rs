@@ -9,7 +9,7 @@ use crate::transport::wire::body::{Problem, get_u32};
 pub(crate) const CLIENT_TIMERS_PROPERTY: &str = "the timers of clients in";
 
 /// The first protocol version whose greetings have [`CLIENT_TIMERS_PROPERTY`].
-const CLIENT_TIMERS_SINCE: u8 = 10;
+pub(crate) const CLIENT_TIMERS_SINCE: u8 = 10;
 
 /// Maximum size of an encoded fingerprint.
 pub(super) const FINGERPRINT_BYTES_MAX: usize = 8 * FINGERPRINT_PROPERTIES_MAX;

@@ -49,7 +49,7 @@ pub use clocks::{ClockQuery, ClockReply};
 pub use decoder::{Frame, FrameDecoder, NodeHeartbeatFrame};
 pub use error::{EncodeError, WireError};
 pub use fingerprint::Fingerprint;
-pub(crate) use fingerprint::{CLIENT_TIMERS_PROPERTY, Property};
+pub(crate) use fingerprint::{CLIENT_TIMERS_PROPERTY, CLIENT_TIMERS_SINCE, Property};
 pub use header::HEADER_BYTES;
 pub use heartbeat::{NodeHeartbeat, Reserves};
 pub use hello::{Hello, HelloReply, RefuseReason};
