@@ -14,7 +14,7 @@ use super::admin::{self, AdminAddress, AdminOptions};
 use super::catalog::NodeKinds;
 use super::config::{Config, ConfigError, ConfigFile};
 use super::cores::{CoreStart, choose_cpus, core_config, start_cores};
-use super::data_dir::{balancer_record, created_layers, kind_record, layer_record};
+use super::data_dir::{balancer_record, kind_record};
 use super::exposure::{self, Login};
 use super::members::{MembershipHandle, stored};
 use super::memory::NodeMemory;
@@ -304,7 +304,7 @@ impl NodeBuilder {
         let app = app.with_default_store_mib(budgets.store_mib);
         volatile::warn_if_in_memory(data_dir.path());
         // A node that the cluster has refused for its kinds has no data, and needs other ones.
-        kind_record::check(data_dir.path(), &app).or_else(|error| {
+        kind_record::commitments::check(data_dir.path(), &app).or_else(|error| {
             stored::is_blank(data_dir.path(), data_dir.identity()).then_some(()).ok_or(error)
         })?;
         let given = config.admin_address().unwrap_or_default();
@@ -333,8 +333,7 @@ impl NodeBuilder {
         let shared = Arc::new(CoreStart {
             ports,
             core_config: CoreConfig { limits: budgets.queues, ..core_config },
-            recorded: layer_record::read(data_dir.path())?,
-            created_layers: Arc::new(created_layers::read(data_dir.path())?),
+            layers: kind_record::read_layers(data_dir.path())?,
             directives: balancer_record::read(data_dir.path())?,
             cpus,
             memory_limit: Some(limit),

@@ -29,8 +29,9 @@ use super::balancer::NodeHost;
 use super::catalog::{Admission, CatalogHost, NodeKinds, run_catalog};
 use super::config::{Config, Pin};
 use super::courier::run_couriers;
-use super::data_dir::created_layers::Stacks;
-use super::data_dir::{DataDir, kind_record, layer_record, random_u128, scrub_record};
+use super::data_dir::kind_record::created_layers::Stacks;
+use super::data_dir::kind_record::{StoredLayers, commitments, fixed_layers};
+use super::data_dir::{DataDir, random_u128, scrub_record};
 use super::guard::CoreGuard;
 use super::handle::HandleInner;
 use super::members::MembershipHandle;
@@ -59,10 +60,8 @@ pub(super) struct CoreStart {
     /// Dropped before the directory is unlocked, because a factory may keep files open.
     pub(super) kinds: NodeKinds,
     pub(super) data_dir: Arc<DataDir>,
-    /// The layers recorded in `layers.toml`, and whether both copies of that file are intact.
-    pub(super) recorded: (LayerMap, bool),
-    /// The layers recorded in `created-layers`.
-    pub(super) created_layers: Arc<LayerMap>,
+    /// The layers with which the replicas last ran.
+    pub(super) layers: StoredLayers,
     /// The balancer's stored directives.
     pub(super) directives: Directives,
     pub(super) service: Option<Service>,
@@ -237,15 +236,14 @@ fn record_layers(shared: &CoreStart, cores: &[OpenedCore]) -> Result<LayerMap, S
     let current: LayerMap = cores.iter().flat_map(|core| core.layers.current.iter()).collect();
     let created = cores.iter().flat_map(|core| core.layers.created.iter());
     let changed =
-        created.filter(|(shard, layers)| shared.created_layers.get(*shard) != Some(layers));
+        created.filter(|(shard, layers)| shared.layers.record.created.get(*shard) != Some(layers));
     let changed: Stacks = changed.map(|(shard, layers)| (shard, layers.to_vec())).collect();
-    kind_record::write(shared.data_dir.path(), &Commitments::of(&shared.kinds.host().app))?;
+    commitments::write(shared.data_dir.path(), &Commitments::of(&shared.kinds.host().app))?;
     if !changed.is_empty() {
         shared.kinds.record_layers(changed)?;
     }
-    let (old, is_whole) = &shared.recorded;
-    if record != *old || !is_whole {
-        layer_record::write(shared.data_dir.path(), shared.data_dir.identity(), &record)?;
+    if record != shared.layers.record.listed || !shared.layers.is_whole {
+        fixed_layers::write(shared.data_dir.path(), shared.data_dir.identity(), &record)?;
     }
     Ok(current)
 }
@@ -362,7 +360,7 @@ async fn open_core(
     let created = |kinds: &NodeKinds| {
         let admission = Admission::new(peers.clone(), &core_config, kinds.clone());
         CreatedShards::new(&core_config, kinds.clone(), &kinds.stored())
-            .check_layers_with(admission, vec![shared.created_layers.clone()])
+            .check_layers_with(admission)
     };
     let (host, has_kinds) = (shared.kinds.host(), !shared.kinds.kinds().is_empty());
     let created = if has_kinds { created(&shared.kinds) } else { CreatedShards::default() };
@@ -373,8 +371,7 @@ async fn open_core(
         host.app.compare(&members).map_err(|reason| StartError::Core { core, reason })?;
     }
     let fixed = &|shard| shared.kinds.blueprint(shard, None);
-    // This also lets an operator override the record of a created shard.
-    let recorded = Some(&shared.recorded.0);
+    let recorded = Some(shared.layers.record.clone());
     let opened = Core::open_with(peers.clone(), disk, core_config, fixed, recorded, created).await;
     let (mut opened, layers) = opened.map_err(|error| match error {
         // This is about the kind of a created shard, and not about Raft.

@@ -18,7 +18,7 @@ use coracle_wal::OpenError as WalError;
 
 use super::config::Config;
 use super::data_dir::lock_file::Holder;
-use super::data_dir::{self, Inspected, access, created_layers, layer_record};
+use super::data_dir::{self, Inspected, access, kind_record};
 use super::ports::{self, CorePorts};
 use super::{StartError, members};
 
@@ -37,8 +37,7 @@ pub(super) fn run(
     ports::listen_beside_cores(config, admin, |addresses| try_bind(addresses, holder))?;
     members::check(config, &dir)?;
     let ports = CorePorts::resolve(config, has_service)?;
-    layer_record::read(&dir.path)?;
-    created_layers::read(&dir.path)?;
+    kind_record::read_layers(&dir.path)?;
     for core in (0..config.cores).map(CoreId) {
         let log = data_dir::core_dir(&dir.path, core);
         if log.is_dir() {

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use super::data_dir::{balancer_record, layer_record};
+use super::data_dir::balancer_record;
+use super::data_dir::kind_record::fixed_layers;
 use super::monitor::http::{Response, respond};
 
 /// Returns the response of a monitoring port on which each page contains its own path.
@@ -15,5 +16,5 @@ pub fn http_response(request: &[u8]) -> Option<Vec<u8>> {
 #[must_use]
 pub fn has_roles_and_layers(dir: &Path) -> bool {
     balancer_record::read(dir).is_ok_and(|directives| !directives.roles.is_empty())
-        & layer_record::read(dir).is_ok_and(|(layers, _)| !layers.runs().is_empty())
+        & fixed_layers::read(dir).is_ok_and(|(layers, _)| !layers.runs().is_empty())
 }

@@ -36,11 +36,10 @@ use super::config::Config;
 use super::core_count::until_disk_is_full;
 use super::cores::{open_disk, wal_options};
 use super::data_dir::catalog_copy::CatalogCopy;
-use super::data_dir::created_layers::{self, Recorder, Stacks};
+use super::data_dir::kind_record::created_layers::{self, Recorder, Stacks};
+use super::data_dir::kind_record::{commitments, fixed_layers};
 use super::data_dir::sealed::Identity;
-use super::data_dir::{
-    FORMAT, core_dir, kind_record, layer_record, log_id, random_u128, write_identity,
-};
+use super::data_dir::{FORMAT, core_dir, log_id, random_u128, write_identity};
 use super::members::stored as members;
 use crate::backup::files::{create_dir, lock, names};
 use crate::backup::format::{Chunk, Created, State};
@@ -250,8 +249,8 @@ impl Restore {
         let mut fixed: Stacks = heads.map(|head| (ShardId(head.shard), head.layers())).collect();
         let created = fixed.split_off(&ShardId::CATALOG);
         let (fixed, count) = (LayerMap::from_iter(fixed), created.len());
-        kind_record::write(dir, &self.backup.manifest.cluster.kinds)?;
-        layer_record::write(dir, identity, &fixed)?;
+        commitments::write(dir, &self.backup.manifest.cluster.kinds)?;
+        fixed_layers::write(dir, identity, &fixed)?;
         if self.catalog.next == 0 {
             return Ok(());
         }

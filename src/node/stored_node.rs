@@ -26,7 +26,7 @@ use crate::durable::{STATE_DIR, copy_state};
 use crate::node::data_dir::sealed::Identity;
 use crate::node::data_dir::{
     CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, catalog_copy, core_dir, io_error,
-    kind_record, layer_record, lock, new_cores, random_u128, read_identity, write_identity,
+    kind_record, lock, new_cores, random_u128, read_identity, write_identity,
 };
 use crate::node::members::stored as members;
 
@@ -115,7 +115,7 @@ impl StoredNode {
             return Err(io_error(path, "read it")(io::Error::other(advice)).into());
         }
         let knowledge = members::read(path, &identity)?.unwrap_or_default();
-        let is_durable = match layer_record::read(path) {
+        let is_durable = match kind_record::fixed_layers::read(path) {
             Ok((map, _)) if !map.runs().is_empty() => {
                 map.runs().iter().any(|(_, layers)| layers.contains(&Layer::Durable))
             }
@@ -371,8 +371,7 @@ impl Successor {
         let path = &self.node.path;
         let fail = |what| io_error(path, what);
         members::write((path, &self.node.identity), None, &self.node.knowledge)?;
-        kind_record::copy(&self.model, path)?;
-        layer_record::copy(&self.model, path, &self.node.identity)?;
+        kind_record::copy(&self.model, path, &self.node.identity)?;
         write_identity(path, &self.node.identity).map_err(fail("write its identity file"))?;
         super::data_dir::make_private(path);
         private::inherit(path, &self.model)

@@ -52,8 +52,7 @@ impl NodeHost {
             return CreatedShards::default();
         }
         let stored = self.stored.borrow();
-        CreatedShards::new(config, self.clone(), &stored.directory)
-            .check_layers_with(self.clone(), Vec::new())
+        CreatedShards::new(config, self.clone(), &stored.directory).check_layers_with(self.clone())
     }
 }
 

@@ -29,7 +29,7 @@ use coracle_io::memory::MemoryEnv;
 use coracle_io::memory::executor::{Executor, Idle, Tasks};
 use coracle_io::memory::network::{Host, Network};
 use coracle_shard::machine::digests::Verification;
-use coracle_shard::machine::layers::LayerMap;
+use coracle_shard::machine::layers::{LayerMap, LayerRecord};
 use coracle_wal::mem::MemDisk;
 use futures_channel::oneshot;
 use tempfile::TempDir;
@@ -404,11 +404,11 @@ async fn open_core(
     config: CoreConfig,
     host: NodeHost,
 ) -> Result<Core<AnyEnv>, String> {
-    let recorded = LayerMap::from_iter(host.stored.borrow().layers.clone());
+    let listed = LayerMap::from_iter(host.stored.borrow().layers.clone());
+    let recorded = Arc::new(LayerRecord { listed, created: LayerMap::default() });
     let created = describe_in(&host.machines.app, host.created_shards(&config));
     let fixed = &|shard| host.blueprint(shard, None);
-    let opened =
-        Core::open_with(env.clone(), disk, config.clone(), fixed, Some(&recorded), created);
+    let opened = Core::open_with(env.clone(), disk, config.clone(), fixed, Some(recorded), created);
     let (mut core, layers) = opened.await.map_err(|error| error.to_string())?;
     core.share_clock();
     let layers = layers.record.iter().chain(layers.created.iter());

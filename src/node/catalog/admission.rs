@@ -25,7 +25,7 @@ use super::{CatalogHost, NodeKinds};
 use crate::catalog::messages::ReplicaReport;
 use crate::client::{CatalogClient, ClientEnv, Scoped};
 use crate::limits::{ADMISSION_QUESTION_TIMEOUTS, CATALOG_DEFINITIONS_SHARED, FOUNDING_PAUSES};
-use crate::node::data_dir::created_layers::Stacks;
+use crate::node::data_dir::kind_record::created_layers::Stacks;
 
 /// Checks and records the layers of one core's new replicas.
 pub(in crate::node) struct Admission<E: ClientEnv> {

@@ -19,7 +19,7 @@ use crate::durable::{NodeFacts, Queue};
 use crate::node::config::Config;
 use crate::node::courier::Switchboard;
 use crate::node::data_dir::catalog_copy::{self, CatalogCopy};
-use crate::node::data_dir::created_layers::{Recorder, Stacks};
+use crate::node::data_dir::kind_record::created_layers::{Recorder, Stacks};
 use crate::node::data_dir::{DataDir, DataDirError, io_error, read_identity};
 use crate::node::members::stored;
 

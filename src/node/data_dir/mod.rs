@@ -30,10 +30,8 @@
 pub(super) mod access;
 pub(super) mod balancer_record;
 pub(super) mod catalog_copy;
-pub(super) mod created_layers;
 mod jobs;
 pub(super) mod kind_record;
-pub(super) mod layer_record;
 pub(super) mod lock_file;
 pub(super) mod new_cores;
 mod record_file;
@@ -295,8 +293,8 @@ pub(super) fn make_private(dir: &Path) {
         LOCK_FILE,
         RECOVERY_FILE,
         catalog_copy::FILE,
-        created_layers::FILE,
-        kind_record::FILE,
+        kind_record::created_layers::FILE,
+        kind_record::commitments::FILE,
     ];
     let is_wanted = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();

@@ -5,19 +5,20 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use coracle_base::{CoreId, ShardId};
 use coracle_shard::directory::Directory;
 use coracle_shard::machine::durable::MachineError;
-use coracle_shard::machine::layers::{Layer, LayerMap};
+use coracle_shard::machine::layers::{Layer, LayerRecord};
 use coracle_shard::on_disk::Applied;
 
 use super::{Listing, StoredNode, Successor};
 use crate::durable::salvage::{self, OwnFiles};
 use crate::durable::{STATE_DIR, Voters, shards_with_files};
 use crate::node::data_dir::catalog_copy::CatalogCopy;
-use crate::node::data_dir::created_layers::{self, Recorder};
-use crate::node::data_dir::{DataDirError, balancer_record, io_error, layer_record};
+use crate::node::data_dir::kind_record::created_layers::Recorder;
+use crate::node::data_dir::{DataDirError, balancer_record, io_error, kind_record};
 use crate::store::salvage::{StoredTrees, copy_keys};
 
 /// The state that a replica has outside its log and snapshots.
@@ -40,7 +41,7 @@ pub enum StateFiles {
 pub struct StoredState {
     root: PathBuf,
     trees: StoredTrees,
-    layers: [LayerMap; 2],
+    layers: Arc<LayerRecord>,
     with_files: BTreeMap<ShardId, bool>,
 }
 
@@ -53,7 +54,7 @@ impl StoredState {
         let (dir, root) = (node.path(), node.path().join(STATE_DIR));
         let trees = StoredTrees::open(&root, dir.parent().unwrap_or(dir));
         let trees = trees.map_err(io::Error::other).map_err(io_error(dir, "read its store"))?;
-        let layers = [layer_record::read(dir)?.0, created_layers::read(dir)?];
+        let layers = kind_record::read_layers(dir)?.record;
         let with_files = shards_with_files(dir).map_err(io_error(dir, "list its state files"))?;
         Ok(Self { root, trees, layers, with_files })
     }
@@ -72,7 +73,7 @@ impl StoredState {
     /// Returns the layers with which the replica of `shard` last ran, if they are recorded.
     #[must_use]
     pub fn layers(&self, shard: ShardId) -> Option<&[Layer]> {
-        self.layers.iter().find_map(|map| map.get(shard))
+        self.layers.get(shard)
     }
 
     /// Reads the files of `shard` in full.

@@ -2,12 +2,13 @@
 
 use std::num::NonZeroU64;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_base::env::Env;
 use coracle_base::{CoreId, ShardId};
 use coracle_raft as raft;
-use coracle_shard::machine::layers::LayerMap;
+use coracle_shard::machine::layers::LayerRecord;
 use coracle_shard::{MemoryLimit, StateMachine};
 use coracle_wal::Recovery;
 
@@ -80,17 +81,18 @@ impl<E: Env> Core<E> {
         disk: E::Disk,
         config: CoreConfig,
         fixed: &Factory<'_>,
-        recorded: Option<&LayerMap>,
+        recorded: Option<Arc<LayerRecord>>,
         mut created: CreatedShards,
     ) -> Result<(Self, CoreLayers), CheckedOpenError> {
-        let mut check = KindCheck::new(config.core, recorded, &mut created);
-        if recorded.is_some() {
+        let is_checked = recorded.is_some();
+        let mut check = KindCheck::new(config.core, recorded.unwrap_or_default(), &created);
+        if is_checked {
             // A greeting has room only for the first properties.
             created.properties.insert(0, check.find_timers(&env, &config).await);
         }
         let mut machines = Machines::open(&config, fixed, &mut check).await?;
         let mut core = Self::recover(env, disk, config, &mut machines, created, &mut check).await?;
-        let checked = if recorded.is_some() { core.check_data(&check).await } else { Ok(()) };
+        let checked = if is_checked { core.check_data(&check).await } else { Ok(()) };
         if let Err(error) = checked {
             core.close().await;
             return Err(error);

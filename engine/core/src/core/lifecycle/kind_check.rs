@@ -18,7 +18,7 @@ use coracle_base::panics::contain_panic;
 use coracle_base::{CoreId, NodeId, ShardId};
 use coracle_raft::StartError;
 use coracle_shard::directory::{Definition, Directory};
-use coracle_shard::machine::layers::{Layer, LayerMap, stack};
+use coracle_shard::machine::layers::{Layer, LayerMap, LayerRecord, stack};
 use coracle_shard::wrappers::observe::observe;
 use futures_util::future::LocalBoxFuture;
 
@@ -105,8 +105,6 @@ pub struct CoreLayers {
     /// The layers to store on disk. A shard whose state machine rejected its snapshot keeps its
     /// previously stored layers, if it has any.
     pub record: LayerMap,
-    /// Whether the record has changed. If so, it must be made durable before the core runs.
-    pub is_changed: bool,
     /// The layers to store for the core's created shards, if they are checked.
     pub created: LayerMap,
 }
@@ -116,9 +114,8 @@ pub(crate) struct KindCheck {
     core: CoreId,
     /// `None` if created shards are not checked.
     host: Option<Rc<dyn LayerHost>>,
-    /// A shard is compared with the first record that has it.
-    records: Vec<Arc<LayerMap>>,
-    /// The fixed shards that have timers on another member. The records come first.
+    record: Arc<LayerRecord>,
+    /// The fixed shards that have timers on another member. The record comes first.
     timed_elsewhere: LayerMap,
     pub(crate) fixed: LayerMap,
     created: LayerMap,
@@ -126,33 +123,28 @@ pub(crate) struct KindCheck {
 }
 
 impl KindCheck {
-    /// Takes the records out of `shards`. `recorded` overrides them.
-    pub(crate) fn new(
-        core: CoreId,
-        recorded: Option<&LayerMap>,
-        shards: &mut CreatedShards,
-    ) -> Self {
-        let mut records = Vec::from_iter(recorded.cloned().map(Arc::new));
-        records.append(&mut shards.records);
-        let (timed_elsewhere, fixed, created, unrecorded) = Default::default();
-        let host = shards.host.clone();
-        Self { core, host, records, timed_elsewhere, fixed, created, unrecorded }
-    }
-
-    fn recorded(&self, shard: ShardId) -> Option<&[Layer]> {
-        self.records.iter().find_map(|record| record.get(shard))
+    pub(crate) fn new(core: CoreId, record: Arc<LayerRecord>, shards: &CreatedShards) -> Self {
+        Self {
+            core,
+            host: shards.host.clone(),
+            record,
+            timed_elsewhere: LayerMap::default(),
+            fixed: LayerMap::default(),
+            created: LayerMap::default(),
+            unrecorded: BTreeMap::new(),
+        }
     }
 
     /// Returns the layers to make a shard's machine for. They are empty if nothing is known.
     pub(crate) fn stored(&self, shard: ShardId) -> &[Layer] {
-        self.recorded(shard).or(self.timed_elsewhere.get(shard)).unwrap_or_default()
+        self.record.get(shard).or(self.timed_elsewhere.get(shard)).unwrap_or_default()
     }
 
     /// Finds out which fixed shards have timers, on any core, and describes them for the peers. Must
     /// precede the making of machines.
     pub(crate) async fn find_timers(&mut self, env: &impl Env, config: &CoreConfig) -> Property {
         let fixed = || (0..config.shards).map(ShardId);
-        if fixed().any(|shard| self.recorded(shard).is_none()) {
+        if fixed().any(|shard| self.record.get(shard).is_none()) {
             let maps = layers_of_members(env, config).await;
             let with_timers = |shard| {
                 let mut reported = maps.iter().filter_map(|map| map.get(shard));
@@ -178,7 +170,7 @@ impl KindCheck {
             false if self.host.is_none() || shard == ShardId::CATALOG => return Ok(()),
             false => self.created.push(shard.0..=shard.0, layers),
         }
-        let evidence = if let Some(old) = self.recorded(shard) {
+        let evidence = if let Some(old) = self.record.get(shard) {
             conflict("its data was written by", old, layers)
         } else {
             self.unrecorded.insert(shard, layers.to_vec());
@@ -217,12 +209,17 @@ impl KindCheck {
 
     /// Returns the layers to record. The `refused` shards keep their records.
     pub(crate) fn finish(self, config: &CoreConfig, refused: &BTreeSet<ShardId>) -> CoreLayers {
-        let kept = |id| if refused.contains(&id) { self.recorded(id) } else { self.fixed.get(id) };
-        let record: LayerMap =
-            config.hosted_shards().filter_map(|id| Some((id, kept(id)?))).collect();
-        let is_changed = record.iter().any(|(id, layers)| self.recorded(id) != Some(layers));
+        let mut record = Vec::new();
+        for shard in config.hosted_shards() {
+            let is_refused = refused.contains(&shard);
+            let kept = if is_refused { self.record.get(shard) } else { self.fixed.get(shard) };
+            if let Some(layers) = kept {
+                record.push((shard, layers));
+            }
+        }
+        let record = LayerMap::from_iter(record);
         let created = self.created.iter().filter(|(id, _)| !refused.contains(id)).collect();
-        CoreLayers { current: self.fixed, record, is_changed, created }
+        CoreLayers { current: self.fixed, record, created }
     }
 
     fn error(

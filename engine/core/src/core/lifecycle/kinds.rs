@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_base::{CoreId, ShardId, opaque_debug};
 use coracle_shard::directory::{Definition, Directory, Update};
-use coracle_shard::machine::layers::{Layer, LayerMap};
+use coracle_shard::machine::layers::Layer;
 use futures_util::future::LocalBoxFuture;
 
 use crate::core::config::CoreConfig;
@@ -47,7 +47,6 @@ pub struct CreatedShards {
     pub(crate) leftovers: BTreeSet<ShardId>,
     /// `None` if kinds are not checked.
     pub(super) host: Option<Rc<dyn LayerHost>>,
-    pub(super) records: Vec<Arc<LayerMap>>,
     /// The highest machine version that the shards of each kind are known to have reached.
     pub(crate) versions: BTreeMap<String, u32>,
     /// The machine versions of the program's kinds, as far as they are known without a replica.
@@ -71,10 +70,10 @@ impl CreatedShards {
         created
     }
 
-    /// Turns on the check of kinds. `records` come after the one that the core is opened with.
+    /// Turns on the check of kinds.
     #[must_use]
-    pub fn check_layers_with(self, host: impl LayerHost, records: Vec<Arc<LayerMap>>) -> Self {
-        Self { host: Some(Rc::new(host)), records, ..self }
+    pub fn check_layers_with(self, host: impl LayerHost) -> Self {
+        Self { host: Some(Rc::new(host)), ..self }
     }
 
     /// Names the kinds of the fixed shards, for metrics.

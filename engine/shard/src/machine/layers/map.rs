@@ -1,4 +1,4 @@
-//! [`LayerMap`]: the layers of many shards.
+//! [`LayerMap`]: the layers of many shards, and the [`LayerRecord`] that a node keeps of them.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -99,6 +99,24 @@ impl<L: AsRef<[Layer]>> FromIterator<(ShardId, L)> for LayerMap {
             map.push(id..=id, layers.as_ref());
         }
         map
+    }
+}
+
+/// The layers with which the replicas of a node last ran.
+#[derive(Clone, Debug, Default)]
+pub struct LayerRecord {
+    /// The fixed shards, and any created ones that an operator has listed with them.
+    pub listed: LayerMap,
+    /// The created shards.
+    pub created: LayerMap,
+}
+
+impl LayerRecord {
+    /// Returns the layers of `shard`, outermost first, if they are recorded.
+    #[must_use]
+    pub fn get(&self, shard: ShardId) -> Option<&[Layer]> {
+        // The list comes first, so that an operator can correct the record of a created shard.
+        self.listed.get(shard).or_else(|| self.created.get(shard))
     }
 }
 

@@ -14,6 +14,6 @@ pub(crate) mod testing;
 pub mod timers;
 pub mod varint;
 
-pub use map::{LayerMap, LayerRun};
+pub use map::{LayerMap, LayerRecord, LayerRun};
 
 pub use crate::machine::layer::Layer;

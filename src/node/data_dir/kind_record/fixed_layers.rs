@@ -9,9 +9,9 @@ use std::path::Path;
 use coracle_shard::machine::layers::{Layer, LayerMap};
 use serde::{Deserialize, Serialize};
 
-use super::DataDirError;
-use super::kind_record::unless_full;
-use super::sealed::{self, Found, Identity, Seal};
+use super::unless_full;
+use crate::node::data_dir::DataDirError;
+use crate::node::data_dir::sealed::{self, Found, Identity, Seal};
 
 const FILE: &str = "layers.toml";
 const FORMAT: u32 = 1;
@@ -56,15 +56,6 @@ pub(crate) fn read(dir: &Path) -> Result<(LayerMap, bool), DataDirError> {
 pub(crate) fn write(dir: &Path, owner: &Identity, map: &LayerMap) -> Result<(), DataDirError> {
     let seal = Seal { owner: owner.clone(), voters: None, cluster: None };
     unless_full(dir, sealed::write(dir, FILE, &seal, "", &record_of(map)))
-}
-
-/// Copies the record in `from`, if there is one, to the new directory `to`.
-pub(crate) fn copy(from: &Path, to: &Path, owner: &Identity) -> Result<(), DataDirError> {
-    match read(from) {
-        Ok((map, _)) if !map.runs().is_empty() => write(to, owner, &map),
-        // An unreadable record must not prevent a recovery.
-        _ => Ok(()),
-    }
 }
 
 /// Parses the record. The inner error is the format number if that is too new.

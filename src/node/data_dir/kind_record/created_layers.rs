@@ -14,12 +14,12 @@ use coracle_base::ShardId;
 use coracle_engine::limits::CREATED_SHARDS_MAX;
 use coracle_shard::machine::layers::{Layer, LayerMap};
 
-use super::kind_record::unless_full;
-use super::record_file::{self, End};
-use super::{DataDirError, io_error};
+use super::unless_full;
 use crate::limits::CREATED_LAYERS_GROWTH_BYTES_MIN;
+use crate::node::data_dir::record_file::{self, End};
+use crate::node::data_dir::{DataDirError, io_error};
 
-pub(super) const FILE: &str = "created-layers";
+pub(crate) const FILE: &str = "created-layers";
 const MAGIC: &[u8] = b"CRCLLYRS";
 
 /// The layers of some shards, outermost first.
