@@ -67,6 +67,28 @@ fn optional(machine: impl StateMachine) -> Box<dyn StateMachine> {
     Box::new(Timers::over_old_log(machine))
 }
 
+/// Returns true if a shard with the layers `stored` has timers that a machine with `layers` lacks.
+pub(crate) fn are_missing(stored: &[Layer], layers: &[Layer]) -> bool {
+    StoredTimers::find(stored).is_some() && StoredTimers::find(layers).is_none()
+}
+
+/// Returns those of the `shards` fixed shards that have timers in any of the maps that the members have
+/// `reported`. One report is enough, because a member without them may have guessed.
+pub(crate) fn among_members(reported: &[LayerMap], shards: u32) -> LayerMap {
+    let mut timed = LayerMap::default();
+    for shard in 0..shards {
+        for map in reported {
+            if let Some(layers) = map.get(ShardId(shard))
+                && StoredTimers::find(layers).is_some()
+            {
+                timed.push(shard..=shard, layers);
+                break;
+            }
+        }
+    }
+    timed
+}
+
 /// Describes which of a node's `fixed` shards have timers, for its peers to compare.
 pub(crate) fn property<'a>(fixed: impl Iterator<Item = (ShardId, &'a [Layer])>) -> Property {
     let timed = fixed.filter_map(|(shard, all)| Some((shard, StoredTimers::find(all)?.layers())));

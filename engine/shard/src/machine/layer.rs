@@ -61,18 +61,6 @@ impl Layer {
         matches!(self, Self::Sessions | Self::Timers)
     }
 
-    /// Returns the kind of layer whose snapshot starts with these bytes. The fourth byte is a
-    /// version.
-    pub fn of_magic(bytes: &[u8]) -> Option<Self> {
-        match bytes.first_chunk::<4>().filter(|magic| magic[3].is_ascii_digit())? {
-            [b'C', b'S', b'E', _] => Some(Self::Sessions),
-            [b'C', b'T', b'I', _] => Some(Self::Timers),
-            [b'C', b'L', b'E', _] => Some(Self::LongEntries),
-            [b'C', b'R', b'G', _] => Some(Self::Register),
-            _ => None,
-        }
-    }
-
     /// Returns the name that records and backups store.
     #[must_use]
     pub fn name(self) -> &'static str {

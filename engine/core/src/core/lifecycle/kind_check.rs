@@ -27,8 +27,7 @@ use crate::core::lifecycle::blueprint::Made;
 use crate::core::lifecycle::kinds::CreatedShards;
 use crate::core::lifecycle::machines::CheckedOpenError;
 use crate::core::lifecycle::open::{ask_members, layers_of_members};
-use crate::legacy::detect;
-use crate::legacy::stored_timers::{self, StoredTimers};
+use crate::legacy::{detect, stored_timers};
 use crate::log::Storage;
 use crate::snapshot::SnapshotStore;
 use crate::transport::wire::Property;
@@ -77,7 +76,7 @@ impl NewReplica {
     /// # Errors
     /// Returns the reason why the replica must not run.
     pub fn compare(&self, node: NodeId, theirs: &[Layer]) -> Result<Admitted, String> {
-        if StoredTimers::find(theirs).is_some() && StoredTimers::find(&self.layers).is_none() {
+        if stored_timers::are_missing(theirs, &self.layers) {
             return Ok(Admitted::OnlyWith(theirs.to_vec()));
         }
         // Shards can be created while a rolling upgrade adds a layer that is not in use yet.
@@ -145,12 +144,8 @@ impl KindCheck {
     pub(crate) async fn find_timers(&mut self, env: &impl Env, config: &CoreConfig) -> Property {
         let fixed = || (0..config.shards).map(ShardId);
         if fixed().any(|shard| self.record.get(shard).is_none()) {
-            let maps = layers_of_members(env, config).await;
-            let with_timers = |shard| {
-                let mut reported = maps.iter().filter_map(|map| map.get(shard));
-                Some((shard, reported.find(|layers| StoredTimers::find(layers).is_some())?))
-            };
-            self.timed_elsewhere = fixed().filter_map(with_timers).collect();
+            let reported = layers_of_members(env, config).await;
+            self.timed_elsewhere = stored_timers::among_members(&reported, config.shards);
         }
         stored_timers::property(fixed().map(|shard| (shard, self.stored(shard))))
     }
@@ -193,18 +188,38 @@ impl KindCheck {
     ) -> Result<(), CheckedOpenError> {
         let shards = &self.unrecorded;
         let mut found = detect::in_data(env, storage, store, directory, shards, refused).await;
-        let fixed = || shards.range(..ShardId::CATALOG);
-        // The first cores of two nodes always have fixed shards in common. The peer port is open by
-        // now, so of two nodes that start together at least one sees the other.
-        if found.is_none() && self.core == CoreId(0) && fixed().next().is_some() {
-            let members = ask_members(env, config, &Request::Layers).await;
-            found = members.into_iter().find_map(|(address, response)| {
-                let (map, source) = (response.layers()?, format!("the member at {address} has"));
-                fixed().find_map(|(&id, ours)| Some((id, conflict(&source, map.get(id)?, ours)?)))
-            });
+        if found.is_none() {
+            found = self.conflict_with_members(env, config).await;
         }
         let Some((shard, evidence)) = found else { return Ok(()) };
         Err(self.error(shard, directory.get(shard), &shards[&shard], evidence))
+    }
+
+    /// Finds a fixed shard without a record whose layers cannot replace those of a member that
+    /// responds, and describes that member's.
+    async fn conflict_with_members(
+        &self,
+        env: &impl Env,
+        config: &CoreConfig,
+    ) -> Option<(ShardId, String)> {
+        let fixed = || self.unrecorded.range(..ShardId::CATALOG);
+        // The first cores of two nodes always have fixed shards in common.
+        if self.core != CoreId(0) || fixed().next().is_none() {
+            return None;
+        }
+        // The peer port is open by now, so of two nodes that start together at least one sees the
+        // other.
+        for (address, response) in ask_members(env, config, &Request::Layers).await {
+            let Some(reported) = response.layers() else { continue };
+            let source = format!("the member at {address} has");
+            for (&shard, ours) in fixed() {
+                let Some(theirs) = reported.get(shard) else { continue };
+                if let Some(evidence) = conflict(&source, theirs, ours) {
+                    return Some((shard, evidence));
+                }
+            }
+        }
+        None
     }
 
     /// Returns the layers to record. The `refused` shards keep their records.
@@ -253,7 +268,7 @@ pub(super) fn imported(backup: &[Layer], layers: &[Layer]) -> Result<(), String>
 
 /// Fails if a new replica's `layers` lack the timers that it was made for.
 pub(super) fn has_timers_of(stored: &[Layer], layers: &[Layer]) -> Result<(), String> {
-    if StoredTimers::find(stored).is_none() || StoredTimers::find(layers).is_some() {
+    if !stored_timers::are_missing(stored, layers) {
         return Ok(());
     }
     let evidence = format!("another replica has {}", stack::describe(stored));

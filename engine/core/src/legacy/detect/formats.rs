@@ -21,6 +21,17 @@ pub(super) enum Mismatch {
     Lacks(Layer),
 }
 
+/// Returns the kind of layer whose snapshot starts with these bytes. The fourth byte is a version.
+pub(super) fn layer_of_magic(bytes: &[u8]) -> Option<Layer> {
+    match bytes.first_chunk::<4>().filter(|magic| magic[3].is_ascii_digit())? {
+        [b'C', b'S', b'E', _] => Some(Layer::Sessions),
+        [b'C', b'T', b'I', _] => Some(Layer::Timers),
+        [b'C', b'L', b'E', _] => Some(Layer::LongEntries),
+        [b'C', b'R', b'G', _] => Some(Layer::Register),
+        _ => None,
+    }
+}
+
 /// Compares `stack` with the layers that were `found` in a snapshot. A layer counts as missing only
 /// if that list `is_complete`.
 pub(super) fn in_snapshot(stack: &[Layer], found: &[Layer], is_complete: bool) -> Option<Mismatch> {

@@ -98,7 +98,7 @@ fn in_records(layers: &[Layer], Stored { base, journal }: &Stored) -> Option<Mis
             .flat_map(|item| item.indexes.clone().map(|index| (LogIndex(index), item.payload())));
         return formats::in_journal(layers, entries.take(LAYER_SAMPLE_ENTRIES).collect());
     }
-    let found: Vec<_> = base.iter().filter_map(|chunk| Layer::of_magic(chunk)).collect();
+    let found: Vec<_> = base.iter().filter_map(|chunk| formats::layer_of_magic(chunk)).collect();
     formats::in_snapshot(layers, &found, true)
 }
 

@@ -11,7 +11,7 @@ use coracle_shard::services::Services;
 use coracle_wal::Disk;
 use coracle_wal::limits::READS_IN_FLIGHT_MAX;
 
-use super::formats::Sample;
+use super::formats::{Sample, layer_of_magic};
 use crate::limits::{LAYER_SAMPLE_BYTES, LAYER_SAMPLE_CHUNKS, LAYER_SAMPLE_ENTRIES};
 use crate::log::{Storage, run_of};
 use crate::snapshot::SnapshotStore;
@@ -30,7 +30,7 @@ pub(super) async fn layers_in_snapshot<D: Disk>(
         if found.is_empty() && Services::starts_with(piece.bytes()) {
             return None; // a feed of any size precedes the layers
         }
-        found.extend(Layer::of_magic(piece.bytes()));
+        found.extend(layer_of_magic(piece.bytes()));
         if found.is_empty() && InEffect::from_chunk(piece.bytes()).is_none() {
             break;
         }
