@@ -23,29 +23,33 @@ impl Commitments {
 
     /// Returns the names and values, most important first.
     pub(super) fn listed(app: &App) -> Vec<(String, String)> {
-        let ranges = app
-            .named_fixed()
-            .map(|(ids, name, _)| format!("{} to {} of \"{name}\"", ids.start, ids.end - 1));
-        let ranges = Some(Vec::from_iter(ranges).join(" and ")).filter(|it| !it.is_empty());
-        let mut all = vec![("the fixed shards".to_owned(), ranges)];
-        let common = |owner: &str, kind: &Kind, machine: &Signature| {
-            let since = kind.first_version_with_sessions().map(|it| it.to_string());
-            let identity = machine.identity.as_ref().map(|it| format!("\"{it}\""));
-            common_names(owner).into_iter().zip([since, identity])
-        };
+        let mut all = Vec::new();
+        let mut ranges = Vec::new();
+        for (ids, name, _) in app.named_fixed() {
+            ranges.push(format!("{} to {} of \"{name}\"", ids.start, ids.end - 1));
+        }
+        if !ranges.is_empty() {
+            all.push(("the fixed shards".to_owned(), ranges.join(" and ")));
+        }
         for (ids, _, kind) in app.named_fixed() {
-            let (owner, machine) = (format!("shard {}", ids.start), kind.signature(Some(&[])));
-            all.push((format!("the state of {owner}"), kind.place().map(Into::into)));
-            all.push((format!("the use of {owner} as"), machine.calls.name().map(Into::into)));
-            all.extend(common(&owner, kind, &machine));
+            let owner = format!("shard {}", ids.start);
+            // A fixed shard has empty parameters.
+            let machine = kind.signature(Some(&[]));
+            if let Some(place) = kind.place() {
+                all.push((format!("the state of {owner}"), place.to_owned()));
+            }
+            if let Some(calls) = machine.calls.name() {
+                all.push((format!("the use of {owner} as"), calls.to_owned()));
+            }
+            push_common(&owner, kind, &machine, &mut all);
         }
         for (name, size) in &app.groups {
-            all.push((format!("{BEFORE_GROUP}{name}{AFTER_GROUP}"), Some(size.to_string())));
+            all.push((format!("{BEFORE_GROUP}{name}{AFTER_GROUP}"), size.to_string()));
         }
         for (name, kind) in &app.kinds {
-            all.extend(common(&format!("\"{name}\""), kind, &kind.signature(None)));
+            push_common(&format!("\"{name}\""), kind, &kind.signature(None), &mut all);
         }
-        all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+        all
     }
 
     /// Returns the properties of the kind of created shards with this name.
@@ -66,10 +70,25 @@ impl Commitments {
 
     /// Describes a property that `new` changes, and returns its new value.
     pub(crate) fn conflict(&self, new: &Self) -> Option<(String, String)> {
-        self.0.iter().find_map(|(name, old)| {
-            let new = new.0.get(name).filter(|new| *new != old)?;
-            Some((format!("{name} {old}"), new.clone()))
-        })
+        for (name, old_value) in &self.0 {
+            // A property that only one side has is no conflict, so a release can add or drop one.
+            let Some(new_value) = new.0.get(name) else { continue };
+            if new_value != old_value {
+                return Some((format!("{name} {old_value}"), new_value.clone()));
+            }
+        }
+        None
+    }
+}
+
+/// Appends the properties that both fixed and created shards have.
+fn push_common(owner: &str, kind: &Kind, machine: &Signature, all: &mut Vec<(String, String)>) {
+    let [sessions_name, identity_name] = common_names(owner);
+    if let Some(version) = kind.first_version_with_sessions() {
+        all.push((sessions_name, version.to_string()));
+    }
+    if let Some(identity) = &machine.identity {
+        all.push((identity_name, format!("\"{identity}\"")));
     }
 }
 
