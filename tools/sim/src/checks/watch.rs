@@ -1,7 +1,7 @@
 //! Connects a shared checker to cores and state machines, and stores the first violation.
 
 use std::cell::{OnceCell, Ref, RefCell, RefMut};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 
 use bytes::{Bytes, BytesMut};
@@ -29,9 +29,18 @@ struct Inner {
     /// Nodes whose state machines receive many entries per call, through `apply_run`. The others
     /// receive single entries, so that their replies can be compared.
     takes_runs: RefCell<BTreeSet<NodeId>>,
-    /// The replicas that have applied a command in this turn, and have not begun a restore since.
-    advanced: RefCell<BTreeSet<(NodeId, ShardId)>>,
+    progress: RefCell<BTreeMap<(NodeId, ShardId), Progress>>,
     clocks: OnceCell<Rc<Clocks>>,
+}
+
+/// What decides when the sessions of a replica are compared.
+#[derive(Debug, Default)]
+struct Progress {
+    /// The applied index after the last turn that touched the replica.
+    applied: LogIndex,
+    /// Whether the machine has applied a command or finished a restore, and has not begun another
+    /// restore since.
+    has_state: bool,
 }
 
 /// A shared, cloneable handle to a checker.
@@ -43,8 +52,8 @@ impl Watch {
     #[must_use]
     pub fn new(checker: Checker, chunk_bytes: usize) -> Self {
         let (checker, violation) = (RefCell::new(checker), RefCell::new(None));
-        let (takes_runs, advanced, clocks) = Default::default();
-        Self(Rc::new(Inner { checker, violation, chunk_bytes, takes_runs, advanced, clocks }))
+        let (takes_runs, progress, clocks) = Default::default();
+        Self(Rc::new(Inner { checker, violation, chunk_bytes, takes_runs, progress, clocks }))
     }
 
     /// Has `clocks` check the time of each call of a hook.
@@ -97,6 +106,19 @@ impl Watch {
         }
     }
 
+    fn set_has_state(&self, node: NodeId, shard: ShardId, has_state: bool) {
+        self.0.progress.borrow_mut().entry((node, shard)).or_default().has_state = has_state;
+    }
+
+    /// Records a replica's applied index. Returns true if it has advanced, and the state belongs to
+    /// it. After a restore, the index follows the state only in a later turn.
+    fn note_applied(&self, node: NodeId, shard: ShardId, applied: LogIndex) -> bool {
+        let mut all = self.0.progress.borrow_mut();
+        let Some(progress) = all.get_mut(&(node, shard)) else { return false };
+        let before = std::mem::replace(&mut progress.applied, applied);
+        progress.has_state && applied > before
+    }
+
     /// Checks a frame as it is sent. Called from the network's tap.
     pub fn sent(&self, from: NodeId, to: NodeId, frame: &Frame) {
         self.feed(|checker| checker.sent(from, to, frame));
@@ -116,6 +138,7 @@ impl Watch {
         shard: ShardId,
         inner: Box<dyn StateMachine>,
     ) -> Box<dyn StateMachine> {
+        self.0.progress.borrow_mut().insert((node, shard), Progress::default());
         Box::new(Watched {
             watch: self.clone(),
             node,
@@ -135,7 +158,7 @@ impl Observer for Watch {
         self.feed(|checker| checker.after_turn(core));
         // The sessions belong to the kind, so they are not in the state that `Watched` compares.
         for replica in core.touched() {
-            let has_advanced = self.0.advanced.borrow_mut().remove(&(core.node, replica.id()));
+            let has_advanced = self.note_applied(core.node, replica.id(), replica.applied());
             if has_advanced && replica.halted().is_none() && replica.suspended().is_none() {
                 self.feed(|checker| checker.sessions(core.node, replica));
             }
@@ -205,7 +228,7 @@ impl Watched {
 
     fn after_apply(&mut self, last: LogIndex) {
         self.applied = Some(last);
-        self.watch.0.advanced.borrow_mut().insert((self.node, self.shard));
+        self.watch.set_has_state(self.node, self.shard, true);
         if last.0.is_multiple_of(IMAGE_EVERY) {
             self.note_digest(last);
         }
@@ -282,11 +305,12 @@ impl StateMachine for Watched {
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         let ends = matches!(part, Restore::End);
         (self.applied, self.migrated) = (None, false);
-        self.watch.0.advanced.borrow_mut().remove(&(self.node, self.shard));
+        self.watch.set_has_state(self.node, self.shard, false);
         self.inner.restore(part)?;
         if ends {
             self.restored = true;
             let (node, shard) = (self.node, self.shard);
+            self.watch.set_has_state(node, shard, true);
             if let Some(digest) = self.hash_state() {
                 self.watch.feed(|checker| checker.restored(node, shard, digest));
             }
