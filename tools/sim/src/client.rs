@@ -429,6 +429,7 @@ impl<W: Workload> Clients<W> {
 
     fn judge_no_space(&self, request: &Request) {
         self.met_full_disk.set(true);
+        self.world.count("disk.full_refused_write");
         if self.workload.borrow().frees_space(request.shard, &request.payload) {
             let wrong = "a space-freeing command was refused because the disk is full";
             self.wrong.borrow_mut().get_or_insert(wrong.to_owned());

@@ -8,7 +8,7 @@ use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::program::Flaw;
-use super::settings::{Settings, log_uniform, one_of};
+use super::settings::{Settings, is_varied, log_uniform, one_of};
 
 /// The target of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -343,7 +343,7 @@ impl Plan {
     #[must_use]
     pub fn draw_for_connections(seed: u64) -> Self {
         let rng = &mut Rng::with_seed(super::world::derive(seed, "connections"));
-        let settings = Settings::draw_for_connections(rng);
+        let mut settings = Settings::draw_for_connections(rng);
         let mut faults = draw_faults(rng, &settings);
         if settings.nodes > 1 && rng.bool() {
             faults.extend(move_leadership(rng, &settings));
@@ -351,6 +351,9 @@ impl Plan {
         // With more faults, the clients would hardly get anything done.
         rng.shuffle(&mut faults);
         faults.truncate(8);
+        if is_varied(seed) {
+            settings.limit_disks_for_connections(rng);
+        }
         faults.sort_by_key(|timed| timed.at_ms);
         Self { seed, settings, faults }
     }

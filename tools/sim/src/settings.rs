@@ -208,6 +208,12 @@ pub fn log_uniform(rng: &mut Rng, low: u64, high: u64) -> u64 {
     (low.ln() + rng.f64() * (high.ln() - low.ln())).exp().round() as u64
 }
 
+/// Returns true if a run of the connection layer also uses the rarer commands, and may limit its
+/// disks. The others spend all their time on races between a few commands.
+pub(super) fn is_varied(seed: u64) -> bool {
+    seed % 128 >= 64
+}
+
 /// Draws one of a few values.
 pub fn one_of<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
     values[rng.usize(..values.len())]
@@ -327,6 +333,21 @@ impl Settings {
         settings.draw_leadership(rng);
         settings.draw_liveness(rng);
         settings
+    }
+
+    /// Limits the disks of a run of the connection layer. The disk of a single node fills up,
+    /// because only there must every `DEL` be accepted. Half of the larger clusters get a budget.
+    pub(super) fn limit_disks_for_connections(&mut self, rng: &mut Rng) {
+        /// More than the four keys of a shard, its sessions and the padding of its files.
+        const STATE_BYTES_MAX: u64 = 256 << 10;
+        if self.nodes == 1 {
+            self.fills_up = true;
+            self.segment_bytes = 512 << 10; // large compared to the data in flight
+            self.tiers.archive = false; // archived files stay on the disk
+        } else if rng.bool() {
+            let needed = u64::from(self.shards) * STATE_BYTES_MAX;
+            self.tiers.disk_bytes_max = DISK_SEGMENTS * self.segment_bytes + 3 * needed;
+        }
     }
 
     /// Draws additional nodes that may join.

@@ -10,19 +10,20 @@ use coracle::error::{BatchError, ClientError};
 use coracle::internals::LocalClient;
 use coracle::{Batch, Client, Consistency};
 use coracle_base::ShardId;
-use coracle_server::kv::op::{Read, Write};
+use coracle_server::kv::op::{Expiry, Fence, Read, Steps, Write};
 use fastrand::Rng;
 use futures_util::future::{Either, join, join_all, select};
 
 use super::Users;
 use super::history::{Call, Origin};
-use super::model::{Key, Step, WriteId, decode};
+use super::model::{Key, Reply, Step, WriteId, decode};
 use super::witness::encoder;
 use crate::client_env::{self, FIRST_HOST};
+use crate::clock::UNIX_START_MS;
 use crate::env::SimEnv;
 use crate::members::PEER_PORT;
 use crate::net::HostId;
-use crate::settings::one_of;
+use crate::settings::{log_uniform, one_of};
 
 /// Maximum calls in a burst. Each write lengthens a value that the history copies at every entry.
 const BURST_CALLS_MAX: u32 = 16;
@@ -104,6 +105,46 @@ fn append(users: &Users, shard: ShardId, connection: Option<u32>) -> (WriteId, C
     let payload = encoder().write(&Write::Append { key, value: &id.value(0) });
     let origin = connection.map(|connection| Origin { connection, number: id.0 as u32 });
     (id, history.send(shard, origin, Some(id)), payload)
+}
+
+/// Like [`append`], in a transaction that first sets a deadline. The append ensures that the state
+/// shows whether the transaction was applied.
+fn expire_and_append(
+    users: &Users,
+    shard: ShardId,
+    connection: Option<u32>,
+    deadline_ms: u64,
+) -> (WriteId, Call, Bytes) {
+    let mut history = users.history.borrow_mut();
+    let id = history.new_write(shard, |id| {
+        vec![Step::ExpireAt(Key::Library, deadline_ms), Step::Append(Key::Library, id.value(0))]
+    });
+    let key = &users.mix.names.of(shard, Key::Library);
+    let (expiry, mut steps) = (Expiry::At(deadline_ms as i64), Steps::default());
+    steps.push(&encoder().write(&Write::Expire { key, expiry, conditions: 0 }));
+    steps.push(&encoder().write(&Write::Append { key, value: &id.value(0) }));
+    let origin = connection.map(|connection| Origin { connection, number: id.0 as u32 });
+    (id, history.send(shard, origin, Some(id)), encoder().exec_atomic(Fence::OPEN, &steps))
+}
+
+/// Registers the write of a single call. In a varied run, some of them set a deadline, which may
+/// have passed when they are applied.
+fn single_write(users: &Users, shard: ShardId, connection: Option<u32>) -> (WriteId, Call, Bytes) {
+    let now = users.world.now();
+    let mut rng = Rng::with_seed(now.as_nanos() as u64);
+    if !users.mix.is_varied || rng.u8(..4) > 0 {
+        return append(users, shard, connection);
+    }
+    let ttl_ms = log_uniform(&mut rng, 1, 3 * users.mix.period_ms);
+    expire_and_append(users, shard, connection, UNIX_START_MS + now.as_millis() as u64 + ttl_ms)
+}
+
+/// Returns the reply to each step of a write.
+fn replies_of(reply: &[u8]) -> Vec<Reply> {
+    match decode(reply) {
+        Reply::Array(replies) => replies,
+        reply => vec![reply],
+    }
 }
 
 /// Checks the error returned for the writes `ids`, which were not acknowledged.
@@ -264,7 +305,7 @@ async fn exchange(
         (None, result)
     } else {
         let (id, call, payload) =
-            append(users, shard, (method == Method::ProposeOnce).then_some(connection));
+            single_write(users, shard, (method == Method::ProposeOnce).then_some(connection));
         let reply = match method {
             Method::Propose => {
                 client.propose(shard, payload).await.map(|committed| committed.reply)
@@ -278,7 +319,7 @@ async fn exchange(
         };
         (
             Some(id),
-            reply.map(|reply| history.borrow_mut().written(call, id, &[decode(&reply)], &[])),
+            reply.map(|reply| history.borrow_mut().written(call, id, &replies_of(&reply), &[])),
         )
     };
     users.world.story(|| format!("library: {method:?} of {write:?} on shard {shard}: {result:?}"));

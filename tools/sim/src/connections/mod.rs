@@ -12,6 +12,9 @@
 //! - `deadline`: a call of the library ends soon after its own timeout at the latest.
 //! - `watch`: `EXEC` fails if a watched key has changed or expired, or if `WATCH` failed.
 //!
+//! Half of the seeds also use `SETNX`, change deadlines, and may limit the disks. While a disk is
+//! full, `witness` checks that `DEL` is accepted.
+//!
 //! Not covered: membership changes, RESP3, `READONLY` connections, stale and bounded queries,
 //! users, TLS, values above 17 kB, and which shards a `FLUSHALL` empties.
 
@@ -42,7 +45,7 @@ use super::env::SimEnv;
 use super::net::{HostId, Net};
 use super::plan::Plan;
 use super::run::{Report, ScopeClients, run_with_clients};
-use super::settings::Settings;
+use super::settings::{Settings, is_varied};
 use super::world::World;
 
 /// Runs a plan, usually one from [`Plan::draw_for_connections`]. If `story` is set, records a
@@ -91,7 +94,7 @@ impl Users {
         let world = net.world().clone();
         world.count(CONNECTION_RUNS);
         Rc::new(Self {
-            mix: Mix::draw(&mut world.rng_for("mix"), settings),
+            mix: Mix::draw(&mut world.rng_for("mix"), settings, is_varied(world.seed())),
             world,
             net: net.clone(),
             settings: settings.clone(),

@@ -52,6 +52,10 @@ impl Names {
             Step::Set(key, value, Some(ms)) => {
                 vec!["SET".into(), name(key), value.clone(), "PX".into(), ms.to_string().into()]
             }
+            Step::SetNx(key, value) => vec!["SETNX".into(), name(key), value.clone()],
+            Step::Expire(key, ms) => vec!["PEXPIRE".into(), name(key), ms.to_string().into()],
+            Step::ExpireAt(key, ms) => vec!["PEXPIREAT".into(), name(key), ms.to_string().into()],
+            Step::Persist(key) => vec!["PERSIST".into(), name(key)],
             Step::Append(key, value) => vec!["APPEND".into(), name(key), value.clone()],
             Step::Del(key, id) => {
                 let absent = format!("{}{id}", self.0[shard.0 as usize]);
@@ -98,6 +102,14 @@ pub enum Step {
     MGet(Vec<Key>),
     /// The last field is an optional time to live, in milliseconds.
     Set(Key, Bytes, Option<u64>),
+    SetNx(Key, Bytes),
+    /// Sets a time to live, in milliseconds. Like the next two steps, it carries no write ID, so it
+    /// needs a transaction with a step that does.
+    Expire(Key, u64),
+    /// Sets a deadline in log time. The server shifts a client's deadline while its wall clock is
+    /// behind the log time, so only the library may send one that has not long passed.
+    ExpireAt(Key, u64),
+    Persist(Key),
     Append(Key, Bytes),
     /// Deletes the key. The command also names a nonexistent key that contains the write ID, so
     /// that the write can be recognised in the log.
@@ -155,6 +167,18 @@ impl State {
                 self.values[*key as usize] = Some(Value { bytes: bytes.clone(), deadline_ms });
                 Reply::Simple("OK".into())
             }
+            Step::SetNx(key, bytes) => {
+                let value = &mut self.values[*key as usize];
+                let is_absent = value.is_none();
+                value.get_or_insert(Value { bytes: bytes.clone(), deadline_ms: None });
+                Reply::Integer(is_absent.into())
+            }
+            Step::Expire(key, ttl_ms) => self.expire(*key, self.time_ms + ttl_ms),
+            Step::ExpireAt(key, deadline_ms) => self.expire(*key, *deadline_ms),
+            Step::Persist(key) => {
+                let value = self.values[*key as usize].as_mut();
+                Reply::Integer(value.and_then(|it| it.deadline_ms.take()).is_some().into())
+            }
             Step::Append(key, more) => {
                 let empty = Value { bytes: Bytes::new(), deadline_ms: None };
                 let value = self.values[*key as usize].get_or_insert(empty);
@@ -169,6 +193,15 @@ impl State {
                 Reply::Integer(sum)
             }
         }
+    }
+
+    fn expire(&mut self, key: Key, deadline_ms: u64) -> Reply {
+        let Some(value) = &mut self.values[key as usize] else { return Reply::Integer(0) };
+        value.deadline_ms = Some(deadline_ms);
+        if deadline_ms <= self.time_ms {
+            self.values[key as usize] = None;
+        }
+        Reply::Integer(1)
     }
 }
 

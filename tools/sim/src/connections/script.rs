@@ -29,6 +29,8 @@ pub struct Mix {
     long: f64,
     expiring: f64,
     long_bytes: usize,
+    /// Whether keys are also set conditionally, and have their deadlines changed.
+    pub is_varied: bool,
     /// Maximum pause, roughly the duration of a few commits.
     pause_us_max: u64,
     /// The time from one round to the next.
@@ -36,7 +38,7 @@ pub struct Mix {
 }
 
 impl Mix {
-    pub fn draw(rng: &mut Rng, settings: &Settings) -> Self {
+    pub fn draw(rng: &mut Rng, settings: &Settings, is_varied: bool) -> Self {
         let (watches, flushes) = one_of(rng, &[(0.0, 0.0), (0.0, 0.0), (0.3, 0.05), (0.5, 0.4)]);
         Self {
             names: Names::new(settings.shards),
@@ -44,12 +46,13 @@ impl Mix {
             pipeline_max: one_of(rng, &[2, 4, 10]),
             watches,
             flushes,
-            transactions: one_of(rng, &[0.0, 0.15]),
+            transactions: one_of(rng, if is_varied { &[0.15, 0.4] } else { &[0.0, 0.15] }),
             once: one_of(rng, &[0.0, 0.2]),
             reads: one_of(rng, &[0.3, 0.6]),
             long: one_of(rng, &[0.0, 0.7]),
             expiring: one_of(rng, &[0.0, 0.3, 0.7]),
             long_bytes: settings.value_bytes_max,
+            is_varied,
             pause_us_max: 2000 + 3000 * settings.flush_ms_max,
             period_ms: settings.burst_ms.max(1),
         }
@@ -84,12 +87,28 @@ impl Mix {
 
     fn set(&self, rng: &mut Rng, key: Key, id: WriteId) -> Step {
         let bytes = if rng.f64() < self.long { self.long_bytes } else { 0 };
-        // The key expires during this round, or so shortly before the next that the server may not
-        // have noticed yet.
+        let ttl_ms = self.ttl_ms(rng);
+        Step::Set(key, id.value(bytes), (rng.f64() < self.expiring).then_some(ttl_ms))
+    }
+
+    /// Returns a time to live that ends during this round, or so shortly before the next that the
+    /// server may not have noticed yet.
+    fn ttl_ms(&self, rng: &mut Rng) -> u64 {
         let jitter_ms = rng.u64(1..=self.pause_us_max / 500);
-        let ttl_ms = if rng.bool() { jitter_ms } else { self.period_ms.saturating_sub(jitter_ms) };
-        let ttl_ms = (rng.f64() < self.expiring).then_some(ttl_ms.max(1));
-        Step::Set(key, id.value(bytes), ttl_ms)
+        if rng.bool() { jitter_ms } else { self.period_ms.saturating_sub(jitter_ms).max(1) }
+    }
+
+    /// Returns a step of a transaction that writes.
+    fn queued(&self, rng: &mut Rng, id: WriteId) -> Step {
+        if !self.is_varied || rng.bool() {
+            return if rng.bool() { self.read(rng) } else { self.write(rng, id) };
+        }
+        let key = self.key(rng);
+        match rng.u8(..6) {
+            0 => Step::ExpireAt(key, 1),
+            1 | 2 => Step::Persist(key),
+            _ => Step::Expire(key, self.ttl_ms(rng)),
+        }
     }
 
     /// Returns a write that always changes the state and has its id in its value.
@@ -102,6 +121,7 @@ impl Mix {
         match rng.u8(..8) {
             0 => Step::Del(self.key(rng), id),
             1 | 2 => Step::Incr(id),
+            3 if self.is_varied => Step::SetNx(self.key(rng), id.value(0)),
             _ => self.store(rng, id),
         }
     }
@@ -246,8 +266,10 @@ impl Script<'_> {
             (steps.clone(), Operation::Read(steps))
         } else {
             let id = self.history.new_write(shard, |id| {
-                let step = |_| if rng.bool() { mix.read(rng) } else { mix.write(rng, id) };
-                let mut steps: Vec<Step> = (0..count).map(step).collect();
+                let mut steps = Vec::new();
+                for _ in 0..count {
+                    steps.push(mix.queued(rng, id));
+                }
                 // This write ensures that the state shows whether the transaction was applied.
                 steps.push(mix.store(rng, id));
                 steps

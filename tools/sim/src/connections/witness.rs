@@ -3,14 +3,17 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use coracle_base::ShardId;
 use coracle_server::KvSessions;
 use coracle_server::kv::ExpiryReport;
-use coracle_server::kv::op::{Encoder, Head, Read, TtlForm};
+use coracle_server::kv::op::{
+    Encoder, Expiry, Head, Op, Payload, Read, SetIf, SetReply, TtlForm, Write,
+};
 use coracle_shard::{Apply, Restore, SnapshotError, StateMachine};
 
 use super::history::{Call, History};
@@ -20,6 +23,13 @@ use crate::settings::Settings;
 use crate::workload::{Ask, Outcome, Request, Then, Workload};
 use crate::world::World;
 
+/// Number of the keys that fill a disk. They are not in the model. Deleting all of them twice fits
+/// the reserve of a segment.
+const FILLERS: u32 = 40;
+
+/// The lengths of their values. Together they leave a nearly full disk little room for snapshots.
+const FILLER_BYTES: RangeInclusive<usize> = 20_000..=40_000;
+
 /// Returns an encoder whose payloads have no timestamp. They use the log time and do not advance
 /// it.
 pub fn encoder() -> Encoder {
@@ -28,7 +38,8 @@ pub fn encoder() -> Encoder {
     encoder
 }
 
-/// Makes the state machines, and does the final reads directly on the cores.
+/// Makes the state machines. Fills and frees the disks, and does the final reads, directly on the
+/// cores.
 pub struct Witnessed {
     world: World,
     names: Names,
@@ -60,6 +71,13 @@ impl Witnessed {
         let request = Request { shard, payload, write: false, staleness: None };
         (format!("GET {key:?} of shard {shard}"), request)
     }
+
+    /// Returns the shard and the name of a key that fills the disk.
+    fn filler(&self, number: u32, shards: u32) -> (ShardId, Vec<u8>) {
+        let shard = ShardId(number % shards);
+        let suffix = format!(" filler {number}");
+        (shard, [&self.names.of(shard, Key::A)[..], suffix.as_bytes()].concat())
+    }
 }
 
 impl Workload for Witnessed {
@@ -68,16 +86,43 @@ impl Workload for Witnessed {
         Box::new(Witness { inner: KvSessions::default(), world, names, history })
     }
 
+    /// Only the clients that fill the disks call this, because the users replace all others.
     fn next(&mut self, ask: Ask<'_>) -> (String, Request) {
-        self.read(ask.client, ask.rng.usize(..ask.shards as usize * Key::ALL.len()))
+        let number = ask.rng.u32(..FILLERS);
+        let (shard, key) = self.filler(number, ask.shards);
+        let payload = encoder().write(&Write::Set {
+            key: &key,
+            value: &vec![b'.'; ask.rng.usize(FILLER_BYTES)],
+            expiry: Expiry::Never,
+            when: SetIf::Always,
+            reply: SetReply::Status,
+        });
+        (format!("SET filler {number}"), Request::write(shard, payload))
     }
 
     fn ended(&mut self, client: u32, _: Duration, outcome: Outcome) -> Result<Then, String> {
-        if let (Some((call, key)), Outcome::Replied(reply)) = (self.reads.remove(&client), outcome)
-        {
-            self.history.borrow_mut().read(call, &[Step::Get(key)], &[decode(&reply)], &[]);
+        let read = self.reads.remove(&client);
+        let Outcome::Replied(reply) = outcome else { return Ok(Then::Done) };
+        match (read, decode(&reply)) {
+            (Some((call, key)), reply) => {
+                self.history.borrow_mut().read(call, &[Step::Get(key)], &[reply], &[]);
+            }
+            (None, Reply::Simple(_) | Reply::Integer(0 | 1)) => {}
+            (None, reply) => return Err(format!("a write of a filler was answered {reply}")),
         }
         Ok(Then::Done)
+    }
+
+    fn free_space(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)> {
+        let number = u32::try_from(number).ok().filter(|number| *number < FILLERS)?;
+        let (shard, key) = self.filler(number, ask.shards);
+        let payload = encoder().del([&key[..]].into_iter());
+        Some((format!("DEL filler {number}"), Request::write(shard, payload)))
+    }
+
+    /// Does not ask the state machine, whose answer is being checked.
+    fn frees_space(&self, _: ShardId, payload: &Bytes) -> bool {
+        matches!(Payload::decode(payload), Some(Payload { op: Op::Write(Write::Del { .. }), .. }))
     }
 
     fn final_read(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)> {
