@@ -19,7 +19,7 @@ use coracle::{
 };
 use coracle_engine::transport::wire::MemberList;
 use coracle_engine::transport::wire::client::{Cause, Description, Operation, Request, Response};
-use coracle_shard::machine::layers::session::{Cancellation, OrderedEntry};
+use coracle_shard::machine::layers::session::{Cancellation, OrderedEntry, RequestId, RoundHeader};
 use coracle_shard::machine::layers::{Layer, LayerMap};
 
 use crate::embedding::cluster::{Fixture, open};
@@ -265,6 +265,19 @@ fn separate(request: Request) -> Vec<Request> {
     match request {
         Request::Round(shard, Operation::Propose, payloads) => {
             payloads.iter_shared().map(|payload| Request::Propose(shard, payload)).collect()
+        }
+        Request::Calls(shard, members) => {
+            let (header, _) = RoundHeader::split(members.iter().next().unwrap()).unwrap();
+            let RoundHeader { session, number, first, .. } = header.unwrap();
+            let mut requests = Vec::new();
+            for (entry, request) in members.iter().zip((number..).map(RequestId)) {
+                let (_, member) = RoundHeader::split(entry).unwrap();
+                let payload =
+                    Bytes::copy_from_slice(member.strip_prefix(&[RoundHeader::CALL]).unwrap());
+                let call = OrderedEntry::Call { session, request, first, payload };
+                requests.push(Request::Propose(shard, call.encode()));
+            }
+            requests
         }
         other => vec![other],
     }
