@@ -57,7 +57,7 @@ fn connect(mut builder: ClientBuilder, timeout: Option<f64>) -> PyResult<Call> {
 
 /// Returns `None` if the node does not know its layers.
 async fn has_sessions(client: &coracle::Client, shard: ShardId) -> PyResult<Option<bool>> {
-    let layers = layers_of(&client, shard).await.map_err(raise)?;
+    let layers = layers_of(client, shard).await.map_err(raise)?;
     Ok(layers.map(|layers| layers.iter().any(|layer| layer.is_sessions())))
 }
 

@@ -275,7 +275,7 @@ fn the_table_and_the_alerts_cover_every_kind_of_problem() {
     assert_eq!(Vec::from_iter(tested), Kind::ALL);
     let alerts = std::fs::read_to_string(concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/tools/monitoring/alerts.yml"
+        "/../../tools/monitoring/alerts.yml"
     ));
     let alerts = alerts.unwrap();
     let selectors = alerts.split("coracle_problems{kind").skip(1);

@@ -101,7 +101,7 @@ fn serve(
                 return connection.refuse("this port needs the admin token: pass --token-file");
             }
             (Some(ours), Some(theirs)) if **ours.load() != *theirs => {
-                return connection.refuse(match trimmed(&ours.load()) == trimmed(&theirs) {
+                return connection.refuse(match trimmed(&ours.load()) == trimmed(theirs) {
                     true => "the admin token is wrong: check for white space at its start or end",
                     false => "the admin token is wrong",
                 });

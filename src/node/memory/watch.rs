@@ -107,14 +107,14 @@ pub(super) fn start(
 fn run(limit: &MemoryLimit, share: Share, data_dir: &Weak<DataDir>) {
     let mut next_release = Instant::now();
     let mut hidden = Hidden::default();
-    while data_dir.strong_count() > 0 && memory::is_derived(&limit) {
+    while data_dir.strong_count() > 0 && memory::is_derived(limit) {
         if let Some(resident) = resident_bytes() {
-            if memory::has_unknown_size(&limit) {
-                let bytes = share.hidden(resident, memory::reported_bytes(&limit));
+            if memory::has_unknown_size(limit) {
+                let bytes = share.hidden(resident, memory::reported_bytes(limit));
                 hidden = hidden.next(bytes, memory::is_taking_snapshot());
             }
             let usage = share.usage(resident, hidden);
-            memory::set_measured_bytes(&limit, usage);
+            memory::set_measured_bytes(limit, usage);
             // The allocator keeps freed memory, so deletes alone would not end the refusals.
             let now = Instant::now();
             if usage >= share.limit_bytes && now >= next_release {

@@ -26,6 +26,7 @@ pub use self::transfer::raw::loopback;
 
 /// The scenarios of the machine and of the library.
 #[derive(Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "a process has only one")]
 pub enum Scenario {
     /// Machine: the log beside the raw disk, and the best sync method
     Wal(wal::WalArgs),

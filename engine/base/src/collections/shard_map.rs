@@ -29,6 +29,11 @@ impl<T> ShardMap<T> {
         self.entries.len()
     }
 
+    /// Returns true if the map has no shard.
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     /// Returns the value of `shard`.
     #[inline]
     pub fn get(&self, shard: ShardId) -> Option<&T> {

@@ -566,7 +566,7 @@ impl Worker {
             worker.was_alone.update(|before| recorded.or(before));
             let _ = worker.machine.note(findings); // the next visit handles a suspension
             let (applier, result) = result.inspect_err(|error| {
-                let has_failed_flush = is_from_flush(&error) || worker.status().has_failed_flush;
+                let has_failed_flush = is_from_flush(error) || worker.status().has_failed_flush;
                 worker.status.set(Status { has_failed_flush, ..worker.status() });
             })?;
             worker.take_back(applier);

@@ -138,6 +138,12 @@ pub struct Executor {
     signal: Arc<Signal>,
 }
 
+impl Default for Executor {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Executor {
     /// Creates an executor for the current thread, with its clock at zero.
     pub fn new() -> Self {

@@ -60,6 +60,11 @@ impl RunReplies {
         self.count
     }
 
+    /// Returns true if there is no reply.
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
     /// Removes the replies, and returns them if there are any.
     pub fn take(&mut self) -> Option<Payloads> {
         let Self { packed, count } = std::mem::take(self);
