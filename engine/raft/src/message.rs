@@ -175,23 +175,11 @@ pub struct Vote {
     pub transfer: bool,
     /// The sender's last committed entry.
     pub committed: CommitMark,
-    /// A random id that is unique to this election attempt. `None` from nodes with protocol version
-    /// 5 or earlier.
+    /// A random id that is unique to this election attempt, which the reply echoes.
     pub candidacy: Option<NonZeroU64>,
     /// Whether the request was sent before the sender's own vote was durable. If so, a crash can
     /// make the sender forget that it campaigned in this term.
     pub early: bool,
-}
-
-impl Vote {
-    /// Returns true if a reply to this request may count only if it echoes the `candidacy` id.
-    ///
-    /// Such a request must not be sent to a voter whose protocol version lacks that field. That
-    /// voter gets another request once the sender's own vote is durable.
-    #[must_use]
-    pub fn needs_candidacy(&self) -> bool {
-        self.early
-    }
 }
 
 /// Answers a [`Vote`].

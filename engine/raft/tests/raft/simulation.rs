@@ -107,8 +107,6 @@ struct Run {
     frozen: bool,
     /// Messages that arrive much later.
     behind: Vec<Envelope>,
-    /// Nodes that run an earlier protocol version.
-    old: Vec<NodeId>,
     /// Nodes that never return.
     dead: Vec<NodeId>,
     /// Number of message deliveries until more nodes are stopped permanently.
@@ -181,11 +179,6 @@ impl Run {
             config.inflight_messages_max = window;
             config.inflight_bytes_max = window_bytes;
         });
-        let ids = cluster.ids();
-        let old = match random.percent(25) {
-            true => ids.into_iter().filter(|_| random.percent(50)).collect(),
-            false => Vec::new(),
-        };
         let story = with_story.then(|| vec![format!("seed {seed}: {size} nodes, {faults:?}")]);
         Self {
             cluster,
@@ -196,7 +189,6 @@ impl Run {
             side: Vec::new(),
             frozen: false,
             behind: Vec::new(),
-            old,
             dead: Vec::new(),
             death_in: None,
             doomed: None,
@@ -379,7 +371,6 @@ impl Run {
 
     fn deliver(&mut self, place: usize) {
         let envelope = self.cluster.network.swap_remove(place);
-        let Some(envelope) = self.translate(envelope) else { return };
         self.leave_behind(&envelope);
         let cut = self.is_cut(envelope.from, envelope.to);
         if cut && self.random.percent(60) {

@@ -210,10 +210,8 @@ impl Run {
                 self.report(0);
             } else if !self.cluster.network.is_empty() {
                 let envelope = self.cluster.network.remove(0);
-                if let Some(envelope) = self.translate(envelope) {
-                    let (from, message) = (envelope.from, envelope.message);
-                    self.step(envelope.to, Event::Message { from, message });
-                }
+                let (from, message) = (envelope.from, envelope.message);
+                self.step(envelope.to, Event::Message { from, message });
             } else if self.cluster.nodes.values().all(|node| node.writes.is_empty()) {
                 return;
             }

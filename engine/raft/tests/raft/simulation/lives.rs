@@ -1,5 +1,4 @@
-//! Simulates messages that outlive their sender or receiver, nodes of an earlier version, and nodes
-//! that never return.
+//! Simulates messages that outlive their sender or receiver, and nodes that never return.
 //!
 //! A process replies over whichever connection it has when the reply is ready. A late reply can
 //! therefore reach the restarted successor of the requester, with or without its disk. Messages
@@ -44,20 +43,6 @@ impl Run {
             let envelope = self.behind.swap_remove(place);
             self.cluster.network.insert(0, envelope);
         }
-    }
-
-    /// Adapts a message if either end runs protocol version 5, whose vote messages have no
-    /// `candidacy` field. Returns `None` if the message would not be sent.
-    pub(super) fn translate(&self, mut envelope: Envelope) -> Option<Envelope> {
-        if self.old.contains(&envelope.from) || self.old.contains(&envelope.to) {
-            match &mut envelope.message {
-                Message::Vote(vote) if vote.needs_candidacy() => return None,
-                Message::Vote(vote) => vote.candidacy = None,
-                Message::VoteReply(reply) => reply.candidacy = None,
-                _ => {}
-            }
-        }
-        Some(envelope)
     }
 
     /// Permanently stops a tolerable number of nodes. The remaining nodes whose votes count must
