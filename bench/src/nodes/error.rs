@@ -35,7 +35,7 @@ pub enum ClusterError {
     Node {
         /// The node.
         id: u16,
-        /// What happened to the node.
+        /// The failure of the node.
         problem: String,
         /// The relevant part of its output.
         output: String,

@@ -29,14 +29,14 @@ const CALLER: usize = 0;
 const NODE: usize = 1;
 const CALLED: usize = 2;
 
-/// What the node does with a connection that a member has accepted.
+/// The node's treatment of a connection that a member has accepted.
 #[derive(Debug, PartialEq, Eq)]
 enum Connection {
     Used,
     Dropped,
 }
 
-/// What a member of protocol 9 tells others.
+/// The answers of a member of protocol 9.
 #[derive(Clone)]
 struct Answers {
     hello: Hello,
@@ -95,7 +95,7 @@ impl OldMember {
         Some(reply)
     }
 
-    /// Dials until the node accepts, or refuses for good.
+    /// Dials until the node accepts, or refuses permanently.
     fn verdict(&self, cluster: &Cluster) -> HelloReply {
         until("a verdict", || match self.dial(cluster)? {
             HelloReply::Refused { reason: RefuseReason::Busy, .. } => None,

@@ -21,11 +21,12 @@ use coracle_testkit::history::{Call, End, Operation, OperationId, Recorder};
 use coracle_testkit::resp::encode;
 
 use super::Seen;
+use crate::Reply;
 use crate::cluster::{Cluster, NODES};
 use crate::history::PROBE;
 use crate::random::Random;
 use crate::wait::SOON;
-use crate::{Connection, Reply};
+use coracle_testkit::connection::Connection;
 
 /// Timeout for a replica's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);

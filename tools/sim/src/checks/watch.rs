@@ -33,7 +33,7 @@ struct Inner {
     clocks: OnceCell<Rc<Clocks>>,
 }
 
-/// What decides when the sessions of a replica are compared.
+/// The state that decides when the sessions of a replica are compared.
 #[derive(Debug, Default)]
 struct Progress {
     /// The applied index after the last turn that touched the replica.

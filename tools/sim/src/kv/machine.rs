@@ -28,7 +28,7 @@ pub(super) type Token = u64;
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Keys {
     log_time_ms: u64,
-    /// Makes the states differ for good if one replica applies a command that another does not.
+    /// Makes the states differ permanently if one replica applies a command that another does not.
     commands: u64,
 }
 

@@ -26,7 +26,7 @@ pub enum Blueprint {
     Durable(DurableShards),
 }
 
-/// What a core adds to a state machine in memory. The default is nothing.
+/// The features that a core adds to a state machine in memory. The default has none.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MemoryOptions {
     /// When its sessions start.
