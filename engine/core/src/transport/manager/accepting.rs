@@ -14,7 +14,9 @@ use crate::limits::DIAL_PAUSE_MAX;
 use crate::transport::connection::PeerCore;
 use crate::transport::handshake::{DialError, read_greeting, read_member_table, write};
 use crate::transport::members::Observed;
-use crate::transport::wire::{Frame, Hello, HelloReply, OutBuf, RefuseReason, VERSION, WireError};
+use crate::transport::wire::{
+    Frame, Hello, HelloReply, OutBuf, RefuseReason, VERSION, VERSION_MIN, WireError,
+};
 
 /// Serves snapshots to peers on request.
 pub(crate) trait ServeSnapshots<E: Env>: 'static {
@@ -131,19 +133,18 @@ async fn greet<E: Env>(
         Err(DialError::Client(received)) => {
             return clients.serve(env, (reader, writer), received).await;
         }
-        Err(DialError::Wire(error @ (WireError::Version { .. } | WireError::Outdated(_)))) => {
-            // The peer's protocol version is unsupported. The rejection's header shows this node's
-            // version, which the peer may be able to use instead.
-            let why = (RefuseReason::Version, error.to_string());
-            return refuse(
-                &env,
-                &manager,
-                &mut writer,
-                &from,
-                (Purpose::PeerConnection, VERSION),
-                why,
-            )
-            .await;
+        Err(DialError::Wire(error @ WireError::Version { .. })) => {
+            // The rejection's header shows this node's version, which the newer peer can use instead.
+            let (spoken, text) = ((Purpose::PeerConnection, VERSION), error.to_string());
+            let why = (RefuseReason::Version, text);
+            return refuse(&env, &manager, &mut writer, &from, spoken, why).await;
+        }
+        Err(DialError::Wire(WireError::Outdated(protocol))) => {
+            // After a rejection, a node of 0.4 tries each older protocol, and logs only the last reply.
+            // It cannot read one in our version.
+            let spoken = (Purpose::PeerConnection, VERSION_MIN);
+            let why = (RefuseReason::Version, manager.explain_unsupported(protocol));
+            return refuse(&env, &manager, &mut writer, &from, spoken, why).await;
         }
         Err(error) => {
             let cause = if matches!(error, DialError::Tls) { Cause::Tls } else { Cause::Garbage };

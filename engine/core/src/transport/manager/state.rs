@@ -23,6 +23,7 @@ use crate::transport::members::{Floor, Greeting, Observed};
 use crate::transport::snapshot_dial::{self, ConnectError};
 use crate::transport::wire::{
     EncodeError, Fingerprint, Hello, HelloReply, OutBuf, Property, RefuseReason, VERSION,
+    VERSION_MIN, WireError,
 };
 
 /// State shared by all connection tasks of a core.
@@ -536,6 +537,18 @@ impl ConnectionManager {
             );
             (RefuseReason::Version, text)
         })
+    }
+
+    /// Returns the reason to reject a greeting in a `protocol` that this release cannot read.
+    pub(super) fn explain_unsupported(&self, protocol: u8) -> String {
+        let version_min = self.version_min();
+        if version_min == VERSION_MIN {
+            return WireError::Outdated(protocol).to_string();
+        }
+        format!(
+            "the peer runs an older version of Coracle, and this cluster has been upgraded to protocol \
+             {version_min}; upgrade that node"
+        )
     }
 
     /// Adds advice to upgrade the peer if it rejected this node's protocol version and this node
