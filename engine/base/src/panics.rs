@@ -52,7 +52,7 @@ pub fn contain_panic<T>(code: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-/// Runs a call of [`StateMachine::prefetch`]. It is only a hint, so its panic is logged and
+/// Runs a call of `StateMachine::prefetch`. It is only a hint, so its panic is logged and
 /// otherwise ignored.
 pub fn contain_hint(prefetch: impl FnOnce()) {
     let _ = contain_request("prefetch", prefetch);

@@ -1,7 +1,7 @@
-//! Coracle's Raft implementation, shard loop and peer protocol.
+//! The core of Coracle: its turn, replicas, intake of calls, log, snapshots and peer protocol.
 //!
 //! This crate does not depend on a specific runtime, clock or source of randomness. All effects go
-//! through [`env::Env`].
+//! through [`Env`](coracle_base::env::Env).
 
 pub mod balancer;
 pub mod call;

@@ -57,7 +57,7 @@ pub const PROMOTION_ENTRIES_BEHIND_MAX: u64 = 4096;
 /// Heartbeats after which a leader stops trying to notify a node that its removal is committed.
 pub const LEAVING_BEATS: u32 = 8;
 
-/// Largest [cost](ENTRY_COST_BYTES) of a run: several consecutive entries packed into one buffer.
+/// Largest [cost](crate::cost_of) of a run: several consecutive entries packed into one buffer.
 /// Finding an entry in a run then skips at most 4,096 length prefixes. This limit is part of the
 /// record and frame formats.
 pub const RUN_COST_BYTES_MAX: usize = 256 << 10;

@@ -63,7 +63,7 @@ pub const SNAPSHOT_CHUNK_BYTES_MAX: usize = 2 << 20;
 /// [`SNAPSHOT_CHUNK_BYTES_MAX`] is meant for one more value of 1 MiB with its framing.
 pub const SNAPSHOT_CHUNK_TARGET_BYTES: usize = 1 << 20;
 
-/// Largest snapshot index that is accepted as valid. As with [`TERM_MAX`], the bound prevents
+/// Largest snapshot index that is accepted as valid. As with the largest term, the bound prevents
 /// overflow.
 pub const SNAPSHOT_INDEX_MAX: u64 = 1 << 62;
 

@@ -1,4 +1,4 @@
-//! The memory of a [`Batch`](super::Batch).
+//! The memory of a `Batch`.
 //!
 //! Allocators return large blocks to the system, so a new large buffer costs a page fault per page.
 //! That takes longer than replicating its contents. Large buffers are therefore reused. A caller's

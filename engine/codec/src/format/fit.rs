@@ -1,6 +1,6 @@
 //! Makes a new program store what the old one would have stored.
 //!
-//! A value is [shrunk](super::shrink) to the old shape. The result counts only if the old shape
+//! A value is shrunk to the old shape. The result counts only if the old shape
 //! [accepts](fits) it, and the new type reads it back as the same value. Where the old shape is
 //! unknown, a stored sample suggests changes, and those that fail this test are not made.
 
@@ -63,7 +63,7 @@ where
     Fitter::new::<T>(if may_order { Usage::Row } else { Usage::Message }).fit(bytes, shape, sample)
 }
 
-/// Like [`fit`], for an event or a request, whose version never includes [`ORDERED`].
+/// Like [`fit`], for an event or a request, whose version never includes `ORDERED`.
 pub fn fit_message<T>(bytes: &mut Vec<u8>, shape: &Shape, sample: Stored<'_>) -> Result
 where
     T: Serialize + DeserializeOwned,

@@ -61,7 +61,7 @@ pub struct DurableShards {
     pub(crate) reads: Arc<ReadQueue>,
 }
 
-/// The files and the configured retention of the shards' [feeds](super::history).
+/// The files and the configured retention of the shards' [feeds](coracle_shard::feed).
 #[derive(Clone)]
 pub struct KeptLog {
     pub(super) open: Arc<dyn Fn(ShardId) -> OpenedFiles + Send + Sync>,

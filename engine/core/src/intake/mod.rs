@@ -1,5 +1,5 @@
-//! Requests to a core. Other threads send a [`Command`](command::Command). Tasks on the core send a
-//! [`Request`](command_queue::Request), which can wrap a `Command`.
+//! Requests to a core. Other threads send a `Command`. Tasks on the core send a
+//! `Request`, which can wrap a `Command`.
 
 pub mod backup;
 pub(crate) mod balancer;

@@ -34,7 +34,7 @@
 //!    shard's files is a [`Problem`] of that shard only, and the files are kept until a newer
 //!    snapshot is durable.
 //! 2. [`SnapshotStore::create`] and [`Writer::put`] store the local state, and the state machine
-//!    fills each buffer through a [`ChunkSink`]. [`SnapshotStore::receive`] and [`Receiver::put`]
+//!    fills each buffer through a `ChunkSink`. [`SnapshotStore::receive`] and [`Receiver::put`]
 //!    store another replica's snapshot. A snapshot becomes durable, and the shard's newest, only
 //!    with `finish`.
 //! 3. [`SnapshotStore::remove_older`] deletes older snapshots once nothing depends on them.

@@ -6,7 +6,7 @@
 //! it is processed, and is handled in one turn. An idle core sleeps in that same system call until
 //! a socket, a completed operation or another thread wakes it.
 //!
-//! A core with a [backlog](BACKLOG_TASKS) only sends, and briefly leaves incoming bytes in the
+//! A core with a backlog only sends, and briefly leaves incoming bytes in the
 //! kernel. Otherwise it would read from all connections before replying to any, and the requests
 //! would have left the CPU cache by then.
 //!

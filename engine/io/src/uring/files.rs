@@ -115,7 +115,7 @@ pub(super) fn free_bytes(dir: &File) -> io::Result<Option<u64>> {
     Ok(available_bytes(&fstatvfs(dir)?))
 }
 
-/// Like [`free_bytes`], from the figures of a file system.
+/// Like `free_bytes`, from the figures of a file system.
 pub fn available_bytes(stat: &StatVfs) -> Option<u64> {
     (stat.f_blocks > 0).then(|| stat.f_bavail.saturating_mul(stat.f_frsize))
 }

@@ -675,7 +675,7 @@ impl StoredFeed {
         }
     }
 
-    /// Returns true if [`StoredFeed::tidy`] has a file to remove.
+    /// Returns true if `StoredFeed::tidy` has a file to remove.
     pub fn is_untidy(&self, flushed: LogIndex) -> bool {
         self.segments.unused(flushed).is_some()
     }

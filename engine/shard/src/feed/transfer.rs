@@ -131,7 +131,7 @@ impl StateView for View {
 
 /// Makes the chunks of another replica's view from this replica's older feed.
 ///
-/// One received [`SEGMENT`] chunk says where it is in the feed. The places of the later chunks
+/// One received `SEGMENT` chunk says where it is in the feed. The places of the later chunks
 /// follow from their lengths. The caller must compare each chunk with the sender's checksum.
 pub struct OwnChunks {
     retained: Retained,

@@ -1,4 +1,4 @@
-//! State machines: their [`contract`], their versions, and the layers around them.
+//! State machines: their `contract`, their versions, and the layers around them.
 
 pub(crate) mod buffered;
 pub(crate) mod contract;

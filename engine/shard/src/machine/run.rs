@@ -198,7 +198,7 @@ impl<'a> Pace<'a> {
     }
 
     /// Like [`Pace::new`], from the time `began`. For a machine that `is_quick`, the clock is first
-    /// read after [`QUICK_FIRST_LOOK`] entries.
+    /// read after `QUICK_FIRST_LOOK` entries.
     #[inline]
     pub fn since(
         clock: &'a dyn Fn() -> Duration,

@@ -120,7 +120,7 @@ pub struct MailUsage {
     pub named: Option<ShardId>,
     /// Whether it keeps the state of any shard that has sent it messages.
     pub has_senders: bool,
-    /// Whether a leader should [correct](mail::capacity) the capacity of a link or of the outbox.
+    /// Whether a leader should correct the capacity of a link or of the outbox.
     pub has_misfits: bool,
 }
 

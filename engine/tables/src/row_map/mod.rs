@@ -1,7 +1,7 @@
 //! [`RowMap`]: an ordered map of bytes, which holds the tables in memory and the store's writes.
 //!
-//! It is a B+ tree whose [nodes](node) pack their rows, so a small row needs no allocation and is
-//! changed in place. A row that was used recently is found by one probe of the [shortcuts]. No
+//! It is a B+ tree whose nodes pack their rows, so a small row needs no allocation and is
+//! changed in place. A row that was used recently is found by one probe of the shortcuts. No
 //! operation moves more than a few nodes' rows, however large the map is.
 //!
 //! Only the root may be an empty leaf, and every other kind of node has at least two children. The

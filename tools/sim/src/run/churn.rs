@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use coracle_base::{NodeId, ShardId};
 use coracle_engine::AdminError;
-use coracle_engine::call::pending;
 use coracle_engine::core::{Pending, Position};
 use coracle_raft::membership::{Change, Configuration, Reconfiguration, Transition};
 
@@ -196,7 +195,7 @@ impl Operators {
         let asked =
             self.ask_with(shard, change, |_| Some(core.reconfigure(shard, change.clone())))?;
         let ((answer, pending), change) =
-            (pending::channel(AdminError::ShuttingDown), change.clone());
+            (coracle_engine::call::pending::channel(AdminError::ShuttingDown), change.clone());
         self.world.clone().spawn(CLIENTS, async move {
             drop(answer.send(self.end_of(shard, &change, asked).await));
         });

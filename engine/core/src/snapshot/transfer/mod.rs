@@ -35,7 +35,7 @@ pub mod serve;
 mod stream;
 pub mod window;
 
-/// See [`Cancel`](cancel::Cancel).
+/// See [`Cancel`](coracle_base::task::cancel::Cancel).
 pub mod cancel {}
 
 /// Establishes connections for snapshot transfers.

@@ -48,7 +48,7 @@ impl<'a, T: AsRef<[u8]>> Append<'a, T> {
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let log = coracle::wal::SharedLog::open(&dir).wait()?;
+    /// # let log = coracle_io::wal::SharedLog::open(&dir).wait()?;
     /// let first = log.append("one").enqueue().wait()?;
     /// let second = log.append("two").enqueue().wait()?;
     /// assert_eq!(first.wait()?.end, second.wait()?.start);

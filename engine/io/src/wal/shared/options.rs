@@ -11,6 +11,7 @@ use crate::uring::SyncMethod;
 /// log is opened.
 ///
 /// ```
+/// # use coracle_io as coracle;
 /// let mut options = coracle::wal::SharedLogOptions::default();
 /// options.log_bytes_max = 1 << 30;
 /// ```
