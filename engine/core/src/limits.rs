@@ -1,4 +1,4 @@
-//! All limits of the engine, with the reason for each.
+//! The limits of this crate, with the reason for each.
 
 use std::time::Duration;
 

@@ -1,15 +1,14 @@
 //! State machines that keep their state on disk, and run on threads beside the core.
 //!
+//! The jobs themselves, and the records that they store, are in [`coracle_shard::on_disk`].
+//!
 //! | file | contents |
 //! |---|---|
-//! | `../machine/durable.rs` | what the application implements |
 //! | `host.rs` | what the node or the simulator provides: threads and files |
-//! | `job.rs`, `stored.rs` | the work of each job; opening, storing and replacing the applier |
-//! | `records.rs` | the applied index, sessions and timers, stored with each batch |
 //! | `worker.rs` | the core's handle, which lends the applier to one job at a time |
 //! | `readers.rs` | serving the readers of a feed |
 //! | `feed_io.rs` | the jobs and the file operations of a feed that the core runs itself |
-//! | `frozen.rs`, `export.rs` | the whole state, served to a follower like a snapshot |
+//! | `export.rs` | the whole state, served to a follower like a snapshot |
 //! | `scan.rs` | the same chunks in one pass, for a backup |
 //! | `check.rs` | reads the machine's files and the feed in search of damage |
 //!

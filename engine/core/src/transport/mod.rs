@@ -18,7 +18,7 @@ pub(crate) mod manager;
 pub mod members;
 pub(crate) mod membership_queue;
 pub(crate) mod question;
-pub(crate) mod snapshot_dial;
+pub mod snapshot_dial;
 mod version;
 pub(crate) mod view;
 mod waiting;

@@ -12,11 +12,11 @@ use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
 use coracle_engine::limits::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, PEER_PORT_WARNING_INTERVAL};
 use coracle_engine::snapshot::Manifest;
 use coracle_engine::snapshot::transfer::budget::TransferBudget;
-use coracle_engine::snapshot::transfer::dial::connect;
 use coracle_engine::snapshot::transfer::message::{ANSWER_BYTES, Answer, Part, Request, Status};
 use coracle_engine::snapshot::transfer::pull::{
     ConnectError, Pull, PullError, PullLimits, PullProgress,
 };
+use coracle_engine::transport::snapshot_dial::connect;
 use coracle_engine::transport::wire::{Frame, FrameDecoder, Hello, HelloReply, OutBuf, VERSION};
 
 use super::rig::{self, ADDRESS, Rig, chunks_of, id};

@@ -34,11 +34,3 @@ mod requests;
 pub mod serve;
 mod stream;
 pub mod window;
-
-/// See [`Cancel`](coracle_base::task::cancel::Cancel).
-pub mod cancel {}
-
-/// Establishes connections for snapshot transfers.
-pub mod dial {
-    pub use crate::transport::snapshot_dial::{Greeted, connect};
-}
