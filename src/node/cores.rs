@@ -154,9 +154,8 @@ pub(super) fn start_cores(
     let cores = mailboxes.iter().cloned().map(RemoteCore::new).collect();
     let inner = HandleInner {
         client: shared.client.clone(),
-        core_dirs: (0..shared.config.cores)
-            .map(|core| shared.data_dir.core_dir(CoreId(core)))
-            .collect(),
+        #[cfg(feature = "store")]
+        data_path: shared.data_dir.path().to_owned(),
         vitals: Vitals {
             security: shared.security.clone(),
             memory: shared.memory_limit.clone(),

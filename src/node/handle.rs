@@ -1,6 +1,5 @@
 //! [`NodeHandle`] gives access to a node from any thread and any runtime.
 
-use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
@@ -39,7 +38,9 @@ pub(super) struct HandleInner {
     pub(super) cores: Vec<RemoteCore>,
     pub(super) membership_queue: MembershipQueue,
     pub(super) client: ClientBuilder,
-    pub(super) core_dirs: Vec<PathBuf>,
+    /// The data directory, by which the store finds its metrics.
+    #[cfg(feature = "store")]
+    pub(super) data_path: std::path::PathBuf,
     pub(super) vitals: Vitals,
     pub(super) backups: BackupService,
     /// Set once the cores have created their state machines.

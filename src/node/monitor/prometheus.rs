@@ -192,7 +192,7 @@ fn escape(text: &str) -> String {
 
 #[cfg(feature = "store")]
 fn store_metrics(node: &NodeHandle) -> Option<impl IntoIterator<Item = (&str, &str, u64)>> {
-    crate::store::metrics(node.0.core_dirs.first()?.parent()?)
+    crate::store::metrics(&node.0.data_path)
 }
 
 /// Renders the balancer's latest round, which is the same on all nodes, and this node's part in it.

@@ -7,7 +7,7 @@
 //!    store and passes it to its peer listener. The service receives every connection that starts
 //!    with `SnapshotHello`.
 //! 2. A core that was offered a snapshot creates a [`Pull`](pull::Pull) and runs it with a function
-//!    that [connects](dial::connect) to the remote core that hosts the shard. The pull ends with
+//!    that [connects](crate::transport::snapshot_dial::connect) to the remote core that hosts the shard. The pull ends with
 //!    the snapshot durable in the store, or with an error.
 //! 3. Both sides charge their traffic to their core's [`TransferBudget`](budget::TransferBudget).
 //!
