@@ -92,7 +92,7 @@ impl Programs {
         }
         if killers.iter().any(|killer| matches!(killer, Killer::Sim { .. })) {
             // Unlike the tests, the simulator runs long enough for optimisation to pay.
-            let hot = ["wal", "base", "raft", "shard", "engine", "sim"];
+            let hot = ["wal", "base", "raft", "shard", "codec", "tables", "engine", "sim"];
             let settings = hot.map(|name| format!("package.coracle-{name}.opt-level=1"));
             programs.simulator = cargo(&["build", "--bin", "sim"], &settings)?.simulator;
         }
