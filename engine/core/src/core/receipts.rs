@@ -100,3 +100,88 @@ impl Receipts {
         give_back(&mut self.waiting);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::time::Duration;
+
+    use coracle_base::{CoreId, LogIndex, NodeId, Term};
+    use coracle_raft::Append;
+
+    use super::*;
+    use crate::limits::LINK_BUFFER_BYTES_MAX;
+    use crate::log::storage_tests::{entry, storage, take};
+    use crate::transport::connection::PeerCore;
+    use crate::transport::wire::VERSION;
+
+    const LEADER: NodeId = NodeId(2);
+    const SHARD: ShardId = ShardId(0);
+
+    fn connection() -> Rc<PeerConnection> {
+        let peer = PeerCore { node: LEADER, core: CoreId(0) };
+        Rc::new(PeerConnection::new(peer, (1, VERSION), (Duration::ZERO, 0), LINK_BUFFER_BYTES_MAX))
+    }
+
+    /// Returns the reply to an append of the first entry.
+    fn accepted() -> Expected {
+        let append = Message::Append(Append {
+            term: Term(1),
+            prev_index: LogIndex(0),
+            prev_term: Term(0),
+            commit: LogIndex(0),
+            entries: Vec::new(),
+        });
+        Expected::of(&append, &[entry(1, 100).into()]).unwrap()
+    }
+
+    fn receipt(connection: &Rc<PeerConnection>, number: u64, shard: ShardId) -> Receipt {
+        Receipt { connection: connection.clone(), number, shard, reply: accepted() }
+    }
+
+    /// A range that spans a gap acknowledges an append that the follower has not stored.
+    #[test]
+    fn a_range_leaves_out_the_appends_that_were_not_accepted() {
+        let (mut storage, _work) = storage();
+        let (connection, halted) = (connection(), ShardId(1));
+        let mut receipts = Receipts::default();
+        // Append 2 was rejected, so it has no receipt.
+        for (number, shard) in [(0, SHARD), (1, SHARD), (3, SHARD), (4, halted), (5, SHARD)] {
+            receipts.push(receipt(&connection, number, shard));
+        }
+        receipts.seal(&mut storage, |shard| shard != halted);
+
+        let ranges: Vec<_> = receipts.waiting.iter().map(|ack| ack.numbers.clone()).collect();
+        assert_eq!(ranges, [0..2, 3..4, 5..6]);
+    }
+
+    /// Replies that waited for a slow log were sent after a rebuild had discarded their entries.
+    #[test]
+    fn a_replica_that_discards_its_log_sends_no_reply_that_waited_for_it() {
+        for (discards, expected) in [(false, (2, 1)), (true, (0, 0))] {
+            let (mut storage, mut work) = storage();
+            let (connection, mut receipts) = (connection(), Receipts::default());
+            work();
+            // A whole reply and a range wait for the log, and a receipt for the end of its turn.
+            take(&mut storage, SHARD.0, |ready| {
+                ready.entries.push(entry(1, 100));
+                ready.after_durable.push((LEADER, Message::AppendReply(accepted().reply())));
+            });
+            receipts.push(receipt(&connection, 0, SHARD));
+            receipts.seal(&mut storage, |_| true);
+            receipts.push(receipt(&connection, 1, SHARD));
+
+            if discards {
+                receipts.withdraw(SHARD, &mut storage);
+            }
+            receipts.seal(&mut storage, |_| true);
+            work();
+
+            let whole_replies = storage.next_synced().unwrap().messages.len();
+            let mut counters = CoreCounters::default();
+            receipts.release(storage.wal().durable(), &mut counters);
+            assert_eq!((counters.messages_out, whole_replies), expected, "discards: {discards}");
+        }
+    }
+}

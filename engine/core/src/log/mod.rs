@@ -54,4 +54,6 @@ pub(crate) use records::{
 pub use recovery::{Recovered, RecoveredShard, Recovery, ShardError, Unusable};
 pub use runs::{Run, Runs};
 pub(crate) use storage::LogSlots;
+#[cfg(test)]
+pub(crate) use storage::tests as storage_tests;
 pub use storage::{Again, PendingSync, Storage};

@@ -602,4 +602,4 @@ fn hint(state: HardState, runs: &[EntryRun]) -> HardState {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

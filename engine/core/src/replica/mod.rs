@@ -529,7 +529,7 @@ mod reads;
 pub(crate) mod round;
 mod services;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod upgrade;
 mod versions;
 mod visits;

@@ -44,8 +44,8 @@ impl StateMachine for Growing {
     }
 }
 
-const OWN: NodeId = NodeId(1);
-const FRIEND: NodeId = NodeId(2);
+pub(crate) const OWN: NodeId = NodeId(1);
+pub(crate) const FRIEND: NodeId = NodeId(2);
 const RIVAL: NodeId = NodeId(3);
 
 fn shard(voters: &[NodeId], entries: Vec<Entry>) -> Replica {
@@ -70,7 +70,7 @@ fn apply(shard: &mut Replica, counters: &mut CoreCounters) -> bool {
     shard.apply(counters, || Duration::ZERO, (Duration::ZERO, Duration::ZERO))
 }
 
-fn elect(shard: &mut Replica, now: Duration) -> Term {
+pub(crate) fn elect(shard: &mut Replica, now: Duration) -> Term {
     shard.step(Event::Tick { now });
     let term = Term(shard.raft.term().0 + 1);
     let committed = CommitMark::default();
@@ -225,7 +225,7 @@ fn reconfigure(
 }
 
 /// Reports all of the shard's pending writes as durable.
-fn store(shard: &mut Replica) {
+pub(crate) fn store(shard: &mut Replica) {
     let mark = shard.ready.write_mark.take();
     let own = std::mem::take(&mut shard.ready.after_durable);
     shard.discard_ready();

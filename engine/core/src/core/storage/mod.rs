@@ -10,3 +10,5 @@ pub(crate) mod old_entries;
 pub(crate) mod scrub;
 pub(crate) mod snapshots;
 mod suspended;
+#[cfg(test)]
+mod tests;

@@ -16,7 +16,7 @@ use super::*;
 const ENTRY_BYTES: usize = 10 << 10;
 
 /// Returns storage over a three-segment log, and a function that polls the log's driver.
-fn storage() -> (Storage<MemDisk>, impl FnMut()) {
+pub(crate) fn storage() -> (Storage<MemDisk>, impl FnMut()) {
     let mut options = Options::default();
     options.segment_bytes = SEGMENT_BYTES_MIN;
     options.log_bytes_max = 3 * SEGMENT_BYTES_MIN;
@@ -31,12 +31,12 @@ fn storage() -> (Storage<MemDisk>, impl FnMut()) {
     (Storage::new(wal, index, memory, BTreeMap::new(), Limits::default()), work)
 }
 
-fn entry(index: u64, bytes: usize) -> Entry {
+pub(crate) fn entry(index: u64, bytes: usize) -> Entry {
     let payload = Bytes::from(vec![7; bytes]);
     Entry { term: Term(1), index: LogIndex(index), kind: EntryKind::Normal, payload }
 }
 
-fn take(storage: &mut Storage<MemDisk>, shard: u32, change: impl FnOnce(&mut Ready)) {
+pub(crate) fn take(storage: &mut Storage<MemDisk>, shard: u32, change: impl FnOnce(&mut Ready)) {
     let mut ready = Ready::default();
     change(&mut ready);
     storage.take(ShardId(shard), &mut ready);
