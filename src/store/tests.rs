@@ -4,6 +4,7 @@
 
 mod bulk;
 mod failures;
+mod feeds;
 mod garbage;
 mod in_place;
 mod lookup;

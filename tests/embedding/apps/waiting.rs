@@ -188,8 +188,25 @@ fn a_sender_that_still_takes_writes_does_not_use_the_last_reserve() {
     let (cluster, [sender, target]) = start(1, Kind::on_disk::<Cache>());
     target.write(&Command::Fill(BEYOND_RESERVE, 0)).wait().unwrap();
     sender.write(&Command::Fill(0, 17)).wait().unwrap();
-    until("a report of stuck messages", || has_stuck_messages(&cluster).then_some(()));
-    assert_eq!(target.read(&()).wait(), Ok((false, 0)));
+    let none_arrives_until = |what: &str, condition: &dyn Fn() -> bool| {
+        until(what, || {
+            let holds = condition();
+            assert_eq!(target.read(&()).wait(), Ok((false, 0)));
+            holds.then_some(())
+        });
+    };
+    none_arrives_until("a report of stuck messages", &|| has_stuck_messages(&cluster));
+    // The expiry comes only after a second attempt of the timer that has found the link full.
+    none_arrives_until("the expiry", &|| sender.read(&()).wait().unwrap().0);
+    let refused = || {
+        let cores = futures_executor::block_on(cluster.node(0).metrics());
+        cores.iter().map(|it| it.counters.refused).sum::<u64>()
+    };
+    // The first of these deliveries may have begun before that attempt.
+    for _ in 0..2 {
+        let before = refused();
+        none_arrives_until("a refused delivery", &|| refused() > before);
+    }
 }
 
 /// Passes a number on to the second of two fixed depots.

@@ -236,6 +236,19 @@ pub(crate) fn store(shard: &mut Replica) {
 }
 
 #[test]
+fn a_new_leader_spares_a_voter_only_once_the_other_has_answered() {
+    let mut leader = shard(&[OWN, FRIEND, RIVAL], Vec::new());
+    let term = elect(&mut leader, secs(2));
+    leader.take_unstored();
+    store(&mut leader);
+    acknowledge(&mut leader, FRIEND, term);
+    assert!(leader.raft.is_following(RIVAL), "a new leader assumes contact");
+    assert!(leader.raft.can_spare(RIVAL) && !leader.raft.can_spare(FRIEND));
+    acknowledge(&mut leader, RIVAL, term);
+    assert!(leader.raft.can_spare(FRIEND));
+}
+
+#[test]
 fn a_change_of_members_is_refused_or_answered_when_it_is_committed() {
     let mut shard = shard(&[OWN], Vec::new());
     let refused = reconfigure(&mut shard, Change::AddLearner(FRIEND));

@@ -1,5 +1,6 @@
 //! Tests of the markers that a leader appends near its limit on uncommitted bytes.
 
+use coracle_shard::directory::{FIRST_AFTER_RESTORE, FIRST_CREATED};
 use coracle_shard::machine::versions::{Marker, Rules, Schema};
 use coracle_shard::services::effects;
 
@@ -105,6 +106,41 @@ fn the_rules_start_with_the_first_proposal_that_all_nodes_support() {
     leader.scratch.allows_rules.set(true);
     assert_eq!(write(&mut leader), (5, Rules::V05));
     assert_eq!(write(&mut leader), (4, Rules::V05));
+}
+
+/// Keeps the number from which a store would count its revisions.
+struct Revisions(Rc<Cell<Option<u64>>>);
+
+impl StateMachine for Revisions {
+    fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {
+        self.0.set(Some(effects::named_history().0));
+    }
+
+    fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+}
+
+/// While a node lacks the rules, the shard gets no base, so only its name can raise its numbers.
+#[test]
+fn a_shard_that_is_created_after_a_restore_skips_the_lost_numbers_under_any_rules() {
+    for (id, allows_rules, skips) in [
+        (FIRST_CREATED, false, false),
+        (FIRST_AFTER_RESTORE, false, true),
+        (FIRST_AFTER_RESTORE, true, true),
+    ] {
+        let first = Rc::new(Cell::new(None));
+        let config = Config::new(OWN, vec![OWN, FRIEND], 1);
+        let mut leader = shard_with(config, Vec::new(), Revisions(first.clone()));
+        leader.id = id;
+        leader.machine.offer_feed(None);
+        leader.scratch.allows_rules.set(allows_rules);
+        leader.scratch.wall_clock.get_or_init(|| Box::new(|| 1000));
+        elect(&mut leader, secs(2));
+        commit(&mut leader);
+
+        let _pending = propose(&mut leader);
+        commit(&mut leader);
+        assert_eq!(first.get().unwrap() > 0, skips, "shard {id}, rules: {allows_rules}");
+    }
 }
 
 #[test]

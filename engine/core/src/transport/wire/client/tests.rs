@@ -170,6 +170,26 @@ fn prefixes_wait_and_flipped_bits_are_refused() {
     }
 }
 
+/// The body has no checksum, and the node has not verified every record.
+#[test]
+fn stored_records_end_before_a_damaged_one() {
+    let command = [&5_u32.to_le_bytes()[..], &9_u64.to_le_bytes(), b"hello"].concat();
+    let record = [&crc32fast::hash(&command).to_le_bytes()[..], &command].concat();
+    let decode = |records: Vec<u8>| {
+        Response::decode(&mut encoded(|out| Response::Records(records.into()).encode(7, out)))
+    };
+    let answer = |count| Ok(Some((7, Response::Answer(record.repeat(count).into()))));
+    assert_eq!(decode(record.repeat(3)), answer(3));
+    for bit in 0..3 * record.len() * 8 {
+        let mut records = record.repeat(3);
+        records[bit / 8] ^= 1 << (bit % 8);
+        match bit / 8 / record.len() {
+            0 => assert!(decode(records).is_err(), "bit {bit}"),
+            intact => assert_eq!(decode(records), answer(intact), "bit {bit}"),
+        }
+    }
+}
+
 #[test]
 fn a_long_body_is_refused_by_its_header() {
     let request = Request::Propose(SHARD, vec![0; 2 * PAYLOAD_BYTES_MAX].into());
