@@ -132,6 +132,12 @@ pub fn verification(
 
 /// Returns the nodes whose digest is not the single most common one.
 pub fn odd_nodes(digests: impl Iterator<Item = (NodeId, Digest)> + Clone) -> Vec<NodeId> {
+    // Nearly always all agree.
+    let mut rest = digests.clone().map(|(_, digest)| digest);
+    let first = rest.next();
+    if rest.all(|digest| Some(digest) == first) {
+        return Vec::new();
+    }
     let count = |digest| digests.clone().filter(|(_, other)| *other == digest).count();
     let is_odd = |own| digests.clone().any(|(_, other)| other != own && count(other) >= count(own));
     let mut odd: Vec<_> = digests.clone().filter(|(_, it)| is_odd(*it)).map(|it| it.0).collect();

@@ -245,8 +245,10 @@ impl ShardSessions {
     pub(crate) fn header_bytes(&self) -> impl Fn(&[u8]) -> Option<usize> + use<> {
         let framing = self.framing;
         move |entry| {
-            let ordered = || Some(entry.len() - OrderedEntry::payload_of(entry)?.len());
-            framing.header_bytes(entry).or_else(ordered)
+            if let Some(bytes) = framing.header_bytes(entry) {
+                return Some(bytes);
+            }
+            Some(entry.len() - OrderedEntry::payload_of(entry)?.len())
         }
     }
 

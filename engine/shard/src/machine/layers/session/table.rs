@@ -31,8 +31,8 @@ use crate::machine::versions::{Rules, scope};
 /// Returns the room that `requests` unacknowledged requests count as, when another one is admitted. Their
 /// replies have `kept_bytes` on this replica, which only the rules of Coracle 0.4 look at.
 #[inline]
-fn admission_cost(requests: u64, kept_bytes: u64) -> u64 {
-    match scope::rules() {
+fn admission_cost(rules: Rules, requests: u64, kept_bytes: u64) -> u64 {
+    match rules {
         Rules::V04 => kept_bytes,
         Rules::V05 => requests * SESSION_REPLY_COST_BYTES,
     }
@@ -73,7 +73,8 @@ impl Session {
     /// Returns true if new requests must wait for acknowledgements.
     #[inline]
     fn is_full(&self, limits: &SessionLimits) -> bool {
-        admission_cost(self.open_requests(), self.replies.cost()) >= limits.session_bytes
+        let cost = admission_cost(scope::rules(), self.open_requests(), self.replies.cost());
+        cost >= limits.session_bytes
     }
 }
 
@@ -83,6 +84,8 @@ pub(crate) struct InUse<'a> {
     kept_bytes: &'a mut u64,
     open_requests: &'a mut u64,
     limits: &'a SessionLimits,
+    /// Only a marker changes them, and that ends the use.
+    rules: Rules,
 }
 
 impl InUse<'_> {
@@ -136,8 +139,10 @@ impl InUse<'_> {
     /// large window of calls is available only while the shard has plenty of room for others.
     #[inline]
     fn lacks_room(&self, ahead: u64) -> bool {
-        let shard_cost = || admission_cost(*self.open_requests, *self.kept_bytes);
-        (ahead > 0 && self.session.is_full(self.limits))
+        // Ordered requests have no gaps, so all those before this one are open.
+        let own_cost = admission_cost(self.rules, ahead, self.session.replies.cost());
+        let shard_cost = || admission_cost(self.rules, *self.open_requests, *self.kept_bytes);
+        (ahead > 0 && own_cost >= self.limits.session_bytes)
             || (ahead >= SESSION_WINDOW_MAX && shard_cost() > self.limits.shard_bytes / 4)
     }
 
@@ -167,8 +172,8 @@ impl InUse<'_> {
         *self.kept_bytes += SESSION_REPLY_COST_BYTES;
         let bytes = reply.len() as u64;
         // A session that exceeds its own room leaves half of the shard's to the others.
-        let is_borrowing = self.session.replies.cost() >= self.limits.session_bytes
-            && scope::rules() >= Rules::V05;
+        let is_borrowing =
+            self.session.replies.cost() >= self.limits.session_bytes && self.rules >= Rules::V05;
         let room = if is_borrowing { self.limits.shard_bytes / 2 } else { self.limits.shard_bytes };
         let fits = bytes <= self.limits.reply_bytes && *self.kept_bytes + bytes <= room;
         self.session.replies.insert(request, fits.then_some(reply));
@@ -362,7 +367,8 @@ impl SessionTable {
         let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) else { return };
         let Self { kept_bytes, open_requests, limits, .. } = self;
         *open_requests -= session.open_requests();
-        InUse { session, kept_bytes, open_requests, limits }.keep(request, reply);
+        InUse { session, kept_bytes, open_requests, limits, rules: scope::rules() }
+            .keep(request, reply);
         *open_requests += session.open_requests();
     }
 
@@ -483,7 +489,7 @@ impl SessionTable {
         let session = Arc::make_mut(self.sessions.get_mut(&id)?);
         (session.used, session.used_ms) = (index, self.clock_ms);
         let Self { kept_bytes, open_requests, limits, .. } = self;
-        Some(InUse { session, kept_bytes, open_requests, limits })
+        Some(InUse { session, kept_bytes, open_requests, limits, rules: scope::rules() })
     }
 
     /// Like [`SessionTable::use_at`], for an ordered request. Owned sessions accept none.
