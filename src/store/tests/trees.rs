@@ -404,7 +404,7 @@ fn a_repair_needs_room_only_for_the_tables_that_a_lost_shard_shares() {
     trees.mark_damaged(ShardId(2));
     machine(&trees, 2).unwrap();
     assert_eq!(whole(&trees), [true, true, false, true, true, true]);
-    // This comes before the check, which would mend a damaged filter.
+    // This comes before the check, which would repair a damaged filter.
     let tree = trees.of(ShardId(5), None).unwrap().tree;
     for table in tree.tables().iter() {
         let found = table_list::checksum_of(fs::File::open(&*table.path).unwrap()).unwrap();
