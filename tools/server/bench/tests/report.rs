@@ -165,10 +165,11 @@ fn an_interrupted_suite_writes_its_files_and_removes_its_data() {
 #[test]
 fn a_server_in_this_process_is_loaded_and_drawn() {
     let dir = tempfile::tempdir().unwrap();
-    let load = "load --requests 5000 --keys 10 --clients 2 --pipeline 100 --timeout-ms 60000";
+    // This takes some dozens of samples, and most of a node's are in its event loop.
+    let load = "load --requests 20000 --keys 10 --clients 2 --pipeline 100 --timeout-ms 60000";
     expect(dir.path(), &format!("{load} --seconds 120 --flamegraph out"), 0, "");
     let drawn = read(dir.path(), "out");
-    for text in ["<svg", "coracle_server", "<title>coracle_engine::"] {
+    for text in ["<svg", "coracle_server", "<title>&lt;coracle_engine::core::event_loop::Core"] {
         assert!(drawn.contains(text), "no {text} in {} bytes", drawn.len());
     }
 }
