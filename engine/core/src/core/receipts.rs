@@ -107,12 +107,11 @@ mod tests {
 
     use std::time::Duration;
 
-    use coracle_base::{CoreId, LogIndex, NodeId, Term};
-    use coracle_raft::Append;
+    use coracle_base::{CoreId, NodeId};
 
     use super::*;
     use crate::limits::LINK_BUFFER_BYTES_MAX;
-    use crate::log::storage_tests::{entry, storage, take};
+    use crate::log::storage_tests::{entry, first_append, storage, take};
     use crate::transport::connection::PeerCore;
     use crate::transport::wire::VERSION;
 
@@ -126,14 +125,7 @@ mod tests {
 
     /// Returns the reply to an append of the first entry.
     fn accepted() -> Expected {
-        let append = Message::Append(Append {
-            term: Term(1),
-            prev_index: LogIndex(0),
-            prev_term: Term(0),
-            commit: LogIndex(0),
-            entries: Vec::new(),
-        });
-        Expected::of(&append, &[entry(1, 100).into()]).unwrap()
+        Expected::of(&first_append(), &[entry(1, 100).into()]).unwrap()
     }
 
     fn receipt(connection: &Rc<PeerConnection>, number: u64, shard: ShardId) -> Receipt {

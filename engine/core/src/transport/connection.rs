@@ -666,11 +666,12 @@ mod tests {
 
     use coracle_base::{LogIndex, Term};
     use coracle_raft::limits::FETCH_BYTES_MAX;
-    use coracle_raft::{Append, Entry, EntryKind, HeartbeatReply, VotingStatus};
+    use coracle_raft::{Entry, EntryKind, HeartbeatReply, VotingStatus};
     use futures_util::FutureExt;
 
     use super::*;
     use crate::limits::LINK_BUFFER_BYTES_MAX;
+    use crate::log::storage_tests::first_append;
     use crate::transport::wire::Topic;
 
     /// A writer to a dead host: writes neither complete nor fail.
@@ -716,14 +717,7 @@ mod tests {
             kind: EntryKind::Normal,
             payload: vec![0; bytes].into(),
         };
-        let append = Message::Append(Append {
-            term: Term(1),
-            prev_index: LogIndex(0),
-            prev_term: Term(0),
-            commit: LogIndex(0),
-            entries: Vec::new(),
-        });
-        connection.send(shard, &append, &[entry.into()])
+        connection.send(shard, &first_append(), &[entry.into()])
     }
 
     fn connection() -> PeerConnection {

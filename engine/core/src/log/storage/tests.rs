@@ -7,6 +7,7 @@ use std::task::Waker;
 
 use bytes::Bytes;
 use coracle_base::Term;
+use coracle_raft::Append;
 use coracle_wal::limits::SEGMENT_BYTES_MIN;
 use coracle_wal::mem::{MemDisk, run_to_end};
 use coracle_wal::{Options, RecordView};
@@ -14,6 +15,17 @@ use coracle_wal::{Options, RecordView};
 use super::*;
 
 const ENTRY_BYTES: usize = 10 << 10;
+
+/// Returns the header of an append that starts at the first entry, in term 1.
+pub(crate) fn first_append() -> Message {
+    Message::Append(Append {
+        term: Term(1),
+        prev_index: LogIndex(0),
+        prev_term: Term(0),
+        commit: LogIndex(0),
+        entries: Vec::new(),
+    })
+}
 
 /// Returns storage over a three-segment log, and a function that polls the log's driver.
 pub(crate) fn storage() -> (Storage<MemDisk>, impl FnMut()) {
