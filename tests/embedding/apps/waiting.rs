@@ -189,11 +189,12 @@ fn a_sender_that_still_takes_writes_does_not_use_the_last_reserve() {
     target.write(&Command::Fill(BEYOND_RESERVE, 0)).wait().unwrap();
     sender.write(&Command::Fill(0, 17)).wait().unwrap();
     let none_arrives_until = |what: &str, condition: &dyn Fn() -> bool| {
+        let assert_none_arrived = || assert_eq!(target.read(&()).wait(), Ok((false, 0)));
         until(what, || {
-            let holds = condition();
-            assert_eq!(target.read(&()).wait(), Ok((false, 0)));
-            holds.then_some(())
+            assert_none_arrived();
+            if condition() { Some(()) } else { None }
         });
+        assert_none_arrived();
     };
     none_arrives_until("a report of stuck messages", &|| has_stuck_messages(&cluster));
     // The expiry comes only after a second attempt of the timer that has found the link full.
