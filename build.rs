@@ -18,6 +18,7 @@ const PAGES: &[&str] = &[
     "calls",
     "unit-tests",
     "versions",
+    "replayed",
     "cluster",
     "throughput",
     "bytes",

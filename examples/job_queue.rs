@@ -29,7 +29,6 @@ enum Command {
 
 impl Machine for Queue {
     const TABLES: TableList = tables![WAITING, LEASED];
-    const USES_TIME: bool = true;
     type Command = Command;
     /// Returns the oldest waiting job, without taking it.
     type Query = ();

@@ -33,7 +33,6 @@ fn add(cx: &mut Context<Bank>, name: &str, cents: i128) -> Result<u64, String> {
 
 impl Machine for Bank {
     const TABLES: TableList = tables![BALANCES];
-    const SENDS: bool = true;
     type Command = Command;
     type Query = String;
     type Reply = u64;

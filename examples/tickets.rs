@@ -58,7 +58,6 @@ impl From<EffectError> for Refusal {
 
 impl Machine for Venue {
     const TABLES: TableList = tables![GUESTS, UNPAID];
-    const USES_TIME: bool = true;
     type Command = Command;
     type Query = Query;
     type Reply = Reply;

@@ -115,8 +115,8 @@ pub use self::shards::ShardSpec;
 pub use self::store::Store;
 pub use self::typed::machine::{Emits, Machine};
 pub use self::typed::{
-    Address, Context, Group, Prefetch, ReturnCause, Returned, Table, TableChanges, TableList,
-    Tables, Timer, VersionChanges,
+    Address, Context, Group, Prefetch, ReplayHints, ReturnCause, Returned, Table, TableChanges,
+    TableList, Tables, Timer, VersionChanges,
 };
 
 /// The errors of nodes and clients.

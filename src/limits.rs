@@ -578,3 +578,15 @@ pub(crate) const MAIL_PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// Maximum shards that a stream of a kind begins to follow at a time.
 pub(crate) const KIND_OPENINGS_MAX: usize = 256;
+
+/// The size of the encoded fields of a machine that logs outcomes. They are one row.
+pub(crate) const FIELDS_BYTES_MAX: usize = ROW_VALUE_BYTES_MAX;
+
+/// Fields above this size make each command of such a machine slow.
+pub(crate) const SMALL_FIELDS_BYTES_MAX: usize = 16 << 10;
+
+/// A scan that passes this many rows whose removal is in flight notes the gap for later scans.
+pub(crate) const PENDING_GAP_KEYS_MIN: usize = 8;
+
+/// The number of such gaps that a leader remembers for a shard.
+pub(crate) const PENDING_GAPS_MAX: usize = 32;

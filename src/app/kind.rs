@@ -4,8 +4,6 @@ use std::any::Any;
 use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 
 use arc_swap::ArcSwap;
 use coracle_base::ShardId;
@@ -21,7 +19,7 @@ use crate::durable::Durable;
 use crate::logs::Log;
 use crate::shards::{Calls, Signature};
 use crate::typed::machine::Machine;
-use crate::typed::{Descriptions, InMemory, KindId};
+use crate::typed::{Choices, Descriptions, Hints, InMemory, KindId, ReplayHints};
 
 type Made<T> = Result<T, Box<dyn Error + Send + Sync>>;
 type Make = dyn Fn(ShardId, &[u8]) -> Made<Box<dyn StateMachine>> + Send + Sync;
@@ -52,8 +50,9 @@ pub struct Kind {
     pub(super) descriptions: Option<Descriptions>,
     /// The version of its machine, if that is known without a shard.
     pub(super) version: Option<u32>,
-    /// Whether its machine sends messages. For a kind with parameters, that shows only in its shards.
-    sends: Arc<AtomicBool>,
+    choices: Choices,
+    /// Returns the recipe of a typed machine for other choices.
+    typed_recipe: Option<fn(Descriptions, Choices) -> Recipe>,
     /// Rewrites an encoded command of a typed machine as an earlier version would have sent it.
     pub(super) fit_command: Option<FitCommand>,
     /// The typed kinds of its application, once that has [introduced](App::introduce_kinds) them.
@@ -76,39 +75,77 @@ impl Kind {
             sessions: None,
             descriptions: None,
             version: None,
-            sends: Arc::default(),
+            choices: Choices::default(),
+            typed_recipe: None,
             fit_command: None,
             targets: Arc::default(),
         }
     }
 
-    fn typed<M: Machine>(make: impl FnOnce(Descriptions) -> Self) -> Self {
+    fn typed<M: Machine>(recipe: fn(Descriptions, Choices) -> Recipe) -> Self {
         let (descriptions, signature) =
             (Descriptions::of::<M>(), Signature::typed::<M>(M::IDENTITY));
         Self {
             signature,
             descriptions: Some(descriptions.clone()),
             version: Some(M::VERSION.max(1)),
-            sends: Arc::new(M::SENDS.into()),
+            typed_recipe: Some(recipe),
             fit_command: Some(coracle_codec::format::fit_request::<M::Command>),
-            ..make(descriptions)
+            ..Self::new(recipe(descriptions, Choices::default()))
         }
+    }
+
+    fn with_choices(mut self, choices: Choices) -> Self {
+        self.choices = choices;
+        if let Some((recipe, descriptions)) = self.typed_recipe.zip(self.descriptions.clone()) {
+            self.state = recipe(descriptions, choices);
+        }
+        self
     }
 
     /// Describes a typed machine that runs on its core, and has its fields, tables and feed in
     /// memory. The log and snapshots make them durable. This is the fastest typed kind.
     pub fn of<M: Machine>() -> Self {
-        Self::typed::<M>(|shared| Self::bytes(move |_| InMemory::<M>::new(shared.clone())))
+        Self::typed::<M>(|shared, choices| {
+            Recipe::InMemory(Arc::new(move |_, _| {
+                Ok(Box::new(InMemory::<M>::new(shared.clone(), choices)))
+            }))
+        })
     }
 
     /// Describes a typed machine whose tables, timers and feed are on disk. It runs on threads beside its
     /// core. All such shards of a node share [one memory budget](crate::App::store_memory_mib).
     ///
-    /// Its own fields are also in memory. They are encoded after each batch of commands, so keep them
-    /// small.
+    /// Its own fields are also in memory.
     #[cfg(feature = "store")]
     pub fn on_disk<M: Machine + Send>() -> Self {
-        Self::typed::<M>(|shared| crate::store::typed::<M>(shared).into())
+        Self::typed::<M>(|shared, choices| {
+            Recipe::OnDisk(crate::store::typed::<M>(shared, choices))
+        })
+    }
+
+    /// Makes every replica run the commands of this typed machine, and run them again after a restart. By
+    /// default, only the leader runs a command, and the log holds its outcome.
+    ///
+    /// This suits large fields, such as an order book, because they are then not encoded after each command.
+    /// The machine must keep the [rules of a replayed kind](crate::guide::replayed). A later release can add or
+    /// remove this call. Machines on bytes are always replayed.
+    pub fn replayed(self) -> Self {
+        let choices = Choices { is_replayed: true, ..self.choices };
+        self.with_choices(choices)
+    }
+
+    /// Like [`replayed`](Self::replayed), with the hints of the kind's machine `M`.
+    pub fn replayed_with_hints<M: ReplayHints>(self) -> Self {
+        let choices = Choices { is_replayed: true, hints: Some(Hints::of::<M>()), ..self.choices };
+        self.with_choices(choices)
+    }
+
+    /// Makes [`Context::send`](crate::Context::send) fail in this typed machine. A certificate that is limited to
+    /// a prefix can then write to its shards without the right to send anywhere.
+    pub fn without_messages(self) -> Self {
+        let choices = Choices { forbids_messages: true, ..self.choices };
+        self.with_choices(choices)
     }
 
     /// Describes a state machine on bytes, in memory. `make` returns an empty one whenever a replica
@@ -180,21 +217,33 @@ impl Kind {
 
     /// Returns the reason why the declaration of its tables cannot work.
     pub(super) fn mistake(&self) -> Option<String> {
-        self.descriptions.as_ref()?.mistake()
+        let descriptions = self.descriptions.as_ref()?;
+        if self.choices.hints.is_some_and(|hints| !descriptions.is_of(hints.machine)) {
+            return Some("`replayed_with_hints` must name the machine of its kind".to_owned());
+        }
+        descriptions.mistake()
     }
 
+    /// Returns true if its machine is able to send messages. That of a kind with parameters is not known.
     pub(super) fn sends(&self) -> bool {
-        self.sends.load(Relaxed)
+        self.descriptions.is_some() && !self.choices.forbids_messages
     }
 
     /// Returns the kind that a shard with these `parameters` has, if it can have any.
     pub(super) fn resolve(&self, parameters: &[u8]) -> Option<Self> {
         match &self.state {
             Recipe::ByParameters { choose, .. } => {
-                contain_panic(|| choose(parameters)).ok()?.ok()?.resolve(parameters)
+                let chosen = contain_panic(|| choose(parameters)).ok()?.ok()?;
+                self.pass_choices_to(chosen).resolve(parameters)
             }
             _ => Some(self.clone()),
         }
+    }
+
+    /// Gives the kind that this one has `chosen` for a shard the choices that were made for all of them.
+    fn pass_choices_to(&self, chosen: Self) -> Self {
+        let choices = chosen.choices.within(self.choices);
+        chosen.with_choices(choices)
     }
 
     pub(super) fn may_use_disk(&self) -> bool {
@@ -267,8 +316,7 @@ impl Kind {
                 Ok(Blueprint::Durable(shards))
             }
             Recipe::ByParameters { choose, .. } => {
-                let chosen = choose(parameters)?;
-                self.sends.fetch_or(chosen.sends(), Relaxed);
+                let chosen = self.pass_choices_to(choose(parameters)?);
                 let (retention, sessions) =
                     (chosen.retention.or(self.retention), chosen.sessions.or(self.sessions));
                 let targets = self.targets.clone();

@@ -72,7 +72,7 @@ pub enum ClientError {
          `propose` or `propose_batch`"
     )]
     NoSessions(ShardId),
-    /// The state machine panicked on this query, or the payload is not in the format of the shard's
+    /// The state machine panicked on this command or query, or the payload is not in the format of the shard's
     /// sessions or timers. The shard keeps serving, and retrying does not help.
     ///
     /// It is also the error once another cluster has replaced the client's, as after a restore.
@@ -179,7 +179,7 @@ pub enum ClientError {
     )]
     TooManyIds,
     /// A command with a request id has failed because its shard cannot send a message now. The id is not
-    /// used up. As after any error, changes that the machine has made to its fields remain.
+    /// used up.
     #[error("the shard's outbox is full, or closed for a deletion: repeat the request later")]
     CannotSend,
     /// The machine has run all commands of a [`Producer`](crate::Producer), and returned an error for some.
@@ -249,6 +249,9 @@ impl From<format::NoResult> for ClientError {
     fn from(error: format::NoResult) -> Self {
         match error {
             format::NoResult::Undecodable(reason) => Self::Undecodable(reason),
+            format::NoResult::Failed(format::Failure::Fault, reason) => Self::Rejected(reason),
+            format::NoResult::Failed(format::Failure::NoMemory, _) => Self::OutOfMemory,
+            format::NoResult::Failed(format::Failure::NoSpace, _) => Self::NoSpace,
             format::NoResult::UnreadableReply(reason) => Self::UnreadableReply(reason),
         }
     }

@@ -13,6 +13,7 @@ use coracle_shard::machine::durable::{
 };
 use coracle_shard::machine::extended::ExtendedMachine;
 use coracle_shard::machine::feed_sync::FeedSync;
+use coracle_shard::machine::outcome;
 use coracle_shard::machine::sink::ChunkSink;
 use coracle_shard::machine::stored_files::StoredFiles;
 use coracle_shard::machine::versions::upgrade::{Answer, Request};
@@ -258,6 +259,10 @@ impl<R: Rules> ExtendedMachine for StoreMachine<R> {
     fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
         self.transaction.begin();
         self.rules.serve_upgrade(request, &mut self.transaction)
+    }
+
+    fn serve_outcomes(&mut self, request: outcome::Request<'_>) -> Result<(), MachineError> {
+        self.rules.serve_outcomes(request, &self.transaction)
     }
 
     fn wants_prefetch(&self) -> bool {

@@ -227,9 +227,10 @@ impl From<Store> for Durable {
 /// Describes typed machines whose tables are in the store.
 pub(crate) fn typed<M: crate::typed::machine::Machine + Send>(
     descriptions: Descriptions,
+    choices: crate::typed::Choices,
 ) -> Durable {
-    with_rules(move || Runner::<StoredFields<M>>::new(descriptions.clone()), None)
-        .frees_space(typed::frees_space::<M>)
+    with_rules(move || Runner::<M, StoredFields<M>>::new(descriptions.clone(), choices), None)
+        .frees_space(choices.hints.map_or(|_| false, |hints| hints.frees_space))
 }
 
 impl SharedFiles for Trees {

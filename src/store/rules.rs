@@ -9,7 +9,7 @@ use coracle_shard::machine::digests::Digest;
 use coracle_shard::machine::durable::MachineError;
 use coracle_shard::machine::versions::upgrade::{Answer, Request};
 use coracle_shard::machine::versions::{Schema, schema, scope};
-use coracle_shard::machine::{digests, versions};
+use coracle_shard::machine::{digests, outcome, versions};
 use coracle_shard::services::effects::Savepoint;
 use coracle_shard::{Apply, Gauges};
 use lsm_tree::Slice;
@@ -57,6 +57,15 @@ pub(super) trait Rules: Send + 'static {
         request: Request<'_>,
         keys: &mut Transaction,
     ) -> Result<Answer, MachineError>;
+
+    /// Runs commands ahead of the commit, for a typed machine that logs outcomes.
+    fn serve_outcomes(
+        &mut self,
+        _: outcome::Request<'_>,
+        _: &Transaction,
+    ) -> Result<(), MachineError> {
+        Ok(())
+    }
 
     /// Starts to read the keys that `commands` will need.
     fn prefetch(&self, _commands: &mut dyn Iterator<Item = &[u8]>, _keys: &Transaction) {}

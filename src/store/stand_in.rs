@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use coracle_shard::Apply;
 use coracle_shard::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use coracle_shard::machine::extended::ExtendedMachine;
+use coracle_shard::machine::outcome;
 use coracle_shard::machine::versions::upgrade::{Answer, Request};
 use coracle_shard::machine::versions::{Schema, scope};
 use coracle_tables::row_map::Order;
@@ -120,6 +121,10 @@ impl<R: Rules> ExtendedMachine for StandInMachine<R> {
     fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
         self.keys.begin();
         self.rules.serve_upgrade(request, &mut self.keys)
+    }
+
+    fn serve_outcomes(&mut self, request: outcome::Request<'_>) -> Result<(), MachineError> {
+        self.rules.serve_outcomes(request, &self.keys)
     }
 
     fn wants_prefetch(&self) -> bool {

@@ -10,9 +10,9 @@ use bytes::{Bytes, BytesMut};
 use coracle_codec::format;
 use coracle_shard::machine::digests::Digest;
 use coracle_shard::machine::durable::MachineError;
-use coracle_shard::machine::versions;
 use coracle_shard::machine::versions::upgrade::{Answer, Request};
 use coracle_shard::machine::versions::{Schema, scope};
+use coracle_shard::machine::{outcome, versions};
 use coracle_shard::{Apply, Gauges};
 use coracle_tables::row_map::Order;
 use lsm_tree::KvPair;
@@ -67,11 +67,7 @@ impl<M> DerefMut for StoredFields<M> {
     }
 }
 
-pub(super) fn frees_space<M: Machine>(command: &[u8]) -> bool {
-    format::decode_request(command).is_ok_and(|command| M::frees_space(&command))
-}
-
-impl<M: Machine> Runner<StoredFields<M>> {
+impl<M: Machine> Runner<M, StoredFields<M>> {
     fn save_descriptions(&self, keys: &mut Transaction) {
         let (new, mut old) = (self.tables.descriptions.encode(), Vec::new());
         if Rows::get(keys, DESCRIPTIONS_KEY, &mut old).then_some(old) != new {
@@ -81,7 +77,7 @@ impl<M: Machine> Runner<StoredFields<M>> {
 
     fn load(&mut self, keys: &Transaction) -> Result<(), String> {
         let mut descriptions = Vec::new();
-        self.tables.clear();
+        self.clear();
         self.fields.state = decode_fields(&self.fields.saved).or_else(|reason| {
             let is_default = Rows::get(keys, &default_mark(&self.fields.saved), &mut Vec::new());
             is_default.then(M::default).ok_or(reason)
@@ -93,7 +89,7 @@ impl<M: Machine> Runner<StoredFields<M>> {
     }
 }
 
-impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
+impl<M: Machine + Send> Rules for Runner<M, StoredFields<M>> {
     const HAS_PREFETCH: bool = true;
 
     fn apply(
@@ -140,9 +136,28 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
         })
     }
 
+    fn serve_outcomes(
+        &mut self,
+        request: outcome::Request<'_>,
+        keys: &Transaction,
+    ) -> Result<(), MachineError> {
+        // The next commit settles the fields, and precedes any other use of them.
+        if matches!(request, outcome::Request::Settle) {
+            return Ok(());
+        }
+        let old_fields =
+            |fields: &StoredFields<M>| Some(fields.saved.clone()).filter(|it| !it.is_empty());
+        Runner::serve_outcomes(self, keys, request, old_fields);
+        // A row that could not be read has seemed absent to the command.
+        Ok(keys.settle(Ok(())).map(drop)?)
+    }
+
     fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>, keys: &Transaction) {
         keys.prefetch(|add| {
-            for command in commands.flat_map(format::decode_request) {
+            for command in commands
+                .filter(|bytes| !outcome::is_outcome(bytes))
+                .flat_map(format::decode_request)
+            {
                 M::prefetch(&command, &mut Prefetch { layout: self.tables.layout(), add });
             }
         });
@@ -160,6 +175,10 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
     }
 
     fn save_fields(&mut self, keys: &mut Transaction) -> Result<(), MachineError> {
+        self.settle();
+        if scope::has_unreadable() {
+            return Err(MachineError::failed("it cannot read the fields of an outcome"));
+        }
         let StoredFields { state, saved, is_saved } = &mut self.fields;
         if std::mem::replace(is_saved, true) {
             return Ok(());
@@ -209,7 +228,7 @@ impl<M: Machine + Send> Rules for Runner<StoredFields<M>> {
 
     fn clear_fields(&mut self) {
         self.fields = StoredFields::default();
-        self.tables.clear();
+        self.clear();
     }
 
     /// Equal fields may have different encodings, so their keys are left out.

@@ -10,10 +10,11 @@ use coracle_base::{LogIndex, ShardId};
 use coracle_codec::format;
 use coracle_codec::format::{Form, Readers};
 use coracle_codec::key::{Encode, Key};
+use coracle_shard::machine::outcome::Recorder;
 use coracle_shard::machine::versions;
 use coracle_shard::machine::versions::scope::Source;
-use coracle_shard::services::effects;
 use coracle_shard::services::effects::{EffectError, Savepoint, TimerId, check_size};
+use coracle_shard::services::{effects, recorded};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -32,8 +33,8 @@ pub struct Timer(u64);
 
 /// The tables, the time, the timers, the feed and the outbox of a shard, for one command of the machine `M`.
 ///
-/// If the command returns an error, **all its effects through the context are undone**. Changes to
-/// the machine's own fields are not, so make those last.
+/// If the command returns an error or panics, **all its effects are undone**, and so are its changes to the
+/// machine's own fields. A [replayed](crate::Kind::replayed) kind undoes less.
 ///
 /// The effects of one command may have 8 MiB together. Each counts as its encoding plus 128 bytes.
 /// An [`EffectError`] converts into a `String` with `?`; for another error type, implement `From`.
@@ -111,10 +112,12 @@ impl<M: Machine> Context<'_, M> {
     }
 
     /// Returns the shard's name, which is also its [`Address`]. A fixed shard has a name like that of a
-    /// group's, such as `banks/3-of-16`. It needs [`Machine::USES_NAME`].
+    /// group's, such as `banks/3-of-16`.
     #[must_use]
     pub fn name(&self) -> String {
-        const { assert!(M::USES_NAME, "`name` needs `const USES_NAME: bool = true;` in the machine") }
+        if let Some(recorder) = self.recorder() {
+            return recorded::name(recorder);
+        }
         effects::name().unwrap_or_else(|| {
             if !self.tables.open.excuses_missing_name() {
                 self.lacks("the shard's name");
@@ -125,19 +128,21 @@ impl<M: Machine> Context<'_, M> {
 
     /// Sends `command` to another shard, or to this one, if the current command succeeds. The target applies it
     /// exactly once, after this shard's earlier messages. If the target refuses it or does not exist, it
-    /// [returns](Machine::returned). It needs [`Machine::SENDS`].
+    /// [returns](Machine::returned).
     ///
     /// # Errors
     /// The command exceeds 256 KiB, the name is invalid, or the outbox is
     /// [full or closed](crate::guide::messages#limits). If the current command fails for the last reason, its
-    /// timer or its request id may run it again. An error does not undo changes to fields, so **send all
-    /// messages before you change a field**.
+    /// timer or its request id may run it again. A kind [without messages](crate::Kind::without_messages)
+    /// always fails.
     pub fn send<T: Machine>(
         &mut self,
         target: Address<T>,
         command: &T::Command,
     ) -> Result<(), EffectError> {
-        const { assert!(M::SENDS, "`send` needs `const SENDS: bool = true;` in the machine") }
+        if self.open.choices.forbids_messages {
+            return Err(EffectError::Forbidden);
+        }
         check_name("shard", target.name()).map_err(EffectError::InvalidTarget)?;
         let mut scratch = Scratch::take();
         let [bytes, _] = scratch.buffers();
@@ -149,22 +154,23 @@ impl<M: Machine> Context<'_, M> {
             self.or_fail(self.open.descriptions.fit_message_to(TypeId::of::<T>(), bytes, fit));
         }
         self.spend(bytes.len())?;
-        let sent = effects::send(
-            target.name(),
-            (Address::<T>::machine_hash(), &Address::<T>::machine),
-            bytes,
-        );
+        let machine: (_, &dyn Fn() -> _) = (Address::<T>::machine_hash(), &Address::<T>::machine);
+        let sent = match self.recorder() {
+            Some(recorder) => recorded::send(recorder, target.name(), machine, bytes),
+            None => effects::send(target.name(), machine, bytes),
+        };
         if sent == Err(EffectError::NoMessages) {
             self.lacks("messages");
         }
         sent
     }
 
-    /// Returns the leader's [time](effects::now) when it accepted the command, which is the same on
-    /// all replicas. It needs [`Machine::USES_TIME`].
+    /// Returns the leader's [time](effects::now), which is checked against the clocks of the other nodes.
     #[must_use]
     pub fn now(&self) -> SystemTime {
-        const { assert!(M::USES_TIME, "`now` needs `const USES_TIME: bool = true;` in the machine") }
+        if let Some(recorder) = self.recorder() {
+            return recorded::now(recorder);
+        }
         effects::now().unwrap_or_else(|| {
             self.lacks("the time and timers");
             SystemTime::UNIX_EPOCH
@@ -172,19 +178,20 @@ impl<M: Machine> Context<'_, M> {
     }
 
     /// Sets a timer. Once `delay` has passed, the machine applies `command` exactly once, even after
-    /// crashes. Its reply is dropped, and an error is [logged](crate::guide::timers). It needs
-    /// [`Machine::USES_TIME`].
+    /// crashes. Its reply is dropped, and an error is [logged](crate::guide::timers).
     ///
     /// # Errors
     /// The command exceeds 64 KiB, or the shard has reached its [limit](crate::guide::timers#limits).
     pub fn after(&mut self, delay: Duration, command: &M::Command) -> Result<Timer, EffectError> {
-        const { assert!(M::USES_TIME, "`after` needs `const USES_TIME: bool = true;` in the machine") }
         let mut scratch = Scratch::take();
         let [bytes, _] = scratch.buffers();
         encode(command, Readers::Replicas, bytes)?;
         self.fit::<M::Command>(Part::Timer, bytes);
         self.spend(bytes.len())?;
-        let timer = effects::after(delay, bytes);
+        let timer = match self.recorder() {
+            Some(recorder) => recorded::after(recorder, delay, bytes),
+            None => effects::after(delay, bytes),
+        };
         if timer == Err(EffectError::NoTime) {
             self.lacks("the time and timers");
         }
@@ -203,7 +210,10 @@ impl<M: Machine> Context<'_, M> {
     /// Cancels a timer. Returns false if it has fired or was cancelled before.
     pub fn cancel(&mut self, timer: Timer) -> bool {
         self.savepoint.get_or_insert_with(Savepoint::here);
-        effects::cancel(TimerId(timer.0))
+        match self.recorder() {
+            Some(recorder) => recorded::cancel(recorder, TimerId(timer.0)),
+            None => effects::cancel(TimerId(timer.0)),
+        }
     }
 
     /// Appends an event to the shard's feed, which clients can [follow](crate::Shard::follow).
@@ -219,7 +229,15 @@ impl<M: Machine> Context<'_, M> {
         encode(event, Readers::Clients, bytes)?;
         self.fit::<M::Event>(Part::Event, bytes);
         self.spend(bytes.len())?;
-        effects::emit(bytes.clone())
+        match self.recorder() {
+            Some(recorder) => recorded::emit(recorder, bytes),
+            None => effects::emit(bytes.clone()),
+        }
+    }
+
+    /// Returns the recorder of the command's outcome, unless every replica runs the command.
+    fn recorder(&self) -> Option<&Recorder> {
+        self.rows().recorder()
     }
 
     /// Sets `key` to `value`. The table must be in [`Machine::TABLES`].

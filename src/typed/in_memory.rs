@@ -21,9 +21,11 @@ use coracle_shard::{
 
 use super::memory_rows::MemoryRows;
 use super::release::{Descriptions, FitFields, Part};
+use super::replay::Choices;
 use super::runner::{BorrowedEntry, Runner, decode_fields};
 use super::snapshot::Shared;
 use crate::typed::machine::Machine;
+use coracle_shard::machine::outcome;
 
 /// Starts the chunk of a snapshot that holds the shard's descriptions.
 const MAGIC: &[u8] = b"CTD1";
@@ -41,7 +43,7 @@ enum Progress<M: 'static> {
 
 pub(crate) struct InMemory<M: 'static> {
     rows: MemoryRows,
-    runner: Runner<Shared<M>>,
+    runner: Runner<M, Shared<M>>,
     progress: Cell<Option<Box<Progress<M>>>>,
     /// Whether a restore has not reached the machine's fields yet.
     is_restoring_rows: bool,
@@ -52,16 +54,14 @@ pub(crate) struct InMemory<M: 'static> {
 }
 
 impl<M: Machine> InMemory<M> {
-    pub(crate) fn new(descriptions: Descriptions) -> Self {
+    pub(crate) fn new(descriptions: Descriptions, choices: Choices) -> Self {
         let (rows, progress, is_restoring_rows, gauges, old_fields) = Default::default();
-        Self {
-            rows,
-            runner: Runner::new(descriptions),
-            progress,
-            is_restoring_rows,
-            gauges,
-            old_fields,
-        }
+        let runner = Runner::new(descriptions, choices);
+        Self { rows, runner, progress, is_restoring_rows, gauges, old_fields }
+    }
+
+    fn choices(&self) -> Choices {
+        self.runner.tables.choices
     }
 
     /// Adds the next rows to a digest, and returns the key after them.
@@ -111,13 +111,14 @@ impl<M: Machine> InMemory<M> {
 
 impl<M: Machine> Default for InMemory<M> {
     fn default() -> Self {
-        Self::new(Descriptions::of::<M>())
+        Self::new(Descriptions::of::<M>(), Choices { is_replayed: true, ..Choices::default() })
     }
 }
 
 impl<M: Machine> StateMachine for InMemory<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         self.runner.answer(&mut self.rows, BorrowedEntry::of(entry), reply);
+        self.runner.settle();
     }
 
     #[inline]
@@ -128,12 +129,14 @@ impl<M: Machine> StateMachine for InMemory<M> {
 
     fn apply_run(&mut self, run: &mut ApplyRun<'_>, _scratch: &mut BytesMut) {
         while let Some((_, payload)) = run.next() {
-            self.runner.run(&mut self.rows, BorrowedEntry::last_of(run, payload));
+            self.runner.apply_unanswered(&mut self.rows, BorrowedEntry::last_of(run, payload));
         }
+        self.runner.settle();
     }
 
     fn apply_unanswered(&mut self, entry: Apply<'_>, _scratch: &mut BytesMut) {
-        self.runner.run(&mut self.rows, BorrowedEntry::of(entry));
+        self.runner.apply_unanswered(&mut self.rows, BorrowedEntry::of(entry));
+        self.runner.settle();
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {
@@ -150,13 +153,26 @@ impl<M: Machine> StateMachine for InMemory<M> {
     }
 
     fn serve_upgrade(&mut self, request: Request<'_>) -> Answer {
-        self.runner.serve_upgrade(&mut self.rows, request)
+        let answer = self.runner.serve_upgrade(&mut self.rows, request);
+        if M::VERSION <= versions::in_effect() {
+            self.old_fields = None;
+        }
+        answer
+    }
+
+    fn serve_outcomes(&mut self, request: outcome::Request<'_>) {
+        let old_fields = |_: &_| self.old_fields.as_deref().map(<[u8]>::to_vec);
+        self.runner.serve_outcomes(&self.rows, request, old_fields);
     }
 
     fn prepare(&mut self, call: LongCall) -> bool {
+        let choices = self.choices();
         match (call, self.progress.get_mut().as_deref_mut()) {
             (LongCall::EndOfRestore, Some(Progress::Fields(bytes, decoding))) => {
-                if M::SNAPSHOT_IN_STEPS && decoding.is_none() && format::is_large_state(bytes) {
+                if choices.snapshots_in_steps()
+                    && decoding.is_none()
+                    && format::is_large_state(bytes)
+                {
                     let bytes = bytes.clone();
                     *decoding = Stepped::new(move || decode_fields(&bytes));
                 }
@@ -165,7 +181,7 @@ impl<M: Machine> StateMachine for InMemory<M> {
             (LongCall::Digest, _) => {
                 let (mut digest, start) = match self.progress.take().map(|it| *it) {
                     Some(Progress::Digest(digest, start)) => (digest, start),
-                    _ => match self.runner.fields.step_digest() {
+                    _ => match self.runner.fields.step_digest(choices) {
                         Poll::Ready(fields) => (fields.map(Digest::from), Some(Vec::new())),
                         Poll::Pending => return true,
                     },
@@ -200,12 +216,15 @@ impl<M: Machine> StateMachine for InMemory<M> {
     }
 
     fn memory_bytes(&self) -> u64 {
-        let rows = memory::streamed(self.rows.memory_bytes() as u64);
-        self.runner.fields.memory_bytes().saturating_add(rows)
+        let streamed = self.rows.memory_bytes() + self.runner.logged_field_bytes();
+        self.runner
+            .fields
+            .memory_bytes(self.choices())
+            .saturating_add(memory::streamed(streamed as u64))
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {
-        format::decode_request(payload).is_ok_and(|it| self.runner.fields.frees_space_now(&it))
+        self.choices().frees_space::<M>(&self.runner.fields, payload)
     }
 
     fn is_self_contained(&self) -> bool {
@@ -213,10 +232,10 @@ impl<M: Machine> StateMachine for InMemory<M> {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        let fit = self.fit_fields();
+        let (fit, choices) = (self.fit_fields(), self.choices());
         // Any other thread may block, and a cluster in memory must not depend on a second thread.
-        let fields = if M::SNAPSHOT_IN_STEPS && executor::is_core() {
-            self.runner.fields.snapshot_in_steps(fit, executor::spawn_blocking)
+        let fields = if choices.snapshots_in_steps() && executor::is_core() {
+            self.runner.fields.snapshot_in_steps(choices, fit, executor::spawn_blocking)
         } else {
             self.runner.fields.snapshot_at_once(fit)
         };
@@ -229,7 +248,7 @@ impl<M: Machine> StateMachine for InMemory<M> {
         match part {
             Restore::Begin => {
                 (self.rows, self.is_restoring_rows) = (MemoryRows::default(), true);
-                self.runner.tables.clear();
+                self.runner.clear();
                 self.progress.set(Some(Box::new(Progress::Fields(Rc::default(), None))));
                 return Ok(());
             }

@@ -1,7 +1,7 @@
 //! The [`Machine`] and [`Emits`] traits.
 
+use coracle_shard::Gauges;
 use coracle_shard::services::effects::EffectError;
-use coracle_shard::{Gauges, memory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -11,7 +11,7 @@ use super::{Context, Prefetch, Returned, TableChanges, TableList, Tables};
 ///
 /// A shard starts with the [`Default`] value. The state is the machine's fields and its
 /// [tables](super::Table). The fields must survive serialization, so do not skip any that affect
-/// results. The order of a `HashMap` or `HashSet` differs between replicas, so do not depend on it.
+/// results. They are stored like one row, so keep them small.
 ///
 /// ```
 /// use coracle::{Context, Machine, Table, TableList, Tables, tables};
@@ -43,25 +43,21 @@ use super::{Context, Prefetch, Returned, TableChanges, TableList, Tables};
 /// ```
 ///
 /// # Changing the types
-/// The leader refuses a command that it cannot decode exactly, and a replica that cannot decode a
-/// committed command or its state is [suspended](crate::versions). A field that the type does not
-/// know counts as such a failure. Change the types together with [`Machine::VERSION`].
+/// A release may change what a command does. If it changes a type that is stored or sent, or the list of
+/// tables, it must raise [`Machine::VERSION`]. Otherwise its replicas are [suspended](crate::versions) before
+/// they change anything.
 ///
 /// # Limits
-/// In memory, a snapshot encodes all fields, and decodes the result to check that it can be restored,
-/// so it needs memory for the encoding and for a copy. Large fields are encoded in short steps: their
-/// shard's commands and queries wait, while the other shards of the core keep serving. The copy is
-/// then checked on another thread. If that fails, later snapshots run on the core, all at once.
-/// Tables are written while the shard serves. Only the rows that change meanwhile are copied, and
-/// commands wait if those exceed both 8 MiB and a quarter of the tables.
+/// The fields are encoded after each command, and logged if they have changed. They may have 1 MiB, and
+/// health reports those above 16 KiB. Keep more in tables, or choose a [replayed](crate::Kind::replayed) kind.
 ///
-/// Large fields are also restored and verified in steps. To avoid all these pauses, keep large data in
-/// tables on disk.
+/// In memory, a snapshot writes the tables while the shard serves. Only the rows that change meanwhile are
+/// copied, and commands wait if those exceed both 8 MiB and a quarter of the tables.
 ///
 /// Commands, queries, events and the values of tables may be nested 64 levels deep, and replies and
 /// fields 2,048 levels. Each struct, collection and enum is a level. `Some` and newtype structs are
-/// counted separately, with four times these limits. Deeper fields cannot be saved: a shard in memory
-/// then keeps its log, and a replica on disk stops. The same holds for types that serde cannot restore
+/// counted separately, with four times these limits. Deeper fields cannot be saved, so the command
+/// that makes them fails. The same holds for types that serde cannot restore
 /// in any format, such as a 128-bit integer inside an internally tagged, untagged or flattened type.
 ///
 /// In memory, the fields are saved and restored on a stack of 16 MiB, or more if they are deeply
@@ -69,13 +65,13 @@ use super::{Context, Prefetch, Returned, TableChanges, TableList, Tables};
 /// process, so keep large arrays in a `Vec`.
 pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// The newest [version](crate::versions) that this program supports. Raise it when a release
-    /// adds a command, or changes what a command does or returns.
+    /// changes its tables, or a type that is stored or sent.
     const VERSION: u32 = 1;
 
     /// The tables of the newest version, as `tables![FIRST, SECOND]`. A
     /// [new version](crate::guide::versions) takes effect only if it can read all their rows, and the
-    /// stored events. A replica whose data or command needs any other table is suspended before it
-    /// stores anything, and a query that reads one fails.
+    /// stored events. A replica whose data has any other table is suspended, and a command or a query
+    /// that uses one fails.
     ///
     /// A machine that writes to a table does not compile without the list:
     ///
@@ -101,24 +97,6 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// but must not change it.
     const IDENTITY: Option<&'static str> = None;
 
-    /// Whether the machine uses [`Context::now`] or [`Context::after`], which do not compile without
-    /// it. While the shard gets commands, its leader then adds the time to the log, at most once per
-    /// millisecond.
-    const USES_TIME: bool = false;
-
-    /// Whether the machine uses [`Context::name`], which does not compile without it. Its commands then wait
-    /// until the shard has learned its name, which happens once.
-    const USES_NAME: bool = false;
-
-    /// Whether the machine uses [`Context::send`], which does not compile without it. Backups then copy all
-    /// shards at one point of the exchange, and a shard with messages is not deleted by accident.
-    const SENDS: bool = false;
-
-    /// Whether a large state is saved, restored and verified in steps, between which the core's other
-    /// shards run. Set it to false if `Serialize` or `Deserialize` holds a lock or thread-local data that
-    /// other shards use, while it handles a collection, a struct or a string of 256 KiB.
-    const SNAPSHOT_IN_STEPS: bool = true;
-
     /// A request that changes the state.
     type Command: Serialize + DeserializeOwned;
     /// A request that reads the state.
@@ -129,16 +107,16 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// [`Error::Refused`](crate::Error::Refused).
     type Error: Serialize + DeserializeOwned;
 
-    /// Applies a committed command.
+    /// Runs a command on the shard's leader. What it changes is replicated before anyone sees it.
     ///
-    /// It must be **deterministic**: the same commands in the same order must produce the same
-    /// state and results on every replica. Take the time from `cx`, and pass randomness in the
-    /// command. It must not block, and a panic
-    /// [stops the replica](crate::StateMachine#other-panics-and-rejected-snapshots).
+    /// It may use hash maps, random numbers and the clock. It must not block, and must have no effect outside
+    /// the shard: a leader may run a command again, and only one run counts. A panic changes nothing, and the
+    /// caller gets [`ClientError::Rejected`](crate::ClientError::Rejected).
+    ///
+    /// A [replayed](crate::Kind::replayed) kind has stricter rules.
     ///
     /// # Errors
-    /// An error goes to the caller. It undoes the command's effects through `cx`, but not its changes
-    /// to `self`.
+    /// An error goes to the caller, and undoes all that the command has done.
     fn apply(
         &mut self,
         cx: &mut Context<'_, Self>,
@@ -155,7 +133,7 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// applied like a command, once.
     ///
     /// # Errors
-    /// An error undoes the effects through `cx`. The message then stays in the outbox, is reported by health,
+    /// An error or a panic undoes its effects. The message then stays in the outbox, is reported by health,
     /// and is offered again from time to time. The default does that with every message.
     fn returned(&mut self, cx: &mut Context<'_, Self>, message: Returned) -> Result<(), String> {
         let (_, target, cause) = (cx, message.target(), message.cause());
@@ -190,8 +168,8 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
         let _ = changes;
     }
 
-    /// Converts the state from the previous version to `version`. It must be deterministic. Every
-    /// replica calls it at the same log index, once for each version from 2 on, even in a new shard.
+    /// Converts the state from the previous version to `version`. It runs
+    /// like a command, once for each version from 2 on, even in a new shard.
     /// Rehearsals also call it, on a copy of the state.
     ///
     /// # Errors
@@ -205,29 +183,6 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// Reports numbers for the node's metrics. It is called often, so it must be cheap.
     fn gauges(&self, gauges: &mut Gauges) {
         let _ = gauges;
-    }
-
-    /// Returns the approximate memory of the fields in bytes, which counts towards the node's
-    /// [memory limit](crate::NodeBuilder::memory_limit). It is called often, so keep a running
-    /// total. Tables, timers and events in memory are counted without it. Without it, a node with the
-    /// default limit measures its process instead, and a node with another limit warns if the fields own
-    /// any memory. New timers of such a machine
-    /// also wait while the disk is full.
-    fn memory_bytes(&self) -> u64 {
-        if std::mem::needs_drop::<Self>() { memory::unknown_size() } else { 0 }
-    }
-
-    /// Returns true if `command` only removes data, so that it is accepted while memory or the disk
-    /// is full. Its messages must take less room than it frees. The default is false.
-    fn frees_space(command: &Self::Command) -> bool {
-        let _ = command;
-        false
-    }
-
-    /// Like [`frees_space`](Self::frees_space), which it calls by default, but with access to the
-    /// fields. Only a kind in memory uses it.
-    fn frees_space_now(&self, command: &Self::Command) -> bool {
-        Self::frees_space(command)
     }
 }
 

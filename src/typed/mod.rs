@@ -2,17 +2,23 @@
 //!
 //! [`crate::Machine`] describes them. A `runner` calls a machine with a `context`, whose `tables` are
 //! `rows` in memory or in the store. `release` checks and changes them for a new version.
+//! On a leader, a `lookahead` runs the commands above `pending` rows, and every replica applies their `outcomes`.
 //! `coracle-codec` describes the format of their values.
 
 mod context;
+mod failures;
 pub mod fuzzing;
 mod in_memory;
+mod lookahead;
 pub(crate) mod machine;
 mod memory_rows;
 mod messages;
+mod outcomes;
 mod overlay;
+mod pending;
 mod prefetch;
 mod release;
+mod replay;
 mod rows;
 mod runner;
 mod scratch;
@@ -27,6 +33,8 @@ pub use self::release::{
     AnyTable, EventsOf, NoEvents, TableChanges, TableList, VersionChanges, table_list,
 };
 pub(crate) use self::release::{Descriptions, KindId};
+pub use self::replay::ReplayHints;
+pub(crate) use self::replay::{Choices, Hints};
 pub use self::tables::{Table, Tables};
 #[cfg(feature = "store")]
 pub(crate) use self::{

@@ -1,5 +1,8 @@
 //! [`Overlay`]: rows whose changes never reach the shard.
 
+use std::cmp::Ordering;
+use std::ops::Range;
+
 use coracle_tables::row_map::{Cursor, Order, RowMap};
 
 use super::rows::{Rows, Scan};
@@ -25,14 +28,7 @@ impl Rows for Overlay<'_> {
     }
 
     fn scan(&self, start: &[u8], end: &[u8], order: Order) -> Box<dyn Scan + '_> {
-        Box::new(OverlayScan {
-            changed: &self.changed,
-            cursor: self.changed.cursor(start, Some(end)),
-            below: self.below.scan(start, end, order),
-            order,
-            old: None,
-            has_passed_old: true,
-        })
+        merge(&self.changed, self.below.scan(start, end, order), start..end, order)
     }
 
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
@@ -42,37 +38,99 @@ impl Rows for Overlay<'_> {
     fn end_command(&mut self, _: bool) {}
 }
 
+/// Returns the rows of `below`, a scan of `keys`, with the changes that `changed` has for them.
+pub(super) fn merge<'a>(
+    changed: &'a RowMap,
+    below: Box<dyn Scan + 'a>,
+    keys: Range<&[u8]>,
+    order: Order,
+) -> Box<dyn Scan + 'a> {
+    let cursor = changed.cursor(keys.start, Some(keys.end));
+    Box::new(OverlayScan {
+        changed,
+        cursor,
+        below,
+        order,
+        old: Default::default(),
+        next_old: NextOld::Unread,
+    })
+}
+
 struct OverlayScan<'a> {
     changed: &'a RowMap,
     cursor: Cursor,
     below: Box<dyn Scan + 'a>,
     order: Order,
-    /// The last result of `below`.
-    old: Option<(Vec<u8>, Vec<u8>)>,
-    has_passed_old: bool,
+    /// The key and the value of the last row of `below`.
+    old: (Vec<u8>, Vec<u8>),
+    next_old: NextOld,
 }
+
+/// Where the next row of the scan below is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NextOld {
+    Unread,
+    Copied,
+    None,
+}
+
+impl<'a> OverlayScan<'a> {
+    /// Returns the next change unless a row of `below` precedes it, with the cursor behind it, and whether it
+    /// replaces that row.
+    fn next_change(&mut self) -> Option<(Change<'a>, Cursor, bool)> {
+        if self.next_old == NextOld::Unread {
+            self.next_old = NextOld::None;
+            if let Some((key, value)) = self.below.next() {
+                key.clone_into(&mut self.old.0);
+                value.clone_into(&mut self.old.1);
+                self.next_old = NextOld::Copied;
+            }
+        }
+        let mut after = self.cursor;
+        let change @ (key, _) = self.changed.step(&mut after, self.order)?;
+        match self.next_old {
+            NextOld::Copied => match self.order.compare(key, &self.old.0) {
+                Ordering::Less => Some((change, after, false)),
+                Ordering::Equal => Some((change, after, true)),
+                Ordering::Greater => None,
+            },
+            NextOld::Unread | NextOld::None => Some((change, after, false)),
+        }
+    }
+
+    fn pass(&mut self, after: Cursor, replaces_old: bool) {
+        self.cursor = after;
+        if replaces_old {
+            self.next_old = NextOld::Unread;
+        }
+    }
+}
+
+/// A key, and its value unless it is removed.
+type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 
 impl Scan for OverlayScan<'_> {
     fn next(&mut self) -> Option<(&[u8], &[u8])> {
-        loop {
-            if self.has_passed_old {
-                self.old = self.below.next().map(|(key, value)| (key.to_vec(), value.to_vec()));
-            }
-            let (mut after, old_key) = (self.cursor, self.old.as_ref().map(|(key, _)| &key[..]));
-            let is_next = |key: &[u8]| {
-                old_key.is_none_or(|old| match self.order {
-                    Order::Ascending => key <= old,
-                    Order::Descending => key >= old,
-                })
-            };
-            let new = self.changed.step(&mut after, self.order).filter(|(key, _)| is_next(key));
-            let Some((key, value)) = new else { break };
-            (self.cursor, self.has_passed_old) = (after, old_key == Some(key));
+        while let Some(((key, value), after, replaces_old)) = self.next_change() {
+            self.pass(after, replaces_old);
             if let Some(value) = value {
                 return Some((key, value));
             }
         }
-        self.has_passed_old = self.old.is_some();
-        self.old.as_ref().map(|(key, value)| (&key[..], &value[..]))
+        if self.next_old == NextOld::None {
+            return None;
+        }
+        self.next_old = NextOld::Unread;
+        Some((&self.old.0, &self.old.1))
+    }
+
+    fn skip_removed(&mut self) -> usize {
+        let mut count =
+            if self.next_old == NextOld::Unread { self.below.skip_removed() } else { 0 };
+        while let Some(((_, None), after, replaces_old)) = self.next_change() {
+            self.pass(after, replaces_old);
+            count += 1;
+        }
+        count
     }
 }

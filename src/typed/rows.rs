@@ -1,5 +1,6 @@
 //! [`Rows`]: the ordered bytes under a machine's tables, in memory or in the store.
 
+use coracle_shard::machine::outcome::Recorder;
 use coracle_tables::row_map::Order;
 
 /// The rows of one shard. If they cannot be read, they seem absent, and the replica stops before
@@ -16,11 +17,21 @@ pub(crate) trait Rows {
 
     /// Ends a command that may have set rows, and undoes that unless the command `has_succeeded`.
     fn end_command(&mut self, has_succeeded: bool);
+
+    /// Returns the recorder of the command's outcome, if these are the rows of a lookahead.
+    fn recorder(&self) -> Option<&Recorder> {
+        None
+    }
 }
 
 /// Lends one key and its value at a time.
 pub(crate) trait Scan {
     fn next(&mut self) -> Option<(&[u8], &[u8])>;
+
+    /// Moves past the rows that an overlay has removed in front of the next one, and returns their number.
+    fn skip_removed(&mut self) -> usize {
+        0
+    }
 }
 
 /// Returns the first row of a scan.

@@ -1,4 +1,7 @@
 //! [`Runner`]: decodes the requests of a typed machine, calls it, and encodes its results.
+//!
+//! An entry has either an [outcome](super::outcomes), or a command that every replica runs here. Commands are in
+//! the logs of replayed kinds, and in those of Coracle 0.4 and earlier.
 
 use std::any::type_name;
 use std::cell::{Cell, OnceCell};
@@ -13,34 +16,37 @@ use coracle_codec::format::Form;
 use coracle_shard::machine::digests::Digest;
 use coracle_shard::machine::versions::scope::Source;
 use coracle_shard::machine::versions::upgrade::{Answer, Request};
-use coracle_shard::machine::versions::{Schema, schema, scope};
+use coracle_shard::machine::versions::{Rules, Schema, schema, scope};
 use coracle_shard::machine::{digests, versions};
 use coracle_shard::services::mail::Wire;
 use coracle_shard::services::{effects, mail};
 use coracle_shard::{Apply, ApplyRun, Gauges};
 
+use super::failures::{Failures, shortened};
+use super::outcomes::Outcomes;
 use super::release::{Descriptions, OpenTables, Requests};
+use super::replay::Choices;
 use super::rows::Rows;
 use super::tables::{Access, Tables};
 use super::{Context, Returned};
 use crate::inspection;
-use crate::limits::LOGGED_ERROR_BYTES_MAX;
 use crate::typed::machine::Machine;
+use coracle_shard::machine::outcome::{Verdict, is_outcome};
 
 const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
 const NEEDS_TEXT: &str = "its encoding needs Coracle 0.4 on all nodes";
 
 /// A typed machine. `F` holds its fields.
-pub(crate) struct Runner<F> {
+pub(crate) struct Runner<M, F> {
     pub(crate) fields: F,
     /// Number of undecodable commands since the node started.
-    skipped: u64,
-    /// Numbers of commands of timers and of producers that have returned an error since the node started.
-    failed_timers: u32,
-    refused_commands: u32,
+    skipped: u32,
+    pub(super) failures: Failures,
     /// Set once the engine has asked for the schema, or a warning was logged.
     is_known: Cell<bool>,
     pub(crate) tables: OpenTables,
+    /// `None` until the first outcome since the state was opened or received.
+    pub(super) outcomes: Option<Box<Outcomes<M>>>,
 }
 
 /// Like [`Apply`], with a borrowed payload.
@@ -70,23 +76,49 @@ impl<'a> BorrowedEntry<'a> {
     }
 }
 
-impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
-    pub(crate) fn new(descriptions: Descriptions) -> Self
+impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<M, F> {
+    pub(crate) fn new(descriptions: Descriptions, choices: Choices) -> Self
     where
         F: Default,
     {
-        let (fields, skipped, failed_timers, refused_commands, is_known) = Default::default();
-        let tables = OpenTables::new(descriptions);
-        Self { fields, skipped, failed_timers, refused_commands, is_known, tables }
+        let (fields, skipped, failures, is_known, outcomes) = Default::default();
+        let tables = OpenTables::new(descriptions, choices);
+        Self { fields, skipped, failures, is_known, tables, outcomes }
+    }
+
+    /// Forgets everything about the shard but its fields, because its state is being replaced.
+    pub(crate) fn clear(&mut self) {
+        self.tables.clear();
+        self.outcomes = None;
+    }
+
+    /// Applies an entry whose reply nobody needs. [`Runner::settle`] must follow.
+    #[inline]
+    pub(super) fn apply_unanswered(&mut self, rows: &mut dyn Rows, entry: BorrowedEntry<'_>) {
+        if is_outcome(entry.payload) {
+            self.apply_outcome(rows, entry.index, entry.payload, |_| {});
+        } else {
+            self.run(rows, entry);
+        }
+    }
+
+    /// Prepares the state for a command that every replica runs.
+    #[inline]
+    fn begin_replay(&mut self, index: LogIndex) {
+        self.settle();
+        if !self.tables.choices.is_replayed {
+            scope::note_replay(index);
+        }
     }
 
     /// Applies the entry's command. Returns `None` if it cannot be decoded.
     #[inline]
-    pub(super) fn run(
+    fn run(
         &mut self,
         rows: &mut dyn Rows,
         entry: BorrowedEntry<'_>,
     ) -> Option<Result<M::Reply, M::Error>> {
+        self.begin_replay(entry.index);
         if scope::has_unreadable() {
             return None;
         }
@@ -115,24 +147,13 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     #[cold]
     fn report_refusal(&mut self, entry: BorrowedEntry<'_>, result: &Result<M::Reply, M::Error>) {
         let BorrowedEntry { shard, index, .. } = entry;
-        effects::note_refusal(index, &|| {
+        effects::note_refusal(index, Verdict::Refused, &|| {
             let mut reply = BytesMut::new();
             format::put_result(result, Form::in_effect(), &mut reply);
             reply.freeze()
         });
-        let (count, what) = match scope::source() {
-            Source::Timer if !effects::is_outbox_busy() => (&mut self.failed_timers, "timer"),
-            Source::Producer(_) => (&mut self.refused_commands, "producer"),
-            _ => return,
-        };
-        *count = count.saturating_add(1);
-        if let (true, Err(error)) = (count.is_power_of_two(), result) {
-            let mut error = serde_json::to_string(error).unwrap_or_else(|_| "(not JSON)".into());
-            error.truncate(error.floor_char_boundary(LOGGED_ERROR_BYTES_MAX));
-            coracle_wal::log_warn!(
-                %shard, %index, failed = *count, %error,
-                "the command of a {what} failed; its effects are undone, and it is not repeated"
-            );
+        if let Err(error) = result {
+            self.failures.note_refusal(shard, index, error);
         }
     }
 
@@ -140,6 +161,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     #[cold]
     fn take_back(&mut self, rows: &mut dyn Rows, entry: BorrowedEntry<'_>, reply: &mut BytesMut) {
         let Some(message) = mail::Returned::decode(entry.payload).map(Returned) else { return };
+        self.begin_replay(entry.index);
         let state = &mut *self.fields;
         let result =
             Context::run(rows, &self.tables, entry.index, |cx| state.returned(cx, message));
@@ -147,20 +169,13 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
             (outcome(result.is_ok()), u64::from(result.is_ok()).into())
         });
         if let Err(reason) = result {
-            effects::note_refusal(entry.index, &Bytes::new);
-            reply.extend_from_slice(
-                &reason.as_bytes()[..reason.floor_char_boundary(LOGGED_ERROR_BYTES_MAX)],
-            );
+            effects::note_refusal(entry.index, Verdict::Refused, &Bytes::new);
+            reply.extend_from_slice(shortened(&reason).as_bytes());
         }
     }
 
     pub(crate) fn gauges(&self, gauges: &mut Gauges) {
-        if self.failed_timers > 0 {
-            gauges.add("coracle_failed_timers", self.failed_timers.into());
-        }
-        if self.refused_commands > 0 {
-            gauges.add("coracle_refused_producer_commands", self.refused_commands.into());
-        }
+        self.failures.add_to(gauges);
         self.fields.gauges(gauges);
     }
 
@@ -177,7 +192,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     #[cold]
     fn skip(&mut self, entry: BorrowedEntry<'_>, reason: &str) {
         let (BorrowedEntry { shard, index, .. }, reason) = (entry, Self::explain(reason));
-        self.skipped += 1;
+        self.skipped = self.skipped.saturating_add(1);
         if self.skipped.is_power_of_two() {
             coracle_wal::log_warn!(
                 %shard, %index, skipped = self.skipped, ?reason,
@@ -212,6 +227,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         Ok(M::version_of(&command).max(if is_new { next } else { 1 }))
     }
 
+    /// Applies an entry, and writes its reply. [`Runner::settle`] must follow.
     #[inline]
     pub(crate) fn answer(
         &mut self,
@@ -221,6 +237,9 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
     ) {
         if scope::source() == Source::Returned {
             return self.take_back(rows, entry, reply);
+        } else if is_outcome(entry.payload) {
+            let answer = |bytes: &[u8]| reply.extend_from_slice(bytes);
+            return self.apply_outcome(rows, entry.index, entry.payload, answer);
         }
         match self.run(rows, entry) {
             Some(result) if !scope::is_upgraded() => format::put_plain_result(&result, reply),
@@ -254,36 +273,63 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<F> {
         let check_growth = format::check_growth::<M::Command>;
         let digest = format::digest_stored_as::<M::Command>;
         let fingerprint_of = Self::fingerprint_of;
-        let requests =
-            Arc::new(Requests { descriptions, in_effect, check_growth, digest, fingerprint_of });
+        let is_replayed = self.tables.choices.is_replayed;
+        let requests = Arc::new(Requests {
+            descriptions,
+            in_effect,
+            is_replayed,
+            check_growth,
+            digest,
+            fingerprint_of,
+        });
         let schema = schema::typed(Schema::new(M::VERSION), requests.clone());
         let schema = schema::rechecked_by_apply(schema.check(move |it| Self::check(&requests, it)));
-        match M::USES_TIME {
-            _ if M::SENDS || M::USES_NAME => schema::with_rows(schema, M::USES_NAME),
-            true => schema.with_time(),
-            false => schema,
+        schema::with_outcomes(schema.with_time(), !is_replayed)
+    }
+
+    /// Suspends the replica if the program has changed its types without a new version, although the shard logs
+    /// outcomes. Each replica would then store other data than the others can read.
+    pub(super) fn check_types(&self) {
+        if !self.tables.choices.is_replayed
+            && scope::rules() >= Rules::V05
+            && let Err(reason) = self.tables.descriptions.check_types()
+        {
+            scope::unreadable_state(&reason);
         }
     }
 
     pub(crate) fn migrate(&mut self, rows: &mut dyn Rows, version: u32) {
-        let (index, fields) = (scope::switched_at(), &mut *self.fields);
-        let switched = versions::with_version(version, || {
-            self.tables.finish_filling(rows, version)?;
-            self.tables
-                .switch(rows, version, &mut |rows, it| Context::migrate(fields, rows, it, index))
-        });
+        let index = scope::switched_at();
+        self.begin_replay(index);
+        let fields = &mut *self.fields;
+        let switched = self
+            .tables
+            .migrate(rows, version, &mut |rows, it| Context::migrate(fields, rows, it, index));
         switched.unwrap_or_else(|reason| versions::unreadable(index, &reason));
     }
 
     pub(crate) fn serve_upgrade(&mut self, rows: &mut dyn Rows, request: Request<'_>) -> Answer {
+        self.settle();
         match request {
             Request::Read { from_start } => self.tables.rehearse(rows, from_start),
             Request::Try { target, index } if M::VERSION > 1 => {
                 self.tables.try_switch::<M>((&self.fields, rows), target, index)
             }
-            Request::NextStep => self.tables.next_step(rows).map_or(Answer::Done, Answer::Step),
+            Request::NextStep => {
+                // The engine asks for this whenever a state is opened or received, or gets a description.
+                self.check_types();
+                self.tables.next_step(rows).map_or(Answer::Done, Answer::Step)
+            }
             Request::FreeingStep => {
                 self.tables.freeing_step(rows).map_or(Answer::Done, Answer::Step)
+            }
+            Request::Apply { index, step } if is_outcome(step) => {
+                let had_failed_fill = self.tables.has_failed_fill(rows);
+                self.apply_outcome(rows, index, step, |_| {});
+                self.settle();
+                let followed = self.tables.follow_outcome(rows, had_failed_fill);
+                followed.unwrap_or_else(|reason| versions::unreadable(index, &reason));
+                Answer::Done
             }
             Request::Apply { index, step } => {
                 let applied = self.tables.apply_step(rows, step);

@@ -33,6 +33,7 @@ use futures_channel::oneshot;
 
 use super::machine::Machine;
 use super::release::FitFields;
+use super::replay::Choices;
 
 /// How often a core looks for the result of a check. It is short compared to storing a snapshot.
 const CHECK_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -83,25 +84,25 @@ impl<M: Machine> Shared<M> {
         }
     }
 
-    pub fn memory_bytes(&self) -> u64 {
+    pub fn memory_bytes(&self, choices: Choices) -> u64 {
         match self.size {
-            _ if !self.is_encoding() => self.state.memory_bytes(),
+            _ if !self.is_encoding() => choices.memory_bytes(&*self.state),
             (bytes, false) => bytes,
             (bytes, true) => bytes + memory::unknown_size(),
         }
     }
 
     /// Returns the state for a new encoding, during which it cannot be asked for its size.
-    fn lend(&mut self) -> Rc<M> {
+    fn lend(&mut self, choices: Choices) -> Rc<M> {
         self.complete_encoding();
-        self.size = memory::measure(|| self.state.memory_bytes());
+        self.size = memory::measure(|| choices.memory_bytes(&*self.state));
         self.state.clone()
     }
 
     /// Does a step of the state's digest, and returns that after the last.
-    pub fn step_digest(&mut self) -> Poll<Option<u64>> {
+    pub fn step_digest(&mut self, choices: Choices) -> Poll<Option<u64>> {
         let current = self.digest.take().or_else(|| {
-            let state = M::SNAPSHOT_IN_STEPS.then(|| self.lend())?;
+            let state = choices.snapshots_in_steps().then(|| self.lend(choices))?;
             Stepped::new(move || format::digest(&*state)).map(Box::new)
         });
         let Some(mut digest) = current else { return Poll::Ready(format::digest(&**self)) };
@@ -123,13 +124,14 @@ impl<M: Machine> Shared<M> {
     /// Does the first step of a snapshot. `spawn` runs a job on another thread.
     pub fn snapshot_in_steps(
         &mut self,
+        choices: Choices,
         fit: Option<FitFields>,
         spawn: impl Fn(Job) + 'static,
     ) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         if self.needs_core.get() {
             return self.snapshot_at_once(fit);
         }
-        let state = self.lend();
+        let state = self.lend(choices);
         let version = versions::in_effect();
         let mut encoding = Encoding::new(state).map_err(abandon::<M>)?;
         if let Some(encoded) = encoding.step() {

@@ -74,7 +74,9 @@ impl Machine for Ballast {
     fn query(&self, _: &Tables, (): ()) -> Result<(), ()> {
         Ok(())
     }
+}
 
+impl coracle::ReplayHints for Ballast {
     fn memory_bytes(&self) -> u64 {
         self.0
     }
@@ -100,7 +102,8 @@ fn maxmemory_limits_a_typed_machine_and_warns_of_a_machine_without_a_size() {
             (cluster, client, limit)
         };
 
-        let (_cluster, client, limit) = start(Kind::of::<Ballast>());
+        let (_cluster, client, limit) =
+            start(Kind::of::<Ballast>().replayed_with_hints::<Ballast>());
         let ballast = open::<Ballast>(&client, ShardId(0));
         let resize = |bytes: u64| ballast.write(&bytes).wait();
         resize(3 << 20).unwrap();

@@ -52,10 +52,6 @@ impl Machine for Site {
     fn query(&self, tables: &Tables, number: u32) -> Result<bool, String> {
         Ok(tables.get(PAGES, &number).is_some())
     }
-
-    fn frees_space(edit: &Edit) -> bool {
-        matches!(edit, Edit::Remove(_))
-    }
 }
 
 /// Keeps its pages in a field, and does not report their size.
@@ -80,7 +76,9 @@ impl Machine for Pile {
     fn query(&self, _: &Tables, number: u32) -> Result<bool, String> {
         Ok((number as usize) < self.0.len())
     }
+}
 
+impl coracle::ReplayHints for Pile {
     fn frees_space(edit: &Edit) -> bool {
         matches!(edit, Edit::Remove(_))
     }
@@ -214,7 +212,7 @@ fn a_node_in_a_cgroup_is_filled_refuses_writes_and_starts_again() {
 fn nodes_in_one_process_limit_a_machine_that_does_not_report_its_size() {
     child::main(|(place, phase): (Place, Phase)| {
         limit_data(1024);
-        let app = App::new().fixed("pile", Kind::of::<Pile>(), 1);
+        let app = App::new().fixed("pile", Kind::of::<Pile>().replayed_with_hints::<Pile>(), 1);
         let (cluster, client) = place.start(3, |config| Node::for_app(config, &app));
         let pile = open::<Pile>(&client, ShardId(0));
         if phase == Phase::Fill {

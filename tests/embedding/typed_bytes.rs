@@ -213,35 +213,3 @@ fn commands_that_no_leader_checked_keep_their_old_result_and_skips_are_reported(
     };
     assert!(reason.contains("Interest"), "{reason}");
 }
-
-#[test]
-fn the_commands_that_free_space_can_depend_on_the_state() {
-    #[derive(Default, Serialize, Deserialize)]
-    struct Items(i64);
-
-    impl Machine for Items {
-        type Command = i64;
-        type Query = ();
-        type Reply = ();
-        type Error = ();
-
-        fn apply(&mut self, _: &mut Context<Self>, change: i64) -> Result<(), ()> {
-            self.0 += change;
-            Ok(())
-        }
-
-        fn query(&self, _: &Tables, (): ()) -> Result<(), ()> {
-            Ok(())
-        }
-
-        fn frees_space_now(&self, change: &i64) -> bool {
-            *change < 0 && self.0 > 0
-        }
-    }
-
-    let mut machine = shard_of::<Items>();
-    let take_one = Entry::Plain(Bytes::from_static(b"\x01\x20")).encode();
-    assert!(!machine.frees_space(&take_one));
-    apply(&mut machine, b"\x01\x03");
-    assert!(machine.frees_space(&take_one));
-}

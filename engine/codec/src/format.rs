@@ -10,6 +10,7 @@
 //! reply = version | 0x00 | value    the machine returned `Ok`
 //!       | version | 0x01 | value    the machine returned `Err`
 //!       | version | 0x02 | reason   the request could not be decoded; UTF-8, empty for a command
+//!       | version | 0x02 | cause | reason   the command has failed; the cause is a byte below 0x04
 //!       | version | 0x03            the machine's result could not be encoded
 //! ```
 //!
@@ -113,8 +114,21 @@ pub struct Unencodable(pub String);
 pub enum NoResult {
     /// The node could not decode the request.
     Undecodable(String),
+    /// The command has changed nothing, for this reason.
+    Failed(Failure, String),
     /// The reply cannot be decoded here, or the node could not encode it.
     UnreadableReply(String),
+}
+
+/// Why a command that the leader has run has no result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// It has panicked, or has left fields that cannot be stored.
+    Fault = 1,
+    /// It adds data, and a node has reached its memory limit.
+    NoMemory = 2,
+    /// It does not free space, and the disks are full.
+    NoSpace = 3,
 }
 
 /// How to write the types that have more than one encoding.
@@ -429,7 +443,7 @@ where
     reply.extend_from_slice(&[PLAIN, status]);
     let Ok(found) = encode(value, reply, form, STATE_DEPTH_MAX) else {
         reply.clear();
-        return reply.put_slice(&[PLAIN, UNENCODABLE]);
+        return put_unencodable(reply);
     };
     if found.may_need_text.get()
         && form != Form::Original
@@ -468,6 +482,18 @@ pub fn put_undecodable(reason: &str, reply: &mut BytesMut) {
     reply.put_slice(reason.as_bytes());
 }
 
+/// Writes the reply to a command that has failed. A client of Coracle 0.4 takes it for one that was not decoded,
+/// so it knows that nothing was applied.
+pub fn put_failure(failure: Failure, reason: &str, reply: &mut BytesMut) {
+    reply.put_slice(&[PLAIN, UNDECODABLE, failure as u8]);
+    reply.put_slice(reason.as_bytes());
+}
+
+/// Writes the reply to a command whose result is too large for the log.
+pub fn put_unencodable(reply: &mut BytesMut) {
+    reply.put_slice(&[PLAIN, UNENCODABLE]);
+}
+
 /// Decodes a reply into the machine's result.
 pub fn decode_reply<T, E>(reply: &[u8]) -> Result<Result<T, E>, NoResult>
 where
@@ -480,6 +506,11 @@ where
         [OK, value @ ..] => read_lenient(value, dialect).map(Ok).map_err(UnreadableReply),
         [ERR, value @ ..] => read_lenient(value, dialect).map(Err).map_err(UnreadableReply),
         [UNDECODABLE] => Err(Undecodable("the nodes log the reason".into())),
+        [UNDECODABLE, cause @ 1..=3, reason @ ..] => {
+            let failure =
+                [Failure::Fault, Failure::NoMemory, Failure::NoSpace][usize::from(cause - 1)];
+            Err(NoResult::Failed(failure, String::from_utf8_lossy(reason).into_owned()))
+        }
         [UNDECODABLE, reason @ ..] => {
             Err(Undecodable(String::from_utf8_lossy(reason).into_owned()))
         }

@@ -1201,3 +1201,15 @@ pub(crate) const READS_PER_CORE_MAX: usize = 512 << 10;
 
 /// Large feed reads of one connection for which a sequel can be requested.
 pub(crate) const SEQUELS_PER_CONNECTION_MAX: usize = 64;
+
+/// The size of the held entries that a leader passes to its machine at once.
+pub(crate) const HELD_BYTES_AT_ONCE: usize = 512 << 10;
+
+/// The size of a shard's outcomes that are logged and not applied, after which its leader runs no command.
+pub(crate) const UNAPPLIED_OUTCOME_BYTES_MAX: usize = 16 << 20;
+
+/// How long requests get spare entries after an outcome has lacked them. Its client repeats it well within that.
+pub(crate) const SPARE_PARTS_AFTER_WITHDRAWAL: Duration = Duration::from_secs(3);
+
+/// How long they get them after an outcome has used them.
+pub(crate) const SPARE_PARTS_AFTER_USE: Duration = Duration::from_millis(200);

@@ -82,6 +82,12 @@ coracle_wal::declare_probes! {
     proposals_collected,
     /// A follower on a core with many jobs waited for more entries before it applied any.
     job_postponed,
+    /// An outcome was larger than an entry.
+    outcome_in_parts,
+    /// A leader took back an entry that could not get its outcome.
+    entry_withdrawn,
+    /// A leader was deposed while a job ran its commands.
+    outcomes_dropped,
     /// A turn of the event loop stopped taking events because it had reached its limit of shards to
     /// process.
     turn_short,

@@ -83,6 +83,7 @@ impl Raft {
             self.vote = None;
         }
         self.reads.fail(&mut ready.reads_failed);
+        self.log.drop_held();
         self.uncommitted = 0;
         self.peers.retain(|peer| peer.leaving.is_none());
         self.role = Role::Follower;
@@ -675,7 +676,10 @@ impl Raft {
     fn advance_transfer(&mut self, slot: usize, ready: &mut Ready) {
         let Some(transfer) = &mut self.transfer else { return };
         let (to, matched) = (transfer.to, self.peers[slot].progress.matched);
-        if transfer.advance(&self.config, matched, self.log.last_index(), self.now) {
+        // A leader whose machine is stuck may never release the entries that it holds.
+        let is_stuck = self.priority.is_suspended;
+        let last = if is_stuck { self.log.last_released() } else { self.log.last_index() };
+        if transfer.advance(&self.config, matched, last, self.now) {
             self.send_timeout_now(to, ready);
         }
     }

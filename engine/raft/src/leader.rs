@@ -222,7 +222,7 @@ impl Raft {
     /// are fetched from disk. If the entries have been compacted, offers a snapshot instead.
     #[inline]
     fn replicate_to(&mut self, slot: usize, ready: &mut Ready) {
-        if self.peers[slot].progress.next <= self.log.last_index() {
+        if self.peers[slot].progress.next <= self.log.last_released() {
             self.send_missing(slot, ready);
         }
     }
@@ -234,7 +234,7 @@ impl Raft {
         loop {
             let progress = &self.peers[slot].progress;
             let (next, state) = (progress.next, progress.state);
-            if next > self.log.last_index() {
+            if next > self.log.last_released() {
                 return;
             }
             match state {
@@ -312,7 +312,7 @@ impl Raft {
     pub(super) fn on_append_reply(&mut self, from: NodeId, m: AppendReply, ready: &mut Ready) {
         let Some(slot) = self.follower(from) else { return };
         if let AppendOutcome::Accepted { matched } = m.outcome
-            && matched > self.log.last_index()
+            && matched > self.log.last_released()
         {
             Self::fault(ready, Fault::ImpossibleAck { from, position: matched.0 });
             return;
@@ -335,7 +335,7 @@ impl Raft {
                     && (newly_recovering || prev_index <= progress.matched)
                 {
                     sometimes!(returning_lost_acknowledged, !newly_recovering);
-                    let last = self.log.last_index();
+                    let last = self.log.last_released();
                     progress.restart_for_recovery(incarnation, last);
                     // The rejected index is a better starting point for probing than the one that
                     // `restart_for_recovery` chose.
@@ -383,7 +383,7 @@ impl Raft {
     #[inline]
     pub fn owes_commit(&self) -> bool {
         let commit = self.log.committed();
-        commit == self.log.last_index()
+        commit == self.log.last_released()
             && self.led_peers().iter().any(|peer| peer.progress.lacks_commit(commit))
     }
 
@@ -580,7 +580,7 @@ impl Raft {
     /// A follower that has just recovered from data loss may have acknowledged all entries while it
     /// did not count towards quorums. Such a follower is asked to acknowledge them again.
     fn resend_lost_appends(&mut self, slot: usize, ready: &mut Ready) {
-        let last = self.log.last_index();
+        let last = self.log.last_released();
         let progress = &mut self.peers[slot].progress;
         let needs_recount = progress.recovering.is_none() && progress.counted < last;
         if !progress.stalled || (progress.matched >= last && !needs_recount) {

@@ -126,6 +126,7 @@ mod configurations;
 mod election;
 mod follower;
 mod full_followers;
+mod held;
 mod leader;
 mod lease;
 pub mod limits;

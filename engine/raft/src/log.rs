@@ -31,7 +31,9 @@ use crate::config::StartError;
 use crate::configurations::Configurations;
 use crate::membership::Configuration;
 use crate::message::Entry;
-use crate::run::{EntryRun, Runs, fitting};
+use crate::run::{EntryRun, Runs, cost_of, fitting};
+
+const NOT_HOLDING: LogIndex = LogIndex(u64::MAX);
 
 /// The log of one replica.
 #[derive(Clone, Debug)]
@@ -51,6 +53,8 @@ pub struct RaftLog {
     configurations: Configurations,
     /// The last index that was handed to the caller to be written to disk.
     handed_out: LogIndex,
+    /// The later entries are [held](crate::held). It is [`NOT_HOLDING`] unless there are any, or are about to be.
+    released: LogIndex,
     durable: LogIndex,
     committed: LogIndex,
     /// The number of times that entries were overwritten.
@@ -109,6 +113,7 @@ impl RaftLog {
             runs: VecDeque::new(),
             first_in_memory: LogIndex(before).next(),
             handed_out: last,
+            released: NOT_HOLDING,
             memory: entries.iter().map(Entry::cost).sum(),
             configurations: Configurations::default(),
             durable: last,
@@ -186,6 +191,7 @@ impl RaftLog {
             runs: VecDeque::new(),
             first_in_memory: LogIndex(1),
             handed_out: LogIndex(0),
+            released: NOT_HOLDING,
             memory: 0,
             configurations: Configurations::default(),
             durable: LogIndex(0),
@@ -359,19 +365,19 @@ impl RaftLog {
         self.runs.get(self.position(first))?.slice(first, last)
     }
 
-    /// Returns the entries from `first` on that are in memory and [fit](fitting), and their cost.
+    /// Returns the released entries from `first` on that are in memory and [fit](fitting), and their cost.
     #[inline]
     pub(super) fn runs_from(&self, first: LogIndex, cost_max: usize) -> (Runs, usize) {
-        match self.runs.back() {
+        match self.runs.back().filter(|_| self.last <= self.released) {
             Some(run) if run.first() == first && run.cost() <= cost_max => {
                 (Runs::inline([run.clone()]), run.cost())
             }
-            _ => fitting(self.runs(first, self.last), cost_max),
+            _ => fitting(self.runs(first, self.last_released()), cost_max),
         }
     }
 
     /// Returns the sum of [`Entry::cost`] over the entries in memory from `first` to `last`.
-    pub(crate) fn cost_between(&self, first: LogIndex, last: LogIndex) -> usize {
+    pub fn cost_between(&self, first: LogIndex, last: LogIndex) -> usize {
         let cost = |run: &EntryRun| match first <= run.first() && run.last() <= last {
             true => run.cost(),
             false => run.slice(first, last).map_or(0, |part| part.cost()),
@@ -408,14 +414,15 @@ impl RaftLog {
     /// to disk.
     #[inline]
     pub(crate) fn has_unstored(&self) -> bool {
-        self.handed_out < self.last
+        self.handed_out < self.last_released()
     }
 
     /// Hands out the entries that were appended since the last call. They replace stored entries
     /// from their first index on.
     #[inline]
     pub(super) fn take_unstored(&mut self) -> Runs {
-        let first = std::mem::replace(&mut self.handed_out, self.last).next();
+        let last = self.last_released();
+        let first = std::mem::replace(&mut self.handed_out, last).next();
         self.runs_from(first, usize::MAX).0
     }
 
@@ -464,6 +471,12 @@ impl RaftLog {
             return;
         }
         sometimes!(evicted_entries_cut, index < self.first_in_memory());
+        self.remove_from(index);
+        self.rewrites += 1;
+        self.rewritten_from = self.rewritten_from.min(index);
+    }
+
+    fn remove_from(&mut self, index: LogIndex) {
         while self.runs.back().is_some_and(|run| run.last() >= index)
             && let Some(run) = self.runs.pop_back()
         {
@@ -482,9 +495,52 @@ impl RaftLog {
         }
         self.configurations.truncate_from(index);
         self.durable = self.durable.min(index.prev());
-        self.rewrites += 1;
-        self.rewritten_from = self.rewritten_from.min(index);
         self.check();
+    }
+
+    /// Returns the index of the last entry that may be stored and sent.
+    #[inline]
+    #[must_use]
+    pub fn last_released(&self) -> LogIndex {
+        self.last.min(self.released)
+    }
+
+    /// Holds the entries that are appended from now on.
+    pub(super) fn hold(&mut self) {
+        self.released = self.last_released();
+    }
+
+    /// Releases the entries up to `index`. If that is the last, later ones are not held.
+    pub(super) fn release_to(&mut self, index: LogIndex) {
+        self.released = if index < self.last { index } else { NOT_HOLDING };
+    }
+
+    /// Removes the held entries. No write has any of them, so this does not count as a rewrite.
+    pub(super) fn drop_held(&mut self) {
+        let released = std::mem::replace(&mut self.released, NOT_HOLDING);
+        if released < self.last {
+            self.remove_from(released.next());
+        }
+    }
+
+    /// Puts `runs` in the place of the first held entries, and returns the cost of those.
+    pub(super) fn replace_held(&mut self, runs: Runs) -> usize {
+        let first = self.last_released().next();
+        let (start, mut next) = (self.position(first), first);
+        for run in &runs {
+            assert_eq!((run.first(), run.term()), (next, self.last_term()), "they are held");
+            next = run.last().next();
+        }
+        assert!(next <= self.last.next(), "the entries before {next} are held");
+        let old_cost = self.cost_between(first, next.prev());
+        self.memory = self.memory + cost_of(&runs) - old_cost;
+        let end = self.position(next.prev());
+        let rest = self.runs[end].slice(next, self.last);
+        self.runs.drain(start..=end);
+        for (at, run) in (start..).zip(runs.into_iter().chain(rest)) {
+            self.runs.insert(at, run);
+        }
+        old_cost
     }
 
     /// Drops the entries up to `index` from memory. They can still be read from disk.
@@ -542,6 +598,7 @@ impl RaftLog {
         self.base = (index, term);
         self.terms.clear();
         self.runs.clear();
+        self.released = NOT_HOLDING;
         (self.first_in_memory, self.handed_out) = (index.next(), index);
         self.memory = 0;
         self.configurations.begin_anew(index);
@@ -568,7 +625,7 @@ impl RaftLog {
     #[inline]
     pub(super) fn mark_durable(&mut self, index: LogIndex, rewrites: u64) {
         sometimes!(durable_beyond_log, index > self.last);
-        let mut index = index.min(self.last);
+        let mut index = index.min(self.last_released());
         if rewrites < self.rewrites {
             sometimes!(stale_durable_ignored, index >= self.rewritten_from);
             index = index.min(self.rewritten_from.prev());

@@ -293,7 +293,7 @@ impl Raft {
         });
         // Start a new member's progress before the last entry, so that its first append carries the
         // entry that adds the member.
-        let before = LogIndex(self.log.last_index().0.saturating_sub(1));
+        let before = LogIndex(self.log.last_released().0.saturating_sub(1));
         for id in configuration.members().iter().filter(|id| *id != self.config.id) {
             if let Err(slot) = self.peers.binary_search_by_key(&id, |peer| peer.id) {
                 let mut peer = Peer::new(id);
@@ -361,7 +361,7 @@ impl Raft {
         slot: usize,
         voting_status: VotingStatus,
     ) -> bool {
-        let last = self.log.last_index();
+        let last = self.log.last_released();
         let progress = &mut self.peers[slot].progress;
         (progress.contact, progress.is_given_up) = (self.now, false);
         match voting_status {

@@ -472,7 +472,7 @@ impl Raft {
         if ready.base.is_some() || ready.hard_state.is_some() || self.stores_entries(ready) {
             ready.write_mark = Some(WriteMark {
                 term: self.term,
-                index: self.log.last_index(),
+                index: self.log.last_released(),
                 rewrites: self.log.rewrites(),
             });
         }

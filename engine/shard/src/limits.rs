@@ -1,5 +1,6 @@
 //! The limits of this crate, with the reason for each.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use coracle_base::limits::PAYLOAD_BYTES_MAX;
@@ -346,3 +347,16 @@ pub const JOURNAL_COST_MIN: usize = 64 << 10;
 
 /// Maximum bytes of that journal which each batch rewrites, instead of adding a record.
 pub const JOURNAL_TAIL_BYTES_MAX: usize = 256;
+
+/// The pause before a timer whose command has failed fires again. It is the shortest unless many have failed.
+pub(crate) const FAILED_TIMER_PAUSE_MS: RangeInclusive<u64> = 10_000..=600_000;
+
+/// The time between the next attempts of two such timers.
+pub(crate) const FAILED_TIMER_SPACING_MS: u64 = 10;
+
+/// The size of the reserved rows that hold a part of a large outcome. Each fits a chunk of a snapshot.
+pub(crate) const PART_ROW_BYTES: usize = 128 << 10;
+
+/// With less room than this, a leader reads the rows that a command replaces, to learn its exact growth. No
+/// outcome adds more.
+pub(crate) const MEASURED_ROOM_BYTES: u64 = 16 << 20;

@@ -392,6 +392,15 @@ impl Budget {
         self.share.div_ceil(2).saturating_sub(self.outstanding)
     }
 
+    /// Returns the memory that is left, and the growth after which further commands must wait. The command that
+    /// reaches this growth may exceed it.
+    pub fn room_and_allowance(&self) -> (u64, u64) {
+        let may_try_one = !self.has_admitted && self.outstanding < self.share;
+        // Without room, commands that add data are refused, and the others need not wait.
+        let allowance = if self.room == 0 { u64::MAX } else { self.available() };
+        (self.room, allowance.max(may_try_one.into()))
+    }
+
     /// Counts the [surplus](Growth::surplus) of a proposal that was admitted.
     pub fn expect_more(&mut self, surplus: u64) {
         self.outstanding = self.outstanding.saturating_add(surplus);

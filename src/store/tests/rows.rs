@@ -16,7 +16,7 @@ const KEYS: u16 = 300;
 
 type Rows = Vec<(u16, String)>;
 type Contents = [BTreeMap<u16, String>; 2];
-type OnDisk = StoreMachine<Runner<StoredFields<Script>>>;
+type OnDisk = StoreMachine<Runner<Script, StoredFields<Script>>>;
 
 #[derive(Serialize, Deserialize)]
 enum Step {
@@ -143,8 +143,11 @@ fn tables_on_disk_match_a_model_across_evictions_transfers_and_crashes() {
     for _ in 0..4 {
         let options = Options { memory_bytes: 256 << 10, ..TINY };
         let database = Arc::new(Database::open(dir.path(), options).unwrap());
-        let mut machine =
-            OnDisk::new(database, ShardId(0), Runner::new(Descriptions::of::<Script>()));
+        let mut machine = OnDisk::new(
+            database,
+            ShardId(0),
+            Runner::new(Descriptions::of::<Script>(), Default::default()),
+        );
         history.truncate(machine.records().unwrap().first().map_or(0, |it| it.0) as usize + 1);
         let mut model = history.last().unwrap().clone();
         for batch in 0..40 {

@@ -116,17 +116,11 @@ enum Command {
 }
 
 impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for Heap<T> {
-    const SENDS: bool = true;
-    const USES_TIME: bool = true;
     const TABLES: TableList = tables![ROWS];
     type Command = Command;
     type Query = ();
     type Reply = u32;
     type Error = String;
-
-    fn frees_space(command: &Command) -> bool {
-        matches!(command, Command::Clear | Command::Start(_))
-    }
 
     fn apply(&mut self, cx: &mut Context<Self>, command: Command) -> Result<u32, String> {
         match command {
@@ -153,17 +147,23 @@ impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for Heap<T> {
     }
 }
 
+impl<T: Default + Serialize + DeserializeOwned + 'static> crate::typed::ReplayHints for Heap<T> {
+    fn frees_space(command: &Command) -> bool {
+        matches!(command, Command::Clear | Command::Start(_))
+    }
+}
+
 fn put() -> Command {
     Command::Put("x".repeat(100_000))
 }
 
 /// Returns how often a timer ticks in 100 seconds on a full disk, while the target of its messages is down.
 /// Checks that a delete then makes room, and that the timer goes on.
-fn ticks_on_a_full_disk<M>(sends: bool) -> u32
+fn ticks_on_a_full_disk<M>(kind: Kind, sends: bool) -> u32
 where
     M: Machine<Command = Command, Query = (), Reply = u32, Error = String> + Send,
 {
-    let cluster = MemoryCluster::for_app(&App::new().kind("heap", Kind::of::<M>())).unwrap();
+    let cluster = MemoryCluster::for_app(&App::new().kind("heap", kind)).unwrap();
     let limit = |world: &mut World| {
         world.pause_time();
         world.tiers.disk_bytes_max = 12 * SEGMENT_BYTES;
@@ -194,17 +194,18 @@ where
 
 #[test]
 fn timers_use_only_the_disk_space_that_deletes_do_not_need() {
-    let ticks = ticks_on_a_full_disk::<Heap<()>>(false);
+    let ticks = ticks_on_a_full_disk::<Heap<()>>(Kind::of::<Heap<()>>(), false);
     assert!((10..80).contains(&ticks), "{ticks}");
 }
 
 #[test]
 fn timers_do_not_fill_an_outbox_on_a_full_disk() {
-    let ticks = ticks_on_a_full_disk::<Heap<()>>(true);
+    let ticks = ticks_on_a_full_disk::<Heap<()>>(Kind::of::<Heap<()>>(), true);
     assert!((2..10).contains(&ticks), "{ticks}");
 }
 
 #[test]
 fn new_timers_wait_on_a_full_disk_if_the_size_of_their_machine_is_unknown() {
-    assert_eq!(ticks_on_a_full_disk::<Heap<String>>(false), 1);
+    let kind = Kind::of::<Heap<String>>().replayed_with_hints::<Heap<String>>();
+    assert_eq!(ticks_on_a_full_disk::<Heap<String>>(kind, false), 1);
 }

@@ -43,7 +43,7 @@ pub(super) struct Description {
     /// The changes to tables after the version `oldest`, with the names of their methods.
     pub changes: BTreeSet<(ChangeId, String)>,
     pub oldest: u32,
-    /// The commands of the [other kinds](super::targets), if it sends messages. Coracle 0.4 cannot read this.
+    /// The commands of the [other kinds](super::targets), to which it may send messages. Coracle 0.4 cannot read this.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     messages: BTreeMap<KindId, Shape>,
 }
@@ -75,9 +75,27 @@ impl Description {
 
     /// Returns true if the stored types differ, as far as both declare them.
     fn contradicts(&self, other: &Self) -> bool {
-        let tables = self.tables.as_ref().zip(other.tables.as_ref());
-        (&self.fields, &self.command) != (&other.fields, &other.command)
-            || tables.is_some_and(|(one, two)| one != two || self.event != other.event)
+        self.difference_to(other).is_some()
+    }
+
+    /// Names the first type that differs, as far as both declare and trace them.
+    fn difference_to(&self, other: &Self) -> Option<String> {
+        let is_traced = |description: &Self| description.command != Shape::default();
+        if !(is_traced(self) && is_traced(other)) {
+            return None;
+        } else if self.fields != other.fields {
+            return Some("the types of its fields".to_owned());
+        } else if self.command != other.command {
+            return Some("its `Command`".to_owned());
+        }
+        let (own, others) = self.tables.as_ref().zip(other.tables.as_ref())?;
+        if let Some(id) = own.keys().chain(others.keys()).find(|id| own.get(id) != others.get(id)) {
+            let is_in_both = own.contains_key(id) && others.contains_key(id);
+            let what =
+                if is_in_both { "the type of the rows in" } else { "its `TABLES`, or the keys of" };
+            return Some(format!("{what} the table {:?}", id.name));
+        }
+        if self.event == other.event { None } else { Some("its `Event`".to_owned()) }
     }
 }
 
@@ -98,8 +116,8 @@ pub(crate) struct Descriptions {
 struct KindState {
     program: Arc<Program>,
     machine: TypeId,
-    /// The kinds with other machines. It is `None` if the machine sends no messages.
-    targets: Option<ArcSwap<Vec<Target>>>,
+    /// The kinds with other machines.
+    targets: ArcSwap<Vec<Target>>,
     /// The last descriptions that its shards have recorded, so that they can share them.
     seen: ArcSwap<Vec<Arc<Description>>>,
     /// That of the program that this one has replaced, while the kind has no shard.
@@ -134,7 +152,7 @@ impl Descriptions {
         }
         let (program, (seen, previous, lacks_new_version, awaited, absent)) =
             (Program::of::<M>(), Default::default());
-        let (machine, targets) = (TypeId::of::<M>(), M::SENDS.then(ArcSwap::default));
+        let (machine, targets) = (TypeId::of::<M>(), ArcSwap::default());
         let mut kind = Arc::new(KindState {
             program,
             machine,
@@ -159,14 +177,13 @@ impl Descriptions {
 
     /// Tells a sender the typed `kinds` of its application.
     pub(crate) fn introduce(&self, kinds: &[(KindId, Self)]) {
-        let Some(targets) = &self.kind.targets else { return };
         let others = kinds.iter().filter(|(_, other)| other.kind.machine != self.kind.machine);
         let others = others.map(|(kind, other)| Target {
             kind: kind.clone(),
             machine: other.kind.machine,
             command: other.program().description.command.clone(),
         });
-        targets.store(Arc::new(others.collect()));
+        self.kind.targets.store(Arc::new(others.collect()));
     }
 
     /// Returns `description` as a shard under these `rules` records it: with its messages, if those are known.
@@ -175,15 +192,11 @@ impl Descriptions {
         description: Arc<Description>,
         rules: Rules,
     ) -> Arc<Description> {
-        match &self.kind.targets {
-            Some(targets)
-                if rules >= Rules::V05 && description.version == self.program().version() =>
-            {
-                let messages = targets::describe(&targets.load());
-                Arc::new(Description { messages, ..Description::clone(&description) })
-            }
-            _ => self.with_seen_messages(description),
+        if rules < Rules::V05 || description.version != self.program().version() {
+            return self.with_seen_messages(description);
         }
+        let messages = targets::describe(&self.kind.targets.load());
+        Arc::new(Description { messages, ..Description::clone(&description) })
     }
 
     /// Completes a `description` that Coracle 0.4 has recorded, if another shard of the kind has one of 0.5.
@@ -229,6 +242,30 @@ impl Descriptions {
             .map_err(|reason| format!("the description of its types is invalid: {reason}"))?;
         all.into_iter().for_each(|it| self.record(it));
         Ok(())
+    }
+
+    /// Replaces the descriptions with the result of [`encode`](Self::encode), or with none if `bytes` is empty.
+    pub(crate) fn replace(&mut self, bytes: &[u8]) -> Result<(), String> {
+        self.clear();
+        if bytes.is_empty() { Ok(()) } else { self.load(bytes) }
+    }
+
+    /// Returns true if these are the descriptions of the machine with this type.
+    pub(crate) fn is_of(&self, machine: TypeId) -> bool {
+        self.kind.machine == machine
+    }
+
+    /// Fails if the shard has recorded other types for the version that this program has.
+    pub(crate) fn check_types(&self) -> Result<(), String> {
+        let Program { description: own, machine, .. } = &**self.program();
+        let recorded = self.recorded.iter().flatten().find(|it| it.version == own.version);
+        let Some(changed) = recorded.and_then(|recorded| own.difference_to(recorded)) else {
+            return Ok(());
+        };
+        Err(format!(
+            "`{machine}` has changed {changed} without a new `VERSION`: raise it to {}, or undo that change",
+            own.version.saturating_add(1)
+        ))
     }
 
     pub(super) fn clear(&mut self) {
@@ -421,14 +458,10 @@ impl Descriptions {
         bytes: &mut Vec<u8>,
         fit: Fit,
     ) -> Result<(), String> {
-        let (Some(targets), Some(oldest)) =
-            (&self.kind.targets, self.oldest_for(versions::in_effect()))
-        else {
-            return Ok(());
-        };
+        let Some(oldest) = self.oldest_for(versions::in_effect()) else { return Ok(()) };
         // Kinds that share a machine may have had different ones in the old program.
         let mut failure = None;
-        for target in targets.load().iter().filter(|target| target.machine == machine) {
+        for target in self.kind.targets.load().iter().filter(|target| target.machine == machine) {
             let Some(shape) = oldest.messages.get(&target.kind) else { continue };
             match fit(bytes, shape, &|| None) {
                 Ok(()) => return Ok(()),
@@ -499,6 +532,7 @@ impl Descriptions {
 pub(crate) struct Requests {
     pub descriptions: Descriptions,
     pub in_effect: u32,
+    pub is_replayed: bool,
     /// [`format::check_growth`] for the commands.
     pub check_growth: fn(&[u8], &Shape) -> Result<(), String>,
     /// [`format::digest_stored_as`] for the commands.
@@ -537,7 +571,11 @@ impl TypedSchema for Requests {
     }
 
     fn first_step(&self, rules: Rules) -> Option<Bytes> {
-        let Self { descriptions: all, in_effect, .. } = self;
+        let Self { descriptions: all, in_effect, is_replayed, .. } = self;
+        // The first command suspends this replica, and the description must stay as it is for that.
+        if !is_replayed && rules >= Rules::V05 && all.check_types().is_err() {
+            return None;
+        }
         let (exact, passed) = (all.exactly(*in_effect), all.passed(*in_effect));
         let exact = exact.map(|exact| all.with_messages(exact, rules));
         let new = match passed.filter(|_| all.recorded[0].is_some() || exact.is_none()) {

@@ -23,11 +23,13 @@ use super::layout::{
 use super::program::{Declared, Program};
 use super::rehearsal::Rehearsal;
 use crate::typed::Table;
+use crate::typed::replay::Choices;
 use crate::typed::rows::{Rows, first_row, past};
 
 /// A replica's knowledge of its tables.
 pub(crate) struct OpenTables {
     pub(crate) descriptions: Descriptions,
+    pub(crate) choices: Choices,
     /// A copy of the stored layout.
     pub(super) layout: Option<Box<Layout>>,
     /// Present from the first step of a rehearsal to the switch.
@@ -89,15 +91,15 @@ impl OpenTable {
 
 /// Resolving tables.
 impl OpenTables {
-    pub(crate) fn new(descriptions: Descriptions) -> Self {
+    pub(crate) fn new(descriptions: Descriptions, choices: Choices) -> Self {
         let (layout, rehearsal, is_migrating, first, mirrored) = Default::default();
-        Self { descriptions, layout, rehearsal, is_migrating, first, mirrored }
+        Self { descriptions, choices, layout, rehearsal, is_migrating, first, mirrored }
     }
 
     /// Forgets everything about the shard, because its state is being replaced.
     pub(crate) fn clear(&mut self) {
         self.descriptions.clear();
-        *self = Self::new(self.descriptions.clone());
+        *self = Self::new(self.descriptions.clone(), self.choices);
     }
 
     /// Makes each table resolve again, after a change to the version or the layout.

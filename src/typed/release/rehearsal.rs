@@ -199,6 +199,34 @@ impl OpenTables {
         }
     }
 
+    /// Like [`rehearse_write`](Self::rehearse_write), for a row of an outcome. Its leader may have the old program.
+    #[inline]
+    pub(crate) fn rehearse_stored_write(&self, rows: &dyn Rows, key: &[u8], stored: Option<&[u8]>) {
+        // A leader that fills tables has the new program, and has checked the write itself.
+        let is_rehearsing = self.rehearsal.is_some() && self.layout().filling.is_none();
+        if is_rehearsing && let Err(reason) = self.rehearse_stored(rows, key, stored) {
+            self.fail_rehearsal(reason);
+        }
+    }
+
+    fn rehearse_stored(
+        &self,
+        rows: &dyn Rows,
+        key: &[u8],
+        stored: Option<&[u8]>,
+    ) -> Result<(), String> {
+        let is_row = (ALL_ROWS[0]..ALL_ROWS[1]).contains(&key);
+        let is_ahead = self.program().version() > versions::in_effect();
+        let Some(home) = TableId::of_row(key).filter(|_| is_row && is_ahead) else { return Ok(()) };
+        let Some(Declared { id, table }) = self.kept_in(&home)? else { return Ok(()) };
+        let open = self.resolve(id.clone(), table)?;
+        let value = stored.map(|stored| self.current(&open, stored)).transpose()?;
+        if let Some(value) = &value {
+            (table.check_value)(table.name, value).map_err(advise)?;
+        }
+        contain_panic(|| self.rehearse_write(rows, &open, key, value.as_deref()))
+    }
+
     /// Tries the switch to `target` on a copy of the `fields`, and on an overlay of the `rows`.
     pub(crate) fn try_switch<M: Machine>(
         &mut self,
@@ -251,7 +279,7 @@ impl OpenTables {
     /// Returns a copy of the tables that has taken the step of a switch, and the answer if it passes.
     fn begin_trial(&self, rows: &mut dyn Rows, target: u32) -> Result<(Self, Answer), String> {
         let (mut trial, next) =
-            (Self::new(self.descriptions.clone()), self.descriptions.exactly(target));
+            (Self::new(self.descriptions.clone(), self.choices), self.descriptions.exactly(target));
         trial.layout.clone_from(&self.layout);
         trial.rehearsal = Some(Box::new(Rehearsal { is_trial: true, ..Rehearsal::default() }));
         next.iter().for_each(|it| trial.descriptions.assume(it.clone()));

@@ -13,7 +13,7 @@ use coracle_tables::row_map::Order;
 use serde::{Deserialize, Serialize};
 
 use super::changes::Action;
-use super::description::Description;
+use super::description::{Description, Descriptions};
 use super::layout::{
     FAILED_FILL_KEY, Filling, GENERATIONS, Layout, TableId, Task, TaskKind, encode_record,
 };
@@ -23,6 +23,7 @@ use crate::limits::{
     REFILL_BYTES_MAX, ROW_OVERHEAD_BYTES, STEP_BYTES, STEP_ROWS_MAX, STEP_ROWS_MIN,
 };
 use crate::typed::rows::Rows;
+use coracle_shard::machine::outcome::Record;
 
 const FILL_HAS_FAILED: &str = "a row could not be copied into a new table";
 
@@ -135,9 +136,11 @@ impl OpenTables {
     /// Applies an encoded step. After an error, the replica must be suspended.
     pub(crate) fn apply_step(&mut self, rows: &mut dyn Rows, step: &[u8]) -> Result<(), String> {
         let step: Step = format::decode_request(step)?;
-        let own = self.program().version();
-        if let Some(target) = step.target.filter(|target| *target > own) {
-            return Err(lacks_version(target, own));
+        if let Some(target) = step.target {
+            self.check_version(target.into())?;
+            if let Some(recorder) = rows.recorder() {
+                recorder.add(Record::NeedsVersion(target.into()), 0);
+            }
         }
         step.description.into_iter().for_each(|it| self.descriptions.record(it));
         step.target.into_iter().for_each(|target| self.start_filling(rows, target));
@@ -152,6 +155,39 @@ impl OpenTables {
         Ok(())
     }
 
+    /// Fails unless the program has the version for which a step fills tables.
+    pub(crate) fn check_version(&self, needed: u64) -> Result<(), String> {
+        let (needed, own) = (needed.try_into().unwrap_or(u32::MAX), self.program().version());
+        if needed > own { Err(lacks_version(needed, own)) } else { Ok(()) }
+    }
+
+    /// Returns what a step or a switch changes here. A leader puts it back after it has recorded their outcome.
+    pub(crate) fn copy_replicated_part(&self) -> (Descriptions, Option<Box<Layout>>) {
+        (self.descriptions.clone(), self.layout.clone())
+    }
+
+    pub(crate) fn restore_replicated_part(&mut self, part: (Descriptions, Option<Box<Layout>>)) {
+        self.close_all();
+        (self.descriptions, self.layout) = part;
+        self.is_migrating = false;
+    }
+
+    /// Adopts the layout that the outcome of a step or a switch has stored in `rows`.
+    pub(crate) fn follow_outcome(
+        &mut self,
+        rows: &dyn Rows,
+        had_failed_fill: bool,
+    ) -> Result<(), String> {
+        self.close_all();
+        self.layout = Layout::load(rows)?;
+        if versions::in_effect() >= self.program().version() {
+            self.rehearsal = None;
+        } else if had_failed_fill && self.layout().filling.is_none() {
+            self.fail_rehearsal(FILL_HAS_FAILED.to_owned());
+        }
+        self.descriptions.check_changes()
+    }
+
     fn layout_mut(&mut self) -> &mut Layout {
         self.close_all();
         self.layout.get_or_insert_default()
@@ -162,7 +198,7 @@ impl OpenTables {
         rows.end_command(true);
     }
 
-    pub(super) fn has_failed_fill(&self, rows: &dyn Rows) -> bool {
+    pub(crate) fn has_failed_fill(&self, rows: &dyn Rows) -> bool {
         self.layout().filling.is_some() && rows.get(FAILED_FILL_KEY, &mut Vec::new())
     }
 
@@ -294,13 +330,22 @@ impl OpenTables {
 
 /// The switch.
 impl OpenTables {
-    /// Completes the tables that `version` fills. That is left to do only behind a wrapper that keeps
-    /// the engine's steps from the machine, or if a fill has failed here but not on the leader.
-    pub(crate) fn finish_filling(
+    /// Takes the tables to `version`, which follows the one that they have, and calls `migrate`.
+    pub(crate) fn migrate(
         &mut self,
         rows: &mut dyn Rows,
         version: u32,
+        migrate: &mut dyn FnMut(&mut dyn Rows, &Self) -> Result<(), String>,
     ) -> Result<(), String> {
+        versions::with_version(version, || {
+            self.finish_filling(rows, version)?;
+            self.switch(rows, version, migrate)
+        })
+    }
+
+    /// Completes the tables that `version` fills. That is left to do only behind a wrapper that keeps
+    /// the engine's steps from the machine, or if a fill has failed here but not on the leader.
+    fn finish_filling(&mut self, rows: &mut dyn Rows, version: u32) -> Result<(), String> {
         versions::with_version(version.saturating_sub(1), || {
             if self.layout().filling.is_none() {
                 self.start_filling(rows, version);

@@ -32,7 +32,9 @@ impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for State<T> {
     fn query(&self, _: &crate::typed::Tables, (): ()) -> Result<(), ()> {
         Ok(())
     }
+}
 
+impl<T: Default + Serialize + DeserializeOwned + 'static> crate::typed::ReplayHints for State<T> {
     fn memory_bytes(&self) -> u64 {
         // Only the numbers are counted.
         let last = if needs_drop::<T>() { memory::unknown_size() } else { 0 };
@@ -45,6 +47,14 @@ fn large<T: Default>(last: T) -> Shared<State<T>> {
     Shared { state, ..Shared::default() }
 }
 
+fn replayed() -> Choices {
+    Choices { is_replayed: true, ..Choices::default() }
+}
+
+fn hinted<M: crate::typed::ReplayHints>() -> Choices {
+    Choices { hints: Some(crate::typed::Hints::of::<M>()), ..replayed() }
+}
+
 fn on_thread(job: Job) {
     std::thread::spawn(job).join().unwrap();
 }
@@ -54,18 +64,20 @@ fn chunks_at_once(state: &Shared<impl Machine>) -> Vec<Vec<u8>> {
 }
 
 fn chunks_in_steps(state: &mut Shared<impl Machine>) -> Result<Vec<Vec<u8>>, SnapshotError> {
-    snapshot_chunks(state.snapshot_in_steps(None, on_thread).unwrap())
+    snapshot_chunks(state.snapshot_in_steps(replayed(), None, on_thread).unwrap())
 }
 
 #[test]
 fn the_shard_waits_for_the_encoding_but_not_for_the_check() {
+    let hints = hinted::<State<u8>>();
     let (mut state, (sender, jobs)) = (large(0_u8), mpsc::channel());
-    let (expected, size) = (chunks_at_once(&state), state.memory_bytes());
-    let mut stream = state.snapshot_in_steps(None, move |job| sender.send(job).unwrap()).unwrap();
+    let (expected, size) = (chunks_at_once(&state), state.memory_bytes(hints));
+    let mut stream =
+        state.snapshot_in_steps(hints, None, move |job| sender.send(job).unwrap()).unwrap();
     let mut buf = AlignedBuf::zeroed(4096);
     let mut chunk = ChunkSink::new(&mut buf);
     for _ in 0..3 {
-        assert_eq!(state.memory_bytes(), size);
+        assert_eq!(state.memory_bytes(hints), size);
         assert!(stream.is_behind() && stream.holds_queries());
         assert!(stream.fill(&mut chunk).unwrap() && chunk.pause().is_none());
     }
@@ -78,10 +90,10 @@ fn the_shard_waits_for_the_encoding_but_not_for_the_check() {
 
 #[test]
 fn an_encoding_does_not_change_what_is_known_of_the_size() {
-    fn size_while_encoding(mut state: Shared<impl Machine>) -> (u64, bool) {
-        let _stream = state.snapshot_in_steps(None, on_thread).unwrap();
+    fn size_while_encoding<M: crate::typed::ReplayHints>(mut state: Shared<M>) -> (u64, bool) {
+        let _stream = state.snapshot_in_steps(hinted::<M>(), None, on_thread).unwrap();
         assert!(state.is_encoding());
-        memory::measure(|| state.memory_bytes())
+        memory::measure(|| state.memory_bytes(hinted::<M>()))
     }
     assert_eq!(size_while_encoding(large(0_u8)), (20_000, false));
     assert_eq!(size_while_encoding(large(String::new())), (20_000, true));
@@ -90,7 +102,7 @@ fn an_encoding_does_not_change_what_is_known_of_the_size() {
 #[test]
 fn a_small_state_needs_no_other_thread() {
     let mut state = Shared::<State<u8>>::default();
-    let stream = state.snapshot_in_steps(None, drop).unwrap();
+    let stream = state.snapshot_in_steps(replayed(), None, drop).unwrap();
     assert!(!stream.is_behind());
     assert_eq!(snapshot_chunks(stream).unwrap(), chunks_at_once(&state));
 }
@@ -106,9 +118,9 @@ fn a_long_string_at_great_depth_is_stored_unchanged() {
 fn a_call_that_does_not_wait_completes_the_encoding() {
     let mut state = large(0_u8);
     let expected = chunks_at_once(&state);
-    let first = state.snapshot_in_steps(None, on_thread).unwrap();
+    let first = state.snapshot_in_steps(replayed(), None, on_thread).unwrap();
     assert!(state.numbers.try_lock().is_ok());
-    let second = state.snapshot_in_steps(None, on_thread).unwrap();
+    let second = state.snapshot_in_steps(replayed(), None, on_thread).unwrap();
     state.last = 1;
     assert_eq!(snapshot_chunks(first).unwrap(), expected);
     assert_eq!(snapshot_chunks(second).unwrap(), expected);
@@ -117,9 +129,9 @@ fn a_call_that_does_not_wait_completes_the_encoding() {
 #[test]
 fn an_abandoned_encoding_releases_the_state_without_unwinding() {
     let mut state = large(0_u8);
-    drop(state.snapshot_in_steps(None, on_thread).unwrap());
+    drop(state.snapshot_in_steps(replayed(), None, on_thread).unwrap());
     assert!(!state.is_encoding());
-    let stream = state.snapshot_in_steps(None, on_thread).unwrap();
+    let stream = state.snapshot_in_steps(replayed(), None, on_thread).unwrap();
     state.cancel_encoding();
     assert!(!state.is_encoding() && snapshot_chunks(stream).is_err());
     assert!(state.numbers.try_lock().is_ok());
@@ -150,7 +162,8 @@ impl Serialize for Versioned {
 #[test]
 fn the_encoding_and_the_check_see_the_version_of_the_snapshot() {
     let mut state = large(Versioned);
-    let stream = versions::with_version(2, || state.snapshot_in_steps(None, on_thread)).unwrap();
+    let stream =
+        versions::with_version(2, || state.snapshot_in_steps(replayed(), None, on_thread)).unwrap();
     snapshot_chunks(stream).unwrap();
 }
 

@@ -111,7 +111,6 @@ impl<T: Value, const VERSION: u32> Emits for Ledger<T, VERSION> {
 
 impl<T: Value, const VERSION: u32> Machine for Ledger<T, VERSION> {
     const VERSION: u32 = VERSION;
-    const USES_TIME: bool = true;
     const TABLES: TableList = tables![rows::<T>()];
     type Command = Command<T>;
     type Query = ();

@@ -40,7 +40,6 @@ impl Emits for Script {
 }
 
 impl Machine for Script {
-    const USES_TIME: bool = true;
     const TABLES: TableList = tables![ROWS, NEIGHBOUR];
     type Command = Vec<Step>;
     type Query = (Bound<Key>, Bound<Key>);
@@ -63,10 +62,6 @@ impl Machine for Script {
         }
         let rows = (-1..3).flat_map(|first| cx.prefixed(ROWS, &first));
         Ok((self.0, rows.map(|(key, value)| (key, value.len())).collect()))
-    }
-
-    fn frees_space(steps: &Vec<Step>) -> bool {
-        matches!(steps[..], [Step::Remove(_), ..])
     }
 
     fn query(&self, tables: &Tables, range: Self::Query) -> Result<Self::Reply, String> {

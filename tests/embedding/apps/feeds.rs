@@ -106,7 +106,6 @@ impl Emits for Beacon {
 }
 
 impl Machine for Beacon {
-    const USES_TIME: bool = true;
     type Command = (usize, bool);
     type Query = ();
     type Reply = ();

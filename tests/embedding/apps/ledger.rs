@@ -26,7 +26,6 @@ impl Emits for Ledger {
 }
 
 impl Machine for Ledger {
-    const USES_TIME: bool = true;
     const TABLES: TableList = tables![BALANCES, HOLDS];
     type Command = Command;
     type Query = String;

@@ -49,9 +49,6 @@ impl<const VERSION: u32> Emits for Post<VERSION> {
 
 impl<const VERSION: u32> Machine for Post<VERSION> {
     const VERSION: u32 = VERSION;
-    const SENDS: bool = true;
-    const USES_NAME: bool = true;
-    const USES_TIME: bool = true;
     type Command = Command;
     type Query = ();
     type Reply = Vec<String>;
@@ -505,7 +502,6 @@ where
     P: Default + Serialize + DeserializeOwned + 'static,
 {
     const VERSION: u32 = VERSION;
-    const SENDS: bool = true;
     type Command = P;
     type Query = ();
     type Reply = u32;

@@ -87,7 +87,6 @@ fn add(cx: &mut Context<Bank>, name: &str, cents: i64) -> Result<u64, String> {
 impl Machine for Bank {
     const VERSION: u32 = 2;
     const TABLES: TableList = tables![BALANCES];
-    const SENDS: bool = true;
     type Command = Command;
     type Query = String;
     type Reply = u64;

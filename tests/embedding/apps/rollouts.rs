@@ -151,7 +151,6 @@ struct Named(Vec<u32>);
 impl Machine for Named {
     const VERSION: u32 = 2;
     const IDENTITY: Option<&'static str> = Old::IDENTITY;
-    const USES_NAME: bool = true;
     type Command = u32;
     type Query = ();
     type Reply = Vec<u32>;

@@ -68,7 +68,6 @@ impl Emits for Typed {
 
 impl Machine for Typed {
     const VERSION: u32 = 2;
-    const USES_TIME: bool = true;
     const TABLES: TableList = tables![TOTAL];
     type Command = String;
     type Query = ();

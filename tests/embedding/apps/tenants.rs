@@ -140,7 +140,6 @@ fn metrics_cover_timers_feeds_readers_and_the_gauges_of_machines() {
 struct Billing;
 
 impl Machine for Billing {
-    const USES_TIME: bool = true;
     type Command = bool;
     type Query = ();
     type Reply = ();

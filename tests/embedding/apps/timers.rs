@@ -22,7 +22,6 @@ enum Command {
 }
 
 impl Machine for Alarms {
-    const USES_TIME: bool = true;
     type Command = Command;
     type Query = ();
     type Reply = (u64, Vec<Timer>);

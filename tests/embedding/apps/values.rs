@@ -45,7 +45,6 @@ impl<const FLAW: u8> Emits for Router<FLAW> {
 
 impl<const FLAW: u8> Machine for Router<FLAW> {
     const VERSION: u32 = 2;
-    const USES_TIME: bool = true;
     const TABLES: TableList = tables![ROUTES];
     type Command = Route;
     type Query = Route;

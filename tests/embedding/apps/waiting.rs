@@ -45,18 +45,11 @@ enum Command {
 }
 
 impl Machine for Cache {
-    const SENDS: bool = true;
-    const USES_NAME: bool = true;
-    const USES_TIME: bool = true;
     const TABLES: TableList = tables![ROWS];
     type Command = Command;
     type Query = ();
     type Reply = (bool, u32);
     type Error = String;
-
-    fn frees_space(command: &Command) -> bool {
-        matches!(command, Command::Expire)
-    }
 
     fn apply(&mut self, cx: &mut Context<Self>, command: Command) -> Result<(bool, u32), String> {
         let other = Address::<Self>::new(if cx.name() == "one" { "two" } else { "one" });
@@ -215,7 +208,6 @@ fn a_sender_that_still_takes_writes_does_not_use_the_last_reserve() {
 struct Van {}
 
 impl Machine for Van {
-    const SENDS: bool = true;
     type Command = i32;
     type Query = ();
     type Reply = ();
@@ -239,7 +231,6 @@ struct Depot<const VERSION: u32> {
 impl<const VERSION: u32> Machine for Depot<VERSION> {
     const VERSION: u32 = VERSION;
     const IDENTITY: Option<&'static str> = Some("depot");
-    const USES_NAME: bool = true;
     type Command = i32;
     type Query = ();
     type Reply = i32;

@@ -100,9 +100,6 @@ pub enum Query {
 
 impl Machine for Ledger {
     const TABLES: TableList = tables![ROWS, SLOTS];
-    const USES_TIME: bool = true;
-    const USES_NAME: bool = true;
-    const SENDS: bool = true;
     type Command = Entry;
     type Query = Query;
     /// Keys, each with the id of an entry.

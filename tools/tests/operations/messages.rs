@@ -21,7 +21,6 @@ enum Command {
 }
 
 impl Machine for Post {
-    const SENDS: bool = true;
     type Command = Command;
     type Query = ();
     type Reply = String;

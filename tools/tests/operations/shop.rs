@@ -43,7 +43,6 @@ impl Emits for Shop {
 
 impl Machine for Shop {
     const TABLES: TableList = tables![ORDERS, UNUSED];
-    const USES_TIME: bool = true;
     type Command = Command;
     /// Whether the query is slow.
     type Query = bool;

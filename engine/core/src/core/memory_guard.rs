@@ -11,6 +11,7 @@ use coracle_base::env::Env;
 use coracle_base::limits::ENTRY_COST_BYTES;
 use coracle_base::{CoreId, LogIndex, NodeId, ShardId};
 use coracle_raft::Role;
+use coracle_shard::apply::lookahead::{self, Pause};
 use coracle_shard::limits::{MEMORY_GROWTH_BYTES_MIN, MESSAGE_BYTES_MAX};
 use coracle_shard::memory::{Budget, Fullness, Growth, Headroom, Size};
 use coracle_shard::{MemoryLimit, memory};
@@ -21,7 +22,7 @@ use crate::core::replicas::{Renumbering, ReplicaSet};
 use crate::intake::status::CoreCounters;
 use crate::limits::{MEMORY_FULL_TIMEOUTS, MEMORY_RETRY_PAUSE, MEMORY_WARNING_PAUSE};
 use crate::log::Index;
-use crate::replica::Replica;
+use crate::replica::{Ran, Replica};
 use crate::transport::cluster::Cluster;
 
 /// The state of the memory limit on one core.
@@ -91,7 +92,8 @@ struct Reservation {
 impl Reservation {
     fn is_settled(&self, shards: &[Replica]) -> bool {
         let shard = &shards[self.slot];
-        shard.applied() >= self.last
+        // The last entries may have been withdrawn.
+        shard.applied() >= self.last.min(shard.raft.last_index())
             || shard.raft.role() != Role::Leader
             || shard.out_of_service().is_some()
     }
@@ -376,7 +378,9 @@ impl MemoryGuard {
         now: Duration,
         counters: &mut CoreCounters,
     ) {
-        let Some(tightest) = self.tightest.filter(|_| shard.is_about_to_append()) else {
+        // Outcomes need no estimate. They meet the limit when their commands are run.
+        let needs_estimate = |_: &Room| shard.is_about_to_append() && !shard.logs_outcomes();
+        let Some(tightest) = self.tightest.filter(needs_estimate) else {
             return shard.submit(now, counters);
         };
         let is_behind = shard.has_uncounted_entries();
@@ -394,19 +398,14 @@ impl MemoryGuard {
         } else if let Some(room) =
             self.tightest_of(|node| shard.raft.configuration().is_member(node))
         {
-            let [messages, urgent] =
-                room.with_reserves.map(|bytes| self.budget_for_messages(Room { bytes, ..room }));
-            let mut budgets = [self.budget(room), messages, urgent];
+            let mut budgets = self.budgets(room);
             if is_behind {
                 budgets.iter_mut().for_each(Budget::exhaust);
             }
             let admission = shard.admit(budgets, per_entry, counters);
             (growth, deferred) = (admission.growth, admission.deferred);
-            if admission.refused_any && self.may_warn(now) {
-                let nodes = self.rooms.iter().filter(|(_, other)| other.bytes == room.bytes);
-                let nodes: Vec<u64> = nodes.map(|(node, _)| node.0).collect();
-                coracle_wal::log_warn!(shard = %shard.id, ?nodes, "writes are refused: they exceed the \
-                    memory limit of a node");
+            if admission.refused_any {
+                self.warn_of_refusal(shard, now);
             }
         }
         shard.submit(now, counters);
@@ -414,6 +413,52 @@ impl MemoryGuard {
         if let Some(deferred) = deferred {
             shard.resume(deferred);
             self.waiting.push(slot);
+        }
+    }
+
+    /// Returns the budgets for commands, for messages and for urgent messages.
+    fn budgets(&self, room: Room) -> [Budget; 3] {
+        let [messages, urgent] =
+            room.with_reserves.map(|bytes| self.budget_for_messages(Room { bytes, ..room }));
+        [self.budget(room), messages, urgent]
+    }
+
+    fn warn_of_refusal(&mut self, shard: &Replica, now: Duration) {
+        let room = self.tightest_of(|node| shard.raft.configuration().is_member(node));
+        if let Some(room) = room.filter(|_| self.may_warn(now)) {
+            let nodes = self.rooms.iter().filter(|(_, other)| other.bytes == room.bytes);
+            let nodes: Vec<u64> = nodes.map(|(node, _)| node.0).collect();
+            coracle_wal::log_warn!(shard = %shard.id, ?nodes, "writes are refused: they exceed the \
+                memory limit of a node");
+        }
+    }
+
+    /// Returns the room for the outcomes of a leader in memory.
+    pub(crate) fn room_for_outcomes(&mut self, slot: usize, shard: &Replica) -> lookahead::Room {
+        let Some(room) = self.tightest_of(|node| shard.raft.configuration().is_member(node)) else {
+            return lookahead::Room::ENOUGH;
+        };
+        let has_admitted = shard.applied() < shard.raft.log().last_released();
+        let memory = self.budgets(room).map(|mut budget| {
+            budget.has_admitted = has_admitted;
+            budget.room_and_allowance()
+        });
+        let (bytes_left, _) = memory[0];
+        let fullness = self.sizes.get_mut(slot).map(|size| size.fullness(bytes_left == 0));
+        let counts_ids = fullness == Some(Fullness::FullAndGrowing);
+        lookahead::Room { memory, counts_ids, ..lookahead::Room::ENOUGH }
+    }
+
+    /// Counts the outcomes that a leader has just released.
+    pub(crate) fn note_outcomes(&mut self, slot: usize, shard: &Replica, ran: &Ran, now: Duration) {
+        if self.tightest.is_some() {
+            self.reserve(slot, shard.raft.log().last_released(), ran.growth);
+        }
+        if ran.pause == Some(Pause::AwaitsMemory) {
+            self.waiting.push(slot);
+        }
+        if ran.lacked_memory {
+            self.warn_of_refusal(shard, now);
         }
     }
 

@@ -321,6 +321,16 @@ impl Worker {
         self.hook_times.set(applier.hook_times().or_at(deadline_ms));
     }
 
+    /// Drops the lookahead, unless a job has the applier. It holds no files, so this does not block.
+    pub(crate) fn end_lookahead(&self) {
+        let mut applier = self.applier.borrow_mut();
+        let Some(applier) = applier.as_mut().filter(|applier| applier.lookahead.is_some()) else {
+            return;
+        };
+        // The committed state is not affected, and the next job meets any failure of its files again.
+        let _ = in_scope(applier.in_effect, || applier.end_lookahead());
+    }
+
     /// Returns the last applied entry. Only for the start, when no job is running.
     pub(crate) fn progress(&self) -> Progress {
         self.applier.borrow().as_ref().map(|applier| applier.progress().clone()).unwrap_or_default()

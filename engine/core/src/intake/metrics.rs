@@ -261,7 +261,7 @@ pub enum MachineIssue {
         /// The shard.
         shard: ShardId,
         /// The cause of the last refusal.
-        reason: &'static str,
+        reason: String,
     },
     /// The shard is led here, and its next timer is overdue.
     #[non_exhaustive]

@@ -7,6 +7,7 @@
 //! | before it enters the log | `Incoming::refuse` | after [`REFUSALS_REPORTED_AFTER`], since a burst is ordinary |
 //! | while it is applied | [`report_limit`](coracle_shard::machine::versions::scope::report_limit) | at once |
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -14,6 +15,8 @@ use coracle_base::ShardId;
 
 use crate::error::{MEMORY_IS_FULL, ProposeError};
 use crate::limits::{REFUSALS_GAP_MAX, REFUSALS_REPORTED_AFTER, REFUSALS_REPORTED_FOR};
+
+type Reason = Cow<'static, str>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
@@ -25,7 +28,7 @@ pub(crate) struct Refusals {
 /// Refusals that follow each other closely.
 #[derive(Debug)]
 struct Streak {
-    reason: &'static str,
+    reason: Reason,
     /// A refusal from this time on makes the streak a problem.
     counts_from: Duration,
     last: Duration,
@@ -60,26 +63,20 @@ impl Refusals {
             | ProposeError::UnknownShard(_)
             | ProposeError::OutcomeUnknown { .. } => {}
             ProposeError::OutOfMemory => {
-                self.note(shard, MEMORY_IS_FULL, now + REFUSALS_REPORTED_AFTER, now);
+                self.note(shard, MEMORY_IS_FULL.into(), now + REFUSALS_REPORTED_AFTER, now);
             }
             ProposeError::Overloaded(reason) => {
-                self.note(shard, reason, now + REFUSALS_REPORTED_AFTER, now);
+                self.note(shard, reason.into(), now + REFUSALS_REPORTED_AFTER, now);
             }
         }
     }
 
     /// Records that a command has met a limit of its shard.
-    pub(crate) fn note_limit(&mut self, shard: ShardId, reason: &'static str, now: Duration) {
+    pub(crate) fn note_limit(&mut self, shard: ShardId, reason: Reason, now: Duration) {
         self.note(shard, reason, now, now);
     }
 
-    fn note(
-        &mut self,
-        shard: ShardId,
-        reason: &'static str,
-        mut counts_from: Duration,
-        now: Duration,
-    ) {
+    fn note(&mut self, shard: ShardId, reason: Reason, mut counts_from: Duration, now: Duration) {
         if now >= self.next_sweep {
             self.streaks.retain(|_, streak| !streak.has_ended(now));
             self.next_sweep = now + REFUSALS_REPORTED_FOR;
@@ -91,9 +88,9 @@ impl Refusals {
     }
 
     /// Returns the latest reason, if the refusals of `shard` are a problem.
-    pub(crate) fn problem(&self, shard: ShardId, now: Duration) -> Option<&'static str> {
+    pub(crate) fn problem(&self, shard: ShardId, now: Duration) -> Option<&str> {
         let streak = self.streaks.get(&shard)?;
-        (streak.is_problem() && !streak.has_ended(now)).then_some(streak.reason)
+        if streak.is_problem() && !streak.has_ended(now) { Some(&streak.reason) } else { None }
     }
 }
 
@@ -126,9 +123,9 @@ mod tests {
     #[test]
     fn a_limit_is_a_problem_at_once_and_is_forgotten_later() {
         let mut refusals = Refusals::default();
-        refusals.note_limit(SHARD, "full", Duration::ZERO);
+        refusals.note_limit(SHARD, "full".into(), Duration::ZERO);
         assert_eq!(refusals.problem(SHARD, Duration::ZERO), Some("full"));
-        refusals.note_limit(ShardId(2), "full", 2 * REFUSALS_REPORTED_FOR);
+        refusals.note_limit(ShardId(2), "full".into(), 2 * REFUSALS_REPORTED_FOR);
         assert_eq!(refusals.streaks.len(), 1);
     }
 }

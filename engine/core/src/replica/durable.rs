@@ -11,8 +11,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_base::{LogIndex, ShardId, opaque_debug};
+use coracle_base::{LogIndex, ShardId, Term, opaque_debug};
 use coracle_raft::{EntryKind, EntryRun, Role};
+use coracle_shard::apply::lookahead::Room;
 use coracle_shard::host::Stopped;
 use coracle_shard::machine::hook::HookTimes;
 use coracle_shard::on_disk::{Frozen, Job, Outcome};
@@ -77,6 +78,8 @@ pub(crate) struct Durable {
 #[derive(Default)]
 struct Running {
     has_entries: bool,
+    /// The term of the held entries that the job has.
+    term: Term,
     /// When the job began, if it has a step or a task of an upgrade.
     upgrade_began: Option<Duration>,
     /// The number of queries at the front of the queue that the job has.
@@ -228,6 +231,7 @@ impl Replica {
         (self.restoring, self.refuses, self.freshness) = (false, false, None);
         self.fetched.free();
         self.upgrade = None;
+        self.end_lookahead();
         self.markers.replay_to(self.raft.commit());
         if let Some(reason) = self.machine.suspended() {
             self.outage = Some(Outage::Suspended(reason.to_string()).into());
@@ -336,10 +340,14 @@ impl Replica {
         let is_upgrade = task.is_some() || runs.first().is_some_and(is_step);
         let upgrade_began = is_upgrade.then(|| self.now());
         let unanswered = runs.last().map(|run| self.unanswered(run.last())).unwrap_or_default();
+        // The job's own entries may be those that the held ones wait for.
+        let may_run_held = self.may_run_held();
+        let held =
+            if may_run_held || !runs.is_empty() { self.held_entries(Room::ENOUGH) } else { None };
         let durable = self.durable.as_mut()?;
         self.reads_count -= durable.drop_unwanted_queries();
         let is_new = self.applied == LogIndex(0);
-        let has_work = !runs.is_empty() || is_upgrade || durable.has_other_work();
+        let has_work = !runs.is_empty() || may_run_held || is_upgrade || durable.has_other_work();
         let flush_goal = durable.open_flush_goal();
         let queries = durable.queries.iter().take(JOB_QUERIES_MAX);
         let job = Job {
@@ -352,6 +360,7 @@ impl Replica {
             wants_replies: !self.waiting.is_empty(),
             unanswered,
             queries: queries.map(|(payload, ..)| payload.clone()).collect(),
+            held,
             task,
             flushes: flush_goal.is_some(),
             flush_goal: flush_goal.filter(|_| !durable.has_moved_goal.get()),
@@ -363,6 +372,7 @@ impl Replica {
         };
         let running = Running {
             has_entries: !job.runs.is_empty(),
+            term: self.raft.term(),
             upgrade_began,
             queries: job.queries.len(),
             ..Running::default()
@@ -469,7 +479,7 @@ impl Replica {
     /// Answers the requests of a job that has ended. Returns the view that it took, if any.
     pub(crate) fn end_job(&mut self, done: JobDone, counters: &mut CoreCounters) -> Option<Frozen> {
         let durable = self.durable.as_mut()?;
-        let Running { queries: asked, age, counted, is_hung, upgrade_began, .. } =
+        let Running { queries: asked, term, age, counted, is_hung, upgrade_began, .. } =
             durable.running.take()?;
         if is_hung && self.outage.is_none() {
             tracing::info!(shard = %self.id, "the state machine responds again after {age:.1?}");
@@ -485,6 +495,7 @@ impl Replica {
             frozen,
             is_flushing,
             found,
+            recorded,
             time,
             ..
         } = done.result.ok()?;
@@ -517,16 +528,30 @@ impl Replica {
         if let Some(began) = upgrade_began {
             self.end_upgrade_job(began, !runs.is_empty(), found);
         }
-        if runs.is_empty() {
-            return frozen;
+        if !runs.is_empty() {
+            self.answer_applied(&runs, applied, &replies, counters);
         }
+        if let Some(recorded) = recorded {
+            self.end_held_job(term, recorded, counters);
+        }
+        frozen
+    }
+
+    /// Answers the proposals in `runs`, which a job has `applied` up to this entry.
+    fn answer_applied(
+        &mut self,
+        runs: &[EntryRun],
+        applied: LogIndex,
+        replies: &[(LogIndex, Bytes)],
+        counters: &mut CoreCounters,
+    ) {
         counters.applied += applied.0 - self.applied.0;
         self.applied = applied;
         self.fetched.retain(|run| run.last() > applied);
         let scratch = self.scratch.clone();
         let scratch = &mut *scratch.replies.borrow_mut();
         let mut replies = replies.iter().peekable();
-        for run in &runs {
+        for run in runs {
             let (term, mut entries) = (run.term(), (run.first().0..).zip(run.payloads()));
             while let Some((index, reply)) = replies.next_if(|(index, _)| *index <= run.last())
                 && let Some((_, payload)) = entries.find(|(at, _)| *at == index.0)
@@ -540,7 +565,6 @@ impl Replica {
                 self.settle(Position { term, index }, &[], scratch);
             }
         }
-        frozen
     }
 
     /// Returns true, once, if the hook was due during the last job.

@@ -25,6 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_base::{LogIndex, Term};
 use coracle_shard::machine::hook::{HookCall, HookTimes};
+use coracle_shard::machine::outcome::Obstacle;
 use coracle_shard::machine::versions::{Marker, scope};
 use coracle_shard::services::DueTimers;
 use coracle_wal::sometimes;
@@ -286,14 +287,18 @@ impl Replica {
             let is_short = room != Room::Enough || self.is_feed_full();
             timers.accepted = is_short.then(|| timers.accepted.unwrap_or(due.last_id));
             let cleanup = self.worker().and_then(|it| it.host().cleanup_timer);
+            // An outcome shows whether its timer adds data.
+            let logs_outcomes = self.logs_outcomes();
             let fits = |(id, command): &&(u64, Bytes)| {
-                timers.accepted.is_none_or(|accepted| *id <= accepted)
+                timers.accepted.is_none_or(|accepted| *id <= accepted || logs_outcomes)
                     || !self.waits_for_snapshot()
                         && (cleanup == Some(&command[..])
                             || scope::as_timer(|| self.machine.frees_space(command)))
             };
             // The reserve is enough for one timer and the markers before it. Clients get half of the rest.
             let fitting = 1 + self.spare_bytes().unwrap_or(0) / 2 / Marker::TIMED_COST_BYTES;
+            // Spare entries serve only the timer behind them.
+            let fitting = if self.spare_parts() > 0 { 1 } else { fitting };
             let wanted = due.commands.len().min(timers.group_size()).min(fitting);
             let mut count = 0;
             if room != Room::None {
@@ -320,6 +325,9 @@ impl Replica {
     fn append_group(&mut self, count: usize, sweeps: bool) -> Option<Range<u64>> {
         let (before, unix_ms) = (self.raft.last_index(), self.unix_ms());
         self.append_rules();
+        if !self.hold_for_outcomes() {
+            return None;
+        }
         self.append_expiry();
         // The timers may come from a log that has no reserved rows yet.
         self.append_time();
@@ -327,10 +335,30 @@ impl Replica {
             self.append_marker(Marker::Sweep(unix_ms)).ok()?;
         }
         if count > 0 {
+            self.append_spare_parts();
             self.append_noops(&Marker::Fire(unix_ms).with_step(&[]), count).ok()?;
         }
         let end = self.raft.last_index().next().0;
         (end > before.next().0).then_some(end - count as u64..end)
+    }
+
+    /// While room is short, returns the id of the newest timer that may still add data.
+    pub(super) fn last_free_timer(&self) -> Option<u64> {
+        self.timer_state()?.accepted
+    }
+
+    /// Records that timers have been taken out of the log, because of `obstacle`.
+    pub(super) fn note_withdrawn_timers(&mut self, obstacle: &Obstacle) {
+        let (now, end) = (self.now(), self.raft.last_index().next().0);
+        let Some(state) = &mut self.hook else { return };
+        if !matches!(obstacle, Obstacle::NeedsParts(_)) {
+            state.paused = Some(now + HOOK_RETRY_PAUSE);
+        }
+        let Some(timers) = &mut state.timers else { return };
+        timers.due = None;
+        for group in &mut timers.groups {
+            *group = group.start.min(end)..group.end.min(end);
+        }
     }
 
     fn hook_times(&self) -> HookTimes {

@@ -45,6 +45,7 @@ use crate::transport::liveness::Sleepers;
 
 pub(crate) type ProposeAnswer = answer::Answer<Result<Committed, ProposeError>>;
 pub(crate) type ChangeAnswer = oneshot::Sender<Result<Position, AdminError>>;
+pub(crate) use self::outcomes::Ran;
 pub(crate) use self::proposals::Spared;
 pub(crate) use self::reads::QueryAnswer;
 
@@ -431,6 +432,7 @@ impl Replica {
     /// Frees the per-turn buffers of a replica that receives no more ticks.
     pub(crate) fn rest(&mut self) {
         self.raft.rest();
+        self.end_lookahead();
         self.ready.committed = None; // unused: the loop reads the commit index from Raft
         if self.ready.is_empty() {
             self.ready.free();
@@ -522,6 +524,7 @@ pub(crate) mod halt;
 pub(crate) mod hook;
 mod lag;
 mod marks;
+mod outcomes;
 mod overruns;
 pub(crate) mod pacer;
 mod proposals;

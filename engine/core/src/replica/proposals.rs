@@ -8,7 +8,9 @@ use coracle_base::collections::payloads::{self, LENGTH_BYTES, packed_bytes};
 use coracle_base::limits::ENTRY_COST_BYTES;
 use coracle_base::{LogIndex, Payloads, ShardId};
 use coracle_raft::{Refusal, Role};
+use coracle_shard::apply::lookahead::DiskRoom;
 use coracle_shard::host::HostedMachine;
+use coracle_shard::machine::versions::Marker;
 use coracle_shard::memory::{self, Budget, Growth, Verdict};
 use coracle_shard::services::mail::{self, is_mail};
 use coracle_wal::{often, sometimes};
@@ -33,7 +35,7 @@ pub(super) const TOO_MUCH_UNCOMMITTED: ProposeError =
 const PASS_ENDED: ProposeError =
     ProposeError::Overloaded("the proposal is from before an election or a lost connection");
 
-const TIME_UNKNOWN: &str = "no other node has confirmed the clock of this shard's leader; if this lasts, see coraclectl health";
+pub(super) const TIME_UNKNOWN: &str = "no other node has confirmed the clock of this shard's leader; if this lasts, see coraclectl health";
 
 /// The proposals that a shard still takes while it refuses others. Each variant includes the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -286,8 +288,17 @@ impl Replica {
         spared: Spared,
         counters: &mut CoreCounters,
     ) {
-        if spared != Spared::Nothing && self.waits_for_snapshot() {
-            return;
+        match spared {
+            Spared::Nothing => {}
+            // The outcomes will show which of them free space.
+            Spared::SpaceFreeing if self.logs_outcomes() => {
+                return self.note_disk_room(DiskRoom::None);
+            }
+            Spared::Messages if self.logs_outcomes() => {
+                return self.note_disk_room(DiskRoom::ForMessages);
+            }
+            Spared::SpaceFreeing | Spared::Messages if self.waits_for_snapshot() => return,
+            Spared::SpaceFreeing | Spared::Messages => {}
         }
         self.incoming_bytes = 0;
         self.split_rounds();
@@ -352,11 +363,16 @@ impl Replica {
             return false;
         }
         self.append_rules();
-        self.prepare_services()
+        self.hold_for_outcomes() && self.prepare_services()
     }
 
     /// Appends the proposals of this turn to the log, and refuses those that do not fit.
     pub(super) fn submit_proposals(&mut self, counters: &mut CoreCounters) {
+        let spare_parts = self.spare_parts();
+        if spare_parts > 0 {
+            // Any call of a round may be the one that needs them.
+            self.split_rounds();
+        }
         let costs = self.incoming.iter().map(Incoming::cost);
         let reserved = if self.may_need_markers() { MARKER_RESERVE_BYTES } else { 0 };
         let mut admitted = self.raft.admit(costs, reserved);
@@ -392,6 +408,13 @@ impl Replica {
         let mut merger = Merger { buffer: &mut buffer, count: 0, runs: SmallVec::new() };
         let mut position = Position { term: admitted.term, index: admitted.first.prev() };
         for incoming in self.incoming.drain(..) {
+            counters.proposals += incoming.commands();
+            if spare_parts > 0 && !incoming.is_read() {
+                merger.end_run();
+                self.raft.propose(merger.runs.drain(..), &mut self.ready);
+                self.raft.append_noops(&Marker::Part(0).encode(), spare_parts, &mut self.ready);
+                position.index = self.raft.last_index();
+            }
             let answer = match incoming {
                 Incoming::Proposal { payload, answer, .. } => {
                     position.index = position.index.next();
@@ -428,7 +451,6 @@ impl Replica {
             self.waiting.push_back(Waiting { position, answer });
         }
         merger.end_run();
-        counters.proposals += position.index.next().0 - admitted.first.0;
         self.raft.propose(merger.runs.into_iter(), &mut self.ready);
         drop(buffer);
         self.note_deadlines();

@@ -58,7 +58,6 @@ impl Replica {
     pub(super) fn prepare_services(&mut self) -> bool {
         // The marker also ends the run, so no replica applies a change together with the first event.
         let (mut changes_events, mut needs_rows) = (false, NEEDS_ROWS.get());
-        needs_rows |= schema::uses_rows(&self.machine.schema()) && !self.wants_switch();
         let has_services = self.has_services();
         for entry in self.incoming.iter().take_while(|_| has_services).flat_map(leading_entries) {
             match OrderedEntry::payload_of(entry) {
@@ -73,7 +72,9 @@ impl Replica {
         if (needs_rows || NEEDS_TIME.get()) && !self.append_new_time() {
             return false;
         }
-        self.append_time() && (!changes_events || self.append_marker(Marker::Feed).is_ok())
+        // An outcome has the time itself, if its command has used that.
+        let has_time = self.logs_outcomes() || self.append_time();
+        has_time && (!changes_events || self.append_marker(Marker::Feed).is_ok())
     }
 
     /// Appends the time if the machine uses it and it has changed. Returns false if that fails.
@@ -203,8 +204,8 @@ impl Replica {
     /// Returns true if this replica leads, and its machine needs a name that is not in the log yet.
     #[inline]
     pub(crate) fn lacks_label(&self) -> bool {
-        schema::uses_name(&self.machine.schema())
-            && self.raft.role() == Role::Leader
+        self.raft.role() == Role::Leader
+            && self.may_use_name()
             && self.mail_usage().named != Some(self.id)
             && self.markers.labelled_term() != self.raft.term()
     }

@@ -33,6 +33,7 @@ use bytes::Bytes;
 use coracle_base::{LogIndex, NodeId, Permit, Term};
 use coracle_raft::{EntryKind, EntryRun, Role, VotingStatus};
 use coracle_shard::apply::upgrade::{Cursor, Found, Steps, Task, Trial};
+use coracle_shard::machine::outcome::Obstacle;
 use coracle_shard::machine::versions::upgrade::Answer;
 use coracle_shard::machine::versions::{Marker, schema};
 
@@ -122,6 +123,8 @@ struct Lead {
     next_step: Option<Bytes>,
     /// When it may ask again for a step that frees room.
     frees_at: Duration,
+    /// When it may append a step again, after one has failed.
+    retries_at: Duration,
     steps: u32,
     /// The indexes of two recent steps that are [`STEPS_AHEAD`] apart.
     milestones: [LogIndex; 2],
@@ -216,7 +219,7 @@ impl Replica {
 
     /// Returns true for a leader whose program needs the shard's name, until it has applied that.
     fn awaits_label(&self) -> bool {
-        schema::uses_name(&self.machine.schema())
+        self.may_use_name()
             && self.raft.role() == Role::Leader
             && self.mail_usage().named != Some(self.id)
     }
@@ -536,7 +539,12 @@ impl Replica {
 
     fn append_switch(&mut self, lead: &mut Lead, switch: Switch, trial: Trial, step: &[u8]) {
         let Trial { target: version, after: tried, unix_ms } = trial;
-        let marker = Marker::SwitchAfter { version, tried, unix_ms };
+        if !self.hold_for_outcomes() || self.raft.last_index() != tried {
+            return;
+        }
+        // Spare entries change nothing that the trial has seen.
+        self.append_spare_parts();
+        let marker = Marker::SwitchAfter { version, tried: self.raft.last_index(), unix_ms };
         let Ok(index) = self.append_with_step(marker, step) else { return };
         if switch.permit.is_some()
             && let Some(count) = count_for_log(&mut self.pacer().switched)
@@ -572,7 +580,7 @@ impl Replica {
             (Steps::Unknown, None) => upgrade.last_step_at + pause,
             _ if lead.appended > self.applied || lead.next_step.is_some() => return false,
             (Steps::Due, _) if !self.may_step(room) => now + pause,
-            _ => now,
+            _ => lead.retries_at,
         };
         if now < at {
             self.set_alarm(upgrade, at, now);
@@ -597,13 +605,37 @@ impl Replica {
     /// Returns true if `step` was appended.
     fn push_step(&mut self, lead: &mut Lead, step: &[u8]) -> bool {
         // The step may store values in the text form.
-        let appended = self.mark_checked().and_then(|()| self.append_with_step(Marker::Step, step));
-        let Ok(index) = appended else { return false };
+        if self.mark_checked().is_err() || !self.hold_for_outcomes() {
+            return false;
+        }
+        self.append_spare_parts();
+        let Ok(index) = self.append_with_step(Marker::Step, step) else { return false };
         (lead.appended, lead.steps) = (index, lead.steps.wrapping_add(1));
         if lead.steps % STEPS_AHEAD == 1 {
             lead.milestones = [lead.milestones[1], index];
         }
         true
+    }
+
+    /// Records that the last step or switch has been taken out of the log, because of `obstacle`.
+    pub(super) fn note_withdrawn_step(&mut self, obstacle: &Obstacle) {
+        let Some(mut upgrade) = self.upgrade.take() else { return };
+        let lead = &mut upgrade.lead;
+        (lead.appended, lead.is_first_step) = (lead.appended.min(self.raft.last_index()), false);
+        lead.milestones = lead.milestones.map(|index| index.min(lead.appended));
+        match (obstacle, &mut lead.switch) {
+            (Obstacle::Failed(reason), Some(_)) => {
+                self.fail_rehearsal(&mut upgrade, reason.clone())
+            }
+            (Obstacle::Failed(reason), None) => {
+                coracle_wal::log_error!(shard = %self.id, "a change to a table has failed: {reason}");
+                lead.retries_at = self.now() + self.raft.config().election_timeout;
+            }
+            // The trial is repeated at once.
+            (_, Some(switch)) => switch.is_appended = false,
+            (_, None) => {}
+        }
+        self.upgrade = Some(upgrade);
     }
 
     /// Asks for a visit at the time `at`, unless an earlier one is still to come.

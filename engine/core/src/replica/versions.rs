@@ -9,6 +9,7 @@ use coracle_shard::machine::versions::{Marker, Refusal, Rules, schema, scope};
 
 use super::Replica;
 use super::marks::Marks;
+use super::outcomes::Leading;
 use super::proposals::{Incoming, Spared, TOO_MUCH_UNCOMMITTED};
 use super::round::Round;
 use crate::call::batch::SealedBatch;
@@ -37,6 +38,7 @@ struct Led {
     /// Its last marker that only sets the time, with the term.
     time: (Term, Option<Marker>),
     marks: Marks,
+    leading: Leading,
 }
 
 impl Markers {
@@ -55,6 +57,15 @@ impl Markers {
 
     pub(super) fn last_time(&mut self) -> &mut (Term, Option<Marker>) {
         &mut self.led.get_or_insert_default().time
+    }
+
+    #[inline]
+    pub(super) fn leading(&self) -> Option<Leading> {
+        self.led.as_ref().map(|led| led.leading)
+    }
+
+    pub(super) fn set_leading(&mut self, leading: Leading) {
+        self.led.get_or_insert_default().leading = leading;
     }
 
     pub(super) fn labelled_term(&self) -> Term {

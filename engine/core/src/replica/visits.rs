@@ -61,6 +61,7 @@ impl Replica {
             && !self.has_other_requests()
             && (self.incoming.is_empty() || self.may_collect())
             && self.applied == self.raft.commit()
+            && self.raft.first_held().is_none()
             && self.has_state()
             && !self.machine.has_findings()
     }
@@ -94,6 +95,7 @@ impl Replica {
     pub(crate) fn needs_visit(&self) -> bool {
         self.applied < self.raft.commit() && !self.is_job_postponed()
             || self.raft.has_unstored()
+            || self.raft.first_held().is_some()
             || !self.ready.is_empty()
             || self.held_change.is_some()
     }

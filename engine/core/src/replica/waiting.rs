@@ -59,6 +59,8 @@ pub(super) struct PendingBatch {
     dropped: Option<(usize, &'static str)>,
     replies: BytesMut,
     reply_count: u32,
+    /// Why the last commands were taken out of the log, if they were.
+    withdrawn: Option<ProposeError>,
     answer: BatchAnswer,
 }
 
@@ -78,6 +80,7 @@ impl PendingBatch {
             dropped,
             replies,
             reply_count: 0,
+            withdrawn: None,
             answer,
         })
     }
@@ -108,7 +111,7 @@ impl PendingBatch {
     fn finish(self, term: Term, cause: Option<ProposeError>) {
         let replies = payloads::from_valid(self.reply_count, self.replies.freeze());
         let applied = CommittedBatch::new(term, self.first, self.applied, replies);
-        let _ = self.answer.send(match (cause, self.dropped) {
+        let _ = self.answer.send(match (cause.or(self.withdrawn), self.dropped) {
             (None, None) => Ok(applied),
             (_, Some((position, reason))) => {
                 Err(BatchError::Rejected { position, reason: reason.to_owned() })
@@ -130,6 +133,8 @@ pub(super) struct PendingRound {
     reported: usize,
     /// The replies to the next calls.
     replies: RunReplies,
+    /// Why the last calls were taken out of the log, if they were.
+    withdrawn: Option<Box<ProposeError>>,
     responder: Responder<ProposeError>,
 }
 
@@ -137,7 +142,7 @@ impl PendingRound {
     pub(super) fn new(first: Position, count: usize, responder: Responder<ProposeError>) -> Self {
         let mut replies = RunReplies::default();
         replies.reserve(count);
-        Self { first, count, reported: 0, replies, responder }
+        Self { first, count, reported: 0, replies, withdrawn: None, responder }
     }
 
     /// Takes the reply to the next call.
@@ -163,7 +168,7 @@ impl PendingRound {
     /// Delivers the results. `cause` is the error of the calls that have none.
     fn finish(mut self, cause: Option<ProposeError>) {
         self.flush();
-        if let Some(cause) = cause {
+        if let Some(cause) = cause.or(self.withdrawn.map(|error| *error)) {
             self.responder.fail(self.reported, self.count - self.reported, cause);
         }
     }
@@ -348,6 +353,32 @@ impl Replica {
             Unanswered::Panicked(why) => ProposeError::rejected(shard, &why),
             Unanswered::Stopped(_) => ProposeError::OutcomeUnknown { shard },
         })
+    }
+
+    /// Fails the commands of one request, from the held entry at `index` on. Returns the last of their entries.
+    pub(super) fn fail_from(&mut self, index: LogIndex, error: &ProposeError) -> LogIndex {
+        let at = self.waiting.partition_point(|request| request.position.index < index);
+        let Some(request) = self.waiting.get_mut(at) else { return index };
+        let last = request.position.index;
+        let has_unanswered_start = request.first() < index && self.applied < index.prev();
+        let mut next = at;
+        if has_unanswered_start {
+            request.position.index = index.prev();
+            match &mut request.answer {
+                Answer::Batch(batch) => batch.withdrawn = Some(error.clone()),
+                Answer::Round(round) => round.withdrawn = Some(Box::new(error.clone())),
+                // These have only one entry.
+                Answer::Proposal(_) | Answer::Change(_) | Answer::Read(..) => {}
+            }
+            next += 1;
+        }
+        // This includes the reads that were to follow its last entry.
+        while self.waiting.get(next).is_some_and(|request| request.position.index == last)
+            && let Some(request) = self.waiting.remove(next)
+        {
+            request.fail(error.clone());
+        }
+        last
     }
 
     /// Fails the requests that a snapshot at `index` covers. The snapshot does not show whether

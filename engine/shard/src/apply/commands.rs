@@ -14,10 +14,12 @@ use crate::machine::identified::Identified;
 use crate::machine::layers::framing::{Delivery, prepend};
 use crate::machine::layers::session::{APPLIED_BYTE, CommandGroup, EntryGroup, ReplySlot};
 use crate::machine::layers::timers::FIRED_BYTE;
+use crate::machine::outcome;
 use crate::machine::replies::RunReplies;
 use crate::machine::run::ApplyRun;
-use crate::machine::versions::Schema;
 use crate::machine::versions::scope::{self, Source};
+use crate::machine::versions::{Schema, schema};
+use crate::services::effects::Fate;
 use crate::services::{Services, effects, ids};
 
 impl<S: MachineState, J: Journal> Applier<S, J> {
@@ -101,9 +103,15 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         let admission =
             effects::with_rows(|rows, now_ms| ids::admit(rows, now_ms, schema, request, reply));
         let Some(ids::Admission::Admitted(id_row)) = admission else { return Ok(()) };
-        let payload = &entry.payload.slice_ref(request.command);
-        if effects::is_postponed(|| state.apply(Apply { payload, ..entry }, true, reply))? {
-            ids::postpone(reply);
+        let outcome = outcome::split_original(request.command).filter(|_| schema::is_typed(schema));
+        let command = outcome.map_or(request.command, |(_, outcome)| outcome);
+        let payload = &entry.payload.slice_ref(command);
+        let fate = effects::fate_of(|| state.apply_with_id(Apply { payload, ..entry }, reply))?;
+        if fate != Fate::Final {
+            match fate {
+                Fate::Failed => ids::pass_on_failure(entry.index, reply),
+                _ => ids::postpone(reply),
+            }
             return J::keep(services, entry.index, payload);
         }
         effects::with_rows(|rows, now_ms| {
@@ -120,8 +128,6 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
         self.state.apply(timer, true, reply)?;
-        // A journal omits timers, so its replay could not repeat this sweep.
-        self.sessions.iter_mut().filter(|_| !J::IS_ON_DISK).for_each(|it| it.table.sweep());
         J::keep(&mut self.services, timer.index, timer.payload)
     }
 
@@ -193,7 +199,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             }
             goes_on &= !(self.state.is_full() || self.disk.is_full());
         }
-        Ok(())
+        self.state.serve_outcomes(outcome::Request::Settle)
     }
 
     /// Hands `group` to the state as one run. Returns true if the loop may go on.

@@ -21,6 +21,9 @@ use crate::services::mail::{
 use crate::services::rows::Rows;
 use crate::services::{Services, refusals};
 
+/// An entry, and its outcome if it has one.
+type MailEntry<'a> = (Apply<'a>, Option<&'a Bytes>);
+
 /// The machine's verdict on a message that has returned.
 enum Verdict {
     Taken,
@@ -56,10 +59,12 @@ fn change(work: impl FnOnce(&mut Rows)) -> Bytes {
 }
 
 impl<S: MachineState, J: Journal> Applier<S, J> {
-    /// Applies an entry for a shard that has reserved rows. One that is malformed has no effect.
+    /// Applies an entry for a shard that has reserved rows. One that is malformed has no effect. If it has an
+    /// `outcome`, the machine gets that in place of the message.
     pub(super) fn apply_mail(
         &mut self,
         entry: Apply<'_>,
+        outcome: Option<&Bytes>,
         is_answered: bool,
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
@@ -72,6 +77,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         };
         let encoded = match Entry::from_payload(entry.payload) {
             Some(Entry::Deliver(envelope, command) | Entry::Urgent(envelope, command)) => {
+                let command = outcome.cloned().unwrap_or(command);
                 self.receive(entry, envelope, Arrival::Command(command), reply)?;
                 receipt(envelope.sender, envelope.settled)
             }
@@ -84,14 +90,14 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 receipt(sender, settled)
             }
             Some(Entry::Settle(name, stage, report)) => {
-                let outcome = self.settle_link(entry, &name, stage, report, reply)?;
+                let outcome = self.settle_link((entry, outcome), &name, stage, report, reply)?;
                 if is_answered {
                     answer(|rows| progress(rows, &name, outcome))
                 } else {
                     Bytes::new()
                 }
             }
-            Some(Entry::Retry(from)) => self.retry(entry, from, reply)?.encode(),
+            Some(Entry::Retry(from)) => self.retry((entry, outcome), from, reply)?.encode(),
             Some(Entry::Decide(name, decision)) => {
                 answer(|rows| restore::decide(rows, &name, decision))
             }
@@ -146,7 +152,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Applies a courier's `report` on the link with this `name`.
     fn settle_link(
         &mut self,
-        entry: Apply<'_>,
+        entry: MailEntry<'_>,
         name: &str,
         stage: Stage,
         report: Report,
@@ -170,13 +176,17 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Offers the machine a returned message.
     fn give_back(
         &mut self,
-        entry: Apply<'_>,
+        (entry, outcome): MailEntry<'_>,
         message: &Returned,
         reply: &mut BytesMut,
     ) -> Result<Verdict, MachineError> {
-        let payload = &message.encode();
+        // Only the source tells a returned message from an outcome.
+        let (source, payload) = &match outcome {
+            Some(outcome) => (Source::Client, outcome.clone()),
+            None => (Source::Returned, message.encode()),
+        };
         let apply = || self.state.apply(Apply { payload, ..entry }, true, reply);
-        if effects::is_refused(Source::Returned, apply)? {
+        if effects::is_refused(*source, apply)? {
             let reason = String::from_utf8_lossy(reply).into();
             return Ok(Verdict::Refused(reason));
         }
@@ -186,7 +196,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Offers the machine the first held message from this number on.
     fn retry(
         &mut self,
-        entry: Apply<'_>,
+        entry: MailEntry<'_>,
         from: u64,
         reply: &mut BytesMut,
     ) -> Result<Option<Retried>, MachineError> {

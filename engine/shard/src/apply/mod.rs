@@ -5,6 +5,8 @@
 //! | this one | what the engine's own entries do: markers, timers and changes to the feed |
 //! | `commands.rs` | the loop: ask the sessions, call the state, record the reply |
 //! | `mail.rs` | the entries and questions of messages between shards |
+//! | `lookahead.rs` | a second applier, with which a leader runs entries ahead of the commit |
+//! | `rewriter.rs` | the state behind that one, which puts outcomes in the place of commands |
 //! | `state.rs` | the state behind an applier, with an adapter for each public trait |
 //! | `requests.rs` | the calls that change nothing, and the leader's hook |
 //! | `inspection.rs` | an operator's questions about timers and rows |
@@ -17,8 +19,10 @@
 
 mod commands;
 pub mod inspection;
+pub mod lookahead;
 mod mail;
 mod requests;
+mod rewriter;
 mod snapshot;
 mod state;
 pub mod upgrade;
@@ -26,6 +30,7 @@ pub mod upgrade;
 use bytes::BytesMut;
 use coracle_base::{LogIndex, Term};
 
+use self::lookahead::Lookahead;
 pub(crate) use self::state::MachineState;
 pub use self::state::{Journal, StandIn};
 use self::upgrade::Steps;
@@ -37,10 +42,12 @@ use crate::machine::durable::MachineError;
 use crate::machine::layers::Layer;
 use crate::machine::layers::session::ShardSessions;
 use crate::machine::layers::timers::ClientTimers;
+use crate::machine::outcome;
 use crate::machine::replies::RunReplies;
 use crate::machine::run::ApplyRun;
 use crate::machine::versions::scope::{self, Finding, Scope};
 use crate::machine::versions::{InEffect, Marker, Rules, Schema, schema};
+use crate::services::effects::Fate;
 use crate::services::mail::is_mail;
 use crate::services::{Services, effects};
 
@@ -73,6 +80,8 @@ pub struct Applier<S, J = ()> {
     pub client_timers: Option<Box<ClientTimers>>,
     /// The clock, the timers and the feed.
     pub services: Option<Box<Services>>,
+    /// On a leader that logs outcomes, the state after the entries that it has given one.
+    pub lookahead: Option<Box<Lookahead>>,
     /// The state machine.
     pub state: S,
     /// For a state on disk, the records that store all this with its data.
@@ -102,6 +111,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             sessions: format.sessions.map(sessions),
             client_timers: format.client_timers.map(|layer| Box::new(ClientTimers::new(layer))),
             services: None,
+            lookahead: None,
             state,
             disk,
             schema: Schema::default(),
@@ -128,7 +138,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     pub fn reset(&mut self) {
         let Applier { in_effect, sessions, client_timers, .. } = StandIn::applier(self.format());
         (self.in_effect, self.sessions, self.client_timers) = (in_effect, sessions, client_timers);
-        self.steps = Steps::None;
+        (self.steps, self.lookahead) = (Steps::None, None);
     }
 
     /// Changes the version, also for the rest of the current [`Scope`].
@@ -172,7 +182,14 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
         if self.has_rows() && is_mail(entry.payload) {
-            return self.with_effects(|this| this.apply_mail(entry, is_answered, reply));
+            return self.with_effects(|this| this.apply_mail(entry, None, is_answered, reply));
+        } else if let Some((mail, outcome)) = outcome::split_mail(entry.payload)
+            && self.may_have_outcomes()
+        {
+            let [mail, outcome] = &[mail, outcome].map(|part| entry.payload.slice_ref(part));
+            let entry = Apply { payload: mail, ..entry };
+            return self
+                .with_effects(|this| this.apply_mail(entry, Some(outcome), is_answered, reply));
         } else if self.has_feed() && is_reserved(entry.payload) {
             return self.services_mut().change(entry.payload, reply);
         }
@@ -210,6 +227,11 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         })
     }
 
+    /// Returns true if the log may have outcomes, whether or not this program would add any.
+    fn may_have_outcomes(&self) -> bool {
+        schema::is_typed(&self.schema) && self.in_effect.rules >= Rules::V05
+    }
+
     /// Returns true if the commands of `term` must pass the schema's check again.
     #[inline]
     pub fn rechecks(&self, term: Term) -> bool {
@@ -227,6 +249,9 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         match marker {
             Marker::Checked => self.set_in_effect(checked),
             Marker::Text => {
+                if self.has_rows() && self.may_have_outcomes() && checked != self.in_effect {
+                    self.services_mut().drop_parts()?;
+                }
                 self.set_in_effect(InEffect { allows_text: true, ..checked });
                 if !step.is_empty() {
                     self.apply_step(entry.index, step)?;
@@ -234,14 +259,13 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 }
             }
             Marker::Step => {
-                self.apply_step(entry.index, step)?;
+                self.with_effects(|this| this.apply_step(entry.index, step))?;
                 (self.schema, self.steps) = (self.describe(), Steps::Unknown);
             }
             Marker::Switch(version) => self.switch(entry, version, &[])?,
             Marker::SwitchAfter { version, tried, unix_ms } => {
                 if tried == entry.index.prev() && version > self.in_effect.version {
-                    self.set_in_effect(InEffect { allows_text: true, ..self.in_effect });
-                    unix_ms.into_iter().for_each(|now_ms| self.start_rows(now_ms));
+                    self.prepare_switch(unix_ms);
                     self.switch(entry, version, step)?;
                 }
             }
@@ -264,16 +288,9 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 self.services_mut().label(entry.shard, step)?;
             }
             Marker::Sweep(now_ms) => self.services_mut().sweep(now_ms)?,
-            Marker::Fire(now_ms) => {
-                if let Some((id, timer)) = self.services_mut().fire(now_ms) {
-                    let command = Apply { payload: &timer.payload, ..entry };
-                    let fire = |this: &mut Self| this.apply_timer(command, scratch);
-                    if effects::is_postponed(|| scope::as_timer(|| self.with_effects(fire)))? {
-                        self.services_mut().postpone(id, &timer)?;
-                    }
-                    scratch.clear();
-                }
-            }
+            Marker::Fire(now_ms) => self.fire(entry, now_ms, step, scratch)?,
+            Marker::Part(_) if step.is_empty() => {}
+            Marker::Part(number) => self.services_mut().add_part(number, step)?,
             Marker::Expire(_) if !S::CAN_EXPIRE => {}
             Marker::Expire(now_ms) => {
                 self.services_mut().advance_time(now_ms);
@@ -295,6 +312,42 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             Marker::Name(id, shard) => self.services_mut().name_history(id, shard),
         }
         Ok(())
+    }
+
+    /// Applies the earliest timer if it is due: its `outcome`, unless that is empty, and else its command.
+    fn fire(
+        &mut self,
+        entry: Apply<'_>,
+        now_ms: u64,
+        outcome: &[u8],
+        scratch: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        let Some((id, timer)) = self.services_mut().fire(now_ms) else { return Ok(()) };
+        let outcome = entry.payload.slice_ref(outcome);
+        let payload = if outcome.is_empty() { &timer.payload } else { &outcome };
+        let fire = |this: &mut Self| this.apply_timer(Apply { payload, ..entry }, scratch);
+        let fate = effects::fate_of(|| scope::as_timer(|| self.with_effects(fire)))?;
+        scratch.clear();
+        // A journal omits timers, so its replay could not repeat this sweep. Nor does a lookahead make it.
+        if !(J::IS_ON_DISK || S::IS_LOOKAHEAD)
+            && outcome.is_empty()
+            && let Some(sessions) = &mut self.sessions
+        {
+            sessions.table.sweep();
+        }
+        match fate {
+            Fate::Final => Ok(()),
+            Fate::Postponed => self.services_mut().postpone(id, &timer),
+            Fate::Failed => self.services_mut().retry_later(id, &timer),
+        }
+    }
+
+    /// Gives the migrations of a switch the formats and the time that its trial has had.
+    fn prepare_switch(&mut self, unix_ms: Option<u64>) {
+        self.set_in_effect(InEffect { allows_text: true, ..self.in_effect });
+        if let Some(now_ms) = unix_ms {
+            self.start_rows(now_ms);
+        }
     }
 
     fn start_rows(&mut self, now_ms: u64) {

@@ -19,7 +19,9 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     /// Returns the state's schema, with a check that takes whole entries.
     pub fn describe(&self) -> Schema {
         let schema = self.client_timers.iter().fold(self.state.schema(), |of, it| it.schema(of));
-        self.sessions.iter().fold(schema, |of, it| it.schema(of))
+        let schema = self.sessions.iter().fold(schema, |of, it| it.schema(of));
+        // The command of a client's timer is not in the entry that fires it.
+        if self.client_timers.is_some() { schema::with_outcomes(schema, false) } else { schema }
     }
 
     /// Returns true if requests with the reserved prefix are for the feed.
@@ -49,7 +51,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
 
     /// Returns true if a leader may have work even while the services are unused.
     pub(crate) fn has_hook(&self) -> bool {
-        self.has_headers() || self.state.hook().is_some() || schema::uses_name(&self.schema)
+        self.has_headers() || self.state.hook().is_some() || schema::is_typed(&self.schema)
     }
 
     /// Returns the schedule of [`Applier::call_hook`].

@@ -77,6 +77,7 @@ impl<M: StateMachine> Applier<M> {
         match (part, self.services.as_mut().filter(|services| services.is_incomplete())) {
             (Restore::Begin, _) => {
                 self.set_in_effect(InEffect::INITIAL);
+                self.lookahead = None;
                 self.clear_services().map_err(refused)?;
             }
             (Restore::Chunk(it), Some(loading)) => {

@@ -9,6 +9,7 @@ use crate::machine::contract::{Apply, StateMachine};
 use crate::machine::durable::MachineError;
 use crate::machine::extended::ExtendedMachine;
 use crate::machine::hook::LeaderHook;
+use crate::machine::outcome;
 use crate::machine::replies::RunReplies;
 use crate::machine::run::ApplyRun;
 use crate::machine::versions::upgrade::{Answer, Request};
@@ -20,8 +21,15 @@ type Fallible = Result<(), MachineError>;
 /// The application's state. The methods are like those of [`StateMachine`] and [`DurableMachine`].
 pub trait MachineState {
     const CAN_EXPIRE: bool = false;
+    const IS_LOOKAHEAD: bool = false;
 
     fn apply(&mut self, entry: Apply<'_>, is_answered: bool, reply: &mut BytesMut) -> Fallible;
+
+    /// Like `apply`, for a command that has had a request id.
+    #[inline]
+    fn apply_with_id(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Fallible {
+        self.apply(entry, true, reply)
+    }
 
     fn apply_borrowed(&mut self, run: &ApplyRun, command: &[u8], reply: &mut BytesMut) -> Fallible;
 
@@ -36,6 +44,8 @@ pub trait MachineState {
     fn migrate(&mut self, version: u32) -> Fallible;
 
     fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError>;
+
+    fn serve_outcomes(&mut self, request: outcome::Request<'_>) -> Fallible;
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Fallible;
 
@@ -98,6 +108,12 @@ impl<M: StateMachine> MachineState for M {
     }
 
     #[inline]
+    fn serve_outcomes(&mut self, request: outcome::Request<'_>) -> Fallible {
+        StateMachine::serve_outcomes(self, request);
+        Ok(())
+    }
+
+    #[inline]
     fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Fallible {
         StateMachine::query(self, request, reply);
         Ok(())
@@ -147,6 +163,7 @@ impl MachineState for Box<dyn ExtendedMachine> {
         fn migrate(&mut self, version: u32) -> Fallible;
         fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError>;
         fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Fallible;
+        fn serve_outcomes(&mut self, request: outcome::Request<'_>) -> Fallible;
         fn schema(&self) -> Schema;
         fn expire(&mut self) -> Fallible;
     }

@@ -16,6 +16,7 @@ use crate::limits::{REHEARSAL_PIECE_BYTES, REHEARSAL_READS_PER_JOB, TIMER_COST_B
 use crate::machine::contract::Apply;
 use crate::machine::durable::MachineError;
 use crate::machine::layers::timers::TimerId;
+use crate::machine::outcome;
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::upgrade::{Answer, Request};
 use crate::machine::versions::{InEffect, schema, unreadable};
@@ -116,7 +117,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         self.state.serve_upgrade(Request::Apply { index, step }).map(drop)
     }
 
-    /// Applies `step` unless it is empty, and migrates the state to each version up to `target`.
+    /// Applies `step` unless it is empty, and migrates the state to each version up to `target`. A step that is
+    /// an outcome includes the migrations.
     pub(super) fn switch(
         &mut self,
         Apply { index, .. }: Apply<'_>,
@@ -126,6 +128,9 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         if let Some(reason) = schema::lacks(&self.schema, target) {
             unreadable(index, &reason);
             self.in_effect.version = target;
+        } else if outcome::is_outcome(step) {
+            self.set_in_effect(InEffect { version: target, ..self.in_effect });
+            self.with_effects(|this| this.apply_step(index, step))?;
         } else if !step.is_empty() {
             self.apply_step(index, step)?;
         }

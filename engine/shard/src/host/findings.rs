@@ -1,5 +1,7 @@
 //! [`Findings`]: what a replica's state machine has reported, and the core has not dealt with yet.
 
+use std::borrow::Cow;
+
 use coracle_base::LogIndex;
 
 use super::{HostedMachine, Stopped};
@@ -15,7 +17,7 @@ pub(super) struct Findings {
     digests: Digests,
     skips: Option<Skips>,
     /// The last limit that a command has met.
-    limit: Option<&'static str>,
+    limit: Option<Cow<'static, str>>,
 }
 
 /// The unchecked commands that a replica has skipped since it started.
@@ -54,6 +56,7 @@ impl HostedMachine {
                     kept.get_or_insert_default().add_skip(index, reason)
                 }
                 Finding::OutdatedLog => self.0.has_outdated_log.set(true),
+                Finding::Replayed(index) => self.0.last_replayed.set(index),
                 Finding::Limit(reason) => kept.get_or_insert_default().limit = Some(reason),
                 Finding::Unreadable(cause) => {
                     return Err(self.suspend(&format!(
@@ -76,6 +79,12 @@ impl HostedMachine {
         self.0.has_outdated_log.take()
     }
 
+    /// Returns the index of the last [`Finding::Replayed`], or 0.
+    #[inline]
+    pub fn last_replayed(&self) -> LogIndex {
+        self.0.last_replayed.get()
+    }
+
     /// Records the digest of the whole state at `index`.
     pub fn note_state(&self, index: LogIndex, digest: Option<Digest>) {
         self.0.findings.borrow_mut().get_or_insert_default().digests.1 = Some((index, digest));
@@ -89,7 +98,7 @@ impl HostedMachine {
 
     /// Takes the last limit that a command has met.
     #[inline]
-    pub fn take_limit(&self) -> Option<&'static str> {
+    pub fn take_limit(&self) -> Option<Cow<'static, str>> {
         self.0.findings.borrow_mut().as_mut()?.limit.take()
     }
 

@@ -23,7 +23,9 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use coracle_base::LogIndex;
 use coracle_base::panics::contain_panic;
+use coracle_raft::EntryRun;
 use smallvec::SmallVec;
 use thiserror::Error;
 
@@ -32,6 +34,7 @@ use self::load::Load;
 pub use self::requests::Unanswered;
 pub use self::snapshots::MachineStream;
 use self::snapshots::OpenSnapshot;
+use crate::apply::lookahead::{Recorded, Terms};
 use crate::apply::upgrade::{Found, Steps, Task};
 use crate::apply::{Applier, EntryFormat};
 use crate::feed::{Feed, Retention};
@@ -41,7 +44,7 @@ use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::layer::Layer;
 use crate::machine::replies::RunReplies;
-use crate::machine::run::ApplyRun;
+use crate::machine::run::{ApplyRun, Pace};
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::{InEffect, Marker, Rules, Schema};
 use crate::memory::Fullness;
@@ -76,6 +79,7 @@ struct Hosted {
     is_left_behind: Cell<bool>,
     fullness: Cell<Fullness>,
     has_outdated_log: Cell<bool>,
+    last_replayed: Cell<LogIndex>,
 }
 
 #[derive(Default)]
@@ -123,6 +127,7 @@ impl HostedMachine {
             is_left_behind: Cell::new(false),
             fullness: Cell::new(Fullness::HasRoom),
             has_outdated_log: Cell::new(false),
+            last_replayed: Cell::default(),
             load: Load::default(),
             is_described: Cell::new(false),
         }));
@@ -399,6 +404,30 @@ impl HostedMachine {
             .map_err(|it| self.stop(&doing(), &it))
     }
 
+    /// Runs held entries ahead of the commit. A failure stops the machine.
+    pub fn run_ahead(
+        &self,
+        applied: LogIndex,
+        held: &[EntryRun],
+        terms: &Terms,
+        pace: Pace<'_>,
+    ) -> Result<Recorded, Stopped> {
+        self.call("ran commands", |applier| applier.run_ahead(applied, held, terms, pace))?
+            .map_err(|error| self.stop_because(&format!("its services failed: {error}")))
+    }
+
+    /// Frees the part of the lookahead that is `applied`, or all of it without an index.
+    #[inline]
+    pub fn trim_lookahead(&self, applied: Option<LogIndex>) {
+        if self.applier().lookahead.is_some() {
+            // Only a panic can make this fail in memory, and that stops the machine.
+            let _ = self.call("was dropped", |applier| match applied {
+                Some(applied) => applier.advance_lookahead(applied),
+                None => applier.end_lookahead(),
+            });
+        }
+    }
+
     /// Does `task`. A failure of the feed stops the machine.
     pub fn run_task(&self, task: Task) -> Result<Found, Stopped> {
         self.call("prepared an upgrade", |applier| applier.run_task(task))?
@@ -469,7 +498,7 @@ mod tests {
 
     use coracle_base::limits::PANIC_TEXT_BYTES_MAX;
     use coracle_base::panics::{is_panic_contained, is_request_panic};
-    use coracle_base::{LogIndex, Payloads, ShardId, Term};
+    use coracle_base::{Payloads, ShardId, Term};
 
     use super::*;
     use crate::machine::contract::Restore;

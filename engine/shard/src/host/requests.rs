@@ -8,6 +8,7 @@ use super::{HostedMachine, MemoryApplier, Stopped};
 use crate::feed::is_reserved;
 use crate::machine::digests::Digest;
 use crate::machine::gauges::Gauges;
+use crate::machine::outcome;
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::{Refusal, schema};
 use crate::memory::Fullness;
@@ -118,6 +119,8 @@ impl HostedMachine {
             let checked = inner.map_or(Ok(()), check);
             scope::IS_LEFT_BEHIND.set(false);
             return checked;
+        } else if outcome::split_mail(command).is_some() && schema::is_typed(&self.schema()) {
+            return Err(Refusal::Unreadable("only a leader can write an outcome".to_owned()));
         } else if is_reserved(command) && self.offers_feed() {
             return Ok(());
         }

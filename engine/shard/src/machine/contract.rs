@@ -24,6 +24,7 @@ use crate::limits::PREFETCHED;
 use crate::machine::digests::Digest;
 use crate::machine::gauges::Gauges;
 use crate::machine::hook::LeaderHook;
+use crate::machine::outcome;
 use crate::machine::replies::RunReplies;
 use crate::machine::run::ApplyRun;
 use crate::machine::sink::{ChunkFull, ChunkSink};
@@ -394,6 +395,10 @@ pub trait StateMachine: 'static {
         false
     }
 
+    /// Runs commands ahead of the commit, for a typed machine that logs outcomes.
+    #[doc(hidden)]
+    fn serve_outcomes(&mut self, _request: outcome::Request<'_>) {}
+
     /// Returns a [digest](crate::machine::digests) of the whole state, when the replicas are compared on
     /// request. It blocks all shards of the core. With the default, `None`, they cannot be compared.
     fn digest(&self) -> Option<Digest> {
@@ -443,6 +448,7 @@ impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
         fn migrate(&mut self, version: u32);
         fn serve_upgrade(&mut self, request: upgrade::Request<'_>) -> upgrade::Answer;
         fn prepare(&mut self, call: scope::LongCall) -> bool;
+        fn serve_outcomes(&mut self, request: outcome::Request<'_>);
         fn digest(&self) -> Option<Digest>;
         fn gauges(&self, gauges: &mut Gauges);
         fn is_self_contained(&self) -> bool;

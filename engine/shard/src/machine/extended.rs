@@ -11,6 +11,7 @@ use crate::machine::durable::{
 };
 use crate::machine::feed_sync::FeedSync;
 use crate::machine::gauges::Gauges;
+use crate::machine::outcome;
 use crate::machine::run::ApplyRun;
 use crate::machine::stored_files::StoredFiles;
 use crate::machine::versions::{Schema, upgrade};
@@ -31,6 +32,11 @@ pub trait ExtendedMachine: DurableMachine {
     /// Takes part in the rehearsal of a switch, and in the work around it.
     fn serve_upgrade(&mut self, _: upgrade::Request<'_>) -> Result<upgrade::Answer, MachineError> {
         Ok(upgrade::Answer::Done)
+    }
+
+    /// Runs commands ahead of the commit, for a typed machine that logs outcomes.
+    fn serve_outcomes(&mut self, _: outcome::Request<'_>) -> Result<(), MachineError> {
+        Ok(())
     }
 
     /// Returns true if the next batch would gain from calls of [`prefetch`](Self::prefetch).

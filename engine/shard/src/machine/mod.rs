@@ -11,6 +11,7 @@ pub mod hook;
 pub mod identified;
 pub(crate) mod layer;
 pub mod layers;
+pub mod outcome;
 pub mod replies;
 pub(crate) mod reserved;
 pub mod run;

@@ -13,6 +13,7 @@ use coracle_raft::{Entry, EntryKind, EntryRun};
 use super::frozen::Frozen;
 use super::stored::{DiskApplier, ensure_readable};
 use crate::apply::Journal;
+use crate::apply::lookahead::{Recorded, Terms};
 use crate::apply::upgrade::{Found, Task};
 use crate::host::{Unanswered, take_reply};
 use crate::limits::{JOB_ENTRIES_TIME, JOB_PREFETCH_COMMANDS, JOB_QUERIES_TIME, JOB_REPLY_BYTES};
@@ -41,6 +42,8 @@ pub struct Job {
     pub unanswered: Vec<Range<LogIndex>>,
     /// The queries to answer.
     pub queries: Vec<Bytes>,
+    /// The entries that the leader holds, and the terms on which to run them.
+    pub held: Option<(Vec<EntryRun>, Terms)>,
     /// The work for an upgrade, if any.
     pub task: Option<Task>,
     /// Whether to make the machine's files durable.
@@ -88,6 +91,8 @@ pub struct Outcome {
     pub answers: Vec<Result<Bytes, Unanswered>>,
     /// The positions of the answers with data that expires, each with its earliest deadline.
     pub deadlines: Vec<(usize, u64)>,
+    /// The result of running [`Job::held`].
+    pub recorded: Option<Recorded>,
     /// The result of [`Job::task`].
     pub found: Option<Found>,
     /// Whether the flush was left to the background.
@@ -126,7 +131,11 @@ impl DiskApplier {
             self.tidy()?;
             self.apply_entries(&job, &mut outcome.replies)?;
             self.commit(self.disk.records.wants_base())?;
+            self.advance_lookahead(self.progress().index)?;
             outcome.apply_time = Some(now().saturating_sub(began));
+        }
+        if let Some((held, terms)) = &job.held {
+            outcome.recorded = Some(self.run_held(held, terms, job.pace(JOB_ENTRIES_TIME))?);
         }
         if !job.queries.is_empty() {
             self.answer(&job.queries, job.pace(JOB_QUERIES_TIME), &mut outcome)?;
@@ -145,6 +154,21 @@ impl DiskApplier {
         }
         self.update_status();
         Ok(Outcome { runs: job.runs, ..outcome })
+    }
+
+    fn run_held(
+        &mut self,
+        held: &[EntryRun],
+        terms: &Terms,
+        pace: Pace<'_>,
+    ) -> Result<Recorded, MachineError> {
+        if self.state.wants_prefetch() {
+            let commands = held.iter().filter(|run| run.kind() == EntryKind::Normal);
+            self.prefetch_entries(commands.flat_map(EntryRun::payloads));
+        }
+        let recorded = self.run_ahead(self.progress().index, held, terms, pace)?;
+        ensure_readable()?;
+        Ok(recorded)
     }
 
     fn tidy(&mut self) -> Result<(), MachineError> {

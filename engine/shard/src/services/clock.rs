@@ -11,8 +11,9 @@ use super::mail::stalls::{self, Wait};
 use super::rows::{Home, Rows, Table, Totals, number_in};
 use super::{effects, timer_rows};
 use crate::limits::{
-    CLOCK_SKEW_MAX, NEXT_TIMERS_AHEAD_MS, NEXT_TIMERS_BYTES, NEXT_TIMERS_KEPT, ROW_TIMERS_MAX,
-    TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX, TIMERS_PAUSE_MS,
+    CLOCK_SKEW_MAX, FAILED_TIMER_PAUSE_MS, FAILED_TIMER_SPACING_MS, NEXT_TIMERS_AHEAD_MS,
+    NEXT_TIMERS_BYTES, NEXT_TIMERS_KEPT, ROW_TIMERS_MAX, TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES,
+    TIMERS_MAX, TIMERS_PAUSE_MS,
 };
 use crate::machine::layers::timers::{Timer, TimerId, TimerLimits, TimerTable};
 use crate::machine::versions::{Rules, scope};
@@ -49,7 +50,7 @@ impl Clock {
         Box::new(Self { now_ms, last_id, timers, rows: None, last_retry_ms: None, undo, changed })
     }
 
-    /// Copies a clock that has no rows.
+    /// Copies the clock, without any rows.
     pub(super) fn copy(&self) -> Box<Self> {
         Box::new(Self { timers: self.timers.clone(), ..*Self::new(self.now_ms, self.last_id) })
     }
@@ -150,6 +151,22 @@ impl Clock {
                 self.last_retry_ms = Some(retry_ms);
             }
         }
+    }
+
+    /// Puts back the timer that has just fired and failed. Later timers go on, and it stays until a release
+    /// can run it.
+    pub(super) fn retry_later(&mut self, id: TimerId, timer: &Timer) {
+        // A leader starts the rows before it fires a timer.
+        let Some(rows) = &mut self.rows else { return };
+        // The attempts are spaced, so that many such timers cost little.
+        let key = Table::LastRetry.key(&[]);
+        let next_free_ms = rows.read(&key).unwrap_or(0_u64).saturating_add(FAILED_TIMER_SPACING_MS);
+        let (shortest, longest) = FAILED_TIMER_PAUSE_MS.into_inner();
+        let pause_ms = next_free_ms.saturating_sub(self.now_ms).clamp(shortest, longest);
+        let retry_ms = self.now_ms.saturating_add(pause_ms);
+        rows.write(key, &retry_ms);
+        timer_rows::put_back_later(rows, [retry_ms, id.0], &timer.payload);
+        self.undo.push((id, Change::Set(retry_ms)));
     }
 
     /// Returns true if a timer has stepped aside, and may not have had its next attempt before `unix_ms`.

@@ -14,20 +14,21 @@ use thiserror::Error;
 use super::clock::{Clock, Steps};
 use super::mail::outbox::{self, Obstacle};
 use super::refusals::Refused;
-use super::rows::{Rows, Table};
+use super::rows::{Home, Rows, Table};
 use crate::limits::{
     COMMAND_EFFECT_BYTES_MAX, EVENT_BYTES_MAX, MESSAGE_BYTES_MAX, REFUSAL_REPLY_BYTES_MAX,
     TIMER_PAYLOAD_BYTES_MAX,
 };
 pub use crate::machine::layers::timers::TimerId;
+use crate::machine::outcome::Verdict;
 use crate::machine::versions::Rules;
 use crate::machine::versions::scope::{self, Source};
 
 thread_local! {
     static STATE: Cell<EffectState> = const { Cell::new(EffectState::OUTSIDE) };
     static LENT: RefCell<Lent> = const { RefCell::new(Lent::NOTHING) };
-    /// Whether the machine has refused the current command, unless that is a producer's.
-    static IS_REFUSED: Cell<bool> = const { Cell::new(false) };
+    /// How the current command has ended, unless that is a producer's.
+    static VERDICT: Cell<Verdict> = const { Cell::new(Verdict::Applied) };
     /// Whether the outbox has turned a message of that command away for now.
     static IS_OUTBOX_BUSY: Cell<bool> = const { Cell::new(false) };
 }
@@ -64,6 +65,8 @@ impl EffectState {
 #[derive(Default)]
 pub(crate) struct EffectContext {
     pub(super) clock: Option<Box<Clock>>,
+    /// The place for the reserved rows, if the call may start them, and that is not the default.
+    pub(super) home: Option<Home>,
     pub(super) history: HistoryId,
     pub(super) is_named: bool,
     pub(super) refuses_events: bool,
@@ -75,19 +78,20 @@ pub(crate) struct EffectContext {
 #[derive(Default)]
 pub(crate) struct Lent {
     pub(super) clock: Option<Box<Clock>>,
+    pub(super) home: Option<Home>,
     pub(super) events: Vec<Vec<u8>>,
     /// The refusals of producers' commands, by session.
     pub(super) refused: Vec<(u64, Refused)>,
 }
 
 impl Lent {
-    const NOTHING: Self = Self { clock: None, events: Vec::new(), refused: Vec::new() };
+    const NOTHING: Self = Self { clock: None, home: None, events: Vec::new(), refused: Vec::new() };
 }
 
 /// Runs `code`, which may have effects. Returns `clock` and the events, unless there are neither.
 #[inline]
 pub(crate) fn collect<T>(
-    EffectContext { clock, history, is_named, refuses_events, is_limited }: EffectContext,
+    EffectContext { clock, home, history, is_named, refuses_events, is_limited }: EffectContext,
     code: impl FnOnce() -> T,
 ) -> (T, Option<Lent>) {
     /// Keeps the effects of a call that panics from reaching the thread's next shard.
@@ -98,18 +102,19 @@ pub(crate) fn collect<T>(
             LENT.take();
         }
     }
+    let is_lent = clock.is_some() || home.is_some();
     STATE.set(EffectState {
         takes_events: !refuses_events,
         is_limited,
-        is_lent: clock.is_some(),
+        is_lent,
         has_rows: clock.as_ref().is_some_and(|it| it.rows.is_some()),
         history,
         is_named,
         bytes: 0,
         command_start: 0,
     });
-    if clock.is_some() {
-        LENT.with_borrow_mut(|lent| lent.clock = clock);
+    if is_lent {
+        LENT.with_borrow_mut(|lent| (lent.clock, lent.home) = (clock, home));
     }
     let guard = Unwinding;
     let result = code();
@@ -179,6 +184,9 @@ pub enum EffectError {
     /// The shard cannot send messages yet.
     #[error("messages need Coracle 0.4 on all nodes")]
     NoMessages,
+    /// The shard's kind is without messages.
+    #[error("this kind must not send messages: remove its call of `Kind::without_messages`")]
+    Forbidden,
 }
 
 /// Fails if `what` has more than `max` bytes.
@@ -194,6 +202,20 @@ impl From<EffectError> for String {
 
 fn with_clock<T>(work: impl FnOnce(&mut Clock) -> T) -> Option<T> {
     LENT.with_borrow_mut(|lent| lent.clock.as_deref_mut().map(work))
+}
+
+/// Gives the shard a leader's time, and reserved rows. Returns true if that has changed anything.
+pub(super) fn set_time(now_ms: u64) -> bool {
+    STATE.set(EffectState { is_lent: true, has_rows: true, ..STATE.get() });
+    LENT.with_borrow_mut(|Lent { clock, home, .. }| {
+        let clock = clock.get_or_insert_with(|| Clock::new(0, 0));
+        let before = (clock.now_ms, clock.rows.is_some());
+        clock.advance(now_ms);
+        if clock.rows.is_none() {
+            clock.start_rows(home.take().unwrap_or_default());
+        }
+        before != (clock.now_ms, true)
+    })
 }
 
 /// Returns true if the shard of the current call has reserved rows.
@@ -226,20 +248,26 @@ pub fn send(
     machine: (u64, &dyn Fn() -> Bytes),
     command: &[u8],
 ) -> Result<(), EffectError> {
+    try_send(target, machine, command)?.map_err(|obstacle| note_obstacle(obstacle, target))
+}
+
+/// Like [`send`]. The inner error is the reason why the message must wait.
+pub(super) fn try_send(
+    target: &str,
+    machine: (u64, &dyn Fn() -> Bytes),
+    command: &[u8],
+) -> Result<Result<(), Obstacle>, EffectError> {
     check_size("a message", command.len(), MESSAGE_BYTES_MAX)?;
-    match with_rows(|rows, _| outbox::send(rows, target, machine, command)) {
-        None => Err(EffectError::NoMessages),
-        Some(Err(obstacle)) => Err(note_obstacle(obstacle, target)),
-        Some(Ok(())) => {
-            count_effect(command.len());
-            Ok(())
-        }
+    let sent = with_rows(|rows, _| outbox::send(rows, target, machine, command));
+    if sent == Some(Ok(())) {
+        count_effect(command.len());
     }
+    sent.ok_or(EffectError::NoMessages)
 }
 
 /// Records why a message to `target` must wait, in case its command fails for that reason.
 #[cold]
-fn note_obstacle(obstacle: Obstacle, target: &str) -> EffectError {
+pub(super) fn note_obstacle(obstacle: Obstacle, target: &str) -> EffectError {
     IS_OUTBOX_BUSY.set(true);
     let full_link = (obstacle == Obstacle::FullLink).then(|| target.to_owned());
     with_rows(|rows, _| rows.full_link = full_link);
@@ -254,10 +282,10 @@ fn note_obstacle(obstacle: Obstacle, target: &str) -> EffectError {
     }
 }
 
-/// Reports that a typed machine has refused the command at `index`. `reply` encodes the error.
+/// Reports that the command of a typed machine at `index` is not applied. `reply` encodes the error.
 #[cold]
-pub fn note_refusal(index: LogIndex, reply: &dyn Fn() -> Bytes) {
-    let Source::Producer(session) = scope::source() else { return IS_REFUSED.set(true) };
+pub fn note_refusal(index: LogIndex, verdict: Verdict, reply: &dyn Fn() -> Bytes) {
+    let Source::Producer(session) = scope::source() else { return VERDICT.set(verdict) };
     // An older replica would not record it.
     if scope::allows_text() {
         record_refusal(session, index, reply);
@@ -291,8 +319,8 @@ pub(crate) fn is_refused<E>(
     source: Source,
     apply: impl FnOnce() -> Result<(), E>,
 ) -> Result<bool, E> {
-    IS_REFUSED.set(false);
-    scope::from_source(source, apply).map(|()| IS_REFUSED.get())
+    VERDICT.set(Verdict::Applied);
+    scope::from_source(source, apply).map(|()| VERDICT.get() != Verdict::Applied)
 }
 
 /// Returns true if the command of the current timer has found the outbox full or closed.
@@ -301,13 +329,28 @@ pub fn is_outbox_busy() -> bool {
     IS_OUTBOX_BUSY.get()
 }
 
-/// Runs `apply`. Returns true if the machine has refused its command after the outbox was full or closed.
-/// Such a command may succeed later, so it does not use up its request id or its timer.
+/// Says whether a command has used up its request id or its timer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fate {
+    /// The machine has applied or refused it.
+    Final,
+    /// The machine has refused it after the outbox was full or closed. It may succeed once there is room.
+    Postponed,
+    /// It has [failed](Verdict::Failed), and may succeed with another program.
+    Failed,
+}
+
+/// Runs `apply` for one command.
 #[inline]
-pub(crate) fn is_postponed<E>(apply: impl FnOnce() -> Result<(), E>) -> Result<bool, E> {
-    IS_REFUSED.set(false);
+pub(crate) fn fate_of<E>(apply: impl FnOnce() -> Result<(), E>) -> Result<Fate, E> {
+    VERDICT.set(Verdict::Applied);
     IS_OUTBOX_BUSY.set(false);
-    apply().map(|()| IS_OUTBOX_BUSY.get() && IS_REFUSED.get())
+    apply()?;
+    Ok(match VERDICT.get() {
+        Verdict::Refused if IS_OUTBOX_BUSY.get() => Fate::Postponed,
+        Verdict::Applied | Verdict::Refused => Fate::Final,
+        Verdict::Failed => Fate::Failed,
+    })
 }
 
 /// Returns the leader's wall clock, to the millisecond, at which the current entry was appended.
@@ -361,7 +404,7 @@ pub fn number_of(index: LogIndex) -> u64 {
 pub fn after(delay: Duration, command: &[u8]) -> Result<TimerId, EffectError> {
     check_size("a timer's command", command.len(), TIMER_PAYLOAD_BYTES_MAX as usize)?;
     now().ok_or(EffectError::NoTime)?;
-    let delay_ms = delay.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX);
+    let delay_ms = whole_ms(delay);
     let set =
         with_clock(|clock| clock.set(delay_ms, command).inspect(|_| count_effect(command.len())));
     let Some(timer) = set.ok_or(EffectError::NoTime)? else {
@@ -369,6 +412,11 @@ pub fn after(delay: Duration, command: &[u8]) -> Result<TimerId, EffectError> {
         return Err(EffectError::TooManyTimers);
     };
     Ok(timer)
+}
+
+/// Rounds up, so that no timer fires early.
+pub(super) fn whole_ms(delay: Duration) -> u64 {
+    delay.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
 }
 
 /// Cancels a timer. Returns false if it has fired or was cancelled before.
@@ -413,15 +461,18 @@ pub fn emit_large(event: Vec<u8>) -> Result<(), EffectError> {
 pub struct Savepoint {
     events: usize,
     clock: Steps,
+    last_timer: u64,
 }
 
 impl Savepoint {
     /// Marks the effects so far.
+    #[inline]
     #[must_use]
     pub fn here() -> Self {
         LENT.with_borrow(|Lent { clock, events, .. }| Self {
             events: events.len(),
             clock: clock.as_ref().map(|clock| clock.steps()).unwrap_or_default(),
+            last_timer: clock.as_ref().map_or(0, |clock| clock.last_id),
         })
     }
 
@@ -430,4 +481,12 @@ impl Savepoint {
         LENT.with_borrow_mut(|lent| lent.events.truncate(self.events));
         with_clock(|clock| clock.undo_to(self.clock));
     }
+}
+
+/// Like [`Savepoint::roll_back`], and also hands out the ids of the undone timers again. No replica learns of
+/// those if the log has outcomes.
+pub fn erase_since(savepoint: Savepoint) {
+    let last_timer = savepoint.last_timer;
+    savepoint.roll_back();
+    with_clock(|clock| clock.last_id = last_timer);
 }

@@ -25,7 +25,8 @@ use crate::limits::{
     SWEEP_ROWS,
 };
 use crate::machine::identified::{APPLIED, CONFLICT, FULL, Identified, POSTPONED, REPLY_GONE};
-use crate::machine::versions::{Rules, Schema, scope};
+use crate::machine::outcome;
+use crate::machine::versions::{Rules, Schema, schema, scope};
 use crate::machine::wire::{Wire, wire};
 
 wire! {
@@ -128,7 +129,10 @@ pub(crate) fn record(
     let keeps_reply = reply.len() <= ID_REPLY_BYTES_MAX && rows.has_room_for_reply();
     rows.write_with(Table::Ids.key(request.id), |row| {
         Kept { deadline_ms, fingerprint: request.fingerprint }.put(row);
-        put_original(schema, request.command, row);
+        match outcome::split_original(request.command).filter(|_| schema::is_typed(schema)) {
+            Some((note, _)) => row.extend_from_slice(note),
+            None => put_original(schema, request.command, row),
+        }
         let reply_start = row.len();
         row.push(APPLIED);
         row.extend_from_slice(&index.0.to_le_bytes());
@@ -171,6 +175,15 @@ fn is_ahead_of_sweep(rows: &Rows, now_ms: u64, id: &[u8]) -> bool {
 pub(crate) fn postpone(reply: &mut BytesMut) {
     reply.clear();
     reply.put_u8(POSTPONED);
+}
+
+/// Turns the `reply` to a command that has failed into that of the entry at `index`. The id stays unused, so
+/// that a corrected release can run the command.
+pub(crate) fn pass_on_failure(index: LogIndex, reply: &mut BytesMut) {
+    let failure = reply.split();
+    reply.put_u8(APPLIED);
+    reply.put_u64_le(index.0);
+    reply.put_slice(&failure);
 }
 
 /// Removes the expired ids among the next rows, if a sweep is due.

@@ -16,6 +16,7 @@
 //! | `Marker::Name` | names a first history, and allows stamped changes |
 //! | `Marker::Base` | sets the number from which a new shard counts |
 //! | `Marker::Expire` | sets the time if there is one; the data of a durable machine then expires |
+//! | `Marker::Part` | stores a part of a large outcome |
 //! | a [change](crate::feed::Change) | trims or configures the feed, if there is one |
 //! | a command | has the [`effects`] that the machine asks for; the first event starts the feed |
 //!
@@ -24,13 +25,16 @@
 
 mod clock;
 pub mod effects;
+mod fork;
 mod format;
 mod id_periods;
 pub(crate) mod ids;
 pub mod mail;
 mod pages;
+mod parts;
+pub mod recorded;
 pub(crate) mod refusals;
-mod repetition;
+pub(crate) mod repetition;
 pub(crate) mod rows;
 mod storing;
 #[cfg(test)]
@@ -291,18 +295,23 @@ impl Services {
     /// Returns the argument for [`effects::collect`].
     #[inline]
     pub(crate) fn lend(&mut self) -> EffectContext {
-        let refuses_events = self.plan.is_none() || self.keeps_commands();
+        let refuses_events = !self.takes_events();
         // Earlier releases have no limit. A name shows that none of them applies the later entries.
         let is_limited = self.is_named
             && self.plan.as_ref().is_some_and(|it| !(it.has_own_limit || it.keeps_commands));
+        let needs_home = !matches!(self.home, Home::Memory) && self.rows().is_none();
+        let home = if needs_home { Some(std::mem::take(&mut self.home)) } else { None };
         let (clock, history) = (self.clock.take(), self.first_number());
-        EffectContext { clock, history, is_named: self.is_named, refuses_events, is_limited }
+        EffectContext { clock, home, history, is_named: self.is_named, refuses_events, is_limited }
     }
 
     /// Takes the result of [`effects::collect`].
     pub(crate) fn take_back(&mut self, lent: Lent) -> Result<(), MachineError> {
-        let Lent { clock, events, refused } = lent;
+        let Lent { clock, home, events, refused } = lent;
         self.clock = clock;
+        if let Some(home) = home {
+            self.home = home;
+        }
         self.end_call()?;
         for (session, refused) in refused {
             refusals::record(self.start_rows(), session, refused);
@@ -332,7 +341,11 @@ impl Services {
         let before = self.clock.as_ref().map(|clock| (clock.now_ms, clock.last_id));
         now_ms.into_iter().for_each(|now_ms| self.set_time(now_ms));
         let (result, lent) = effects::collect(self.lend(), code);
-        let undone = lent.and_then(|it| it.clock).zip(before).map(|(mut clock, before)| {
+        let Lent { clock, home, .. } = lent.unwrap_or_default();
+        if let Some(home) = home {
+            self.home = home;
+        }
+        let undone = clock.zip(before).map(|(mut clock, before)| {
             clock.undo_to(Steps::default());
             (clock.now_ms, clock.last_id) = before;
             clock
@@ -391,6 +404,28 @@ impl Services {
     /// Lets the timer that has just fired fire again later.
     pub(crate) fn postpone(&mut self, id: TimerId, timer: &Timer) -> Result<(), MachineError> {
         self.clock.iter_mut().for_each(|clock| clock.postpone(id, timer));
+        self.end_call()
+    }
+
+    /// Lets the timer that has just fired and failed fire again much later.
+    pub(crate) fn retry_later(&mut self, id: TimerId, timer: &Timer) -> Result<(), MachineError> {
+        if let Some(clock) = &mut self.clock {
+            clock.retry_later(id, timer);
+        }
+        self.end_call()
+    }
+
+    /// Stores a [part](parts) of a large outcome.
+    pub(crate) fn add_part(&mut self, number: u32, part: &[u8]) -> Result<(), MachineError> {
+        parts::add(self.start_rows(), number, part);
+        self.end_call()
+    }
+
+    /// Drops the parts of an outcome that has no end.
+    pub(crate) fn drop_parts(&mut self) -> Result<(), MachineError> {
+        if let Some(rows) = self.rows_mut() {
+            parts::take(rows);
+        }
         self.end_call()
     }
 

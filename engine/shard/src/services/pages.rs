@@ -26,6 +26,10 @@ impl<V: Clone> Pages<V> {
         self.page_of(key)?.1.get(key)
     }
 
+    pub(super) fn get_mut(&mut self, key: &Key) -> Option<&mut V> {
+        Arc::make_mut(self.0.range_mut(..=key).next_back()?.1).get_mut(key)
+    }
+
     /// Sets or removes `key`, and returns its old value.
     pub(super) fn set(&mut self, key: &Key, value: Option<V>) -> Option<V> {
         if self.0.is_empty() {

@@ -10,9 +10,9 @@
 //! A read that fails finds nothing, and the batch then fails before any of its results is used.
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
-use coracle_base::ShardId;
+use coracle_base::{LogIndex, ShardId};
 
 use super::pages::{Key, Pages};
 use crate::limits::{RECORDED_ROWS_BYTES_MAX, ROW_COST_BYTES};
@@ -45,6 +45,8 @@ pub(crate) enum Table {
     RestoredLinks = 16,
     Stalls = 17,
     Capacities = 18,
+    Parts = 19,
+    LastRetry = 20,
     IdPeriods = 32,
 }
 
@@ -129,13 +131,24 @@ pub(super) enum Home {
     Memory,
     Records,
     Store(Box<dyn StoredRows>),
+    /// These are the changes of a [fork](super::fork).
+    Above(Box<Below>),
+}
+
+/// The link between the rows of a fork and the committed ones.
+#[derive(Default)]
+pub(super) struct Below {
+    /// The committed rows, while the fork borrows them.
+    rows: Option<Box<Rows>>,
+    /// The last entry of each batch that is not applied yet, with the keys that it has changed.
+    batches: VecDeque<(LogIndex, Vec<Key>)>,
 }
 
 #[derive(Clone)]
 pub(super) struct Row {
-    /// `None` hides a row of the store.
+    /// `None` hides a row of the store, or a committed one.
     pub(super) value: Option<SmallBytes>,
-    /// The number of its record, or 0.
+    /// The number of its record, or 0. In a fork, it is the last entry of the batch that has changed it.
     record: u64,
 }
 
@@ -192,6 +205,7 @@ impl Rows {
                 self.or_fail(stored.get(key, &mut |value| found = Some(value.into())));
                 found
             }
+            (None, Home::Above(below)) => below.rows.as_ref()?.get(key),
             (None, _) => None,
         }
     }
@@ -211,25 +225,41 @@ impl Rows {
 
     /// Fails if a read has failed since the last call.
     pub(crate) fn check(&self) -> Result<(), MachineError> {
+        if let Home::Above(below) = &self.home
+            && let Some(committed) = &below.rows
+        {
+            committed.check()?;
+        }
         self.failure.take().map_or(Ok(()), Err)
     }
 
     /// Passes the rows of a table from the key `start` on to `visit`, until that returns false.
     pub(crate) fn scan(&self, start: &Key, mut visit: impl FnMut(&[u8], &[u8]) -> bool) {
+        self.scan_with(start, &mut visit);
+    }
+
+    fn scan_with(&self, start: &Key, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) {
         let end = [start[0] + 1];
         let mut own = self.pages.from(start).take_while(|(key, _)| key[..] < end[..]).peekable();
         let mut offer = |key: &[u8], value: Option<&[u8]>| value.is_none_or(|it| visit(key, it));
         let mut goes_on = true;
-        if let Home::Store(stored) = &self.home {
-            self.or_fail(stored.scan(&start[..]..&end, &mut |key, value| {
-                let mut value = Some(value);
-                while goes_on && let Some((newer, row)) = own.next_if(|(it, _)| it[..] <= *key) {
-                    value = value.filter(|_| newer[..] != *key);
-                    goes_on = offer(newer, row.value.as_deref());
+        let mut merge = |key: &[u8], value: &[u8]| {
+            let mut value = Some(value);
+            while goes_on && let Some((newer, row)) = own.next_if(|(it, _)| it[..] <= *key) {
+                value = value.filter(|_| newer[..] != *key);
+                goes_on = offer(newer, row.value.as_deref());
+            }
+            goes_on = goes_on && offer(key, value);
+            goes_on
+        };
+        match &self.home {
+            Home::Store(stored) => drop(self.or_fail(stored.scan(&start[..]..&end, &mut merge))),
+            Home::Above(below) => {
+                if let Some(committed) = &below.rows {
+                    committed.scan_with(start, &mut merge);
                 }
-                goes_on = goes_on && offer(key, value);
-                goes_on
-            }));
+            }
+            Home::Memory | Home::Records => {}
         }
         while goes_on && let Some((key, row)) = own.next() {
             goes_on = offer(key, row.value.as_deref());
@@ -247,7 +277,7 @@ impl Rows {
     }
 
     pub(crate) fn set(&mut self, key: Key, value: Option<&[u8]>) {
-        let is_kept = value.is_some() || self.is_in_store();
+        let is_kept = value.is_some() || matches!(self.home, Home::Store(_) | Home::Above(_));
         let old =
             self.replace(&key, is_kept.then(|| Row { value: value.map(Into::into), record: 0 }));
         self.undo.push(Undo::Row(key, old));
@@ -284,7 +314,7 @@ impl Rows {
         } else if key[0] == Table::Capacities as u8 {
             self.has_capacities.take();
         }
-        if matches!(self.home, Home::Records) {
+        if matches!(self.home, Home::Records | Home::Above(_)) {
             self.unrecorded.push((key.clone(), old.as_ref().map_or(0, |it| it.record)));
         }
         old.map(|row| Row { record: 0, ..row })
@@ -359,6 +389,52 @@ impl Rows {
     /// Frees the buffers that the calls of a batch have shared.
     pub(super) fn end_batch(&mut self) {
         (self.undo, self.old_totals, self.scratch) = Default::default();
+    }
+}
+
+/// The rows of a [fork](super::fork).
+impl Rows {
+    /// Returns rows that are equal to these while they borrow them.
+    pub(super) fn fork(&self) -> Box<Self> {
+        let Self { totals, no_timer_before, no_last_timer_before, .. } = *self;
+        let home = Home::Above(Box::default());
+        Box::new(Self { totals, home, no_timer_before, no_last_timer_before, ..Self::default() })
+    }
+
+    /// Exchanges the committed rows that this fork has borrowed with `other`.
+    pub(super) fn swap_below(&mut self, other: &mut Option<Box<Self>>) {
+        if let Home::Above(below) = &mut self.home {
+            std::mem::swap(&mut below.rows, other);
+        }
+    }
+
+    /// Ends the batch whose entries reach up to `last`.
+    pub(super) fn end_batch_above(&mut self, last: LogIndex) {
+        self.end_batch();
+        self.misfits.clear();
+        let keys = Vec::from_iter(self.unrecorded.drain(..).map(|(key, _)| key));
+        for key in &keys {
+            if let Some(row) = self.pages.get_mut(key) {
+                row.record = last.0;
+            }
+        }
+        if let Home::Above(below) = &mut self.home
+            && !keys.is_empty()
+        {
+            below.batches.push_back((last, keys));
+        }
+    }
+
+    /// Drops the rows that no entry after `applied` has changed.
+    pub(super) fn forget_until(&mut self, applied: LogIndex) {
+        let Home::Above(below) = &mut self.home else { return };
+        while let Some((_, keys)) = below.batches.pop_front_if(|(last, _)| *last <= applied) {
+            for key in &keys {
+                if self.pages.get(key).is_some_and(|row| row.record <= applied.0) {
+                    self.pages.set(key, None);
+                }
+            }
+        }
     }
 }
 

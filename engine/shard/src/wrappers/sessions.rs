@@ -91,7 +91,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     }
 
     fn schema(&self) -> Schema {
-        self.applier.describe()
+        crate::machine::versions::schema::with_outcomes(self.applier.describe(), false)
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {

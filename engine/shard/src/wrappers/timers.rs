@@ -105,7 +105,10 @@ impl<M: StateMachine> StateMachine for Timers<M> {
     }
 
     fn schema(&self) -> Schema {
-        self.timers.schema(self.machine.schema())
+        crate::machine::versions::schema::with_outcomes(
+            self.timers.schema(self.machine.schema()),
+            false,
+        )
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {

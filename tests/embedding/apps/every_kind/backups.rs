@@ -26,7 +26,6 @@ use crate::support::wait::{self, SOON};
 struct Clock(u64);
 
 impl Machine for Clock {
-    const USES_TIME: bool = true;
     type Command = ();
     type Query = ();
     type Reply = u64;

@@ -111,7 +111,6 @@ define_tables! { i;
 
 impl Machine for Ledger {
     const VERSION: u32 = 3;
-    const USES_TIME: bool = true;
     const TABLES: TableList = Self::ALL_TABLES;
     type Command = Command;
     type Query = ();

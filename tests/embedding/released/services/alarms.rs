@@ -49,7 +49,6 @@ impl Alarm {
 
 impl Machine for Alarm {
     const TABLES: TableList = tables![TIMERS];
-    const USES_TIME: bool = true;
     type Command = Arm;
     type Query = ();
     type Reply = Vec<String>;

@@ -145,8 +145,6 @@ pub enum Post {
 impl Machine for Office {
     const TABLES: TableList = tables![RETURNED];
     const IDENTITY: Option<&'static str> = Some("office");
-    const SENDS: bool = true;
-    const USES_NAME: bool = true;
     type Command = Post;
     type Query = ();
     type Reply = Vec<String>;

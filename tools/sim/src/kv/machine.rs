@@ -134,7 +134,6 @@ impl Answer {
 }
 
 impl Machine for Keys {
-    const USES_TIME: bool = true;
     const TABLES: TableList = tables![VALUES, TIMERS];
     type Command = Op;
     type Query = Op;
@@ -184,10 +183,6 @@ impl Machine for Keys {
             (None, Read::Value) => Answer::Absent,
             (None, Read::Deadline) => Answer::Number(-2),
         })
-    }
-
-    fn frees_space(command: &Op) -> bool {
-        matches!(command, Op::Write { write: Write::Delete, .. })
     }
 }
 

@@ -14,7 +14,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle::Machine;
 use coracle_base::ShardId;
 use coracle_shard::StateMachine;
 use coracle_testkit::history::{
@@ -405,7 +404,7 @@ impl Workload for KvWorkload {
     }
 
     fn frees_space(&self, _: ShardId, payload: &Bytes) -> bool {
-        Op::decode(payload).is_some_and(|command| Keys::frees_space(&command))
+        matches!(Op::decode(payload), Some(Op::Write { write: Write::Delete, .. }))
     }
 
     fn final_read(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)> {

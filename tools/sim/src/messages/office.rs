@@ -182,9 +182,6 @@ fn receive<S: Stamp>(cx: &mut Context<Office<S>>, letter: &Letter<S>) -> Result<
 impl<S: Stamp> Machine for Office<S> {
     const VERSION: u32 = S::VERSION;
     const TABLES: TableList = tables![COUNTS, LAST];
-    const SENDS: bool = true;
-    const USES_NAME: bool = true;
-    const USES_TIME: bool = true;
     type Command = Command<S>;
     type Query = ();
     /// The index of a command, or the counts.

@@ -50,7 +50,6 @@ impl Emits for Alarms {
 }
 
 impl Machine for Alarms {
-    const USES_TIME: bool = true;
     const TABLES: TableList = tables![PENDING];
     type Command = Command;
     type Query = ();

@@ -277,8 +277,6 @@ impl<N: Note, const IS_FAULTY: bool> Emits for Bank<N, IS_FAULTY> {
 impl<N: Note, const IS_FAULTY: bool> Machine for Bank<N, IS_FAULTY> {
     const VERSION: u32 = N::VERSION;
     const IDENTITY: Option<&'static str> = Some("bank");
-    const USES_TIME: bool = true;
-    const SENDS: bool = true;
     const TABLES: TableList = match N::VERSION {
         1 => tables![Self::EUROS, Self::GUESTS, Self::CACHE, Self::LOGINS],
         2 => tables![Self::ACCOUNTS, Self::BY_CENTS, Self::GUESTS, Self::CACHE],

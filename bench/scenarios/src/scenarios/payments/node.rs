@@ -91,8 +91,6 @@ impl Bank {
 
 impl Machine for Bank {
     const TABLES: TableList = tables![ACCOUNTS, TRANSFERS];
-    const SENDS: bool = true;
-    const USES_TIME: bool = true;
     type Command = Command;
     /// Whether to take the counts from the rows, instead of the fields.
     type Query = bool;

@@ -62,6 +62,7 @@ use crate::transport::clocks::OwnClocks;
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::{Messages, PeerConnection, PeerEvent};
 use crate::transport::manager::ConnectionManager;
+use coracle_shard::apply::lookahead::{DiskRoom, Pause};
 
 /// A core, ready to run.
 pub struct Core<E: Env> {
@@ -483,6 +484,8 @@ impl<E: Env> Core<E> {
                         Spared::Nothing,
                         counters,
                     );
+                } else {
+                    shard.note_disk_room(DiskRoom::Enough);
                 }
                 if shard.reads_want_marker()
                     && refusal.is_none()
@@ -499,6 +502,10 @@ impl<E: Env> Core<E> {
                 }
                 self.meter.proposed(shard, counters.proposals - before, now);
             }
+            if shard.durable.is_none() && shard.may_run_held() {
+                self.run_held(slot, share, &mut clock);
+            }
+            let (shard, counters) = (&mut self.replicas[slot], &mut self.counters);
             if let Some(durable) = &shard.durable {
                 if held_workers.is_none() {
                     held_workers.insert(durable.worker.host().workers.clone()).hold(true);
@@ -603,6 +610,24 @@ impl<E: Env> Core<E> {
         }
     }
 
+    /// Gives the entries that a leader in memory holds their outcomes, for at most about `share`.
+    fn run_held(&mut self, slot: usize, share: Duration, clock: &mut ApplyClock) {
+        let shard = &mut self.replicas[slot];
+        let (room, began) = (self.memory.room_for_outcomes(slot, shard), self.env.now());
+        let before = (shard.raft.first_held(), shard.raft.last_index());
+        let ran = shard.run_held(room, &mut self.counters, || self.env.now(), (began, share));
+        clock.now = self.env.now();
+        clock.spent += clock.now.saturating_sub(began);
+        shard.charge(began, clock.now, share);
+        self.memory.note_outcomes(slot, shard, &ran, clock.now);
+        // After a withdrawal, no commit may be left that would cause a visit for the later requests.
+        let is_obstructed = matches!(ran.pause, Some(Pause::Obstructed(..)));
+        let has_advanced = before != (shard.raft.first_held(), shard.raft.last_index());
+        if is_obstructed || has_advanced && shard.may_run_held() {
+            self.replicas.touch(slot);
+        }
+    }
+
     /// Passes a shard's pending writes, and the messages that depend on them, to the log.
     fn store(&mut self, slot: usize) {
         let shard = &mut self.replicas[slot];
@@ -622,7 +647,7 @@ impl<E: Env> Core<E> {
         let before = shard.applied();
         let has_calls = before < shard.raft.commit() || shard.queries() > 0;
         let began = if has_calls { self.env.now() } else { clock.now };
-        let has_more = shard.apply(&mut self.counters, || self.env.now(), (began, share));
+        let mut has_more = shard.apply(&mut self.counters, || self.env.now(), (began, share));
         if has_calls {
             clock.now = self.env.now();
             shard.charge(began, clock.now, share);
@@ -631,7 +656,9 @@ impl<E: Env> Core<E> {
             let spent = clock.now.saturating_sub(began);
             clock.spent += spent;
             shard.applies_quickly = spent <= QUICK_APPLY_MAX && !shard.has_overrun();
+            has_more |= shard.may_run_held();
         }
+        shard.tend_lookahead();
         if shard.is_upgrading() {
             self.advance_upgrade(slot);
         }

@@ -150,7 +150,7 @@ impl ReplicaMetrics {
             self.add_issue(MachineIssue::ReaderBehind { shard, reader, bytes });
         }
         if let Some(reason) = core.commands.calls.refusals.borrow().problem(shard, now) {
-            self.add_issue(MachineIssue::WritesRefused { shard, reason });
+            self.add_issue(MachineIssue::WritesRefused { shard, reason: reason.to_owned() });
         }
         let delay = replica.timer_delay();
         if delay >= TIMERS_LATE_AFTER {

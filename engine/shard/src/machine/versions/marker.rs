@@ -17,7 +17,7 @@ pub enum Marker {
     Verify,
     /// The leader's wall clock, in milliseconds since the Unix epoch. Only old logs have it.
     Time(u64),
-    /// Like `Time`, and the earliest timer fires if it is due.
+    /// Like `Time`, and the earliest timer fires if it is due. Its [outcome](crate::machine::outcome) may follow.
     Fire(u64),
     /// The shard has a feed from here on.
     Feed,
@@ -52,6 +52,8 @@ pub enum Marker {
     Rules,
     /// The numbers of a new shard count from this one, unless it already has [`Rules::V05`]. `Rules` follows.
     Base(HistoryId),
+    /// The part with this number of a large outcome follows. Without one, the entry has no effect.
+    Part(u32),
 }
 
 /// The release whose rules the engine follows when it applies an entry. They change only at a marker, so
@@ -96,6 +98,7 @@ impl Marker {
             Self::Expire(now_ms) => [&[9], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Step => Bytes::from_static(&[11]),
             Self::Rules => Bytes::from_static(&[16]),
+            Self::Part(number) => [&[0x19], &number.to_le_bytes()[..]].concat().into(),
             Self::Base(base) => [&[0x18], &base.0.to_le_bytes()[..]].concat().into(),
             Self::Rows(now_ms) => [&[13], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Sweep(now_ms) => [&[14], &now_ms.to_le_bytes()[..]].concat().into(),
@@ -123,6 +126,8 @@ impl Marker {
     #[must_use]
     pub fn split(payload: &[u8]) -> Option<(Self, &[u8])> {
         match payload.split_first()? {
+            (5, mut rest) => Some((Self::Fire(rest.try_get_u64_le().ok()?), rest)),
+            (0x19, mut rest) => Some((Self::Part(rest.try_get_u32_le().ok()?), rest)),
             (10, step) => Some((Self::Text, step)),
             (11, step) => Some((Self::Step, step)),
             (12, mut rest) => {
@@ -142,7 +147,6 @@ impl Marker {
             [2, a, b, c, d] => Some(Self::Switch(u32::from_le_bytes([a, b, c, d]))),
             [3] => Some(Self::Verify),
             [4, ref time @ ..] => Some(Self::Time(u64::from_le_bytes(time.try_into().ok()?))),
-            [5, ref time @ ..] => Some(Self::Fire(u64::from_le_bytes(time.try_into().ok()?))),
             [6] => Some(Self::Feed),
             [0x18, ref base @ ..] => {
                 Some(Self::Base(HistoryId(u64::from_le_bytes(base.try_into().ok()?))))
@@ -242,7 +246,9 @@ mod tests {
     #[test]
     fn steps_follow_their_markers() {
         let switch = |unix_ms| Marker::SwitchAfter { version: 2, tried: LogIndex(5), unix_ms };
-        let markers: [(_, &[u8]); 5] = [
+        let markers: [(_, &[u8]); 7] = [
+            (Marker::Fire(7), b"\x05\x07\0\0\0\0\0\0\0step"),
+            (Marker::Part(7), b"\x19\x07\0\0\0step"),
             (Marker::Label(7), b"\x0f\x07\0\0\0\0\0\0\0step"),
             (Marker::Text, b"\x0astep"),
             (Marker::Step, b"\x0bstep"),

@@ -96,9 +96,8 @@ pub struct Schema {
     check: Option<Arc<Check>>,
     recheck: Recheck,
     uses_time: bool,
-    uses_rows: bool,
-    uses_name: bool,
     is_store: bool,
+    logs_outcomes: bool,
     typed: Option<Arc<dyn TypedSchema>>,
 }
 
@@ -129,9 +128,8 @@ impl Schema {
             check: None,
             recheck: Recheck::Never,
             uses_time: false,
-            uses_rows: false,
-            uses_name: false,
             is_store: false,
+            logs_outcomes: false,
             typed: None,
         }
     }
@@ -224,7 +222,8 @@ impl Schema {
         self,
         unwrap: impl Fn(&Bytes) -> Result<Option<Bytes>, &'static str> + Send + Sync + 'static,
     ) -> Self {
-        self.after_header(|_| None, unwrap)
+        // A layer does not pass on the requests that outcomes need.
+        with_outcomes(self, false).after_header(|_| None, unwrap)
     }
 
     /// Like [`inside`](Self::inside), and faster for the entries for which `header_bytes` returns the
@@ -268,16 +267,11 @@ impl Schema {
     }
 }
 
-/// Returns true if the machine's newest version needs reserved rows.
+/// Returns true if a leader runs the commands, and logs their [outcomes](crate::machine::outcome), once the
+/// shard has the rules for that.
 #[inline]
-pub fn uses_rows(schema: &Schema) -> bool {
-    schema.uses_rows
-}
-
-/// Returns true if commands must wait until the shard has been told its name.
-#[inline]
-pub fn uses_name(schema: &Schema) -> bool {
-    schema.uses_name
+pub fn logs_outcomes(schema: &Schema) -> bool {
+    schema.logs_outcomes
 }
 
 /// Returns true if the machine has a replicated [time](Schema::with_time).
@@ -352,10 +346,9 @@ pub fn with_time_for(schema: Schema, needs_time: fn(&[u8]) -> bool) -> Schema {
     Schema { check: Some(Arc::new(check)), ..schema }
 }
 
-/// Like [`Schema::with_time`], for a machine whose newest version needs reserved rows. If it
-/// `uses_name`, commands wait until the shard has been told that.
-pub fn with_rows(schema: Schema, uses_name: bool) -> Schema {
-    Schema { uses_rows: true, uses_name, ..schema.with_time() }
+/// Sets whether the machine [logs outcomes](logs_outcomes).
+pub fn with_outcomes(schema: Schema, logs_outcomes: bool) -> Schema {
+    Schema { logs_outcomes, ..schema }
 }
 
 /// Saves the second check, because `apply` calls [`unreadable`](super::unreadable) itself.

@@ -3,6 +3,7 @@
 //! The signatures of `apply` and its arguments cannot grow, and layers and the application's own
 //! wrappers stand between the engine and the machine. The data therefore belongs to the thread.
 
+use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 
 use coracle_base::{LogIndex, ShardId, Term};
@@ -68,10 +69,13 @@ pub enum Finding {
     /// The digest of a command's result.
     Sample(LogIndex, Sample),
     /// A command has met the limit of its shard that this text describes.
-    Limit(&'static str),
+    Limit(Cow<'static, str>),
     /// The log has calls that were admitted by the size of this program's replies. A snapshot should
     /// replace them before another release replays them.
     OutdatedLog,
+    /// A machine that logs outcomes has run the command at this index on every replica. A later release
+    /// would replay it with its own rules, until a snapshot replaces it.
+    Replayed(LogIndex),
 }
 
 impl Scope {
@@ -114,10 +118,16 @@ pub(crate) fn report(finding: Finding) {
     }
 }
 
+/// Reports [`Finding::Replayed`], in place of an earlier one.
+pub fn note_replay(index: LogIndex) {
+    FINDINGS.with_borrow_mut(|all| all.pop_if(|last| matches!(last, Finding::Replayed(_))));
+    report(Finding::Replayed(index));
+}
+
 /// Tells health that the command being applied has met a limit of its shard. Every such limit must call this.
 #[cold]
-pub(crate) fn report_limit(reason: &'static str) {
-    report(Finding::Limit(reason));
+pub fn report_limit(reason: impl Into<Cow<'static, str>>) {
+    report(Finding::Limit(reason.into()));
 }
 
 #[inline]
@@ -141,6 +151,30 @@ pub(crate) fn without_findings<T>(code: impl FnOnce() -> T) -> Result<T, String>
         Some(Finding::Unreadable(reason)) => Err(reason),
         _ => Ok(result),
     }
+}
+
+/// Takes the reason why the current call cannot read its data, if it cannot. The replica then goes on.
+#[inline]
+pub fn take_unreadable() -> Option<String> {
+    if !has_findings() {
+        return None;
+    }
+    let is_unreadable = |finding: &mut Finding| matches!(finding, Finding::Unreadable(_));
+    match FINDINGS.with_borrow_mut(|all| all.pop_if(is_unreadable)) {
+        Some(Finding::Unreadable(reason)) => Some(reason),
+        _ => None,
+    }
+}
+
+/// Runs `code`, whose entries are not committed. The replicas must not compare the samples that it takes.
+pub(crate) fn without_samples<T>(code: impl FnOnce() -> T) -> T {
+    let earlier = FINDINGS.with_borrow(Vec::len);
+    let result = code();
+    if has_findings() {
+        let is_sample = |finding: &mut Finding| matches!(finding, Finding::Sample(..));
+        FINDINGS.with_borrow_mut(|all| all.extract_if(earlier.., is_sample).count());
+    }
+    result
 }
 
 /// Returns true if the current call has found data that it cannot read.

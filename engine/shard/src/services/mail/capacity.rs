@@ -115,7 +115,7 @@ pub(super) fn check(rows: &Rows, link: &Link, units: u64) -> Result<(), Obstacle
 
 /// Notes whether the link with this `name`, or the outbox, needs a new capacity. Called after each message
 /// that it has taken or refused.
-pub(super) fn review(rows: &mut Rows, name: &str, link: &Link) {
+pub(crate) fn review(rows: &mut Rows, name: &str, link: &Link) {
     if scope::rules() >= Rules::V05 {
         note(rows, Some(name), Load::of_link(rows, link));
         note(rows, None, Load::of_outbox(rows));

@@ -89,13 +89,25 @@ impl Entry {
 
     /// Returns the machine's command in a delivery, without copying it.
     pub fn command_in(payload: &[u8]) -> Option<&[u8]> {
+        take_slice(&mut Self::split_delivery(payload)?.1)
+    }
+
+    /// Returns a delivery with an empty command, and any other entry as it is.
+    pub(crate) fn without_command(payload: &[u8]) -> Vec<u8> {
+        match Self::split_delivery(payload) {
+            Some((start, _)) => [start, &[0]].concat(),
+            None => payload.to_vec(),
+        }
+    }
+
+    /// Splits a delivery after its envelope, which the command follows.
+    fn split_delivery(payload: &[u8]) -> Option<(&[u8], &[u8])> {
         if !Self::is_delivery(payload) {
             return None;
         }
-        // The command follows the tag and the envelope.
         let mut rest = &payload[PREFIX.len() + 1..];
         Envelope::take(&mut rest)?;
-        take_slice(&mut rest)
+        Some(payload.split_at(payload.len() - rest.len()))
     }
 }
 

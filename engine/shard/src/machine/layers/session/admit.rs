@@ -61,6 +61,11 @@ impl ShardSessions {
         Self { table, framing, snapshots, since, lag, watch }
     }
 
+    /// Returns sessions that admit the same entries as these.
+    pub(crate) fn fork(&self) -> Box<Self> {
+        Box::new(Self { table: self.table.clone(), ..Self::new(self.framing.layer, self.since) })
+    }
+
     /// Returns true if all entries still go to the machine unchanged.
     #[inline]
     pub(crate) fn is_off(&self) -> bool {

@@ -1,0 +1,348 @@
+//! [`Lookahead`]: runs the entries that a leader holds, ahead of the commit, and gives them their outcomes.
+//!
+//! A lookahead is a second applier. Its sessions and services are forks of the committed ones, so it admits
+//! exactly the commands that the replicas will admit later. Where those get an outcome, it has the machine run
+//! the command. Nothing else reads a lookahead, so no reply, query, event, message or snapshot can see an
+//! outcome before it is committed.
+//!
+//! **A lookahead runs only the entry directly behind its last one, in its term.** For any other, it is dropped,
+//! and the next one begins once all earlier entries are applied. That covers these cases:
+//!
+//! | case | the lookahead |
+//! |---|---|
+//! | a new leader | begins when the entries of earlier terms are applied |
+//! | a deposed leader | is dropped. The committed state has seen nothing of it |
+//! | an entry that was not held, such as a change of members | has missed it |
+//! | an entry that it cannot follow, such as a step or a switch | ends behind it |
+//! | an [`Obstacle`] | ends in front of that entry, which the leader takes back |
+
+use bytes::BytesMut;
+use coracle_base::{LogIndex, ShardId, Term};
+use coracle_raft::{Entry, EntryKind, EntryRun, Runs};
+
+use super::rewriter::Rewriter;
+use super::upgrade::Steps;
+use super::{Applier, Journal, MachineState};
+use crate::feed::is_reserved;
+use crate::limits::SESSION_RUN_ENTRIES_MAX;
+use crate::machine::contract::Apply;
+use crate::machine::durable::MachineError;
+use crate::machine::layers::session::ShardSessions;
+use crate::machine::outcome::{Obstacle, Request, Shortage, Work};
+use crate::machine::run::{Pace, paced};
+use crate::machine::versions::scope::{self, Scope};
+use crate::machine::versions::{InEffect, Marker, Rules};
+use crate::memory::Growth;
+use crate::services::Services;
+use crate::services::mail::is_mail;
+
+/// The engine's part of the state after the entries that a leader has given their outcomes.
+pub struct Lookahead {
+    term: Term,
+    /// The entry after its last one.
+    next: LogIndex,
+    in_effect: InEffect,
+    sessions: Option<Box<ShardSessions>>,
+    services: Box<Services>,
+}
+
+/// The conditions under which a leader runs entries.
+#[derive(Clone, Copy, Debug)]
+pub struct Terms {
+    /// The shard.
+    pub shard: ShardId,
+    /// The leader's time, if it has one.
+    pub unix_ms: Option<u64>,
+    /// The size of the largest entry.
+    pub entry_bytes_max: usize,
+    /// The size of the outcomes after which the other entries wait.
+    pub bytes_max: usize,
+    /// The room for the data that they add.
+    pub room: Room,
+}
+
+/// The room that the nodes of a shard have.
+#[derive(Clone, Copy, Debug)]
+pub struct Room {
+    /// For commands, for messages and for urgent messages: the memory that is left, and the growth after
+    /// which the other entries wait.
+    pub memory: [(u64, u64); 3],
+    /// The room on the disks.
+    pub disk: DiskRoom,
+    /// Whether a new request id counts as data.
+    pub counts_ids: bool,
+    /// While room is short, the id of the newest timer that may still add data.
+    pub last_free_timer: Option<u64>,
+}
+
+impl Room {
+    /// Room for any outcome.
+    pub const ENOUGH: Self = Self {
+        memory: [(u64::MAX, u64::MAX); 3],
+        disk: DiskRoom::Enough,
+        counts_ids: false,
+        last_free_timer: None,
+    };
+}
+
+/// The outcomes that the disks have room for, besides those that free space.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DiskRoom {
+    /// All.
+    #[default]
+    Enough,
+    /// Those of messages.
+    ForMessages,
+    /// None.
+    None,
+}
+
+/// Why a leader has not run all the entries that it was given.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Pause {
+    /// Its time is up, or the outcomes have reached their size.
+    Yielded,
+    /// Earlier entries must be applied first.
+    AwaitsApply,
+    /// The effect of earlier outcomes on the nodes' memory must be known first.
+    AwaitsMemory,
+    /// The entry at this index cannot get its outcome.
+    Obstructed(LogIndex, Obstacle),
+}
+
+/// The result of [`Applier::run_ahead`].
+#[derive(Debug, Default)]
+pub struct Recorded {
+    /// The first entries, with their outcomes.
+    pub runs: Runs,
+    /// Why the others are missing.
+    pub pause: Option<Pause>,
+    /// Whether the lookahead can run the next entry without waiting for these.
+    pub goes_on: bool,
+    /// The memory that the outcomes add.
+    pub growth: Growth,
+    /// The number of calls whose outcome is a refusal for lack of room, and the last reason.
+    pub refused: Option<(u64, Shortage)>,
+    /// Whether an outcome has needed parts.
+    pub has_parts: bool,
+}
+
+/// Whether a lookahead is still right after an entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Followed {
+    Yes,
+    No,
+}
+
+impl<S: MachineState, J: Journal> Applier<S, J> {
+    /// Runs the first entries of `held`, as far as `terms` and `pace` allow. This applier has applied the
+    /// entries up to `applied`, and does not change.
+    pub fn run_ahead(
+        &mut self,
+        applied: LogIndex,
+        held: &[EntryRun],
+        terms: &Terms,
+        pace: Pace<'_>,
+    ) -> Result<Recorded, MachineError> {
+        let Some(first) = held.first() else { return Ok(Recorded::default()) };
+        let Some(mut lookahead) = self.lookahead_for(first, applied)? else {
+            return Ok(Recorded { pause: Some(Pause::AwaitsApply), ..Recorded::default() });
+        };
+        let takes_events = self.services.as_ref().is_none_or(|services| services.takes_events());
+        lookahead.services.borrow(self.services.as_deref_mut());
+        let Lookahead { in_effect, sessions, services, .. } = *lookahead;
+        let mut ahead = Applier {
+            in_effect,
+            sessions,
+            client_timers: None,
+            services: Some(services),
+            lookahead: None,
+            state: Rewriter::new(&mut self.state, &self.schema, terms, takes_events),
+            disk: (),
+            schema: self.schema.clone(),
+            steps: Steps::None,
+            retention: None,
+            offers_empty_feed: false,
+            has_changed_services: false,
+            is_restore_at_start: false,
+            may_have_gauges: false,
+        };
+        let result =
+            Scope::new(in_effect).run(|| scope::without_samples(|| ahead.follow(held, pace)));
+        let Applier { in_effect, sessions, services, state, .. } = ahead;
+        let mut recorded = state.finish();
+        let last = recorded.runs.last().map_or(first.first().prev(), EntryRun::last);
+        let mut services = services.unwrap_or_default();
+        services.give_back(self.services.as_deref_mut(), last);
+        recorded.goes_on = result? == Followed::Yes;
+        if recorded.goes_on {
+            *lookahead =
+                Lookahead { term: first.term(), next: last.next(), in_effect, sessions, services };
+            self.lookahead = Some(lookahead);
+            self.state.serve_outcomes(Request::Advance { applied, recorded: last })?;
+        } else {
+            self.state.serve_outcomes(Request::End)?;
+        }
+        Ok(recorded)
+    }
+
+    /// Returns the lookahead that may run the entries of `first`, unless earlier ones must be applied for that.
+    fn lookahead_for(
+        &mut self,
+        first: &EntryRun,
+        applied: LogIndex,
+    ) -> Result<Option<Box<Lookahead>>, MachineError> {
+        let (term, next) = (first.term(), first.first());
+        let is_current = |old: &mut Box<Lookahead>| (old.term, old.next) == (term, next);
+        if let Some(current) = self.lookahead.take_if(is_current) {
+            return Ok(Some(current));
+        }
+        self.end_lookahead()?;
+        if applied.next() != next {
+            return Ok(None);
+        }
+        self.state.serve_outcomes(Request::Begin)?;
+        if scope::has_unreadable() {
+            return Ok(None);
+        }
+        Ok(Some(Box::new(Lookahead {
+            term,
+            next,
+            in_effect: self.in_effect,
+            sessions: self.sessions.as_deref().map(ShardSessions::fork),
+            services: Services::fork(self.services.as_deref()),
+        })))
+    }
+
+    /// Frees the part of the lookahead that the committed state has too, now that it has `applied` this entry.
+    pub fn advance_lookahead(&mut self, applied: LogIndex) -> Result<(), MachineError> {
+        let Some(lookahead) = &mut self.lookahead else { return Ok(()) };
+        let recorded = lookahead.next.prev();
+        if applied > recorded {
+            return self.end_lookahead();
+        }
+        lookahead.services.forget_until(applied);
+        self.state.serve_outcomes(Request::Advance { applied, recorded })
+    }
+
+    /// Drops the lookahead, if there is one.
+    pub fn end_lookahead(&mut self) -> Result<(), MachineError> {
+        match self.lookahead.take() {
+            Some(_) => self.state.serve_outcomes(Request::End),
+            None => Ok(()),
+        }
+    }
+}
+
+impl<S: MachineState> Applier<Rewriter<'_, S>> {
+    /// Applies entries of `held` to this lookahead, until the rewriter pauses.
+    fn follow(&mut self, held: &[EntryRun], mut pace: Pace<'_>) -> Result<Followed, MachineError> {
+        let mut scratch = BytesMut::new();
+        for run in held {
+            let marker = run.as_entry().filter(|entry| entry.kind == EntryKind::Noop);
+            if marker.is_some_and(|entry| Marker::decode(&entry.payload) == Some(Marker::Part(0))) {
+                self.state.reserve_part(run);
+                continue;
+            }
+            self.state.begin_run(run);
+            let followed = match (run.kind(), marker) {
+                (EntryKind::Normal, _) => self.follow_commands(run, &mut pace, &mut scratch)?,
+                (_, Some(entry)) => self.follow_marker(entry, &mut pace, &mut scratch)?,
+                // Changes of members are not part of the state.
+                (_, None) => {
+                    self.state.pass_until(run.last().next());
+                    Followed::Yes
+                }
+            };
+            self.state.end_run();
+            if followed == Followed::No || self.state.has_left_lookahead() {
+                self.state.pause(Pause::AwaitsApply);
+                return Ok(Followed::No);
+            }
+            if self.state.is_paused() {
+                return Ok(Followed::Yes);
+            }
+        }
+        self.state.pass_unused_parts();
+        Ok(Followed::Yes)
+    }
+
+    fn follow_commands(
+        &mut self,
+        run: &EntryRun,
+        pace: &mut Pace<'_>,
+        scratch: &mut BytesMut,
+    ) -> Result<Followed, MachineError> {
+        let (shard, term) = (self.state.shard(), run.term());
+        let mut rest = paced(shard, (term, run.first()), run.buffer(), run.payloads(), *pace);
+        while rest.next_index() <= run.last() {
+            let Some(head) = rest.peek_in_time() else {
+                self.state.pause(Pause::Yielded);
+                break;
+            };
+            if !self.state.may_run(head) {
+                break;
+            }
+            let index = rest.next_index();
+            let next = rest.peek().take(SESSION_RUN_ENTRIES_MAX);
+            let commands = next.take_while(|entry| !is_reserved(entry)).count();
+            if commands > 0 {
+                self.apply_run(&mut rest, commands, None, scratch)?;
+            } else {
+                rest.next();
+                // Any other such entry changes the feed, which no command can read.
+                if is_mail(head) {
+                    let entry = Apply { shard, index, term, payload: &rest.share(head) };
+                    self.apply(entry, false, scratch)?;
+                }
+            }
+            scratch.clear();
+            self.state.pass_until(rest.next_index());
+        }
+        pace.follow(&rest.pace);
+        Ok(Followed::Yes)
+    }
+
+    fn follow_marker(
+        &mut self,
+        Entry { term, index, payload, .. }: &Entry,
+        pace: &mut Pace<'_>,
+        scratch: &mut BytesMut,
+    ) -> Result<Followed, MachineError> {
+        let entry = Apply { shard: self.state.shard(), index: *index, term: *term, payload };
+        let has_outcomes = self.in_effect.rules >= Rules::V05;
+        let followed = match Marker::split(payload) {
+            None | Some((Marker::Verify | Marker::Feed, _)) => Followed::Yes,
+            Some((Marker::Fire(_), _)) => {
+                if !(pace.admit() && self.state.has_room()) {
+                    self.state.pause(Pause::Yielded);
+                    return Ok(Followed::Yes);
+                }
+                let next_timer = self.services_mut().usage().next_timer;
+                self.state.expect_timer(next_timer.map(|[_, id, _]| id));
+                self.apply_marker(entry, scratch)?;
+                Followed::Yes
+            }
+            Some(
+                (Marker::Rows(_) | Marker::Sweep(_) | Marker::Label(_), _) | (Marker::Text, []),
+            ) => {
+                self.apply_marker(entry, scratch)?;
+                Followed::Yes
+            }
+            Some((Marker::Step, step)) if has_outcomes => {
+                self.with_effects(|this| this.state.run(*index, Work::Step(step)))?;
+                Followed::No
+            }
+            Some((Marker::SwitchAfter { version, tried, unix_ms }, step))
+                if has_outcomes && tried == index.prev() && version > self.in_effect.version =>
+            {
+                self.prepare_switch(unix_ms);
+                self.with_effects(|this| this.state.run(*index, Work::Switch(version, step)))?;
+                Followed::No
+            }
+            Some(_) => Followed::No,
+        };
+        self.state.pass_until(index.next());
+        Ok(followed)
+    }
+}

@@ -1,0 +1,405 @@
+//! [`Rewriter`]: the state behind a [lookahead](super::lookahead). It has the machine run each command that the
+//! lookahead admits, and copies the entries with [outcomes](outcome) in the place of those commands.
+//!
+//! It also decides what an outcome may add. If that is too much, the command is undone:
+//!
+//! | its source | result |
+//! |---|---|
+//! | a call of a session | the refusal is its outcome, so later calls go on |
+//! | a producer, a courier, a timer, or a proposal without a session | an [`Obstacle`], because later commands must not overtake it |
+
+use bytes::{Bytes, BytesMut};
+use coracle_base::collections::payloads::{self, LENGTH_BYTES};
+use coracle_base::{LogIndex, ShardId};
+use coracle_raft::limits::RUN_COST_BYTES_MAX;
+use coracle_raft::{Entry, EntryKind, EntryRun};
+
+use super::MachineState;
+use super::lookahead::{DiskRoom, Pause, Recorded, Terms};
+use crate::limits::{MEASURED_ROOM_BYTES, ROW_COST_BYTES};
+use crate::machine::contract::Apply;
+use crate::machine::durable::MachineError;
+use crate::machine::layers::session::OrderedEntry;
+use crate::machine::outcome::{self, Obstacle, Recorder, Request, Shortage, Work};
+use crate::machine::replies::RunReplies;
+use crate::machine::run::ApplyRun;
+use crate::machine::versions::scope::{self, Source};
+use crate::machine::versions::{Marker, Schema, upgrade};
+use crate::services::mail::{self, is_mail};
+use crate::services::repetition::put_original;
+
+type Fallible = Result<(), MachineError>;
+
+/// The room in an entry that a [`Marker::Part`] needs for itself.
+const PART_HEADER_BYTES: usize = 5;
+
+/// The places of the budgets in [`Room::memory`](super::lookahead::Room::memory).
+const COMMANDS: usize = 0;
+const MESSAGES: usize = 1;
+const URGENT_MESSAGES: usize = 2;
+
+pub(super) struct Rewriter<'a, S> {
+    machine: &'a mut S,
+    schema: &'a Schema,
+    terms: &'a Terms,
+    recorder: Recorder,
+    /// The run whose entries are being copied.
+    source: Option<SourceRun>,
+    /// Its entries that are copied, in their packed form, and their number.
+    packed: Vec<u8>,
+    count: u32,
+    /// The empty parts in front of that run, and the bytes of an outcome that needs them.
+    spare_parts: Vec<EntryRun>,
+    parts: Vec<Bytes>,
+    /// The budget of the next command, and the id of the timer that it may be from.
+    budget: usize,
+    timer: Option<u64>,
+    /// The size of the entries in `recorded`.
+    bytes: usize,
+    recorded: Recorded,
+}
+
+struct SourceRun {
+    run: EntryRun,
+    /// The next entry to copy, and its place in the run's buffer.
+    next: LogIndex,
+    offset: usize,
+}
+
+impl SourceRun {
+    /// Returns the entry at `next`, and the offset of the one after it.
+    #[inline]
+    fn peek(&self) -> (&[u8], usize) {
+        let buffer = self.run.buffer();
+        if self.run.len() == 1 {
+            return (buffer, buffer.len());
+        }
+        let mut rest = payloads::iter_packed(1, &buffer[self.offset..]);
+        let entry = rest.next().unwrap_or_default();
+        (entry, self.offset + LENGTH_BYTES + entry.len())
+    }
+}
+
+impl<'a, S: MachineState> Rewriter<'a, S> {
+    pub(super) fn new(
+        machine: &'a mut S,
+        schema: &'a Schema,
+        terms: &'a Terms,
+        takes_events: bool,
+    ) -> Self {
+        let mut recorder = Recorder::default();
+        (recorder.shard, recorder.unix_ms) = (terms.shard, terms.unix_ms);
+        recorder.takes_events = takes_events;
+        recorder.measures = terms.room.memory[COMMANDS].0 < MEASURED_ROOM_BYTES
+            || terms.room.disk != DiskRoom::Enough
+            || terms.room.last_free_timer.is_some();
+        Self {
+            machine,
+            schema,
+            terms,
+            recorder,
+            source: None,
+            packed: Vec::new(),
+            count: 0,
+            spare_parts: Vec::new(),
+            parts: Vec::new(),
+            budget: COMMANDS,
+            timer: None,
+            bytes: 0,
+            recorded: Recorded::default(),
+        }
+    }
+
+    pub(super) fn shard(&self) -> ShardId {
+        self.terms.shard
+    }
+
+    pub(super) fn finish(self) -> Recorded {
+        self.recorded
+    }
+
+    /// Ends the work after the entries that are copied. The first reason counts.
+    pub(super) fn pause(&mut self, reason: Pause) {
+        self.recorded.pause.get_or_insert(reason);
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.recorded.pause.is_some()
+    }
+
+    /// Returns true if the log will differ from what the lookahead has applied.
+    pub(super) fn has_left_lookahead(&self) -> bool {
+        self.is_obstructed() || self.recorded.has_parts
+    }
+
+    #[inline]
+    fn is_obstructed(&self) -> bool {
+        matches!(self.recorded.pause, Some(Pause::Obstructed(..)))
+    }
+
+    /// Returns true unless the outcomes have reached their size.
+    #[inline]
+    pub(super) fn has_room(&self) -> bool {
+        self.bytes + self.packed.len() < self.terms.bytes_max
+    }
+
+    #[inline]
+    fn awaits_memory(&self) -> bool {
+        self.recorded.growth.expected() >= self.terms.room.memory[self.budget].1
+    }
+
+    /// Returns true if the lookahead may go on with `entry`, and pauses otherwise.
+    pub(super) fn may_run(&mut self, entry: &[u8]) -> bool {
+        self.budget = match mail::Entry::is_delivery(entry) {
+            true if mail::Entry::is_urgent(entry) => URGENT_MESSAGES,
+            true => MESSAGES,
+            false => COMMANDS,
+        };
+        if !self.has_room() {
+            self.pause(Pause::Yielded);
+        } else if self.awaits_memory() {
+            self.pause(Pause::AwaitsMemory);
+        }
+        !self.is_paused()
+    }
+
+    pub(super) fn expect_timer(&mut self, id: Option<u64>) {
+        self.timer = id;
+    }
+
+    /// Keeps an empty part for the next run.
+    pub(super) fn reserve_part(&mut self, part: &EntryRun) {
+        self.spare_parts.push(part.clone());
+    }
+
+    /// Copies the empty parts that no run follows.
+    pub(super) fn pass_unused_parts(&mut self) {
+        self.recorded.runs.extend(self.spare_parts.drain(..));
+    }
+
+    pub(super) fn begin_run(&mut self, run: &EntryRun) {
+        self.packed.reserve(2 * run.buffer().len());
+        self.source = Some(SourceRun { run: run.clone(), next: run.first(), offset: 0 });
+    }
+
+    /// Copies the entries before `end` as they are, unless they are copied already.
+    #[inline]
+    pub(super) fn pass_until(&mut self, end: LogIndex) {
+        while !self.is_obstructed()
+            && let Some(source) = self.source.as_mut().filter(|source| source.next < end)
+        {
+            let (entry, offset) = source.peek();
+            self.packed.extend_from_slice(&(entry.len() as u32).to_le_bytes());
+            self.packed.extend_from_slice(entry);
+            (source.next, source.offset) = (source.next.next(), offset);
+            self.count += 1;
+        }
+    }
+
+    /// Adds the copied entries to the result, behind their parts. Without any, the parts wait too.
+    pub(super) fn end_run(&mut self) {
+        let Some(SourceRun { run, .. }) = self.source.take().filter(|_| self.count > 0) else {
+            return;
+        };
+        let marker = |run: &EntryRun, payload| {
+            EntryRun::from(Entry {
+                term: run.term(),
+                index: run.first(),
+                kind: run.kind(),
+                payload,
+            })
+        };
+        let mut parts = (0..).zip(self.parts.drain(..));
+        for spare in self.spare_parts.drain(..) {
+            self.recorded.runs.push(match parts.next() {
+                Some((number, part)) => marker(&spare, Marker::Part(number).with_step(&part)),
+                None => spare,
+            });
+        }
+        self.bytes += self.packed.len();
+        let packed = Bytes::from(std::mem::take(&mut self.packed));
+        let count = std::mem::take(&mut self.count);
+        if run.kind() != EntryKind::Normal {
+            return self.recorded.runs.push(marker(&run, packed.slice(LENGTH_BYTES..)));
+        }
+        let mut rest =
+            Some(EntryRun::new(run.term(), run.first(), payloads::from_valid(count, packed)));
+        while let Some((first, more)) = rest.map(|run| run.split_within(RUN_COST_BYTES_MAX)) {
+            self.recorded.runs.push(first);
+            rest = more;
+        }
+    }
+
+    /// Returns the most that the command of `entry` may add, if there is a limit.
+    #[inline]
+    fn growth_max(&self, entry: &[u8], has_id: bool) -> Option<(i64, Shortage)> {
+        let room = &self.terms.room;
+        let is_message = self.budget != COMMANDS;
+        if scope::is_timer() {
+            // A timer that sets itself again would grow the state without a limit.
+            let is_late = room.last_free_timer.is_some_and(|last| self.timer > Some(last));
+            return if is_late { Some((0, Shortage::Memory)) } else { None };
+        } else if is_mail(entry) && !is_message {
+            // A returned message leaves the outbox.
+            return None;
+        }
+        // The entry itself takes space, so it must free some.
+        if room.disk == DiskRoom::None || room.disk == DiskRoom::ForMessages && !is_message {
+            return Some((-1, Shortage::Disk));
+        }
+        let left = room.memory[self.budget].0.saturating_sub(self.recorded.growth.expected());
+        let id_bytes = if has_id && room.counts_ids { ROW_COST_BYTES as i64 } else { 0 };
+        Some((i64::try_from(left).ok()? - id_bytes, Shortage::Memory))
+    }
+
+    /// Has the machine do the `work` of the entry at `index`, and copies that entry with the outcome.
+    #[inline]
+    pub(super) fn run(&mut self, index: LogIndex, work: Work<'_>) -> Fallible {
+        self.record(index, work, false)
+    }
+
+    fn record(&mut self, index: LogIndex, work: Work<'_>, has_id: bool) -> Fallible {
+        self.pass_until(index);
+        let Some(source) = self.source.as_ref().filter(|_| !self.is_obstructed()) else {
+            return Ok(());
+        };
+        let (entry, offset) = source.peek();
+        let is_command = matches!(work, Work::Command(_));
+        self.recorder.growth_max = if is_command { self.growth_max(entry, has_id) } else { None };
+        self.recorder.begin();
+        self.machine.serve_outcomes(Request::Run(index, work, &self.recorder))?;
+        if let Some(shortage) = self.recorder.shortage() {
+            if scope::source() == Source::Client && OrderedEntry::payload_of(entry).is_some() {
+                let earlier = self.recorded.refused.map_or(0, |(count, _)| count);
+                self.recorded.refused = Some((earlier + 1, shortage));
+            } else {
+                self.recorder.obstruct(Obstacle::NoRoom(shortage));
+            }
+        }
+
+        let start = self.packed.len();
+        self.packed.extend_from_slice(&[0; LENGTH_BYTES]);
+        match work {
+            _ if source.run.kind() == EntryKind::Noop => {
+                let step = Marker::split(entry).map_or(0, |(_, step)| step.len());
+                self.packed.extend_from_slice(&entry[..entry.len() - step]);
+            }
+            Work::Command(command) if !is_mail(entry) => {
+                // The command is the end of its entry.
+                self.packed.extend_from_slice(&entry[..entry.len() - command.len()]);
+                if has_id {
+                    let mut note = Vec::new();
+                    put_original(self.schema, command, &mut note);
+                    outcome::put_original(&note, &mut self.packed);
+                }
+            }
+            _ => outcome::put_mail(&mail::Entry::without_command(entry), &mut self.packed),
+        }
+        match self.append_outcome(start) {
+            Ok(()) => self.end_entry(start, offset),
+            Err(obstacle) => {
+                self.packed.truncate(start);
+                self.pause(Pause::Obstructed(index, obstacle));
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends the recorded outcome to the entry that begins at `start`. What does not fit becomes its parts.
+    #[inline]
+    fn append_outcome(&mut self, start: usize) -> Result<(), Obstacle> {
+        let outcome = self.recorder.finish()?;
+        let entry_bytes = self.packed.len() - start - LENGTH_BYTES;
+        let room = self.terms.entry_bytes_max.saturating_sub(entry_bytes);
+        if outcome.len() <= room {
+            self.packed.extend_from_slice(&outcome);
+            return Ok(());
+        }
+        let (beginning, end) = outcome.split_at(outcome.len() - room.saturating_sub(1));
+        let parts = beginning.chunks(self.terms.entry_bytes_max - PART_HEADER_BYTES);
+        // A shard keeps the parts of one outcome at a time.
+        if parts.len() > self.spare_parts.len() || self.recorded.has_parts {
+            return Err(Obstacle::NeedsParts(parts.len()));
+        }
+        self.parts.extend(parts.map(Bytes::copy_from_slice));
+        self.recorded.has_parts = true;
+        self.packed.push(outcome::END);
+        self.packed.extend_from_slice(end);
+        Ok(())
+    }
+
+    /// Completes the entry that begins at `start`. The next one to copy is at `offset`.
+    #[inline]
+    fn end_entry(&mut self, start: usize, offset: usize) {
+        let bytes = self.packed.len() - start - LENGTH_BYTES;
+        self.packed[start..][..LENGTH_BYTES].copy_from_slice(&(bytes as u32).to_le_bytes());
+        self.count += 1;
+        if let Some(source) = &mut self.source {
+            (source.next, source.offset) = (source.next.next(), offset);
+        }
+        // Unless it is measured, the growth counts each row as new. That part is only an estimate.
+        let growth = u64::try_from(self.recorder.growth()).unwrap_or(0);
+        let stated = if self.recorder.measures { growth } else { growth.min(bytes as u64) };
+        self.recorded.growth.stated += stated;
+        self.recorded.growth.surplus += growth - stated;
+    }
+}
+
+impl<S: MachineState> MachineState for Rewriter<'_, S> {
+    const IS_LOOKAHEAD: bool = true;
+
+    fn apply(&mut self, entry: Apply<'_>, _: bool, _: &mut BytesMut) -> Fallible {
+        self.run(entry.index, Work::Command(entry.payload))
+    }
+
+    fn apply_with_id(&mut self, entry: Apply<'_>, _: &mut BytesMut) -> Fallible {
+        self.record(entry.index, Work::Command(entry.payload), true)
+    }
+
+    #[inline]
+    fn apply_borrowed(&mut self, run: &ApplyRun, command: &[u8], _: &mut BytesMut) -> Fallible {
+        self.run(run.next_index().prev(), Work::Command(command))
+    }
+
+    fn apply_run(
+        &mut self,
+        run: &mut ApplyRun<'_>,
+        _: Option<&mut RunReplies>,
+        _: &mut BytesMut,
+    ) -> Fallible {
+        for (index, command) in run {
+            self.run(index, Work::Command(command))?;
+            if self.is_full() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    // The lookahead ends at the entries that would need the next four.
+
+    fn migrate(&mut self, _: u32) -> Fallible {
+        Ok(())
+    }
+
+    fn serve_upgrade(&mut self, _: upgrade::Request<'_>) -> Result<upgrade::Answer, MachineError> {
+        Ok(upgrade::Answer::Done)
+    }
+
+    fn serve_outcomes(&mut self, _: Request<'_>) -> Fallible {
+        Ok(())
+    }
+
+    fn query(&self, _: &Bytes, _: &mut BytesMut) -> Fallible {
+        Ok(())
+    }
+
+    fn schema(&self) -> Schema {
+        self.schema.clone()
+    }
+
+    #[inline]
+    fn is_full(&self) -> bool {
+        self.is_paused() || !self.has_room() || self.awaits_memory()
+    }
+}
