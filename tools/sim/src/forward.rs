@@ -46,6 +46,11 @@ macro_rules! forward {
             self.$field.serve_upgrade(request)
         }
     };
+    (@serve_outcomes $field:tt) => {
+        fn serve_outcomes(&mut self, request: coracle_shard::machine::outcome::Request<'_>) {
+            self.$field.serve_outcomes(request);
+        }
+    };
     (@prepare $field:tt) => {
         fn prepare(&mut self, call: coracle_shard::machine::versions::scope::LongCall) -> bool {
             self.$field.prepare(call)

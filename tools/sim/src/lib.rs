@@ -11,8 +11,8 @@
 //!
 //! The feature `server` adds the default workload (`kv` and `scope`), the clients of Coracle's
 //! key-value server (`connections`), the readers of [`durable`] runs, the runs of the balancer and
-//! the catalog (`balancer`), and those with real clients of an application (`services`, `upgrades`
-//! and `messages`). Without it, this crate does not depend on the server.
+//! the catalog (`balancer`), and those with real clients of an application (`services`, `upgrades`,
+//! `messages` and `once`). Without it, this crate does not depend on the server.
 //!
 //! # Probes that runs do not reach
 //! - `own_vote_awaited`: in a transfer, a majority would have to vote before the candidate's own vote
@@ -55,9 +55,13 @@ mod members;
 #[cfg(feature = "server")]
 pub mod messages;
 pub mod net;
+#[cfg(feature = "server")]
+pub mod once;
 pub mod plan;
 pub mod program;
 mod releases;
+#[cfg(feature = "server")]
+mod replays;
 pub mod run;
 mod runner;
 #[cfg(feature = "server")]

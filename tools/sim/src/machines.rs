@@ -39,7 +39,8 @@ thread_local! {
 
 /// The application of a workload, whose fixed shards all have one kind in memory.
 pub(crate) struct Machines {
-    app: App,
+    /// Returns the application of a replica that starts.
+    app: Box<dyn Fn() -> App>,
     on_bytes: Rc<MakeOnBytes>,
     instrument: Box<Instrument>,
 }
@@ -52,11 +53,14 @@ impl Machines {
         programs: &Programs,
         checks: &Checks,
     ) -> Self {
-        let mut kind = workload.borrow().kind().unwrap_or_else(|| Kind::bytes(make_on_bytes));
-        if !workload.borrow().has_sessions() {
-            kind = kind.without_sessions();
-        }
-        let app = App::new().fixed("workload", kind, settings.shards.max(1));
+        let (owner, shards) = (workload.clone(), settings.shards.max(1));
+        let app = Box::new(move || {
+            let mut kind = owner.borrow().kind().unwrap_or_else(|| Kind::bytes(make_on_bytes));
+            if !owner.borrow().has_sessions() {
+                kind = kind.without_sessions();
+            }
+            App::new().fixed("workload", kind, shards)
+        });
         let maker = workload.clone();
         let on_bytes = Rc::new(move |node, shard| maker.borrow().machine_on(node, shard));
 
@@ -83,7 +87,7 @@ impl Machines {
         let files = AppFiles::new(Rng::with_seed(0));
         let workers: Rc<dyn Workers> = Rc::new(Inline);
         MAKING.set(Some((node, self.on_bytes.clone())));
-        let made = make_simulated(&self.app, shard, None, &files, &workers);
+        let made = make_simulated(&(self.app)(), shard, None, &files, &workers);
         MAKING.set(None);
 
         match made? {

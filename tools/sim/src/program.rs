@@ -93,7 +93,7 @@ impl StateMachine for Programmed {
     }
 
     forward!(inner: query, read, frees_space, memory_bytes, memory_growth, snapshot, hook);
-    forward!(inner: schema, migrate, serve_upgrade, digest);
+    forward!(inner: schema, migrate, serve_upgrade, serve_outcomes, digest);
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         let ends = matches!(part, Restore::End);

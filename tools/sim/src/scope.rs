@@ -3,7 +3,7 @@
 use super::plan::Plan;
 use super::run::{Report, run};
 use super::sessions::WithSessions;
-use super::{balancer, batches, connections, durable, messages, services, upgrades};
+use super::{balancer, batches, connections, durable, messages, once, services, upgrades};
 
 /// The part of the product that a run tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +25,8 @@ pub enum Scope {
     Upgrades,
     /// Request ids, and messages between shards; see [`messages`]. No seed has it by default.
     Messages,
+    /// A machine that never does the same twice; see [`once`]. No seed has it by default.
+    Once,
 }
 
 impl Scope {
@@ -52,6 +54,7 @@ impl Scope {
             Self::Services => services::draw(seed),
             Self::Upgrades => upgrades::draw(seed),
             Self::Messages => messages::draw(seed),
+            Self::Once => once::draw(seed),
         };
         plan.with_wrong_clock()
     }
@@ -68,6 +71,7 @@ impl Scope {
             Self::Services => services::run(plan, story),
             Self::Upgrades => upgrades::run(plan, story),
             Self::Messages => messages::run(plan, story),
+            Self::Once => once::run(plan, story),
         }
     }
 }

@@ -23,7 +23,7 @@ impl StateMachine for Sealed {
     }
 
     forward!(0: query, read, frees_space, memory_bytes, memory_growth, hook, is_self_contained);
-    forward!(0: schema, migrate, serve_upgrade, prepare, digest);
+    forward!(0: schema, migrate, serve_upgrade, serve_outcomes, prepare, digest);
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         Ok(Box::new(Sealing(self.0.snapshot()?)))

@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use coracle_shard::machine::outcome::Request;
 use coracle_shard::machine::versions::scope::LongCall;
 use coracle_shard::{Apply, ApplyRun, Restore, SnapshotError, StateMachine};
 
@@ -46,6 +47,13 @@ impl StateMachine for Slow {
     fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
         self.take_time();
         self.inner.apply_run(run, scratch);
+    }
+
+    fn serve_outcomes(&mut self, request: Request<'_>) {
+        if let Request::Run(..) = request {
+            self.take_time();
+        }
+        self.inner.serve_outcomes(request);
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {

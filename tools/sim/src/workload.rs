@@ -172,7 +172,8 @@ pub trait Workload: 'static {
         self.machine(shard)
     }
 
-    /// Returns a kind in memory that makes the state machines, in place of [`Workload::machine`].
+    /// Returns a kind in memory that makes the state machines, in place of [`Workload::machine`]. It is
+    /// called whenever a replica starts.
     fn kind(&self) -> Option<Kind> {
         None
     }

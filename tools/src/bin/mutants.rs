@@ -83,6 +83,8 @@ enum With {
     Upgrades,
     /// The simulator, with messages between shards.
     Messages,
+    /// The simulator, with a machine that never does the same twice.
+    Once,
     /// Only the compiler.
     Check,
 }
@@ -97,6 +99,7 @@ impl With {
             (Self::Services, _) => "sim --services",
             (Self::Upgrades, _) => "sim --upgrades",
             (Self::Messages, _) => "sim --messages",
+            (Self::Once, _) => "sim --once",
             (Self::WalOnly, _) => "test coracle-sim --lib wal_only::tests::the_log",
             (Self::Tests, Part::Wal) => "test coracle-wal",
             (Self::Tests, Part::Engine) => "test coracle-engine",

@@ -59,6 +59,9 @@ struct Args {
     /// Run an application with request ids and messages between shards in every seed, or in the plan.
     #[arg(long, conflicts_with_all = ["connections", "batches", "durable", "balancer", "services", "upgrades"])]
     messages: bool,
+    /// Run a machine with random numbers, panics and changing rules in every seed, or in the plan.
+    #[arg(long, conflicts_with_all = ["connections", "batches", "durable", "balancer", "services", "upgrades", "messages"])]
+    once: bool,
     /// Stop starting new seeds after a failure.
     #[arg(long)]
     until_failure: bool,
@@ -90,6 +93,7 @@ impl Args {
             _ if self.services => Scope::Services,
             _ if self.upgrades => Scope::Upgrades,
             _ if self.messages => Scope::Messages,
+            _ if self.once => Scope::Once,
             Some(_) => Scope::Engine,
             None => Scope::of(seed),
         }
@@ -277,6 +281,7 @@ fn explain(args: &Args, failed: &Failed) {
         Scope::Services => " --services",
         Scope::Upgrades => " --upgrades",
         Scope::Messages => " --messages",
+        Scope::Once => " --once",
         _ => "",
     };
     println!("replay: cargo sim{flag} --seed {}", failed.seed);

@@ -10,7 +10,7 @@ use super::patch::{self, DIR, Mutant, MutantError};
 const TITLE: &str = "Killed-by:";
 
 /// The simulator's flags that select a kind of run.
-const MODES: [&str; 7] = [
+const MODES: [&str; 8] = [
     "--connections",
     "--batches",
     "--durable",
@@ -18,6 +18,7 @@ const MODES: [&str; 7] = [
     "--services",
     "--upgrades",
     "--messages",
+    "--once",
 ];
 
 /// The packages that can be built for a check, and their manifests.

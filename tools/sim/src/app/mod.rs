@@ -15,7 +15,9 @@
 mod plan;
 mod users;
 
+use std::cell::RefCell;
 use std::fmt::Debug;
+use std::rc::Rc;
 
 use coracle::{App, Error};
 
@@ -24,9 +26,11 @@ pub(crate) use self::plan::fit;
 pub use self::users::User;
 pub(crate) use self::users::{NoRequests, Users};
 use crate::campaign::{Campaign, Counterexample, Total};
+use crate::cluster::Cluster;
 use crate::plan::Plan;
 use crate::run::{Report, run_with_clients};
-use crate::tenants::Tenants;
+use crate::tenants::{MakeApp, Tenants};
+use crate::world::World;
 
 /// The clients of an application, and the checks of their results.
 ///
@@ -83,15 +87,30 @@ impl From<coracle::error::ClientError> for Stop {
 /// # Panics
 /// The state machine of a shard cannot be made, for example because it has its own files.
 pub fn run<W: AppWorkload>(plan: &Plan, app: &App, make: &dyn Fn() -> W, story: bool) -> Report {
-    let plan = fit(plan.clone(), app);
+    let programs = |_: &World| -> Box<MakeApp> {
+        let app = app.clone();
+        Box::new(move |_| app.clone())
+    };
+    run_programs(&fit(plan.clone(), app), &programs, &|_, _| make(), story)
+}
+
+/// Creates the workload of a run whose nodes have not started yet.
+type MakeWorkload<'a, W> = dyn Fn(&Rc<Tenants>, &Rc<RefCell<Cluster>>) -> W + 'a;
+
+/// Like [`run`], for a plan that [fits](fit), and processes whose applications may differ.
+pub(crate) fn run_programs<W: AppWorkload>(
+    plan: &Plan,
+    programs: &dyn Fn(&World) -> Box<MakeApp>,
+    make: &MakeWorkload<'_, W>,
+    story: bool,
+) -> Report {
     run_with_clients(
-        &plan,
+        plan,
         &|_, world| NoRequests(world.clone()),
         &|NoRequests(world), net, cluster| {
-            let app = app.clone();
-            let make_app = Box::new(move |_| app.clone());
-            let tenants = Tenants::of_app(world, net, &plan.settings, cluster, make_app);
-            Some(Box::new(Users::new(tenants, make())))
+            let tenants = Tenants::of_app(world, net, &plan.settings, cluster, programs(world));
+            let workload = make(&tenants, cluster);
+            Some(Box::new(Users::new(tenants, workload)))
         },
         story,
     )

@@ -7,7 +7,9 @@ use coracle_base::{LogIndex, NodeId, ShardId, Term};
 use coracle_engine::core::ShardView;
 use coracle_raft::limits::LEARNERS_MAX;
 use coracle_raft::membership::Configuration;
-use coracle_raft::{Entry, EntryKind, FollowerStatus, HardState, Readmission, Role, VotingStatus};
+use coracle_raft::{
+    Entry, EntryKind, EntryRun, FollowerStatus, HardState, Readmission, Role, VotingStatus,
+};
 
 use super::chain::{Chain, Link, hash_entry, hash_inner_command};
 use super::members::{Members, Place};
@@ -45,8 +47,17 @@ pub trait Replica {
     fn leader(&self) -> Option<NodeId>;
     /// Returns the replica's active configuration.
     fn configuration(&self) -> &Configuration;
-    /// Returns the last index of the log.
+    /// Returns the last index of the log that others can see. A leader may hold later entries.
     fn last(&self) -> LogIndex;
+    /// Returns the entries that a leader holds. They may still change or go away.
+    fn held(&self) -> impl Iterator<Item = EntryRun> {
+        std::iter::empty()
+    }
+    /// Returns the configuration in the last held entry that has one. It is active, but in no log yet.
+    fn held_configuration(&self) -> Option<Configuration> {
+        let changes = self.held().filter(|run| run.kind() == EntryKind::Reconfiguration);
+        changes.last()?.as_entry()?.configuration()
+    }
     /// Returns the last index that the replica considers durable.
     fn durable(&self) -> LogIndex;
     /// Returns the term that the replica considers durable.
@@ -129,7 +140,11 @@ impl Replica for ShardView<'_> {
     }
 
     fn last(&self) -> LogIndex {
-        self.raft().last_index()
+        self.raft().log().last_released()
+    }
+
+    fn held(&self) -> impl Iterator<Item = EntryRun> {
+        self.raft().log().runs(self.last().next(), self.raft().last_index())
     }
 
     fn durable(&self) -> LogIndex {
@@ -266,9 +281,14 @@ impl Mirror {
 
     /// Records the configurations that were active in this turn. Misses any that were both appended
     /// and truncated within the turn.
-    pub(super) fn note_configurations(&mut self, members: &Members, before: LogIndex) {
+    pub(super) fn note_configurations(
+        &mut self,
+        members: &Members,
+        before: LogIndex,
+        held: Option<Configuration>,
+    ) {
         let now = members.place(&self.log, self.log.last());
-        if self.configured == Some(now) && self.configurations.len() == 1 {
+        if self.configured == Some(now) && self.configurations.len() == 1 && held.is_none() {
             return;
         }
         let kept = self.configurations.pop();
@@ -280,6 +300,7 @@ impl Mirror {
             .collect();
         places.dedup();
         self.configurations.extend(places.into_iter().map(|place| members.at(place).clone()));
+        self.configurations.extend(held);
         self.configurations.dedup();
         self.configured = Some(now);
     }
@@ -494,7 +515,9 @@ impl Mirror {
         let readmissions = (ENTRY_COST_BYTES + Readmission::BYTES) * replica.followers().count();
         let new = (self.log.last().0 + 1..=last.0).filter_map(|at| replica.entry(LogIndex(at)));
         let changes = new.filter(|entry| entry.kind == EntryKind::Reconfiguration);
-        let own = readmissions + changes.map(Entry::cost).sum::<usize>();
+        let held = replica.held().filter(|run| run.kind() == EntryKind::Reconfiguration);
+        let held = held.map(|run| run.cost()).sum::<usize>();
+        let own = readmissions + changes.map(Entry::cost).sum::<usize>() + held;
         // A leader without uncommitted entries accepts one batch of any size.
         let was_idle = replica.hard_state().commit >= self.log.last();
         let in_run = |at| replica.entry(LogIndex(at)).is_none();

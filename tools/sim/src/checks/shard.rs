@@ -227,7 +227,7 @@ impl ShardTruth {
                 EntryKind::Normal | EntryKind::Noop => {}
             }
         }
-        mirror.note_configurations(&self.members, before);
+        mirror.note_configurations(&self.members, before, replica.held_configuration());
         Ok(())
     }
 
@@ -236,7 +236,9 @@ impl ShardTruth {
     fn check_configuration(&self, node: NodeId, replica: &impl Replica) -> Checked {
         let Some(mirror) = self.mirrors.get(&node) else { return Ok(()) };
         let place = self.members.place(&mirror.log, mirror.log.last());
-        let (says, own) = (self.members.at(place), replica.configuration());
+        let held = replica.held_configuration();
+        let says = held.as_ref().unwrap_or_else(|| self.members.at(place));
+        let own = replica.configuration();
         let joins = (self.lost.contains_key(&node) || replica.is_freed()) && place.0 == LogIndex(0);
         if own == says || joins && *own == Configuration::default() {
             return Ok(());

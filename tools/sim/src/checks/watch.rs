@@ -276,7 +276,7 @@ impl StateMachine for Watched {
         self.inner.serve_upgrade(request)
     }
 
-    forward!(inner: prepare);
+    forward!(inner: serve_outcomes, prepare);
 
     fn is_self_contained(&self) -> bool {
         true

@@ -6,7 +6,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use coracle::{Context, Machine, Table, TableList, Tables, Timer, tables};
+use coracle::{Context, Machine, ReplayHints, Table, TableList, Tables, Timer, tables};
 use serde::{Deserialize, Serialize};
 
 use super::values::excerpt;
@@ -22,6 +22,9 @@ const FORMAT: u8 = 1;
 /// Follows the version in a reply that is `Ok`.
 const SUCCESS: u8 = 0;
 
+/// The whole reply to an [`Op::Free`] that finds no row: a refusal with an empty text.
+const NO_ROW: [u8; 3] = [FORMAT, 1, 0x60];
+
 /// The unique number that a timer delivers when it fires.
 pub(super) type Token = u64;
 
@@ -30,6 +33,15 @@ pub(super) struct Keys {
     log_time_ms: u64,
     /// Makes the states differ permanently if one replica applies a command that another does not.
     commands: u64,
+    /// The last timer that has fired. No reply tells that, because nobody waits for one.
+    last_ring: Option<Ring>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Ring {
+    pub(super) token: Token,
+    pub(super) due_ms: u64,
+    pub(super) now_ms: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -51,6 +63,9 @@ pub(super) enum Op {
         clock_ms: u64,
         write: Write,
     },
+    /// Deletes a key on a disk that may be full. Such a disk takes only an outcome that frees space, or a refusal,
+    /// so a key without a row is refused.
+    Free(u32),
     /// Advances the log time.
     Tick {
         clock_ms: u64,
@@ -62,6 +77,8 @@ pub(super) enum Op {
     CancelTimer(Token),
     /// The command of a timer.
     Ring(Token),
+    /// Asks for the last timer that has fired.
+    LastRing,
     /// The command that leaders propose at a fixed interval.
     Beat,
 }
@@ -103,11 +120,7 @@ pub(super) enum Answer {
     TimerSet {
         due_ms: u64,
     },
-    Rang {
-        token: Token,
-        due_ms: u64,
-        now_ms: u64,
-    },
+    Rang(Ring),
 }
 
 impl Op {
@@ -124,8 +137,11 @@ impl Op {
 }
 
 impl Answer {
-    /// Decodes a reply. No request of these clients may fail, so a refusal is an error too.
+    /// Decodes a reply. No request of these clients may fail, so any refusal but [`NO_ROW`] is an error too.
     pub(super) fn decode(reply: &[u8]) -> Result<Self, String> {
+        if reply == NO_ROW {
+            return Ok(Self::Number(0));
+        }
         let wrong = || format!("not a successful reply: {}", excerpt(reply));
         let mut rest = reply.strip_prefix(&[FORMAT, SUCCESS]).ok_or_else(wrong)?;
         let answer = ciborium::from_reader(&mut rest).map_err(|_| wrong())?;
@@ -148,7 +164,9 @@ impl Machine for Keys {
             self.log_time_ms = self.log_time_ms.max(clock_ms);
         }
         match command {
-            Op::Read { .. } => self.query(cx, command),
+            Op::Read { .. } | Op::LastRing => self.query(cx, command),
+            Op::Free(key) if cx.get(VALUES, &key).is_none() => Err(String::new()),
+            Op::Free(key) => self.write(cx, key, Write::Delete),
             Op::Write { key, write, .. } => self.write(cx, key, write),
             Op::Tick { .. } | Op::Beat => Ok(Answer::Done),
             Op::SetTimer { token, at_ms } => {
@@ -164,15 +182,20 @@ impl Machine for Keys {
                 None => Ok(Answer::Absent),
             },
             Op::Ring(token) => match cx.remove(TIMERS, &token)? {
-                Some((_, due_ms)) => Ok(Answer::Rang { token, due_ms, now_ms: now_ms(cx) }),
+                Some((_, due_ms)) => {
+                    self.last_ring = Some(Ring { token, due_ms, now_ms: now_ms(cx) });
+                    Ok(Answer::Done)
+                }
                 None => Err(format!("timer {token} fires, but is not pending")),
             },
         }
     }
 
     fn query(&self, tables: &Tables, query: Op) -> Result<Answer, String> {
-        let Op::Read { key, clock_ms, read } = query else {
-            return Err(format!("{query:?} is not a query"));
+        let (key, clock_ms, read) = match query {
+            Op::Read { key, clock_ms, read } => (key, clock_ms, read),
+            Op::LastRing => return Ok(self.last_ring.map_or(Answer::Absent, Answer::Rang)),
+            _ => return Err(format!("{query:?} is not a query")),
         };
         Ok(match (self.find(tables, key), read) {
             (Some(stored), _) if stored.has_expired(clock_ms) => Answer::TimeMustAdvance,
@@ -183,6 +206,12 @@ impl Machine for Keys {
             (None, Read::Value) => Answer::Absent,
             (None, Read::Deadline) => Answer::Number(-2),
         })
+    }
+}
+
+impl ReplayHints for Keys {
+    fn frees_space(command: &Op) -> bool {
+        matches!(command, Op::Free(_) | Op::Write { write: Write::Delete, .. })
     }
 }
 

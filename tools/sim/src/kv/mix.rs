@@ -26,6 +26,8 @@ pub enum Action {
     Set,
     SetNx,
     Del,
+    /// A `DEL` that a full disk must accept.
+    Free,
     Incr,
     Append,
     /// `SET` with a time to live.

@@ -25,6 +25,7 @@ use self::machine::{Answer, Expiry, Keys, Op, Read, Write};
 use self::mix::{Action, Kind, Mix};
 pub use self::timers::WithTimers;
 use self::values::Values;
+use super::replays::{Choice, Replays};
 use super::sessions::WithSessions;
 use super::settings::Settings;
 use super::workload::{Ask, Outcome, Request, Then, Workload};
@@ -40,6 +41,9 @@ const CLOCK_SLOWNESS_MAX: f64 = 1.12;
 /// Clients that read and write keys.
 pub struct KvWorkload {
     world: World,
+    /// The kind that logs outcomes.
+    kind: coracle::Kind,
+    replays: Replays,
     mix: Mix,
     shards: u32,
     values: Values,
@@ -79,6 +83,8 @@ impl KvWorkload {
     pub fn make(settings: &Settings, world: &World) -> Self {
         Self {
             world: world.clone(),
+            kind: coracle::Kind::of::<Keys>(),
+            replays: Replays::new(world),
             mix: Mix::draw(&mut world.rng_for("kv"), settings),
             shards: settings.shards,
             values: Values::default(),
@@ -175,6 +181,7 @@ impl KvWorkload {
                 (format!("PEXPIRETIME {name}"), read(Read::Deadline), Call::ExpireTime)
             }
             Action::Del => (format!("DEL {name}"), write(Write::Delete), Call::Del),
+            Action::Free => (format!("FREE {name}"), Op::Free(key), Call::Del),
             Action::Incr => {
                 // The sum reveals how many increments of each size were applied.
                 let by = if rng.u32(..8) == 0 { 10_000 } else { 1 };
@@ -300,14 +307,14 @@ impl KvWorkload {
             Answer::Absent => Reply::Nil,
             Answer::Value(value) => Reply::Value(value.into()),
             Answer::Number(number) => Reply::Int(number),
-            Answer::TimeMustAdvance | Answer::TimerSet { .. } | Answer::Rang { .. } => return None,
+            Answer::TimeMustAdvance | Answer::TimerSet { .. } | Answer::Rang(_) => return None,
         };
         let (key, kind) = (pending.key, self.mix.kind(pending.key));
         let fits = match (pending.action, &reply) {
             (Action::Set | Action::SetMortal | Action::Tick, Reply::Ok)
             | (Action::SetNx, Reply::Ok | Reply::Nil)
             | (Action::Get, Reply::Nil | Reply::Value(_))
-            | (Action::Del | Action::Expire | Action::Persist, Reply::Int(0 | 1))
+            | (Action::Del | Action::Free | Action::Expire | Action::Persist, Reply::Int(0 | 1))
             | (Action::Incr, Reply::Int(_))
             | (Action::ExpireTime, Reply::Int(-2..)) => true,
             // An append to a key whose value has grown too long is sent as a `SET`, which resets
@@ -364,7 +371,10 @@ impl Workload for KvWorkload {
     }
 
     fn kind(&self) -> Option<coracle::Kind> {
-        Some(coracle::Kind::of::<Keys>())
+        Some(match self.replays.draw() {
+            Choice::Outcomes => self.kind.clone(),
+            Choice::Replayed => self.kind.clone().replayed_with_hints::<Keys>(),
+        })
     }
 
     fn has_sessions(&self) -> bool {
@@ -404,7 +414,7 @@ impl Workload for KvWorkload {
     }
 
     fn frees_space(&self, _: ShardId, payload: &Bytes) -> bool {
-        matches!(Op::decode(payload), Some(Op::Write { write: Write::Delete, .. }))
+        matches!(Op::decode(payload), Some(Op::Free(_)))
     }
 
     fn final_read(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)> {
@@ -414,7 +424,8 @@ impl Workload for KvWorkload {
 
     fn free_space(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)> {
         let key = u32::try_from(number).ok().filter(|key| *key < self.mix.keys())?;
-        Some(self.begin(ask, key, Action::Del, None, false))
+        // This command does not advance the log time.
+        Some(self.begin(Ask { unix_ms: 0, ..ask }, key, Action::Free, None, false))
     }
 
     fn verdict(&mut self) -> Result<(), String> {

@@ -29,7 +29,7 @@ use coracle_shard::{Apply, ApplyRun, Restore, SnapshotError, StateMachine};
 use fastrand::Rng;
 
 use super::KvWorkload;
-use super::machine::{Answer, Op, Token};
+use super::machine::{Answer, Op, Ring, Token};
 use crate::clock::UNIX_START_MS;
 use crate::forward::forward;
 use crate::settings::{Settings, log_uniform, one_of};
@@ -112,11 +112,11 @@ struct Audit {
 }
 
 impl Audit {
-    /// Checks the reply to the command of a timer.
+    /// Checks the `reply` to [`Op::LastRing`], directly after a timer has fired.
     fn fired(&mut self, shard: ShardId, index: LogIndex, reply: &[u8]) -> Result<(), String> {
-        let Ok(Answer::Rang { token, due_ms, now_ms }) = Answer::decode(reply) else {
+        let Ok(Answer::Rang(Ring { token, due_ms, now_ms })) = Answer::decode(reply) else {
             let reply = reply.escape_ascii();
-            return Err(format!("the timer at entry {index} of shard {shard} is answered {reply}"));
+            return Err(format!("the timer at entry {index} of shard {shard} has left {reply}"));
         };
         let Some(&asked_ms) = self.asked_ms.get(&token) else {
             return Err(format!("a timer fired with {token}, which was never set"));
@@ -331,8 +331,9 @@ impl StateMachine for Audited {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         self.inner.apply(entry, reply);
         if scope::is_timer() {
-            let mut audit = self.audit.borrow_mut();
-            if let Err(wrong) = audit.fired(entry.shard, entry.index, reply) {
+            let (mut audit, mut ring) = (self.audit.borrow_mut(), BytesMut::new());
+            self.inner.query(&Op::LastRing.encode(), &mut ring);
+            if let Err(wrong) = audit.fired(entry.shard, entry.index, &ring) {
                 audit.wrong.get_or_insert(wrong);
             }
         }
@@ -343,7 +344,7 @@ impl StateMachine for Audited {
     }
 
     forward!(inner: query, read, frees_space, memory_bytes, memory_growth, snapshot);
-    forward!(inner: schema, migrate, serve_upgrade, prepare, digest);
+    forward!(inner: schema, migrate, serve_upgrade, serve_outcomes, prepare, digest);
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         self.inner.restore(part)

@@ -5,7 +5,8 @@
 //! | file | contents |
 //! |---|---|
 //! | `office.rs` | the machine, which may answer each message with two, so that two shards flood each other |
-//! | `witness.rs` | records what any replica has applied, even of a shard that is deleted later |
+//! | `witness.rs` | records what is committed, even in a shard that is deleted later |
+//! | `commits.rs` | tells the witness which of a leader's outcomes are committed |
 //! | `users.rs` | the clients, and the final check |
 //!
 //! - A request is applied once, and each repetition gets the first result.
@@ -19,6 +20,7 @@
 //!
 //! Not covered: the files of a backup, the decisions of operators, and full outboxes.
 
+mod commits;
 mod office;
 mod users;
 mod witness;
@@ -29,10 +31,10 @@ use fastrand::Rng;
 
 use self::office::{Blank, Franked};
 use self::users::Senders;
-use crate::app::{self, NoRequests, Users};
+use crate::app;
 use crate::plan::{Fault, Plan, Timed, Who};
-use crate::run::{Report, run_with_clients};
-use crate::tenants::Tenants;
+use crate::replays::{Choice, Replays};
+use crate::run::Report;
 use crate::world::derive;
 
 /// Returns the time from which the nodes of a run start with the second version, if they do.
@@ -44,7 +46,7 @@ fn release_ms(plan: &Plan) -> Option<u64> {
 /// Draws the plan of a seed.
 #[must_use]
 pub fn draw(seed: u64) -> Plan {
-    let mut plan = app::draw(seed, &office::application::<Blank>());
+    let mut plan = app::draw(seed, &office::application::<Blank>(Choice::Outcomes));
     // All timers must fire within the run.
     plan.faults.retain(|it| !matches!(it.fault, Fault::WallClock { jump_ms: 50_001.., .. }));
     if let Some(first_ms) = release_ms(&plan) {
@@ -62,20 +64,20 @@ pub fn draw(seed: u64) -> Plan {
 /// Runs a plan, usually one from [`draw`]. If `story` is set, records a readable event log.
 #[must_use]
 pub fn run(plan: &Plan, story: bool) -> Report {
-    let plan = app::fit(plan.clone(), &office::application::<Blank>());
     witness::with(std::mem::take);
-    run_with_clients(
-        &plan,
-        &|_, world| NoRequests(world.clone()),
-        &|NoRequests(world), net, cluster| {
-            let (clock, release) = (world.clone(), release_ms(&plan).map(Duration::from_millis));
-            let make = Box::new(move |_| match release {
-                Some(at) if clock.now() >= at => office::application::<Franked>(),
-                _ => office::application::<Blank>(),
-            });
-            let tenants = Tenants::of_app(world, net, &plan.settings, cluster, make);
-            let senders = Senders::new(&tenants, cluster);
-            Some(Box::new(Users::new(tenants, senders)))
+    app::run_programs(
+        &app::fit(plan.clone(), &office::application::<Blank>(Choice::Outcomes)),
+        &|world| {
+            let (clock, release) = (world.clone(), release_ms(plan).map(Duration::from_millis));
+            let replays = Replays::new(world);
+            Box::new(move |_| match release {
+                Some(at) if clock.now() >= at => office::application::<Franked>(replays.draw()),
+                _ => office::application::<Blank>(replays.draw()),
+            })
+        },
+        &|tenants, cluster| {
+            tenants.watch_turns(|core| witness::with(|it| it.after_turn(core)));
+            Senders::new(tenants, cluster)
         },
         story,
     )

@@ -4,13 +4,12 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use coracle::versions::in_effect;
-use coracle::{
-    Address, App, Context, Kind, Log, Machine, Returned, Table, TableList, Tables, tables,
-};
+use coracle::{Address, App, Context, Log, Machine, Returned, Table, TableList, Tables, tables};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::witness::{self, Fact, Versions};
+use crate::replays::{Choice, runs_ahead};
 
 /// The kinds of created shards that run an [`Office`].
 pub(super) const KINDS: [&str; 2] = ["memory", "disk"];
@@ -18,11 +17,13 @@ pub(super) const KINDS: [&str; 2] = ["memory", "disk"];
 const COUNTS: Table<u8, Counts> = Table::new("counts");
 /// The place of the last letter from each shard.
 const LAST: Table<u32, u64> = Table::new("last");
+/// The [tag](super::commits) of the last command that has an outcome.
+const TAG: Table<u8, String> = Table::new("tag");
 
-pub(super) fn application<S: Stamp>() -> App {
-    let [memory, disk] = [Kind::of::<Office<S>>, Kind::on_disk::<Office<S>>];
-    let app = App::new().fixed("first", memory(), 1).fixed("second", disk(), 1);
-    app.kind("log", Log::new()).kind(KINDS[0], memory()).kind(KINDS[1], disk())
+pub(super) fn application<S: Stamp>(choice: Choice) -> App {
+    let [memory, disk] = choice.kinds::<Office<S>>();
+    let app = App::new().fixed("first", memory.clone(), 1).fixed("second", disk.clone(), 1);
+    app.kind("log", Log::new()).kind(KINDS[0], memory).kind(KINDS[1], disk)
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -125,6 +126,18 @@ fn count<S: Stamp>(
     Ok(cx.insert(COUNTS, &0, &counts).map(|()| counts)?)
 }
 
+/// Tells the witness what a command has done. That must be its last step.
+fn testify<S: Stamp>(cx: &mut Context<Office<S>>, facts: Vec<Fact>) -> Result<(), String> {
+    let place = (cx.name(), cx.index());
+    if runs_ahead() {
+        let tag = witness::with(|it| it.record_once_committed(place, facts));
+        cx.insert(TAG, &0, &tag)?;
+    } else {
+        witness::with(|it| it.record(&place, facts));
+    }
+    Ok(())
+}
+
 fn is_refused(place: u64, one_in: u64) -> bool {
     place % one_in == one_in - 1
 }
@@ -181,7 +194,7 @@ fn receive<S: Stamp>(cx: &mut Context<Office<S>>, letter: &Letter<S>) -> Result<
 
 impl<S: Stamp> Machine for Office<S> {
     const VERSION: u32 = S::VERSION;
-    const TABLES: TableList = tables![COUNTS, LAST];
+    const TABLES: TableList = tables![COUNTS, LAST, TAG];
     type Command = Command<S>;
     type Query = ();
     /// The index of a command, or the counts.
@@ -197,7 +210,7 @@ impl<S: Stamp> Machine for Office<S> {
             Command::Order(it) => order(cx, it)?,
             Command::Letter(it) => receive(cx, &it)?,
         };
-        witness::with(|it| it.record(cx.name(), cx.index(), facts));
+        testify(cx, facts)?;
         Ok((cx.index().0, Counts::default()))
     }
 
@@ -209,8 +222,7 @@ impl<S: Stamp> Machine for Office<S> {
         let is_own = |it: String| it == place.to_string() || it.contains("being deleted");
         let has_error = message.error::<Self>().is_some_and(is_own);
         let fact = Fact::Returned { id, cause: message.cause(), has_error };
-        witness::with(|it| it.record(cx.name(), cx.index(), vec![fact]));
-        Ok(())
+        testify(cx, vec![fact])
     }
 
     fn query(&self, tables: &Tables, (): ()) -> Result<Self::Reply, String> {

@@ -1,11 +1,15 @@
-//! [`Witness`]: what the replicas of a run have applied. A run has one thread, and only committed entries
-//! are applied, so all replicas must report each fact at the same place.
+//! [`Witness`]: what the committed commands of a run have done. A run has one thread.
+//!
+//! All replicas of a replayed kind must report each fact at the same place. What a leader reports ahead of the
+//! commit counts only once that outcome is committed.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle::{LogIndex, ReturnCause};
+use coracle_engine::core::CoreView;
 
+use super::commits::{self, Commits};
 use super::office::{Counts, LetterId};
 
 /// The name of the shard that is deleted and created again.
@@ -43,6 +47,9 @@ struct Life {
 pub(super) struct Witness {
     orders: BTreeMap<u64, Option<(Place, ())>>,
     letters: BTreeMap<LetterId, Life>,
+    /// What each run of a command ahead of the commit has done, until it is committed.
+    runs: Vec<Option<(Place, Vec<Fact>)>>,
+    commits: Commits,
     pub(super) wrong: Option<String>,
 }
 
@@ -89,8 +96,24 @@ impl Life {
 }
 
 impl Witness {
-    pub(super) fn record(&mut self, name: String, index: LogIndex, facts: Vec<Fact>) {
-        let place = &(name, index);
+    /// Returns the tag that the outcome must contain.
+    pub(super) fn record_once_committed(&mut self, place: Place, facts: Vec<Fact>) -> String {
+        self.runs.push(Some((place, facts)));
+        commits::tag(self.runs.len() - 1)
+    }
+
+    pub(super) fn after_turn(&mut self, core: &CoreView<'_>) {
+        for replica in core.touched() {
+            for run in self.commits.observe(replica) {
+                match self.runs[run].take() {
+                    Some((place, facts)) => self.record(&place, facts),
+                    None => _ = self.wrong.get_or_insert(format!("run {run} is committed twice")),
+                }
+            }
+        }
+    }
+
+    pub(super) fn record(&mut self, place: &Place, facts: Vec<Fact>) {
         for fact in facts {
             let (id, flaw) = match fact {
                 Fact::Ordered(request) => {

@@ -1,6 +1,6 @@
 //! [`Switches`]: follows the replicas through their versions, and checks them against the processes.
 //!
-//! A leader *closes the way back* when it appends a switch, or the first step towards one. The entry
+//! A leader *closes the way back* when it releases a switch, or the first step towards one. The entry
 //! need not be committed, because a later leader may commit it.
 
 use std::collections::BTreeMap;
@@ -112,7 +112,7 @@ impl Switches {
             switching_since: replica.is_switching().then(|| before.switching_since.unwrap_or(time)),
             upgrade: Some(replica.upgrade_state()),
             term: raft.term(),
-            last: raft.last_index(),
+            last: raft.log().last_released(),
             applied: replica.applied(),
         };
         self.replicas.insert(place, now);

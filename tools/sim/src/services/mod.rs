@@ -23,6 +23,7 @@ use self::machines::{Alarms, Tape};
 pub(crate) use self::writes::Writes;
 use crate::app::{self, AppWorkload, Stop, User};
 use crate::plan::Plan;
+use crate::replays::{Choice, Replays};
 use crate::run::Report;
 use crate::world::derive;
 
@@ -32,9 +33,8 @@ const KINDS: [&str; 5] = ["memory", "disk", "bytes", "store", "log"];
 /// One in this many seeds uses all shards. The others use three, so that each gets more writes.
 const ALL_SHARDS_ONE_IN: u64 = 4;
 
-fn application() -> App {
-    let (memory, disk, bytes) =
-        (Kind::of::<Alarms>(), Kind::on_disk::<Alarms>(), Kind::bytes(|_| Tape::default()));
+fn application(choice: Choice) -> App {
+    let ([memory, disk], bytes) = (choice.kinds::<Alarms>(), Kind::bytes(|_| Tape::default()));
     let kinds =
         KINDS.into_iter().zip([memory, disk, bytes, Store::new().into(), Log::new().into()]);
     kinds.fold(App::new(), |app, (name, kind)| app.fixed(name, kind.clone(), 1).kind(name, kind))
@@ -43,13 +43,21 @@ fn application() -> App {
 /// Draws the plan of a seed.
 #[must_use]
 pub fn draw(seed: u64) -> Plan {
-    app::draw(seed, &application())
+    app::draw(seed, &application(Choice::Outcomes))
 }
 
 /// Runs a plan, usually one from [`draw`]. If `story` is set, records a readable event log.
 #[must_use]
 pub fn run(plan: &Plan, story: bool) -> Report {
-    app::run(plan, &application(), &|| Targets::draw(plan.seed), story)
+    app::run_programs(
+        &app::fit(plan.clone(), &application(Choice::Outcomes)),
+        &|world| {
+            let replays = Replays::new(world);
+            Box::new(move |_| application(replays.draw()))
+        },
+        &|_, _| Targets::draw(plan.seed),
+        story,
+    )
 }
 
 /// The shards that a run uses.

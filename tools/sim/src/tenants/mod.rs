@@ -22,6 +22,7 @@ use std::rc::Rc;
 
 use coracle::App;
 use coracle_base::{NodeId, ShardId};
+use coracle_engine::core::CoreView;
 use coracle_shard::directory::Directory;
 use fastrand::Rng;
 
@@ -36,7 +37,7 @@ use crate::settings::Settings;
 use crate::world::World;
 
 /// Makes the application of a process that starts on a node.
-type MakeApp = dyn Fn(NodeId) -> App;
+pub(crate) type MakeApp = dyn Fn(NodeId) -> App;
 
 /// The created shards of a run.
 pub(crate) struct Tenants {
@@ -54,6 +55,8 @@ pub(crate) struct Tenants {
     /// The stored copy of the catalog on each node.
     directories: RefCell<BTreeMap<NodeId, Directory>>,
     history: RefCell<History>,
+    /// Is called after each turn of each core.
+    turn_watcher: Cell<Option<fn(&CoreView<'_>)>>,
     /// The number of clients that are working.
     pub(crate) running: Cell<usize>,
     /// Whether the files of the nodes have stopped failing.
@@ -81,6 +84,7 @@ impl Tenants {
             replicas: RefCell::default(),
             directories: RefCell::default(),
             history: RefCell::default(),
+            turn_watcher: Cell::default(),
             running: Cell::default(),
             is_calm: Cell::default(),
             rng: RefCell::new(world.rng_for("tenants")),
@@ -99,6 +103,11 @@ impl Tenants {
             Self::new(world, net, settings, vec![None; settings.nodes as usize], Some(make));
         cluster.borrow_mut().created_shards = Nodes::new(&tenants);
         tenants
+    }
+
+    /// Has `watcher` called after each turn of each core.
+    pub(crate) fn watch_turns(&self, watcher: fn(&CoreView<'_>)) {
+        self.turn_watcher.set(Some(watcher));
     }
 
     /// Takes the first violation.

@@ -100,6 +100,9 @@ impl Observer for Turns {
     fn after_turn(&mut self, core: &CoreView<'_>) {
         self.1.after_turn(core);
         let tenants = &self.0;
+        if let Some(watcher) = tenants.turn_watcher.get() {
+            watcher(core);
+        }
         let found = tenants.replicas.borrow_mut().observe(core);
         let diverged = tenants.ledgers.lock().diverged.take();
         found.into_iter().chain(diverged).for_each(|(shard, text)| tenants.report(shard, text));

@@ -19,12 +19,13 @@ use coracle::digests::Digest;
 use coracle::effects::EffectError;
 use coracle::versions::in_effect;
 use coracle::{
-    Address, App, Context, Emits, Kind, Machine, Table, TableChanges, TableList, Tables, tables,
+    Address, App, Context, Emits, Machine, Table, TableChanges, TableList, Tables, tables,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::releases::Release;
+use crate::replays::Choice;
 
 pub(super) const KINDS: [&str; 2] = ["memory", "disk"];
 
@@ -41,18 +42,15 @@ pub(super) const SIDE_ROWS_ONE_IN: u16 = 10;
 pub(super) const LINK_IS_FULL: &str = "the link is full";
 
 /// Returns the application of a release. Its fixed `shards` may be on disk.
-pub(super) fn application(release: Release, shards: u32, is_on_disk: bool) -> App {
-    fn of<M: Machine + Send>(shards: u32, is_on_disk: bool) -> App {
-        let [memory, disk] = [Kind::of::<M>, Kind::on_disk::<M>];
-        let fixed = if is_on_disk { disk() } else { memory() };
-        App::new().fixed("fixed", fixed, shards).kind(KINDS[0], memory()).kind(KINDS[1], disk())
-    }
-    match release.program.0 {
-        1 => of::<Bank<FirstNote>>(shards, is_on_disk),
-        2 if release.fails_for.is_some() => of::<Bank<SecondNote, true>>(shards, is_on_disk),
-        2 => of::<Bank<SecondNote>>(shards, is_on_disk),
-        _ => of::<Bank<ThirdNote>>(shards, is_on_disk),
-    }
+pub(super) fn application(release: Release, choice: Choice, shards: u32, is_on_disk: bool) -> App {
+    let [memory, disk] = match release.program.0 {
+        1 => choice.kinds::<Bank<FirstNote>>(),
+        2 if release.fails_for.is_some() => choice.kinds::<Bank<SecondNote, true>>(),
+        2 => choice.kinds::<Bank<SecondNote>>(),
+        _ => choice.kinds::<Bank<ThirdNote>>(),
+    };
+    let fixed = if is_on_disk { disk.clone() } else { memory.clone() };
+    App::new().fixed("fixed", fixed, shards).kind(KINDS[0], memory).kind(KINDS[1], disk)
 }
 
 /// The field that each version has added to a note, or 0 if it is absent or has its default.

@@ -32,6 +32,7 @@ pub use self::plan::draw;
 use crate::app::{NoRequests, Users};
 use crate::plan::Plan;
 use crate::releases::Rollout;
+use crate::replays::Replays;
 use crate::run::{Report, run_with_clients};
 use crate::tenants::Tenants;
 
@@ -47,9 +48,11 @@ pub fn run(plan: &Plan, story: bool) -> Report {
             let rollout = Rollout::directed(world, &plan.settings);
             cluster.borrow().checks.follow(&rollout);
             let (programs, is_on_disk) = (rollout.clone(), world.rng_for("fixed shard").bool());
-            let shards = plan.settings.shards;
+            let (shards, replays) = (plan.settings.shards, Replays::new(world));
             // A kind remembers the descriptions of its shards, so each process needs its own.
-            let make = move |node| bank::application(programs.release_on(node), shards, is_on_disk);
+            let make = move |node| {
+                bank::application(programs.release_on(node), replays.draw(), shards, is_on_disk)
+            };
             let tenants = Tenants::of_app(world, net, &plan.settings, cluster, Box::new(make));
             let customers = Rc::new(Customers::new(&tenants, cluster, &rollout));
             Operator::start(&tenants, cluster, rollout, customers.clone());
