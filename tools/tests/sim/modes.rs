@@ -3,7 +3,7 @@
 use coracle_testkit::seeds::{assert_reached_soon, seeds};
 use coracle_tools::sim::campaign::{Runner, run_seed};
 use coracle_tools::sim::{
-    Failed, Plan, SEEDS_PER_UPGRADE, World, balancer, batches, durable, full_log, messages,
+    Failed, Plan, SEEDS_PER_UPGRADE, World, balancer, batches, durable, full_log, messages, once,
     services, upgrades,
 };
 
@@ -59,6 +59,22 @@ const SERVICE_STEPS: &[&str] = &[
     "bytes",
     "store",
     "log",
+];
+
+const ONCE_STEPS: &[&str] = &[
+    "refused",
+    "panicked",
+    "fired",
+    "received",
+    "returned_refused",
+    "returned_panicked",
+    "repeated",
+    "produced",
+    "followed",
+    "large",
+    "first_rules",
+    "second_rules",
+    "run_after_deposition",
 ];
 
 const RELEASE_STEPS: &[&str] = &[
@@ -161,6 +177,15 @@ fn messages_and_request_ids() {
         "cut_with_letters",
     ];
     assert_reaches(&[1, 2, 3], (&messages::draw, &messages::run), "messages", &steps);
+}
+
+#[test]
+fn a_command_runs_once() {
+    assert_reaches(&[1, 2, 3], (&once::draw, &once::run), "once", ONCE_STEPS);
+    for probe in ["outcome_in_parts", "entry_withdrawn", "outcomes_dropped"] {
+        let is_hit = coracle_engine::probes().any(|(name, hits)| name == probe && hits > 0);
+        assert!(is_hit, "{probe} was never hit");
+    }
 }
 
 /// Every other append finds the link full. Dropping those cost two heartbeats for each letter.
