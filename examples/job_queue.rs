@@ -40,7 +40,7 @@ impl Machine for Queue {
         match command {
             Command::Add(job) => {
                 cx.insert(WAITING, &index, &job)?;
-                self.unfinished += 1; // last, because an error does not undo changes to `self`
+                self.unfinished += 1;
             }
             Command::Take => {
                 let Some((queued, job)) = cx.range(WAITING, ..).next() else { return Ok(None) };

@@ -1,7 +1,7 @@
 //! A replicated, sharded storage engine: many Raft groups, one pinned thread per core.
 //!
 //! - A [`Machine`] holds your state and your rules. Its [`Context`] gives it tables, timers and a feed
-//!   of events.
+//!   of events. The leader runs each command, and the replicas copy what it has changed.
 //! - An [`App`] lists your [kinds](Kind) of shards. Each [`Node`] of a cluster runs it.
 //! - A [`Shard`] writes, reads and follows one shard, from any process and with any runtime.
 //!
@@ -55,6 +55,7 @@
 //!
 //! | task | use |
 //! |---|---|
+//! | keep large fields in a [replayed kind](guide::replayed) | [`Kind::replayed`], [`ReplayHints`] |
 //! | run a [machine on bytes](guide::bytes) | [`StateMachine`], [`snapshot`], [`effects`], [`versions`], [`digests`], [`hook`] |
 //! | bring your own files or protocol | [`durable`], [`service`], [`Batch`], [`sessions`], [`wrappers`], [`wal`] |
 //! | [configure](guide::cluster) a node | [`NodeBuilder`], [`config`], [`tls`], [`memory`], [`process`] |
@@ -194,15 +195,15 @@ pub mod batch {
     pub use coracle_engine::Replies;
 }
 
-/// Detecting replicas that differ, which a state machine that is not deterministic causes.
+/// Detecting replicas that differ, which a [replayed](guide::replayed) machine causes if it is not deterministic.
 ///
-/// Replicas continuously exchange digests of a sample of their results, and compare whole states
-/// on request. Typed machines and the store do both. Any other machine opts in by calling
-/// [`sample`](digests::sample) in `apply`, and by implementing `digest`.
+/// Replicas that run commands continuously exchange digests of a sample of their results. All replicas
+/// compare whole states on request. Typed machines and the store take part. Any other machine opts in by
+/// calling [`sample`](digests::sample) in `apply`, and by implementing `digest`.
 ///
 /// The bytes of results and states differ between releases, so they are compared only between programs
 /// with the same [version](crate::versions). All replicas compare whether a session has admitted a
-/// command, and whether a typed machine has refused it or sent messages.
+/// command, and whether a replayed typed machine has refused it or sent messages.
 pub mod digests {
     pub use coracle_shard::machine::digests::{Digest, Verification, sample};
 }
@@ -312,10 +313,12 @@ pub mod snapshot {
 /// A machine declares its version and the commands that it can read in a [`Schema`](versions::Schema). Each shard has
 /// a version [in effect](versions::in_effect), which starts at 1. Once the programs of all members support a
 /// higher one, and all shards have passed a rehearsal, the leader appends an entry that switches to
-/// it. Every replica migrates its state at that entry, so a replay gives the results of the first
-/// run.
+/// it. The state is migrated at that entry on every replica.
 ///
-/// A replica is *suspended* when it reaches a version, a command or a snapshot that its program
+/// A typed machine needs a new version for [other types or tables](guide::versions). A
+/// [replayed](guide::replayed#releases) one, or one on bytes, also needs one for other rules.
+///
+/// A replica is *suspended* when it reaches a version, an entry or a snapshot that its program
 /// cannot read. It keeps storing entries and voting, but applies nothing, serves nothing and hands
 /// leadership on. It deletes nothing, and continues when it is started with a suitable program.
 pub mod versions {
