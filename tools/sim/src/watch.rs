@@ -207,6 +207,11 @@ impl Checks {
         self.0.watch.checker_mut().flawed(node);
     }
 
+    /// Records that leaders may log outcomes.
+    pub fn expect_outcomes(&self) {
+        self.0.watch.checker_mut().expect_outcomes();
+    }
+
     /// Records that a node's disk was damaged.
     pub fn damaged(&self, node: NodeId) {
         self.0.watch.checker_mut().damaged(node);

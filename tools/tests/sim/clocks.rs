@@ -47,8 +47,12 @@ fn a_node_with_a_wrong_clock_does_not_lead_until_it_is_corrected() {
 
 #[test]
 fn every_mode_draws_clocks_that_are_days_ahead_and_behind() {
-    use Scope::{Balancer, Batches, Connections, Durable, Engine, Messages, Once, Services, Upgrades};
-    for scope in [Engine, Connections, Batches, Durable, Balancer, Services, Upgrades, Messages, Once] {
+    use Scope::{
+        Balancer, Batches, Connections, Durable, Engine, Messages, Once, Services, Upgrades,
+    };
+    for scope in
+        [Engine, Connections, Batches, Durable, Balancer, Services, Upgrades, Messages, Once]
+    {
         let faults = Vec::from_iter((0..200).flat_map(|seed| scope.draw(seed).faults));
         for sign in [1, -1] {
             let has_sign =

@@ -201,6 +201,13 @@ impl Checker {
         self.outdated.insert(node);
     }
 
+    /// Records that leaders may log outcomes.
+    pub(crate) fn expect_outcomes(&mut self) {
+        for truth in &mut self.shards {
+            truth.has_outcomes = true;
+        }
+    }
+
     /// Records that a node's disks corrupted or lost durable data.
     pub fn damaged(&mut self, node: NodeId) {
         self.ever_excused = true;

@@ -10,6 +10,7 @@ use coracle_raft::membership::Configuration;
 use coracle_raft::{
     Entry, EntryKind, EntryRun, FollowerStatus, HardState, Readmission, Role, VotingStatus,
 };
+use coracle_shard::machine::versions::Marker;
 
 use super::chain::{Chain, Link, hash_entry, hash_inner_command};
 use super::members::{Members, Place};
@@ -471,7 +472,7 @@ impl Mirror {
     }
 
     /// Checks a leader's per-follower state and pending client requests against their limits.
-    pub(super) fn check_windows(&self, replica: &impl Replica) -> Checked {
+    pub(super) fn check_windows(&self, replica: &impl Replica, has_outcomes: bool) -> Checked {
         let (windows, last) = (replica.windows(), replica.last());
         let over = |what: String, most: usize| {
             fail(Violation::new(Invariant::Limits, format!("at most {most}"), what))
@@ -526,11 +527,26 @@ impl Mirror {
         {
             return Ok(());
         }
-        if grew && now > windows.uncommitted_bytes_max.max(one).max(before) + own {
+        let outcomes = if has_outcomes { self.room_for_outcomes(replica) } else { 0 };
+        if grew && now > windows.uncommitted_bytes_max.max(one).max(before) + own + outcomes {
             let what = format!("{now} bytes are not committed, {before} a turn before");
             return over(what, windows.uncommitted_bytes_max);
         }
         Ok(())
+    }
+
+    /// Returns the bytes by which outcomes may have exceeded their commands in the last turn. A leader runs no
+    /// command once those in flight take half of its limit, but the last one may fill an entry and its parts.
+    fn room_for_outcomes(&self, replica: &impl Replica) -> usize {
+        let is_part = |entry: &Entry| {
+            let marker = Marker::decode(&entry.payload);
+            entry.kind == EntryKind::Noop && matches!(marker, Some(Marker::Part(_)))
+        };
+        let held = replica.held().filter_map(|run| run.as_entry().cloned());
+        let new = replica.entries_from(self.log.last().next()).chain(held);
+        let parts: usize = new.filter(is_part).map(|entry| entry.cost()).sum();
+        let windows = replica.windows();
+        windows.uncommitted_bytes_max / 2 + windows.payload_bytes_max + parts
     }
 
     /// Copies the rest of the replica's state into the mirror, for comparison at the next check.

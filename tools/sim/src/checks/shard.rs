@@ -58,6 +58,8 @@ pub(super) struct ShardTruth {
     sessions: BTreeMap<LogIndex, (NodeId, u64)>,
     /// The states that migrations made of restored states, whose index is unknown.
     pub(super) migrated: Vec<u64>,
+    /// Whether leaders may log outcomes, which can be larger than the commands that they have admitted.
+    pub(super) has_outcomes: bool,
 }
 
 impl ShardTruth {
@@ -442,7 +444,7 @@ impl ShardTruth {
             mirror.give_up(replica);
         }
         mirror.check_cursors(replica)?;
-        mirror.check_windows(replica)?;
+        mirror.check_windows(replica, self.has_outcomes)?;
         let before = mirror.log.last();
         let first = mirror.follow(replica, &mut self.registry, &self.committed)?;
         mirror.remember(replica);

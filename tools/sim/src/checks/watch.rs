@@ -10,6 +10,7 @@ use coracle_engine::core::{CoreView, Observer};
 use coracle_engine::transport::wire::Frame;
 use coracle_shard::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_shard::machine::hook::{HookCall, HookTimes, LeaderHook};
+use coracle_shard::machine::outcome;
 use coracle_shard::machine::sink::ChunkSink;
 use coracle_shard::machine::versions::upgrade::{Answer, Request};
 use coracle_shard::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
@@ -276,7 +277,14 @@ impl StateMachine for Watched {
         self.inner.serve_upgrade(request)
     }
 
-    forward!(inner: serve_outcomes, prepare);
+    fn serve_outcomes(&mut self, request: outcome::Request<'_>) {
+        if let outcome::Request::Begin = request {
+            self.watch.checker_mut().expect_outcomes();
+        }
+        self.inner.serve_outcomes(request);
+    }
+
+    forward!(inner: prepare);
 
     fn is_self_contained(&self) -> bool {
         true

@@ -15,6 +15,7 @@ use coracle_shard::feed::HistoryFiles;
 use coracle_shard::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_shard::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use coracle_shard::machine::extended::ExtendedMachine;
+use coracle_shard::machine::outcome;
 use coracle_shard::machine::sink::ChunkSink;
 use coracle_shard::machine::versions::upgrade::{Answer, Request};
 use coracle_shard::machine::versions::{Schema, scope, with_version};
@@ -221,6 +222,10 @@ impl DurableMachine for Machine {
 impl ExtendedMachine for Machine {
     fn serve_upgrade(&mut self, request: Request<'_>) -> Result<Answer, MachineError> {
         self.inner.serve_upgrade(request)
+    }
+
+    fn serve_outcomes(&mut self, request: outcome::Request<'_>) -> Result<(), MachineError> {
+        self.inner.serve_outcomes(request)
     }
 
     fn runs_on_core(&self) -> bool {

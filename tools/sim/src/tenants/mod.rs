@@ -101,6 +101,7 @@ impl Tenants {
     ) -> Rc<Self> {
         let tenants =
             Self::new(world, net, settings, vec![None; settings.nodes as usize], Some(make));
+        cluster.borrow().checks.expect_outcomes();
         cluster.borrow_mut().created_shards = Nodes::new(&tenants);
         tenants
     }
