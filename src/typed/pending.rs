@@ -185,3 +185,6 @@ impl Scan for GapScan<'_> {
         first
     }
 }
+
+#[cfg(test)]
+mod tests;
