@@ -21,6 +21,7 @@ mod ledger;
 mod messages;
 mod mix_ups;
 mod numbers;
+mod once;
 mod payments;
 mod releases;
 mod replaced;
