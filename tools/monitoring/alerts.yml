@@ -123,6 +123,14 @@ groups:
           summary: "{{ $labels.instance }} has skipped commands that it cannot read"
           description: coraclectl health names them. If the previous program could read them, go back to it.
 
+      - alert: CoracleCommandsInLog
+        expr: coracle_problems{kind="commands_in_log"} > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has commands in its log that a release with other rules would run again"
+          description: Finish the upgrade on all nodes, and change no rule of a machine until this ends.
+
       - alert: CoracleRehearsalFailed
         expr: coracle_problems{kind="rehearsal_failed"} > 0
         for: 1m

@@ -106,6 +106,10 @@ pub(crate) const SAMPLE_KEEP_TIME: Duration = Duration::from_secs(10);
 /// Maximum number of shards of a core whose whole states are compared at once.
 pub(crate) const VERIFICATIONS_MAX: usize = 64;
 
+/// Time between two searches for replicas whose logs have commands in place of outcomes. A replica takes its
+/// snapshot once it has run no command for this long.
+pub(crate) const CHANGEOVER_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Maximum number of shards whose members are asked for their machine version in one tick.
 pub(crate) const SURVEYS_PER_TICK_MAX: usize = 256;
 

@@ -238,6 +238,7 @@ pub fn examine(observation: &Observation, look_up: impl FnOnce(&[u32]) -> NameMa
         it.failing_snapshots
             .keys()
             .chain(it.skipped.keys())
+            .chain(&it.commands_in_log)
             .chain(it.unreadable.keys())
             .chain(&it.full_feeds)
             .chain(it.holding_readers.keys())

@@ -81,7 +81,19 @@ pub(super) fn problems(report: &Report, names: &Names) -> impl Iterator<Item = P
         Problem::new(Kind::MessagesStuck, [*node], format!("Messages are stuck in {place}: {reason}."), advice)
     });
     let found = snapshots.into_iter().chain(skips).chain(unreadable).chain(feeds).chain(messages);
-    found.chain(obstacles(report, names))
+    found.chain(obstacles(report, names)).chain(commands_in_log(report, names))
+}
+
+fn commands_in_log(report: &Report, names: &Names) -> Option<Problem> {
+    if report.commands_in_log.is_empty() {
+        return None;
+    }
+    let shards = names.shards(Vec::from_iter(report.commands_in_log.iter().copied()));
+    let text = format!("Node {} still has commands in the log of {shards}.", report.node);
+    let advice = "Do not change the rules of their machines yet, because a restart runs those \
+        commands again. Once all nodes log outcomes, each replica takes a snapshot by itself, which \
+        ends this report.";
+    Some(Problem::new(Kind::CommandsInLog, [report.node], text, advice))
 }
 
 /// Returns the problems of shards that hold events, refuse writes or delay timers.

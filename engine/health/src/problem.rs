@@ -147,6 +147,8 @@ kinds! {
     MessagesStuck = "messages_stuck", Warning, Warning;
     /// Replicas have skipped commands that they could not read.
     CommandsSkipped = "commands_skipped", Warning, Warning;
+    /// Replicas would run commands again after a restart, although their kinds are not replayed.
+    CommandsInLog = "commands_in_log", Warning, Warning;
     /// The program cannot take some shards to its machine version. They keep serving.
     RehearsalFailed = "rehearsal_failed", Warning, Warning;
     /// The last snapshot of some replicas failed.

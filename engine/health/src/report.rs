@@ -1,7 +1,7 @@
 //! The health report of a node. Nodes of different versions exchange reports as JSON, so every
 //! field is optional and unknown fields are ignored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -61,6 +61,9 @@ pub struct Report {
     pub unreadable: BTreeMap<u32, String>,
     /// The first shards in which it has skipped commands since its start.
     pub skipped: BTreeMap<u32, Skips>,
+    /// The first shards whose kinds are not replayed, and in which it has run commands that no snapshot covers.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub commands_in_log: BTreeSet<u32>,
     /// Its progress towards the machine versions of its program.
     pub upgrade: Upgrade,
     /// The first shards that it leads, and that refuse writes because their feeds are full.

@@ -96,6 +96,10 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
             MachineIssue::FeedFull { shard, .. } => Some(shard.0),
             _ => None,
         }),
+        commands_in_log: issues(sample, |issue| match issue {
+            MachineIssue::CommandsInLog { shard, .. } => Some(shard.0),
+            _ => None,
+        }),
         holding_readers: issues(sample, |issue| {
             let MachineIssue::ReaderBehind { shard, reader, bytes, .. } = issue else {
                 return None;

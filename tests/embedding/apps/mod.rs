@@ -8,6 +8,7 @@ mod lock;
 mod pipeline;
 
 mod addresses;
+mod changeover;
 mod changes;
 mod context;
 mod every_kind;

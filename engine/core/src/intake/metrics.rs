@@ -231,6 +231,13 @@ pub enum MachineIssue {
         /// Why the first command could not be read.
         reason: String,
     },
+    /// The shard's kind is not replayed, but the replica has run commands that no snapshot covers yet. A
+    /// release with other rules would run them again.
+    #[non_exhaustive]
+    CommandsInLog {
+        /// The shard.
+        shard: ShardId,
+    },
     /// Some of the replica's files cannot be read. It keeps serving until it may be rebuilt.
     #[non_exhaustive]
     Unreadable {

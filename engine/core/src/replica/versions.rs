@@ -118,6 +118,12 @@ impl Replica {
         self.has_state() && self.applied >= self.markers.replayed.min(self.raft.last_index())
     }
 
+    /// Returns true if its kind is not replayed, and has run commands here that no snapshot covers.
+    pub(crate) fn has_commands_in_log(&self) -> bool {
+        let snapshot = self.raft.snapshot().map_or(LogIndex(0), |(index, _)| index);
+        self.machine.last_replayed() > snapshot
+    }
+
     /// Returns true if this replica began in this process.
     pub(crate) fn is_new(&self) -> bool {
         self.markers.replayed == LogIndex(0)

@@ -420,6 +420,7 @@ impl<E: Env> Core<E> {
         self.removals().on_tick(now);
         self.advance_checks(None);
         self.surveys().on_tick();
+        self.advance_changeovers(now);
         self.comparisons.advance(self.config.node, &self.replicas, &self.peers, now);
         self.peers.flush_notes();
         // Shrink the queues that grew in a burst. Doing this every turn would cost too much under

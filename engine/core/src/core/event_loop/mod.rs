@@ -1,6 +1,7 @@
 //! [`Core`]: the event loop. It owns the components of a core, and calls them in the order that the
 //! [module documentation](super) describes. This file has the path of a command.
 
+mod changeover;
 mod control;
 mod metrics;
 mod setup;
@@ -91,6 +92,7 @@ pub struct Core<E: Env> {
     surveys: SurveyState,
     stages: Reporter<E>,
     comparisons: Comparisons,
+    changeovers: changeover::Changeovers,
     drain: Drain,
     stall: StallDetector,
     clock: ClockGuard,

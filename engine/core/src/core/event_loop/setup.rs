@@ -13,6 +13,7 @@ use coracle_shard::{MemoryLimit, StateMachine};
 use coracle_wal::Recovery;
 
 use super::Core;
+use super::changeover::Changeovers;
 use super::metrics::MetricsRequests;
 use crate::balancer::{self, Balancer};
 use crate::core::cluster::comparisons::Comparisons;
@@ -193,6 +194,7 @@ impl<E: Env> Core<E> {
             surveys: SurveyState::new(env.now(), &config),
             stages: Reporter::new(exclusions),
             comparisons: Comparisons::new(differences),
+            changeovers: Changeovers::default(),
             drain: Drain::default(),
             stall: StallDetector::default(),
             clock: ClockGuard::default(),

@@ -142,6 +142,9 @@ impl ReplicaMetrics {
             let (count, first, last, reason) = (skips.count, skips.first, skips.last, skips.reason);
             self.add_issue(MachineIssue::Skipped { shard, count, first, last, reason });
         }
+        if replica.has_state() && replica.has_commands_in_log() {
+            self.add_issue(MachineIssue::CommandsInLog { shard });
+        }
         if replica.refuses_for_feed() {
             self.add_issue(MachineIssue::FeedFull { shard });
         }

@@ -1,0 +1,66 @@
+//! The *changeover*: takes the commands of a kind that logs outcomes out of its log, where a later release
+//! would run them again with other rules.
+//!
+//! ```text
+//! a command is run -> all nodes allow outcomes, and no command follows -> snapshot -> the log is cut
+//! ```
+//!
+//! A periodic search drives this, so a quiescent replica needs no visit, and a snapshot that fails is tried
+//! again. Nothing is stored: a restart that runs the commands again also begins the changeover again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_base::env::Env;
+use coracle_base::{LogIndex, ShardId};
+
+use super::Core;
+use crate::limits::CHANGEOVER_INTERVAL;
+
+#[derive(Default)]
+pub(super) struct Changeovers {
+    next_search: Duration,
+    /// The replicas that the last search has found, each with its last command at that time.
+    unfinished: BTreeMap<ShardId, LogIndex>,
+}
+
+impl<E: Env> Core<E> {
+    /// Advances the changeovers of this core's replicas. Called on each tick.
+    pub(super) fn advance_changeovers(&mut self, now: Duration) {
+        if now < self.changeovers.next_search {
+            return;
+        }
+        self.changeovers.next_search = now + CHANGEOVER_INTERVAL;
+        let found_before = std::mem::take(&mut self.changeovers.unfinished);
+        for slot in 0..self.replicas.len() {
+            let replica = &self.replicas[slot];
+            let (shard, last) = (replica.id, replica.machine().last_replayed());
+            // A damaged replica may have lost the entries that it has run.
+            let has_commands =
+                last > replica.raft.log().base_index() && last <= replica.raft.commit();
+            if !(has_commands && replica.has_state() && replica.logs_outcomes()) {
+                continue;
+            }
+            self.changeovers.unfinished.insert(shard, last);
+            // While it catches up, or its leader still logs commands, each snapshot would be in vain.
+            if found_before.get(&shard) == Some(&last) {
+                self.replace_commands(slot, last, now);
+            }
+        }
+    }
+
+    /// Takes the next step towards a log that begins after `last`.
+    fn replace_commands(&mut self, slot: usize, last: LogIndex, now: Duration) {
+        let replica = &self.replicas[slot];
+        if self.snapshots.is_busy(replica.id) {
+            return;
+        }
+        if replica.has_commands_in_log() {
+            replica.request_flush();
+            self.snapshots.scheduler.want(replica.id, now);
+        } else if replica.raft.catching_up().next().is_none() {
+            // A new replica would otherwise get the commands, and not the snapshot.
+            self.replicas.compact(slot, last);
+        }
+    }
+}
