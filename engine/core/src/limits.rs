@@ -110,6 +110,9 @@ pub(crate) const VERIFICATIONS_MAX: usize = 64;
 /// snapshot once it has run no command for this long.
 pub(crate) const CHANGEOVER_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a leader waits for the digests of a shard that has changed over. A state on disk may be large.
+pub(crate) const CHANGEOVER_COMPARISON_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// Maximum number of shards whose members are asked for their machine version in one tick.
 pub(crate) const SURVEYS_PER_TICK_MAX: usize = 256;
 

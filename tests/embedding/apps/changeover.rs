@@ -2,7 +2,7 @@
 
 use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
-use coracle::{App, Context, Kind, Machine, Shard, Table, TableList, Tables, tables};
+use coracle::{App, Context, Kind, Machine, NodeId, Shard, Table, TableList, Tables, tables};
 use serde::{Deserialize, Serialize};
 
 use crate::support::wait::{self, SOON};
@@ -15,6 +15,7 @@ struct Journal<const RULE: u8>(Vec<u8>);
 
 const KEEPS_ALL: u8 = 0;
 const KEEPS_NOTHING: u8 = 1;
+const EMPTIES_ROW: u8 = 2;
 
 impl<const RULE: u8> Machine for Journal<RULE> {
     const TABLES: TableList = tables![ROWS];
@@ -23,9 +24,12 @@ impl<const RULE: u8> Machine for Journal<RULE> {
     type Reply = usize;
     type Error = String;
 
-    fn apply(&mut self, cx: &mut Context<Self>, items: Vec<u8>) -> Result<usize, String> {
+    fn apply(&mut self, cx: &mut Context<Self>, mut items: Vec<u8>) -> Result<usize, String> {
         if RULE != KEEPS_NOTHING {
             self.0.extend(&items);
+        }
+        if RULE == EMPTIES_ROW {
+            items.clear();
         }
         cx.insert(ROWS, &0, &items)?;
         Ok(self.0.len())
@@ -107,4 +111,29 @@ fn a_follower_reports_the_commands_of_a_leader_that_still_replays() {
         if issues.iter().any(is_about_commands) { Ok(()) } else { Err(format!("{issues:?}")) }
     });
     await_issues(&cluster, 0, is_about_commands);
+}
+
+/// Runs one command on all replicas, with `RULE` on node 2.
+fn cluster_with_odd_node<const RULE: u8>() -> MemoryCluster {
+    let cluster = MemoryCluster::for_app(&app::<KEEPS_ALL>(Kind::replayed)).unwrap();
+    cluster.upgrade(NodeId(2), &app::<RULE>(Kind::replayed)).unwrap();
+    write_to_both(&cluster, &[1, 2, 3]);
+    cluster
+}
+
+#[test]
+fn the_changeover_finds_a_replica_that_differs() {
+    let cluster = cluster_with_odd_node::<EMPTIES_ROW>();
+    for node in cluster.nodes() {
+        cluster.stop(node).unwrap();
+    }
+    cluster.upgrade(NodeId(1), &app::<KEEPS_ALL>(with_outcomes)).unwrap();
+    cluster.upgrade(NodeId(2), &app::<EMPTIES_ROW>(with_outcomes)).unwrap();
+    cluster.upgrade(NodeId(3), &app::<KEEPS_ALL>(with_outcomes)).unwrap();
+    // The machines on disk may have flushed the command, and then do not run it again.
+    await_issues(
+        &cluster,
+        3,
+        |issue| matches!(issue, MachineIssue::Diverged { shard, odd, .. } if shard.0 == 0 && *odd == [NodeId(2)]),
+    );
 }

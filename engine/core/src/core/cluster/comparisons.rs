@@ -69,14 +69,15 @@ impl Report {
     }
 }
 
-/// A caller that waits for the digests of whole states.
+/// A comparison that waits for the digests of whole states.
 struct Request {
     index: LogIndex,
     deadline: Duration,
     members: NodeSet,
     /// `None` for a member that has replied, but cannot be compared.
     digests: BTreeMap<NodeId, Option<Digest>>,
-    answer: VerifyAnswer,
+    /// `None` if no caller has asked for it.
+    answer: Option<VerifyAnswer>,
 }
 
 impl Comparisons {
@@ -216,8 +217,9 @@ impl Comparisons {
         deadline: Duration,
         answer: VerifyAnswer,
     ) {
-        let is_busy =
-            self.requests.len() >= VERIFICATIONS_MAX || self.requests.contains_key(&replica.id);
+        // A caller's comparison takes the place of one that nobody waits for.
+        let has_caller = self.requests.get(&replica.id).is_some_and(|it| it.answer.is_some());
+        let is_busy = self.requests.len() >= VERIFICATIONS_MAX || has_caller;
         let appended = if is_busy {
             Err(AdminError::Overloaded("other comparisons of replicas are running"))
         } else {
@@ -225,11 +227,22 @@ impl Comparisons {
         };
         match appended {
             Ok(index) => {
-                let (members, digests) = (replica.raft.configuration().members(), BTreeMap::new());
                 self.requests
-                    .insert(replica.id, Request { index, deadline, members, digests, answer });
+                    .insert(replica.id, Request::new(replica, index, deadline, Some(answer)));
             }
             Err(error) => drop(answer.send(Err(error))),
+        }
+    }
+
+    /// Returns true if no whole states are being compared.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    /// Like [`Self::verify`], without a caller. A difference shows in the issues.
+    pub(crate) fn verify_unasked(&mut self, replica: &mut Replica, deadline: Duration) {
+        if let Ok(index) = replica.append_marker(Marker::Verify) {
+            self.requests.insert(replica.id, Request::new(replica, index, deadline, None));
         }
     }
 
@@ -249,7 +262,7 @@ impl Comparisons {
             let is_awaited =
                 |node| !request.digests.contains_key(&node) && (node == own || peers.reaches(node));
             now >= request.deadline
-                || request.answer.is_canceled()
+                || request.answer.as_ref().is_some_and(VerifyAnswer::is_canceled)
                 || !request.members.iter().any(is_awaited)
         };
         for (shard, request) in self.requests.extract_if(.., is_finished).collect::<Vec<_>>() {
@@ -257,7 +270,7 @@ impl Comparisons {
                 replica.has_state() && replica.worker().is_none_or(|it| !it.has_failed_digest.get())
             });
             if works && request.digests.get(&own) == Some(&None) {
-                let _ = request.answer.send(Err(AdminError::NoDigest(shard)));
+                request.finish(Err(AdminError::NoDigest(shard)));
                 continue;
             }
             let (result, key) = (request.result(shard), (shard, request.index));
@@ -271,7 +284,7 @@ impl Comparisons {
                 self.clear(key);
                 peers.broadcast_note(&replicas[slot], Topic::Verified(request.index));
             }
-            let _ = request.answer.send(Ok(result));
+            request.finish(Ok(result));
         }
     }
 
@@ -297,6 +310,22 @@ impl Comparisons {
 }
 
 impl Request {
+    fn new(
+        replica: &Replica,
+        index: LogIndex,
+        deadline: Duration,
+        answer: Option<VerifyAnswer>,
+    ) -> Self {
+        let members = replica.raft.configuration().members();
+        Self { index, deadline, members, digests: BTreeMap::new(), answer }
+    }
+
+    fn finish(self, result: Result<Verification, AdminError>) {
+        if let Some(answer) = self.answer {
+            let _ = answer.send(result);
+        }
+    }
+
     fn result(&self, shard: ShardId) -> Verification {
         let digests = self.digests.iter().filter_map(|(node, digest)| Some((*node, (*digest)?)));
         let odd = odd_nodes(digests);

@@ -7,26 +7,32 @@
 //!
 //! A periodic search drives this, so a quiescent replica needs no visit, and a snapshot that fails is tried
 //! again. Nothing is stored: a restart that runs the commands again also begins the changeover again.
+//!
+//! The leader also compares the replicas once, because the commands may have made them differ, and outcomes
+//! would hide that. A difference is reported, and not repaired: the leader may be the odd one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_base::env::Env;
 use coracle_base::{LogIndex, ShardId};
 
 use super::Core;
-use crate::limits::CHANGEOVER_INTERVAL;
+use crate::limits::{CHANGEOVER_COMPARISON_TIMEOUT, CHANGEOVER_INTERVAL};
 
 #[derive(Default)]
 pub(super) struct Changeovers {
     next_search: Duration,
     /// The replicas that the last search has found, each with its last command at that time.
     unfinished: BTreeMap<ShardId, LogIndex>,
+    /// The shards that have changed over here, and are to be compared if they are led here.
+    uncompared: BTreeSet<ShardId>,
 }
 
 impl<E: Env> Core<E> {
     /// Advances the changeovers of this core's replicas. Called on each tick.
     pub(super) fn advance_changeovers(&mut self, now: Duration) {
+        self.compare_next_shard(now);
         if now < self.changeovers.next_search {
             return;
         }
@@ -59,8 +65,26 @@ impl<E: Env> Core<E> {
             replica.request_flush();
             self.snapshots.scheduler.want(replica.id, now);
         } else if replica.raft.catching_up().next().is_none() {
+            self.changeovers.uncompared.insert(replica.id);
             // A new replica would otherwise get the commands, and not the snapshot.
             self.replicas.compact(slot, last);
+        }
+    }
+
+    /// Begins a comparison, unless one is running. Each reads a whole state, so they take turns.
+    fn compare_next_shard(&mut self, now: Duration) {
+        while self.comparisons.is_idle()
+            && let Some(shard) = self.changeovers.uncompared.pop_first()
+        {
+            let is_led_here = self
+                .replicas
+                .in_service(shard)
+                .is_some_and(|slot| self.replicas[slot].is_led_here());
+            if is_led_here && let Ok(slot) = self.admission().admit_own_entry(shard) {
+                self.replicas.touch(slot);
+                let deadline = now + CHANGEOVER_COMPARISON_TIMEOUT;
+                self.comparisons.verify_unasked(&mut self.replicas[slot], deadline);
+            }
         }
     }
 }
