@@ -91,7 +91,7 @@ pub const MEMORY_MIB_MAX: u64 = 1 << 20;
 /// Size of the pieces in which the fields of a typed machine are stored. Only changed ones are written.
 pub(super) const FIELD_PIECE_BYTES: usize = 16 << 10;
 
-/// Size of a typed machine's fields at which encoding them for each batch deserves a warning.
+/// Size of a replayed machine's fields at which encoding them for each batch deserves a warning.
 pub(super) const FIELDS_WARNING_BYTES: usize = 64 << 10;
 
 /// Size at which the reply to a scan or to a group of queries ends, so that it does not hold up

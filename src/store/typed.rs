@@ -82,6 +82,7 @@ impl<M: Machine> Runner<M, StoredFields<M>> {
             let is_default = Rows::get(keys, &default_mark(&self.fields.saved), &mut Vec::new());
             is_default.then(M::default).ok_or(reason)
         })?;
+        self.note_field_bytes(self.fields.saved.len());
         if Rows::get(keys, DESCRIPTIONS_KEY, &mut descriptions) {
             self.tables.descriptions.load(&descriptions)?;
         }
@@ -208,7 +209,10 @@ impl<M: Machine + Send> Rules for Runner<M, StoredFields<M>> {
                 keys.write_unchecked(&default_mark(&bytes), Some(&[]));
             }
         }
-        if saved.len() < FIELDS_WARNING_BYTES && bytes.len() >= FIELDS_WARNING_BYTES {
+        // Health reports the large fields of any other kind.
+        let has_become_large =
+            saved.len() < FIELDS_WARNING_BYTES && bytes.len() >= FIELDS_WARNING_BYTES;
+        if has_become_large && self.tables.choices.is_replayed {
             coracle_wal::log_warn!(
                 bytes = bytes.len(),
                 "the fields of `{name}` are encoded after each \
@@ -223,6 +227,7 @@ impl<M: Machine + Send> Rules for Runner<M, StoredFields<M>> {
             }
         }
         *saved = bytes;
+        self.note_field_bytes(self.fields.saved.len());
         Ok(())
     }
 

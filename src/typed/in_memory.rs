@@ -86,6 +86,7 @@ impl<M: Machine> InMemory<M> {
             None if is_default => M::default(),
             None => decode_fields(&bytes)?,
         };
+        self.runner.note_field_bytes(bytes.len());
         self.runner.tables.load(&self.rows)?;
         let is_needed = self.runner.tables.descriptions.needs_sample_of_fields();
         self.old_fields = (is_needed && !is_default).then(|| bytes[..].into());

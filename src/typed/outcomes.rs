@@ -84,6 +84,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<M, F> {
                     let outcomes = self.outcomes();
                     bytes.clone_into(&mut outcomes.fields);
                     outcomes.undecoded = Some(index);
+                    self.note_field_bytes(bytes.len());
                 }
                 Record::Descriptions(bytes) => self.tables.descriptions.replace(bytes)?,
                 Record::NeedsVersion(version) => self.tables.check_version(version)?,

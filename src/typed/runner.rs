@@ -30,6 +30,7 @@ use super::rows::Rows;
 use super::tables::{Access, Tables};
 use super::{Context, Returned};
 use crate::inspection;
+use crate::limits::SMALL_FIELDS_BYTES_MAX;
 use crate::typed::machine::Machine;
 use coracle_shard::machine::outcome::{Verdict, is_outcome};
 
@@ -44,6 +45,8 @@ pub(crate) struct Runner<M, F> {
     pub(super) failures: Failures,
     /// Set once the engine has asked for the schema, or a warning was logged.
     is_known: Cell<bool>,
+    /// Whether the engine was last told that the fields are large.
+    has_large_fields: bool,
     pub(crate) tables: OpenTables,
     /// `None` until the first outcome since the state was opened or received.
     pub(super) outcomes: Option<Box<Outcomes<M>>>,
@@ -83,13 +86,23 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<M, F> {
     {
         let (fields, skipped, failures, is_known, outcomes) = Default::default();
         let tables = OpenTables::new(descriptions, choices);
-        Self { fields, skipped, failures, is_known, tables, outcomes }
+        Self { fields, skipped, failures, is_known, has_large_fields: false, tables, outcomes }
     }
 
     /// Forgets everything about the shard but its fields, because its state is being replaced.
     pub(crate) fn clear(&mut self) {
         self.tables.clear();
         self.outcomes = None;
+    }
+
+    /// Tells the engine if the fields, whose encoding has this size, are too large for a kind that logs outcomes.
+    #[inline]
+    pub(crate) fn note_field_bytes(&mut self, bytes: usize) {
+        let is_large = bytes > SMALL_FIELDS_BYTES_MAX && !self.tables.choices.is_replayed;
+        let was_large = std::mem::replace(&mut self.has_large_fields, is_large);
+        if is_large || was_large {
+            scope::note_large_fields(is_large.then_some(bytes));
+        }
     }
 
     /// Applies an entry whose reply nobody needs. [`Runner::settle`] must follow.
@@ -322,6 +335,13 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<M, F> {
             }
             Request::FreeingStep => {
                 self.tables.freeing_step(rows).map_or(Answer::Done, Answer::Step)
+            }
+            Request::MeasureFields => {
+                // The next snapshot reports fields that cannot be encoded.
+                if let Ok(bytes) = format::encode_state::<M>(&self.fields) {
+                    self.note_field_bytes(bytes.len());
+                }
+                Answer::Done
             }
             Request::Apply { index, step } if is_outcome(step) => {
                 let had_failed_fill = self.tables.has_failed_fill(rows);

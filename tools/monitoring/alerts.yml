@@ -131,6 +131,14 @@ groups:
           summary: "{{ $labels.instance }} has commands in its log that a release with other rules would run again"
           description: Finish the upgrade on all nodes, and change no rule of a machine until this ends.
 
+      - alert: CoracleLargeFields
+        expr: coracle_problems{kind="large_fields"} > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "Machines on {{ $labels.instance }} have large fields, which make each command slow"
+          description: coraclectl health names them. Move the data into a table, or make the kind replayed.
+
       - alert: CoracleRehearsalFailed
         expr: coracle_problems{kind="rehearsal_failed"} > 0
         for: 1m

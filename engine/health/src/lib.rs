@@ -239,6 +239,7 @@ pub fn examine(observation: &Observation, look_up: impl FnOnce(&[u32]) -> NameMa
             .keys()
             .chain(it.skipped.keys())
             .chain(&it.commands_in_log)
+            .chain(it.large_fields.keys())
             .chain(it.unreadable.keys())
             .chain(&it.full_feeds)
             .chain(it.holding_readers.keys())

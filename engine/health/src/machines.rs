@@ -81,7 +81,19 @@ pub(super) fn problems(report: &Report, names: &Names) -> impl Iterator<Item = P
         Problem::new(Kind::MessagesStuck, [*node], format!("Messages are stuck in {place}: {reason}."), advice)
     });
     let found = snapshots.into_iter().chain(skips).chain(unreadable).chain(feeds).chain(messages);
-    found.chain(obstacles(report, names)).chain(commands_in_log(report, names))
+    found
+        .chain(obstacles(report, names))
+        .chain(commands_in_log(report, names))
+        .chain(large_fields(report, names))
+}
+
+fn large_fields(report: &Report, names: &Names) -> Option<Problem> {
+    let size = report.large_fields.values().next()?;
+    let place = place(report.large_fields.keys().copied(), names);
+    let text = format!("Fields are large on node {} in {place}: {size}.", report.node);
+    let advice = "Each command encodes all fields, and logs them if they have changed. Move the large \
+        data into a table, or register the machine with `Kind::replayed`.";
+    Some(Problem::new(Kind::LargeFields, [report.node], text, advice))
 }
 
 fn commands_in_log(report: &Report, names: &Names) -> Option<Problem> {

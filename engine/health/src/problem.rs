@@ -149,6 +149,8 @@ kinds! {
     CommandsSkipped = "commands_skipped", Warning, Warning;
     /// Replicas would run commands again after a restart, although their kinds are not replayed.
     CommandsInLog = "commands_in_log", Warning, Warning;
+    /// Machines that log outcomes have large fields, which each command encodes.
+    LargeFields = "large_fields", Warning, Warning;
     /// The program cannot take some shards to its machine version. They keep serving.
     RehearsalFailed = "rehearsal_failed", Warning, Warning;
     /// The last snapshot of some replicas failed.

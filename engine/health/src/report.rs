@@ -64,6 +64,9 @@ pub struct Report {
     /// The first shards whose kinds are not replayed, and in which it has run commands that no snapshot covers.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub commands_in_log: BTreeSet<u32>,
+    /// The first shards that log outcomes and have large fields, each with the name of its machine and the size.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub large_fields: BTreeMap<u32, String>,
     /// Its progress towards the machine versions of its program.
     pub upgrade: Upgrade,
     /// The first shards that it leads, and that refuse writes because their feeds are full.

@@ -204,6 +204,7 @@ fn situations() -> Vec<Row> {
         (three().node(2, |it| it.refusing = [(0, "busy".into()), (1, "full".into()), (2, "full".into())].into()), Warning, &[WritesRefused, WritesRefused], Some(1), &[], &[1, 2, 3], "Writes are refused in shards 1-2: full."),
         (three().node(2, |it| it.late_timers = [(1, 30)].into()), Warning, &[TimersLate], Some(1), &[], &[1, 2, 3], "Timers are late in shard 1: the next was due 30"),
         (three().node(2, |it| it.commands_in_log = [1, 2].into()), Warning, &[CommandsInLog], Some(1), &[], &[1, 2, 3], "Node 2 still has commands in the log of shards 1-2."),
+        (three().node(2, |it| it.large_fields = [(1, "`Book` has 20 KiB".into())].into()), Warning, &[LargeFields], Some(1), &[], &[1, 2, 3], "Fields are large on node 2 in shard 1: `Book` has 20 KiB."),
         (three().node(2, |it| it.full_feeds = vec![1]), Warning, &[FeedFull], Some(1), &[], &[1, 2, 3], "Writes fail in shard 1, because the feed has reached its limit."),
         (three().node(2, |it| it.failing_snapshots = [(1, "too deep".to_owned())].into()), Warning, &[SnapshotsFailing], Some(1), &[], &[1, 2, 3], "Snapshots fail on node 2 in shard 1: too deep."),
         (three().node(2, |it| it.upgrade.failed = [(1, FailedRehearsal { version: 2, reason: "too large".to_owned(), is_excluded: false })].into()), Warning, &[RehearsalFailed], Some(1), &[], &[1, 2, 3], "The rehearsal of machine version 2 fails in shard 1: too large."),

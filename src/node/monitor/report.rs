@@ -100,6 +100,12 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
             MachineIssue::CommandsInLog { shard, .. } => Some(shard.0),
             _ => None,
         }),
+        large_fields: issues(sample, |issue| {
+            let MachineIssue::LargeFields { shard, machine, bytes, .. } = issue else {
+                return None;
+            };
+            Some((shard.0, format!("`{}` has {} KiB", shorten(machine), bytes.div_ceil(1024))))
+        }),
         holding_readers: issues(sample, |issue| {
             let MachineIssue::ReaderBehind { shard, reader, bytes, .. } = issue else {
                 return None;

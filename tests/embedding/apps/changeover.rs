@@ -9,7 +9,8 @@ use crate::support::wait::{self, SOON};
 
 const ROWS: Table<u8, Vec<u8>> = Table::new("rows");
 
-/// Appends each command to its fields, and stores it as a row. Its `RULE` is one of the constants below.
+/// Appends each command to its fields, and stores it as a row. An empty one clears the fields.
+/// Its `RULE` is one of the constants below.
 #[derive(Default, Serialize, Deserialize)]
 struct Journal<const RULE: u8>(Vec<u8>);
 
@@ -25,6 +26,9 @@ impl<const RULE: u8> Machine for Journal<RULE> {
     type Error = String;
 
     fn apply(&mut self, cx: &mut Context<Self>, mut items: Vec<u8>) -> Result<usize, String> {
+        if items.is_empty() {
+            self.0.clear();
+        }
         if RULE != KEEPS_NOTHING {
             self.0.extend(&items);
         }
@@ -136,4 +140,27 @@ fn the_changeover_finds_a_replica_that_differs() {
         3,
         |issue| matches!(issue, MachineIssue::Diverged { shard, odd, .. } if shard.0 == 0 && *odd == [NodeId(2)]),
     );
+}
+
+fn is_about_large_fields(issue: &MachineIssue) -> bool {
+    matches!(issue, MachineIssue::LargeFields { machine, bytes: 20_000.., .. } if machine.contains("Journal"))
+}
+
+#[test]
+fn large_fields_are_reported_until_they_shrink_or_their_kind_is_replayed() {
+    let cluster = MemoryCluster::for_app(&app::<KEEPS_ALL>(with_outcomes)).unwrap();
+    write_to_both(&cluster, &[1; 20_000]);
+    await_issues(&cluster, 6, is_about_large_fields);
+    write_to_both(&cluster, &[]);
+    await_issues(&cluster, 0, is_about_large_fields);
+
+    write_to_both(&cluster, &[1; 20_000]);
+    for shard in shards::<KEEPS_ALL>(&cluster) {
+        cluster.snapshot(shard.id()).unwrap();
+    }
+    replace_program(&cluster, &app::<KEEPS_ALL>(with_outcomes));
+    await_issues(&cluster, 6, is_about_large_fields);
+    replace_program(&cluster, &app::<KEEPS_ALL>(Kind::replayed));
+    write_to_both(&cluster, &[1]);
+    await_issues(&cluster, 0, is_about_large_fields);
 }

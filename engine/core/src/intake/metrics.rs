@@ -238,6 +238,16 @@ pub enum MachineIssue {
         /// The shard.
         shard: ShardId,
     },
+    /// The shard's kind logs outcomes, and its fields are so large that they make each command slow.
+    #[non_exhaustive]
+    LargeFields {
+        /// The shard.
+        shard: ShardId,
+        /// The name of the machine's type.
+        machine: String,
+        /// The size of the encoded fields.
+        bytes: u64,
+    },
     /// Some of the replica's files cannot be read. It keeps serving until it may be rebuilt.
     #[non_exhaustive]
     Unreadable {

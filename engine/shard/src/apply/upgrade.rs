@@ -173,6 +173,10 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         scope::without_findings(rehearse).flatten().unwrap_or_else(|it| Ok(Found::Failed(it)))
     }
 
+    pub(crate) fn measure_fields(&mut self) -> Result<(), MachineError> {
+        self.state.serve_upgrade(Request::MeasureFields).map(drop)
+    }
+
     fn next_step(&mut self) -> Result<Option<Bytes>, MachineError> {
         let step = match self.state.serve_upgrade(Request::NextStep)? {
             Answer::Step(step) => Some(step),

@@ -7,6 +7,7 @@ use coracle_base::LogIndex;
 use super::{HostedMachine, Stopped};
 use crate::limits::SAMPLES_PER_VISIT_MAX;
 use crate::machine::digests::{Digest, Sample};
+use crate::machine::versions::schema;
 use crate::machine::versions::scope::Finding;
 
 /// The digests of sampled results, and that of the whole state if it was asked for.
@@ -57,6 +58,7 @@ impl HostedMachine {
                 }
                 Finding::OutdatedLog => self.0.has_outdated_log.set(true),
                 Finding::Replayed(index) => self.0.last_replayed.set(index),
+                Finding::LargeFields(bytes) => self.0.large_field_bytes.set(bytes),
                 Finding::Limit(reason) => kept.get_or_insert_default().limit = Some(reason),
                 Finding::Unreadable(cause) => {
                     return Err(self.suspend(&format!(
@@ -83,6 +85,19 @@ impl HostedMachine {
     #[inline]
     pub fn last_replayed(&self) -> LogIndex {
         self.0.last_replayed.get()
+    }
+
+    /// Returns the name of the machine and the size of its fields, while [`Finding::LargeFields`] holds.
+    pub fn large_fields(&self) -> Option<(String, u64)> {
+        let bytes = self.0.large_field_bytes.get()?;
+        Some((schema::machine_name(&self.schema()).to_owned(), bytes.get().into()))
+    }
+
+    /// Brings [`Self::large_fields`] up to date after a machine in memory has run commands, which do not
+    /// encode its fields.
+    pub fn measure_fields(&self) {
+        // The next visit handles a machine that has stopped.
+        let _ = self.call("encoded its fields", |applier| applier.measure_fields());
     }
 
     /// Records the digest of the whole state at `index`.

@@ -80,6 +80,7 @@ struct Hosted {
     fullness: Cell<Fullness>,
     has_outdated_log: Cell<bool>,
     last_replayed: Cell<LogIndex>,
+    large_field_bytes: Cell<Option<std::num::NonZeroU32>>,
 }
 
 #[derive(Default)]
@@ -128,6 +129,7 @@ impl HostedMachine {
             fullness: Cell::new(Fullness::HasRoom),
             has_outdated_log: Cell::new(false),
             last_replayed: Cell::default(),
+            large_field_bytes: Cell::default(),
             load: Load::default(),
             is_described: Cell::new(false),
         }));
@@ -444,6 +446,8 @@ impl HostedMachine {
         self.answer_held();
         self.end_suspension();
         self.0.findings.take();
+        self.0.last_replayed.take();
+        self.0.large_field_bytes.take();
         let new = self.wrap()(new);
         let old = std::mem::replace(&mut self.0.applier.borrow_mut().state, new);
         self.0.applier.borrow_mut().reset();

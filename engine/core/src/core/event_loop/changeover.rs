@@ -62,6 +62,9 @@ impl<E: Env> Core<E> {
             return;
         }
         if replica.has_commands_in_log() {
+            if replica.durable.is_none() {
+                replica.machine().measure_fields();
+            }
             replica.request_flush();
             self.snapshots.scheduler.want(replica.id, now);
         } else if replica.raft.catching_up().next().is_none() {

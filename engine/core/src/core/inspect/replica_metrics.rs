@@ -145,6 +145,9 @@ impl ReplicaMetrics {
         if replica.has_state() && replica.has_commands_in_log() {
             self.add_issue(MachineIssue::CommandsInLog { shard });
         }
+        if let Some((machine, bytes)) = replica.machine().large_fields() {
+            self.add_issue(MachineIssue::LargeFields { shard, machine, bytes });
+        }
         if replica.refuses_for_feed() {
             self.add_issue(MachineIssue::FeedFull { shard });
         }

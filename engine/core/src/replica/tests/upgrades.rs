@@ -88,7 +88,10 @@ impl StateMachine for Fake {
                 script.steps = script.steps + std::mem::take(&mut script.fills) - 1;
             }
             Request::Apply { step, .. } => script.calls.push(step.escape_ascii().to_string()),
-            Request::Read { .. } | Request::NextStep | Request::FreeingStep => {}
+            Request::Read { .. }
+            | Request::NextStep
+            | Request::FreeingStep
+            | Request::MeasureFields => {}
         }
         Answer::Done
     }

@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
+use std::num::NonZeroU32;
 
 use coracle_base::{LogIndex, ShardId, Term};
 
@@ -76,6 +77,9 @@ pub enum Finding {
     /// A machine that logs outcomes has run the command at this index on every replica. A later release
     /// would replay it with its own rules, until a snapshot replaces it.
     Replayed(LogIndex),
+    /// The encoded fields of a machine that logs outcomes have this size, which makes its commands slow.
+    /// `None` means that they have become small again.
+    LargeFields(Option<NonZeroU32>),
 }
 
 impl Scope {
@@ -122,6 +126,14 @@ pub(crate) fn report(finding: Finding) {
 pub fn note_replay(index: LogIndex) {
     FINDINGS.with_borrow_mut(|all| all.pop_if(|last| matches!(last, Finding::Replayed(_))));
     report(Finding::Replayed(index));
+}
+
+/// Reports [`Finding::LargeFields`], in place of an earlier one.
+#[cold]
+pub fn note_large_fields(bytes: Option<usize>) {
+    let bytes = bytes.and_then(|bytes| NonZeroU32::new(bytes.try_into().unwrap_or(u32::MAX)));
+    FINDINGS.with_borrow_mut(|all| all.pop_if(|last| matches!(last, Finding::LargeFields(_))));
+    report(Finding::LargeFields(bytes));
 }
 
 /// Tells health that the command being applied has met a limit of its shard. Every such limit must call this.

@@ -28,6 +28,8 @@ pub enum Request<'a> {
     NextStep,
     /// Like `NextStep`, while memory or the disk is full. The step must not add data.
     FreeingStep,
+    /// Encodes the fields, in order to [report](super::scope::note_large_fields) their size. The answer is `Done`.
+    MeasureFields,
     /// Applies a step. The answer is `Done`.
     Apply {
         /// The index of the marker.
