@@ -16,9 +16,9 @@ use crate::support::wait::{self, SOON};
 
 pub fn app() -> App {
     App::new()
-        .fixed("stock", Kind::of::<Stock>(), 3)
+        .fixed("stock", Kind::of::<Stock>().replayed(), 3)
         .kind("journal", Log::around(Durable::in_memory(|_| Lines::default())))
-        .kind("stock", Kind::of::<Stock>())
+        .kind("stock", Kind::of::<Stock>().replayed())
         .kind("topic", Log::new())
 }
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use coracle::{App, Client, Context, Kind, Machine, ShardId, Tables};
+use coracle::{App, Client, Context, Kind, Machine, Node, ShardId, Tables};
 use serde::{Deserialize, Serialize};
 
-use super::{LOCAL, Notes, SHARDS, open, repeat, value};
+use super::{LOCAL, Notes, SHARDS, open, repeat, unpack, value};
 
 /// The stored state: the amount and first price of each item.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -70,7 +70,7 @@ pub fn assert_stock(client: &Client, shard: ShardId, first: u32, tickets: u64) {
 }
 
 pub fn app() -> App {
-    App::new().fixed("stock", Kind::of::<Stock>(), 3)
+    App::new().fixed("stock", Kind::of::<Stock>().replayed(), 3)
 }
 
 pub fn check(client: &Client, _: &Notes) {
@@ -87,4 +87,19 @@ fn typed_state_and_the_replies_of_sessions_are_kept() {
         let shard = cluster.client().shard::<Stock>(shard).wait().unwrap();
         assert_eq!(shard.write(&Order::Ticket).wait(), Ok((3, None)));
     }
+}
+
+#[test]
+fn large_fields_are_refused_until_their_kind_is_replayed() {
+    let mut cluster = unpack("typed");
+    let with_outcomes = App::new().fixed("stock", Kind::of::<Stock>(), 3);
+    for config in &cluster.configs {
+        let Err(error) = Node::for_app(config.clone(), &with_outcomes).start() else {
+            panic!("it has started")
+        };
+        let error = error.to_string();
+        assert!(error.contains("Stock` take") && error.contains("`Kind::replayed`"), "{error}");
+    }
+    cluster.start_all(|config| Node::for_app(config, &app()));
+    check(&cluster.client(), &Notes::new());
 }

@@ -246,6 +246,11 @@ impl Replica {
         }
     }
 
+    /// Applies the committed entries that are in memory, without a limit on the time. No request may be waiting.
+    pub(crate) fn apply_committed(&mut self, counters: &mut CoreCounters) {
+        self.apply_until(self.raft.commit(), &mut Pace::unlimited(), counters);
+    }
+
     /// Marks the read for [`Replica::wants_log_read`] as started.
     pub(crate) fn begin_log_read(&mut self) {
         self.reading_log = true;

@@ -16,8 +16,10 @@ use std::time::Duration;
 
 use coracle_base::env::Env;
 use coracle_base::{LogIndex, ShardId};
+use coracle_shard::machine::versions::{Rules, schema};
 
 use super::Core;
+use crate::core::lifecycle::machines::CheckedOpenError;
 use crate::limits::{CHANGEOVER_COMPARISON_TIMEOUT, CHANGEOVER_INTERVAL};
 
 #[derive(Default)]
@@ -30,6 +32,31 @@ pub(super) struct Changeovers {
 }
 
 impl<E: Env> Core<E> {
+    /// Fails if a shard would begin to log outcomes with large fields, while the previous release can still
+    /// open this node's data. A machine on disk gets its entries later, so it is judged by its files.
+    pub(super) async fn check_fields(&mut self) -> Result<(), CheckedOpenError> {
+        // After that, the marker of the new rules may be among the entries that are not applied yet.
+        if !self.cluster.defers_handshakes() {
+            return Ok(());
+        }
+        for replica in self.replicas.iter_mut() {
+            if !(replica.has_state() && schema::logs_outcomes(&replica.machine().schema())) {
+                continue;
+            }
+            if replica.durable.is_none() {
+                replica.apply_committed(&mut self.counters);
+                replica.machine().measure_fields();
+            }
+            if replica.machine().rules() < Rules::V05
+                && let Some((machine, bytes)) = replica.machine().large_fields()
+            {
+                return Err(CheckedOpenError::LargeFields { shard: replica.id, machine, bytes });
+            }
+            self.env.yield_now().await;
+        }
+        Ok(())
+    }
+
     /// Advances the changeovers of this core's replicas. Called on each tick.
     pub(super) fn advance_changeovers(&mut self, now: Duration) {
         self.compare_next_shard(now);

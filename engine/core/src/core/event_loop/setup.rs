@@ -94,11 +94,15 @@ impl<E: Env> Core<E> {
         let mut machines = Machines::open(&config, fixed, &mut check).await?;
         let mut core = Self::recover(env, disk, config, &mut machines, created, &mut check).await?;
         let checked = if is_checked { core.check_data(&check).await } else { Ok(()) };
-        if let Err(error) = checked {
+        let replayed = match checked {
+            Ok(()) => core.replay().await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = replayed {
             core.close().await;
             return Err(error);
         }
-        core.finish_open().await;
+        core.finish_open();
         let layers = check.finish(&core.config, &core.replicas.failed.refused);
         Ok((core, layers))
     }
@@ -233,12 +237,17 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Applies the entries that are known to be committed.
-    async fn finish_open(&mut self) {
+    /// Applies the entries that are known to be committed, which writes nothing. Fails if a state is then too
+    /// large for outcomes.
+    async fn replay(&mut self) -> Result<(), CheckedOpenError> {
         let Self { env, config, replicas, log, receipts, snapshots, counters, .. } = self;
         OldEntries { env, config, replicas, log, receipts, snapshots }
             .apply_at_start(counters)
             .await;
+        self.check_fields().await
+    }
+
+    fn finish_open(&mut self) {
         // Determine the free space before accepting any write.
         self.maintain_log(self.env.now());
         // Store the writes that startup left pending. Replicas whose state machine panicked halt

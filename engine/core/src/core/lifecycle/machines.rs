@@ -41,6 +41,21 @@ pub enum CheckedOpenError {
         /// The cause and the remedy.
         reason: String,
     },
+    /// A shard of an earlier release has fields that are too large for outcomes, and its kind is not replayed.
+    #[error(
+        "shard {shard}: the fields of `{machine}` take {bytes} bytes, and each command would encode \
+         and log them: register its kind with `Kind::replayed`, or first move that data into a table \
+         with the previous release, which can still open this node's data"
+    )]
+    #[non_exhaustive]
+    LargeFields {
+        /// The shard.
+        shard: ShardId,
+        /// The name of the machine's type.
+        machine: String,
+        /// The size of the encoded fields.
+        bytes: u64,
+    },
     /// The layers of a state machine do not match those that wrote the shard's data.
     #[error("shard {shard}: {}", kind_check::message(None, &stack::describe(.layers), .evidence))]
     Layers {
