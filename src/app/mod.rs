@@ -176,7 +176,7 @@ impl App {
         self.kinds.get(kind).or_else(fixed)?.fit_command
     }
 
-    /// Returns true if a kind is known to send messages.
+    /// Returns true if a kind is known to be able to send messages.
     pub(crate) fn sends(&self) -> bool {
         self.all_kinds().any(Kind::sends)
     }

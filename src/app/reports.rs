@@ -73,3 +73,45 @@ pub fn describe_in(app: &App, shards: CreatedShards) -> CreatedShards {
         .with_fixed_kinds(app.fixed_kinds())
         .with_application(Commitments::listed(app), encode(&report))
 }
+
+#[cfg(test)]
+mod tests {
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+    use crate::typed::machine::Machine;
+    use crate::typed::{Context, Tables};
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Idle;
+
+    impl Machine for Idle {
+        type Command = ();
+        type Query = ();
+        type Reply = ();
+        type Error = ();
+
+        fn apply(&mut self, _: &mut Context<Self>, (): ()) -> Result<(), ()> {
+            Ok(())
+        }
+
+        fn query(&self, _: &Tables, (): ()) -> Result<(), ()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_kind_with_parameters_sends_unless_it_or_its_choice_forbids_that() {
+        let open = Kind::with_parameters(|given| match given {
+            b"quiet" => Ok(Kind::of::<Idle>().without_messages()),
+            _ => Ok(Kind::of::<Idle>()),
+        });
+        let closed = open.clone().without_messages();
+        let sends = |kind, given: Option<&[u8]>| App::new().report("kind", kind, given).sends;
+        assert_eq!(sends(&open, Some(b"loud")), Some(true));
+        assert_eq!(sends(&open, Some(b"quiet")), Some(false));
+        assert_eq!(sends(&closed, Some(b"loud")), Some(false));
+        // Clients ask a replica for the machine only if this is unknown.
+        assert_eq!([sends(&open, None), sends(&closed, None)], [None, None]);
+    }
+}

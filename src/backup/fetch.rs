@@ -55,8 +55,38 @@ pub struct Fetcher<'a> {
     delays: BTreeMap<u32, String>,
     /// The shards that cannot be copied.
     failures: Failures,
-    /// Whether a node has said that shards may send messages.
-    pub(super) has_met_senders: bool,
+    /// What the nodes have said about messages.
+    pub(super) senders: Senders,
+}
+
+/// What nodes have said about messages between shards.
+#[derive(Default)]
+pub(super) struct Senders {
+    /// Whether a shard has sent a message, or a node cannot rule that out.
+    pub(super) have_sent: bool,
+    /// The nodes whose shards are able to send, but had not done so.
+    pub(super) unused_on: BTreeSet<u64>,
+}
+
+impl Senders {
+    fn note(&mut self, node: u64, description: &Description) {
+        if description.is_mail_unused {
+            self.unused_on.insert(node);
+        } else {
+            self.have_sent |= description.has_senders;
+        }
+    }
+
+    pub(super) fn add(&mut self, other: Self) {
+        self.have_sent |= other.have_sent;
+        self.unused_on.extend(other.unused_on);
+    }
+
+    /// Returns true if a message may have moved since `earlier`. These are the answers of all reachable nodes.
+    pub(super) fn may_have_sent_since(&self, earlier: &Self) -> bool {
+        // A node that has gone may have been the only one to apply the first message.
+        self.have_sent || !earlier.unused_on.is_subset(&self.unused_on)
+    }
 }
 
 /// The shards that could not be copied, with the causes.
@@ -77,7 +107,7 @@ impl<'a> Fetcher<'a> {
             reasons,
             delays,
             failures,
-            has_met_senders: false,
+            senders: Senders::default(),
         }
     }
 
@@ -87,7 +117,16 @@ impl<'a> Fetcher<'a> {
     }
 
     fn connect(&mut self, node: u64) -> Result<(Connection, Description), Setback> {
-        self.nodes.connect(node).inspect(|(_, it)| self.has_met_senders |= it.has_senders)
+        self.nodes.connect(node).inspect(|(_, it)| self.senders.note(node, it))
+    }
+
+    /// Asks each node that can be reached about messages, until one knows of any.
+    pub(super) fn ask_all_about_senders(&mut self) {
+        for node in self.order() {
+            if !self.senders.have_sent && self.connect(node).is_err() {
+                self.failed.insert(node);
+            }
+        }
     }
 
     /// Returns a node and its description.
@@ -319,4 +358,21 @@ fn next_request(shards: &mut BTreeSet<u32>, sink: &impl Sink) -> (Vec<Wanted>, V
         shards.remove(&shard);
     }
     (wanted, list)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_first_message_or_a_lost_node_needs_a_cut() {
+        let unused_on = |nodes: &[u64]| Senders {
+            have_sent: false,
+            unused_on: nodes.iter().copied().collect(),
+        };
+        let earlier = unused_on(&[1, 2]);
+        assert!(!unused_on(&[1, 2, 3]).may_have_sent_since(&earlier));
+        assert!(unused_on(&[1, 3]).may_have_sent_since(&earlier));
+        assert!(Senders { have_sent: true, ..unused_on(&[1, 2]) }.may_have_sent_since(&earlier));
+    }
 }

@@ -99,9 +99,13 @@ pub(crate) struct Description {
     pub(crate) cluster: Cluster,
     pub(crate) has_catalog: bool,
     pub(crate) is_redis_server: bool,
-    /// Whether shards may send messages.
+    /// Whether shards may send messages. A client of Coracle 0.4 asks only one node, and then always makes a cut.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_senders: bool,
+    /// Whether the node knows that none of its replicas has sent or received one yet. A node of Coracle 0.4
+    /// never does.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_mail_unused: bool,
     /// The id, the peer address and the admin address of each member.
     pub(crate) members: Vec<(u64, String, Option<String>)>,
 }

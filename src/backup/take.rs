@@ -9,8 +9,9 @@
 //! | no shard can be copied, or the backup fails or is killed | the next one has the same number, and reuses the finished packs |
 //! | a read finds old data damaged | the shards that refer to its pack are copied again |
 //!
-//! If shards may send messages, all their states come from one [`Cut`]. A single shard then cannot be copied
-//! again, so the whole backup starts again instead, and reuses what it has written.
+//! Once a shard has sent a message, all their states come from one [`Cut`]. A single shard then cannot be copied
+//! again, so the whole backup starts again instead, and reuses what it has written. So does a backup without a cut,
+//! if any node has seen the first message by its end, or can no longer tell.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -24,7 +25,7 @@ use super::base::{self, Base, Stored, unless_damaged};
 use super::connection::{Connection, Nodes, Setback};
 use super::cut::{Cut, Held};
 use super::delta::Delta;
-use super::fetch::{Event, Failures, Fetcher, Sink};
+use super::fetch::{Event, Failures, Fetcher, Senders, Sink};
 use super::format::{Chunk, Cluster, Created, Manifest, Missing, PackId, PackUse, State};
 use super::limits::{BATCH_SHARDS_MAX, CUT_ATTEMPTS, CUT_LOSSES_MAX, KNOWN_CHUNKS_MAX, WORKERS};
 use super::pack::{Packer, Part};
@@ -60,7 +61,7 @@ pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo
 /// The findings of the earlier attempts of a backup.
 #[derive(Default)]
 struct History {
-    has_senders: bool,
+    senders: Senders,
     /// The errors with which the held states of each shard were lost.
     losses: BTreeMap<u32, Vec<String>>,
 }
@@ -83,9 +84,13 @@ fn attempt(
     let (number, last) = prepare(&repository, backups, &cluster)?;
     let load = || last.as_ref().map_or(Ok(None), |it| unless_damaged(repository.load(it.number)));
 
+    if description.has_senders && !history.senders.have_sent {
+        fetcher.ask_all_about_senders();
+    }
     // The pause comes first, so that a shard that the catalog's copy lacks has had no messages.
-    history.has_senders |= fetcher.has_met_senders;
-    let cut = history.has_senders.then(|| Cut::begin(&mut fetcher.nodes, meter)).transpose()?;
+    history.senders.have_sent |= fetcher.senders.have_sent;
+    let cut =
+        history.senders.have_sent.then(|| Cut::begin(&mut fetcher.nodes, meter)).transpose()?;
     let mut listed: Listed = (0..cluster.fixed_shards).map(|id| (id, None)).collect();
     let (mut catalog, mut failures) = (Listing::default(), Failures::new());
     if description.has_catalog || last.as_ref().is_some_and(|it| it.next_shard != 0) {
@@ -111,11 +116,14 @@ fn attempt(
 
     // An upgrade may have finished meanwhile.
     if cluster.protocol < Some(Cluster::PROTOCOL_RULES) || !is_cut {
-        let described = Fetcher::new(nodes, meter).describe()?.1;
-        cluster.protocol = cluster.protocol.max(described.cluster.protocol);
-        history.has_senders |= described.has_senders;
+        let mut fetcher = Fetcher::new(nodes, meter);
+        cluster.protocol = cluster.protocol.max(fetcher.describe()?.1.cluster.protocol);
+        if !history.senders.have_sent {
+            fetcher.ask_all_about_senders();
+            history.senders.have_sent = fetcher.senders.may_have_sent_since(&history.senders);
+        }
     }
-    if history.has_senders && !is_cut {
+    if history.senders.have_sent && !is_cut {
         return Ok(None);
     }
     let pieces = copied.iter().flat_map(|(state, _)| state.pieces());
@@ -215,7 +223,7 @@ impl Target<'_> {
             for outcome in outcomes {
                 copied.extend(outcome.done);
                 failures.extend(outcome.failures);
-                history.has_senders |= outcome.has_met_senders;
+                history.senders.add(outcome.senders);
             }
             if let Some((_, error)) = copied.is_empty().then(|| failures.pop_first()).flatten() {
                 return Err(error);
@@ -322,7 +330,7 @@ impl Target<'_> {
                 failures => Ok(Outcome {
                     done: worker.done,
                     failures: failures.unwrap_or_default(),
-                    has_met_senders: fetcher.has_met_senders,
+                    senders: fetcher.senders,
                 }),
             }
         };
@@ -373,7 +381,7 @@ enum Work<'a> {
 struct Outcome {
     done: States,
     failures: Failures,
-    has_met_senders: bool,
+    senders: Senders,
 }
 
 /// Returns the index and the term of the newest state that the directory has of a shard.

@@ -194,11 +194,17 @@ impl Session<'_> {
         let (name, kinds) = (node.cluster_id().to_owned(), service.kinds.clone());
         let core = node.0.cores[0].capacity().await.ok_or_else(|| not_yet("it is busy"))?;
         let protocol = core.protocol;
+        let answers = join_all(node.0.cores.iter().map(RemoteCore::has_used_mail)).await;
+        // A core that does not answer may have any replicas.
+        let has_used_mail =
+            answers.iter().any(|answer| *answer != Some(false)) || service.switchboard.has_moved();
+        let has_senders = has_used_mail || service.app.sends();
         Ok(Description {
             cluster: Cluster { name, uuid, fixed_shards: node.shards(), kinds, protocol },
             has_catalog: service.has_catalog,
             is_redis_server: service.is_redis_server,
-            has_senders: service.app.sends() || service.switchboard.has_moved(),
+            has_senders,
+            is_mail_unused: has_senders && !has_used_mail,
             members: members.collect(),
         })
     }

@@ -185,7 +185,8 @@ fn decide(rights: Rights<'_>, request: &mut Request, names: &Names) -> Decision 
                 if known.sends && matches!(action, Action::Write) && !rights.may_send_anywhere() {
                     return deny(
                         "has a prefix, and the shard can send messages beyond it: writing needs \
-                         the right send-anywhere",
+                         the right send-anywhere, or a kind that is registered with \
+                         `Kind::without_messages`",
                     );
                 }
                 true

@@ -197,6 +197,7 @@ pub(crate) enum CreatedCommand {
     Import(Box<Import>, ImportAnswer),
     Presence(ShardId, oneshot::Sender<Presence>),
     Capacity(oneshot::Sender<Capacity>),
+    HasUsedMail(oneshot::Sender<bool>),
 }
 
 impl Command {

@@ -437,6 +437,11 @@ impl RemoteCore {
         self.ask(|answer| Command::Created(CreatedCommand::Capacity(answer))).await
     }
 
+    /// Returns whether any replica of this core has sent or received a message, or cannot tell yet.
+    pub async fn has_used_mail(&self) -> Option<bool> {
+        self.ask(|answer| Command::Created(CreatedCommand::HasUsedMail(answer))).await
+    }
+
     /// Posts the command that `make` builds from a reply channel. The future fails with `gone` if
     /// the core drops the channel without replying.
     fn call<T, E: From<Refused>>(

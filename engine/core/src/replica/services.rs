@@ -196,6 +196,17 @@ impl Replica {
         }
     }
 
+    /// Returns true if its shard has sent or received a message, or if the log that it has yet to replay
+    /// could show that.
+    pub(crate) fn may_have_used_mail(&self) -> bool {
+        let MailUsage { turns, has_senders, .. } = self.mail_usage();
+        let is_in_doubt = schema::is_typed(&self.machine.schema())
+            && self.halted().is_none()
+            && !self.raft.is_freed()
+            && !self.has_replayed();
+        turns > 0 || has_senders || is_in_doubt
+    }
+
     /// Returns the part of its [memory](Self::memory_bytes) that messages take.
     pub(crate) fn outbox_bytes(&self) -> u64 {
         self.machine.services().filter(|_| self.durable.is_none()).map_or(0, |it| it.outbox_bytes())

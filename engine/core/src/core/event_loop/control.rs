@@ -163,6 +163,9 @@ impl<E: Env> Core<E> {
                     answer.send((shards.ids(self.config.core), shards.directory.highest_factor())),
                 );
             }
+            CreatedCommand::HasUsedMail(answer) => {
+                let _ = answer.send(self.replicas.iter().any(Replica::may_have_used_mail));
+            }
             CreatedCommand::Capacity(answer) => {
                 let versions = self.lifecycle.shards.versions.clone();
                 let _ = answer.send(self.inspect().capacity(self.declines(), versions));
