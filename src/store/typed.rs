@@ -25,6 +25,7 @@ use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW
 use crate::typed::machine::Machine;
 use crate::typed::{
     BorrowedEntry, DESCRIPTIONS_KEY, Part, Prefetch, Rows, Runner, Scan, decode_fields,
+    field_hasher,
 };
 
 const _: () = assert!(
@@ -240,7 +241,7 @@ impl<M: Machine + Send> Rules for Runner<M, StoredFields<M>> {
     fn compared(&self) -> Compared {
         let rows = self.tables.row_digests();
         Compared {
-            fields: format::digest(&self.fields.state).unwrap_or_default().into(),
+            fields: field_hasher::<M>()(&self.fields.state).unwrap_or_default().into(),
             keys: Space::Data.range(&KeyRange::all().at_or_after([FIELDS + 1])),
             add: Box::new(move |digest, key, value| rows.add(digest, key, value)),
         }

@@ -20,7 +20,7 @@ use coracle_shard::{
 };
 
 use super::memory_rows::MemoryRows;
-use super::release::{Descriptions, FitFields, Part};
+use super::release::{Descriptions, FitFields, Part, field_hasher};
 use super::replay::Choices;
 use super::runner::{BorrowedEntry, Runner, decode_fields};
 use super::snapshot::Shared;
@@ -199,7 +199,7 @@ impl<M: Machine> StateMachine for InMemory<M> {
     fn digest(&self) -> Option<Digest> {
         let (mut digest, mut next) = match self.progress.take().map(|it| *it) {
             Some(Progress::Digest(digest, next)) => (digest, next),
-            _ => (format::digest(&*self.runner.fields).map(Digest::from), Some(Vec::new())),
+            _ => (field_hasher::<M>()(&self.runner.fields).map(Digest::from), Some(Vec::new())),
         };
         while let Some(start) = next {
             next = self.add_rows(&mut digest, &start);

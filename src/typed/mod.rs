@@ -38,6 +38,7 @@ pub(crate) use self::replay::{Choices, Hints};
 pub use self::tables::{Table, Tables};
 #[cfg(feature = "store")]
 pub(crate) use self::{
+    release::field_hasher,
     release::{DESCRIPTIONS_KEY, Part},
     rows::{Rows, Scan},
     runner::{BorrowedEntry, Runner, decode_fields},

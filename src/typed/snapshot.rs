@@ -32,7 +32,7 @@ use coracle_shard::{BufferedSnapshot, SnapshotError, SnapshotStream, memory};
 use futures_channel::oneshot;
 
 use super::machine::Machine;
-use super::release::FitFields;
+use super::release::{FitFields, field_hasher};
 use super::replay::Choices;
 
 /// How often a core looks for the result of a check. It is short compared to storing a snapshot.
@@ -101,11 +101,12 @@ impl<M: Machine> Shared<M> {
 
     /// Does a step of the state's digest, and returns that after the last.
     pub fn step_digest(&mut self, choices: Choices) -> Poll<Option<u64>> {
+        let hash = field_hasher::<M>();
         let current = self.digest.take().or_else(|| {
             let state = choices.snapshots_in_steps().then(|| self.lend(choices))?;
-            Stepped::new(move || format::digest(&*state)).map(Box::new)
+            Stepped::new(move || hash(&state)).map(Box::new)
         });
-        let Some(mut digest) = current else { return Poll::Ready(format::digest(&**self)) };
+        let Some(mut digest) = current else { return Poll::Ready(hash(self)) };
         if digest.step() {
             self.digest.replace(Some(digest));
             return Poll::Pending;

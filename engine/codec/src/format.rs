@@ -81,7 +81,7 @@ pub use self::shape::Shape;
 pub use self::stack::NoStack;
 use self::stack::{catch_no_stack, has_stack, on_state_stack, resume_no_stack, with_stack};
 pub use self::steps::Encoding;
-pub use self::stored::{digest_stored, digest_stored_as};
+pub use self::stored::{digest_of_lists, digest_stored, digest_stored_as};
 
 /// The format version that every release reads.
 const PLAIN: u8 = 1;
@@ -417,7 +417,16 @@ pub fn digest(value: &impl Serialize) -> Option<u64> {
 
 /// Like [`digest`], for the given form.
 pub fn digest_in(value: &impl Serialize, form: Form) -> Option<u64> {
-    let mut hasher = Hasher::default();
+    digest_with(Hasher::default(), value, form)
+}
+
+/// Like [`digest`], and notices the order in a `Vec`, a `VecDeque`, a `LinkedList` or a slice. A type that
+/// encodes a hash set by copying its elements into one of those must sort them.
+pub fn digest_with_order(value: &impl Serialize) -> Option<u64> {
+    digest_with(Hasher::with_order(), value, Form::Compact)
+}
+
+fn digest_with(mut hasher: Hasher, value: &impl Serialize, form: Form) -> Option<u64> {
     let hash = AssertUnwindSafe(|| encode(value, &mut hasher, form, STATE_DEPTH_MAX));
     catch_unwind(hash).map_err(resume_no_stack).ok()?.ok()?;
     Some(hasher.finish())

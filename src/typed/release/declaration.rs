@@ -145,6 +145,7 @@ pub struct AnyTable {
     pub(super) check_growth: fn(&[u8], &Shape) -> Result<(), String>,
     pub(super) fit: Fit,
     pub(super) digest: fn(&[u8]) -> Digest,
+    pub(super) digest_of_lists: fn(&[u8]) -> Option<u64>,
 }
 
 impl AnyTable {
@@ -161,6 +162,7 @@ impl AnyTable {
             check_growth: format::check_growth::<V>,
             fit: format::fit::<V>,
             digest: format::digest_stored_as::<V>,
+            digest_of_lists: format::digest_of_lists::<V>,
         }
     }
 

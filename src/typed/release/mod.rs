@@ -49,6 +49,7 @@ pub use self::declaration::{AnyTable, EventsOf, NoEvents, TableList, table_list}
 pub(crate) use self::description::{Descriptions, Part};
 pub(super) use self::description::{FitFields, Requests};
 pub(super) use self::digests::RowDigests;
+pub(crate) use self::digests::field_hasher;
 #[cfg(feature = "store")]
 pub(crate) use self::layout::DESCRIPTIONS_KEY;
 pub(super) use self::layout::Layout;

@@ -17,6 +17,8 @@ struct Journal<const RULE: u8>(Vec<u8>);
 const KEEPS_ALL: u8 = 0;
 const KEEPS_NOTHING: u8 = 1;
 const EMPTIES_ROW: u8 = 2;
+const REVERSES_FIELDS: u8 = 3;
+const REVERSES_ROW: u8 = 4;
 
 impl<const RULE: u8> Machine for Journal<RULE> {
     const TABLES: TableList = tables![ROWS];
@@ -32,8 +34,11 @@ impl<const RULE: u8> Machine for Journal<RULE> {
         if RULE != KEEPS_NOTHING {
             self.0.extend(&items);
         }
-        if RULE == EMPTIES_ROW {
-            items.clear();
+        match RULE {
+            EMPTIES_ROW => items.clear(),
+            REVERSES_FIELDS => self.0.reverse(),
+            REVERSES_ROW => items.reverse(),
+            _ => {}
         }
         cx.insert(ROWS, &0, &items)?;
         Ok(self.0.len())
@@ -163,4 +168,14 @@ fn large_fields_are_reported_until_they_shrink_or_their_kind_is_replayed() {
     replace_program(&cluster, &app::<KEEPS_ALL>(Kind::replayed));
     write_to_both(&cluster, &[1]);
     await_issues(&cluster, 0, is_about_large_fields);
+}
+
+#[test]
+fn verify_notices_the_order_of_a_list_in_the_fields_or_in_a_row() {
+    for start in [cluster_with_odd_node::<REVERSES_FIELDS>, cluster_with_odd_node::<REVERSES_ROW>] {
+        let cluster = start();
+        for shard in shards::<KEEPS_ALL>(&cluster) {
+            assert_eq!(cluster.verify(shard.id()).unwrap().odd, [NodeId(2)]);
+        }
+    }
 }

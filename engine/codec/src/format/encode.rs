@@ -83,6 +83,12 @@ pub(super) trait Sink {
         0
     }
 
+    /// Returns true if the hash depends on the order of the elements of a collection of type `I`.
+    #[inline]
+    fn orders<I>(&self) -> bool {
+        false
+    }
+
     /// Adds a word to the hash.
     #[inline]
     fn mix(&mut self, _word: u64) {}
@@ -154,6 +160,8 @@ pub(super) struct Found {
     pub tuple: bool,
     /// An array that may be a set of several elements.
     pub sequence: bool,
+    /// A collection of several elements whose order the sink [notices](Sink::orders).
+    pub list: bool,
     /// How many times a decoder has to make room for [`deeper`] nesting.
     deepenings: u8,
 }
@@ -477,6 +485,22 @@ impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
     }
 
     #[inline]
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, collection: I) -> Done {
+        let elements = collection.into_iter();
+        let (len_min, len_max) = elements.size_hint();
+        let is_ordered = self.sink.orders::<I>() && len_min > 1;
+        self.found.list |= is_ordered;
+        let mut items = self.serialize_seq(len_max.filter(|len| *len == len_min))?;
+        for element in elements {
+            items.ordered(&element)?;
+            if !is_ordered {
+                items.add_to_sum();
+            }
+        }
+        items.close()
+    }
+
+    #[inline]
     fn serialize_tuple(self, len: usize) -> Result<Items<'a, 's, S>, Reason> {
         self.found.tuple = true;
         self.open(None, Some(Header::Array(Some(len))))
@@ -563,8 +587,14 @@ impl<S: Sink> Items<'_, '_, S> {
     #[cfg_attr(not(debug_assertions), inline(always))]
     fn unordered(&mut self, value: &(impl Serialize + ?Sized)) -> Done {
         self.ordered(value)?;
-        self.sum = self.sum.wrapping_add(self.encoder.sink.take_hash());
+        self.add_to_sum();
         Ok(())
+    }
+
+    /// Makes the position of the last element irrelevant to the hash.
+    #[cfg_attr(not(debug_assertions), inline(always))]
+    fn add_to_sum(&mut self) {
+        self.sum = self.sum.wrapping_add(self.encoder.sink.take_hash());
     }
 
     #[inline]

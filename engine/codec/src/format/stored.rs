@@ -11,7 +11,7 @@ use super::fit::form_of;
 use super::hash::Hasher;
 use super::limits::{Level, REQUEST_DEPTH_MAX};
 use super::stack::descend;
-use super::{ORDERED, Reason, read_exact, split_version};
+use super::{Form, ORDERED, Reason, read_exact, split_version};
 
 /// Hashes an encoded value. It ignores the order within maps, and within arrays that may be sets.
 pub fn digest_stored(bytes: &[u8]) -> Digest {
@@ -35,6 +35,15 @@ pub fn digest_stored_as<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Digest
         Ok(own)
     });
     digest_stored(own.as_deref().unwrap_or(bytes))
+}
+
+/// Hashes an encoded `T` [with its order](super::digest_with_order). Returns `None` if it cannot be read, or has
+/// no list of several elements, so that [`digest_stored`] misses nothing.
+pub fn digest_of_lists<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<u64> {
+    let value = read_exact::<T>(bytes, REQUEST_DEPTH_MAX).ok()?;
+    let mut hasher = Hasher::with_order();
+    let found = encode(&value, &mut hasher, Form::Compact, REQUEST_DEPTH_MAX).ok()?;
+    found.list.then(|| hasher.finish())
 }
 
 pub(super) fn hash_item(decoder: &mut Decoder<'_>, orders_arrays: bool) -> Result<u64, Reason> {

@@ -531,6 +531,36 @@ fn arbitrary_precision_does_not_change_how_a_json_number_is_written() {
 }
 
 #[test]
+fn a_digest_with_order_tells_lists_from_sets() {
+    use std::collections::VecDeque;
+
+    /// Encodes a map as a list of pairs, as types with keys that JSON lacks do.
+    struct Pairs(HashMap<u32, u32>);
+    impl Serialize for Pairs {
+        fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            Vec::from_iter(&self.0).serialize(serializer)
+        }
+    }
+    let (up, down) = (vec![1, 2, 3], vec![3, 2, 1]);
+    assert_eq!(digest(&up), digest(&down));
+    assert_ne!(digest_with_order(&up), digest_with_order(&down));
+    assert_ne!(digest_with_order(&&up[..]), digest_with_order(&&down[..]));
+    assert_eq!(digest_with_order(&up), digest_with_order(&VecDeque::from(up.clone())));
+
+    let sets = || vec![HashSet::<u32>::from_iter(0..50), HashSet::from_iter(50..99)];
+    let pairs = || Pairs((0..50).map(|key| (key, key)).collect());
+    assert_eq!(digest_with_order(&(sets(), pairs())), digest_with_order(&(sets(), pairs())));
+
+    type Queues = HashMap<u8, Vec<i32>>;
+    let queues =
+        |queue: &Vec<i32>| row(&Queues::from_iter((0..50).map(|key| (key, queue.clone()))));
+    let of = |queue| digest_of_lists::<Queues>(&queues(queue));
+    assert_eq!(of(&up), of(&up));
+    assert_ne!(of(&up), of(&down));
+    assert_eq!(digest_of_lists::<HashSet<i32>>(&row(&up)), None);
+}
+
+#[test]
 fn the_digest_of_a_row_ignores_only_the_order_of_collections() {
     let of = |bytes: Vec<u8>| u64::from(digest_stored(&bytes));
     let map = || (0..20).map(|it| (it, (it, 1))).collect::<HashMap<_, _>>();
