@@ -25,6 +25,7 @@ use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW
 use crate::typed::machine::Machine;
 use crate::typed::{
     BorrowedEntry, DESCRIPTIONS_KEY, Part, Prefetch, Rows, Runner, Scan, decode_fields,
+    field_hasher,
 };
 
 const _: () = assert!(
@@ -82,6 +83,7 @@ impl<M: Machine> Runner<M, StoredFields<M>> {
             let is_default = Rows::get(keys, &default_mark(&self.fields.saved), &mut Vec::new());
             is_default.then(M::default).ok_or(reason)
         })?;
+        self.note_field_bytes(self.fields.saved.len());
         if Rows::get(keys, DESCRIPTIONS_KEY, &mut descriptions) {
             self.tables.descriptions.load(&descriptions)?;
         }
@@ -208,7 +210,10 @@ impl<M: Machine + Send> Rules for Runner<M, StoredFields<M>> {
                 keys.write_unchecked(&default_mark(&bytes), Some(&[]));
             }
         }
-        if saved.len() < FIELDS_WARNING_BYTES && bytes.len() >= FIELDS_WARNING_BYTES {
+        // Health reports the large fields of any other kind.
+        let has_become_large =
+            saved.len() < FIELDS_WARNING_BYTES && bytes.len() >= FIELDS_WARNING_BYTES;
+        if has_become_large && self.tables.choices.is_replayed {
             coracle_wal::log_warn!(
                 bytes = bytes.len(),
                 "the fields of `{name}` are encoded after each \
@@ -223,6 +228,7 @@ impl<M: Machine + Send> Rules for Runner<M, StoredFields<M>> {
             }
         }
         *saved = bytes;
+        self.note_field_bytes(self.fields.saved.len());
         Ok(())
     }
 
@@ -235,7 +241,7 @@ impl<M: Machine + Send> Rules for Runner<M, StoredFields<M>> {
     fn compared(&self) -> Compared {
         let rows = self.tables.row_digests();
         Compared {
-            fields: format::digest(&self.fields.state).unwrap_or_default().into(),
+            fields: field_hasher::<M>()(&self.fields.state).unwrap_or_default().into(),
             keys: Space::Data.range(&KeyRange::all().at_or_after([FIELDS + 1])),
             add: Box::new(move |digest, key, value| rows.add(digest, key, value)),
         }

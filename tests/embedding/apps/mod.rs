@@ -8,6 +8,7 @@ mod lock;
 mod pipeline;
 
 mod addresses;
+mod changeover;
 mod changes;
 mod context;
 mod every_kind;
@@ -21,6 +22,7 @@ mod ledger;
 mod messages;
 mod mix_ups;
 mod numbers;
+mod once;
 mod payments;
 mod releases;
 mod replaced;

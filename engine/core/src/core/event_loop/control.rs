@@ -163,6 +163,9 @@ impl<E: Env> Core<E> {
                     answer.send((shards.ids(self.config.core), shards.directory.highest_factor())),
                 );
             }
+            CreatedCommand::HasUsedMail(answer) => {
+                let _ = answer.send(self.replicas.iter().any(Replica::may_have_used_mail));
+            }
             CreatedCommand::Capacity(answer) => {
                 let versions = self.lifecycle.shards.versions.clone();
                 let _ = answer.send(self.inspect().capacity(self.declines(), versions));
@@ -420,6 +423,7 @@ impl<E: Env> Core<E> {
         self.removals().on_tick(now);
         self.advance_checks(None);
         self.surveys().on_tick();
+        self.advance_changeovers(now);
         self.comparisons.advance(self.config.node, &self.replicas, &self.peers, now);
         self.peers.flush_notes();
         // Shrink the queues that grew in a burst. Doing this every turn would cost too much under

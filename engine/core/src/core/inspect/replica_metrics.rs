@@ -142,6 +142,12 @@ impl ReplicaMetrics {
             let (count, first, last, reason) = (skips.count, skips.first, skips.last, skips.reason);
             self.add_issue(MachineIssue::Skipped { shard, count, first, last, reason });
         }
+        if replica.has_state() && replica.has_commands_in_log() {
+            self.add_issue(MachineIssue::CommandsInLog { shard });
+        }
+        if let Some((machine, bytes)) = replica.machine().large_fields() {
+            self.add_issue(MachineIssue::LargeFields { shard, machine, bytes });
+        }
         if replica.refuses_for_feed() {
             self.add_issue(MachineIssue::FeedFull { shard });
         }
