@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use coracle::digests::Digest;
 use coracle::{
-    Address, App, Context, Emits, Kind, Machine, Returned, Table, TableList, Tables, tables,
+    Address, App, Context, Emits, Kind, Machine, ReturnCause, Returned, Table, TableList, Tables,
+    tables,
 };
 use coracle_base::ShardId;
 use fastrand::Rng;
@@ -38,7 +39,9 @@ const PRIZES: u8 = 6;
 /// Returns the application of a release. All have the same version and the same types.
 pub(super) fn application(release: u8) -> App {
     fn of<M: Machine + Send>() -> App {
-        App::new().fixed("memory", Kind::of::<M>(), 1).fixed("disk", Kind::on_disk::<M>(), 1)
+        let app = App::new().fixed("memory", Kind::of::<M>(), 1);
+        // Simulated nodes know the names of shards only if they have a catalog, which needs a kind.
+        app.fixed("disk", Kind::on_disk::<M>(), 1).kind("unused", Kind::of::<M>())
     }
     if release.is_multiple_of(2) { of::<Lottery<1>>() } else { of::<Lottery<2>>() }
 }
@@ -227,6 +230,9 @@ impl<const RULES: u8> Machine for Lottery<RULES> {
             return Err(format!("{letter:?} was never sent"));
         };
         outside::check_caller(ShardId(from.into()), cx.index());
+        if message.cause() != ReturnCause::Refused {
+            outside::report(format!("{letter:?} has returned as {:?}", message.cause()));
+        }
         let cause =
             Cause::Returned { target: letter.shard, view, refusal: message.error::<Self>() };
         let play = Play { shard: from, cause, ..letter };

@@ -47,7 +47,12 @@ pub(super) fn end() {
     OUTSIDE.take();
 }
 
-/// Takes the first call of `apply` that was not allowed.
+/// Records that the machine has got a call that no run of it should get.
+pub(super) fn report(wrong: String) {
+    with(|outside| _ = outside.wrong.get_or_insert(wrong));
+}
+
+/// Takes the first call that the machine should not have got.
 pub(super) fn take_wrong() -> Option<String> {
     with(|outside| outside.wrong.take())?
 }
