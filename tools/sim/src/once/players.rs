@@ -67,7 +67,7 @@ impl Players {
             shards: Default::default(),
             last_id: Cell::new(0),
             entry_bytes: settings.limits(world.seed()).payload_bytes_max.min(16 << 10) as u16,
-            large_one_in: one_of(&mut world.rng_for("ballast"), &[30, 200, u32::MAX]),
+            large_one_in: one_of(&mut world.rng_for("ballast"), &[12, 60, u32::MAX]),
         }
     }
 
