@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_base::{LogIndex, NodeId, Payloads, Term};
 use coracle_engine::CommittedBatch;
-use coracle_engine::transport::wire::client::Response;
+use coracle_engine::transport::wire::client::{Cause, Response};
 use coracle_shard::limits::SESSION_REPLY_COST_BYTES;
 use coracle_shard::machine::layers::session::{
     KnownIndexes, RequestId, SessionReply, into_answer, is_applied, strip_applied,
@@ -540,6 +540,14 @@ impl<E: ClientEnv> Writer<'_, E> {
                     Some(Ok(SessionReply::UnknownSession)) => self.link.is_expired = true,
                     Some(_) => self.refusal = Some(mismatch()),
                 }
+            }
+            // The rest goes alone next time. It is not in doubt, so it can be refused for its own reason.
+            Ok(Some(Response::BatchInterrupted(applied, Cause::Elsewhere, _)))
+                if (1..piece.payloads.len()).contains(&applied.count) =>
+            {
+                let mut front = piece.split_to(applied.count);
+                front.is_in_doubt = true;
+                self.retry(front);
             }
             Ok(Some(Response::BatchInterrupted(..))) | Err(ClientError::OutcomeUnknown(_)) => {
                 piece.is_in_doubt = true;

@@ -10,7 +10,7 @@ use coracle::snapshot::{SnapshotError, restore_chunks, snapshot_chunks};
 use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
 use coracle::{
-    App, Apply, Context, Error, Kind, LogIndex, Machine, NodeId, StateMachine, Tables, Term,
+    App, Apply, Error, Kind, LogIndex, Machine, NodeId, StateMachine, Term,
 };
 use coracle_shard::wrappers::Sessions;
 use serde::de::{SeqAccess, Visitor};

@@ -371,7 +371,7 @@ fn forget_to_raise_the_version() {
     let rollout = Rollout::start(&[Place::Table]);
     rollout.write(1);
     let error = rollout.cluster.upgrade(NodeId(1), &app::<Ledger<NewField, 1>>()).unwrap_err();
-    assert!(error.to_string().contains("its `VERSION` has not"), "{error}");
+    assert!(error.to_string().contains("without a new `VERSION`"), "{error}");
 }
 
 #[test]
@@ -386,7 +386,7 @@ fn forget_to_raise_the_version_and_rehearse_on_a_backup() {
     client.backup(&backups).wait().unwrap();
     cluster.stop_all();
     let error = rehearse(&app::<Ledger<NewField, 1>>(), &backups).unwrap_err().to_string();
-    assert_eq!(error.matches("its `VERSION` has not").count(), 2, "{error}");
+    assert_eq!(error.matches("without a new `VERSION`").count(), 2, "{error}");
     rehearse(&old, &backups).unwrap();
 }
 
@@ -457,12 +457,29 @@ fn store_new_data_too_early() {
         (&[Place::Table], release!([ROWS, RENAMED], RENAMED => RENAMED), "table \"renamed\""),
     ] {
         let rollout = Rollout::start(places);
-        rollout.cluster.stop(NodeId(1)).unwrap();
         rollout.write(1);
-        rollout.cluster.upgrade(NodeId(1), &new).unwrap_err();
-        rollout.expect_reports(cause);
+        rollout.run(2, &new);
+        rollout.cluster.stop(NodeId(3)).unwrap();
+        for (place, shard) in &rollout.shards {
+            let error = shard.write(&Command::Keep(*place, 2)).wait().unwrap_err();
+            assert!(error.to_string().contains(cause), "{place:?}: {error}");
+        }
         rollout.go_back(1);
     }
+}
+
+#[test]
+fn store_new_data_too_early_in_a_replayed_kind() {
+    fn replayed<M: Machine + Send>() -> App {
+        let [memory, disk] = [Kind::of::<M>(), Kind::on_disk::<M>()].map(Kind::replayed);
+        App::new().kind("memory", memory).kind("disk", disk)
+    }
+    let rollout = Rollout::with(PLACES, &replayed::<Ledger<Old, 1>>());
+    rollout.cluster.stop(NodeId(1)).unwrap();
+    rollout.write(1);
+    rollout.cluster.upgrade(NodeId(1), &replayed::<Ledger<EarlyField>>()).unwrap_err();
+    rollout.expect_reports("`fee`");
+    rollout.go_back(1);
 }
 
 #[test]

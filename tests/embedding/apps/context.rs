@@ -20,7 +20,7 @@ const ROWS: Table<Key, String> = Table::new("rows");
 /// Its rows must never appear among those of `ROWS`.
 const NEIGHBOUR: Table<Key, String> = Table::new("rowt");
 
-/// Counts its commands, including those that fail.
+/// Counts the commands that succeed.
 #[derive(Default, Serialize, Deserialize)]
 struct Script(u64);
 
@@ -94,6 +94,7 @@ fn tables_behave_like_a_map_whose_failed_commands_are_undone() {
         let key = |it: &mut fastrand::Rng| {
             (it.i8(-1..2), ["", "\0", "a", "ab"][it.usize(..4)].to_owned())
         };
+        let mut succeeded = 0;
         for count in 1..=120 {
             let (inserted, removed, fails) = (key(random), key(random), random.u8(..3) == 0);
             let steps = [Step::Insert(inserted.clone(), count), Step::Remove(removed.clone())];
@@ -102,6 +103,7 @@ fn tables_behave_like_a_map_whose_failed_commands_are_undone() {
             if !fails {
                 model.insert(inserted, count);
                 model.remove(&removed);
+                succeeded += 1;
             }
             assert_eq!(reply.ok().map(|it| it.1), (!fails).then(|| Vec::from_iter(model.clone())));
             if count % 50 == 0 {
@@ -110,7 +112,7 @@ fn tables_behave_like_a_map_whose_failed_commands_are_undone() {
             let mut bound = || [Bound::Included, Bound::Excluded][random.usize(..2)](key(random));
             let range = (bound(), bound());
             let expected = model.clone().into_iter().filter(|(key, _)| range.contains(key));
-            assert_eq!(shard.read(&range).wait(), Ok((count as u64, expected.collect())));
+            assert_eq!(shard.read(&range).wait(), Ok((succeeded, expected.collect())));
         }
     });
 }
@@ -132,7 +134,7 @@ fn a_command_that_fails_or_exceeds_a_limit_leaves_no_row_event_or_timer() {
             assert!(matches!(&error, Error::Refused(it) if it.starts_with(cause)), "{error}");
         }
         cluster.advance(Duration::from_secs(60)).unwrap();
-        assert_eq!(shard.read(&ALL).wait(), Ok((6, vec![])));
+        assert_eq!(shard.read(&ALL).wait(), Ok((0, vec![])));
         assert_eq!(shard.read_feed(Start::First).wait(), Ok(vec![]));
     });
 }
@@ -200,9 +202,10 @@ fn a_series_of_timers_waits_while_the_shard_has_no_room() {
 #[test]
 fn a_series_of_timers_that_free_space_goes_on_while_the_shard_has_no_room() {
     in_memory_and_on_disk(|cluster, shard| {
-        let remove = Step::Remove((0, String::new()));
-        let series = (0..3).fold(vec![], |rest, _| vec![remove.clone(), Step::Later(rest)]);
-        shard.write(&vec![Step::Emit(1000), Step::Later(series)]).wait().unwrap();
+        let key = |nth| (nth, String::new());
+        let series = (0..3).fold(vec![], |rest, nth| vec![Step::Remove(key(nth)), Step::Later(rest)]);
+        let rows = (0..3).map(|nth| Step::Insert(key(nth), 1000));
+        shard.write(&rows.chain([Step::Emit(1000), Step::Later(series)]).collect()).wait().unwrap();
         let full = Retention::new().max_bytes(500).when_full(WhenFull::Refuse);
         shard.set_retention(full).wait().unwrap();
         until("three timers to fire", || {

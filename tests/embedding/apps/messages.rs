@@ -180,10 +180,12 @@ fn an_outbox_that_fills_the_memory_refuses_commands_and_still_drains() {
     let [sender, _] =
         ["sender", "target"].map(|it| client.create::<Post<1>>(it, "memory").wait().unwrap());
     send(&sender, "target", [Command::Fax("blocks".into())]);
-    sender.write(&Command::Flood("target".into(), 30, 100 << 10)).wait().unwrap();
-    assert_eq!(sender.write(&note("")).wait(), Err(Error::NotApplied(ClientError::OutOfMemory)));
+    let flood = || sender.write(&Command::Flood("target".into(), 1, 100 << 10)).wait();
+    let sent = (0..30).take_while(|_| flood().is_ok()).count();
+    assert!(sent > 1, "{sent}");
+    assert_eq!(flood(), Err(Error::NotApplied(ClientError::OutOfMemory)));
     let target: Office = start(&mut cluster, app::<2>()).shard("target").wait().unwrap();
-    until("the messages", || (lines(&target).len() == 31).then_some(()));
+    until("the messages", || (lines(&target).len() == 1 + sent).then_some(()));
     until("room", || target.write(&note("")).wait().ok());
 }
 

@@ -49,7 +49,8 @@ fn app() -> App {
         .kind("disk", Kind::on_disk::<Tickets>())
         .kind("store", Store::new())
         .kind("log", Log::new())
-        .group("gates", Kind::of::<Tickets>(), 2)
+        // A panic stops a shard only if its kind is replayed.
+        .group("gates", Kind::of::<Tickets>().replayed(), 2)
 }
 
 /// Starts the only node of `cluster` on the data in the directory `name`.

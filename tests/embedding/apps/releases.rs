@@ -202,12 +202,12 @@ impl<const EMITS: bool> Machine for Careless<EMITS> {
 }
 
 #[test]
-fn events_that_start_without_a_new_version_are_reported() {
+fn events_that_a_replayed_kind_starts_without_a_new_version_are_reported() {
     for kinds in [
         [Kind::of::<Careless<false>>(), Kind::of::<Careless<true>>()],
         [Kind::on_disk::<Careless<false>>(), Kind::on_disk::<Careless<true>>()],
     ] {
-        let [old, new] = kinds.map(|kind| App::new().fixed("careless", kind, 1));
+        let [old, new] = kinds.map(|kind| App::new().fixed("careless", kind.replayed(), 1));
         let cluster = MemoryCluster::for_app(&old).unwrap();
         let shard = cluster.client().shard::<Careless<true>>(0).wait().unwrap();
         for node in cluster.nodes() {

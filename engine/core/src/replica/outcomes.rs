@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use coracle_base::{LogIndex, Term};
 use coracle_raft::{EntryKind, EntryRun, Role, fitting};
-use coracle_shard::apply::lookahead::{DiskRoom, Pause, Recorded, Room, Terms};
+use coracle_shard::apply::lookahead::{DiskRoom, Futile, Pause, Recorded, Room, Terms};
 use coracle_shard::machine::outcome::{Obstacle, Shortage};
 use coracle_shard::machine::run::Pace;
 use coracle_shard::machine::versions::{Marker, Rules, schema};
@@ -213,12 +213,39 @@ impl Replica {
             counters.refused += count;
             self.note_refusal(&error_of(shortage));
         }
-        if let Some(Pause::Obstructed(index, obstacle)) = pause {
-            sometimes!(entry_withdrawn);
-            let error = self.remove_obstacle(&obstacle, &mut leading);
-            self.withdraw(index, &obstacle, error, counters);
+        match pause {
+            Some(Pause::Obstructed(index, obstacle)) => {
+                sometimes!(entry_withdrawn);
+                let error = self.remove_obstacle(&obstacle, &mut leading);
+                self.withdraw(index, &obstacle, error, counters);
+            }
+            Some(Pause::Futile(futile)) => self.withdraw_futile(futile, counters),
+            _ => {}
         }
         self.markers.set_leading(leading);
+    }
+
+    /// Takes back the requests that the `futile` entries belong to.
+    #[cold]
+    fn withdraw_futile(&mut self, futile: Futile, counters: &mut CoreCounters) {
+        let first = self.raft.log().last_released().next();
+        let mut next = first;
+        let first_unknown = futile.first_gap.unwrap_or(futile.last.next());
+        // Later requests go too, because an entry in front of them could only be made empty.
+        while self.raft.entry(next).is_some_and(|entry| entry.kind == EntryKind::Normal) {
+            let error = match next < first_unknown {
+                true => ProposeError::NoSpace,
+                false => ProposeError::Overloaded("the request has followed one that found no space"),
+            };
+            next = match self.fail_from(next, &error) {
+                Some(last) => last.next(),
+                None if next <= futile.last => next.next(),
+                None => break,
+            };
+        }
+        self.note_refusal(&ProposeError::NoSpace);
+        counters.refused += next.0 - first.0;
+        self.raft.withdraw(next.prev());
     }
 
     /// Does what the next attempt needs in order to get past `obstacle`. Returns the error for this one.
@@ -260,7 +287,7 @@ impl Replica {
             Some(_) => index,
             None => {
                 self.note_refusal(&error);
-                let last = self.fail_from(index, &error);
+                let last = self.fail_from(index, &error).unwrap_or(index);
                 counters.refused += last.next().0 - index.0;
                 last
             }

@@ -355,10 +355,11 @@ impl Replica {
         })
     }
 
-    /// Fails the commands of one request, from the held entry at `index` on. Returns the last of their entries.
-    pub(super) fn fail_from(&mut self, index: LogIndex, error: &ProposeError) -> LogIndex {
+    /// Fails the commands of one request, from the held entry at `index` on. Returns the last of their entries,
+    /// unless the entry belongs to no request.
+    pub(super) fn fail_from(&mut self, index: LogIndex, error: &ProposeError) -> Option<LogIndex> {
         let at = self.waiting.partition_point(|request| request.position.index < index);
-        let Some(request) = self.waiting.get_mut(at) else { return index };
+        let request = self.waiting.get_mut(at).filter(|request| request.first() <= index)?;
         let last = request.position.index;
         let has_unanswered_start = request.first() < index && self.applied < index.prev();
         let mut next = at;
@@ -372,13 +373,18 @@ impl Replica {
             }
             next += 1;
         }
-        // This includes the reads that were to follow its last entry.
         while self.waiting.get(next).is_some_and(|request| request.position.index == last)
             && let Some(request) = self.waiting.remove(next)
         {
-            request.fail(error.clone());
+            let error = match request.answer {
+                Answer::Read(..) => {
+                    ProposeError::Overloaded("the write that was to carry this read was refused")
+                }
+                _ => error.clone(),
+            };
+            request.fail(error);
         }
-        last
+        Some(last)
     }
 
     /// Fails the requests that a snapshot at `index` covers. The snapshot does not show whether

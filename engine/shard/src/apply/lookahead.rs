@@ -27,7 +27,7 @@ use crate::feed::is_reserved;
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
 use crate::machine::contract::Apply;
 use crate::machine::durable::MachineError;
-use crate::machine::layers::session::ShardSessions;
+use crate::machine::layers::session::{SessionReply, ShardSessions};
 use crate::machine::outcome::{Obstacle, Request, Shortage, Work};
 use crate::machine::run::{Pace, paced};
 use crate::machine::versions::scope::{self, Scope};
@@ -108,6 +108,17 @@ pub enum Pause {
     AwaitsMemory,
     /// The entry at this index cannot get its outcome.
     Obstructed(LogIndex, Obstacle),
+    /// The disks are full, and the first entries are not worth their space.
+    Futile(Futile),
+}
+
+/// Commands that have freed no space, or that their sessions have not admitted because of a gap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Futile {
+    /// The last of them.
+    pub last: LogIndex,
+    /// The first that was not admitted. It may well free space when it is sent again.
+    pub first_gap: Option<LogIndex>,
 }
 
 /// The result of [`Applier::run_ahead`].
@@ -174,7 +185,8 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         let last = recorded.runs.last().map_or(first.first().prev(), EntryRun::last);
         let mut services = services.unwrap_or_default();
         services.give_back(self.services.as_deref_mut(), last);
-        recorded.goes_on = result? == Followed::Yes;
+        let is_futile = matches!(recorded.pause, Some(Pause::Futile(_)));
+        recorded.goes_on = result? == Followed::Yes && !is_futile;
         if recorded.goes_on {
             *lookahead =
                 Lookahead { term: first.term(), next: last.next(), in_effect, sessions, services };
@@ -286,13 +298,20 @@ impl<S: MachineState> Applier<Rewriter<'_, S>> {
             let index = rest.next_index();
             let next = rest.peek().take(SESSION_RUN_ENTRIES_MAX);
             let commands = next.take_while(|entry| !is_reserved(entry)).count();
-            if commands > 0 {
+            if commands > 0 && !self.state.lacks_disk() {
                 self.apply_run(&mut rest, commands, None, scratch)?;
             } else {
                 rest.next();
-                // Any other such entry changes the feed, which no command can read.
-                if is_mail(head) {
-                    let entry = Apply { shard, index, term, payload: &rest.share(head) };
+                let entry = Apply { shard, index, term, payload: &rest.share(head) };
+                if commands > 0 {
+                    // Only the reply shows a gap.
+                    self.apply(entry, true, scratch)?;
+                    let reply = SessionReply::decode(&scratch.split().freeze());
+                    if reply == Ok(SessionReply::WindowFull) {
+                        self.state.note_gap(index);
+                    }
+                } else if is_mail(head) {
+                    // Any other reserved entry changes the feed, which no command can read.
                     self.apply(entry, false, scratch)?;
                 }
             }

@@ -7,6 +7,9 @@
 //! |---|---|
 //! | a call of a session | the refusal is its outcome, so later calls go on |
 //! | a producer, a courier, a timer, or a proposal without a session | an [`Obstacle`], because later commands must not overtake it |
+//!
+//! On a full disk, refusals would use up the space that is kept for deletes. Entries therefore stay out of the
+//! log there if all of them are [futile](Futile).
 
 use bytes::{Bytes, BytesMut};
 use coracle_base::collections::payloads::{self, LENGTH_BYTES};
@@ -15,7 +18,7 @@ use coracle_raft::limits::RUN_COST_BYTES_MAX;
 use coracle_raft::{Entry, EntryKind, EntryRun};
 
 use super::MachineState;
-use super::lookahead::{DiskRoom, Pause, Recorded, Terms};
+use super::lookahead::{DiskRoom, Futile, Pause, Recorded, Terms};
 use crate::limits::{MEASURED_ROOM_BYTES, ROW_COST_BYTES};
 use crate::machine::contract::Apply;
 use crate::machine::durable::MachineError;
@@ -56,6 +59,9 @@ pub(super) struct Rewriter<'a, S> {
     timer: Option<u64>,
     /// The size of the entries in `recorded`.
     bytes: usize,
+    /// The number of entries that a full disk is of no use to, and the first that follows a gap in its session.
+    futile: u64,
+    first_gap: Option<LogIndex>,
     recorded: Recorded,
 }
 
@@ -106,6 +112,8 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
             budget: COMMANDS,
             timer: None,
             bytes: 0,
+            futile: 0,
+            first_gap: None,
             recorded: Recorded::default(),
         }
     }
@@ -115,7 +123,24 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
     }
 
     pub(super) fn finish(self) -> Recorded {
-        self.recorded
+        let entries: u64 = self.recorded.runs.iter().map(|run| u64::from(run.len())).sum();
+        match self.recorded.runs.last() {
+            Some(run) if self.futile == entries => {
+                let futile = Futile { last: run.last(), first_gap: self.first_gap };
+                Recorded { pause: Some(Pause::Futile(futile)), ..Recorded::default() }
+            }
+            _ => self.recorded,
+        }
+    }
+
+    pub(super) fn lacks_disk(&self) -> bool {
+        self.terms.room.disk != DiskRoom::Enough
+    }
+
+    /// Records that the session of the entry at `index` has missed an earlier one.
+    pub(super) fn note_gap(&mut self, index: LogIndex) {
+        self.futile += 1;
+        self.first_gap.get_or_insert(index);
     }
 
     /// Ends the work after the entries that are copied. The first reason counts.
@@ -296,7 +321,11 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
             _ => outcome::put_mail(&mail::Entry::without_command(entry), &mut self.packed),
         }
         match self.append_outcome(start) {
-            Ok(()) => self.end_entry(start, offset),
+            Ok(()) => {
+                let must_free = matches!(self.recorder.growth_max, Some((_, Shortage::Disk)));
+                self.futile += u64::from(must_free && self.recorder.growth() >= 0);
+                self.end_entry(start, offset);
+            }
             Err(obstacle) => {
                 self.packed.truncate(start);
                 self.pause(Pause::Obstructed(index, obstacle));

@@ -623,7 +623,7 @@ impl<E: Env> Core<E> {
         shard.charge(began, clock.now, share);
         self.memory.note_outcomes(slot, shard, &ran, clock.now);
         // After a withdrawal, no commit may be left that would cause a visit for the later requests.
-        let is_obstructed = matches!(ran.pause, Some(Pause::Obstructed(..)));
+        let is_obstructed = matches!(ran.pause, Some(Pause::Obstructed(..) | Pause::Futile(_)));
         let has_advanced = before != (shard.raft.first_held(), shard.raft.last_index());
         if is_obstructed || has_advanced && shard.may_run_held() {
             self.replicas.touch(slot);
