@@ -103,18 +103,27 @@ impl<E: Env> Core<E> {
 
     /// Begins a comparison, unless one is running. Each reads a whole state, so they take turns.
     fn compare_next_shard(&mut self, now: Duration) {
-        while self.comparisons.is_idle()
-            && let Some(shard) = self.changeovers.uncompared.pop_first()
-        {
-            let is_led_here = self
-                .replicas
-                .in_service(shard)
-                .is_some_and(|slot| self.replicas[slot].is_led_here());
-            if is_led_here && let Ok(slot) = self.admission().admit_own_entry(shard) {
-                self.replicas.touch(slot);
-                let deadline = now + CHANGEOVER_COMPARISON_TIMEOUT;
-                self.comparisons.verify_unasked(&mut self.replicas[slot], deadline);
-            }
+        let mut uncompared = std::mem::take(&mut self.changeovers.uncompared);
+        uncompared
+            .retain(|shard| !self.comparisons.is_idle() || self.must_compare_later(*shard, now));
+        self.changeovers.uncompared = uncompared;
+    }
+
+    /// Begins the comparison of a shard that is led here. Returns true if it lacks a leader or a member for that.
+    fn must_compare_later(&mut self, shard: ShardId, now: Duration) -> bool {
+        let Some(slot) = self.replicas.in_service(shard) else { return false };
+        let replica = &self.replicas[slot];
+        if !replica.is_led_here() {
+            return replica.raft.leader().is_none();
         }
+        let is_present = |node| node == self.config.node || self.peers.reaches(node);
+        let has_all_members = replica.raft.configuration().members().iter().all(is_present);
+        if !has_all_members || self.admission().admit_own_entry(shard).is_err() {
+            return true;
+        }
+        self.replicas.touch(slot);
+        let deadline = now + CHANGEOVER_COMPARISON_TIMEOUT;
+        self.comparisons.verify_unasked(&mut self.replicas[slot], deadline);
+        false
     }
 }
