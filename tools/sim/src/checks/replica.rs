@@ -7,7 +7,10 @@ use coracle_base::{LogIndex, NodeId, ShardId, Term};
 use coracle_engine::core::ShardView;
 use coracle_raft::limits::LEARNERS_MAX;
 use coracle_raft::membership::Configuration;
-use coracle_raft::{Entry, EntryKind, FollowerStatus, HardState, Readmission, Role, VotingStatus};
+use coracle_raft::{
+    Entry, EntryKind, EntryRun, FollowerStatus, HardState, Readmission, Role, VotingStatus,
+};
+use coracle_shard::machine::versions::Marker;
 
 use super::chain::{Chain, Link, hash_entry, hash_inner_command};
 use super::members::{Members, Place};
@@ -45,8 +48,17 @@ pub trait Replica {
     fn leader(&self) -> Option<NodeId>;
     /// Returns the replica's active configuration.
     fn configuration(&self) -> &Configuration;
-    /// Returns the last index of the log.
+    /// Returns the last index of the log that others can see. A leader may hold later entries.
     fn last(&self) -> LogIndex;
+    /// Returns the entries that a leader holds. They may still change or go away.
+    fn held(&self) -> impl Iterator<Item = EntryRun> {
+        std::iter::empty()
+    }
+    /// Returns the configuration in the last held entry that has one. It is active, but in no log yet.
+    fn held_configuration(&self) -> Option<Configuration> {
+        let changes = self.held().filter(|run| run.kind() == EntryKind::Reconfiguration);
+        changes.last()?.as_entry()?.configuration()
+    }
     /// Returns the last index that the replica considers durable.
     fn durable(&self) -> LogIndex;
     /// Returns the term that the replica considers durable.
@@ -129,7 +141,11 @@ impl Replica for ShardView<'_> {
     }
 
     fn last(&self) -> LogIndex {
-        self.raft().last_index()
+        self.raft().log().last_released()
+    }
+
+    fn held(&self) -> impl Iterator<Item = EntryRun> {
+        self.raft().log().runs(self.last().next(), self.raft().last_index())
     }
 
     fn durable(&self) -> LogIndex {
@@ -266,9 +282,14 @@ impl Mirror {
 
     /// Records the configurations that were active in this turn. Misses any that were both appended
     /// and truncated within the turn.
-    pub(super) fn note_configurations(&mut self, members: &Members, before: LogIndex) {
+    pub(super) fn note_configurations(
+        &mut self,
+        members: &Members,
+        before: LogIndex,
+        held: Option<Configuration>,
+    ) {
         let now = members.place(&self.log, self.log.last());
-        if self.configured == Some(now) && self.configurations.len() == 1 {
+        if self.configured == Some(now) && self.configurations.len() == 1 && held.is_none() {
             return;
         }
         let kept = self.configurations.pop();
@@ -280,6 +301,7 @@ impl Mirror {
             .collect();
         places.dedup();
         self.configurations.extend(places.into_iter().map(|place| members.at(place).clone()));
+        self.configurations.extend(held);
         self.configurations.dedup();
         self.configured = Some(now);
     }
@@ -450,7 +472,7 @@ impl Mirror {
     }
 
     /// Checks a leader's per-follower state and pending client requests against their limits.
-    pub(super) fn check_windows(&self, replica: &impl Replica) -> Checked {
+    pub(super) fn check_windows(&self, replica: &impl Replica, has_outcomes: bool) -> Checked {
         let (windows, last) = (replica.windows(), replica.last());
         let over = |what: String, most: usize| {
             fail(Violation::new(Invariant::Limits, format!("at most {most}"), what))
@@ -494,7 +516,9 @@ impl Mirror {
         let readmissions = (ENTRY_COST_BYTES + Readmission::BYTES) * replica.followers().count();
         let new = (self.log.last().0 + 1..=last.0).filter_map(|at| replica.entry(LogIndex(at)));
         let changes = new.filter(|entry| entry.kind == EntryKind::Reconfiguration);
-        let own = readmissions + changes.map(Entry::cost).sum::<usize>();
+        let held = replica.held().filter(|run| run.kind() == EntryKind::Reconfiguration);
+        let held = held.map(|run| run.cost()).sum::<usize>();
+        let own = readmissions + changes.map(Entry::cost).sum::<usize>() + held;
         // A leader without uncommitted entries accepts one batch of any size.
         let was_idle = replica.hard_state().commit >= self.log.last();
         let in_run = |at| replica.entry(LogIndex(at)).is_none();
@@ -503,11 +527,26 @@ impl Mirror {
         {
             return Ok(());
         }
-        if grew && now > windows.uncommitted_bytes_max.max(one).max(before) + own {
+        let outcomes = if has_outcomes { self.room_for_outcomes(replica) } else { 0 };
+        if grew && now > windows.uncommitted_bytes_max.max(one).max(before) + own + outcomes {
             let what = format!("{now} bytes are not committed, {before} a turn before");
             return over(what, windows.uncommitted_bytes_max);
         }
         Ok(())
+    }
+
+    /// Returns the bytes by which outcomes may have exceeded their commands in the last turn. A leader runs no
+    /// command once those in flight take half of its limit, but the last one may fill an entry and its parts.
+    fn room_for_outcomes(&self, replica: &impl Replica) -> usize {
+        let is_part = |entry: &Entry| {
+            let marker = Marker::decode(&entry.payload);
+            entry.kind == EntryKind::Noop && matches!(marker, Some(Marker::Part(_)))
+        };
+        let held = replica.held().filter_map(|run| run.as_entry().cloned());
+        let new = replica.entries_from(self.log.last().next()).chain(held);
+        let parts: usize = new.filter(is_part).map(|entry| entry.cost()).sum();
+        let windows = replica.windows();
+        windows.uncommitted_bytes_max / 2 + windows.payload_bytes_max + parts
     }
 
     /// Copies the rest of the replica's state into the mirror, for comparison at the next check.

@@ -58,6 +58,8 @@ pub(super) struct ShardTruth {
     sessions: BTreeMap<LogIndex, (NodeId, u64)>,
     /// The states that migrations made of restored states, whose index is unknown.
     pub(super) migrated: Vec<u64>,
+    /// Whether leaders may log outcomes, which can be larger than the commands that they have admitted.
+    pub(super) has_outcomes: bool,
 }
 
 impl ShardTruth {
@@ -227,7 +229,7 @@ impl ShardTruth {
                 EntryKind::Normal | EntryKind::Noop => {}
             }
         }
-        mirror.note_configurations(&self.members, before);
+        mirror.note_configurations(&self.members, before, replica.held_configuration());
         Ok(())
     }
 
@@ -236,7 +238,9 @@ impl ShardTruth {
     fn check_configuration(&self, node: NodeId, replica: &impl Replica) -> Checked {
         let Some(mirror) = self.mirrors.get(&node) else { return Ok(()) };
         let place = self.members.place(&mirror.log, mirror.log.last());
-        let (says, own) = (self.members.at(place), replica.configuration());
+        let held = replica.held_configuration();
+        let says = held.as_ref().unwrap_or_else(|| self.members.at(place));
+        let own = replica.configuration();
         let joins = (self.lost.contains_key(&node) || replica.is_freed()) && place.0 == LogIndex(0);
         if own == says || joins && *own == Configuration::default() {
             return Ok(());
@@ -440,7 +444,7 @@ impl ShardTruth {
             mirror.give_up(replica);
         }
         mirror.check_cursors(replica)?;
-        mirror.check_windows(replica)?;
+        mirror.check_windows(replica, self.has_outcomes)?;
         let before = mirror.log.last();
         let first = mirror.follow(replica, &mut self.registry, &self.committed)?;
         mirror.remember(replica);
