@@ -65,6 +65,8 @@ pub fn run(plan: &Plan, story: bool) -> Report {
         },
         &|tenants, _| {
             tenants.watch_turns(outside::after_turn);
+            // A leader on disk is then often deposed while a job runs its commands.
+            tenants.has_long_jobs.set(tenants.world.rng_for("long jobs").bool());
             Players::new(tenants)
         },
         story,

@@ -25,6 +25,9 @@ use crate::world::ProcessId;
 
 pub(super) const KINDS: [&str; 2] = ["memory", "disk"];
 
+/// In a run with long jobs, one job in this many is long.
+const LONG_JOB_ONE_IN: u8 = 4;
+
 #[derive(Clone)]
 pub(super) struct TenantHost {
     tenants: Rc<Tenants>,
@@ -76,6 +79,14 @@ impl TenantHost {
         made.unwrap_or_else(|reason| panic!("shard {shard} cannot start: {reason}"))
     }
 
+    fn draw_job_time(&self) -> Duration {
+        let Tenants { has_long_jobs, is_calm, settings, rng, .. } = &*self.tenants;
+        if has_long_jobs.get() && !is_calm.get() && rng.borrow_mut().u8(..LONG_JOB_ONE_IN) == 0 {
+            return settings.election_timeout().mul_f64(2.0 * rng.borrow_mut().f64());
+        }
+        self.draw_call().0
+    }
+
     /// Draws the duration of a blocking call, and whether it fails.
     fn draw_call(&self) -> (Duration, bool) {
         let (rng, is_calm) = (&mut *self.tenants.rng.borrow_mut(), self.tenants.is_calm.get());
@@ -123,7 +134,7 @@ impl Workers for TenantHost {
         // Destructors may start jobs while the process is being killed.
         if self.is_alive.get() {
             let world = &self.tenants.world;
-            world.spawn(self.process, world.sleep(self.draw_call().0).map(|()| job()));
+            world.spawn(self.process, world.sleep(self.draw_job_time()).map(|()| job()));
         }
     }
 }

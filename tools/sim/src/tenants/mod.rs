@@ -61,6 +61,8 @@ pub(crate) struct Tenants {
     pub(crate) running: Cell<usize>,
     /// Whether the files of the nodes have stopped failing.
     pub(crate) is_calm: Cell<bool>,
+    /// Whether, during the faults, some jobs take as long as an election.
+    pub(crate) has_long_jobs: Cell<bool>,
     rng: RefCell<Rng>,
 }
 
@@ -87,6 +89,7 @@ impl Tenants {
             turn_watcher: Cell::default(),
             running: Cell::default(),
             is_calm: Cell::default(),
+            has_long_jobs: Cell::default(),
             rng: RefCell::new(world.rng_for("tenants")),
         })
     }
