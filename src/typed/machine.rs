@@ -43,9 +43,9 @@ use super::{Context, Prefetch, Returned, TableChanges, TableList, Tables};
 /// ```
 ///
 /// # Changing the types
-/// A release may change what a command does. If it changes a type that is stored or sent, or the list of
-/// tables, it must raise [`Machine::VERSION`]. Otherwise its replicas are [suspended](crate::versions) before
-/// they change anything.
+/// A release may change what a command does. If it changes its fields, commands, events or tables, it must
+/// raise [`Machine::VERSION`]. Otherwise its replicas are [suspended](crate::versions) before they change
+/// anything. Raise it for a changed query, reply or error too, although nothing checks that.
 ///
 /// # Limits
 /// The fields are encoded after each command, and logged if they have changed. They may have 1 MiB, and

@@ -9,9 +9,7 @@ use coracle::sessions::{Entry, SessionReply};
 use coracle::snapshot::{SnapshotError, restore_chunks, snapshot_chunks};
 use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
-use coracle::{
-    App, Apply, Error, Kind, LogIndex, Machine, NodeId, StateMachine, Term,
-};
+use coracle::{App, Apply, Error, Kind, LogIndex, Machine, NodeId, StateMachine, Term};
 use coracle_shard::wrappers::Sessions;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};

@@ -102,6 +102,8 @@ impl TableChanges {
 impl VersionChanges<'_> {
     /// Turns `old` into `new`, and passes each value through `convert`. The two may have one name, or
     /// even be the same table. Rows are rewritten in place, so the table needs no second copy.
+    ///
+    /// Until a row is rewritten, each read converts it anew. `convert` should therefore depend only on the value.
     pub fn convert<K, A, B>(self, old: Table<K, A>, new: Table<K, B>, convert: fn(A) -> B) -> Self
     where
         K: Key + 'static,

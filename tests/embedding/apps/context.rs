@@ -203,7 +203,8 @@ fn a_series_of_timers_waits_while_the_shard_has_no_room() {
 fn a_series_of_timers_that_free_space_goes_on_while_the_shard_has_no_room() {
     in_memory_and_on_disk(|cluster, shard| {
         let key = |nth| (nth, String::new());
-        let series = (0..3).fold(vec![], |rest, nth| vec![Step::Remove(key(nth)), Step::Later(rest)]);
+        let series =
+            (0..3).fold(vec![], |rest, nth| vec![Step::Remove(key(nth)), Step::Later(rest)]);
         let rows = (0..3).map(|nth| Step::Insert(key(nth), 1000));
         shard.write(&rows.chain([Step::Emit(1000), Step::Later(series)]).collect()).wait().unwrap();
         let full = Retention::new().max_bytes(500).when_full(WhenFull::Refuse);

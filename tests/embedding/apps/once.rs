@@ -390,6 +390,19 @@ fn an_outcome_of_nearly_8_mib_takes_effect_as_a_whole() {
 }
 
 #[test]
+fn a_producer_gets_past_large_outcomes_within_a_batch() {
+    in_memory_and_on_disk(|it| {
+        let mut producer = it.shard.producer();
+        for number in 1..=3000 {
+            let large = (0..2).filter(|_| number % 1400 == 0).map(|key| Insert(key, 1_000_000));
+            producer.blocking_write(&large.chain([Add(1)]).collect()).unwrap();
+        }
+        producer.blocking_flush().unwrap();
+        assert_eq!(it.state().sum, 3000);
+    });
+}
+
+#[test]
 fn a_busy_leader_answers_queries_from_whole_commands() {
     in_memory_and_on_disk(|it| {
         let (shard, acknowledged) = (it.shard.clone(), &AtomicU64::new(0));
@@ -529,6 +542,44 @@ fn a_full_node_refuses_only_the_commands_that_add_data() {
     }
     write(&Vec::from_iter((0..=count).map(Remove))).unwrap();
     until("room", || grow(0).ok());
+}
+
+#[test]
+fn a_producer_at_the_memory_limit_learns_which_of_its_commands_are_applied() {
+    let (mut cluster, app) = (Cluster::new(1, 0), app(Place::Memory.kind::<FIRST>()));
+    let client = cluster
+        .start_all(|config| Node::for_app(config, &app).memory_limit(MemoryLimit::new(1 << 20)));
+    let shard = client.create::<Script>("one", "script").wait().unwrap();
+    let mut producer = shard.producer();
+    let sent = (0..20).try_for_each(|key| producer.blocking_write(&vec![Insert(key, 100 << 10)]));
+    let error = sent.and_then(|()| producer.blocking_flush()).unwrap_err();
+    assert_eq!(error.cause, ClientError::OutOfMemory);
+    assert_eq!(shard.read(&()).wait().unwrap().rows.len() as u64, error.acknowledged);
+}
+
+#[test]
+fn a_full_disk_keeps_its_reserve_for_deletes() {
+    const LENGTH: usize = 1_000_000;
+    let mut cluster =
+        Cluster::new(1, 0).with(|config| (config.segment_mib, config.log_disk_mib) = (4, 64));
+    let client = cluster.start_app(&app(Place::Memory.kind::<FIRST>()));
+    let shard = client.create::<Script>("one", "script").wait().unwrap();
+    let grow = |key| shard.write(&vec![Insert(key, LENGTH)]);
+    let last_index = || cluster.node(0).shard_status(shard.id()).wait().unwrap().last.0;
+    let no_space = Err(Error::NotApplied(ClientError::NoSpace));
+    // A snapshot can make room again, until there is none for the snapshot.
+    let mut keys = 0..;
+    until("refusals that leave nothing in the log", || {
+        while grow(keys.next()?).wait().is_ok() {}
+        let before = last_index();
+        let calls = Vec::from_iter(keys.by_ref().take(100).map(grow));
+        let refused =
+            calls.into_iter().map(|call| call.wait()).filter(|it| *it == no_space).count();
+        if refused == 100 && last_index() < before + 10 { Some(()) } else { None }
+    });
+    let (refused, delete) = (grow(u32::MAX), shard.write(&vec![Remove(0)]));
+    assert_eq!(delete.wait().unwrap().rows[0], (1, LENGTH));
+    assert_eq!(refused.wait(), no_space);
 }
 
 #[test]

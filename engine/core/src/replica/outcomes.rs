@@ -235,7 +235,9 @@ impl Replica {
         while self.raft.entry(next).is_some_and(|entry| entry.kind == EntryKind::Normal) {
             let error = match next < first_unknown {
                 true => ProposeError::NoSpace,
-                false => ProposeError::Overloaded("the request has followed one that found no space"),
+                false => {
+                    ProposeError::Overloaded("the request has followed one that found no space")
+                }
             };
             next = match self.fail_from(next, &error) {
                 Some(last) => last.next(),

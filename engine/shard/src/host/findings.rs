@@ -87,6 +87,11 @@ impl HostedMachine {
         self.0.last_replayed.get()
     }
 
+    /// Counts the entries up to `index` as replayed, although this process has not run them.
+    pub fn presume_replayed(&self, index: LogIndex) {
+        self.0.last_replayed.update(|last| last.max(index));
+    }
+
     /// Returns the name of the machine and the size of its fields, while [`Finding::LargeFields`] holds.
     pub fn large_fields(&self) -> Option<(String, u64)> {
         let bytes = self.0.large_field_bytes.get()?;

@@ -57,6 +57,20 @@ impl<E: Env> Core<E> {
         Ok(())
     }
 
+    /// Begins the changeover of replicas whose stored state is from before outcomes. Its commands are not run
+    /// again here, but a new replica could still get them from the log.
+    pub(super) fn note_covered_commands(&mut self) {
+        for replica in self.replicas.iter_mut() {
+            let machine = replica.machine();
+            if let Some((covered, _)) = replica.raft.snapshot()
+                && schema::logs_outcomes(&machine.schema())
+                && machine.rules() < Rules::V05
+            {
+                machine.presume_replayed(covered);
+            }
+        }
+    }
+
     /// Advances the changeovers of this core's replicas. Called on each tick.
     pub(super) fn advance_changeovers(&mut self, now: Duration) {
         self.compare_next_shard(now);

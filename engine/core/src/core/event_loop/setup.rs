@@ -240,6 +240,7 @@ impl<E: Env> Core<E> {
     /// Applies the entries that are known to be committed, which writes nothing. Fails if a state is then too
     /// large for outcomes.
     async fn replay(&mut self) -> Result<(), CheckedOpenError> {
+        self.note_covered_commands();
         let Self { env, config, replicas, log, receipts, snapshots, counters, .. } = self;
         OldEntries { env, config, replicas, log, receipts, snapshots }
             .apply_at_start(counters)
