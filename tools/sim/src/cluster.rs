@@ -440,6 +440,7 @@ impl Cluster {
                             ScrubProgress::default(),
                             |_| {},
                         );
+                        machines.name_shards(&env, opened.handle());
                         if checks.replaces_machines(id) {
                             opened.free_replicas_with(move |shard| {
                                 machines.make_replacement(id, shard)

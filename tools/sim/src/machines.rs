@@ -5,16 +5,20 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::time::Duration;
 
 use coracle::internals::make_simulated;
 use coracle::{App, Kind};
+use coracle_base::env::Env;
 use coracle_base::{NodeId, ShardId};
-use coracle_engine::core::Blueprint;
+use coracle_engine::core::{Blueprint, CoreHandle};
 use coracle_engine::durable::Workers;
+use coracle_engine::intake::courier::{errand_of, label, next_errand};
 use coracle_shard::StateMachine;
 use fastrand::Rng;
 
 use crate::durable_model::AppFiles;
+use crate::env::SimEnv;
 use crate::program::Programs;
 use crate::sealed::Sealed;
 use crate::settings::Settings;
@@ -22,6 +26,9 @@ use crate::slow::Slow;
 use crate::watch::Checks;
 use crate::workload::Workload;
 use crate::world::World;
+
+/// The pause after which a shard is told its name again.
+const NAMING_PAUSE: Duration = Duration::from_millis(100);
 
 type Machine = Box<dyn StateMachine>;
 
@@ -41,6 +48,8 @@ thread_local! {
 pub(crate) struct Machines {
     /// Returns the application of a replica that starts.
     app: Box<dyn Fn() -> App>,
+    /// Whether the workload has its own kind, whose shards may need their names.
+    has_kind: bool,
     on_bytes: Rc<MakeOnBytes>,
     instrument: Box<Instrument>,
 }
@@ -61,7 +70,7 @@ impl Machines {
             }
             App::new().fixed("workload", kind, shards)
         });
-        let maker = workload.clone();
+        let (has_kind, maker) = (workload.borrow().kind().is_some(), workload.clone());
         let on_bytes = Rc::new(move |node, shard| maker.borrow().machine_on(node, shard));
 
         let (world, workload) = (world.clone(), workload.clone());
@@ -78,7 +87,7 @@ impl Machines {
             }
             machine
         });
-        Self { app, on_bytes, instrument }
+        Self { app, has_kind, on_bytes, instrument }
     }
 
     /// Makes the state machine of a replica that starts.
@@ -98,6 +107,21 @@ impl Machines {
         }
     }
 
+    /// Tells the shards of `core` their names, in place of the couriers that these nodes lack. A replayed kind
+    /// takes no command before that.
+    pub(crate) fn name_shards(&self, env: &SimEnv, core: CoreHandle) {
+        if !self.has_kind {
+            return;
+        }
+        let own_env = env.clone();
+        env.spawn(async move {
+            loop {
+                let (shard, _) = next_errand(&core).await;
+                own_env.spawn(tell_name(own_env.clone(), core.clone(), shard));
+            }
+        });
+    }
+
     /// Makes the state machine that replaces the one of a removed replica.
     pub(crate) fn make_replacement(&self, node: NodeId, shard: ShardId) -> Result<Machine, String> {
         match self.make(node, shard)? {
@@ -108,6 +132,13 @@ impl Machines {
 }
 
 const ON_DISK: &str = "the kind of a `Workload` must be in memory; use an `AppWorkload` instead";
+
+async fn tell_name(env: SimEnv, core: CoreHandle, shard: ShardId) {
+    while errand_of(&core, shard).is_some_and(|errand| errand.lacks_name) {
+        label(&core, shard, format!("workload/{shard}"));
+        env.sleep(NAMING_PAUSE).await;
+    }
+}
 
 fn make_on_bytes(shard: ShardId) -> Machine {
     let (node, make) = MAKING.take().expect("only `Machines::make` uses the kind");
