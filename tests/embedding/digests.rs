@@ -36,7 +36,7 @@ impl<const ERROR: u32> Machine for Numbers<ERROR> {
 const ODD: NodeId = NodeId(2);
 
 fn app<const ERROR: u32>() -> App {
-    App::new().fixed("numbers", Kind::of::<Numbers<ERROR>>(), 1)
+    App::new().fixed("numbers", Kind::of::<Numbers<ERROR>>().replayed(), 1)
 }
 
 fn write(cluster: &MemoryCluster, shows: bool) {
@@ -124,7 +124,7 @@ fn releases_compare_which_commands_succeed_but_not_their_replies() {
     let same_rule = Kind::of::<Counter<2, 100>>();
     let new_rule = Kind::of::<Counter<2, 200>>();
     for (new, expected) in [(same_rule, &[][..]), (new_rule, &[ODD; 3][..])] {
-        let app = |kind| App::new().fixed("counter", kind, 1);
+        let app = |kind: Kind| App::new().fixed("counter", kind.replayed(), 1);
         let cluster = MemoryCluster::for_app(&app(Kind::of::<Counter<1, 100>>())).unwrap();
         let counter = open::<Counter<1, 100>>(&cluster.client(), SHARD);
         counter.write(&()).wait().unwrap();

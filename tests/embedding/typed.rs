@@ -136,8 +136,9 @@ fn tea() -> String {
 }
 
 /// Restarts all nodes with the machine `M`.
+/// Starts a replayed kind, whose types may change without a version.
 fn start<M: Machine<Error = SoldOut>>(cluster: &mut Cluster) -> Shard<M> {
-    let client = cluster.start_app(&App::new().fixed("stock", Kind::of::<M>(), 1));
+    let client = cluster.start_app(&App::new().fixed("stock", Kind::of::<M>().replayed(), 1));
     client.shard::<M>(SHARD).wait().unwrap()
 }
 
@@ -232,7 +233,7 @@ fn the_format_matches_the_golden_bytes() {
 }
 
 #[test]
-fn a_state_that_is_too_deep_keeps_its_log_and_is_reported_until_a_snapshot_succeeds() {
+fn a_replayed_state_that_is_too_deep_keeps_its_log_and_is_reported_until_a_snapshot_succeeds() {
     #[derive(Default, Serialize, Deserialize)]
     struct Chain {
         next: Option<Box<Chain>>,
@@ -256,7 +257,7 @@ fn a_state_that_is_too_deep_keeps_its_log_and_is_reported_until_a_snapshot_succe
         }
     }
 
-    let app = App::new().fixed("chain", Kind::of::<Chain>(), 1);
+    let app = App::new().fixed("chain", Kind::of::<Chain>().replayed(), 1);
     let cluster = MemoryCluster::builder().nodes(1).start_app(&app).unwrap();
     let (shard, node) = (open::<Chain>(&cluster.client(), SHARD), cluster.nodes()[0]);
     shard.write(&2100).wait().unwrap();
@@ -283,7 +284,8 @@ fn a_value_that_cannot_be_encoded_is_an_error() {
         Hidden,
         Shown,
     }
-    let Fixture { client, .. } = &Fixture::start(1, Kind::of::<Last<Secret>>());
+    // Otherwise its fields would fail each command.
+    let Fixture { client, .. } = &Fixture::start(1, Kind::of::<Last<Secret>>().replayed());
     let shard = open::<Last<Secret>>(client, SHARD);
     let write = |value| shard.write(&value).wait();
     assert!(matches!(write(Secret::Hidden), Err(Error::NotApplied(ClientError::Unencodable(_)))));

@@ -27,6 +27,11 @@ fn app<M: Machine>() -> App {
     App::new().fixed("account", Kind::of::<M>(), 1)
 }
 
+/// Only a replayed kind can run a program whose types have changed without a version.
+fn replayed<M: Machine>() -> App {
+    App::new().fixed("account", Kind::of::<M>().replayed(), 1)
+}
+
 pub fn deposit(client: Client, euros: u64) -> u64 {
     open::<v1::Account>(&client, SHARD).write(&v1::Command::Deposit { euros }).wait().unwrap()
 }
@@ -91,21 +96,21 @@ fn the_version_switches_once_all_members_run_it_at_the_same_time() {
 
 #[test]
 fn a_program_that_cannot_read_the_log_or_the_snapshot_changes_nothing() {
-    let cluster = MemoryCluster::for_app(&app::<v1::Account>()).unwrap();
+    let cluster = MemoryCluster::for_app(&replayed::<v1::Account>()).unwrap();
     deposit(cluster.client(), 1000);
     for cause in [["entry", "missing field `bonus`"], ["snapshot", "missing field `last_bonus`"]] {
         for node in NODES {
             cluster.stop(node).unwrap(); // without a new snapshot
             // A replica learns what is committed only once there is a leader.
-            let _ = cluster.upgrade(node, &app::<careless::Account<u64>>());
+            let _ = cluster.upgrade(node, &replayed::<careless::Account<u64>>());
         }
         assert_suspended(cluster.leader(SHARD), &cause);
         assert!(cluster.snapshot(SHARD).is_err());
         // One node with the earlier program is enough, because the others still vote.
-        cluster.upgrade(NODES[0], &app::<v1::Account>()).unwrap();
+        cluster.upgrade(NODES[0], &replayed::<v1::Account>()).unwrap();
         assert_eq!(cluster.leader(SHARD), Ok(NODES[0]));
         assert_eq!(deposit(cluster.client(), 0), 1000);
-        NODES.into_iter().for_each(|it| cluster.upgrade(it, &app::<v1::Account>()).unwrap());
+        NODES.into_iter().for_each(|it| cluster.upgrade(it, &replayed::<v1::Account>()).unwrap());
         assert_eq!(balances(&cluster), [1000; 3]);
         cluster.snapshot(SHARD).unwrap();
     }
@@ -113,11 +118,12 @@ fn a_program_that_cannot_read_the_log_or_the_snapshot_changes_nothing() {
 
 #[test]
 fn an_unknown_field_suspends_an_old_replica_which_keeps_the_quorum() {
-    let (cluster, [a, b, old]) = (MemoryCluster::for_app(&app::<v1::Account>()).unwrap(), NODES);
+    let (cluster, [a, b, old]) =
+        (MemoryCluster::for_app(&replayed::<v1::Account>()).unwrap(), NODES);
     let refused = refusal(bonus(cluster.client(), 1000));
     assert_matches!(&refused, Refusal::Unreadable(it) if it.contains("bonus"));
-    cluster.upgrade(a, &app::<WithBonus>()).unwrap();
-    cluster.upgrade(b, &app::<WithBonus>()).unwrap();
+    cluster.upgrade(a, &replayed::<WithBonus>()).unwrap();
+    cluster.upgrade(b, &replayed::<WithBonus>()).unwrap();
     cluster.stop(old).unwrap();
     assert_eq!(bonus(cluster.client(), 50), Ok(50));
     assert_suspended(cluster.restart(old), &["entry", "bonus"]);
@@ -132,7 +138,7 @@ fn an_unknown_field_suspends_an_old_replica_which_keeps_the_quorum() {
     cluster.restart(b).unwrap();
     assert_eq!(cluster.leader(SHARD), Ok(b));
     cluster.restart(a).unwrap();
-    cluster.upgrade(old, &app::<WithBonus>()).unwrap();
+    cluster.upgrade(old, &replayed::<WithBonus>()).unwrap();
     assert_eq!(balances(&cluster), [51; 3]);
 }
 

@@ -52,7 +52,8 @@ impl Machine for Bank {
 }
 
 fn bank() -> App {
-    App::new().kind("bank", Kind::on_disk::<Bank>())
+    // Only in a replayed kind can the order of a hash set make replicas differ.
+    App::new().kind("bank", Kind::on_disk::<Bank>().replayed())
 }
 
 #[derive(Default)]

@@ -113,6 +113,8 @@ enum Command {
     /// Sets a timer that renews itself. Each tick sends a row if this is true, and stores one otherwise.
     Start(bool),
     Tick(bool),
+    /// Like `Start`, and removes the first row, so that a full disk accepts it.
+    Trade(bool),
 }
 
 impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for Heap<T> {
@@ -130,6 +132,10 @@ impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for Heap<T> {
             }
             Command::Clear => (0..self.rows).try_for_each(|key| cx.remove(ROWS, &key).map(drop))?,
             Command::Start(sends) => _ = cx.after(Duration::from_secs(1), &Command::Tick(sends))?,
+            Command::Trade(sends) => {
+                cx.remove(ROWS, &0)?;
+                self.apply(cx, Command::Start(sends))?;
+            }
             Command::Tick(sends) => {
                 match sends {
                     true => cx.send(Address::<Self>::new("target"), &put())?,
@@ -149,7 +155,7 @@ impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for Heap<T> {
 
 impl<T: Default + Serialize + DeserializeOwned + 'static> crate::typed::ReplayHints for Heap<T> {
     fn frees_space(command: &Command) -> bool {
-        matches!(command, Command::Clear | Command::Start(_))
+        matches!(command, Command::Clear | Command::Trade(_))
     }
 }
 
@@ -183,7 +189,7 @@ where
         pass(40);
     }
 
-    heap.write(&Command::Start(sends)).wait().unwrap();
+    heap.write(&Command::Trade(sends)).wait().unwrap();
     pass(100);
     let ticks = heap.read(&()).wait().unwrap();
     heap.write(&Command::Clear).wait().unwrap();

@@ -561,7 +561,7 @@ fn a_producer_at_the_memory_limit_learns_which_of_its_commands_are_applied() {
 fn a_full_disk_keeps_its_reserve_for_deletes() {
     const LENGTH: usize = 1_000_000;
     let mut cluster =
-        Cluster::new(1, 0).with(|config| (config.segment_mib, config.log_disk_mib) = (4, 64));
+        Cluster::new(1, 0).with(|config| (config.segment_mib, config.log_disk_mib) = (16, 128));
     let client = cluster.start_app(&app(Place::Memory.kind::<FIRST>()));
     let shard = client.create::<Script>("one", "script").wait().unwrap();
     let grow = |key| shard.write(&vec![Insert(key, LENGTH)]);

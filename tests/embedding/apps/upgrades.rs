@@ -97,7 +97,8 @@ impl<const IS_CORRECTED: bool> Machine for Indexed<IS_CORRECTED> {
 const KINDS: [&str; 2] = ["memory", "disk"];
 
 fn app<M: Machine + Send>() -> App {
-    App::new().kind(KINDS[0], Kind::of::<M>()).kind(KINDS[1], Kind::on_disk::<M>())
+    let app = App::new().kind(KINDS[0], Kind::of::<M>()).kind(KINDS[1], Kind::on_disk::<M>());
+    app.kind("replayed", Kind::of::<M>().replayed())
 }
 
 fn create(client: &Client, name: &str, kind: &str, first: Command) -> Shard<Release<OLD>> {
@@ -141,7 +142,7 @@ fn a_lost_table_shows() {
 #[test]
 fn old_commands_are_replayed() {
     for nodes in [1, 3] {
-        let (cluster, shard) = start(nodes, "memory");
+        let (cluster, shard) = start(nodes, "replayed");
         let error = roll::<Release<REJECTS_OLD_COMMANDS>>(&cluster).unwrap_err();
         assert!(error.to_string().contains("an old command"), "{error}");
         roll::<Release<OLD>>(&cluster).unwrap();
@@ -151,7 +152,7 @@ fn old_commands_are_replayed() {
 
 #[test]
 fn a_rule_that_changes_before_its_version_is_reported() {
-    let (cluster, shard) = start(3, "memory");
+    let (cluster, shard) = start(3, "replayed");
     let error = roll::<Release<CHANGES_RULE>>(&cluster).unwrap_err();
     assert!(error.to_string().contains(r#"("tenant"): replaying the old commands"#), "{error}");
     assert_eq!(cluster.version_in_effect(shard.id()), Ok(1));
@@ -159,7 +160,7 @@ fn a_rule_that_changes_before_its_version_is_reported() {
 
 #[test]
 fn going_back_meets_what_the_new_program_has_stored() {
-    let (cluster, shard) = start(3, "memory");
+    let (cluster, shard) = start(3, "replayed");
     cluster.snapshot(shard.id()).unwrap();
     cluster.upgrade(NodeId(2), &app::<Release<CHANGES_RULE>>()).unwrap();
     shard.write(&(1..2, 0)).wait().unwrap();
@@ -230,14 +231,16 @@ impl<const IS_CORRECTED: bool> Machine for Flagged<IS_CORRECTED> {
 
 #[test]
 fn a_table_outside_the_list_replaces_no_row_of_one_with_its_name() {
-    for kind in KINDS {
+    for kind in ["memory", "disk", "replayed"] {
         let node = NodeId(1);
         let cluster =
             MemoryCluster::builder().nodes(1).start_app(&app::<Flagged<false>>()).unwrap();
         let shard = cluster.client().create::<Flagged<false>>("tenant", kind).wait().unwrap();
         shard.write(&Some(1000)).wait().unwrap();
-        shard.with_timeout(Duration::from_secs(1)).write(&None).wait().unwrap_err();
-        let reason = cluster.status(node, shard.id()).unwrap().halted.unwrap();
+        let error = shard.with_timeout(Duration::from_secs(1)).write(&None).wait().unwrap_err();
+        let halted = cluster.status(node, shard.id()).unwrap().halted;
+        assert_eq!(halted.is_some(), kind == "replayed");
+        let reason = halted.unwrap_or_else(|| error.to_string());
         assert!(reason.contains("no table \"rows\" with rows of `(u64, bool)`"), "{reason}");
         cluster.upgrade(node, &app::<Flagged<true>>()).unwrap();
         assert_eq!(shard.read(&()).wait(), Ok(Some(1000)));

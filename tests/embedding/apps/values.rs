@@ -106,8 +106,12 @@ fn addresses_and_hash_maps_work_everywhere_without_an_alarm() {
 
 #[test]
 fn a_row_or_a_timer_that_differs_is_found() {
-    for flawed in [app::<1>(), app::<2>()] {
-        let cluster = MemoryCluster::for_app(&app::<0>()).unwrap();
+    fn replayed<const FLAW: u8>() -> App {
+        let app = App::new().fixed("memory", Kind::of::<Router<FLAW>>().replayed(), 1);
+        app.fixed("disk", Kind::on_disk::<Router<FLAW>>().replayed(), 1)
+    }
+    for flawed in [replayed::<1>(), replayed::<2>()] {
+        let cluster = MemoryCluster::for_app(&replayed::<0>()).unwrap();
         cluster.pause_time().unwrap();
         cluster.upgrade(NodeId(2), &flawed).unwrap();
         for id in 0..2 {
@@ -120,7 +124,7 @@ fn a_row_or_a_timer_that_differs_is_found() {
 
 #[test]
 fn a_difference_in_a_created_shard_is_reported_after_all_nodes_have_stopped() {
-    let app = |kind| App::new().kind("router", kind);
+    let app = |kind: Kind| App::new().kind("router", kind.replayed());
     let cluster = MemoryCluster::for_app(&app(Kind::on_disk::<Router<0>>())).unwrap();
     cluster.upgrade(NodeId(2), &app(Kind::on_disk::<Router<1>>())).unwrap();
     let shard = cluster.client().create::<Router<0>>("edge", "router").wait().unwrap();

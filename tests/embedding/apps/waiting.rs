@@ -31,6 +31,9 @@ struct Cache {
 enum Command {
     /// Stores this many rows of 100 kB, and sets this many timers that remind. A later one removes the rows.
     Fill(u32, u32),
+    /// Has a timer do that, because a client's command cannot exceed the limit.
+    Overfill(u32, u32),
+    HasRows,
     /// Stores 2 MB, and renews them this many times before they expire.
     Subscribe(u32),
     Renew(u32),
@@ -67,6 +70,10 @@ impl Machine for Cache {
                     cx.after(Duration::from_secs(2), &Command::Expire)?;
                 }
             }
+            Command::Overfill(rows, timers) => {
+                cx.after(Duration::ZERO, &Command::Fill(rows, timers))?;
+            }
+            Command::HasRows => return Ok((cx.get(ROWS, &0).is_some(), 0)),
             Command::Subscribe(renewals) => {
                 self.apply(cx, Command::Fill(20, 0))?;
                 self.apply(cx, Command::Renew(renewals))?;
@@ -115,6 +122,11 @@ fn start(nodes: u16, kind: Kind) -> (Cluster, [Shard<Cache>; 2]) {
     (cluster, ["one", "two"].map(create))
 }
 
+fn fill_beyond_reserve(shard: &Shard<Cache>) {
+    shard.write(&Command::Overfill(BEYOND_RESERVE, 0)).wait().unwrap();
+    until("the rows", || shard.write(&Command::HasRows).wait().ok().filter(|reply| reply.0));
+}
+
 fn has_stuck_messages(cluster: &Cluster) -> bool {
     let cores = futures_executor::block_on(cluster.node(0).metrics());
     let mut issues = cores.iter().flat_map(|it| &it.machine_issues);
@@ -140,7 +152,7 @@ fn a_message_that_frees_memory_arrives_behind_one_that_does_not() {
 fn a_shard_on_disk_needs_no_memory_for_timers_and_messages() {
     let (cluster, [target, in_memory]) = start(1, Kind::on_disk::<Cache>());
     let sender = cluster.client().create::<Cache>("three", "one").wait().unwrap();
-    in_memory.write(&Command::Fill(BEYOND_RESERVE, 0)).wait().unwrap();
+    fill_beyond_reserve(&in_memory);
     sender.write(&Command::Subscribe(3)).wait().unwrap();
     sender.write(&Command::Cancel).wait().unwrap();
     until("the expiry", || sender.read(&()).wait().unwrap().0.then_some(()));
@@ -151,7 +163,7 @@ fn a_shard_on_disk_needs_no_memory_for_timers_and_messages() {
 fn expiry_ends_a_lack_of_memory_on_two_nodes_that_wait_for_each_other() {
     let (cluster, shards) = start(2, Kind::of::<Cache>());
     assert_ne!(cluster.leader(shards[0].id()), cluster.leader(shards[1].id()));
-    for fill in shards.each_ref().map(|it| it.write(&Command::Fill(BEYOND_RESERVE, 17))) {
+    for fill in shards.each_ref().map(|it| it.write(&Command::Overfill(BEYOND_RESERVE, 17))) {
         fill.wait().unwrap();
     }
     for shard in shards {
@@ -167,7 +179,7 @@ fn urgent_messages_add_no_more_than_the_reserve() {
     for shard in [&sender, &target] {
         shard.write(&Command::KeepAll).wait().unwrap();
     }
-    sender.write(&Command::Fill(BEYOND_RESERVE, 40)).wait().unwrap();
+    sender.write(&Command::Overfill(BEYOND_RESERVE, 40)).wait().unwrap();
     // Less than 4 MiB are left of the last reserve.
     let reminders = || target.read(&()).wait().unwrap().1;
     until("the end of the reserve", || {
@@ -179,7 +191,7 @@ fn urgent_messages_add_no_more_than_the_reserve() {
 #[test]
 fn a_sender_that_still_takes_writes_does_not_use_the_last_reserve() {
     let (cluster, [sender, target]) = start(1, Kind::on_disk::<Cache>());
-    target.write(&Command::Fill(BEYOND_RESERVE, 0)).wait().unwrap();
+    fill_beyond_reserve(&target);
     sender.write(&Command::Fill(0, 17)).wait().unwrap();
     let none_arrives_until = |what: &str, condition: &dyn Fn() -> bool| {
         let assert_none_arrived = || assert_eq!(target.read(&()).wait(), Ok((false, 0)));

@@ -112,7 +112,7 @@ pub enum Pause {
     Futile(Futile),
 }
 
-/// Commands that have freed no space, or that their sessions have not admitted because of a gap.
+/// Commands that have found no space, or that their sessions have not admitted because of a gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Futile {
     /// The last of them.

@@ -59,7 +59,7 @@ pub(super) struct Rewriter<'a, S> {
     timer: Option<u64>,
     /// The size of the entries in `recorded`.
     bytes: usize,
-    /// The number of entries that a full disk is of no use to, and the first that follows a gap in its session.
+    /// The number of [futile](Futile) entries, and the first that follows a gap in its session.
     futile: u64,
     first_gap: Option<LogIndex>,
     recorded: Recorded,
@@ -268,7 +268,7 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
             // A returned message leaves the outbox.
             return None;
         }
-        // The entry itself takes space, so it must free some.
+        // Whatever it stores takes space in the log, so it must free more.
         if room.disk == DiskRoom::None || room.disk == DiskRoom::ForMessages && !is_message {
             return Some((-1, Shortage::Disk));
         }
@@ -322,8 +322,7 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
         }
         match self.append_outcome(start) {
             Ok(()) => {
-                let must_free = matches!(self.recorder.growth_max, Some((_, Shortage::Disk)));
-                self.futile += u64::from(must_free && self.recorder.growth() >= 0);
+                self.futile += u64::from(self.recorder.shortage() == Some(Shortage::Disk));
                 self.end_entry(start, offset);
             }
             Err(obstacle) => {

@@ -250,6 +250,8 @@ pub struct Recorder {
     /// The records that stay if the command is undone, and precede the others.
     lasting: RefCell<Vec<u8>>,
     growth: Cell<i64>,
+    /// Whether any record stores data, even if that replaces as much.
+    stores: Cell<bool>,
     /// Whether the outcome was undone for its growth.
     lacked_room: Cell<bool>,
     obstacle: RefCell<Option<Obstacle>>,
@@ -262,12 +264,19 @@ impl Recorder {
         self.bytes.get_mut().clear();
         self.bytes.get_mut().push(WHOLE);
         self.growth.set(0);
+        self.stores.set(false);
         self.lacked_room.set(false);
     }
 
     /// Adds a record, with which the state grows by `growth` bytes.
     #[inline(always)]
     pub fn add(&self, record: Record<'_>, growth: i64) {
+        if let Record::Row(_, Some(_))
+        | Record::Fields(_)
+        | Record::Effect(Effect::After(..) | Effect::Emit(_) | Effect::Send { .. }) = record
+        {
+            self.stores.set(true);
+        }
         record.put(&mut self.bytes.borrow_mut());
         self.growth.update(|sum| sum + growth);
     }
@@ -283,11 +292,11 @@ impl Recorder {
         self.growth.get()
     }
 
-    /// Fails if the records so far add more than the command may.
+    /// Fails if the records so far add more than the command may. One that only removes data always passes.
     #[inline]
     pub fn check_room(&self) -> Result<(), Shortage> {
         match self.growth_max {
-            Some((max, shortage)) if self.growth() > max => {
+            Some((max, shortage)) if self.stores.get() && self.growth() > max => {
                 self.lacked_room.set(true);
                 Err(shortage)
             }

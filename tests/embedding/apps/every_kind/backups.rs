@@ -133,7 +133,8 @@ fn five_busy_nodes_are_restored_onto_three() {
         }
     }
     writes.into_iter().for_each(|write| write());
-    assert_eq!(backup.wait().unwrap().shards, rows.len() + CLOCKS.len() + 1);
+    // The killed node may have sent a message, so the backup begins again, and then has "late" too.
+    assert_eq!(backup.wait().unwrap().shards, rows.len() + CLOCKS.len() + 2);
     let large = large.feed_info().wait().unwrap();
     old.stop_all();
 
