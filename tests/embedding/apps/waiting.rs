@@ -191,6 +191,7 @@ fn urgent_messages_add_no_more_than_the_reserve() {
 #[test]
 fn a_sender_that_still_takes_writes_does_not_use_the_last_reserve() {
     let (cluster, [sender, target]) = start(1, Kind::on_disk::<Cache>());
+    target.write(&Command::KeepAll).wait().unwrap();
     fill_beyond_reserve(&target);
     sender.write(&Command::Fill(0, 17)).wait().unwrap();
     let none_arrives_until = |what: &str, condition: &dyn Fn() -> bool| {
@@ -283,6 +284,7 @@ fn a_shard_that_is_excluded_from_an_upgrade_gets_messages_while_it_cannot_switch
     cluster.stop(NodeId(3)).unwrap();
     assert_eq!(depot.write(&-3).wait(), Ok(-1));
     cluster.advance(Duration::from_secs(600)).unwrap();
+    assert_eq!(cluster.version_in_effect(depot.id()), Ok(1));
     van.write(&1).wait().unwrap();
     assert!(cluster.deliver().is_err());
     cluster.restart(NodeId(3)).unwrap();

@@ -121,6 +121,10 @@ impl Replica {
     /// Records the room that the disks have for the queued proposals. Their outcomes must fit it.
     #[inline]
     pub(crate) fn note_disk_room(&mut self, disk: DiskRoom) {
+        if disk != DiskRoom::Enough {
+            // A request is withdrawn as a whole, but a delete must not share the fate of the call before it.
+            self.split_rounds();
+        }
         let leading = self.leading();
         if self.has_incoming() && leading.disk != disk {
             self.markers.set_leading(Leading { disk, ..leading });

@@ -128,6 +128,14 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
         self.state.apply(timer, true, reply)?;
+        // A journal omits timers, so its replay could not repeat this sweep. Outcomes do without it.
+        let has_outcome =
+            S::IS_LOOKAHEAD || self.may_have_outcomes() && outcome::is_outcome(timer.payload);
+        if !(J::IS_ON_DISK || has_outcome)
+            && let Some(sessions) = &mut self.sessions
+        {
+            sessions.table.sweep();
+        }
         J::keep(&mut self.services, timer.index, timer.payload)
     }
 

@@ -328,13 +328,6 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         let fire = |this: &mut Self| this.apply_timer(Apply { payload, ..entry }, scratch);
         let fate = effects::fate_of(|| scope::as_timer(|| self.with_effects(fire)))?;
         scratch.clear();
-        // A journal omits timers, so its replay could not repeat this sweep. Nor does a lookahead make it.
-        if !(J::IS_ON_DISK || S::IS_LOOKAHEAD)
-            && outcome.is_empty()
-            && let Some(sessions) = &mut self.sessions
-        {
-            sessions.table.sweep();
-        }
         match fate {
             Fate::Final => Ok(()),
             Fate::Postponed => self.services_mut().postpone(id, &timer),

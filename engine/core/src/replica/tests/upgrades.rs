@@ -116,6 +116,7 @@ impl Leader {
         let read = move || wall_clock.replace(wall_clock.get() + 1);
         shard.scratch.wall_clock.get_or_init(|| Box::new(read));
         shard.end_survey();
+        shard.label("fake");
         let mut leader = Self { shard, script, now, snapshots: 0 };
         assert_eq!(leader.command()[..2], ["description", "command 1"]);
         leader
