@@ -35,8 +35,10 @@ struct Typed {
     prefix: Vec<u8>,
     generation: u8,
     digest: fn(&[u8]) -> Digest,
-    digest_of_lists: Option<fn(&[u8]) -> Option<u64>>,
+    digest_of_lists: Option<DigestOfLists>,
 }
+
+type DigestOfLists = fn(&[u8]) -> Option<u64>;
 
 impl OpenTables {
     pub(crate) fn row_digests(&self) -> RowDigests {

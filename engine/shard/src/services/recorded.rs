@@ -3,6 +3,7 @@
 //! On the leader, each function changes the services of the lookahead, and records the call. Every replica
 //! then [repeats](repeat) the call on its committed services. Both start from the same state, so both come to
 //! the same result.
+#![allow(clippy::disallowed_types, reason = "the time comes from the log, and no clock is read")]
 
 use std::time::{Duration, SystemTime};
 
