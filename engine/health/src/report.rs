@@ -106,6 +106,7 @@ impl Report {
         let reasons = (self.replicas.iter_mut().flat_map(|it| &mut it.reason))
             .chain(self.failing_snapshots.values_mut())
             .chain(self.unreadable.values_mut())
+            .chain(self.refusing.values_mut())
             .chain(self.stuck_messages.values_mut())
             .chain(self.holding_readers.values_mut())
             .chain(self.skipped.values_mut().map(|it| &mut it.reason))

@@ -48,8 +48,8 @@ fn start<M: Machine>(site: &Site, id: u64) -> Node {
     let mut config = site.monitored_app_config(id, &site.data_dir(id), "");
     config.members = site.three_app_members();
     let app = App::new()
-        .fixed("cell", Kind::of::<M>(), 2)
-        .kind("cell", Kind::of::<M>())
+        .fixed("cell", Kind::of::<M>().replayed(), 2)
+        .kind("cell", Kind::of::<M>().replayed())
         .kind("keys", Kind::bytes(|_| NoDigest));
     site.start_app(config, &app).unwrap()
 }

@@ -114,10 +114,15 @@ fn the_busiest_and_the_largest_shards_are_named() {
 
 #[test]
 fn only_an_operator_is_told_the_message_of_a_panic() {
+    assert_message_is_private(shop::start_replayed, Command::Panic);
+    assert_message_is_private(shop::start, Command::PanicInTimer);
+}
+
+fn assert_message_is_private(start: fn(&Site) -> coracle::Node, panic: fn(String) -> Command) {
     let site = Site::new(1);
-    let node = shop::start(&site);
+    let node = start(&site);
     let shop = shop::open(&connect(&node), "broken", "memory");
-    let _write = shop.write(&Command::Panic("card 4111".to_owned()));
+    let _write = shop.write(&panic("card 4111".to_owned()));
     until_has("card 4111", || site.ctl("health").unwrap_or_else(|output| output));
     assert_has(get(&site, "/overview.json"), "coraclectl health shows the cause");
     for page in ["/overview.json", "/healthz", "/readyz", "/metrics", "/metrics/shards"] {

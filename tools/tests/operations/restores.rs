@@ -38,7 +38,7 @@ fn stop(site: &Site, shop: &coracle::Shard<Shop>) {
 #[test]
 fn a_stopped_shard_is_named_and_keeps_its_last_good_copy() {
     let site = Site::new(1);
-    let node = shop::start(&site);
+    let node = shop::start_replayed(&site);
     let client = connect(&node);
     let [healthy, old] = ["healthy", "old"].map(|name| shop::open(&client, name, "disk"));
     site.ctl("backup copy").unwrap();

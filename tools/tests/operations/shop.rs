@@ -30,6 +30,7 @@ pub enum Command {
     RemindLater,
     Work,
     Panic(String),
+    PanicInTimer(String),
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -60,6 +61,9 @@ impl Machine for Shop {
             Command::RemindLater => _ = cx.after(Duration::from_secs(3600), &Command::Work)?,
             Command::Work => std::thread::sleep(WORK),
             Command::Panic(message) => panic!("{message}"),
+            Command::PanicInTimer(message) => {
+                cx.after(Duration::ZERO, &Command::Panic(message))?;
+            }
         }
         Ok(self.orders)
     }
@@ -85,13 +89,22 @@ pub fn start(site: &Site) -> Node {
     try_start(site, &site.data_dir(1), "").unwrap()
 }
 
+/// Like [`start`], with shops that a panic stops.
+pub fn start_replayed(site: &Site) -> Node {
+    let config = site.monitored_app_config(1, &site.data_dir(1), "");
+    site.start_app(config, &app(Kind::replayed)).unwrap()
+}
+
 /// Starts node 1 with two fixed shards. It has a monitoring port.
 pub fn try_start(site: &Site, dir: &Path, settings: &str) -> Result<Node, StartError> {
-    let app = App::new()
-        .fixed("fixed", Kind::of::<Shop>(), 2)
-        .kind("memory", Kind::of::<Shop>())
-        .kind("disk", Kind::on_disk::<Shop>())
+    site.start_app(site.monitored_app_config(1, dir, settings), &app(Kind::without_messages))
+}
+
+fn app(choose: fn(Kind) -> Kind) -> App {
+    App::new()
+        .fixed("fixed", choose(Kind::of::<Shop>()), 2)
+        .kind("memory", choose(Kind::of::<Shop>()))
+        .kind("disk", choose(Kind::on_disk::<Shop>()))
         .kind("store", Store::new())
-        .kind("log", Log::new());
-    site.start_app(site.monitored_app_config(1, dir, settings), &app)
+        .kind("log", Log::new())
 }

@@ -136,6 +136,7 @@ impl DiskApplier {
         }
         if let Some((held, terms)) = &job.held {
             outcome.recorded = Some(self.run_held(held, terms, job.pace(JOB_ENTRIES_TIME))?);
+            outcome.apply_time = Some(now().saturating_sub(began));
         }
         if !job.queries.is_empty() {
             self.answer(&job.queries, job.pace(JOB_QUERIES_TIME), &mut outcome)?;

@@ -34,6 +34,8 @@ pub(super) struct Players {
     large_one_in: u32,
 }
 
+type Reply = Result<View, View>;
+
 /// What the clients know about one shard.
 #[derive(Default)]
 struct History {
@@ -47,7 +49,7 @@ struct History {
     /// The plays whose fates are known.
     fates: RefCell<BTreeMap<u64, Fate>>,
     /// The plays with request ids, and the first result of each.
-    requests: RefCell<Vec<(Play, Option<Result<View, View>>)>>,
+    requests: RefCell<Vec<(Play, Option<Reply>)>>,
     /// The plays of each producer, in its order.
     produced: RefCell<Vec<Vec<u64>>>,
 }

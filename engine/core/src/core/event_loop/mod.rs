@@ -452,7 +452,7 @@ impl<E: Env> Core<E> {
         let share = self.replicas.share_turn(now);
         let is_busy = self.meter.is_collecting();
         let applied = self.counters.applied;
-        let mut clock = ApplyClock { now, spent: Duration::ZERO };
+        let mut clock = ApplyClock { now, spent: Duration::ZERO, has_run_ahead: false };
         let mut held_workers = None;
         for i in 0..done {
             let slot = self.replicas.begin_visit(i);
@@ -539,7 +539,8 @@ impl<E: Env> Core<E> {
         self.peers.flush();
         let (appended, durable) = (self.log.storage.appended(), self.log.storage.wal().durable());
         self.meter.logged(appended, durable, now, &self.commands.calls.tracer);
-        if self.counters.applied > applied {
+        // A leader also spends this time on the commands that it runs ahead of the commit.
+        if self.counters.applied > applied || clock.has_run_ahead {
             self.commands.calls.tracer.record("apply", None, clock.now - clock.spent, clock.now);
             self.meter.apply.record(clock.spent, 1);
         }
@@ -620,6 +621,7 @@ impl<E: Env> Core<E> {
         let ran = shard.run_held(room, &mut self.counters, || self.env.now(), (began, share));
         clock.now = self.env.now();
         clock.spent += clock.now.saturating_sub(began);
+        clock.has_run_ahead = true;
         shard.charge(began, clock.now, share);
         self.memory.note_outcomes(slot, shard, &ran, clock.now);
         // After a withdrawal, no commit may be left that would cause a visit for the later requests.
@@ -737,6 +739,7 @@ struct ApplyClock {
     /// The latest reading of the clock.
     now: Duration,
     spent: Duration,
+    has_run_ahead: bool,
 }
 
 /// Queues a tick at each interval, for as long as the core's tasks live.
