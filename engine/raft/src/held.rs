@@ -68,6 +68,8 @@ impl Raft {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use std::time::Duration;
 
     use coracle_base::collections::payloads::{from_valid, pack};
