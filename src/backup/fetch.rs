@@ -55,11 +55,11 @@ pub struct Fetcher<'a> {
     delays: BTreeMap<u32, String>,
     /// The shards that cannot be copied.
     failures: Failures,
-    /// What the nodes have said about messages.
+    /// The nodes' reports on messages.
     pub(super) senders: Senders,
 }
 
-/// What nodes have said about messages between shards.
+/// The reports of nodes on messages between shards.
 #[derive(Default)]
 pub(super) struct Senders {
     /// Whether a shard has sent a message, or a node cannot rule that out.
@@ -120,7 +120,7 @@ impl<'a> Fetcher<'a> {
         self.nodes.connect(node).inspect(|(_, it)| self.senders.note(node, it))
     }
 
-    /// Asks each node that can be reached about messages, until one knows of any.
+    /// Asks each node that can be reached about messages, until one reports any.
     pub(super) fn ask_all_about_senders(&mut self) {
         for node in self.order() {
             if !self.senders.have_sent && self.connect(node).is_err() {

@@ -159,7 +159,7 @@ impl<M: Machine> Lookahead<M> {
             // An indirect call is never inlined, so profiles name the method even without debug information.
             let apply = black_box(M::apply as fn(&mut M, &mut Context<M>, _) -> _);
             let result = Context::run(rows, tables, index, |cx| apply(fields, cx, command));
-            // No other source is told of a success, and nobody of a timer's error.
+            // Only a client gets the reply of a success, and a timer's error has no receiver.
             if source == Source::Client || result.is_err() && source != Source::Timer {
                 format::put_result(&result, Form::Compact, &mut self.reply);
             }

@@ -105,7 +105,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<M, F> {
         }
     }
 
-    /// Applies an entry whose reply nobody needs. [`Runner::settle`] must follow.
+    /// Applies an entry whose reply is not needed. [`Runner::settle`] must follow.
     #[inline]
     pub(super) fn apply_unanswered(&mut self, rows: &mut dyn Rows, entry: BorrowedEntry<'_>) {
         if is_outcome(entry.payload) {

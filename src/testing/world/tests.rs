@@ -206,8 +206,12 @@ fn timers_use_only_the_disk_space_that_deletes_do_not_need() {
 
 #[test]
 fn timers_do_not_fill_an_outbox_on_a_full_disk() {
-    let ticks = ticks_on_a_full_disk::<Heap<()>>(Kind::of::<Heap<()>>(), true);
+    let replayed = Kind::of::<Heap<()>>().replayed_with_hints::<Heap<()>>();
+    let ticks = ticks_on_a_full_disk::<Heap<()>>(replayed, true);
     assert!((2..10).contains(&ticks), "{ticks}");
+    // Outcomes put the messages into the log, whose compaction can make room for another segment of them.
+    let ticks = ticks_on_a_full_disk::<Heap<()>>(Kind::of::<Heap<()>>(), true);
+    assert!((2..10 + SEGMENT_BYTES as u32 / 100_000).contains(&ticks), "{ticks}");
 }
 
 #[test]

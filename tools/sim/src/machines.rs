@@ -27,7 +27,7 @@ use crate::watch::Checks;
 use crate::workload::Workload;
 use crate::world::World;
 
-/// The pause after which a shard is told its name again.
+/// The pause after which a shard gets its name again.
 const NAMING_PAUSE: Duration = Duration::from_millis(100);
 
 type Machine = Box<dyn StateMachine>;

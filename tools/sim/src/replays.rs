@@ -38,7 +38,7 @@ impl Replays {
     }
 }
 
-/// What the log of a typed kind holds.
+/// The contents of a typed kind's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Choice {
     Outcomes,

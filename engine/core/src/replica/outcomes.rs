@@ -118,7 +118,7 @@ impl Replica {
         }
     }
 
-    /// Records the room that the disks have for the queued proposals. Their outcomes must fit it.
+    /// Records the room that the disks have for the queued and held commands. Their outcomes must fit it.
     #[inline]
     pub(crate) fn note_disk_room(&mut self, disk: DiskRoom) {
         if disk != DiskRoom::Enough {
@@ -126,7 +126,8 @@ impl Replica {
             self.split_rounds();
         }
         let leading = self.leading();
-        if self.has_incoming() && leading.disk != disk {
+        let has_commands = self.has_incoming() || self.raft.first_held().is_some();
+        if has_commands && leading.disk != disk {
             self.markers.set_leading(Leading { disk, ..leading });
         }
     }

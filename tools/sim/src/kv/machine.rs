@@ -33,7 +33,7 @@ pub(super) struct Keys {
     log_time_ms: u64,
     /// Makes the states differ permanently if one replica applies a command that another does not.
     commands: u64,
-    /// The last timer that has fired. No reply tells that, because nobody waits for one.
+    /// The last timer that has fired. No reply shows that, because a timer has no caller.
     last_ring: Option<Ring>,
 }
 

@@ -47,7 +47,7 @@ struct Life {
 pub(super) struct Witness {
     orders: BTreeMap<u64, Option<(Place, ())>>,
     letters: BTreeMap<LetterId, Life>,
-    /// What each run of a command ahead of the commit has done, until it is committed.
+    /// The effects of each run of a command ahead of the commit, until it is committed.
     runs: Vec<Option<(Place, Vec<Fact>)>>,
     commits: Commits,
     pub(super) wrong: Option<String>,

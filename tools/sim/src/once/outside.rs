@@ -22,13 +22,13 @@ struct Outside {
     world: World,
     rng: Rng,
     /// By the name of the process, and the shard.
-    standings: BTreeMap<(String, ShardId), Standing>,
+    roles: BTreeMap<(String, ShardId), LastSeen>,
     wrong: Option<String>,
 }
 
 /// A replica after its last turn.
 #[derive(Clone, Copy, Default)]
-struct Standing {
+struct LastSeen {
     leads: bool,
     /// The last entry that it has held as a leader. A job on disk may run that after the leader is deposed.
     last_held: LogIndex,
@@ -40,7 +40,7 @@ fn with<T>(use_it: impl FnOnce(&mut Outside) -> T) -> Option<T> {
 
 pub(super) fn begin(world: &World) {
     let (world, rng) = (world.clone(), world.rng_for("draws"));
-    OUTSIDE.set(Some(Outside { world, rng, standings: BTreeMap::new(), wrong: None }));
+    OUTSIDE.set(Some(Outside { world, rng, roles: BTreeMap::new(), wrong: None }));
 }
 
 pub(super) fn end() {
@@ -68,13 +68,13 @@ pub(super) fn clock_ns() -> u64 {
 }
 
 pub(super) fn after_turn(core: &CoreView<'_>) {
-    with(|Outside { world, standings, .. }| {
+    with(|Outside { world, roles, .. }| {
         for replica in core.touched() {
             let raft = replica.raft();
-            let standing = standings.entry((world.speaker(), replica.id())).or_default();
-            standing.leads = raft.role() == Role::Leader;
+            let seen = roles.entry((world.speaker(), replica.id())).or_default();
+            seen.leads = raft.role() == Role::Leader;
             if raft.first_held().is_some() {
-                standing.last_held = raft.last_index();
+                seen.last_held = raft.last_index();
             }
         }
     });
@@ -82,9 +82,9 @@ pub(super) fn after_turn(core: &CoreView<'_>) {
 
 /// Checks that the running process may call `apply` for the entry of `shard` at `index`.
 pub(super) fn check_caller(shard: ShardId, index: LogIndex) {
-    with(|Outside { world, standings, wrong, .. }| {
+    with(|Outside { world, roles, wrong, .. }| {
         let place = (world.speaker(), shard);
-        let Standing { leads, last_held } = standings.get(&place).copied().unwrap_or_default();
+        let LastSeen { leads, last_held } = roles.get(&place).copied().unwrap_or_default();
         let flaw = if !runs_ahead() {
             "after the commit"
         } else if leads {

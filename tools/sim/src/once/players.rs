@@ -36,7 +36,7 @@ pub(super) struct Players {
 
 type Reply = Result<View, View>;
 
-/// What the clients know about one shard.
+/// The clients' record of one shard.
 #[derive(Default)]
 struct History {
     model: RefCell<Model>,

@@ -217,7 +217,7 @@ impl Comparisons {
         deadline: Duration,
         answer: VerifyAnswer,
     ) {
-        // A caller's comparison takes the place of one that nobody waits for.
+        // A caller's comparison takes the place of one without a caller.
         let has_caller = self.requests.get(&replica.id).is_some_and(|it| it.answer.is_some());
         let is_busy = self.requests.len() >= VERIFICATIONS_MAX || has_caller;
         let appended = if is_busy {

@@ -504,6 +504,18 @@ impl<E: Env> Core<E> {
                 }
                 self.meter.proposed(shard, counters.proposals - before, now);
             }
+            // Small commands can have large outcomes, so the disks may have filled since they were admitted.
+            if shard.raft.first_held().is_some()
+                && (self.log.is_full() || any_peer_full && self.peers.is_majority_full(shard))
+            {
+                let takes_messages =
+                    self.log.has_room_for_messages() && self.peers.have_room_for_messages(shard);
+                shard.note_disk_room(if takes_messages {
+                    DiskRoom::ForMessages
+                } else {
+                    DiskRoom::None
+                });
+            }
             if shard.durable.is_none() && shard.may_run_held() {
                 self.run_held(slot, share, &mut clock);
             }
