@@ -292,11 +292,13 @@ impl Recorder {
         self.growth.get()
     }
 
-    /// Fails if the records so far add more than the command may. One that only removes data always passes.
+    /// Fails if the records so far add more than the command may.
     #[inline]
     pub fn check_room(&self) -> Result<(), Shortage> {
         match self.growth_max {
-            Some((max, shortage)) if self.stores.get() && self.growth() > max => {
+            // A delete that finds nothing must not fail those who are making room.
+            Some((_, Shortage::Disk)) if !self.stores.get() => Ok(()),
+            Some((max, shortage)) if self.growth() > max => {
                 self.lacked_room.set(true);
                 Err(shortage)
             }
