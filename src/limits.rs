@@ -409,11 +409,6 @@ pub(crate) const CLIENT_SEARCH_DIALS_PER_MEMBER: usize = 4;
 /// Maximum dials per search at one address, however large the cluster is.
 pub(crate) const CLIENT_SEARCH_DIALS_MAX: usize = 64;
 
-/// A write is given up once it has been in flight on this many connections that ended, and the last node is
-/// gone: it may be what ends the nodes. A failover loses one attempt, a power cut of the whole cluster can
-/// lose a second one on a connection that still seems open, and a write must outlast several of those.
-pub(crate) const CLIENT_LOST_ATTEMPTS_MAX: u8 = 6;
-
 /// Maximum pause between searches that find only other cores. Several fit in the default timeout.
 pub(crate) const CLIENT_SEARCH_PAUSE_MAX: Duration = Duration::from_secs(2);
 const _: () = assert!(CLIENT_PAUSE_MAX.as_millis() <= CLIENT_SEARCH_PAUSE_MAX.as_millis());

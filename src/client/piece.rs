@@ -28,8 +28,6 @@ pub(super) struct Piece {
     pub(super) number: u64,
     /// Whether an earlier attempt may have been applied, or may still be.
     pub(super) is_in_doubt: bool,
-    /// The number of attempts whose connection ended before they had an answer.
-    pub(super) lost_attempts: u8,
     /// Set once the leader has had no room for a retry in doubt.
     pub(super) cancel: Option<Box<Cancel>>,
     /// The position of the first call in its round.
@@ -64,7 +62,6 @@ impl Piece {
             deadline: times.map(|times| times.deadline),
             number: 0,
             is_in_doubt: false,
-            lost_attempts: 0,
             cancel: None,
             at: 0,
             group,

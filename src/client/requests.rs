@@ -260,11 +260,6 @@ impl Call {
         self.is_refused
     }
 
-    /// Returns true if its connection has ended.
-    pub(super) fn is_cut_off(&self) -> bool {
-        !self.requests.is_open()
-    }
-
     /// Returns a new deadline if the call may still be crossing a slow link.
     ///
     /// A heartbeat queues behind the request, and its response behind earlier responses. The first

@@ -383,13 +383,6 @@ impl<E: ClientEnv> Route<E> {
         }
     }
 
-    /// Returns true if `node` accepts a connection within an election timeout, and before the `deadline`.
-    pub(super) async fn is_alive(&self, node: NodeId, deadline: Instant) -> bool {
-        let soon = deadline.min(self.env().instant() + self.router.election_timeout());
-        let reached = before(self.env(), soon, self.router.reach(node, self.shard)).await;
-        matches!(reached, Some(Ok(connection)) if connection.is_open())
-    }
-
     /// Calls [`review`](Self::review) for a proposal.
     pub(super) fn review_proposal(
         &self,

@@ -9,10 +9,6 @@
 //! If the leader has no room for the retry of a call whose outcome is unknown, the writer cancels the
 //! call. That settles its outcome, and lets later calls pass, which may free room.
 //!
-//! A command can abort or hang the node that runs it, and would then do so to each new leader. The writer
-//! therefore gives up on calls that have lost [`CLIENT_LOST_ATTEMPTS_MAX`] attempts with their connections,
-//! unless the last node turns out to be alive. It cannot tell which of the calls in flight is the cause.
-//!
 //! Calls that fail while an attempt may still be applied are [abandoned](super::abandoned).
 //!
 //! The index of an entry that an earlier attempt has applied comes from the session's [`KnownIndexes`].
@@ -54,19 +50,13 @@ use super::round::Round;
 use super::route::{Backoff, MISMATCH, Route};
 use super::session::{EXPIRED, in_doubt};
 use crate::limits::{
-    CLIENT_BUSY_CALLS, CLIENT_HOLD_FACTOR, CLIENT_LOST_ATTEMPTS_MAX, CLIENT_ORDERED_BYTES_MAX,
-    CLIENT_REQUESTS_PER_LOG_MAX, CLIENT_REQUESTS_PER_SHARD_MAX, PRODUCER_BATCHES_MAX,
-    PRODUCER_SMALL_BATCHES_MAX,
+    CLIENT_BUSY_CALLS, CLIENT_HOLD_FACTOR, CLIENT_ORDERED_BYTES_MAX, CLIENT_REQUESTS_PER_LOG_MAX,
+    CLIENT_REQUESTS_PER_SHARD_MAX, PRODUCER_BATCHES_MAX, PRODUCER_SMALL_BATCHES_MAX,
 };
 
 /// The estimate of a reply until the first ones arrive. A session admits calls whatever the size of their
 /// replies, so the first window must be small enough for the shard to keep even the largest.
 const FIRST_REPLY_COST_BYTES: u64 = 1024;
-
-const MAY_BE_FATAL: ClientError = ClientError::OutcomeUnknown(std::borrow::Cow::Borrowed(
-    "nodes kept failing while they had this write, so it is not sent again: it or another write in flight \
-     may abort or hang its machine",
-));
 
 /// Runs until the sender of `rounds` is dropped and all proposals are finished. If they are those of
 /// a `producer`, with this timeout, it also ends at the first failure.
@@ -89,7 +79,6 @@ pub(super) async fn run(
         producer,
         producer_deadline: now,
         refusal: None,
-        last_lost: None,
         unlocated_end: None,
         unlocated_calls: Vec::new(),
         doubt_end: 0,
@@ -122,8 +111,6 @@ struct Writer<'a, E: ClientEnv> {
     producer_deadline: Instant,
     /// An error that fails a producer once nothing is in flight.
     refusal: Option<ClientError>,
-    /// The node at which calls have just lost the last attempt that they may lose.
-    last_lost: Option<NodeId>,
     /// A producer's commands before this number are applied, but their indexes are not known yet.
     unlocated_end: Option<u64>,
     /// Calls that have their replies, and wait for their indexes.
@@ -243,11 +230,6 @@ impl<E: ClientEnv> Writer<'_, E> {
     async fn resume(&mut self) -> Result<(), ClientError> {
         let oldest = self.backlog.front().and_then(|piece| piece.deadline);
         let deadline = oldest.unwrap_or(self.producer_deadline);
-        if let Some(node) = self.last_lost.take()
-            && !self.route.is_alive(node, deadline).await
-        {
-            return self.give_up_on_lost_calls();
-        }
         let resumed = {
             let mut resume = pin!(self.link.resume(deadline));
             poll_fn(|cx| {
@@ -274,21 +256,6 @@ impl<E: ClientEnv> Writer<'_, E> {
             }
             Err(error) if self.producer.is_some() => return Err(error),
             Err(error) => self.fail_oldest(error),
-        }
-        Ok(())
-    }
-
-    /// Fails the calls that have lost too many attempts, or returns the error that stops a producer.
-    fn give_up_on_lost_calls(&mut self) -> Result<(), ClientError> {
-        if self.producer.is_some() {
-            return Err(MAY_BE_FATAL);
-        }
-        for piece in std::mem::take(&mut self.backlog.pieces) {
-            if piece.lost_attempts >= CLIENT_LOST_ATTEMPTS_MAX {
-                self.backlog.fail(piece, MAY_BE_FATAL);
-            } else {
-                self.backlog.put_back(piece);
-            }
         }
         Ok(())
     }
@@ -391,19 +358,11 @@ impl<E: ClientEnv> Writer<'_, E> {
     fn finish(&mut self, Attempt { mut piece, call, replied_bytes }: Attempt) {
         self.load.subtract(Load::of(&piece));
         let node = self.link.connection.as_ref().map_or(NodeId(0), |it| it.peer.node);
-        let is_cut_off = call.is_cut_off();
         for (count, response) in call.finish() {
             let outcome = self.route.review_proposal(node, response);
-            let mut part = piece.split_to(if self.producer.is_some() { usize::MAX } else { count });
-            if is_cut_off && matches!(outcome, Err(ClientError::OutcomeUnknown(_))) {
-                part.lost_attempts = part.lost_attempts.saturating_add(1);
-                if part.lost_attempts >= CLIENT_LOST_ATTEMPTS_MAX {
-                    self.last_lost = Some(node);
-                }
-            }
             match self.producer {
-                Some(_) => self.settle_commands(part, outcome),
-                None => self.settle_calls(part, outcome, replied_bytes),
+                Some(_) => self.settle_commands(piece.split_to(usize::MAX), outcome),
+                None => self.settle_calls(piece.split_to(count), outcome, replied_bytes),
             }
         }
     }

@@ -11,7 +11,6 @@ use coracle::{
     App, Apply, Call, Client, Consistency, Context, Error, Kind, Machine, Node, Producer, Shard,
     StateMachine, Tables,
 };
-use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::client::SHARD;
@@ -248,55 +247,4 @@ fn typed_calls_of_several_threads_are_applied_once_and_in_order_although_leaders
     call_until(&turns, &mut callers, each);
     callers.iter_mut().for_each(|caller| caller.settle(0));
     check_turns(&nodes, each * THREADS);
-}
-
-/// Ends its process at the command `true`.
-#[derive(Default, Serialize, Deserialize)]
-struct Fatal;
-
-impl Machine for Fatal {
-    type Command = bool;
-    type Query = ();
-    type Reply = ();
-    type Error = ();
-
-    fn apply(&mut self, _: &mut Context<Self>, is_fatal: bool) -> Result<(), ()> {
-        if is_fatal {
-            std::process::exit(1);
-        }
-        Ok(())
-    }
-
-    fn query(&self, _: &Tables, (): ()) -> Result<(), ()> {
-        Ok(())
-    }
-}
-
-#[test]
-fn a_command_that_ends_its_leaders_is_given_up() {
-    child::main(|place: Place| run_node(place, &App::new().fixed("fatal", Kind::of::<Fatal>(), 1)));
-    let mut nodes = Harness::new();
-    (1..=3).for_each(|id| start(&mut nodes, id));
-    let shard = open::<Fatal>(&connect(&nodes, 1), SHARD);
-    shard.write(&false).wait().unwrap();
-    // A node that has missed the bootstrap votes only after it has caught up.
-    wait::until("three replicas", SOON, || match shard.verify().wait() {
-        Ok(found) if found.equal.len() == 3 => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
-
-    let mut running = Vec::from_iter((1..=3).map(|id| (id, nodes.take(id))));
-    let (mut call, mut ended) = (shard.write(&true), VecDeque::new());
-    let result = wait::until("the end of the call", 3 * SOON, || {
-        ended.extend(running.extract_if(.., |(_, node)| !node.is_running()).map(|(id, _)| id));
-        // This restores the quorum. The last node to end stays down, so that the client finds it gone.
-        if let Some(id) = ended.front().copied().filter(|_| ended.len() > 1) {
-            ended.pop_front();
-            start(&mut nodes, id);
-            running.push((id, nodes.take(id)));
-        }
-        (&mut call).now_or_never().ok_or_else(|| "it is still retried".to_owned())
-    });
-    let Err(Error::Unknown(cause)) = result else { panic!("{result:?}") };
-    assert!(cause.to_string().contains("not sent again"), "{cause}");
 }
