@@ -208,6 +208,7 @@ impl Checks {
     }
 
     /// Records that leaders may log outcomes.
+    #[cfg(feature = "server")]
     pub fn expect_outcomes(&self) {
         self.0.watch.checker_mut().expect_outcomes();
     }

@@ -522,9 +522,8 @@ impl Mirror {
         // A leader without uncommitted entries accepts one batch of any size.
         let was_idle = replica.hard_state().commit >= self.log.last();
         let in_run = |at| replica.entry(LogIndex(at)).is_none();
-        if was_idle
-            && (self.log.last().0.max(replica.hard_state().commit.0) + 1..=last.0).any(in_run)
-        {
+        let mut added = self.log.last().0.max(replica.hard_state().commit.0) + 1..=last.0;
+        if was_idle && (added.any(in_run) || replica.held().any(|run| run.len() > 1)) {
             return Ok(());
         }
         let outcomes = if has_outcomes { self.room_for_outcomes(replica) } else { 0 };
