@@ -111,7 +111,7 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     ///
     /// It may use hash maps, random numbers and the clock. It must not block, and must have no effect outside
     /// the shard: a leader may run a command again, and only one run counts. A panic changes nothing, and the
-    /// caller gets [`ClientError::Rejected`](crate::ClientError::Rejected).
+    /// caller gets [`ClientError::Rejected`](crate::error::ClientError::Rejected).
     ///
     /// A [replayed](crate::Kind::replayed) kind has stricter rules.
     ///
