@@ -163,9 +163,14 @@ fn put() -> Command {
     Command::Put("x".repeat(100_000))
 }
 
-/// Returns how often a timer ticks in 100 seconds on a full disk, while the target of its messages is down.
-/// Checks that a delete then makes room, and that the timer goes on.
-fn ticks_on_a_full_disk<M>(kind: Kind, sends: bool) -> u32
+fn pass(cluster: &MemoryCluster, seconds: u32) {
+    for _ in 0..seconds {
+        cluster.advance(Duration::from_secs(1)).unwrap();
+    }
+}
+
+/// Returns a shard that has filled the disks, while the target of its messages is down.
+fn full_heap<M>(kind: Kind) -> (MemoryCluster, crate::Shard<M>)
 where
     M: Machine<Command = Command, Query = (), Reply = u32, Error = String> + Send,
 {
@@ -182,20 +187,43 @@ where
     };
     let [heap, target] = [create("heap", 3), create("target", 1)];
     cluster.stop(cluster.leader(target.id()).unwrap()).unwrap();
-    let pass =
-        |seconds| (0..seconds).for_each(|_| cluster.advance(Duration::from_secs(1)).unwrap());
     // Compaction ends the first refusals.
     while (0..).take_while(|_| heap.write(&put()).wait().is_ok()).count() > 0 {
-        pass(40);
+        pass(&cluster, 40);
     }
+    (cluster, heap)
+}
 
+/// Returns how often a timer ticks in 100 seconds on a full disk. Checks that a delete then makes room, and
+/// that the timer goes on.
+fn ticks_on_a_full_disk<M>(kind: Kind, sends: bool) -> u32
+where
+    M: Machine<Command = Command, Query = (), Reply = u32, Error = String> + Send,
+{
+    let (cluster, heap) = full_heap::<M>(kind);
     heap.write(&Command::Trade(sends)).wait().unwrap();
-    pass(100);
+    pass(&cluster, 100);
     let ticks = heap.read(&()).wait().unwrap();
     heap.write(&Command::Clear).wait().unwrap();
-    pass(30);
+    pass(&cluster, 30);
     assert!(heap.read(&()).wait().unwrap() > ticks);
     ticks
+}
+
+#[test]
+fn refusals_stay_out_of_the_log_of_a_full_disk_and_a_delete_gets_past_them() {
+    let (cluster, heap) = full_heap::<Heap<()>>(Kind::of::<Heap<()>>());
+    let leader = cluster.leader(heap.id()).unwrap();
+    let last_index = || cluster.status(leader, heap.id()).unwrap().last.0;
+    let before = last_index();
+    for call in Vec::from_iter((0..30).map(|_| heap.write(&put()))) {
+        assert_eq!(call.wait(), Err(crate::Error::NotApplied(ClientError::NoSpace)));
+    }
+    // The sessions add some entries of their own.
+    assert!(last_index() < before + 10, "{} after {before}", last_index());
+
+    let (_refused, delete) = (heap.write(&put()), heap.write(&Command::Clear));
+    delete.wait().unwrap();
 }
 
 #[test]

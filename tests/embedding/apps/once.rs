@@ -558,30 +558,6 @@ fn a_producer_at_the_memory_limit_learns_which_of_its_commands_are_applied() {
 }
 
 #[test]
-fn a_full_disk_keeps_its_reserve_for_deletes() {
-    const LENGTH: usize = 1_000_000;
-    let mut cluster =
-        Cluster::new(1, 0).with(|config| (config.segment_mib, config.log_disk_mib) = (16, 128));
-    let client = cluster.start_app(&app(Place::Memory.kind::<FIRST>()));
-    let shard = client.create::<Script>("one", "script").wait().unwrap();
-    let grow = |key, length| shard.write(&vec![Insert(key, length)]);
-    let last_index = || cluster.node(0).shard_status(shard.id()).wait().unwrap().last.0;
-    let no_space = Err(Error::NotApplied(ClientError::NoSpace));
-    // A snapshot makes room again, until there is none for the snapshot.
-    let mut keys = 0..200;
-    until("refusals that leave nothing in the log", || {
-        while grow(keys.next().unwrap(), LENGTH).wait().is_ok() {}
-        let before = last_index();
-        let calls = Vec::from_iter((0..100).map(|_| grow(u32::MAX, 10)));
-        let results = Vec::from_iter(calls.into_iter().map(|call| call.wait()));
-        let is_refused = results.iter().all(|result| *result == no_space);
-        if is_refused && last_index() < before + 10 { Some(()) } else { None }
-    });
-    let (_refused, delete) = (grow(u32::MAX, 10), shard.write(&vec![Remove(0)]));
-    assert_eq!(delete.wait().unwrap().rows[0], (1, LENGTH));
-}
-
-#[test]
 fn a_command_that_takes_the_fields_above_1_mib_fails() {
     in_memory_and_on_disk(|it| {
         it.write([Note(1, 1_000_000)]).unwrap();
