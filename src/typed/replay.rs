@@ -47,6 +47,7 @@ pub(crate) struct Hints {
     pub(crate) machine: TypeId,
     snapshots_in_steps: bool,
     memory_bytes: fn(&dyn Any) -> u64,
+    #[cfg(feature = "store")]
     pub(crate) frees_space: fn(&[u8]) -> bool,
     frees_space_now: fn(&dyn Any, &[u8]) -> bool,
 }
@@ -58,6 +59,7 @@ impl Hints {
                 machine: TypeId::of::<M>(),
                 snapshots_in_steps: M::SNAPSHOT_IN_STEPS,
                 memory_bytes: |fields| fields.downcast_ref().map_or(0, M::memory_bytes),
+                #[cfg(feature = "store")]
                 frees_space: |bytes| {
                     format::decode_request(bytes).is_ok_and(|command| M::frees_space(&command))
                 },
