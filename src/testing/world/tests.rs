@@ -113,7 +113,7 @@ enum Command {
     /// Sets a timer that renews itself. Each tick sends a row if this is true, and stores one otherwise.
     Start(bool),
     Tick(bool),
-    /// Like `Start`, and removes the first row, so that a full disk accepts it.
+    /// Like `Start`, and shortens a row, so that a full disk accepts it. A snapshot must not fit because of that.
     Trade(bool),
 }
 
@@ -133,7 +133,7 @@ impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for Heap<T> {
             Command::Clear => (0..self.rows).try_for_each(|key| cx.remove(ROWS, &key).map(drop))?,
             Command::Start(sends) => _ = cx.after(Duration::from_secs(1), &Command::Tick(sends))?,
             Command::Trade(sends) => {
-                cx.remove(ROWS, &0)?;
+                cx.insert(ROWS, &0, &"x".repeat(99_500))?;
                 self.apply(cx, Command::Start(sends))?;
             }
             Command::Tick(sends) => {
