@@ -110,7 +110,9 @@ fn a_program_that_cannot_read_the_log_or_the_snapshot_changes_nothing() {
         cluster.upgrade(NODES[0], &replayed::<v1::Account>()).unwrap();
         assert_eq!(cluster.leader(SHARD), Ok(NODES[0]));
         assert_eq!(deposit(cluster.client(), 0), 1000);
-        NODES.into_iter().for_each(|it| cluster.upgrade(it, &replayed::<v1::Account>()).unwrap());
+        for node in NODES {
+            cluster.upgrade(node, &replayed::<v1::Account>()).unwrap();
+        }
         assert_eq!(balances(&cluster), [1000; 3]);
         cluster.snapshot(SHARD).unwrap();
     }

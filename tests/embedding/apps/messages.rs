@@ -185,7 +185,7 @@ fn an_outbox_that_fills_the_memory_refuses_commands_and_still_drains() {
     assert!(sent > 1, "{sent}");
     assert_eq!(flood(), Err(Error::NotApplied(ClientError::OutOfMemory)));
     let target: Office = start(&mut cluster, app::<2>()).shard("target").wait().unwrap();
-    until("the messages", || (lines(&target).len() == 1 + sent).then_some(()));
+    until("the messages", || if lines(&target).len() == 1 + sent { Some(()) } else { None });
     until("room", || target.write(&note("")).wait().ok());
 }
 
