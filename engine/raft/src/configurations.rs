@@ -23,6 +23,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_base::collections::on_demand::OnDemand;
 use coracle_base::{LogIndex, NodeId};
 use coracle_wal::sometimes;
 
@@ -94,7 +95,7 @@ pub(super) struct Configurations {
     /// apply.
     base: (LogIndex, Arc<Configuration>),
     /// Each later configuration, with the index of its entry.
-    changes: VecDeque<(LogIndex, Arc<Configuration>)>,
+    changes: OnDemand<VecDeque<(LogIndex, Arc<Configuration>)>>,
     /// Incremented on every change.
     version: u64,
 }
@@ -108,14 +109,20 @@ impl Configurations {
         later: impl IntoIterator<Item = (LogIndex, Configuration)>,
     ) -> Self {
         let later = later.into_iter().filter(|(at, _)| *at > index);
-        let changes = later.map(|(at, configuration)| (at, Arc::new(configuration))).collect();
+        let mut changes = OnDemand::<VecDeque<_>>::new();
+        for (at, configuration) in later {
+            changes.push_back((at, Arc::new(configuration)));
+        }
         Self { base: (index, Arc::new(configuration)), changes, version: 0 }
     }
 
     /// Shares the current configuration's allocation with `other` if the two are equal.
     pub(super) fn share_with(&mut self, other: &Self) {
         let known = other.changes.back().map_or(&other.base.1, |(_, configuration)| configuration);
-        let own = self.changes.back_mut().map_or(&mut self.base.1, |(_, own)| own);
+        let own = match self.changes.len().checked_sub(1) {
+            Some(last) => &mut self.changes[last].1,
+            None => &mut self.base.1,
+        };
         if own == known {
             *own = known.clone();
         }
@@ -123,7 +130,11 @@ impl Configurations {
 
     /// Frees unused memory.
     pub(super) fn rest(&mut self) {
-        self.changes.shrink_to_fit();
+        if self.changes.is_empty() {
+            self.changes.free();
+        } else {
+            self.changes.shrink_to_fit();
+        }
     }
 
     /// Returns true if the configuration at the base has not been set.
@@ -201,7 +212,7 @@ impl Configurations {
         let configuration = self.at(index).clone();
         self.version += u64::from(configuration != *self.current());
         self.base = (index, Arc::new(configuration));
-        self.changes.clear();
+        self.changes.free();
     }
 
     /// Resets the history for an empty log based at `index`, with a snapshot's configuration.
@@ -210,7 +221,7 @@ impl Configurations {
         sometimes!(configuration_from_snapshot, differs);
         self.version += u64::from(differs);
         self.base = (index, Arc::new(configuration));
-        self.changes.clear();
+        self.changes.free();
     }
 }
 

@@ -85,6 +85,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use coracle_base::collections::on_demand::OnDemand;
 use coracle_wal::sometimes;
 
 use crate::config::Config;
@@ -98,7 +99,7 @@ pub(super) struct Lease {
     promised: bool,
     quiet_until: Duration,
     /// A leader's heartbeat rounds, oldest first, with a lower bound on the send time of each.
-    sent: VecDeque<(u64, Duration)>,
+    sent: OnDemand<VecDeque<(u64, Duration)>>,
     /// Whether this leader has asked another replica to campaign, which disables its lease for the
     /// rest of the term.
     forfeited: bool,
@@ -107,7 +108,7 @@ pub(super) struct Lease {
 impl Lease {
     pub(super) fn new(config: &Config, now: Duration) -> Self {
         let quiet_until = if config.lease.is_some() { now + config.election_timeout } else { now };
-        Self { promised: false, quiet_until, sent: VecDeque::new(), forfeited: false }
+        Self { promised: false, quiet_until, sent: OnDemand::new(), forfeited: false }
     }
 
     /// Ends the wait for the promises of an earlier process.
@@ -117,12 +118,16 @@ impl Lease {
 
     /// Frees unused memory.
     pub(super) fn rest(&mut self) {
-        self.sent.shrink_to_fit();
+        if self.sent.is_empty() {
+            self.sent.free();
+        } else {
+            self.sent.shrink_to_fit();
+        }
     }
 
     /// Resets the state for a new term as leader.
     pub(super) fn begin_term(&mut self) {
-        self.sent.clear();
+        self.sent.free();
         self.forfeited = false;
     }
 
