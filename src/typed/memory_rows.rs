@@ -10,7 +10,7 @@ use bytes::Buf;
 use coracle_shard::machine::digests::Digest;
 use coracle_shard::machine::sink::ChunkSink;
 use coracle_shard::{SnapshotError, SnapshotStream};
-use coracle_tables::row_map::{Cursor, Order, RowMap, Undo, UndoMark, Value};
+use coracle_tables::row_map::{Batch, Cursor, Order, RowMap, Undo, UndoMark, Value};
 
 use super::release::RowDigests;
 use super::rows::{Rows, Scan};
@@ -29,10 +29,10 @@ pub(super) struct MemoryRows(Option<Rc<RefCell<LiveRows>>>);
 #[derive(Default)]
 struct LiveRows {
     map: RowMap,
+    /// The last rows of outcomes. They enter the map together, and before any other access to it.
+    staged: Batch,
     undo: Undo,
-    /// The size of the rows with their nominal overhead. Small rows take less memory than that.
-    bytes: usize,
-    snapshots: Vec<Weak<RefCell<Backlog>>>,
+    observers: Observers,
 }
 
 /// The part of a snapshot that is not written yet.
@@ -48,16 +48,36 @@ struct Backlog {
     owed_skips: usize,
 }
 
+/// All that must learn of a change to the rows.
+#[derive(Default)]
+struct Observers {
+    /// The size of the rows with their nominal overhead. Small rows take less memory than that.
+    bytes: usize,
+    snapshots: Vec<Weak<RefCell<Backlog>>>,
+}
+
+impl Observers {
+    #[inline]
+    fn note(&mut self, key: &[u8], old: Value<'_>, new: Value<'_>) {
+        let cost = |value: Value| value.map_or(0, |it| key.len() + it.len() + ROW_OVERHEAD_BYTES);
+        self.bytes = self.bytes + cost(new) - cost(old);
+        for backlog in self.snapshots.iter().filter_map(Weak::upgrade) {
+            backlog.borrow_mut().keep(key, old);
+        }
+    }
+}
+
 impl LiveRows {
     fn set(&mut self, key: &[u8], value: Value<'_>) {
-        let cost = |value: Value| value.map_or(0, |it| key.len() + it.len() + ROW_OVERHEAD_BYTES);
         self.map.set(key, value.map(Some), |old| {
             self.undo.note(key, old);
-            self.bytes = self.bytes + cost(value) - cost(old.flatten());
-            for backlog in self.snapshots.iter().filter_map(Weak::upgrade) {
-                backlog.borrow_mut().keep(key, old.flatten());
-            }
+            self.observers.note(key, old.flatten(), value);
         });
+    }
+
+    fn apply_staged(&mut self) {
+        self.map.apply(&self.staged, |key, old, new| self.observers.note(key, old.flatten(), new));
+        self.staged.clear();
     }
 }
 
@@ -114,12 +134,17 @@ fn put_row(chunk: &mut ChunkSink<'_>, key: &[u8], value: &[u8]) -> Result<(), Sn
 }
 
 impl MemoryRows {
+    #[inline]
     fn live(&self) -> Option<Ref<'_, LiveRows>> {
-        self.0.as_deref().map(RefCell::borrow)
+        let live = self.0.as_deref()?;
+        if !live.borrow().staged.is_empty() {
+            live.borrow_mut().apply_staged();
+        }
+        Some(live.borrow())
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.live().map_or(0, |live| live.bytes.max(live.map.memory_bytes()))
+        self.live().map_or(0, |live| live.observers.bytes.max(live.map.memory_bytes()))
     }
 
     /// Returns a snapshot of the rows, followed by the machine's `fields`.
@@ -127,8 +152,8 @@ impl MemoryRows {
         let end = self.live().and_then(|live| Some([live.map.last_key()?, &[0]].concat()));
         let Some((live, end)) = self.0.clone().zip(end) else { return fields };
         let backlog = Rc::new(Backlog { end, ..Backlog::default() }.into());
-        live.borrow_mut().snapshots.retain(|earlier| earlier.strong_count() > 0);
-        live.borrow_mut().snapshots.push(Rc::downgrade(&backlog));
+        live.borrow_mut().observers.snapshots.retain(|earlier| earlier.strong_count() > 0);
+        live.borrow_mut().observers.snapshots.push(Rc::downgrade(&backlog));
         let old_bytes_max = (self.memory_bytes() / OLD_ROWS_ONE_IN).max(OLD_ROWS_BYTES_MIN);
         Box::new(RowStream {
             live,
@@ -192,7 +217,22 @@ impl Rows for MemoryRows {
     }
 
     fn set(&mut self, key: &[u8], value: Value<'_>) {
-        self.0.get_or_insert_default().borrow_mut().set(key, value);
+        let mut live = self.0.get_or_insert_default().borrow_mut();
+        if !live.staged.is_empty() {
+            live.apply_staged();
+        }
+        live.set(key, value);
+    }
+
+    fn set_committed(&mut self, key: &[u8], value: Value<'_>) {
+        if !Batch::takes(key, value) {
+            return self.set(key, value);
+        }
+        let mut live = self.0.get_or_insert_default().borrow_mut();
+        live.staged.push(key, value);
+        if live.staged.is_full() {
+            live.apply_staged();
+        }
     }
 
     fn end_command(&mut self, has_succeeded: bool) {

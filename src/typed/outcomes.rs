@@ -77,7 +77,7 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<M, F> {
                     if M::VERSION > 1 {
                         self.tables.rehearse_stored_write(rows, key, value);
                     }
-                    rows.set(key, value);
+                    rows.set_committed(key, value);
                     has_rows = true;
                 }
                 Record::Fields(bytes) => {

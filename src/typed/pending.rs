@@ -9,7 +9,8 @@ use std::ops::Range;
 
 use coracle_base::LogIndex;
 use coracle_shard::machine::outcome::{Record, Recorder};
-use coracle_tables::row_map::{Order, RowMap, Undo, UndoMark};
+use coracle_tables::row_log::RowLog;
+use coracle_tables::row_map::Order;
 
 use super::overlay::merge;
 use super::rows::{Rows, Scan};
@@ -17,12 +18,12 @@ use crate::limits::{PENDING_GAP_KEYS_MIN, PENDING_GAPS_MAX, ROW_OVERHEAD_BYTES};
 
 #[derive(Default)]
 pub(super) struct PendingRows {
-    newer: RowMap,
-    older: RowMap,
+    newer: RowLog,
+    older: RowLog,
     /// The last entry that has changed `older`.
     older_until: LogIndex,
-    /// The changes of the current command to `newer`.
-    undo: Undo,
+    /// The number of changes in `newer` that precede the current command.
+    kept: usize,
     /// Ranges without a row, in which scans have passed many removed ones. Without them, each look at the head
     /// of a queue would step over all jobs whose removal is in flight.
     gaps: RefCell<Vec<Gap>>,
@@ -47,26 +48,27 @@ impl PendingRows {
     /// Makes the changes of the current command final.
     #[inline]
     pub(super) fn keep(&mut self) {
-        self.undo.clear();
+        self.kept = self.newer.len();
     }
 
     /// Undoes the changes of the current command.
     pub(super) fn undo(&mut self) {
-        let Self { newer, undo, gaps, .. } = self;
-        undo.unwind(UndoMark::default(), |key, old| {
-            newer.set(key, old, |_| {});
-            // The command may have removed this row, and then scanned past it.
-            fill(gaps.get_mut(), key);
-        });
+        // The command may have removed a row, and then scanned past it.
+        self.newer.truncate(self.kept, |key| fill(self.gaps.get_mut(), key));
     }
 
     /// Drops the changes that are `applied`. The newest ones are from the entry `recorded`, or an earlier one.
     pub(super) fn advance(&mut self, applied: LogIndex, recorded: LogIndex) {
         if applied >= recorded {
-            *self = Self::default();
+            self.newer.clear();
+            self.older.clear();
+            self.gaps.get_mut().clear();
         } else if applied >= self.older_until {
-            (self.older, self.older_until) = (std::mem::take(&mut self.newer), recorded);
+            self.older.clear();
+            std::mem::swap(&mut self.older, &mut self.newer);
+            self.older_until = recorded;
         }
+        self.keep();
     }
 }
 
@@ -122,7 +124,7 @@ impl Rows for Recording<'_> {
         }
         let mut rows = self.committed.scan(&from, &until, order);
         for changed in [older, newer].into_iter().filter(|changed| !changed.is_empty()) {
-            rows = merge(changed, rows, &from[..]..&until, order);
+            rows = merge(changed.sorted(), rows, &from[..]..&until, order);
         }
         let unscanned = Some(start.to_vec()..end.to_vec());
         Box::new(GapScan { rows, gaps, order, unscanned, has_used_gap: gap.is_some() })
@@ -136,10 +138,9 @@ impl Rows for Recording<'_> {
             growth -= cost(old.len());
         }
         self.recorder.add(Record::Row(key, value), growth);
-        let PendingRows { newer, undo, gaps, .. } = self.pending;
-        newer.set(key, Some(value), |old| undo.note(key, old));
+        self.pending.newer.push(key, value);
         if value.is_some() {
-            fill(gaps.get_mut(), key);
+            fill(self.pending.gaps.get_mut(), key);
         }
     }
 

@@ -15,6 +15,11 @@ pub(crate) trait Rows {
     /// Sets or removes a row. The caller has checked the limits.
     fn set(&mut self, key: &[u8], value: Option<&[u8]>);
 
+    /// Sets or removes a row of a committed outcome, which nothing undoes. [`Rows::end_command`] follows.
+    fn set_committed(&mut self, key: &[u8], value: Option<&[u8]>) {
+        self.set(key, value);
+    }
+
     /// Ends a command that may have set rows, and undoes that unless the command `has_succeeded`.
     fn end_command(&mut self, has_succeeded: bool);
 

@@ -1,3 +1,4 @@
 //! The rows of tables.
 
+pub mod row_log;
 pub mod row_map;

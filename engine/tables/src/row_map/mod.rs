@@ -7,6 +7,7 @@
 //! Only the root may be an empty leaf, and every other kind of node has at least two children. The
 //! key of a child is a lower bound of all keys below it, and above those of the previous child.
 
+mod batch;
 mod node;
 mod nodes;
 mod shortcuts;
@@ -15,7 +16,9 @@ mod tests;
 mod undo;
 
 use slab::Slab;
+use smallvec::SmallVec;
 
+pub use self::batch::Batch;
 use self::node::{Body, NO_NODE, SLOTS, TreeNode, compare};
 use self::nodes::Nodes;
 use self::shortcuts::Shortcuts;
@@ -59,6 +62,9 @@ const LARGE_VALUE_OVERHEAD_BYTES: usize = 48;
 
 /// Number of rows whose leaves are loaded together. A processor can wait for little more.
 const ROWS_AT_ONCE: usize = 8;
+
+/// Number of rows in a full [`Batch`]. Only some of them need a search.
+const BATCH_ROWS_MAX: usize = 3 * ROWS_AT_ONCE;
 
 /// Keys must be shorter than 64 KiB.
 #[derive(Clone, Default)]
@@ -132,12 +138,7 @@ impl RowMap {
         let root = self.ensure_root();
         let found = self.find(root, key);
         note(found.ok().map(|place| self.value(place)));
-        match (found, new) {
-            (Ok(place), Some(value)) => self.replace_at(place, key, value),
-            (Err(place), Some(value)) => self.insert_at(root, place, key, value),
-            (Ok(place), None) => self.remove_at(root, place, key),
-            (Err(_), None) => {}
-        }
+        self.change_at(root, found, key, new);
     }
 
     /// Inserts `rows` that are unlikely to be used again soon, and first passes each old one to `note`. It
@@ -151,31 +152,116 @@ impl RowMap {
         while let Some(first) = rows.next() {
             group.extend([first].into_iter().chain(rows.by_ref().take(ROWS_AT_ONCE - 1)));
             if self.next_ascending(group[0].0.as_ref()).is_none() {
-                self.prefetch(group.iter().map(|(key, _)| key.as_ref()));
+                self.prefetch_leaves(group.iter().map(|(key, _)| key.as_ref()));
             }
             for (key, value) in group.drain(..) {
                 let (key, root) = (key.as_ref(), self.ensure_root());
                 let found = self.next_ascending(key).map_or_else(|| self.search(root, key), Err);
                 note(key, found.ok().map(|place| self.value(place)));
-                match found {
-                    Ok(place) => self.replace_at(place, key, value),
-                    Err(place) => self.insert_at(root, place, key, value),
-                }
+                self.change_at(root, found, key, Some(value));
             }
         }
     }
 
-    /// Starts to load what the insertion of some `keys` needs, one level at a time.
-    fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone) {
-        let Some(root) = self.root else { return };
-        let mut nodes = [root; ROWS_AT_ONCE];
+    /// Starts to load what the insertion of at most [`BATCH_ROWS_MAX`] keys needs, one level at a time. Returns their
+    /// leaves.
+    fn prefetch_leaves<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a [u8]> + Clone,
+    ) -> [u32; BATCH_ROWS_MAX] {
+        let Some(root) = self.root.filter(|_| keys.clone().next().is_some()) else {
+            return [NO_NODE; _];
+        };
+        let mut nodes = [root; _];
         while !self.node(nodes[0]).is_leaf {
             for (id, key) in nodes.iter_mut().zip(keys.clone()) {
                 *id = self.node(*id).child(self.node(*id).child_slot(key));
                 self.node(*id).prefetch();
             }
+            for (id, key) in nodes.iter().zip(keys.clone()) {
+                self.node(*id).prefetch_search(key);
+            }
         }
-        nodes.iter().zip(keys).for_each(|(id, _)| self.node(*id).prefetch_room());
+        for (id, _) in nodes.iter().zip(keys) {
+            self.node(*id).prefetch_room();
+        }
+        nodes
+    }
+
+    /// Sets or removes the rows of `batch`, and first passes each key to `note`, with its old and its new value. In
+    /// a large map, a search mostly waits for memory, and these searches wait together.
+    #[inline]
+    pub fn apply(&mut self, batch: &Batch, mut note: impl FnMut(&[u8], Option<Value>, Value)) {
+        let guesses = self.guess_places(batch);
+        for ((key, value), guess) in batch.iter().zip(guesses) {
+            let root = self.ensure_root();
+            let found = self.find_from_guess(root, guess, key);
+            note(key, found.ok().map(|place| self.value(place)), value);
+            self.change_at(root, found, key, value.map(Some));
+        }
+    }
+
+    /// Returns the likely place of each row, and starts to load it.
+    fn guess_places(&self, batch: &Batch) -> [Place; BATCH_ROWS_MAX] {
+        let mut guesses = [Place { leaf: NO_NODE, slot: SLOTS }; _];
+        let mut sought = SmallVec::<_, BATCH_ROWS_MAX>::new();
+        for (at, (key, _)) in batch.iter().enumerate() {
+            if self.next_ascending(key).is_none() {
+                sought.push((at, key, self.shortcuts.prefetch(key)));
+            }
+        }
+        let mut unknown = SmallVec::<_, BATCH_ROWS_MAX>::new();
+        for &(at, key, hash) in &sought {
+            let place = self.shortcuts.of_hash(hash).and_then(|shortcut| shortcut.get());
+            match place.and_then(|place| Some((place, self.nodes.get(place.leaf)?))) {
+                Some((place, leaf)) => {
+                    leaf.prefetch_slot(place.slot);
+                    guesses[at] = place;
+                }
+                None => unknown.push((at, key)),
+            }
+        }
+        let leaves = self.prefetch_leaves(unknown.iter().map(|(_, key)| *key));
+        for Place { leaf, slot } in sought.iter().map(|(at, ..)| guesses[*at]) {
+            if let Some(leaf) = self.nodes.get(leaf).filter(|leaf| slot < leaf.len()) {
+                leaf.prefetch_record(slot);
+            }
+        }
+        for ((at, _), leaf) in unknown.iter().zip(leaves) {
+            guesses[*at].leaf = leaf;
+        }
+        guesses
+    }
+
+    /// Like [`find`](Self::find), with a `guess` in place of the shortcut. Only a row that exists gets a new one,
+    /// because most rows of indexes and histories are never used again.
+    fn find_from_guess(&self, root: u32, guess: Place, key: &[u8]) -> Result<Place, Place> {
+        if let Some(place) = self.next_ascending(key) {
+            return Err(place);
+        }
+        let place = self.search_leaf(guess, key).unwrap_or_else(|| self.search(root, key))?;
+        if place != guess
+            && let Some(shortcut) = self.shortcuts.of(key)
+        {
+            shortcut.set(place);
+        }
+        Ok(place)
+    }
+
+    #[inline]
+    fn change_at(
+        &mut self,
+        root: u32,
+        found: Result<Place, Place>,
+        key: &[u8],
+        new: Option<Value>,
+    ) {
+        match (found, new) {
+            (Ok(place), Some(value)) => self.replace_at(place, key, value),
+            (Err(place), Some(value)) => self.insert_at(root, place, key, value),
+            (Ok(place), None) => self.remove_at(root, place, key),
+            (Err(_), None) => {}
+        }
     }
 
     #[inline]
@@ -281,28 +367,36 @@ impl RowMap {
             return Err(place);
         }
         let Some(shortcut) = self.shortcuts.of(key) else { return self.search(root, key) };
-        if let Some(place) = shortcut.get()
-            && let Some(leaf) = self.nodes.get(place.leaf).filter(|node| node.is_leaf)
-        {
-            if leaf.has_at(place.slot, key) {
+        let guess = shortcut.get();
+        match guess.and_then(|guess| self.search_leaf(guess, key)) {
+            Some(Ok(place)) if Some(place) != guess => {
+                shortcut.set(place);
                 return Ok(place);
             }
-            match leaf.search(key) {
-                Ok(slot) => {
-                    shortcut.set(Place { slot, ..place });
-                    return Ok(Place { slot, ..place });
-                }
-                // Beyond the leaf's keys, the place may be in a neighbour.
-                Err(slot) if slot > 0 && (slot < leaf.len() || leaf.next == NO_NODE) => {
-                    return Err(Place { slot, ..place });
-                }
-                Err(_) => {}
-            }
+            Some(found) => return found,
+            None => {}
         }
         // A key that is missing is often inserted next. Its leaf is worth noting, but no slot is.
         let found = self.search(root, key);
         shortcut.set(found.unwrap_or_else(|place| Place { slot: SLOTS, ..place }));
         found
+    }
+
+    /// Like [`search`](Self::search), if the leaf of `guess` is enough for that.
+    #[inline(always)]
+    fn search_leaf(&self, guess: Place, key: &[u8]) -> Option<Result<Place, Place>> {
+        let leaf = self.nodes.get(guess.leaf).filter(|node| node.is_leaf)?;
+        if leaf.has_at(guess.slot, key) {
+            return Some(Ok(guess));
+        }
+        match leaf.search(key) {
+            Ok(slot) => Some(Ok(Place { slot, ..guess })),
+            Err(slot) if slot > 0 && (slot < leaf.len() || leaf.next == NO_NODE) => {
+                Some(Err(Place { slot, ..guess }))
+            }
+            // Beyond the leaf's keys, the place may be in a neighbour.
+            Err(_) => None,
+        }
     }
 
     /// Returns the place that has `key`, or the one that would.

@@ -190,24 +190,68 @@ impl TreeNode {
         self.short_prefix.get(..bytes).unwrap_or_else(|| &self.key(0)[..bytes])
     }
 
-    /// Returns the slot that has `key`, or the one that would.
-    #[inline]
-    pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
+    /// Returns the slots whose records a search for `key` may read. The earlier ones have smaller keys, and the later
+    /// ones larger keys.
+    #[inline(always)]
+    fn candidates(&self, key: &[u8]) -> Range<usize> {
         let (prefix, heads) = (self.prefix(), &self.heads[..self.len()]);
         let (start, rest) = key.split_at(prefix.len().min(key.len()));
         let wanted = head(rest);
         // Unlike a binary search, this loads all heads into the cache at once.
-        let mut low = heads.iter().map(|head| u32::from(*head < wanted)).sum::<u32>() as usize;
-        match compare(start, prefix) {
-            Ordering::Less => return Err(0),
-            Ordering::Greater => return Err(heads.len()),
-            Ordering::Equal => {}
+        let low = heads.iter().map(|head| u32::from(*head < wanted)).sum::<u32>() as usize;
+        match (compare(start, prefix), &heads[low..]) {
+            (Ordering::Less, _) => 0..0,
+            (Ordering::Greater, _) => heads.len()..heads.len(),
+            (Ordering::Equal, [_, second, ..]) if *second == wanted => {
+                low..heads.partition_point(|head| *head <= wanted)
+            }
+            (Ordering::Equal, [first, ..]) if *first == wanted => low..low + 1,
+            (Ordering::Equal, _) => low..low,
         }
-        let mut high = match heads[low..] {
-            [_, second, ..] if second == wanted => self.load_equal(low, wanted),
-            [first, ..] if first == wanted => low + 1,
-            _ => low,
-        };
+    }
+
+    /// Starts to load the first record that a search for `key` reads.
+    #[inline]
+    pub fn prefetch_search(&self, key: &[u8]) {
+        prefetch::all(&self.children);
+        if let Some(last) = self.candidates(key).next_back() {
+            self.prefetch_record(last);
+        }
+    }
+
+    /// Starts to load the part of the node that leads to the record at `slot`, or all of it if there is no such slot.
+    #[inline]
+    pub fn prefetch_slot(&self, slot: usize) {
+        let Some(offset) = self.offsets.get(slot) else { return self.prefetch() };
+        prefetch::all(std::slice::from_ref(&self.records));
+        prefetch::all(std::slice::from_ref(&self.len));
+        prefetch::all(offset);
+    }
+
+    /// Starts to load the start of the record at `slot`.
+    #[inline]
+    pub fn prefetch_record(&self, slot: usize) {
+        let record = self.records.get(self.offset(slot)..).unwrap_or_default();
+        prefetch::all(&record[..record.len().min(LINE_BYTES + 1)]);
+    }
+
+    /// Returns the slot that has `key`, or the one that would.
+    #[inline]
+    pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
+        let Range { start: mut low, end } = self.candidates(key);
+        // Keys with one head often end in a time or a number, so a new one is the largest.
+        let Some(mut high) = (low..end).next_back() else { return Err(low) };
+        match compare(self.key(high), key) {
+            Ordering::Less => return Err(end),
+            Ordering::Equal => return Ok(high),
+            Ordering::Greater => {}
+        }
+        // A binary search would skip most of a longer series.
+        if high - low <= LOADED_RECORDS_MAX {
+            for slot in low..high {
+                prefetch::all(&self.records[self.offset(slot)..][..1]);
+            }
+        }
         while low < high {
             let middle = (low + high) / 2;
             match compare(self.key(middle), key) {
@@ -217,17 +261,6 @@ impl TreeNode {
             }
         }
         Err(low)
-    }
-
-    /// Returns the end of the slots from `start` on that have the head `wanted`. Starts to load their
-    /// records, unless they are so many that a binary search skips most.
-    #[inline]
-    fn load_equal(&self, start: usize, wanted: u32) -> usize {
-        let end = self.heads[..self.len()].partition_point(|head| *head <= wanted);
-        if end - start <= LOADED_RECORDS_MAX {
-            (start..end).for_each(|slot| prefetch::all(&self.records[self.offset(slot)..][..1]));
-        }
-        end
     }
 
     /// Adds a record to a node that is not full.

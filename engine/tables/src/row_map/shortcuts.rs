@@ -6,6 +6,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use coracle_wal::prefetch;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Place;
@@ -43,10 +44,25 @@ impl Shortcuts {
         size_of_val(&*self.0)
     }
 
+    /// Starts to load the entry of `key`, and returns its hash.
+    #[inline]
+    pub fn prefetch(&self, key: &[u8]) -> u64 {
+        let hash = xxh3_64(key);
+        let at = hash as usize & self.0.len().wrapping_sub(1);
+        prefetch::all(self.0.get(at).map(std::slice::from_ref).unwrap_or_default());
+        hash
+    }
+
     /// Returns the entry of `key`, or else an unused one, or else one to replace.
     #[inline]
     pub fn of(&self, key: &[u8]) -> Option<Shortcut<'_>> {
-        let (mask, hash) = (self.0.len().checked_sub(1)?, xxh3_64(key));
+        if self.0.is_empty() { None } else { self.of_hash(xxh3_64(key)) }
+    }
+
+    /// Like [`of`](Self::of), with the result of [`prefetch`](Self::prefetch).
+    #[inline]
+    pub fn of_hash(&self, hash: u64) -> Option<Shortcut<'_>> {
+        let mask = self.0.len().checked_sub(1)?;
         let (at, hash) = (hash as usize & mask, hash & !PLACE_BITS);
         let fits = |entry: &&AtomicU64| {
             let entry = entry.load(Relaxed);

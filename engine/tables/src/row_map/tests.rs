@@ -61,6 +61,25 @@ fn rows_that_are_inserted_together_match_a_model() {
 }
 
 #[test]
+fn batches_match_a_model() {
+    let (mut map, mut model, mut batch) = (RowMap::default(), BTreeMap::new(), Batch::default());
+    for at in 0..60_000_u32 {
+        let key = key(at * [1, 7919, 0][at as usize % 3] % 12_000);
+        let value = (at % 5 > 0).then(|| at.to_le_bytes().repeat(at as usize % 3));
+        batch.push(&key, value.as_deref());
+        if batch.is_full() {
+            map.apply(&batch, |key, old, new| {
+                let expected = model.insert(key.to_vec(), new.map(<[u8]>::to_vec));
+                assert_eq!(old.flatten(), expected.flatten().as_deref());
+            });
+            batch.clear();
+        }
+    }
+    let rows = model.iter().filter(|(_, value)| value.is_some());
+    assert!(map.iter().eq(rows.map(|(key, value)| (&key[..], value.as_deref()))));
+}
+
+#[test]
 fn memory_follows_the_size_of_the_rows() {
     let mut map = RowMap::default();
     map.insert(b"the next table", Some(b""));
