@@ -409,6 +409,10 @@ pub(crate) const CLIENT_SEARCH_DIALS_PER_MEMBER: usize = 4;
 /// Maximum dials per search at one address, however large the cluster is.
 pub(crate) const CLIENT_SEARCH_DIALS_MAX: usize = 64;
 
+/// A write is given up once this many leaders in a row have failed right after they got it. Two failures can be a
+/// coincidence, because whatever has ended one node often ends another.
+pub(crate) const CLIENT_LOST_LEADERS_MAX: u8 = 3;
+
 /// Maximum pause between searches that find only other cores. Several fit in the default timeout.
 pub(crate) const CLIENT_SEARCH_PAUSE_MAX: Duration = Duration::from_secs(2);
 const _: () = assert!(CLIENT_PAUSE_MAX.as_millis() <= CLIENT_SEARCH_PAUSE_MAX.as_millis());

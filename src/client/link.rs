@@ -17,6 +17,7 @@ use coracle_shard::machine::layers::timers;
 use super::ClientError;
 use super::connection::Connection;
 use super::env::ClientEnv;
+use super::losses::Losses;
 use super::piece::Piece;
 use super::producer::Sessions;
 use super::requests::Call;
@@ -36,6 +37,7 @@ pub(super) struct Link<'a, E: ClientEnv> {
     pub(super) is_expired: bool,
     pub(super) connection: Option<Rc<Connection<E>>>,
     pub(super) backoff: Backoff,
+    pub(super) losses: Losses,
     /// When the shard last had no room for more replies. The window then stays small for a while.
     pub(super) crowded_at: Option<Instant>,
     /// When to ask the session again to record indexes, after the shard has refused that.
@@ -53,6 +55,7 @@ impl<'a, E: ClientEnv> Link<'a, E> {
             is_expired,
             connection,
             backoff,
+            losses: Losses::default(),
             crowded_at,
             indexes_due: None,
         }
@@ -69,6 +72,9 @@ impl<'a, E: ClientEnv> Link<'a, E> {
             }
         }
         self.backoff.pause(route.env(), deadline).await;
+        if let Some(session) = self.session.filter(|_| self.losses.needs_proof()) {
+            self.losses.note_proof(session.try_leader(route, deadline).await);
+        }
         self.connection = Some(route.connect_to_leader(deadline).await?);
         self.start_indexes(deadline).await?;
         let is_expired = std::mem::take(&mut self.is_expired);

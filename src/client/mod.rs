@@ -28,6 +28,7 @@ mod kinds;
 mod link;
 mod local;
 mod log;
+mod losses;
 mod piece;
 mod producer;
 #[cfg(feature = "store")]

@@ -166,6 +166,17 @@ impl Session {
         false
     }
 
+    /// Returns true once a leader has committed an entry that changes nothing, or false if it refuses that.
+    pub(super) async fn try_leader(self, route: &Route<impl ClientEnv>, deadline: Instant) -> bool {
+        let entry = Entry::KeepAlive { session: self.id, first: RequestId(1) }.encode();
+        loop {
+            match route.propose(self.cluster, entry.clone(), deadline).await {
+                Err(error) if error.outcome_is_unknown() && route.env().instant() < deadline => {}
+                result => return result.is_ok(),
+            }
+        }
+    }
+
     /// Makes sure that no call up to the number `last`, and no producer's command before it, is applied
     /// from now on. Their replies are lost, so none of them may have a caller.
     pub(super) async fn revoke(

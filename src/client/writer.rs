@@ -9,6 +9,8 @@
 //! If the leader has no room for the retry of a call whose outcome is unknown, the writer cancels the
 //! call. That settles its outcome, and lets later calls pass, which may free room.
 //!
+//! It gives up on calls that seem to [end their leaders](super::losses).
+//!
 //! Calls that fail while an attempt may still be applied are [abandoned](super::abandoned).
 //!
 //! The index of an entry that an earlier attempt has applied comes from the session's [`KnownIndexes`].
@@ -43,6 +45,7 @@ use super::ClientError;
 use super::backlog::Backlog;
 use super::env::{Alarm, ClientEnv};
 use super::link::Link;
+use super::losses::{Losses, MAY_BE_FATAL};
 use super::piece::{Cancel, Load, Piece, replies_to};
 use super::producer::Sessions;
 use super::requests::Call;
@@ -143,7 +146,12 @@ impl<E: ClientEnv> Writer<'_, E> {
     async fn run(&mut self) -> Result<(), ClientError> {
         while self.idle().await {
             self.restart_timeout();
+            self.link.losses = Losses::default();
             while !self.backlog.is_empty() {
+                if self.link.losses.are_too_many() {
+                    self.give_up_calls_in_doubt()?;
+                    continue;
+                }
                 if self.is_halted {
                     Box::pin(self.resume()).await?;
                 }
@@ -198,6 +206,22 @@ impl<E: ClientEnv> Writer<'_, E> {
         if let Some(oldest) = self.backlog.pieces.pop_front() {
             self.backlog.fail(oldest, error);
         }
+    }
+
+    /// Fails the calls that the leaders have had, or returns the error that stops a producer.
+    fn give_up_calls_in_doubt(&mut self) -> Result<(), ClientError> {
+        if self.producer.is_some() {
+            return Err(MAY_BE_FATAL);
+        }
+        self.link.losses = Losses::default();
+        for piece in std::mem::take(&mut self.backlog.pieces) {
+            if piece.is_in_doubt {
+                self.backlog.fail(piece, MAY_BE_FATAL);
+            } else {
+                self.backlog.put_back(piece);
+            }
+        }
+        Ok(())
     }
 
     fn stop_producer(&mut self, mut error: ClientError) {
@@ -358,8 +382,16 @@ impl<E: ClientEnv> Writer<'_, E> {
     fn finish(&mut self, Attempt { mut piece, call, replied_bytes }: Attempt) {
         self.load.subtract(Load::of(&piece));
         let node = self.link.connection.as_ref().map_or(NodeId(0), |it| it.peer.node);
+        let deadline = piece.deadline.unwrap_or(self.producer_deadline);
         for (count, response) in call.finish() {
             let outcome = self.route.review_proposal(node, response);
+            // The calls of the store have no tag, and run no code of the application.
+            if piece.is_tagged
+                && matches!(outcome, Err(ClientError::OutcomeUnknown(_)))
+                && self.route.env().instant() < deadline
+            {
+                self.link.losses.note_loss();
+            }
             match self.producer {
                 Some(_) => self.settle_commands(piece.split_to(usize::MAX), outcome),
                 None => self.settle_calls(piece.split_to(count), outcome, replied_bytes),
@@ -468,7 +500,7 @@ impl<E: ClientEnv> Writer<'_, E> {
         // One byte more leaves room for replies that grow.
         self.reply_cost = (7 * self.reply_cost + bytes + count).div_ceil(7 + count);
         self.replied_bytes += bytes;
-        self.link.backoff = Backoff::default();
+        (self.link.backoff, self.link.losses) = Default::default();
         if let Some(cancel) = piece.cancel.take() {
             let reply = replies.iter_shared().next().unwrap_or_default();
             let reply = into_answer(reply).reply;

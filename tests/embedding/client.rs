@@ -220,6 +220,10 @@ fn scripted_node(
                 }
                 for (id, request) in requests {
                     let response = match request {
+                        // After a lost attempt, a client tries out the leader.
+                        Request::Propose(_, payload) if is_keep_alive(&payload) => {
+                            session_reply(SessionReply::Done).unwrap()
+                        }
                         Request::Propose(_, payload) => {
                             drop(seen.send(payload));
                             let response = script.next().unwrap_or(failed(Cause::Overloaded));
@@ -258,6 +262,10 @@ fn scripted_node(
         }
     });
     (address, payloads)
+}
+
+fn is_keep_alive(payload: &Bytes) -> bool {
+    matches!(Entry::decode(payload), Ok(Entry::KeepAlive { .. }))
 }
 
 /// Returns the requests that a round of proposals stands for.

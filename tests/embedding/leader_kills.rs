@@ -11,6 +11,7 @@ use coracle::{
     App, Apply, Call, Client, Consistency, Context, Error, Kind, Machine, Node, Producer, Shard,
     StateMachine, Tables,
 };
+use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::client::SHARD;
@@ -247,4 +248,58 @@ fn typed_calls_of_several_threads_are_applied_once_and_in_order_although_leaders
     call_until(&turns, &mut callers, each);
     callers.iter_mut().for_each(|caller| caller.settle(0));
     check_turns(&nodes, each * THREADS);
+}
+
+/// Counts its commands, and ends its process at the command `true`.
+#[derive(Default, Serialize, Deserialize)]
+struct Fatal(u64);
+
+impl Machine for Fatal {
+    type Command = bool;
+    type Query = ();
+    type Reply = u64;
+    type Error = ();
+
+    fn apply(&mut self, _: &mut Context<Self>, is_fatal: bool) -> Result<u64, ()> {
+        self.0 += 1;
+        if is_fatal {
+            std::process::exit(1);
+        }
+        Ok(self.0)
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<u64, ()> {
+        Ok(self.0)
+    }
+}
+
+#[test]
+fn a_command_that_ends_its_leaders_is_given_up_and_leaves_no_trace() {
+    child::main(|place: Place| run_node(place, &App::new().fixed("fatal", Kind::of::<Fatal>(), 1)));
+    let mut nodes = Harness::new();
+    for id in 1..=3 {
+        start(&mut nodes, id);
+    }
+    let shard = open::<Fatal>(&connect(&nodes, 1), SHARD);
+    assert_eq!(shard.write(&false).wait(), Ok(1));
+    // A node that has missed the bootstrap votes only after it has caught up.
+    wait::until("three replicas", SOON, || match shard.verify().wait() {
+        Ok(found) if found.equal.len() == 3 => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+
+    let mut running = [1, 2, 3].map(|id| (id, nodes.take(id)));
+    let mut call = shard.write(&true);
+    let result = wait::until("the end of the call", 3 * SOON, || {
+        for (id, node) in &mut running {
+            if !node.is_running() {
+                start(&mut nodes, *id);
+                *node = nodes.take(*id);
+            }
+        }
+        (&mut call).now_or_never().ok_or_else(|| "it is still retried".to_owned())
+    });
+    let Err(Error::Unknown(cause)) = result else { panic!("{result:?}") };
+    assert!(cause.to_string().contains("not sent again"), "{cause}");
+    assert_eq!(shard.write(&false).wait(), Ok(2));
 }
