@@ -95,6 +95,8 @@ pub(crate) struct Worker {
     status: Cell<Status>,
     hook_times: Cell<HookTimes>,
     is_digesting: Cell<bool>,
+    /// The newest state whose digest waits for the running one. No comparison still needs an older one.
+    next_digest: Cell<Option<Box<(LogIndex, Compared)>>>,
     /// Whether the last digest is missing for another reason than that the machine provides none.
     pub(crate) has_failed_digest: Cell<bool>,
     pub(crate) gauges: RefCell<Gauges>,
@@ -134,6 +136,7 @@ impl Worker {
             status: Cell::default(),
             hook_times: Cell::default(),
             is_digesting: Cell::default(),
+            next_digest: Cell::default(),
             has_failed_digest: Cell::default(),
             gauges: RefCell::default(),
             holding_reader: RefCell::default(),
@@ -429,12 +432,23 @@ impl Worker {
         Some(OwnChunks::new(retained, files))
     }
 
-    /// Computes the digest of `view`, the state at `index`, unless an earlier one is still running.
-    /// It is reported only if the replica's files are intact.
-    pub(crate) async fn digest(self: Rc<Self>, index: LogIndex, (view, services): Compared) {
-        if self.is_digesting.replace(true) {
-            return self.drop_elsewhere(view);
+    /// Computes the digest of `state`, which is at `index`, after any digest that is still running.
+    pub(crate) async fn digest(self: Rc<Self>, index: LogIndex, state: Compared) {
+        if let Some(superseded) = self.next_digest.replace(Some(Box::new((index, state)))) {
+            self.drop_elsewhere(superseded);
         }
+        if self.is_digesting.replace(true) {
+            return;
+        }
+        while let Some(next) = self.next_digest.take() {
+            let (index, state) = *next;
+            self.report_digest(index, state).await;
+        }
+        self.is_digesting.set(false);
+    }
+
+    /// The digest counts only if the replica's files are intact.
+    async fn report_digest(self: &Rc<Self>, index: LogIndex, (view, services): Compared) {
         let version = self.machine.version_in_effect();
         let view = Arc::new(view);
         let read = view.clone();
@@ -459,7 +473,6 @@ impl Worker {
         self.has_failed_digest.set(digest.is_none() && !is_unsupported);
         // Even without a digest, so that the caller need not wait for this replica.
         self.machine.note_state(index, digest.map(|own| [own, services].into_iter().sum()));
-        self.is_digesting.set(false);
     }
 
     /// Starts to remove the whole state of a freed replica. No job may be running.

@@ -153,7 +153,10 @@ impl Contents {
         let created = client.list_shards().wait()?.into_iter().map(|shard| shard.id);
         for shard in (0..self.apps[0].fixed_shards()).map(ShardId).chain(created) {
             let what = format!("the replicas of {shard} are equal");
-            eventually(|| same(&what, client.verify(shard).wait()?.is_consistent(), true));
+            eventually(|| {
+                let found = client.verify(shard).wait()?;
+                same(&format!("{what}: {found:?}"), found.is_consistent(), true)
+            });
         }
         Ok(())
     }
