@@ -6,6 +6,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use coracle_base::LogIndex;
 use coracle_codec::format;
+use coracle_codec::format::NoResult;
 use coracle_shard::services::mail::Refused;
 
 use super::rollout::Sent;
@@ -21,7 +22,7 @@ pub struct Refusals<E> {
     pub count: u64,
     /// The [log index](Producer::index_of) of the first one.
     pub first_index: LogIndex,
-    /// Its error, unless that exceeds 16 KiB.
+    /// Its error, unless that exceeds 16 KiB, or the command has panicked.
     pub first_error: Option<E>,
 }
 
@@ -32,8 +33,7 @@ impl<M: Machine> Shard<M> {
     pub fn producer(&self) -> Producer<M> {
         let mut producer = self.client.open_producer(self.id);
         producer.typed = Some(Box::new(self.clone()));
-        let describe = |reply: &[u8]| serde_json::to_string(&error_in::<M>(reply)?).ok();
-        producer.check_refusals(self.client.clone(), self.id, describe);
+        producer.check_refusals(self.client.clone(), self.id, describe_refusal::<M>);
         producer
     }
 }
@@ -45,6 +45,14 @@ pub fn checked_producer(shard: &Shard<Bytes>, describe: fn(&[u8]) -> Option<Stri
     let mut producer = shard.producer();
     producer.check_refusals(shard.client.clone(), shard.id, describe);
     producer
+}
+
+fn describe_refusal<M: Machine>(reply: &[u8]) -> Option<String> {
+    match format::decode_reply::<M::Reply, M::Error>(reply) {
+        Ok(result) => serde_json::to_string(&result.err()?).ok(),
+        Err(NoResult::Failed(_, reason) | NoResult::Undecodable(reason)) => Some(reason),
+        Err(NoResult::UnreadableReply(_)) => None,
+    }
 }
 
 fn error_in<M: Machine>(reply: &[u8]) -> Option<M::Error> {

@@ -67,10 +67,9 @@ pub(super) struct Committed<'a> {
 impl<M: Machine> Lookahead<M> {
     /// Starts with a copy of the committed `fields`.
     pub(super) fn new(fields: &M, old_fields: Option<Vec<u8>>) -> Self {
-        let copy = encode_fields(fields, &[]).and_then(|bytes| {
-            let bytes = bytes.unwrap_or_default();
-            Ok((decode_fields(&bytes)?, bytes))
-        });
+        // A kind that was replayed may have fields above the limit, which a command must be able to shrink.
+        let bytes = format::encode_state(fields).map_err(|reason| cannot_be_saved::<M>(&reason));
+        let copy = bytes.and_then(|bytes| Ok((decode_fields(&bytes)?, bytes)));
         let (fields, saved) = match copy {
             Ok((fields, bytes)) => (fields, Ok(bytes)),
             Err(reason) => (M::default(), Err(reason)),
@@ -195,7 +194,7 @@ impl<M: Machine> Lookahead<M> {
             return Ok(None);
         }
         let saved = self.saved.as_deref().unwrap_or_default();
-        let before = if self.has_logged_fields { saved } else { &[] };
+        let before = if self.has_logged_fields || recorder.lacks_disk() { saved } else { &[] };
         let Some(bytes) = encode_fields(&self.fields, before).map_err(Undone::Unstorable)? else {
             return Ok(None);
         };
@@ -331,6 +330,10 @@ fn encode_fields<M: Machine>(fields: &M, before: &[u8]) -> Result<Option<Vec<u8>
             bytes.len()
         )),
         Ok(changed) => Ok(changed),
-        Err(reason) => Err(format!("the fields of `{machine}` cannot be saved: {reason}")),
+        Err(reason) => Err(cannot_be_saved::<M>(&reason)),
     }
+}
+
+fn cannot_be_saved<M>(reason: &str) -> String {
+    format!("the fields of `{}` cannot be saved: {reason}", type_name::<M>())
 }

@@ -6,6 +6,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use super::workload::book::{self, Book};
 use super::workload::control::ask;
 use super::workload::writer::{History, KINDS};
 use super::workload::{self, Role, check, node, writer};
@@ -36,13 +37,15 @@ struct Upgrade {
     shards: usize,
     /// The peer protocol that all nodes were last seen to support.
     floor: u8,
+    has_books: bool,
 }
 
 extends_harness!(Upgrade);
 
 impl Upgrade {
-    fn begin() -> Self {
-        let mut this = Self { harness: Harness::new(), shards: KINDS.len() + 1, floor: 0 };
+    fn begin(has_books: bool) -> Self {
+        let shards = KINDS.len() + if has_books { 3 } else { 1 };
+        let mut this = Self { harness: Harness::new(), shards, floor: 0, has_books };
         NODES.into_iter().for_each(|id| this.start(id, Release::Old));
         this.wait_for_floor(9);
         for (id, release) in [(OLD_WRITER, Release::Old), (NEW_WRITER, Release::New)] {
@@ -57,7 +60,13 @@ impl Upgrade {
         let control = self.admin_address(id);
         let role = if NODES.contains(&id) {
             let members = NODES.map(|id| self.member(id)).into();
-            Role::Node { id, members, data_dir: self.data_dir(id), control }
+            Role::Node {
+                id,
+                members,
+                data_dir: self.data_dir(id),
+                control,
+                has_books: self.has_books,
+            }
         } else {
             Role::Writer {
                 number: id,
@@ -180,7 +189,7 @@ impl Upgrade {
 #[ignore = "needs .ci/build-releases"]
 fn an_app_of_5491e23c_is_upgraded_node_by_node() {
     child::main(workload::run);
-    let mut cluster = Upgrade::begin();
+    let mut cluster = Upgrade::begin(false);
     cluster.add_shards([OLD_WRITER, NEW_WRITER]);
     cluster.under_load(|cluster| {
         cluster.lead(1);
@@ -220,4 +229,43 @@ fn an_app_of_5491e23c_is_upgraded_node_by_node() {
     ask(cluster.admin_address(OLD_WRITER), &writer::Request::Save(file.clone())).unwrap();
     let histories: Vec<History> = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();
     check::node(cluster.peer_address(1), &histories).unwrap();
+}
+
+#[test]
+#[ignore = "needs .ci/build-releases"]
+fn replayed_fields_of_50_mib_and_an_idle_shard_with_older_types_are_upgraded_node_by_node() {
+    const PAGE_BYTES: usize = 1 << 20;
+    child::main(workload::run);
+    let mut cluster = Upgrade::begin(true);
+    let client = workload::connect(&NODES.map(|id| cluster.peer_address(id))).unwrap();
+    let [large, small] =
+        [0, 1].map(|at| client.shard::<Book>((KINDS.len() + at) as u32).wait().unwrap());
+    assert_eq!(small.write(&book::Command::Add(1)).wait(), Ok((1, 1)));
+    let mut pages = 0;
+    let mut add_page = || {
+        pages += 1;
+        assert_eq!(
+            large.write(&book::Command::Add(PAGE_BYTES)).wait(),
+            Ok((pages, pages * PAGE_BYTES))
+        );
+    };
+    for _ in 0..50 {
+        add_page();
+    }
+    cluster.under_load(|cluster| {
+        for id in NODES {
+            cluster.replace(id, Release::New);
+            add_page();
+        }
+        cluster.wait_for_floor(10);
+        add_page();
+    });
+    cluster.check();
+    assert_eq!(small.write(&book::Command::Add(1)).wait(), Ok((2, 2)));
+    for shard in [large, small] {
+        wait::until("equal replicas", SOON, || match shard.verify().wait() {
+            Ok(found) if found.is_consistent() => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    }
 }

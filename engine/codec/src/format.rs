@@ -523,7 +523,9 @@ where
         [UNDECODABLE, reason @ ..] => {
             Err(Undecodable(String::from_utf8_lossy(reason).into_owned()))
         }
-        [UNENCODABLE] => Err(UnreadableReply("the node could not encode it".into())),
+        [UNENCODABLE] => {
+            Err(UnreadableReply("the node could not encode it, or it exceeds 16 MiB".into()))
+        }
         _ => Err(UnreadableReply("it is not from a typed state machine".into())),
     }
 }

@@ -110,8 +110,17 @@ pub(crate) const VERIFICATIONS_MAX: usize = 64;
 /// snapshot once it has run no command for this long.
 pub(crate) const CHANGEOVER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a leader waits for the digests of a shard that has changed over. A state on disk may be large.
-pub(crate) const CHANGEOVER_COMPARISON_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a leader waits for digests that no caller has asked for. A state on disk may be large.
+pub(crate) const REPAIR_COMPARISON_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Maximum number of comparisons, for each member, with which a leader tries to end a difference.
+pub(crate) const REPAIR_COMPARISONS_PER_MEMBER: u32 = 2;
+
+/// Time between the first two of those. It doubles with each.
+pub(crate) const REPAIR_PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// Maximum number of shards that a tick considers for its next comparison.
+pub(crate) const REPAIR_SHARDS_PER_TICK: usize = 64;
 
 /// Maximum number of shards whose members are asked for their machine version in one tick.
 pub(crate) const SURVEYS_PER_TICK_MAX: usize = 256;

@@ -515,8 +515,8 @@ impl Raft {
         self.priority.has_bad_files
     }
 
-    /// Sets whether this replica has the lowest priority because of damage in its files, and wakes it
-    /// so that its peers learn of the change.
+    /// Sets whether this replica has the lowest priority because of damage in its files or a wrong state, and
+    /// wakes it so that its peers learn of the change.
     pub fn set_bad_files(&mut self, has_bad_files: bool, ready: &mut Ready) {
         self.priority.has_bad_files = has_bad_files;
         self.wake_for_heartbeats(ready);

@@ -11,7 +11,11 @@
 //!
 //! The follower drops entries only for a snapshot beyond its log. That was committed without it, so a
 //! majority of the others has the entries or their effects.
+//!
+//! The leader's caller can also [hold back](Raft::hold_back) a follower whose state is wrong, until only a
+//! snapshot can help it.
 
+use coracle_base::NodeId;
 use coracle_wal::sometimes;
 
 use crate::priority::FULL;
@@ -42,13 +46,27 @@ impl Raft {
         self.led_peers().iter().any(is_full) && !self.configuration().has_quorum(has_room)
     }
 
-    /// Decides what a follower that is or was full gets. Returns true unless that is entries.
+    /// Sends `node` no more entries until the log is compacted beyond those that it has, so that it needs a
+    /// snapshot. It keeps its log and its vote meanwhile, and gets entries again if a quorum needs it. Returns
+    /// false if that is so already.
+    pub fn hold_back(&mut self, node: NodeId) -> bool {
+        let Some(slot) = self.follower(node).filter(|_| self.can_spare(node)) else { return false };
+        let progress = &mut self.peers[slot].progress;
+        progress.is_held_back = true;
+        progress.pause();
+        true
+    }
+
+    /// Decides what a follower that is or was full, or is held back, gets. Returns true unless that is entries.
     #[cold]
     pub(super) fn withholds_entries(&mut self, slot: usize, ready: &mut Ready) -> bool {
-        let is_full = self.peers[slot].progress.priority == FULL;
-        let is_spared = is_full && self.can_spare(self.peers[slot].id);
+        let is_spare = self.can_spare(self.peers[slot].id);
         let progress = &mut self.peers[slot].progress;
-        if is_spared {
+        let is_full = progress.priority == FULL;
+        progress.is_held_back &= is_spare && progress.next > self.log.base_index();
+        if progress.is_held_back {
+            return true;
+        } else if is_full && is_spare {
             sometimes!(full_follower_paused, progress.state != State::Paused);
             progress.pause();
             return true;

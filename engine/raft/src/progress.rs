@@ -136,6 +136,8 @@ pub(super) struct Progress {
     pub(super) unanswered_beats: u8,
     /// Whether entries wait for room on the connection.
     pub(super) awaits_room: bool,
+    /// See [`Raft::hold_back`](crate::replica::Raft::hold_back).
+    pub(super) is_held_back: bool,
     inflight: Inflight,
     batch_bytes: usize,
     /// [`Config::append_bytes_min`].
@@ -168,6 +170,7 @@ const UNUSED: Progress = Progress {
     heartbeats_spare: 0,
     unanswered_beats: 0,
     awaits_room: false,
+    is_held_back: false,
     inflight: Inflight { messages: VecDeque::new(), bytes: 0 },
     batch_bytes: 0,
     batch_bytes_min: 0,

@@ -109,6 +109,7 @@ struct Heap<T> {
 #[derive(Serialize, Deserialize)]
 enum Command {
     Put(String),
+    Remove(u32),
     Clear,
     /// Sets a timer that renews itself. Each tick sends a row if this is true, and stores one otherwise.
     Start(bool),
@@ -130,6 +131,7 @@ impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for Heap<T> {
                 cx.insert(ROWS, &self.rows, &row)?;
                 self.rows += 1;
             }
+            Command::Remove(key) => _ = cx.remove(ROWS, &key)?,
             Command::Clear => (0..self.rows).try_for_each(|key| cx.remove(ROWS, &key).map(drop))?,
             Command::Start(sends) => _ = cx.after(Duration::from_secs(1), &Command::Tick(sends))?,
             Command::Trade(sends) => {
@@ -216,12 +218,19 @@ fn refusals_stay_out_of_the_log_of_a_full_disk_and_a_delete_gets_past_them() {
     let leader = cluster.leader(heap.id()).unwrap();
     let last_index = || cluster.status(leader, heap.id()).unwrap().last.0;
     let before = last_index();
+    let no_space = Err(crate::Error::NotApplied(ClientError::NoSpace));
     for call in Vec::from_iter((0..30).map(|_| heap.write(&put()))) {
-        assert_eq!(call.wait(), Err(crate::Error::NotApplied(ClientError::NoSpace)));
+        assert_eq!(call.wait(), no_space);
+    }
+    for id in 0..30 {
+        // Each id then comes with a new time.
+        cluster.advance(Duration::from_millis(1)).unwrap();
+        assert_eq!(heap.write_with_id([id], &put()).wait(), no_space);
     }
     // The sessions add some entries of their own.
     assert!(last_index() < before + 10, "{} after {before}", last_index());
 
+    heap.write(&Command::Remove(u32::MAX)).wait().expect("a delete may find nothing");
     let (_refused, delete) = (heap.write(&put()), heap.write(&Command::Clear));
     delete.wait().unwrap();
 }
@@ -235,11 +244,10 @@ fn timers_use_only_the_disk_space_that_deletes_do_not_need() {
 #[test]
 fn timers_do_not_fill_an_outbox_on_a_full_disk() {
     let replayed = Kind::of::<Heap<()>>().replayed_with_hints::<Heap<()>>();
-    let ticks = ticks_on_a_full_disk::<Heap<()>>(replayed, true);
-    assert!((2..10).contains(&ticks), "{ticks}");
-    // Outcomes put the messages into the log, whose compaction can make room for another segment of them.
-    let ticks = ticks_on_a_full_disk::<Heap<()>>(Kind::of::<Heap<()>>(), true);
-    assert!((2..10 + SEGMENT_BYTES as u32 / 100_000).contains(&ticks), "{ticks}");
+    for kind in [replayed, Kind::of::<Heap<()>>()] {
+        let ticks = ticks_on_a_full_disk::<Heap<()>>(kind, true);
+        assert!((2..10).contains(&ticks), "{ticks}");
+    }
 }
 
 #[test]

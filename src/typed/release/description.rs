@@ -124,6 +124,8 @@ struct KindState {
     previous: ArcSwapOption<Description>,
     /// Whether a shard has recorded other types for this program's version.
     lacks_new_version: AtomicBool,
+    /// The description for which a shard that logs outcomes has refused this program.
+    refusing: ArcSwapOption<Description>,
     /// The version whose description a new shard or a message waits for, or 0.
     awaited: AtomicU32,
     /// The version of which no node has just had one, or 0.
@@ -150,7 +152,7 @@ impl Descriptions {
             /// A kind with parameters is made again for each shard, on its core.
             static OF_CORE: RefCell<BTreeMap<TypeId, Arc<KindState>>> = RefCell::default();
         }
-        let (program, (seen, previous, lacks_new_version, awaited, absent)) =
+        let (program, (seen, previous, lacks_new_version, refusing, awaited, absent)) =
             (Program::of::<M>(), Default::default());
         let (machine, targets) = (TypeId::of::<M>(), ArcSwap::default());
         let mut kind = Arc::new(KindState {
@@ -160,6 +162,7 @@ impl Descriptions {
             seen,
             previous,
             lacks_new_version,
+            refusing,
             awaited,
             absent,
         });
@@ -255,13 +258,16 @@ impl Descriptions {
         self.kind.machine == machine
     }
 
-    /// Fails if the shard has recorded other types for the version that this program has.
+    /// Fails if the shard has recorded other types for the version that this program has. A new shard follows the
+    /// others of its kind: if it recorded this program's types, it would refuse the previous program.
     pub(crate) fn check_types(&self) -> Result<(), String> {
         let Program { description: own, machine, .. } = &**self.program();
-        let recorded = self.recorded.iter().flatten().find(|it| it.version == own.version);
-        let Some(changed) = recorded.and_then(|recorded| own.difference_to(recorded)) else {
+        let recorded = self.recorded.iter().flatten().find(|it| it.version == own.version).cloned();
+        let Some(recorded) = recorded.or_else(|| self.kind.refusing.load_full()) else {
             return Ok(());
         };
+        let Some(changed) = own.difference_to(&recorded) else { return Ok(()) };
+        self.kind.refusing.store(Some(recorded));
         Err(format!(
             "`{machine}` has changed {changed} without a new `VERSION`: raise it to {}, or undo that change",
             own.version.saturating_add(1)
@@ -282,8 +288,8 @@ impl Descriptions {
         let shared = known.unwrap_or_else(|| {
             if is_contradicted {
                 coracle_wal::log_warn!(
-                    "the types of `{}` have changed without a new `VERSION`, so its replicas may \
-                     differ, and the previous program may not read what this one stores",
+                    "the types of `{}` have changed without a new `VERSION`, so raise that, or undo \
+                     the change; until then, its replicas are suspended, or may differ if its kind is replayed",
                     self.program().machine
                 );
             }
@@ -570,10 +576,11 @@ impl TypedSchema for Requests {
         (self.fingerprint_of)(command)
     }
 
-    fn first_step(&self, rules: Rules) -> Option<Bytes> {
+    fn first_step(&self, rules: Rules, applied: Rules) -> Option<Bytes> {
         let Self { descriptions: all, in_effect, is_replayed, .. } = self;
         // The first command suspends this replica, and the description must stay as it is for that.
-        if !is_replayed && rules >= Rules::V05 && all.check_types().is_err() {
+        let is_checked = applied >= Rules::V05 || all.kind.refusing.load().is_some();
+        if !is_replayed && is_checked && all.check_types().is_err() {
             return None;
         }
         let (exact, passed) = (all.exactly(*in_effect), all.passed(*in_effect));

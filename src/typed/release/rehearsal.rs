@@ -134,11 +134,24 @@ impl OpenTables {
         let described = self.descriptions.binding().and_then(|it| it.tables.as_ref());
         described.into_iter().flatten().try_for_each(|(id, _)| self.declared(id).map(drop))?;
         for (home, _) in stored_homes(rows) {
-            if let Some(last) = self.kept_in(&home)?.and_then(|_| home.last_key(rows)) {
+            let changed = self.kept_in(&home)?.filter(|table| !self.is_unchanged(&table.id));
+            if let Some(last) = changed.and_then(|_| home.last_key(rows)) {
                 unread.push(Unread { start: home.prefix(), end: past(&last), home });
             }
         }
         Ok(unread)
+    }
+
+    /// Returns true if this program reads the rows of `table` exactly as the one of the version in effect does. A
+    /// replayed kind may have changed its types without a new version, so its description proves nothing.
+    fn is_unchanged(&self, table: &TableId) -> bool {
+        let program = self.program();
+        let later = program.between(versions::in_effect(), u32::MAX);
+        let old = self.descriptions.binding().and_then(|it| it.tables.as_ref()?.get(table));
+        let new = program.description.tables.as_ref().and_then(|tables| tables.get(table));
+        !self.choices.is_replayed
+            && old.is_some_and(|old| old.is_complete() && Some(old) == new)
+            && program.path(table, later).next().is_none()
     }
 
     fn read_next(&self, rows: &dyn Rows, rehearsal: &mut Rehearsal) -> Result<(), String> {

@@ -410,7 +410,9 @@ impl OpenTables {
         self.is_migrating = false;
         last.iter().for_each(|table| self.empty(rows, &table.id));
         self.save(rows);
-        self.rehearsal.take_if(|it| !it.is_trial && version == program.version());
+        // The switch of a lookahead may never be committed.
+        let is_final = version == program.version() && rows.recorder().is_none();
+        self.rehearsal.take_if(|it| !it.is_trial && is_final);
         Ok(())
     }
 

@@ -1,10 +1,20 @@
 //! Tests of shards that go from logging commands to logging outcomes.
 
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use coracle::bytes::Bytes;
 use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
-use coracle::{App, Context, Kind, Machine, NodeId, Shard, Table, TableList, Tables, tables};
+use coracle::{
+    App, Consistency, Context, Kind, Machine, NodeId, Shard, ShardId, Table, TableList, Tables,
+    tables,
+};
+use futures_executor::block_on;
 use serde::{Deserialize, Serialize};
 
+use super::tallies::{HOLDS_SLOW_DIGESTS, InFile, SLOW_DIGESTS, SLOW_TOTAL};
+use crate::embedding::cluster::{Cluster, open, until};
 use crate::support::wait::{self, SOON};
 
 const ROWS: Table<u8, Vec<u8>> = Table::new("rows");
@@ -19,6 +29,7 @@ const KEEPS_NOTHING: u8 = 1;
 const EMPTIES_ROW: u8 = 2;
 const REVERSES_FIELDS: u8 = 3;
 const REVERSES_ROW: u8 = 4;
+const ADDS_ROW: u8 = 5;
 
 impl<const RULE: u8> Machine for Journal<RULE> {
     const TABLES: TableList = tables![ROWS];
@@ -38,14 +49,16 @@ impl<const RULE: u8> Machine for Journal<RULE> {
             EMPTIES_ROW => items.clear(),
             REVERSES_FIELDS => self.0.reverse(),
             REVERSES_ROW => items.reverse(),
+            ADDS_ROW => cx.insert(ROWS, &1, &items)?,
             _ => {}
         }
         cx.insert(ROWS, &0, &items)?;
         Ok(self.0.len())
     }
 
-    fn query(&self, _: &Tables, (): ()) -> Result<usize, String> {
-        Ok(self.0.len())
+    /// Counts the items in the fields and in the added row.
+    fn query(&self, tables: &Tables, (): ()) -> Result<usize, String> {
+        Ok(self.0.len() + tables.get(ROWS, &1).map_or(0, |row| row.len()))
     }
 }
 
@@ -87,6 +100,14 @@ fn await_issues(cluster: &MemoryCluster, count: usize, wanted: fn(&MachineIssue)
     });
 }
 
+#[track_caller]
+fn assert_all_have(cluster: &MemoryCluster, items: usize) {
+    for shard in shards::<KEEPS_ALL>(cluster) {
+        assert_eq!(shard.read(&()).wait(), Ok(items));
+        assert!(cluster.verify(shard.id()).unwrap().is_consistent());
+    }
+}
+
 fn is_about_commands(issue: &MachineIssue) -> bool {
     matches!(issue, MachineIssue::CommandsInLog { .. })
 }
@@ -103,10 +124,7 @@ fn idle_replicas_replace_their_commands_so_that_a_later_rule_does_not_run_them()
     await_issues(&cluster, 0, is_about_commands);
 
     replace_program(&cluster, &app::<KEEPS_NOTHING>(with_outcomes));
-    for shard in shards::<KEEPS_NOTHING>(&cluster) {
-        assert_eq!(shard.read(&()).wait(), Ok(3));
-        assert!(cluster.verify(shard.id()).unwrap().is_consistent());
-    }
+    assert_all_have(&cluster, 3);
 }
 
 #[test]
@@ -131,20 +149,174 @@ fn cluster_with_odd_node<const RULE: u8>() -> MemoryCluster {
 }
 
 #[test]
-fn the_changeover_finds_a_replica_that_differs() {
-    let cluster = cluster_with_odd_node::<EMPTIES_ROW>();
-    for node in cluster.nodes() {
-        cluster.stop(node).unwrap();
+fn the_changeover_gives_a_replica_that_differs_the_state_of_the_others_even_if_it_leads() {
+    for odd in [1, 2, 3].map(NodeId) {
+        let cluster = MemoryCluster::for_app(&app::<KEEPS_ALL>(Kind::replayed)).unwrap();
+        cluster.upgrade(odd, &app::<KEEPS_NOTHING>(Kind::replayed)).unwrap();
+        write_to_both(&cluster, &[1, 2, 3]);
+        for shard in shards::<KEEPS_ALL>(&cluster) {
+            cluster.snapshot(shard.id()).unwrap();
+        }
+        replace_program(&cluster, &app::<KEEPS_ALL>(with_outcomes));
+        // Nobody asks for a comparison before the repair.
+        let client = cluster.client_of(odd).unwrap();
+        for id in [0, 1] {
+            let shard = client.shard::<Journal<KEEPS_ALL>>(id).wait().unwrap();
+            wait::until("a repair", SOON, || {
+                cluster.advance(Duration::from_secs(1)).unwrap();
+                match shard.with_consistency(Consistency::Stale).read(&()).wait() {
+                    Ok(3) => Ok(()),
+                    other => Err(format!("{other:?}")),
+                }
+            });
+        }
+        await_issues(&cluster, 0, |_| true);
+        assert_all_have(&cluster, 3);
     }
-    cluster.upgrade(NodeId(1), &app::<KEEPS_ALL>(with_outcomes)).unwrap();
-    cluster.upgrade(NodeId(2), &app::<EMPTIES_ROW>(with_outcomes)).unwrap();
-    cluster.upgrade(NodeId(3), &app::<KEEPS_ALL>(with_outcomes)).unwrap();
-    // The machines on disk may have flushed the command, and then do not run it again.
-    await_issues(
-        &cluster,
-        3,
-        |issue| matches!(issue, MachineIssue::Diverged { shard, odd, .. } if shard.0 == 0 && *odd == [NodeId(2)]),
-    );
+}
+
+#[test]
+fn a_leader_that_differs_keeps_its_state_once_it_has_logged_an_outcome() {
+    let app = |kind: Kind| App::new().fixed("memory", kind, 1);
+    let (right, odd) = (Kind::of::<Journal<KEEPS_ALL>>(), Kind::of::<Journal<ADDS_ROW>>());
+    let cluster = MemoryCluster::for_app(&app(right.clone().replayed())).unwrap();
+    let (shard, node) = (open::<Journal<KEEPS_ALL>>(&cluster.client(), ShardId(0)), NodeId(1));
+    cluster.upgrade(node, &app(odd.replayed())).unwrap();
+    shard.write(&vec![1]).wait().unwrap();
+    cluster.snapshot(shard.id()).unwrap();
+    cluster.upgrade(node, &app(right.clone())).unwrap();
+    // No comparison begins while a node is down, or while the leader's kind is replayed.
+    let mut stopped = NodeId(2);
+    cluster.stop(stopped).unwrap();
+    until("the odd leader", || {
+        let leader = cluster.leader(shard.id()).unwrap();
+        if leader == node {
+            return Some(());
+        }
+        cluster.restart(stopped).unwrap();
+        cluster.stop(leader).unwrap();
+        stopped = leader;
+        None
+    });
+    shard.write(&vec![2]).wait().unwrap();
+    cluster.restart(stopped).unwrap();
+    let answer = shard.read(&()).wait().unwrap();
+    assert_eq!(answer, 3);
+    until("a repair", || {
+        cluster.advance(Duration::from_secs(1)).unwrap();
+        assert_eq!(shard.read(&()).wait(), Ok(answer));
+        cluster.verify(shard.id()).ok().filter(|found| found.is_consistent())
+    });
+    assert_eq!(shard.read(&()).wait(), Ok(answer));
+}
+
+#[test]
+fn replicas_that_all_differ_get_the_state_of_their_leader() {
+    let cluster = cluster_with_odd_node::<EMPTIES_ROW>();
+    cluster.upgrade(NodeId(3), &app::<REVERSES_ROW>(Kind::replayed)).unwrap();
+    write_to_both(&cluster, &[1, 2, 3]);
+    for shard in shards::<KEEPS_ALL>(&cluster) {
+        cluster.snapshot(shard.id()).unwrap();
+        assert_eq!(cluster.verify(shard.id()).unwrap().odd, cluster.nodes());
+    }
+    replace_program(&cluster, &app::<KEEPS_ALL>(with_outcomes));
+    wait::until("the end of the differences", SOON, || {
+        cluster.advance(Duration::from_secs(1)).unwrap();
+        let issues = cluster.issues(NodeId(1)).unwrap();
+        if issues.is_empty() { Ok(()) } else { Err(format!("{issues:?}")) }
+    });
+    assert_all_have(&cluster, 6);
+}
+
+/// Its encoding is another one each time.
+#[derive(Default, Deserialize)]
+struct Restless(u64);
+
+impl Serialize for Restless {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_u64(self.0 ^ fastrand::u64(..))
+    }
+}
+
+impl Machine for Restless {
+    type Command = ();
+    type Query = ();
+    type Reply = ();
+    type Error = ();
+
+    fn apply(&mut self, _: &mut Context<Self>, (): ()) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<(), ()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn the_repairs_of_replicas_that_never_seem_equal_come_to_an_end() {
+    let cluster =
+        MemoryCluster::for_app(&App::new().fixed("restless", Kind::of::<Restless>(), 1)).unwrap();
+    let shard = ShardId(0);
+    assert_eq!(cluster.verify(shard).unwrap().odd, cluster.nodes());
+    let last_after = |seconds| {
+        for _ in 0..seconds {
+            cluster.advance(Duration::from_secs(1)).unwrap();
+        }
+        cluster.status(cluster.leader(shard).unwrap(), shard).unwrap().last
+    };
+    let (first, repaired) = (last_after(0), last_after(200));
+    assert!(repaired > first);
+    assert_eq!(last_after(100), repaired);
+}
+
+#[test]
+fn commands_that_a_snapshot_covers_leave_the_log_so_that_no_later_rule_runs_them() {
+    let cluster = MemoryCluster::for_app(&app::<KEEPS_ALL>(Kind::replayed)).unwrap();
+    let [present @ .., absent] = [1, 2, 3].map(NodeId);
+    cluster.stop(absent).unwrap();
+    write_to_both(&cluster, &[1, 2, 3]);
+    for shard in shards::<KEEPS_ALL>(&cluster) {
+        cluster.snapshot(shard.id()).unwrap();
+    }
+    for node in present {
+        cluster.upgrade(node, &app::<KEEPS_ALL>(with_outcomes)).unwrap();
+    }
+    wait::until("the end of the changeover", SOON, || {
+        cluster.advance(Duration::from_secs(1)).unwrap();
+        let issues = present.map(|node| cluster.issues(node).unwrap()).concat();
+        if issues.iter().any(is_about_commands) { Err(format!("{issues:?}")) } else { Ok(()) }
+    });
+    cluster.upgrade(absent, &app::<KEEPS_NOTHING>(with_outcomes)).unwrap();
+    for id in [0, 1] {
+        let shard =
+            cluster.client_of(absent).unwrap().shard::<Journal<KEEPS_ALL>>(id).wait().unwrap();
+        assert_eq!(shard.with_consistency(Consistency::Stale).read(&()).wait(), Ok(3));
+    }
+}
+
+#[test]
+fn a_comparison_that_follows_an_unfinished_one_gets_its_own_digest() {
+    let mut cluster = Cluster::new(1, 1);
+    let client = cluster.start_app(&App::new().fixed(
+        "tally",
+        Kind::files(|_, dir| InFile::<1>::open(dir)),
+        1,
+    ));
+    let shard = open::<Bytes>(&client, ShardId(0));
+    for _ in 0..SLOW_TOTAL {
+        shard.write("add").wait().unwrap();
+    }
+    let applied = || block_on(cluster.node(0).status())[0].shards[0].applied;
+    HOLDS_SLOW_DIGESTS.store(true, SeqCst);
+    let first = cluster.node(0).verify(shard.id(), SOON);
+    until("the first digest", || Some(SLOW_DIGESTS.load(SeqCst)).filter(|count| *count > 0));
+    drop(first);
+
+    let (before, second) = (applied(), shard.verify());
+    until("the second comparison", || Some(applied()).filter(|applied| *applied > before));
+    HOLDS_SLOW_DIGESTS.store(false, SeqCst);
+    assert!(second.wait().unwrap().is_consistent());
 }
 
 fn is_about_large_fields(issue: &MachineIssue) -> bool {

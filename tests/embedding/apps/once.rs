@@ -9,17 +9,20 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use coracle::effects::EffectError;
 use coracle::error::ClientError;
+use coracle::logs::WhenFull;
 use coracle::memory::MemoryLimit;
 use coracle::testing::MemoryCluster;
 use coracle::{
-    Address, App, Context, Emits, Error, Kind, Machine, Node, NodeId, Returned, Shard, Start,
-    Table, TableChanges, TableList, Tables, tables,
+    Address, App, Context, Emits, Error, Kind, Machine, Node, NodeId, Retention, Returned, Shard,
+    ShardSpec, Start, Table, TableChanges, TableList, Tables, tables,
 };
 use futures_executor::block_on;
-use serde::{Deserialize, Serialize};
+use serde::ser::Error as _;
+use serde::{Deserialize, Serialize, Serializer};
 
 use self::Step::*;
-use crate::embedding::cluster::{Cluster, until};
+use crate::embedding::cluster::{Cluster, quick_elections, until};
+use crate::support::wait::SOON;
 
 const ROWS: Table<u32, String> = Table::new("rows");
 const CODES: Table<u32, Code> = Table::new("codes");
@@ -91,7 +94,24 @@ struct Script<const RELEASE: u8 = FIRST> {
     sum: u64,
     notes: HashMap<u32, String>,
     lines: Vec<String>,
+    fragile: Fragile,
 }
+
+/// A value that cannot be encoded if it is true.
+#[derive(Default, Deserialize)]
+struct Fragile(bool);
+
+impl Serialize for Fragile {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if self.0 {
+            Err(S::Error::custom("it is spoilt"))
+        } else {
+            serializer.serialize_bool(false)
+        }
+    }
+}
+
+static HANGS: AtomicBool = AtomicBool::new(true);
 
 #[derive(Clone, Serialize, Deserialize)]
 enum Step {
@@ -111,6 +131,12 @@ enum Step {
     /// Adds the shard's name as a line, and sets the sum to the time in seconds.
     Sign,
     Emit(u32),
+    /// Emits this many events.
+    Burst(u32),
+    /// Makes the fields impossible to encode.
+    Spoil,
+    /// Waits while [`HANGS`] is set.
+    Hang,
     Later(Duration, Vec<Step>),
     Tell(String, Vec<Step>),
     Fail,
@@ -161,6 +187,17 @@ impl<const RELEASE: u8> Machine for Script<RELEASE> {
                     self.sum = cx.now().duration_since(UNIX_EPOCH).unwrap().as_secs();
                 }
                 Emit(event) => cx.emit(&event)?,
+                Burst(count) => {
+                    for event in 0..count {
+                        cx.emit(&event)?;
+                    }
+                }
+                Spoil => self.fragile = Fragile(true),
+                Hang => {
+                    while HANGS.load(SeqCst) {
+                        std::thread::sleep(Duration::from_millis(10));
+                    }
+                }
                 Later(delay, steps) => _ = cx.after(delay, &steps)?,
                 Tell(target, steps) => cx.send(Address::<Self>::new(target), &steps)?,
                 Fail => return Err("it fails".into()),
@@ -321,7 +358,10 @@ fn a_producer_learns_of_an_error_and_of_a_panic_and_goes_on() {
             producer.blocking_write(&steps).unwrap();
         }
         let error = producer.blocking_flush().unwrap_err();
-        assert_matches!(error.cause, ClientError::CommandsRefused { count: 2, .. });
+        let ClientError::CommandsRefused { count: 2, first_error, .. } = error.cause else {
+            panic!("{error}")
+        };
+        assert!(first_error.contains("has panicked: it is broken"), "{first_error}");
         assert_eq!(it.state().sum, 1001);
     });
 }
@@ -403,7 +443,7 @@ fn a_producer_gets_past_large_outcomes_within_a_batch() {
 }
 
 #[test]
-fn a_busy_leader_answers_queries_from_whole_commands() {
+fn a_busy_leader_takes_snapshots_and_answers_queries_from_whole_commands() {
     in_memory_and_on_disk(|it| {
         let (shard, acknowledged) = (it.shard.clone(), &AtomicU64::new(0));
         it.write([Mirror]).unwrap();
@@ -420,6 +460,7 @@ fn a_busy_leader_answers_queries_from_whole_commands() {
                     }
                 }
             });
+            it.cluster.snapshot(it.shard.id()).unwrap();
             let mut seen = 0;
             for _ in 0..20 {
                 seen = until("another write", || {
@@ -509,6 +550,69 @@ fn a_changed_type_or_list_of_tables_without_a_new_version_is_refused_and_named()
 }
 
 #[test]
+fn a_new_shard_does_not_adopt_the_types_that_the_other_shards_refuse() {
+    in_memory_and_on_disk(|it| {
+        let node = NodeId(3);
+        it.write([Insert(1, 1)]).unwrap();
+        it.cluster.upgrade(node, &app(it.place.kind::<RETYPED>())).unwrap_err();
+        // The first leaders of new shards are on different nodes.
+        let create = |name| it.cluster.client().create::<Script>(name, "script").wait().unwrap();
+        let shards = ["two", "three", "four"].map(create);
+        for shard in &shards {
+            shard.write(&vec![Insert(1, 1)]).wait().unwrap();
+        }
+        it.cluster.upgrade(node, &app(it.place.kind::<FIRST>())).unwrap();
+        for shard in shards {
+            assert!(it.cluster.verify(shard.id()).unwrap().is_consistent());
+        }
+    });
+}
+
+#[test]
+fn a_new_version_does_not_rehearse_a_table_whose_type_is_unchanged() {
+    /// Counts how often a row is decoded.
+    #[derive(Serialize, Deserialize)]
+    struct Counted(#[serde(deserialize_with = "count")] u32);
+    static DECODED: AtomicU64 = AtomicU64::new(0);
+    fn count<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
+        u32::deserialize(from).inspect(|row| _ = DECODED.fetch_add(u64::from(*row == 500), SeqCst))
+    }
+    const COUNTED: Table<u32, Counted> = Table::new("counted");
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Rows<const VERSION: u32> {}
+    impl<const VERSION: u32> Machine for Rows<VERSION> {
+        const VERSION: u32 = VERSION;
+        const TABLES: TableList = tables![COUNTED];
+        type Command = ();
+        type Query = ();
+        type Reply = u32;
+        type Error = String;
+
+        fn apply(&mut self, cx: &mut Context<Self>, (): ()) -> Result<u32, String> {
+            for key in 0..1000 {
+                cx.insert(COUNTED, &key, &Counted(key))?;
+            }
+            self.query(cx, ())
+        }
+
+        fn query(&self, _: &Tables, (): ()) -> Result<u32, String> {
+            Ok(coracle::versions::in_effect())
+        }
+    }
+
+    let mut cluster = Cluster::new(1, 0);
+    let client = cluster.start_app(&app(Kind::on_disk::<Rows<1>>()));
+    client.create::<Rows<1>>("one", "script").wait().unwrap().write(&()).wait().unwrap();
+    cluster.stop_all();
+    DECODED.store(0, SeqCst);
+    let client = cluster.start_app(&app(Kind::on_disk::<Rows<2>>()));
+    let shard = client.shard::<Rows<2>>("one").wait().unwrap();
+    until("the switch", || shard.read(&()).wait().ok().filter(|version| *version == 2));
+    assert_eq!(DECODED.load(SeqCst), 0);
+}
+
+#[test]
 fn a_migration_and_a_conversion_count_once_although_each_run_has_another_result() {
     in_memory_and_on_disk(|it| {
         it.write(Vec::from_iter((0..10).map(|key| Insert(key, 0)))).unwrap();
@@ -564,6 +668,91 @@ fn a_command_that_takes_the_fields_above_1_mib_fails() {
         assert_rejected(it.write([Add(1), Insert(1, 1), Note(2, 50_000)]), "`Kind::replayed`");
         assert_eq!(it.write([Note(2, 1)]), Ok(State::default()));
     });
+}
+
+#[test]
+fn a_command_can_shrink_the_large_fields_of_a_kind_that_was_replayed() {
+    in_memory_and_on_disk(|it| {
+        it.upgrade_all(it.place.kind::<FIRST>().replayed());
+        it.write([Note(1, 2_000_000)]).unwrap();
+        it.upgrade_all(it.place.kind::<FIRST>());
+        assert_rejected(it.write([Add(1)]), "`Kind::replayed`");
+        assert_eq!(it.write([Note(1, 1)]), Ok(State::default()));
+    });
+}
+
+#[test]
+fn a_command_that_leaves_fields_which_cannot_be_saved_fails() {
+    in_memory_and_on_disk(|it| {
+        assert_rejected(it.write([Add(1), Insert(1, 1), Spoil]), "it is spoilt");
+        assert_eq!(it.write([]), Ok(State::default()));
+    });
+}
+
+#[test]
+fn a_feed_that_refuses_at_its_limit_exceeds_it_by_at_most_one_command() {
+    in_memory_and_on_disk(|it| {
+        let retention = Retention::new().max_bytes(10_000).when_full(WhenFull::Refuse);
+        it.shard.set_retention(retention).wait().unwrap();
+        let calls = Vec::from_iter((0..20).map(|_| it.shard.write(&vec![Burst(10_000), Add(1)])));
+        let mut results = calls.into_iter().map(|call| call.wait().map(|state| state.sum));
+        assert_eq!(results.next(), Some(Ok(1)));
+        for result in results {
+            assert_eq!(result, Err(Error::NotApplied(ClientError::LogFull)));
+        }
+    });
+}
+
+#[test]
+fn a_new_feed_gets_its_limit_before_a_burst_of_events_has_ended() {
+    const LIMIT: u64 = 1 << 20;
+    /// Emits an event of the given size.
+    #[derive(Default, Serialize, Deserialize)]
+    struct Statements {}
+    impl Emits for Statements {
+        type Event = String;
+    }
+    impl Machine for Statements {
+        type Command = usize;
+        type Query = ();
+        type Reply = ();
+        type Error = String;
+
+        fn apply(&mut self, cx: &mut Context<Self>, bytes: usize) -> Result<(), String> {
+            Ok(cx.emit(&"x".repeat(bytes))?)
+        }
+
+        fn query(&self, _: &Tables, (): ()) -> Result<(), String> {
+            Ok(())
+        }
+    }
+
+    let kind = Kind::of::<Statements>().retention(Retention::new().max_bytes(LIMIT));
+    let cluster = MemoryCluster::builder().nodes(1).start_app(&app(kind)).unwrap();
+    let shard = cluster.client().create::<Statements>("one", "script").wait().unwrap();
+    let mut producer = shard.producer();
+    for _ in 0..100 {
+        producer.blocking_write(&500_000).unwrap();
+    }
+    producer.blocking_flush().unwrap();
+    // The commands are one batch, so only a withdrawal lets another entry get between them.
+    let [first, last] = [0, 99].map(|position| producer.index_of(position).unwrap());
+    assert!(last - first > 99 && shard.feed_info().wait().unwrap().bytes <= LIMIT);
+}
+
+#[test]
+fn a_command_that_hangs_on_disk_is_given_up_and_leaves_no_trace() {
+    let mut cluster = Cluster::new(5, 0).with(quick_elections);
+    let client = cluster.start_app(&app(Place::Disk.kind::<FIRST>()));
+    let shard =
+        client.create::<Script>("one", ShardSpec::new("script").replicas(5)).wait().unwrap();
+    let shard = shard.with_timeout(4 * SOON);
+    shard.write(&vec![Add(1)]).wait().unwrap();
+    let result = shard.write(&vec![Add(10), Hang]).wait();
+    let next = shard.write(&vec![Add(100)]).wait();
+    HANGS.store(false, SeqCst);
+    assert_matches!(result, Err(Error::Unknown(cause)) if cause.to_string().contains("not sent again"));
+    assert_eq!(next.unwrap().sum, 101);
 }
 
 #[test]

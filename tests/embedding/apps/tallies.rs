@@ -11,6 +11,8 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -243,9 +245,20 @@ impl StateView for View {
     }
 
     fn digest(&self) -> Result<Option<Digest>, MachineError> {
+        if self.0 == SLOW_TOTAL {
+            SLOW_DIGESTS.fetch_add(1, SeqCst);
+            while HOLDS_SLOW_DIGESTS.load(SeqCst) {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
         Ok(Some(self.0.into()))
     }
 }
+
+/// The digest of this total is counted, and waits while a test holds it.
+pub const SLOW_TOTAL: u64 = 77;
+pub static SLOW_DIGESTS: AtomicU64 = AtomicU64::new(0);
+pub static HOLDS_SLOW_DIGESTS: AtomicBool = AtomicBool::new(false);
 
 pub struct InStore<const V: u32>;
 

@@ -45,7 +45,10 @@ impl Host {
     fn launch(&mut self) {
         let data_dir = self.disk.path().join(CLUSTER_DIR).join("node-1");
         let (members, control) = (vec![self.member(NODE)], self.admin_address(NODE));
-        self.start_child(NODE, &Child::Node(Role::Node { id: NODE, members, data_dir, control }));
+        self.start_child(
+            NODE,
+            &Child::Node(Role::Node { id: NODE, members, data_dir, control, has_books: false }),
+        );
     }
 
     /// Starts the node, which must recover without help.

@@ -10,7 +10,7 @@ use futures_executor::block_on;
 use serde::{Deserialize, Serialize};
 
 use super::ledger::Ledger;
-use super::{Outcome, control};
+use super::{Outcome, book, control};
 
 #[derive(Deserialize, Serialize)]
 pub enum Request {
@@ -55,7 +55,13 @@ impl Request {
     }
 }
 
-pub fn run(id: u64, members: &[String], data_dir: PathBuf, control: SocketAddr) -> Outcome {
+pub fn run(
+    id: u64,
+    members: &[String],
+    data_dir: PathBuf,
+    control: SocketAddr,
+    has_books: bool,
+) -> Outcome {
     let members = members.iter().map(|member| member.parse()).collect::<Result<_, _>>()?;
     let mut config = Config::new(NodeId(id), data_dir, members);
     (config.cores, config.pin, config.spread_leaders) = (1, Pin::Never, false);
@@ -72,6 +78,7 @@ pub fn run(id: u64, members: &[String], data_dir: PathBuf, control: SocketAddr) 
         .kind("disk", Kind::on_disk::<Ledger>().retention(short))
         .kind("store", Store::new())
         .kind("log", Log::new().retention(short));
+    let app = if has_books { book::add_kinds(app) } else { app };
     let node = Node::for_app(config, &app).start()?;
     control::serve(control, |request: Request| request.answer(&node.handle()))
 }

@@ -563,10 +563,11 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Ticks the active shards, and deactivates shards that need no more ticks. A leader with no
-    /// other work passes its heartbeats to `send`.
+    /// other work passes its heartbeats to `send`. On a core that `is_busy`, appends can stand in for them.
     pub(crate) fn tick(
         &mut self,
         (now, election_timeout): (Duration, Duration),
+        is_busy: bool,
         mut send: impl FnMut(&mut Replica),
     ) {
         self.resting_entries = 0;
@@ -602,7 +603,7 @@ impl<E: Env> ReplicaSet<E> {
                 shard.raft.quiesce_early();
             }
             let is_steady = !may_skip_visit && shard.is_steady_leader();
-            if is_steady && is_half_crowded {
+            if is_steady && (is_busy || is_half_crowded) {
                 shard.raft.skip_heartbeats(now);
             }
             if !((may_skip_visit || is_steady) && shard.raft.advance_clock(now)) {

@@ -438,6 +438,7 @@ impl Replica {
                 job.age
             );
             self.raft.set_hung(true, &mut self.ready);
+            self.give_up_held_requests();
         }
         if self.raft.transferring_to().is_some() {
             return;

@@ -50,11 +50,18 @@ impl Replica {
         let term = self.raft.term();
         if self.markers.marks().ruled != term
             && self.append_base()
+            && self.update_description()
             && self.append_marker(Marker::Rules).is_ok()
         {
             self.markers.marks().ruled = term;
         }
         self.markers.marks().ruled == term
+    }
+
+    /// Records the program's types while a shard of Coracle 0.4 still accepts others without a new version. An
+    /// idle one may have those of an earlier program. Returns false if that fails.
+    fn update_description(&mut self) -> bool {
+        !(self.logs_outcomes() && self.machine.was_checked()) || self.mark_checked().is_ok()
     }
 
     /// Appends [`Marker::Base`] if the shard is new. The catalog forgets deleted names, so any created shard

@@ -12,7 +12,9 @@
 //! | obstacle | the request | then |
 //! |---|---|---|
 //! | no room | fails with `OutOfMemory` or `NoSpace` | |
+//! | a full feed | fails with `LogFull` | |
 //! | no time | fails with `Overloaded` | |
+//! | no retention | the same | the entry that has it gets its turn |
 //! | no name | the same | a courier fetches the name |
 //! | the outcome exceeds an entry | the same | for a while, each request gets spare entries for its parts |
 //!
@@ -31,6 +33,7 @@ use coracle_wal::sometimes;
 
 use super::Replica;
 use super::proposals::TIME_UNKNOWN;
+use super::waiting::Waiting;
 use crate::error::ProposeError;
 use crate::intake::status::CoreCounters;
 use crate::limits::{
@@ -46,6 +49,8 @@ pub(super) struct Leading {
     next: Option<LogIndex>,
     /// The room that the disks have had for the last proposals.
     disk: DiskRoom,
+    /// Whether it has logged any.
+    has_outcomes: bool,
     /// Whether a command has asked for the shard's name.
     wants_name: bool,
     /// The number of spare entries that each request gets, and until when.
@@ -75,6 +80,11 @@ impl Replica {
     fn leading(&self) -> Leading {
         let leading = self.markers.leading().filter(|leading| leading.term == self.raft.term());
         leading.unwrap_or(Leading { term: self.raft.term(), ..Leading::default() })
+    }
+
+    /// Returns true if this replica leads, and the log has outcomes that fit only its state.
+    pub(crate) fn has_logged_outcomes(&self) -> bool {
+        self.raft.role() == Role::Leader && self.leading().has_outcomes
     }
 
     /// Returns true if the machine may ask for the shard's name, which must then be in the log.
@@ -206,8 +216,9 @@ impl Replica {
 
     /// Passes the entries that have got their outcomes to Raft, and withdraws one that cannot get any.
     pub(super) fn release(&mut self, recorded: Recorded, counters: &mut CoreCounters) {
-        let Recorded { runs, pause, goes_on, refused, has_parts, .. } = recorded;
+        let Recorded { runs, pause, goes_on, refused, has_outcomes, has_parts, .. } = recorded;
         let mut leading = self.leading();
+        leading.has_outcomes |= has_outcomes;
         self.raft.release(runs, &mut self.ready);
         leading.next = if goes_on { Some(self.raft.log().last_released().next()) } else { None };
         if has_parts {
@@ -233,32 +244,48 @@ impl Replica {
     /// Takes back the requests that the `futile` entries belong to.
     #[cold]
     fn withdraw_futile(&mut self, futile: Futile, counters: &mut CoreCounters) {
-        let first = self.raft.log().last_released().next();
-        let mut next = first;
+        let (first, log) = (self.raft.log().last_released().next(), self.raft.log());
+        let is_time = |run: &EntryRun| {
+            run.kind() == EntryKind::Noop
+                && run.as_entry().is_some_and(|entry| {
+                    matches!(Marker::decode(&entry.payload), Some(Marker::Rows(_)))
+                })
+        };
+        let held = Vec::from_iter(log.runs(first, log.last_index()));
+        // Later requests go too, because an entry in front of them could only be made empty. The time must stay
+        // if any entry does, because the commands behind that may rely on it.
+        let takes_all = held.iter().all(|run| run.kind() == EntryKind::Normal || is_time(run));
+        let taken = held.iter().take_while(|run| takes_all || run.kind() == EntryKind::Normal);
+        let Some(end) = taken.last().map(EntryRun::last) else {
+            return self.raft.release(held.into_iter().take(1).collect(), &mut self.ready);
+        };
         let first_unknown = futile.first_gap.unwrap_or(futile.last.next());
-        // Later requests go too, because an entry in front of them could only be made empty.
-        while self.raft.entry(next).is_some_and(|entry| entry.kind == EntryKind::Normal) {
+        let mut next = first;
+        while next <= end {
             let error = match next < first_unknown {
                 true => ProposeError::NoSpace,
                 false => {
                     ProposeError::Overloaded("the request has followed one that found no space")
                 }
             };
-            next = match self.fail_from(next, &error) {
-                Some(last) => last.next(),
-                None if next <= futile.last => next.next(),
-                None => break,
-            };
+            let last = self.fail_from(next, &error);
+            counters.refused += last.map_or(0, |last| last.next().0 - next.0);
+            next = last.unwrap_or(next).next();
         }
+        // The next request id gets a new marker.
+        self.markers.last_time().1 = None;
         self.note_refusal(&ProposeError::NoSpace);
-        counters.refused += next.0 - first.0;
-        self.raft.withdraw(next.prev());
+        self.raft.withdraw(end);
     }
 
     /// Does what the next attempt needs in order to get past `obstacle`. Returns the error for this one.
     fn remove_obstacle(&self, obstacle: &Obstacle, leading: &mut Leading) -> ProposeError {
         match *obstacle {
             Obstacle::NoRoom(shortage) => error_of(shortage),
+            Obstacle::FullFeed => ProposeError::LogFull,
+            Obstacle::NoRetention => {
+                ProposeError::Overloaded("the feed has yet to learn its retention")
+            }
             Obstacle::NoTime => ProposeError::Overloaded(TIME_UNKNOWN),
             Obstacle::NoName => {
                 leading.wants_name = true;
@@ -294,7 +321,8 @@ impl Replica {
             Some(_) => index,
             None => {
                 self.note_refusal(&error);
-                let last = self.fail_from(index, &error).unwrap_or(index);
+                let last =
+                    self.fail_from(index, &error).unwrap_or_else(|| self.last_abandoned(index));
                 counters.refused += last.next().0 - index.0;
                 last
             }
@@ -305,6 +333,16 @@ impl Replica {
             Some(_) => self.note_withdrawn_step(obstacle),
             None => {}
         }
+    }
+
+    /// Returns the last of the commands from `index` on for which nobody waits. They may be one batch, which must
+    /// have no gap.
+    fn last_abandoned(&self, index: LogIndex) -> LogIndex {
+        let next_request = self.waiting.iter().map(Waiting::first).find(|first| *first > index);
+        let last = next_request.map_or(self.raft.last_index(), LogIndex::prev);
+        let commands =
+            self.raft.log().runs(index, last).take_while(|run| run.kind() == EntryKind::Normal);
+        commands.last().map_or(index, |run| run.last())
     }
 
     fn marker_at(&self, index: LogIndex) -> Option<Marker> {
@@ -318,20 +356,32 @@ impl Replica {
         }
     }
 
-    /// Frees what the lookahead no longer needs, and steps down if the held entries can never be released.
+    /// Frees the part of the lookahead that is applied.
+    #[inline]
+    pub(crate) fn trim_lookahead(&self) {
+        self.machine.trim_lookahead(Some(self.applied));
+    }
+
+    /// Drops the lookahead of an earlier term, and steps down if the held entries can never be released.
     #[inline]
     pub(crate) fn tend_lookahead(&mut self) {
         if self.suspended().is_some() && self.raft.first_held().is_some() {
             self.raft.resign(&mut self.ready);
         }
-        match self.markers.leading() {
-            Some(Leading { next: Some(_), term, .. })
-                if term != self.raft.term() || self.raft.role() != Role::Leader =>
-            {
-                self.end_lookahead();
-            }
-            Some(Leading { next: Some(_), .. }) => self.machine.trim_lookahead(Some(self.applied)),
-            _ => {}
+        if let Some(Leading { next: Some(_), term, .. }) = self.markers.leading()
+            && (term != self.raft.term() || self.raft.role() != Role::Leader)
+        {
+            self.end_lookahead();
+        }
+    }
+
+    /// Ends the requests whose entries are held while a job hangs. One of them may be the cause, so their clients
+    /// must count this attempt as lost, and not as harmless.
+    pub(super) fn give_up_held_requests(&mut self) {
+        let Some(first) = self.raft.first_held() else { return };
+        let released = self.waiting.partition_point(|request| request.position.index < first);
+        for request in self.waiting.drain(released..) {
+            request.fail(ProposeError::OutcomeUnknown { shard: self.id });
         }
     }
 

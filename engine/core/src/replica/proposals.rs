@@ -45,6 +45,16 @@ pub(crate) enum Spared {
     Messages,
 }
 
+impl Spared {
+    /// Returns the room for outcomes on a full disk.
+    pub(crate) fn disk_room(self) -> DiskRoom {
+        match self {
+            Self::Nothing | Self::SpaceFreeing => DiskRoom::None,
+            Self::Messages => DiskRoom::ForMessages,
+        }
+    }
+}
+
 /// A request that has not entered the log yet.
 pub(super) enum Incoming {
     Proposal {
@@ -291,12 +301,7 @@ impl Replica {
         match spared {
             Spared::Nothing => {}
             // The outcomes will show which of them free space.
-            Spared::SpaceFreeing if self.logs_outcomes() => {
-                return self.note_disk_room(DiskRoom::None);
-            }
-            Spared::Messages if self.logs_outcomes() => {
-                return self.note_disk_room(DiskRoom::ForMessages);
-            }
+            _ if self.logs_outcomes() => return self.note_disk_room(spared.disk_room()),
             Spared::SpaceFreeing | Spared::Messages if self.waits_for_snapshot() => return,
             Spared::SpaceFreeing | Spared::Messages => {}
         }

@@ -1,7 +1,7 @@
 //! A leader's part in [machine versions](coracle_shard::machine::versions): it checks proposals, and appends markers.
 
 use coracle_base::limits::ENTRY_COST_BYTES;
-use coracle_base::{LogIndex, Term};
+use coracle_base::{LogIndex, NodeId, Term};
 use coracle_raft::{EntryKind, EntryRun, Role};
 use coracle_shard::machine::digests::Digest;
 use coracle_shard::machine::layers::{session, stack};
@@ -118,10 +118,32 @@ impl Replica {
         self.has_state() && self.applied >= self.markers.replayed.min(self.raft.last_index())
     }
 
-    /// Returns true if its kind is not replayed, and has run commands here that no snapshot covers.
+    /// Returns true if its kind is not replayed, but its log has commands.
     pub(crate) fn has_commands_in_log(&self) -> bool {
-        let snapshot = self.raft.snapshot().map_or(LogIndex(0), |(index, _)| index);
-        self.machine.last_replayed() > snapshot
+        self.machine.last_replayed() > self.raft.log().base_index()
+    }
+
+    /// Counts the commands that the stored state covers as replayed, unless later ones are known. They are not
+    /// run again here, but a new replica could still get them from the log.
+    pub(crate) fn note_covered_commands(&self) {
+        if let Some((covered, _)) = self.raft.snapshot()
+            && self.machine.last_replayed() == LogIndex(0)
+        {
+            self.machine
+                .presume_replayed(covered.min(self.machine.applier().in_effect.last_command()));
+        }
+    }
+
+    /// Makes the follower on `node` need a snapshot, by a changeover at an entry that it lacks. Returns false if
+    /// the shard cannot do without that follower.
+    pub(crate) fn replace_state_of(&mut self, node: NodeId) -> bool {
+        if !self.raft.can_spare(node) {
+            return false;
+        }
+        // The entry is sent only at the end of the visit.
+        let Ok(index) = self.append_noops(&bytes::Bytes::new(), 1) else { return false };
+        self.machine.presume_replayed(index);
+        self.raft.hold_back(node)
     }
 
     /// Returns true if this replica began in this process.
@@ -239,8 +261,8 @@ impl Replica {
         {
             return Ok(());
         }
-        let step =
-            schema::first_step(&self.machine.schema(), rules).filter(|_| marker == Marker::Text);
+        let step = schema::first_step(&self.machine.schema(), rules, self.machine.rules());
+        let step = step.filter(|_| marker == Marker::Text);
         let digest = step.as_ref().map_or(led.checked_step, Digest::of);
         if (led.checked, led.checked_step) != (checked, digest) {
             self.append_with_step(marker, &step.unwrap_or_default())?;

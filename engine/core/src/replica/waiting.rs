@@ -189,7 +189,7 @@ impl PendingRound {
 
 impl Waiting {
     /// Returns the first entry of the request.
-    fn first(&self) -> LogIndex {
+    pub(super) fn first(&self) -> LogIndex {
         match &self.answer {
             Answer::Batch(batch) => batch.first,
             Answer::Round(round) => round.first.index,

@@ -14,6 +14,7 @@
 //! | a deposed leader | is dropped. The committed state has seen nothing of it |
 //! | an entry that was not held, such as a change of members | has missed it |
 //! | an entry that it cannot follow, such as a step or a switch | ends behind it |
+//! | events that may fill a feed which refuses writes | ends behind them |
 //! | an [`Obstacle`] | ends in front of that entry, which the leader takes back |
 
 use bytes::BytesMut;
@@ -23,7 +24,7 @@ use coracle_raft::{Entry, EntryKind, EntryRun, Runs};
 use super::rewriter::Rewriter;
 use super::upgrade::Steps;
 use super::{Applier, Journal, MachineState};
-use crate::feed::is_reserved;
+use crate::feed::{StoredFeed, is_reserved};
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
 use crate::machine::contract::Apply;
 use crate::machine::durable::MachineError;
@@ -44,6 +45,20 @@ pub struct Lookahead {
     in_effect: InEffect,
     sessions: Option<Box<ShardSessions>>,
     services: Box<Services>,
+    /// The size of the events that it has recorded since all of those were applied, and the entry that ends them.
+    events: (u64, LogIndex),
+}
+
+/// The feed of a shard, as a lookahead sees it.
+#[derive(Clone, Copy)]
+pub(super) struct FeedRoom {
+    pub(super) takes_events: bool,
+    /// The room in the committed feed, if that refuses writes at its limit.
+    pub(super) bytes: Option<u64>,
+    /// Whether it keeps more than it should, because the entry with its retention is behind the held ones.
+    pub(super) lacks_retention: bool,
+    /// At least the size of the events that are not applied yet.
+    pub(super) coming_bytes: u64,
 }
 
 /// The conditions under which a leader runs entries.
@@ -112,7 +127,8 @@ pub enum Pause {
     Futile(Futile),
 }
 
-/// Commands that have found no space, or that their sessions have not admitted because of a gap.
+/// Commands that have found no space, or that their sessions have not admitted because of a gap, and the markers
+/// with the time for their request ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Futile {
     /// The last of them.
@@ -134,6 +150,8 @@ pub struct Recorded {
     pub growth: Growth,
     /// The number of calls whose outcome is a refusal for lack of room, and the last reason.
     pub refused: Option<(u64, Shortage)>,
+    /// Whether any entry has an outcome.
+    pub has_outcomes: bool,
     /// Whether an outcome has needed parts.
     pub has_parts: bool,
 }
@@ -159,7 +177,14 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         let Some(mut lookahead) = self.lookahead_for(first, applied)? else {
             return Ok(Recorded { pause: Some(Pause::AwaitsApply), ..Recorded::default() });
         };
-        let takes_events = self.services.as_ref().is_none_or(|services| services.takes_events());
+        let (event_bytes, last_event) = lookahead.events;
+        let committed = self.services.as_ref().and_then(|services| services.feed());
+        let feed = FeedRoom {
+            takes_events: self.services.as_ref().is_none_or(|services| services.takes_events()),
+            bytes: committed.and_then(StoredFeed::room),
+            lacks_retention: committed.is_some_and(StoredFeed::awaits_first_tick),
+            coming_bytes: if last_event > applied { event_bytes } else { 0 },
+        };
         lookahead.services.borrow(self.services.as_deref_mut());
         let Lookahead { in_effect, sessions, services, .. } = *lookahead;
         let mut ahead = Applier {
@@ -168,7 +193,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             client_timers: None,
             services: Some(services),
             lookahead: None,
-            state: Rewriter::new(&mut self.state, &self.schema, terms, takes_events),
+            state: Rewriter::new(&mut self.state, &self.schema, terms, feed),
             disk: (),
             schema: self.schema.clone(),
             steps: Steps::None,
@@ -181,6 +206,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         let result =
             Scope::new(in_effect).run(|| scope::without_samples(|| ahead.follow(held, pace)));
         let Applier { in_effect, sessions, services, state, .. } = ahead;
+        let coming_bytes = state.coming_event_bytes();
         let mut recorded = state.finish();
         let last = recorded.runs.last().map_or(first.first().prev(), EntryRun::last);
         let mut services = services.unwrap_or_default();
@@ -188,8 +214,16 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
         let is_futile = matches!(recorded.pause, Some(Pause::Futile(_)));
         recorded.goes_on = result? == Followed::Yes && !is_futile;
         if recorded.goes_on {
-            *lookahead =
-                Lookahead { term: first.term(), next: last.next(), in_effect, sessions, services };
+            let events =
+                (coming_bytes, if coming_bytes > feed.coming_bytes { last } else { last_event });
+            *lookahead = Lookahead {
+                term: first.term(),
+                next: last.next(),
+                in_effect,
+                sessions,
+                services,
+                events,
+            };
             self.lookahead = Some(lookahead);
             self.state.serve_outcomes(Request::Advance { applied, recorded: last })?;
         } else {
@@ -223,6 +257,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             in_effect: self.in_effect,
             sessions: self.sessions.as_deref().map(ShardSessions::fork),
             services: Services::fork(self.services.as_deref()),
+            events: (0, LogIndex(0)),
         })))
     }
 
@@ -342,9 +377,12 @@ impl<S: MachineState> Applier<Rewriter<'_, S>> {
                 self.apply_marker(entry, scratch)?;
                 Followed::Yes
             }
-            Some(
-                (Marker::Rows(_) | Marker::Sweep(_) | Marker::Label(_), _) | (Marker::Text, []),
-            ) => {
+            Some((Marker::Rows(_), _)) => {
+                self.state.note_time_marker();
+                self.apply_marker(entry, scratch)?;
+                Followed::Yes
+            }
+            Some((Marker::Sweep(_) | Marker::Label(_), _) | (Marker::Text, [])) => {
                 self.apply_marker(entry, scratch)?;
                 Followed::Yes
             }

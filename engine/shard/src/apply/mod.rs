@@ -253,6 +253,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                     self.services_mut().drop_parts()?;
                 }
                 self.set_in_effect(InEffect { allows_text: true, ..checked });
+                self.note_way_of_calls(entry.index);
                 if !step.is_empty() {
                     self.apply_step(entry.index, step)?;
                     self.review();
@@ -278,7 +279,11 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 }
                 if self.sessions.as_ref().is_some_and(|sessions| sessions.table.was_used()) {
                     scope::report(Finding::OutdatedLog);
+                    if schema::is_typed(&self.schema) {
+                        self.in_effect.commands_until = entry.index;
+                    }
                 }
+                self.note_way_of_calls(entry.index);
             }
             Marker::Verify => {} // the replica decides whether to ask for a digest
             Marker::Time(now_ms) => self.services_mut().set_time(now_ms),
@@ -312,6 +317,15 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             Marker::Name(id, shard) => self.services_mut().name_history(id, shard),
         }
         Ok(())
+    }
+
+    /// Records whether commands or outcomes follow the marker at `index`, for a program that starts from a snapshot.
+    fn note_way_of_calls(&mut self, index: LogIndex) {
+        if schema::is_typed(&self.schema) {
+            self.set_in_effect(
+                self.in_effect.before_calls(index, schema::logs_outcomes(&self.schema)),
+            );
+        }
     }
 
     /// Applies the earliest timer if it is due: its `outcome`, unless that is empty, and else its command.

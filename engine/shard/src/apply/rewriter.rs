@@ -18,7 +18,7 @@ use coracle_raft::limits::RUN_COST_BYTES_MAX;
 use coracle_raft::{Entry, EntryKind, EntryRun};
 
 use super::MachineState;
-use super::lookahead::{DiskRoom, Futile, Pause, Recorded, Terms};
+use super::lookahead::{DiskRoom, FeedRoom, Futile, Pause, Recorded, Terms};
 use crate::limits::{MEASURED_ROOM_BYTES, ROW_COST_BYTES};
 use crate::machine::contract::Apply;
 use crate::machine::durable::MachineError;
@@ -36,6 +36,9 @@ type Fallible = Result<(), MachineError>;
 /// The room in an entry that a [`Marker::Part`] needs for itself.
 const PART_HEADER_BYTES: usize = 5;
 
+/// The first size of the buffers for outcomes. It suits a few commands, and allocators keep such blocks at hand.
+const SCRATCH_BYTES: usize = 1000;
+
 /// The places of the budgets in [`Room::memory`](super::lookahead::Room::memory).
 const COMMANDS: usize = 0;
 const MESSAGES: usize = 1;
@@ -45,6 +48,7 @@ pub(super) struct Rewriter<'a, S> {
     machine: &'a mut S,
     schema: &'a Schema,
     terms: &'a Terms,
+    feed: FeedRoom,
     recorder: Recorder,
     /// The run whose entries are being copied.
     source: Option<SourceRun>,
@@ -62,6 +66,8 @@ pub(super) struct Rewriter<'a, S> {
     /// The number of [futile](Futile) entries, and the first that follows a gap in its session.
     futile: u64,
     first_gap: Option<LogIndex>,
+    /// The number of markers that only give the next commands the time.
+    time_markers: u64,
     recorded: Recorded,
 }
 
@@ -91,11 +97,16 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
         machine: &'a mut S,
         schema: &'a Schema,
         terms: &'a Terms,
-        takes_events: bool,
+        feed: FeedRoom,
     ) -> Self {
-        let mut recorder = Recorder::default();
+        let mut recorder = Recorder::with_capacity(SCRATCH_BYTES);
         (recorder.shard, recorder.unix_ms) = (terms.shard, terms.unix_ms);
-        recorder.takes_events = takes_events;
+        recorder.takes_events = feed.takes_events;
+        if feed.bytes == Some(0) {
+            recorder.feed_obstacle = Some(Obstacle::FullFeed);
+        } else if feed.lacks_retention {
+            recorder.feed_obstacle = Some(Obstacle::NoRetention);
+        }
         recorder.measures = terms.room.memory[COMMANDS].0 < MEASURED_ROOM_BYTES
             || terms.room.disk != DiskRoom::Enough
             || terms.room.last_free_timer.is_some();
@@ -103,6 +114,7 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
             machine,
             schema,
             terms,
+            feed,
             recorder,
             source: None,
             packed: Vec::new(),
@@ -114,6 +126,7 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
             bytes: 0,
             futile: 0,
             first_gap: None,
+            time_markers: 0,
             recorded: Recorded::default(),
         }
     }
@@ -125,7 +138,7 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
     pub(super) fn finish(self) -> Recorded {
         let entries: u64 = self.recorded.runs.iter().map(|run| u64::from(run.len())).sum();
         match self.recorded.runs.last() {
-            Some(run) if self.futile == entries => {
+            Some(run) if self.futile > 0 && self.futile + self.time_markers == entries => {
                 let futile = Futile { last: run.last(), first_gap: self.first_gap };
                 Recorded { pause: Some(Pause::Futile(futile)), ..Recorded::default() }
             }
@@ -143,6 +156,10 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
         self.first_gap.get_or_insert(index);
     }
 
+    pub(super) fn note_time_marker(&mut self) {
+        self.time_markers += 1;
+    }
+
     /// Ends the work after the entries that are copied. The first reason counts.
     pub(super) fn pause(&mut self, reason: Pause) {
         self.recorded.pause.get_or_insert(reason);
@@ -152,9 +169,19 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
         self.recorded.pause.is_some()
     }
 
-    /// Returns true if the log will differ from what the lookahead has applied.
+    /// Returns true if the log will differ from what the lookahead has applied, or only the committed feed can tell
+    /// what comes next.
     pub(super) fn has_left_lookahead(&self) -> bool {
-        self.is_obstructed() || self.recorded.has_parts
+        self.is_obstructed() || self.recorded.has_parts || self.awaits_feed()
+    }
+
+    pub(super) fn coming_event_bytes(&self) -> u64 {
+        self.feed.coming_bytes
+    }
+
+    #[inline]
+    fn awaits_feed(&self) -> bool {
+        self.feed.bytes.is_some_and(|room| room > 0 && self.feed.coming_bytes >= room)
     }
 
     #[inline]
@@ -184,6 +211,8 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
             self.pause(Pause::Yielded);
         } else if self.awaits_memory() {
             self.pause(Pause::AwaitsMemory);
+        } else if self.awaits_feed() {
+            self.pause(Pause::AwaitsApply);
         }
         !self.is_paused()
     }
@@ -203,7 +232,7 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
     }
 
     pub(super) fn begin_run(&mut self, run: &EntryRun) {
-        self.packed.reserve(2 * run.buffer().len());
+        self.packed.reserve((2 * run.buffer().len()).max(SCRATCH_BYTES));
         self.source = Some(SourceRun { run: run.clone(), next: run.first(), offset: 0 });
     }
 
@@ -242,7 +271,9 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
             });
         }
         self.bytes += self.packed.len();
-        let packed = Bytes::from(std::mem::take(&mut self.packed));
+        // The log would keep any spare room, and count none of it.
+        let packed = Bytes::copy_from_slice(&self.packed);
+        self.packed.clear();
         let count = std::mem::take(&mut self.count);
         if run.kind() != EntryKind::Normal {
             return self.recorded.runs.push(marker(&run, packed.slice(LENGTH_BYTES..)));
@@ -255,18 +286,23 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
         }
     }
 
-    /// Returns the most that the command of `entry` may add, if there is a limit.
+    /// Returns true if `entry` is a call or a message, whose sender can try again. A timer cannot, and a returned
+    /// message leaves the outbox.
     #[inline]
-    fn growth_max(&self, entry: &[u8], has_id: bool) -> Option<(i64, Shortage)> {
+    fn can_be_refused(&self, entry: &[u8]) -> bool {
+        !scope::is_timer() && (self.budget != COMMANDS || !is_mail(entry))
+    }
+
+    /// Returns the most that the next command may add, if there is a limit.
+    #[inline]
+    fn growth_max(&self, has_id: bool) -> Option<(i64, Shortage)> {
         let room = &self.terms.room;
         let is_message = self.budget != COMMANDS;
-        if scope::is_timer() {
+        if !self.recorder.can_be_refused {
             // A timer that sets itself again would grow the state without a limit.
-            let is_late = room.last_free_timer.is_some_and(|last| self.timer > Some(last));
+            let is_late = scope::is_timer()
+                && room.last_free_timer.is_some_and(|last| self.timer > Some(last));
             return if is_late { Some((0, Shortage::Memory)) } else { None };
-        } else if is_mail(entry) && !is_message {
-            // A returned message leaves the outbox.
-            return None;
         }
         // Whatever it stores takes space in the log, so it must free more.
         if room.disk == DiskRoom::None || room.disk == DiskRoom::ForMessages && !is_message {
@@ -290,7 +326,8 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
         };
         let (entry, offset) = source.peek();
         let is_command = matches!(work, Work::Command(_));
-        self.recorder.growth_max = if is_command { self.growth_max(entry, has_id) } else { None };
+        self.recorder.can_be_refused = is_command && self.can_be_refused(entry);
+        self.recorder.growth_max = if is_command { self.growth_max(has_id) } else { None };
         self.recorder.begin();
         self.machine.serve_outcomes(Request::Run(index, work, &self.recorder))?;
         if let Some(shortage) = self.recorder.shortage() {
@@ -365,6 +402,8 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
         if let Some(source) = &mut self.source {
             (source.next, source.offset) = (source.next.next(), offset);
         }
+        self.recorded.has_outcomes = true;
+        self.feed.coming_bytes += self.recorder.event_bytes();
         // Unless it is measured, the growth counts each row as new. That part is only an estimate.
         let growth = u64::try_from(self.recorder.growth()).unwrap_or(0);
         let stated = if self.recorder.measures { growth } else { growth.min(bytes as u64) };
@@ -428,6 +467,6 @@ impl<S: MachineState> MachineState for Rewriter<'_, S> {
 
     #[inline]
     fn is_full(&self) -> bool {
-        self.is_paused() || !self.has_room() || self.awaits_memory()
+        self.is_paused() || !self.has_room() || self.awaits_memory() || self.awaits_feed()
     }
 }

@@ -459,6 +459,13 @@ impl StoredFeed {
         self.lowest_position.map_or(0, |lowest| self.end().0.saturating_sub(lowest.0.max(1)))
     }
 
+    /// Returns true if the feed has outgrown its limit, which takes effect only with the first tick.
+    pub(crate) fn awaits_first_tick(&self) -> bool {
+        let limit = self.configured.limit(WhenFull::DropOldest);
+        let has_retention = self.settings.own.is_some() || self.settings.ticked_ms > 0;
+        !has_retention && limit.is_some_and(|limit| self.retained().bytes() > limit)
+    }
+
     /// Returns the size limit if stored positions keep the feed above it.
     fn exceeded_limit(&self) -> Option<u64> {
         let (held, limit) = (self.held_from()?, self.retention().max_bytes?);

@@ -223,6 +223,10 @@ pub enum Shortage {
 pub enum Obstacle {
     /// The outcome adds data.
     NoRoom(Shortage),
+    /// The command emits an event, and the feed refuses more.
+    FullFeed,
+    /// The command emits an event, and the feed is beyond a limit that is not in the log yet.
+    NoRetention,
     /// The command needs the time, and the leader cannot tell whether its clock is right.
     NoTime,
     /// The command needs the shard's name, which is not in the log yet.
@@ -242,6 +246,9 @@ pub struct Recorder {
     pub(crate) unix_ms: Option<u64>,
     /// Whether the shard can have events.
     pub(crate) takes_events: bool,
+    /// What is in the way of events, and whether it holds for this command.
+    pub(crate) feed_obstacle: Option<Obstacle>,
+    pub(crate) can_be_refused: bool,
     /// Whether the growth must take the rows that the command replaces into account. That costs a read each.
     pub measures: bool,
     /// The most that the command may add, and why.
@@ -250,6 +257,7 @@ pub struct Recorder {
     /// The records that stay if the command is undone, and precede the others.
     lasting: RefCell<Vec<u8>>,
     growth: Cell<i64>,
+    event_bytes: Cell<u64>,
     /// Whether any record stores data, even if that replaces as much.
     stores: Cell<bool>,
     /// Whether the outcome was undone for its growth.
@@ -258,12 +266,17 @@ pub struct Recorder {
 }
 
 impl Recorder {
+    pub(crate) fn with_capacity(bytes: usize) -> Self {
+        Self { bytes: RefCell::new(Vec::with_capacity(bytes)), ..Self::default() }
+    }
+
     /// Forgets the previous command.
     #[inline]
     pub(crate) fn begin(&mut self) {
         self.bytes.get_mut().clear();
         self.bytes.get_mut().push(WHOLE);
         self.growth.set(0);
+        self.event_bytes.set(0);
         self.stores.set(false);
         self.lacked_room.set(false);
     }
@@ -276,6 +289,10 @@ impl Recorder {
         | Record::Effect(Effect::After(..) | Effect::Emit(_) | Effect::Send { .. }) = record
         {
             self.stores.set(true);
+        }
+        if let Record::Effect(Effect::Emit(event)) = record {
+            // A feed also stores its length.
+            self.event_bytes.update(|sum| sum + (event.len() + size_of::<u32>()) as u64);
         }
         record.put(&mut self.bytes.borrow_mut());
         self.growth.update(|sum| sum + growth);
@@ -290,6 +307,17 @@ impl Recorder {
     #[inline]
     pub fn growth(&self) -> i64 {
         self.growth.get()
+    }
+
+    #[inline]
+    pub(crate) fn event_bytes(&self) -> u64 {
+        self.event_bytes.get()
+    }
+
+    /// Returns true if the command may store nothing, unless it frees more.
+    #[inline]
+    pub fn lacks_disk(&self) -> bool {
+        matches!(self.growth_max, Some((_, Shortage::Disk)))
     }
 
     /// Fails if the records so far add more than the command may.
@@ -316,6 +344,7 @@ impl Recorder {
     pub fn undo(&self) {
         self.bytes.borrow_mut().truncate(1);
         self.growth.set(0);
+        self.event_bytes.set(0);
     }
 
     /// Keeps the entry out of the log, whatever its command does. The first obstacle counts.

@@ -72,6 +72,10 @@ pub fn emit(recorder: &Recorder, event: &[u8]) -> Result<(), EffectError> {
     check_size("an event", event.len(), EVENT_BYTES_MAX)?;
     if !recorder.takes_events {
         return Err(EffectError::NoFeed);
+    } else if let Some(obstacle) = &recorder.feed_obstacle
+        && recorder.can_be_refused
+    {
+        recorder.obstruct(obstacle.clone());
     }
     add(recorder, Effect::Emit(event), event.len(), 0);
     Ok(())

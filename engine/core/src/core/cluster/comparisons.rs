@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use coracle_base::env::Env;
 use coracle_base::{LogIndex, NodeId, ShardId};
+use coracle_raft::Role;
 use coracle_raft::membership::NodeSet;
 use coracle_shard::machine::digests::{self, Digest, Sample, Verification, odd_nodes};
 use coracle_shard::machine::versions::Marker;
@@ -19,7 +20,7 @@ use smallvec::SmallVec;
 use crate::core::cluster::differences::Differences;
 use crate::core::cluster::peers::Peers;
 use crate::core::replicas::ReplicaSet;
-use crate::error::AdminError;
+use crate::error::{AdminError, ProposeError};
 use crate::intake::command::VerifyAnswer;
 use crate::intake::metrics::MachineIssue;
 use crate::limits::{SAMPLE_KEEP_TIME, SAMPLES_KEPT_MAX, VERIFICATIONS_MAX};
@@ -35,6 +36,15 @@ pub(crate) struct Comparisons {
     expiries: VecDeque<(Duration, Key)>,
     requests: BTreeMap<ShardId, Request>,
     differences: Differences,
+    conclusions: Vec<(ShardId, Conclusion)>,
+}
+
+/// What a leader learns from a comparison of all members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Conclusion {
+    Equal,
+    /// This member must get the leader's state. Only a comparison without a caller ends so.
+    Rebuild(NodeId),
 }
 
 /// A member's sample of one entry, as far as this node can compare it.
@@ -83,7 +93,7 @@ struct Request {
 impl Comparisons {
     pub(crate) fn new(differences: Differences) -> Self {
         let (samples, expiries, requests) = Default::default();
-        Self { samples, expiries, requests, differences }
+        Self { samples, expiries, requests, differences, conclusions: Vec::new() }
     }
 
     /// Sends the digests that a replica's machine has produced to all members, including this one.
@@ -239,11 +249,37 @@ impl Comparisons {
         self.requests.is_empty()
     }
 
+    /// Returns the shards whose replicas are known to differ.
+    pub(crate) fn differing(&self) -> impl Iterator<Item = ShardId> {
+        self.differences.iter().map(|(shard, _)| *shard)
+    }
+
+    /// Returns true if `replica` logs outcomes, and is known to have another state than the most common one. That
+    /// does not count once the others have applied its outcomes, because theirs is then a mixture.
+    #[inline]
+    pub(crate) fn is_outvoted(&self, replica: &Replica) -> bool {
+        let Some((_, odd)) = self.differences.get(replica.id) else { return false };
+        let has_common_state =
+            replica.raft.configuration().members().iter().any(|node| !odd.contains(&node));
+        has_common_state
+            && odd.contains(&replica.raft.config().id)
+            && replica.logs_outcomes()
+            && !replica.has_logged_outcomes()
+    }
+
+    pub(crate) fn take_conclusions(&mut self) -> Vec<(ShardId, Conclusion)> {
+        std::mem::take(&mut self.conclusions)
+    }
+
     /// Like [`Self::verify`], without a caller. A difference shows in the issues.
-    pub(crate) fn verify_unasked(&mut self, replica: &mut Replica, deadline: Duration) {
-        if let Ok(index) = replica.append_marker(Marker::Verify) {
-            self.requests.insert(replica.id, Request::new(replica, index, deadline, None));
-        }
+    pub(crate) fn verify_unasked(
+        &mut self,
+        replica: &mut Replica,
+        deadline: Duration,
+    ) -> Result<(), ProposeError> {
+        let index = replica.append_marker(Marker::Verify)?;
+        self.requests.insert(replica.id, Request::new(replica, index, deadline, None));
+        Ok(())
     }
 
     /// Drops old samples, and answers the callers that have nothing more to wait for.
@@ -258,11 +294,16 @@ impl Comparisons {
         if self.samples.is_empty() {
             self.expiries = VecDeque::new();
         }
-        let is_finished = |_: &ShardId, request: &mut Request| {
+        let is_finished = |shard: &ShardId, request: &mut Request| {
+            let is_led_here = || {
+                replicas
+                    .slot_of(*shard)
+                    .is_some_and(|slot| replicas[slot].raft.role() == Role::Leader)
+            };
             let is_awaited =
                 |node| !request.digests.contains_key(&node) && (node == own || peers.reaches(node));
             now >= request.deadline
-                || request.answer.as_ref().is_some_and(VerifyAnswer::is_canceled)
+                || request.answer.as_ref().map_or_else(|| !is_led_here(), VerifyAnswer::is_canceled)
                 || !request.members.iter().any(is_awaited)
         };
         for (shard, request) in self.requests.extract_if(.., is_finished).collect::<Vec<_>>() {
@@ -279,9 +320,15 @@ impl Comparisons {
                 if let Some(slot) = replicas.slot_of(shard) {
                     let notes = result.odd.iter().map(|node| Topic::Odd(request.index, *node));
                     notes.for_each(|note| peers.broadcast_note(&replicas[slot], note));
+                    if let Some(node) = request.next_to_rebuild(own, &result)
+                        && !self.is_outvoted(&replicas[slot])
+                    {
+                        self.conclusions.push((shard, Conclusion::Rebuild(node)));
+                    }
                 }
             } else if let Some(slot) = replicas.slot_of(shard).filter(|_| result.is_consistent()) {
                 self.clear(key);
+                self.conclusions.push((shard, Conclusion::Equal));
                 peers.broadcast_note(&replicas[slot], Topic::Verified(request.index));
             }
             request.finish(Ok(result));
@@ -324,6 +371,14 @@ impl Request {
         if let Some(answer) = self.answer {
             let _ = answer.send(result);
         }
+    }
+
+    /// Returns a member that needs the state of the leader `own`. A missing one might decide who is odd.
+    fn next_to_rebuild(&self, own: NodeId, result: &Verification) -> Option<NodeId> {
+        if self.answer.is_some() || !result.missing.is_empty() {
+            return None;
+        }
+        self.members.iter().find(|node| self.digests.get(node) != self.digests.get(&own))
     }
 
     fn result(&self, shard: ShardId) -> Verification {

@@ -6,12 +6,9 @@
 //! ```
 //!
 //! A periodic search drives this, so a quiescent replica needs no visit, and a snapshot that fails is tried
-//! again. Nothing is stored: a restart that runs the commands again also begins the changeover again.
-//!
-//! The leader also compares the replicas once, because the commands may have made them differ, and outcomes
-//! would hide that. A difference is reported, and not repaired: the leader may be the odd one.
+//! again. The commands may have made the replicas differ, so a [comparison](super::repairs) follows.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_base::env::Env;
@@ -20,15 +17,13 @@ use coracle_shard::machine::versions::{Rules, schema};
 
 use super::Core;
 use crate::core::lifecycle::machines::CheckedOpenError;
-use crate::limits::{CHANGEOVER_COMPARISON_TIMEOUT, CHANGEOVER_INTERVAL};
+use crate::limits::CHANGEOVER_INTERVAL;
 
 #[derive(Default)]
 pub(super) struct Changeovers {
     next_search: Duration,
     /// The replicas that the last search has found, each with its last command at that time.
     unfinished: BTreeMap<ShardId, LogIndex>,
-    /// The shards that have changed over here, and are to be compared if they are led here.
-    uncompared: BTreeSet<ShardId>,
 }
 
 impl<E: Env> Core<E> {
@@ -57,23 +52,8 @@ impl<E: Env> Core<E> {
         Ok(())
     }
 
-    /// Begins the changeover of replicas whose stored state is from before outcomes. Its commands are not run
-    /// again here, but a new replica could still get them from the log.
-    pub(super) fn note_covered_commands(&mut self) {
-        for replica in self.replicas.iter_mut() {
-            let machine = replica.machine();
-            if let Some((covered, _)) = replica.raft.snapshot()
-                && schema::logs_outcomes(&machine.schema())
-                && machine.rules() < Rules::V05
-            {
-                machine.presume_replayed(covered);
-            }
-        }
-    }
-
     /// Advances the changeovers of this core's replicas. Called on each tick.
     pub(super) fn advance_changeovers(&mut self, now: Duration) {
-        self.compare_next_shard(now);
         if now < self.changeovers.next_search {
             return;
         }
@@ -81,19 +61,23 @@ impl<E: Env> Core<E> {
         let found_before = std::mem::take(&mut self.changeovers.unfinished);
         for slot in 0..self.replicas.len() {
             let replica = &self.replicas[slot];
+            if !(replica.has_state() && replica.logs_outcomes()) {
+                continue;
+            }
+            replica.note_covered_commands();
             let (shard, last) = (replica.id, replica.machine().last_replayed());
             // A damaged replica may have lost the entries that it has run.
-            let has_commands =
-                last > replica.raft.log().base_index() && last <= replica.raft.commit();
-            if !(has_commands && replica.has_state() && replica.logs_outcomes()) {
+            if !replica.has_commands_in_log() || last > replica.raft.commit() {
                 continue;
             }
             self.changeovers.unfinished.insert(shard, last);
+            self.repairs.doubt(shard);
             // While it catches up, or its leader still logs commands, each snapshot would be in vain.
             if found_before.get(&shard) == Some(&last) {
                 self.replace_commands(slot, last, now);
             }
         }
+        self.find_differences();
     }
 
     /// Takes the next step towards a log that begins after `last`.
@@ -102,42 +86,15 @@ impl<E: Env> Core<E> {
         if self.snapshots.is_busy(replica.id) {
             return;
         }
-        if replica.has_commands_in_log() {
+        if replica.raft.snapshot().is_none_or(|(covered, _)| covered < last) {
             if replica.durable.is_none() {
                 replica.machine().measure_fields();
             }
             replica.request_flush();
             self.snapshots.scheduler.want(replica.id, now);
         } else if replica.raft.catching_up().next().is_none() {
-            self.changeovers.uncompared.insert(replica.id);
             // A new replica would otherwise get the commands, and not the snapshot.
             self.replicas.compact(slot, last);
         }
-    }
-
-    /// Begins a comparison, unless one is running. Each reads a whole state, so they take turns.
-    fn compare_next_shard(&mut self, now: Duration) {
-        let mut uncompared = std::mem::take(&mut self.changeovers.uncompared);
-        uncompared
-            .retain(|shard| !self.comparisons.is_idle() || self.must_compare_later(*shard, now));
-        self.changeovers.uncompared = uncompared;
-    }
-
-    /// Begins the comparison of a shard that is led here. Returns true if it lacks a leader or a member for that.
-    fn must_compare_later(&mut self, shard: ShardId, now: Duration) -> bool {
-        let Some(slot) = self.replicas.in_service(shard) else { return false };
-        let replica = &self.replicas[slot];
-        if !replica.is_led_here() {
-            return replica.raft.leader().is_none();
-        }
-        let is_present = |node| node == self.config.node || self.peers.reaches(node);
-        let has_all_members = replica.raft.configuration().members().iter().all(is_present);
-        if !has_all_members || self.admission().admit_own_entry(shard).is_err() {
-            return true;
-        }
-        self.replicas.touch(slot);
-        let deadline = now + CHANGEOVER_COMPARISON_TIMEOUT;
-        self.comparisons.verify_unasked(&mut self.replicas[slot], deadline);
-        false
     }
 }

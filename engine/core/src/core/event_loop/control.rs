@@ -300,6 +300,14 @@ impl<E: Env> Core<E> {
                     self.comparisons.advance(self.config.node, &self.replicas, &self.peers, now);
                     self.peers.flush_notes();
                 }
+                topic @ Topic::Verified(_) => {
+                    self.comparisons.receive(replica, (from, note.version), topic, now);
+                    self.repairs.note_verified(note.shard);
+                    // The visit restores the priority of a replica that was outvoted.
+                    if replica.raft.has_bad_files() {
+                        self.replicas.touch(slot);
+                    }
+                }
                 topic => self.comparisons.receive(replica, (from, note.version), topic, now),
             }
         }
@@ -405,7 +413,7 @@ impl<E: Env> Core<E> {
         let declines_anyway = is_drained || self.stall.is_stalled();
         self.clock.check(OwnClocks::read(env), config, declines_anyway, peers, replicas);
         let send = |shard: &mut Replica| peers.send_messages(shard, counters);
-        replicas.tick((now, timeout), send);
+        replicas.tick((now, timeout), self.meter.is_collecting(), send);
         replicas.call_hooks(now, counters);
         self.hangs.check(gap - lateness, replicas);
         self.jobs.on_tick(gap, replicas);
@@ -424,6 +432,7 @@ impl<E: Env> Core<E> {
         self.advance_checks(None);
         self.surveys().on_tick();
         self.advance_changeovers(now);
+        self.advance_repairs(now);
         self.comparisons.advance(self.config.node, &self.replicas, &self.peers, now);
         self.peers.flush_notes();
         // Shrink the queues that grew in a burst. Doing this every turn would cost too much under
@@ -556,10 +565,11 @@ impl<E: Env> Core<E> {
             self.healing.note_finding(shard, now);
             self.removals.last_copies.distrust(shard);
         }
-        if has_damage != self.replicas[slot].raft.has_bad_files() {
+        let is_unfit = has_damage || self.comparisons.is_outvoted(&self.replicas[slot]);
+        if is_unfit != self.replicas[slot].raft.has_bad_files() {
             self.replicas.touch(slot);
             let replica = &mut self.replicas[slot];
-            replica.raft.set_bad_files(has_damage, &mut replica.ready);
+            replica.raft.set_bad_files(is_unfit, &mut replica.ready);
         }
     }
 

@@ -4,6 +4,7 @@
 mod changeover;
 mod control;
 mod metrics;
+mod repairs;
 mod setup;
 mod upgrades;
 
@@ -93,6 +94,7 @@ pub struct Core<E: Env> {
     stages: Reporter<E>,
     comparisons: Comparisons,
     changeovers: changeover::Changeovers,
+    repairs: repairs::Repairs,
     drain: Drain,
     stall: StallDetector,
     clock: ClockGuard,
@@ -460,13 +462,13 @@ impl<E: Env> Core<E> {
                 self.fire_timers(slot, now);
             }
             let (shard, counters) = (&mut self.replicas[slot], &mut self.counters);
+            let on_full_disk = |shard: &Replica| match self.log.has_room_for_messages()
+                && self.peers.have_room_for_messages(shard)
+            {
+                true => Spared::Messages,
+                false => Spared::SpaceFreeing,
+            };
             if shard.has_requests() {
-                let on_full_disk = |shard: &Replica| match self.log.has_room_for_messages()
-                    && self.peers.have_room_for_messages(shard)
-                {
-                    true => Spared::Messages,
-                    false => Spared::SpaceFreeing,
-                };
                 if let Some(error) = &refusal
                     && (is_stopping || !self.log.spares(shard, shard.incoming_bytes()))
                 {
@@ -508,13 +510,7 @@ impl<E: Env> Core<E> {
             if shard.raft.first_held().is_some()
                 && (self.log.is_full() || any_peer_full && self.peers.is_majority_full(shard))
             {
-                let takes_messages =
-                    self.log.has_room_for_messages() && self.peers.have_room_for_messages(shard);
-                shard.note_disk_room(if takes_messages {
-                    DiskRoom::ForMessages
-                } else {
-                    DiskRoom::None
-                });
+                shard.note_disk_room(on_full_disk(shard).disk_room());
             }
             if shard.durable.is_none() && shard.may_run_held() {
                 self.run_held(slot, share, &mut clock);
@@ -673,6 +669,7 @@ impl<E: Env> Core<E> {
             clock.spent += spent;
             shard.applies_quickly = spent <= QUICK_APPLY_MAX && !shard.has_overrun();
             has_more |= shard.may_run_held();
+            shard.trim_lookahead();
         }
         shard.tend_lookahead();
         if shard.is_upgrading() {

@@ -15,6 +15,7 @@ use coracle_wal::Recovery;
 use super::Core;
 use super::changeover::Changeovers;
 use super::metrics::MetricsRequests;
+use super::repairs::Repairs;
 use crate::balancer::{self, Balancer};
 use crate::core::cluster::comparisons::Comparisons;
 use crate::core::cluster::differences::Differences;
@@ -199,6 +200,7 @@ impl<E: Env> Core<E> {
             stages: Reporter::new(exclusions),
             comparisons: Comparisons::new(differences),
             changeovers: Changeovers::default(),
+            repairs: Repairs::default(),
             drain: Drain::default(),
             stall: StallDetector::default(),
             clock: ClockGuard::default(),
@@ -240,7 +242,6 @@ impl<E: Env> Core<E> {
     /// Applies the entries that are known to be committed, which writes nothing. Fails if a state is then too
     /// large for outcomes.
     async fn replay(&mut self) -> Result<(), CheckedOpenError> {
-        self.note_covered_commands();
         let Self { env, config, replicas, log, receipts, snapshots, counters, .. } = self;
         OldEntries { env, config, replicas, log, receipts, snapshots }
             .apply_at_start(counters)

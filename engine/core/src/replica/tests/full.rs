@@ -1,4 +1,4 @@
-//! Tests of a leader whose follower has used up its share of the disk.
+//! Tests of a leader whose follower has used up its share of the disk, or is held back.
 
 use coracle_raft::membership::Configuration;
 
@@ -112,4 +112,37 @@ fn two_full_followers_do_not_pause_each_other() {
     leader.step(Event::Snapshot { index, term, configuration });
     [FRIEND, RIVAL].into_iter().for_each(|node| leader.message(node, report(term, true)));
     assert_eq!(sent(&mut leader), (false, true));
+}
+
+/// Returns a leader that holds `RIVAL` back, and has committed an entry without it.
+fn leader_that_holds_back() -> (Replica, Term) {
+    let (mut leader, term) = leader();
+    leader.message(RIVAL, report(term, false));
+    acknowledge(&mut leader, RIVAL, term);
+    leader.discard_ready();
+    assert!(leader.raft.hold_back(RIVAL));
+    commit(&mut leader, term);
+    leader.message(RIVAL, report(term, false));
+    assert_eq!(sent(&mut leader), (false, false));
+    (leader, term)
+}
+
+#[test]
+fn a_follower_that_is_held_back_gets_a_snapshot_once_the_log_is_cut() {
+    let (mut leader, term) = leader_that_holds_back();
+    let (index, configuration) = (leader.raft.commit(), leader.raft.configuration().clone());
+    leader.step(Event::Snapshot { index, term, configuration });
+    leader.raft.compact_to(index).unwrap();
+    leader.message(RIVAL, report(term, false));
+    assert_eq!(sent(&mut leader), (false, true));
+}
+
+#[test]
+fn a_follower_that_is_held_back_gets_entries_once_a_quorum_needs_it() {
+    let (mut leader, term) = leader_that_holds_back();
+    let returning = HeartbeatReply::new(term, 0, VotingStatus::Returning(7));
+    leader.message(FRIEND, Message::HeartbeatReply(returning));
+    leader.message(RIVAL, report(term, false));
+    assert_eq!(sent(&mut leader), (true, false));
+    assert!(!leader.raft.hold_back(RIVAL));
 }

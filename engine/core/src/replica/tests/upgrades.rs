@@ -9,7 +9,7 @@ use coracle_shard::machine::digests::Digest;
 use coracle_shard::machine::versions;
 use coracle_shard::machine::versions::schema::typed;
 use coracle_shard::machine::versions::upgrade::{Answer, Request};
-use coracle_shard::machine::versions::{EventCheck, Marker, Schema, TypedSchema, scope};
+use coracle_shard::machine::versions::{EventCheck, Marker, Rules, Schema, TypedSchema, scope};
 use coracle_shard::services::effects;
 
 use super::*;
@@ -40,7 +40,7 @@ impl TypedSchema for Types {
         Digest::of(command)
     }
 
-    fn first_step(&self, _: coracle_shard::machine::versions::Rules) -> Option<Bytes> {
+    fn first_step(&self, _: Rules, _: Rules) -> Option<Bytes> {
         Some("description".into())
     }
 

@@ -177,6 +177,8 @@ pub struct InEffect {
     pub allows_text: bool,
     /// The rules by which the engine applies entries.
     pub rules: Rules,
+    /// See [`InEffect::last_command`]. It depends on the programs that this replica has had.
+    pub commands_until: LogIndex,
 }
 
 impl Default for InEffect {
@@ -194,19 +196,48 @@ const TEXT_PREFIX: &[u8] = &[0; 4];
 /// Precedes all else under [`Rules::V05`]. No other encoding starts with eight zeros.
 const RULES_PREFIX: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 5];
 
+/// Takes the place of [`RULES_PREFIX`] if [`InEffect::commands_until`] follows.
+const COMMANDS_PREFIX: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 6];
+
+/// Stands for the last command while more may follow.
+const NO_END: LogIndex = LogIndex(u64::MAX);
+
 impl InEffect {
     /// The state of a new shard.
-    pub const INITIAL: Self =
-        Self { version: 1, checked_term: Term(0), allows_text: false, rules: Rules::V04 };
+    pub const INITIAL: Self = Self {
+        version: 1,
+        checked_term: Term(0),
+        allows_text: false,
+        rules: Rules::V04,
+        commands_until: LogIndex(0),
+    };
+
+    /// Returns an index after which the log of a typed machine has no commands, but only outcomes.
+    #[must_use]
+    pub fn last_command(self) -> LogIndex {
+        if self.rules < Rules::V05 { NO_END } else { self.commands_until }
+    }
+
+    /// Returns the state of a typed machine after the marker at `index`, which precedes a leader's calls.
+    pub(crate) fn before_calls(self, index: LogIndex, logs_outcomes: bool) -> Self {
+        let commands_until = match self.commands_until {
+            _ if self.rules < Rules::V05 => return self,
+            _ if !logs_outcomes => NO_END,
+            NO_END => index,
+            earlier => earlier,
+        };
+        Self { commands_until, ..self }
+    }
 
     /// Returns the encoding, or `None` if there is nothing to store.
     pub fn encode(self) -> Option<Vec<u8>> {
         if self == Self::INITIAL {
             return None;
         }
-        let rules: &[u8] = match self.rules {
-            Rules::V04 => &[],
-            Rules::V05 => RULES_PREFIX,
+        let rules: &[u8] = match (self.rules, self.commands_until) {
+            (Rules::V04, _) => &[],
+            (Rules::V05, LogIndex(0)) => RULES_PREFIX,
+            (Rules::V05, LogIndex(last)) => &[COMMANDS_PREFIX, &last.to_le_bytes()].concat(),
         };
         let text = if self.allows_text { TEXT_PREFIX } else { &[] };
         let (version, term) = (self.version.to_le_bytes(), self.checked_term.0.to_le_bytes());
@@ -215,16 +246,21 @@ impl InEffect {
 
     /// Decodes the start of `bytes`, and returns the rest.
     pub fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let (rules, bytes) = match bytes.strip_prefix(RULES_PREFIX) {
-            Some(rest) => (Rules::V05, rest),
-            None => (Rules::V04, bytes),
+        let (rules, last, bytes) = if let Some(rest) = bytes.strip_prefix(COMMANDS_PREFIX) {
+            let (last, rest) = rest.split_first_chunk()?;
+            (Rules::V05, u64::from_le_bytes(*last), rest)
+        } else if let Some(rest) = bytes.strip_prefix(RULES_PREFIX) {
+            (Rules::V05, 0, rest)
+        } else {
+            (Rules::V04, 0, bytes)
         };
         let after_prefix = bytes.strip_prefix(TEXT_PREFIX);
         let (version, rest) = after_prefix.unwrap_or(bytes).split_first_chunk()?;
         let (term, rest) = rest.split_first_chunk()?;
         let (version, term) = (u32::from_le_bytes(*version), u64::from_le_bytes(*term));
         let allows_text = after_prefix.is_some();
-        Some((Self { version, checked_term: Term(term), allows_text, rules }, rest))
+        let (checked_term, commands_until) = (Term(term), LogIndex(last));
+        Some((Self { version, checked_term, allows_text, rules, commands_until }, rest))
     }
 
     /// Returns the chunk that precedes those of the machine in a snapshot, if one is needed.
@@ -300,6 +336,10 @@ mod tests {
         let chunk = b"CORACLEV\x01\0\0\0\0\0\0\0\0\x05\0\0\0\0\x02\0\0\0\x07\0\0\0\0\0\0\0";
         assert_eq!(state.to_chunk().as_deref(), Some(&chunk[..]));
         assert_eq!(InEffect::from_chunk(chunk), Some(state));
+        let state = InEffect { commands_until: LogIndex(9), ..state };
+        let chunk = [&chunk[..17], b"\x06\x09\0\0\0\0\0\0\0", &chunk[18..]].concat();
+        assert_eq!(state.to_chunk().as_ref(), Some(&chunk));
+        assert_eq!(InEffect::from_chunk(&chunk), Some(state));
         assert_eq!(InEffect::INITIAL.to_chunk(), None);
     }
 }

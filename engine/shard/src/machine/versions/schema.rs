@@ -27,8 +27,8 @@ pub trait TypedSchema: Send + Sync {
     }
 
     /// Returns the [step](super::upgrade) that must precede a leader's next command, if any. All nodes
-    /// support these rules.
-    fn first_step(&self, _rules: Rules) -> Option<Bytes> {
+    /// support the `allowed` rules, and the shard has the `applied` ones.
+    fn first_step(&self, _allowed: Rules, _applied: Rules) -> Option<Bytes> {
         None
     }
 
@@ -291,8 +291,8 @@ pub fn is_typed(schema: &Schema) -> bool {
 
 /// Returns the [step](TypedSchema::first_step) that must precede a leader's next command, if
 /// any.
-pub fn first_step(schema: &Schema, rules: Rules) -> Option<Bytes> {
-    schema.typed.as_ref()?.first_step(rules)
+pub fn first_step(schema: &Schema, allowed: Rules, applied: Rules) -> Option<Bytes> {
+    schema.typed.as_ref()?.first_step(allowed, applied)
 }
 
 /// Returns the lowest version at which the program can run a shard.
