@@ -1221,6 +1221,10 @@ pub(crate) const SEQUELS_PER_CONNECTION_MAX: usize = 64;
 /// The size of the held entries that a leader passes to its machine at once.
 pub(crate) const HELD_BYTES_AT_ONCE: usize = 512 << 10;
 
+/// The size of the outcomes after which a leader in memory ends its visit. A turn must be able to free more entries
+/// than that, or they would fill the cache of the log.
+pub(crate) const OUTCOME_BYTES_PER_VISIT: usize = UNNEEDED_BYTES_PER_TURN as usize / 2;
+
 /// The size of a shard's outcomes that are logged and not applied, after which its leader runs no command.
 pub(crate) const UNAPPLIED_OUTCOME_BYTES_MAX: usize = 16 << 20;
 

@@ -37,8 +37,8 @@ use super::waiting::Waiting;
 use crate::error::ProposeError;
 use crate::intake::status::CoreCounters;
 use crate::limits::{
-    HELD_BYTES_AT_ONCE, SPARE_PARTS_AFTER_USE, SPARE_PARTS_AFTER_WITHDRAWAL,
-    UNAPPLIED_OUTCOME_BYTES_MAX,
+    HELD_BYTES_AT_ONCE, OUTCOME_BYTES_PER_VISIT, SPARE_PARTS_AFTER_USE,
+    SPARE_PARTS_AFTER_WITHDRAWAL, UNAPPLIED_OUTCOME_BYTES_MAX,
 };
 
 /// The state of a leader that logs outcomes. It ends with its term.
@@ -197,7 +197,8 @@ impl Replica {
         if self.waits_for_snapshot() || !self.has_turn(began) {
             return Ran::default();
         }
-        let Some((held, terms)) = self.held_entries(room) else { return Ran::default() };
+        let Some((held, mut terms)) = self.held_entries(room) else { return Ran::default() };
+        terms.bytes_max = terms.bytes_max.min(OUTCOME_BYTES_PER_VISIT);
         let pace = Pace::since(&now, began, share, false);
         // After a failure, the visit suspends or halts the replica.
         let Ok(recorded) = self.machine.run_ahead(self.applied, &held, &terms, pace) else {
