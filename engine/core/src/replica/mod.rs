@@ -117,6 +117,8 @@ pub(crate) struct Replica {
     pub(crate) is_announcing: bool,
     /// Whether the state machine took little time for its last entries.
     pub(crate) applies_quickly: bool,
+    /// The same for the last commands that it has run ahead of the commit.
+    pub(crate) runs_quickly: bool,
     pub(crate) log_slots: LogSlots,
     /// Oldest first. See `core/inspect/metrics.rs`.
     pub(crate) timings: SmallVec<Timing, 1>,
@@ -200,6 +202,7 @@ impl Replica {
             ticking: true,
             is_announcing: false,
             applies_quickly: false,
+            runs_quickly: false,
             log_slots: LogSlots::default(),
             timings: SmallVec::new(),
             event_seen: 0,

@@ -37,7 +37,7 @@ use super::waiting::Waiting;
 use crate::error::ProposeError;
 use crate::intake::status::CoreCounters;
 use crate::limits::{
-    HELD_BYTES_AT_ONCE, OUTCOME_BYTES_PER_VISIT, SPARE_PARTS_AFTER_USE,
+    HELD_BYTES_AT_ONCE, OUTCOME_BYTES_PER_VISIT, QUICK_APPLY_MAX, SPARE_PARTS_AFTER_USE,
     SPARE_PARTS_AFTER_WITHDRAWAL, UNAPPLIED_OUTCOME_BYTES_MAX,
 };
 
@@ -199,7 +199,9 @@ impl Replica {
         }
         let Some((held, mut terms)) = self.held_entries(room) else { return Ran::default() };
         terms.bytes_max = terms.bytes_max.min(OUTCOME_BYTES_PER_VISIT);
-        let pace = Pace::since(&now, began, share, false);
+        // A pause divides a run, and every replica pays for each part. On a busy core, the share suits one command.
+        let share = if self.runs_quickly { share.max(QUICK_APPLY_MAX / 2) } else { share };
+        let pace = Pace::since(&now, began, share, self.runs_quickly);
         // After a failure, the visit suspends or halts the replica.
         let Ok(recorded) = self.machine.run_ahead(self.applied, &held, &terms, pace) else {
             return Ran::default();

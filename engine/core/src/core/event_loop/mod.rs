@@ -628,9 +628,11 @@ impl<E: Env> Core<E> {
         let before = (shard.raft.first_held(), shard.raft.last_index());
         let ran = shard.run_held(room, &mut self.counters, || self.env.now(), (began, share));
         clock.now = self.env.now();
-        clock.spent += clock.now.saturating_sub(began);
+        let spent = clock.now.saturating_sub(began);
+        clock.spent += spent;
         clock.has_run_ahead = true;
         shard.charge(began, clock.now, share);
+        shard.runs_quickly = spent <= QUICK_APPLY_MAX && !shard.has_overrun();
         self.memory.note_outcomes(slot, shard, &ran, clock.now);
         // After a withdrawal, no commit may be left that would cause a visit for the later requests.
         let is_obstructed = matches!(ran.pause, Some(Pause::Obstructed(..) | Pause::Futile(_)));
