@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use super::workload::book::{self, Book};
+use super::workload::album::{self, Album};
 use super::workload::control::ask;
 use super::workload::writer::{History, KINDS};
 use super::workload::{self, Role, check, node, writer};
@@ -37,15 +37,15 @@ struct Upgrade {
     shards: usize,
     /// The peer protocol that all nodes were last seen to support.
     floor: u8,
-    has_books: bool,
+    has_albums: bool,
 }
 
 extends_harness!(Upgrade);
 
 impl Upgrade {
-    fn begin(has_books: bool) -> Self {
-        let shards = KINDS.len() + if has_books { 3 } else { 1 };
-        let mut this = Self { harness: Harness::new(), shards, floor: 0, has_books };
+    fn begin(has_albums: bool) -> Self {
+        let shards = KINDS.len() + if has_albums { 3 } else { 1 };
+        let mut this = Self { harness: Harness::new(), shards, floor: 0, has_albums };
         NODES.into_iter().for_each(|id| this.start(id, Release::Old));
         this.wait_for_floor(9);
         for (id, release) in [(OLD_WRITER, Release::Old), (NEW_WRITER, Release::New)] {
@@ -65,7 +65,7 @@ impl Upgrade {
                 members,
                 data_dir: self.data_dir(id),
                 control,
-                has_books: self.has_books,
+                has_albums: self.has_albums,
             }
         } else {
             Role::Writer {
@@ -239,13 +239,13 @@ fn replayed_fields_of_50_mib_and_an_idle_shard_with_older_types_are_upgraded_nod
     let mut cluster = Upgrade::begin(true);
     let client = workload::connect(&NODES.map(|id| cluster.peer_address(id))).unwrap();
     let [large, small] =
-        [0, 1].map(|at| client.shard::<Book>((KINDS.len() + at) as u32).wait().unwrap());
-    assert_eq!(small.write(&book::Command::Add(1)).wait(), Ok((1, 1)));
+        [0, 1].map(|at| client.shard::<Album>((KINDS.len() + at) as u32).wait().unwrap());
+    assert_eq!(small.write(&album::Command::Add(1)).wait(), Ok((1, 1)));
     let mut pages = 0;
     let mut add_page = || {
         pages += 1;
         assert_eq!(
-            large.write(&book::Command::Add(PAGE_BYTES)).wait(),
+            large.write(&album::Command::Add(PAGE_BYTES)).wait(),
             Ok((pages, pages * PAGE_BYTES))
         );
     };
@@ -261,7 +261,7 @@ fn replayed_fields_of_50_mib_and_an_idle_shard_with_older_types_are_upgraded_nod
         add_page();
     });
     cluster.check();
-    assert_eq!(small.write(&book::Command::Add(1)).wait(), Ok((2, 2)));
+    assert_eq!(small.write(&album::Command::Add(1)).wait(), Ok((2, 2)));
     for shard in [large, small] {
         wait::until("equal replicas", SOON, || match shard.verify().wait() {
             Ok(found) if found.is_consistent() => Ok(()),

@@ -158,7 +158,7 @@ fn the_changeover_gives_a_replica_that_differs_the_state_of_the_others_even_if_i
             cluster.snapshot(shard.id()).unwrap();
         }
         replace_program(&cluster, &app::<KEEPS_ALL>(with_outcomes));
-        // Nobody asks for a comparison before the repair.
+        // No caller asks for a comparison before the repair.
         let client = cluster.client_of(odd).unwrap();
         for id in [0, 1] {
             let shard = client.shard::<Journal<KEEPS_ALL>>(id).wait().unwrap();

@@ -47,7 +47,7 @@ impl Host {
         let (members, control) = (vec![self.member(NODE)], self.admin_address(NODE));
         self.start_child(
             NODE,
-            &Child::Node(Role::Node { id: NODE, members, data_dir, control, has_books: false }),
+            &Child::Node(Role::Node { id: NODE, members, data_dir, control, has_albums: false }),
         );
     }
 

@@ -5,7 +5,7 @@
 
 #![cfg_attr(not(test), allow(missing_docs, reason = "the items are public only for the tests"))]
 
-pub mod book;
+pub mod album;
 pub mod check;
 pub mod control;
 mod ledger;
@@ -27,15 +27,15 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 /// The job of a process, which takes requests at the address `control`.
 #[derive(Deserialize, Serialize)]
 pub enum Role {
-    Node { id: u64, members: Vec<String>, data_dir: PathBuf, control: SocketAddr, has_books: bool },
+    Node { id: u64, members: Vec<String>, data_dir: PathBuf, control: SocketAddr, has_albums: bool },
     Writer { number: u64, peers: Vec<SocketAddr>, control: SocketAddr },
 }
 
 pub fn run(role: Role) {
     tracing_subscriber::fmt().with_ansi(false).init();
     let outcome = match role {
-        Role::Node { id, members, data_dir, control, has_books } => {
-            node::run(id, &members, data_dir, control, has_books)
+        Role::Node { id, members, data_dir, control, has_albums } => {
+            node::run(id, &members, data_dir, control, has_albums)
         }
         Role::Writer { number, peers, control } => writer::run(number, &peers, control),
     };

@@ -10,7 +10,7 @@ use futures_executor::block_on;
 use serde::{Deserialize, Serialize};
 
 use super::ledger::Ledger;
-use super::{Outcome, book, control};
+use super::{Outcome, album, control};
 
 #[derive(Deserialize, Serialize)]
 pub enum Request {
@@ -60,7 +60,7 @@ pub fn run(
     members: &[String],
     data_dir: PathBuf,
     control: SocketAddr,
-    has_books: bool,
+    has_albums: bool,
 ) -> Outcome {
     let members = members.iter().map(|member| member.parse()).collect::<Result<_, _>>()?;
     let mut config = Config::new(NodeId(id), data_dir, members);
@@ -78,7 +78,7 @@ pub fn run(
         .kind("disk", Kind::on_disk::<Ledger>().retention(short))
         .kind("store", Store::new())
         .kind("log", Log::new().retention(short));
-    let app = if has_books { book::add_kinds(app) } else { app };
+    let app = if has_albums { album::add_kinds(app) } else { app };
     let node = Node::for_app(config, &app).start()?;
     control::serve(control, |request: Request| request.answer(&node.handle()))
 }

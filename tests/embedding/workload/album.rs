@@ -3,16 +3,16 @@
 use coracle::{App, Context, Kind, Machine, Tables};
 use serde::{Deserialize, Serialize};
 
-/// Adds a shard for a large book, and then one for a small book.
+/// Adds a shard for a large album, and then one for a small album.
 pub fn add_kinds(app: App) -> App {
-    let large = Kind::of::<Book>();
+    let large = Kind::of::<Album>();
     #[cfg(test)]
     let large = large.replayed();
-    app.fixed("large-book", large, 1).fixed("small-book", Kind::of::<Book>(), 1)
+    app.fixed("large-album", large, 1).fixed("small-album", Kind::of::<Album>(), 1)
 }
 
 #[derive(Default, Deserialize, Serialize)]
-pub struct Book {
+pub struct Album {
     pages: Vec<String>,
 }
 
@@ -25,7 +25,7 @@ pub enum Command {
     Clear,
 }
 
-impl Machine for Book {
+impl Machine for Album {
     type Command = Command;
     type Query = ();
     /// The number of pages, and their size.
