@@ -338,7 +338,7 @@ impl Replica {
         }
     }
 
-    /// Returns the last of the commands from `index` on for which nobody waits. They may be one batch, which must
+    /// Returns the last of the commands from `index` on for which no caller waits. They may be one batch, which must
     /// have no gap.
     fn last_abandoned(&self, index: LogIndex) -> LogIndex {
         let next_request = self.waiting.iter().map(Waiting::first).find(|first| *first > index);

@@ -246,7 +246,7 @@ pub struct Recorder {
     pub(crate) unix_ms: Option<u64>,
     /// Whether the shard can have events.
     pub(crate) takes_events: bool,
-    /// What is in the way of events, and whether it holds for this command.
+    /// The obstacle for events, if there is one, and whether it holds for this command.
     pub(crate) feed_obstacle: Option<Obstacle>,
     pub(crate) can_be_refused: bool,
     /// Whether the growth must take the rows that the command replaces into account. That costs a read each.

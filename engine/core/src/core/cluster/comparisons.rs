@@ -39,7 +39,7 @@ pub(crate) struct Comparisons {
     conclusions: Vec<(ShardId, Conclusion)>,
 }
 
-/// What a leader learns from a comparison of all members.
+/// The result of a comparison of all members, for its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Conclusion {
     Equal,
@@ -255,7 +255,7 @@ impl Comparisons {
     }
 
     /// Returns true if `replica` logs outcomes, and is known to have another state than the most common one. That
-    /// does not count once the others have applied its outcomes, because theirs is then a mixture.
+    /// does not count once the others have applied its outcomes, because those are then mixed into their states.
     #[inline]
     pub(crate) fn is_outvoted(&self, replica: &Replica) -> bool {
         let Some((_, odd)) = self.differences.get(replica.id) else { return false };
