@@ -42,7 +42,14 @@ def transact(turn):
 
 def scan(turn):
     # Every node is asked more than once, and is well under way when another one is lost.
-    missed = always - set(r.scan_iter(match='always*', count=30))
+    try:
+        missed = always - set(r.scan_iter(match='always*', count=30))
+    except KeyError as error:
+        # scan_iter looks a node up by name after its first reply. If another thread has meanwhile
+        # found that node lost, redis-py reports the loss in this way.
+        if error.args[0] not in [f'127.0.0.1:{port}' for port in ports]:
+            raise
+        raise ConnectionError from error
     assert not missed, f'SCAN left out {len(missed)} keys, such as {min(missed)}'
 
 def work(kind):
