@@ -88,7 +88,7 @@ fn attempt(
         fetcher.ask_all_about_senders();
     }
     // The pause comes first, so that a shard that the catalog's copy lacks has had no messages.
-    history.senders.have_sent |= fetcher.senders.have_sent;
+    history.senders.add(std::mem::take(&mut fetcher.senders));
     let cut =
         history.senders.have_sent.then(|| Cut::begin(&mut fetcher.nodes, meter)).transpose()?;
     let mut listed: Listed = (0..cluster.fixed_shards).map(|id| (id, None)).collect();
