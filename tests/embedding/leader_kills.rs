@@ -289,17 +289,20 @@ fn a_command_that_ends_its_leaders_is_given_up_and_leaves_no_trace() {
     });
 
     let mut running = [1, 2, 3].map(|id| (id, nodes.take(id)));
-    let mut call = shard.write(&true);
-    let result = wait::until("the end of the call", 3 * SOON, || {
-        for (id, node) in &mut running {
-            if !node.is_running() {
-                start(&mut nodes, *id);
-                *node = nodes.take(*id);
+    let mut finish = |is_fatal: bool| {
+        let mut call = shard.write(&is_fatal);
+        wait::until("the end of the call", 3 * SOON, || {
+            for (id, node) in &mut running {
+                if !node.is_running() {
+                    start(&mut nodes, *id);
+                    *node = nodes.take(*id);
+                }
             }
-        }
-        (&mut call).now_or_never().ok_or_else(|| "it is still retried".to_owned())
-    });
+            (&mut call).now_or_never().ok_or_else(|| "it is still retried".to_owned())
+        })
+    };
+    let result = finish(true);
     let Err(Error::Unknown(cause)) = result else { panic!("{result:?}") };
     assert!(cause.to_string().contains("not sent again"), "{cause}");
-    assert_eq!(shard.write(&false).wait(), Ok(2));
+    assert_eq!(finish(false), Ok(2));
 }

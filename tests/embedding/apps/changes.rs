@@ -205,6 +205,11 @@ fn app<M: Machine + Send>() -> App {
     App::new().kind("memory", Kind::of::<M>()).kind("disk", Kind::on_disk::<M>())
 }
 
+fn replayed<M: Machine + Send>() -> App {
+    let [memory, disk] = [Kind::of::<M>(), Kind::on_disk::<M>()].map(Kind::replayed);
+    App::new().kind("memory", memory).kind("disk", disk)
+}
+
 enum Outcome {
     /// The sum in the end. The shard gets 1, 2 and 4 before its switch, and then 8.
     Works(u32),
@@ -431,20 +436,25 @@ fn add_a_field_that_no_trace_shows() {
     rollout.expect_reports("`skip_serializing_if`");
 }
 
-/// The replicas keep other bytes for the same values.
+/// The replicas of a replayed kind keep other bytes for the same values.
 #[test]
 fn start_or_stop_skipping_a_field() {
     fn change<A: Value, B: Value>() {
         let places = [Place::Fields, Place::Table, Place::Timer];
-        let rollout = Rollout::with(&places, &app::<Ledger<A, 1>>());
-        rollout.write(1);
-        rollout.snapshot();
-        rollout.run(2, &app::<Ledger<B>>());
-        rollout.write(2);
-        rollout.snapshot();
-        rollout.run(3, &app::<Ledger<B>>());
-        rollout.expect_version(2);
-        rollout.expect_sum::<B>(3);
+        for [old, new] in [
+            [app::<Ledger<A, 1>>(), app::<Ledger<B>>()],
+            [replayed::<Ledger<A, 1>>(), replayed::<Ledger<B>>()],
+        ] {
+            let rollout = Rollout::with(&places, &old);
+            rollout.write(1);
+            rollout.snapshot();
+            rollout.run(2, &new);
+            rollout.write(2);
+            rollout.snapshot();
+            rollout.run(3, &new);
+            rollout.expect_version(2);
+            rollout.expect_sum::<B>(3);
+        }
     }
     change::<WrittenNone, SkippedNone>();
     change::<SkippedNone, WrittenNone>();
@@ -470,10 +480,6 @@ fn store_new_data_too_early() {
 
 #[test]
 fn store_new_data_too_early_in_a_replayed_kind() {
-    fn replayed<M: Machine + Send>() -> App {
-        let [memory, disk] = [Kind::of::<M>(), Kind::on_disk::<M>()].map(Kind::replayed);
-        App::new().kind("memory", memory).kind("disk", disk)
-    }
     let rollout = Rollout::with(PLACES, &replayed::<Ledger<Old, 1>>());
     rollout.cluster.stop(NodeId(1)).unwrap();
     rollout.write(1);

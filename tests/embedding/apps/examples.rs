@@ -9,7 +9,7 @@ use coracle::{Client, Config, Error, Node, NodeId, Shard, Start};
 
 use super::ledger::{self, Command, HOLD, Ledger};
 use super::{job_queue, lock, pipeline};
-use crate::embedding::cluster::{quick_elections, run_until_killed};
+use crate::embedding::cluster::run_until_killed;
 use crate::support::child;
 use crate::support::harness::Harness;
 use crate::support::wait::{self, SOON};
@@ -42,7 +42,8 @@ fn a_hold_expires_after_its_leader_has_stopped() {
 fn the_feed_matches_the_balances_although_processes_are_killed() {
     child::main(|(id, dir, members): (u64, PathBuf, [String; 3])| {
         let mut config = Config::new(NodeId(id), dir, members.map(|it| it.parse().unwrap()).into());
-        quick_elections(&mut config);
+        // A client gives up on its writes if three leaders fail in a row, which mere load must not cause.
+        config.election_timeout_ms = 1500;
         run_until_killed(Node::for_app(config, &ledger::app().store_memory_mib(1)));
     });
     let mut nodes = Harness::new();

@@ -557,12 +557,16 @@ fn a_new_release_stores_a_message_for_another_machine_as_the_old_one_does() {
     let others = Vec::from_iter(cluster.nodes().into_iter().filter(|node| *node != down));
     cluster.upgrade(others[0], &release::<InsuredParcel, 2>()).unwrap();
     cluster.stop(down).unwrap();
+    let lead = || {
+        while cluster.leader(van.id()).unwrap() != others[0] {
+            cluster.restart(others[1]).unwrap();
+        }
+    };
+    lead();
     van.write(&Parcel::default()).wait().unwrap();
     cluster.snapshot(van.id()).unwrap();
     cluster.upgrade(others[0], &release::<Parcel, 1>()).unwrap();
-    while cluster.leader(van.id()).unwrap() != others[0] {
-        cluster.restart(others[1]).unwrap();
-    }
+    lead();
     cluster.restart(down).unwrap();
     cluster.deliver().unwrap();
     assert_eq!(depot.read(&()).wait(), Ok(2));

@@ -12,7 +12,7 @@ use coracle::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::embedding::cluster::Cluster;
+use crate::embedding::cluster::{Cluster, until};
 use crate::support::wait::SOON;
 
 const ROWS: Table<u64, u64> = Table::new("rows");
@@ -237,10 +237,13 @@ fn a_table_outside_the_list_replaces_no_row_of_one_with_its_name() {
             MemoryCluster::builder().nodes(1).start_app(&app::<Flagged<false>>()).unwrap();
         let shard = cluster.client().create::<Flagged<false>>("tenant", kind).wait().unwrap();
         shard.write(&Some(1000)).wait().unwrap();
-        let error = shard.with_timeout(Duration::from_secs(1)).write(&None).wait().unwrap_err();
-        let halted = cluster.status(node, shard.id()).unwrap().halted;
-        assert_eq!(halted.is_some(), kind == "replayed");
-        let reason = halted.unwrap_or_else(|| error.to_string());
+        let call = shard.with_timeout(SOON).write(&None);
+        let halted = || cluster.status(node, shard.id()).unwrap().halted;
+        let reason = match kind {
+            "replayed" => until("the suspension", halted),
+            _ => call.wait().unwrap_err().to_string(),
+        };
+        assert_eq!(halted().is_some(), kind == "replayed");
         assert!(reason.contains("no table \"rows\" with rows of `(u64, bool)`"), "{reason}");
         cluster.upgrade(node, &app::<Flagged<true>>()).unwrap();
         assert_eq!(shard.read(&()).wait(), Ok(Some(1000)));

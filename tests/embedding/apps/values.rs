@@ -76,9 +76,20 @@ fn app<const FLAW: u8>() -> App {
     app.fixed("disk", Kind::on_disk::<Router<FLAW>>(), 1)
 }
 
+fn replayed<const FLAW: u8>() -> App {
+    let app = App::new().fixed("memory", Kind::of::<Router<FLAW>>().replayed(), 1);
+    app.fixed("disk", Kind::on_disk::<Router<FLAW>>().replayed(), 1)
+}
+
 #[test]
 fn addresses_and_hash_maps_work_everywhere_without_an_alarm() {
-    let cluster = MemoryCluster::for_app(&app::<0>()).unwrap();
+    check_addresses_and_hash_maps(&app::<0>());
+    // Only then does each replica encode them in its own order.
+    check_addresses_and_hash_maps(&replayed::<0>());
+}
+
+fn check_addresses_and_hash_maps(app: &App) {
+    let cluster = MemoryCluster::for_app(app).unwrap();
     cluster.pause_time().unwrap();
     let shards = [0, 1].map(|id| cluster.client().shard::<Router<0>>(id).wait().unwrap());
     for shard in &shards {
@@ -106,10 +117,6 @@ fn addresses_and_hash_maps_work_everywhere_without_an_alarm() {
 
 #[test]
 fn a_row_or_a_timer_that_differs_is_found() {
-    fn replayed<const FLAW: u8>() -> App {
-        let app = App::new().fixed("memory", Kind::of::<Router<FLAW>>().replayed(), 1);
-        app.fixed("disk", Kind::on_disk::<Router<FLAW>>().replayed(), 1)
-    }
     for flawed in [replayed::<1>(), replayed::<2>()] {
         let cluster = MemoryCluster::for_app(&replayed::<0>()).unwrap();
         cluster.pause_time().unwrap();

@@ -143,6 +143,7 @@ fn a_full_node_renews_a_timer_until_it_expires() {
 #[test]
 fn a_message_that_frees_memory_arrives_behind_one_that_does_not() {
     let (_cluster, [sender, target]) = start(1, Kind::on_disk::<Cache>());
+    target.write(&Command::KeepAll).wait().unwrap();
     target.write(&Command::Fill(20, 0)).wait().unwrap();
     sender.write(&Command::Cancel).wait().unwrap();
     until("both messages", || (target.read(&()).wait() == Ok((true, 1))).then_some(()));
