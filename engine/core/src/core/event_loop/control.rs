@@ -413,7 +413,7 @@ impl<E: Env> Core<E> {
         let declines_anyway = is_drained || self.stall.is_stalled();
         self.clock.check(OwnClocks::read(env), config, declines_anyway, peers, replicas);
         let send = |shard: &mut Replica| peers.send_messages(shard, counters);
-        replicas.tick((now, timeout), self.meter.is_collecting(), send);
+        replicas.tick((now, timeout), self.meter.is_busy(now), send);
         replicas.call_hooks(now, counters);
         self.hangs.check(gap - lateness, replicas);
         self.jobs.on_tick(gap, replicas);

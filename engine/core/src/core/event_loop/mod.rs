@@ -452,7 +452,8 @@ impl<E: Env> Core<E> {
         // Split the time budget so that slow state machines delay neither heartbeats nor other
         // shards.
         let share = self.replicas.share_turn(now);
-        let is_busy = self.meter.is_collecting();
+        let is_collecting = self.meter.is_collecting();
+        self.meter.note_turn(now, self.config.heartbeat_interval);
         let applied = self.counters.applied;
         let mut clock = ApplyClock { now, spent: Duration::ZERO, has_run_ahead: false };
         let mut held_workers = None;
@@ -498,7 +499,7 @@ impl<E: Env> Core<E> {
                     shard.mark_for_reads();
                 }
                 let before = counters.proposals;
-                if is_busy && shard.may_collect() {
+                if is_collecting && shard.may_collect() {
                     often!(proposals_collected);
                     shard.submit_except_proposals(now);
                 } else {
@@ -536,14 +537,14 @@ impl<E: Env> Core<E> {
             self.check_machine(slot, now);
             self.meter.applied(&mut self.replicas[slot], clock.now, &self.commands.calls.tracer);
             self.read_evicted(slot);
-            self.announcer.note(&mut self.replicas[slot]);
+            self.announcer.note(&mut self.replicas[slot], now);
             self.replicas[slot].return_outputs();
         }
         held_workers.inspect(|workers| workers.hold(false));
         let Self { env, replicas, peers, log, counters, .. } = self;
         self.receipts
             .seal(&mut log.storage, |shard| !log.failed && replicas.running(shard).is_some());
-        self.announcer.announce(env, is_busy, (replicas, peers), counters);
+        self.announcer.announce(env, (now, self.meter.is_busy(now)), (replicas, peers), counters);
         self.peers.flush();
         let (appended, durable) = (self.log.storage.appended(), self.log.storage.wal().durable());
         self.meter.logged(appended, durable, now, &self.commands.calls.tracer);

@@ -18,6 +18,7 @@ pub(crate) struct Meter {
     timed: usize,
     /// The number of proposals that they cover.
     in_flight: u64,
+    busy_until: Duration,
     /// The end of the log after each turn that appended, and the time of that turn.
     appended: VecDeque<(Lsn, Duration)>,
     pub(crate) commit: Histogram,
@@ -50,6 +51,19 @@ impl Meter {
     /// back and appended together.
     pub(crate) fn is_collecting(&self) -> bool {
         self.timed >= COLLECTING_GROUPS_MIN
+    }
+
+    /// Begins the visits of a turn.
+    pub(crate) fn note_turn(&mut self, now: Duration, heartbeat_interval: Duration) {
+        if self.is_collecting() {
+            self.busy_until = now + heartbeat_interval;
+        }
+    }
+
+    /// Returns true if the core has been [collecting](Self::is_collecting) within the last heartbeat interval.
+    /// Load comes in bursts, so a moment without any says little.
+    pub(crate) fn is_busy(&self, now: Duration) -> bool {
+        now < self.busy_until
     }
 
     /// Returns the number of timed proposals that are not applied yet.
