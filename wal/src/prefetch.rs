@@ -7,6 +7,9 @@
 
 const LINE_BYTES: usize = 64;
 
+/// About as much as a CPU can wait for at once.
+const START_BYTES: usize = 12 * LINE_BYTES;
+
 /// How far a pass gets while a line is loaded, with a margin.
 const BYTES_AHEAD: usize = 2 << 10;
 
@@ -17,6 +20,12 @@ const HEADERS_AHEAD: usize = 16;
 #[inline]
 pub fn all<T>(items: &[T]) {
     lines(items.as_ptr().cast(), size_of_val(items));
+}
+
+/// Loads the start of `value`, or all of a small one.
+#[inline]
+pub fn start_of<T: ?Sized>(value: &T) {
+    lines(std::ptr::from_ref(value).cast(), size_of_val(value).min(START_BYTES));
 }
 
 /// Loads the `bytes` that follow `used`.

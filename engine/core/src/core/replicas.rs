@@ -505,6 +505,13 @@ impl<E: Env> ReplicaSet<E> {
     pub(crate) fn begin_visit(&mut self, nth: usize) -> usize {
         let slot = self.touched[nth];
         self.shards[slot].touched = false;
+        // With many active shards, a visit mostly waits for memory. The next ones can wait during this one.
+        if let Some(next) = self.touched.get(nth + 1) {
+            self.shards[*next].prefetch_work();
+        }
+        if let Some(later) = self.touched.get(nth + 2) {
+            self.shards[*later].machine().prefetch_applier();
+        }
         slot
     }
 

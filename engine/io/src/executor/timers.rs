@@ -45,13 +45,16 @@ pub async fn sleep(duration: Duration) {
         timers.next += 1;
         (until, timers.next)
     }));
+    let mut registered: Option<Waker> = None;
     poll_fn(|cx| {
         if Instant::now() >= until {
             return Poll::Ready(());
         }
-        with_core(|core| {
-            core.timers.borrow_mut().waiting.insert(timer.0, cx.waker().clone());
-        });
+        // A task polls its timeouts whenever it has other work, and a core may have thousands.
+        if !registered.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+            let waker = registered.insert(cx.waker().clone()).clone();
+            with_core(|core| core.timers.borrow_mut().waiting.insert(timer.0, waker));
+        }
         Poll::Pending
     })
     .await;

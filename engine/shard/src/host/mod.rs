@@ -26,6 +26,7 @@ use bytes::{Bytes, BytesMut};
 use coracle_base::LogIndex;
 use coracle_base::panics::contain_panic;
 use coracle_raft::EntryRun;
+use coracle_wal::prefetch;
 use smallvec::SmallVec;
 use thiserror::Error;
 
@@ -93,6 +94,22 @@ impl HostedMachine {
     /// Hosts `machine` without sessions or other layers.
     pub fn new(machine: Box<dyn StateMachine>) -> Self {
         Self::with_format(machine, EntryFormat::default(), &[])
+    }
+
+    /// Starts to load the applier into the CPU's cache.
+    #[inline]
+    pub fn prefetch_applier(&self) {
+        prefetch::start_of(&*self.0);
+    }
+
+    /// Starts to load the parts that each call needs. That reads the applier, so it follows [`Self::prefetch_applier`].
+    #[inline]
+    pub fn prefetch_parts(&self) {
+        let applier = self.applier();
+        prefetch::start_of(&*applier.state);
+        if let Some(sessions) = &applier.sessions {
+            prefetch::start_of(&**sessions);
+        }
     }
 
     /// Hosts `machine`, which has the `inner` layers of its own.

@@ -358,9 +358,11 @@ impl TreeNode {
         let (tag, body) = body.parts();
         let bytes = HEADER_BYTES + key.len() + body.len();
         if self.records.len() + bytes > self.records.capacity() {
-            // Leaves room for the free slots, and for some records to grow.
+            // Leaves room for the free slots, and for some records to grow. If some have, more will.
             let (live, len) = (self.live_bytes as usize + bytes, self.len() + 1);
-            let spare = (live / len * SLOTS.saturating_sub(len)).clamp(live / 8, live);
+            let has_grown = self.records.len() > self.live_bytes as usize;
+            let least = if has_grown { live / 3 } else { live / 8 };
+            let spare = (live / len * SLOTS.saturating_sub(len)).clamp(least, live);
             self.compact((live + spare).max(BUFFER_BYTES_MIN));
         }
         let key_bytes = u16::try_from(key.len()).expect("the caller limits the size of keys");
