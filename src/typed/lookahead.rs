@@ -5,6 +5,7 @@
 //!
 //! | step | a failure is |
 //! |---|---|
+//! | it is not a timer or a message that has been too slow for a leader | like a panic |
 //! | the machine returns | a panic, for the caller |
 //! | it has read and written only what its program and its version can | an undecodable request, and a problem in health |
 //! | it returns `Ok` | its own error |
@@ -52,6 +53,7 @@ enum Undone {
     /// The machine has returned an error, which is in the reply.
     Refused,
     Panicked(String),
+    TooSlow,
     Unreadable(String),
     Unstorable(String),
     NoRoom(Shortage),
@@ -136,6 +138,9 @@ impl<M: Machine> Lookahead<M> {
         command: &[u8],
         recorder: &Recorder,
     ) -> Result<(), Undone> {
+        if recorder.is_too_slow {
+            return Err(Undone::TooSlow);
+        }
         self.saved.as_ref().map_err(|reason| Undone::Unstorable(reason.clone()))?;
         let (fields, rows) = (&mut self.fields, &mut self.rows.above(*rows, recorder));
         let source = scope::source();
@@ -254,6 +259,13 @@ impl<M: Machine> Lookahead<M> {
             }
             Undone::Panicked(text) => {
                 let reason = format!("`{machine}` has panicked: {}", shortened(&text));
+                (Some(Failure::Fault), reason)
+            }
+            Undone::TooSlow => {
+                let reason = format!(
+                    "`{machine}` has taken so long for it that its leader was deposed: split the command, or \
+                     raise `election_timeout_ms`"
+                );
                 (Some(Failure::Fault), reason)
             }
             Undone::Unreadable(reason) => (None, reason),

@@ -113,11 +113,14 @@ pub(crate) const CHANGEOVER_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a leader waits for digests that no caller has asked for. A state on disk may be large.
 pub(crate) const REPAIR_COMPARISON_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Maximum number of comparisons, for each member, with which a leader tries to end a difference.
-pub(crate) const REPAIR_COMPARISONS_PER_MEMBER: u32 = 2;
+/// Maximum number of rebuilds, for each member, with which a leader tries to end a difference.
+pub(crate) const REPAIR_REBUILDS_PER_MEMBER: u32 = 2;
 
-/// Time between the first two of those. It doubles with each.
+/// Time between the first two comparisons for that. It doubles with each.
 pub(crate) const REPAIR_PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// The longest such time. A member with another release may stay for days, and each comparison reads all states.
+pub(crate) const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(3600);
 
 /// Maximum number of shards that a tick considers for its next comparison.
 pub(crate) const REPAIR_SHARDS_PER_TICK: usize = 64;
@@ -487,6 +490,20 @@ pub(crate) const HUNG_JOB_TIMEOUTS: u32 = 5;
 /// Like [`HUNG_JOB_TIMEOUTS`], for a leader. If a command is slow on all replicas, the leader has
 /// learned by then that its followers decline too, and keeps the shard.
 pub(crate) const HUNG_LEADER_TIMEOUTS: u32 = HUNG_JOB_TIMEOUTS + 2;
+
+/// Election timeouts for which a command in memory may hold its core. The peers would then soon close their
+/// connections, and wait for it no longer.
+pub(crate) const STALLING_COMMAND_TIMEOUTS: u32 = SILENCE_TIMEOUTS - 1;
+
+/// Maximum number of timers and messages that a core remembers as too slow. Each has cost it seconds.
+pub(crate) const STALLS_MAX: usize = 1024;
+
+/// The time for which it remembers each.
+pub(crate) const STALL_KEEP_TIME: Duration = Duration::from_hours(1);
+
+/// Like [`HUNG_LEADER_TIMEOUTS`], for a leader that may be running the commands that have made its predecessor
+/// decline. It bounds both the slowest command that succeeds, and the pause that an endless one causes.
+pub(crate) const HUNG_SUCCESSOR_TIMEOUTS: u32 = 60;
 
 /// Number of intervals between node heartbeats that a failure detector remembers: a few seconds'
 /// worth.

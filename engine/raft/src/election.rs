@@ -522,6 +522,25 @@ impl Raft {
         self.wake_for_heartbeats(ready);
     }
 
+    /// Returns true if leadership should move away from this replica only on request, or if it must.
+    #[must_use]
+    pub fn keeps_lead(&self) -> bool {
+        self.priority.keeps_lead
+    }
+
+    /// Sets the result of [`Raft::keeps_lead`].
+    #[inline]
+    pub fn set_keeps_lead(&mut self, keeps_lead: bool) {
+        self.priority.keeps_lead = keeps_lead;
+    }
+
+    /// Returns true if this replica leads, and a follower has last reported that it declines leadership, for
+    /// another reason than a full disk.
+    #[must_use]
+    pub fn has_declining_follower(&self) -> bool {
+        self.led_peers().iter().any(|peer| peer.progress.priority == super::priority::DECLINED)
+    }
+
     /// Declines leadership until [`Raft::stand_again`] is called. This is not persisted.
     pub fn decline(&mut self) {
         self.priority.declines = true;
@@ -565,6 +584,9 @@ impl Raft {
         }
         // A peer counts as priority 0 until it reports. Only a leader that must leave relies on that.
         let must_leave = self.priority() <= super::priority::BAD_FILES;
+        if self.priority.keeps_lead && !must_leave {
+            return;
+        }
         let better = self.peers.iter().enumerate().filter(|(slot, peer)| {
             self.is_preferred(peer)
                 && (must_leave || peer.progress.has_priority)

@@ -18,6 +18,7 @@
 //!   as if it had the lowest priority. If it is leader, its caller must start the transfer.
 //! - A replica with **bad files** reports a priority below all that can be configured, so it keeps
 //!   leadership only if no intact replica can take it.
+//! - A leader that **keeps the lead** ignores higher priorities, unless it declines or has bad files.
 //!
 //! Replicas of equal priority never transfer to each other, and each uses the priority that the
 //! other reports, so leadership cannot oscillate.
@@ -30,7 +31,7 @@ use std::time::Duration;
 use crate::limits::PRIORITY_MAX;
 
 /// The priority reported by a replica that declines leadership.
-const DECLINED: i8 = i8::MIN;
+pub(super) const DECLINED: i8 = i8::MIN;
 
 /// Like [`DECLINED`], for a replica that also [wants no entries](super::full_followers).
 pub(super) const FULL: i8 = DECLINED + 1;
@@ -53,6 +54,7 @@ pub(super) struct Priority {
     pub(super) is_suspended: bool,
     pub(super) is_full: bool,
     pub(super) has_bad_files: bool,
+    pub(super) keeps_lead: bool,
 }
 
 impl Priority {

@@ -7,8 +7,8 @@ use coracle::bytes::Bytes;
 use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
 use coracle::{
-    App, Consistency, Context, Kind, Machine, NodeId, Shard, ShardId, Table, TableList, Tables,
-    tables,
+    App, Consistency, Context, Error, Kind, Machine, NodeId, Shard, ShardId, Table, TableList,
+    Tables, tables,
 };
 use futures_executor::block_on;
 use serde::{Deserialize, Serialize};
@@ -30,8 +30,10 @@ const EMPTIES_ROW: u8 = 2;
 const REVERSES_FIELDS: u8 = 3;
 const REVERSES_ROW: u8 = 4;
 const ADDS_ROW: u8 = 5;
+const NEXT_VERSION: u8 = 6;
 
 impl<const RULE: u8> Machine for Journal<RULE> {
+    const VERSION: u32 = if RULE == NEXT_VERSION { 2 } else { 1 };
     const TABLES: TableList = tables![ROWS];
     type Command = Vec<u8>;
     type Query = ();
@@ -158,21 +160,131 @@ fn the_changeover_gives_a_replica_that_differs_the_state_of_the_others_even_if_i
             cluster.snapshot(shard.id()).unwrap();
         }
         replace_program(&cluster, &app::<KEEPS_ALL>(with_outcomes));
-        // No caller asks for a comparison before the repair.
-        let client = cluster.client_of(odd).unwrap();
-        for id in [0, 1] {
-            let shard = client.shard::<Journal<KEEPS_ALL>>(id).wait().unwrap();
-            wait::until("a repair", SOON, || {
-                cluster.advance(Duration::from_secs(1)).unwrap();
-                match shard.with_consistency(Consistency::Stale).read(&()).wait() {
-                    Ok(3) => Ok(()),
-                    other => Err(format!("{other:?}")),
-                }
-            });
-        }
-        await_issues(&cluster, 0, |_| true);
-        assert_all_have(&cluster, 3);
+        await_repair(&cluster, odd);
     }
+}
+
+/// Waits until the node `odd` has the three items of the others. No caller asks for a comparison before that.
+#[track_caller]
+fn await_repair(cluster: &MemoryCluster, odd: NodeId) {
+    let client = cluster.client_of(odd).unwrap();
+    for id in [0, 1] {
+        let shard = client.shard::<Journal<KEEPS_ALL>>(id).wait().unwrap();
+        wait::until("a repair", 4 * SOON, || {
+            cluster.advance(Duration::from_secs(1)).unwrap();
+            match shard.with_consistency(Consistency::Stale).read(&()).wait() {
+                Ok(3) => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+    }
+    await_issues(cluster, 0, |_| true);
+    let last_of = |shard| cluster.status(cluster.leader(shard).unwrap(), shard).unwrap().last;
+    wait::until("the end of the comparisons", 4 * SOON, || {
+        let before = [0, 1].map(ShardId).map(last_of);
+        for _ in 0..3 {
+            cluster.advance(Duration::from_secs(1)).unwrap();
+        }
+        let after = [0, 1].map(ShardId).map(last_of);
+        if before == after { Ok(()) } else { Err(format!("the logs grow to {after:?}")) }
+    });
+    assert_all_have(cluster, 3);
+}
+
+/// Gives node 2 a row too many, and changes over while node 3 has a release that cannot be compared.
+fn cluster_that_cannot_compare() -> MemoryCluster {
+    let cluster = cluster_with_odd_node::<ADDS_ROW>();
+    for shard in shards::<KEEPS_ALL>(&cluster) {
+        cluster.snapshot(shard.id()).unwrap();
+    }
+    cluster.upgrade(NodeId(3), &app::<NEXT_VERSION>(with_outcomes)).unwrap();
+    for node in [2, 1].map(NodeId) {
+        cluster.upgrade(node, &app::<KEEPS_ALL>(with_outcomes)).unwrap();
+    }
+    // Its next restart must cause no election, whose entry would show that it follows again.
+    while [0, 1].into_iter().any(|id| cluster.leader(ShardId(id)) == Ok(NodeId(3))) {
+        cluster.restart(NodeId(3)).unwrap();
+    }
+    for _ in 0..70 {
+        cluster.advance(Duration::from_secs(1)).unwrap();
+    }
+    await_issues(&cluster, 0, is_about_commands);
+    cluster
+}
+
+#[test]
+fn the_comparison_is_repeated_until_all_members_can_take_part() {
+    let cluster = cluster_that_cannot_compare();
+    cluster.upgrade(NodeId(3), &app::<KEEPS_ALL>(with_outcomes)).unwrap();
+    await_repair(&cluster, NodeId(2));
+}
+
+#[test]
+fn a_comparison_that_is_due_survives_a_restart_of_all_nodes() {
+    let cluster = cluster_that_cannot_compare();
+    replace_program(&cluster, &app::<KEEPS_ALL>(with_outcomes));
+    await_repair(&cluster, NodeId(2));
+}
+
+/// Restarts the other nodes until `node` leads, and returns the one that is left stopped.
+fn make_leader(cluster: &MemoryCluster, shard: ShardId, node: NodeId) -> NodeId {
+    let mut stopped = cluster.nodes().into_iter().find(|other| *other != node).unwrap();
+    cluster.stop(stopped).unwrap();
+    until("the leader", || {
+        let leader = cluster.leader(shard).unwrap();
+        if leader == node {
+            return Some(stopped);
+        }
+        cluster.restart(stopped).unwrap();
+        cluster.stop(leader).unwrap();
+        stopped = leader;
+        None
+    })
+}
+
+/// A number that the faulty program reads wrongly from its snapshot, as bad memory might leave it.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(from = "u64")]
+struct Total<const IS_FAULTY: bool>(u64);
+
+impl<const IS_FAULTY: bool> From<u64> for Total<IS_FAULTY> {
+    fn from(stored: u64) -> Self {
+        Self(if IS_FAULTY { stored | 64 } else { stored })
+    }
+}
+
+impl<const IS_FAULTY: bool> Machine for Total<IS_FAULTY> {
+    type Command = u64;
+    type Query = ();
+    type Reply = u64;
+    type Error = ();
+
+    fn apply(&mut self, _: &mut Context<Self>, amount: u64) -> Result<u64, ()> {
+        self.0 = self.0.checked_add(amount).ok_or(())?;
+        Ok(self.0)
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<u64, ()> {
+        Ok(self.0)
+    }
+}
+
+#[test]
+fn a_busy_leader_whose_state_goes_wrong_later_gets_that_of_the_majority() {
+    let app = |kind: Kind| App::new().fixed("total", kind, 1);
+    let cluster = MemoryCluster::for_app(&app(Kind::of::<Total<false>>())).unwrap();
+    let (shard, node) = (open::<Total<false>>(&cluster.client(), ShardId(0)), NodeId(1));
+    shard.write(&1).wait().unwrap();
+    cluster.snapshot(shard.id()).unwrap();
+    cluster.upgrade(node, &app(Kind::of::<Total<true>>())).unwrap();
+    cluster.restart(make_leader(&cluster, shard.id(), node)).unwrap();
+    assert_eq!(shard.write(&u64::MAX).wait(), Err(Error::Refused(())));
+    assert_eq!(cluster.verify(shard.id()).unwrap().odd, [node]);
+    until("another leader", || {
+        cluster.advance(Duration::from_secs(1)).unwrap();
+        Some(cluster.leader(shard.id()).unwrap()).filter(|leader| *leader != node)
+    });
+    assert_eq!(shard.read(&()).wait(), Ok(1));
 }
 
 #[test]
@@ -186,18 +298,7 @@ fn a_leader_that_differs_keeps_its_state_once_it_has_logged_an_outcome() {
     cluster.snapshot(shard.id()).unwrap();
     cluster.upgrade(node, &app(right.clone())).unwrap();
     // No comparison begins while a node is down, or while the leader's kind is replayed.
-    let mut stopped = NodeId(2);
-    cluster.stop(stopped).unwrap();
-    until("the odd leader", || {
-        let leader = cluster.leader(shard.id()).unwrap();
-        if leader == node {
-            return Some(());
-        }
-        cluster.restart(stopped).unwrap();
-        cluster.stop(leader).unwrap();
-        stopped = leader;
-        None
-    });
+    let stopped = make_leader(&cluster, shard.id(), node);
     shard.write(&vec![2]).wait().unwrap();
     cluster.restart(stopped).unwrap();
     let answer = shard.read(&()).wait().unwrap();
@@ -291,7 +392,8 @@ fn commands_that_a_snapshot_covers_leave_the_log_so_that_no_later_rule_runs_them
     for id in [0, 1] {
         let shard =
             cluster.client_of(absent).unwrap().shard::<Journal<KEEPS_ALL>>(id).wait().unwrap();
-        assert_eq!(shard.with_consistency(Consistency::Stale).read(&()).wait(), Ok(3));
+        let caught_up = Consistency::Bounded { staleness: Duration::ZERO };
+        assert_eq!(shard.with_consistency(caught_up).read(&()).wait(), Ok(3));
     }
 }
 

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use self::Step::*;
 use crate::embedding::cluster::{Cluster, quick_elections, until};
-use crate::support::wait::SOON;
+use crate::support::wait::{self, SOON};
 
 const ROWS: Table<u32, String> = Table::new("rows");
 const CODES: Table<u32, Code> = Table::new("codes");
@@ -42,10 +42,11 @@ enum Fee {
     Timer,
     Release,
     Replay,
+    Slow,
 }
 
 /// The amount of each fee, and how often `apply` has charged it.
-static FEES: [[AtomicU64; 2]; 5] = [const { [const { AtomicU64::new(0) }; 2] }; 5];
+static FEES: [[AtomicU64; 2]; 6] = [const { [const { AtomicU64::new(0) }; 2] }; 6];
 
 impl Fee {
     /// Without an amount, the command that charges it panics.
@@ -137,6 +138,7 @@ enum Step {
     Spoil,
     /// Waits while [`HANGS`] is set.
     Hang,
+    Sleep(Duration),
     Later(Duration, Vec<Step>),
     Tell(String, Vec<Step>),
     Fail,
@@ -198,6 +200,7 @@ impl<const RELEASE: u8> Machine for Script<RELEASE> {
                         std::thread::sleep(Duration::from_millis(10));
                     }
                 }
+                Sleep(time) => std::thread::sleep(time),
                 Later(delay, steps) => _ = cx.after(delay, &steps)?,
                 Tell(target, steps) => cx.send(Address::<Self>::new(target), &steps)?,
                 Fail => return Err("it fails".into()),
@@ -259,7 +262,7 @@ fn in_memory_and_on_disk(test: impl Fn(&Fixture)) {
     for place in [Place::Memory, Place::Disk] {
         let cluster = MemoryCluster::for_app(&app(place.kind::<FIRST>())).unwrap();
         cluster.pause_time().unwrap();
-        let shard = cluster.client().create("one", "script").wait().unwrap();
+        let shard = cluster.client().with_timeout(4 * SOON).create("one", "script").wait().unwrap();
         let fixture = Fixture { place, cluster, shard };
         test(&fixture);
         fixture.assert_replicas_agree();
@@ -729,7 +732,8 @@ fn a_new_feed_gets_its_limit_before_a_burst_of_events_has_ended() {
 
     let kind = Kind::of::<Statements>().retention(Retention::new().max_bytes(LIMIT));
     let cluster = MemoryCluster::builder().nodes(1).start_app(&app(kind)).unwrap();
-    let shard = cluster.client().create::<Statements>("one", "script").wait().unwrap();
+    let client = cluster.client().with_timeout(4 * SOON);
+    let shard = client.create::<Statements>("one", "script").wait().unwrap();
     let mut producer = shard.producer();
     for _ in 0..100 {
         producer.blocking_write(&500_000).unwrap();
@@ -753,6 +757,37 @@ fn a_command_that_hangs_on_disk_is_given_up_and_leaves_no_trace() {
     HANGS.store(false, SeqCst);
     assert_matches!(result, Err(Error::Unknown(cause)) if cause.to_string().contains("not sent again"));
     assert_eq!(next.unwrap().sum, 101);
+}
+
+#[test]
+fn a_timer_that_takes_longer_than_its_first_leader_waits_is_finished_by_another() {
+    let mut cluster = Cluster::new(3, 0).with(quick_elections);
+    let client = cluster.start_app(&app(Place::Disk.kind::<FIRST>())).with_timeout(4 * SOON);
+    let shard = client.create::<Script>("one", "script").wait().unwrap();
+    // That is 12 election timeouts.
+    let slow = vec![Sleep(Duration::from_millis(4800)), Add(1)];
+    shard.write(&vec![Later(Duration::from_millis(100), slow)]).wait().unwrap();
+    wait::until("the timer", 4 * SOON, || match shard.read(&()).wait() {
+        Ok(State { sum: 1, .. }) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+}
+
+#[test]
+fn a_timer_that_is_too_slow_for_any_leader_fails_and_lets_the_next_one_fire() {
+    let mut cluster = Cluster::new(3, 0).with(quick_elections);
+    let client = cluster.start_app(&app(Place::Memory.kind::<FIRST>())).with_timeout(4 * SOON);
+    let shard = client.create::<Script>("one", "script").wait().unwrap();
+    Fee::Slow.set(10);
+    let slow = vec![Charge(Fee::Slow), Sleep(Duration::from_secs(3))];
+    let [first, second] = [500, 600].map(Duration::from_millis);
+    shard.write(&vec![Later(first, slow), Later(second, vec![Add(1)])]).wait().unwrap();
+    // A leader that is lucky in the elections may finish the slow one after all.
+    wait::until("the second timer", 4 * SOON, || match shard.read(&()).wait() {
+        Ok(State { sum: 1 | 11, .. }) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    assert!(Fee::Slow.take_runs() <= 3, "it has held up a replica twice");
 }
 
 #[test]

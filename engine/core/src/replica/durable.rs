@@ -27,9 +27,9 @@ use crate::durable::{Extent, Failure, Worker};
 use crate::intake::command::Position;
 use crate::intake::status::CoreCounters;
 use crate::limits::{
-    FOLLOWER_BACKLOG_FACTOR, HUNG_JOB_TIMEOUTS, HUNG_LEADER_TIMEOUTS, JOB_ENTRY_BYTES,
-    JOB_QUERIES_MAX, LONG_CALL, MACHINE_BACKLOG_BYTES, MARKER_BACKLOG_BYTES, POSTPONED_BYTES_MAX,
-    POSTPONED_TIME_MAX,
+    FOLLOWER_BACKLOG_FACTOR, HUNG_JOB_TIMEOUTS, HUNG_LEADER_TIMEOUTS, HUNG_SUCCESSOR_TIMEOUTS,
+    JOB_ENTRY_BYTES, JOB_QUERIES_MAX, LONG_CALL, MACHINE_BACKLOG_BYTES, MARKER_BACKLOG_BYTES,
+    POSTPONED_BYTES_MAX, POSTPONED_TIME_MAX,
 };
 
 /// The result of a shard's job.
@@ -73,11 +73,19 @@ pub(crate) struct Durable {
     /// Whether the hook was due while a job was running.
     pub(super) missed_hook: bool,
     backlog: Backlog,
+    /// The term of the last job, and when its first job began.
+    term_began: (Term, Duration),
 }
 
 #[derive(Default)]
 struct Running {
     has_entries: bool,
+    /// Whether it has held entries to run.
+    has_held: bool,
+    /// Whether it began so soon after an election that its commands may have been the cause.
+    follows_election: bool,
+    /// Whether another replica has also declined leadership meanwhile.
+    may_be_repeat: bool,
     /// The term of the held entries that the job has.
     term: Term,
     /// When the job began, if it has a step or a task of an upgrade.
@@ -191,6 +199,7 @@ impl Replica {
             if self.machine.suspended().is_some() { applied.max(self.applied) } else { applied };
         self.raft.offer_only_exports();
         self.durable = Some(Box::new(Durable {
+            term_began: Default::default(),
             worker,
             running: None,
             queries: VecDeque::new(),
@@ -344,7 +353,12 @@ impl Replica {
         let may_run_held = self.may_run_held();
         let held =
             if may_run_held || !runs.is_empty() { self.held_entries(Room::ENOUGH) } else { None };
+        let now = self.now();
         let durable = self.durable.as_mut()?;
+        if durable.term_began.0 != self.raft.term() {
+            durable.term_began = (self.raft.term(), now);
+        }
+        let retry_time = self.raft.config().election_timeout * HUNG_LEADER_TIMEOUTS;
         self.reads_count -= durable.drop_unwanted_queries();
         let is_new = self.applied == LogIndex(0);
         let has_work = !runs.is_empty() || may_run_held || is_upgrade || durable.has_other_work();
@@ -372,6 +386,8 @@ impl Replica {
         };
         let running = Running {
             has_entries: !job.runs.is_empty(),
+            has_held: job.held.is_some(),
+            follows_election: now <= durable.term_began.1 + retry_time,
             term: self.raft.term(),
             upgrade_began,
             queries: job.queries.len(),
@@ -422,7 +438,15 @@ impl Replica {
         if job.is_hung {
             return leads || self.reads_count > 0;
         }
-        let timeouts = if leads { HUNG_LEADER_TIMEOUTS } else { HUNG_JOB_TIMEOUTS };
+        job.may_be_repeat |= job.follows_election && self.raft.has_declining_follower();
+        let timeouts = match (leads, job.has_held) {
+            (false, _) => HUNG_JOB_TIMEOUTS,
+            (true, false) => HUNG_LEADER_TIMEOUTS,
+            (true, true) if job.may_be_repeat => HUNG_SUCCESSOR_TIMEOUTS,
+            // A command that barely exceeds the limit ends before the successor learns of it. The limit
+            // therefore differs between terms.
+            (true, true) => HUNG_LEADER_TIMEOUTS + (job.term.0 % 2) as u32,
+        };
         job.age >= self.raft.config().election_timeout * timeouts
     }
 

@@ -62,6 +62,7 @@ pub(crate) struct Buffers {
     outputs: RefCell<Vec<visits::Outputs>>,
     /// Whether all nodes support the rules of Coracle 0.5.
     pub(crate) allows_rules: Cell<bool>,
+    stalls: RefCell<stalls::Stalls>,
     /// Reads the milliseconds since the Unix epoch.
     pub(crate) wall_clock: OnceCell<Box<dyn Fn() -> u64>>,
     /// Checks the wall clock against those of the other nodes.
@@ -534,6 +535,7 @@ mod proposals;
 mod reads;
 pub(crate) mod round;
 mod services;
+mod stalls;
 #[cfg(test)]
 pub(crate) mod tests;
 mod upgrade;

@@ -37,8 +37,9 @@ use super::waiting::Waiting;
 use crate::error::ProposeError;
 use crate::intake::status::CoreCounters;
 use crate::limits::{
-    HELD_BYTES_AT_ONCE, OUTCOME_BYTES_PER_VISIT, QUICK_APPLY_MAX, SPARE_PARTS_AFTER_USE,
-    SPARE_PARTS_AFTER_WITHDRAWAL, UNAPPLIED_OUTCOME_BYTES_MAX,
+    HELD_BYTES_AT_ONCE, HUNG_SUCCESSOR_TIMEOUTS, OUTCOME_BYTES_PER_VISIT, QUICK_APPLY_MAX,
+    SPARE_PARTS_AFTER_USE, SPARE_PARTS_AFTER_WITHDRAWAL, STALLING_COMMAND_TIMEOUTS,
+    UNAPPLIED_OUTCOME_BYTES_MAX,
 };
 
 /// The state of a leader that logs outcomes. It ends with its term.
@@ -82,9 +83,13 @@ impl Replica {
         leading.unwrap_or(Leading { term: self.raft.term(), ..Leading::default() })
     }
 
-    /// Returns true if this replica leads, and the log has outcomes that fit only its state.
-    pub(crate) fn has_logged_outcomes(&self) -> bool {
-        self.raft.role() == Role::Leader && self.leading().has_outcomes
+    /// Returns true if this replica leads, and has logged outcomes while the replicas may differ. Those may fit
+    /// no other state, so it keeps the lead until the others are known to have its own.
+    #[inline]
+    pub(crate) fn has_only_sound_state(&self) -> bool {
+        self.raft.role() == Role::Leader
+            && self.machine.applier().in_effect.may_differ()
+            && self.leading().has_outcomes
     }
 
     /// Returns true if the machine may ask for the shard's name, which must then be in the log.
@@ -171,11 +176,22 @@ impl Replica {
         {
             held.push(next);
         }
+        let timeouts = if self.durable.is_some() {
+            HUNG_SUCCESSOR_TIMEOUTS
+        } else {
+            STALLING_COMMAND_TIMEOUTS
+        };
         let terms = Terms {
             shard: self.id,
             unix_ms: if self.has_time() { Some(self.unix_ms()) } else { None },
             entry_bytes_max: self.limits.payload_bytes_max,
             bytes_max: self.room_for_outcomes(),
+            time_max: self.raft.config().election_timeout * timeouts,
+            too_slow: self.scratch.stalls.borrow_mut().before(
+                self.id,
+                self.raft.term(),
+                self.now(),
+            ),
             room: Room {
                 disk: self.leading().disk,
                 last_free_timer: self.last_free_timer(),
@@ -206,6 +222,7 @@ impl Replica {
         let Ok(recorded) = self.machine.run_ahead(self.applied, &held, &terms, pace) else {
             return Ran::default();
         };
+        self.note_stall(self.raft.term(), &recorded);
         let no_memory = Obstacle::NoRoom(Shortage::Memory);
         let ran = Ran {
             growth: recorded.growth,
@@ -215,6 +232,12 @@ impl Replica {
         };
         self.release(recorded, counters);
         ran
+    }
+
+    fn note_stall(&self, term: Term, recorded: &Recorded) {
+        if let Some(command) = recorded.too_slow {
+            self.scratch.stalls.borrow_mut().note(self.id, term, command, self.now());
+        }
     }
 
     /// Passes the entries that have got their outcomes to Raft, and withdraws one that cannot get any.
@@ -407,6 +430,7 @@ impl Replica {
         recorded: Recorded,
         counters: &mut CoreCounters,
     ) {
+        self.note_stall(term, &recorded);
         if term == self.raft.term() && self.raft.first_held().is_some() {
             return self.release(recorded, counters);
         }

@@ -123,6 +123,19 @@ impl Replica {
         self.machine.last_replayed() > self.raft.log().base_index()
     }
 
+    /// Returns true if no [`Marker::Compared`] follows the commands that the replicas have run.
+    pub(crate) fn awaits_comparison(&self) -> bool {
+        self.machine.applier().in_effect.awaits_comparison
+    }
+
+    /// Tells the replicas that no more commands follow. In an idle shard, no request would do that.
+    pub(crate) fn end_commands(&mut self) {
+        if self.awaits_comparison() && !self.holds_proposals() {
+            // After a failure, the comparison settles nothing, and is repeated.
+            let _ = self.mark_checked();
+        }
+    }
+
     /// Counts the commands that the stored state covers as replayed, unless later ones are known. They are not
     /// run again here, but a new replica could still get them from the log.
     pub(crate) fn note_covered_commands(&self) {

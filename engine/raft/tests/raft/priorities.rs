@@ -86,6 +86,17 @@ fn a_leader_hands_over_to_a_voter_of_higher_priority() {
 }
 
 #[test]
+fn a_leader_that_keeps_the_lead_hands_over_only_afterwards() {
+    let mut cluster = cluster([0, 0, 5]);
+    elect(&mut cluster, 1);
+    for (keeps_lead, expected) in [(true, 1), (false, 3)] {
+        cluster.node_mut(NodeId(1)).raft.as_mut().unwrap().set_keeps_lead(keeps_lead);
+        beat(&mut cluster, 1, 2);
+        assert_eq!(leader(&cluster), Some(expected));
+    }
+}
+
+#[test]
 fn a_voter_of_higher_priority_that_lacks_entries_has_to_wait() {
     let mut cluster = cluster([0, 0, 5]);
     elect(&mut cluster, 1);

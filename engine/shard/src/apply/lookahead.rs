@@ -17,6 +17,8 @@
 //! | events that may fill a feed which refuses writes | ends behind them |
 //! | an [`Obstacle`] | ends in front of that entry, which the leader takes back |
 
+use std::time::Duration;
+
 use bytes::BytesMut;
 use coracle_base::{LogIndex, ShardId, Term};
 use coracle_raft::{Entry, EntryKind, EntryRun, Runs};
@@ -27,6 +29,7 @@ use super::{Applier, Journal, MachineState};
 use crate::feed::{StoredFeed, is_reserved};
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
 use crate::machine::contract::Apply;
+use crate::machine::digests::Digest;
 use crate::machine::durable::MachineError;
 use crate::machine::layers::session::{SessionReply, ShardSessions};
 use crate::machine::outcome::{Obstacle, Request, Shortage, Work};
@@ -62,7 +65,7 @@ pub(super) struct FeedRoom {
 }
 
 /// The conditions under which a leader runs entries.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Terms {
     /// The shard.
     pub shard: ShardId,
@@ -74,6 +77,21 @@ pub struct Terms {
     pub bytes_max: usize,
     /// The room for the data that they add.
     pub room: Room,
+    /// The time for a command, beyond which the leader cannot expect to keep its shard.
+    pub time_max: Duration,
+    /// The commands that have exceeded it. They fail without being run.
+    pub too_slow: Vec<Unattended>,
+}
+
+/// Identifies a command that the engine repeats until it has an outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unattended {
+    /// That of the timer with this id.
+    Timer(u64),
+    /// The message with this sender, epoch and number.
+    Message(ShardId, u64, u64),
+    /// The return of the message with this digest.
+    Returned(Digest),
 }
 
 /// The room that the nodes of a shard have.
@@ -154,6 +172,8 @@ pub struct Recorded {
     pub has_outcomes: bool,
     /// Whether an outcome has needed parts.
     pub has_parts: bool,
+    /// A command that has exceeded [`Terms::time_max`].
+    pub too_slow: Option<Unattended>,
 }
 
 /// Whether a lookahead is still right after an entry.
@@ -193,7 +213,7 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             client_timers: None,
             services: Some(services),
             lookahead: None,
-            state: Rewriter::new(&mut self.state, &self.schema, terms, feed),
+            state: Rewriter::new(&mut self.state, &self.schema, terms, feed, pace),
             disk: (),
             schema: self.schema.clone(),
             steps: Steps::None,
@@ -366,7 +386,7 @@ impl<S: MachineState> Applier<Rewriter<'_, S>> {
         let entry = Apply { shard: self.state.shard(), index: *index, term: *term, payload };
         let has_outcomes = self.in_effect.rules >= Rules::V05;
         let followed = match Marker::split(payload) {
-            None | Some((Marker::Verify | Marker::Feed, _)) => Followed::Yes,
+            None | Some((Marker::Verify | Marker::Compared(_) | Marker::Feed, _)) => Followed::Yes,
             Some((Marker::Fire(_), _)) => {
                 if !(pace.admit() && self.state.has_room()) {
                     self.state.pause(Pause::Yielded);
@@ -401,5 +421,37 @@ impl<S: MachineState> Applier<Rewriter<'_, S>> {
         };
         self.state.pass_until(index.next());
         Ok(followed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::apply::{EntryFormat, StandIn};
+
+    #[test]
+    fn a_lookahead_that_has_missed_an_entry_waits_until_that_is_applied() {
+        let mut applier = StandIn::applier(EntryFormat::default());
+        let terms = Terms {
+            shard: ShardId(0),
+            unix_ms: None,
+            entry_bytes_max: 1024,
+            bytes_max: 1024,
+            room: Room::ENOUGH,
+            time_max: Duration::MAX,
+            too_slow: Vec::new(),
+        };
+        let mut run_ahead = |applied, index| {
+            let (term, kind) = (Term(1), EntryKind::Noop);
+            let held = [Entry { term, index: LogIndex(index), kind, payload: Bytes::new() }.into()];
+            applier.run_ahead(LogIndex(applied), &held, &terms, Pace::unlimited()).unwrap().pause
+        };
+        assert_eq!([run_ahead(0, 1), run_ahead(0, 2)], [None, None]);
+        assert_eq!(run_ahead(0, 4), Some(Pause::AwaitsApply));
+        assert_eq!(run_ahead(3, 4), None);
     }
 }

@@ -277,15 +277,18 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
                 if let Some(feed) = self.feed_mut() {
                     feed.limit_positions();
                 }
-                if self.sessions.as_ref().is_some_and(|sessions| sessions.table.was_used()) {
+                let had_clients = self.sessions.as_ref().is_some_and(|it| it.table.was_used());
+                if had_clients {
                     scope::report(Finding::OutdatedLog);
-                    if schema::is_typed(&self.schema) {
-                        self.in_effect.commands_until = entry.index;
-                    }
+                }
+                let had_others = self.services.as_ref().is_some_and(|it| it.has_caused_commands());
+                if schema::is_typed(&self.schema) && (had_clients || had_others) {
+                    self.set_in_effect(self.in_effect.with_commands_until(entry.index));
                 }
                 self.note_way_of_calls(entry.index);
             }
             Marker::Verify => {} // the replica decides whether to ask for a digest
+            Marker::Compared(index) => self.set_in_effect(self.in_effect.compared_at(index)),
             Marker::Time(now_ms) => self.services_mut().set_time(now_ms),
             Marker::Rows(now_ms) => self.start_rows(now_ms),
             Marker::Label(now_ms) => {
@@ -325,6 +328,14 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
             self.set_in_effect(
                 self.in_effect.before_calls(index, schema::logs_outcomes(&self.schema)),
             );
+        }
+    }
+
+    /// Records that the log has had a command at `index`, although this program would log outcomes.
+    #[cold]
+    fn note_command(&mut self, index: LogIndex) {
+        if self.in_effect.last_command() < index {
+            self.set_in_effect(self.in_effect.with_commands_until(index));
         }
     }
 
@@ -370,7 +381,11 @@ impl<S: MachineState, J: Journal> Applier<S, J> {
     ) -> Result<(), MachineError> {
         let mut context = self.services.as_mut().map(|it| it.lend()).unwrap_or_default();
         context.is_limited &= !schema::is_typed(&self.schema);
-        match effects::collect(context, || call(self)) {
+        let collected = effects::collect(context, || call(self));
+        if let Some(index) = scope::last_replay() {
+            self.note_command(index);
+        }
+        match collected {
             (Ok(()), Some(lent)) if !scope::has_unreadable() => self.services_mut().take_back(lent),
             (result, _) => result,
         }

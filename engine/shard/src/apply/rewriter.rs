@@ -18,14 +18,15 @@ use coracle_raft::limits::RUN_COST_BYTES_MAX;
 use coracle_raft::{Entry, EntryKind, EntryRun};
 
 use super::MachineState;
-use super::lookahead::{DiskRoom, FeedRoom, Futile, Pause, Recorded, Terms};
+use super::lookahead::{DiskRoom, FeedRoom, Futile, Pause, Recorded, Terms, Unattended};
 use crate::limits::{MEASURED_ROOM_BYTES, ROW_COST_BYTES};
 use crate::machine::contract::Apply;
+use crate::machine::digests::Digest;
 use crate::machine::durable::MachineError;
 use crate::machine::layers::session::OrderedEntry;
 use crate::machine::outcome::{self, Obstacle, Recorder, Request, Shortage, Work};
 use crate::machine::replies::RunReplies;
-use crate::machine::run::ApplyRun;
+use crate::machine::run::{ApplyRun, Pace};
 use crate::machine::versions::scope::{self, Source};
 use crate::machine::versions::{Marker, Schema, upgrade};
 use crate::services::mail::{self, is_mail};
@@ -49,6 +50,8 @@ pub(super) struct Rewriter<'a, S> {
     schema: &'a Schema,
     terms: &'a Terms,
     feed: FeedRoom,
+    /// Only its clock is used.
+    pace: Pace<'a>,
     recorder: Recorder,
     /// The run whose entries are being copied.
     source: Option<SourceRun>,
@@ -98,6 +101,7 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
         schema: &'a Schema,
         terms: &'a Terms,
         feed: FeedRoom,
+        pace: Pace<'a>,
     ) -> Self {
         let mut recorder = Recorder::with_capacity(SCRATCH_BYTES);
         (recorder.shard, recorder.unix_ms) = (terms.shard, terms.unix_ms);
@@ -115,6 +119,7 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
             schema,
             terms,
             feed,
+            pace,
             recorder,
             source: None,
             packed: Vec::new(),
@@ -313,6 +318,21 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
         Some((i64::try_from(left).ok()? - id_bytes, Shortage::Memory))
     }
 
+    /// Returns `None` unless the `work` of `entry` is a timer or a message.
+    #[inline]
+    fn identify(&self, entry: &[u8], work: Work<'_>) -> Option<Unattended> {
+        let Work::Command(command) = work else { return None };
+        match scope::source() {
+            Source::Client | Source::Producer(_) => None,
+            Source::Timer => self.timer.map(Unattended::Timer),
+            Source::Message(sender) => {
+                let envelope = mail::Entry::envelope_in(entry)?;
+                Some(Unattended::Message(sender, envelope.epoch, envelope.number))
+            }
+            Source::Returned => Some(Unattended::Returned(Digest::of(command))),
+        }
+    }
+
     /// Has the machine do the `work` of the entry at `index`, and copies that entry with the outcome.
     #[inline]
     pub(super) fn run(&mut self, index: LogIndex, work: Work<'_>) -> Fallible {
@@ -328,8 +348,14 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
         let is_command = matches!(work, Work::Command(_));
         self.recorder.can_be_refused = is_command && self.can_be_refused(entry);
         self.recorder.growth_max = if is_command { self.growth_max(has_id) } else { None };
+        let unattended = self.identify(entry, work);
+        self.recorder.is_too_slow = unattended.is_some_and(|it| self.terms.too_slow.contains(&it));
         self.recorder.begin();
+        let began = unattended.map(|_| self.pace.now());
         self.machine.serve_outcomes(Request::Run(index, work, &self.recorder))?;
+        if began.is_some_and(|began| self.pace.now().saturating_sub(began) > self.terms.time_max) {
+            self.recorded.too_slow = unattended;
+        }
         if let Some(shortage) = self.recorder.shortage() {
             if scope::source() == Source::Client && OrderedEntry::payload_of(entry).is_some() {
                 let earlier = self.recorded.refused.map_or(0, |(count, _)| count);

@@ -251,6 +251,8 @@ pub struct Recorder {
     pub(crate) can_be_refused: bool,
     /// Whether the growth must take the rows that the command replaces into account. That costs a read each.
     pub measures: bool,
+    /// Whether the command must fail without being run, because it has cost an earlier leader its shard.
+    pub is_too_slow: bool,
     /// The most that the command may add, and why.
     pub(crate) growth_max: Option<(i64, Shortage)>,
     bytes: RefCell<Vec<u8>>,

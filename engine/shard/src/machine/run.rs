@@ -233,6 +233,11 @@ impl<'a> Pace<'a> {
         self.admitted != self.check_at || self.check()
     }
 
+    /// Reads the clock. A pace without a limit has none, and returns zero.
+    pub fn now(&self) -> Duration {
+        self.limit.map_or(Duration::ZERO, |(clock, _)| clock())
+    }
+
     /// Returns true if an entry has been refused because the time is up.
     #[inline]
     pub fn is_over(&self) -> bool {

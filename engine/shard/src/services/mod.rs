@@ -256,6 +256,12 @@ impl Services {
         self.clock.as_ref().map_or((0, TimerId(0)), |it| (it.count(), TimerId(it.last_id)))
     }
 
+    /// Returns true if a timer or a message may have given the machine a command.
+    pub(crate) fn has_caused_commands(&self) -> bool {
+        let (_, TimerId(last_timer)) = self.timer_counts();
+        last_timer > 0 || self.rows().is_some_and(|rows| rows.totals.traffic > 0)
+    }
+
     /// Fails if a reserved row could not be read.
     pub(crate) fn check(&self) -> Result<(), MachineError> {
         self.rows().map_or(Ok(()), Rows::check)

@@ -60,6 +60,7 @@ pub fn text(shard: ShardId, entry: &StoredEntry<'_>) -> String {
             }
             Some(Marker::Label(_)) => "the shard learns its name".to_owned(),
             Some(Marker::Base(base)) => format!("numbers count from {}", base.0),
+            Some(Marker::Compared(index)) => format!("the replicas were compared at {index}"),
             Some(Marker::Rules) => "the rules of Coracle 0.5 hold".to_owned(),
             Some(Marker::Feed) => "the shard has a feed".to_owned(),
             _ => "a leader began its term".to_owned(),

@@ -42,7 +42,8 @@ pub(crate) struct Comparisons {
 /// The result of a comparison of all members, for its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Conclusion {
-    Equal,
+    /// All have had the same state at this index.
+    Equal(LogIndex),
     /// This member must get the leader's state. Only a comparison without a caller ends so.
     Rebuild(NodeId),
 }
@@ -254,8 +255,8 @@ impl Comparisons {
         self.differences.iter().map(|(shard, _)| *shard)
     }
 
-    /// Returns true if `replica` logs outcomes, and is known to have another state than the most common one. That
-    /// does not count once the others have applied its outcomes, because those are then mixed into their states.
+    /// Returns true if `replica` logs outcomes, and is known to have another state than the most common one,
+    /// and should give way to that.
     #[inline]
     pub(crate) fn is_outvoted(&self, replica: &Replica) -> bool {
         let Some((_, odd)) = self.differences.get(replica.id) else { return false };
@@ -264,7 +265,7 @@ impl Comparisons {
         has_common_state
             && odd.contains(&replica.raft.config().id)
             && replica.logs_outcomes()
-            && !replica.has_logged_outcomes()
+            && !replica.has_only_sound_state()
     }
 
     pub(crate) fn take_conclusions(&mut self) -> Vec<(ShardId, Conclusion)> {
@@ -328,7 +329,7 @@ impl Comparisons {
                 }
             } else if let Some(slot) = replicas.slot_of(shard).filter(|_| result.is_consistent()) {
                 self.clear(key);
-                self.conclusions.push((shard, Conclusion::Equal));
+                self.conclusions.push((shard, Conclusion::Equal(request.index)));
                 peers.broadcast_note(&replicas[slot], Topic::Verified(request.index));
             }
             request.finish(Ok(result));

@@ -64,6 +64,9 @@ impl<E: Env> Core<E> {
             if !(replica.has_state() && replica.logs_outcomes()) {
                 continue;
             }
+            if replica.awaits_comparison() {
+                self.repairs.doubt(replica.id);
+            }
             replica.note_covered_commands();
             let (shard, last) = (replica.id, replica.machine().last_replayed());
             // A damaged replica may have lost the entries that it has run.

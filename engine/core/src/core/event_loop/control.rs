@@ -565,6 +565,8 @@ impl<E: Env> Core<E> {
             self.healing.note_finding(shard, now);
             self.removals.last_copies.distrust(shard);
         }
+        let keeps_lead = self.replicas[slot].has_only_sound_state();
+        self.replicas[slot].raft.set_keeps_lead(keeps_lead);
         let is_unfit = has_damage || self.comparisons.is_outvoted(&self.replicas[slot]);
         if is_unfit != self.replicas[slot].raft.has_bad_files() {
             self.replicas.touch(slot);

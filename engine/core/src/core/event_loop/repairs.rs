@@ -5,25 +5,29 @@
 //!
 //! | it finds | then |
 //! |---|---|
-//! | no difference | the record is cleared, and all replicas are done |
-//! | a member that cannot be compared | it tries again later |
-//! | that another state is more common than its own, and has logged no outcome | it has the lowest priority, so another replica takes over |
+//! | no difference | the record is cleared, and a marker tells all replicas that they are done |
+//! | a member that cannot be compared | it tries again, after longer and longer pauses |
+//! | that another state is more common than its own | it has the lowest priority, so another replica takes over |
 //! | a member with another state | it holds that back, and cuts the log, so that it needs a snapshot |
 //!
 //! It repairs one member at a time, and then compares again. The member keeps its vote, and a crash leaves either
 //! its old state or the new one. A shard that needs it for its quorum is not repaired.
+//!
+//! Between a changeover and that marker, a leader that has logged outcomes keeps the lead, and its state counts
+//! even against a majority: the others have mixed its changes into states that they may not fit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_base::ShardId;
 use coracle_base::env::Env;
+use coracle_base::{LogIndex, ShardId};
 use coracle_raft::Role;
+use coracle_shard::machine::versions::Marker;
 
 use super::Core;
 use crate::core::cluster::comparisons::Conclusion;
 use crate::limits::{
-    REPAIR_COMPARISON_TIMEOUT, REPAIR_COMPARISONS_PER_MEMBER, REPAIR_PAUSE_MIN,
+    REPAIR_COMPARISON_TIMEOUT, REPAIR_PAUSE_MAX, REPAIR_PAUSE_MIN, REPAIR_REBUILDS_PER_MEMBER,
     REPAIR_SHARDS_PER_TICK,
 };
 
@@ -35,10 +39,14 @@ pub(super) struct Repairs {
     next: ShardId,
 }
 
-/// The comparisons that this replica has begun.
+/// The work that this replica has done for a doubted shard.
 #[derive(Clone, Copy, Default)]
 struct Attempts {
-    count: u32,
+    rebuilds: u32,
+    /// Whether the last comparison has found no difference. The shard then only waits for its marker.
+    are_equal: bool,
+    /// The last pause between two comparisons, and its end.
+    pause: Duration,
     next_due: Duration,
 }
 
@@ -90,54 +98,81 @@ impl<E: Env> Core<E> {
     }
 
     /// Begins a comparison of the doubted shard at `slot`, if it is led here and all members can take part.
-    fn pursue(&mut self, slot: usize, Attempts { count, next_due }: Attempts, now: Duration) {
+    fn pursue(&mut self, slot: usize, attempts: Attempts, now: Duration) {
         let replica = &self.replicas[slot];
         let (shard, raft) = (replica.id, &replica.raft);
+        if attempts.are_equal && !replica.awaits_comparison() {
+            return self.repairs.note_verified(shard);
+        }
         // A visit changes the priority.
         if self.comparisons.is_outvoted(replica) && !raft.has_bad_files() {
             return self.replicas.touch(slot);
         }
         let followers = raft.followers().count() as u32;
         // A type that is encoded in a random order makes equal replicas seem to differ for ever.
-        let may_help = followers > 0 && count < (followers + 1) * REPAIR_COMPARISONS_PER_MEMBER;
+        let may_help =
+            followers > 0 && attempts.rebuilds < (followers + 1) * REPAIR_REBUILDS_PER_MEMBER;
         let is_settled = raft.role() == Role::Leader
             && raft.transferring_to().is_none()
             && replica.has_state()
             && !replica.has_commands_in_log();
-        // A follower whose snapshot covers the comparison would never take part in it.
-        let is_complete = raft
-            .followers()
-            .all(|follower| follower.replicating && self.peers.reaches(follower.id));
-        if !(may_help && is_settled && is_complete && now >= next_due)
+        // A follower whose snapshot covers the comparison would never take part in it. One that has reconnected
+        // to an idle leader counts as replicating only after the next entry.
+        let is_complete = raft.followers().all(|follower| {
+            let takes_entries = follower.replicating || follower.matched == raft.last_index();
+            takes_entries && self.peers.reaches(follower.id)
+        });
+        if !(is_settled && is_complete && now >= attempts.next_due)
             || self.admission().admit_own_entry(shard).is_err()
         {
             return;
         }
+        let pause = (2 * attempts.pause).clamp(REPAIR_PAUSE_MIN, REPAIR_PAUSE_MAX);
+        let attempts = Attempts { are_equal: false, pause, next_due: now + pause, ..attempts };
+        self.repairs.doubted.insert(shard, attempts);
         self.replicas.touch(slot);
-        if self
+        self.replicas[slot].end_commands();
+        if !may_help {
+            return self.mark_compared(slot, self.replicas[slot].raft.last_index());
+        }
+        // After a failure, the next attempt follows the pause.
+        let _ = self
             .comparisons
-            .verify_unasked(&mut self.replicas[slot], now + REPAIR_COMPARISON_TIMEOUT)
-            .is_ok()
-        {
-            let pause = REPAIR_PAUSE_MIN
-                .saturating_mul(2_u32.saturating_pow(count))
-                .min(REPAIR_COMPARISON_TIMEOUT);
-            self.repairs
-                .doubted
-                .insert(shard, Attempts { count: count + 1, next_due: now + pause });
+            .verify_unasked(&mut self.replicas[slot], now + REPAIR_COMPARISON_TIMEOUT);
+    }
+
+    /// Ends the wait for a comparison in all replicas of the shard at `slot`, if it is led here. If that fails,
+    /// the next search for changeovers doubts the shard again.
+    fn mark_compared(&mut self, slot: usize, index: LogIndex) {
+        let replica = &self.replicas[slot];
+        let is_due =
+            replica.awaits_comparison() && replica.logs_outcomes() && replica.is_led_here();
+        let shard = replica.id;
+        if is_due && self.admission().admit_own_entry(shard).is_ok() {
+            self.replicas.touch(slot);
+            let _ = self.replicas[slot].append_marker(Marker::Compared(index));
         }
     }
 
     fn conclude(&mut self, shard: ShardId, conclusion: Conclusion) {
         match (conclusion, self.replicas.in_service(shard)) {
-            (Conclusion::Equal, _) => self.repairs.note_verified(shard),
+            (Conclusion::Equal(index), Some(slot)) => {
+                self.repairs.doubted.entry(shard).and_modify(|it| it.are_equal = true);
+                self.mark_compared(slot, index);
+            }
             (Conclusion::Rebuild(node), Some(slot)) => {
                 self.replicas.touch(slot);
                 if self.replicas[slot].replace_state_of(node) {
+                    let attempts = self.repairs.doubted.entry(shard).or_default();
+                    attempts.rebuilds += 1;
+                    // All members take part again, so a long wait for one of them counts no more.
+                    attempts.pause = REPAIR_PAUSE_MIN
+                        .saturating_mul(2_u32.saturating_pow(attempts.rebuilds - 1));
+                    attempts.next_due = self.env.now() + attempts.pause;
                     coracle_wal::log_warn!(%shard, "the replica on node {node} differs, and gets this leader's state");
                 }
             }
-            (Conclusion::Rebuild(_), None) => {}
+            (_, None) => {}
         }
     }
 }

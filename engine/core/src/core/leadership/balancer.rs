@@ -174,7 +174,7 @@ impl LeaderBalancer {
             let shards = replicas.iter().enumerate().filter(|(_, shard)| {
                 let of_group = view.replicas.get(shard.id).is_some_and(|own| *own == members);
                 let exports = shard.durable.is_some() && shard.raft.is_sending_state();
-                of_group && shard.halted().is_none() && !exports
+                of_group && shard.halted().is_none() && !exports && !shard.raft.keeps_lead()
             });
             let led = shards.map(|(slot, shard)| {
                 let cores = shard.raft.peers_to_lead().filter_map(|node| {

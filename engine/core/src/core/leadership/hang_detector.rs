@@ -8,12 +8,14 @@
 //! | job that hangs | result |
 //! |---|---|
 //! | the leader's | leadership moves, and the waiting requests fail so that clients retry |
+//! | the next leader's too, with commands that only a leader runs | they may just be slow, so it waits for [`HUNG_SUCCESSOR_TIMEOUTS`] |
 //! | a follower's | it is not chosen as a successor, campaigns last, and redirects its queries |
 //! | those of all replicas | the followers decline first, so the leader stays and requests wait |
 //! | the only voter's | it remains leader, and requests wait |
 //!
 //! [`HUNG_JOB_TIMEOUTS`]: crate::limits::HUNG_JOB_TIMEOUTS
 //! [`HUNG_LEADER_TIMEOUTS`]: crate::limits::HUNG_LEADER_TIMEOUTS
+//! [`HUNG_SUCCESSOR_TIMEOUTS`]: crate::limits::HUNG_SUCCESSOR_TIMEOUTS
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -54,6 +54,8 @@ pub enum Marker {
     Base(HistoryId),
     /// The part with this number of a large outcome follows. Without one, the entry has no effect.
     Part(u32),
+    /// The leader has compared the replicas at this index, and has nothing more to repair.
+    Compared(LogIndex),
 }
 
 /// The release whose rules the engine follows when it applies an entry. They change only at a marker, so
@@ -99,6 +101,7 @@ impl Marker {
             Self::Step => Bytes::from_static(&[11]),
             Self::Rules => Bytes::from_static(&[16]),
             Self::Part(number) => [&[0x19], &number.to_le_bytes()[..]].concat().into(),
+            Self::Compared(index) => [&[0x1a], &index.0.to_le_bytes()[..]].concat().into(),
             Self::Base(base) => [&[0x18], &base.0.to_le_bytes()[..]].concat().into(),
             Self::Rows(now_ms) => [&[13], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Sweep(now_ms) => [&[14], &now_ms.to_le_bytes()[..]].concat().into(),
@@ -151,6 +154,9 @@ impl Marker {
             [0x18, ref base @ ..] => {
                 Some(Self::Base(HistoryId(u64::from_le_bytes(base.try_into().ok()?))))
             }
+            [0x1a, ref index @ ..] => {
+                Some(Self::Compared(LogIndex(u64::from_le_bytes(index.try_into().ok()?))))
+            }
             [16] => Some(Self::Rules),
             [tag @ (7 | 8), ref id @ .., a, b, c, d] => {
                 let id = HistoryId(u64::from_le_bytes(id.try_into().ok()?));
@@ -179,6 +185,8 @@ pub struct InEffect {
     pub rules: Rules,
     /// See [`InEffect::last_command`]. It depends on the programs that this replica has had.
     pub commands_until: LogIndex,
+    /// Whether no [`Marker::Compared`] covers those commands yet.
+    pub awaits_comparison: bool,
 }
 
 impl Default for InEffect {
@@ -199,6 +207,9 @@ const RULES_PREFIX: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 5];
 /// Takes the place of [`RULES_PREFIX`] if [`InEffect::commands_until`] follows.
 const COMMANDS_PREFIX: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 6];
 
+/// Like [`COMMANDS_PREFIX`], if [`InEffect::awaits_comparison`] is set.
+const UNCOMPARED_PREFIX: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 7];
+
 /// Stands for the last command while more may follow.
 const NO_END: LogIndex = LogIndex(u64::MAX);
 
@@ -210,6 +221,7 @@ impl InEffect {
         allows_text: false,
         rules: Rules::V04,
         commands_until: LogIndex(0),
+        awaits_comparison: false,
     };
 
     /// Returns an index after which the log of a typed machine has no commands, but only outcomes.
@@ -218,15 +230,30 @@ impl InEffect {
         if self.rules < Rules::V05 { NO_END } else { self.commands_until }
     }
 
+    /// Returns true if commands may have made the replicas of a typed machine differ.
+    #[must_use]
+    pub fn may_differ(self) -> bool {
+        self.rules < Rules::V05 || self.awaits_comparison
+    }
+
+    /// Returns the state of a typed machine whose replicas have run commands, up to the entry `last`.
+    pub(crate) fn with_commands_until(self, last: LogIndex) -> Self {
+        Self { commands_until: last, awaits_comparison: true, ..self }
+    }
+
     /// Returns the state of a typed machine after the marker at `index`, which precedes a leader's calls.
     pub(crate) fn before_calls(self, index: LogIndex, logs_outcomes: bool) -> Self {
-        let commands_until = match self.commands_until {
-            _ if self.rules < Rules::V05 => return self,
-            _ if !logs_outcomes => NO_END,
-            NO_END => index,
-            earlier => earlier,
-        };
-        Self { commands_until, ..self }
+        match self.commands_until {
+            _ if self.rules < Rules::V05 => self,
+            _ if !logs_outcomes => self.with_commands_until(NO_END),
+            NO_END => self.with_commands_until(index),
+            _ => self,
+        }
+    }
+
+    /// Returns the state after a comparison at `index`. It says nothing about later commands.
+    pub(crate) fn compared_at(self, index: LogIndex) -> Self {
+        Self { awaits_comparison: self.awaits_comparison && self.commands_until > index, ..self }
     }
 
     /// Returns the encoding, or `None` if there is nothing to store.
@@ -237,7 +264,11 @@ impl InEffect {
         let rules: &[u8] = match (self.rules, self.commands_until) {
             (Rules::V04, _) => &[],
             (Rules::V05, LogIndex(0)) => RULES_PREFIX,
-            (Rules::V05, LogIndex(last)) => &[COMMANDS_PREFIX, &last.to_le_bytes()].concat(),
+            (Rules::V05, LogIndex(last)) => {
+                let prefix =
+                    if self.awaits_comparison { UNCOMPARED_PREFIX } else { COMMANDS_PREFIX };
+                &[prefix, &last.to_le_bytes()].concat()
+            }
         };
         let text = if self.allows_text { TEXT_PREFIX } else { &[] };
         let (version, term) = (self.version.to_le_bytes(), self.checked_term.0.to_le_bytes());
@@ -246,21 +277,27 @@ impl InEffect {
 
     /// Decodes the start of `bytes`, and returns the rest.
     pub fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let (rules, last, bytes) = if let Some(rest) = bytes.strip_prefix(COMMANDS_PREFIX) {
-            let (last, rest) = rest.split_first_chunk()?;
-            (Rules::V05, u64::from_le_bytes(*last), rest)
-        } else if let Some(rest) = bytes.strip_prefix(RULES_PREFIX) {
-            (Rules::V05, 0, rest)
-        } else {
-            (Rules::V04, 0, bytes)
-        };
+        let uncompared = bytes.strip_prefix(UNCOMPARED_PREFIX);
+        let (rules, last, bytes) =
+            if let Some(rest) = uncompared.or(bytes.strip_prefix(COMMANDS_PREFIX)) {
+                let (last, rest) = rest.split_first_chunk()?;
+                (Rules::V05, u64::from_le_bytes(*last), rest)
+            } else if let Some(rest) = bytes.strip_prefix(RULES_PREFIX) {
+                (Rules::V05, 0, rest)
+            } else {
+                (Rules::V04, 0, bytes)
+            };
         let after_prefix = bytes.strip_prefix(TEXT_PREFIX);
         let (version, rest) = after_prefix.unwrap_or(bytes).split_first_chunk()?;
         let (term, rest) = rest.split_first_chunk()?;
         let (version, term) = (u32::from_le_bytes(*version), u64::from_le_bytes(*term));
         let allows_text = after_prefix.is_some();
         let (checked_term, commands_until) = (Term(term), LogIndex(last));
-        Some((Self { version, checked_term, allows_text, rules, commands_until }, rest))
+        let awaits_comparison = uncompared.is_some();
+        Some((
+            Self { version, checked_term, allows_text, rules, commands_until, awaits_comparison },
+            rest,
+        ))
     }
 
     /// Returns the chunk that precedes those of the machine in a snapshot, if one is needed.
@@ -307,7 +344,8 @@ mod tests {
 
     #[test]
     fn the_formats_are_stable() {
-        let markers: [(_, &[u8]); 10] = [
+        let markers: [(_, &[u8]); 11] = [
+            (Marker::Compared(LogIndex(7)), b"\x1a\x07\0\0\0\0\0\0\0"),
             (Marker::Rules, b"\x10"),
             (Marker::Rows(7), b"\x0d\x07\0\0\0\0\0\0\0"),
             (Marker::Sweep(7), b"\x0e\x07\0\0\0\0\0\0\0"),
@@ -340,6 +378,21 @@ mod tests {
         let chunk = [&chunk[..17], b"\x06\x09\0\0\0\0\0\0\0", &chunk[18..]].concat();
         assert_eq!(state.to_chunk().as_ref(), Some(&chunk));
         assert_eq!(InEffect::from_chunk(&chunk), Some(state));
+        let state = InEffect { awaits_comparison: true, ..state };
+        let chunk = [&chunk[..17], b"\x07", &chunk[18..]].concat();
+        assert_eq!(state.to_chunk().as_ref(), Some(&chunk));
+        assert_eq!(InEffect::from_chunk(&chunk), Some(state));
         assert_eq!(InEffect::INITIAL.to_chunk(), None);
+    }
+
+    #[test]
+    fn only_a_comparison_after_the_last_command_settles_it() {
+        let new = InEffect { rules: Rules::V05, ..InEffect::INITIAL };
+        assert!(!new.before_calls(LogIndex(3), true).may_differ());
+        let replayed = new.before_calls(LogIndex(3), false);
+        assert!(replayed.compared_at(LogIndex(4)).may_differ());
+        let changed = replayed.before_calls(LogIndex(5), true);
+        assert!(changed.compared_at(LogIndex(4)).may_differ());
+        assert!(!changed.compared_at(LogIndex(6)).before_calls(LogIndex(7), true).may_differ());
     }
 }

@@ -128,6 +128,20 @@ pub fn note_replay(index: LogIndex) {
     report(Finding::Replayed(index));
 }
 
+/// Returns the index of the last [`Finding::Replayed`] that has not been taken.
+#[inline]
+pub(crate) fn last_replay() -> Option<LogIndex> {
+    let index_in = |finding: &Finding| match finding {
+        Finding::Replayed(index) => Some(*index),
+        _ => None,
+    };
+    if has_findings() {
+        FINDINGS.with_borrow(|all| all.iter().rev().find_map(index_in))
+    } else {
+        None
+    }
+}
+
 /// Reports [`Finding::LargeFields`], in place of an earlier one.
 #[cold]
 pub fn note_large_fields(bytes: Option<usize>) {

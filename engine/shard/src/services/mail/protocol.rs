@@ -92,6 +92,12 @@ impl Entry {
         take_slice(&mut Self::split_delivery(payload)?.1)
     }
 
+    /// Returns the envelope of a delivery.
+    pub(crate) fn envelope_in(payload: &[u8]) -> Option<Envelope> {
+        let (start, _) = Self::split_delivery(payload)?;
+        Envelope::take(&mut &start[PREFIX.len() + 1..])
+    }
+
     /// Returns a delivery with an empty command, and any other entry as it is.
     pub(crate) fn without_command(payload: &[u8]) -> Vec<u8> {
         match Self::split_delivery(payload) {
