@@ -66,6 +66,9 @@ const ROWS_AT_ONCE: usize = 8;
 /// Number of rows in a full [`Batch`]. Only some of them need a search.
 const BATCH_ROWS_MAX: usize = 3 * ROWS_AT_ONCE;
 
+/// Stands for the slot in a guess whose leaf a search from the root has found.
+const SEARCHED: usize = SLOTS + 1;
+
 /// Keys must be shorter than 64 KiB.
 #[derive(Clone, Default)]
 pub struct RowMap {
@@ -176,6 +179,9 @@ impl RowMap {
         while !self.node(nodes[0]).is_leaf {
             for (id, key) in nodes.iter_mut().zip(keys.clone()) {
                 *id = self.node(*id).child(self.node(*id).child_slot(key));
+                self.nodes.prefetch_address(*id);
+            }
+            for (id, _) in nodes.iter().zip(keys.clone()) {
                 self.node(*id).prefetch();
             }
             for (id, key) in nodes.iter().zip(keys.clone()) {
@@ -193,11 +199,15 @@ impl RowMap {
     #[inline]
     pub fn apply(&mut self, batch: &Batch, mut note: impl FnMut(&[u8], Option<Value>, Value)) {
         let guesses = self.guess_places(batch);
+        let (nodes_before, mut has_removed) = (self.nodes.len(), false);
         for ((key, value), guess) in batch.iter().zip(guesses) {
             let root = self.ensure_root();
-            let found = self.find_from_guess(root, guess, key);
+            // Only a split or a removal moves the bounds between leaves.
+            let has_same_bounds = self.nodes.len() == nodes_before && !has_removed;
+            let found = self.find_from_guess(root, guess, has_same_bounds, key);
             note(key, found.ok().map(|place| self.value(place)), value);
             self.change_at(root, found, key, value.map(Some));
+            has_removed |= value.is_none();
         }
     }
 
@@ -228,18 +238,27 @@ impl RowMap {
             }
         }
         for ((at, _), leaf) in unknown.iter().zip(leaves) {
-            guesses[*at].leaf = leaf;
+            guesses[*at] = Place { leaf, slot: SEARCHED };
         }
         guesses
     }
 
     /// Like [`find`](Self::find), with a `guess` in place of the shortcut. Only a row that exists gets a new one,
     /// because most rows of indexes and histories are never used again.
-    fn find_from_guess(&self, root: u32, guess: Place, key: &[u8]) -> Result<Place, Place> {
+    fn find_from_guess(
+        &self,
+        root: u32,
+        guess: Place,
+        has_same_bounds: bool,
+        key: &[u8],
+    ) -> Result<Place, Place> {
         if let Some(place) = self.next_ascending(key) {
             return Err(place);
         }
-        let place = self.search_leaf(guess, key).unwrap_or_else(|| self.search(root, key))?;
+        let place = match guess {
+            Place { leaf, slot: SEARCHED } if has_same_bounds => self.search_in(leaf, key),
+            _ => self.search_leaf(guess, key).unwrap_or_else(|| self.search(root, key)),
+        }?;
         if place != guess
             && let Some(shortcut) = self.shortcuts.of(key)
         {
@@ -401,7 +420,12 @@ impl RowMap {
 
     /// Returns the place that has `key`, or the one that would.
     fn search(&self, root: u32, key: &[u8]) -> Result<Place, Place> {
-        let leaf = self.descend(root, |node| node.child_slot(key));
+        self.search_in(self.descend(root, |node| node.child_slot(key)), key)
+    }
+
+    /// Like [`search`](Self::search), in the leaf whose range has `key`.
+    #[inline]
+    fn search_in(&self, leaf: u32, key: &[u8]) -> Result<Place, Place> {
         let place = |slot| Place { leaf, slot };
         self.node(leaf).search(key).map(place).map_err(place)
     }

@@ -2,24 +2,38 @@
 //!
 //! Most of a search in a large map is spent waiting for memory. Nodes are therefore kept in chunks,
 //! whose list stays in the processor's cache, and which take far fewer pages than separate nodes.
+//! Finding a node does not read it, so a search can start to load several at once.
 
 use std::ops::{Index, IndexMut};
 
-use slab::Slab;
+use coracle_wal::prefetch;
 
 use super::node::TreeNode;
 
 /// Number of nodes in a chunk. One node that outlives the others keeps the memory of all.
-const CHUNK_NODES: usize = 8;
+const CHUNK_NODES: usize = u8::BITS as usize;
 
 #[derive(Clone, Default)]
 pub(super) struct Nodes {
-    chunks: Vec<Slab<TreeNode>>,
+    chunks: Vec<Chunk>,
     /// The chunks that are not full.
     with_room: Vec<usize>,
     len: usize,
     /// The number of nodes for which the chunks have memory.
     capacity: usize,
+}
+
+#[derive(Clone, Default)]
+struct Chunk {
+    nodes: Vec<TreeNode>,
+    /// One bit for each node that is in use. The others are empty, and are not leaves.
+    used: u8,
+}
+
+impl Chunk {
+    fn is_full(&self) -> bool {
+        self.used.count_ones() as usize == CHUNK_NODES
+    }
 }
 
 impl Nodes {
@@ -32,35 +46,52 @@ impl Nodes {
         self.capacity * size_of::<TreeNode>()
     }
 
+    /// Returns the node with this number. If it has been removed, that is `None` or one without children.
     #[inline]
     pub fn get(&self, id: u32) -> Option<&TreeNode> {
-        self.chunks.get(id as usize / CHUNK_NODES)?.get(id as usize % CHUNK_NODES)
+        self.chunks.get(id as usize / CHUNK_NODES)?.nodes.get(id as usize % CHUNK_NODES)
+    }
+
+    /// Starts to load the address of a node.
+    #[inline]
+    pub fn prefetch_address(&self, id: u32) {
+        prefetch::start_of(&self.chunks[id as usize / CHUNK_NODES]);
     }
 
     pub fn insert(&mut self, node: TreeNode) -> u32 {
         let at = self.with_room.pop().unwrap_or_else(|| {
-            self.chunks.push(Slab::new());
+            self.chunks.push(Chunk::default());
             self.chunks.len() - 1
         });
-        let chunk = &mut self.chunks[at];
-        if chunk.len() == chunk.capacity() {
+        let Chunk { nodes, used } = &mut self.chunks[at];
+        let place = used.trailing_ones() as usize;
+        if place == nodes.capacity() {
             // A small map grows in small steps.
-            chunk.reserve_exact(self.len.clamp(1, CHUNK_NODES - chunk.len()));
-            self.capacity += chunk.capacity() - chunk.len();
+            nodes.reserve_exact(self.len.clamp(1, CHUNK_NODES - place));
+            self.capacity += nodes.capacity() - place;
         }
-        let id = at * CHUNK_NODES + chunk.insert(node);
-        self.with_room.extend((chunk.len() < CHUNK_NODES).then_some(at));
+        match nodes.get_mut(place) {
+            Some(unused) => *unused = node,
+            None => nodes.push(node),
+        }
+        *used |= 1 << place;
+        if !self.chunks[at].is_full() {
+            self.with_room.push(at);
+        }
         self.len += 1;
-        id as u32
+        (at * CHUNK_NODES + place) as u32
     }
 
     pub fn remove(&mut self, id: u32) -> TreeNode {
-        let at = id as usize / CHUNK_NODES;
+        let (at, place) = (id as usize / CHUNK_NODES, id as usize % CHUNK_NODES);
         let chunk = &mut self.chunks[at];
-        self.with_room.extend((chunk.len() == CHUNK_NODES).then_some(at));
-        let node = chunk.remove(id as usize % CHUNK_NODES);
-        if chunk.is_empty() {
-            self.capacity -= std::mem::take(chunk).capacity();
+        if chunk.is_full() {
+            self.with_room.push(at);
+        }
+        let node = std::mem::replace(&mut chunk.nodes[place], TreeNode::new(false));
+        chunk.used &= !(1 << place);
+        if chunk.used == 0 {
+            self.capacity -= std::mem::take(&mut chunk.nodes).capacity();
         }
         self.len -= 1;
         node
@@ -72,13 +103,13 @@ impl Index<u32> for Nodes {
 
     #[inline]
     fn index(&self, id: u32) -> &TreeNode {
-        &self.chunks[id as usize / CHUNK_NODES][id as usize % CHUNK_NODES]
+        &self.chunks[id as usize / CHUNK_NODES].nodes[id as usize % CHUNK_NODES]
     }
 }
 
 impl IndexMut<u32> for Nodes {
     #[inline]
     fn index_mut(&mut self, id: u32) -> &mut TreeNode {
-        &mut self.chunks[id as usize / CHUNK_NODES][id as usize % CHUNK_NODES]
+        &mut self.chunks[id as usize / CHUNK_NODES].nodes[id as usize % CHUNK_NODES]
     }
 }
