@@ -18,11 +18,9 @@ const REDIS_PY: &str = r"
 import sys, threading, time, traceback
 from redis.cluster import RedisCluster, ClusterNode
 from redis.exceptions import BusyLoadingError, ClusterDownError, ConnectionError, TimeoutError
-from redis.exceptions import RedisClusterUnreachableError
 ports = [int(port) for port in sys.argv[1:]]
 r = RedisCluster(startup_nodes=[ClusterNode('127.0.0.1', port) for port in ports])
-# The last one stands for a lost connection if the last search for the nodes has failed too.
-as_redis = (BusyLoadingError, ClusterDownError, ConnectionError, TimeoutError, RedisClusterUnreachableError)
+as_redis = (BusyLoadingError, ClusterDownError, ConnectionError, TimeoutError)
 always = {f'always{n}'.encode() for n in range(300)}
 acknowledged, failures, rounds = {}, [], {}
 ending = threading.Event()
