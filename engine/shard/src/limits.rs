@@ -47,6 +47,9 @@ pub const ENTRIES_PER_LOOK: u64 = 16;
 /// Entries before the first reading, if the last ones were quick. The next ones may all be slow.
 pub(crate) const QUICK_FIRST_LOOK: u64 = 4;
 
+/// Time beyond its share after which a leader starts no further command. With less, each preemption would divide a run.
+pub(crate) const PACE_OVERRUN_MAX: Duration = Duration::from_millis(10);
+
 /// Shortest time slice for applying entries in which a replica still prefetches. With thousands of
 /// busy replicas the slices are shorter, so prefetching would use up each slice and be repeated for
 /// every entry.

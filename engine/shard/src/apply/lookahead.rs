@@ -388,7 +388,7 @@ impl<S: MachineState> Applier<Rewriter<'_, S>> {
         let followed = match Marker::split(payload) {
             None | Some((Marker::Verify | Marker::Compared(_) | Marker::Feed, _)) => Followed::Yes,
             Some((Marker::Fire(_), _)) => {
-                if !(pace.admit() && self.state.has_room()) {
+                if !pace.admit() || self.state.must_yield() {
                     self.state.pause(Pause::Yielded);
                     return Ok(Followed::Yes);
                 }
@@ -428,15 +428,17 @@ impl<S: MachineState> Applier<Rewriter<'_, S>> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use std::cell::Cell;
+    use std::rc::Rc;
+
     use bytes::Bytes;
 
     use super::*;
     use crate::apply::{EntryFormat, StandIn};
+    use crate::machine::contract::StateMachine;
 
-    #[test]
-    fn a_lookahead_that_has_missed_an_entry_waits_until_that_is_applied() {
-        let mut applier = StandIn::applier(EntryFormat::default());
-        let terms = Terms {
+    fn terms() -> Terms {
+        Terms {
             shard: ShardId(0),
             unix_ms: None,
             entry_bytes_max: 1024,
@@ -444,7 +446,40 @@ mod tests {
             room: Room::ENOUGH,
             time_max: Duration::MAX,
             too_slow: Vec::new(),
-        };
+        }
+    }
+
+    /// Moves its clock on by a second for each command `slow`.
+    struct Dawdler(Rc<Cell<Duration>>);
+
+    impl StateMachine for Dawdler {
+        fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
+
+        fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+
+        fn serve_outcomes(&mut self, request: Request<'_>) {
+            if let Request::Run(_, Work::Command(b"slow"), _) = request {
+                self.0.update(|time| time + Duration::from_secs(1));
+            }
+        }
+    }
+
+    #[test]
+    fn a_lookahead_yields_after_the_first_slow_command_even_behind_many_quick_ones() {
+        let time = Rc::new(Cell::new(Duration::ZERO));
+        let mut applier = Applier::new(Dawdler(time.clone()), (), EntryFormat::default());
+        let commands = (0..32).map(|number| if number < 20 { "quick" } else { "slow" });
+        let held = [EntryRun::new(Term(1), LogIndex(1), commands.collect())];
+        let clock = || time.get();
+        let pace = Pace::new(&clock, Duration::from_millis(1));
+        let recorded = applier.run_ahead(LogIndex(0), &held, &terms(), pace).unwrap();
+        assert_eq!(recorded.runs.last().map(EntryRun::last), Some(LogIndex(21)));
+        assert_eq!((recorded.pause, recorded.goes_on), (Some(Pause::Yielded), true));
+    }
+
+    #[test]
+    fn a_lookahead_that_has_missed_an_entry_waits_until_that_is_applied() {
+        let (mut applier, terms) = (StandIn::applier(EntryFormat::default()), terms());
         let mut run_ahead = |applied, index| {
             let (term, kind) = (Term(1), EntryKind::Noop);
             let held = [Entry { term, index: LogIndex(index), kind, payload: Bytes::new() }.into()];

@@ -52,6 +52,8 @@ pub(super) struct Rewriter<'a, S> {
     feed: FeedRoom,
     /// Only its clock is used.
     pace: Pace<'a>,
+    /// Whether the last command has ended long after the pace's time.
+    is_overdue: bool,
     recorder: Recorder,
     /// The run whose entries are being copied.
     source: Option<SourceRun>,
@@ -120,6 +122,7 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
             terms,
             feed,
             pace,
+            is_overdue: false,
             recorder,
             source: None,
             packed: Vec::new(),
@@ -194,10 +197,10 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
         matches!(self.recorded.pause, Some(Pause::Obstructed(..)))
     }
 
-    /// Returns true unless the outcomes have reached their size.
+    /// Returns true if the outcomes have reached their size, or have taken too long.
     #[inline]
-    pub(super) fn has_room(&self) -> bool {
-        self.bytes + self.packed.len() < self.terms.bytes_max
+    pub(super) fn must_yield(&self) -> bool {
+        self.is_overdue || self.bytes + self.packed.len() >= self.terms.bytes_max
     }
 
     #[inline]
@@ -212,7 +215,7 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
             true => MESSAGES,
             false => COMMANDS,
         };
-        if !self.has_room() {
+        if self.must_yield() {
             self.pause(Pause::Yielded);
         } else if self.awaits_memory() {
             self.pause(Pause::AwaitsMemory);
@@ -353,7 +356,11 @@ impl<'a, S: MachineState> Rewriter<'a, S> {
         self.recorder.begin();
         let began = unattended.map(|_| self.pace.now());
         self.machine.serve_outcomes(Request::Run(index, work, &self.recorder))?;
-        if began.is_some_and(|began| self.pace.now().saturating_sub(began) > self.terms.time_max) {
+        // The pace reads its clock only now and then. Slow commands between two readings could cost the
+        // leadership, and with it their outcomes, so that each successor would begin with the same commands.
+        let ended = self.pace.now();
+        self.is_overdue = self.pace.is_overdue_at(ended);
+        if began.is_some_and(|began| ended.saturating_sub(began) > self.terms.time_max) {
             self.recorded.too_slow = unattended;
         }
         if let Some(shortage) = self.recorder.shortage() {
@@ -493,6 +500,6 @@ impl<S: MachineState> MachineState for Rewriter<'_, S> {
 
     #[inline]
     fn is_full(&self) -> bool {
-        self.is_paused() || !self.has_room() || self.awaits_memory() || self.awaits_feed()
+        self.is_paused() || self.must_yield() || self.awaits_memory() || self.awaits_feed()
     }
 }

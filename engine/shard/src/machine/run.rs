@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_base::collections::payloads;
 use coracle_base::{LogIndex, PayloadIter, Payloads, ShardId, Term};
 
-use crate::limits::{ENTRIES_PER_LOOK, QUICK_FIRST_LOOK};
+use crate::limits::{ENTRIES_PER_LOOK, PACE_OVERRUN_MAX, QUICK_FIRST_LOOK};
 
 /// Consecutive committed entries of one term, as they are given to
 /// [`StateMachine::apply_run`](crate::machine::contract::StateMachine::apply_run).
@@ -236,6 +236,12 @@ impl<'a> Pace<'a> {
     /// Reads the clock. A pace without a limit has none, and returns zero.
     pub fn now(&self) -> Duration {
         self.limit.map_or(Duration::ZERO, |(clock, _)| clock())
+    }
+
+    /// Returns true if `now` is so far beyond the limit that the work must not go on until the next reading.
+    #[inline]
+    pub(crate) fn is_overdue_at(&self, now: Duration) -> bool {
+        self.limit.is_some_and(|(_, end)| now.saturating_sub(end) > PACE_OVERRUN_MAX)
     }
 
     /// Returns true if an entry has been refused because the time is up.
