@@ -25,6 +25,8 @@ mod requests;
 mod rewriter;
 mod snapshot;
 mod state;
+#[cfg(test)]
+mod tests;
 pub mod upgrade;
 
 use bytes::BytesMut;
