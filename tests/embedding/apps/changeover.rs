@@ -226,6 +226,27 @@ fn a_comparison_that_is_due_survives_a_restart_of_all_nodes() {
     await_repair(&cluster, NodeId(2));
 }
 
+#[test]
+fn two_voters_that_differ_are_not_compared_again_and_again() {
+    let replayed = app::<KEEPS_ALL>(Kind::replayed);
+    let cluster = MemoryCluster::builder().nodes(2).start_app(&replayed).unwrap();
+    cluster.upgrade(NodeId(2), &app::<ADDS_ROW>(Kind::replayed)).unwrap();
+    write_to_both(&cluster, &[1, 2, 3]);
+    for shard in shards::<KEEPS_ALL>(&cluster) {
+        cluster.snapshot(shard.id()).unwrap();
+    }
+    replace_program(&cluster, &app::<KEEPS_ALL>(with_outcomes));
+    await_issues(&cluster, 0, is_about_commands);
+    let last_of = |shard| cluster.status(cluster.leader(shard).unwrap(), shard).unwrap().last;
+    let ends_after = |seconds| {
+        (0..seconds).for_each(|_| cluster.advance(Duration::from_secs(1)).unwrap());
+        [0, 1].map(ShardId).map(last_of)
+    };
+    // Each comparison is an entry. Pauses that only double would have one end in each of these periods.
+    assert_eq!(ends_after(40), ends_after(100));
+    await_issues(&cluster, 4, |issue| matches!(issue, MachineIssue::Diverged { .. }));
+}
+
 /// Restarts the other nodes until `node` leads, and returns the one that is left stopped.
 fn make_leader(cluster: &MemoryCluster, shard: ShardId, node: NodeId) -> NodeId {
     let mut stopped = cluster.nodes().into_iter().find(|other| *other != node).unwrap();

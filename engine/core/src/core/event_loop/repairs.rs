@@ -11,7 +11,7 @@
 //! | a member with another state | it holds that back, and cuts the log, so that it needs a snapshot |
 //!
 //! It repairs one member at a time, and then compares again. The member keeps its vote, and a crash leaves either
-//! its old state or the new one. A shard that needs it for its quorum is not repaired.
+//! its old state or the new one. A shard that needs it for its quorum waits for another member.
 //!
 //! Between a changeover and that marker, a leader that has logged outcomes keeps the lead, and its state counts
 //! even against a majority: the others have mixed its changes into states that they may not fit.
@@ -20,15 +20,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_base::env::Env;
-use coracle_base::{LogIndex, ShardId};
+use coracle_base::{LogIndex, NodeId, ShardId};
 use coracle_raft::Role;
 use coracle_shard::machine::versions::Marker;
 
 use super::Core;
 use crate::core::cluster::comparisons::Conclusion;
 use crate::limits::{
-    REPAIR_COMPARISON_TIMEOUT, REPAIR_PAUSE_MAX, REPAIR_PAUSE_MIN, REPAIR_REBUILDS_PER_MEMBER,
-    REPAIR_SHARDS_PER_TICK,
+    REPAIR_COMPARISON_TIMEOUT, REPAIR_PAUSE_MAX, REPAIR_PAUSE_MIN, REPAIR_PAUSE_TIMES_COMPARISON,
+    REPAIR_REBUILDS_PER_MEMBER, REPAIR_SHARDS_PER_TICK,
 };
 
 #[derive(Default)]
@@ -37,6 +37,8 @@ pub(super) struct Repairs {
     doubted: BTreeMap<ShardId, Attempts>,
     /// The shard at which the next tick goes on.
     next: ShardId,
+    /// The shard whose comparison is running, and the time at which that began.
+    running: Option<(ShardId, Duration)>,
 }
 
 /// The work that this replica has done for a doubted shard.
@@ -45,6 +47,8 @@ struct Attempts {
     rebuilds: u32,
     /// Whether the last comparison has found no difference. The shard then only waits for its marker.
     are_equal: bool,
+    /// A member that differs, and that the quorum has needed. Comparing again is of no use while that lasts.
+    needed: Option<NodeId>,
     /// The last pause between two comparisons, and its end.
     pause: Duration,
     next_due: Duration,
@@ -58,6 +62,17 @@ impl Repairs {
     /// Records that a leader has found all replicas of `shard` equal.
     pub(super) fn note_verified(&mut self, shard: ShardId) {
         self.doubted.remove(&shard);
+    }
+
+    /// Starts the pause after the comparison that was running. Writes have waited for it, and must get most of
+    /// the time.
+    fn end_comparison(&mut self, now: Duration) {
+        if let Some((shard, began)) = self.running.take()
+            && let Some(attempts) = self.doubted.get_mut(&shard)
+        {
+            let fair = now.saturating_sub(began) * REPAIR_PAUSE_TIMES_COMPARISON;
+            attempts.next_due = now + fair.clamp(attempts.pause, REPAIR_PAUSE_MAX);
+        }
     }
 }
 
@@ -77,6 +92,9 @@ impl<E: Env> Core<E> {
 
     /// Acts on the comparisons that have ended, and begins the next. Each reads a whole state, so they take turns.
     pub(super) fn advance_repairs(&mut self, now: Duration) {
+        if self.comparisons.is_idle() {
+            self.repairs.end_comparison(now);
+        }
         for (shard, conclusion) in self.comparisons.take_conclusions() {
             self.conclude(shard, conclusion);
         }
@@ -122,19 +140,23 @@ impl<E: Env> Core<E> {
             let takes_entries = follower.replicating || follower.matched == raft.last_index();
             takes_entries && self.peers.reaches(follower.id)
         });
-        if !(is_settled && is_complete && now >= attempts.next_due)
+        let is_due =
+            now >= attempts.next_due && attempts.needed.is_none_or(|node| raft.can_spare(node));
+        if !(is_settled && is_complete && is_due)
             || self.admission().admit_own_entry(shard).is_err()
         {
             return;
         }
         let pause = (2 * attempts.pause).clamp(REPAIR_PAUSE_MIN, REPAIR_PAUSE_MAX);
-        let attempts = Attempts { are_equal: false, pause, next_due: now + pause, ..attempts };
+        let attempts =
+            Attempts { are_equal: false, needed: None, pause, next_due: now + pause, ..attempts };
         self.repairs.doubted.insert(shard, attempts);
         self.replicas.touch(slot);
         self.replicas[slot].end_commands();
         if !may_help {
             return self.mark_compared(slot, self.replicas[slot].raft.last_index());
         }
+        self.repairs.running = Some((shard, now));
         // After a failure, the next attempt follows the pause.
         let _ = self
             .comparisons
@@ -167,9 +189,12 @@ impl<E: Env> Core<E> {
                     attempts.rebuilds += 1;
                     // All members take part again, so a long wait for one of them counts no more.
                     attempts.pause = REPAIR_PAUSE_MIN
-                        .saturating_mul(2_u32.saturating_pow(attempts.rebuilds - 1));
+                        .saturating_mul(2_u32.saturating_pow(attempts.rebuilds - 1))
+                        .min(REPAIR_PAUSE_MAX);
                     attempts.next_due = self.env.now() + attempts.pause;
                     coracle_wal::log_warn!(%shard, "the replica on node {node} differs, and gets this leader's state");
+                } else {
+                    self.repairs.doubted.entry(shard).and_modify(|it| it.needed = Some(node));
                 }
             }
             (_, None) => {}
