@@ -15,6 +15,10 @@ use crate::row_map::{RowMap, Value};
 const CHANGES_MIN: usize = 7;
 const BYTES_MIN: usize = 512;
 
+/// The same, for the room that it may keep when it is cleared. Small batches differ by far more than a factor of two.
+const CHANGES_KEPT: usize = 32;
+const BYTES_KEPT: usize = 4 << 10;
+
 /// Keys must be shorter than 64 KiB.
 #[derive(Default)]
 pub struct RowLog {
@@ -138,13 +142,13 @@ impl RowLog {
     /// Forgets all changes. It keeps the memory for twice as many.
     pub fn clear(&mut self) {
         let Changes { list, bytes } = &mut self.changes;
-        let (count, size) = (list.len().max(CHANGES_MIN), bytes.len().max(BYTES_MIN));
+        let (count, size) = (CHANGES_KEPT.max(2 * list.len()), BYTES_KEPT.max(2 * bytes.len()));
         list.clear();
-        list.shrink_to(2 * count);
+        list.shrink_to(count);
         bytes.clear();
-        bytes.shrink_to(2 * size);
+        bytes.shrink_to(size);
         self.latest.clear();
-        if self.latest.capacity() > 4 * count {
+        if self.latest.capacity() > 2 * count {
             self.latest = HashTable::new();
         }
         self.sorted.take();
