@@ -150,6 +150,7 @@ impl<E: ClientEnv> Writer<'_, E> {
             while !self.backlog.is_empty() {
                 if self.link.losses.are_too_many() {
                     self.give_up_calls_in_doubt()?;
+                    self.report_progress();
                     continue;
                 }
                 if self.is_halted {

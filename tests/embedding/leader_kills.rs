@@ -289,8 +289,7 @@ fn a_command_that_ends_its_leaders_is_given_up_and_leaves_no_trace() {
     });
 
     let mut running = [1, 2, 3].map(|id| (id, nodes.take(id)));
-    let mut finish = |is_fatal: bool| {
-        let mut call = shard.write(&is_fatal);
+    let mut finish = |mut call| {
         wait::until("the end of the call", 3 * SOON, || {
             for (id, node) in &mut running {
                 if !node.is_running() {
@@ -298,11 +297,12 @@ fn a_command_that_ends_its_leaders_is_given_up_and_leaves_no_trace() {
                     *node = nodes.take(*id);
                 }
             }
-            (&mut call).now_or_never().ok_or_else(|| "it is still retried".to_owned())
+            FutureExt::now_or_never(&mut call).ok_or_else(|| "it is still retried".to_owned())
         })
     };
-    let result = finish(true);
+    let result = finish(shard.write(&true));
     let Err(Error::Unknown(cause)) = result else { panic!("{result:?}") };
     assert!(cause.to_string().contains("not sent again"), "{cause}");
-    assert_eq!(finish(false), Ok(2));
+    assert_eq!(finish(shard.read(&())), Ok(1));
+    assert_eq!(finish(shard.write(&false)), Ok(2));
 }
