@@ -464,17 +464,14 @@ impl<E: ClientEnv> CatalogClient<E> {
             _ => route.inspect(soon).await.map(|it| it.1),
         };
         let sends = match kind {
-            // An earlier release may have left messages. A shard that does not answer is still deleted.
+            // An earlier release may have left messages.
             Ok(Some(KindReport { sends: Some(false), machine, .. }))
                 if machine.calls == Calls::Typed =>
             {
                 let question = mail::Question::Summary.to_payload();
                 let soon = soon.min(self.halfway(deadline));
                 let reply = route.query(question, Consistency::Linearizable, soon).await;
-                Ok(reply
-                    .ok()
-                    .and_then(|it| mail::Summary::decode(&it))
-                    .is_some_and(|it| it.turns > 0))
+                reply.map(|it| mail::Summary::decode(&it).is_some_and(|it| it.turns > 0))
             }
             kind => kind.map(|it| it.and_then(|it| it.sends) == Some(true)),
         };

@@ -70,7 +70,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::HasMessages`] if the shard has yet to deliver [messages](crate::Context::send), or
-    /// is of a kind that sends them and does not respond. [`ClientError::NameReused`] if the call is repeated
+    /// is typed and does not respond. [`ClientError::NameReused`] if the call is repeated
     /// after a new shard has taken the name.
     pub fn delete_shard(&self, shard: impl Into<ShardRef>) -> Pending<bool, ClientError> {
         self.delete(shard.into(), false)

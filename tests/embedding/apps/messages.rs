@@ -415,6 +415,17 @@ fn a_stalled_deletion_closes_the_outbox_until_it_is_called_off() {
 }
 
 #[test]
+fn a_silent_shard_is_deleted_only_by_force_even_if_its_kind_sends_no_more() {
+    let app = App::new().kind("memory", Kind::of::<Post<1>>().without_messages());
+    let cluster = MemoryCluster::for_app(&app).unwrap();
+    let shard = create(&cluster, "sender", ShardSpec::new("memory").replicas(1));
+    cluster.stop(cluster.leader(shard.id()).unwrap()).unwrap();
+    let client = cluster.client();
+    assert_matches!(client.delete_shard("sender").wait(), Err(ClientError::HasMessages { .. }));
+    assert_eq!(client.force_delete_shard("sender").wait(), Ok(true));
+}
+
+#[test]
 fn a_node_without_the_kind_does_not_let_a_sender_be_deleted() {
     let cluster =
         MemoryCluster::for_app(&App::new().kind("memory", Kind::of::<Post<1>>())).unwrap();

@@ -145,7 +145,8 @@ impl Run<'_> {
             ending
         })?;
         drop(noise);
-        answer("delete a shard", self.client.delete_shard(&tenant)).map(drop)
+        // It may be too busy to say that it has no messages.
+        answer("delete a shard", self.client.force_delete_shard(&tenant)).map(drop)
     }
 
     /// Measures the quiet tenants.

@@ -100,8 +100,7 @@ pub struct NodeArgs {
 pub fn run(NodeArgs { child, setup }: &NodeArgs) -> Fallible {
     let kind = || if setup.on_disk { Kind::on_disk::<Tenant>() } else { Kind::of::<Tenant>() };
     child.run(&|mut config| {
-        // Otherwise a tenant that is too busy to answer could only be deleted by force.
-        let app = App::new().kind(KIND, kind().without_messages());
+        let app = App::new().kind(KIND, kind());
         let Some(mib) = setup.cgroup_mib else { return Node::for_app(config, &app) };
         config.log_memory_mib = mib / 8;
         let limit = MemoryLimit::new((mib / 4) << 20);
