@@ -55,6 +55,8 @@ pub struct Kind {
     typed_recipe: Option<fn(Descriptions, Choices) -> Recipe>,
     /// Rewrites an encoded command of a typed machine as an earlier version would have sent it.
     pub(super) fit_command: Option<FitCommand>,
+    /// Returns true if a typed machine has another `Default` state each time.
+    has_varying_default: fn() -> bool,
     /// The typed kinds of its application, once that has [introduced](App::introduce_kinds) them.
     targets: Arc<ArcSwap<Vec<(KindId, Descriptions)>>>,
 }
@@ -64,6 +66,12 @@ enum Recipe {
     InMemory(Arc<Make>),
     OnDisk(Durable),
     ByParameters { choose: Arc<Choose>, may_use_memory: bool },
+}
+
+/// A `Default` that panics is reported by the replica that needs it.
+fn has_varying_default<M: Machine>() -> bool {
+    let digest = || coracle_codec::format::digest_with_order(&M::default());
+    contain_panic(|| digest() != digest()).unwrap_or(false)
 }
 
 impl Kind {
@@ -78,6 +86,7 @@ impl Kind {
             choices: Choices::default(),
             typed_recipe: None,
             fit_command: None,
+            has_varying_default: || false,
             targets: Arc::default(),
         }
     }
@@ -91,6 +100,7 @@ impl Kind {
             version: Some(M::VERSION.max(1)),
             typed_recipe: Some(recipe),
             fit_command: Some(coracle_codec::format::fit_request::<M::Command>),
+            has_varying_default: has_varying_default::<M>,
             ..Self::new(recipe(descriptions, Choices::default()))
         }
     }
@@ -215,11 +225,19 @@ impl Kind {
         Self { sessions: Some(SessionPlan::Since(version)), ..self }
     }
 
-    /// Returns the reason why the declaration of its tables cannot work.
+    /// Returns the reason why its typed machine cannot work as it is declared.
     pub(super) fn mistake(&self) -> Option<String> {
         let descriptions = self.descriptions.as_ref()?;
         if self.choices.hints.is_some_and(|hints| !descriptions.is_of(hints.machine)) {
             return Some("`replayed_with_hints` must name the machine of its kind".to_owned());
+        }
+        // Each replica makes its own first state. The fields of a replayed kind may be too large for this check.
+        if !self.choices.is_replayed && (self.has_varying_default)() {
+            return Some(format!(
+                "`{}` has another `Default` state each time, so its replicas would differ: set random values \
+                 and times in a command",
+                descriptions.machine()
+            ));
         }
         descriptions.mistake()
     }

@@ -217,7 +217,7 @@ impl App {
         self.check_declarations()
     }
 
-    /// Returns a message if a group, or a machine's declaration of its tables, cannot work.
+    /// Returns a message if a group, or the declaration of a typed machine, cannot work.
     pub(crate) fn check_declarations(&self) -> Result<(), String> {
         for (name, &size) in &self.groups {
             GroupName { name, size }.check()?;

@@ -9,9 +9,9 @@ use super::{Context, Prefetch, Returned, TableChanges, TableList, Tables};
 
 /// The state of one shard, and the operations on it, with serde types.
 ///
-/// A shard starts with the [`Default`] value. The state is the machine's fields and its
-/// [tables](super::Table). The fields must survive serialization, so do not skip any that affect
-/// results. They are stored like one row, so keep them small.
+/// Each replica of a shard starts with the [`Default`] value, so a node refuses to start if that is random.
+/// The state is the machine's fields and its [tables](super::Table). The fields must survive serialization,
+/// so do not skip any that affect results. They are stored like one row, so keep them small.
 ///
 /// ```
 /// use coracle::{Context, Machine, Table, TableList, Tables, tables};

@@ -44,8 +44,8 @@ pub struct TableChanges {
 /// They work for tables of any size, while the shard serves. The machine sees all of them at once,
 /// when the version [takes effect](crate::versions::in_effect). Until then, it must use the old tables.
 ///
-/// The functions must depend only on their arguments, and may be called several times for a row. If
-/// one panics or returns too large a row, the rehearsal fails.
+/// The functions may be called several times for a row, so converted values and filled keys must depend only on
+/// their arguments. If one panics or returns too large a row, the rehearsal fails.
 #[non_exhaustive]
 pub struct VersionChanges<'a> {
     version: u32,
@@ -103,7 +103,8 @@ impl VersionChanges<'_> {
     /// Turns `old` into `new`, and passes each value through `convert`. The two may have one name, or
     /// even be the same table. Rows are rewritten in place, so the table needs no second copy.
     ///
-    /// Until a row is rewritten, each read converts it anew. `convert` should therefore depend only on the value.
+    /// Until a row is rewritten, each read converts it anew. The rehearsal therefore fails if `convert` has two
+    /// results for one value. To give rows random values or the time, [`fill`](Self::fill) a new table.
     pub fn convert<K, A, B>(self, old: Table<K, A>, new: Table<K, B>, convert: fn(A) -> B) -> Self
     where
         K: Key + 'static,

@@ -217,6 +217,11 @@ impl Descriptions {
         self.program().mistake.clone()
     }
 
+    /// Returns the name of the machine's type.
+    pub(crate) fn machine(&self) -> &'static str {
+        self.program().machine
+    }
+
     /// Returns true if both programs declare their tables, and have one version but other stored types.
     pub(crate) fn contradicts(&self, other: &Self) -> bool {
         let [one, two] = [self, other].map(|it| &it.program().description);

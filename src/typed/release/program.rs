@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use coracle_codec::format::digest_stored;
+
 use super::changes::{Action, ListedChange, TableChanges};
 use super::declaration::{AnyEvent, AnyTable, Fit};
 use super::description::Description;
@@ -191,6 +193,31 @@ impl Program {
                 }
                 Action::Rename | Action::Clear | Action::Drop => {}
             }
+        }
+        Ok(())
+    }
+
+    /// Fails if a conversion among the `changes` has two results for this `value` of `table`. Each read converts a
+    /// row anew until a step has rewritten it, so the row would seem to change by itself.
+    pub fn check_conversions(
+        &self,
+        table: &TableId,
+        changes: Range<usize>,
+        value: &[u8],
+    ) -> Result<(), String> {
+        let mut value = Cow::Borrowed(value);
+        for (_, change) in self.path(table, changes) {
+            let Action::Convert(convert) = &change.action else { continue };
+            let (first, second) = (convert(&value)?, convert(&value)?);
+            // Equal hash maps may have other bytes.
+            if first != second && digest_stored(&first) != digest_stored(&second) {
+                return Err(format!(
+                    "`convert` gives a value in the table {:?} another result each time: to give rows \
+                     random values or the time, `fill` a new table and `drop` the old one",
+                    change.old.id.name
+                ));
+            }
+            value = first.into();
         }
         Ok(())
     }

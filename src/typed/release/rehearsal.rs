@@ -172,6 +172,7 @@ impl OpenTables {
                 (table.check_value)(table.name, &value).map_err(advise)?;
                 old.map_or(Ok(()), |old| (table.check_growth)(&value, old))
                     .map_err(|it| format!("in the table {:?}, {it}", table.name))?;
+                program.check_conversions(id, later.clone(), &value)?;
                 program.follow_row(id, later.clone(), (key, &value), &mut |at, key, value| {
                     bytes += key.len() + value.len();
                     let (keys, hash) = (rehearsal.keys.get_mut(), hash_key(at, key));
@@ -204,10 +205,11 @@ impl OpenTables {
                 Ok(())
             });
         }
-        if let Some(value) = value
-            && let Err(reason) =
-                program.follow_row(&table.id, later, (own, value), &mut |_, _, _| Ok(()))
-        {
+        let Some(value) = value else { return };
+        let passed = program.check_conversions(&table.id, later.clone(), value).and_then(|()| {
+            program.follow_row(&table.id, later, (own, value), &mut |_, _, _| Ok(()))
+        });
+        if let Err(reason) = passed {
             self.fail_rehearsal(reason);
         }
     }

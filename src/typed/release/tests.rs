@@ -34,6 +34,9 @@ const BY_TEXT: Table<String, u16> = Table::new("index");
 /// The amount that version 2 cannot convert.
 const POISON: u32 = u32::MAX;
 
+/// The amount to which it gives a random value.
+const LOTTERY: u32 = u32::MAX - 1;
+
 type Balances = BTreeMap<u16, u32>;
 
 /// Version 2 converts the balances and adds an index. Version 3 changes both again.
@@ -57,8 +60,10 @@ impl<const V: u32, const BAD: u32> Machine for Bank<V, BAD> {
         if V >= 2 {
             changes
                 .version(2)
-                .convert(EUROS, CENTS, |it| {
-                    if it == BAD { panic!("poison") } else { u64::from(it) * 100 }
+                .convert(EUROS, CENTS, |it| match it {
+                    LOTTERY => fastrand::u64(..),
+                    it if it == BAD => panic!("poison"),
+                    it => u64::from(it) * 100,
                 })
                 .fill(BY_EUROS, CENTS, |id, cents| [((cents / 100) as u32, id)]);
         }
@@ -264,6 +269,16 @@ fn a_rehearsal_finds_a_bad_row_whenever_it_is_written() {
     assert_fails(replica.try_for(2), "poison");
     replica.restart_as::<Bank<1>>().unwrap();
     replica.check();
+}
+
+#[test]
+fn a_rehearsal_refuses_a_conversion_with_two_results_for_a_row() {
+    let mut replica = Replica::with_rows(10);
+    replica.restart_as::<Bank<2>>().unwrap();
+    assert_eq!(replica.read_all(), Answer::Done);
+    replica.write((5, Some(LOTTERY), true));
+    assert_fails(replica.try_for(2), "another result each time");
+    assert_fails(replica.read_all(), "another result each time");
 }
 
 #[test]

@@ -26,6 +26,7 @@ use crate::support::wait::{self, SOON};
 
 const ROWS: Table<u32, String> = Table::new("rows");
 const CODES: Table<u32, Code> = Table::new("codes");
+const TOKENS: Table<u32, u64> = Table::new("tokens");
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// The releases of [`Script`] whose declarations differ. Only the last has a new version.
@@ -162,6 +163,7 @@ impl<const RELEASE: u8> Machine for Script<RELEASE> {
     const TABLES: TableList = match RELEASE {
         RETYPED => tables![Table::<u32, Option<String>>::new("rows"), CODES],
         EXTENDED => tables![ROWS, CODES, Table::<u32, u32>::new("extra")],
+        CONVERTING => tables![ROWS, CODES, TOKENS],
         _ => tables![ROWS, CODES],
     };
     type Command = Vec<Step>;
@@ -222,12 +224,14 @@ impl<const RELEASE: u8> Machine for Script<RELEASE> {
 
     fn change_tables(changes: &mut TableChanges) {
         if RELEASE == CONVERTING {
-            changes.version(2).convert(ROWS, ROWS, |_| "x".repeat(fresh_number() as usize));
+            let second = changes.version(2).convert(ROWS, ROWS, |old| old + "x");
+            second.fill(TOKENS, ROWS, |key, _| [(key, fresh_number())]);
         }
     }
 
-    fn migrate(&mut self, _: &mut Context<Self>, _: u32) -> Result<(), EffectError> {
+    fn migrate(&mut self, cx: &mut Context<Self>, _: u32) -> Result<(), EffectError> {
         self.sum = fresh_number();
+        self.lines.extend(cx.range(TOKENS, ..).map(|(_, token)| token.to_string()));
         Ok(())
     }
 }
@@ -616,7 +620,7 @@ fn a_new_version_does_not_rehearse_a_table_whose_type_is_unchanged() {
 }
 
 #[test]
-fn a_migration_and_a_conversion_count_once_although_each_run_has_another_result() {
+fn a_migration_and_a_fill_count_once_although_each_run_has_another_result() {
     in_memory_and_on_disk(|it| {
         it.write(Vec::from_iter((0..10).map(|key| Insert(key, 0)))).unwrap();
         it.upgrade_all(it.place.kind::<CONVERTING>());
@@ -624,6 +628,7 @@ fn a_migration_and_a_conversion_count_once_although_each_run_has_another_result(
         let migrated = it.state();
         let converted = migrated.rows.iter().filter(|(_, length)| *length > 0);
         assert!(migrated.sum > 0 && converted.count() == 10, "{migrated:?}");
+        assert_eq!(migrated.lines.len(), 10);
         it.assert_replicas_agree();
         it.restart_all();
         assert_eq!(it.state(), migrated);
@@ -788,6 +793,36 @@ fn a_timer_that_is_too_slow_for_any_leader_fails_and_lets_the_next_one_fire() {
         other => Err(format!("{other:?}")),
     });
     assert!(Fee::Slow.take_runs() <= 3, "it has held up a replica twice");
+}
+
+#[derive(Serialize, Deserialize)]
+struct Seeded(u64);
+
+impl Default for Seeded {
+    fn default() -> Self {
+        Self(fresh_number())
+    }
+}
+
+impl Machine for Seeded {
+    type Command = ();
+    type Query = ();
+    type Reply = ();
+    type Error = ();
+
+    fn apply(&mut self, _: &mut Context<Self>, (): ()) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<(), ()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn a_machine_whose_replicas_would_start_with_different_states_is_refused() {
+    let error = MemoryCluster::for_app(&app(Kind::of::<Seeded>())).unwrap_err().to_string();
+    assert!(error.contains("Seeded` has another `Default` state each time"), "{error}");
 }
 
 #[test]
