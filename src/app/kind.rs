@@ -8,6 +8,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use coracle_base::ShardId;
 use coracle_base::panics::contain_panic;
+use coracle_codec::format::digest;
 use coracle_engine::core::{Blueprint, MemoryOptions, SessionPlan};
 use coracle_engine::durable::DurableShards;
 use coracle_shard::StateMachine;
@@ -70,8 +71,13 @@ enum Recipe {
 
 /// A `Default` that panics is reported by the replica that needs it.
 fn has_varying_default<M: Machine>() -> bool {
-    let digest = || coracle_codec::format::digest_with_order(&M::default());
-    contain_panic(|| digest() != digest()).unwrap_or(false)
+    let varies = || {
+        let first = M::default();
+        let known = digest(&first);
+        // A type that is encoded differently each time shows nothing.
+        known == digest(&first) && known != digest(&M::default())
+    };
+    contain_panic(varies).unwrap_or(false)
 }
 
 impl Kind {
@@ -225,19 +231,24 @@ impl Kind {
         Self { sessions: Some(SessionPlan::Since(version)), ..self }
     }
 
-    /// Returns the reason why its typed machine cannot work as it is declared.
+    /// Fails if the replicas of its typed machine would differ from the start, because each makes its own state.
+    pub(super) fn check_default(&self) -> Result<(), String> {
+        // The fields of a replayed kind may be too large for this check.
+        match self.descriptions.as_ref().filter(|_| !self.choices.is_replayed) {
+            Some(descriptions) if (self.has_varying_default)() => Err(format!(
+                "`{}` has another `Default` state each time, so its replicas would differ: set random values \
+                 and times in a command",
+                descriptions.machine()
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the reason why the declaration of its tables cannot work.
     pub(super) fn mistake(&self) -> Option<String> {
         let descriptions = self.descriptions.as_ref()?;
         if self.choices.hints.is_some_and(|hints| !descriptions.is_of(hints.machine)) {
             return Some("`replayed_with_hints` must name the machine of its kind".to_owned());
-        }
-        // Each replica makes its own first state. The fields of a replayed kind may be too large for this check.
-        if !self.choices.is_replayed && (self.has_varying_default)() {
-            return Some(format!(
-                "`{}` has another `Default` state each time, so its replicas would differ: set random values \
-                 and times in a command",
-                descriptions.machine()
-            ));
         }
         descriptions.mistake()
     }

@@ -225,6 +225,7 @@ impl App {
                 return Err(format!("{name:?} is both a fixed kind and a group: rename the group"));
             }
         }
+        self.all_kinds().try_for_each(Kind::check_default)?;
         self.all_kinds().find_map(Kind::mistake).map_or(Ok(()), Err)
     }
 }

@@ -122,7 +122,7 @@ pub(crate) const REPAIR_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The longest such time. A member with another release may stay for days, and each comparison reads all states.
 pub(crate) const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(3600);
 
-/// The shortest such time, as a multiple of the time that the last comparison has taken.
+/// The shortest such time, as a multiple of the time that the last comparison has taken, up to its timeout.
 pub(crate) const REPAIR_PAUSE_TIMES_COMPARISON: u32 = 10;
 
 /// Maximum number of shards that a tick considers for its next comparison.

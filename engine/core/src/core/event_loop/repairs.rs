@@ -71,7 +71,7 @@ impl Repairs {
             && let Some(attempts) = self.doubted.get_mut(&shard)
         {
             let fair = now.saturating_sub(began) * REPAIR_PAUSE_TIMES_COMPARISON;
-            attempts.next_due = now + fair.clamp(attempts.pause, REPAIR_PAUSE_MAX);
+            attempts.next_due = now + fair.min(REPAIR_COMPARISON_TIMEOUT).max(attempts.pause);
         }
     }
 }
@@ -179,7 +179,9 @@ impl<E: Env> Core<E> {
     fn conclude(&mut self, shard: ShardId, conclusion: Conclusion) {
         match (conclusion, self.replicas.in_service(shard)) {
             (Conclusion::Equal(index), Some(slot)) => {
-                self.repairs.doubted.entry(shard).and_modify(|it| it.are_equal = true);
+                if let Some(attempts) = self.repairs.doubted.get_mut(&shard) {
+                    (attempts.are_equal, attempts.needed) = (true, None);
+                }
                 self.mark_compared(slot, index);
             }
             (Conclusion::Rebuild(node), Some(slot)) => {
