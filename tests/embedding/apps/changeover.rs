@@ -191,19 +191,19 @@ fn await_repair(cluster: &MemoryCluster, odd: NodeId) {
     assert_all_have(cluster, 3);
 }
 
-/// Gives node 2 a row too many, and changes over while node 3 has a release that cannot be compared.
-fn cluster_that_cannot_compare() -> MemoryCluster {
+/// Gives node 2 a row too many, and changes over while the node `newer` has a release that cannot be compared.
+fn cluster_that_cannot_compare(newer: NodeId) -> MemoryCluster {
     let cluster = cluster_with_odd_node::<ADDS_ROW>();
     for shard in shards::<KEEPS_ALL>(&cluster) {
         cluster.snapshot(shard.id()).unwrap();
     }
-    cluster.upgrade(NodeId(3), &app::<NEXT_VERSION>(with_outcomes)).unwrap();
-    for node in [2, 1].map(NodeId) {
+    cluster.upgrade(newer, &app::<NEXT_VERSION>(with_outcomes)).unwrap();
+    for node in [3, 2, 1].map(NodeId).into_iter().filter(|node| *node != newer) {
         cluster.upgrade(node, &app::<KEEPS_ALL>(with_outcomes)).unwrap();
     }
     // Its next restart must cause no election, whose entry would show that it follows again.
-    while [0, 1].into_iter().any(|id| cluster.leader(ShardId(id)) == Ok(NodeId(3))) {
-        cluster.restart(NodeId(3)).unwrap();
+    while [0, 1].into_iter().any(|id| cluster.leader(ShardId(id)) == Ok(newer)) {
+        cluster.restart(newer).unwrap();
     }
     for _ in 0..70 {
         cluster.advance(Duration::from_secs(1)).unwrap();
@@ -214,14 +214,15 @@ fn cluster_that_cannot_compare() -> MemoryCluster {
 
 #[test]
 fn the_comparison_is_repeated_until_all_members_can_take_part() {
-    let cluster = cluster_that_cannot_compare();
+    let cluster = cluster_that_cannot_compare(NodeId(3));
     cluster.upgrade(NodeId(3), &app::<KEEPS_ALL>(with_outcomes)).unwrap();
     await_repair(&cluster, NodeId(2));
 }
 
 #[test]
 fn a_comparison_that_is_due_survives_a_restart_of_all_nodes() {
-    let cluster = cluster_that_cannot_compare();
+    // The other two agree, so no difference is on record that would cause a comparison anyway.
+    let cluster = cluster_that_cannot_compare(NodeId(2));
     replace_program(&cluster, &app::<KEEPS_ALL>(with_outcomes));
     await_repair(&cluster, NodeId(2));
 }
