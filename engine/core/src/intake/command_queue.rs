@@ -220,12 +220,27 @@ impl CommandQueue {
 
     /// Queues a request. Fails if a limit is reached or the core is shutting down.
     pub(crate) fn submit(&self, request: Request) -> Result<(), Refused> {
+        self.admit(&request)?;
+        self.push(request);
+        Ok(())
+    }
+
+    /// Like [`submit`](Self::submit), but a failure becomes the request's outcome.
+    pub(crate) fn submit_or_refuse(&self, request: Request) {
+        match self.admit(&request) {
+            Ok(()) => self.push(request),
+            Err(refused) => request.refuse(refused),
+        }
+    }
+
+    /// Counts a request towards the limits, if it fits.
+    #[inline]
+    fn admit(&self, request: &Request) -> Result<(), Refused> {
         if self.stop.is_cancelled() {
             return Err(Refused::Stopping);
         }
         let bytes = self.bytes.get() + request.payload_bytes();
-        let mut queue = self.queue.borrow_mut();
-        if queue.len() >= self.limits.requests_per_core_max
+        if self.queue.borrow().len() >= self.limits.requests_per_core_max
             || bytes > self.limits.request_bytes_per_core_max
         {
             sometimes!(requests_full);
@@ -233,9 +248,13 @@ impl CommandQueue {
             return Err(Refused::Overloaded("too many requests are waiting on this core"));
         }
         self.bytes.set(bytes);
-        queue.push_back(request);
-        self.arrived.set();
         Ok(())
+    }
+
+    #[inline]
+    fn push(&self, request: Request) {
+        self.queue.borrow_mut().push_back(request);
+        self.arrived.set();
     }
 
     /// Removes and returns the oldest request.

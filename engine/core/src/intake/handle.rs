@@ -10,14 +10,14 @@ use coracle_base::{LogIndex, NodeId, Payloads, ShardId};
 use coracle_raft::membership::Reconfiguration;
 use coracle_shard::feed::Read;
 use coracle_shard::machine::digests::Verification;
-use futures_channel::{mpsc, oneshot};
+use futures_channel::oneshot;
 
 use crate::call::answer::Sender;
 use crate::call::batch::{Batch, BatchError, CommittedBatch, SealedBatch, seal};
 use crate::call::gate::Pass;
 use crate::call::pending;
 use crate::call::pending::{CorePending, Pending};
-use crate::call::round::{Part, Responder};
+use crate::call::round::Responder;
 use crate::durable::FeedSource;
 use crate::error::{AdminError, ProposeError, QueryError};
 use crate::intake::command::{Command, Committed, Consistency, Position, Refused, check_size};
@@ -98,23 +98,16 @@ impl CoreHandle {
         self.call(gone, |answer| Command::ProposeBatch { shard, batch, pass, answer })
     }
 
-    /// Proposes a [round](crate::call::round).
+    /// Proposes a [round](crate::call::round). All its results go to `responder`.
     pub(crate) fn propose_round(
         &self,
         shard: ShardId,
         commands: Payloads,
         shares_header: bool,
         pass: Option<Pass>,
-    ) -> mpsc::UnboundedReceiver<Part<ProposeError>> {
-        let (count, (sender, parts)) = (commands.len(), mpsc::unbounded());
-        let answer = sender.clone();
-        let responder = Responder::new(move |part| drop(part.map(|it| answer.unbounded_send(it))));
-        if let Err(refused) =
-            self.0.submit(Request::Round { shard, commands, shares_header, pass, responder })
-        {
-            drop(sender.unbounded_send(Part { at: 0, count, result: Err(refused.into()) }));
-        }
-        parts
+        responder: Responder<ProposeError>,
+    ) {
+        self.0.submit_or_refuse(Request::Round { shard, commands, shares_header, pass, responder });
     }
 
     /// Returns the encoded [gate](crate::call::gate) of `shard`, and revokes the pass of a holder.

@@ -8,8 +8,10 @@
 mod backup;
 mod gates;
 pub(crate) mod guard;
+mod load;
 mod relay;
 mod responses;
+mod results;
 mod rounds;
 mod window;
 
@@ -35,9 +37,10 @@ use futures_util::stream::{self, Stream};
 use futures_util::{FutureExt, StreamExt};
 
 use self::guard::Checks;
+use self::load::Load;
 use self::responses::{failed, of_batch, of_query, of_verification};
 use self::rounds::Queries;
-use self::window::{Load, Verdict, Window};
+use self::window::{Verdict, Window};
 use crate::call::batch::Replies;
 use crate::call::gate::Pass;
 use crate::error::QueryError;
@@ -406,8 +409,8 @@ impl ClientService {
         window: &mut Window,
     ) {
         let load = Load { calls: commands.len(), bytes: packed_bytes(&commands), ..Load::PROPOSAL };
-        let responses = rounds::propose(&self.core, id, shard, commands, shares_header, pass);
-        window.push(shard, load, responses);
+        let responder = window.push_round(id, shard, load);
+        self.core.propose_round(shard, commands, shares_header, pass, responder);
     }
 
     fn describe(&self) -> Description {

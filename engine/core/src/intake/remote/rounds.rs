@@ -1,10 +1,9 @@
-//! Runs the [rounds](crate::call::round) of a remote client.
+//! Runs a remote client's [rounds](crate::call::round) of queries.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use coracle_base::collections::payloads;
 use coracle_base::{LogIndex, NodeId, Payloads, ShardId, Term};
 use coracle_shard::host::{HostedMachine, take_reply};
 use coracle_shard::machine::replies::RunReplies;
@@ -13,10 +12,8 @@ use futures_channel::oneshot;
 use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
 
-use super::responses::{of_proposal, of_query};
+use super::responses::of_query;
 use crate::call::batch::CommittedBatch;
-use crate::call::gate::Pass;
-use crate::call::round::Part;
 use crate::error::QueryError;
 use crate::intake::command::Consistency;
 use crate::intake::command_queue::{Request, Sequel};
@@ -26,32 +23,6 @@ use crate::transport::wire::client::Response;
 
 /// Responses with their ids.
 pub(super) type Responses = LocalBoxStream<'static, (u64, Response)>;
-
-pub(super) fn propose(
-    core: &CoreHandle,
-    id: u64,
-    shard: ShardId,
-    commands: Payloads,
-    shares_header: bool,
-    pass: Option<Pass>,
-) -> Responses {
-    let node = core.view().node;
-    let responses = core.propose_round(shard, commands, shares_header, pass).flat_map(
-        move |Part { at, count, result }| {
-            let (response, copies) = match result {
-                // Only a single reply can be too large to send.
-                Ok(CommittedBatch { term, first_index, count: 1, replies }) => {
-                    (Response::Committed(term, first_index, payloads::into_parts(replies).1), 1)
-                }
-                Ok(applied) => (Response::BatchCommitted(applied), 1),
-                Err(error) => (of_proposal(Err(error), node), count),
-            };
-            let ids = (at as u64..).map(move |at| id.wrapping_add(at));
-            stream::iter(ids.zip(std::iter::repeat_n(response, copies)))
-        },
-    );
-    responses.boxed_local()
-}
 
 /// The core's clock. A connection and each of its rounds of queries have one reference.
 pub(super) type Clock = Rc<dyn Fn() -> Duration>;

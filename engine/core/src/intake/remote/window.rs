@@ -5,6 +5,7 @@
 //! twice their size. And a shard that has answered nothing for a while has its requests refused.
 
 use std::collections::BTreeMap;
+use std::collections::hash_map::Entry;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -21,58 +22,20 @@ use futures_channel::oneshot;
 use futures_util::future::{LocalBoxFuture, select};
 use futures_util::stream::{FuturesUnordered, StreamFuture};
 use futures_util::{FutureExt, StreamExt};
+use rustc_hash::FxHashMap;
 
+use super::load::Load;
 use super::responses::{failed, of_proposal, of_query};
+use super::results::{RoundResults, Step};
 use super::rounds::{Clock, Queries, Responses};
 use crate::call::gate::Pass;
 use crate::call::pending::{CorePending, Pending};
+use crate::call::round::Responder;
 use crate::durable::{FeedSource, Lanes};
 use crate::error::{ProposeError, QueryError};
 use crate::intake::command::Committed;
-use crate::limits::{
-    REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX, REMOTE_CALLS_MAX, REMOTE_QUERIES_MAX,
-    REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_SHARD_REQUESTS, REMOTE_STUCK_AFTER,
-};
+use crate::limits::{REMOTE_REPLY_BYTES_MAX, REMOTE_SHARD_REQUESTS, REMOTE_STUCK_AFTER};
 use crate::transport::wire::client::{Cause, Request, Response};
-
-/// The amounts that count towards the limits of a connection.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Load {
-    pub(super) proposals: usize,
-    pub(super) queries: usize,
-    /// The proposals in rounds.
-    pub(super) calls: usize,
-    /// The size of batches and rounds.
-    pub(super) bytes: usize,
-    /// Batches that request all replies.
-    pub(super) answered_batches: usize,
-}
-
-impl Load {
-    pub(super) const PROPOSAL: Self =
-        Self { proposals: 1, queries: 0, calls: 0, bytes: 0, answered_batches: 0 };
-    pub(super) const QUERY: Self = Self { proposals: 0, queries: 1, ..Self::PROPOSAL };
-
-    fn combine(self, other: Self, each: fn(usize, usize) -> usize) -> Self {
-        Self {
-            proposals: each(self.proposals, other.proposals),
-            queries: each(self.queries, other.queries),
-            calls: each(self.calls, other.calls),
-            bytes: each(self.bytes, other.bytes),
-            answered_batches: each(self.answered_batches, other.answered_batches),
-        }
-    }
-
-    /// Returns true if any amount has reached `percent` of its limit.
-    fn reaches(self, percent: usize) -> bool {
-        let reaches = |amount: usize, limit: usize| 100 * amount >= percent * limit;
-        reaches(self.proposals, REMOTE_REQUESTS_MAX)
-            || reaches(self.queries, REMOTE_QUERIES_MAX)
-            || reaches(self.calls, REMOTE_CALLS_MAX)
-            || reaches(self.bytes, REMOTE_BATCH_BYTES_MAX)
-            || reaches(self.answered_batches, REMOTE_ANSWERED_BATCHES_MAX)
-    }
-}
 
 pub(super) enum Verdict {
     Admit,
@@ -100,10 +63,12 @@ pub(super) struct Window {
     pub(super) next_pass: Option<(u64, Pass)>,
     pub(super) clock: Clock,
     load: Load,
-    shards: BTreeMap<ShardId, Busy>,
+    /// It is never iterated, so its order has no effect.
+    shards: FxHashMap<ShardId, Busy>,
     proposals: Calls<Committed, ProposeError>,
     queries: Calls<Bytes, QueryError>,
-    /// Batches and rounds.
+    rounds: RoundResults,
+    /// Batches, and rounds of queries.
     groups: FuturesUnordered<Tagged<(Load, ShardId), StreamFuture<Responses>>>,
     /// Requests that may wait for a long time: questions about created shards, and comparisons of
     /// replicas.
@@ -132,9 +97,10 @@ impl Window {
             wants_progress: false,
             next_pass: None,
             load: Load::default(),
-            shards: BTreeMap::new(),
+            shards: FxHashMap::default(),
             proposals: FuturesUnordered::new(),
             queries: FuturesUnordered::new(),
+            rounds: RoundResults::new(node),
             groups: FuturesUnordered::new(),
             slow: FuturesUnordered::new(),
             reads: FuturesUnordered::new(),
@@ -187,7 +153,18 @@ impl Window {
         self.queries.push(Tagged((id, shard), outcome));
     }
 
-    /// Adds a batch or a round.
+    /// Adds a round of proposals, and returns the responder that ends it.
+    pub(super) fn push_round(
+        &mut self,
+        id: u64,
+        shard: ShardId,
+        load: Load,
+    ) -> Responder<ProposeError> {
+        self.begin(shard, load);
+        self.rounds.responder(id, shard, load)
+    }
+
+    /// Adds a batch or a round of queries.
     pub(super) fn push(&mut self, shard: ShardId, load: Load, responses: Responses) {
         self.begin(shard, load);
         self.groups.push(Tagged((load, shard), responses.into_future()));
@@ -201,9 +178,16 @@ impl Window {
 
     fn end(&mut self, shard: ShardId, load: Load) {
         self.load = self.load.combine(load, |total, own| total - own);
-        if let Some(Busy { requests: requests @ 2.., .. }) = self.shards.remove(&shard) {
-            self.shards.insert(shard, Busy { requests: requests - 1, silent_since: None });
+        let Entry::Occupied(mut busy) = self.shards.entry(shard) else { return };
+        match busy.get().requests {
+            requests @ 2.. => *busy.get_mut() = Busy { requests: requests - 1, silent_since: None },
+            _ => drop(busy.remove()),
         }
+    }
+
+    /// Records that a shard has answered a part of a request.
+    fn note_answer(&mut self, shard: ShardId) {
+        self.shards.entry(shard).and_modify(|busy| busy.silent_since = None);
     }
 
     /// The first read of each shard always has room, so that one client can follow all of them.
@@ -297,6 +281,13 @@ impl Window {
         if let Poll::Ready(((id, shard), outcome)) = poll_any(&mut self.queries, cx) {
             self.end(shard, Load::QUERY);
             return ready(id, of_query(outcome, self.node));
+        }
+        if let Poll::Ready(Step { shard, response, ended }) = self.rounds.poll_next(cx) {
+            match ended {
+                Some(load) => self.end(shard, load),
+                None => self.note_answer(shard),
+            }
+            return Poll::Ready(response);
         }
         if let Poll::Ready(((load, shard), (response, rest))) = poll_any(&mut self.groups, cx) {
             self.end(shard, load);
