@@ -92,6 +92,9 @@ pub(crate) const CLIENT_REQUESTS_PER_LOG_MAX: usize = 32;
 /// Maximum unsent bytes on one client connection before further requests back off.
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 16 << 20;
 
+/// A connection keeps the buffer of its requests, unless they have had more than this size together.
+pub(crate) const CLIENT_UNSENT_BYTES_KEPT: usize = 64 << 10;
+
 /// Maximum total size of the rounds of one kind that a client has in flight to one shard. Further
 /// ones are queued.
 pub const CLIENT_ORDERED_BYTES_MAX: usize = 8 << 20;

@@ -26,6 +26,9 @@ struct ShardTasks<E: ClientEnv> {
     log: log::LogState,
 }
 
+/// The way to the task of each [lane](Method::lane) of a shard. A task ends when its sender is dropped.
+type Lanes = [Option<mpsc::UnboundedSender<Round>>; Method::LANES];
+
 /// The calls that concern the names of shards.
 struct Names<E: ClientEnv> {
     catalog: CatalogClient<E>,
@@ -38,9 +41,7 @@ pub(super) async fn run<E: ClientEnv>(
     router: Rc<Router<E>>,
     mut jobs: mpsc::UnboundedReceiver<(ShardId, Job)>,
 ) {
-    let mut shards: BTreeMap<ShardId, Rc<ShardTasks<E>>> = BTreeMap::new();
-    let mut lanes: BTreeMap<ShardId, [Option<mpsc::UnboundedSender<Round>>; Method::LANES]> =
-        BTreeMap::new();
+    let mut shards: BTreeMap<ShardId, (Rc<ShardTasks<E>>, Lanes)> = BTreeMap::new();
     // Each task holds a sender but never sends, so the channel closes when the last task ends.
     let (working, mut finished) = mpsc::channel::<()>(0);
     let (queue, workers) = Default::default();
@@ -48,12 +49,11 @@ pub(super) async fn run<E: ClientEnv>(
     while let Some((id, job)) = jobs.next().await {
         while let Some(deleted) = router.deleted.borrow_mut().pop() {
             shards.remove(&deleted);
-            lanes.remove(&deleted);
         }
-        let shard = shards.entry(id).or_insert_with(|| {
+        let (shard, lanes) = shards.entry(id).or_insert_with(|| {
             let route = Route::new(router.clone(), id);
             let (queue, workers, log) = Default::default();
-            Rc::new(ShardTasks { route, queue, workers, log })
+            (Rc::new(ShardTasks { route, queue, workers, log }), Lanes::default())
         });
         let (deadline, kind, permit) = match job {
             Job::Single { deadline, kind, permit } => (deadline, kind, permit),
@@ -64,7 +64,7 @@ pub(super) async fn run<E: ClientEnv>(
                 continue;
             }
             Job::Round(round) => {
-                let lane = &mut lanes.entry(id).or_default()[round.method.lane()];
+                let lane = &mut lanes[round.method.lane()];
                 let start = || start_lane(shard.clone(), round.method, working.clone());
                 drop(lane.get_or_insert_with(start).unbounded_send(round));
                 continue;
@@ -109,7 +109,7 @@ pub(super) async fn run<E: ClientEnv>(
             }
         }
     }
-    drop((working, lanes));
+    drop((working, shards));
     finished.next().await;
 }
 

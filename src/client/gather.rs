@@ -1,6 +1,5 @@
 //! The callers' side of a client: adds each call to the newest [`Round`] of its shard, or opens one.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -15,6 +14,7 @@ use coracle_engine::call::round::{CALLS_MAX, Completion};
 use coracle_engine::core::{Committed, Consistency, Pending};
 use coracle_shard::machine::identified::Identified;
 use coracle_shard::machine::layers::session::{Answer, RoundHeader, into_answer};
+use rustc_hash::FxHashMap;
 
 use super::room::{Permit, Room};
 use super::round::{self, Buffer, Capacity, Grouping, Method, Round, Times};
@@ -40,7 +40,7 @@ pub(super) struct Shards {
 
 #[derive(Default)]
 struct Stripe {
-    shards: BTreeMap<ShardId, Box<GatheredCalls>>,
+    shards: FxHashMap<ShardId, Box<GatheredCalls>>,
     /// The number of shards at which the idle ones are forgotten.
     sweep_at: usize,
 }
@@ -216,14 +216,9 @@ impl Client {
                 }
             };
             let tag = (is_once && call.grouping.is_none()).then_some(RoundHeader::CALL);
-            let buffer = Buffer::new(
-                Batch::with_capacity(1, bytes + 1),
-                tag,
-                call.payload,
-                capacity,
-                Some(permit),
-            );
             let may_be_busy = is_once && self.gathered.may_be_busy();
+            let batch = empty_batch(bytes + tag.iter().len(), may_be_busy);
+            let buffer = Buffer::new(batch, tag, call.payload, capacity, Some(permit));
             let (times, deadlines) = Times::open(call.now, self.timeout, may_be_busy);
             let weak = Arc::downgrade(&completion);
             *tail = Some(Tail { buffer: buffer.clone(), completion: weak, class, deadlines });
@@ -234,4 +229,13 @@ impl Client {
             pending::in_round(completion, 0)
         })
     }
+}
+
+/// Returns the batch for a round whose first call has `bytes`. One that `may_wait` gets a few more such calls, and
+/// the [overhead](CLIENT_REQUEST_BYTES) of a round covers the room for them if they are small.
+#[inline]
+fn empty_batch(bytes: usize, may_wait: bool) -> Batch {
+    const FEW: usize = 4;
+    let calls = if may_wait && FEW * bytes <= CLIENT_REQUEST_BYTES / 2 { FEW } else { 1 };
+    Batch::with_capacity(calls, calls * bytes)
 }

@@ -12,8 +12,11 @@ use coracle_base::{Payloads, ShardId};
 use coracle_engine::call::gate::Pass;
 use coracle_engine::limits::GATHER_BYTES_MIN;
 use coracle_engine::transport::wire::client::{Cause, Operation, Request, Response};
+use smallvec::SmallVec;
 
-use crate::limits::{CLIENT_BUSY_ROUNDS, CLIENT_SLOW_LINK, CLIENT_UNSENT_BYTES_MAX};
+use crate::limits::{
+    CLIENT_BUSY_ROUNDS, CLIENT_SLOW_LINK, CLIENT_UNSENT_BYTES_KEPT, CLIENT_UNSENT_BYTES_MAX,
+};
 
 /// The request number of the handshake and of heartbeats.
 pub(super) const DESCRIBE: u64 = 0;
@@ -50,8 +53,8 @@ struct Unsent {
 struct Waiting {
     count: usize,
     answered: usize,
-    /// Each response with the position and the number of the requests that it answers.
-    responses: Vec<(usize, usize, Response)>,
+    /// Each response with the position and the number of the requests that it answers. Most rounds get one.
+    responses: SmallVec<(usize, usize, Response), 1>,
     caller: Option<Waker>,
 }
 
@@ -130,7 +133,7 @@ impl Requests {
                 .then(|| failed(Cause::Overloaded, "the node cannot keep up with the requests")),
         };
         let is_refused = refusal.is_some();
-        let responses = Vec::from_iter(refusal.map(|refusal| (0, count, refusal)));
+        let responses = SmallVec::from_iter(refusal.map(|refusal| (0, count, refusal)));
         let answered = if is_refused { count } else { 0 };
         self.last_id.update(|last| last + count as u64);
         let waiting = Waiting { count, answered, responses, caller: None };
@@ -175,10 +178,16 @@ impl Requests {
 
     /// Takes the bytes to send.
     pub(super) fn poll_unsent(&self, cx: &Context<'_>) -> Poll<Vec<Bytes>> {
-        let Unsent { mut buffers, tail, .. } = self.unsent.take();
-        buffers.extend((!tail.is_empty()).then(|| tail.freeze()));
+        let unsent = &mut *self.unsent.borrow_mut();
+        let Unsent { mut buffers, mut tail, .. } = std::mem::take(unsent);
+        // The next requests reuse a small buffer, which need not grow again for them.
+        let is_kept = buffers.is_empty() && tail.len() <= CLIENT_UNSENT_BYTES_KEPT;
+        buffers.extend((!tail.is_empty()).then(|| tail.split().freeze()));
+        if is_kept {
+            unsent.tail = tail;
+        }
         if buffers.is_empty() {
-            self.unsent.borrow_mut().sender = Some(cx.waker().clone());
+            unsent.sender = Some(cx.waker().clone());
             return Poll::Pending;
         }
         Poll::Ready(buffers)
@@ -284,7 +293,7 @@ impl Call {
 
     /// Ends the call, and returns its responses in order, each with the number of requests that it answers. A
     /// failure takes the place of those that are missing.
-    pub(super) fn finish(self) -> Vec<(usize, Response)> {
+    pub(super) fn finish(self) -> SmallVec<(usize, Response), 1> {
         let mut calls = self.requests.waiting.borrow_mut();
         let waiting = calls.get_mut(&self.id).expect("a call waits until it is dropped");
         let (count, mut responses) = (waiting.count, std::mem::take(&mut waiting.responses));
@@ -292,7 +301,7 @@ impl Call {
         let missing =
             || failed(Cause::OutcomeUnknown, ended.as_deref().unwrap_or("no response in time"));
         responses.sort_by_key(|(at, ..)| *at);
-        let (mut all, mut next) = (Vec::with_capacity(responses.len()), 0);
+        let (mut all, mut next) = (SmallVec::with_capacity(responses.len()), 0);
         for (at, answered, response) in responses {
             if at >= next {
                 all.extend((at > next).then(|| (at - next, missing())));

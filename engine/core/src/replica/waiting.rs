@@ -140,8 +140,7 @@ pub(super) struct PendingRound {
 
 impl PendingRound {
     pub(super) fn new(first: Position, count: usize, responder: Responder<ProposeError>) -> Self {
-        let mut replies = RunReplies::default();
-        replies.reserve(count);
+        let replies = RunReplies::default();
         Self { first, count, reported: 0, replies, withdrawn: None, responder }
     }
 
@@ -263,6 +262,10 @@ impl Replica {
         scratch: &mut BytesMut,
     ) -> Option<bool> {
         let Answer::Round(round) = &mut self.waiting.front_mut()?.answer else { return None };
+        if round.replies.is_empty() {
+            // A buffer from the time of the proposal would have left the processor's cache.
+            round.replies.reserve(round.count - round.reported);
+        }
         let (before, mut payloads) = (round.replies.len(), run.peek());
         let outcome = self.machine.apply_run(run, count, Some(&mut round.replies), scratch);
         let answered = round.replies.len() - before;

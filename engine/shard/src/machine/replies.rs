@@ -52,7 +52,7 @@ impl RunReplies {
 
     /// Makes room for `count` small replies.
     pub fn reserve(&mut self, count: usize) {
-        self.packed.reserve(PACKED_BYTES_MAX.min(16 * count));
+        self.packed.reserve(PACKED_BYTES_MAX.min(64 + 16 * count));
     }
 
     /// Returns the number of replies.

@@ -1,9 +1,10 @@
 //! [`Completion`]: passes the results of a round to the futures of its calls.
 //!
-//! The results form a list that only grows, so neither side takes a lock. Most rounds have one part.
+//! The results form a list that only grows, so neither side takes a lock. Most rounds have one part and
+//! a few calls, whose results need no allocation.
 
 use std::ops::Range;
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 
@@ -12,16 +13,23 @@ use coracle_base::collections::payloads;
 use coracle_base::task::origin::Origin;
 use coracle_base::{LogIndex, ShardId};
 use crossbeam_queue::SegQueue;
+use smallvec::SmallVec;
 
 use super::{Part, Responder};
 use crate::call::batch::CommittedBatch;
 use crate::call::committed::Committed;
 
+/// The number of replies whose places fit into a [`Completion`] itself.
+const INLINE_SPANS: usize = 6;
+
 /// The state that the futures of a round share.
 pub struct Completion<T, E> {
-    first: OnceLock<Arc<Results<E>>>,
-    /// Tasks that have begun to wait, with the positions of their calls.
-    wakers: SegQueue<(usize, Waker)>,
+    first: OnceLock<Results<E>>,
+    /// Whether the responder is gone, so that no results follow.
+    is_over: AtomicBool,
+    /// Tasks that have begun to wait, with the positions of their calls. The queue is large, and a caller with
+    /// many calls in flight waits for few of them.
+    wakers: OnceLock<Box<SegQueue<(usize, Waker)>>>,
     succeed: Box<Succeed<T, E>>,
     shard: ShardId,
     gone: fn(ShardId) -> E,
@@ -42,26 +50,23 @@ struct Results<E> {
 
 enum Outcome<E> {
     /// The replies, and where each is in their buffer.
-    Replies(CommittedBatch, Box<[Range<usize>]>),
+    Replies(CommittedBatch, SmallVec<Range<usize>, INLINE_SPANS>),
     /// As a closure, the error is `Sync` whatever `E` is.
     Failed(Box<dyn Fn() -> E + Send + Sync>),
-    Gone,
 }
 
 impl<E: Clone + Send + Sync + 'static> Results<E> {
-    fn new(part: Option<Part<E>>) -> Self {
-        let positions = part.as_ref().map_or(0..usize::MAX, |it| it.at..it.at + it.count);
-        let outcome = match part.map(|part| part.result) {
-            Some(Ok(applied)) => {
+    fn new(Part { at, count, result }: Part<E>) -> Self {
+        let outcome = match result {
+            Ok(applied) => {
                 let base = payloads::buffer(&applied.replies).as_ptr().addr();
                 let ranges = applied.replies.iter().map(<[u8]>::as_ptr_range);
                 let spans = ranges.map(|it| it.start.addr() - base..it.end.addr() - base).collect();
                 Outcome::Replies(applied, spans)
             }
-            Some(Err(error)) => Outcome::Failed(Box::new(move || error.clone())),
-            None => Outcome::Gone,
+            Err(error) => Outcome::Failed(Box::new(move || error.clone())),
         };
-        Self { positions, outcome, next: OnceLock::new() }
+        Self { positions: at..at + count, outcome, next: OnceLock::new() }
     }
 }
 
@@ -82,7 +87,7 @@ impl<T: 'static, E: Clone + Send + Sync + 'static> Completion<T, E> {
         convert: impl Fn(Committed) -> T + Send + Sync + 'static,
         gone: fn(ShardId) -> E,
     ) -> (Arc<Self>, Responder<E>) {
-        let ((first, wakers), origin) = (Default::default(), Origin::current());
+        let ((first, is_over, wakers), origin) = (Default::default(), Origin::current());
         let succeed = Box::new(move |applied: &CommittedBatch, offset, span: Range<usize>| {
             let index = LogIndex(applied.first_index.0.wrapping_add(offset as u64));
             let ready =
@@ -93,23 +98,55 @@ impl<T: 'static, E: Clone + Send + Sync + 'static> Completion<T, E> {
                 ready(payloads::buffer(&applied.replies).slice(span))
             }
         });
-        let completion = Arc::new(Self { first, wakers, succeed, shard, gone, origin });
-        let (shared, mut waiting) = (completion.clone(), Vec::new());
-        let mut last: Option<Arc<Results<E>>> = None;
-        let responder = Responder::new(move |part| {
-            if part.is_some() && Arc::strong_count(&shared) == 1 {
-                return; // all futures were dropped
-            }
-            let results = Arc::new(Results::new(part));
-            let _ = last.as_ref().map_or(&shared.first, |last| &last.next).set(results.clone());
-            // Either this thread sees a new waker, or that waker's task sees the results.
-            fence(Ordering::SeqCst);
-            waiting.extend(std::iter::from_fn(|| shared.wakers.pop()));
-            let answered = waiting.extract_if(.., |(at, _)| results.positions.contains(at));
-            answered.for_each(|(_, waker)| waker.wake());
-            last = Some(results);
-        });
-        (completion, responder)
+        let completion = Arc::new(Self { first, is_over, wakers, succeed, shard, gone, origin });
+        let mut reporter =
+            Reporter { completion: completion.clone(), last: None, waiting: Vec::new() };
+        (completion, Responder::new(move |part| reporter.report(part)))
+    }
+}
+
+/// The responder's side of a [`Completion`].
+struct Reporter<T, E> {
+    completion: Arc<Completion<T, E>>,
+    /// The end of the list of results, if it has more than one element.
+    last: Option<Arc<Results<E>>>,
+    /// The tasks whose calls have no result yet.
+    waiting: Vec<(usize, Waker)>,
+}
+
+impl<T, E: Clone + Send + Sync + 'static> Reporter<T, E> {
+    fn report(&mut self, part: Option<Part<E>>) {
+        let Some(part) = part else {
+            self.completion.is_over.store(true, Ordering::Release);
+            return self.wake(0..usize::MAX);
+        };
+        let has_futures = Arc::strong_count(&self.completion) > 1;
+        if has_futures {
+            let results = Results::new(part);
+            let positions = results.positions.clone();
+            self.append(results);
+            self.wake(positions);
+        }
+    }
+
+    /// Only this side sets the cells of the list, so each of them is still empty.
+    fn append(&mut self, results: Results<E>) {
+        let Some(first) = self.completion.first.get() else {
+            return drop(self.completion.first.set(results));
+        };
+        let results = Arc::new(results);
+        drop(self.last.as_deref().unwrap_or(first).next.set(results.clone()));
+        self.last = Some(results);
+    }
+
+    fn wake(&mut self, positions: Range<usize>) {
+        // Either this thread sees a new waker, or that waker's task sees what has just been reported.
+        fence(Ordering::SeqCst);
+        if let Some(wakers) = self.completion.wakers.get() {
+            self.waiting.extend(std::iter::from_fn(|| wakers.pop()));
+        }
+        let answered = self.waiting.extract_if(.., |(at, _)| positions.contains(at));
+        answered.for_each(|(_, waker)| waker.wake());
     }
 }
 
@@ -153,9 +190,11 @@ impl<T, E> Ticket<T, E> {
 
     #[inline]
     pub(crate) fn poll(&mut self, cx: &Context<'_>) -> Poll<Result<T, E>> {
-        let mut found = self.find();
+        let (mut found, mut is_over) = (self.find(), false);
         if found.is_none() {
             self.register(cx.waker());
+            // The last results come before this flag, so it must be read first.
+            is_over = self.completion.is_over.load(Ordering::Acquire);
             found = self.find();
         }
         let Completion { succeed, shard, gone, origin, .. } = &*self.completion;
@@ -164,8 +203,8 @@ impl<T, E> Ticket<T, E> {
                 succeed(applied, offset, spans[offset].clone())
             }
             Some((Outcome::Failed(error), _)) => Poll::Ready(Err(error())),
-            None if !origin.is_inherited() => Poll::Pending,
-            None | Some((Outcome::Gone, _)) => Poll::Ready(Err(gone(*shard))),
+            None if is_over || origin.is_inherited() => Poll::Ready(Err(gone(*shard))),
+            None => Poll::Pending,
         }
     }
 
@@ -173,8 +212,48 @@ impl<T, E> Ticket<T, E> {
     fn register(&mut self, waker: &Waker) {
         let is_known = self.waker.as_ref().is_some_and(|known| known.will_wake(waker));
         if !is_known && !self.completion.origin.is_inherited() {
-            self.completion.wakers.push((self.at, self.waker.insert(waker.clone()).clone()));
+            let wakers = self.completion.wakers.get_or_init(Box::default);
+            wakers.push((self.at, self.waker.insert(waker.clone()).clone()));
             fence(Ordering::SeqCst);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicUsize;
+    use std::task::Wake;
+
+    use coracle_base::Term;
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Wakeups(AtomicUsize);
+
+    impl Wake for Wakeups {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn each_call_is_woken_by_its_own_part_or_by_the_end_of_the_responder() {
+        let (completion, mut responder) = Completion::new(ShardId(0), |it| it.reply, |_| "gone");
+        let wakeups = Arc::new(Wakeups::default());
+        let (waker, woken) = (Waker::from(wakeups.clone()), || wakeups.0.load(Ordering::Relaxed));
+        let mut calls = [0, 1, 2, 3, 4].map(|at| Ticket::new(completion.clone(), at));
+        let mut poll = || calls.each_mut().map(|call| call.poll(&Context::from_waker(&waker)));
+        assert!(poll().iter().all(Poll::is_pending));
+
+        responder.fail(3, 1, "refused");
+        let replies = ["a", "b"].into_iter().collect();
+        responder.succeed(0, CommittedBatch::new(Term(1), LogIndex(1), 2, replies));
+        responder.fail(2, 1, "lost");
+        assert!(woken() == 4 && poll()[4].is_pending());
+
+        drop(responder);
+        let results = [Ok("a".into()), Ok("b".into()), Err("lost"), Err("refused"), Err("gone")];
+        assert_eq!((woken(), poll()), (5, results.map(Poll::Ready)));
     }
 }
