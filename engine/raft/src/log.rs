@@ -24,7 +24,7 @@
 use std::collections::VecDeque;
 
 use coracle_base::{LogIndex, Term};
-use coracle_wal::sometimes;
+use coracle_wal::{prefetch, sometimes};
 use smallvec::SmallVec;
 
 use crate::config::StartError;
@@ -363,6 +363,22 @@ impl RaftLog {
     #[inline]
     pub fn run_at(&self, first: LogIndex, last: LogIndex) -> Option<EntryRun> {
         self.runs.get(self.position(first))?.slice(first, last)
+    }
+
+    /// Starts to load the places of the first and the last run into the CPU's cache.
+    #[inline]
+    pub(super) fn prefetch_ends(&self) {
+        self.runs.front().into_iter().chain(self.runs.back()).for_each(prefetch::start_of);
+    }
+
+    /// Starts to load the run that has the entry at `index`, if that is in memory.
+    #[inline]
+    pub fn prefetch_entries(&self, index: LogIndex) {
+        if index >= self.first_in_memory
+            && let Some(run) = self.runs.get(self.position(index))
+        {
+            prefetch::start_of(&run.buffer()[..]);
+        }
     }
 
     /// Returns the released entries from `first` on that are in memory and [fit](fitting), and their cost.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use coracle_base::collections::on_demand::OnDemand;
 use coracle_base::{LogIndex, NodeId, Term};
-use coracle_wal::often;
+use coracle_wal::{often, prefetch};
 
 use crate::config::{Config, StartError};
 use crate::lease::Lease;
@@ -925,6 +925,19 @@ impl Raft {
             self.config = other.config.clone();
         }
         self.log.share_with(&other.log);
+    }
+
+    /// Starts to load the parts that most steps need into the CPU's cache.
+    #[inline]
+    pub fn prefetch_parts(&self) {
+        prefetch::all(&self.peers);
+        self.log.prefetch_ends();
+    }
+
+    /// The same for a leader's view of its followers. This reads those parts.
+    #[inline]
+    pub fn prefetch_followers(&self) {
+        self.led_peers().iter().for_each(|peer| prefetch::start_of(&*peer.progress));
     }
 
     /// Frees spare memory. Call this when the replica will be idle for a while.

@@ -32,7 +32,7 @@ use crate::log::Storage;
 use crate::replica::grace::Grace;
 use crate::replica::hook::{Due, Hooks};
 use crate::replica::pacer::Pacer;
-use crate::replica::{Replica, Scratch};
+use crate::replica::{Replica, Scratch, prefetch};
 use crate::transport::connection::PeerCore;
 use crate::transport::view::ClusterView;
 
@@ -169,15 +169,27 @@ impl<E: Env> ReplicaSet<E> {
     /// Returns the slot of a shard's replica, unless it is on another core or failed to start.
     #[inline]
     pub(crate) fn slot_of(&self, shard: ShardId) -> Option<usize> {
+        let slot = self.likely_slot(shard)?;
+        if !shard.is_fixed() || self.shards.get(slot).is_some_and(|found| found.id == shard) {
+            return Some(slot);
+        }
+        self.fixed().binary_search_by_key(&shard, |replica| replica.id).ok()
+    }
+
+    /// Like [`Self::slot_of`], but does not read the replica. For a fixed shard, the slot may be another's or none's.
+    #[inline]
+    fn likely_slot(&self, shard: ShardId) -> Option<usize> {
         if !shard.is_fixed() {
             return self.created.get(&shard).copied();
         }
         // A core's shard ids are contiguous, except for replicas that failed to start.
-        let slot = shard.0.checked_sub(self.shards.first()?.id.0)? as usize;
-        match self.shards.get(slot) {
-            Some(found) if found.id == shard => Some(slot),
-            _ => self.fixed().binary_search_by_key(&shard, |replica| replica.id).ok(),
-        }
+        Some(shard.0.checked_sub(self.shards.first()?.id.0)? as usize)
+    }
+
+    /// Starts to load the replicas of the `upcoming` messages.
+    #[inline]
+    pub(crate) fn prefetch_for_messages(&self, upcoming: impl Fn(usize) -> Option<ShardId>) {
+        prefetch::for_messages(|later| self.shards.get(self.likely_slot(upcoming(later)?)?));
     }
 
     /// Returns the replicas of the fixed shards.
@@ -505,13 +517,8 @@ impl<E: Env> ReplicaSet<E> {
     pub(crate) fn begin_visit(&mut self, nth: usize) -> usize {
         let slot = self.touched[nth];
         self.shards[slot].touched = false;
-        // With many active shards, a visit mostly waits for memory. The next ones can wait during this one.
-        if let Some(next) = self.touched.get(nth + 1) {
-            self.shards[*next].prefetch_work();
-        }
-        if let Some(later) = self.touched.get(nth + 2) {
-            self.shards[*later].machine().prefetch_applier();
-        }
+        let upcoming = |later: usize| self.touched.get(nth + later).map(|it| &self.shards[*it]);
+        prefetch::for_visits(upcoming);
         slot
     }
 

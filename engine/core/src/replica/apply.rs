@@ -100,18 +100,6 @@ impl Replica {
         }
     }
 
-    /// Starts to load the first entries that its visit will apply, and the parts of its machine.
-    #[inline]
-    pub(crate) fn prefetch_work(&self) {
-        let (next, commit) = (self.applied.next(), self.raft.commit());
-        if next <= commit
-            && let Some(run) = self.run_at(next, commit)
-        {
-            coracle_wal::prefetch::start_of(&run.buffer()[..]);
-        }
-        self.machine.prefetch_parts();
-    }
-
     /// Returns the entries to apply that start at `next`, up to `last`.
     #[inline]
     pub(super) fn run_at(&self, next: LogIndex, last: LogIndex) -> Option<EntryRun> {

@@ -531,6 +531,7 @@ mod marks;
 mod outcomes;
 mod overruns;
 pub(crate) mod pacer;
+pub(crate) mod prefetch;
 mod proposals;
 mod reads;
 pub(crate) mod round;

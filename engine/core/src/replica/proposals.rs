@@ -13,7 +13,7 @@ use coracle_shard::host::HostedMachine;
 use coracle_shard::machine::versions::Marker;
 use coracle_shard::memory::{self, Budget, Growth, Verdict};
 use coracle_shard::services::mail::{self, is_mail};
-use coracle_wal::{often, sometimes};
+use coracle_wal::{often, prefetch, sometimes};
 use smallvec::SmallVec;
 
 use super::round::Round;
@@ -83,6 +83,17 @@ impl Incoming {
             | Self::Round(Round { pass, .. }) => *pass,
             Self::Read { .. } => None,
         }
+    }
+
+    /// Starts to load the first commands into the CPU's cache.
+    #[inline]
+    pub(super) fn prefetch(&self) {
+        let bytes = match self {
+            Self::Proposal { payload, .. } | Self::Read { payload, .. } => payload,
+            Self::Batch { batch: SealedBatch { commands, .. }, .. }
+            | Self::Round(Round { commands, .. }) => payloads::buffer(commands),
+        };
+        prefetch::start_of(&bytes[..]);
     }
 
     pub(super) fn is_read(&self) -> bool {

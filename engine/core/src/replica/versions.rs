@@ -51,6 +51,12 @@ impl Markers {
         self.replayed = index;
     }
 
+    /// Starts to load a leader's part into the CPU's cache.
+    #[inline]
+    pub(super) fn prefetch(&self) {
+        self.led.as_deref().into_iter().for_each(coracle_wal::prefetch::start_of);
+    }
+
     fn led(&self) -> Led {
         self.led.as_deref().copied().unwrap_or_default()
     }

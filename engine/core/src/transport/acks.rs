@@ -92,6 +92,13 @@ impl Outstanding {
         })
     }
 
+    /// Returns the shard of the append with this `number`, unless it is acknowledged or forgotten.
+    #[inline]
+    pub(crate) fn shard_of(&self, number: u64) -> Option<ShardId> {
+        let at = usize::try_from(number.checked_sub(self.first)?).ok()?;
+        self.appends.get(at)?.as_ref().map(|(shard, _)| *shard)
+    }
+
     /// Takes the next of the acknowledged `numbers`, and returns the reply that it stands for.
     #[inline]
     pub(crate) fn expand(&mut self, numbers: &mut Range<u64>) -> Option<(ShardId, Expected)> {

@@ -115,6 +115,19 @@ impl Messages {
         true
     }
 
+    /// Guesses the shard of the message that comes `later` places after the next one.
+    #[inline]
+    pub(crate) fn upcoming(&self, later: usize) -> Option<ShardId> {
+        match (self.items.get(self.handled)?, self.items.get(self.handled + later)) {
+            (Item::Ack(numbers), _) => {
+                let number = numbers.clone().nth(later)?;
+                self.connection.outstanding.borrow().shard_of(number)
+            }
+            (_, Some(Item::Message(shard, ..))) => Some(*shard),
+            _ => None,
+        }
+    }
+
     /// Returns the number of items that are left.
     pub(crate) fn len(&self) -> usize {
         self.items.len() - self.handled

@@ -107,9 +107,14 @@ impl HostedMachine {
     pub fn prefetch_parts(&self) {
         let applier = self.applier();
         prefetch::start_of(&*applier.state);
-        if let Some(sessions) = &applier.sessions {
-            prefetch::start_of(&**sessions);
-        }
+        applier.sessions.as_deref().into_iter().for_each(prefetch::start_of);
+        applier.lookahead.as_deref().into_iter().for_each(prefetch::start_of);
+    }
+
+    /// Starts to load the session that the next entry is likely to use. It follows [`Self::prefetch_parts`].
+    #[inline]
+    pub fn prefetch_session(&self) {
+        self.applier().sessions.as_ref().inspect(|sessions| sessions.table.prefetch());
     }
 
     /// Hosts `machine`, which has the `inner` layers of its own.

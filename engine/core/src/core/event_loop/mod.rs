@@ -390,6 +390,7 @@ impl<E: Env> Core<E> {
                 break;
             }
             count += 1;
+            self.replicas.prefetch_for_messages(|later| frame.upcoming(later));
         }
         if frame.len() > 0 {
             self.events.put_back(frame);

@@ -497,6 +497,16 @@ impl SessionTable {
         if self.is_foreign(id, None) { None } else { self.use_at(index, id) }
     }
 
+    /// Starts to load the newest session into the CPU's cache. A shard among many seldom has another in use.
+    #[inline]
+    pub(crate) fn prefetch(&self) {
+        let newest = self.sessions.last_key_value().zip(self.by_use.last_key_value());
+        if let Some(((_, session), (used, _))) = newest {
+            coracle_wal::prefetch::start_of(&**session);
+            coracle_wal::prefetch::start_of(used);
+        }
+    }
+
     fn update_last_key(&mut self) {
         if let Some(last) = self.by_use.last_entry()
             && let Some(session) = self.sessions.get(last.get())
