@@ -9,7 +9,7 @@ use std::rc::{Rc, Weak};
 use bytes::Buf;
 use coracle_shard::machine::digests::Digest;
 use coracle_shard::machine::sink::ChunkSink;
-use coracle_shard::{SnapshotError, SnapshotStream};
+use coracle_shard::{SnapshotError, SnapshotStream, memory};
 use coracle_tables::row_map::{Batch, Cursor, Order, RowMap, Undo, UndoMark, Value};
 
 use super::release::RowDigests;
@@ -29,7 +29,8 @@ pub(super) struct MemoryRows(Option<Rc<RefCell<LiveRows>>>);
 #[derive(Default)]
 struct LiveRows {
     map: RowMap,
-    /// The last rows of outcomes. They enter the map together, and before any other access to it.
+    /// The last rows of outcomes. They enter the map together, and before any other access to it. A follower
+    /// seldom reads its rows, so it collects those of many visits, and loads the map into the CPU's cache once for all.
     staged: Batch,
     undo: Undo,
     observers: Observers,
@@ -78,6 +79,16 @@ impl LiveRows {
     fn apply_staged(&mut self) {
         self.map.apply(&self.staged, |key, old, new| self.observers.note(key, old.flatten(), new));
         self.staged.clear();
+    }
+
+    /// Returns the size of the staged rows if all of them were new.
+    fn staged_bytes(&self) -> usize {
+        self.staged.bytes() + self.staged.len() * ROW_OVERHEAD_BYTES
+    }
+
+    /// Returns true if the staged rows may free far more memory than they take.
+    fn may_free_much(&self) -> bool {
+        self.staged.has_removals() || self.map.has_large_values()
     }
 }
 
@@ -143,8 +154,19 @@ impl MemoryRows {
         Some(live.borrow())
     }
 
+    /// Returns the size of the rows. In an estimate, those that are staged count as new ones.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.live().map_or(0, |live| live.observers.bytes.max(live.map.memory_bytes()))
+        let Some(live) = self.0.as_deref() else { return 0 };
+        if !live.borrow().staged.is_empty()
+            && (live.borrow().may_free_much() || !memory::may_estimate())
+        {
+            let mut live = live.borrow_mut();
+            live.apply_staged();
+            // The replica may be idle from now on.
+            live.staged.shrink();
+        }
+        let live = live.borrow();
+        live.observers.bytes.max(live.map.memory_bytes()) + live.staged_bytes()
     }
 
     /// Returns a snapshot of the rows, followed by the machine's `fields`.
@@ -302,6 +324,36 @@ mod tests {
     use coracle_wal::AlignedBuf;
 
     use super::*;
+
+    /// Returns rows with the keys from 0 to 99, and their size.
+    fn hundred_rows() -> (MemoryRows, usize) {
+        let mut rows = MemoryRows::default();
+        (0..100).for_each(|key| rows.set(&[key], Some(&[0; 100])));
+        rows.end_command(true);
+        let bytes = rows.memory_bytes();
+        (rows, bytes)
+    }
+
+    #[test]
+    fn staged_rows_count_as_new_only_in_an_estimate() {
+        let (mut rows, exact) = hundred_rows();
+        rows.set_committed(&[0], Some(&[1; 100]));
+        assert_eq!(memory::roughly(|| rows.memory_bytes()), (exact + exact / 100, true));
+        assert_eq!(rows.memory_bytes(), exact);
+        assert_eq!(memory::roughly(|| rows.memory_bytes()), (exact, false));
+    }
+
+    #[test]
+    fn even_an_estimate_shows_that_a_row_is_removed_or_a_large_one_replaced() {
+        let (mut rows, before) = hundred_rows();
+        rows.set_committed(&[0], None);
+        assert!(memory::roughly(|| rows.memory_bytes()).0 < before);
+
+        rows.set_committed(&[1], Some(&[0; 1 << 20]));
+        rows.end_command(true);
+        rows.set_committed(&[1], Some(b"small"));
+        assert!(memory::roughly(|| rows.memory_bytes()).0 < before);
+    }
 
     #[test]
     fn a_snapshot_gets_past_a_table_that_grows_faster_than_it_is_read() {

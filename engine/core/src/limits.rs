@@ -1078,6 +1078,12 @@ pub(crate) const OUTBOX_RESERVE_SEGMENT_PARTS: u64 = 4;
 /// for a quick restart.
 pub(crate) const MEMORY_FULL_TIMEOUTS: u32 = 20;
 
+/// How long a replica must have applied nothing before its estimated size is replaced with the exact one.
+pub(crate) const ESTIMATE_IDLE_TIME: Duration = Duration::from_secs(1);
+
+/// Maximum number of such replicas that a tick looks at: a few milliseconds of work, if all are idle.
+pub(crate) const ESTIMATES_PER_TICK_MAX: usize = 256;
+
 /// Shortest interval between retries of proposals that wait for memory, while no entries are
 /// applied.
 pub(crate) const MEMORY_RETRY_PAUSE: Duration = Duration::from_millis(5);

@@ -38,6 +38,9 @@ thread_local! {
 
     /// The part of a reported size that a snapshot reads in pieces. It gets through wrappers in the same way.
     static STREAMED_BYTES: Cell<u64> = const { Cell::new(0) };
+
+    /// `None` unless a size may be estimated, and then whether it is.
+    static IS_ESTIMATED: Cell<Option<bool>> = const { Cell::new(None) };
 }
 
 /// The snapshots of states in memory that this process is taking.
@@ -134,6 +137,21 @@ impl MemoryLimit {
 pub fn with_streamed<T>(size: impl FnOnce() -> T) -> (T, u64) {
     STREAMED_BYTES.set(0);
     (size(), STREAMED_BYTES.get())
+}
+
+/// Returns the result of `size`, and whether it is [an estimate](may_estimate).
+#[inline]
+pub fn roughly<T>(size: impl FnOnce() -> T) -> (T, bool) {
+    let outer = IS_ESTIMATED.replace(Some(false));
+    (size(), IS_ESTIMATED.replace(outer) == Some(true))
+}
+
+/// Returns true if the size that is being reported may be a few KiB too high. It then counts as an estimate.
+#[inline]
+#[must_use]
+pub fn may_estimate() -> bool {
+    IS_ESTIMATED.update(|is_estimated| is_estimated.map(|_| true));
+    IS_ESTIMATED.get().is_some()
 }
 
 /// Records that one contribution to the memory usage has changed from `before` to `after`
@@ -275,6 +293,10 @@ pub struct Size {
     pub bytes: u64,
     /// The size of its outbox.
     pub outbox: u64,
+    /// The part of its memory that a snapshot copies.
+    pub copied: u64,
+    /// Whether it is going to be measured again, because it has reported an estimate.
+    pub awaits_correction: bool,
     applied: u64,
     /// The growth that a proposal counts as, unless it has more or none.
     pub per_entry: u64,
@@ -287,6 +309,8 @@ impl Size {
     pub const NEW: Self = Self {
         bytes: 0,
         outbox: 0,
+        copied: 0,
+        awaits_correction: false,
         applied: 0,
         per_entry: FIRST_GROWTH_BYTES,
         lowest_when_full: None,

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use coracle_base::collections::on_demand::give_back;
 use coracle_base::env::Env;
 use coracle_base::limits::ENTRY_COST_BYTES;
 use coracle_base::{CoreId, LogIndex, NodeId, ShardId};
@@ -20,7 +21,10 @@ use crate::core::cluster::peers::Peers;
 use crate::core::config::CoreConfig;
 use crate::core::replicas::{Renumbering, ReplicaSet};
 use crate::intake::status::CoreCounters;
-use crate::limits::{MEMORY_FULL_TIMEOUTS, MEMORY_RETRY_PAUSE, MEMORY_WARNING_PAUSE};
+use crate::limits::{
+    ESTIMATE_IDLE_TIME, ESTIMATES_PER_TICK_MAX, MEMORY_FULL_TIMEOUTS, MEMORY_RETRY_PAUSE,
+    MEMORY_WARNING_PAUSE,
+};
 use crate::log::Index;
 use crate::replica::{Ran, Replica};
 use crate::transport::cluster::Cluster;
@@ -42,8 +46,14 @@ pub(crate) struct MemoryGuard {
     published: u64,
     published_outboxes: u64,
     published_copies: u64,
-    /// The shard with the most state that a snapshot copies, and that size. A core takes one at a time.
-    most_copied: Option<(ShardId, u64)>,
+    /// The slot with the most state that a snapshot copies, and that size. A core takes one at a time.
+    most_copied: Option<(usize, u64)>,
+    /// Whether the node uses at most half of its limit, so that no estimate can make it full.
+    allows_estimates: bool,
+    /// The replicas that [await a correction](Size::awaits_correction), in the order of their times.
+    estimates: VecDeque<Estimate>,
+    /// The time of the last tick.
+    ticked: Duration,
     /// The headroom of each node that has a limit, including this one.
     rooms: BTreeMap<NodeId, Room>,
     /// The number of cores in the whole cluster.
@@ -80,6 +90,14 @@ struct Room {
     received: Duration,
     /// The value of [`MemoryGuard::admitted`] when the report arrived.
     admitted: u64,
+}
+
+/// A replica that may be idle at the time `due`. Its size would then stay an estimate.
+#[derive(Debug)]
+struct Estimate {
+    slot: usize,
+    applied: LogIndex,
+    due: Duration,
 }
 
 #[derive(Debug)]
@@ -180,6 +198,7 @@ impl MemoryGuard {
                 std::mem::replace(&mut self.published_copies, copies),
                 copies,
             );
+            self.allows_estimates = limit.bytes() == 0 || limit.used_bytes() <= limit.bytes() / 2;
         }
     }
 
@@ -241,8 +260,9 @@ impl MemoryGuard {
             }
         }
         self.sizes.truncate(count);
-        // The next visit of each remaining replica measures it again.
-        self.most_copied = None;
+        let copied = self.sizes.iter().map(|size| size.copied).enumerate();
+        self.most_copied = copied.max_by_key(|(_, bytes)| *bytes);
+        self.estimates.retain_mut(|estimate| slots.update(&mut estimate.slot));
         self.waiting.retain_mut(|slot| slots.update(slot));
         self.end_replays(|replay| slots.changes.get(&replay.slot) == Some(&None));
         self.replays.retain_mut(|replay| slots.update(&mut replay.slot));
@@ -255,15 +275,49 @@ impl MemoryGuard {
         });
     }
 
-    /// Updates the size of a replica that may have changed.
+    /// Updates the size of a replica that may have changed. An estimate spares a busy one much work.
     pub(crate) fn measure(&mut self, slot: usize, shard: &Replica) {
+        if !self.allows_estimates {
+            return self.take_size(slot, shard);
+        }
+        let ((), is_estimate) = memory::roughly(|| self.take_size(slot, shard));
+        if is_estimate && !std::mem::replace(&mut self.sizes[slot].awaits_correction, true) {
+            self.check_later(slot, shard);
+        }
+    }
+
+    fn check_later(&mut self, slot: usize, shard: &Replica) {
+        let (applied, due) = (shard.applied(), self.ticked + ESTIMATE_IDLE_TIME);
+        self.estimates.push_back(Estimate { slot, applied, due });
+    }
+
+    /// Replaces the estimates of the replicas that have become idle with exact sizes. Called on each tick.
+    pub(crate) fn correct_estimates(&mut self, now: Duration, replicas: &[Replica]) {
+        self.ticked = now;
+        for _ in 0..ESTIMATES_PER_TICK_MAX {
+            let Some(Estimate { slot, applied, .. }) =
+                self.estimates.pop_front_if(|estimate| estimate.due <= now)
+            else {
+                break;
+            };
+            if replicas[slot].applied() == applied {
+                self.sizes[slot].awaits_correction = false;
+                self.take_size(slot, &replicas[slot]);
+            } else {
+                self.check_later(slot, &replicas[slot]);
+            }
+        }
+        give_back(&mut self.estimates);
+    }
+
+    fn take_size(&mut self, slot: usize, shard: &Replica) {
         let Some(size) = self.sizes.get_mut(slot) else { return };
         let (reported, streamed) =
             memory::with_streamed(|| memory::measure(|| shard.memory_bytes()));
         let (Some(after), is_unknown) = reported else { return };
-        let copied = after.saturating_sub(streamed);
-        if self.most_copied.is_none_or(|(id, most)| id == shard.id || copied > most) {
-            self.most_copied = Some((shard.id, copied));
+        size.copied = after.saturating_sub(streamed);
+        if self.most_copied.is_none_or(|(other, most)| other == slot || size.copied > most) {
+            self.most_copied = Some((slot, size.copied));
         }
         let outbox = shard.outbox_bytes();
         self.outboxes = self.outboxes + outbox - size.outbox;
@@ -518,5 +572,65 @@ impl Drop for MemoryGuard {
         self.end_replays(|_| true);
         (self.used, self.outboxes, self.most_copied) = (0, 0, None);
         self.publish();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::{Bytes, BytesMut};
+    use coracle_shard::{Apply, StateMachine};
+
+    use super::*;
+    use crate::replica::tests::{commit_alone, sole_leader};
+
+    const EXACT: u64 = 1000;
+    const ESTIMATE: u64 = 1100;
+
+    struct Estimator;
+
+    impl StateMachine for Estimator {
+        fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
+        fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+        fn memory_bytes(&self) -> u64 {
+            if memory::may_estimate() { ESTIMATE } else { EXACT }
+        }
+    }
+
+    fn guard(limit: u64, replicas: usize) -> MemoryGuard {
+        let mut guard = MemoryGuard::default();
+        (guard.limit, guard.sizes) = (Some(MemoryLimit::new(limit)), vec![Size::NEW; replicas]);
+        guard.publish();
+        guard
+    }
+
+    #[test]
+    fn an_estimate_lasts_only_while_its_replica_is_busy() {
+        let (mut guard, mut replicas) = (guard(0, 1), [sole_leader(Estimator)]);
+        guard.measure(0, &replicas[0]);
+        commit_alone(&mut replicas[0]);
+        guard.measure(0, &replicas[0]);
+        guard.correct_estimates(ESTIMATE_IDLE_TIME, &replicas);
+        assert_eq!((guard.used, guard.estimates.len()), (ESTIMATE, 1));
+        guard.correct_estimates(2 * ESTIMATE_IDLE_TIME, &replicas);
+        assert_eq!((guard.used, guard.estimates.len()), (EXACT, 0));
+    }
+
+    #[test]
+    fn a_node_that_is_half_full_takes_no_estimates() {
+        let (mut guard, replica) = (guard(2 * EXACT, 1), sole_leader(Estimator));
+        guard.measure(0, &replica);
+        guard.publish();
+        guard.measure(0, &replica);
+        assert_eq!(guard.used, EXACT);
+    }
+
+    #[test]
+    fn the_room_for_a_snapshot_and_a_correction_outlast_the_removal_of_another_replica() {
+        let (mut guard, replicas) = (guard(0, 2), [sole_leader(Estimator)]);
+        (0..2).for_each(|slot| guard.measure(slot, &replicas[0]));
+        guard.renumber(&Renumbering { changes: [(0, None), (1, Some(0))].into() }, 1);
+        assert_eq!(guard.most_copied, Some((0, ESTIMATE)));
+        guard.correct_estimates(ESTIMATE_IDLE_TIME, &replicas);
+        assert_eq!(guard.used, EXACT);
     }
 }

@@ -526,9 +526,10 @@ impl Replica {
         if self.restoring { None } else { self.machine.memory_bytes().ok() }
     }
 
-    /// Like [`Replica::memory_bytes`], but also `None` if the machine does not report its whole size.
+    /// Like [`Replica::memory_bytes`], but may be an estimate, and is `None` if the machine does not report its
+    /// whole size.
     pub(crate) fn known_bytes(&self) -> Option<u64> {
-        let (bytes, is_unknown) = memory::measure(|| self.memory_bytes());
+        let ((bytes, _), is_unknown) = memory::measure(|| memory::roughly(|| self.memory_bytes()));
         bytes.filter(|_| !is_unknown)
     }
 

@@ -84,7 +84,7 @@ pub(crate) fn elect(shard: &mut Replica, now: Duration) -> Term {
 }
 
 /// Returns the only voter of a shard, after it has stored its vote and its first entry.
-fn sole_leader(machine: impl StateMachine + 'static) -> Replica {
+pub(crate) fn sole_leader(machine: impl StateMachine + 'static) -> Replica {
     let mut shard = shard(&[OWN], Vec::new());
     shard.machine = HostedMachine::new(Box::new(machine));
     shard.step(Event::Tick { now: Duration::from_secs(2) });
@@ -115,6 +115,13 @@ fn propose(shard: &mut Replica) -> oneshot::Receiver<Result<Committed, ProposeEr
     shard.propose(Bytes::from_static(b"x"), None, answer.into());
     shard.submit(Duration::ZERO, &mut CoreCounters::default());
     pending
+}
+
+/// Has the only voter of a shard commit and apply one more entry.
+pub(crate) fn commit_alone(shard: &mut Replica) {
+    let _pending = propose(shard);
+    store(shard);
+    while apply(shard, &mut CoreCounters::default()) {}
 }
 
 /// A state machine that counts the entries that are not empty.

@@ -63,8 +63,8 @@ const LARGE_VALUE_OVERHEAD_BYTES: usize = 48;
 /// Number of rows whose leaves are loaded together. A processor can wait for little more.
 const ROWS_AT_ONCE: usize = 8;
 
-/// Number of rows in a full [`Batch`]. Only some of them need a search.
-const BATCH_ROWS_MAX: usize = 3 * ROWS_AT_ONCE;
+/// Number of rows of a [`Batch`] that are applied together. Only some of them need a search.
+const GROUP_ROWS_MAX: usize = 3 * ROWS_AT_ONCE;
 
 /// Stands for the slot in a guess whose leaf a search from the root has found.
 const SEARCHED: usize = SLOTS + 1;
@@ -124,6 +124,12 @@ impl RowMap {
         self.root.is_none_or(|root| self.node(root).len() == 0)
     }
 
+    /// Returns true if any value is too large for a [`Batch`], and has an allocation of its own.
+    #[inline]
+    pub fn has_large_values(&self) -> bool {
+        !self.large_values.is_empty()
+    }
+
     /// Returns the value of `key`.
     #[inline]
     pub fn get(&self, key: &[u8]) -> Option<Value<'_>> {
@@ -166,12 +172,12 @@ impl RowMap {
         }
     }
 
-    /// Starts to load what the insertion of at most [`BATCH_ROWS_MAX`] keys needs, one level at a time. Returns their
+    /// Starts to load what the insertion of at most [`GROUP_ROWS_MAX`] keys needs, one level at a time. Returns their
     /// leaves.
     fn prefetch_leaves<'a>(
         &self,
         keys: impl Iterator<Item = &'a [u8]> + Clone,
-    ) -> [u32; BATCH_ROWS_MAX] {
+    ) -> [u32; GROUP_ROWS_MAX] {
         let Some(root) = self.root.filter(|_| keys.clone().next().is_some()) else {
             return [NO_NODE; _];
         };
@@ -198,9 +204,24 @@ impl RowMap {
     /// a large map, a search mostly waits for memory, and these searches wait together.
     #[inline]
     pub fn apply(&mut self, batch: &Batch, mut note: impl FnMut(&[u8], Option<Value>, Value)) {
-        let guesses = self.guess_places(batch);
+        let (mut changes, mut group) = (batch.iter(), SmallVec::<_, GROUP_ROWS_MAX>::new());
+        while let Some(first) = changes.next() {
+            group.clear();
+            group.push(first);
+            group.extend(changes.by_ref().take(GROUP_ROWS_MAX - 1));
+            self.apply_group(&group, &mut note);
+        }
+    }
+
+    #[inline]
+    fn apply_group(
+        &mut self,
+        group: &[(&[u8], Value<'_>)],
+        note: &mut impl FnMut(&[u8], Option<Value>, Value),
+    ) {
+        let guesses = self.guess_places(group);
         let (nodes_before, mut has_removed) = (self.nodes.len(), false);
-        for ((key, value), guess) in batch.iter().zip(guesses) {
+        for (&(key, value), guess) in group.iter().zip(guesses) {
             let root = self.ensure_root();
             // Only a split or a removal moves the bounds between leaves.
             let has_same_bounds = self.nodes.len() == nodes_before && !has_removed;
@@ -212,15 +233,15 @@ impl RowMap {
     }
 
     /// Returns the likely place of each row, and starts to load it.
-    fn guess_places(&self, batch: &Batch) -> [Place; BATCH_ROWS_MAX] {
+    fn guess_places(&self, group: &[(&[u8], Value<'_>)]) -> [Place; GROUP_ROWS_MAX] {
         let mut guesses = [Place { leaf: NO_NODE, slot: SLOTS }; _];
-        let mut sought = SmallVec::<_, BATCH_ROWS_MAX>::new();
-        for (at, (key, _)) in batch.iter().enumerate() {
+        let mut sought = SmallVec::<_, GROUP_ROWS_MAX>::new();
+        for (at, &(key, _)) in group.iter().enumerate() {
             if self.next_ascending(key).is_none() {
                 sought.push((at, key, self.shortcuts.prefetch(key)));
             }
         }
-        let mut unknown = SmallVec::<_, BATCH_ROWS_MAX>::new();
+        let mut unknown = SmallVec::<_, GROUP_ROWS_MAX>::new();
         for &(at, key, hash) in &sought {
             let place = self.shortcuts.of_hash(hash).and_then(|shortcut| shortcut.get());
             match place.and_then(|place| Some((place, self.nodes.get(place.leaf)?))) {
@@ -586,7 +607,7 @@ impl RowMap {
     #[inline(always)]
     fn large_value_at(&self, Place { leaf, slot }: Place) -> Option<usize> {
         // Most maps have none, and need not look at the record.
-        if self.large_values.is_empty() {
+        if !self.has_large_values() {
             return None;
         }
         let Body::Large(id) = self.node(leaf).body(slot) else { return None };

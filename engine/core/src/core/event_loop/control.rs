@@ -429,6 +429,7 @@ impl<E: Env> Core<E> {
         self.membership.maintain(config, &log.storage, peers, replicas);
         self.membership.check_formed(&log.storage, replicas);
         self.removals().on_tick(now);
+        self.memory.correct_estimates(now, &self.replicas);
         self.advance_checks(None);
         self.surveys().on_tick();
         self.advance_changeovers(now);
