@@ -166,6 +166,13 @@ impl HookState {
         }
     }
 
+    /// Returns true if nothing is left of the last call. [`Hooks`] alone then decides when the next one comes.
+    #[inline]
+    pub(super) fn is_between_calls(&self) -> bool {
+        let is_done = |timers: &TimerState| timers.due.is_none() && timers.groups.is_empty();
+        self.under_way.is_empty() && self.timers.as_deref().is_none_or(is_done)
+    }
+
     /// Returns true if all entries of the last call are applied or lost.
     fn is_settled(&self, term: Term, applied: LogIndex) -> bool {
         self.under_way.is_empty()

@@ -55,7 +55,7 @@ impl Replica {
         self.is_between_visits()
             && self.raft.is_steady_leader()
             && self.durable.is_none()
-            && self.hook.is_none()
+            && self.hook.as_ref().is_none_or(|hook| hook.is_between_calls())
             && self.outage.is_none()
             && !self.unpublished
             && !self.has_other_requests()
@@ -64,6 +64,7 @@ impl Replica {
             && self.raft.first_held().is_none()
             && self.has_state()
             && !self.machine.has_findings()
+            && !self.is_upgrading()
     }
 
     /// Returns true for an active follower of a created shard whose election is due at `now`.

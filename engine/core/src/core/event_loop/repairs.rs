@@ -179,6 +179,8 @@ impl<E: Env> Core<E> {
     fn conclude(&mut self, shard: ShardId, conclusion: Conclusion) {
         match (conclusion, self.replicas.in_service(shard)) {
             (Conclusion::Equal(index), Some(slot)) => {
+                // The visit restores the priority of a leader that an earlier comparison has outvoted.
+                self.replicas.touch(slot);
                 if let Some(attempts) = self.repairs.doubted.get_mut(&shard) {
                     (attempts.are_equal, attempts.needed) = (true, None);
                 }

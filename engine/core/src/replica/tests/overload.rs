@@ -1,6 +1,7 @@
 //! Heartbeats and elections on a core that is late or crowded.
 
 use coracle_raft::PreVote;
+use coracle_shard::machine::hook::{HookCall, HookTimes, LeaderHook};
 
 use super::*;
 
@@ -30,6 +31,46 @@ fn a_leader_skips_a_few_heartbeats_but_only_while_appends_go_out_and_are_answere
     assert_eq!([(); 7].map(|()| u8::from(beats(true, true))), [1, 0, 0, 0, 0, 1, 0]);
     assert!(beats(false, true), "the follower has heard nothing in this interval");
     assert!(beats(true, false), "the append may be lost");
+}
+
+/// Wants its hook called once a second, and then proposes an entry.
+struct Periodic;
+
+impl StateMachine for Periodic {
+    fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
+    fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+    fn hook(&self) -> Option<&dyn LeaderHook> {
+        Some(self)
+    }
+}
+
+impl LeaderHook for Periodic {
+    fn times(&self) -> HookTimes {
+        HookTimes::every(secs(1))
+    }
+    fn call(&self, _: HookCall) -> Vec<Bytes> {
+        vec![Bytes::from_static(b"x")]
+    }
+}
+
+/// Every shard with sessions or a typed machine has a hook.
+#[test]
+fn a_leader_with_a_hook_needs_no_visit_at_a_tick_unless_a_call_is_unsettled() {
+    let (mut shard, now) =
+        (shard_with(Config::new(OWN, vec![OWN], 1), Vec::new(), Periodic), secs(2));
+    let counters = &mut CoreCounters::default();
+    shard.step(Event::Tick { now });
+    (0..2).for_each(|_| store(&mut shard));
+    apply(&mut shard, counters);
+    assert!(shard.hook.is_some() && shard.is_steady_leader());
+
+    assert!(shard.call_hook(now, 0));
+    shard.submit(now, counters);
+    store(&mut shard);
+    while apply(&mut shard, counters) {}
+    assert!(!shard.is_busy() && !shard.is_steady_leader());
+    shard.note_hook_due(now);
+    assert!(shard.is_steady_leader());
 }
 
 #[test]
