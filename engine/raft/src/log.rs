@@ -368,7 +368,10 @@ impl RaftLog {
     /// Starts to load the places of the first and the last run into the CPU's cache.
     #[inline]
     pub(super) fn prefetch_ends(&self) {
-        self.runs.front().into_iter().chain(self.runs.back()).for_each(prefetch::start_of);
+        if let (Some(first), Some(last)) = (self.runs.front(), self.runs.back()) {
+            prefetch::start_of(first);
+            prefetch::start_of(last);
+        }
     }
 
     /// Starts to load the run that has the entry at `index`, if that is in memory.

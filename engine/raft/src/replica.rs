@@ -937,7 +937,9 @@ impl Raft {
     /// The same for a leader's view of its followers. This reads those parts.
     #[inline]
     pub fn prefetch_followers(&self) {
-        self.led_peers().iter().for_each(|peer| prefetch::start_of(&*peer.progress));
+        for peer in self.led_peers() {
+            prefetch::start_of(&*peer.progress);
+        }
     }
 
     /// Frees spare memory. Call this when the replica will be idle for a while.

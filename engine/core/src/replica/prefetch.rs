@@ -11,18 +11,32 @@ use super::Replica;
 /// Precedes a visit.
 #[inline]
 pub(crate) fn for_visits<'a>(upcoming: impl Fn(usize) -> Option<&'a Replica>) {
-    upcoming(1).inspect(|replica| replica.prefetch_session());
-    upcoming(2).inspect(|replica| replica.prefetch_work());
-    upcoming(3).inspect(|replica| replica.prefetch_parts());
-    upcoming(4).inspect(|replica| replica.prefetch_fields());
+    if let Some(replica) = upcoming(1) {
+        replica.prefetch_session();
+    }
+    if let Some(replica) = upcoming(2) {
+        replica.prefetch_work();
+    }
+    if let Some(replica) = upcoming(3) {
+        replica.prefetch_parts();
+    }
+    if let Some(replica) = upcoming(4) {
+        replica.prefetch_fields();
+    }
 }
 
 /// Precedes a peer's message, which needs only Raft.
 #[inline]
 pub(crate) fn for_messages<'a>(upcoming: impl Fn(usize) -> Option<&'a Replica>) {
-    upcoming(1).inspect(|replica| replica.raft.prefetch_followers());
-    upcoming(2).inspect(|replica| replica.raft.prefetch_parts());
-    upcoming(3).inspect(|replica| replica.prefetch_fields());
+    if let Some(replica) = upcoming(1) {
+        replica.raft.prefetch_followers();
+    }
+    if let Some(replica) = upcoming(2) {
+        replica.raft.prefetch_parts();
+    }
+    if let Some(replica) = upcoming(3) {
+        replica.prefetch_fields();
+    }
 }
 
 impl Replica {
@@ -37,9 +51,15 @@ impl Replica {
         self.machine.prefetch_applier();
         self.raft.prefetch_parts();
         self.markers.prefetch();
-        self.hook.as_deref().into_iter().for_each(prefetch::start_of);
-        self.incoming.first().into_iter().for_each(prefetch::start_of);
-        self.waiting.front().into_iter().for_each(prefetch::start_of);
+        if let Some(hook) = self.hook.as_deref() {
+            prefetch::start_of(hook);
+        }
+        if let Some(first) = self.incoming.first() {
+            prefetch::start_of(first);
+        }
+        if let Some(oldest) = self.waiting.front() {
+            prefetch::start_of(oldest);
+        }
     }
 
     /// Loads the first entries to apply and to propose, and the machine.

@@ -54,7 +54,9 @@ impl Markers {
     /// Starts to load a leader's part into the CPU's cache.
     #[inline]
     pub(super) fn prefetch(&self) {
-        self.led.as_deref().into_iter().for_each(coracle_wal::prefetch::start_of);
+        if let Some(led) = self.led.as_deref() {
+            coracle_wal::prefetch::start_of(led);
+        }
     }
 
     fn led(&self) -> Led {

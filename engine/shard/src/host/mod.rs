@@ -107,14 +107,20 @@ impl HostedMachine {
     pub fn prefetch_parts(&self) {
         let applier = self.applier();
         prefetch::start_of(&*applier.state);
-        applier.sessions.as_deref().into_iter().for_each(prefetch::start_of);
-        applier.lookahead.as_deref().into_iter().for_each(prefetch::start_of);
+        if let Some(sessions) = applier.sessions.as_deref() {
+            prefetch::start_of(sessions);
+        }
+        if let Some(lookahead) = applier.lookahead.as_deref() {
+            prefetch::start_of(lookahead);
+        }
     }
 
     /// Starts to load the session that the next entry is likely to use. It follows [`Self::prefetch_parts`].
     #[inline]
     pub fn prefetch_session(&self) {
-        self.applier().sessions.as_ref().inspect(|sessions| sessions.table.prefetch());
+        if let Some(sessions) = &self.applier().sessions {
+            sessions.table.prefetch();
+        }
     }
 
     /// Hosts `machine`, which has the `inner` layers of its own.
