@@ -146,7 +146,7 @@ pub fn roughly<T>(size: impl FnOnce() -> T) -> (T, bool) {
     (size(), IS_ESTIMATED.replace(outer) == Some(true))
 }
 
-/// Returns true if the size that is being reported may be a few KiB too high. It then counts as an estimate.
+/// Returns true if the size that is being reported may be tens of KiB too high. It then counts as an estimate.
 #[inline]
 #[must_use]
 pub fn may_estimate() -> bool {
