@@ -50,12 +50,6 @@ fn read(file: &str) -> io::Result<String> {
     if file.starts_with("raft/") {
         text = text.replace("crate::", "crate::raft::");
     }
-    // The macros for probes are in scope without an import.
-    let is_import_of_macros = |line: &&str| {
-        line.starts_with("use coracle_wal::")
-            && (line.contains("sometimes") || line.contains("often"))
-    };
-    let text = String::from_iter(text.split_inclusive('\n').filter(|it| !is_import_of_macros(it)));
     Ok(text.replace("coracle_raft::", "crate::raft::").replace("coracle_base::", "crate::"))
 }
 

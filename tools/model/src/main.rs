@@ -2,14 +2,12 @@
 //!
 //! `docs/raft.md` says what that covers. Start with `catalog.rs` and `search.rs`.
 
-#[macro_use]
-mod probe;
-
 mod catalog;
 mod cluster;
 mod guards;
 mod history;
 mod node;
+mod probe;
 mod progress;
 mod quorum;
 mod render;
@@ -18,9 +16,12 @@ mod search;
 mod shared;
 mod violation;
 
-// The copied code needs only a hint for the CPU cache from that crate.
+// The copied code needs only the probes and the hints for the CPU cache from that crate.
 extern crate self as coracle_wal;
+use probe::{often, sometimes};
 mod prefetch {
+    pub fn all<T>(_items: &[T]) {}
+    pub fn start_of<T: ?Sized>(_value: &T) {}
     pub fn later_header(_rest: &[u8], _record_bytes: usize) {}
 }
 

@@ -13,7 +13,7 @@ use crate::raft::{
 };
 use crate::shared::fingerprint;
 use crate::violation::{Kind, Violation};
-use crate::{LogIndex, NodeId, ShardId, Term};
+use crate::{LogIndex, NodeId, ShardId, Term, sometimes};
 
 /// The clock stands still. Timers expire when the checker chooses.
 const NOW: Duration = Duration::from_secs(100);

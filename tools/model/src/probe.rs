@@ -13,13 +13,15 @@ macro_rules! sometimes {
     };
     ($name:ident, $condition:expr) => {
         if $condition {
-            sometimes!($name)
+            $crate::sometimes!($name)
         }
     };
 }
 
 macro_rules! often {
     ($($arguments:tt)*) => {
-        sometimes!($($arguments)*)
+        $crate::sometimes!($($arguments)*)
     };
 }
+
+pub(crate) use {often, sometimes};
