@@ -118,7 +118,7 @@ pub(crate) enum Query {
     Find(String),
     /// Returns the first ready shards whose names follow this one.
     ListAfter(String),
-    /// Returns the shards with these ids, up to a page. Older releases reply `Invalid`.
+    /// Returns the shards with these ids, up to a page.
     Identify(Vec<u32>),
     /// Returns the oldest unfinished shards.
     Unfinished,
@@ -130,10 +130,10 @@ pub(crate) enum Query {
     /// Like `Changes` for a directory that is up to date, except that it tells nothing about shards.
     HasReached(u32),
     /// Returns the next shards from this id on, even unfinished ones. With prefixes, it leaves out the names
-    /// that start with none. Older releases reply `Invalid`.
+    /// that start with none.
     ListSince { from: u32, prefixes: Vec<String> },
     /// Returns those of the `ids` that may belong to deleted shards of this kind. With prefixes, it leaves
-    /// out those whose names are known to start with none. Older releases reply `Invalid`.
+    /// out those whose names are known to start with none. Coracle 0.4 replies `Invalid`.
     DeletedOfKind { ids: Range<u32>, kind: String, prefixes: Vec<String> },
 }
 
@@ -222,7 +222,7 @@ pub(crate) enum ReplicaReport {
         /// An encoded [`LayerMap`](coracle_shard::machine::layers::LayerMap).
         layers: Vec<u8>,
         is_established: bool,
-        /// `None` from a node of Coracle 0.3 or older.
+        /// `None` for the catalog, and from a node without an `App`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         kind: Option<KindReport>,
     },

@@ -28,7 +28,6 @@ const PUT_EXPIRING: u8 = 7;
 const IF_REVISION: u8 = 8;
 const GET: u8 = 16;
 const SCAN: u8 = 17;
-const SCAN_REV: u8 = 18;
 const GET_ITEM: u8 = 19;
 const BOUNDARIES: u8 = 20;
 const PAGE: u8 = 21;
@@ -257,8 +256,7 @@ pub(super) enum Query<'a> {
     Get(&'a [u8]),
     GetItem(&'a [u8]),
     Scan(KeyRange, u32),
-    ScanRev(KeyRange, u32),
-    /// A scan whose reply may be [`SKIPPED`]. Coracle 0.3 lacks it.
+    /// A scan whose reply may be [`SKIPPED`].
     Page(KeyRange, u32, Order),
     Boundaries,
 }
@@ -282,7 +280,6 @@ impl<'a> Query<'a> {
             Self::Get(key) => with_key(GET, key),
             Self::GetItem(key) => with_key(GET_ITEM, key),
             Self::Scan(range, limit) => with_range(SCAN, range, *limit),
-            Self::ScanRev(range, limit) => with_range(SCAN_REV, range, *limit),
             Self::Page(range, limit, Order::Ascending) => with_range(PAGE, range, *limit),
             Self::Page(range, limit, Order::Descending) => with_range(PAGE_REV, range, *limit),
             Self::Boundaries => Bytes::from_static(&[VERSION, BOUNDARIES]),
@@ -294,12 +291,11 @@ impl<'a> Query<'a> {
         let query = match *header {
             [VERSION, GET] => Self::Get(take_field(&mut input)?),
             [VERSION, GET_ITEM] => Self::GetItem(take_field(&mut input)?),
-            [VERSION, tag @ (SCAN | SCAN_REV | PAGE | PAGE_REV)] => {
+            [VERSION, tag @ (SCAN | PAGE | PAGE_REV)] => {
                 let limit = input.try_get_u32_le().map_err(|_| Refusal::Malformed)?;
                 let range = decode_range(input)?;
                 return Ok(match tag {
                     SCAN => Self::Scan(range, limit),
-                    SCAN_REV => Self::ScanRev(range, limit),
                     PAGE => Self::Page(range, limit, Order::Ascending),
                     _ => Self::Page(range, limit, Order::Descending),
                 });

@@ -246,9 +246,6 @@ fn answer(
         Query::Scan(range, limit) => {
             return scan(&range, Order::Ascending, limit, keys, None, reply);
         }
-        Query::ScanRev(range, limit) => {
-            return scan(&range, Order::Descending, limit, keys, None, reply);
-        }
         Query::Page(range, limit, order) => {
             return scan(&range, order, limit, keys, Some(skipped), reply);
         }
@@ -261,7 +258,7 @@ fn answer(
 }
 
 /// Appends up to `limit` pairs to `reply`, and sets the status at its end. Without `skipped`, it steps
-/// over any number of expired keys, because a client of Coracle 0.3 cannot continue after one.
+/// over any number of expired keys, so that an empty reply means an empty range.
 fn scan(
     range: &KeyRange,
     order: Order,

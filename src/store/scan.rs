@@ -54,8 +54,6 @@ struct Cursor {
     range: KeyRange,
     /// The size of its next read, if the scan has no limit.
     pairs: usize,
-    /// Whether a node has refused [`Query::Page`].
-    lacks_pages: bool,
 }
 
 impl Cursor {
@@ -79,8 +77,7 @@ struct Page {
 impl<E: From<Error> + Send + 'static> Scan<E> {
     pub(super) fn new(target: &Target<'_>, range: KeyRange) -> Self {
         let shards = target.placement.shards_of(target.client, &range);
-        let cursor =
-            |shards, range| Cursor { shards, range, pairs: SCAN_FIRST_PAIRS, lacks_pages: false };
+        let cursor = |shards, range| Cursor { shards, range, pairs: SCAN_FIRST_PAIRS };
         Self {
             client: target.client.clone(),
             consistency: target.consistency,
@@ -169,13 +166,7 @@ impl<E: From<Error> + Send + 'static> Scan<E> {
                     self.empty.push(cursor.past(&reply[1..], self.order));
                     continue;
                 }
-                Poll::Ready(Ok(reply)) => match codec::decode_reply(reply) {
-                    Err(_) if !cursor.lacks_pages => {
-                        self.empty.push(Cursor { lacks_pages: true, ..cursor });
-                        continue;
-                    }
-                    decoded => decoded?,
-                },
+                Poll::Ready(Ok(reply)) => codec::decode_reply(reply)?,
                 Poll::Ready(Err(error)) => {
                     self.empty.push(cursor);
                     return Poll::Ready(Err(error.into()));
@@ -205,11 +196,7 @@ impl<E: From<Error> + Send + 'static> Scan<E> {
         let share =
             |missing: usize| (missing / cursors).saturating_add(2).saturating_mul(2).min(missing);
         let limit = self.missing.map_or(cursor.pairs, share).try_into().unwrap_or(u32::MAX);
-        let query = match self.order {
-            order if !cursor.lacks_pages => Query::Page(cursor.range.clone(), limit, order),
-            Order::Ascending => Query::Scan(cursor.range.clone(), limit),
-            Order::Descending => Query::ScanRev(cursor.range.clone(), limit),
-        };
+        let query = Query::Page(cursor.range.clone(), limit, self.order);
         let read = calls::query(&self.client, ShardId(shard), &query, self.consistency);
         self.reading.push_back((cursor, read));
     }

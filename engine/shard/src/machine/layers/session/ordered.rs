@@ -41,7 +41,7 @@ pub enum OrderedEntry {
         payload: Bytes,
     },
     /// A request whose predecessor must be applied or acknowledged. Its reply is cached like that
-    /// of any other request. Only clients of Coracle 0.4 and earlier propose it.
+    /// of any other request. A `Client` does not propose it.
     Request {
         /// The session.
         session: SessionId,
