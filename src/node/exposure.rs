@@ -148,7 +148,7 @@ fn has_credential(config: &Config) -> bool {
     config.tls.as_ref().is_some_and(uses_tls) || config.admin_token_file.is_some()
 }
 
-fn is_loopback(host: &str) -> bool {
+pub(super) fn is_loopback(host: &str) -> bool {
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(ip) => ip.to_canonical().is_loopback(),
         Err(_) => host.eq_ignore_ascii_case("localhost"),

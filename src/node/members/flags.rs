@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::node::config::{Config, Member};
 use crate::node::data_dir::DataDirError;
+use crate::node::exposure::is_loopback;
 
 const FILE: &str = "last-start.toml";
 
@@ -116,7 +117,10 @@ pub(super) fn members_to_obey(
             return false;
         }
         let is_changed = last.as_ref().map_or(has_moved, |it| !it.names(flag));
-        if is_changed {
+        if is_changed && is_loopback(&flag.peer_host) && is_loopback(&known.peer_host) {
+            // A `LocalCluster` takes other free ports at each start.
+            tracing::info!("--member {flag} replaces the stored addresses {known}");
+        } else if is_changed {
             coracle_wal::log_warn!("--member {flag} replaces the stored addresses {known}");
         } else {
             coracle_wal::log_warn!(
