@@ -40,8 +40,9 @@ pub(crate) fn lock(
 pub(super) fn publish(file: NamedTempFile, path: &Path) -> io::Result<()> {
     file.as_file().sync_all()?;
     let draft = match file.into_temp_path().persist_noclobber(path) {
-        Err(failure) if is_unsupported(&failure.error) => failure.path,
-        done => return Ok(done?),
+        Ok(()) => return Ok(()),
+        // A mount without hard links may give any error, even that of a failed disk.
+        Err(failure) => failure.path,
     };
     if path.try_exists()? {
         return Err(io::ErrorKind::AlreadyExists.into());

@@ -152,7 +152,7 @@ fn backups_work_without_locks_links_and_renames() {
     let site = Site::new(1);
     let node = shop::start(&site);
     let shop = shop::open(&connect(&node), "shop", "disk");
-    let lacks = "-e inject=flock:error=ENOSYS -e inject=/^link:error=EPERM";
+    let lacks = "-e inject=flock:error=ENOSYS -e inject=/^link:error=EIO";
     let ctl = |renames: &str, command: &str| {
         let mut strace =
             site.command("strace", &format!("-f -o trace {lacks} -e inject={renames}"));
