@@ -8,7 +8,8 @@ use clap::builder::RangedU64ValueParser as Ranged;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, ValueEnum};
 
-use crate::workload::NOISE_BYTES;
+/// Size of the random buffer of which all values are slices.
+pub const NOISE_BYTES: usize = 1 << 20;
 
 /// Runs YCSB workloads on a storage engine, and prints the results as JSON.
 #[derive(Parser)]

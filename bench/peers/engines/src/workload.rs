@@ -9,12 +9,9 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use rand_distr::Zipf;
 
-use crate::options::{Distribution, Options, Workload};
+use crate::options::{Distribution, NOISE_BYTES, Options, Workload};
 
 pub type Key = [u8; 16];
-
-/// Size of the random buffer of which all values are slices.
-pub const NOISE_BYTES: usize = 1 << 20;
 
 pub const SCAN_RECORDS_MAX: usize = 100;
 

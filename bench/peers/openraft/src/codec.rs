@@ -9,8 +9,8 @@ use openraft::raft::{
 };
 use openraft::{EntryPayload, SnapshotMeta, StoredMembership};
 
-use crate::machine::Tally;
-use crate::types::{Command, Entry, LogId, Snapshot, Types, Vote, membership};
+use crate::machine::{Snapshot, Tally};
+use crate::types::{Command, Entry, LogId, Types, Vote, membership};
 
 // Markers that appear in place of a command's length.
 const END: u32 = u32::MAX;

@@ -19,7 +19,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::spawn_local;
 
 use crate::codec::Wire;
-use crate::types::{Raft, Types};
+use crate::machine::Raft;
+use crate::types::Types;
 
 /// Size of each receive buffer. Decoded entries reference the buffer instead of copying from it.
 const READ_BYTES: usize = 1 << 20;

@@ -7,10 +7,13 @@ use std::rc::Rc;
 
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
-use openraft::type_config::alias::{SnapshotMetaOf, StoredMembershipOf};
+use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::{EntryPayload, RaftSnapshotBuilder, SnapshotMeta, StoredMembership};
 
-use crate::types::{LogId, Snapshot, Types};
+use crate::types::{LogId, Types};
+
+pub type Raft = openraft::Raft<Types, Machine>;
+pub type Snapshot = SnapshotOf<Types, Tally>;
 
 /// The application's state, which is also the content of a snapshot.
 #[derive(Clone, Copy, Debug, Default)]

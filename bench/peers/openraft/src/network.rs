@@ -17,8 +17,8 @@ use openraft::{AnyError, EmptyNode, RaftNetworkFactory};
 
 use crate::codec::Wire;
 use crate::link::{Kind, Link};
-use crate::machine::Tally;
-use crate::types::{Snapshot, Types, Vote};
+use crate::machine::{Snapshot, Tally};
+use crate::types::{Types, Vote};
 
 type RpcResult<T> = Result<T, RPCError<Types>>;
 

@@ -17,10 +17,10 @@ use openraft::{Config, SnapshotPolicy};
 use tokio::task::{JoinSet, LocalSet, coop::unconstrained};
 
 use crate::link::Link;
-use crate::machine::Machine;
+use crate::machine::{Machine, Raft};
 use crate::network::Network;
 use crate::store::Store;
-use crate::types::{Command, NODES, Raft, voters};
+use crate::types::{Command, NODES, voters};
 use crate::wal::Wal;
 use crate::{Args, Result};
 

@@ -37,9 +37,7 @@ impl openraft::RaftTypeConfig for Types {
 pub type Entry = alias::EntryOf<Types>;
 pub type LogId = alias::LogIdOf<Types>;
 pub type Vote = alias::VoteOf<Types>;
-pub type Snapshot = alias::SnapshotOf<Types, crate::machine::Tally>;
 pub type Membership = openraft::Membership<u64, EmptyNode>;
-pub type Raft = openraft::Raft<Types, crate::machine::Machine>;
 
 /// The payload of a write.
 #[derive(Clone, Debug)]
