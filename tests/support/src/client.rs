@@ -6,10 +6,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use coracle_testkit::connection::Connection;
 use coracle_testkit::slots::{SlotRange, parse_cluster_slots, parse_moved};
 
+use super::Reply;
 use super::wait::{self, SOON};
-use super::{Connection, Reply};
 
 /// Error replies that guarantee that the command had no effect.
 const HAD_NO_EFFECT: [&str; 4] = ["MOVED ", "TRYAGAIN ", "CLUSTERDOWN ", "NOSPACE "];

@@ -4,8 +4,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use coracle_testkit::connection::Connection;
 use coracle_testkit::slots::parse_cluster_slots;
 
+use super::Reply;
 use super::client::{Client, slot_of};
 use super::confine::Confinement;
 pub use super::harness::REPLY_TIMEOUT;
@@ -14,7 +16,6 @@ use super::network::Network;
 use super::network::namespace::Namespaces;
 use super::process::{Ended, Process, serve_arguments, temporary_directory};
 use super::wait::{self, SOON};
-use super::{Connection, Reply};
 
 /// Number of nodes in a test cluster, unless it has only one.
 pub const NODES: u64 = 3;

@@ -3,11 +3,13 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
+use coracle_testkit::connection::Connection;
+
+use super::Reply;
 use super::confine::Confinement;
 use super::harness::Harness;
 use super::process::serve_arguments;
 use super::wait::{self, SOON};
-use super::{Connection, Reply};
 
 /// A single-node cluster.
 #[derive(Debug)]

@@ -8,9 +8,11 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use coracle_testkit::connection::Connection;
+
 use super::cluster::{Cluster, REPLY_TIMEOUT, SHARDS};
 use super::probe::{catches_up, writes_go_on};
-use super::{Connection, Reply, wait};
+use super::{Reply, wait};
 
 /// Timeout for snapshots of small shards, in a debug build on a busy machine.
 const SAVE_BOUND: Duration = Duration::from_secs(60);

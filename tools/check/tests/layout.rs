@@ -2,6 +2,7 @@
 //! rule, and that `docs/architecture.md` names only code that exists.
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -225,8 +226,10 @@ fn an_import_through_the_root() {
     fixture.write("src/b.rs", &format!("{HEAD}pub struct B;\n"));
     fixture.write("src/a.rs", &format!("{HEAD}use crate::b::B;\n"));
     assert_eq!(fixture.findings(), []);
-    fixture.write("src/a.rs", &format!("{HEAD}use crate::B;\n"));
-    fixture.caught(Rule::RootImport, "src/a.rs", 2);
+    for root in ["crate", "super"] {
+        fixture.write("src/a.rs", &format!("{HEAD}use {root}::B;\n"));
+        fixture.caught(Rule::RootImport, "src/a.rs", 2);
+    }
 }
 
 #[test]
@@ -304,17 +307,23 @@ fn every_source_path_in_the_architecture_exists() {
 
 #[test]
 fn the_table_of_crates_in_the_architecture_is_true() {
-    let page = fs::read_to_string(layout::repository_root().join("docs/architecture.md")).unwrap();
+    let root = layout::repository_root();
+    let page = fs::read_to_string(root.join("docs/architecture.md")).unwrap();
     for krate in policy::CRATES {
         let dir = if krate.dir == "." { "src" } else { krate.dir };
         let start = format!("| `{dir}/` | `{}` |", krate.package);
         let row = page.lines().find(|row| row.starts_with(&start));
         let row = row.unwrap_or_else(|| panic!("no row starts with {start}"));
-        // Only the rows of the engine list what they use.
-        if dir.starts_with("engine/") {
-            let listed = row.split(" | ").nth(2).unwrap().split(", ");
-            let used = krate.may_use.iter().filter(|name| !name.contains("test"));
-            assert!(used.map(|name| &name["coracle-".len()..]).eq(listed), "{row}");
-        }
+        let listed = row.split('|').nth(3).unwrap().split(',').map(str::trim);
+        let manifest = fs::read_to_string(root.join(krate.dir).join("Cargo.toml")).unwrap();
+        let manifest: toml::Table = manifest.parse().unwrap();
+        let dependencies = manifest.get("dependencies").and_then(toml::Value::as_table);
+        let dependencies = dependencies.into_iter().flat_map(toml::Table::keys);
+        let used = dependencies.filter(|name| name.starts_with("coracle"));
+        assert_eq!(
+            BTreeSet::from_iter(listed.filter(|name| !name.is_empty())),
+            BTreeSet::from_iter(used.map(|name| name.trim_start_matches("coracle-"))),
+            "{row}"
+        );
     }
 }

@@ -34,9 +34,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
+use coracle_resp::resp;
 use thiserror::Error;
-
-use super::resp;
 
 pub use self::times::{Entry, LogTime, Times};
 

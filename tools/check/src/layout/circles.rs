@@ -63,10 +63,9 @@ impl Modules {
     /// Adds one finding for each path that leads through a re-export of the root. Such a path hides
     /// which module the file depends on.
     pub(super) fn check_root_imports(&self, findings: &mut Vec<Finding>) {
-        for File { path, named, .. } in &self.files {
+        for File { path, module, named } in &self.files {
             for NamedPath { segments, line, .. } in named {
-                if let [first, name, ..] = &segments[..]
-                    && first == "crate"
+                if let Some(name) = name_in_root(module, segments)
                     && self.names.is_imported_by_root(name)
                 {
                     let message = format!("import `{name}` from the module that defines it");
@@ -75,6 +74,16 @@ impl Modules {
                 }
             }
         }
+    }
+}
+
+/// Returns the name that a path in `module` takes from the root, if it starts there.
+fn name_in_root<'a>(module: &[String], path: &'a [String]) -> Option<&'a String> {
+    let supers = path.iter().take_while(|segment| *segment == "super").count();
+    match path {
+        [first, name, ..] if first == "crate" => Some(name),
+        _ if supers == module.len() => path.get(supers),
+        _ => None,
     }
 }
 
