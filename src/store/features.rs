@@ -13,21 +13,15 @@ use lsm_tree::{
 /// The bytes inside a [`Slice`](lsm_tree::Slice), which can be cut without a copy.
 pub(super) type Shared = <lsm_tree::Builder as Build>::Shared;
 
-/// The constructors of [`lsm_tree::Builder`], which is another type with `bytes_1`.
+/// The constructor of [`lsm_tree::Builder`], which is another type with `bytes_1`.
 pub(super) trait Build {
     type Shared;
-
-    fn with_len(len: usize) -> Self;
 
     fn joined(first: &[u8], second: &[u8]) -> Self::Shared;
 }
 
 impl Build for byteview::Builder {
     type Shared = ByteView;
-
-    fn with_len(len: usize) -> Self {
-        ByteView::builder(len)
-    }
 
     #[inline]
     fn joined(first: &[u8], second: &[u8]) -> ByteView {
@@ -37,10 +31,6 @@ impl Build for byteview::Builder {
 
 impl Build for BytesMut {
     type Shared = Bytes;
-
-    fn with_len(len: usize) -> Self {
-        Self::zeroed(len)
-    }
 
     fn joined(first: &[u8], second: &[u8]) -> Bytes {
         [first, second].concat().into()

@@ -87,5 +87,6 @@ fn without_a_time_the_commands_have_the_effects_of_the_previous_release() {
             assert_eq!(apply(&entry), [2, 0, 0, 0, 0, 0, 0, 0, 0, 0][..]);
         }
     }
-    assert!(keys.commit(Ok::<_, ()>).unwrap().iter().eq([(&b"\x01k"[..], Some(&b"kept"[..]))]));
+    let all = keys.stored_pairs(&([0].into()..[u8::MAX].into()), Order::Ascending);
+    assert!(all.map(Result::unwrap).eq([(b"\x01k".into(), b"kept".into())]));
 }

@@ -53,8 +53,10 @@ impl Gaps {
     }
 
     /// Records that `key` has a value now.
+    #[inline]
     pub fn fill(&mut self, key: &[u8]) {
-        if let Some(Range { start, .. }) = self.around(key)
+        if !self.by_start.is_empty()
+            && let Some(Range { start, .. }) = self.around(key)
             && let Some(gap) = self.remove(&start)
         {
             let splits = gap.splits.saturating_add(1);

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use coracle_base::ShardId;
+use coracle_tables::row_buffer::TableOf;
 use lsm_tree::{Builder, Slice};
 
 use super::features::{Build, Shared};
@@ -134,6 +135,38 @@ impl Space {
     pub fn between(self, start: &[u8], end: &[u8]) -> Range<Slice> {
         self.key(bound(start))..self.key(bound(end.max(start)))
     }
+}
+
+/// How the keys in [`Space::Data`] form tables. A buffer keeps a table in order only if that one is scanned.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum DataLayout {
+    /// Nothing is known about them.
+    #[default]
+    OneTable,
+    /// Each key starts with the name of a typed machine's table, which a zero follows.
+    NamedTables,
+}
+
+impl DataLayout {
+    pub fn table_of(self) -> TableOf {
+        match self {
+            Self::OneTable => engine_table_of,
+            Self::NamedTables => named_table_of,
+        }
+    }
+}
+
+/// Each space is one table, except that the first byte of a reserved row names its table.
+fn engine_table_of(key: &[u8]) -> &[u8] {
+    let bytes = if key.first() == Some(&(Space::Reserved as u8)) { 2 } else { 1 };
+    key.get(..bytes).unwrap_or(key)
+}
+
+fn named_table_of(key: &[u8]) -> &[u8] {
+    if key.first() != Some(&(Space::Data as u8)) {
+        return engine_table_of(key);
+    }
+    memchr::memchr(0, key).map_or(key, |end| &key[..=end])
 }
 
 /// Returns the range of all keys in a shard except for its records.

@@ -22,7 +22,7 @@ pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 /// are refused, so it must never change.
 pub const WRITE_OVERHEAD_BYTES: usize = 128;
 
-/// Memory that a write takes in a buffer beside its key and value, including that for sorting it.
+/// Estimate of the memory that a write takes in a buffer beside its key and value, including that for sorting it.
 pub(super) const BUFFERED_WRITE_OVERHEAD_BYTES: usize = 64;
 
 /// Default memory budget of a node's store, in MiB, with up to four cores and at least 1 GiB of memory.
@@ -60,9 +60,6 @@ pub(super) const TOP_INDEX_BYTES_MAX: u32 = 16 << 10;
 
 /// Most items of which a cache remembers that they were read once. Each takes four bytes.
 pub(super) const SEEN_ITEMS_MAX: u64 = 1 << 20;
-
-/// Size of the filter of a flushed buffer, as a part of its memory. A short row gets about seven bits.
-pub(super) const FLUSHED_FILTER_ONE_IN: usize = 128;
 
 /// Size of the filter of recent request ids, as a part of the memory. It covers a full level 0 of short ids.
 pub(super) const ID_FILTER_ONE_IN: u64 = 32;
@@ -281,13 +278,6 @@ pub(super) const GENERATION_AGE_MAX: Duration = Duration::from_secs(10);
 /// A larger generation gets that much time for each this many bytes, if the disk has room. Flushes
 /// would otherwise keep rewriting the rows that change often, however much memory the store has.
 pub(super) const GENERATION_BYTES_PER_AGE: u64 = 32 << 20;
-
-/// Longest time that the end of a generation, and with it all commits, waits for a command's scan.
-/// After that it copies the shard's buffer, and the scan keeps the original until it ends.
-pub(super) const SCAN_WAIT_MAX: Duration = Duration::from_millis(100);
-
-/// Interval at which it checks whether the scan has ended.
-pub(super) const SCAN_POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Number of deleted keys in a row from which a seek is cheaper than stepping over them.
 pub(super) const GAP_KEYS_MIN: usize = 32;

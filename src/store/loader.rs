@@ -106,7 +106,7 @@ struct Batch<'a> {
 impl Batch<'_> {
     fn add(&mut self, (key, value): KvPair) -> Result<(), StorageError> {
         self.bytes += cost(&key, Some(&value));
-        self.writes.insert(from_tree(&key), Some(&value));
+        self.writes.push(from_tree(&key), Some(&value));
         if self.bytes >= LOAD_BATCH_BYTES {
             self.bytes = 0;
             self.shard.write(mem::take(&mut self.writes))?;

@@ -4,21 +4,21 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
 use std::panic::{self, AssertUnwindSafe};
-use std::{fmt, mem};
+use std::{fmt, iter, mem};
 
 use bytes::{Bytes, BytesMut};
 use coracle_shard::Apply;
 use coracle_shard::machine::digests::Digest;
 use coracle_shard::machine::durable::{MachineError, RowChange};
 use coracle_shard::machine::versions::Schema;
-use coracle_tables::row_map::{Order, Undo, UndoMark, Value};
+use coracle_tables::row_map::{Order, Value};
 use lsm_tree::{KvPair, Slice};
 
-use super::buffer::{self, Item, Writes};
+use super::buffer::{self, Buffers, Item, Writes};
 use super::changes;
 use super::error::{LogicError, Refusal, StorageError};
 use super::gaps::{Gaps, live_pairs};
-use super::keys::{KeyRange, Space, in_tree};
+use super::keys::{DataLayout, KeyRange, Space, in_tree};
 use super::limits::{PREFETCH_ROWS_MAX, TRANSACTION_BYTES_MAX};
 use super::metadata::{self, Head, Metadata, Stamp};
 use super::shard::ShardKeys;
@@ -81,9 +81,8 @@ pub trait Logic: Send + Sync + 'static {
 
 /// Reads the keys of one shard.
 pub struct Reader {
-    /// `None` in the simulator, where all keys stay in `pending`.
-    shard: Option<ShardKeys>,
-    /// The writes since the last commit, unless they could be made [in place](super::buffer).
+    committed: Committed,
+    /// The writes since the last commit.
     pending: Writes,
     /// They include the pending writes, so they must not outlive them.
     gaps: RefCell<Gaps>,
@@ -93,14 +92,43 @@ pub struct Reader {
     failure: OnceCell<StorageError>,
 }
 
+/// The keys of a shard as of its last commit.
+enum Committed {
+    Stored(ShardKeys),
+    /// For the simulator: one generation that never ends.
+    InMemory(Box<Buffers>),
+}
+
 impl Reader {
+    /// Reads the keys of `shard`. Without one, the keys start empty and stay in memory.
     pub(super) fn new(shard: impl Into<Option<ShardKeys>>) -> Self {
+        let in_memory = || Committed::InMemory(Box::default());
         Self {
-            shard: shard.into(),
+            committed: shard.into().map_or_else(in_memory, Committed::Stored),
             pending: Writes::default(),
             gaps: RefCell::default(),
             metadata: None,
             failure: OnceCell::new(),
+        }
+    }
+
+    /// Tells the shard's buffers how its keys form tables.
+    pub(super) fn with_layout(self, layout: DataLayout) -> Self {
+        self.buffers().lock().layout = layout;
+        self
+    }
+
+    fn shard(&self) -> Option<&ShardKeys> {
+        match &self.committed {
+            Committed::Stored(shard) => Some(shard),
+            Committed::InMemory(_) => None,
+        }
+    }
+
+    fn buffers(&self) -> &Buffers {
+        match &self.committed {
+            Committed::Stored(shard) => &shard.buffers,
+            Committed::InMemory(buffers) => buffers,
         }
     }
 
@@ -175,10 +203,12 @@ impl Reader {
         key: &[u8],
         take: impl FnOnce(&[u8]) -> T,
     ) -> Result<Option<T>, StorageError> {
-        match (self.pending.get(key), &self.shard) {
-            (Some(value), _) => Ok(value.map(take)),
-            (None, Some(shard)) => shard.read(key, take).map_err(|error| self.latch(error)),
-            (None, None) => Ok(None),
+        if let Some(value) = self.pending.get(key) {
+            return Ok(value.map(take));
+        }
+        match &self.committed {
+            Committed::Stored(shard) => shard.read(key, take).map_err(|error| self.latch(error)),
+            Committed::InMemory(buffers) => Ok(buffers.lock().get(key).flatten().map(take)),
         }
     }
 
@@ -186,7 +216,7 @@ impl Reader {
     pub(super) fn prefetch(&self, name: impl FnOnce(&mut dyn FnMut(&[u8]))) {
         let mut keys = Vec::new();
         name(&mut |key| {
-            let Some(shard) = self.shard.as_ref().filter(|_| keys.len() < PREFETCH_ROWS_MAX) else {
+            let Some(shard) = self.shard().filter(|_| keys.len() < PREFETCH_ROWS_MAX) else {
                 return;
             };
             Space::Data.with_key(key, |key| {
@@ -195,7 +225,7 @@ impl Reader {
                 }
             });
         });
-        if let Some(ShardKeys { database, .. }) = self.shard.as_ref().filter(|_| !keys.is_empty()) {
+        if let Some(ShardKeys { database, .. }) = self.shard().filter(|_| !keys.is_empty()) {
             database.prefetch(keys);
         }
     }
@@ -216,9 +246,13 @@ impl Reader {
         range: &Range<Slice>,
         order: Order,
     ) -> impl Iterator<Item = Result<Item, StorageError>> + use<'a> {
-        let mut stored = self.shard.as_ref().map(|shard| shard.items(range, order));
-        let stored = std::iter::from_fn(move || stored.as_mut()?.next());
-        buffer::overlay(Some(&self.pending), range, order, stored)
+        let keys = range.clone();
+        let committed = self.buffers().over(range, order, move || {
+            let mut stored = self.shard().map(|shard| shard.flushed_items(&keys, order));
+            iter::from_fn(move || stored.as_mut()?.next())
+        });
+        let pending = (!self.pending.is_empty()).then(|| self.pending.sorted());
+        buffer::overlay(pending, range, order, committed)
     }
 
     pub(super) fn metadata(&self) -> &Metadata {
@@ -238,7 +272,9 @@ impl Reader {
         &self,
         outcome: Result<(), LogicError>,
     ) -> Result<Option<Refusal>, StorageError> {
-        self.shard.iter().try_for_each(|shard| shard.database.check())?;
+        if let Some(shard) = self.shard() {
+            shard.database.check()?;
+        }
         match (self.failure.get().cloned(), outcome) {
             (Some(error), _) | (None, Err(LogicError::Storage(error))) => Err(error),
             (None, Err(LogicError::Refused(refusal))) => Ok(Some(refusal)),
@@ -250,7 +286,7 @@ impl Reader {
 impl fmt::Debug for Reader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Reader")
-            .field("shard", &self.shard.as_ref().map(|it| it.id))
+            .field("shard", &self.shard().map(|it| it.id))
             .finish_non_exhaustive()
     }
 }
@@ -259,14 +295,8 @@ impl fmt::Debug for Reader {
 #[derive(Debug)]
 pub struct Transaction {
     reader: Reader,
-    /// The values in `pending` that the current entry has replaced.
-    undo: Undo,
-    /// The start of the current entry in the shard's own undo log, if it has written in place.
-    in_place_from: Option<UndoMark>,
-    /// Whether any entry since the last commit has done so.
-    has_written_in_place: bool,
-    /// Whether all writes go in place, so that no read has to wait while they are sorted.
-    pub(super) expects_reads: bool,
+    /// The number of pending writes that precede the current entry.
+    earlier_writes: usize,
     /// The size of the writes that the current entry has asked for.
     bytes: usize,
     /// The size of all writes since the last commit, including the store's own.
@@ -281,10 +311,7 @@ impl Transaction {
     pub(super) fn new(reader: Reader) -> Self {
         Self {
             reader,
-            undo: Undo::default(),
-            in_place_from: None,
-            has_written_in_place: false,
-            expects_reads: false,
+            earlier_writes: 0,
             bytes: 0,
             batch_bytes: 0,
             has_revision: false,
@@ -389,38 +416,19 @@ impl Transaction {
     }
 
     /// Sets or removes the bytes under a key of any space.
+    #[inline]
     pub(super) fn store(&mut self, key: &[u8], value: Value<'_>) {
         self.batch_bytes += buffer::cost(key, value);
-        // Pending writes would hide a later one in the buffer.
-        let shard = self.reader.shard.as_ref().filter(|_| self.reader.pending.is_empty());
-        if let Some(start) =
-            shard.and_then(|shard| shard.set_in_place(key, value, self.expects_reads))
-        {
-            self.in_place_from.get_or_insert(start);
-            self.has_written_in_place = true;
-        } else {
-            self.reader.pending.set(key, Some(value), |old| self.undo.note(key, old));
-        }
+        self.reader.pending.push(key, value);
         if value.is_some() {
             self.reader.gaps.get_mut().fill(key);
         }
     }
 
-    /// Adds the changes to the reserved rows, right before the commit. No cache has those.
+    /// Adds the changes to the reserved rows, right before the commit.
     pub(super) fn store_reserved(&mut self, rows: &[RowChange]) {
-        if rows.is_empty() {
-            return;
-        }
-        let store = |writes: &mut Writes, undo: &mut Undo| {
-            let keys = |row: &RowChange| Space::Reserved.key(row.key());
-            let rows = rows.iter().map(|row| (keys(row), row.value()));
-            writes.insert_all(rows, |key, old| undo.note(key, old));
-        };
-        // Pending writes would hide a later one in the buffer.
-        let shard = self.reader.shard.as_ref().filter(|_| self.reader.pending.is_empty());
-        match shard.and_then(|shard| shard.in_place(store)) {
-            Some(()) => self.has_written_in_place = true,
-            None => store(&mut self.reader.pending, &mut self.undo),
+        for row in rows {
+            Space::Reserved.with_key(row.key(), |key| self.reader.pending.push(key, row.value()));
         }
     }
 
@@ -466,8 +474,7 @@ impl Transaction {
         self.has_new_head = false;
         self.reader.metadata =
             Metadata::decode(head.as_deref(), ranges.as_deref()).map_err(|_| {
-                let path =
-                    self.shard.as_ref().map(|it| it.database.path.clone()).unwrap_or_default();
+                let path = self.shard().map(|it| it.database.path.clone()).unwrap_or_default();
                 StorageError::failed(&path, "this release cannot read a shard's metadata")
             })?;
         Ok(())
@@ -497,14 +504,17 @@ impl Transaction {
         });
         self.roll_back();
         self.batch_bytes = batch_bytes;
+        if self.pending.is_empty() {
+            // No commit follows that would free the memory.
+            self.take_pending();
+        }
         self.settle(Ok(()))?;
         self.load_metadata().map(|()| result)
     }
 
     /// Starts the next entry.
     pub(super) fn begin(&mut self) {
-        self.undo.clear();
-        (self.bytes, self.has_revision, self.in_place_from) = (0, false, None);
+        (self.bytes, self.has_revision, self.earlier_writes) = (0, false, self.pending.len());
     }
 
     /// Ends the entry of a logic.
@@ -521,70 +531,48 @@ impl Transaction {
 
     /// Returns a digest of the current entry's writes, regardless of their order.
     pub(super) fn digest(&self) -> Digest {
-        let of_writes = |writes: &Writes, undo: &Undo, start| -> Digest {
-            let of_write = |(key, _)| match writes.get(key) {
-                Some(Some(value)) => Digest::of(key).and(value),
-                _ => Digest::of(key),
-            };
-            undo.since(start).map(of_write).sum()
+        let of_write = |(key, _)| match self.pending.get(key).flatten() {
+            Some(value) => Digest::of(key).and(value),
+            None => Digest::of(key),
         };
-        let in_place = self.shard.as_ref().zip(self.in_place_from);
-        in_place
-            .and_then(|(shard, start)| {
-                shard.in_place(|writes, undo| of_writes(writes, undo, start))
-            })
-            .unwrap_or_else(|| of_writes(&self.pending, &self.undo, UndoMark::default()))
+        self.pending.after(self.earlier_writes).map(of_write).sum()
     }
 
     /// Undoes the writes of the current entry.
     pub(super) fn roll_back(&mut self) {
-        let Reader { shard, pending, gaps, .. } = &mut self.reader;
-        let mut unwind = |writes: &mut Writes, undo: &mut Undo, start| {
-            // The entry may have scanned past keys that it had removed. In descending order, they
-            // leave both ends of a gap intact.
-            let (gaps, keys) = (gaps.get_mut(), undo.since(start).map(|(key, _)| key));
-            let passed = BTreeSet::from_iter(keys.filter(|key| gaps.around(key).is_some()));
-            passed.into_iter().rev().for_each(|key| gaps.fill(key));
-            undo.unwind(start, |key, old| writes.set(key, old, |_| {}));
-        };
-        unwind(pending, &mut self.undo, UndoMark::default());
-        if let Some((shard, start)) = shard.as_ref().zip(self.in_place_from.take()) {
-            shard.in_place(|writes, undo| unwind(writes, undo, start));
+        let (pending, gaps) = (&mut self.reader.pending, self.reader.gaps.get_mut());
+        // The entry may have scanned past keys that it had removed. In descending order, they
+        // leave both ends of a gap intact.
+        let keys = pending.after(self.earlier_writes).map(|(key, _)| key);
+        let passed = BTreeSet::from_iter(keys.filter(|key| gaps.around(key).is_some()));
+        for key in passed.into_iter().rev() {
+            gaps.fill(key);
         }
+        pending.truncate(self.earlier_writes, |_| {});
     }
 
     /// Forgets the uncommitted writes and all that was read, because the shard's keys are replaced.
     pub(super) fn clear(&mut self) {
-        self.abort();
         self.take_pending();
         self.reader.gaps.take();
         (self.reader.metadata, self.has_new_head) = (None, false);
     }
 
-    /// Passes the pending writes to `write`, which must [commit](ShardKeys::write) them.
-    pub(super) fn commit<T, E>(
-        &mut self,
-        write: impl FnOnce(Writes) -> Result<T, E>,
-    ) -> Result<T, E> {
-        write(self.take_pending()).inspect(|_| self.has_written_in_place = false)
+    /// Adds the pending writes to the shard, atomically, and returns their generation.
+    pub(super) fn commit(&mut self) -> Result<u64, StorageError> {
+        let writes = self.take_pending();
+        match &self.committed {
+            Committed::Stored(shard) => shard.write(writes),
+            Committed::InMemory(buffers) => {
+                buffers.lock().commit(&writes, |_, _| {});
+                Ok(1)
+            }
+        }
     }
 
     fn take_pending(&mut self) -> Writes {
-        (self.undo, self.in_place_from) = (Undo::default(), None);
-        (self.bytes, self.batch_bytes) = (0, 0);
+        (self.bytes, self.batch_bytes, self.earlier_writes) = (0, 0, 0);
         mem::take(&mut self.reader.pending)
-    }
-
-    fn abort(&mut self) {
-        if mem::take(&mut self.has_written_in_place) {
-            self.shard.iter().for_each(ShardKeys::abort);
-        }
-    }
-}
-
-impl Drop for Transaction {
-    fn drop(&mut self) {
-        self.abort();
     }
 }
 

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use coracle_base::{LogIndex, ShardId};
 use coracle_shard::machine::digests::Digest;
 use coracle_shard::machine::durable::{
-    Commit, DiskUse, DurableMachine, ID_ROWS, MachineError, StateView, StoredRows, rows_of,
+    Commit, DiskUse, DurableMachine, MachineError, StateView, StoredRows, rows_of,
 };
 use coracle_shard::machine::extended::ExtendedMachine;
 use coracle_shard::machine::feed_sync::FeedSync;
@@ -57,12 +57,12 @@ pub(super) struct StoreMachine<R = Arc<dyn Logic>> {
     stored_bytes: Cell<Option<(u64, u64)>>,
 }
 
-impl<R> StoreMachine<R> {
+impl<R: Rules> StoreMachine<R> {
     pub fn new(database: Arc<Database>, shard: ShardId, rules: R) -> Self {
         // An earlier machine of the shard may have left writes in the buffers.
         let written = database.last_generation(shard);
         let shard = ShardKeys::new(database, shard);
-        let transaction = Transaction::new(Reader::new(shard.clone()));
+        let transaction = Transaction::new(Reader::new(shard.clone()).with_layout(R::LAYOUT));
         Self {
             shard,
             home: None,
@@ -150,10 +150,7 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
             self.transaction.store(&Space::Records.key(&number.to_be_bytes()), value.as_deref());
         }
         self.transaction.store_reserved(rows_of(commit));
-        self.written = self.transaction.commit(|writes| self.shard.write(writes))?;
-        // The tree does not see what was written in place.
-        let ids = rows_of(commit).iter().filter_map(|row| row.key().strip_prefix(&[ID_ROWS]));
-        self.shard.database.recent_ids.add(self.shard.id, ids);
+        self.written = self.transaction.commit()?;
         self.commits.retain(|(generation, _)| *generation != self.written);
         self.commits.push_back((self.written, commit.applied));
         let flushed = self.shard.database.state().flushed;
@@ -188,7 +185,8 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         if let Some(home) = self.home.take() {
             self.shard = ShardKeys::new(home.final_tree(self.shard.id)?, self.shard.id);
             self.written = self.shard.database.last_generation(self.shard.id);
-            self.transaction = Transaction::new(Reader::new(self.shard.clone()));
+            self.transaction =
+                Transaction::new(Reader::new(self.shard.clone()).with_layout(R::LAYOUT));
         }
         self.shard.database.check()?;
         self.transaction.clear();
@@ -197,11 +195,11 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         (self.is_loading, self.loader) = (false, None);
         let mut rest = contents();
         let records = self.deletions(&Space::Records.range(&KeyRange::all()), usize::MAX)?;
-        if records.last_key().is_some() {
+        if !records.is_empty() {
             self.write(records)?;
             self.flush()?;
         }
-        if self.deletions(&rest, 1)?.last_key().is_none() {
+        if self.deletions(&rest, 1)?.is_empty() {
             return Ok(());
         }
         // An earlier machine may have deleted the records without flushing that.
@@ -210,7 +208,7 @@ impl<R: Rules> DurableMachine for StoreMachine<R> {
         self.shard.drop_tables(&rest)?;
         loop {
             let deletions = self.deletions(&rest, CLEAR_KEYS_AT_ONCE)?;
-            let Some(last) = deletions.last_key() else { return Ok(()) };
+            let Some((last, _)) = deletions.iter().next_back() else { return Ok(()) };
             rest.start = join(last, &[0]);
             self.write(deletions)?;
         }

@@ -195,12 +195,12 @@ fn move_all(moves: Vec<(ShardKeys, ShardKeys)>) -> Result<(), StorageError> {
             for pair in from.range(&rest) {
                 let (key, value) = pair?;
                 bytes += cost(&key, Some(&value)) as u64;
-                pairs.insert(&key, Some(&value));
+                pairs.push(&key, Some(&value));
                 if bytes >= batch_bytes {
                     break;
                 }
             }
-            let Some(last) = pairs.last_key() else { break };
+            let Some((last, _)) = pairs.iter().next_back() else { break };
             rest = keys_from(&[last, &[0][..]].concat());
             batch.push((from, to, pairs));
             if bytes >= batch_bytes {

@@ -79,7 +79,6 @@ mod error;
 mod expiry;
 mod features;
 mod files;
-mod flushed;
 #[cfg(test)]
 mod format_tests;
 pub(crate) mod fuzzing;
@@ -123,7 +122,6 @@ mod trees;
 mod typed;
 mod values;
 mod watch;
-mod word_filter;
 mod write_back;
 mod write_buffer;
 

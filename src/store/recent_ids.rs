@@ -22,10 +22,12 @@ use super::keys::Space;
 use super::limits::{COVERED_TABLES_MAX, ID_FILTER_BITS};
 use super::tables::Tables;
 use super::tree::lock;
-use super::word_filter;
 
 /// The start of the keys of ids in a shard.
 pub(super) const PREFIX: [u8; 2] = [Space::Reserved as u8, ID_ROWS];
+
+/// The number of bits that an id sets.
+const BITS_PER_ID: u32 = 5;
 
 pub(super) struct RecentIds {
     /// The size of an epoch's filter.
@@ -52,7 +54,8 @@ struct Published {
 struct Epoch {
     /// The ids of this and all later generations are in this epoch or in a later one.
     first_generation: u64,
-    /// A [filter](word_filter) of the ids. It is allocated for the first id.
+    /// A Bloom filter of the ids, which is allocated for the first one. Each id uses one word, so that a lookup
+    /// waits for memory once.
     filter: OnceLock<Box<[AtomicU64]>>,
     ids: AtomicU64,
 }
@@ -116,6 +119,8 @@ impl RecentIds {
 
     /// Returns the word of an id, and its bits there.
     fn place(&self, shard: ShardId, id: &[u8]) -> (usize, u64) {
-        word_filter::place::<5>(xxh3_64_with_seed(id, shard.0.into()), self.words)
+        let hash = xxh3_64_with_seed(id, shard.0.into());
+        let bits = (0..BITS_PER_ID).fold(0, |bits, n| bits | 1 << (hash >> (6 * n) & 63));
+        ((((hash >> 32) * self.words as u64) >> 32) as usize, bits)
     }
 }

@@ -15,7 +15,7 @@ use coracle_shard::{Apply, Gauges};
 use lsm_tree::Slice;
 
 use super::error::LogicError;
-use super::keys::{KeyRange, Space, contents};
+use super::keys::{DataLayout, KeyRange, Space, contents};
 use super::logic::{Logic, Transaction};
 use super::{codec, expiry};
 use crate::inspection;
@@ -33,6 +33,7 @@ pub(super) struct Compared {
 /// The *fields* are any state that the rules keep in memory.
 pub(super) trait Rules: Send + 'static {
     const HAS_PREFETCH: bool = false;
+    const LAYOUT: DataLayout = DataLayout::OneTable;
 
     fn apply(
         &mut self,

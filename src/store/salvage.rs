@@ -114,7 +114,7 @@ pub(crate) fn copy_keys<'a>(
             }
             let (key, value) = pair?;
             bytes += cost(&key, Some(&value)) as u64;
-            batch.insert(&key, Some(&value));
+            batch.push(&key, Some(&value));
         }
         generation = to.write(batch)?;
     }

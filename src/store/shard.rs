@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::{iter, mem};
 
 use coracle_base::ShardId;
-use coracle_tables::row_map::{Order, Undo, UndoMark, Value};
+use coracle_tables::row_map::Order;
 use lsm_tree::{KvPair, Slice};
 
 use super::buffer::{Buffers, Item, Writes};
@@ -21,7 +21,7 @@ use super::values::Owner;
 pub(super) struct ShardKeys {
     pub id: ShardId,
     pub database: Arc<Database>,
-    buffers: Arc<Buffers>,
+    pub buffers: Arc<Buffers>,
 }
 
 impl ShardKeys {
@@ -104,48 +104,22 @@ impl ShardKeys {
         range: &Range<Slice>,
         order: Order,
     ) -> impl Iterator<Item = Result<Item, StorageError>> + use<'a> {
-        let stored = range_in_tree(self.id, range);
-        self.buffers.over(range, order, move || {
-            let mut items = self.database.range(stored);
-            let strip = |(key, value): Item| (shared_from_tree(key), value);
-            iter::from_fn(move || Some(order.next(&mut items)?.map(strip)))
-        })
+        let keys = range.clone();
+        self.buffers.over(range, order, move || self.flushed_items(&keys, order))
     }
 
-    /// Sets a key in place if the active buffer is a map, which it becomes if the caller
-    /// `expects_reads`. Returns the end of the undo log before that change.
-    #[inline]
-    pub fn set_in_place(
-        &self,
-        key: &[u8],
-        value: Value<'_>,
-        expects_reads: bool,
-    ) -> Option<UndoMark> {
-        let mut buffers = self.buffers.lock();
-        if expects_reads {
-            buffers.start_map();
-        }
-        let (writes, undo) = buffers.in_place()?;
-        let (start, mut may_be_cached) = (undo.end(), false);
-        writes.set(key, Some(value), |old| {
-            undo.note(key, old);
-            may_be_cached = old.is_none();
-        });
-        self.database.values.remove(&buffers.cached, may_be_cached.then_some(key).into_iter());
-        Some(start)
+    /// Like [`items`](Self::items), without the buffers.
+    pub fn flushed_items<'a>(
+        &'a self,
+        range: &Range<Slice>,
+        order: Order,
+    ) -> impl Iterator<Item = Result<Item, StorageError>> + use<'a> {
+        let mut items = self.database.range(range_in_tree(self.id, range));
+        let strip = |(key, value): Item| (shared_from_tree(key), value);
+        iter::from_fn(move || Some(order.next(&mut items)?.map(strip)))
     }
 
-    /// Passes the active buffer and its undo log to `work`, if it can have uncommitted writes.
-    pub fn in_place<T>(&self, work: impl FnOnce(&mut Writes, &mut Undo) -> T) -> Option<T> {
-        self.buffers.lock().in_place().map(|(writes, undo)| work(writes, undo))
-    }
-
-    /// Undoes the keys that were set in place since the last [`write`](Self::write).
-    pub fn abort(&self) {
-        self.buffers.lock().abort();
-    }
-
-    /// Stores `writes` atomically with the keys that were set in place, and returns their generation.
+    /// Stores `writes` atomically, and returns their generation.
     pub fn write(&self, writes: Writes) -> Result<u64, StorageError> {
         self.database.write(self.id, &self.buffers, &writes)
     }

@@ -22,7 +22,7 @@ const CHUNK_BYTES: usize = 256;
 
 pub(super) fn of<R: Rules>(rules: Arc<impl Fn() -> R + Send + Sync + 'static>) -> StandIn {
     Arc::new(move |_| {
-        let keys = Transaction::new(Reader::new(None));
+        let keys = Transaction::new(Reader::new(None).with_layout(R::LAYOUT));
         Ok(Box::new(StandInMachine { rules: rules(), keys, is_loading: false }))
     })
 }
@@ -58,7 +58,9 @@ impl<R: Rules> DurableMachine for StandInMachine<R> {
                 return Err(MachineError::failed("it cannot read its own state"));
             }
         }
-        self.rules.save_fields(&mut self.keys)
+        self.rules.save_fields(&mut self.keys)?;
+        self.keys.commit()?;
+        Ok(())
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError> {

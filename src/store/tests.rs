@@ -3,10 +3,10 @@
 #![allow(clippy::unwrap_used)]
 
 mod bulk;
+mod commits;
 mod failures;
 mod feeds;
 mod garbage;
-mod in_place;
 mod lookup;
 mod memory;
 mod obsolete;
@@ -188,7 +188,7 @@ fn a_transaction_reads_its_own_writes_over_the_buffers_and_the_tree() {
             model.remove(&key);
         }
         if round % 10 == 0 {
-            keys.commit(|writes| shard.write(writes)).unwrap();
+            keys.commit().unwrap();
         }
         // Keeps writes in every layer: pending, active, sealed and stored.
         if round % 40 == 0 {
@@ -453,7 +453,7 @@ fn scans_match_a_model_while_long_runs_of_keys_are_deleted_and_put_back() {
             keys.roll_back();
             is_live = before;
         } else if random.bool() {
-            keys.commit(|writes| shard.write(writes)).unwrap();
+            keys.commit().unwrap();
         }
     }
 }

@@ -14,7 +14,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
-use std::{io, iter, mem, thread};
+use std::{io, mem, thread};
 
 use arc_swap::ArcSwap;
 use coracle_base::ShardId;
@@ -25,7 +25,7 @@ use lsm_tree::{
     ValueType,
 };
 
-use super::buffer::{Buffers, Item, Writes};
+use super::buffer::{Buffers, Growth, Item, Writes};
 use super::error::StorageError;
 use super::files;
 use super::gate::Gate;
@@ -46,7 +46,7 @@ use super::sizes::Sizes;
 use super::tables::{self, Tables};
 use super::values::ValueCache;
 use super::write_back::WriteBack;
-use super::write_buffer::Size;
+use super::write_buffer;
 use crate::durable::sync_feeds;
 
 /// The disk use of all trees in a node. Only writing or removing a table changes it.
@@ -103,6 +103,8 @@ pub(super) struct State {
     kept: Vec<Arc<Buffers>>,
     kept_bytes: u64,
     pub active_bytes: u64,
+    /// The size of the writes that are entering it, if they replace nothing. Other writers leave room for that.
+    arriving_bytes: u64,
     /// The bytes that it may hold beyond its usual size. See [`Plan::lends_memory`].
     pub borrowed_bytes: u64,
     /// The newest generation that someone needs on disk.
@@ -173,7 +175,7 @@ impl State {
         self.cannot_flush || self.cannot_compact && self.is_level_0_full()
     }
 
-    /// Returns how long a write of `bytes` has to wait. Writers slow down as level 0 nears its limit,
+    /// Returns how long a writer that has added `bytes` has to wait. Writers slow down as level 0 nears its limit,
     /// where they would stop for a whole compaction.
     fn pace(&mut self, bytes: usize) -> Duration {
         if !self.slows_writers() || self.cannot_compact {
@@ -230,6 +232,7 @@ impl Tree {
             kept: Vec::new(),
             kept_bytes: 0,
             active_bytes: 0,
+            arriving_bytes: 0,
             borrowed_bytes: 0,
             wanted: 0,
             flushed: 0,
@@ -357,49 +360,48 @@ impl Tree {
         frozen
     }
 
-    /// Commits the changes to the `buffers` of a shard together with `writes`, and returns their
-    /// generation. Waits while flushes or compactions are behind.
+    /// Adds `writes` to the `buffers` of a shard, and returns their generation. Waits while flushes or
+    /// compactions are behind.
     pub fn write(
         &self,
         shard: ShardId,
         buffers: &Arc<Buffers>,
         writes: &Writes,
     ) -> Result<u64, StorageError> {
-        let size = Size::of(writes);
-        let bytes = size.memory_bytes() + buffers.lock().uncommitted_bytes();
-        let pause = self.state().pace(bytes);
-        thread::sleep(pause);
-        let has_room = |state: &State| !self.is_full(state) && !state.is_level_0_full();
-        let (_rotation, generation) = loop {
-            self.wait_until(has_room, State::is_stuck)?;
+        let estimate = write_buffer::memory_bytes(writes) as u64;
+        let (rotation, generation) = loop {
+            self.wait_until(|state| self.takes_writes(state), State::is_stuck)?;
             let rotation = self.rotation.read().unwrap_or_else(PoisonError::into_inner);
             let mut state = self.state();
-            if has_room(&state) {
-                self.count_write(&mut state, bytes as u64);
-                if self.is_full(&state) {
-                    self.changed.notify_all();
-                }
+            if self.takes_writes(&state) {
+                state.arriving_bytes += estimate;
                 break (rotation, state.active);
             }
         };
-        let mut locked = buffers.lock();
-        let (is_first, growth) = locked.commit(writes, size);
-        self.values.remove(&locked.cached, writes.iter().map(|(key, _)| key));
-        drop(locked);
-        let mut ids = writes.cursor(&recent_ids::PREFIX, None);
-        let ids = iter::from_fn(|| writes.next(&mut ids)?.0.strip_prefix(&recent_ids::PREFIX));
+        let evict = |owner: &_, key: &[u8]| self.values.remove(owner, key);
+        let Growth { is_first, bytes } = buffers.lock().commit(writes, evict);
+        let ids = writes.iter().filter_map(|(key, _)| key.strip_prefix(&recent_ids::PREFIX));
         self.recent_ids.add(shard, ids);
-        if is_first || growth != bytes {
-            let mut state = self.state();
-            state.written.extend(is_first.then(|| (shard, Arc::clone(buffers))));
-            // The estimate has kept other writers from overfilling the generation meanwhile.
-            let was_full = self.is_full(&state);
-            state.active_bytes = state.active_bytes + growth as u64 - bytes as u64;
-            if self.is_full(&state) != was_full {
-                self.changed.notify_all();
-            }
+
+        let mut state = self.state();
+        if is_first {
+            state.written.insert(shard, Arc::clone(buffers));
         }
+        let may_have_waiters = !self.takes_writes(&state);
+        state.arriving_bytes -= estimate;
+        self.count_write(&mut state, bytes as u64);
+        if may_have_waiters || self.is_full(&state) {
+            self.changed.notify_all();
+        }
+        let pause = state.pace(bytes);
+        drop((state, rotation));
+        thread::sleep(pause);
         Ok(generation)
+    }
+
+    fn takes_writes(&self, state: &State) -> bool {
+        state.active_bytes + state.arriving_bytes < self.active_bytes_max(state)
+            && !state.is_level_0_full()
     }
 
     fn count_write(&self, state: &mut State, bytes: u64) {
@@ -592,8 +594,10 @@ impl Tree {
             return Ok(());
         }
         // Each buffer is sorted just before it is written, which finds it in the processor's cache.
-        let items = sealed.shards.iter().flat_map(|(shard, buffers)| {
-            buffers.sealed().into_items(*shard).map(|(key, value)| {
+        let shards = sealed.shards.iter();
+        let buffers = shards.filter_map(|(shard, buffers)| Some((*shard, buffers.sealed()?)));
+        let items = buffers.flat_map(|(shard, buffer)| {
+            buffer.into_items(shard).map(|(key, value)| {
                 let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
                 Ok(InternalValue::from_components(key, value.unwrap_or_default(), 0, kind))
             })
@@ -747,7 +751,11 @@ impl Tree {
     }
 
     pub fn is_full(&self, state: &State) -> bool {
-        state.active_bytes >= self.generation_bytes() + state.borrowed_bytes
+        state.active_bytes >= self.active_bytes_max(state)
+    }
+
+    fn active_bytes_max(&self, state: &State) -> u64 {
+        self.generation_bytes() + state.borrowed_bytes
     }
 }
 

@@ -17,7 +17,7 @@ use coracle_shard::{Apply, Gauges};
 use coracle_tables::row_map::Order;
 use lsm_tree::KvPair;
 
-use super::keys::{KeyRange, Space};
+use super::keys::{DataLayout, KeyRange, Space};
 use super::limits::{self, FIELD_PIECE_BYTES, FIELDS_WARNING_BYTES};
 use super::logic::Transaction;
 use super::rules::{Compared, Rules};
@@ -93,6 +93,7 @@ impl<M: Machine> Runner<M, StoredFields<M>> {
 
 impl<M: Machine + Send> Rules for Runner<M, StoredFields<M>> {
     const HAS_PREFETCH: bool = true;
+    const LAYOUT: DataLayout = DataLayout::NamedTables;
 
     fn apply(
         &mut self,
@@ -265,7 +266,6 @@ impl Rows for Transaction {
     }
 
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
-        self.expects_reads = true;
         self.write_unchecked(key, value);
     }
 

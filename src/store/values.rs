@@ -81,9 +81,10 @@ impl ValueCache {
         self.values.insert((*owner.0.get_or_insert_with(next), key.into()), value.into());
     }
 
-    pub fn remove<'a>(&self, owner: &Owner, keys: impl Iterator<Item = &'a [u8]>) {
+    #[inline]
+    pub fn remove(&self, owner: &Owner, key: &[u8]) {
         if let Some(owner) = owner.0 {
-            keys.for_each(|key| drop(self.values.remove(&BorrowedKey(owner, key))));
+            self.values.remove(&BorrowedKey(owner, key));
         }
     }
 }

@@ -10,7 +10,7 @@ use bytes::Buf;
 use coracle_shard::machine::digests::Digest;
 use coracle_shard::machine::sink::ChunkSink;
 use coracle_shard::{SnapshotError, SnapshotStream, memory};
-use coracle_tables::row_map::{Batch, Cursor, Order, RowMap, Undo, UndoMark, Value};
+use coracle_tables::row_map::{Batch, Cursor, Order, RowMap, Undo, Value};
 
 use super::release::RowDigests;
 use super::rows::{Rows, Scan};
@@ -71,7 +71,7 @@ impl Observers {
 impl LiveRows {
     fn set(&mut self, key: &[u8], value: Value<'_>) {
         self.map.set(key, value.map(Some), |old| {
-            self.undo.note(key, old);
+            self.undo.note(key, old.flatten());
             self.observers.note(key, old.flatten(), value);
         });
     }
@@ -260,8 +260,7 @@ impl Rows for MemoryRows {
     fn end_command(&mut self, has_succeeded: bool) {
         let Some(mut live) = self.0.as_deref().map(RefCell::borrow_mut) else { return };
         if !has_succeeded {
-            let mut undo = std::mem::take(&mut live.undo);
-            undo.unwind(UndoMark::default(), |key, old| live.set(key, old.flatten()));
+            std::mem::take(&mut live.undo).unwind(|key, old| live.set(key, old));
         }
         live.undo.clear();
     }

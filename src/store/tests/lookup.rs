@@ -80,9 +80,6 @@ fn the_filter_of_recent_ids_hides_no_row_and_spares_new_ids_the_latest_runs() {
             };
             shard.write(changes.iter().map(item).collect()).unwrap();
         } else {
-            // A read turns the buffer into a map, which the commit changes in place.
-            commit(&mut machine, 1).unwrap();
-            shard.get(b"any").unwrap();
             let mut batch = Commit::new(LogIndex(1), Vec::new());
             rows_of_mut(&mut batch)
                 .extend(changes.iter().map(|(key, it)| RowChange::new(key, it.as_deref())));

@@ -1,4 +1,4 @@
-//! [`RowMap`]: an ordered map of bytes, which holds the tables in memory and the store's writes.
+//! [`RowMap`]: an ordered map of bytes, which holds the tables in memory and the changes that are scanned.
 //!
 //! It is a B+ tree whose nodes pack their rows, so a small row needs no allocation and is
 //! changed in place. A row that was used recently is found by one probe of the shortcuts. No
@@ -19,13 +19,17 @@ use slab::Slab;
 use smallvec::SmallVec;
 
 pub use self::batch::Batch;
-use self::node::{Body, NO_NODE, SLOTS, TreeNode, compare};
+pub(crate) use self::node::compare;
+use self::node::{Body, NO_NODE, SLOTS, TreeNode};
 use self::nodes::Nodes;
 use self::shortcuts::Shortcuts;
-pub use self::undo::{Undo, UndoMark};
+pub use self::undo::Undo;
 
 /// The value of a row. `None` records that an older row elsewhere is deleted.
 pub type Value<'a> = Option<&'a [u8]>;
+
+/// A key with its value.
+pub type Row<'a> = (&'a [u8], Value<'a>);
 
 /// The order of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,11 +64,8 @@ const PACKED_VALUE_BYTES_MAX: usize = 256;
 /// Memory that a larger value takes beside its bytes.
 const LARGE_VALUE_OVERHEAD_BYTES: usize = 48;
 
-/// Number of rows whose leaves are loaded together. A processor can wait for little more.
-const ROWS_AT_ONCE: usize = 8;
-
-/// Number of rows of a [`Batch`] that are applied together. Only some of them need a search.
-const GROUP_ROWS_MAX: usize = 3 * ROWS_AT_ONCE;
+/// Number of rows that wait for memory together. Only some of them need a search.
+const GROUP_ROWS_MAX: usize = 24;
 
 /// Stands for the slot in a guess whose leaf a search from the root has found.
 const SEARCHED: usize = SLOTS + 1;
@@ -87,6 +88,14 @@ struct Place {
     slot: usize,
 }
 
+/// The effect of a change without a value.
+#[derive(Clone, Copy)]
+enum Deletion {
+    RemovesRow,
+    /// The row stays, to hide an older one elsewhere.
+    IsStored,
+}
+
 /// The leaf that ascending keys have started last. The next ones need no search.
 #[derive(Clone)]
 struct GrowingLeaf {
@@ -102,12 +111,11 @@ pub struct Cursor {
     end: Place,
 }
 
-/// Collects keys with their values. `None` deletes a key.
-impl<B: AsRef<[u8]>> FromIterator<(B, Option<B>)> for RowMap {
-    fn from_iter<I: IntoIterator<Item = (B, Option<B>)>>(items: I) -> Self {
+impl<'a> FromIterator<Row<'a>> for RowMap {
+    fn from_iter<I: IntoIterator<Item = Row<'a>>>(rows: I) -> Self {
         let mut map = Self::default();
-        for (key, value) in items {
-            map.insert(key.as_ref(), value.as_ref().map(B::as_ref));
+        for (key, value) in rows {
+            map.insert(key, value);
         }
         map
     }
@@ -150,25 +158,15 @@ impl RowMap {
         self.change_at(root, found, key, new);
     }
 
-    /// Inserts `rows` that are unlikely to be used again soon, and first passes each old one to `note`. It
-    /// takes no shortcuts, and waits for the leaves of several rows at once.
-    pub fn insert_all<'a>(
-        &mut self,
-        mut rows: impl Iterator<Item = (impl AsRef<[u8]>, Value<'a>)>,
-        mut note: impl FnMut(&[u8], Option<Value>),
-    ) {
-        let mut group = Vec::with_capacity(ROWS_AT_ONCE);
-        while let Some(first) = rows.next() {
-            group.extend([first].into_iter().chain(rows.by_ref().take(ROWS_AT_ONCE - 1)));
-            if self.next_ascending(group[0].0.as_ref()).is_none() {
-                self.prefetch_leaves(group.iter().map(|(key, _)| key.as_ref()));
-            }
-            for (key, value) in group.drain(..) {
-                let (key, root) = (key.as_ref(), self.ensure_root());
-                let found = self.next_ascending(key).map_or_else(|| self.search(root, key), Err);
-                note(key, found.ok().map(|place| self.value(place)));
-                self.change_at(root, found, key, Some(value));
-            }
+    /// Inserts `rows` in their order, and passes each new key to `note_new`. The searches wait together, as in
+    /// [`apply`](Self::apply).
+    pub(crate) fn insert_all(&mut self, rows: &[Row<'_>], note_new: &mut dyn FnMut(&[u8])) {
+        for group in rows.chunks(GROUP_ROWS_MAX) {
+            self.apply_group(group, Deletion::IsStored, &mut |key, old, _| {
+                if old.is_none() {
+                    note_new(key);
+                }
+            });
         }
     }
 
@@ -209,14 +207,15 @@ impl RowMap {
             group.clear();
             group.push(first);
             group.extend(changes.by_ref().take(GROUP_ROWS_MAX - 1));
-            self.apply_group(&group, &mut note);
+            self.apply_group(&group, Deletion::RemovesRow, &mut note);
         }
     }
 
     #[inline]
     fn apply_group(
         &mut self,
-        group: &[(&[u8], Value<'_>)],
+        group: &[Row<'_>],
+        deletion: Deletion,
         note: &mut impl FnMut(&[u8], Option<Value>, Value),
     ) {
         let guesses = self.guess_places(group);
@@ -227,13 +226,17 @@ impl RowMap {
             let has_same_bounds = self.nodes.len() == nodes_before && !has_removed;
             let found = self.find_from_guess(root, guess, has_same_bounds, key);
             note(key, found.ok().map(|place| self.value(place)), value);
-            self.change_at(root, found, key, value.map(Some));
-            has_removed |= value.is_none();
+            let new = match deletion {
+                Deletion::RemovesRow => value.map(Some),
+                Deletion::IsStored => Some(value),
+            };
+            self.change_at(root, found, key, new);
+            has_removed |= new.is_none();
         }
     }
 
     /// Returns the likely place of each row, and starts to load it.
-    fn guess_places(&self, group: &[(&[u8], Value<'_>)]) -> [Place; GROUP_ROWS_MAX] {
+    fn guess_places(&self, group: &[Row<'_>]) -> [Place; GROUP_ROWS_MAX] {
         let mut guesses = [Place { leaf: NO_NODE, slot: SLOTS }; _];
         let mut sought = SmallVec::<_, GROUP_ROWS_MAX>::new();
         for (at, &(key, _)) in group.iter().enumerate() {

@@ -425,7 +425,7 @@ fn head(rest: &[u8]) -> u32 {
 
 /// Like `cmp`, without a call for short keys.
 #[inline]
-pub(super) fn compare(first: &[u8], second: &[u8]) -> Ordering {
+pub(crate) fn compare(first: &[u8], second: &[u8]) -> Ordering {
     let shared = first.len().min(second.len());
     if shared > INLINE_COMPARISON_BYTES_MAX {
         return first.cmp(second);

@@ -48,19 +48,6 @@ fn the_map_matches_a_model_while_it_grows_and_shrinks() {
 }
 
 #[test]
-fn rows_that_are_inserted_together_match_a_model() {
-    let (mut map, mut model) = (RowMap::default(), BTreeMap::new());
-    for (round, step) in (0..60_u8).zip([1, 7919, 11_999].into_iter().cycle()) {
-        let (first, value) = (u32::from(round) * 997, [round]);
-        let keys = (0..5 * u32::from(round)).map(|at| key((first + at * step) % 12_000));
-        map.insert_all(keys.map(|key| (key, Some(&value[..]))), |key, old| {
-            assert_eq!(old.flatten(), model.insert(key.to_vec(), value).as_ref().map(|it| &it[..]));
-        });
-    }
-    assert!(map.iter().eq(model.iter().map(|(key, value)| (&key[..], Some(&value[..])))));
-}
-
-#[test]
 fn batches_match_a_model() {
     let (mut map, mut model, mut batch) = (RowMap::default(), BTreeMap::new(), Batch::default());
     for at in 0..60_000_u32 {

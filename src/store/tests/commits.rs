@@ -1,7 +1,9 @@
-//! Tests of the writes that change a shard's buffer before their commit.
+//! Tests of what a commit adds to a generation.
+
+use coracle_shard::machine::digests::Digest;
 
 use super::*;
-use crate::store::keys::{from_tree, range_in_tree};
+use crate::store::keys::{DataLayout, from_tree, range_in_tree};
 use crate::store::shard::ShardKeys;
 
 fn read(pairs: impl Iterator<Item = Result<(Bytes, Bytes), LogicError>>) -> Model {
@@ -56,7 +58,7 @@ fn a_generation_has_exactly_the_commits_before_its_end() {
                 model = before;
             }
             4..8 => {
-                keys.commit(|writes| shard.write(writes)).unwrap();
+                keys.commit().unwrap();
                 committed = model.clone();
             }
             _ => {}
@@ -65,24 +67,53 @@ fn a_generation_has_exactly_the_commits_before_its_end() {
     }
 }
 
+/// Replicas of different releases compare this.
 #[test]
-fn writes_in_place_have_the_same_digest_and_count_as_memory() {
+fn the_digest_of_an_entry_has_the_last_value_of_a_key_once_for_each_write() {
+    let mut keys = Transaction::new(Reader::new(None));
+    keys.put("earlier", "entry").unwrap();
+    keys.begin();
+    keys.put("a", "old").and(keys.delete("b")).and(keys.put("a", "new")).unwrap();
+    let [a, b] = [Digest::of(b"\x01a").and(b"new"), Digest::of(b"\x01b")];
+    assert_eq!(keys.digest(), [a, a, b].into_iter().sum());
+}
+
+#[test]
+fn writes_that_replace_each_other_do_not_end_a_generation() {
     let dir = tempfile::tempdir().unwrap();
+    let tree = Arc::new(Database::without_threads(dir.path(), TINY).unwrap());
+    let shard = ShardKeys::new(Arc::clone(&tree), ShardId(0));
+    let same = || (0..TINY.generation_bytes()).map(|_| ("key", Some("value")));
+    // The second would wait for ever if the first still held its room.
+    for _ in 0..2 {
+        shard.write(same().collect()).unwrap();
+    }
+    assert!(!tree.is_full(&tree.state()));
+}
+
+#[test]
+fn a_scan_passes_through_the_tables_of_each_buffer_in_order() {
+    let (dir, mut random) = (tempfile::tempdir().unwrap(), fastrand::Rng::with_seed(1));
     let shard = shard_without_threads(dir.path());
-    let mut keys = Transaction::new(Reader::new(shard.clone()));
-    let [pending, in_place] = [1, 2].map(|round| {
-        keys.get("the first read turns the buffer into a map").unwrap();
-        keys.put([round], vec![0; 1 << 20]).unwrap();
-        keys.begin();
-        keys.put("a", "old").and(keys.delete("b")).and(keys.put("a", "new")).unwrap();
-        let digest = keys.digest();
-        keys.commit(|writes| {
-            assert_eq!(writes.is_empty(), round == 2);
-            shard.write(writes)
-        })
-        .unwrap();
-        assert_eq!(shard.database.state().active_bytes >> 20, u64::from(round));
-        digest
-    });
-    assert_eq!(pending, in_place);
+    let reader = Reader::new(shard.clone()).with_layout(DataLayout::NamedTables);
+    let (mut keys, mut model, mut sealed) = (Transaction::new(reader), Model::new(), None);
+    for round in 0..300_u32 {
+        let key = random_key(&mut random);
+        keys.put(&key, round.to_be_bytes()).unwrap();
+        keys.commit().unwrap();
+        model.insert(key, round.to_be_bytes().into());
+        if round % 60 == 59 {
+            if let Some(sealed) = sealed {
+                shard.database.store(sealed).unwrap();
+            }
+            sealed = Some(shard.database.seal());
+        }
+        let [start, end] = [(); 2].map(|()| random_key(&mut random));
+        let range = KeyRange::all().at_or_after(start).before(end);
+        let expected = Vec::from_iter(model.clone().into_iter().filter(|it| range.contains(&it.0)));
+        let owned =
+            |pair: Result<(Bytes, Bytes), _>| pair.map(|(k, v)| (k.into(), v.into())).unwrap();
+        assert_eq!(Vec::from_iter(keys.scan(&range).map(owned)), expected);
+        assert!(keys.scan_rev(&range).map(owned).eq(expected.into_iter().rev()));
+    }
 }
