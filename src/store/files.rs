@@ -59,7 +59,9 @@ pub(super) fn is_empty(path: &Path) -> io::Result<bool> {
 }
 
 /// Lists a directory that may not exist.
-fn entries(dir: &Path) -> io::Result<impl Iterator<Item = io::Result<fs::DirEntry>> + use<>> {
+pub(super) fn entries(
+    dir: &Path,
+) -> io::Result<impl Iterator<Item = io::Result<fs::DirEntry>> + use<>> {
     Ok(dir.try_exists()?.then(|| fs::read_dir(dir)).transpose()?.into_iter().flatten())
 }
 

@@ -3,14 +3,15 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use coracle_io::directory::if_found;
 use coracle_wal::is_unreadable;
+use lsm_tree::TableId;
 use lsm_tree::file::TABLES_FOLDER;
 
 use super::error::StorageError;
-use super::table_list;
+use super::{files, table_list};
 
 /// The size of the trailer that ends a table.
 pub(super) const TRAILER_BYTES: u64 = 38;
@@ -18,6 +19,10 @@ pub(super) const TRAILER_BYTES: u64 = 38;
 /// Fails unless the tree in `path` is safe to open. Ignores the unlisted tables that a crash leaves.
 pub(super) fn check(path: &Path) -> Result<(), StorageError> {
     let failed = |error: io::Error| diagnose(path, error.into());
+    if let Some(file) = foreign_file(path).map_err(failed)? {
+        let cause = format_args!("{} is not one of its files; move it elsewhere", file.display());
+        return Err(StorageError::failed(path, cause));
+    }
     let Some(tables) = table_list::read(path).map_err(failed)? else {
         return Err(StorageError::damaged(path, "its list of tables is missing or corrupt"));
     };
@@ -30,6 +35,19 @@ pub(super) fn check(path: &Path) -> Result<(), StorageError> {
         }
     }
     Ok(())
+}
+
+/// Returns a file among the tables that `lsm-tree` would take for damage, such as one that NFS has left.
+fn foreign_file(path: &Path) -> io::Result<Option<PathBuf>> {
+    for entry in files::entries(&path.join(TABLES_FOLDER))? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let is_skipped = name == ".DS_Store" || name.starts_with("._");
+        if !is_skipped && name.parse::<TableId>().is_err() {
+            return Ok(Some(entry.path()));
+        }
+    }
+    Ok(None)
 }
 
 /// Like [`StorageError::of`], but reads the files to tell a bad sector from a failed write, which has

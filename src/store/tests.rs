@@ -356,6 +356,18 @@ fn damage_is_reported_even_if_the_logic_ignores_it() {
 }
 
 #[test]
+fn a_foreign_file_among_the_tables_is_named_and_is_no_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(shard_without_threads(dir.path()));
+    let open = || Database::without_threads(dir.path(), TINY).map(drop);
+    fs::write(dir.path().join("tables/.DS_Store"), "").unwrap();
+    open().unwrap();
+    fs::write(dir.path().join("tables/.nfs0001"), "").unwrap();
+    let error = MachineError::from(open().unwrap_err());
+    assert!(!error.is_damage() && error.to_string().contains("tables/.nfs0001"), "{error}");
+}
+
+#[test]
 fn a_table_that_is_cut_or_has_any_byte_changed_is_damaged_or_reads_correctly() {
     let dir = tempfile::tempdir().unwrap();
     let open = || Database::without_threads(dir.path(), TINY).map(Arc::new);
