@@ -336,6 +336,16 @@ pub(crate) const CHECK_STEP_BYTES: usize = 512 << 10;
 /// many. That fills the queue of a disk.
 pub const JOB_PREFETCH_COMMANDS: usize = 64;
 
+/// The same for the commands that a leader holds, of which a job runs few if their rows are on disk.
+pub(crate) const JOB_PREFETCH_HELD: u64 = 4 * JOB_PREFETCH_COMMANDS as u64;
+
+/// Time after which a leader's job runs no further command, so that its followers can work on the first outcomes
+/// while it runs the next. With less, the fixed cost of the jobs outweighs that.
+pub(crate) const JOB_HELD_TIME: Duration = Duration::from_millis(5);
+
+/// Number of held entries from which that applies. Among many busy shards, each preemption would divide a small job.
+pub(crate) const JOB_HELD_DIVIDED_MIN: u32 = 256;
+
 /// Time after which a job takes no further entry, and no further query. Slow calls would otherwise
 /// add up to a job that seems to hang.
 pub(crate) const JOB_ENTRIES_TIME: Duration = Duration::from_millis(100);

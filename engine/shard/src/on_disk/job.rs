@@ -16,7 +16,10 @@ use crate::apply::Journal;
 use crate::apply::lookahead::{Recorded, Terms};
 use crate::apply::upgrade::{Found, Task};
 use crate::host::{Unanswered, take_reply};
-use crate::limits::{JOB_ENTRIES_TIME, JOB_PREFETCH_COMMANDS, JOB_QUERIES_TIME, JOB_REPLY_BYTES};
+use crate::limits::{
+    JOB_ENTRIES_TIME, JOB_HELD_DIVIDED_MIN, JOB_HELD_TIME, JOB_PREFETCH_COMMANDS,
+    JOB_PREFETCH_HELD, JOB_QUERIES_TIME, JOB_REPLY_BYTES,
+};
 use crate::machine::contract::Apply;
 use crate::machine::digests::Digest;
 use crate::machine::durable::{MachineError, StateView};
@@ -135,7 +138,7 @@ impl DiskApplier {
             outcome.apply_time = Some(now().saturating_sub(began));
         }
         if let Some((held, terms)) = &job.held {
-            outcome.recorded = Some(self.run_held(held, terms, job.pace(JOB_ENTRIES_TIME))?);
+            outcome.recorded = Some(self.run_held(held, terms, &job)?);
             outcome.apply_time = Some(now().saturating_sub(began));
         }
         if !job.queries.is_empty() {
@@ -161,12 +164,16 @@ impl DiskApplier {
         &mut self,
         held: &[EntryRun],
         terms: &Terms,
-        pace: Pace<'_>,
+        job: &Job,
     ) -> Result<Recorded, MachineError> {
         if self.state.wants_prefetch() {
-            let commands = held.iter().filter(|run| run.kind() == EntryKind::Normal);
-            self.prefetch_entries(commands.flat_map(EntryRun::payloads));
+            let commands = next_to_prefetch(held, &mut self.disk.prefetched);
+            self.prefetch_entries(commands);
         }
+        // Queries and tasks have their own time in each job, which short jobs would multiply.
+        let is_alone = job.queries.is_empty() && job.task.is_none();
+        let is_large = held.iter().map(EntryRun::len).sum::<u32>() >= JOB_HELD_DIVIDED_MIN;
+        let pace = job.pace(if is_alone && is_large { JOB_HELD_TIME } else { JOB_ENTRIES_TIME });
         let recorded = self.run_ahead(self.progress().index, held, terms, pace)?;
         ensure_readable()?;
         Ok(recorded)
@@ -285,5 +292,42 @@ impl DiskApplier {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns the first commands in `held`, without those that are `prefetched` already, and moves that past them.
+fn next_to_prefetch<'a>(
+    held: &'a [EntryRun],
+    prefetched: &mut LogIndex,
+) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    let before = held.first().map_or(*prefetched, |run| run.first().prev());
+    let last = held.last().map_or(before, EntryRun::last);
+    let last = last.min(LogIndex(before.0 + JOB_PREFETCH_HELD));
+    let new = std::mem::replace(prefetched, last).next()..=last;
+    let runs = held.iter().filter(|run| run.kind() == EntryKind::Normal);
+    let entries = runs.flat_map(|run| (run.first().0..).map(LogIndex).zip(run.payloads()));
+    let entries = entries.take_while(move |(index, _)| *index <= last);
+    entries.filter_map(move |(index, payload)| new.contains(&index).then_some(payload))
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_base::Term;
+
+    use super::*;
+
+    #[test]
+    fn each_held_command_is_prefetched_once_when_it_nears_the_front() {
+        let mut prefetched = LogIndex(0);
+        let mut prefetch = |held: Range<u64>| {
+            let payloads = held.clone().map(|index| Bytes::from(vec![0; index as usize])).collect();
+            let held = [EntryRun::new(Term(1), LogIndex(held.start), payloads)];
+            Vec::from_iter(next_to_prefetch(&held, &mut prefetched).map(|it| it.len() as u64))
+        };
+        assert_eq!(prefetch(5..8), [5, 6, 7]);
+        assert_eq!(prefetch(6..1000), Vec::from_iter(8..6 + JOB_PREFETCH_HELD));
+        assert_eq!(prefetch(6..1000), [0; 0]);
+        assert_eq!(prefetch(7..1000), [6 + JOB_PREFETCH_HELD]);
+        assert_eq!(prefetch(998..1000), [998, 999]);
     }
 }

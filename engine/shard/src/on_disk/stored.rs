@@ -45,6 +45,8 @@ pub struct OnDisk {
     pub stored: Option<Arc<dyn StoredFiles>>,
     /// Set while the state is [marked](MachineFiles::is_marked) as damaged.
     pub marked_in: Option<Arc<dyn MachineFiles>>,
+    /// The last held entry whose rows were read ahead. It is only a hint.
+    pub prefetched: LogIndex,
 }
 
 /// The state of a machine after a job.
