@@ -51,7 +51,9 @@ impl WriteBuffer {
             if places.is_empty() {
                 let append = |to: &mut Vec<u8>, parts: &[&[u8]]| {
                     let start = to.len();
-                    parts.iter().for_each(|part| to.extend_from_slice(part));
+                    for part in parts {
+                        to.extend_from_slice(part);
+                    }
                     start..to.len()
                 };
                 while keys.len() < SHARED_KEY_BYTES
