@@ -110,6 +110,7 @@ impl<M: Machine> Lookahead<M> {
         recorder: &Recorder,
     ) {
         let savepoint = Savepoint::here();
+        let had_failed_rehearsal = M::VERSION > 1 && committed.tables.has_failed_rehearsal();
         self.reply.clear();
         let called = contain_expected_panic(|| self.call(committed, index, command, recorder));
         // A row that seems absent may be what the command has refused, or panicked on.
@@ -121,7 +122,11 @@ impl<M: Machine> Lookahead<M> {
         let verdict = match result {
             Ok(()) => Verdict::Applied,
             Err(cause) => {
-                self.undo(committed, savepoint, &cause, recorder);
+                self.undo(committed, savepoint, recorder);
+                if !had_failed_rehearsal {
+                    // A row that was never stored must not hold up the next version.
+                    committed.tables.forget_failed_rehearsal();
+                }
                 self.report(committed.failures, index, cause, recorder)
             }
         };
@@ -217,26 +222,14 @@ impl<M: Machine> Lookahead<M> {
     }
 
     #[cold]
-    fn undo(
-        &mut self,
-        committed: &mut Committed<'_>,
-        savepoint: Savepoint,
-        cause: &Undone,
-        recorder: &Recorder,
-    ) {
+    fn undo(&mut self, committed: &mut Committed<'_>, savepoint: Savepoint, recorder: &Recorder) {
         committed.tables.end_command(&mut self.rows.above(committed.rows, recorder), false);
         self.rows.undo();
         effects::erase_since(savepoint);
         recorder.undo();
         let Ok(saved) = &self.saved else { return };
-        // A panic may have left them in a state that cannot even be encoded.
-        let may_be_intact = !matches!(cause, Undone::Panicked(_));
-        let restore = || {
-            if !(may_be_intact && encode_fields(&self.fields, saved) == Ok(None)) {
-                self.fields = decode_fields(saved)?;
-            }
-            Ok(())
-        };
+        // An equal encoding would not show that they are intact, because it leaves out skipped fields.
+        let restore = || decode_fields(saved).map(|fields| self.fields = fields);
         if let Err(reason) = contain_expected_panic(restore).flatten() {
             self.saved = Err(format!("its fields cannot be restored: {reason}"));
         }

@@ -80,7 +80,10 @@ impl Description {
 
     /// Names the first type that differs, as far as both declare and trace them.
     fn difference_to(&self, other: &Self) -> Option<String> {
-        let is_traced = |description: &Self| description.command != Shape::default();
+        // Any one of the types may be impossible to trace, such as an untagged enum.
+        let is_traced = |it: &Self| {
+            it.tables.is_some() || [&it.fields, &it.command, &it.query] != [&Shape::default(); 3]
+        };
         if !(is_traced(self) && is_traced(other)) {
             return None;
         } else if self.fields != other.fields {

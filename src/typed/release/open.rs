@@ -38,7 +38,7 @@ pub(crate) struct OpenTables {
     /// A list that can grow while a range borrows one of its items.
     first: OnceCell<Box<OpenTable>>,
     /// The old and the new copies of the rows that the current command has written.
-    mirrored: RefCell<BTreeMap<Vec<u8>, [Vec<Copied>; 2]>>,
+    pub(super) mirrored: RefCell<BTreeMap<Vec<u8>, [Vec<Copied>; 2]>>,
 }
 
 /// A table in the version in effect.
@@ -226,6 +226,16 @@ impl OpenTables {
         match &self.rehearsal {
             Some(trial) if trial.is_trial => self.fail_rehearsal(reason),
             _ => versions::unreadable(index, &reason),
+        }
+    }
+
+    pub(crate) fn has_failed_rehearsal(&self) -> bool {
+        self.rehearsal.as_ref().is_some_and(|it| it.failure.get().is_some())
+    }
+
+    pub(crate) fn forget_failed_rehearsal(&mut self) {
+        if let Some(rehearsal) = &mut self.rehearsal {
+            rehearsal.failure.take();
         }
     }
 

@@ -169,6 +169,8 @@ impl OpenTables {
     pub(crate) fn restore_replicated_part(&mut self, part: (Descriptions, Option<Box<Layout>>)) {
         self.close_all();
         (self.descriptions, self.layout) = part;
+        // A `migrate` that has panicked has not ended its command.
+        self.mirrored.get_mut().clear();
         self.is_migrating = false;
     }
 

@@ -556,6 +556,86 @@ fn a_changed_type_or_list_of_tables_without_a_new_version_is_refused_and_named()
     });
 }
 
+/// Stores its command as a row, and refuses 13 afterwards. Replies with the number of commands that it has seen.
+#[derive(Default, Serialize, Deserialize)]
+struct Draft<const RELEASE: u8> {
+    #[serde(skip)]
+    seen: u32,
+}
+
+const DRAFTS: Table<u8, u64> = Table::new("drafts");
+
+impl<const RELEASE: u8> Machine for Draft<RELEASE> {
+    const VERSION: u32 = if RELEASE == CONVERTING { 2 } else { 1 };
+    const TABLES: TableList = match RELEASE {
+        RETYPED => tables![Table::<u8, String>::new("drafts")],
+        _ => tables![DRAFTS],
+    };
+    /// This type has no shape.
+    type Command = serde_json::Value;
+    type Query = ();
+    type Reply = u32;
+    type Error = String;
+
+    fn apply(&mut self, cx: &mut Context<Self>, number: serde_json::Value) -> Result<u32, String> {
+        self.seen += 1;
+        cx.insert(DRAFTS, &0, &number.as_u64().unwrap())?;
+        if number == 13 { Err("unlucky".into()) } else { Ok(self.seen) }
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<u32, String> {
+        Ok(0)
+    }
+
+    fn change_tables(changes: &mut TableChanges) {
+        if RELEASE == CONVERTING {
+            changes.version(2).convert(DRAFTS, DRAFTS, |old| 100 / (old - 13));
+        }
+    }
+}
+
+fn drafts<const RELEASE: u8>() -> App {
+    app(Kind::of::<Draft<RELEASE>>())
+}
+
+#[test]
+fn a_refused_command_leaves_no_trace_in_a_skipped_field_or_in_a_rehearsal() {
+    let cluster = MemoryCluster::for_app(&drafts::<FIRST>()).unwrap();
+    let shard = cluster
+        .client()
+        .with_timeout(4 * SOON)
+        .create::<Draft<FIRST>>("one", "script")
+        .wait()
+        .unwrap();
+    assert!(shard.write(&13.into()).wait().is_err());
+    assert_eq!(shard.write(&20.into()).wait(), Ok(1));
+
+    for node in [NodeId(1), NodeId(2)] {
+        cluster.upgrade(node, &drafts::<CONVERTING>()).unwrap();
+    }
+    cluster.stop(NodeId(3)).unwrap();
+    assert_eq!(shard.write(&13.into()).wait(), Err(Error::Refused("unlucky".into())));
+    cluster.upgrade(NodeId(3), &drafts::<CONVERTING>()).unwrap();
+    assert_eq!(cluster.version_in_effect(shard.id()), Ok(2));
+}
+
+#[test]
+fn a_changed_row_is_refused_although_the_command_has_no_shape() {
+    let cluster = MemoryCluster::for_app(&drafts::<FIRST>()).unwrap();
+    let shard = cluster
+        .client()
+        .with_timeout(4 * SOON)
+        .create::<Draft<FIRST>>("one", "script")
+        .wait()
+        .unwrap();
+    assert!(
+        shard.write(&13.into()).wait().is_err(),
+        "the table stays empty, so only its type can tell"
+    );
+    let error = cluster.upgrade(NodeId(3), &drafts::<RETYPED>()).unwrap_err().to_string();
+    assert!(error.contains("`VERSION`"), "{error}");
+}
+
 #[test]
 fn a_new_shard_does_not_adopt_the_types_that_the_other_shards_refuse() {
     in_memory_and_on_disk(|it| {
