@@ -32,6 +32,7 @@ mod decode;
 mod encode;
 pub mod fingerprint;
 pub mod fit;
+pub mod foreign;
 mod forms;
 mod grow;
 mod hash;

@@ -459,6 +459,21 @@ impl<'de> Decoder<'de> {
     }
 }
 
+/// Splits off the header at the start of `bytes`.
+#[inline]
+pub(super) fn split_header(bytes: &[u8]) -> Option<(Header, &[u8])> {
+    let mut decoder = Decoder::new(bytes, Dialect::of(PLAIN), 0);
+    match decoder.common_header() {
+        Some(header) => Some((header, decoder.rest)),
+        None => split_rare_header(bytes),
+    }
+}
+
+fn split_rare_header(mut bytes: &[u8]) -> Option<(Header, &[u8])> {
+    let header = ciborium_ll::Decoder::from(&mut bytes).pull().ok()?;
+    Some((header, bytes))
+}
+
 /// Splits off the number of a header whose first byte has `size` in its low bits.
 #[cfg_attr(not(debug_assertions), inline(always))]
 fn split_number(size: u8, rest: &[u8]) -> Option<(u64, &[u8])> {

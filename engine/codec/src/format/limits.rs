@@ -12,6 +12,9 @@ pub(super) const REQUEST_DEPTH_MAX: usize = 64;
 /// Maximum nesting of a state or reply. The application has to drop such a value on its own stack.
 pub(super) const STATE_DEPTH_MAX: usize = 2048;
 
+/// Maximum nesting of a value for another language, whose readers recurse on an ordinary stack.
+pub(super) const ANY_VALUE_DEPTH_MAX: usize = 128;
+
 /// The nesting for which the stack of an ordinary thread has enough room.
 pub(super) const SHALLOW_DEPTH: usize = 24;
 

@@ -36,6 +36,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::PLAIN;
 use super::decode::{Decoder, Dialect};
 use super::encode::Sink;
+use super::foreign::{AnyValue, Item};
 use super::limits::SHAPE_BYTES_MAX;
 use super::probe::{self, Subject};
 use super::trace::trace;
@@ -147,6 +148,7 @@ pub(super) fn find(members: &[Member], name: impl AsRef<[u8]>) -> Option<&Member
 }
 
 /// Returns the position of a member, which is probably `expected` or soon after it.
+#[inline]
 pub(super) fn position(members: &[Member], name: &[u8], expected: usize) -> Option<usize> {
     (expected..members.len())
         .chain(0..expected.min(members.len()))
@@ -177,6 +179,18 @@ impl Shape {
         })
     }
 
+    /// Returns the shape of a type in another language, given the list of the integers and strings of its
+    /// nodes. Returns `None` if that is invalid or too large.
+    #[must_use]
+    pub fn from_list(nodes: &AnyValue) -> Option<Self> {
+        let items = nodes.items();
+        match items.take() {
+            Item::List(0) => Some(Self::default()),
+            Item::List(_) => Self::decode(&[&[VERSION], items.rest()].concat()),
+            _ => None,
+        }
+    }
+
     fn new(nodes: Vec<Node>) -> Self {
         if nodes.is_empty() {
             return Self::default();
@@ -193,6 +207,7 @@ impl Shape {
     }
 
     /// Returns a node as it applies to a value in the text form or in the compact one.
+    #[inline]
     pub(super) fn node(&self, id: Id, is_text: bool) -> &Node {
         let get = |id: Id| self.nodes.get(id.0.wrapping_sub(1)).unwrap_or(&Node::Unknown);
         match get(id) {
