@@ -16,6 +16,7 @@ const PAGES: &[&str] = &[
     "feeds",
     "store",
     "calls",
+    "http",
     "unit-tests",
     "versions",
     "replayed",

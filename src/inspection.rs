@@ -1,4 +1,4 @@
-//! Lets an operator read the tables of a shard without the program that defines them.
+//! Lets an operator read the fields and tables of a shard without the program that defines them.
 //!
 //! A request is a byte for its kind and a list of fields, and a reply is a status byte and such a list.
 //! `docs/feed-format.md` specifies them.
@@ -13,6 +13,7 @@ use crate::client::{Client, ClientError, LogRequest};
 
 const TABLES: u8 = 0;
 const ROWS: u8 = 1;
+const FIELDS: u8 = 2;
 
 const COMPLETE: u8 = 1;
 const PARTIAL: u8 = 2;
@@ -27,9 +28,11 @@ pub struct TableName {
     pub keys: String,
 }
 
-/// A question about the tables of a shard.
+/// A question about the contents of a shard.
 #[derive(Clone, Debug)]
 pub enum Request {
+    /// Asks for one pair, whose value has the fields of the machine.
+    Fields,
     /// Asks for a pair of a name and a description for each table.
     Tables,
     /// Asks for a pair of a key and a value for the first rows from `start` on.
@@ -50,8 +53,11 @@ impl Request {
         let Inspection::Rows(request) = Inspection::decode(query)? else { return None };
         let (kind, mut rest) = request.split_first()?;
         let mut next = || take_field(&mut rest).map(<[u8]>::to_vec);
-        if *kind != ROWS {
-            return (*kind == TABLES).then_some(Self::Tables);
+        match *kind {
+            FIELDS => return Some(Self::Fields),
+            TABLES => return Some(Self::Tables),
+            ROWS => {}
+            _ => return None,
         }
         let [name, keys] = [next()?, next()?].map(|it| String::from_utf8(it).ok());
         let (table, start) = (TableName { name: name?, keys: keys? }, next()?);
@@ -130,7 +136,7 @@ impl Request {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Self::Rows { table: TableName { name, keys }, start, limit } = self else {
-            return vec![TABLES];
+            return vec![if matches!(self, Self::Fields) { FIELDS } else { TABLES }];
         };
         let mut out = vec![ROWS];
         for field in [name.as_bytes(), keys.as_bytes(), start, &limit.to_le_bytes()] {

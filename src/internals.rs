@@ -33,6 +33,23 @@ pub mod fuzzing {
     pub use crate::typed::fuzzing::*;
 }
 
+/// Machines whose rules are in another language.
+pub mod hosted {
+    #[cfg(feature = "store")]
+    pub use crate::app::hosted_kind;
+    pub use crate::typed::HostedProgram;
+    pub use crate::typed::hosted::{
+        EncodedKey, Host, Hosted, HostedTable, Hosting, numbered_timer, report_unreadable,
+        timer_number,
+    };
+}
+
+/// Calling a typed machine without its Rust types.
+pub mod untyped {
+    pub use crate::handle::untyped::{RequestShapes, find_fixed, is_typed, result_of};
+    pub use crate::typed::name_by_key;
+}
+
 /// Reading the tables of a shard without the program that defines them.
 pub mod inspection {
     pub use crate::inspection::{Page, Request, TableName, inspect};

@@ -49,6 +49,7 @@
 //! | run a node | [`Node`], [`Config`], [`Member`] |
 //! | write and read | [`Client`], [`Shard`], [`Call`], [`Error`], [`Consistency`], [`Producer`] |
 //! | follow events | [`Events`], [`Event`], [`Start`], [`KindEvents`] |
+//! | serve other languages | `http`, with the feature of that name |
 //! | test | [`testing::MemoryCluster`], [`LocalCluster`] |
 //!
 //! Most applications need no more than that. The rest is for these tasks:
@@ -70,6 +71,8 @@ mod catalog;
 mod client;
 pub mod durable;
 mod handle;
+#[cfg(feature = "http")]
+pub mod http;
 mod inspection;
 #[doc(hidden)]
 pub mod internals;

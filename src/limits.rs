@@ -9,6 +9,9 @@ pub use coracle_io::limits::{
     TLS_RECEIVE_BYTES_MIN, TLS_REPORT_INTERVAL,
 };
 
+/// Maximum size of a machine's fields that an operator can see. Only a replayed kind can have more.
+pub(crate) const INSPECTED_FIELDS_BYTES_MAX: usize = 8 << 20;
+
 /// Maximum number of cores per node, bounded by available ports and realistic machine sizes.
 pub const CORES_MAX: u16 = 256;
 

@@ -69,6 +69,27 @@ enum Recipe {
     ByParameters { choose: Arc<Choose>, may_use_memory: bool },
 }
 
+fn in_memory<M: Machine>(shared: Descriptions, choices: Choices) -> Recipe {
+    Recipe::InMemory(Arc::new(move |_, _| {
+        Ok(Box::new(InMemory::<M>::new(shared.clone(), choices)))
+    }))
+}
+
+#[cfg(feature = "store")]
+fn on_disk<M: Machine + Send>(shared: Descriptions, choices: Choices) -> Recipe {
+    Recipe::OnDisk(crate::store::typed::<M>(shared, choices))
+}
+
+/// Describes a machine in another language, whose tables are in memory unless it `is_on_disk`.
+#[cfg(feature = "store")]
+#[must_use]
+#[inline] // so that only a host compiles the machine
+pub fn hosted_kind(program: &crate::typed::HostedProgram, is_on_disk: bool) -> Kind {
+    use crate::typed::hosted::Hosted;
+    let recipe = if is_on_disk { on_disk::<Hosted> } else { in_memory::<Hosted> };
+    Kind::typed::<Hosted>(Descriptions::hosted(program), recipe)
+}
+
 /// A `Default` that panics is reported by the replica that needs it.
 fn has_varying_default<M: Machine>() -> bool {
     let varies = || {
@@ -97,11 +118,12 @@ impl Kind {
         }
     }
 
-    fn typed<M: Machine>(recipe: fn(Descriptions, Choices) -> Recipe) -> Self {
-        let (descriptions, signature) =
-            (Descriptions::of::<M>(), Signature::typed::<M>(M::IDENTITY));
+    fn typed<M: Machine>(
+        descriptions: Descriptions,
+        recipe: fn(Descriptions, Choices) -> Recipe,
+    ) -> Self {
         Self {
-            signature,
+            signature: Signature::typed::<M>(M::IDENTITY),
             descriptions: Some(descriptions.clone()),
             version: Some(M::VERSION.max(1)),
             typed_recipe: Some(recipe),
@@ -122,11 +144,7 @@ impl Kind {
     /// Describes a typed machine that runs on its core, and has its fields, tables and feed in
     /// memory. The log and snapshots make them durable. This is the fastest typed kind.
     pub fn of<M: Machine>() -> Self {
-        Self::typed::<M>(|shared, choices| {
-            Recipe::InMemory(Arc::new(move |_, _| {
-                Ok(Box::new(InMemory::<M>::new(shared.clone(), choices)))
-            }))
-        })
+        Self::typed::<M>(Descriptions::of::<M>(), in_memory::<M>)
     }
 
     /// Describes a typed machine whose tables, timers and feed are on disk. It runs on threads beside its
@@ -135,9 +153,7 @@ impl Kind {
     /// Its own fields are also in memory.
     #[cfg(feature = "store")]
     pub fn on_disk<M: Machine + Send>() -> Self {
-        Self::typed::<M>(|shared, choices| {
-            Recipe::OnDisk(crate::store::typed::<M>(shared, choices))
-        })
+        Self::typed::<M>(Descriptions::of::<M>(), on_disk::<M>)
     }
 
     /// Makes every replica run the commands of this typed machine, and run them again after a restart. By

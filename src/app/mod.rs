@@ -15,6 +15,8 @@ pub(crate) use self::commitments::Commitments;
 pub(crate) use self::host::AppHost;
 pub(crate) use self::kind::FitCommand;
 pub use self::kind::Kind;
+#[cfg(feature = "store")]
+pub use self::kind::hosted_kind;
 use crate::client::slots::{shard_of_slot, slot_of};
 use crate::shards::{GroupName, check_name};
 use crate::typed::Descriptions;
@@ -51,6 +53,13 @@ pub(crate) enum StoreUse {
     Default,
     /// The application has chosen this many MiB.
     Chosen(u64),
+}
+
+/// Why a kind does not run a machine.
+#[cfg(feature = "http")]
+pub(crate) enum Mismatch {
+    UnknownKind,
+    OtherMachine,
 }
 
 impl App {
@@ -141,6 +150,26 @@ impl App {
         let fixed = self.fixed.iter().find(|(shards, ..)| shards.contains(&shard.0));
         let kind = fixed.map(|(.., kind)| kind).or_else(|| self.kinds.get(name));
         kind.ok_or_else(|| format!("this program does not register the kind {name:?}"))
+    }
+
+    /// Fails unless the fixed or created kind with this `name` can run the machine `M`.
+    #[cfg(feature = "http")]
+    pub(crate) fn check_machine<M: 'static>(&self, name: &str) -> Result<(), Mismatch> {
+        let fixed = || self.fixed.iter().find(|it| it.1 == name).map(|it| &it.2);
+        let kind = self.kinds.get(name).or_else(fixed).ok_or(Mismatch::UnknownKind)?;
+        let fits = match &kind.descriptions {
+            Some(descriptions) => descriptions.is_of(std::any::TypeId::of::<M>()),
+            // The machine of a kind with parameters is checked for each shard.
+            None => kind.place().is_none(),
+        };
+        if fits { Ok(()) } else { Err(Mismatch::OtherMachine) }
+    }
+
+    /// Returns the number of shards in the fixed kind or the group with this `name`.
+    #[cfg(feature = "http")]
+    pub(crate) fn group_size(&self, name: &str) -> Option<u32> {
+        let fixed = self.named_fixed().find(|it| it.1 == name).map(|it| it.0.len() as u32);
+        fixed.or_else(|| self.groups.get(name).copied())
     }
 
     /// Returns the descriptions that the created shards of a typed kind share.

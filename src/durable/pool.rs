@@ -5,11 +5,11 @@
 //! threads, and a job that blocks delays no other until [`WORKERS_MAX`] of them do.
 
 use std::convert::Infallible;
+use std::io;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 use coracle_engine::durable::Workers;
 use coracle_io::affinity;
@@ -107,7 +107,8 @@ impl Queue {
         }
         self.0.idle.fetch_add(1, SeqCst);
         let (queue, running) = (self.clone(), running.clone());
-        let builder = thread::Builder::new().name("coracle-state".to_owned());
+        // A machine needs as much stack here as on a core.
+        let builder = coracle_io::runtime::core_thread("coracle-state".to_owned());
         builder.spawn(move || queue.work(&running)).map(drop).inspect_err(|_| {
             self.0.idle.fetch_sub(1, SeqCst);
             self.0.threads.fetch_sub(1, SeqCst);
@@ -177,7 +178,7 @@ mod tests {
                 let (done, barrier) = (done.clone(), barrier.clone());
                 queue.run(Box::new(move || {
                     barrier.wait();
-                    done.send(thread::current().id()).unwrap();
+                    done.send(std::thread::current().id()).unwrap();
                 }));
             }
             assert_eq!(queue.0.jobs.len(), 2 * WORKERS_MAX);

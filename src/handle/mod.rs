@@ -9,6 +9,7 @@ mod kind_position;
 mod kinds;
 pub(crate) mod producer;
 mod rollout;
+pub(crate) mod untyped;
 
 use std::marker::PhantomData;
 use std::sync::Arc;

@@ -112,6 +112,10 @@ fn inspect(
     request: inspection::Request,
     reply: &mut BytesMut,
 ) -> Result<(), LogicError> {
+    if matches!(request, inspection::Request::Fields) {
+        inspection::put_failure("it is a store, which has only keys", reply);
+        return Ok(());
+    }
     let inspection::Request::Rows { start, limit, .. } = request else {
         inspection::put_page([Ok(("keys", ""))].into_iter(), 1, reply);
         return Ok(());

@@ -29,7 +29,7 @@ use crate::shards::check_name;
 
 /// Identifies a timer within its shard. Keep it in the state to [cancel](Context::cancel) the timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Timer(u64);
+pub struct Timer(pub(super) u64);
 
 /// The tables, the time, the timers, the feed and the outbox of a shard, for one command of the machine `M`.
 ///

@@ -28,6 +28,7 @@ use coracle_shard::services::effects::{self, Savepoint};
 use coracle_shard::services::mail::{self, Wire};
 
 use super::failures::{Failures, shortened};
+use super::hosted::is_hosted;
 use super::machine::Machine;
 use super::pending::PendingRows;
 use super::release::{OpenTables, Part};
@@ -127,7 +128,7 @@ impl<M: Machine> Lookahead<M> {
                     // A row that was never stored must not hold up the next version.
                     committed.tables.forget_failed_rehearsal();
                 }
-                self.report(committed.failures, index, cause, recorder)
+                self.report(committed, index, cause, recorder)
             }
         };
         self.rows.keep();
@@ -239,19 +240,21 @@ impl<M: Machine> Lookahead<M> {
     #[cold]
     fn report(
         &mut self,
-        failures: &mut Failures,
+        Committed { tables, failures, .. }: &mut Committed<'_>,
         index: LogIndex,
         cause: Undone,
         recorder: &Recorder,
     ) -> Verdict {
-        let machine = type_name::<M>();
+        let machine = tables.descriptions.machine();
         let (failure, reason) = match cause {
             Undone::Refused => {
                 effects::note_refusal(index, Verdict::Refused, &Default::default);
                 return Verdict::Refused;
             }
             Undone::Panicked(text) => {
-                let reason = format!("`{machine}` has panicked: {}", shortened(&text));
+                // A host names its own exceptions.
+                let verb = if is_hosted::<M>() { "failed" } else { "panicked" };
+                let reason = format!("`{machine}` has {verb}: {}", shortened(&text));
                 (Some(Failure::Fault), reason)
             }
             Undone::TooSlow => {
@@ -328,7 +331,12 @@ impl<M: Machine> Lookahead<M> {
 #[inline]
 fn encode_fields<M: Machine>(fields: &M, before: &[u8]) -> Result<Option<Vec<u8>>, String> {
     let machine = type_name::<M>();
-    match format::encode_changed_state(fields, before) {
+    let changed = match is_hosted::<M>() {
+        // Its host has read them back already.
+        true => format::encode_request(fields).map(|bytes| (bytes != before).then_some(bytes)),
+        false => format::encode_changed_state(fields, before),
+    };
+    match changed {
         Ok(Some(bytes)) if bytes.len() > FIELDS_BYTES_MAX => Err(format!(
             "the fields of `{machine}` have {} bytes, but the limit is {FIELDS_BYTES_MAX}: keep large data in \
              a table, or call `Kind::replayed`",

@@ -61,7 +61,7 @@ use super::{Context, Prefetch, Returned, TableChanges, TableList, Tables};
 /// in any format, such as a 128-bit integer inside an internally tagged, untagged or flattened type.
 ///
 /// In memory, the fields are saved and restored on a stack of 16 MiB, or more if they are deeply
-/// nested. On disk, they are saved on that of an ordinary thread. Overflowing a stack ends the
+/// nested. On disk, they are saved on one of 10 MiB. Overflowing a stack ends the
 /// process, so keep large arrays in a `Vec`.
 pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// The newest [version](crate::versions) that this program supports. Raise it when a release

@@ -91,9 +91,14 @@ impl<M: Machine> Group<M> {
     /// Returns the shard that [`ShardGroup::by_key`](crate::ShardGroup::by_key) chooses for `key`.
     #[must_use]
     pub fn by_key(&self, key: impl AsRef<[u8]>) -> Address<M> {
-        let position = shard_of_slot(slot_of(key.as_ref()), self.size);
-        Address::new(GroupName { name: self.name, size: self.size }.member(position.0))
+        Address::new(name_by_key(self.name, self.size, key.as_ref()))
     }
+}
+
+/// Returns the name of the shard that `key` chooses in the group with this `name` and `size`, which is not 0.
+#[must_use]
+pub fn name_by_key(name: &str, size: u32, key: &[u8]) -> String {
+    GroupName { name, size }.member(shard_of_slot(slot_of(key), size).0)
 }
 
 impl<M> Clone for Group<M> {

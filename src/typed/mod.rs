@@ -3,11 +3,12 @@
 //! [`crate::Machine`] describes them. A `runner` calls a machine with a `context`, whose `tables` are
 //! `rows` in memory or in the store. `release` checks and changes them for a new version.
 //! On a leader, a `lookahead` runs the commands above `pending` rows, and every replica applies their `outcomes`.
-//! `coracle-codec` describes the format of their values.
+//! A `hosted` machine has its rules in another language. `coracle-codec` describes the format of their values.
 
 mod context;
 mod failures;
 pub mod fuzzing;
+pub(crate) mod hosted;
 mod in_memory;
 mod lookahead;
 pub(crate) mod machine;
@@ -27,10 +28,11 @@ mod tables;
 
 pub use self::context::{Context, Timer};
 pub(crate) use self::in_memory::InMemory;
-pub use self::messages::{Address, Group, ReturnCause, Returned};
+pub use self::messages::{Address, Group, ReturnCause, Returned, name_by_key};
 pub use self::prefetch::Prefetch;
 pub use self::release::{
-    AnyTable, EventsOf, NoEvents, TableChanges, TableList, VersionChanges, table_list,
+    AnyTable, EventsOf, HostedProgram, NoEvents, TableChanges, TableList, VersionChanges,
+    table_list,
 };
 pub(crate) use self::release::{Descriptions, KindId};
 pub use self::replay::ReplayHints;

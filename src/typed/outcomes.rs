@@ -10,6 +10,7 @@ use coracle_shard::machine::versions;
 use coracle_shard::machine::versions::scope;
 use coracle_shard::services::{effects, recorded};
 
+use super::hosted::is_hosted;
 use super::lookahead::{Committed, Lookahead};
 use super::machine::Machine;
 use super::rows::Rows;
@@ -76,6 +77,9 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<M, F> {
                 Record::Row(key, value) => {
                     if M::VERSION > 1 {
                         self.tables.rehearse_stored_write(rows, key, value);
+                    }
+                    if is_hosted::<M>() {
+                        self.tables.check_declared(key)?;
                     }
                     rows.set_committed(key, value);
                     has_rows = true;

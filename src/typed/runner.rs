@@ -23,6 +23,7 @@ use coracle_shard::services::{effects, mail};
 use coracle_shard::{Apply, ApplyRun, Gauges};
 
 use super::failures::{Failures, shortened};
+use super::hosted::is_hosted;
 use super::outcomes::Outcomes;
 use super::release::{Descriptions, OpenTables, Requests};
 use super::replay::Choices;
@@ -134,6 +135,9 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<M, F> {
         self.begin_replay(entry.index);
         if scope::has_unreadable() {
             return None;
+        } else if is_hosted::<M>() {
+            self.decline_replay(entry);
+            return None;
         }
         let command = if scope::is_checked(entry.term) || scope::is_timer() {
             let decoded = format::decode_request(entry.payload);
@@ -154,6 +158,21 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<M, F> {
             self.report_refusal(entry, &result);
         }
         Some(result)
+    }
+
+    /// A hosted machine never promises to do the same twice.
+    #[cold]
+    fn decline_replay(&mut self, entry: BorrowedEntry<'_>) {
+        // Its own leader logs a description first, checks each command, and logs outcomes as soon as it may.
+        let is_own = !self.tables.descriptions.is_empty()
+            && scope::is_checked(entry.term)
+            && scope::rules() < Rules::V05;
+        if !is_own {
+            let advice = "it is a command of a machine on bytes: keep that class for this kind";
+            return versions::unreadable(entry.index, advice);
+        }
+        let reason = "a machine in Python takes commands only once all nodes run Coracle 0.5";
+        self.failures.note_failure(entry.shard, entry.index, None, reason);
     }
 
     /// Reports the error of a command to the applier, and to the operator if no caller receives it.
@@ -267,7 +286,8 @@ impl<M: Machine, F: DerefMut<Target = M> + 'static> Runner<M, F> {
         if request == format::SHAPES_QUERY {
             return self.tables.descriptions.put_shapes(reply);
         } else if let Some(request) = inspection::Request::decode(request) {
-            return self.tables.inspect(rows, request, reply);
+            let fields = || format::foreign::encode_text(&*self.fields);
+            return self.tables.inspect(rows, &fields, request, reply);
         }
         let failure = OnceCell::new();
         let tables = Tables { access: Access::Query(rows, &failure), open: &self.tables };

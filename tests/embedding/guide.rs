@@ -90,6 +90,8 @@ fn fixed_and_created_shards() -> Outcome {
         let tenant = client.create::<Counter>("tenant-42", "counter").await?;
         let orders = client.create::<Log>("orders", ShardSpec::new("topic").replicas(3)).await?;
         assert_eq!((first.write(&1).await?, tenant.write(&2).await?), (1, 2));
+        let total = tenant.write_with_id("order-17", &5).await?;
+        assert_eq!(total, 7);
 
         let visits = client.group::<Counter>("visits").await?;
         let downloads = client.create_group::<Counter>("downloads").await?;

@@ -137,6 +137,8 @@ pub(super) type Fit = fn(&mut Vec<u8>, &Shape, &dyn Fn() -> Option<Vec<u8>>) -> 
 pub struct AnyTable {
     pub(super) name: &'static str,
     describe_key: fn(&mut Vec<u8>),
+    /// The description of the keys of a hosted machine, whose type has none.
+    hosted_keys: &'static str,
     pub(super) key_type: fn() -> &'static str,
     /// Tells apart the tables that had one name in different versions.
     pub(super) row_type: fn() -> &'static str,
@@ -155,6 +157,7 @@ impl AnyTable {
         Self {
             name: table.name,
             describe_key: K::describe,
+            hosted_keys: "",
             key_type: type_name::<K>,
             row_type: type_name::<(K, V)>,
             shape: Shape::of::<V>,
@@ -166,8 +169,15 @@ impl AnyTable {
         }
     }
 
+    pub(super) fn with_keys<K: Key, V: Serialize + DeserializeOwned>(
+        table: Table<K, V>,
+        description: &'static str,
+    ) -> Self {
+        Self { hosted_keys: description, ..Self::of(table) }
+    }
+
     pub(super) fn id(&self) -> TableId {
-        let mut keys = Vec::new();
+        let mut keys = Vec::from(self.hosted_keys);
         (self.describe_key)(&mut keys);
         TableId { name: self.name.to_owned(), keys: String::from_utf8_lossy(&keys).into_owned() }
     }

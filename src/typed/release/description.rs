@@ -28,6 +28,7 @@ use super::program::Program;
 use super::steps::Step;
 use super::targets::{self, KindId, Target};
 use crate::limits::{DESCRIBED_ROWS_BYTES_MAX, SHARED_DESCRIPTIONS_MAX};
+use crate::typed::hosted::Hosting;
 use crate::typed::machine::Machine;
 
 /// The types of the program that has `version`.
@@ -71,6 +72,11 @@ impl Description {
             tables,
             ..Self::default()
         }
+    }
+
+    /// Returns the description that all programs of hosted machines have, so that none refuses another by it.
+    pub fn hosted() -> Self {
+        Self { version: 1, oldest: 1, tables: Some(BTreeMap::new()), ..Self::default() }
     }
 
     /// Returns true if the stored types differ, as far as both declare them.
@@ -135,6 +141,24 @@ struct KindState {
     absent: AtomicU32,
 }
 
+impl KindState {
+    fn new(program: Arc<Program>, machine: TypeId) -> Arc<Self> {
+        let (targets, seen, previous, lacks_new_version, refusing, awaited, absent) =
+            Default::default();
+        Arc::new(Self {
+            program,
+            machine,
+            targets,
+            seen,
+            previous,
+            lacks_new_version,
+            refusing,
+            awaited,
+            absent,
+        })
+    }
+}
+
 /// A stored value other than a row.
 #[derive(Clone, Copy)]
 pub(crate) enum Part {
@@ -155,25 +179,23 @@ impl Descriptions {
             /// A kind with parameters is made again for each shard, on its core.
             static OF_CORE: RefCell<BTreeMap<TypeId, Arc<KindState>>> = RefCell::default();
         }
-        let (program, (seen, previous, lacks_new_version, refusing, awaited, absent)) =
-            (Program::of::<M>(), Default::default());
-        let (machine, targets) = (TypeId::of::<M>(), ArcSwap::default());
-        let mut kind = Arc::new(KindState {
-            program,
-            machine,
-            targets,
-            seen,
-            previous,
-            lacks_new_version,
-            refusing,
-            awaited,
-            absent,
-        });
+        let mut kind = KindState::new(Program::of::<M>(), TypeId::of::<M>());
         if executor::is_core() {
             kind =
                 OF_CORE.with_borrow_mut(|all| all.entry(TypeId::of::<M>()).or_insert(kind).clone());
         }
         Self { kind, recorded: Default::default() }
+    }
+
+    #[cfg(feature = "store")]
+    pub(crate) fn hosted(program: &super::HostedProgram) -> Self {
+        let kind = KindState::new(program.0.clone(), TypeId::of::<crate::typed::hosted::Hosted>());
+        Self { kind, recorded: Default::default() }
+    }
+
+    /// Returns the host of a machine that is written in another language.
+    pub(crate) fn hosting(&self) -> Option<&Hosting> {
+        self.program().hosting.as_ref()
     }
 
     #[inline]
@@ -535,6 +557,9 @@ impl Descriptions {
     /// Answers a client that wants to fit its requests.
     pub(crate) fn put_shapes(&self, reply: &mut BytesMut) {
         let (version, own) = (versions::in_effect(), &self.program().description);
+        if let Some(Hosting { command, query, .. }) = self.hosting() {
+            return format::put_shapes(version, command, query, reply);
+        }
         // The client's program may be newer still.
         let known = self.exactly(version).or_else(|| self.passed(version));
         let known = known.as_ref().unwrap_or(own);
@@ -581,7 +606,11 @@ impl TypedSchema for Requests {
     }
 
     fn fingerprint_of(&self, command: &[u8]) -> Option<u64> {
-        (self.fingerprint_of)(command)
+        let Some(hosting) = self.descriptions.hosting() else {
+            return (self.fingerprint_of)(command);
+        };
+        let normal = hosting.host.normalize(&format::decode_request(command).ok()?)?;
+        Some(format::fingerprint(&normal))
     }
 
     fn first_step(&self, rules: Rules, applied: Rules) -> Option<Bytes> {

@@ -1,4 +1,4 @@
-//! Answers an operator's [questions](crate::inspection) about the tables of a typed machine.
+//! Answers an operator's [questions](crate::inspection) about the fields and tables of a typed machine.
 
 use std::collections::BTreeSet;
 use std::iter;
@@ -10,13 +10,26 @@ use coracle_tables::row_map::Order;
 use super::OpenTables;
 use super::layout::TableId;
 use crate::inspection::{Request, TableName, put_failure, put_page};
-use crate::limits::INSPECTED_TABLES_MAX;
+use crate::limits::{INSPECTED_FIELDS_BYTES_MAX, INSPECTED_TABLES_MAX};
 use crate::typed::rows::{Rows, first_row, past};
 
 impl OpenTables {
     #[cold]
-    pub(crate) fn inspect(&self, rows: &dyn Rows, request: Request, reply: &mut BytesMut) {
+    pub(crate) fn inspect(
+        &self,
+        rows: &dyn Rows,
+        encode_fields: &dyn Fn() -> Result<Vec<u8>, String>,
+        request: Request,
+        reply: &mut BytesMut,
+    ) {
         match request {
+            Request::Fields => {
+                let fields = encode_fields().and_then(|bytes| match bytes.len() {
+                    ..=INSPECTED_FIELDS_BYTES_MAX => Ok(("", bytes)),
+                    size => Err(format!("its fields have {size} bytes, which is too much to show")),
+                });
+                put_page(iter::once(fields), 1, reply);
+            }
             Request::Tables => {
                 let pairs = self.all(rows).into_iter().map(|it| Ok((it.name, it.keys)));
                 put_page(pairs, INSPECTED_TABLES_MAX as u32, reply);

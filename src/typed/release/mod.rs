@@ -54,4 +54,5 @@ pub(crate) use self::digests::field_hasher;
 pub(crate) use self::layout::DESCRIPTIONS_KEY;
 pub(super) use self::layout::Layout;
 pub(super) use self::open::{OpenTable, OpenTables};
+pub use self::program::HostedProgram;
 pub(crate) use self::targets::KindId;

@@ -207,6 +207,10 @@ impl OpenTables {
         declared.iter().find(|it| it.id == *id).ok_or_else(|| {
             let (name, machine) = (&id.name, self.program().machine);
             match declared.iter().find(|it| it.id.name == *name) {
+                _ if self.program().hosting.is_some() => format!(
+                    "the shard has rows in the table {name:?}, which `{machine}` does not declare with their \
+                     keys: list it in `TABLES` as it was, and move the rows to a new table with a command"
+                ),
                 Some(other) => format!(
                     "the table {name:?} has other keys than `{}`: in `change_tables`, fill the new \
                      table and drop the old one",
@@ -218,6 +222,16 @@ impl OpenTables {
                 ),
             }
         })
+    }
+
+    /// Fails unless the program declares the table of this row. A hosted machine has no description that would tell.
+    pub(crate) fn check_declared(&self, key: &[u8]) -> Result<(), String> {
+        if self.iter().any(|table| key.starts_with(&table.prefix)) {
+            return Ok(());
+        }
+        let Some(home) = TableId::of_row(key) else { return Ok(()) };
+        // Once the table is open, its further rows pass above.
+        self.open_any(&self.declared(&home)?.table).map(drop)
     }
 
     /// Suspends the replica at the entry `index`, or fails the trial.

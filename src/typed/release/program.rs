@@ -13,12 +13,15 @@ use super::changes::{Action, ListedChange, TableChanges};
 use super::declaration::{AnyEvent, AnyTable, Fit};
 use super::description::Description;
 use super::layout::{ChangeId, TableId, encode_record};
-use crate::limits::TABLE_CHANGES_MAX;
+use crate::limits::{DECLARED_TABLES_MAX, TABLE_CHANGES_MAX};
+use crate::typed::hosted::{HostedTable, Hosting};
 use crate::typed::machine::Machine;
 
 /// All that a machine's type says about its stored data.
 pub(super) struct Program {
     pub machine: &'static str,
+    /// Is present if the machine is written in another language.
+    pub hosting: Option<Hosting>,
     pub description: Arc<Description>,
     /// A hash of the description.
     pub fingerprint: u32,
@@ -29,6 +32,24 @@ pub(super) struct Program {
     tables: BTreeMap<u32, Vec<Declared>>,
     /// Why the program must not run.
     pub mistake: Option<String>,
+}
+
+/// The declaration of a machine whose rules are in another language.
+#[derive(Clone)]
+#[cfg_attr(not(feature = "store"), expect(dead_code, reason = "only `hosted_kind` reads it"))]
+pub struct HostedProgram(pub(super) Arc<Program>);
+
+impl HostedProgram {
+    /// Declares a machine. Each of its `tables` has a distinct name, and the description of its keys.
+    #[must_use]
+    pub fn new(
+        name: &'static str,
+        tables: &[(HostedTable, &'static str)],
+        hosting: Hosting,
+    ) -> Self {
+        let tables = Vec::from_iter(tables.iter().map(|(it, keys)| AnyTable::with_keys(*it, keys)));
+        Self(Arc::new(Program::hosted(name, &tables, hosting)))
+    }
 }
 
 /// A table in some version.
@@ -62,6 +83,7 @@ impl Program {
             M::change_tables(&mut changes);
             let mut program = Self {
                 machine: type_name::<M>(),
+                hosting: None,
                 description: Arc::new(Description::of::<M>()),
                 fingerprint: 0,
                 events: M::TABLES.events,
@@ -80,6 +102,22 @@ impl Program {
             MADE.with_borrow_mut(|made| made.insert(TypeId::of::<M>(), program.clone()));
             program
         })
+    }
+
+    fn hosted(machine: &'static str, tables: &[AnyTable], hosting: Hosting) -> Self {
+        let description = Description::hosted();
+        let is_too_long = tables.len() > DECLARED_TABLES_MAX;
+        Self {
+            machine,
+            hosting: Some(hosting),
+            fingerprint: crc32fast::hash(&encode_record(&description)),
+            description: Arc::new(description),
+            events: None,
+            changes: Vec::new(),
+            tables: BTreeMap::from([(0, tables.iter().map(Declared::new).collect())]),
+            mistake: is_too_long
+                .then(|| format!("`{machine}` has over {DECLARED_TABLES_MAX} tables")),
+        }
     }
 
     /// Finds the tables of the earlier versions by undoing the changes.

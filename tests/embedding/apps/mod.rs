@@ -16,6 +16,8 @@ mod examples;
 mod expiry;
 mod feeds;
 mod groups;
+#[cfg(feature = "http")]
+mod http;
 mod ids;
 mod kind_feeds;
 mod ledger;
@@ -23,6 +25,7 @@ mod messages;
 mod mix_ups;
 mod numbers;
 mod once;
+#[cfg(feature = "http")]
 mod payments;
 mod releases;
 mod replaced;

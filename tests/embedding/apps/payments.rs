@@ -17,12 +17,13 @@ use coracle::effects::EffectError;
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::testing::MemoryCluster;
 use coracle::{
-    App, Client, ConfigFile, Context, Group, Kind, Machine, Node, NodeHandle, NodeId, Returned,
-    Table, TableList, Tables, tables,
+    App, Client, ConfigFile, Context, Emits, Group, Kind, Machine, Node, NodeHandle, NodeId,
+    Returned, Table, TableList, Tables, tables,
 };
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-use self::example::{BANKS, Command};
+use self::example::{BANKS, Booked, Command};
 use crate::embedding::cluster::{Cluster, quick_elections, until};
 use crate::support::harness::Harness;
 use crate::support::wait::{self, SOON};
@@ -30,11 +31,11 @@ use crate::support::{child, http};
 
 /// Serves the example's routes until the process ends.
 fn serve(client: &Client, listener: TcpListener) {
-    let banks = until("the banks", || client.create_group(BANKS.name).wait().ok());
+    until("the banks", || client.create_group::<example::Bank>(BANKS.name).wait().ok());
     listener.set_nonblocking(true).unwrap();
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-        axum::serve(listener, example::routes(banks)).await.unwrap();
+        axum::serve(listener, example::routes(client.clone()).unwrap()).await.unwrap();
     });
 }
 
@@ -45,32 +46,53 @@ fn spawn_front_end(client: Client) -> u16 {
     port
 }
 
-/// Sends a request until it has a result, as a user's program would.
-fn ask(port: u16, request: &str, key: &str) -> (u16, String) {
-    let header = format!("Idempotency-Key: {key}\r\n");
-    wait::until(request, 4 * SOON, || match http::with_headers(port, request, &header, "")? {
-        (503, text) => Err(text),
+/// Sends a request for the shard of `account` until it has a result, as a user's program would.
+fn ask(port: u16, verb: &str, account: &str, id: &str, json: &str) -> (u16, String) {
+    let request = format!("POST /banks/{verb}?key={account}");
+    let headers = format!("Content-Type: application/json\r\nIdempotency-Key: {id}\r\n");
+    wait::until(json, 4 * SOON, || match http::with_headers(port, &request, &headers, json)? {
+        (503 | 504, text) => Err(text),
         response => Ok(response),
     })
+}
+
+fn open(port: u16, name: &str, cents: u64) {
+    let command = json!({"Open": {"name": name, "cents": cents}}).to_string();
+    assert_eq!(
+        ask(port, "write", name, &format!("open {name}"), &command),
+        (200, cents.to_string())
+    );
+}
+
+fn transfer(port: u16, id: &str, from: &str, to: &str, cents: u64) -> (u16, String) {
+    ask(
+        port,
+        "write",
+        from,
+        id,
+        &json!({"Pay": {"from": from, "to": to, "cents": cents}}).to_string(),
+    )
+}
+
+fn balance(port: u16, name: &str) -> String {
+    ask(port, "read", name, "any", &json!(name).to_string()).1
 }
 
 #[test]
 fn a_payment_arrives_or_is_refunded_once() {
     let cluster = MemoryCluster::for_app(&example::app()).unwrap();
     let port = spawn_front_end(cluster.client());
-    let post = |path: &str, key| ask(port, &format!("POST {path}"), key);
     assert_ne!(BANKS.by_key("ann").name(), BANKS.by_key("bob").name());
-    assert_eq!([post("/ann/open/100", "1").0, post("/bob/open/0", "1").0], [200, 200]);
+    open(port, "ann", 100);
+    open(port, "bob", 0);
     for node in cluster.nodes() {
-        assert_eq!(post("/ann/pay/bob/30", "2"), (200, "70".into()));
-        assert_eq!(post("/ann/pay/nobody/5", "3"), (200, "65".into()));
-        assert_eq!(post("/bob/pay/ann/31", "2").0, 422);
+        assert_eq!(transfer(port, "2", "ann", "bob", 30), (200, "70".into()));
+        assert_eq!(transfer(port, "3", "ann", "nobody", 5), (200, "65".into()));
+        assert_eq!(transfer(port, "2", "bob", "ann", 31).0, 422);
         cluster.restart(node).unwrap();
     }
-    assert_eq!(post("/ann/pay/bob/31", "2").0, 400);
-    assert_eq!(http::request(port, "POST /ann/pay/bob/1", "").unwrap().0, 400);
     cluster.deliver().unwrap();
-    assert_eq!(["GET /ann", "GET /bob"].map(|it| ask(port, it, "").1), ["70", "30"]);
+    assert_eq!(["ann", "bob"].map(|it| balance(port, it)), ["70", "30"]);
 }
 
 const BALANCES: Table<String, u64> = Table::new("balances");
@@ -82,6 +104,10 @@ struct Bank {}
 fn add(cx: &mut Context<Bank>, name: &str, cents: i64) -> Result<u64, String> {
     let new = cx.get(BALANCES, name).ok_or("no such account")?.strict_add_signed(cents);
     Ok(cx.insert(BALANCES, name, &new).map(|()| new)?)
+}
+
+impl Emits for Bank {
+    type Event = Booked;
 }
 
 impl Machine for Bank {
@@ -182,7 +208,7 @@ const CENTS: u64 = 1_000_000;
 type Payment = (usize, usize, u64, String);
 
 fn pay(port: u16, (from, to, cents, key): &Payment) -> String {
-    let (status, balance) = ask(port, &format!("POST /{from}/pay/{to}/{cents}"), key);
+    let (status, balance) = transfer(port, key, &from.to_string(), &to.to_string(), *cents);
     assert_eq!(status, 200, "{balance}");
     balance
 }
@@ -195,7 +221,7 @@ fn await_balances(port: u16, payments: &[Payment]) {
         *expected.get_mut(to).unwrap() += cents;
     }
     wait::until("the balances", 2 * SOON, || {
-        let balance = |it| (it, ask(port, &format!("GET /{it}"), "").1.parse().unwrap());
+        let balance = |it: usize| (it, balance(port, &it.to_string()).parse().unwrap());
         let found = BTreeMap::from_iter((0..ACCOUNTS).map(balance));
         (found == expected).then_some(()).ok_or(format!("{found:?}, not {expected:?}"))
     });
@@ -222,8 +248,9 @@ fn no_money_is_created_or_lost_on_five_processes_or_in_their_backup() {
         );
     };
     (1..=FRONT_END).for_each(|id| restart(&mut processes, id, false));
-    (0..ACCOUNTS)
-        .for_each(|it| assert_eq!(ask(port, &format!("POST /{it}/open/{CENTS}"), "open").0, 200));
+    for account in 0..ACCOUNTS {
+        open(port, &account.to_string(), CENTS);
+    }
 
     let (payments, ends) = (Mutex::new(Vec::new()), AtomicBool::new(false));
     let load = || {
@@ -254,7 +281,7 @@ fn no_money_is_created_or_lost_on_five_processes_or_in_their_backup() {
             let has_moved =
                 |id| std::fs::read_to_string(processes.log(id)).unwrap().contains("has moved");
             until("a move", || (1..=5).any(has_moved).then_some(()));
-            until("the switch", || (ask(port, "GET /version", "").1 == "2").then_some(()));
+            until("the switch", || (balance(port, "version") == "2").then_some(()));
             let client = Client::builder(&peers).timeout(SOON).connect().wait().unwrap();
             wait::until("a backup", 2 * SOON, || {
                 client.backup(&dir).wait().map_err(|it| it.to_string())

@@ -19,7 +19,8 @@ pub fn check_workspace(text: &str, findings: &mut Vec<Finding>) {
     for list in ["members", "default-members"] {
         let members = strings(workspace.get(list));
         for krate in policy::CRATES {
-            let is_optional = list == "default-members" && krate.dir == policy::ORACLE;
+            let is_optional = list == "default-members"
+                && [policy::ORACLE, policy::HTTP_BENCH].contains(&krate.dir);
             if !members.contains(&krate.dir) && !is_optional {
                 let message = format!("`{list}` lacks \"{}\"; list every crate", krate.dir);
                 report.add(Rule::DefaultMembers, list, message);

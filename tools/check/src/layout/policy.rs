@@ -97,7 +97,7 @@ pub const CRATES: &[Crate] = &[
     Crate {
         dir: "python",
         package: "coracle-python",
-        may_use: &["coracle-shard", "coracle", "coracle-test-features"],
+        may_use: &["coracle-shard", "coracle-codec", "coracle", "coracle-test-features"],
     },
     Crate { dir: "examples", package: "coracle-examples", may_use: &["coracle"] },
     Crate {
@@ -198,6 +198,7 @@ pub const CRATES: &[Crate] = &[
             "coracle-server",
         ],
     },
+    Crate { dir: HTTP_BENCH, package: "coracle-http-bench", may_use: &["coracle"] },
     Crate { dir: ORACLE, package: "coracle-oracle", may_use: &["coracle-base", "coracle-raft"] },
     Crate {
         dir: "tests/fuzz",
@@ -218,6 +219,9 @@ pub const CRATES: &[Crate] = &[
 
 /// The comparison with another Raft implementation. Only `--workspace` builds that implementation.
 pub const ORACLE: &str = "tests/oracle";
+
+/// The only member that enables the feature `http`. Only `--workspace` builds it, so other builds need no axum.
+pub const HTTP_BENCH: &str = "bench/http";
 
 /// Packages that only the [`RUNTIME_OWNERS`] may depend on. The runtime and io_uring are details of one
 /// implementation of the I/O abstraction.
