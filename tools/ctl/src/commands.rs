@@ -85,7 +85,7 @@ fn run_any(
         AnyCommand::Contents(what) => {
             match session.and_then(|mut it| contents::run(&mut it, what, &mut stdout())).transpose()
             {
-                Some(outcome) => return report(outcome.map(|done| (done, 0)), args.json, say),
+                Some(outcome) => return report(outcome, args.json, say),
                 None => Ok(()),
             }
         }

@@ -25,6 +25,7 @@
 //! | 2 | the command line is invalid |
 //! | 3, 4 | `health`: the cluster is degraded or a node is not safe to stop; writes fail |
 //! | 3, 4 | `verify`: not all replicas were compared; replicas differ |
+//! | 3, 4 | `write`, `query`: the machine has refused; a write without a reply may have been applied |
 
 pub mod args;
 mod backup;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use clap::{Arg, Command};
 use coracle::ShardId;
 use coracle::admin::catalog::CatalogRequest;
+use coracle::internals::untyped::find_fixed;
 use coracle_engine::stored::Depth;
 
 use super::CtlError;
@@ -72,11 +73,15 @@ impl Resolver {
         let node = session.poll_in_time(Listing::Nothing)?.contact;
         for (name, id) in self.names().iter_mut() {
             let found = ask(session, node, &CatalogRequest::Find(name.clone()), FIND_WAIT);
-            let found = found.map_err(|error| {
-                CtlError::Unfit(format!("cannot look up shard {name:?}: {error}; use its number"))
-            })?;
-            let unknown = || CtlError::Unfit(format!("there is no shard named {name:?}"));
-            *id = ShardId(found.first().ok_or_else(unknown)?.id);
+            *id = match found.as_deref() {
+                Ok([shard, ..]) => ShardId(shard.id),
+                _ if let Some(fixed) = fixed_shard(session, name) => fixed,
+                Ok([]) => return Err(CtlError::Unfit(format!("there is no shard named {name:?}"))),
+                Err(error) => {
+                    let text = format!("cannot look up shard {name:?}: {error}; use its number");
+                    return Err(CtlError::Unfit(text));
+                }
+            };
         }
         Ok(())
     }
@@ -109,6 +114,11 @@ impl Resolver {
     }
 }
 
+/// Finds a fixed shard by a name such as `banks/3-of-16`. Only the peer ports know those.
+fn fixed_shard(session: &mut Session, name: &str) -> Option<ShardId> {
+    name.contains("-of-").then(|| find_fixed(&session.client().ok()?, name))?
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -137,6 +147,8 @@ mod tests {
             ("inspect dir --shard a", Some("a")),
             ("rows a b c", Some("a")),
             ("trim a", Some("a")),
+            ("write a -1", Some("a")),
+            ("locate a b", Some("")),
         ] {
             assert_eq!(names(line).as_deref(), expected, "{line}");
         }

@@ -1,4 +1,4 @@
-//! The commands that show what is in a shard, and `trim`.
+//! The commands that show what is in a shard, call its machine, and trim its feed.
 
 use coracle::store::KeyRange;
 use coracle::{Log, Store};
@@ -62,6 +62,36 @@ fn rows_timers_and_events_of_a_typed_machine_are_shown() {
     drop((client, node));
     assert_has(site.ctl("inspect node-1 --shard disk").unwrap(), "term 1");
     assert_has(site.ctl("inspect node-1 --shard other").unwrap_err(), "no shard named");
+}
+
+#[test]
+fn a_typed_machine_is_called_in_json_on_the_shard_of_a_key() {
+    let site = Site::new(1);
+    let node = shop::start(&site);
+    let client = connect(&node);
+    let run = |line: &str, json: &Value| {
+        let output = site.ctl_command(line).arg(json.to_string()).output().unwrap();
+        (
+            output.status.code().unwrap(),
+            String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+        )
+    };
+    let order = |item: Value| json!({"Order": {"customer": "ada", "number": 1, "item": item}});
+    assert_eq!(site.ctl("locate fixed foo").unwrap(), "fixed/1-of-2\n");
+    for _ in 0..2 {
+        assert_eq!(run("write fixed/1-of-2 --id first", &order("tea".into())), (0, "1\n".into()));
+    }
+    let shop = client.group::<shop::Shop>("fixed").wait().unwrap().by_key("foo").clone();
+    assert_eq!(shop.write_with_id("first", &shop::order("ada", 1, "tea")).wait(), Ok(1));
+    assert_eq!(run("query 1", &json!(false)), (0, "1\n".into()));
+    assert_eq!(lines(&site, "fields 1"), [json!({"orders": 1})]);
+
+    assert_eq!(run("write 1", &order("".into())), (3, "refused: \"no item\"\n".into()));
+    let (code, text) = run("write 1", &order(5.into()));
+    assert!(code == 1 && text.contains("`Order.item`: expected a string"), "{code}: {text}");
+    assert_has(site.ctl("write 1 Work").unwrap_err(), "double quotes");
+    client.create::<Store>("users", "store").wait().unwrap();
+    assert_has(site.ctl("write users 1").unwrap_err(), "not run a typed machine");
 }
 
 #[test]

@@ -52,6 +52,7 @@ impl Machine for Shop {
 
     fn apply(&mut self, cx: &mut Context<Self>, command: Command) -> Result<u64, String> {
         match command {
+            Command::Order { item, .. } if item.is_empty() => return Err("no item".into()),
             Command::Order { customer, number, item } => {
                 let order = Order { item, note: None };
                 cx.insert(ORDERS, &(customer, number), &order)?;

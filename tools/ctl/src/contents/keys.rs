@@ -7,7 +7,7 @@ use coracle::Key;
 use coracle_codec::key::Decode;
 use serde_json::Value;
 
-use super::json::{of_bytes, of_integer};
+use super::json::{of_bytes, of_signed, of_unsigned};
 
 /// A part of a key.
 #[derive(Clone, Copy)]
@@ -52,9 +52,7 @@ fn put(key: &impl Key, out: &mut Vec<u8>) {
 
 /// Takes `hex:` and pairs of digits as those bytes, and anything else as text.
 fn parse_bytes(text: &str) -> Vec<u8> {
-    let digits = text.strip_prefix("hex:").filter(|it| it.bytes().all(|it| it.is_ascii_hexdigit()));
-    let byte = |digits: &str, at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-    let bytes = digits.and_then(|it| (0..it.len()).step_by(2).map(|at| byte(it, at)).collect());
+    let bytes = text.strip_prefix("hex:").and_then(|digits| hex::decode(digits).ok());
     bytes.unwrap_or_else(|| text.into())
 }
 
@@ -76,16 +74,16 @@ impl KeyType {
     pub(super) fn new(description: &str) -> Option<Self> {
         let part = |letter| {
             Some(match letter {
-                'B' => part!(u8, of_integer),
-                'H' => part!(u16, of_integer),
-                'I' => part!(u32, of_integer),
-                'Q' => part!(u64, of_integer),
-                'O' => part!(u128, of_integer),
-                'b' => part!(i8, of_integer),
-                'h' => part!(i16, of_integer),
-                'i' => part!(i32, of_integer),
-                'q' => part!(i64, of_integer),
-                'o' => part!(i128, of_integer),
+                'B' => part!(u8, of_unsigned),
+                'H' => part!(u16, of_unsigned),
+                'I' => part!(u32, of_unsigned),
+                'Q' => part!(u64, of_unsigned),
+                'O' => part!(u128, of_unsigned),
+                'b' => part!(i8, of_signed),
+                'h' => part!(i16, of_signed),
+                'i' => part!(i32, of_signed),
+                'q' => part!(i64, of_signed),
+                'o' => part!(i128, of_signed),
                 '?' => part!(bool, Value::from),
                 's' => part!(String, Value::from),
                 'v' | 'a' => BYTES,

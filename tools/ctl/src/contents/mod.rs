@@ -1,5 +1,7 @@
-//! The commands that show what is in a shard, and trim its feed or its outbox. They need none of the embedder's code.
+//! The commands that show what is in a shard, call its machine, and trim its feed or its outbox.
+//! They need none of the embedder's code.
 
+mod calls;
 pub(super) mod json;
 mod keys;
 mod messages;
@@ -10,6 +12,7 @@ use bytes::Bytes;
 use clap::Subcommand;
 use coracle::error::ClientError;
 use coracle::internals::inspection::{Page, Request, TableName, inspect};
+use coracle::internals::untyped::name_by_key;
 use coracle::logs::Info;
 use coracle::{Client, Error, Shard, ShardId};
 use coracle_shard::apply::inspection::{Inspection, Timers};
@@ -17,6 +20,7 @@ use coracle_shard::machine::versions::schema::Encoding;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
+use self::calls::{QueryArgs, WriteArgs};
 use self::keys::KeyType;
 use self::messages::MessagesArgs;
 use super::date::utc;
@@ -26,6 +30,29 @@ use super::{CtlError, Done};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ContentsCommand {
+    /// Apply a command, in JSON, to a shard with a typed machine, and print the reply.
+    ///
+    /// The exit code is 3 if the machine refuses the command, and 4 if it may have been applied although there is no
+    /// reply.
+    Write(WriteArgs),
+    /// Ask a shard with a typed machine a query, in JSON, and print the answer.
+    ///
+    /// The exit code is 3 if the machine refuses the query.
+    Query(QueryArgs),
+    /// Print the name of the shard that a key chooses in a group or a fixed kind.
+    Locate {
+        /// The name of the group or the fixed kind.
+        group: String,
+        /// The key, as text.
+        #[arg(allow_negative_numbers = true)]
+        key: String,
+    },
+    /// Print the fields of a shard's typed machine as JSON.
+    Fields {
+        /// The shard, by number or name.
+        #[arg(value_name = "SHARD")]
+        shard: u32,
+    },
     /// List the tables of a shard, with the types of their keys.
     Tables {
         /// The shard, by number or name.
@@ -92,15 +119,19 @@ pub(super) struct TrimArgs {
     yes: bool,
 }
 
-/// Runs a command. `rows` writes its lines to `out` as they arrive.
+/// Runs a command, and returns its output with its exit code. `rows` writes its lines to `out` as they arrive.
 pub(super) fn run(
     session: &mut Session,
     command: &ContentsCommand,
     out: &mut dyn Write,
-) -> Result<Option<Done>, CtlError> {
+) -> Result<Option<(Done, u8)>, CtlError> {
     let client = session.client()?;
     let of = |shard: &u32| Contents { client: &client, shard: ShardId(*shard) };
     match command {
+        ContentsCommand::Write(args) => return of(&args.shard).write(args).map(Some),
+        ContentsCommand::Query(args) => return of(&args.shard).query(args).map(Some),
+        ContentsCommand::Locate { group, key } => locate(&client, group, key),
+        ContentsCommand::Fields { shard } => of(shard).show_fields(),
         ContentsCommand::Tables { shard } => of(shard).show_tables(),
         ContentsCommand::Rows(args) => return of(&args.shard).print_rows(args, out).map(|()| None),
         ContentsCommand::Timers { shard, limit } => of(shard).show_timers(*limit),
@@ -109,7 +140,19 @@ pub(super) fn run(
         ContentsCommand::Trim(args) => of(&args.shard).trim(args),
         ContentsCommand::Messages(args) => of(&args.shard).messages(args),
     }
-    .map(Some)
+    .map(|done| Some((done, 0)))
+}
+
+fn locate(client: &Client, name: &str, key: &str) -> Result<Done, CtlError> {
+    let group = client
+        .group::<Bytes>(name)
+        .wait()
+        .map_err(|it| CtlError::Unfit(escape(&it.to_string())))?;
+    let name = name_by_key(name, group.shards().len() as u32, key.as_bytes());
+    Ok(Done {
+        text: escape(&name) + "\n",
+        json: json!({"name": name, "shard": group.by_key(key).id().0}),
+    })
 }
 
 /// Returns how `shard` encodes its events, as far as it tells.
@@ -155,6 +198,19 @@ impl Contents<'_> {
             KeyType::new(&keys).ok_or_else(newer).map(|it| (TableName { name, keys }, it))
         });
         Ok((encoding, tables.collect::<Result<_, _>>()?))
+    }
+
+    fn show_fields(&self) -> Result<Done, CtlError> {
+        if self.timers(u64::MAX)?.encoding != Encoding::Typed {
+            return Err(self.fail("it does not run a typed machine, so it has no fields"));
+        }
+        let page = self.page(&Request::Fields)?;
+        let older = || self.fail("its leader runs an older release: finish the upgrade first");
+        let fields = json::of_value(Encoding::Typed, &page.pairs.first().ok_or_else(older)?.1);
+        Ok(Done {
+            text: json::line(&fields) + "\n",
+            json: json!({"shard": self.shard.0, "fields": fields}),
+        })
     }
 
     fn show_tables(&self) -> Result<Done, CtlError> {

@@ -4,8 +4,6 @@ use coracle::ShardId;
 use coracle::logs::HistoryId;
 use serde_json::{Value, json};
 
-use crate::contents::json::hex;
-
 /// Returns `payload` as text that cannot affect a terminal. Backslashes, characters that are not
 /// printable, and bytes that are not UTF-8 are escaped.
 pub(super) fn escape(payload: &[u8]) -> String {
@@ -31,7 +29,7 @@ pub(super) fn json(shard: ShardId, history: HistoryId, index: u64, payload: &[u8
     }
     match str::from_utf8(payload) {
         Ok(text) => line["text"] = text.into(),
-        Err(_) => line["hex"] = hex(payload).into(),
+        Err(_) => line["hex"] = hex::encode(payload).into(),
     }
     line
 }
