@@ -2,6 +2,7 @@
 
 from .app import App, Kind, Log, Store
 from .backups import BackupInfo, Backups, MissingShard
+from .bytes_machine import BytesContext, BytesMachine
 from .client import AsyncClient, Client
 from .entries import Committed, CommittedBatch, Entry, current_entry
 from .errors import (
@@ -26,15 +27,19 @@ from .errors import (
 )
 from .feed import AsyncEvents, Event, Events, FeedInfo, FeedPosition, Retention, Start, Stored
 from .keys import AsyncScan, AsyncWatch, Change, Item, Scan, Watch
-from .machine import Context, Machine
+from .machine import Address, Context, Group, Machine, Returned
 from .members import Member, Replicas
 from .node import Node
 from .producer import AsyncProducer, Producer
-from .shards import AsyncShard, Shard, ShardInfo
+from .shards import AsyncShard, Shard, ShardGroup, ShardInfo
 from .store import AsyncStoreClient, StoreClient
+from .tables import Table, Tables
+from .testing import MemoryCluster
+from .values import convert
 from .versions import Schema, Verification, version_in_effect
 
 __all__ = [
+    "Address",
     "App",
     "AsyncClient",
     "AsyncEvents",
@@ -47,6 +52,8 @@ __all__ = [
     "BackupIncomplete",
     "BackupInfo",
     "Backups",
+    "BytesContext",
+    "BytesMachine",
     "Change",
     "Client",
     "Committed",
@@ -60,6 +67,7 @@ __all__ = [
     "FeedInfo",
     "FeedPosition",
     "Gone",
+    "Group",
     "IdInUse",
     "Item",
     "Kind",
@@ -67,6 +75,7 @@ __all__ = [
     "LogFull",
     "Machine",
     "Member",
+    "MemoryCluster",
     "MissingShard",
     "NeedsVersion",
     "NoLog",
@@ -79,20 +88,25 @@ __all__ = [
     "Replicas",
     "ReplyLost",
     "Retention",
+    "Returned",
     "RolledBack",
     "Scan",
     "Schema",
     "Shard",
     "ShardDeleted",
+    "ShardGroup",
     "ShardInfo",
     "Start",
     "Store",
     "StoreClient",
     "Stored",
+    "Table",
+    "Tables",
     "Unavailable",
     "Unknown",
     "Verification",
     "Watch",
+    "convert",
     "current_entry",
     "version_in_effect",
 ]

@@ -8,8 +8,9 @@ from copy import copy
 from dataclasses import dataclass
 from typing import Literal
 
+from .bytes_machine import BytesMachine, _parts
 from .feed import Retention, _limits, _unsigned
-from .machine import Machine, _parts
+from .machine import Machine, _program_of
 from .versions import _check_version
 
 _NAME_BYTES_MAX = 255
@@ -39,7 +40,7 @@ class _ByParameters:
     choose: Callable[[bytes], Kind | _State]
 
 
-_State = Callable[[int], Machine] | Store | Log
+_State = type[Machine] | Callable[[int], BytesMachine] | Store | Log
 _BUILT_IN: tuple[object, ...] = (Store, Log)
 
 
@@ -47,15 +48,30 @@ class Kind:
     """A kind of shard. It applies each write exactly once. Its methods return a changed copy."""
 
     def __init__(self, state: _State | _ByParameters) -> None:
-        """`state` is a `Store`, a `Log`, or a function that makes an empty `Machine` from the number of a shard."""
+        """`state` is the class of a `Machine`, whose tables are then in memory, a `Store` or a `Log`.
+
+        For a `BytesMachine`, it is a function that makes an empty one from the number of a shard.
+        """
         if any(state is built_in for built_in in _BUILT_IN):
             raise TypeError("a kind needs an instance: write Store() or Log()")
         if not (isinstance(state, Store | Log | _ByParameters) or callable(state)):
-            raise TypeError(f"a kind is a function, a Store or a Log, not {type(state).__name__}")
-        self._state = state
+            raise TypeError(f"a kind is the class of a machine, a Store or a Log, not {type(state).__name__}")
+        self._state: Callable[..., object] | Store | Log | _ByParameters = state
+        self._program = _program_of(state) if isinstance(state, type) and issubclass(state, Machine) else None
+        self._is_on_disk = False
+        self._has_messages = True
         self._retention: Retention | None = None
         self._sessions: int | Literal["never"] | None = None
         """The version from which there are sessions, or `None` for the default."""
+
+    @staticmethod
+    def on_disk(machine: type[Machine]) -> Kind:
+        """Describe a machine whose tables, timers and feed are on disk. A shard cannot move there later."""
+        kind = Kind(machine)
+        if kind._program is None:
+            raise TypeError("only the class of a coracle.Machine can be on disk")
+        kind._is_on_disk = True
+        return kind
 
     @staticmethod
     def with_parameters(choose: Callable[[bytes], Kind | _State]) -> Kind:
@@ -66,10 +82,16 @@ class Kind:
         return Kind(_ByParameters(choose))
 
     def retention(self, retention: Retention) -> Kind:
-        """Set how much of its feed a shard keeps. By default, a machine keeps 16 MiB, a store 64 MiB, a log all."""
+        """Set how much of its feed a shard keeps. The default is 16 MiB in memory, 64 MiB in a store, or all."""
         _limits(retention)
         kind = copy(self)
         kind._retention = retention
+        return kind
+
+    def without_messages(self) -> Kind:
+        """Make `Context.send` fail. A certificate that is limited to a prefix can then write to its shards."""
+        kind = copy(self)
+        kind._has_messages = False
         return kind
 
     def without_sessions(self) -> Kind:
@@ -86,17 +108,19 @@ class Kind:
         return self._with_sessions(version)
 
     def _with_sessions(self, sessions: int | Literal["never"]) -> Kind:
-        if isinstance(self._state, Store | Log):
-            raise ValueError(f"a {type(self._state).__name__} always has sessions")
+        if isinstance(self._state, Store | Log) or self._program:
+            raise ValueError("a Machine, a Store and a Log always have sessions")
         kind = copy(self)
         kind._sessions = sessions
         return kind
 
     def _describe(self, needs_size: bool) -> dict[str, object]:
         """Return the native module's `Description`."""
-        state = self._state
+        state, limits = self._state, self._retention and _limits(self._retention)
+        if self._program:
+            choices = {"is_on_disk": self._is_on_disk, "has_messages": self._has_messages}
+            return {"program": self._program, "limits": limits, **choices}
         if isinstance(state, Store):
-            limits = self._retention and _limits(self._retention)
             mib = None if state.memory_mib is None else _unsigned("memory_mib", state.memory_mib)
             return {"memory_mib": mib, "limits": limits}
         if isinstance(state, Log):
@@ -107,7 +131,7 @@ class Kind:
         services = {
             "has_sessions": has_sessions,
             "sessions_since": self._sessions if has_sessions else None,
-            "limits": self._retention and _limits(self._retention),
+            "limits": limits,
         }
         return {"make": lambda shard: _parts(state(shard), needs_size), "services": services}
 
@@ -117,6 +141,7 @@ class Kind:
             raise TypeError("Kind.with_parameters cannot be nested")
         kind._retention = kind._retention or self._retention
         kind._sessions = kind._sessions or self._sessions
+        kind._has_messages = kind._has_messages and self._has_messages
         return kind
 
 
@@ -131,17 +156,33 @@ def _check_name(name: str) -> None:
         raise ValueError(f"the name of a kind has 1 to {_NAME_BYTES_MAX} bytes, not {len(name.encode())}")
 
 
+def _shard_count(shards: int) -> int:
+    if not 0 <= operator.index(shards) < 1 << 32:
+        raise ValueError(f"{shards} is not a number of shards")
+    return shards
+
+
 class App:
     """The kinds of shards of an application. All nodes of a cluster need the same definition."""
 
     def __init__(self) -> None:
         self._kinds: dict[str, Kind] = {}
+        self._groups: dict[str, int] = {}
         self._fixed: list[tuple[str, Kind, int]] = []
 
     def kind(self, name: str, kind: Kind | _State) -> App:
         """Add a kind whose shards clients create by name, and return this app. Keep a kind while it has shards."""
         _check_name(name)
         self._kinds[name] = _as_kind(kind)
+        self._groups.pop(name, None)
+        return self
+
+    def group(self, name: str, kind: Kind | _State, shards: int) -> App:
+        """Add a kind with 1 to 4,096 shards among which a key chooses, and return this app.
+
+        `Client.create_group` creates them. Any release can add a group, but its size cannot change.
+        """
+        self.kind(name, kind)._groups[name] = _shard_count(shards)
         return self
 
     def fixed(self, name: str, kind: Kind | _State, shards: int) -> App:
@@ -150,10 +191,14 @@ class App:
         They are numbered from 0, in the order of the calls. Neither their numbers nor `name` can change later.
         """
         _check_name(name)
-        if not 0 <= operator.index(shards) < 1 << 32:
-            raise ValueError(f"{shards} is not a number of shards")
-        self._fixed.append((name, _as_kind(kind), shards))
+        self._fixed.append((name, _as_kind(kind), _shard_count(shards)))
         return self
+
+    def _describe(self, needs_size: bool) -> dict[str, object]:
+        """Return the native module's `Definition`."""
+        fixed = [(name, kind._describe(needs_size), shards) for name, kind, shards in self._fixed]
+        kinds = [(name, kind._describe(needs_size), self._groups.get(name)) for name, kind in self._kinds.items()]
+        return {"fixed": fixed, "kinds": kinds}
 
     def _configure(self, settings: dict[str, object]) -> None:
         """Add the number of fixed shards to the settings of a node."""
@@ -165,8 +210,14 @@ class App:
         if old := sorted(settings.keys() & {"kinds", "machine", "sessions"}):
             raise ValueError(f"the application defines its kinds and their sessions: remove `{old[0]}`")
 
+    def _all_kinds(self) -> list[Kind]:
+        return [*self._kinds.values(), *(kind for _, kind, _ in self._fixed)]
+
+    def _may_be_typed(self) -> bool:
+        return any(kind._program or isinstance(kind._state, _ByParameters) for kind in self._all_kinds())
+
     def _common_sessions(self) -> bool | None:
         """Return whether the shards have sessions, or `None` if that depends on the shard."""
-        kinds = [*self._kinds.values(), *(kind for _, kind, _ in self._fixed)]
+        kinds = self._all_kinds()
         found = {None if isinstance(kind._state, _ByParameters) else kind._sessions != "never" for kind in kinds}
         return found.pop() if len(found) == 1 else None

@@ -13,7 +13,7 @@ from ._connection import Connection
 from .backups import BackupInfo, BackupsOrPath, _open
 from .entries import Committed, CommittedBatch
 from .errors import NotApplied
-from .shards import AsyncShard, Protocol, Shard, ShardInfo
+from .shards import AsyncShard, Protocol, Shard, ShardGroup, ShardInfo
 
 Tls = Mapping[str, "str | os.PathLike[str]"]
 
@@ -74,14 +74,27 @@ class Client(Connection):
     def shard(self, shard: str | int, *, protocol: Protocol | None = None) -> Shard:
         """Return a handle to the shard with this name or number. This asks the cluster, so keep the handle.
 
-        An unknown name raises `NotApplied`. The `protocol` is detected; set it only for a Rust machine on disk that has
-        gained its sessions later, or for a store inside a Rust `Log::around`.
+        An unknown name raises `NotApplied`. The `protocol` is detected. Set it only if Rust code wraps the machine or
+        the store, or for a machine with its own files that has gained its sessions later.
         """
         number = _number(shard, self.find_shard(shard) if isinstance(shard, str) else None)
         return Shard(self, number, self._client.protocol(number, protocol).wait())
 
+    def group(self, name: str) -> ShardGroup[Shard]:
+        """Return handles to all shards of an `App.fixed` or an `App.group`. This asks the cluster, so keep them."""
+        return self._group(name, creates=False)
+
+    def create_group(self, name: str) -> ShardGroup[Shard]:
+        """Like `group`, but first create the shards that do not exist. It is safe to repeat after any error."""
+        return self._group(name, creates=True)
+
+    def _group(self, name: str, creates: bool) -> ShardGroup[Shard]:
+        numbers = self._client.group(name, creates).wait()
+        protocol = self._client.protocol(numbers[0], None).wait()
+        return ShardGroup([Shard(self, number, protocol) for number in numbers])
+
     def commit(self, shard: int, payload: Buffer) -> Committed:
-        """Replicate a payload and return its log index with the reply. It is applied at most once."""
+        """Replicate a payload for a machine on bytes, at most once, and return its log index with the reply."""
         return self.propose_batch(shard, [payload], replies=True)._single()
 
     def propose_batch(self, shard: int, commands: Iterable[Buffer], *, replies: bool = False) -> CommittedBatch:
@@ -165,6 +178,19 @@ class AsyncClient(Connection):
         """As `Client.shard`."""
         number = _number(shard, await self.find_shard(shard) if isinstance(shard, str) else None)
         return AsyncShard(self, number, await result(self._client.protocol(number, protocol)))
+
+    async def group(self, name: str) -> ShardGroup[AsyncShard]:
+        """As `Client.group`."""
+        return await self._group(name, creates=False)
+
+    async def create_group(self, name: str) -> ShardGroup[AsyncShard]:
+        """As `Client.create_group`."""
+        return await self._group(name, creates=True)
+
+    async def _group(self, name: str, creates: bool) -> ShardGroup[AsyncShard]:
+        numbers = await result(self._client.group(name, creates))
+        protocol = await result(self._client.protocol(numbers[0], None))
+        return ShardGroup([AsyncShard(self, number, protocol) for number in numbers])
 
     async def commit(self, shard: int, payload: Buffer) -> Committed:
         """As `Client.commit`."""

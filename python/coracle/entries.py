@@ -20,7 +20,7 @@ class Entry:
 
 
 def current_entry() -> Entry:
-    """Return the entry that is being applied. Call this only inside `Machine.apply`."""
+    """Return the entry that is being applied. Call this only inside `BytesMachine.apply`."""
     if (entry := _native.current_entry()) is None:
         raise CoracleError("current_entry() works only while a node calls apply()")
     return Entry(*entry)

@@ -1,5 +1,7 @@
 """The exceptions of this package. Wrong arguments raise `ValueError` or `TypeError` instead."""
 
+from typing import Any
+
 
 class CoracleError(Exception):
     """An operation failed; the message says why."""
@@ -27,7 +29,10 @@ class LogFull(Unavailable):
 
 
 class Rejected(NotApplied):
-    """`query` or `Schema.check` raised an exception, or the call does not suit the shard. Do not repeat the call."""
+    """The machine raised an exception or cannot read the request, or the call does not suit the shard.
+
+    Repeating the call does not help.
+    """
 
 
 class IdInUse(NotApplied):
@@ -71,8 +76,13 @@ class ReplyLost(CoracleError):
 class Refused(CoracleError):
     """A machine refused the request, or a store refused a key, a value or a batch that exceeds its limits.
 
-    Raise it in `apply` or `query`. The caller gets a `Refused` with the same message, even if you raise a subclass.
+    Raise it in `apply` or `query`. The caller gets a `Refused` with the same `error`, even if you raise a subclass.
     """
+
+    @property
+    def error(self) -> Any:
+        """The argument. A typed machine can pass any value, and a machine on bytes a message."""
+        return self.args[0] if len(self.args) == 1 else str(self)
 
 
 class Gone(CoracleError):
@@ -90,4 +100,4 @@ class RolledBack(CoracleError):
 
 
 class EffectError(CoracleError):
-    """An event or a timer exceeds a limit. `Context` raises this on all replicas alike, so `apply` can handle it."""
+    """A row, an event, a timer or a message exceeds a limit. A `Machine` that does not catch it refuses the command."""

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import TYPE_CHECKING, Generic, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, TypeVar
 
 from . import _native
 from ._asyncio import result
@@ -99,7 +99,8 @@ class Event:
 
     number: int
     """A machine's events count from 1. The numbers in a log have gaps."""
-    value: bytes
+    value: Any
+    """A plain value from a typed machine, and otherwise bytes."""
     history: int = field(default=0, compare=False)
     """An event that has survived a restore is the same in both histories."""
 
@@ -206,10 +207,14 @@ class Events(_Follower[Event]):
     After `Unavailable` or an interrupted wait, iterate again to continue. A `with` block closes it.
     """
 
-    _item = Event
+    def __init__(self, follower: _native.Follower, client: Connection, decode: Callable[..., Event]) -> None:
+        super().__init__(follower, client)
+        self._item = decode
 
 
 class AsyncEvents(_AsyncFollower[Event]):
     """`Events` for asyncio. Cancelling a wait loses no event. An `async with` block closes it."""
 
-    _item = Event
+    def __init__(self, follower: _native.Follower, client: Connection, decode: Callable[..., Event]) -> None:
+        super().__init__(follower, client)
+        self._item = decode

@@ -1,99 +1,264 @@
-"""State machines that are written in Python, and their context."""
+"""Machines whose commands run once, their context, and the messages between them."""
 
 from __future__ import annotations
 
+import dataclasses
+import inspect
+import typing
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, MutableMapping, MutableSequence, MutableSet, Sequence
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
 
 from . import _native
-from ._buffer import Buffer
-from .versions import Schema, _schema_of
+from ._types import compile_message, compile_type
+from .errors import Refused
+from .tables import Table, Tables
+
+_K = TypeVar("_K")
+_V = TypeVar("_V")
+_MUTABLE = (MutableSequence, MutableSet, MutableMapping)
 
 
-class Context:
-    """The time, the timers and the feed of a shard. It works only during the call that receives it.
+class Machine(ABC):
+    """The state of one shard, and its rules. A subclass must be a dataclass whose fields all have defaults.
 
-    Its effects are replicated state, which the node saves beside the machine's snapshot. Those of one command may have
-    8 MiB together, and each counts as its size plus 128 bytes. An effect that exceeds a limit raises `EffectError`.
+    The state is those fields, which are stored like one row, and the `TABLES`. The annotations of `apply` and `query`
+    give the types of the requests, which are checked before the call.
     """
 
     __slots__ = ()
+    _stores_all_attributes = True
+
+    TABLES: ClassVar[Sequence[Table[Any, Any]]] = ()
+    """All tables that the machine uses, or has ever used."""
+    Event: ClassVar[Any] = None
+    """The type of the events that it emits, such as a union of dataclasses."""
+    Error: ClassVar[Any] = Any
+    """The type of what it passes to `Refused`. With a union of dataclasses, callers see the name of the class."""
+
+    @abstractmethod
+    def apply(self, cx: Context, command: Any, /) -> Any:
+        """Run a command on the shard's leader, and return the reply. What it changes is replicated before that leaves.
+
+        It may use sets, random numbers and the clock. It must not block, and must have no effect outside the shard.
+        Any exception undoes the whole command. The caller gets `Refused` as it is, and `Rejected` for any other.
+        """
+
+    @abstractmethod
+    def query(self, tables: Tables, query: Any, /) -> Any:
+        """Answer a read. Changes to `self` are dropped."""
+
+    def returned(self, cx: Context, message: Returned, /) -> None:
+        """Handle a message of this shard that its target has refused, or that could not be delivered.
+
+        It runs like a command. After an exception, the message stays in the outbox and is offered again later.
+        """
+        raise Refused(f"a message to {message.target!r} has returned ({message.cause}): implement returned()")
+
+
+@dataclass(frozen=True)
+class Address:
+    """The target of a message: the name of a shard."""
+
+    name: str
+    machine: type[Machine] | None = None
+    """The class of its machine. Without one, as for a machine in Rust, write the command as plain values."""
+
+
+@dataclass(frozen=True)
+class Group:
+    """The name and the size of a group or of a fixed kind, with which a machine chooses a target by key."""
+
+    name: str
+    size: int
+    machine: type[Machine] | None = None
+    """As in `Address`."""
+
+    def __post_init__(self) -> None:
+        if self.size < 1:
+            raise ValueError("a group has at least one shard")
+
+    def by_key(self, key: str | bytes) -> Address:
+        """Return the shard that `ShardGroup.by_key` chooses."""
+        encoded = key.encode() if isinstance(key, str) else key
+        return Address(_native.name_by_key(self.name, self.size, encoded), self.machine)
+
+
+@dataclass(frozen=True)
+class Returned:
+    """A message that has come back to its sender."""
+
+    target: str
+    cause: Literal["Refused", "NoSuchShard", "WrongKind", "Withdrawn", "Deleted", "Stopped"]
+    may_be_applied: bool
+    """Whether the target may have applied it all the same, because that was deleted or restored."""
+    error: Any
+    """The target's refusal as a plain value, or `None`."""
+    _command: Any = field(repr=False)
+
+    def command(self, machine: type[Machine] | None = None) -> Any:
+        """Return the command as the target's `machine` reads it, or else as a plain value."""
+        return (
+            self._command
+            if machine is None
+            else compile_message(_request_of(machine.apply)).reader.convert(self._command)
+        )
+
+
+class Context(Tables):
+    """The tables, the time, the timers, the feed and the outbox of a shard, during one command.
+
+    The effects of a command may have 8 MiB together. One that exceeds a limit raises `EffectError`.
+    """
+
+    __slots__ = ("_command", "_event")
+
+    def __init__(
+        self, tables: Mapping[Table[Any, Any], _native.Table], command: _native.Type, event: _native.Type | None
+    ) -> None:
+        super().__init__(tables)
+        self._command, self._event = command, event
 
     @property
     def index(self) -> int:
         """A number that rises with each command, even across a restore. It can serve as an id or a fencing token."""
-        return _native.command_index()
+        return _native.Effects.index()
 
     @property
     def now(self) -> float:
-        """The leader's `time.time()` when it accepted the command. It needs `Schema(with_time=True)`."""
-        return _native.now()
+        """The leader's `time.time()`, which is checked against the clocks of the other nodes."""
+        return _native.Effects.now()
 
-    def after(self, delay: float, command: Buffer) -> int:
-        """Apply `command` exactly once after `delay` seconds, even across crashes, and return the id of the timer.
+    @property
+    def name(self) -> str:
+        """The name of the shard, which is also its `Address`."""
+        return _native.Effects.name()
 
-        It needs `Schema(with_time=True)`. A command may have 64 KiB. The manual has the limit on their number.
-        """
-        return _native.after(delay, command)
+    @property
+    def is_timer(self) -> bool:
+        """Whether the command comes from a timer."""
+        return _native.Effects.is_timer()
+
+    @property
+    def sender(self) -> int | None:
+        """The number of the shard that has sent the command, unless that comes from a client or a timer."""
+        return _native.Effects.sender()
+
+    def insert(self, table: Table[_K, _V], key: _K, value: _V) -> None:
+        """Set `key` to `value`. A key may have about 4 KiB, and a value 1 MiB."""
+        self._last_write = object()
+        self._tables[table].insert(key, value)
+
+    def remove(self, table: Table[_K, _V], key: _K) -> _V | None:
+        """Remove `key`, and return its value, or `None`."""
+        self._last_write = object()
+        value: _V | None = self._tables[table].remove(key)
+        return value
+
+    def after(self, delay: float, command: object) -> int:
+        """Apply `command` exactly once after `delay` seconds, even across crashes, and return the id of the timer."""
+        return _native.Effects.after(delay, self._command, command)
 
     def cancel(self, timer: int) -> bool:
         """Cancel a timer, and return whether it was still pending."""
-        return 0 <= timer < 1 << 64 and _native.cancel(timer)
+        return 0 <= timer < 1 << 64 and _native.Effects.cancel(timer)
 
-    def emit(self, event: Buffer) -> None:
-        """Append an event of up to 1 MiB to the shard's feed."""
-        _native.emit(event)
+    def emit(self, event: object) -> None:
+        """Append an event of up to 1 MiB to the shard's feed. Its type is the machine's `Event`."""
+        if self._event is None:
+            raise TypeError("a machine that emits events needs their type, as in `Event = Opened | Paid`")
+        _native.Effects.emit(self._event, event)
 
-
-class Machine(ABC):
-    """The state of one shard. One thread of the node calls its methods; they must not block.
-
-    To refuse a request, raise `Refused`. That undoes a command's events and timers, but not its changes to `self`.
-    Any other exception in `apply` stops the replica. One in `query` fails that query only.
-    A reply is any bytes-like object, or `None` for an empty one.
-    For timers, versions, a check of commands and digests, set the attribute `schema` to a `coracle.Schema`.
-    """
-
-    @abstractmethod
-    def apply(self, cx: Context, command: bytes) -> Buffer | None:
-        """Apply a committed command and return the reply. Every replica must come to the same result."""
-
-    @abstractmethod
-    def query(self, request: bytes) -> Buffer | None:
-        """Answer a read without changing anything."""
-
-    def memory_bytes(self) -> int:
-        """Return the approximate size of the state. It is called often, so keep a running total.
-
-        `maxmemory` needs this method. Without it, new timers also wait while the disk is full.
-        """
-        # An override may add its own total to this result.
-        return _native.unknown_size() if type(self).memory_bytes is Machine.memory_bytes else 0
-
-    def frees_space(self, payload: bytes) -> bool:
-        """Return whether a payload shrinks the state. Such payloads are accepted at `maxmemory` and on a full disk."""
-        return False
-
-    def snapshot(self) -> Buffer:
-        """Return the whole state. Without this method the log grows for ever."""
-        raise NotImplementedError
-
-    def restore(self, snapshot: bytes) -> None:
-        """Replace the state with one that `snapshot` has returned."""
-        raise NotImplementedError
-
-    def gauges(self) -> Mapping[str, float]:
-        """Return up to 64 numbers with fixed names, for the node's metrics. It is called often, so it must be cheap."""
-        return {}
+    def send(self, target: Address, command: object) -> None:
+        """Send `command` to a shard if the current command succeeds. It is applied exactly once, or else returns."""
+        if target.machine is None and dataclasses.is_dataclass(command):
+            raise TypeError(f"to send a dataclass, give the address of {target.name!r} the class of its machine")
+        _native.Effects.send(target.name, _command_of(target.machine), command)
 
 
-def _parts(made: object, needs_size: bool) -> tuple[Machine, Schema, Context]:
-    """Check a new machine, and return the native module's `Instance`."""
-    if not isinstance(made, Machine):
-        raise TypeError(f"{type(made).__name__} is not a subclass of coracle.Machine")
-    # Such a machine would delete its log for snapshots that it cannot read.
-    if type(made).snapshot is not Machine.snapshot and type(made).restore is Machine.restore:
-        raise TypeError(f"{type(made).__name__} has snapshot() but no restore()")
-    if needs_size and type(made).memory_bytes is Machine.memory_bytes:
-        raise TypeError(f"maxmemory needs {type(made).__name__}.memory_bytes()")
-    return made, _schema_of(made), Context()
+def _request_of(method: Callable[..., Any]) -> Any:
+    """Return the annotation of the last parameter of `apply` or `query`."""
+    names = list(inspect.signature(method).parameters)
+    if len(names) != 3:
+        raise TypeError(f"{method.__qualname__} must take `self`, the context or the tables, and the request")
+    return typing.get_type_hints(method).get(names[2], Any)
+
+
+@cache
+def _command_of(machine: type[Machine] | None) -> _native.Type:
+    return _native.Type("a command", *compile_message(Any if machine is None else _request_of(machine.apply)))
+
+
+def _result_of(method: Callable[..., Any]) -> _native.Type:
+    annotation = typing.get_type_hints(method).get("return", Any)
+    try:
+        compiled = compile_type(annotation, False)
+    except TypeError:
+        # Nothing reads a reply by its type, so any annotation will do, unless callers must tell its classes apart.
+        if sum(map(dataclasses.is_dataclass, typing.get_args(annotation))) > 1:
+            raise
+        compiled = compile_type(Any, False)
+    return _native.Type("a reply", *compiled)
+
+
+class _Class(NamedTuple):
+    """The native module's view of a machine."""
+
+    initial: object
+    context: Context
+    tables: Tables
+    returned: type[Returned]
+    fields: _native.Type
+    command: _native.Type
+    query: _native.Type
+    reply: _native.Type
+    answer: _native.Type
+    error: _native.Type
+
+
+def _check_attributes(machine: type[Machine]) -> None:
+    """Refuse a class that seems to have state outside its fields, which would be lost."""
+    name = machine.__name__
+    if not dataclasses.is_dataclass(machine):
+        raise TypeError(
+            f"{name} needs the decorator @dataclass. If it works on bytes, as all machines did before Coracle 0.5, "
+            "derive it from coracle.BytesMachine instead"
+        )
+    hints = typing.get_type_hints(machine)
+    constants = {it for it, hint in hints.items() if ClassVar in (hint, typing.get_origin(hint))}
+    containers = {it for it, value in inspect.getmembers(machine) if isinstance(value, _MUTABLE)}
+    others = (hints.keys() | containers) - constants - {it.name for it in dataclasses.fields(machine)}
+    if lost := sorted(it for it in others if not it.startswith("__") and hints.get(it) is not dataclasses.KW_ONLY):
+        raise TypeError(
+            f"{name}.{lost[0]} would not be stored: annotate it in a class that has @dataclass, or mark it as ClassVar"
+        )
+
+
+@cache
+def _program_of(machine: type[Machine]) -> _native.Program:
+    """Check a machine's class, and return it in the form that a node runs."""
+    name = machine.__name__
+    _check_attributes(machine)
+    fields = _native.Type(f"the fields of {name}", *compile_type(machine, True))
+    # This also fails unless the class is complete, and all its fields have defaults that can be stored.
+    if (initial := fields.stored(machine())) != fields.stored(machine()):
+        raise TypeError(f"{name} has other defaults each time: set random values and times in a command")
+    tables = {table: table._compile() for table in machine.TABLES}
+    if len({table.name for table in tables}) < len(tables):
+        raise TypeError(f"two tables in {name}.TABLES have the same name")
+    event = None if machine.Event is None else _native.Type("an event", *compile_message(machine.Event))
+    parts = _Class(
+        initial=initial,
+        context=Context(tables, _command_of(machine), event),
+        tables=Tables(tables),
+        returned=Returned,
+        fields=fields,
+        command=_command_of(machine),
+        query=_native.Type("a query", *compile_message(_request_of(machine.query))),
+        reply=_result_of(machine.apply),
+        answer=_result_of(machine.query),
+        error=_native.Type("an error", *compile_type(machine.Error, False)),
+    )
+    return _native.Program(name, parts, list(tables.values()))

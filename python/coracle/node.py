@@ -15,11 +15,12 @@ from ._buffer import Buffer
 from .app import App
 from .client import Client
 from .entries import CommittedBatch
+from .errors import Rejected
 from .members import Member, Replicas
 
 # Seconds between two checks for a request to stop.
 _STOP_INTERVAL = 0.1
-# The number of shards for which a node remembers whether they have sessions.
+# The number of shards for which a node remembers whether they have sessions and types.
 _CACHED_SHARDS_MAX = 4096
 
 
@@ -63,11 +64,13 @@ class Node:
         self._sessions = app._common_sessions()
         config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
         toml = "\n".join(f"{key} = {_toml(value)}" for key, value in config.items())
-        fixed = [(name, kind._describe(bool(maxmemory)), shards) for name, kind, shards in app._fixed]
-        kinds = [(name, kind._describe(bool(maxmemory))) for name, kind in app._kinds.items()]
-        self._node = node = _native.Node(toml, fixed, kinds)
+        self._node = node = _native.Node(toml, app._describe(needs_size=bool(maxmemory)))
         self._has_sessions = lru_cache(_CACHED_SHARDS_MAX)(
             lambda shard: node.client(None).wait().has_sessions(shard).wait()
+        )
+        self._may_be_typed = app._may_be_typed()
+        self._is_typed = lru_cache(_CACHED_SHARDS_MAX)(
+            lambda shard: isinstance(node.client(None).wait().protocol(shard, None).wait(), _native.Typed)
         )
         self._is_stopping = False
         atexit.register(self.stop)
@@ -83,6 +86,8 @@ class Node:
 
     def propose_batch(self, shard: int, commands: Iterable[Buffer], *, replies: bool = False) -> CommittedBatch:
         """As `Client.propose_batch`, but raises `Unavailable` unless this node leads the shard."""
+        if self._may_be_typed and self._is_typed(shard):
+            raise Rejected(f"shard {shard} has a typed machine: use `Shard.write` or a producer")
         sessions = self._has_sessions(shard) if self._sessions is None else self._sessions
         batch = _native.Commands(commands, replies)
         return CommittedBatch(*self._node.propose_batch(shard, batch, sessions).wait())

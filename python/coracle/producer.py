@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from typing import Any
 
 from . import _native
 from ._asyncio import result
-from ._buffer import Buffer
 from .errors import CoracleError
 
 _MAX_IN_FLIGHT = 65536
 
 
 class _BaseProducer:
-    def __init__(self, producer: _native.Producer) -> None:
+    def __init__(self, producer: _native.Producer, typed: _native.Typed | None) -> None:
+        self._typed = typed
         self._open: _native.Producer | None = producer
         self._acknowledged_at_close = 0
 
@@ -38,6 +39,9 @@ class _BaseProducer:
         """
         return self._producer.index_of(position)
 
+    def _send(self, command: Any) -> _native.Call[int]:
+        return self._producer.send(self._typed.encode(command) if self._typed else command)
+
     def _release(self) -> None:
         self._acknowledged_at_close = self.acknowledged
         self._open = None
@@ -46,14 +50,14 @@ class _BaseProducer:
 class Producer(_BaseProducer):
     """Sends commands to one shard in batches. Made by `Shard.producer`. A `with` block closes it."""
 
-    def __init__(self, producer: _native.Producer) -> None:
-        super().__init__(producer)
+    def __init__(self, producer: _native.Producer, typed: _native.Typed | None) -> None:
+        super().__init__(producer, typed)
         self._lock = threading.Lock()
 
-    def send(self, command: Buffer) -> None:
+    def send(self, command: object) -> None:
         """Queue a command. This waits only while too many are in flight."""
         with self._lock:
-            self._producer.send(command).wait()
+            self._send(command).wait()
 
     def flush(self) -> None:
         """Wait until all commands are applied.
@@ -83,14 +87,14 @@ class Producer(_BaseProducer):
 class AsyncProducer(_BaseProducer):
     """`Producer` for asyncio. An `async with` block closes it."""
 
-    def __init__(self, producer: _native.Producer) -> None:
-        super().__init__(producer)
+    def __init__(self, producer: _native.Producer, typed: _native.Typed | None) -> None:
+        super().__init__(producer, typed)
         self._lock = asyncio.Lock()
 
-    async def send(self, command: Buffer) -> None:
+    async def send(self, command: object) -> None:
         """As `Producer.send`."""
         async with self._lock:
-            await result(self._producer.send(command))
+            await result(self._send(command))
 
     async def flush(self) -> None:
         """As `Producer.flush`."""

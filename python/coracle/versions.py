@@ -20,7 +20,7 @@ def _check_version(version: int) -> None:
 
 @dataclass(frozen=True)
 class Schema:
-    """The version, command check, digests and time of a `Machine`, which has this object as its attribute `schema`."""
+    """The version, command check, digests and time of a `BytesMachine`, which has it as its attribute `schema`."""
 
     version: int = 1
     """The newest version that this program supports. A shard switches to it once all its members do."""
@@ -38,7 +38,7 @@ class Schema:
     compare_replies: bool = False
     """Whether the replicas continuously compare a sample of the replies of `apply`."""
     with_time: bool = False
-    """Whether the machine uses `Context.now` or `Context.after`. The leader then adds its time to the log."""
+    """Whether the machine uses `cx.now` or `cx.after`. The leader then adds its time to the log."""
 
     def __post_init__(self) -> None:
         _check_version(self.version)

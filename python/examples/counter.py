@@ -1,4 +1,4 @@
-"""A replicated counter.
+"""A replicated counter on bytes.
 
 python counter.py node ID DIR MEMBER...     one node of a cluster
 python counter.py add COUNT PEER...         a client that increments COUNT times
@@ -10,11 +10,11 @@ import sys
 import coracle
 
 
-class Counter(coracle.Machine):
+class Counter(coracle.BytesMachine):
     def __init__(self, shard: int) -> None:
         self.total = 0
 
-    def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+    def apply(self, cx: coracle.BytesContext, command: bytes) -> bytes:
         self.total += 1
         return b"%d" % self.total
 

@@ -1,19 +1,45 @@
 //! Turns the package's description of an application into an [`App`].
 
+use coracle::internals::hosted::hosted_kind;
 use coracle::{App, Kind, Log, ShardId, Store};
 use pyo3::prelude::*;
 
+use crate::bytes_machine::{Instance, PythonMachine};
 use crate::call::Limits;
 use crate::feed::retention;
-use crate::machine::{Instance, PythonMachine};
+use crate::hosted::Program;
+use crate::threads::attach;
 
-/// The name, the kind and the number of some fixed shards.
-pub(crate) type Fixed = (String, Description, u32);
+/// A `coracle.App`. Each kind has its name, and the number of its fixed shards or the size of its group.
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+pub(crate) struct Definition {
+    fixed: Vec<(String, Description, u32)>,
+    kinds: Vec<(String, Description, Option<u32>)>,
+}
+
+/// When the fixed shards get their machines on bytes.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Machines {
+    /// For one start of one node. An exception from the factory then reaches the caller.
+    AtOnce,
+    ForEachReplica,
+}
 
 /// A `coracle.Kind`, as a dictionary.
 #[derive(FromPyObject)]
-pub(crate) enum Description {
+enum Description {
     Machine {
+        #[pyo3(item)]
+        program: Py<Program>,
+        #[pyo3(item)]
+        is_on_disk: bool,
+        #[pyo3(item)]
+        has_messages: bool,
+        #[pyo3(item)]
+        limits: Option<Limits>,
+    },
+    BytesMachine {
         /// A function from a shard to a machine.
         #[pyo3(item)]
         make: Py<PyAny>,
@@ -37,13 +63,20 @@ pub(crate) enum Description {
     },
 }
 
-/// The sessions and the feed of a Python machine.
+/// The sessions and the feed of a machine on bytes.
 #[derive(Clone, Copy, FromPyObject)]
 #[pyo3(from_item_all)]
-pub(crate) struct Services {
+struct Services {
     has_sessions: bool,
     sessions_since: Option<u32>,
     limits: Option<Limits>,
+}
+
+fn with_limits(kind: Kind, limits: Option<Limits>) -> PyResult<Kind> {
+    Ok(match limits {
+        Some(limits) => kind.retention(retention(limits)?),
+        None => kind,
+    })
 }
 
 impl Services {
@@ -57,19 +90,23 @@ impl Services {
             None if self.has_sessions => kind,
             None => kind.without_sessions(),
         };
-        Ok(self.limits.map(retention).transpose()?.into_iter().fold(kind, Kind::retention))
+        with_limits(kind, self.limits)
     }
 }
 
 impl Description {
     fn into_kind(self) -> PyResult<Kind> {
         Ok(match self {
-            Self::Machine { make, services } => services.around(move |shard| {
+            Self::Machine { program, is_on_disk, has_messages, limits } => {
+                let kind = hosted_kind(&program.get().0, is_on_disk);
+                with_limits(if has_messages { kind } else { kind.without_messages() }, limits)?
+            }
+            Self::BytesMachine { make, services } => services.around(move |shard| {
                 attached(|py| Instance::new(make.bind(py).call1((shard.0,))?))
             })?,
             Self::Store { memory_mib, limits } => {
                 let kind = Kind::from(memory_mib.into_iter().fold(Store::new(), Store::memory_mib));
-                limits.map(retention).transpose()?.into_iter().fold(kind, Kind::retention)
+                with_limits(kind, limits)?
             }
             Self::Log { limits } => Log::new().retention(retention(limits)?).into(),
             Self::ByParameters { choose } => Kind::with_parameters(move |parameters| {
@@ -83,27 +120,30 @@ impl Description {
 
 /// Runs `work` in the interpreter, and releases its exception there.
 fn attached<T>(work: impl FnOnce(Python<'_>) -> PyResult<T>) -> Result<T, String> {
-    Python::attach(|py| work(py).map_err(|error| error.to_string()))
+    attach(|py| work(py).map_err(|error| error.to_string()))
 }
 
-pub(crate) fn build(
-    py: Python<'_>,
-    fixed: Vec<Fixed>,
-    kinds: Vec<(String, Description)>,
-) -> PyResult<App> {
-    let mut app = App::new();
-    for (name, description, count) in fixed {
-        let first = app.fixed_shards();
-        let kind = match description {
-            // Make the machines here, so that an exception from the factory reaches the caller.
-            Description::Machine { make, services } => {
-                let make = |at: u32| Instance::new(make.bind(py).call1((first + at,))?);
-                let made = (0..count).map(make).collect::<PyResult<Vec<_>>>()?;
-                services.around(move |shard| Ok(made[(shard.0 - first) as usize].clone()))?
-            }
-            other => other.into_kind()?,
-        };
-        app = app.fixed(name, kind, count);
+impl Definition {
+    pub(crate) fn build(self, py: Python<'_>, machines: Machines) -> PyResult<App> {
+        let mut app = App::new();
+        for (name, description, count) in self.fixed {
+            let first = app.fixed_shards();
+            let kind = match description {
+                Description::BytesMachine { make, services } if machines == Machines::AtOnce => {
+                    let make = |at: u32| Instance::new(make.bind(py).call1((first + at,))?);
+                    let made = (0..count).map(make).collect::<PyResult<Vec<_>>>()?;
+                    services.around(move |shard| Ok(made[(shard.0 - first) as usize].clone()))?
+                }
+                other => other.into_kind()?,
+            };
+            app = app.fixed(name, kind, count);
+        }
+        for (name, description, size) in self.kinds {
+            app = match size {
+                Some(size) => app.group(name, description.into_kind()?, size),
+                None => app.kind(name, description.into_kind()?),
+            };
+        }
+        Ok(app)
     }
-    kinds.into_iter().try_fold(app, |app, (name, kind)| Ok(app.kind(name, kind.into_kind()?)))
 }

@@ -1,11 +1,7 @@
-//! Exposes Rust futures to Python, either as blocking calls or polled by an event loop.
+//! Exposes Rust futures to Python, either as blocking calls or polled by an [event loop](crate::notifier).
 //!
-//! The thread that completes a future never enters the interpreter. It unparks the waiting thread,
-//! or signals a socket that the event loop watches.
+//! The thread that completes a future never enters the interpreter. It only wakes the one that waits.
 
-use std::io::{Read as _, Write as _};
-use std::os::fd::{AsRawFd as _, RawFd};
-use std::os::unix::net::UnixStream;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
@@ -55,12 +51,13 @@ pub(crate) enum Value {
     Flag(bool),
     Text(&'static str),
     Number(Option<u64>),
+    Numbers(Vec<u32>),
     Client(crate::Client),
     Object(Py<PyAny>),
 }
 
 impl Value {
-    /// The result of a call that returns nothing. It is not `None`, which means "pending".
+    /// The result of a call that returns nothing.
     pub(crate) const DONE: Self = Self::Number(Some(0));
 }
 
@@ -73,7 +70,7 @@ impl Call {
         Self(Mutex::new(Box::pin(future)))
     }
 
-    fn poll_with(&self, waker: &Waker) -> PyResult<Option<Value>> {
+    pub(crate) fn poll_with(&self, waker: &Waker) -> PyResult<Option<Value>> {
         match lock(&self.0).as_mut().poll(&mut Context::from_waker(waker)) {
             Poll::Ready(result) => result.map(Some),
             Poll::Pending => Ok(None),
@@ -93,12 +90,6 @@ impl Call {
             py.check_signals()?;
         }
     }
-
-    /// Returns the result, or `None` if it is pending. A pending call queues `token` on `notifier`
-    /// when it should be polled again.
-    fn poll(&self, notifier: &Notifier, token: u64) -> PyResult<Option<Value>> {
-        self.poll_with(&Arc::new(Notify(notifier.0.clone(), token)).into())
-    }
 }
 
 struct Unpark(Thread);
@@ -106,50 +97,6 @@ struct Unpark(Thread);
 impl Wake for Unpark {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
-    }
-}
-
-/// A file descriptor that is readable while any call is ready to be polled.
-#[pyclass(frozen)]
-pub(crate) struct Notifier(Arc<Due>);
-
-struct Due {
-    /// Tokens of the woken calls. The socket holds one byte while this list is not empty.
-    tokens: Mutex<Vec<u64>>,
-    reader: UnixStream,
-    writer: UnixStream,
-}
-
-#[pymethods]
-impl Notifier {
-    #[new]
-    fn new() -> PyResult<Self> {
-        let (reader, writer) = UnixStream::pair()?;
-        Ok(Self(Arc::new(Due { tokens: Mutex::default(), reader, writer })))
-    }
-
-    fn fileno(&self) -> RawFd {
-        self.0.reader.as_raw_fd()
-    }
-
-    fn take(&self) -> PyResult<Vec<u64>> {
-        let mut tokens = lock(&self.0.tokens);
-        if !tokens.is_empty() {
-            (&self.0.reader).read_exact(&mut [0])?;
-        }
-        Ok(std::mem::take(&mut tokens))
-    }
-}
-
-struct Notify(Arc<Due>, u64);
-
-impl Wake for Notify {
-    fn wake(self: Arc<Self>) {
-        let mut tokens = lock(&self.0.tokens);
-        if tokens.is_empty() {
-            (&self.0.writer).write_all(&[0]).expect("the socket is empty and both ends are open");
-        }
-        tokens.push(self.1);
     }
 }
 

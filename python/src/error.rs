@@ -1,12 +1,16 @@
-//! Turns errors into the exceptions of `coracle.errors`.
+//! Turns errors into the exceptions of `coracle.errors`, and the exceptions of machines into failures.
 
 use std::fmt::{Debug, Display};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use coracle::error::{ClientError, ProposeError};
 use coracle::versions::Refusal;
 use coracle::{Error, ShardId, store};
+use coracle_codec::format::foreign::AnyValue;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
+
+use crate::values::to_python;
 
 pyo3::import_exception!(coracle.errors, CoracleError);
 pyo3::import_exception!(coracle.errors, EffectError);
@@ -36,6 +40,7 @@ pub(crate) fn raise(error: ClientError) -> PyErr {
         | ClientError::UnknownShard { .. } => PyValueError::new_err(text),
         ClientError::Deleted(_) => ShardDeleted::new_err(text),
         ClientError::Rejected(_) => raise_rejection(text, error.refusal()),
+        ClientError::Undecodable(_) => Rejected::new_err(text),
         ClientError::NoSessions(shard) => Rejected::new_err(format!(
             "shard {shard} has no sessions: use `commit` or `propose_batch`"
         )),
@@ -89,6 +94,21 @@ pub(crate) fn raise_for_shard<E: Debug + Display>(error: Error<E>) -> PyErr {
         Error::RolledBack { from, .. } => raise_rollback(error.to_string(), from),
         other => CoracleError::new_err(other.to_string()),
     }
+}
+
+pub(crate) fn raise_for_typed(py: Python<'_>, error: Error<AnyValue>) -> PyErr {
+    match error {
+        Error::Refused(error) => match to_python(py, &error) {
+            Ok(error) => Refused::new_err((error.unbind(),)),
+            Err(exception) => exception,
+        },
+        Error::NotApplied(cause) | Error::Unknown(cause) | Error::ReplyLost(cause) => raise(cause),
+        other => CoracleError::new_err(other.to_string()),
+    }
+}
+
+pub(crate) fn raise_for_effect(error: coracle::effects::EffectError) -> PyErr {
+    EffectError::new_err(error.to_string())
 }
 
 fn raise_gone(text: String, first: u64) -> PyErr {
@@ -147,4 +167,30 @@ pub(crate) fn raise_for_feed(shard: ShardId, error: Error) -> PyErr {
         )),
         other => raise_for_shard(other),
     }
+}
+
+/// Counts a non-fatal exception. Returns true for the 1st, 2nd, 4th, and so on in this process.
+pub(crate) fn is_worth_printing() -> bool {
+    static EXCEPTIONS: AtomicU64 = AtomicU64::new(0);
+    (EXCEPTIONS.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two()
+}
+
+pub(crate) fn report(py: Python<'_>, method: &str, error: &PyErr) {
+    if is_worth_printing() {
+        eprintln!("coracle: {method}() failed:");
+        error.display(py);
+    }
+}
+
+/// Turns a Python exception into a panic. That fails only its request, except in the `apply` of a machine on
+/// bytes, where it halts the replica.
+pub(crate) fn fail(method: &str, error: PyErr, prints_traceback: bool) -> ! {
+    // The closure owns the exception, so that it is released while the interpreter is attached.
+    let message = Python::attach(move |py| {
+        if prints_traceback {
+            error.display(py);
+        }
+        format!("{method}() failed with {error}")
+    });
+    std::panic::resume_unwind(Box::new(message))
 }

@@ -1,27 +1,43 @@
 //! The native module `coracle._native`. The public Python classes in `coracle/` are built on it.
 
+mod access;
+mod annotations;
 mod app;
 mod backup;
 mod batch;
 mod buffer;
+mod bytes_context;
+mod bytes_machine;
 mod call;
 mod catalog;
-mod context;
+mod cluster;
+mod effects;
 mod error;
 mod feed;
 mod follower;
+mod hosted;
 mod items;
-mod machine;
 mod members;
+mod notifier;
+mod readers;
 mod reply;
 mod store;
+mod tables;
+mod threads;
+mod typed;
+mod values;
+mod writers;
 
+use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use coracle::bytes::Bytes;
+use coracle::error::ClientError;
+use coracle::internals::untyped::{self, RequestShapes};
 use coracle::internals::{checked_producer, layers_of, unchecked_shard};
+use coracle::service::{shard_of_slot, slot_of};
 use coracle::tls::Connector;
 use coracle::{ClientBuilder, ConfigFile, Consistency, Log, NodeHandle, Protocol, Shard, ShardId};
 use pyo3::exceptions::PyValueError;
@@ -30,13 +46,29 @@ use tracing_subscriber::EnvFilter;
 
 use batch::Commands;
 use buffer::bytes_of;
-use call::{Call, Notifier, Value};
+use call::{Call, Value};
 use error::{CoracleError, Rejected, raise, raise_for_shard, raise_invalid, raise_local};
 use members::Membership;
 
 fn duration(seconds: f64) -> PyResult<Duration> {
     Duration::try_from_secs_f64(seconds)
         .map_err(|_| PyValueError::new_err(format!("{seconds} is not a number of seconds")))
+}
+
+/// A deadline that has passed gives a negative delay.
+fn delay(seconds: f64) -> PyResult<Duration> {
+    duration(if seconds < 0.0 { 0.0 } else { seconds })
+}
+
+#[pyfunction]
+fn name_by_key(name: &str, size: NonZero<u32>, key: &[u8]) -> String {
+    untyped::name_by_key(name, size.get(), key)
+}
+
+/// Returns the position of the shard that `key` chooses among `size`.
+#[pyfunction]
+fn position_of(size: NonZero<u32>, key: &Bound<'_, PyAny>) -> PyResult<u32> {
+    Ok(shard_of_slot(slot_of(&bytes_of(key, "a key")?), size.get()).0)
 }
 
 fn consistency(staleness: Option<f64>) -> PyResult<Consistency> {
@@ -59,6 +91,23 @@ fn connect(mut builder: ClientBuilder, timeout: Option<f64>) -> PyResult<Call> {
 async fn has_sessions(client: &coracle::Client, shard: ShardId) -> PyResult<Option<bool>> {
     let layers = layers_of(client, shard).await.map_err(raise)?;
     Ok(layers.map(|layers| layers.iter().any(|layer| layer.is_sessions())))
+}
+
+/// Recognizes a typed machine by its kind, and the built-in ones by their layers.
+async fn detect_protocol(
+    client: &coracle::Client,
+    shard: ShardId,
+) -> Result<&'static str, ClientError> {
+    if untyped::is_typed(client, shard).await? {
+        return Ok("typed");
+    }
+    let layers = layers_of(client, shard).await?.unwrap_or_default();
+    let names = Vec::from_iter(layers.iter().map(|layer| layer.name()));
+    Ok(match &names[..] {
+        ["sessions-over-old-log", rest @ ..] if rest.contains(&"log") => "log",
+        ["sessions-over-old-log", .., "durable"] => "store",
+        _ => "bytes",
+    })
 }
 
 #[pyclass(frozen)]
@@ -109,38 +158,43 @@ impl Client {
         Ok(self.0.shard_of(&bytes_of(key, "a key")?).0)
     }
 
-    /// Checks the `given` protocol of a shard, or else recognizes the built-in kinds by their layers.
+    /// Checks the `given` protocol of a shard, or else asks the nodes for it. That of a typed machine is a `Typed`.
     fn protocol(&self, shard: u32, given: Option<String>) -> Call {
-        let client = self.0.clone();
+        let (client, bytes) = (self.0.clone(), self.handle::<Bytes>(shard));
         Call::new(async move {
             let protocol = match given.as_deref() {
-                Some(given) => ["bytes", "log", "store"]
-                    .into_iter()
-                    .find(|it| *it == given)
-                    .ok_or_else(|| {
-                        PyValueError::new_err(format!(
-                            r#"protocol must be "bytes", "log" or "store", not {given:?}"#
-                        ))
-                    })?,
-                None => {
-                    let layers = layers_of(&client, ShardId(shard)).await.map_err(raise)?;
-                    let layers = layers.unwrap_or_default();
-                    let names = Vec::from_iter(layers.iter().map(|layer| layer.name()));
-                    match &names[..] {
-                        ["sessions-over-old-log", rest @ ..] if rest.contains(&"log") => "log",
-                        ["sessions-over-old-log", .., "durable"] => "store",
-                        _ => "bytes",
-                    }
+                None => detect_protocol(&client, ShardId(shard)).await.map_err(raise)?,
+                Some("typed") => "typed",
+                Some("bytes") => "bytes",
+                Some("log") => {
+                    client.shard::<Log>(shard).await.map(|_| "log").map_err(raise_for_shard)?
+                }
+                Some("store") => client
+                    .shard::<coracle::Store>(shard)
+                    .await
+                    .map(|_| "store")
+                    .map_err(raise_for_shard)?,
+                Some(other) => {
+                    let text = format!(
+                        r#"protocol must be "typed", "bytes", "log" or "store", not {other:?}"#
+                    );
+                    return Err(PyValueError::new_err(text));
                 }
             };
-            match given.as_deref() {
-                Some("log") => drop(client.shard::<Log>(shard).await.map_err(raise_for_shard)?),
-                Some("store") => {
-                    drop(client.shard::<coracle::Store>(shard).await.map_err(raise_for_shard)?)
-                }
-                _ => {}
+            if protocol != "typed" {
+                return Ok(Value::Text(protocol));
             }
-            Ok(Value::Text(protocol))
+            let typed = typed::Typed(RequestShapes::of(&bytes).await.map_err(raise)?);
+            Python::attach(|py| Ok(Value::Object(Py::new(py, typed)?.into_any())))
+        })
+    }
+
+    /// Returns the numbers of the shards of a fixed kind or a group.
+    fn group(&self, name: String, creates: bool) -> Call {
+        let group = if creates { self.0.create_group::<Bytes>(name) } else { self.0.group(name) };
+        Call::new(async {
+            let group = group.await.map_err(raise_for_shard)?;
+            Ok(Value::Numbers(group.shards().iter().map(|shard| shard.id().0).collect()))
         })
     }
 
@@ -193,11 +247,14 @@ impl Client {
                 let text = format!("the `sessions` option does not match shard {shard}");
                 return Err(Rejected::new_err(text));
             }
-            batch::unpack(
-                client.propose_batch(shard, commands.pack(sessions)).await,
-                sessions,
-                raise,
-            )
+            // Its replies would hide the machine's refusals.
+            if untyped::is_typed(&client, shard).await.map_err(raise)? {
+                let text =
+                    format!("shard {shard} has a typed machine: use `Shard.write` or a producer");
+                return Err(Rejected::new_err(text));
+            }
+            let outcome = client.propose_batch(shard, commands.pack(sessions)).await;
+            batch::unpack(outcome, sessions, raise)
         })
     }
 
@@ -243,17 +300,12 @@ struct Node {
 #[pymethods]
 impl Node {
     #[new]
-    fn start(
-        py: Python<'_>,
-        config: &str,
-        fixed: Vec<app::Fixed>,
-        kinds: Vec<(String, app::Description)>,
-    ) -> PyResult<Self> {
+    fn start(py: Python<'_>, config: &str, app: app::Definition) -> PyResult<Self> {
         let file = ConfigFile::parse(config).map_err(raise_for_setting)?;
         let config = file.to_config().map_err(raise_for_setting)?;
         config.validate().map_err(raise_invalid)?;
         let address = config.own_member().map(|own| format!("{}:{}", own.peer_host, own.peer_port));
-        let app = app::build(py, fixed, kinds)?;
+        let app = app.build(py, app::Machines::AtOnce)?;
         let builder = coracle::Node::for_app(config, &app);
         let filter = EnvFilter::try_from_env("CORACLE_LOG").unwrap_or_else(|_| "warn".into());
         // Ignore the error, which means that an earlier node has already set up logging.
@@ -333,14 +385,24 @@ impl Drop for Node {
 
 #[pymodule]
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_function(wrap_pyfunction!(machine::current_entry, module)?)?;
-    module.add_function(wrap_pyfunction!(machine::unknown_size, module)?)?;
-    module.add_function(wrap_pyfunction!(machine::version_in_effect, module)?)?;
-    module.add_function(wrap_pyfunction!(context::after, module)?)?;
-    module.add_function(wrap_pyfunction!(context::cancel, module)?)?;
-    module.add_function(wrap_pyfunction!(context::command_index, module)?)?;
-    module.add_function(wrap_pyfunction!(context::emit, module)?)?;
-    module.add_function(wrap_pyfunction!(context::now, module)?)?;
+    module.add_function(wrap_pyfunction!(bytes_machine::current_entry, module)?)?;
+    module.add_function(wrap_pyfunction!(bytes_machine::unknown_size, module)?)?;
+    module.add_function(wrap_pyfunction!(bytes_machine::version_in_effect, module)?)?;
+    module.add_function(wrap_pyfunction!(bytes_context::after, module)?)?;
+    module.add_function(wrap_pyfunction!(bytes_context::cancel, module)?)?;
+    module.add_function(wrap_pyfunction!(bytes_context::command_index, module)?)?;
+    module.add_function(wrap_pyfunction!(bytes_context::emit, module)?)?;
+    module.add_function(wrap_pyfunction!(bytes_context::now, module)?)?;
+    module.add_function(wrap_pyfunction!(name_by_key, module)?)?;
+    module.add_function(wrap_pyfunction!(position_of, module)?)?;
+    module.add_class::<cluster::Cluster>()?;
+    module.add_class::<effects::Effects>()?;
+    module.add_class::<hosted::Program>()?;
+    module.add_class::<readers::Reader>()?;
+    module.add_class::<writers::Writer>()?;
+    module.add_class::<tables::Table>()?;
+    module.add_class::<typed::Typed>()?;
+    module.add_class::<annotations::Type>()?;
     module.add_class::<Call>()?;
     module.add_class::<Client>()?;
     module.add_class::<Commands>()?;
@@ -353,7 +415,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<catalog::Catalog>()?;
     module.add_class::<store::Store>()?;
     module.add_class::<items::Items>()?;
-    module.add_class::<Notifier>()
+    module.add_class::<notifier::Notifier>()
 }
 
 /// The package generates the text of the settings, so its line numbers mean nothing to users.

@@ -15,13 +15,13 @@ import pytest
 from coracle import App, Event, Kind, Log, Retention, Store
 
 
-class Text(coracle.Machine):
+class Text(coracle.BytesMachine):
     """Appends each command to its text, and emits it."""
 
     def __init__(self, _shard: int, text: bytes = b"") -> None:
         self.text = text
 
-    def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+    def apply(self, cx: coracle.BytesContext, command: bytes) -> bytes:
         self.text += command
         cx.emit(command)
         return self.text
@@ -131,6 +131,13 @@ def test_asyncio_has_the_same_handle(settings: dict[str, Any]) -> None:
             async with await text.follow("end") as events:
                 assert await asyncio.gather(text.write(b"a"), text.write(b"b")) == [b">a", b">ab"]
                 assert [await anext(events), await anext(events)] == [Event(1, b"a"), Event(2, b"b")]
+            cancelled, wrong = asyncio.create_task(text.read()), asyncio.create_task(text.write("text"))
+            cancelled.cancel()
+            failures = await asyncio.gather(cancelled, wrong, return_exceptions=True)
+            assert [type(failure) for failure in failures] == [asyncio.CancelledError, TypeError]
+            without_loop = await asyncio.to_thread(text.read)
+            from_thread = asyncio.run_coroutine_threadsafe(without_loop, asyncio.get_running_loop())
+            assert await asyncio.wrap_future(from_thread) == await asyncio.wait_for(text.read(), 60) == b">ab"
             await store.put(b"key", await (await client.shard("text")).read())
             assert (await store.read(b"key"), await store.read(b"other")) == (b">ab", None)
 
@@ -141,7 +148,7 @@ def test_asyncio_has_the_same_handle(settings: dict[str, Any]) -> None:
 
 
 class Alarm(Text):
-    def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+    def apply(self, cx: coracle.BytesContext, command: bytes) -> bytes:
         match command.split():
             case [b"after", delay, then]:
                 return b"%d" % cx.after(float(delay), then)
@@ -157,7 +164,7 @@ class Alarm(Text):
                     return str(error).encode()
         return super().apply(cx, command)
 
-    def migrate(self, cx: coracle.Context, version: int) -> None:
+    def migrate(self, cx: coracle.BytesContext, version: int) -> None:
         cx.after(0, b"migrated")
 
     schema = coracle.Schema(2, migrate=migrate, with_time=True)
@@ -229,7 +236,7 @@ def test_mistakes_are_explained(settings: dict[str, Any]) -> None:
             (lambda: App().kind("", Text), ValueError, "1 to 255"),
             (lambda: App().kind("topic", Log), TypeError, "instance"),
             (lambda: Kind(Log()).without_sessions(), ValueError, "always"),
-            (lambda: coracle.Context().emit(b""), coracle.CoracleError, "only while"),
+            (lambda: coracle.BytesContext().emit(b""), coracle.CoracleError, "only while"),
             (lambda: client.shard("missing"), coracle.NotApplied, "create it first"),
             (lambda: client.shard(1), ValueError, "no shard 1"),
             (lambda: client.commit(1, b""), ValueError, "no shard 1"),
@@ -243,7 +250,7 @@ def test_mistakes_are_explained(settings: dict[str, Any]) -> None:
 
 
 def test_the_manual_shows_a_working_lease(settings: dict[str, Any]) -> None:
-    manual = (Path(__file__).parents[2] / "docs" / "python.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs" / "python-bytes.md").read_text()
     names: dict[str, Any] = {"coracle": coracle}
     exec(re.findall(r"(class Lease.*?)```", manual, re.DOTALL)[0], names)
     with coracle.Node(App().kind("lease", names["Lease"]), **settings) as node, node.client(timeout=60) as client:

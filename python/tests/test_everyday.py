@@ -17,11 +17,11 @@ import coracle
 import pytest
 
 
-class Echo(coracle.Machine):
+class Echo(coracle.BytesMachine):
     def __init__(self, shard: int) -> None:
         pass
 
-    def apply(self, cx: coracle.Context, command: bytes) -> Any:
+    def apply(self, cx: coracle.BytesContext, command: bytes) -> Any:
         return self.query(command)
 
     def query(self, request: bytes) -> Any:
@@ -231,7 +231,7 @@ def test_a_member_joins_votes_and_leaves(tmp_path: Path, free_members: Callable[
 SERVER = """
 import coracle, signal, sys, threading, time
 
-class Echo(coracle.Machine):
+class Echo(coracle.BytesMachine):
     def apply(self, cx, command): return command
     def query(self, request): return request
 

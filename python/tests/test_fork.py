@@ -7,7 +7,7 @@ from pathlib import Path
 PROGRAM = """
 import coracle, os, signal, socket
 
-class Echo(coracle.Machine):
+class Echo(coracle.BytesMachine):
     def apply(self, cx, command): return command
     def query(self, request): return request
 

@@ -183,8 +183,8 @@ def test_mistakes_are_explained(log: coracle.Shard) -> None:
 
 
 def test_a_machine_without_sessions_has_no_log(alone: dict[str, Any]) -> None:
-    class Silent(coracle.Machine):
-        def apply(self, cx: coracle.Context, command: bytes) -> None:
+    class Silent(coracle.BytesMachine):
+        def apply(self, cx: coracle.BytesContext, command: bytes) -> None:
             pass
 
         def query(self, request: bytes) -> bytes:

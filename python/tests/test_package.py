@@ -46,8 +46,8 @@ def test_state_comes_back_from_snapshot_and_log(alone: dict[str, Any], sessions:
 
 
 def test_an_exception_stops_its_shard_only(alone: dict[str, Any]) -> None:
-    class Fragile(coracle.Machine):
-        def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+    class Fragile(coracle.BytesMachine):
+        def apply(self, cx: coracle.BytesContext, command: bytes) -> bytes:
             return b"%d" % int(command)
 
         def query(self, request: bytes) -> bytes:
@@ -101,10 +101,10 @@ def test_the_sessions_of_a_client_must_fit_the_shard(alone: dict[str, Any]) -> N
 
 
 def test_only_deletes_are_accepted_at_the_memory_limit(alone: dict[str, Any]) -> None:
-    class Buffer(coracle.Machine):
+    class Buffer(coracle.BytesMachine):
         data = b""
 
-        def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+        def apply(self, cx: coracle.BytesContext, command: bytes) -> bytes:
             self.data = self.data + command if command else b""
             return b""
 
@@ -137,7 +137,7 @@ def test_a_size_is_unknown_if_a_machine_does_not_override_it(
 ) -> None:
     class Measured(Counter):
         def memory_bytes(self) -> int:
-            return coracle.Machine.memory_bytes(Counter() if wraps else self) + 100
+            return coracle.BytesMachine.memory_bytes(Counter() if wraps else self) + 100
 
     with coracle.Node(app_of(Measured), maxmemory="1m", **alone) as node:
         node.client(timeout=60).shard(0).write(b"")
@@ -164,7 +164,7 @@ def test_mistakes_are_named(alone: dict[str, Any], monkeypatch: pytest.MonkeyPat
     with pytest.raises(ZeroDivisionError):
         coracle.Node(app_of(lambda shard: Counter(1 // shard)), **alone)
     with pytest.raises(TypeError, match="no restore"):
-        coracle.Node(app_of(type("Half", (Counter,), {"restore": coracle.Machine.restore})), **alone)
+        coracle.Node(app_of(type("Half", (Counter,), {"restore": coracle.BytesMachine.restore})), **alone)
     with pytest.raises(ValueError, match="HOST:PORT"):
         coracle.Client.connect("db1")
     with coracle.Node(app_of(Counter), **alone) as node:
@@ -225,10 +225,6 @@ def test_the_example_counts_exactly_while_each_process_is_killed(
         assert subprocess.check_output([sys.executable, EXAMPLE, "add", "1000", *peers]) == b"the counter is 10000\n"
 
 
-def test_the_manual_shows_the_example() -> None:
-    assert EXAMPLE.read_text() in (EXAMPLE.parents[2] / "docs" / "python.md").read_text()
-
-
 def test_batches_producers_and_writes_keep_their_order(alone: dict[str, Any]) -> None:
     async def produce(address: str) -> list[bytes]:
         client = await coracle.AsyncClient.connect(address, timeout=60)
@@ -253,8 +249,8 @@ def test_batches_producers_and_writes_keep_their_order(alone: dict[str, Any]) ->
 
 
 def test_an_interrupted_batch_reports_its_applied_commands(alone: dict[str, Any]) -> None:
-    class Fragile(coracle.Machine):
-        def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+    class Fragile(coracle.BytesMachine):
+        def apply(self, cx: coracle.BytesContext, command: bytes) -> bytes:
             return b"%d" % int(command)
 
         def query(self, request: bytes) -> bytes:

@@ -11,7 +11,7 @@ import pytest
 REFUSAL = b"\xffcoracle.reply\xff\x01no"
 
 
-class Picky(coracle.Machine):
+class Picky(coracle.BytesMachine):
     """Emits and echoes commands. It refuses `no` after it has had every kind of effect."""
 
     schema = coracle.Schema(with_time=True)
@@ -19,7 +19,7 @@ class Picky(coracle.Machine):
     def __init__(self, _shard: int) -> None:
         self.timer = -1
 
-    def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+    def apply(self, cx: coracle.BytesContext, command: bytes) -> bytes:
         cx.emit(command)
         if command == b"no":
             cx.cancel(self.timer)
@@ -80,13 +80,13 @@ def test_refused_commands_and_timers_leave_no_effect_in_a_replay_either(alone: d
         assert [event.value for event in shard.read_feed()] == [b"timers", b"last", b"again"]
 
 
-class Document(coracle.Machine):
+class Document(coracle.BytesMachine):
     """Echoes JSON, and refuses what is too deep for Python."""
 
     def __init__(self, _shard: int) -> None:
         pass
 
-    def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+    def apply(self, cx: coracle.BytesContext, command: bytes) -> bytes:
         try:
             return json.dumps(json.loads(command), separators=(",", ":")).encode()
         except RecursionError:

@@ -7,11 +7,11 @@ import coracle
 import pytest
 
 
-class Counter(coracle.Machine):
+class Counter(coracle.BytesMachine):
     def __init__(self, start: bytes) -> None:
         self.count = int(start)
 
-    def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+    def apply(self, cx: coracle.BytesContext, command: bytes) -> bytes:
         self.count += int(command)
         return self.query(b"")
 

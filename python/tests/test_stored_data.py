@@ -16,12 +16,12 @@ def with_unnamed_shards(kind: Kind) -> App:
 
 
 class SilentText(Text):
-    def apply(self, cx: coracle.Context, command: bytes) -> Any:
+    def apply(self, cx: coracle.BytesContext, command: bytes) -> Any:
         self.text += command
 
 
 class UpgradedText(SilentText):
-    def apply(self, cx: coracle.Context, command: bytes) -> Any:
+    def apply(self, cx: coracle.BytesContext, command: bytes) -> Any:
         return Text.apply(self, cx, command) if coracle.version_in_effect() >= 2 else super().apply(cx, command)
 
     def query(self, request: bytes) -> bytes:

@@ -13,11 +13,11 @@ import coracle
 import pytest
 
 
-class Euros(coracle.Machine):
+class Euros(coracle.BytesMachine):
     def __init__(self, _shard: int) -> None:
         self.total = 0
 
-    def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+    def apply(self, cx: coracle.BytesContext, command: bytes) -> bytes:
         self.total += int(command)
         return self.query(b"")
 
@@ -26,7 +26,7 @@ class Euros(coracle.Machine):
 
 
 class Cents(Euros):
-    def apply(self, cx: coracle.Context, command: bytes) -> bytes:
+    def apply(self, cx: coracle.BytesContext, command: bytes) -> bytes:
         factor = 100 if coracle.version_in_effect() >= 2 and not command.endswith(b"c") else 1
         return super().apply(cx, b"%d" % (int(command.removesuffix(b"c")) * factor))
 
@@ -35,7 +35,7 @@ class Cents(Euros):
         int(command.removesuffix(b"c"))
         return 2 if command.endswith(b"c") else 1
 
-    def migrate(self, cx: coracle.Context, version: int) -> None:
+    def migrate(self, cx: coracle.BytesContext, version: int) -> None:
         self.total *= 100
 
     def digest(self) -> bytes:

@@ -1,4 +1,4 @@
-//! The functions behind `coracle.Context`, which act on the command that this thread is applying.
+//! The functions behind `coracle.BytesContext`, which act on the command that this thread is applying.
 
 use std::cell::Cell;
 use std::time::UNIX_EPOCH;
@@ -9,8 +9,8 @@ use coracle_shard::services::effects::check_size;
 use pyo3::prelude::*;
 
 use crate::buffer::bytes_of;
-use crate::duration;
-use crate::error::{self, CoracleError};
+use crate::delay;
+use crate::error::{CoracleError, raise_for_effect};
 
 /// The limit for the effects of one command, and the overhead of each, as for a typed machine.
 const EFFECT_BYTES_MAX: usize = 8 << 20;
@@ -46,7 +46,7 @@ fn raise(error: EffectError) -> PyErr {
             "the time and timers need `schema = coracle.Schema(with_time=True)`; if the shard has \
              run without it, use them only from a new version on",
         ),
-        _ => error::EffectError::new_err(error.to_string()),
+        _ => raise_for_effect(error),
     }
 }
 
@@ -73,9 +73,8 @@ pub(crate) fn now() -> PyResult<f64> {
 }
 
 #[pyfunction]
-pub(crate) fn after(delay: f64, command: &Bound<'_, PyAny>) -> PyResult<u64> {
-    // A deadline that has passed gives a negative delay.
-    let delay = duration(if delay < 0.0 { 0.0 } else { delay })?;
+pub(crate) fn after(seconds: f64, command: &Bound<'_, PyAny>) -> PyResult<u64> {
+    let delay = delay(seconds)?;
     let command = bytes_of(command, "a command")?;
     spend(command.len(), || effects::after(delay, &command)).map(|timer| timer.0)
 }

@@ -1,8 +1,7 @@
-//! Adapts a Python object to a shard's state machine.
+//! Runs a `coracle.BytesMachine`, which every replica replays.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use coracle::bytes::{Bytes, BytesMut};
@@ -19,8 +18,9 @@ use pyo3::prelude::*;
 
 use crate::buffer::bytes_of;
 use crate::call::lock;
-use crate::error::Refused;
-use crate::{context, reply};
+use crate::error::{Refused, fail, is_worth_printing, report};
+use crate::threads::attach;
+use crate::{bytes_context, reply};
 
 /// Limits on the names of gauges, which a process never frees.
 const GAUGE_NAMES_MAX: usize = 1024;
@@ -44,19 +44,6 @@ pub(crate) fn version_in_effect() -> u32 {
 #[pyfunction]
 pub(crate) fn unknown_size() -> u64 {
     memory::unknown_size()
-}
-
-/// Counts a non-fatal exception. Returns true for the 1st, 2nd, 4th, and so on in this process.
-fn is_worth_printing() -> bool {
-    static EXCEPTIONS: AtomicU64 = AtomicU64::new(0);
-    (EXCEPTIONS.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two()
-}
-
-fn report(py: Python<'_>, method: &str, error: &PyErr) {
-    if is_worth_printing() {
-        eprintln!("coracle: {method}() failed:");
-        error.display(py);
-    }
 }
 
 /// Returns the permanent copy of a gauge's name.
@@ -87,7 +74,7 @@ struct PythonSchema {
     with_time: bool,
 }
 
-/// A machine, its schema, and its `coracle.Context`.
+/// A machine, its schema, and its `coracle.BytesContext`.
 #[derive(Clone)]
 pub(crate) struct Instance(Arc<Py<PyAny>>, Arc<PythonSchema>, Arc<Py<PyAny>>);
 
@@ -130,7 +117,7 @@ impl PythonMachine {
         argument: &[u8],
         reply: &mut BytesMut,
     ) -> PyResult<bool> {
-        Python::attach(|py| {
+        attach(|py| {
             let result = match context {
                 Some(context) => self.object.bind(py).call_method1(method, (context, argument)),
                 None => self.object.bind(py).call_method1(method, (argument,)),
@@ -149,24 +136,11 @@ impl PythonMachine {
     }
 }
 
-/// Turns a Python exception into a panic. A panic in `apply` halts the replica, and a panic in
-/// `query` fails only that request.
-fn fail(method: &str, error: PyErr, prints_traceback: bool) -> ! {
-    // The closure owns the exception, so that it is released while the interpreter is attached.
-    let message = Python::attach(move |py| {
-        if prints_traceback {
-            error.display(py);
-        }
-        format!("{method}() failed with {error}")
-    });
-    std::panic::resume_unwind(Box::new(message))
-}
-
 impl StateMachine for PythonMachine {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         ENTRY.set(Some((entry.shard.0, entry.index.0, entry.term.0)));
         let (start, savepoint) = (reply.len(), Savepoint::here());
-        let result = context::enter(entry.index, || {
+        let result = bytes_context::enter(entry.index, || {
             self.answer("apply", Some(&self.context), entry.payload, reply)
         });
         ENTRY.set(None);
@@ -183,9 +157,9 @@ impl StateMachine for PythonMachine {
         let schema = Schema::new(self.schema.version);
         let schema = if self.schema.with_time { schema.with_time() } else { schema };
         let Some(check) = &self.schema.check else { return schema };
-        let check = Python::attach(|py| check.clone_ref(py));
+        let check = attach(|py| check.clone_ref(py));
         schema.check(move |command| {
-            Python::attach(|py| {
+            attach(|py| {
                 let needed = check.bind(py).call1((command,)).map_err(|error| error.to_string())?;
                 needed.extract().map_err(|_| format!("check() returned {needed:?}, not a version"))
             })
@@ -196,7 +170,7 @@ impl StateMachine for PythonMachine {
         let Some(migrate) = &self.schema.migrate else { return };
         let call =
             |py: Python<'_>| migrate.call1(py, (&*self.object, &*self.context, version)).map(drop);
-        let result = context::enter(versions::scope::switched_at(), || Python::attach(call));
+        let result = bytes_context::enter(versions::scope::switched_at(), || attach(call));
         if let Err(error) = result {
             fail("migrate", error, true);
         }
@@ -204,7 +178,7 @@ impl StateMachine for PythonMachine {
 
     fn digest(&self) -> Option<Digest> {
         let digest = self.schema.digest.as_ref()?;
-        Python::attach(|py| {
+        attach(|py| {
             let state = digest.bind(py).call1((&*self.object,));
             let bytes = state.and_then(|state| bytes_of(&state, "a digest"));
             bytes.inspect_err(|error| report(py, "digest", error)).ok().map(Digest::of)
@@ -218,13 +192,11 @@ impl StateMachine for PythonMachine {
     }
 
     fn gauges(&self, gauges: &mut Gauges) {
-        Python::attach(|py| {
-            self.read_gauges(py, gauges).unwrap_or_else(|it| report(py, "gauges", &it))
-        });
+        attach(|py| self.read_gauges(py, gauges).unwrap_or_else(|it| report(py, "gauges", &it)));
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {
-        Python::attach(|py| {
+        attach(|py| {
             let answer = self.object.bind(py).call_method1("frees_space", (&payload[..],));
             let frees = answer.and_then(|it| it.is_truthy());
             frees.inspect_err(|error| report(py, "frees_space", error)).unwrap_or(false)
@@ -233,7 +205,7 @@ impl StateMachine for PythonMachine {
 
     /// The size is unknown if the Python method raises an exception.
     fn memory_bytes(&self) -> u64 {
-        Python::attach(|py| {
+        attach(|py| {
             let answer = self.object.bind(py).call_method0("memory_bytes");
             let bytes = answer.and_then(|it| it.extract::<f64>());
             bytes
@@ -244,7 +216,7 @@ impl StateMachine for PythonMachine {
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         let bytes = |state: Bound<'_, PyAny>| bytes_of(&state, "a snapshot");
-        Python::attach(|py| match self.object.bind(py).call_method0("snapshot").and_then(bytes) {
+        attach(|py| match self.object.bind(py).call_method0("snapshot").and_then(bytes) {
             Ok(bytes) => self.buffer.stream(bytes.to_vec()),
             Err(error) if error.is_instance_of::<PyNotImplementedError>(py) => {
                 Err(SnapshotError::Unsupported)
@@ -255,7 +227,7 @@ impl StateMachine for PythonMachine {
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         let Some(snapshot) = self.buffer.take(part)? else { return Ok(()) };
-        Python::attach(|py| self.object.call_method1(py, "restore", (snapshot,)).map(drop))
+        attach(|py| self.object.call_method1(py, "restore", (snapshot,)).map(drop))
             .map_err(|error| SnapshotError::Damaged(format!("restore() failed with {error}")))
     }
 }
