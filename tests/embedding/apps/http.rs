@@ -237,8 +237,9 @@ fn a_write_that_a_leader_has_taken_without_a_majority_has_an_unknown_outcome() {
     // A leader without a majority steps down, perhaps before the write arrives.
     wait::until("an unknown outcome", 4 * SOON, || {
         site.cluster.heal().unwrap();
-        wait::until("a leader", SOON, || {
-            (status("write", add(1)) == 200).then_some(()).ok_or("none".into())
+        wait::until("a leader", SOON, || match status("write", add(1)) {
+            200 => Ok(()),
+            other => Err(format!("the status is {other}")),
         });
         let leader = site.cluster.leader(coracle::ShardId(0)).unwrap();
         std::thread::scope(|scope| {
@@ -250,7 +251,10 @@ fn a_write_that_a_leader_has_taken_without_a_majority_has_an_unknown_outcome() {
             });
             let last = std::iter::repeat_with(|| status("write", add(1))).find(|it| *it != 200);
             cut.join().unwrap();
-            (last == Some(504)).then_some(()).ok_or(format!("{last:?}"))
+            match last {
+                Some(504) => Ok(()),
+                other => Err(format!("the status is {other:?}")),
+            }
         })
     });
     assert_eq!(status("read", Value::Null), 503);
